@@ -29,7 +29,7 @@ pub enum Command {
     All(AllArgs),
     /// Forebay beside NFS-Ganesha on this machine: running, with a cold source, and when a server is killed.
     Compare(CompareArgs),
-    /// Forebay with more connections, clients, nodes, files.
+    /// Forebay with more connections, clients, processors, nodes, files.
     Scale(ScaleArgs),
     /// What Forebay is held to: latency under load, fairness, memory for each file.
     Targets(Common),
@@ -105,6 +105,15 @@ pub enum Command {
         #[arg(long, default_value_t = 2.0)]
         seconds: f64,
         /// Measurements of each kind
+        #[arg(long, default_value_t = 5)]
+        rounds: usize,
+    },
+    /// Ways to put bytes on a socket, with copies and without.
+    Sending {
+        /// How long each measurement takes
+        #[arg(long, default_value_t = 0.5)]
+        seconds: f64,
+        /// Measurements of each way and size
         #[arg(long, default_value_t = 5)]
         rounds: usize,
     },

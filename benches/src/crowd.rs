@@ -75,6 +75,13 @@ impl Crowd {
         Ok(Self { members })
     }
 
+    /// As so many crowds at most, for a thread each.
+    pub fn split(mut self, count: usize) -> Vec<Self> {
+        let each = self.members.len().div_ceil(count);
+        let next = || Self { members: self.members.split_off(self.members.len().saturating_sub(each)) };
+        std::iter::repeat_with(next).take_while(|crowd| !crowd.members.is_empty()).collect()
+    }
+
     /// The first `active` of them work for some time: as fast as they are answered, or as the schedule says. Of what was begun without a
     /// schedule that counts which was answered in that time; with one, all that was due in it, however long it takes.
     ///
@@ -102,14 +109,10 @@ impl Crowd {
     ///
     /// # Errors
     /// When the server fails that.
-    pub fn disperse(mut self) -> Result<()> {
-        let each = self.members.len().div_ceil(AT_ONCE as usize).max(1);
+    pub fn disperse(self) -> Result<()> {
         std::thread::scope(|scope| {
-            let mut threads = Vec::new();
-            while !self.members.is_empty() {
-                let some = self.members.split_off(self.members.len().saturating_sub(each));
-                threads.push(scope.spawn(move || some.into_iter().try_for_each(Member::leave)));
-            }
+            let leave = |some: Self| scope.spawn(move || some.members.into_iter().try_for_each(Member::leave));
+            let threads: Vec<_> = self.split(AT_ONCE as usize).into_iter().map(leave).collect();
             threads
                 .into_iter()
                 .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a leaving thread panicked"))?)

@@ -27,6 +27,7 @@ mod published;
 mod raft;
 mod report;
 mod scale;
+mod sending;
 mod servers;
 mod summary;
 mod tree;
@@ -67,6 +68,7 @@ fn main() -> Result<()> {
         }
         Command::Cluster { files, rounds } => cluster::run(files, rounds),
         Command::Encrypted { seconds, rounds } => encrypted::run(Duration::try_from_secs_f64(seconds)?, rounds),
+        Command::Sending { seconds, rounds } => sending::run(Duration::try_from_secs_f64(seconds)?, rounds),
         Command::PeerNode { way, home } => peer::node(way, &home),
         Command::KnownFiles { files } => scale::entries::process(files),
     }

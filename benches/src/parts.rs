@@ -10,7 +10,7 @@ use crate::{
     compare::{self, cold, failover},
     published,
     report::{Machine, Name, Part, progress},
-    scale::{clients, connections, entries, latency, nodes},
+    scale::{clients, connections, cores, entries, latency, nodes},
 };
 
 #[derive(Clone, Debug)]
@@ -57,6 +57,7 @@ fn measure(name: Name, plan: &Plan) -> Result<Part> {
         Name::Latency => latency::run(quick, targets_only),
         Name::Connections => connections::run(quick),
         Name::Clients => clients::run(quick, targets_only),
+        Name::Cores => cores::run(quick),
         Name::Nodes => nodes::run(quick),
         Name::Entries => entries::run(quick, targets_only),
         Name::Published => published::run(quick),

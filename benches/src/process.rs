@@ -27,12 +27,12 @@ pub fn thread_cpu() -> Duration {
     time(usage.ru_utime) + time(usage.ru_stime)
 }
 
-/// The machine's processors, one kept for the calling thread: who generates load beside a server on the same ones measures who of both had to wait for
+/// The machine's processors, some kept for the calling thread: who generates load beside a server on the same ones measures who of both had to wait for
 /// the other. Given back when this value goes.
 #[derive(Debug)]
 pub struct Apart {
     all: CpuSet,
-    /// The thread's own; none if there is but one.
+    /// The thread's own; none if the servers have all.
     own: Option<CpuSet>,
 }
 
@@ -42,16 +42,22 @@ impl Apart {
     /// # Errors
     /// When the kernel does not let a thread choose.
     pub fn for_servers() -> Result<Self> {
+        Self::with_servers_on((sched_getaffinity(None)?.count() as usize - 1).max(1))
+    }
+
+    /// Servers that are started from now on have so many processors; the rest is for the load.
+    ///
+    /// # Errors
+    /// As [`Apart::for_servers`].
+    pub fn with_servers_on(processors: usize) -> Result<Self> {
         let all = sched_getaffinity(None)?;
-        let last = (0..CpuSet::MAX_CPU).rfind(|processor| all.is_set(*processor)).context("there is no processor")?;
-        let (mut others, mut own) = (all, CpuSet::new());
-        others.unset(last);
-        own.set(last);
-        let apart = Self { all, own: (others.count() > 0).then_some(own) };
-        if apart.own.is_some() {
-            sched_setaffinity(None, &others)?;
+        let (mut theirs, mut own) = (CpuSet::new(), all);
+        for processor in (0..CpuSet::MAX_CPU).filter(|processor| all.is_set(*processor)).take(processors) {
+            theirs.set(processor);
+            own.unset(processor);
         }
-        Ok(apart)
+        sched_setaffinity(None, &theirs)?;
+        Ok(Self { all, own: (own.count() > 0).then_some(own) })
     }
 
     /// The servers have been started: the calling thread moves to its own. Whether it has one.

@@ -54,7 +54,7 @@ impl Side {
     }
 
     pub fn pids(&self) -> Vec<u32> {
-        self.servers.iter().map(Server::pid).collect()
+        self.servers.iter().filter(|server| !server.is_in_kernel()).map(Server::pid).collect()
     }
 
     /// It is not Forebay.
@@ -82,7 +82,7 @@ impl Sides {
         } else {
             find_ganesha()?;
             let version = ganesha_version().unwrap_or_else(|| "NFS-Ganesha".into());
-            notes.push(format!("{version}, as Debian has it; the source is one too, with its VFS layer."));
+            notes.push(format!("{version}; the source is one too, with its VFS layer."));
             Server::ganesha(&vfs())?
         };
         let address = match wire {
@@ -102,6 +102,11 @@ impl Sides {
         all.push(Side::new("forebay_3", "Forebay, 3 nodes", Hue::ForebayThird, nodes));
         if wire.is_none() && !skip_ganesha {
             all.push(Side::new(REFERENCE, "Ganesha, local files", Hue::Other, vec![Server::ganesha(&vfs())?]));
+        }
+        match (wire.is_none() && !skip_ganesha).then(|| Server::nfsd(tree)) {
+            Some(Ok(nfsd)) => all.push(Side::new("nfsd", "Linux nfsd, local files", Hue::Other, vec![nfsd])),
+            Some(Err(why)) => notes.push(format!("Without Linux's own server: {why:#}.")),
+            None => {}
         }
         match (skip_ganesha, find_ganesha_proxy()) {
             (true, _) => {}

@@ -17,6 +17,8 @@ pub enum Name {
     Connections,
     /// Up to 500 clients at three nodes, and whether each gets its share
     Clients,
+    /// One node on more and more processors
+    Cores,
     /// Up to six nodes
     Nodes,
     /// Up to 10,000,000 files that a node knows
@@ -27,13 +29,14 @@ pub enum Name {
 
 impl Name {
     /// In the order in which they are measured and told.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Compare,
         Self::Cold,
         Self::Failover,
         Self::Latency,
         Self::Connections,
         Self::Clients,
+        Self::Cores,
         Self::Nodes,
         Self::Entries,
         Self::Published,
@@ -41,5 +44,6 @@ impl Name {
     /// Beside others.
     pub const COMPARE: [Self; 3] = [Self::Compare, Self::Cold, Self::Failover];
     /// More of everything.
-    pub const SCALE: [Self; 5] = [Self::Latency, Self::Connections, Self::Clients, Self::Nodes, Self::Entries];
+    pub const SCALE: [Self; 6] =
+        [Self::Latency, Self::Connections, Self::Clients, Self::Cores, Self::Nodes, Self::Entries];
 }

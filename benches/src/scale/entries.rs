@@ -50,6 +50,8 @@ pub struct Found {
     listing_s: f64,
     /// Seconds of a LOOKUP that is answered from what is known.
     lookup_s: f64,
+    /// The same while all processors look names up.
+    lookup_on_all_s: f64,
     /// Share of names that were asked for and known.
     usable: f64,
 }
@@ -134,10 +136,19 @@ async fn know(files: u64) -> Result<Found> {
     let listing_s = began.elapsed().as_secs_f64();
     let all = directories * FILES;
     let after = resident_bytes(own)?;
-    let (usable, lookup_s) = look_up(&cached, &known);
+    let (usable, lookup_s) = look_up(&cached, &known, 0);
+    let lookup_on_all_s = look_up_on_all(&cached, &known)?;
     let bytes_each = (after > before).then(|| (after - before) as f64 / all as f64);
     ensure!(bytes_each.is_some() || all <= FEW, "memory went from {before} to {after} bytes over {all} files");
-    Ok(Found { files: all, bytes_each, record_bytes: size_of::<CachedFile>(), listing_s, lookup_s, usable })
+    Ok(Found {
+        files: all,
+        bytes_each,
+        record_bytes: size_of::<CachedFile>(),
+        listing_s,
+        lookup_s,
+        lookup_on_all_s,
+        usable,
+    })
 }
 
 /// A cached source that knows nothing yet of so many directories, and its root.
@@ -192,8 +203,19 @@ async fn list(cached: &Arc<CachedSource>, directory: &Arc<CachedFile>) -> Result
     }
 }
 
-/// Looks up names everywhere in the tree: the share that was known, and seconds for each.
-fn look_up(cached: &Arc<CachedSource>, directories: &[Arc<CachedFile>]) -> (f64, f64) {
+/// Seconds for each name on the slowest processor, while all look up names of their own.
+fn look_up_on_all(cached: &Arc<CachedSource>, directories: &[Arc<CachedFile>]) -> Result<f64> {
+    let processors = std::thread::available_parallelism()?.get() as u64;
+    std::thread::scope(|scope| {
+        let begin = |walk| scope.spawn(move || look_up(cached, directories, walk * LOOKUPS).1);
+        let threads: Vec<_> = (1..=processors).map(begin).collect();
+        let mut times = threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a thread panicked")));
+        times.try_fold(0.0, |slowest: f64, time| Ok(slowest.max(time?)))
+    })
+}
+
+/// Looks up names everywhere in the tree, from the `first` step of a walk on: the share that was known, and seconds for each.
+fn look_up(cached: &Arc<CachedSource>, directories: &[Arc<CachedFile>], first: u64) -> (f64, f64) {
     let who = user();
     let names: Vec<String> = (0..FILES).map(file_name).collect();
     // A walk that comes by every directory and every name, and never stays near where it was.
@@ -207,12 +229,20 @@ fn look_up(cached: &Arc<CachedSource>, directories: &[Arc<CachedFile>]) -> (f64,
         let found = cached.lookup_now(&who, directory, name.as_bytes());
         found.and_then(Result::ok).is_some_and(|file| cached.attributes_now(&file).is_some())
     };
-    let known = (0..LOOKUPS).filter(is_known).count();
+    let known = (first..first + LOOKUPS).filter(is_known).count();
     (known as f64 / LOOKUPS as f64, began.elapsed().as_secs_f64() / LOOKUPS as f64)
 }
 
 fn show(part: &mut Part, all: &[Found]) {
-    let columns = ["files", "memory each", "memory in all", "listing them", "one LOOKUP", "known when asked for"];
+    let columns = [
+        "files",
+        "memory each",
+        "memory in all",
+        "listing them",
+        "one LOOKUP",
+        "on all processors at once",
+        "known when asked for",
+    ];
     let mut table = Table::new("What a node knows of files, without their data", &columns);
     for found in all {
         table.row([
@@ -221,6 +251,7 @@ fn show(part: &mut Part, all: &[Found]) {
             found.bytes_each.map_or(String::new(), |each| bytes(each * found.files as f64)),
             time(found.listing_s),
             time(found.lookup_s),
+            time(found.lookup_on_all_s),
             format!("{:.2} %", found.usable * 100.0),
         ]);
     }
@@ -295,11 +326,11 @@ mod tests {
         for number in 0..3 {
             all.push(directory(&cached, &root, number).await.unwrap());
         }
-        assert_eq!(look_up(&cached, &all).0, 0.0);
+        assert_eq!(look_up(&cached, &all, 0).0, 0.0);
         for directory in &all {
             assert_eq!(list(&cached, directory).await.unwrap(), FILES);
         }
-        assert_eq!(look_up(&cached, &all).0, 1.0);
+        assert_eq!(look_up(&cached, &all, 0).0, 1.0);
         assert!(directory(&cached, &root, 3).await.is_err());
     }
 }

@@ -1,7 +1,8 @@
-//! How Forebay does with more of everything: load, connections, clients, nodes, files.
+//! How Forebay does with more of everything: load, connections, clients, processors, nodes, files.
 
 pub mod clients;
 pub mod connections;
+pub mod cores;
 pub mod entries;
 pub mod latency;
 pub mod nodes;

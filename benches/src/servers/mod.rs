@@ -4,6 +4,7 @@
 
 mod forebay;
 mod ganesha;
+mod nfsd;
 
 use std::{
     net::{Ipv4Addr, SocketAddr, TcpListener},
@@ -54,6 +55,7 @@ enum Recipe {
     Cache { setup: CacheSetup, admin: SocketAddr },
     Node { node: ClusterNode, admin: SocketAddr },
     Ganesha(GaneshaSetup),
+    Nfsd(std::path::PathBuf),
 }
 
 impl Recipe {
@@ -63,6 +65,7 @@ impl Recipe {
             Self::Cache { setup, admin } => forebay::start_cache(setup, home, listen, *admin),
             Self::Node { node, admin } => forebay::start_node(node, home, listen, *admin),
             Self::Ganesha(setup) => ganesha::start(setup, home, listen),
+            Self::Nfsd(tree) => nfsd::start(tree, home, listen),
         }
     }
 
@@ -72,13 +75,14 @@ impl Recipe {
             Self::Cache { .. } => "Forebay as a cache",
             Self::Node { .. } => "Forebay as a node",
             Self::Ganesha(_) => "NFS-Ganesha",
+            Self::Nfsd(_) => "Linux's nfsd",
         }
     }
 
     fn admin(&self) -> Option<SocketAddr> {
         match self {
             Self::Forebay { admin, .. } | Self::Cache { admin, .. } | Self::Node { admin, .. } => Some(*admin),
-            Self::Ganesha(_) => None,
+            Self::Ganesha(_) | Self::Nfsd(_) => None,
         }
     }
 }
@@ -114,6 +118,15 @@ impl Server {
     /// When it is not installed or does not serve.
     pub fn ganesha(setup: &GaneshaSetup) -> Result<Self> {
         Self::start(Recipe::Ganesha(setup.clone()))?.ready()
+    }
+
+    /// Starts Linux's own server on `tree`.
+    ///
+    /// # Errors
+    /// When this machine has none, or it does not serve.
+    pub fn nfsd(tree: &Path) -> Result<Self> {
+        nfsd::find()?;
+        Self::start(Recipe::Nfsd(tree.to_owned()))?.ready()
     }
 
     /// Starts Forebays as a cluster in front of a source, one for each amount of memory for data, and waits until each knows that all own files.
@@ -157,6 +170,11 @@ impl Server {
     /// Its process; 0 if it was killed, which is nobody's.
     pub fn pid(&self) -> u32 {
         self.process.as_ref().map_or(0, Guard::pid)
+    }
+
+    /// Its process's processor time says nothing of its work.
+    pub fn is_in_kernel(&self) -> bool {
+        matches!(self.recipe, Recipe::Nfsd(_))
     }
 
     /// The end of its log.

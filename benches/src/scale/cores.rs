@@ -1,0 +1,131 @@
+//! One node on more and more processors, with 500 clients: what they get together, and what an operation costs.
+//!
+//! What processors share (locks, counters) shows as more processor time for each operation, also where the generator leaves the node no room to be faster.
+
+use std::time::Duration;
+
+use anyhow::{Result, anyhow};
+use serde::Serialize;
+
+use crate::{
+    crowd::Crowd,
+    load::Plan,
+    process::{Apart, process_cpu},
+    report::{Axis, Chart, Hue, Line, Lines, Panel, Part, Table, amount, progress},
+    servers::{CacheSetup, Server},
+    summary::median,
+    tree::{Sizes, Tree, path_of},
+    works::Kind,
+};
+
+const WORKS: [(Kind, Hue); 2] = [(Kind::Getattr, Hue::Forebay), (Kind::RandomRead, Hue::ForebayThird)];
+/// Calls under way for each client: with fewer the generator does as much as the node.
+const DEPTH: u32 = 8;
+
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Step {
+    work: &'static str,
+    processors: usize,
+    /// Threads of the generator with a processor of their own; 0: one that shares the node's.
+    generators: usize,
+    per_second: f64,
+    /// The node's processor time for an operation.
+    node_us: f64,
+}
+
+/// Measures with 1, 2, 4 … processors, and with all.
+///
+/// # Errors
+/// When a node does not start, or fails an operation.
+pub fn run(quick: bool) -> Result<Part> {
+    let mut part = Part::new("cores", "More processors for one node", quick);
+    let (clients, rounds, time) =
+        if quick { (40, 1, Duration::from_millis(300)) } else { (500, 3, Duration::from_millis(1500)) };
+    let all = std::thread::available_parallelism()?.get();
+    let tree = Tree::generate(Sizes::QUICK)?;
+    let source = Server::forebay(tree.path())?;
+    let mut steps = Vec::new();
+    for processors in counts(all) {
+        progress(&format!("cores: {processors} of {all}"));
+        let apart = Apart::with_servers_on(processors)?;
+        let node = Server::cache(&CacheSetup { source: source.address, ram: "512MiB", store: None, options: "" })?;
+        apart.for_load()?;
+        let generators = (all - processors).min(processors);
+        for (work, _) in WORKS {
+            let plan = Plan::new(node.address, path_of(work), work, time);
+            let plan = Plan { connections: clients, depth: Some(DEPTH), verify: false, ..plan };
+            let mut crowds = Crowd::gather(&plan)?.split(generators.max(1));
+            // Until the node has it all.
+            measure(&node, &mut crowds, time)?;
+            let rounds = (0..rounds).map(|_| measure(&node, &mut crowds, time)).collect::<Result<Vec<_>>>()?;
+            crowds.into_iter().try_for_each(Crowd::disperse)?;
+            let [per_second, node_us] = [0, 1].map(|at| median(rounds.iter().map(|one| one[at])).unwrap_or(f64::NAN));
+            steps.push(Step { work: work.name(), processors, generators, per_second, node_us });
+        }
+    }
+    show(&mut part, &steps);
+    part.how = vec![format!(
+        "One node with everything in memory, {clients} clients with {DEPTH} calls under way each, medians of {rounds} rounds. The generator has the processors that \
+         the node has not. Where it has fewer than the node, the rate is the generator's: look at the time for an operation."
+    )];
+    part.figures = serde_json::to_value(&steps)?;
+    Ok(part)
+}
+
+fn counts(all: usize) -> impl Iterator<Item = usize> {
+    (0..).map(|power| 1 << power).take_while(move |count| *count < all).chain([all])
+}
+
+/// Operations a second, and microseconds of the node for each.
+fn measure(node: &Server, crowds: &mut [Crowd], time: Duration) -> Result<[f64; 2]> {
+    let before = process_cpu(node.pid())?;
+    let done = std::thread::scope(|scope| {
+        let threads: Vec<_> =
+            crowds.iter_mut().map(|crowd| scope.spawn(move || crowd.run(usize::MAX, time, None))).collect();
+        let joined = threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a generator panicked"))?);
+        joined.map(|outcome| Ok(outcome?.tally.units)).sum::<Result<u64>>()
+    })? as f64;
+    Ok([done / time.as_secs_f64(), (process_cpu(node.pid())? - before).as_secs_f64() * 1e6 / done])
+}
+
+fn show(part: &mut Part, steps: &[Step]) {
+    let columns = ["work", "processors of the node", "of the generator", "operations/s", "node µs each"];
+    let mut table = Table::new("All clients together", &columns);
+    for step in steps {
+        let generators = if step.generators == 0 { "the same".into() } else { step.generators.to_string() };
+        table.row([
+            step.work.into(),
+            step.processors.to_string(),
+            generators,
+            amount(step.per_second),
+            amount(step.node_us),
+        ]);
+    }
+    part.tables.push(table);
+    let panel = |title: &str, unit, of: fn(&Step) -> f64| {
+        let line = |(work, hue): (Kind, Hue)| {
+            let points = steps.iter().filter(|step| step.work == work.name());
+            Line {
+                label: work.name().into(),
+                hue,
+                points: points.map(|step| (step.processors as f64, of(step))).collect(),
+            }
+        };
+        let (x, y) = (Axis::linear("processors"), Axis::linear(unit));
+        Panel::Lines(Lines { title: title.into(), x, y, lines: WORKS.map(line).into(), limits: Vec::new() })
+    };
+    let panels = vec![
+        panel("Operations a second", "operations/s", |step| step.per_second),
+        panel("The node's processor time for each", "µs", |step| step.node_us),
+    ];
+    part.charts.push(Chart { name: "cores".into(), title: part.title.clone(), columns: 2, panels });
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn processors_double_and_end_with_all() {
+        let counts = |all| super::counts(all).collect::<Vec<_>>();
+        assert_eq!([counts(1), counts(2), counts(12)], [vec![1], vec![1, 2], vec![1, 2, 4, 8, 12]]);
+    }
+}

@@ -1,0 +1,201 @@
+//! Ways to put bytes on a socket, without any protocol: what a READ's data costs at least, out of memory and out of the page cache.
+//!
+//! Over loopback the receiver copies out of whatever pages it is given, and the kernel copies what is sent with `MSG_ZEROCOPY`; a network card does
+//! neither. So both ends' processor time is told.
+
+use std::{
+    fs::File,
+    io::{self, Read, Write},
+    net::{Ipv4Addr, TcpListener, TcpStream},
+    os::{
+        fd::{AsRawFd, OwnedFd},
+        unix::fs::FileExt,
+    },
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use rustix::pipe::{IoSliceRaw, SpliceFlags, fcntl_setpipe_size, pipe, splice, vmsplice};
+use socket2::SockRef;
+
+use crate::{
+    compare::GIB,
+    process::thread_cpu,
+    report::{Table, amount, bytes, progress, rate, ratio},
+    summary::median,
+    tree::{self, write_file},
+};
+
+/// More than a processor's caches hold.
+const BYTES: usize = 256 << 20;
+const SIZES: [usize; 3] = [64 << 10, 1 << 20, 4 << 20];
+/// What any process may ask for.
+const PIPE_BYTES: usize = 1 << 20;
+const RECEIVE_BYTES: usize = 256 << 10;
+/// `asm-generic/socket.h`.
+const SO_ZEROCOPY: libc::c_int = 60;
+
+/// Sends so many bytes from that place.
+type Way = fn(&mut Sender<'_>, usize, usize) -> io::Result<()>;
+
+/// The first is what the others are set against.
+const WAYS: [(&str, Way); 5] = [
+    ("memory, write", write),
+    ("memory, MSG_ZEROCOPY", zero_copy),
+    ("memory, vmsplice and splice", memory_by_pipe),
+    ("file, pread and write", read_and_write),
+    ("file, splice", file_by_pipe),
+];
+
+struct Sender<'a> {
+    socket: TcpStream,
+    memory: &'a [u8],
+    file: &'a File,
+    buffer: Vec<u8>,
+    pipe_out: OwnedFd,
+    pipe_in: OwnedFd,
+}
+
+struct Sample {
+    bytes_per_s: f64,
+    /// Processor seconds per GiB.
+    sender: f64,
+    receiver: f64,
+}
+
+/// Measures and prints.
+///
+/// # Errors
+/// When the kernel refuses one of the ways.
+pub fn run(time: Duration, rounds: usize) -> Result<()> {
+    let tree = tree::small()?;
+    let path = tree.path().join("file");
+    write_file(&path, BYTES as u64)?;
+    let (file, memory) = (File::open(&path)?, std::fs::read(&path)?);
+    let columns = ["way", "at once", "rate", "of write", "sender s/GiB", "receiver s/GiB"];
+    let mut table = Table::new("Bytes onto a socket, over loopback", &columns);
+    for size in SIZES {
+        progress(&format!("sending: {} at once", bytes(size as f64)));
+        let each = |(name, way): &(&'static str, Way)| measure(*way, &memory, &file, size, time).context(*name);
+        let all = (0..rounds).map(|_| WAYS.iter().map(each).collect()).collect::<Result<Vec<Vec<_>>>>()?;
+        for (way, (name, _)) in WAYS.iter().enumerate() {
+            let middle = |of: &dyn Fn(&Vec<Sample>) -> f64| median(all.iter().map(of)).unwrap_or(f64::NAN);
+            table.row([
+                (*name).to_owned(),
+                bytes(size as f64),
+                rate(middle(&|round| round[way].bytes_per_s)),
+                ratio(middle(&|round| round[way].bytes_per_s / round[0].bytes_per_s)),
+                amount(middle(&|round| round[way].sender)),
+                amount(middle(&|round| round[way].receiver)),
+            ]);
+        }
+    }
+    println!("{}", table.text());
+    Ok(())
+}
+
+fn measure(way: Way, memory: &[u8], file: &File, size: usize, time: Duration) -> Result<Sample> {
+    let (mut sender, mut other) = Sender::connect(memory, file)?;
+    let receiver = std::thread::spawn(move || {
+        let (mut buffer, mut all) = (vec![0; RECEIVE_BYTES], 0);
+        while let Ok(count @ 1..) = other.read(&mut buffer) {
+            all += count;
+        }
+        (all, thread_cpu())
+    });
+    let (began, before, mut sent) = (Instant::now(), thread_cpu(), 0);
+    while began.elapsed() < time {
+        way(&mut sender, sent % memory.len(), size)?;
+        sent += size;
+    }
+    let sending = thread_cpu() - before;
+    drop(sender);
+    let (received, receiving) = receiver.join().map_err(|_| anyhow!("the receiving thread panicked"))?;
+    ensure!(received == sent, "{received} bytes came of {sent}");
+    let per_gib = |cpu: Duration| cpu.as_secs_f64() * GIB / sent as f64;
+    let bytes_per_s = sent as f64 / began.elapsed().as_secs_f64();
+    Ok(Sample { bytes_per_s, sender: per_gib(sending), receiver: per_gib(receiving) })
+}
+
+impl<'a> Sender<'a> {
+    /// With the other end of its connection.
+    fn connect(memory: &'a [u8], file: &'a File) -> Result<(Self, TcpStream)> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let socket = TcpStream::connect(listener.local_addr()?)?;
+        socket.set_nodelay(true)?;
+        let on: libc::c_int = 1;
+        // SAFETY: the option is an int, which outlives the call.
+        let set =
+            unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, SO_ZEROCOPY, (&raw const on).cast(), 4) };
+        ensure!(set == 0, "SO_ZEROCOPY: {}", io::Error::last_os_error());
+        let (pipe_out, pipe_in) = pipe()?;
+        fcntl_setpipe_size(&pipe_in, PIPE_BYTES)?;
+        Ok((Self { socket, memory, file, buffer: Vec::new(), pipe_out, pipe_in }, listener.accept()?.0))
+    }
+
+    /// `fill` is told how much is sent, and says how much more it has put into the pipe.
+    fn by_pipe(&self, size: usize, fill: impl Fn(usize) -> rustix::io::Result<usize>) -> io::Result<()> {
+        let mut sent = 0;
+        while sent < size {
+            let end = sent + fill(sent)?;
+            while sent < end {
+                sent += splice(&self.pipe_out, None, &self.socket, None, end - sent, SpliceFlags::empty())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn write(sender: &mut Sender<'_>, at: usize, size: usize) -> io::Result<()> {
+    sender.socket.write_all(&sender.memory[at..at + size])
+}
+
+fn zero_copy(sender: &mut Sender<'_>, at: usize, size: usize) -> io::Result<()> {
+    let (socket, mut left) = (SockRef::from(&sender.socket), &sender.memory[at..at + size]);
+    while !left.is_empty() {
+        left = &left[socket.send_with_flags(left, libc::MSG_ZEROCOPY)?..];
+        // The kernel says there which memory it is done with.
+        while socket.recv_with_flags(&mut [], libc::MSG_ERRQUEUE).is_ok() {}
+    }
+    Ok(())
+}
+
+fn memory_by_pipe(sender: &mut Sender<'_>, at: usize, size: usize) -> io::Result<()> {
+    sender.by_pipe(size, |sent| {
+        let left = IoSliceRaw::from_slice(&sender.memory[at + sent..at + size]);
+        // SAFETY: at the end that is written to, the kernel only reads the memory, which never changes.
+        unsafe { vmsplice(&sender.pipe_in, &[left], SpliceFlags::empty()) }
+    })
+}
+
+fn read_and_write(sender: &mut Sender<'_>, at: usize, size: usize) -> io::Result<()> {
+    sender.buffer.resize(size, 0);
+    sender.file.read_exact_at(&mut sender.buffer, at as u64)?;
+    sender.socket.write_all(&sender.buffer)
+}
+
+fn file_by_pipe(sender: &mut Sender<'_>, at: usize, size: usize) -> io::Result<()> {
+    sender.by_pipe(size, |sent| {
+        let mut offset = (at + sent) as u64;
+        splice(sender.file, Some(&mut offset), &sender.pipe_in, None, size - sent, SpliceFlags::empty())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_ways_send_the_same_bytes() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        write_file(file.path(), 3 << 20).unwrap();
+        let memory = std::fs::read(file.path()).unwrap();
+        for (name, way) in WAYS {
+            let (mut sender, other) = Sender::connect(&memory, file.as_file()).unwrap();
+            let receiver = std::thread::spawn(move || io::BufReader::new(other).bytes().flatten().collect::<Vec<_>>());
+            way(&mut sender, 1 << 20, 2 << 20).unwrap();
+            drop(sender);
+            assert!(receiver.join().unwrap() == memory[1 << 20..], "{name}");
+        }
+    }
+}

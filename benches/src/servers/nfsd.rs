@@ -1,0 +1,52 @@
+//! Linux's own NFS server, where this machine's kernel has one that nobody uses.
+//!
+//! Invariants: the machine's exports are neither read nor changed; the server's threads end when the process that stands for it has, however that ends.
+
+use std::{fs, net::SocketAddr, path::Path, process::Command};
+
+use anyhow::{Result, ensure};
+
+use super::EXPORT;
+use crate::process::Guard;
+
+/// In a mount namespace of its own.
+const SCRIPT: &str = r#"
+tree=$1 root=$2 export=$3 address=$4 port=$5 threads=$6
+mountpoint -q /proc/fs/nfsd || mount -t nfsd nfsd /proc/fs/nfsd
+[ "$(cat /proc/fs/nfsd/threads)" = 0 ] || { echo "it serves others"; exit 1; }
+mount -t tmpfs tmpfs /var/lib/nfs
+mkdir -p /var/lib/nfs/v4recovery "$root"
+touch /var/lib/nfs/etab /var/lib/nfs/rmtab
+mount -t tmpfs tmpfs "$root"
+mkdir "$root$export"
+mount --bind "$tree" "$root$export"
+exportfs -i -o ro,no_subtree_check,insecure,fsid=0 "$address:$root"
+exportfs -i -o rw,sync,no_subtree_check,no_root_squash,insecure,fsid=1 "$address:$root$export"
+setsid sh -c "tail -s 0.1 --pid $$ -f /dev/null; rpc.nfsd 0; exportfs -f" &
+rpc.nfsd -N 3 -V 4.1 -V 4.2 -H "$address" -p "$port" "$threads"
+echo Y >/proc/fs/nfsd/v4_end_grace
+exec rpc.mountd -F -N 2 -N 3
+"#;
+/// What distributions start at least.
+const THREADS_MIN: usize = 8;
+
+/// Looks whether it can be measured.
+///
+/// # Errors
+/// Why not, and what to do about it.
+pub fn find() -> Result<()> {
+    let has_it = fs::read_to_string("/proc/filesystems")?.split_whitespace().any(|name| name == "nfsd");
+    ensure!(has_it, "this kernel has no nfsd, or its module is not loaded (modprobe nfsd)");
+    ensure!(Path::new("/usr/sbin/rpc.nfsd").is_file(), "rpc.nfsd is not here: apt-get install nfs-kernel-server");
+    let is_used = fs::read_to_string("/proc/fs/nfsd/threads").is_ok_and(|threads| threads.trim() != "0");
+    ensure!(!is_used, "it serves others on this machine");
+    Ok(())
+}
+
+pub fn start(tree: &Path, home: &Path, listen: SocketAddr) -> Result<Guard> {
+    let threads = std::thread::available_parallelism()?.get().max(THREADS_MIN);
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-ec", SCRIPT, "nfsd"]).arg(tree).arg(home.join("root")).arg(EXPORT);
+    command.args([listen.ip().to_string(), listen.port().to_string(), threads.to_string()]);
+    Guard::start(command, &home.join("log"))
+}
