@@ -69,7 +69,7 @@ impl Coherence {
         let mut lacking = Vec::new();
         let epoch = {
             let now = self.now();
-            let inner = self.inner.lock();
+            let inner = self.inner.read();
             // While somebody believes a file nobody writes it.
             for file in files.iter().filter(|file| !inner.holder.believes(**file, now)) {
                 match inner.rings.keepers_since_settled(*file) {
@@ -171,7 +171,7 @@ impl Coherence {
         let mut by_owner: BTreeMap<NodeId, Vec<FileKey>> = BTreeMap::new();
         let epoch = {
             let now = self.now();
-            let inner = self.inner.lock();
+            let inner = self.inner.read();
             if !inner.owner.is_settled() {
                 // Whoever knew may not be the owner any more.
                 return files.to_vec();

@@ -112,7 +112,8 @@ pub struct Coherence {
     pub(super) me: NodeId,
     pub(super) control: Arc<dyn Control>,
     began: Instant,
-    pub(super) inner: Mutex<Inner>,
+    /// Every call of a client reads it.
+    pub(super) inner: RwLock<Inner>,
     pub(super) changed: Notify,
     /// The epoch of the ring that this node goes by, for those who wait for another.
     pub(super) turns: watch::Sender<u64>,
@@ -152,7 +153,7 @@ impl Asking {
     /// What was answered is remembered, and believed from now on.
     pub fn granted(&self, owner: NodeId, incarnation: u64) {
         if let Some(ask) = self.ask.lock().take() {
-            self.coherence.inner.lock().holder.asked(ask, Some((owner, incarnation)));
+            self.coherence.inner.write().holder.asked(ask, Some((owner, incarnation)));
         }
     }
 }
@@ -160,7 +161,7 @@ impl Asking {
 impl Drop for Asking {
     fn drop(&mut self) {
         if let Some(ask) = self.ask.lock().take() {
-            self.coherence.inner.lock().holder.asked(ask, None);
+            self.coherence.inner.write().holder.asked(ask, None);
         }
     }
 }
@@ -182,7 +183,7 @@ impl Coherence {
             me,
             control,
             began: Instant::now(),
-            inner: Mutex::new(inner),
+            inner: RwLock::new(inner),
             changed: Notify::new(),
             turns: watch::Sender::new(0),
             subjects: RwLock::default(),
@@ -217,7 +218,7 @@ impl Coherence {
 
     /// There never was an earlier process of this node.
     pub fn is_first(&self) {
-        self.inner.lock().owner.is_first();
+        self.inner.write().owner.is_first();
     }
 
     pub fn me(&self) -> NodeId {
@@ -249,7 +250,7 @@ impl Coherence {
     /// cached under, 0 if the source told them.
     pub fn holds(&self, key: FileKey, grant: u64, asked: Instant) -> bool {
         let now = self.now();
-        let inner = self.inner.lock();
+        let inner = self.inner.read();
         match inner.route(self.me, key) {
             Route::Mine => {
                 inner.owner.may_tell(key, now) && inner.rings.mine_since(self.me, key).is_some_and(|at| asked >= at)
@@ -261,12 +262,12 @@ impl Coherence {
 
     /// The node that owns an object.
     pub fn route(&self, key: FileKey) -> Route {
-        self.inner.lock().route(self.me, key)
+        self.inner.read().route(self.me, key)
     }
 
     /// The node that fetches the data at `offset`.
     pub fn data_route(&self, key: FileKey, offset: u64) -> Route {
-        let inner = self.inner.lock();
+        let inner = self.inner.read();
         match inner.rings.latest() {
             None => Route::Nobody,
             Some(ring) => match ring.stripe_owner(key, Stripe::of(offset)) {
@@ -278,7 +279,7 @@ impl Coherence {
 
     /// The node that fetches the data at `offset`, and those that would if it were not there, in that order.
     pub fn data_holders(&self, key: FileKey, offset: u64) -> Vec<NodeId> {
-        let inner = self.inner.lock();
+        let inner = self.inner.read();
         let ring = inner.rings.latest();
         ring.map_or_else(Vec::new, |ring| ring.preference(key, Stripe::of(offset)).take(HOLDERS).collect())
     }
@@ -286,7 +287,7 @@ impl Coherence {
     /// Who fetched the data at `offset` before the ring turned, the latest first: other nodes that still answer. More
     /// than one where rings turned again before everything that had moved was asked for.
     pub fn former_data_owners(&self, key: FileKey, offset: u64) -> Vec<NodeId> {
-        let inner = self.inner.lock();
+        let inner = self.inner.read();
         let Some(view) = &inner.view else { return Vec::new() };
         let is_there = |node: &NodeId| {
             let state = view.nodes.get(node).map(|record| record.state);
@@ -348,7 +349,7 @@ impl Coherence {
     /// other members.
     pub fn is_in_order(&self, epoch: u64) -> bool {
         let now = self.now();
-        let inner = self.inner.lock();
+        let inner = self.inner.read();
         let others = inner.view.iter().flat_map(|view| view.ring.members.iter()).filter(|(node, _)| *node != self.me);
         let mut others = others.map(|(node, _)| *node);
         inner.owner.epoch() == epoch
@@ -359,28 +360,28 @@ impl Coherence {
 
     /// Since when this node knows of all changes of an object; `None`: it does not.
     pub fn owned_since(&self, key: FileKey) -> Option<Instant> {
-        self.inner.lock().rings.mine_since(self.me, key)
+        self.inner.read().rings.mine_since(self.me, key)
     }
 
     /// Whether a change of an object is under way: anybody's if this node owns it, else this node's.
     pub fn is_changing(&self, key: FileKey) -> bool {
-        let inner = self.inner.lock();
+        let inner = self.inner.read();
         inner.owner.under_way(key).is_some() || inner.holder.is_changing(key)
     }
 
     /// Whether what the source says of an object, or of a name in a directory, may be told: see [`Owner::may_show`].
     pub fn may_show(&self, key: FileKey, name: Option<&[u8]>) -> bool {
         let now = self.now();
-        self.inner.lock().owner.may_show(key, name, now)
+        self.inner.write().owner.may_show(key, name, now)
     }
 
     /// The epoch of the ring that this node goes by.
     pub fn epoch(&self) -> u64 {
-        self.inner.lock().owner.epoch()
+        self.inner.read().owner.epoch()
     }
 
     pub fn ring(&self) -> Option<Arc<Placement>> {
-        self.inner.lock().rings.latest().cloned()
+        self.inner.read().rings.latest().cloned()
     }
 
     /// How many files owners have taken back from this node so far: others changed them.
@@ -391,7 +392,7 @@ impl Coherence {
     /// Whether what `from` was told by the ring of `epoch` may be believed.
     pub fn grant(&self, from: NodeId, epoch: u64, key: FileKey, number: u64) -> Grant {
         let now = self.now();
-        let mut inner = self.inner.lock();
+        let mut inner = self.inner.write();
         let granted = inner.owner.grant(from, epoch, key, number, now);
         // Still under the lock: whoever is given the file to write afterwards finds who believes it.
         let is_written =
@@ -405,7 +406,7 @@ impl Coherence {
 
     /// A question about an object begins; `None` while a change of it by this node is under way.
     pub fn ask(self: &Arc<Self>, key: FileKey) -> Option<Asking> {
-        let ask = self.inner.lock().holder.ask(key)?;
+        let ask = self.inner.write().holder.ask(key)?;
         Some(Asking { coherence: self.clone(), number: ask.number, ask: Mutex::new(Some(ask)) })
     }
 
@@ -413,7 +414,7 @@ impl Coherence {
     /// not for long.
     pub async fn owns(&self, epoch: u64, keys: impl IntoIterator<Item = FileKey>) -> bool {
         self.wait_for_ring(epoch).await;
-        let inner = self.inner.lock();
+        let inner = self.inner.read();
         keys.into_iter().all(|key| inner.route(self.me, key) == Route::Mine)
     }
 
@@ -453,18 +454,18 @@ impl Coherence {
             Message::Heartbeat { incarnation, epoch } => {
                 let now = self.now();
                 let heartbeat = Heartbeat { from, incarnation, epoch };
-                Answer::Lease(self.inner.lock().owner.heartbeat(heartbeat, now))
+                Answer::Lease(self.inner.write().owner.heartbeat(heartbeat, now))
             }
             Message::Released { epoch } => {
                 let now = self.now();
-                let mut inner = self.inner.lock();
+                let mut inner = self.inner.write();
                 inner.owner.seen_by(from, epoch);
                 let mine = inner.owner.epoch();
                 Answer::Released((mine >= epoch && inner.owner.has_released(now)).then_some(mine))
             }
             Message::Recall { file } => {
                 self.recalls.fetch_add(1, Ordering::Relaxed);
-                self.inner.lock().holder.recall(file);
+                self.inner.write().holder.recall(file);
                 Answer::Done
             }
             Message::Of { export, epoch, question } => match *question {
@@ -520,7 +521,7 @@ impl Coherence {
                 tokio::spawn(self.clone().hears_of_writers());
             }
             let now = self.now();
-            let owners = self.inner.lock().holder.beat(now);
+            let owners = self.inner.write().holder.beat(now);
             if let Some(owners) = owners {
                 self.publish();
                 self.clone().heartbeats(owners);
@@ -544,14 +545,14 @@ impl Coherence {
             let anew = anew.map(|(node, _)| node).collect();
             tokio::spawn(self.clone().hears_of_writers());
             are_told = self.hand_over((before.as_deref(), &now), &anew, are_told).await;
-            self.inner.lock().owner.hands_over(-1);
+            self.inner.write().owner.hands_over(-1);
             self.tick();
         }
     }
 
     fn publish(&self) {
         metrics::gauge!("forebay_files_kept_by_clients").set(self.kept.lock().len() as f64);
-        let inner = self.inner.lock();
+        let inner = self.inner.read();
         metrics::gauge!("forebay_ring_epoch").set(inner.owner.epoch() as f64);
         metrics::gauge!("forebay_ring_settled").set(f64::from(u8::from(inner.owner.is_settled())));
         metrics::gauge!("forebay_node_lease").set(f64::from(u8::from(inner.owner.has_lease(self.now()))));
@@ -563,13 +564,13 @@ impl Coherence {
     fn lease(&self, lease: Option<NodeLease>) {
         let Some(lease) = lease else { return };
         let valid = u64::try_from(lease.valid.as_millis()).unwrap_or(0).saturating_sub(DRIFT_MS);
-        self.inner.lock().owner.leased(self.at(lease.sent), valid);
+        self.inner.write().owner.leased(self.at(lease.sent), valid);
     }
 
     /// The metadata store as it is now. Whether the ring is another.
     fn see(&self, view: Arc<View>) -> bool {
         let epoch = {
-            let inner = self.inner.lock();
+            let inner = self.inner.read();
             if inner.view.as_ref().is_some_and(|known| Arc::ptr_eq(known, &view)) {
                 return false;
             }
@@ -578,7 +579,7 @@ impl Coherence {
         // Nobody else turns rings, and whoever looks something up must not wait until a large one is made.
         let rings_since = Rings::turned(epoch, &view, Rings::make);
         let turned = !rings_since.is_empty();
-        let mut inner = self.inner.lock();
+        let mut inner = self.inner.write();
         let Inner { owner, holder, groups, rings, .. } = &mut *inner;
         for mutation in rings.follow(&view, rings_since, owner, holder) {
             groups.ready(mutation);
@@ -599,7 +600,7 @@ impl Coherence {
     pub(super) fn tick(&self) {
         let now = self.now();
         let over: Vec<RemoteHoldId> = {
-            let mut inner = self.inner.lock();
+            let mut inner = self.inner.write();
             for mutation in inner.owner.tick(now) {
                 inner.groups.ready(mutation);
             }
@@ -627,11 +628,11 @@ impl Coherence {
         for owner in owners {
             let this = self.clone();
             tokio::spawn(async move {
-                let heartbeat = this.inner.lock().holder.heartbeat(owner);
+                let heartbeat = this.inner.write().holder.heartbeat(owner);
                 let sent = this.now();
                 let message = Message::Heartbeat { incarnation: heartbeat.incarnation, epoch: heartbeat.epoch };
                 if let Ok(Answer::Lease(reply)) = this.call(owner, &message, SHORT).await {
-                    this.inner.lock().holder.heartbeat_answered(owner, sent, reply);
+                    this.inner.write().holder.heartbeat_answered(owner, sent, reply);
                 }
             });
         }
@@ -639,7 +640,7 @@ impl Coherence {
 
     fn ask_former_owners(self: Arc<Self>) {
         let (former, epoch): (Vec<NodeId>, u64) = {
-            let inner = self.inner.lock();
+            let inner = self.inner.read();
             (inner.owner.settling().collect(), inner.owner.epoch())
         };
         for node in former {
@@ -647,7 +648,7 @@ impl Coherence {
             tokio::spawn(async move {
                 let answer = this.call(node, &Message::Released { epoch }, SHORT).await;
                 if let Ok(Answer::Released(Some(released))) = answer {
-                    this.inner.lock().owner.released_by(node, released);
+                    this.inner.write().owner.released_by(node, released);
                     this.tick();
                 }
             });

@@ -55,18 +55,18 @@ impl Hold {
     /// anything until then.
     pub fn is_in_force(&self) -> bool {
         let now = self.coherence.now();
-        self.coherence.inner.lock().owner.change_is_held(self.number, now)
+        self.coherence.inner.write().owner.change_is_held(self.number, now)
     }
 
     /// Another change of the object begins under this hold. `false`: it must have its own.
     pub(super) fn serve_again(&self) -> bool {
         let now = self.coherence.now();
-        self.coherence.inner.lock().owner.change_goes_out_again(self.number, now)
+        self.coherence.inner.write().owner.change_goes_out_again(self.number, now)
     }
 
     /// The source has answered all changes that the hold was for; others may follow.
     pub(super) fn rests(&self) {
-        self.coherence.inner.lock().owner.change_is_made(self.number);
+        self.coherence.inner.write().owner.change_is_made(self.number);
     }
 
     /// Tells when the ring turns: owners may be others then.
@@ -87,14 +87,14 @@ impl Hold {
     /// The change is over; returns when its owner knows of it. `after`: the object's attributes then, if they are known.
     pub async fn release(mut self, after: Option<&FileAttributes>) {
         let coherence = self.coherence.clone();
-        coherence.inner.lock().owner.change_is_made(self.number);
+        coherence.inner.write().owner.change_is_made(self.number);
         let mut good = coherence.release_once(&mut self, after).await;
         // Somebody else owned the object meanwhile, or may have: whoever owns it now is to see that it changed.
         while !good && !coherence.stop.is_cancelled() {
-            let number = coherence.inner.lock().holder.change_begins(self.key);
+            let number = coherence.inner.write().holder.change_begins(self.key);
             let until = Instant::now() + HOLD_WAIT;
             let held = coherence.try_hold(&mut self, &[], number, false, until).await;
-            coherence.inner.lock().holder.change_ends(self.key);
+            coherence.inner.write().holder.change_ends(self.key);
             good = held && coherence.release_once(&mut self, None).await;
             if !good {
                 coherence.wait_a_little().await;
@@ -122,7 +122,7 @@ impl Coherence {
         names: Vec<Bytes>,
         is_own: bool,
     ) -> Result<Hold, SourceError> {
-        let number = self.inner.lock().holder.change_begins(key);
+        let number = self.inner.write().holder.change_begins(key);
         let mut hold = Hold {
             coherence: self.clone(),
             export: export.to_owned(),
@@ -143,7 +143,7 @@ impl Coherence {
                     _ => self.me,
                 };
                 let now = self.now();
-                let mut inner = self.inner.lock();
+                let mut inner = self.inner.write();
                 inner.owner.change_goes_out(number, (key, names), owner, now);
                 inner.owner.change_is_held_since(number, asked);
                 drop(inner);
@@ -170,7 +170,7 @@ impl Coherence {
                 true
             }
             Route::At(node) => {
-                let id = self.inner.lock().holder.next_number();
+                let id = self.inner.write().holder.next_number();
                 let question = Question::Hold { object: hold.object, number, hold: id, names: names.to_vec() };
                 let Some(Answer::Held { names }) = self.ask_about(hold, (node, id), question).await else {
                     return false;
@@ -194,7 +194,7 @@ impl Coherence {
             let changed = self.changed.notified();
             let now = self.now();
             let entered = {
-                let mut inner = self.inner.lock();
+                let mut inner = self.inner.write();
                 let Inner { owner, groups, .. } = &mut *inner;
                 groups.enter(owner, &request, now)
             };
@@ -218,7 +218,7 @@ impl Coherence {
             let changed = self.changed.notified();
             let now = self.now();
             let may = {
-                let inner = self.inner.lock();
+                let inner = self.inner.write();
                 inner.groups.may_proceed(&inner.owner, key, now)
             };
             match may {
@@ -236,10 +236,10 @@ impl Coherence {
     /// Takes a file back from those who believe it, until they have forgotten it or their pair lease is over.
     async fn recall(&self, key: FileKey, mutation: MutationId, nodes: Vec<NodeId>) {
         let all = nodes.into_iter().map(|node| async move {
-            while self.inner.lock().owner.waits_for(mutation, node) {
+            while self.inner.write().owner.waits_for(mutation, node) {
                 let answer = self.call(node, &Message::Recall { file: key }, SHORT).await;
                 if answer == Ok(Answer::Done) {
-                    let mut inner = self.inner.lock();
+                    let mut inner = self.inner.write();
                     if inner.owner.acknowledged(mutation, node) {
                         inner.groups.ready(mutation);
                     }
@@ -257,7 +257,7 @@ impl Coherence {
     fn leave(&self, key: FileKey, id: HoldId) -> bool {
         let now = self.now();
         let good = {
-            let mut inner = self.inner.lock();
+            let mut inner = self.inner.write();
             let Inner { owner, groups, .. } = &mut *inner;
             groups.leave(owner, key, id, now)
         };
@@ -276,11 +276,11 @@ impl Coherence {
         names: Vec<Bytes>,
     ) -> Answer {
         let Some(subject) = self.subject(export) else { return Answer::Failed(SourceError::Unavailable) };
-        if self.inner.lock().held.len() >= HOLDS_MAX {
+        if self.inner.write().held.len() >= HOLDS_MAX {
             return Answer::Refused(Refusal::Busy);
         }
         let key = subject.key(&object);
-        self.inner.lock().owner.forgot(by.node, key, number);
+        self.inner.write().owner.forgot(by.node, key, number);
         let request = HoldRequest { by: by.node, epoch, key, number, names: names.clone() };
         let id = match self.enter(request, Instant::now() + HOLD_WAIT / 2).await {
             Ok(id) => id,
@@ -289,14 +289,14 @@ impl Coherence {
         let names = subject.names(&object, &names);
         let began = subject.change_begins(&object);
         let held = RemoteHold { id, key, export: export.to_owned(), object, began, since: Instant::now() };
-        self.inner.lock().held.insert(by, held);
+        self.inner.write().held.insert(by, held);
         Answer::Held { names }
     }
 
     /// Another node's change of one of our objects is over. Whether this node has owned the object all along; `None`:
     /// there is no such change.
     pub(super) fn release_for(&self, by: RemoteHoldId, after: Option<&FileAttributes>) -> Option<bool> {
-        let held = self.inner.lock().held.remove(&by)?;
+        let held = self.inner.write().held.remove(&by)?;
         // Before anybody may be told anything again.
         if let Some(subject) = self.subject(&held.export) {
             subject.change_ends(&held.object, held.began, after);
@@ -401,7 +401,7 @@ impl Drop for Hold {
             if let Some(HeldAt::Here(id)) = self.place {
                 self.coherence.leave(self.key, id);
             }
-            let mut inner = self.coherence.inner.lock();
+            let mut inner = self.coherence.inner.write();
             inner.owner.change_is_known(self.number);
             inner.holder.change_ends(self.key);
             return;

@@ -252,7 +252,7 @@ impl Coherence {
         }
         let now = self.now();
         // Without a majority no node can take the client in: it is not his fault.
-        let is_given_up = self.inner.lock().owner.has_lease(now) && self.kept.lock().is_given_up(file, client, now);
+        let is_given_up = self.inner.write().owner.has_lease(now) && self.kept.lock().is_given_up(file, client, now);
         if is_given_up {
             self.returned(Returned { file, client, number, is_revoked: true });
         }
@@ -263,7 +263,7 @@ impl Coherence {
     /// milliseconds.
     fn let_keep(&self, epoch: u64, kept: Kept, forgot: u64) -> Option<u64> {
         let now = self.now();
-        let mut inner = self.inner.lock();
+        let mut inner = self.inner.write();
         inner.owner.forgot(kept.home, kept.file, forgot);
         let is_mine = inner.rings.owner_of(kept.file) == Some(self.me);
         // Nobody goes on believing what was there before the client writes.
@@ -278,7 +278,7 @@ impl Coherence {
     }
 
     pub(super) fn others(&self) -> Vec<NodeId> {
-        let inner = self.inner.lock();
+        let inner = self.inner.write();
         let nodes = inner.view.iter().flat_map(|view| view.nodes.iter());
         let there = nodes.filter(|(_, node)| matches!(node.state, NodeState::Serving | NodeState::Draining));
         there.map(|(node, _)| *node).filter(|node| *node != self.me).collect()
@@ -377,7 +377,7 @@ impl Coherence {
         let (others, is_new) = (self.others(), before.is_none());
         if is_new && !others.is_empty() {
             self.catch_up(now.epoch().0, &others).await;
-        } else if is_new && self.inner.lock().owner.has_no_past() {
+        } else if is_new && self.inner.write().owner.has_no_past() {
             self.kept.lock().lacks_none();
         } else if is_new || self.have_vanished_at_once(before, now) {
             // Whoever was here before may have left clients behind.
@@ -398,7 +398,7 @@ impl Coherence {
 
     /// Whether so many nodes have gone without a word at about the same time that nobody may know what some client keeps.
     fn have_vanished_at_once(&self, before: Option<&Placement>, now: &Placement) -> bool {
-        let inner = self.inner.lock();
+        let inner = self.inner.write();
         let has_vanished = |node: &&NodeId| {
             let record = inner.view.as_ref().and_then(|view| view.nodes.get(node));
             !now.contains(**node) && record.is_none_or(|record| record.state != NodeState::Draining)
@@ -477,7 +477,7 @@ impl Coherence {
             Message::Know { epoch, kept } => {
                 // Under the lock, so that it is handed on with all that is known here when the ring turns again. If it has
                 // already, others are to know.
-                let inner = self.inner.lock();
+                let inner = self.inner.write();
                 let mut files = self.kept.lock();
                 Answer::done(inner.owner.epoch() <= epoch && kept.into_iter().all(|kept| files.put(kept)))
             }
@@ -530,14 +530,14 @@ impl Keepers for Coherence {
             return None;
         }
         let (epoch, keepers) = {
-            let inner = self.inner.lock();
+            let inner = self.inner.write();
             (inner.owner.epoch(), keepers(inner.rings.latest()?, file).collect::<Vec<_>>())
         };
         // By this ring: whoever comes with the next asks the others.
         if is_to_write && !self.tells_of_writers().await {
             return None;
         }
-        let forgot = if is_to_write { self.inner.lock().holder.forgets(file) } else { 0 };
+        let forgot = if is_to_write { self.inner.write().holder.forgets(file) } else { 0 };
         let kept = {
             let mut files = self.kept.lock();
             let number = files.next_number();

@@ -19,7 +19,7 @@ impl Coherence {
     /// believed. `None`: owners may be others by now, or this node has no leave to believe one of them.
     pub fn moment(&self) -> Option<Moment> {
         let now = self.now();
-        let inner = self.inner.lock();
+        let inner = self.inner.read();
         let (recalls, incarnations) = inner.holder.since(now)?;
         inner.owner.has_lease(now).then(|| Moment { epoch: inner.owner.epoch(), recalls, incarnations })
     }

@@ -5,7 +5,7 @@
 
 use std::{
     fmt::Write as _,
-    sync::atomic::{AtomicI64, AtomicU64, Ordering},
+    sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering},
     time::{Duration, Instant},
 };
 
@@ -40,8 +40,22 @@ impl Stopwatch {
     }
 }
 
+/// Threads count in different places, so that processors do not take a cache line from each other with every operation.
+const SHARES: usize = 16;
+
+thread_local! {
+    static SHARE: usize = {
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        THREADS.fetch_add(1, Ordering::Relaxed) % SHARES
+    };
+}
+
 #[derive(Debug, Default)]
-pub struct Times {
+pub struct Times(Box<[Share; SHARES]>);
+
+#[derive(Debug, Default)]
+#[repr(align(64))]
+struct Share {
     buckets: [AtomicU64; BOUNDS_US.len() + 1],
     sum_ns: AtomicU64,
 }
@@ -50,25 +64,33 @@ impl Times {
     pub fn record(&self, time: Duration) {
         let ns = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let place = BOUNDS_US.iter().position(|bound| ns <= bound * 1000).unwrap_or(BOUNDS_US.len());
-        self.buckets[place].fetch_add(1, Ordering::Relaxed);
-        self.sum_ns.fetch_add(ns, Ordering::Relaxed);
+        let share = &self.0[SHARE.with(|share| *share)];
+        share.buckets[place].fetch_add(1, Ordering::Relaxed);
+        share.sum_ns.fetch_add(ns, Ordering::Relaxed);
+    }
+
+    fn sum(&self, of: impl Fn(&Share) -> &AtomicU64) -> u64 {
+        self.0.iter().fold(0, |sum, share| sum.wrapping_add(of(share).load(Ordering::Relaxed)))
+    }
+
+    fn buckets(&self) -> impl Iterator<Item = u64> {
+        (0..=BOUNDS_US.len()).map(|place| self.sum(|share| &share.buckets[place]))
     }
 
     /// How many were added, and their sum.
     pub fn total(&self) -> (u64, Duration) {
-        let count = self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).sum();
-        (count, Duration::from_nanos(self.sum_ns.load(Ordering::Relaxed)))
+        (self.buckets().sum(), Duration::from_nanos(self.sum(|share| &share.sum_ns)))
     }
 
     /// Appends the histogram `name` with `label` (`key="value"`, several with commas) in Prometheus' text format.
     pub fn render(&self, out: &mut String, name: &str, label: &str) {
         let mut total = 0;
-        for (place, bucket) in self.buckets.iter().enumerate() {
-            total += bucket.load(Ordering::Relaxed);
+        for (place, bucket) in self.buckets().enumerate() {
+            total += bucket;
             let bound = BOUNDS_US.get(place).map_or("+Inf".to_owned(), |us| (*us as f64 / 1e6).to_string());
             let _ = writeln!(out, "{name}_bucket{{{label},le=\"{bound}\"}} {total}");
         }
-        let sum = self.sum_ns.load(Ordering::Relaxed) as f64 / 1e9;
+        let sum = self.sum(|share| &share.sum_ns) as f64 / 1e9;
         let _ = writeln!(out, "{name}_sum{{{label}}} {sum}\n{name}_count{{{label}}} {total}");
     }
 }
