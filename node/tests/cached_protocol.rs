@@ -30,6 +30,8 @@ mod grace;
 mod groups;
 #[path = "protocol/handles.rs"]
 mod handles;
+#[path = "protocol/large_reads.rs"]
+mod large_reads;
 #[path = "protocol/leases.rs"]
 mod leases;
 #[path = "protocol/listing.rs"]

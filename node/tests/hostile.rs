@@ -53,7 +53,8 @@ async fn hostile_peers_neither_crash_nor_fill_the_server() {
     announced_records_take_no_memory(&running).await;
 
     settle(descriptors.sockets).await;
-    let files = self::descriptors().files;
+    let Descriptors { files, pipes, .. } = self::descriptors();
+    assert!(pipes <= descriptors.pipes + 2 * 32, "{pipes} ends of pipes, {} before", descriptors.pipes);
     let (opens, _) = running.server.files.counts();
     assert!(files <= descriptors.files + OPEN_FILES_MAX + opens, "{files} files, {} before", descriptors.files);
     let grown = resident().saturating_sub(memory);
@@ -324,12 +325,14 @@ async fn settle(before: usize) {
 struct Descriptors {
     sockets: usize,
     files: usize,
+    pipes: usize,
 }
 
 fn descriptors() -> Descriptors {
     let all = std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|entry| entry.ok()?.path().read_link().ok());
     let (sockets, files): (Vec<_>, Vec<_>) = all.partition(|target| target.to_string_lossy().starts_with("socket:"));
-    Descriptors { sockets: sockets.len(), files: files.len() }
+    let pipes = files.iter().filter(|target| target.to_string_lossy().starts_with("pipe:")).count();
+    Descriptors { sockets: sockets.len(), files: files.len() - pipes, pipes }
 }
 
 /// Bytes of memory that the process has.

@@ -112,7 +112,9 @@ impl CachedSource {
         self.count_ram(file, key.index, end - offset);
         let start = index * CHUNK;
         let range = (offset - start) as usize..(end - start) as usize;
-        Some((chunk.slice(range), end == size))
+        let part = chunk.slice(range);
+        self.cache.note_sent(&key, &part);
+        Some((part, end == size))
     }
 
     /// Bytes were served out of RAM; the first time it may be that they had just come for this very reader.

@@ -648,10 +648,10 @@ fn is_newer(a: &FileAttributes, b: &FileAttributes) -> bool {
 
 /// A digest of a user: two users with one digest would share rights, so it is a good one.
 pub fn digest(user: &Credentials) -> u64 {
-    let mut hasher = xxhash_rust::xxh3::Xxh3Default::new();
+    // At once: a hasher that takes pieces costs more to set up than the ids do.
     let ids = [user.uid, user.gid].into_iter().chain(user.groups.iter().copied());
-    ids.for_each(|id| hasher.update(&id.to_be_bytes()));
-    hasher.digest()
+    let ids: smallvec::SmallVec<[[u8; 4]; 20]> = ids.map(u32::to_be_bytes).collect();
+    xxhash_rust::xxh3::xxh3_64(ids.as_flattened())
 }
 
 #[cfg(test)]

@@ -257,7 +257,7 @@ async fn read_replies(mut reader: impl AsyncRead + Unpin, waiting: Waiting, call
             }
             Ok(Some(record)) => deliver(&waiting, record),
             Ok(None) => {
-                input.reserve(records.missing(&input).max(16 << 10));
+                records.make_room(&mut input, 16 << 10);
                 if !matches!(reader.read_buf(&mut input).await, Ok(1..)) {
                     break;
                 }

@@ -157,6 +157,11 @@ impl Cache {
         Some(bytes)
     }
 
+    /// This part of a chunk in RAM goes to a socket: one that often does is kept where that takes no copy.
+    pub fn note_sent(&self, key: &ChunkKey, part: &[u8]) {
+        self.ram.note_sent(key, part);
+    }
+
     /// The chunk, from RAM or else from the device, and then it is in RAM.
     pub async fn get(self: &Arc<Self>, key: &ChunkKey) -> Option<(Bytes, Tier)> {
         let found = match self.ram.find(key) {

@@ -3,9 +3,16 @@
 //! Owns: the bytes kept in RAM, and which chunks of a file are among them. Never does: I/O, waiting.
 //! Invariant: [`weight_of`] the entries' lengths, summed, is at most the capacity, always.
 
-use std::collections::HashMap;
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
 
 use bytes::Bytes;
+use forebay_pages::{WORTH, freeze, is_frozen};
 use parking_lot::Mutex;
 use quick_cache::{DefaultHashBuilder, Lifecycle, OptionsBuilder, Weighter, sync::Cache};
 
@@ -30,11 +37,15 @@ const NEW_MIN: u64 = 32 << 20;
 const NEW_SHARE: (f64, f64) = (0.03, 0.25);
 /// Locks over which files are spread.
 const FILE_SHARDS: usize = 64;
+/// To freeze a chunk costs about what sending it so many times without a copy saves.
+const SENT_BEFORE_FROZEN: usize = 4;
 
 #[derive(Clone, Debug)]
 struct Entry {
     bytes: Bytes,
     expires: u64,
+    /// Bytes that were sent of it in large pieces; `None` if it is small, or frozen.
+    sent: Option<Arc<AtomicUsize>>,
 }
 
 #[derive(Clone, Debug)]
@@ -122,6 +133,22 @@ impl Ram {
         Some(entry.bytes)
     }
 
+    /// This part of a chunk goes to a socket. A chunk that does so again and again is moved to where that takes no copy.
+    pub fn note_sent(&self, key: &ChunkKey, part: &[u8]) {
+        if part.len() < WORTH || is_frozen(part) {
+            return;
+        }
+        let Some(Entry { bytes, expires, sent: Some(sent) }) = self.cache.peek(key) else { return };
+        let (before, enough) = (sent.fetch_add(part.len(), Ordering::Relaxed), SENT_BEFORE_FROZEN * bytes.len());
+        let is_due = before < enough && enough <= before + part.len();
+        let Some(bytes) = is_due.then(|| freeze(&bytes)).flatten() else { return };
+        let _no_insertions = self.files(key.file).lock();
+        if self.cache.peek(key).and_then(|entry| entry.sent).is_some_and(|now| Arc::ptr_eq(&now, &sent)) {
+            // Of the same weight, it pushes nothing out. It fails if it was pushed out itself just now.
+            let _ = self.cache.replace(*key, Entry { bytes, expires, sent: None }, true);
+        }
+    }
+
     /// Whether it is here, without counting as a use.
     pub fn contains(&self, key: &ChunkKey) -> bool {
         self.cache.peek(key).is_some_and(|entry| entry.expires == 0 || entry.expires > (self.clock)())
@@ -129,7 +156,8 @@ impl Ram {
 
     /// Keeps a chunk, in place of one of that name. `expires` is in seconds since 1970.
     pub fn insert(&self, key: ChunkKey, bytes: Bytes, expires: Option<u64>) -> PushedOut {
-        let entry = Entry { bytes, expires: expires.map_or(0, |at| at.max(1)) };
+        let sent = (bytes.len() >= WORTH && !is_frozen(&bytes)).then(Arc::default);
+        let entry = Entry { bytes, expires: expires.map_or(0, |at| at.max(1)), sent };
         let mut files = self.files(key.file).lock();
         let pushed_out = PushedOut(self.cache.insert_with_lifecycle(key, entry));
         if self.cache.contains_key(&key) {
@@ -234,6 +262,21 @@ mod tests {
         let key = ChunkKey { file, version: 1, index };
         let pushed_out = ram.insert(key, Bytes::from_static(&CHUNK), None);
         ram.settle(pushed_out);
+    }
+
+    #[test]
+    fn a_chunk_is_frozen_once_it_has_been_sent_often_in_large_pieces() {
+        let (ram, key) = (Ram::new(64 << 20, || 1), ChunkKey { file: 1, version: 1, index: 0 });
+        let content: Bytes = (0..2 * WORTH).map(|at| (at % 251) as u8).collect();
+        ram.settle(ram.insert(key, content.clone(), Some(9)));
+        let weight = ram.weight();
+        (0..1000).for_each(|_| ram.note_sent(&key, &content[..4096]));
+        for _ in 0..2 * SENT_BEFORE_FROZEN {
+            assert!(!is_frozen(&ram.find(&key).unwrap()));
+            ram.note_sent(&key, &content[WORTH..]);
+        }
+        assert!(ram.find(&key).is_some_and(|found| is_frozen(&found) && found == content));
+        assert_eq!((ram.weight(), ram.all()[0].expires, ram.remove_file(1).len()), (weight, Some(9), 1));
     }
 
     /// However full the cache is of what is read all the time.

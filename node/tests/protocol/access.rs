@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::{PermissionsExt, chown};
 
-use forebay_proto::nfs4::{Op, Stateid, Status, access as bits, ops::create::CreateType};
+use forebay_proto::nfs4::{Attr, Attributes, Op, Stateid, Status, access as bits, ops::create::CreateType};
 
 use crate::common::{Lab, credential, done, ops::*, run, status};
 
@@ -13,6 +13,29 @@ fn file(lab: &Lab, name: &str, mode: u32) {
     std::fs::write(lab.path(name), "content").unwrap();
     chown(lab.path(name), Some(OWNER), Some(OWNER)).unwrap();
     std::fs::set_permissions(lab.path(name), PermissionsExt::from_mode(mode)).unwrap();
+}
+
+#[tokio::test]
+async fn a_look_at_a_file_is_not_told_after_a_change_nor_of_another_file() {
+    let lab = Lab::default();
+    file(&lab, "tool", 0o755);
+    file(&lab, "text", 0o644);
+    let running = lab.start().await;
+    let session = running.client("root").await;
+    let rows = [
+        (vec![getfh()], 0o755),
+        (at("data/text"), 0o644),
+        (vec![Op::RestoreFh(()), lookup("text")], 0o644),
+        (vec![Op::RestoreFh(()), open("o", "text", READ, 0)], 0o644),
+        (vec![setattr(Stateid::ANONYMOUS, &mode(0o600))], 0o600),
+    ];
+    for (between, expected) in rows {
+        let before = vec![Op::SaveFh(()), open("o", "tool", READ, 0), access(bits::EXECUTE)];
+        let after = vec![access(bits::EXECUTE), getattr(&[Attr::Mode])];
+        let replies = done(&session, at_then("data", [before, between, after].concat())).await;
+        assert_eq!(Attributes::from_fattr(&value!(replies, GetAttr)).unwrap().mode, Some(expected));
+        assert_eq!(value!(replies, Access).access != 0, expected == 0o755);
+    }
 }
 
 #[tokio::test]

@@ -1,13 +1,14 @@
 //! What a client may do with a file without asking, until somebody else wants it (§10.4, §18.6, §20.1, §20.2).
 
 use std::{
+    io::Write as _,
     os::unix::fs::MetadataExt as _,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use forebay_node::{
-    client::{BackChannel, Session, SessionOptions},
+    client::{BackChannel, Connection, Session, SessionOptions},
     files::{Delegations, ExportOptions},
     source::cached::{CachedOptions, Consistency, Policy},
 };
@@ -79,6 +80,38 @@ async fn a_client_that_reads_a_file_may_go_on_without_asking() {
     done(&holder.session, at_then("data/file", [give_back(stateid)])).await;
     assert_eq!(status(&holder.session, at_then("data/file", [give_back(stateid)])).await, Status::BadStateid);
     assert_eq!(running.server.files.delegations(), (0, 0));
+}
+
+#[tokio::test]
+async fn a_client_that_never_pauses_is_asked_for_its_file() {
+    let lab = lab(Delegations::Read);
+    std::fs::write(lab.path("file"), "").unwrap();
+    let running = lab.start().await;
+    let mut socket = std::net::TcpStream::connect(running.address).unwrap();
+    socket.set_nonblocking(true).unwrap();
+    let stream = tokio::net::TcpStream::from_std(socket.try_clone().unwrap()).unwrap();
+    let options = SessionOptions { is_called: true, ..running.options("a", 0) };
+    let session = Session::over(Connection::over(stream, credential(0)).unwrap(), &options).await.unwrap();
+    let mut holder = Holder::of(session, Manner::Silent, None);
+    holder.may_read("file").await;
+    let other = running.client("b").await;
+    // On the server's own thread: whenever that looks, a whole call is there.
+    let calling = async {
+        let null = [0x8000_0028, u32::MAX, 0, 2, 100_003, 4, 0, 0, 0, 0, 0].map(u32::to_be_bytes);
+        loop {
+            socket.write_all(null.as_flattened()).unwrap();
+            tokio::task::yield_now().await;
+        }
+    };
+    let removing = async {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        status(&other, at_then("data", [remove("file")])).await
+    };
+    tokio::select! {
+        () = calling => {}
+        removed = removing => panic!("it was not asked, and the other was told {removed:?}"),
+        asked = holder.asked.recv() => assert!(matches!(asked, Some(CallbackOp::Recall(_))), "{asked:?}"),
+    }
 }
 
 #[tokio::test]

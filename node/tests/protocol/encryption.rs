@@ -21,6 +21,7 @@ use tokio::{
     net::TcpStream,
 };
 
+use super::large_reads::{quiet_file, reads_all_ranges};
 use crate::common::{
     Lab, Running,
     authority::{Authority, pem},
@@ -72,6 +73,14 @@ async fn clients_encrypt_or_not_where_it_is_offered() {
     for read in reading.collect::<Vec<_>>() {
         assert_eq!(read.await.unwrap(), 900_000);
     }
+}
+
+#[tokio::test]
+async fn what_others_get_without_a_copy_is_encrypted_too() {
+    let (lab, authority) = (Lab::default(), Authority::new());
+    let (content, running) = (quiet_file(&lab).await, lab.start().await);
+    encryption::begin(&running.server, &authority.files("localhost", false)).unwrap();
+    reads_all_ranges(&encrypted(&running, "a", authority.client(None)).await.unwrap(), &content).await;
 }
 
 #[tokio::test]

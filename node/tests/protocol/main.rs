@@ -19,6 +19,7 @@ mod exports;
 mod grace;
 mod groups;
 mod handles;
+mod large_reads;
 mod leases;
 mod listing;
 mod locks;

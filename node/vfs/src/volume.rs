@@ -12,6 +12,7 @@ use std::{any::Any, fmt, ops::ControlFlow, sync::Arc, time::Instant};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use forebay_pages::Piped;
 use forebay_proto::cluster::{FileKey, NodeId};
 
 use crate::{
@@ -171,6 +172,11 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     /// What the user may do with an object.
     fn access_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessMask>>;
 
+    /// The same, with the object's attributes if that spares a second look.
+    fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<Looked>> {
+        Some(self.access_now(user, object)?.map(|may| Looked { may, attributes: None }))
+    }
+
     /// As [`Volume::attributes_since`]: what the user may do with an object.
     fn access_since(&self, _user: &Credentials, _object: &dyn Object, _began: Instant) -> Option<Result<AccessMask>> {
         None
@@ -214,6 +220,17 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
 
     /// Data, and whether the file ends with it.
     fn read_now(&self, file: &dyn Object, offset: u64, count: usize) -> Option<Result<(Bytes, bool)>>;
+
+    /// Data as the kernel's own pages, and whether the file ends with it. `None`: [`Volume::read`] answers; with `no_zeros` also where there may be nothing else.
+    async fn read_pages(
+        &self,
+        _file: &Arc<dyn Object>,
+        _offset: u64,
+        _count: usize,
+        _no_zeros: bool,
+    ) -> Option<(Piped, bool)> {
+        None
+    }
 
     /// Data, and whether the file ends with it.
     async fn read(
@@ -383,4 +400,12 @@ pub fn own<T: Object>(object: &dyn Object) -> Result<&T> {
 pub fn own_shared<T: Object>(object: &Arc<dyn Object>) -> Result<Arc<T>> {
     let object: Arc<dyn Any + Send + Sync> = object.clone();
     object.downcast().map_err(|_| SourceError::BadHandle)
+}
+
+/// What one look at an object has shown.
+#[derive(Clone, Debug)]
+pub struct Looked {
+    /// What the user may do with it.
+    pub may: AccessMask,
+    pub attributes: Option<FileAttributes>,
 }

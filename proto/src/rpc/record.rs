@@ -81,6 +81,14 @@ impl RecordReader {
         }
     }
 
+    /// Makes room in `input` for the rest of the fragment at its front, and as a rule for `ahead` bytes more. A long fragment is not moved for those.
+    pub fn make_room(&self, input: &mut BytesMut, ahead: usize) {
+        let missing = self.missing(input);
+        if input.len() < ahead || input.capacity() - input.len() < missing.max(1) {
+            input.reserve(if missing > ahead { missing + ahead } else { ahead });
+        }
+    }
+
     fn fragment(&self, input: &BytesMut) -> Result<Option<(usize, bool)>, RecordError> {
         let Some(marker) = input.first_chunk::<4>() else { return Ok(None) };
         let marker = u32::from_be_bytes(*marker);
@@ -120,6 +128,22 @@ mod tests {
                 }
             }
             assert_eq!(records, [&b"one"[..], b"two", b"", b"three"], "step {step}");
+        }
+    }
+
+    #[test]
+    fn a_long_record_stays_where_its_beginning_was_put() {
+        let whole = stream(&[(&[7; 10_000], true)]);
+        for step in [4, 9, 99, 100] {
+            let (mut reader, mut input) = (RecordReader::new(10_000), BytesMut::from(&whole[..step]));
+            reader.make_room(&mut input, 100);
+            let room = (input.as_ptr(), input.capacity());
+            for piece in whole[step..].chunks(step) {
+                reader.make_room(&mut input, 100);
+                input.extend_from_slice(piece);
+                assert_eq!((input.as_ptr(), input.capacity()), room, "step {step}");
+            }
+            assert_eq!(reader.next_record(&mut input).unwrap().unwrap(), whole[4..]);
         }
     }
 

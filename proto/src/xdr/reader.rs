@@ -56,6 +56,12 @@ impl Reader {
         self.bytes.slice(self.position..)
     }
 
+    /// The same as a borrowed slice: no reference count is touched.
+    #[inline]
+    pub fn rest_slice(&self) -> &[u8] {
+        &self.bytes[self.position..]
+    }
+
     /// Fails if anything is left.
     pub fn finish(&self) -> Result<(), XdrError> {
         match self.remaining() {
@@ -74,16 +80,19 @@ impl Reader {
     }
 
     /// A 32-bit unsigned integer.
+    #[inline]
     pub fn u32(&mut self) -> Result<u32, XdrError> {
         self.array().map(u32::from_be_bytes)
     }
 
     /// A 64-bit unsigned integer.
+    #[inline]
     pub fn u64(&mut self) -> Result<u64, XdrError> {
         self.array().map(u64::from_be_bytes)
     }
 
     /// A length that is at most `max`.
+    #[inline]
     pub fn length(&mut self, max: usize) -> Result<usize, XdrError> {
         let length = self.u32()?;
         match usize::try_from(length) {

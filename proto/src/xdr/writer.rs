@@ -1,6 +1,6 @@
 //! Writes XDR; large payloads are set between the written bytes, not copied into them.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 
 /// Payloads up to this size are copied: an `iovec` of their own would cost more.
 const COPY_MAX: usize = 1024;
@@ -120,18 +120,21 @@ impl Writer {
     }
 
     /// A 32-bit unsigned integer.
+    #[inline]
     pub fn u32(&mut self, value: u32) {
-        self.buffer.put_u32(value);
+        self.raw(&value.to_be_bytes());
     }
 
     /// A 64-bit unsigned integer.
+    #[inline]
     pub fn u64(&mut self, value: u64) {
-        self.buffer.put_u64(value);
+        self.raw(&value.to_be_bytes());
     }
 
     /// Bytes as they are; the caller keeps the alignment.
+    #[inline]
     pub fn raw(&mut self, bytes: &[u8]) {
-        self.buffer.put_slice(bytes);
+        self.buffer.extend_from_slice(bytes);
     }
 
     /// Variable-length opaque data: length, bytes, padding. Copies.
@@ -152,12 +155,30 @@ impl Writer {
         self.pad(bytes.len());
     }
 
+    /// Gives the empty opaque that was written last its data, which is never copied.
+    pub fn fill(&mut self, pieces: Vec<Bytes>) {
+        let length = pieces.iter().map(Bytes::len).sum();
+        self.announce(length);
+        self.payloads.extend(pieces.into_iter().map(|piece| (self.buffer.len(), piece)));
+        self.payload_bytes += length;
+        self.pad(length);
+    }
+
+    /// Gives the empty opaque that was written last its length; whoever sends this adds data and padding.
+    pub fn announce(&mut self, length: usize) {
+        if let Some(last) = self.buffer.last_chunk_mut() {
+            *last = wire_length(length).to_be_bytes();
+        }
+    }
+
     fn pad(&mut self, length: usize) {
-        const ZEROS: [u8; 4] = [0; 4];
-        self.buffer.put_slice(&ZEROS[..length.wrapping_neg() & 3]);
+        for _ in 0..length.wrapping_neg() & 3 {
+            self.raw(&[0]);
+        }
     }
 
     /// Remembers this place.
+    #[inline]
     pub fn mark(&self) -> Mark {
         Mark { buffer: self.buffer.len(), payloads: self.payloads.len(), payload_bytes: self.payload_bytes }
     }
@@ -170,6 +191,7 @@ impl Writer {
     }
 
     /// Overwrites the 32-bit integer written right after `mark`.
+    #[inline]
     pub fn patch_u32(&mut self, mark: Mark, value: u32) {
         if let Some(place) = self.buffer.get_mut(mark.buffer..mark.buffer + 4) {
             place.copy_from_slice(&value.to_be_bytes());

@@ -39,10 +39,8 @@ pub fn is_all(mask: &Bitmap) -> bool {
 /// As [`super::attributes::of_file`], of one object.
 pub fn of_file(namespace: &Namespace, file: &FileNode, told: &FileAttributes, mask: &Bitmap) -> Result<Fattr, Status> {
     let mut room = [0_u8; VALUES_BYTES];
-    let mut to = &mut room[..];
-    let mask = put(&mut to, namespace, &Values::of_file(namespace, file, told, mask)?, mask);
-    let length = VALUES_BYTES - to.len();
-    fattr(mask, Bytes::copy_from_slice(&room[..length]))
+    let (mask, bytes) = encode(&mut room, namespace, &Values::of_file(namespace, file, told, mask)?, mask);
+    fattr(mask, Bytes::copy_from_slice(bytes))
 }
 
 /// Tells what a client asks of one object after the other, whatever it is.
@@ -86,7 +84,10 @@ impl<'a> Telling<'a> {
         if self.room.capacity() < VALUES_BYTES {
             self.room = BytesMut::with_capacity(ROOM);
         }
-        let mask = put(&mut self.room, self.namespace, values, &self.mask);
+        // Word by word a buffer that may grow is slow.
+        let mut room = [0; VALUES_BYTES];
+        let (mask, bytes) = encode(&mut room, self.namespace, values, &self.mask);
+        self.room.extend_from_slice(bytes);
         fattr(mask, self.room.split().freeze())
     }
 }
@@ -119,8 +120,14 @@ fn fattr(mask: Bitmap, values: Bytes) -> Result<Fattr, Status> {
     Ok(Fattr { mask, values: Opaque::new(values).ok_or(Status::ServerFault)? })
 }
 
-/// Appends the values that `mask` asks for, in the order of their numbers; which they are.
-fn put(to: &mut impl BufMut, namespace: &Namespace, values: &Values<'_>, mask: &Bitmap) -> Bitmap {
+/// Which of the values that `mask` asks for there are, and those in the order of their numbers. `zeros` is where they go.
+fn encode<'a>(
+    zeros: &'a mut [u8; VALUES_BYTES],
+    namespace: &Namespace,
+    values: &Values<'_>,
+    mask: &Bitmap,
+) -> (Bitmap, &'a [u8]) {
+    let to = &mut &mut zeros[..];
     let Values { fsid, told, handle, links, mounted_on } = values;
     let mut mask = mask.intersection(&OFTEN);
     if told.created.is_none() {
@@ -184,13 +191,15 @@ fn put(to: &mut impl BufMut, namespace: &Namespace, values: &Values<'_>, mask: &
     if mask.has(Attr::MountedOnFileId) {
         to.put_u64(*mounted_on);
     }
-    mask
+    let length = VALUES_BYTES - to.len();
+    (mask, &zeros[..length])
 }
 
-fn put_opaque(to: &mut impl BufMut, bytes: &[u8]) {
+#[inline]
+fn put_opaque(to: &mut &mut [u8], bytes: &[u8]) {
     to.put_u32(bytes.len() as u32);
     to.put_slice(bytes);
-    to.put_bytes(0, bytes.len().wrapping_neg() & 3);
+    *to = &mut std::mem::take(to)[bytes.len().wrapping_neg() & 3..];
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use forebay_pages::Piped;
 use forebay_proto::{
     nfs4::{
         Attr, Bitmap, CompoundHeader, Op, OpNumber, OpReply, PROC_COMPOUND, PROC_NULL, PROGRAM, Status, VERSION,
@@ -24,7 +25,13 @@ use super::{
     sequence::{self, Begun, CallShape, SlotGuard},
 };
 use crate::{
-    encryption::is_same, files::Caller, load::Results, nfs3, ops::Context, server::Server, state::clients::ClientShared,
+    encryption::is_same,
+    files::Caller,
+    load::Results,
+    nfs3,
+    ops::{Apart, Context},
+    server::Server,
+    state::clients::ClientShared,
 };
 
 /// Bytes of arguments that tell one request from another; hashing a whole WRITE would cost more than it tells.
@@ -148,10 +155,10 @@ impl Answer {
         reply.encode(&mut self.writer);
     }
 
-    fn finish(mut self) -> Encoded {
+    fn finish(&mut self) -> Encoded {
         self.writer.patch_u32(self.head, self.status.number());
         self.writer.patch_u32(self.count_at, self.results);
-        self.writer.finish()
+        std::mem::take(&mut self.writer).finish()
     }
 }
 
@@ -177,7 +184,7 @@ async fn compound(server: &Arc<Server>, relay: &Relay, arrived: Arrived) -> Outc
     relay.begins();
     // Before it is looked whose call it is: that may change while somebody waits.
     let groups = server.groups_of(&call.header.credential).await;
-    if (whole.is_some() || unwrapped.is_some()) && !relay.is_here(server, &reader.rest()) {
+    if (whole.is_some() || unwrapped.is_some()) && !relay.is_here(server, reader.rest_slice()) {
         let whole = whole.unwrap_or_else(|| call.header.record(&unwrapped.unwrap_or_default()));
         match Box::pin(relay.settle(server, &whole, &reader.rest())).await {
             Settled::Here => {}
@@ -186,15 +193,13 @@ async fn compound(server: &Arc<Server>, relay: &Relay, arrived: Arrived) -> Outc
         }
     }
     let caller = relay.caller(call.header.credential, groups);
-    let is_his_own = is_his_own(server, &caller, &reader.rest());
+    let is_his_own = is_his_own(server, &caller, reader.rest_slice());
     let shape = CallShape { length, operations: header.operations };
     let mut cx = Context::new(server, &caller, header.minor_version);
     cx.callbacks = relay.callbacks();
     let watch = Stopwatch::started(cx.began);
     let results = Results::default();
-    Outcome::Reply(
-        Run { cx, relay, reader, answer, is_his_own, slot: None, shape, index: 0, watch, results }.run().await,
-    )
+    Run { cx, relay, reader, answer, is_his_own, slot: None, shape, index: 0, watch, results, piped: None }.run().await
 }
 
 /// One COMPOUND on its way.
@@ -211,6 +216,8 @@ struct Run<'a> {
     index: u32,
     watch: Stopwatch,
     results: Results,
+    /// What the reply ends with.
+    piped: Option<Piped>,
 }
 
 /// How far a COMPOUND came without waiting.
@@ -220,28 +227,31 @@ enum Step {
     /// It was answered before: the whole reply of that time.
     Replayed(Encoded),
     /// To this operation.
-    Waits(Op),
+    Waits(Box<Op>),
 }
 
 impl Run<'_> {
-    async fn run(mut self) -> Encoded {
+    async fn run(&mut self) -> Outcome {
         loop {
             match self.advance() {
                 Step::Ended => break,
-                Step::Replayed(reply) => return reply,
+                Step::Replayed(reply) => return Outcome::Reply(reply),
                 // In a box of its own: with what waiting operations need every call's state would be large.
-                Step::Waits(op) => match Box::pin(self.wait(op)).await {
+                Step::Waits(op) => match Box::pin(self.wait(*op)).await {
                     Ok(reply) if self.judge(&reply) => {}
                     Ok(_) => break,
-                    Err(replayed) => return replayed,
+                    Err(replayed) => return Outcome::Reply(replayed),
                 },
             }
         }
         let encoded = self.answer.finish();
-        if let Some(slot) = self.slot {
+        if let Some(slot) = self.slot.take() {
             slot.finish(&encoded);
         }
-        encoded
+        match self.piped.take() {
+            Some(piped) => Outcome::Piped(encoded, piped),
+            None => Outcome::Reply(encoded),
+        }
     }
 
     /// Runs operations as long as none has to wait.
@@ -276,7 +286,7 @@ impl Run<'_> {
             match goes_on {
                 Some(true) => {}
                 Some(false) => break,
-                None => return read.map_or(Step::Ended, Step::Waits),
+                None => return read.map_or(Step::Ended, |op| Step::Waits(Box::new(op))),
             }
         }
         Step::Ended
@@ -295,7 +305,13 @@ impl Run<'_> {
                 let begun = sequence::begin(self.cx.server, &args, self.shape, self.digest()).await;
                 self.begun(begun)
             }
-            op => Ok(dispatch::run(&mut self.cx, op).await),
+            op => {
+                let is_kept = self.slot.as_ref().is_none_or(SlotGuard::caches);
+                let is_wrapped =
+                    self.relay.is_encrypted() || matches!(self.cx.caller.credential, Credential::Vouched(_));
+                self.cx.may_pipe = self.cx.last && !is_kept && !is_wrapped;
+                Ok(dispatch::run(&mut self.cx, op).await)
+            }
         }
     }
 
@@ -310,8 +326,27 @@ impl Run<'_> {
             return false;
         }
         self.count_bytes(reply);
+        if let Some(apart) = self.cx.apart.take() {
+            self.fill(apart);
+        }
         self.results.have(self.answer.writer.len());
         true
+    }
+
+    /// Gives the last result its data, which was read to fit.
+    fn fill(&mut self, apart: Apart) {
+        let read_bytes = &self.cx.server.metrics.read_bytes;
+        match apart {
+            Apart::Pieces(pieces) => {
+                read_bytes.increment(pieces.iter().map(|piece| piece.len() as u64).sum());
+                self.answer.writer.fill(pieces);
+            }
+            Apart::Piped(piped) => {
+                read_bytes.increment(piped.len() as u64);
+                self.answer.writer.announce(piped.len());
+                self.piped = Some(piped);
+            }
+        }
     }
 
     fn count_bytes(&self, reply: &OpReply) {
@@ -386,7 +421,7 @@ impl Run<'_> {
 
     /// Of what follows SEQUENCE, not of SEQUENCE itself: a client that sends a call again may name another highest slot.
     fn digest(&self) -> u64 {
-        let rest = self.reader.rest();
+        let rest = self.reader.rest_slice();
         xxh3_64(&rest[..rest.len().min(DIGEST_BYTES)]) ^ rest.len() as u64 | 1
     }
 

@@ -5,21 +5,16 @@
 //! that nothing is read. A peer that stops in the middle of a record, or stops taking replies, is cut off.
 
 use std::{
-    collections::VecDeque,
     future::{Future, poll_fn},
-    io::{self, IoSlice},
+    io,
     pin::Pin,
     sync::{Arc, atomic::Ordering},
     task::Poll,
     time::{Duration, Instant},
 };
 
-use bytes::{Buf, Bytes, BytesMut};
-use forebay_proto::{
-    limits::RECORD_MAX,
-    rpc::{RecordReader, marker},
-    xdr::Encoded,
-};
+use bytes::BytesMut;
+use forebay_proto::{limits::RECORD_MAX, rpc::RecordReader, xdr::Encoded};
 use forebay_telemetry::trace;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use rustls::ServerConfig;
@@ -29,7 +24,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{READ_BYTES, outcome::Outcome, relay::Relay, secured, stream::Stream};
+use super::{READ_BYTES, outcome::Outcome, output::Output, relay::Relay, secured, stream::Stream};
 use crate::{
     encryption::Shown,
     load::{ALL_CALLS, ALL_REPLY_BYTES, Waits},
@@ -57,10 +52,10 @@ const CALL_BYTES_MAX: usize = 16 << 20;
 const TURN: Duration = Duration::from_micros(200);
 /// For how long a connection waits for more without sleeping.
 const AWAKE: Duration = Duration::from_micros(50);
-/// Slices given to one `writev`.
-const SLICES_MAX: usize = 64;
-/// Pieces of replies up to this long are copied together: a slice of its own costs more.
-const COPY_MAX: usize = 1024;
+/// Replies go out together, but wait no longer than this for those of the calls behind them.
+const TOGETHER: Duration = Duration::from_micros(400);
+/// Calls that take less than this are not worth a packet of their own.
+const HALF_MIN: Duration = Duration::from_micros(30);
 /// How often in a stall's time a connection looks whether its peer still moves.
 const WATCHES: u32 = 4;
 /// A record has this many stalls' time to arrive, however steadily it drips: a megabyte at 15 kbit/s.
@@ -95,6 +90,7 @@ pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::Socke
         record_began: Instant::now(),
         turn: None,
         is_quick: false,
+        takes_turns: false,
         eof: false,
         told_version: false,
     };
@@ -137,6 +133,8 @@ struct Connection<'a> {
     turn: Option<Instant>,
     /// Its client's last call came within [`AWAKE`] of the answers before it.
     is_quick: bool,
+    /// The calls that are here came soon after the last answers, and nothing was done in between: client and node wait for each other.
+    takes_turns: bool,
     eof: bool,
     told_version: bool,
 }
@@ -173,7 +171,10 @@ impl Connection<'_> {
             }
             let may_read = !draining && !self.eof && stay == Stay::Here && self.has_room();
             // Of a record that has come in part only the watch below may tell that it never ends.
-            if idle && may_read && self.is_quick && !self.half_read() && self.more_comes().await? {
+            let is_between_calls = idle && may_read && !self.half_read();
+            // Only below does a client that never pauses hear of our own calls, and of the end.
+            let has_news = || !self.calls.is_empty() || drain.is_cancelled();
+            if is_between_calls && self.is_quick && !has_news() && self.more_comes().await? {
                 continue;
             }
             let waits = Instant::now();
@@ -184,7 +185,9 @@ impl Connection<'_> {
                 }
                 ready = self.stream.readable(), if may_read => {
                     ready?;
-                    self.is_quick = waits.elapsed() < AWAKE;
+                    let waited = waits.elapsed();
+                    self.is_quick = waited < AWAKE;
+                    self.takes_turns = self.turn.is_none() && waited < TURN;
                     self.receive()?;
                 }
                 ready = self.stream.writable(), if sends => ready?,
@@ -201,11 +204,12 @@ impl Connection<'_> {
     async fn more_comes(&mut self) -> io::Result<bool> {
         let began = Instant::now();
         while began.elapsed() < AWAKE {
-            tokio::task::yield_now().await;
             self.receive()?;
             if self.eof || !self.input.is_empty() {
                 return Ok(true);
             }
+            self.takes_turns = true;
+            tokio::task::yield_now().await;
         }
         self.is_quick = false;
         Ok(false)
@@ -256,7 +260,7 @@ impl Connection<'_> {
         let many = ALL_CALLS.load(Ordering::Relaxed) > ALL_CALLS_IN_FLIGHT_MAX;
         let calls_max = if many { CALLS_IN_FLIGHT_CROWDED } else { CALLS_IN_FLIGHT_MAX };
         let calls = self.running.len() < calls_max && self.running_bytes < CALL_BYTES_MAX;
-        calls && self.output.bytes < bytes_max
+        calls && self.output.len() < bytes_max
     }
 
     /// Reads what is there, once: a fast sender must not keep us from answering.
@@ -264,7 +268,7 @@ impl Connection<'_> {
         if !self.half_read() {
             self.record_began = Instant::now();
         }
-        self.input.reserve(self.records.missing(&self.input).max(READ_BYTES));
+        self.records.make_room(&mut self.input, READ_BYTES);
         let was_agreed = self.stream.is_agreed();
         let read = self.stream.try_read_buf(&mut self.input);
         if !was_agreed {
@@ -300,7 +304,9 @@ impl Connection<'_> {
     /// Runs the calls that are there; whether some may be left for want of room. One that needs not wait is answered
     /// on the spot, without a task of its own.
     async fn calls(&mut self) -> io::Result<bool> {
-        let mut arrived = None;
+        let (mut arrived, mut due) = (None, TOGETHER);
+        // With half of its answers a client makes new calls while the other half is run.
+        let mut half = std::mem::take(&mut self.takes_turns).then_some(self.input.len() / 2);
         while self.has_room() && self.stay() == Stay::Here {
             let Some(record) = self.records.next_record(&mut self.input).map_err(invalid)? else { return Ok(false) };
             let arrived = *arrived.get_or_insert_with(Instant::now);
@@ -311,7 +317,13 @@ impl Connection<'_> {
                 }
                 continue;
             }
-            self.server.metrics.queued(arrived.elapsed());
+            let queued = arrived.elapsed();
+            self.server.metrics.queued(queued);
+            let is_half_time = half.take_if(|half| self.input.len() < *half).is_some() && queued > HALF_MIN;
+            if is_half_time || queued > due {
+                self.send()?;
+                (half, due) = (None, queued + TOGETHER);
+            }
             let bytes = record.len();
             // Into its box first: it is large, and every step after that would copy it.
             let answer = Box::pin(secured::answer(self.server, self.relay, record));
@@ -336,6 +348,7 @@ impl Connection<'_> {
     fn take(&mut self, outcome: Outcome) -> io::Result<()> {
         match outcome {
             Outcome::Reply(reply) => self.output.push(reply),
+            Outcome::Piped(reply, piped) => self.output.push_piped(reply, piped),
             Outcome::Encrypt(reply, config) => {
                 self.output.push(reply);
                 self.encrypts = Some(config);
@@ -355,12 +368,9 @@ impl Connection<'_> {
 
     fn send(&mut self) -> io::Result<()> {
         while !self.output.is_empty() {
-            let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-            let used = self.output.slices(&mut slices);
-            match self.stream.try_write_vectored(&slices[..used]) {
+            match self.output.send(&mut self.stream) {
                 Ok(count) => {
                     self.server.metrics.sent_bytes.increment(count as u64);
-                    self.output.sent(count);
                     self.moved = Instant::now();
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -415,136 +425,4 @@ fn version_name(version: u32) -> String {
 
 fn invalid(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
-}
-
-/// Replies on their way out. Short pieces are copied behind each other, long ones are sent from where they are.
-#[derive(Debug, Default)]
-struct Output {
-    /// All short pieces that are left, in order.
-    short: BytesMut,
-    pieces: VecDeque<Piece>,
-    /// Bytes of all of them.
-    bytes: usize,
-    /// Bytes that [`ALL_REPLY_BYTES`] knows of.
-    told: usize,
-}
-
-#[derive(Debug)]
-enum Piece {
-    /// So many bytes of the short ones.
-    Short(usize),
-    Long(Bytes),
-}
-
-impl Output {
-    fn is_empty(&self) -> bool {
-        self.bytes == 0
-    }
-
-    fn push(&mut self, reply: Encoded) {
-        self.bytes += reply.len() + 4;
-        self.push_short(&marker(reply.len()));
-        for segment in reply.into_segments() {
-            if segment.len() <= COPY_MAX {
-                self.push_short(&segment);
-            } else {
-                self.pieces.push_back(Piece::Long(segment));
-            }
-        }
-    }
-
-    fn push_short(&mut self, bytes: &[u8]) {
-        self.short.extend_from_slice(bytes);
-        match self.pieces.back_mut() {
-            Some(Piece::Short(length)) => *length += bytes.len(),
-            _ => self.pieces.push_back(Piece::Short(bytes.len())),
-        }
-    }
-
-    fn slices<'a>(&'a self, into: &mut [IoSlice<'a>; SLICES_MAX]) -> usize {
-        let (mut short, mut used) = (&self.short[..], 0);
-        for (slot, piece) in into.iter_mut().zip(&self.pieces) {
-            *slot = IoSlice::new(match piece {
-                Piece::Short(length) => {
-                    let (piece, rest) = short.split_at(*length);
-                    short = rest;
-                    piece
-                }
-                Piece::Long(bytes) => bytes,
-            });
-            used += 1;
-        }
-        used
-    }
-
-    fn sent(&mut self, mut count: usize) {
-        self.bytes -= count;
-        while let Some(first) = self.pieces.front_mut() {
-            let length = match first {
-                Piece::Short(length) => *length,
-                Piece::Long(bytes) => bytes.len(),
-            };
-            let gone = length.min(count);
-            count -= gone;
-            match first {
-                Piece::Short(length) => {
-                    self.short.advance(gone);
-                    *length -= gone;
-                }
-                Piece::Long(bytes) => bytes.advance(gone),
-            }
-            if gone < length {
-                return;
-            }
-            self.pieces.pop_front();
-        }
-    }
-
-    /// What could be sent was: makes known how much waits.
-    fn tell(&mut self) {
-        if self.bytes != self.told {
-            ALL_REPLY_BYTES.fetch_add(self.bytes.wrapping_sub(self.told), Ordering::Relaxed);
-            self.told = self.bytes;
-        }
-    }
-}
-
-impl Drop for Output {
-    fn drop(&mut self) {
-        ALL_REPLY_BYTES.fetch_sub(self.told, Ordering::Relaxed);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use forebay_proto::xdr::Writer;
-
-    use super::*;
-
-    #[test]
-    fn output_goes_out_in_order_however_it_is_cut() {
-        for step in (1..40).chain([COPY_MAX, 2 * COPY_MAX, 3 * COPY_MAX + 1]) {
-            let mut output = Output::default();
-            let mut expected = Vec::new();
-            for (length, payload) in [(0_u8, 0), (1, COPY_MAX), (7, COPY_MAX + 1), (30, 2 * COPY_MAX), (5, 0), (0, 1)] {
-                let mut writer = Writer::new();
-                writer.raw(&vec![length; usize::from(length)]);
-                writer.payload(&Bytes::from(vec![length + 1; payload]));
-                let reply = writer.finish();
-                expected.extend_from_slice(&marker(reply.len()));
-                expected.extend_from_slice(&reply.to_bytes());
-                output.push(reply);
-            }
-            assert_eq!(output.bytes, expected.len());
-            let mut sent = Vec::new();
-            while !output.is_empty() {
-                let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-                let used = output.slices(&mut slices);
-                let all: Vec<u8> = slices[..used].iter().flat_map(|slice| slice.to_vec()).take(step).collect();
-                output.sent(all.len());
-                sent.extend(all);
-            }
-            assert_eq!((sent, output.bytes), (expected, 0), "step {step}");
-        }
-    }
 }

@@ -9,6 +9,9 @@ use crate::ops::{self, Context};
 /// What is asked all the time and mostly known: the answer without a future, whose state would cost more than most answers.
 /// `None`: nothing was changed, and [`run`] answers.
 pub fn now(cx: &mut Context<'_>, op: &Op) -> Option<OpReply> {
+    if !matches!(op, Op::Access(_) | Op::GetAttr(_) | Op::GetFh(())) {
+        cx.looked = None;
+    }
     Some(match op {
         Op::Access(args) => OpReply::Access(ops::access::now(cx, args)?),
         Op::Close(args) => OpReply::Close(ops::close::now(cx, args)?),
@@ -26,6 +29,7 @@ pub fn now(cx: &mut Context<'_>, op: &Op) -> Option<OpReply> {
 }
 
 pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
+    cx.looked = None;
     let is_change = changes(&op);
     if is_change && !cx.server.may_change() {
         return OpReply::failed(op.number(), Status::Delay);
@@ -59,7 +63,7 @@ async fn run_op(cx: &mut Context<'_>, op: Op) -> OpReply {
         Op::PutFh(args) => OpReply::PutFh(ops::putfh::run(cx, &args).await),
         Op::PutPubFh(()) => OpReply::PutPubFh(ops::putfh::root(cx).await),
         Op::PutRootFh(()) => OpReply::PutRootFh(ops::putfh::root(cx).await),
-        Op::Read(args) => OpReply::Read(ops::read::run(cx, &args).await),
+        Op::Read(args) => OpReply::Read(ops::large_read::read(cx, &args).await),
         Op::ReadDir(args) => OpReply::ReadDir(ops::readdir::run(cx, &args).await),
         Op::ReadLink(()) => OpReply::ReadLink(ops::readlink::run(cx).await),
         Op::Remove(args) => OpReply::Remove(ops::remove::run(cx, &args).await),
@@ -94,7 +98,7 @@ async fn sessions_and_later(cx: &mut Context<'_>, op: Op) -> OpReply {
         Op::Deallocate(args) => OpReply::Deallocate(ops::allocate::run(cx, &args, true).await),
         Op::Copy(args) => OpReply::Copy(ops::copy::run(cx, &args).await),
         Op::IoAdvise(args) => OpReply::IoAdvise(ops::io_advise::run(cx, &args).await),
-        Op::ReadPlus(args) => OpReply::ReadPlus(ops::read_plus::run(cx, &args).await),
+        Op::ReadPlus(args) => OpReply::ReadPlus(ops::large_read::read_plus(cx, &args).await),
         Op::Seek(args) => OpReply::Seek(ops::seek::run(cx, &args).await),
         Op::GetXattr(args) => OpReply::GetXattr(ops::xattr::get(cx, &args).await),
         Op::SetXattr(args) => OpReply::SetXattr(ops::xattr::set(cx, &args).await),

@@ -9,6 +9,7 @@ pub mod connection;
 mod dispatch;
 pub mod listener;
 mod outcome;
+mod output;
 pub mod relay;
 mod route;
 mod secured;

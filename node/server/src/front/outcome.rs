@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use forebay_pages::Piped;
 use forebay_proto::xdr::Encoded;
 use rustls::ServerConfig;
 
@@ -9,6 +10,8 @@ use rustls::ServerConfig;
 #[derive(Debug)]
 pub enum Outcome {
     Reply(Encoded),
+    /// A reply, and the data that it ends with, which is yet to be padded.
+    Piped(Encoded, Piped),
     /// After this answer TLS begins.
     Encrypt(Encoded, Arc<ServerConfig>),
     /// It is no call; nothing can be answered, and the stream is not to be trusted.

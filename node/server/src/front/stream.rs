@@ -5,17 +5,19 @@
 
 use std::{
     io::{self, IoSlice},
+    os::fd::AsFd,
     sync::Arc,
 };
 
 use bytes::{Buf, BytesMut};
+use forebay_pages::Piped;
 use rustls::{
     ServerConfig,
     pki_types::CertificateDer,
     server::UnbufferedServerConnection,
     unbuffered::{ConnectionState, EncodeError, UnbufferedStatus},
 };
-use tokio::net::TcpStream;
+use tokio::{io::Interest, net::TcpStream};
 
 use super::READ_BYTES;
 use crate::kernel_tls::{self, Kernel};
@@ -117,18 +119,28 @@ impl Stream {
         }
     }
 
-    /// How much of it is on its way; the rest is to be given again.
-    pub(super) fn try_write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+    /// How much of it is on its way; the rest is to be given again. `more_follows`: at once.
+    pub(super) fn try_write_vectored(&mut self, slices: &[IoSlice<'_>], more_follows: bool) -> io::Result<usize> {
         if let Some(kernel) = &mut self.kernel {
             return kernel.try_write_vectored(&self.tcp, slices);
         }
-        let Some(tls) = &mut self.tls else { return self.tcp.try_write_vectored(slices) };
+        let Some(tls) = &mut self.tls else {
+            return self.tcp.try_io(Interest::WRITABLE, || forebay_pages::send(self.tcp.as_fd(), slices, more_follows));
+        };
         tls.flush(&self.tcp)?;
         let taken = tls.seal(slices)?;
         match tls.flush(&self.tcp) {
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
             _ => Ok(taken),
         }
+    }
+
+    /// How much of it is on its way; the rest stays in it.
+    pub(super) fn try_write_piped(&self, piped: &mut Piped) -> io::Result<usize> {
+        if self.is_encrypted() {
+            return Err(io::Error::other("pages of a file would go past TLS"));
+        }
+        self.tcp.try_io(Interest::WRITABLE, || piped.send(self.tcp.as_fd()))
     }
 
     /// Bytes that were taken and wait to be sent.

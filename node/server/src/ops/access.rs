@@ -6,16 +6,22 @@ use forebay_proto::nfs4::{
 };
 use forebay_vfs::{AccessMask, FileKind};
 
-use super::{Context, Now};
+use super::{Context, Now, ahead};
 use crate::files::{FileNode, Node};
 
 const EVERY: u32 = access::READ | access::LOOKUP | access::MODIFY | access::EXTEND | access::DELETE | access::EXECUTE;
 const XATTR: u32 = access::XATTR_READ | access::XATTR_WRITE | access::XATTR_LIST;
 
-pub(crate) fn now(cx: &Context<'_>, args: &AccessArgs) -> Now<AccessOk> {
+pub(crate) fn now(cx: &mut Context<'_>, args: &AccessArgs) -> Now<AccessOk> {
+    let before = cx.looked.take();
     let (Ok(known), Ok(Node::File(node))) = (known(cx, args), cx.current()) else { return None };
-    let may = node.access_now(cx.caller)?;
-    Some(may.map(|may| tell(known, node, may)).map_err(Status::from))
+    let looked = match before.map(Ok).or_else(|| ahead::look_now(cx, node, &cx.credentials(node)))? {
+        Ok(looked) => looked,
+        Err(error) => return Some(Err(error.into())),
+    };
+    let told = tell(known, node, looked.may);
+    cx.looked = Some(looked);
+    Some(Ok(told))
 }
 
 pub async fn run(cx: &Context<'_>, args: &AccessArgs) -> Result<AccessOk, Status> {

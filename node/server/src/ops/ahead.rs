@@ -13,7 +13,9 @@ use forebay_proto::{
         callback::{CallbackOp, CallbackReply, CbGetAttrArgs},
     },
 };
-use forebay_vfs::{FileAttributes, FileKind, ObjectId, SourceError, Time, keeping::Keepers};
+use forebay_vfs::{
+    Credentials, FileAttributes, FileKind, ObjectId, SourceError, Time, keeping::Keepers, volume::Looked,
+};
 
 use super::{
     Context,
@@ -62,6 +64,22 @@ pub async fn sent(cx: &Context<'_>, node: &FileNode) -> Result<Instant, Status> 
         },
         None => Ok(cx.began),
     }
+}
+
+/// What a user may do with a file, if that is known; with its attributes if they came along, and no client may have newer ones.
+pub(super) fn look_now(
+    cx: &Context<'_>,
+    node: &FileNode,
+    user: &Credentials,
+) -> Option<Result<Box<Looked>, SourceError>> {
+    // Before the look: its client may send all and return the file right after it.
+    let may_be_written = cx.server.files.are_written_ahead() || elsewhere(cx, node).is_some();
+    let looked = node.volume().look_now(user, &*node.file)?;
+    Some(
+        looked.map(|Looked { may, attributes }| {
+            Box::new(Looked { may, attributes: attributes.filter(|_| !may_be_written) })
+        }),
+    )
 }
 
 /// Attributes of a file, if they are known.

@@ -2,11 +2,13 @@
 
 use std::{sync::Arc, time::Instant};
 
+use bytes::Bytes;
+use forebay_pages::Piped;
 use forebay_proto::{
     nfs4::{Stateid, Status},
     rpc::{self, AuthFlavor},
 };
-use forebay_vfs::Credentials;
+use forebay_vfs::{Credentials, volume::Looked};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::directory_of;
@@ -33,6 +35,13 @@ pub struct WithoutSession {
     pub may_repeat: bool,
 }
 
+/// A READ's data that is not in its result.
+#[derive(Debug)]
+pub(crate) enum Apart {
+    Pieces(Vec<Bytes>),
+    Piped(Piped),
+}
+
 /// The state of a COMPOUND between two operations.
 #[derive(Debug)]
 pub struct Context<'a> {
@@ -56,6 +65,12 @@ pub struct Context<'a> {
     pub without_session: Option<WithoutSession>,
     /// The export of the current filehandle wants more proof of who calls.
     pub is_too_weak: bool,
+    /// This operation's result ends a reply that goes to a socket as it is, and once.
+    pub(crate) may_pipe: bool,
+    /// Belongs to the result that was made last.
+    pub(crate) apart: Option<Apart>,
+    /// Of the current filehandle, by this call, which has since done nothing but tell of it.
+    pub(crate) looked: Option<Box<Looked>>,
     current: Option<Node>,
     current_stateid: Option<Stateid>,
     saved: Option<(Node, Option<Stateid>)>,
@@ -77,6 +92,9 @@ impl<'a> Context<'a> {
             callbacks: None,
             without_session: None,
             is_too_weak: false,
+            may_pipe: false,
+            apart: None,
+            looked: None,
             current,
             current_stateid,
             saved,

@@ -39,6 +39,9 @@ fn tell_now(cx: &Context<'_>, mask: &Bitmap) -> Now<Fattr> {
     if !told::is_all(mask) {
         return None;
     }
+    if let Some(told) = cx.looked.as_ref().and_then(|looked| looked.attributes.as_ref()) {
+        return Some(told::of_file(&cx.server.namespace, file, told, mask));
+    }
     let told = ahead::attributes_known(cx, file)?;
     Some(told.map_err(Status::from).and_then(|told| told::of_file(&cx.server.namespace, file, &told, mask)))
 }

@@ -21,6 +21,7 @@ pub mod getattr;
 pub mod getfh;
 pub mod io_advise;
 mod kept;
+pub(crate) mod large_read;
 pub mod layouts;
 pub mod link;
 pub mod lock;
@@ -49,7 +50,7 @@ pub mod xattr;
 
 mod context;
 
-pub(crate) use context::AROUND;
+pub(crate) use context::{AROUND, Apart};
 pub use context::{Context, WithoutSession};
 use forebay_proto::nfs4::{Stateid, Status, open as share};
 use forebay_vfs::{FileKind, Time};

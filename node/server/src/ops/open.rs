@@ -9,7 +9,7 @@ use forebay_proto::nfs4::{
 use forebay_vfs::{AccessMask, Credentials, SetAttributes};
 
 use super::{
-    Context, EXPIRY_TRIES, Now, authorize, changes, delegations, durable,
+    Context, EXPIRY_TRIES, Now, ahead, authorize, changes, delegations, durable,
     exclusive::{self, Mark, with_times},
     kept, recalls, regular, wall,
 };
@@ -47,7 +47,8 @@ pub(crate) fn now(cx: &mut Context<'_>, args: &OpenArgs) -> Now<OpenOk> {
     if access & open::ACCESS_WRITE != 0 {
         node.export.writable().ok()?;
     }
-    if !node.volume().access_now(&user, &*node.file)?.is_ok_and(|may| permits(may, access) == (true, true)) {
+    let looked = ahead::look_now(cx, &node, &user)?.ok()?;
+    if permits(looked.may, access) != (true, true) {
         return None;
     }
     if delegations::must_ask(cx, args, &node) {
@@ -68,6 +69,10 @@ pub(crate) fn now(cx: &mut Context<'_>, args: &OpenArgs) -> Now<OpenOk> {
     }
     let change = ChangeInfo { atomic: false, before: change, after: change };
     let delegation = delegations::offer_now(cx, args, &node, &user);
+    // A client goes on believing what it is told with a delegation: that must have been so after it was given.
+    if matches!(delegation, OpenDelegation::None | OpenDelegation::NoneExtended(_)) {
+        cx.looked = Some(looked);
+    }
     Some(opened(cx, args, unchanged(node, change), (stateid, delegation), user))
 }
 

@@ -1,6 +1,6 @@
 //! READ (RFC 8881 §18.22).
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use forebay_proto::{
     limits::{IO_MAX, PAYLOAD_MAX},
     nfs4::{
@@ -15,7 +15,7 @@ use super::{Context, Now, authorize, authorize_now, layouts, regular};
 use crate::{files::FileNode, load::Results};
 
 /// Reading a local file copies it, and copying this much takes longer than handing the copy to another thread.
-const SPREAD: u32 = 128 << 10;
+pub(super) const SPREAD: u32 = 128 << 10;
 
 pub(crate) fn now(cx: &Context<'_>, args: &ReadArgs) -> Now<ReadOk> {
     Some(data_now(cx, args)?.and_then(told))
@@ -25,7 +25,7 @@ pub async fn run(cx: &Context<'_>, args: &ReadArgs) -> Result<ReadOk, Status> {
     told(data(cx, args).await?)
 }
 
-fn told((data, eof): (Bytes, bool)) -> Result<ReadOk, Status> {
+pub(super) fn told((data, eof): (Bytes, bool)) -> Result<ReadOk, Status> {
     let data = Opaque::new(data).ok_or(Status::ServerFault)?;
     Ok(ReadOk { eof, data })
 }
@@ -51,7 +51,7 @@ pub(super) fn data_now(cx: &Context<'_>, args: &ReadArgs) -> Now<(Bytes, bool)> 
 }
 
 /// A short read is always allowed: the reply must fit what the session agreed to.
-fn count(cx: &Context<'_>, args: &ReadArgs) -> u32 {
+pub(super) fn count(cx: &Context<'_>, args: &ReadArgs) -> u32 {
     args.count.min(PAYLOAD_MAX).min(cx.payload_room())
 }
 
@@ -67,7 +67,8 @@ pub(super) async fn data(cx: &Context<'_>, args: &ReadArgs) -> Result<(Bytes, bo
 pub(crate) async fn permitted(cx: &Context<'_>, node: &FileNode, args: &ReadArgs) -> Result<(Bytes, bool), Status> {
     let count = count(cx, args);
     if count > IO_MAX {
-        return in_pieces(cx, node, args.offset, count as usize).await;
+        let (pieces, eof) = in_pieces(cx, node, args.offset, count as usize).await?;
+        return Ok((pieces.concat().into(), eof));
     }
     if count < SPREAD || !node.volume().is_local() {
         return node.read(cx.caller, args.offset, count as usize).await;
@@ -79,19 +80,32 @@ pub(crate) async fn permitted(cx: &Context<'_>, node: &FileNode, args: &ReadArgs
     reading.await.map_err(|_| Status::ServerFault)?
 }
 
-/// What only vectored clients ask for at once.
-async fn in_pieces(cx: &Context<'_>, node: &FileNode, offset: u64, count: usize) -> Result<(Bytes, bool), Status> {
-    let (mut data, mut held) = (BytesMut::new(), Results::default());
+/// Bytes from there to the end of a cache's chunk.
+pub(super) fn to_boundary(offset: u64) -> usize {
+    (u64::from(IO_MAX) - offset % u64::from(IO_MAX)) as usize
+}
+
+/// Data chunk by chunk, each piece in the memory that it was in.
+pub(super) async fn in_pieces(
+    cx: &Context<'_>,
+    node: &FileNode,
+    offset: u64,
+    count: usize,
+) -> Result<(Vec<Bytes>, bool), Status> {
+    let (mut pieces, mut length, mut held) = (Vec::new(), 0, Results::default());
     loop {
-        let most = (count - data.len()).min(IO_MAX as usize);
-        let (piece, eof) = match node.read(cx.caller, offset + data.len() as u64, most).await {
-            Err(_) if !data.is_empty() => return Ok((data.freeze(), false)),
+        let at = offset + length as u64;
+        let most = (count - length).min(to_boundary(at));
+        let (piece, eof) = match node.read(cx.caller, at, most).await {
+            Err(_) if length > 0 => return Ok((pieces, false)),
             read => read?,
         };
-        data.extend_from_slice(&piece);
-        held.have(data.len());
-        if eof || piece.len() < most || data.len() == count {
-            return Ok((data.freeze(), eof));
+        length += piece.len();
+        held.have(length);
+        let is_last = eof || piece.len() < most || length == count;
+        pieces.push(piece);
+        if is_last {
+            return Ok((pieces, eof));
         }
     }
 }

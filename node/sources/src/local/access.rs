@@ -12,7 +12,7 @@
 
 use std::sync::atomic::Ordering;
 
-use forebay_vfs::{AccessMask, Credentials, FileKind, SourceError, Time};
+use forebay_vfs::{AccessMask, Credentials, FileKind, SourceError, Time, volume::Looked};
 use rustix::{
     fs::{StatVfsMountFlags, Statx, StatxAttributes},
     io::Errno,
@@ -35,8 +35,21 @@ pub(super) enum SearchRight {
 impl LocalSource {
     /// What the caller may do, ACLs included. One question if everything is allowed, else one for each bit.
     pub fn access(&self, cred: &Credentials, file: &LocalFile) -> Result<AccessMask, SourceError> {
-        if let Some(stat) = plain_permissions(cred, file)? {
-            let mut mask = from_mode(cred, &stat);
+        Self::judge(cred, file, plain_permissions(cred, file)?.as_ref())
+    }
+
+    /// The same, and a file's attributes if they have decided it.
+    pub(super) fn look(&self, cred: &Credentials, file: &LocalFile) -> Result<Looked, SourceError> {
+        let stat = plain_permissions(cred, file)?;
+        let may = Self::judge(cred, file, stat.as_ref())?;
+        // Of directories, and of what has no name left, there is more to know.
+        let stat = stat.as_ref().filter(|stat| file.kind() == FileKind::Regular && stat.stx_nlink > 0);
+        Ok(Looked { may, attributes: stat.map(|stat| self.attributes_by(file, stat)) })
+    }
+
+    fn judge(cred: &Credentials, file: &LocalFile, plain: Option<&Statx>) -> Result<AccessMask, SourceError> {
+        if let Some(stat) = plain {
+            let mut mask = from_mode(cred, stat);
             if mask.write || mask.execute {
                 let flags = file.mount.flags()?;
                 let has_storage = matches!(file.kind(), FileKind::Regular | FileKind::Directory | FileKind::Symlink);

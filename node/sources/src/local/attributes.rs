@@ -23,13 +23,16 @@ impl LocalSource {
     }
 
     pub(super) fn attributes_as_heard(&self, file: &LocalFile) -> Result<FileAttributes, SourceError> {
-        let stat = self.live_stat(file)?;
+        Ok(self.attributes_by(file, &self.live_stat(file)?))
+    }
+
+    pub(super) fn attributes_by(&self, file: &LocalFile, stat: &Statx) -> FileAttributes {
         let is_mount_root = stat.stx_attributes.contains(rustix::fs::StatxAttributes::MOUNT_ROOT) && !file.is_root();
-        let mut told = self.told_by(&stat, file.fsid(), file.key, &file.mount);
+        let mut told = self.told_by(stat, file.fsid(), file.key, &file.mount);
         if is_mount_root {
-            told.mounted_on_fileid = self.covered_by(file, &stat);
+            told.mounted_on_fileid = self.covered_by(file, stat);
         }
-        Ok(told)
+        told
     }
 
     /// What a `statx` of the object `key` on `mount` tells.

@@ -8,17 +8,29 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::BytesMut;
+use forebay_pages::{Piped, WORTH};
 use forebay_vfs::{Credentials, FileKind, ReadOutcome, SourceError};
 use rustix::{
     fs::{Mode, OFlags},
     io::Errno,
 };
 
-use super::{Identity, LocalFile, LocalSource, file::DataFile, sys, sys::ProcPath};
+use super::{
+    Identity, LocalFile, LocalSource,
+    attributes::changed_at,
+    change::{coarse_now, nanoseconds},
+    file::DataFile,
+    sys,
+    sys::ProcPath,
+};
 
 /// Writing this much takes longer than handing it to a thread that may block, while the connection takes the next call
 /// in: whoever calls [`LocalSource::write`] with as much MUST do so.
 pub(super) const SPREAD: usize = 128 << 10;
+/// A file that changed less long ago does so again, and pages on their way would show half of it.
+const QUIET_NS: u64 = 1_000_000_000;
+/// So many bytes are looked at to see that a range is more than zeros.
+const GLANCE: usize = 512;
 
 impl LocalSource {
     /// Appends up to `len` bytes at `offset` to `buf`, fewer only at the end of the file.
@@ -80,6 +92,25 @@ impl LocalSource {
                 return Ok(ReadOutcome::WouldBlock);
             }
         }
+    }
+
+    /// How many bytes a file has from `offset` on, if they are better sent as pages than copied.
+    pub(super) fn worth_pages(&self, file: &LocalFile, offset: u64) -> Option<usize> {
+        let stat = self.live_stat(file).ok()?;
+        let is_quiet = nanoseconds(coarse_now()).abs_diff(nanoseconds(changed_at(&stat))) > QUIET_NS;
+        usize::try_from(stat.stx_size.checked_sub(offset)?).ok().filter(|length| is_quiet && *length >= WORTH)
+    }
+
+    /// Just so many bytes as the kernel's own pages; with `no_zeros` only if they begin with something else. Waits for the disk, and does NOT check permission.
+    pub(super) fn read_pages(&self, file: &LocalFile, offset: u64, count: usize, no_zeros: bool) -> Option<Piped> {
+        let data = self.reader(file).ok()?;
+        let piped = Piped::of_file(data.as_fd(), offset, count).filter(|piped| piped.len() == count)?;
+        let mut first = [0; GLANCE];
+        if no_zeros && (rustix::io::pread(data.as_fd(), &mut first, offset).is_err() || first == [0; GLANCE]) {
+            return None;
+        }
+        self.read_bytes.fetch_add(count as u64, Ordering::Relaxed);
+        Some(piped)
     }
 
     /// Size and links by the data descriptor. `Stale` as for attributes.

@@ -205,7 +205,7 @@ impl LocalSource {
                 Some(Err(error)) => Some(Err(error)),
                 Some(Ok(EntryObject::Told { id, attributes })) => Some(Ok(EntryObject::Told { id, attributes })),
                 // Its name may be another file's by now.
-                Some(Ok(EntryObject::Open(found))) => match self.admit_found(found, dir) {
+                Some(Ok(EntryObject::Open(found))) => match self.admit_found(found) {
                     Err(SourceError::Stale) => opened(self.lookup(cred, dir, &entry.name)),
                     admitted => opened(admitted),
                 },

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use forebay_vfs::{Credentials, FileKind, SourceError, SourceHandle};
+use forebay_vfs::{Credentials, FileKind, SourceError};
 use rustix::{
     fs::{Mode, OFlags},
     io::Errno,
@@ -33,8 +33,8 @@ fn gone(error: SourceError) -> SourceError {
 
 /// What the caller's own permissions found.
 pub(super) enum Found {
-    /// Its file system's handles say all; `mount` is its mount's id.
-    Handle(SourceHandle, u64),
+    /// It is open already.
+    Known(Arc<LocalFile>),
     /// It had to be opened.
     Open(OwnedFd),
 }
@@ -49,7 +49,7 @@ impl LocalSource {
         // What the name stood for may be gone by now because the name was given to another file: it never was without one.
         for _ in 0..LOOKS_MAX {
             let found = self.retry_open(|| self.find_name(&self.search_right(cred, dir)?, dir, &name))?;
-            looked = self.admit_found(found, dir);
+            looked = self.admit_found(found);
             if !matches!(looked, Err(SourceError::Stale)) {
                 break;
             }
@@ -60,29 +60,23 @@ impl LocalSource {
     /// The part of a lookup that needs the caller's right: one system call for an object that is already open.
     pub(super) fn find_name(&self, _right: &SearchRight, dir: &LocalFile, name: &Name) -> Result<Found, SourceError> {
         let (handle, mount) = sys::name_to_handle(dir.as_fd(), name.as_c_str())?;
-        let uniform = if mount == dir.mount.id { Some(&dir.mount) } else { None };
-        let known = match uniform {
-            Some(mount) if mount.is_uniform => self.is_open(mount, &handle),
-            _ => self.mounts.by_id(mount).is_some_and(|mount| mount.is_uniform && self.is_open(&mount, &handle)),
+        // Where a file system's handles say all.
+        let uniform = |mount: &Mount| mount.is_uniform.then_some(mount.fsid);
+        let fsid = if mount == dir.mount.id {
+            uniform(&dir.mount)
+        } else {
+            self.mounts.by_id(mount).and_then(|mount| uniform(&mount))
         };
-        if known {
-            return Ok(Found::Handle(handle, mount));
+        match fsid.and_then(|fsid| self.known(fsid, &handle)) {
+            Some(file) => Ok(Found::Known(file)),
+            None => Ok(Found::Open(rustix::fs::openat(dir.as_fd(), name.as_c_str(), WALK, Mode::empty())?)),
         }
-        Ok(Found::Open(rustix::fs::openat(dir.as_fd(), name.as_c_str(), WALK, Mode::empty())?))
-    }
-
-    fn is_open(&self, mount: &Mount, handle: &SourceHandle) -> bool {
-        self.root.handle() == handle || self.shared.find(mount.fsid, handle).is_some()
     }
 
     /// The part of a lookup that is done as root.
-    pub(super) fn admit_found(&self, found: Found, dir: &LocalFile) -> Result<Arc<LocalFile>, SourceError> {
+    pub(super) fn admit_found(&self, found: Found) -> Result<Arc<LocalFile>, SourceError> {
         match found {
-            Found::Handle(handle, mount) => {
-                let fsid = if mount == dir.mount.id { Some(dir.mount.fsid) } else { None };
-                let fsid = fsid.or_else(|| self.mounts.by_id(mount).map(|mount| mount.fsid));
-                self.resolve(fsid.ok_or(SourceError::NoHandle)?, &handle)
-            }
+            Found::Known(file) => Ok(file),
             Found::Open(path) => self.admit_open(path),
         }
     }

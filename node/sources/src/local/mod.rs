@@ -188,10 +188,7 @@ impl LocalSource {
     /// The object a handle names: `Stale` if it is gone, `BadHandle` if the bytes were never a handle. No permission is
     /// asked: NFS checks when the object is used.
     pub fn resolve(&self, fsid: SourceFsid, handle: &SourceHandle) -> Result<Arc<LocalFile>, SourceError> {
-        if fsid == self.root.fsid() && handle == self.root.handle() {
-            return Ok(self.root());
-        }
-        if let Some(file) = self.shared.find(fsid, handle) {
+        if let Some(file) = self.known(fsid, handle) {
             return Ok(file);
         }
         let mut mount = self.mounts.by_fsid(fsid);
@@ -205,6 +202,12 @@ impl LocalSource {
         // A subvolume has an fsid of its own, but is reached through any mount of its file system.
         let candidates = self.mounts.with_subvolumes();
         candidates.into_iter().find_map(|mount| self.resolve_on(mount, fsid, handle).ok()).ok_or(SourceError::Stale)
+    }
+
+    /// An object that is open already.
+    fn known(&self, fsid: SourceFsid, handle: &SourceHandle) -> Option<Arc<LocalFile>> {
+        let is_root = fsid == self.root.fsid() && handle == self.root.handle();
+        if is_root { Some(self.root()) } else { self.shared.find(fsid, handle) }
     }
 
     fn resolve_on(
@@ -227,10 +230,7 @@ impl LocalSource {
     fn admit(&self, path: OwnedFd, mount: Arc<Mount>, handle: SourceHandle) -> Result<Arc<LocalFile>, SourceError> {
         let stat = sys::stat(&path)?;
         let id = ObjectId { fsid: mount.fsid_of(path.as_fd(), &stat)?, handle };
-        if id == self.root.id() {
-            return Ok(self.root());
-        }
-        if let Some(file) = self.shared.find(id.fsid, &id.handle) {
+        if let Some(file) = self.known(id.fsid, &id.handle) {
             return Ok(file);
         }
         if stat.stx_nlink == 0 {

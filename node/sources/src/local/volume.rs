@@ -4,13 +4,14 @@ use std::{ops::ControlFlow, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use forebay_pages::Piped;
 use forebay_vfs::{
     AccessMask, Advice, Credentials, DirectoryEntry, EntryObject, FileAttributes, FileKind, NewObject, ObjectId,
     ReadOutcome, SeekWhat, SetAttributes, SourceError, SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
     remote::{DirectoryChange, KeepsOpen},
     volume::{
-        Created, EntrySink, FileAt, KeptOpen, ListLimits, NameIn, NeedsKeeping, Object, Renamed, Volume, WriteDone,
-        own, own_shared,
+        Created, EntrySink, FileAt, KeptOpen, ListLimits, Looked, NameIn, NeedsKeeping, Object, Renamed, Volume,
+        WriteDone, own, own_shared,
     },
 };
 
@@ -144,6 +145,10 @@ impl Volume for LocalVolume {
         Some(own(object).and_then(|file| self.0.access(user, file)))
     }
 
+    fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<Looked>> {
+        Some(own(object).and_then(|file| self.0.look(user, file)))
+    }
+
     async fn access(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask> {
         self.0.access(user, own(&**object)?)
     }
@@ -185,6 +190,20 @@ impl Volume for LocalVolume {
             Ok(ReadOutcome::WouldBlock) => None,
             Err(error) => Some(Err(error)),
         }
+    }
+
+    async fn read_pages(
+        &self,
+        file: &Arc<dyn Object>,
+        offset: u64,
+        count: usize,
+        no_zeros: bool,
+    ) -> Option<(Piped, bool)> {
+        let length = self.0.worth_pages(own(&**file).ok()?, offset)?;
+        let piped = move |source: &LocalSource, file: &Arc<LocalFile>| {
+            Ok(source.read_pages(file, offset, count.min(length), no_zeros))
+        };
+        Some((self.on_disk(file, piped).await.ok()??, count >= length))
     }
 
     async fn read(

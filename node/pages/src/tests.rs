@@ -1,0 +1,97 @@
+//! With real sockets and files.
+
+use std::{
+    io::{ErrorKind, IoSlice, Read, Write},
+    net::{TcpListener, TcpStream},
+    os::fd::AsFd,
+};
+
+use parking_lot::Mutex;
+
+use crate::{Piped, WORTH, freeze, is_frozen, send};
+
+const MIB: usize = 1 << 20;
+/// Pipes and slots are the process's.
+static ALONE: Mutex<()> = Mutex::new(());
+
+/// The first end does not wait, and takes little at once.
+fn connection() -> (TcpStream, TcpStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    socket.set_nonblocking(true).unwrap();
+    rustix::net::sockopt::set_socket_send_buffer_size(&socket, 100_000).unwrap();
+    (socket, listener.accept().unwrap().0)
+}
+
+fn pattern(length: usize) -> Vec<u8> {
+    (0..length).map(|at| (at % 251) as u8).collect()
+}
+
+fn all_of(mut socket: TcpStream) -> Vec<u8> {
+    let mut all = Vec::new();
+    socket.read_to_end(&mut all).unwrap();
+    all
+}
+
+fn sent_whole(parts: &[&[u8]]) -> Vec<u8> {
+    let (socket, other) = connection();
+    let reader = std::thread::spawn(move || all_of(other));
+    let mut slices: Vec<_> = parts.iter().map(|part| IoSlice::new(part)).collect();
+    let mut left = &mut slices[..];
+    while !left.is_empty() {
+        match send(socket.as_fd(), left, false) {
+            Ok(count) => IoSlice::advance_slices(&mut left, count),
+            Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
+        }
+    }
+    drop(socket);
+    reader.join().unwrap()
+}
+
+#[test]
+fn what_a_socket_still_has_stays_as_it_was_when_its_memory_is_used_again() {
+    let _alone = ALONE.lock();
+    let (socket, other) = connection();
+    let first = freeze(&pattern(MIB)).unwrap();
+    let sent = Piped::of_frozen(&first).unwrap().send(socket.as_fd()).unwrap();
+    let place = first.as_ptr();
+    drop(first);
+    let second = freeze(&vec![255; MIB]).unwrap();
+    assert_eq!(second.as_ptr(), place);
+    drop(socket);
+    assert!(sent > 0 && all_of(other) == pattern(sent));
+}
+
+#[test]
+fn nothing_but_frozen_memory_is_lent() {
+    let _alone = ALONE.lock();
+    let (plain, frozen) = (pattern(MIB), freeze(&pattern(MIB)).unwrap());
+    assert!(is_frozen(&frozen[7..]) && !is_frozen(&plain) && Piped::of_frozen(&plain).is_none());
+    assert!(freeze(&pattern(MIB + 1)).is_none());
+}
+
+#[test]
+fn lent_and_copied_bytes_come_in_order_also_when_no_pipe_is_free() {
+    let _alone = ALONE.lock();
+    let (plain, frozen) = (pattern(3 * WORTH), freeze(&pattern(MIB)).unwrap());
+    let parts = [b"head", &frozen[..], &frozen[5..WORTH + 6], &plain, &frozen[..9], &frozen[1..], b"tail"];
+    assert!(sent_whole(&parts) == parts.concat());
+    let taken: Vec<_> = (0..100).map_while(|_| Piped::of_frozen(&frozen[3..])).collect();
+    assert!((1..=32).contains(&taken.len()), "{} pipes", taken.len());
+    assert!(sent_whole(&parts) == parts.concat());
+    drop(taken);
+    assert!(sent_whole(&parts) == parts.concat(), "what was left in a pipe went to another socket");
+}
+
+#[test]
+fn a_files_pages_are_sent_though_it_is_emptied_meanwhile() {
+    let _alone = ALONE.lock();
+    let (mut file, (socket, other)) = (tempfile::tempfile().unwrap(), connection());
+    file.write_all(&pattern(2 * MIB)).unwrap();
+    assert!(Piped::of_file(file.as_fd(), 2 * MIB as u64, 10).unwrap().is_empty());
+    let mut piped = Piped::of_file(file.as_fd(), 2 * MIB as u64 - 5000, MIB).unwrap();
+    file.set_len(0).unwrap();
+    assert_eq!(piped.send(socket.as_fd()).unwrap(), 5000);
+    drop(socket);
+    assert!(all_of(other) == pattern(2 * MIB)[2 * MIB - 5000..]);
+}

@@ -1,0 +1,192 @@
+//! What a connection has yet to send.
+//!
+//! Owns: replies from when they are made until the socket has them. Invariant: they go out whole, in the order in which they came.
+
+use std::{
+    collections::VecDeque,
+    io::{self, IoSlice},
+    sync::atomic::Ordering,
+};
+
+use bytes::{Buf, Bytes, BytesMut};
+use forebay_pages::Piped;
+use forebay_proto::{rpc::marker, xdr::Encoded};
+
+use super::stream::Stream;
+use crate::load::ALL_REPLY_BYTES;
+
+/// Slices given to one `writev`.
+const SLICES_MAX: usize = 64;
+/// Pieces of replies up to this long are copied together: a slice of its own costs more.
+const COPY_MAX: usize = 1024;
+
+/// Replies on their way out. Short pieces are copied behind each other, long ones are sent from where they are.
+#[derive(Debug, Default)]
+pub(super) struct Output {
+    /// All short pieces that are left, in order.
+    short: BytesMut,
+    pieces: VecDeque<Piece>,
+    /// Bytes of all of them.
+    bytes: usize,
+    /// Bytes that [`ALL_REPLY_BYTES`] knows of.
+    told: usize,
+}
+
+#[derive(Debug)]
+enum Piece {
+    /// So many bytes of the short ones.
+    Short(usize),
+    Long(Bytes),
+    Piped(Piped),
+}
+
+impl Output {
+    pub(super) fn len(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.bytes == 0
+    }
+
+    pub(super) fn push(&mut self, reply: Encoded) {
+        self.begin(reply, 0);
+    }
+
+    /// A reply that ends with these bytes, and their padding.
+    pub(super) fn push_piped(&mut self, reply: Encoded, piped: Piped) {
+        let padding = piped.len().wrapping_neg() & 3;
+        self.begin(reply, piped.len() + padding);
+        self.pieces.push_back(Piece::Piped(piped));
+        self.push_short(&[0; 3][..padding]);
+    }
+
+    /// Gives a stream what it takes at once; how much.
+    pub(super) fn send(&mut self, stream: &mut Stream) -> io::Result<usize> {
+        if let Some(Piece::Piped(piped)) = self.pieces.front_mut() {
+            let count = stream.try_write_piped(piped)?;
+            self.bytes -= count;
+            if piped.is_empty() {
+                self.pieces.pop_front();
+            }
+            return Ok(count);
+        }
+        let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+        let used = self.slices(&mut slices);
+        let count = stream.try_write_vectored(&slices[..used], used < self.pieces.len())?;
+        self.sent(count);
+        Ok(count)
+    }
+
+    /// A record of which `rest` bytes are yet to be added.
+    fn begin(&mut self, reply: Encoded, rest: usize) {
+        self.bytes += 4 + reply.len() + rest;
+        self.push_short(&marker(reply.len() + rest));
+        for segment in reply.into_segments() {
+            if segment.len() <= COPY_MAX {
+                self.push_short(&segment);
+            } else {
+                self.pieces.push_back(Piece::Long(segment));
+            }
+        }
+    }
+
+    fn push_short(&mut self, bytes: &[u8]) {
+        self.short.extend_from_slice(bytes);
+        match self.pieces.back_mut() {
+            Some(Piece::Short(length)) => *length += bytes.len(),
+            _ if bytes.is_empty() => {}
+            _ => self.pieces.push_back(Piece::Short(bytes.len())),
+        }
+    }
+
+    fn slices<'a>(&'a self, into: &mut [IoSlice<'a>; SLICES_MAX]) -> usize {
+        let (mut short, mut used) = (&self.short[..], 0);
+        for (slot, piece) in into.iter_mut().zip(&self.pieces) {
+            *slot = IoSlice::new(match piece {
+                Piece::Short(length) => {
+                    let (piece, rest) = short.split_at(*length);
+                    short = rest;
+                    piece
+                }
+                Piece::Long(bytes) => bytes,
+                Piece::Piped(_) => break,
+            });
+            used += 1;
+        }
+        used
+    }
+
+    fn sent(&mut self, mut count: usize) {
+        self.bytes -= count;
+        while let Some(first) = self.pieces.front_mut() {
+            let length = match first {
+                Piece::Short(length) => *length,
+                Piece::Long(bytes) => bytes.len(),
+                Piece::Piped(_) => return,
+            };
+            let gone = length.min(count);
+            count -= gone;
+            match first {
+                Piece::Short(length) => {
+                    self.short.advance(gone);
+                    *length -= gone;
+                }
+                Piece::Long(bytes) => bytes.advance(gone),
+                Piece::Piped(_) => {}
+            }
+            if gone < length {
+                return;
+            }
+            self.pieces.pop_front();
+        }
+    }
+
+    /// What could be sent was: makes known how much waits.
+    pub(super) fn tell(&mut self) {
+        if self.bytes != self.told {
+            ALL_REPLY_BYTES.fetch_add(self.bytes.wrapping_sub(self.told), Ordering::Relaxed);
+            self.told = self.bytes;
+        }
+    }
+}
+
+impl Drop for Output {
+    fn drop(&mut self) {
+        ALL_REPLY_BYTES.fetch_sub(self.told, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_proto::xdr::Writer;
+
+    use super::*;
+
+    #[test]
+    fn output_goes_out_in_order_however_it_is_cut() {
+        for step in (1..40).chain([COPY_MAX, 2 * COPY_MAX, 3 * COPY_MAX + 1]) {
+            let mut output = Output::default();
+            let mut expected = Vec::new();
+            for (length, payload) in [(0_u8, 0), (1, COPY_MAX), (7, COPY_MAX + 1), (30, 2 * COPY_MAX), (5, 0), (0, 1)] {
+                let mut writer = Writer::new();
+                writer.raw(&vec![length; usize::from(length)]);
+                writer.payload(&Bytes::from(vec![length + 1; payload]));
+                let reply = writer.finish();
+                expected.extend_from_slice(&marker(reply.len()));
+                expected.extend_from_slice(&reply.to_bytes());
+                output.push(reply);
+            }
+            assert_eq!(output.bytes, expected.len());
+            let mut sent = Vec::new();
+            while !output.is_empty() {
+                let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+                let used = output.slices(&mut slices);
+                let all: Vec<u8> = slices[..used].iter().flat_map(|slice| slice.to_vec()).take(step).collect();
+                output.sent(all.len());
+                sent.extend(all);
+            }
+            assert_eq!((sent, output.bytes), (expected, 0), "step {step}");
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! READ and READ_PLUS of data that is not put in one piece first: pages of a local file, or several chunks.
+//!
+//! Owns: when data goes so. Invariant: a result whose data is [`Context::apart`] ends with an empty opaque, which whoever encodes it fills.
+
+use bytes::Bytes;
+use forebay_proto::{
+    limits::IO_MAX,
+    nfs4::{
+        Status, open,
+        ops::{
+            read::{ReadArgs, ReadOk},
+            read_plus::ReadPlusOk,
+        },
+    },
+};
+
+use super::{
+    Context, authorize,
+    context::Apart,
+    read::{self, SPREAD},
+    read_plus, regular,
+};
+
+pub(crate) async fn read(cx: &mut Context<'_>, args: &ReadArgs) -> Result<ReadOk, Status> {
+    read::told(data(cx, args, false).await?)
+}
+
+pub(crate) async fn read_plus(cx: &mut Context<'_>, args: &ReadArgs) -> Result<ReadPlusOk, Status> {
+    let read = data(cx, args, true).await?;
+    if cx.apart.is_some() { read_plus::as_data(args, read) } else { read_plus::told(args, read) }
+}
+
+/// As [`read::data`], but empty if it is apart. `tells_holes`: what may be zeros alone is not.
+async fn data(cx: &mut Context<'_>, args: &ReadArgs, tells_holes: bool) -> Result<(Bytes, bool), Status> {
+    let node = regular(cx.file()?)?;
+    authorize(cx, node, &args.stateid, open::ACCESS_READ).await?;
+    let count = read::count(cx, args) as usize;
+    let is_large = count >= SPREAD as usize;
+    let first = if node.volume().is_local() { IO_MAX as usize } else { read::to_boundary(args.offset) };
+    let (apart, eof) = if is_large && count > first {
+        let (pieces, eof) = read::in_pieces(cx, node, args.offset, count).await?;
+        if tells_holes && pieces.iter().all(|piece| read_plus::is_zeros(piece)) {
+            return Ok((pieces.concat().into(), eof));
+        }
+        (Apart::Pieces(pieces), eof)
+    } else if is_large
+        && cx.may_pipe
+        && let Some((piped, eof)) = node.volume().read_pages(&node.file, args.offset, count, tells_holes).await
+    {
+        (Apart::Piped(piped), eof)
+    } else {
+        return read::permitted(cx, node, args).await;
+    };
+    cx.apart = Some(apart);
+    Ok((Bytes::new(), eof))
+}
