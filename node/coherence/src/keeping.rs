@@ -94,8 +94,6 @@ pub(super) enum Message {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Answer {
     Done,
-    /// Done, and nobody has changed the file for so many milliseconds, at least.
-    Unchanged(u64),
     /// Not now.
     Refused,
     /// The client is not there.
@@ -111,6 +109,8 @@ pub(super) enum Answer {
     },
     /// Files, of those that were asked about.
     Written(Vec<FileKey>),
+    /// Done, and nobody has changed the file for so many milliseconds, at least.
+    Unchanged(u64),
 }
 
 impl Answer {
@@ -557,6 +557,8 @@ impl Keepers for Coherence {
                 let message = Message::Keep { epoch, kept, forgot };
                 match self.say(node, &message, SHORT).await {
                     Ok(Answer::Unchanged(unchanged)) => Some(unchanged),
+                    // An older node does not say.
+                    Ok(Answer::Done) => Some(0),
                     _ => None,
                 }
             }
@@ -653,5 +655,20 @@ impl Answerer for Answers {
     async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes> {
         let message = decode(&message, MESSAGE_MAX).filter(Message::is_in_bounds)?;
         Some(encode(&self.0.answer_kept(from, message).await))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Nodes of two builds answer each other during an upgrade.
+    #[test]
+    fn answers_keep_their_numbers() {
+        let kept = Answer::Kept { kept: Vec::new(), is_whole: true, are_written: false, number: 0 };
+        let all =
+            [Answer::Done, Answer::Refused, Answer::NotHere, kept, Answer::Written(Vec::new()), Answer::Unchanged(0)];
+        let at = encode(&()).len();
+        assert_eq!(all.map(|answer| encode(&answer)[at]), [0, 1, 2, 3, 4, 5]);
     }
 }
