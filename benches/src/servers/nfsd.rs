@@ -20,8 +20,11 @@ touch /var/lib/nfs/etab /var/lib/nfs/rmtab
 mount -t tmpfs tmpfs "$root"
 mkdir "$root$export"
 mount --bind "$tree" "$root$export"
-exportfs -i -o ro,no_subtree_check,insecure,fsid=0 "$address:$root"
-exportfs -i -o rw,sync,no_subtree_check,no_root_squash,insecure,fsid=1 "$address:$root$export"
+# Whoever connects is nobody: with handles of his own making he would reach the whole file system.
+chmod o+rx "$tree"
+find "$tree" -maxdepth 1 -type f -exec chown 65534 {} +
+exportfs -i -o ro,no_subtree_check,all_squash,insecure,fsid=0 "$address:$root"
+exportfs -i -o rw,sync,no_subtree_check,all_squash,insecure,fsid=1 "$address:$root$export"
 setsid sh -c "tail -s 0.1 --pid $$ -f /dev/null; rpc.nfsd 0; exportfs -f" &
 rpc.nfsd -N 3 -V 4.1 -V 4.2 -H "$address" -p "$port" "$threads"
 echo Y >/proc/fs/nfsd/v4_end_grace
