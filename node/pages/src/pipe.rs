@@ -65,6 +65,9 @@ impl Piped {
     ///
     /// `None`: no pipe is free, they do not fit into one, or the file cannot be read so.
     pub fn of_file(file: BorrowedFd<'_>, mut offset: u64, count: usize) -> Option<Self> {
+        if offset as usize % rustix::param::page_size() + count > PIPE_BYTES {
+            return None;
+        }
         let (pipe, mut length) = (Pipe::take()?, 0);
         while length < count {
             match splice(file, Some(&mut offset), &pipe.into, None, count - length, SpliceFlags::NONBLOCK).ok()? {

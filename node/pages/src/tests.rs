@@ -89,7 +89,8 @@ fn a_files_pages_are_sent_though_it_is_emptied_meanwhile() {
     let (mut file, (socket, other)) = (tempfile::tempfile().unwrap(), connection());
     file.write_all(&pattern(2 * MIB)).unwrap();
     assert!(Piped::of_file(file.as_fd(), 2 * MIB as u64, 10).unwrap().is_empty());
-    let mut piped = Piped::of_file(file.as_fd(), 2 * MIB as u64 - 5000, MIB).unwrap();
+    assert!(Piped::of_file(file.as_fd(), 1, MIB).is_none(), "a page more than fits");
+    let mut piped = Piped::of_file(file.as_fd(), 2 * MIB as u64 - 5000, WORTH).unwrap();
     file.set_len(0).unwrap();
     assert_eq!(piped.send(socket.as_fd()).unwrap(), 5000);
     drop(socket);

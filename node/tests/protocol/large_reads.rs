@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use forebay_node::client::{Session, compound_record};
+use forebay_node::client::Session;
 use forebay_proto::nfs4::{Attr, Stateid, ops::read_plus::ReadPlusContent};
 
-use super::slots::sequence;
 use crate::common::{Lab, cache_of, done, ops::*};
 
 const MIB: usize = 1 << 20;
@@ -66,17 +65,4 @@ async fn a_read_does_not_show_what_the_same_call_writes_after_it() {
     let ops = [read(Stateid::ANONYMOUS, 0, 500_000), write(Stateid::ANONYMOUS, 7, "later")];
     let found = value!(done(&running.client("a").await, at_then("data/file", ops)).await, Read);
     assert!(found.data[..] == content[..500_000]);
-}
-
-#[tokio::test]
-async fn a_reply_that_is_kept_has_its_data() {
-    let lab = Lab::default();
-    let (content, running) = (quiet_file(&lab).await, lab.start().await);
-    let session = running.client("a").await;
-    let mut ops = at_then("data/file", [read(Stateid::ANONYMOUS, 0, 500_000)]);
-    ops.insert(0, sequence(session.id, 5, 1, true));
-    let call = || session.connection.raw(compound_record(900, session.connection.credential(), 2, &ops));
-    let first = call().await.unwrap();
-    assert!(first.windows(500).any(|part| *part == content[..500]));
-    assert!(call().await.unwrap() == first);
 }

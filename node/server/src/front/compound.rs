@@ -17,9 +17,9 @@ use forebay_proto::{
 use forebay_telemetry::{metrics::Stopwatch, trace};
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use super::outcome::Outcome;
 use super::{
     dispatch,
-    outcome::Outcome,
     relay::{self, Relay, Settled},
     route::Subject,
     sequence::{self, Begun, CallShape, SlotGuard},

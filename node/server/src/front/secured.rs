@@ -109,6 +109,8 @@ async fn unwrapped(server: &Arc<Server>, relay: &Relay, kerberos: &Kerberos, rec
             let wrapped = frame.wrap(&peer, reply).await;
             wrapped.map_or(Outcome::Close, |reply| Outcome::WrongVersion(reply, version))
         }
+        // It could not be wrapped, so none is made for such a call.
+        Outcome::Piped(..) => Outcome::Close,
         other => other,
     }
 }
