@@ -10,7 +10,7 @@ use std::{
 };
 
 use forebay_proto::{
-    nfs4::{CompoundHeader, Op},
+    nfs4::{CompoundHeader, Op, OpNumber},
     rpc::Call,
     xdr::{Reader, Xdr},
 };
@@ -32,21 +32,22 @@ struct Knobs {
     fuse: AtomicI64,
     /// As `fuse`, but the record does not arrive.
     fuse_before: AtomicI64,
+    /// As `fuse`, for the next record with this operation.
+    fuse_at: Mutex<Option<OpNumber>>,
     records: AtomicU64,
     most_reads: AtomicU64,
     accepted: AtomicU64,
 }
 
-/// READs in a call's COMPOUND; none in what is no such call, or a large WRITE.
-fn reads_in(record: &[u8]) -> u64 {
+/// Operations of a call's COMPOUND; none in what is no such call, or a large WRITE.
+fn operations(record: &[u8]) -> Vec<Op> {
     if record.len() > 64 << 10 {
-        return 0;
+        return Vec::new();
     }
     let record = bytes::Bytes::copy_from_slice(record);
-    let Ok(Call { mut arguments, .. }) = Call::decode(Reader::new(record)) else { return 0 };
-    let Ok(header) = CompoundHeader::decode(&mut arguments) else { return 0 };
-    let ops = (0..header.operations).map_while(|_| Op::decode(&mut arguments).ok());
-    ops.filter(|op| matches!(op, Op::Read(_) | Op::ReadPlus(_))).count() as u64
+    let Ok(Call { mut arguments, .. }) = Call::decode(Reader::new(record)) else { return Vec::new() };
+    let Ok(header) = CompoundHeader::decode(&mut arguments) else { return Vec::new() };
+    (0..header.operations).map_while(|_| Op::decode(&mut arguments).ok()).collect()
 }
 
 /// A proxy that runs until it is dropped.
@@ -123,6 +124,11 @@ impl Proxy {
         self.knobs.fuse.store(nth, Ordering::Relaxed);
     }
 
+    /// The same of the next call with this operation, whatever is sent in the background before it.
+    pub fn cut_after_next(&self, operation: OpNumber) {
+        *self.knobs.fuse_at.lock() = Some(operation);
+    }
+
     /// The `nth` record from now does not arrive, and all connections are cut.
     pub fn cut_before(&self, nth: i64) {
         self.knobs.fuse_before.store(nth, Ordering::Relaxed);
@@ -180,12 +186,15 @@ async fn upward(
                 return;
             }
             knobs.records.fetch_add(1, Ordering::Relaxed);
-            knobs.most_reads.fetch_max(reads_in(&record), Ordering::Relaxed);
+            let ops = operations(&record);
+            let reads = ops.iter().filter(|op| matches!(op, Op::Read(_) | Op::ReadPlus(_))).count();
+            knobs.most_reads.fetch_max(reads as u64, Ordering::Relaxed);
             if knobs.fuse_before.fetch_sub(1, Ordering::Relaxed) == 1 {
                 std::mem::take(&mut *cut.lock()).cancel();
                 return;
             }
-            let last = knobs.fuse.fetch_sub(1, Ordering::Relaxed) == 1;
+            let is_meant = knobs.fuse_at.lock().take_if(|at| ops.iter().any(|op| op.number() == *at)).is_some();
+            let last = knobs.fuse.fetch_sub(1, Ordering::Relaxed) == 1 || is_meant;
             if last {
                 muted.store(true, Ordering::Relaxed);
             }

@@ -8,7 +8,7 @@ use forebay_node::source::{
     counters::Kind,
     remote::{Health, Place, RemoteSource, Want},
 };
-use forebay_proto::nfs4::Status;
+use forebay_proto::nfs4::{OpNumber, Status};
 
 use crate::{
     Bench,
@@ -23,27 +23,27 @@ async fn a_change_whose_reply_is_lost_is_done_once_and_told_as_done() {
     let (root, by, source) = (bench.root().await, user(0), &bench.source);
     let none = SetAttributes::default();
     for round in 0..3 {
-        bench.proxy.cut_after(1);
+        bench.proxy.cut_after_next(OpNumber::Open);
         let made = source.create(&by, &root, b"file", true, &none).await.unwrap();
         assert!(made.created);
-        bench.proxy.cut_after(1);
+        bench.proxy.cut_after_next(OpNumber::Create);
         let dir = source.make(&by, &root, b"dir", &NewObject::Directory, &none).await.unwrap();
         assert!(dir.created);
-        bench.proxy.cut_after(1);
+        bench.proxy.cut_after_next(OpNumber::Write);
         let written = source.write(&by, &made.object.id, 0, Bytes::from_static(b"abc"), round == 0).await.unwrap();
         assert_eq!((written.count, written.changed.attributes.size), (3, 3));
-        bench.proxy.cut_after(1);
+        bench.proxy.cut_after_next(OpNumber::Link);
         source.link(&by, &made.object.id, &root, b"link").await.unwrap();
-        bench.proxy.cut_after(1);
+        bench.proxy.cut_after_next(OpNumber::Rename);
         source.rename(&by, (&root, b"file"), (&dir.object.id, b"moved")).await.unwrap();
-        bench.proxy.cut_after(1);
+        bench.proxy.cut_after_next(OpNumber::SetXattr);
         source.xattr_set(&by, &made.object.id, b"x", &Bytes::from_static(b"v"), XattrSet::Create).await.unwrap();
-        bench.proxy.cut_after(1);
+        bench.proxy.cut_after_next(OpNumber::RemoveXattr);
         source.xattr_remove(&by, &made.object.id, b"x").await.unwrap();
         bench.proxy.cut_before(1);
         source.commit(&by, &made.object.id).await.unwrap();
         for (dir, name) in [(dir.object.id, &b"moved"[..]), (root, b"link"), (root, b"dir")] {
-            bench.proxy.cut_after(1);
+            bench.proxy.cut_after_next(OpNumber::Remove);
             source.remove(&by, &dir, name).await.unwrap();
         }
         assert_eq!(std::fs::read_dir(bench.lab.path("")).unwrap().count(), 0);
