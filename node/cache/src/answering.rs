@@ -397,11 +397,7 @@ impl SharedChunks {
         get: impl Future<Output = Provided> + Send + 'a,
     ) -> BoxFuture<'a, Provided> {
         if let Some(bytes) = self.cache.ram(&key) {
-            let part = part(&bytes, range);
-            if let Provided::Data { bytes, .. } = &part {
-                self.cache.note_sent(&key, bytes);
-            }
-            return std::future::ready(part).boxed();
+            return std::future::ready(part(&bytes, range)).boxed();
         }
         async move {
             match self.cache.get(&key).await {
