@@ -159,7 +159,11 @@ impl Cache {
 
     /// This part of a chunk in RAM goes to a socket: one that often does is kept where that takes no copy.
     pub fn note_sent(&self, key: &ChunkKey, part: &[u8]) {
-        self.ram.note_sent(key, part);
+        let Some(freeze) = self.ram.note_sent(*key, part) else { return };
+        match tokio::runtime::Handle::try_current() {
+            Ok(runtime) => drop(runtime.spawn_blocking(freeze)),
+            Err(_) => freeze(),
+        }
     }
 
     /// The chunk, from RAM or else from the device, and then it is in RAM.

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use forebay_pages::{WORTH, freeze, is_frozen};
 use parking_lot::Mutex;
 use quick_cache::{DefaultHashBuilder, Lifecycle, OptionsBuilder, Weighter, sync::Cache};
+use tokio::sync::Semaphore;
 
 use super::key::{ChunkKey, Held};
 
@@ -87,6 +88,7 @@ pub struct Ram {
     hasher: DefaultHashBuilder,
     capacity: u64,
     clock: fn() -> u64,
+    freezing: Arc<Semaphore>,
 }
 
 impl std::fmt::Debug for Ram {
@@ -117,6 +119,7 @@ impl Ram {
             hasher,
             capacity,
             clock,
+            freezing: Arc::new(Semaphore::new(1)),
         }
     }
 
@@ -133,15 +136,29 @@ impl Ram {
         Some(entry.bytes)
     }
 
-    /// This part of a chunk goes to a socket. A chunk that does so again and again is moved to where that takes no copy.
-    pub fn note_sent(&self, key: &ChunkKey, part: &[u8]) {
+    /// This part of a chunk goes to a socket. A chunk that does so again and again is to be moved to where that takes no copy: that work, which is for
+    /// another thread than a connection's. One chunk at a time; others have their turn when they are sent again.
+    pub fn note_sent(self: &Arc<Self>, key: ChunkKey, part: &[u8]) -> Option<impl FnOnce() + use<>> {
         if part.len() < WORTH || is_frozen(part) {
-            return;
+            return None;
         }
+        let Entry { bytes, sent, .. } = self.cache.peek(&key)?;
+        let sent = sent?;
+        if sent.fetch_add(part.len(), Ordering::Relaxed) + part.len() < SENT_BEFORE_FROZEN * bytes.len() {
+            return None;
+        }
+        let (turn, ram) = (self.freezing.clone().try_acquire_owned().ok()?, self.clone());
+        // If there is no room it is not tried with every read.
+        sent.store(0, Ordering::Relaxed);
+        Some(move || {
+            ram.freeze(&key);
+            drop(turn);
+        })
+    }
+
+    fn freeze(&self, key: &ChunkKey) {
         let Some(Entry { bytes, expires, sent: Some(sent) }) = self.cache.peek(key) else { return };
-        let (before, enough) = (sent.fetch_add(part.len(), Ordering::Relaxed), SENT_BEFORE_FROZEN * bytes.len());
-        let is_due = before < enough && enough <= before + part.len();
-        let Some(bytes) = is_due.then(|| freeze(&bytes)).flatten() else { return };
+        let Some(bytes) = freeze(&bytes) else { return };
         let _no_insertions = self.files(key.file).lock();
         if self.cache.peek(key).and_then(|entry| entry.sent).is_some_and(|now| Arc::ptr_eq(&now, &sent)) {
             // Of the same weight, it pushes nothing out. It fails if it was pushed out itself just now.
@@ -266,17 +283,31 @@ mod tests {
 
     #[test]
     fn a_chunk_is_frozen_once_it_has_been_sent_often_in_large_pieces() {
-        let (ram, key) = (Ram::new(64 << 20, || 1), ChunkKey { file: 1, version: 1, index: 0 });
+        let (ram, key) = (Arc::new(Ram::new(64 << 20, || 1)), ChunkKey { file: 1, version: 1, index: 0 });
         let content: Bytes = (0..2 * WORTH).map(|at| (at % 251) as u8).collect();
         ram.settle(ram.insert(key, content.clone(), Some(9)));
         let weight = ram.weight();
-        (0..1000).for_each(|_| ram.note_sent(&key, &content[..4096]));
+        assert!((0..1000).all(|_| ram.note_sent(key, &content[..4096]).is_none()));
         for _ in 0..2 * SENT_BEFORE_FROZEN {
             assert!(!is_frozen(&ram.find(&key).unwrap()));
-            ram.note_sent(&key, &content[WORTH..]);
+            ram.note_sent(key, &content[WORTH..]).into_iter().for_each(|freeze| freeze());
         }
         assert!(ram.find(&key).is_some_and(|found| is_frozen(&found) && found == content));
         assert_eq!((ram.weight(), ram.all()[0].expires, ram.remove_file(1).len()), (weight, Some(9), 1));
+    }
+
+    #[test]
+    fn one_chunk_is_frozen_at_a_time_and_none_comes_back_by_it() {
+        let ram = Arc::new(Ram::new(64 << 20, || 1));
+        let [first, second] = [0, 1].map(|index| ChunkKey { file: 1, version: 1, index });
+        (0..2).for_each(|index| put(&ram, 1, index));
+        let due = |key| (0..SENT_BEFORE_FROZEN).find_map(|_| ram.note_sent(key, &CHUNK));
+        let freeze_first = due(first).unwrap();
+        assert!(due(second).is_none());
+        ram.remove(&first);
+        freeze_first();
+        ram.note_sent(second, &CHUNK).unwrap()();
+        assert!(ram.find(&first).is_none() && is_frozen(&ram.find(&second).unwrap()));
     }
 
     /// However full the cache is of what is read all the time.
