@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Instant};
 
 use forebay_telemetry::trace;
-use forebay_vfs::{Credentials, FileAttributes, FileKind, SourceError, remote::AttributeSource};
+use forebay_vfs::{Credentials, FileAttributes, FileKind, SourceError, remote::AttributeSource, volume::Looked};
 use futures_util::FutureExt;
 
 use super::{
@@ -157,10 +157,29 @@ impl CachedSource {
 
     /// What a user may do, if it is known.
     pub fn access_now(&self, user: &Credentials, file: &CachedFile) -> Option<AccessMask> {
+        self.with_access(user, file, |may, _| may)
+    }
+
+    /// The same, and what [`CachedSource::attributes_now`] tells.
+    pub(super) fn look_now(&self, user: &Credentials, file: &CachedFile) -> Option<Looked> {
+        self.with_access(user, file, |may, state| Looked {
+            may,
+            attributes: Some(self.to_tell(state, state.attributes.clone())),
+        })
+    }
+
+    fn with_access<T>(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+        tell: impl FnOnce(AccessMask, &State) -> T,
+    ) -> Option<T> {
         let now = Instant::now();
         let state = file.state();
-        let fresh = !state.gone && self.holds(file, &state, Need::Window, now);
-        if fresh { state.rights(digest(user), self.rights_since(file, now)) } else { None }
+        if state.gone || !self.holds(file, &state, Need::Window, now) {
+            return None;
+        }
+        Some(tell(state.rights(digest(user), self.rights_since(file, now))?, &state))
     }
 
     /// As [`CachedSource::attributes_since`]: what a user may do.

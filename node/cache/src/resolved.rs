@@ -101,7 +101,10 @@ impl PagePart {
         mut find: impl FnMut(Result<u128, SourceError>) -> Option<Result<Arc<CachedFile>, SourceError>>,
     ) -> Option<ResolvedPage> {
         let places = (self.from..self.page.len()).take(most);
-        let objects = places.map(|place| find(self.page.key(place))).collect::<Option<_>>()?;
+        let mut objects = Vec::with_capacity(places.len());
+        for place in places {
+            objects.push(find(self.page.key(place))?);
+        }
         Some(ResolvedPage { page: self.page, from: self.from, objects, told: Vec::new() })
     }
 }

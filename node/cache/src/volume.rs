@@ -10,8 +10,8 @@ use forebay_vfs::{
     SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
     remote::{DirectoryChange, KeepsOpen},
     volume::{
-        Created, EntrySink, FileAt, KeptOpen, ListLimits, NameIn, NeedsKeeping, Object, Renamed, Volume, WriteDone,
-        own, own_shared,
+        Created, EntrySink, FileAt, KeptOpen, ListLimits, Looked, NameIn, NeedsKeeping, Object, Renamed, Volume,
+        WriteDone, own, own_shared,
     },
 };
 
@@ -150,6 +150,10 @@ impl Volume for CachedVolume {
 
     fn access_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessMask>> {
         own(object).map(|file| self.0.access_now(user, file)).transpose()
+    }
+
+    fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<Looked>> {
+        own(object).map(|file| self.0.look_now(user, file)).transpose()
     }
 
     fn access_since(&self, user: &Credentials, object: &dyn Object, began: Instant) -> Option<Result<AccessMask>> {

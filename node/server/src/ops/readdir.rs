@@ -36,6 +36,9 @@ const FRAME: usize = 16;
 /// Entries of one reply at most: bounds the time one call takes.
 const ENTRIES_MAX: usize = 8192;
 
+/// A listing with more is likely to fill its reply, and gets the memory for that at once.
+const ENTRIES_FEW: usize = 32;
+
 /// File systems first seen in one listing; if there are more, their entries say DELAY.
 const UNKNOWN_MAX: usize = 256;
 
@@ -92,6 +95,9 @@ impl Listing<'_, '_> {
         let size = 4 + 8 + 4 + name.len().next_multiple_of(4) + bitmap + 4 + attributes.values.len();
         let Some(left) = self.room.checked_sub(size) else { return ControlFlow::Break(()) };
         self.room = left;
+        if self.entries.len() == ENTRIES_FEW {
+            self.entries.reserve((left / size + ENTRIES_FEW).min(ENTRIES_MAX));
+        }
         self.entries.push(Entry { cookie, name, attributes });
         ControlFlow::Continue(())
     }
