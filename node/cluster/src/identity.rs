@@ -328,6 +328,8 @@ impl PeerIdentity {
         server.alpn_protocols = vec![ALPN.to_vec()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
+        // Linux encrypts, where it can.
+        server.enable_secret_extraction = true;
 
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
@@ -335,6 +337,7 @@ impl PeerIdentity {
             .with_client_cert_resolver(shown.clone());
         client.alpn_protocols = vec![ALPN.to_vec()];
         client.resumption = Resumption::disabled();
+        client.enable_secret_extraction = true;
         let protection =
             Protection::Mutual { client: Arc::new(client), server: Arc::new(server), door: Arc::new(door), shown };
         Ok(Self { cluster, node, protection })
@@ -366,6 +369,20 @@ impl PeerIdentity {
         self
     }
 
+    /// This process encrypts even where the kernel could, as in earlier releases.
+    #[must_use]
+    pub fn without_kernel_tls(mut self) -> Self {
+        if let Protection::Mutual { client, server, .. } = &mut self.protection {
+            Arc::make_mut(client).enable_secret_extraction = false;
+            Arc::make_mut(server).enable_secret_extraction = false;
+        }
+        self
+    }
+
+    pub(crate) fn gives_keys_to_kernel(&self) -> bool {
+        matches!(&self.protection, Protection::Mutual { server, .. } if server.enable_secret_extraction)
+    }
+
     /// A node that proves nothing and believes what peers say, for measurements and for networks that see to it
     /// themselves.
     pub fn open(cluster: ClusterId, node: NodeId) -> Self {
@@ -392,8 +409,6 @@ impl PeerIdentity {
         let (mut client, mut server) = (ClientConfig::clone(client), ServerConfig::clone(server));
         client.alpn_protocols = vec![LINK.to_vec()];
         server.alpn_protocols = vec![LINK.to_vec()];
-        // Linux encrypts what they carry, where it can.
-        server.enable_secret_extraction = true;
         Some((Arc::new(client), Arc::new(server)))
     }
 

@@ -101,6 +101,7 @@ impl Piped {
     /// Those of `write`.
     pub fn send(&mut self, socket: BorrowedFd<'_>) -> io::Result<usize> {
         let Some(pipe) = &self.pipe else { return Ok(0) };
+        // Never with `MORE`: into a record of TLS that is left open some kernels write over its pages (CVE-2024-0646).
         let sent = splice(&pipe.out, None, socket, None, self.length, SpliceFlags::NONBLOCK)?;
         self.length -= sent;
         Ok(sent)

@@ -9,7 +9,6 @@ pub mod encryption;
 pub mod files;
 pub mod front;
 pub mod kerberos;
-pub mod kernel_tls;
 mod load;
 pub mod metrics;
 pub mod nfs3;
@@ -19,3 +18,5 @@ pub mod shared;
 pub mod slowest;
 pub mod state;
 pub mod users;
+
+pub use forebay_ktls as kernel_tls;

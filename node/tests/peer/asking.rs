@@ -100,21 +100,46 @@ async fn many_are_under_way_on_one_connection_and_more_wait() {
     node.stop().await;
 }
 
+/// One that gives chunk 0 only when it is told to.
+fn slow_with_the_first() -> (Arc<Provider>, Arc<Notify>) {
+    let go = Arc::new(Notify::new());
+    let told = go.clone();
+    let provider = Provider::new(move |_, fetch| {
+        let told = told.clone();
+        async move {
+            if fetch.chunk == 0 {
+                told.notified().await;
+            }
+            data(&fetch)
+        }
+    });
+    (provider, go)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_that_has_carried_much_is_replaced_and_no_request_is_lost() {
+    const CONNECTIONS: &str = "forebay_peer_connections{side=\"in\"}";
+    let (provider, go) = slow_with_the_first();
+    let (node, asked) = pair(provider.clone(), PeerServerOptions::default()).await;
+    let slow = asked.peer.fetch(EPOCH, whole(0), 10 * LONG);
+    let many = async {
+        until(|| provider.begun() == 1).await;
+        for _ in 0..340 {
+            for told in join_all((0..100).map(|at| asked.peer.fetch(EPOCH, fetch(1, at, 1), LONG))).await {
+                assert!(matches!(told, Ok(Fetched::Data { .. })), "{told:?}");
+            }
+        }
+        node.counted.until(CONNECTIONS, |count| count == 2.0).await;
+        go.notify_one();
+    };
+    assert!(matches!(tokio::join!(slow, many).0, Ok(Fetched::Data { .. })));
+    node.counted.until(CONNECTIONS, |count| count == 1.0).await;
+    node.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_one_holds_nobody_up() {
-    let go = Arc::new(Notify::new());
-    let provider = {
-        let go = go.clone();
-        Provider::new(move |_, fetch| {
-            let go = go.clone();
-            async move {
-                if fetch.chunk == 0 {
-                    go.notified().await;
-                }
-                data(&fetch)
-            }
-        })
-    };
+    let (provider, go) = slow_with_the_first();
     let (node, asked) = pair(provider.clone(), PeerServerOptions::default()).await;
     let slow = asked.peer.fetch(EPOCH, whole(0), LONG);
     let quick = async {

@@ -6,6 +6,7 @@ mod common;
 mod forged;
 mod greeting;
 mod hostile;
+mod kernel_tls;
 mod killed;
 mod losing;
 mod pressure;

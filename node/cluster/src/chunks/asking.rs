@@ -9,6 +9,7 @@
 use std::{
     collections::HashMap,
     io,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -32,6 +33,9 @@ const IDLE_FACTOR: u32 = 10;
 const CHECKS: u32 = 2;
 /// It is checked, and the peer's gauges are set, at least this often.
 const CHECK_MAX: Duration = Duration::from_secs(1);
+
+/// After so many another connection takes over: keys that a kernel has, here or there, are never changed. A whole chunk takes 64 records.
+const REQUESTS_MAX: u64 = forebay_ktls::RECORDS_MAX / 256;
 
 /// Why a connection is given up.
 #[derive(Debug, thiserror::Error)]
@@ -82,9 +86,9 @@ struct Arriving {
     eof: bool,
 }
 
-pub(super) struct Asking<'a> {
-    shared: &'a PeerShared,
-    link: &'a Link,
+pub(super) struct Asking {
+    shared: Arc<PeerShared>,
+    link: Arc<Link>,
     wire: Wire,
     /// Of the protocol, as agreed on.
     version: u32,
@@ -93,22 +97,49 @@ pub(super) struct Asking<'a> {
     heard: Instant,
     pinged: Option<Instant>,
     checked: Instant,
+    requests: u64,
 }
 
-impl<'a> Asking<'a> {
-    pub(super) fn new(shared: &'a PeerShared, link: &'a Link, greeted: Greeted) -> Self {
+impl Asking {
+    pub(super) fn new(shared: Arc<PeerShared>, link: Arc<Link>, greeted: Greeted) -> Self {
         let (awaited, now) = (HashMap::new(), Instant::now());
         let Greeted { wire, version, .. } = greeted;
-        Self { shared, link, wire, version, awaited, arriving: None, heard: now, pinged: None, checked: now }
+        Self {
+            shared,
+            link,
+            wire,
+            version,
+            awaited,
+            arriving: None,
+            heard: now,
+            pinged: None,
+            checked: now,
+            requests: 0,
+        }
     }
 
-    /// Until the connection is lost, or the peer is closed. Now and then calls `tell`.
-    pub(super) async fn run(mut self, tell: impl Fn()) -> Result<(), AskingError> {
+    /// It takes no more requests.
+    pub(super) fn is_worn(&self) -> bool {
+        self.requests >= REQUESTS_MAX
+    }
+
+    /// Nobody waits for a reply.
+    pub(super) fn is_idle(&self) -> bool {
+        let is_given_up = |awaited: &Awaited| awaited.told.as_ref().is_none_or(ReplySender::is_closed);
+        self.arriving.is_none() && self.awaited.values().all(is_given_up)
+    }
+
+    /// Until `is_done`, the connection is lost, or the peer is closed. Now and then calls `tell`.
+    pub(super) async fn run(&mut self, is_done: fn(&Self) -> bool, tell: impl Fn()) -> Result<(), AskingError> {
         let every = (self.shared.options.ping_after / CHECKS).clamp(Duration::from_millis(1), CHECK_MAX);
         let mut checks = tokio::time::interval(every);
         checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             self.replies()?;
+            if is_done(self) {
+                return Ok(());
+            }
+            let takes_more = !self.is_worn();
             let payload = self.arriving.as_mut().map(|arriving| &mut arriving.payload);
             tokio::select! {
                 step = self.wire.step(true, payload) => match step? {
@@ -116,7 +147,7 @@ impl<'a> Asking<'a> {
                     Step::Sent => {}
                     Step::Received { bytes, payload } => self.received(bytes, payload),
                 },
-                () = self.link.left() => self.send(),
+                () = self.link.left(), if takes_more => self.send(),
                 _ = checks.tick() => {
                     self.check_peer()?;
                     tell();
@@ -142,6 +173,7 @@ impl<'a> Asking<'a> {
                 _ => (PeerOp::Fetch(fetch), None),
             };
             self.wire.push(frame(&Request { id, epoch, op }));
+            self.requests += 1;
             let (wanted, told) = (fetch.range.length(), Some(told));
             self.awaited.insert(id, Awaited { told, wanted, since, coming, is_measured: true, _slot: slot });
         }

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tokio::{net::TcpStream, time::timeout};
+use tokio::{net::TcpStream, task::JoinSet, time::timeout};
 
 use super::{
     asking::{self, Asking},
@@ -26,6 +26,7 @@ pub(super) async fn keep(shared: Arc<PeerShared>, link: Arc<Link>, all: Vec<Arc<
     let _down = DownWhenDropped(&link);
     let (shortest, longest) = shared.options.pauses;
     let mut pause = shortest;
+    let mut worn = JoinSet::new();
     loop {
         let established = tokio::select! {
             established = establish(&shared) => established,
@@ -38,9 +39,18 @@ pub(super) async fn keep(shared: Arc<PeerShared>, link: Arc<Link>, all: Vec<Arc<
                 link.set(LinkState::Up);
                 shared.metrics.connections_out.increment(1.0);
                 tell();
-                let ended = Asking::new(&shared, &link, greeted).run(tell).await;
-                link.set(LinkState::Down);
+                let mut asking = Asking::new(shared.clone(), link.clone(), greeted);
+                let ended = asking.run(Asking::is_worn, tell).await;
                 shared.metrics.connections_out.decrement(1.0);
+                if ended.is_ok() && asking.is_worn() {
+                    // The link stays up: requests wait for the next connection, replies still come on this one.
+                    while worn.try_join_next().is_some() {}
+                    worn.spawn(hear_out(shared.clone(), asking));
+                    pause = shortest;
+                    continue;
+                }
+                drop(asking);
+                link.set(LinkState::Down);
                 if let Err(error) = ended {
                     lost(&shared, &error);
                 }
@@ -62,6 +72,12 @@ pub(super) async fn keep(shared: Arc<PeerShared>, link: Arc<Link>, all: Vec<Arc<
             () = shared.closed.cancelled() => break,
         }
         pause = (pause * 2).min(longest);
+    }
+}
+
+async fn hear_out(shared: Arc<PeerShared>, mut asking: Asking) {
+    if let Err(error) = asking.run(Asking::is_idle, || {}).await {
+        lost(&shared, &error);
     }
 }
 

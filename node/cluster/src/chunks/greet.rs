@@ -105,7 +105,7 @@ pub(super) async fn connect(
         if theirs.from != node {
             return Err(GreetError::OtherNode(node));
         }
-        Ok(Greeted { wire: wire.settled().map_err(GreetError::Tls)?, hello: theirs, version })
+        Ok(Greeted { wire: wire.settled(identity).map_err(GreetError::Tls)?, hello: theirs, version })
     };
     timeout(HANDSHAKE, greeted).await.unwrap_or(Err(GreetError::Silent))
 }
@@ -140,7 +140,7 @@ pub(super) async fn accept(
         };
         wire.push(frame(&Greeting::Hello(mine)));
         wire.send_all().await.map_err(GreetError::Io)?;
-        Ok(Greeted { wire: wire.settled().map_err(GreetError::Tls)?, hello: theirs, version })
+        Ok(Greeted { wire: wire.settled(identity).map_err(GreetError::Tls)?, hello: theirs, version })
     };
     timeout(HANDSHAKE, greeted).await.unwrap_or(Err(GreetError::Silent))
 }

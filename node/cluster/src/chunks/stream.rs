@@ -2,7 +2,7 @@
 //!
 //! Owns: a socket and its two buffers. Never does: know what the bytes mean.
 //! Invariants: a chunk that is sent goes out from the memory it is in; one that is received is read into the memory it
-//! stays in. TLS copies on its way, in pieces of its own.
+//! stays in. rustls copies on its way, in pieces of its own; the kernel's TLS does not.
 
 use std::{
     collections::VecDeque,
@@ -16,7 +16,7 @@ use std::{
 
 use bytes::{Buf, Bytes, BytesMut};
 use forebay_proto::cluster::frame::Payload;
-use rustls::pki_types::CertificateDer;
+use rustls::{Connection, pki_types::CertificateDer};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Interest, ReadBuf},
@@ -24,7 +24,7 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
-use crate::identity::CLEAR;
+use crate::identity::{CLEAR, PeerIdentity};
 
 /// What is read at once when no payload is expected: heads are a few dozen bytes, and what of a payload comes along has
 /// to be copied once more.
@@ -44,6 +44,7 @@ const KEEPALIVE: Duration = Duration::from_secs(15);
 pub(super) enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<BufReader<TcpStream>>>),
+    Kernel(forebay_ktls::Stream),
 }
 
 impl Stream {
@@ -59,32 +60,50 @@ impl Stream {
         Self::Tls(Box::new(stream))
     }
 
-    /// Without TLS, if that is what both ends have agreed on.
+    /// Without TLS, if that is what both ends have agreed on; else with the kernel's, if it has one.
     ///
     /// # Errors
-    /// The peer has said something already that nobody asked for.
-    fn settled(self) -> io::Result<Self> {
+    /// The peer has said something already that nobody asked for, or the kernel refuses the keys.
+    fn settled(self, identity: &PeerIdentity) -> io::Result<Self> {
         let Self::Tls(stream) = self else { return Ok(self) };
-        if stream.get_ref().1.alpn_protocol() != Some(CLEAR) {
+        let (buffered, agreed) = stream.get_ref();
+        let is_clear = agreed.alpn_protocol() == Some(CLEAR);
+        let is_all_read = buffered.buffer().is_empty();
+        let kernel_takes_it = || {
+            identity.gives_keys_to_kernel()
+                && is_all_read
+                && agreed.wants_read()
+                && agreed.negotiated_cipher_suite().is_some_and(forebay_ktls::takes)
+                && forebay_ktls::prepare(buffered.get_ref()).is_ok()
+        };
+        if !is_clear && !kernel_takes_it() {
             return Ok(Self::Tls(stream));
         }
-        let buffered = match *stream {
-            TlsStream::Client(stream) => stream.into_inner().0,
-            TlsStream::Server(stream) => stream.into_inner().0,
-        };
-        if !buffered.buffer().is_empty() {
+        if !is_all_read {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "more than a greeting"));
         }
-        Ok(Self::Plain(buffered.into_inner()))
+        let (tcp, session) = match *stream {
+            TlsStream::Client(stream) => apart(stream.into_inner()),
+            TlsStream::Server(stream) => apart(stream.into_inner()),
+        };
+        if is_clear {
+            return Ok(Self::Plain(tcp));
+        }
+        let secrets = session.dangerous_extract_secrets().map_err(io::Error::other)?;
+        forebay_ktls::Stream::begin(tcp, &secrets).map(Self::Kernel)
     }
 
-    /// What the peer proved itself with.
+    /// What the peer proved itself with, until the greeting is over.
     pub(super) fn certificates(&self) -> Option<&[CertificateDer<'static>]> {
         match self {
-            Self::Plain(_) => None,
+            Self::Plain(_) | Self::Kernel(_) => None,
             Self::Tls(stream) => stream.get_ref().1.peer_certificates(),
         }
     }
+}
+
+fn apart((buffered, session): (BufReader<TcpStream>, impl Into<Connection>)) -> (TcpStream, Connection) {
+    (buffered.into_inner(), session.into())
 }
 
 /// Sets what every connection between peers wants.
@@ -99,6 +118,7 @@ impl AsyncRead for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
             Self::Tls(stream) => Pin::new(stream).poll_read(context, buffer),
+            Self::Kernel(stream) => Pin::new(stream).poll_read(context, buffer),
         }
     }
 }
@@ -122,6 +142,7 @@ impl AsyncWrite for Stream {
                 }
             },
             Self::Tls(stream) => Pin::new(stream).poll_write_vectored(context, slices),
+            Self::Kernel(stream) => Pin::new(stream).poll_write_vectored(context, slices),
         }
     }
 
@@ -133,6 +154,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_flush(context),
             Self::Tls(stream) => Pin::new(stream).poll_flush(context),
+            Self::Kernel(stream) => Pin::new(stream).poll_flush(context),
         }
     }
 
@@ -140,6 +162,7 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(stream).poll_shutdown(context),
             Self::Tls(stream) => Pin::new(stream).poll_shutdown(context),
+            Self::Kernel(stream) => Pin::new(stream).poll_shutdown(context),
         }
     }
 }
@@ -181,8 +204,8 @@ impl Wire {
     ///
     /// # Errors
     /// The peer has said something already that nobody asked for.
-    pub(super) fn settled(self) -> io::Result<Self> {
-        Ok(Self { stream: self.stream.settled()?, ..self })
+    pub(super) fn settled(self, identity: &PeerIdentity) -> io::Result<Self> {
+        Ok(Self { stream: self.stream.settled(identity)?, ..self })
     }
 
     /// Something more to be sent, after all before it.

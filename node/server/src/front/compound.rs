@@ -308,7 +308,7 @@ impl Run<'_> {
             op => {
                 let is_kept = self.slot.as_ref().is_none_or(SlotGuard::caches);
                 let is_wrapped =
-                    self.relay.is_encrypted() || matches!(self.cx.caller.credential, Credential::Vouched(_));
+                    !self.relay.takes_pages() || matches!(self.cx.caller.credential, Credential::Vouched(_));
                 self.cx.may_pipe = self.cx.last && !is_kept && !is_wrapped;
                 Ok(dispatch::run(&mut self.cx, op).await)
             }

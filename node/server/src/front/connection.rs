@@ -296,6 +296,7 @@ impl Connection<'_> {
     /// Something was read, so the connection is read again before it waits: only now may the kernel take its keys.
     fn hand_over(&mut self) -> io::Result<()> {
         if self.stream.hand_over()? {
+            self.relay.kernel_encrypts();
             self.server.metrics.encrypted_by_kernel.increment(1);
         }
         Ok(())
@@ -325,8 +326,7 @@ impl Connection<'_> {
                 (half, due) = (None, queued + TOGETHER);
             }
             let bytes = record.len();
-            // Into its box first: it is large, and every step after that would copy it.
-            let answer = Box::pin(secured::answer(self.server, self.relay, record));
+            let answer = secured::answer(self.server, self.relay, record);
             let mut call = trace::call(self.peer.ip(), answer);
             match poll_fn(|context| Poll::Ready(Pin::new(&mut call).poll(context))).await {
                 Poll::Ready(outcome) => self.take(outcome)?,

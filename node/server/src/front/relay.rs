@@ -113,6 +113,7 @@ pub struct Relay {
     clientid: AtomicU64,
     /// A call has come: encryption begins before that or not at all.
     has_begun: AtomicBool,
+    kernel_has_keys: AtomicBool,
     callbacks: Arc<Callbacks>,
 }
 
@@ -129,6 +130,7 @@ impl Relay {
             client: Mutex::default(),
             clientid: AtomicU64::new(u64::MAX),
             has_begun: AtomicBool::new(false),
+            kernel_has_keys: AtomicBool::new(false),
             callbacks,
         }
     }
@@ -158,6 +160,16 @@ impl Relay {
     /// This connection is encrypted now, and its other end has shown this.
     pub fn encrypts(&self, shown: Shown) {
         let _ = self.shown.set(shown);
+    }
+
+    /// From now on the kernel encrypts this connection.
+    pub(super) fn kernel_encrypts(&self) {
+        self.kernel_has_keys.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether this connection's socket is given replies as they are.
+    pub(super) fn takes_pages(&self) -> bool {
+        self.shown.get().is_none() || self.kernel_has_keys.load(Ordering::Relaxed)
     }
 
     /// A call is run, or sent on.

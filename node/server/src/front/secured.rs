@@ -20,6 +20,7 @@ use forebay_proto::{
     },
     xdr::{Encoded, List, Opaque, Reader, Writer, Xdr, XdrError},
 };
+use futures_util::future::BoxFuture;
 
 use super::{
     compound::{self, Arrived},
@@ -43,13 +44,13 @@ const FAILURE: u32 = 13 << 16;
 const PATIENCE: Duration = Duration::from_secs(20);
 const LOOK: Duration = Duration::from_millis(250);
 
-/// Answers a record, whoever sends it.
-pub async fn answer(server: &Arc<Server>, relay: &Relay, record: Bytes) -> Outcome {
+/// Answers a record, whoever sends it. In a box from the start: it is large, and every step before that would copy it.
+pub fn answer<'a>(server: &'a Arc<Server>, relay: &'a Relay, record: Bytes) -> BoxFuture<'a, Outcome> {
     match server.kerberos() {
         Some(kerberos) if is_meant(&record) && !relay.is_relayed() => {
-            Box::pin(unwrapped(server, relay, kerberos, record)).await
+            Box::pin(unwrapped(server, relay, kerberos, record))
         }
-        _ => compound::answer(server, relay, record).await,
+        _ => Box::pin(compound::answer(server, relay, record)),
     }
 }
 

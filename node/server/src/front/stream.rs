@@ -20,7 +20,7 @@ use rustls::{
 use tokio::{io::Interest, net::TcpStream};
 
 use super::READ_BYTES;
-use crate::kernel_tls::{self, Kernel};
+use crate::kernel_tls::{self, Kernel, RECORDS_MAX};
 
 /// Encrypted at once.
 const SEND_BYTES: usize = 256 << 10;
@@ -30,8 +30,6 @@ const RECORD_BYTES: usize = 16 << 10;
 const RECORD_OVERHEAD: usize = 22;
 /// A handshake's certificates fit.
 const HANDSHAKE_BYTES: usize = 4 << 10;
-/// AES-GCM is good for 2^24.5 records (RFC 8446 §5.5).
-const RECORDS_MAX: u64 = 1 << 23;
 
 #[derive(Debug)]
 pub(super) struct Stream {
@@ -136,11 +134,12 @@ impl Stream {
     }
 
     /// How much of it is on its way; the rest stays in it.
-    pub(super) fn try_write_piped(&self, piped: &mut Piped) -> io::Result<usize> {
-        if self.is_encrypted() {
+    pub(super) fn try_write_piped(&mut self, piped: &mut Piped) -> io::Result<usize> {
+        if self.tls.is_some() {
             return Err(io::Error::other("pages of a file would go past TLS"));
         }
-        self.tcp.try_io(Interest::WRITABLE, || piped.send(self.tcp.as_fd()))
+        let count = self.tcp.try_io(Interest::WRITABLE, || piped.send(self.tcp.as_fd()))?;
+        self.kernel.as_mut().map_or(Ok(count), |kernel| kernel.moved(&self.tcp, count))
     }
 
     /// Bytes that were taken and wait to be sent.

@@ -2,6 +2,8 @@
 //!
 //! Owns: what the kernel is told of keys, and what its records say that are no data. Never does: agree on keys, or change them.
 
+mod stream;
+
 use std::{
     io::{self, IoSlice},
     mem,
@@ -14,6 +16,10 @@ use bytes::BytesMut;
 use rustls::{CipherSuite, ConnectionTrafficSecrets, ExtractedSecrets, SupportedCipherSuite};
 use tokio::{io::Interest, net::TcpStream};
 
+pub use self::stream::Stream;
+
+/// A connection that has sent and received more is to end: AES-GCM is good for 2^24.5 records (RFC 8446 §5.5).
+pub const RECORDS_MAX: u64 = 1 << 23;
 /// The kernel counts records and is asked after so many bytes: even if each held one, no more than these would go unseen.
 const ASK_BYTES: usize = 8 << 20;
 /// Version and cipher stand before a key, the next record's number behind it.
@@ -115,7 +121,11 @@ impl Kernel {
         self.moved(tcp, tcp.try_write_vectored(slices)?)
     }
 
-    fn moved(&mut self, tcp: &TcpStream, count: usize) -> io::Result<usize> {
+    /// So many bytes have passed the socket in another way; gives that count back.
+    ///
+    /// # Errors
+    /// The kernel does not tell how many records that makes.
+    pub fn moved(&mut self, tcp: &TcpStream, count: usize) -> io::Result<usize> {
         self.unasked += count;
         if self.unasked >= ASK_BYTES {
             self.ask(tcp.as_fd())?;

@@ -1,0 +1,138 @@
+//! A connection whose keys the kernel has, for whoever reads and writes by tokio's traits.
+//!
+//! Owns: its socket. Invariant: it fails once its keys are used up, before rustls at the other end would change them.
+
+use std::{
+    io::{self, IoSlice},
+    mem,
+    os::fd::{AsFd as _, AsRawFd as _},
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use rustls::ExtractedSecrets;
+use tokio::{
+    io::{AsyncRead, AsyncWrite, Interest, ReadBuf},
+    net::TcpStream,
+};
+
+use crate::{ALERT, CLOSE_NOTIFY, Kernel, RECORDS_MAX, no_data, set};
+
+/// The level of a `close_notify` (RFC 8446 §6).
+const WARNING: u8 = 1;
+
+/// See the module.
+#[derive(Debug)]
+pub struct Stream {
+    tcp: TcpStream,
+    kernel: Kernel,
+    /// The socket tells of what comes only once it has been read to its end.
+    tells: bool,
+}
+
+impl Stream {
+    /// As [`Kernel::begin`], with an other end that pads no records.
+    ///
+    /// # Errors
+    /// The kernel does not take the keys.
+    pub fn begin(tcp: TcpStream, secrets: &ExtractedSecrets) -> io::Result<Self> {
+        let kernel = Kernel::begin(&tcp, secrets)?;
+        // Then it decrypts into the reader's memory; before Linux 6.0 it copies.
+        let _ = set(tcp.as_fd(), libc::SOL_TLS, libc::TLS_RX_EXPECT_NO_PAD, &1_u32.to_ne_bytes());
+        Ok(Self { tcp, kernel, tells: false })
+    }
+
+    fn poll_io(
+        &mut self,
+        context: &mut Context<'_>,
+        interest: Interest,
+        mut work: impl FnMut(&TcpStream) -> io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
+        if self.kernel.records() > RECORDS_MAX {
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, "its keys are used up")));
+        }
+        let (tcp, reads) = (&self.tcp, interest.is_readable());
+        loop {
+            let done = if reads && !self.tells {
+                work(tcp)
+            } else {
+                ready!(if reads { tcp.poll_read_ready(context) } else { tcp.poll_write_ready(context) })?;
+                tcp.try_io(interest, || work(tcp))
+            };
+            match done {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.tells |= reads,
+                done => return Poll::Ready(self.kernel.moved(tcp, done.map_err(as_rustls_says)?)),
+            }
+        }
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().poll_io(context, Interest::READABLE, |tcp| read(tcp, into)).map_ok(drop)
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(context, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.get_mut().poll_io(context, Interest::WRITABLE, |tcp| Ok(rustix::io::writev(tcp, slices)?))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    /// By TLS alone: TCP's own end would overtake records that the kernel has taken and not sent yet.
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().poll_io(context, Interest::WRITABLE, notify_close).map_ok(drop)
+    }
+}
+
+/// Records that the other end did not make like this are `InvalidData`.
+fn as_rustls_says(error: io::Error) -> io::Error {
+    match error.raw_os_error() {
+        Some(libc::EBADMSG | libc::EMSGSIZE | libc::EINVAL) => io::Error::new(io::ErrorKind::InvalidData, error),
+        _ => error,
+    }
+}
+
+fn read(tcp: &TcpStream, into: &mut ReadBuf<'_>) -> io::Result<usize> {
+    // SAFETY: the kernel only puts bytes there.
+    let count = match rustix::io::read(tcp, unsafe { into.unfilled_mut() }) {
+        Err(rustix::io::Errno::IO) => return no_data(tcp),
+        read => read?.0.len(),
+    };
+    // SAFETY: so many it has put there.
+    unsafe { into.assume_init(count) };
+    into.advance(count);
+    Ok(count)
+}
+
+fn notify_close(tcp: &TcpStream) -> io::Result<usize> {
+    let (mut body, mut control) = ([WARNING, CLOSE_NOTIFY], [0_u64; 4]);
+    let mut slice = libc::iovec { iov_base: body.as_mut_ptr().cast(), iov_len: body.len() };
+    // SAFETY: all of `msghdr` may be zero; `control` is aligned as a header is, with room for one and its byte; both buffers outlive the call.
+    let count = unsafe {
+        let mut message: libc::msghdr = mem::zeroed();
+        (message.msg_iov, message.msg_iovlen) = (&raw mut slice, 1);
+        (message.msg_control, message.msg_controllen) = (control.as_mut_ptr().cast(), libc::CMSG_SPACE(1) as usize);
+        let header = libc::CMSG_FIRSTHDR(&message);
+        ((*header).cmsg_level, (*header).cmsg_type) = (libc::SOL_TLS, libc::TLS_SET_RECORD_TYPE);
+        (*header).cmsg_len = libc::CMSG_LEN(1) as usize;
+        *libc::CMSG_DATA(header) = ALERT;
+        libc::sendmsg(tcp.as_raw_fd(), &message, libc::MSG_NOSIGNAL)
+    };
+    usize::try_from(count).map_err(|_| io::Error::last_os_error())
+}

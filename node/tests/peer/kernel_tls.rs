@@ -1,0 +1,92 @@
+//! Nodes whose kernel encrypts. This machine's may have no TLS, so this program runs in a guest once more.
+
+use std::{io::ErrorKind, time::Duration};
+
+use forebay_chaos::lab::{kernel_client::KernelClient, net::Net};
+use forebay_ktls::{RECORDS_MAX, Stream, prepare};
+use forebay_node::peer::{Fetched, PeerServerOptions};
+use rustls::{ConnectionTrafficSecrets, ExtractedSecrets};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    time::timeout,
+};
+
+use crate::common::{CLIENT, Cluster, EPOCH, LONG, Node, Provider, SERVER, ask, content, one_connection, whole};
+
+const GUEST: &str = r#"
+printf '#!/bin/sh\nexec modprobe -d /run/kmod "$@"\n' >/run/modprobe
+chmod +x /run/modprobe
+echo /run/modprobe >/proc/sys/kernel/modprobe
+modprobe -d /run/kmod tls
+ip link set lo up
+/run/lab/peer --color never --test-threads 1 --include-ignored within_guest forged:: bytes_come_as_they_are a_node_that_ends
+"#;
+
+#[test]
+fn peers_keep_their_promises_where_the_kernel_encrypts() {
+    let guest = KernelClient::new(GUEST).serves().memory_mb(1024).limit(Duration::from_secs(300));
+    let outcome = guest.program("peer", &std::env::current_exe().unwrap()).run(&Net::create().unwrap()).unwrap();
+    assert!(outcome.status == 0 && outcome.output.contains("ok. 7 passed"), "{}", outcome.output);
+}
+
+/// Connections whose keys the kernel has taken so far.
+fn taken() -> usize {
+    let counts = std::fs::read_to_string("/proc/net/tls_stat").unwrap();
+    counts.lines().find_map(|line| line.strip_prefix("TlsRxSw")).unwrap().trim().parse().unwrap()
+}
+
+#[tokio::test]
+#[ignore = "runs in a guest"]
+async fn within_guest_each_end_has_its_own_way_to_encrypt() {
+    assert!(forebay_ktls::is_there());
+    for (serves, asks) in [(true, true), (true, false), (false, true), (false, false)] {
+        let (cluster, before) = (Cluster::new(), taken());
+        let identity =
+            |node, by_kernel| if by_kernel { cluster.node(node) } else { cluster.node(node).without_kernel_tls() };
+        let node = Node::start(identity(SERVER, serves), Provider::full(), PeerServerOptions::default()).await;
+        let asked = ask(identity(CLIENT, asks), node.address, one_connection());
+        for chunk in (0..3).map(whole) {
+            let fetched = asked.peer.fetch(EPOCH, chunk, LONG).await;
+            assert!(matches!(fetched, Ok(Fetched::Data { bytes, .. }) if bytes == content(&chunk)));
+        }
+        assert_eq!(taken() - before, usize::from(serves) + usize::from(asks));
+        assert_eq!(node.stop().await.refused("protocol") + asked.counted.refused("protocol"), 0.0);
+    }
+}
+
+async fn connected() -> (TcpStream, TcpStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    (TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(), listener.accept().await.unwrap().0)
+}
+
+/// As after so many records each way.
+fn encrypted(tcp: TcpStream, records: u64) -> Stream {
+    let way = || (records, ConnectionTrafficSecrets::Aes256Gcm { key: [1; 32].into(), iv: [2; 12].into() });
+    prepare(&tcp).unwrap();
+    Stream::begin(tcp, &ExtractedSecrets { tx: way(), rx: way() }).unwrap()
+}
+
+#[tokio::test]
+#[ignore = "runs in a guest"]
+async fn within_guest_what_came_before_the_keys_is_read_to_its_end() {
+    let (near, far) = connected().await;
+    let mut near = encrypted(near, 0);
+    near.write_all(b"early").await.unwrap();
+    near.shutdown().await.unwrap();
+    let mut heard = Vec::new();
+    timeout(LONG, encrypted(far, 0).read_to_end(&mut heard)).await.unwrap().unwrap();
+    assert_eq!(heard, b"early");
+}
+
+#[tokio::test]
+#[ignore = "runs in a guest"]
+async fn within_guest_keys_are_not_used_beyond_what_they_are_good_for() {
+    let (near, far) = connected().await;
+    let [mut near, mut far] = [near, far].map(|tcp| encrypted(tcp, RECORDS_MAX / 2 - 1));
+    let (much, mut heard) = (vec![7; 32 << 20], Vec::new());
+    let both = async { tokio::join!(near.write_all(&much), far.read_to_end(&mut heard)) };
+    let (written, read) = timeout(LONG, both).await.unwrap();
+    assert_eq!([written.unwrap_err().kind(), read.unwrap_err().kind()], [ErrorKind::ConnectionAborted; 2]);
+    assert!(!heard.is_empty() && much.starts_with(&heard));
+}
