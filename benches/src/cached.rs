@@ -18,14 +18,14 @@ use crate::{
     pattern::PAGE,
     process::{Scratch, resident_bytes},
     proxy::Proxy,
-    servers::{CacheSetup, EXPORT, Server},
+    servers::{CacheSetup, ClusterSetup, EXPORT, Server},
     summary::median,
     tree::write_file,
     works::Kind,
 };
 
 /// What can be measured.
-pub const ALL: [&str; 6] = ["cold", "stream", "ram", "nvme", "tree", "memory"];
+pub const ALL: [&str; 7] = ["cold", "stream", "write", "ram", "nvme", "tree", "memory"];
 
 /// The source's clock must have moved on before what it says of its files can be told from later changes.
 const SETTLE: Duration = Duration::from_millis(2500);
@@ -61,6 +61,7 @@ pub fn run(quick: bool, only: &[String], minutes: f64) -> Result<()> {
         match name.as_str() {
             "cold" => bench.cold()?,
             "stream" => bench.stream()?,
+            "write" => bench.write()?,
             "ram" => bench.ram()?,
             "nvme" => bench.nvme()?,
             "tree" => bench.tree()?,
@@ -162,6 +163,31 @@ impl Bench {
             }
             let ratio = middle(ratios);
             println!("cold sequential, {what} {ratio:8.2} of the source itself (held to: 0.9)");
+        }
+        self.wire.set(Duration::ZERO, 0);
+        Ok(())
+    }
+
+    /// A file written in order through one node and through three, beside the source itself, in pairs.
+    fn write(&self) -> Result<()> {
+        write_file(&self.tree.path().join("written"), self.sizes.stream / 2)?;
+        for (rate, what) in [(125_000_000, "1 ms, 125 MB/s"), (250_000_000, "1 ms, 250 MB/s"), (0, "1 ms")] {
+            self.wire.set(Duration::from_millis(1), rate);
+            self.wire.bound_calls(rate);
+            let cache = Server::cache(&self.setup("1GiB"))?;
+            let nodes = Server::cluster(&ClusterSetup::new(self.wire.address), &[1 << 30; 3])?;
+            let plan = Plan { verify: false, ..self.plan(&cache, "written", Kind::SequentialWrite) };
+            let seconds = |server| -> Result<f64> {
+                Ok(load::once(&Plan { servers: vec![server], ..plan.clone() })?.elapsed.as_secs_f64())
+            };
+            let (mut one, mut three) = (Vec::new(), Vec::new());
+            for node in nodes.iter().cycle().take(ROUNDS) {
+                let direct = seconds(self.wire.address)?;
+                one.push(direct / seconds(cache.address)?);
+                three.push(direct / seconds(node.address)?);
+            }
+            let (one, three) = (middle(one), middle(three));
+            println!("written, {what:<23} {one:8.2} of the source itself, three nodes {three:.2} (held to: 0.9)");
         }
         self.wire.set(Duration::ZERO, 0);
         Ok(())

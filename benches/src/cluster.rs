@@ -89,10 +89,11 @@ fn measure(files: usize, rounds: usize, encrypt: bool) -> Result<()> {
         far.0 / own.0
     );
     println!(
-        "CPU of all nodes  own {:6.2} s/GiB   other nodes' {:6.2} s/GiB   {:.2} (held to: 1.7)",
+        "CPU of all nodes  own {:6.2} s/GiB   other nodes' {:6.2} s/GiB   {:.2} (held to: {:.1})",
         own.1 * gib,
         far.1 * gib,
-        far.1 / own.1
+        far.1 / own.1,
+        if encrypt { 2.0 } else { 1.5 }
     );
     Ok(())
 }

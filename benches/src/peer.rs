@@ -48,8 +48,10 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// How bytes go from one process to the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Way {
-    /// The peer protocol over mutual TLS.
+    /// The peer protocol over mutual TLS: the kernel's, if it has one.
     Tls,
+    /// The same, encrypted by the processes.
+    Rustls,
     /// The peer protocol over plain TCP.
     Plain,
     /// Megabytes written and read, and no protocol.
@@ -57,11 +59,12 @@ pub enum Way {
 }
 
 impl Way {
-    const ALL: [Self; 3] = [Self::Raw, Self::Plain, Self::Tls];
+    const ALL: [Self; 4] = [Self::Raw, Self::Plain, Self::Tls, Self::Rustls];
 
     fn name(self) -> &'static str {
         match self {
             Self::Tls => "tls",
+            Self::Rustls => "rustls",
             Self::Plain => "plain",
             Self::Raw => "raw",
         }
@@ -141,7 +144,8 @@ fn identity(way: Way, node: NodeId, home: &Path) -> Result<PeerIdentity> {
     let read = |name: String| fs::read(home.join(&name)).context(name);
     let certificate = read(format!("certificate-{}", node.0))?;
     let key = NodeKey::restore(&read(format!("key-{}", node.0))?)?;
-    Ok(PeerIdentity::mutual(CLUSTER, node, &read("authority".into())?, &certificate, &key)?)
+    let identity = PeerIdentity::mutual(CLUSTER, node, &read("authority".into())?, &certificate, &key)?;
+    Ok(if way == Way::Rustls { identity.without_kernel_tls() } else { identity })
 }
 
 fn measure(way: Way, plan: &Plan, home: &Path) -> Result<Sample> {
@@ -162,7 +166,7 @@ fn measure(way: Way, plan: &Plan, home: &Path) -> Result<Sample> {
         || -> Result<(Duration, Duration)> { Ok((process_cpu(server.pid())?, process_cpu(std::process::id())?)) };
     let count = match way {
         Way::Raw => Counting::raw(address)?,
-        Way::Tls | Way::Plain => Counting::peer(identity(way, CLIENT, home)?, address, plan)?,
+        Way::Tls | Way::Rustls | Way::Plain => Counting::peer(identity(way, CLIENT, home)?, address, plan)?,
     };
     let (started, before, at_first) = (Instant::now(), used()?, count.chunks());
     std::thread::sleep(plan.time);

@@ -28,6 +28,7 @@ pub struct Proxy {
     servers: Arc<Mutex<Vec<SocketAddr>>>,
     delay_us: Arc<AtomicU64>,
     bytes_per_s: Arc<AtomicU64>,
+    call_bytes_per_s: Arc<AtomicU64>,
 }
 
 impl Proxy {
@@ -41,6 +42,8 @@ impl Proxy {
         let servers = Arc::new(Mutex::new(servers.to_vec()));
         let (delay_us, bytes_per_s) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
         let wire = (delay_us.clone(), bytes_per_s.clone(), Arc::new(Mutex::new(Instant::now())));
+        let call_bytes_per_s = Arc::new(AtomicU64::new(0));
+        let calls: Wire = (Arc::default(), call_bytes_per_s.clone(), Arc::new(Mutex::new(Instant::now())));
         let targets = servers.clone();
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
@@ -48,17 +51,23 @@ impl Proxy {
                 let Some(far) = connect_to_next(&targets) else { continue };
                 let _ = (client.set_nodelay(true), far.set_nodelay(true));
                 let (Ok(client_in), Ok(far_in)) = (client.try_clone(), far.try_clone()) else { continue };
-                std::thread::spawn(move || forward(client_in, far, None));
+                let calls = (calls.1.load(Ordering::Relaxed) > 0).then(|| calls.clone());
+                std::thread::spawn(move || forward(client_in, far, calls));
                 let wire = wire.clone();
                 std::thread::spawn(move || forward(far_in, client, Some(wire)));
             }
         });
-        Ok(Self { address, servers, delay_us, bytes_per_s })
+        Ok(Self { address, servers, delay_us, bytes_per_s, call_bytes_per_s })
     }
 
     /// From now on new connections go to these.
     pub fn lead_to(&self, servers: &[SocketAddr]) {
         *self.servers.lock().unwrap_or_else(PoisonError::into_inner) = servers.to_vec();
+    }
+
+    /// Calls on connections that are made from now on share this many bytes a second (0: no bound).
+    pub fn bound_calls(&self, bytes_per_s: u64) {
+        self.call_bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
     }
 
     /// From now on replies take this much longer, and all connections share this many bytes a second (0: no bound).

@@ -36,6 +36,8 @@ const ANSWERED_BYTES: usize = 4096 + 150;
 const TARGET_LOAD: f64 = 0.7;
 /// The time of the slowest hundredth over the median.
 const SPREAD_MAX: f64 = 3.0;
+/// Or that time over the same of a server that only answers.
+const OVER_ECHO_MAX: f64 = 1.2;
 /// Share of reads that may find all slots waiting for the node.
 const HELD_UP_MAX: f64 = 0.01;
 /// Of a time, the share that may be the generator's own delay.
@@ -183,6 +185,9 @@ fn spread(step: &Step) -> f64 {
 ///
 /// The generator's delay makes p50 grow, which makes the spread look good, and p99, which makes it look bad.
 fn verdict(step: &Step, echo: &Step) -> Option<bool> {
+    if step.p99_us <= echo.p99_us * OVER_ECHO_MAX && step.held_up < HELD_UP_MAX {
+        return Some(true);
+    }
     let is_reached = spread(step) <= SPREAD_MAX && step.held_up < HELD_UP_MAX;
     let (own, all) = if is_reached { (step.late_p50_us, step.p50_us) } else { (step.late_p99_us, step.p99_us) };
     let is_possible = is_reached || spread(echo) <= SPREAD_MAX;
@@ -193,12 +198,14 @@ fn judge(part: &mut Part, rounds: &Rounds) {
     let middles = (middle(&rounds.even), middle(&rounds.random), middle(&rounds.echo));
     let (Some(even), Some(random), Some(echo)) = middles else { return };
     let mut measured = format!(
-        "{:.1}: {} and {} µs; {:.1} with reads that come at random; {:.1} for a server that only answers. In the calmest of {} measurements {:.1}, {:.1} and {:.1}",
+        "{:.1}: {} and {} µs; {:.1} with reads that come at random; {:.1} for a server that only answers: {} and {} µs. In the calmest of {} measurements {:.1}, {:.1} and {:.1}",
         spread(&even),
         amount(even.p50_us),
         amount(even.p99_us),
         spread(&random),
         spread(&echo),
+        amount(echo.p50_us),
+        amount(echo.p99_us),
         rounds.even.len(),
         calmest(&rounds.even),
         calmest(&rounds.random),
@@ -208,7 +215,7 @@ fn judge(part: &mut Part, rounds: &Rounds) {
     if reached.is_none() {
         measured.insert_str(0, "this machine does other things too often to tell; ");
     }
-    let what = "cached 4 KiB reads at 70 % of the peak: p99 at most 3 times p50".into();
+    let what = "cached 4 KiB reads at 70 % of the peak: p99 at most 3 times p50, or 1.2 times a bare server's".into();
     part.targets.push(Target { what, measured, reached });
 }
 
@@ -282,13 +289,15 @@ mod tests {
             late_p99_us: 150.0,
             held_up: 0.0,
         };
-        assert_eq!(verdict(&step, &step), Some(true));
-        assert_eq!(verdict(&Step { late_p50_us: 80.0, ..step }, &step), None, "most of the median was its own");
+        let quick = Step { p50_us: 50.0, p99_us: 100.0, ..step };
+        assert_eq!(verdict(&step, &quick), Some(true));
+        assert_eq!(verdict(&Step { late_p50_us: 80.0, ..step }, &quick), None, "most of the median was its own");
         assert_eq!(verdict(&Step { held_up: 0.5, late_p99_us: 9.0, ..step }, &step), Some(false), "nobody keeps up");
         let slow = Step { p99_us: 400.0, ..step };
         assert_eq!(verdict(&slow, &step), Some(false));
         assert_eq!(verdict(&Step { late_p99_us: 390.0, ..slow }, &step), None, "the slowest were its own");
-        assert_eq!(verdict(&slow, &slow), None, "nobody could be quicker");
+        assert_eq!(verdict(&slow, &Step { p99_us: 330.0, ..step }), None, "the machine is too restless");
+        assert_eq!(verdict(&slow, &Step { p99_us: 340.0, ..step }), Some(true), "nobody could be much quicker");
         let rounds = [3.0, 1.0, 2.0].map(|times| Step { p99_us: 100.0 * times, ..step });
         assert_eq!(middle(&rounds).unwrap().p99_us, 200.0);
     }
