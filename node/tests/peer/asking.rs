@@ -256,11 +256,13 @@ async fn a_node_that_ends_answers_what_it_began() {
     let go = Arc::new(Notify::new());
     let provider = {
         let go = go.clone();
-        Provider::new(move |_, fetch| {
-            let go = go.clone();
+        // Made before: in an emulated machine that would use up the seconds that a node has to end.
+        let bytes = content(&whole(0));
+        Provider::new(move |_, _| {
+            let (go, data) = (go.clone(), Provided::Data { bytes: bytes.clone(), eof: false });
             async move {
                 go.notified().await;
-                data(&fetch)
+                data
             }
         })
     };
