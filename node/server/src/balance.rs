@@ -4,7 +4,7 @@
 //! drains: its connections are closed, and whatever node it comes to goes on with it.
 //!
 //! Two kinds go, one a second: those that reach this node only through others, since a call that is relayed costs two nodes; and those of a node that has more
-//! than the mean, while any node is far from it.
+//! than the mean, while any node is far from it. Those that must be called, and can be only at another node, go at once.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -14,6 +14,7 @@ use std::{
 
 use forebay_meta::state::NodeId;
 use forebay_proto::nfs4::ClientId;
+use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use crate::server::Server;
@@ -87,7 +88,13 @@ pub async fn run(server: Arc<Server>) {
     let (mut sent, mut truce, mut giving) = (HashSet::new(), None::<Instant>, Giving::default());
     loop {
         tokio::time::sleep(LOOK).await;
-        if server.leaves() || truce.is_some_and(|until| Instant::now() < until) {
+        if server.leaves() {
+            continue;
+        }
+        let mut missed = server.clients.lock().take_missed();
+        missed.retain(|client| server.sessions.to_call(*client).is_none());
+        join_all(missed.into_iter().map(|client| server.release(client, QUIET))).await;
+        if truce.is_some_and(|until| Instant::now() < until) {
             continue;
         }
         if came_back(&server, &sent) >= BACK {

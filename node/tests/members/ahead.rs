@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use forebay_node::client::Session;
+use forebay_node::client::{Connection, Session};
 use forebay_proto::nfs4::{Attr, Attributes, Op, Stateid, ops::open::OpenDelegation};
+use futures_util::future::join_all;
 
 use crate::{
     common::{
@@ -30,18 +31,18 @@ fn at(number: usize, op: Op) -> Vec<Op> {
 async fn writer(farm: &Farm) -> Holder {
     let holder = Holder::at(options(farm, 0, "holder"), Manner::Sends, None).await;
     for number in 0..FILES {
-        make(&holder, number).await;
+        make(&holder.session, number).await;
     }
     holder
 }
 
 /// Its node may have come only just, and not know yet who owns what.
-async fn make(holder: &Holder, number: usize) {
+async fn make(session: &Session, number: usize) {
     let until = Instant::now() + Duration::from_secs(20);
     loop {
         let create = || ops::at_then("tree", [ops::create("o", &name(number), ops::BOTH)]);
-        let made = value!(patiently(&holder.session, create).await, Open);
-        done(&holder.session, at(number, ops::close(made.stateid))).await;
+        let made = value!(patiently(session, create).await, Open);
+        done(session, at(number, ops::close(made.stateid))).await;
         if matches!(made.delegation, OpenDelegation::Write(_)) {
             return;
         }
@@ -55,6 +56,18 @@ async fn read(client: &Session, number: usize) -> Vec<u8> {
     value!(told, Read).data.to_vec()
 }
 
+async fn size(client: &Session, number: usize) -> Option<u64> {
+    let told = patiently(client, || at(number, ops::getattr(&[Attr::Size]))).await;
+    Attributes::from_fattr(&value!(told, GetAttr)).unwrap().size
+}
+
+async fn listed_sizes(client: &Session) -> Vec<Option<u64>> {
+    let listed = patiently(client, || ops::at_then("tree", [ops::readdir(0, [0; 8], 60_000, &[Attr::Size])])).await;
+    let listed = value!(listed, ReadDir);
+    let made = listed.entries.iter().filter(|entry| entry.name.as_bytes().starts_with(b"made"));
+    made.map(|entry| Attributes::from_fattr(&entry.attributes).unwrap().size).collect()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_client_keeps_to_itself_every_node_has_it_send() {
     let farm = three();
@@ -65,17 +78,11 @@ async fn what_a_client_keeps_to_itself_every_node_has_it_send() {
         if number % 2 == 0 {
             assert_eq!(read(client, number).await, KEPT.as_bytes(), "file {number}");
         } else {
-            let told = patiently(client, || at(number, ops::getattr(&[Attr::Size]))).await;
-            let told = Attributes::from_fattr(&value!(told, GetAttr)).unwrap();
-            assert_eq!(told.size, Some(KEPT.len() as u64), "file {number}");
+            assert_eq!(size(client, number).await, Some(KEPT.len() as u64), "file {number}");
         }
         println!("file {number} took {:?}", began.elapsed());
     }
-    let listed = patiently(&others[1], || ops::at_then("tree", [ops::readdir(0, [0; 8], 60_000, &[Attr::Size])])).await;
-    let listed = value!(listed, ReadDir);
-    let sizes = listed.entries.iter().filter(|entry| entry.name.as_bytes().starts_with(b"made"));
-    let sizes: Vec<_> = sizes.map(|entry| Attributes::from_fattr(&entry.attributes).unwrap().size).collect();
-    assert_eq!(sizes, [Some(KEPT.len() as u64); FILES]);
+    assert_eq!(listed_sizes(&others[1]).await, [Some(KEPT.len() as u64); FILES]);
 }
 
 /// Its home is killed. Nobody is told that its files are empty; once it has come to another node all is there.
@@ -100,6 +107,35 @@ async fn what_a_client_keeps_outlives_its_home() {
         assert_eq!(read.await.unwrap(), KEPT.as_bytes());
     }
     println!("all was read {:?} after it had come", came.elapsed());
-    make(&again, FILES).await;
+    make(&again.session, FILES).await;
     assert_eq!(read(&other, FILES).await, KEPT.as_bytes(), "there it may write others");
+}
+
+/// Its connection broke, and the next one went to another node, which relays: its home cannot call it there. It is moved as soon as a file is wanted.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_a_client_keeps_is_asked_for_when_it_calls_through_another_node() {
+    let farm = three();
+    let others = [farm.client(0, "a").await, farm.client(1, "b").await, farm.client(2, "c").await];
+    let mut session = Session::open(&options(&farm, 0, "holder")).await.unwrap();
+    for number in 0..FILES {
+        make(&session, number).await;
+    }
+    let credential = session.connection.credential().clone();
+    session.connection = Connection::connect(farm.nfs(1), credential).await.unwrap().into();
+    let broke = Instant::now();
+    let goes_on = async {
+        while session.call(Vec::new()).await.is_ok() {
+            // Whoever is relayed for ten seconds moves anyway, but one a second: too late for most.
+            assert!(broke.elapsed() < Duration::from_secs(9), "it stays where it cannot be called");
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        let again = Session::again(&options(&farm, 1, "holder"), session.clientid, session.sequence + 1).await;
+        Holder::of(again.unwrap(), Manner::Sends, None)
+    };
+    let reads = join_all((0..3).map(|number| read(&others[number], number)));
+    let sizes = join_all((3..6).map(|number| size(&others[number % 3], number)));
+    let (_holder, reads, sizes, listed) = tokio::join!(goes_on, reads, sizes, listed_sizes(&others[0]));
+    assert_eq!(reads, [KEPT.as_bytes(); 3]);
+    assert_eq!([sizes, listed].concat(), [Some(KEPT.len() as u64); 3 + FILES]);
+    println!("all was told after {:?}", broke.elapsed());
 }

@@ -154,7 +154,8 @@ async fn as_holder_has_them(cx: &Context<'_>, node: &FileNode, told: FileAttribu
     };
     let Some(Attributes { change: Some(change), size: Some(size), time_deleg_access, time_deleg_modify, .. }) = answer
     else {
-        make_way(cx, &[key], Need::Look).await?;
+        // It may take the file to another node meanwhile.
+        wait_for_writers(cx, node, Need::Look).await?;
         return node.attributes(cx.caller).await;
     };
     let times = holder.keeps_times.then_some((time_deleg_access, time_deleg_modify));

@@ -199,6 +199,10 @@ impl Listing<'_, '_> {
             };
             let limits = ListLimits { entries: ENTRIES_MAX, bytes: room };
             let end = node.read_directory(caller, cookie, limits, want_files, &mut sink).await?;
+            // What is told of a file is not right while a client has changes of it that it has not sent. Those here first: they may move.
+            if !written.is_empty() {
+                recalls::make_way(cx, &written, Need::Look).await?;
+            }
             let were_written = listed.are_sent(cx).await?;
             if unknown.is_empty() && written.is_empty() && !were_written || !first {
                 if !end && mask.has(Attr::FileHandle) && namespace.has_unregistered_handles() {
@@ -210,8 +214,6 @@ impl Listing<'_, '_> {
             for fsid in unknown {
                 namespace.index_of(&node.export, fsid).await?;
             }
-            // Nor is what is told of a file right while a client has changes of it that it has not sent.
-            recalls::make_way(cx, &written, Need::Look).await?;
             self.entries.clear();
             (self.room, self.failed) = (room, None);
         }

@@ -178,6 +178,7 @@ fn ask_back(server: &Arc<Server>, holder: Delegated, why: Why) {
             return;
         }
         let (key, began, mut has_heard, mut lacks_it) = (node.key(), Instant::now(), false, false);
+        let (since, mut is_moving) = (server.now(), false);
         let handle = handle(&server, node).await.unwrap_or_default();
         while server.files.of(key).is_delegated(key, client, &stateid) {
             let lease = Duration::from_millis(server.lease_ms());
@@ -190,7 +191,11 @@ fn ask_back(server: &Arc<Server>, holder: Delegated, why: Why) {
                 has_heard |= said == Some(Status::Ok);
                 lacks_it = matches!(said, Some(Status::BadStateid | Status::BadHandle));
             }
-            let patience = if has_heard { lease } else { lease / SILENT_PART };
+            // Through a node that relays nobody can be called, which is not the holder's fault.
+            if !has_heard && server.sessions.to_call(client).is_none() {
+                is_moving |= server.clients.lock().shared(client).is_some_and(|holder| holder.miss(since));
+            }
+            let patience = if has_heard || is_moving { lease } else { lease / SILENT_PART };
             let is_over = began.elapsed() >= patience;
             // It may say that it has none since it has not read yet that it was given one. Later it is true: it had returned it with the handle of a
             // file that was gone. Told that it has lost one, it would look which, for ever.

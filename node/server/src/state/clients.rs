@@ -104,6 +104,8 @@ pub struct ClientShared {
     revoked: AtomicU32,
     /// It may have had others at a former home, of which nobody knows: it is to look once.
     may_lack_some: AtomicBool,
+    /// It is to be asked for a delegation, and cannot be called from here.
+    is_missed: AtomicBool,
     pub ahead: Ahead,
     /// What it shows on its connections; see [`mark_of`].
     pub mark: Option<Box<[u8]>>,
@@ -185,6 +187,13 @@ impl ClientShared {
     /// It has called, directly or through another node.
     pub fn called(&self, now: Now, relayed: bool) {
         self.called[usize::from(relayed)].store(now.0, Ordering::Relaxed);
+    }
+
+    /// It is to be called, and cannot be. If it has called through another node since then it lives, and is to move there; whether that is so.
+    pub(crate) fn miss(&self, since: Now) -> bool {
+        let is_relayed = Now(self.called[1].load(Ordering::Relaxed)) > since;
+        self.is_missed.fetch_or(is_relayed, Ordering::Relaxed);
+        is_relayed
     }
 
     /// Whether it uses this node, and has reached it only through others for a while.
@@ -385,6 +394,7 @@ impl Clients {
             layouts: Layouts::default(),
             revoked: AtomicU32::new(0),
             may_lack_some: AtomicBool::new(false),
+            is_missed: AtomicBool::new(false),
             ahead: request.ahead,
             mark: mark_of(request.owner),
             digest: xxh3_64(request.owner),
@@ -441,6 +451,7 @@ impl Clients {
             },
             revoked: AtomicU32::new(0),
             may_lack_some: AtomicBool::new(false),
+            is_missed: AtomicBool::new(false),
             ahead,
             mark: mark_of(&record.owner.0),
             digest: xxh3_64(&record.owner.0),
@@ -467,6 +478,12 @@ impl Clients {
     /// What operations need of a client.
     pub fn shared(&self, id: ClientId) -> Option<&Arc<ClientShared>> {
         self.clients.get(&id).map(|client| &client.shared)
+    }
+
+    /// Those that were [missed](ClientShared::miss) since this was asked last.
+    pub(crate) fn take_missed(&self) -> Vec<ClientId> {
+        let all = self.clients.values().map(|client| &client.shared);
+        all.filter(|client| client.is_missed.swap(false, Ordering::Relaxed)).map(|client| client.id).collect()
     }
 
     /// One that reaches this node only through others.
