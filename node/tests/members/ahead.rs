@@ -111,6 +111,11 @@ async fn what_a_client_keeps_outlives_its_home() {
     assert_eq!(read(&other, FILES).await, KEPT.as_bytes(), "there it may write others");
 }
 
+async fn connect_anew(session: &mut Session, farm: &Farm, node: usize) {
+    let credential = session.connection.credential().clone();
+    session.connection = Connection::connect(farm.nfs(node), credential).await.unwrap().into();
+}
+
 /// Its connection broke, and the next one went to another node, which relays: its home cannot call it there. It is moved as soon as a file is wanted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_client_keeps_is_asked_for_when_it_calls_through_another_node() {
@@ -120,8 +125,7 @@ async fn what_a_client_keeps_is_asked_for_when_it_calls_through_another_node() {
     for number in 0..FILES {
         make(&session, number).await;
     }
-    let credential = session.connection.credential().clone();
-    session.connection = Connection::connect(farm.nfs(1), credential).await.unwrap().into();
+    connect_anew(&mut session, &farm, 1).await;
     let broke = Instant::now();
     let goes_on = async {
         while session.call(Vec::new()).await.is_ok() {
@@ -138,4 +142,26 @@ async fn what_a_client_keeps_is_asked_for_when_it_calls_through_another_node() {
     assert_eq!(reads, [KEPT.as_bytes(); 3]);
     assert_eq!([sizes, listed].concat(), [Some(KEPT.len() as u64); 3 + FILES]);
     println!("all was told after {:?}", broke.elapsed());
+}
+
+/// Each waits for the other's file, and nobody moves while a call of his runs.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_that_call_through_another_node_get_each_others_files() {
+    let farm = &three();
+    let mut sessions = Vec::new();
+    // A pair with one home, and a pair with two.
+    for (number, home) in [0, 0, 0, 2].into_iter().enumerate() {
+        let mut session = Session::open(&options(farm, home, &name(number))).await.unwrap();
+        make(&session, number).await;
+        connect_anew(&mut session, farm, 1).await;
+        sessions.push(session);
+    }
+    let all = join_all(sessions.iter().enumerate().map(|(number, session)| async move {
+        while session.try_call(at(number ^ 1, ops::read(Stateid::ANONYMOUS, 0, 100))).await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        let again = Session::again(&options(farm, 1, &name(number)), session.clientid, session.sequence + 1).await;
+        read(&Holder::of(again.unwrap(), Manner::Sends, None).session, number ^ 1).await
+    }));
+    assert_eq!(tokio::time::timeout(Duration::from_secs(60), all).await.unwrap(), [KEPT.as_bytes(); 4]);
 }

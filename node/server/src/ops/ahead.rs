@@ -19,7 +19,7 @@ use forebay_vfs::{
 
 use super::{
     Context,
-    recalls::{caller, handle, make_way},
+    recalls::{caller, handle, holds_up_move, make_way},
     wall,
 };
 use crate::{
@@ -58,11 +58,25 @@ fn by(cx: &Context<'_>) -> Option<u64> {
 /// since the moment returned is right.
 pub async fn sent(cx: &Context<'_>, node: &FileNode) -> Result<Instant, Status> {
     match elsewhere(cx, node) {
-        Some((keepers, file)) => match keepers.sent(&[file], by(cx)).await {
+        Some((keepers, file)) => match are_sent(cx, keepers, vec![file]).await {
             true => Ok(Instant::now()),
             false => Err(Status::Delay),
         },
         None => Ok(cx.began),
+    }
+}
+
+/// As [`Keepers::sent`], which goes on by itself if the caller is to move.
+async fn are_sent(cx: &Context<'_>, keepers: &Arc<dyn Keepers>, files: Vec<cluster::FileKey>) -> bool {
+    let (keepers, by) = (keepers.clone(), by(cx));
+    let mut sent = Box::pin(async move { keepers.sent(&files, by).await });
+    tokio::select! {
+        biased;
+        sent = &mut sent => sent,
+        () = holds_up_move(cx) => {
+            tokio::spawn(sent);
+            false
+        }
     }
 }
 
@@ -116,7 +130,7 @@ impl Listed {
     pub async fn are_sent(self, cx: &Context<'_>) -> Result<bool, Status> {
         let Some(keepers) = cx.server.keepers().filter(|_| !self.0.is_empty()) else { return Ok(false) };
         let written = keepers.were_written(&self.0, by(cx)).await;
-        if written.is_empty() || keepers.sent(&written, by(cx)).await {
+        if written.is_empty() || are_sent(cx, keepers, written.clone()).await {
             Ok(!written.is_empty())
         } else {
             Err(Status::Delay)

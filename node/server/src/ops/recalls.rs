@@ -27,6 +27,7 @@ use crate::{
     shared::delegations,
     state::{
         FileKey,
+        clients::Stay,
         files::{Delegated, DelegationKind, Need},
     },
 };
@@ -39,6 +40,8 @@ const AGAIN: Duration = Duration::from_millis(500);
 const PATIENCE: Duration = Duration::from_secs(20);
 /// Another node that wants the file asks again after so long.
 const MOMENT: Duration = Duration::from_millis(600);
+/// So long a call of a client that is to move goes on waiting for others.
+const BEFORE_MOVE: Duration = Duration::from_millis(400);
 /// Each delegated file's source is asked about it at least so often, as far as the export's policy wants that at all.
 const LOOK: Duration = Duration::from_secs(1);
 const PARTS: usize = 4;
@@ -69,6 +72,7 @@ pub async fn make_way(cx: &Context<'_>, files: &[FileKey], need: Need) -> Result
     // Of the whole call, which may want several files one after another.
     let (server, until) = (cx.server, tokio::time::Instant::from_std(cx.began) + PATIENCE);
     let (by, mut waits) = (caller(cx), None);
+    let mut must_move = pin!(holds_up_move(cx));
     loop {
         let mut returned = pin!(server.files.returned.notified());
         returned.as_mut().enable();
@@ -81,8 +85,19 @@ pub async fn make_way(cx: &Context<'_>, files: &[FileKey], need: Need) -> Result
         if let (None, Ok(session)) = (&waits, cx.session()) {
             waits = Some(session.wait_for_others().ok_or(Status::Delay)?);
         }
-        tokio::time::timeout_at(until, returned).await.map_err(|_| Status::Delay)?;
+        tokio::select! {
+            returned = tokio::time::timeout_at(until, returned) => returned.map_err(|_| Status::Delay)?,
+            () = &mut must_move => return Err(Status::Delay),
+        }
     }
+}
+
+/// Waits until this call keeps its client from moving. Whom the call waits for may in turn wait for that client.
+pub(super) async fn holds_up_move(cx: &Context<'_>) {
+    let Ok(client) = cx.client() else { return std::future::pending().await };
+    // Never closed: the client has the sender.
+    let _ = client.stays().wait_for(|stay| *stay != Stay::Here).await;
+    tokio::time::sleep(BEFORE_MOVE).await;
 }
 
 pub(super) fn caller(cx: &Context<'_>) -> Option<ClientId> {
@@ -193,7 +208,8 @@ fn ask_back(server: &Arc<Server>, holder: Delegated, why: Why) {
             }
             // Through a node that relays nobody can be called, which is not the holder's fault.
             if !has_heard && server.sessions.to_call(client).is_none() {
-                is_moving |= server.clients.lock().shared(client).is_some_and(|holder| holder.miss(since));
+                let waits = server.sessions.of_client(client).iter().any(|session| session.busy(None));
+                is_moving |= server.clients.lock().shared(client).is_some_and(|holder| holder.miss(since, waits));
             }
             let patience = if has_heard || is_moving { lease } else { lease / SILENT_PART };
             let is_over = began.elapsed() >= patience;

@@ -189,16 +189,21 @@ impl ClientShared {
         self.called[usize::from(relayed)].store(now.0, Ordering::Relaxed);
     }
 
-    /// It is to be called, and cannot be. If it has called through another node since then it lives, and is to move there; whether that is so.
-    pub(crate) fn miss(&self, since: Now) -> bool {
-        let is_relayed = Now(self.called[1].load(Ordering::Relaxed)) > since;
+    fn last_calls(&self) -> [Now; 2] {
+        [0, 1].map(|way| Now(self.called[way].load(Ordering::Relaxed)))
+    }
+
+    /// It is to be called, and cannot be. If it has called through another node since then, or `waits` for such a call, it is to move there; whether that is so.
+    pub(crate) fn miss(&self, since: Now, waits: bool) -> bool {
+        let [directly, through] = self.last_calls();
+        let is_relayed = through > since || waits && through > directly;
         self.is_missed.fetch_or(is_relayed, Ordering::Relaxed);
         is_relayed
     }
 
     /// Whether it uses this node, and has reached it only through others for a while.
     fn is_only_relayed(&self, now: Now) -> bool {
-        let [directly, through] = [0, 1].map(|way| Now(self.called[way].load(Ordering::Relaxed)));
+        let [directly, through] = self.last_calls();
         through.0 != 0 && now.since(through) < RELAYED_MS && now.since(directly) > RELAYED_MS
     }
 
