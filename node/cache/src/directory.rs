@@ -85,8 +85,7 @@ impl CachedSource {
         let likely = (bytes / ENTRY_BYTES).max(ASKED_SINGLY);
         let (mut cookie, mut taken) = (cookie, 0);
         loop {
-            let left = if taken < likely { (likely - taken).max(2 * ASKED_SINGLY).min(likely) } else { likely };
-            let known = if shared { self.part_now(dir, cookie, left.min(max - taken).max(1)) } else { None };
+            let known = if shared { self.part_now(dir, cookie, likely.min(max - taken).max(1)) } else { None };
             let unknown = match &known {
                 Some((resolved, _)) if want_files => self.unknown(resolved),
                 _ => Unknown::default(),
