@@ -15,6 +15,7 @@ use forebay_chaos::lab::{
     net::Net,
     run,
     server::{Behind, NODES, Server},
+    switch::Switch,
 };
 
 /// Locks are the whole cluster's, and what one node's client wrote another's reads: record locks, `flock`, and a database that both change.
@@ -56,6 +57,43 @@ fn what_a_client_has_closed_another_reads_at_another_node() -> Result<()> {
     let recalled: u64 =
         (0..NODES).map(|node| server.counter(node, "forebay_delegations_recalled_total")).sum::<Result<_>>()?;
     ensure!(recalled >= FILES as u64 / 2, "it had sent nearly all before: {recalled} were asked back");
+    server.terminate()?;
+    Ok(())
+}
+
+/// A balancer gives a client's next connection to any node. Its home calls it there.
+#[test]
+fn a_client_returns_files_through_whatever_node_it_is_connected_to() -> Result<()> {
+    let net = Net::create()?;
+    let tree = Tree::create()?;
+    let data = tree.directory("data", 0o777)?;
+    for round in 1..=2 {
+        fs::write(data.join(format!("file{round}")), "before\n")?;
+    }
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 60, Behind::Forebay, 0)?;
+    let switch = Switch::start(&net, server.companion_address(0))?;
+    let boot = |role: &str, port: u16| {
+        let guest = client(&net, include_str!("guest/relayed.sh")).variable("ROLE", role).variable("PORT", port);
+        guest.limit(Duration::from_secs(200)).boot(&net)
+    };
+    let count = |name| (0..NODES).map(|node| server.counter(node, name)).sum::<Result<u64>>();
+    let mut writer = boot("writer", server.companion_address(2).port())?;
+    writer.wait_for("MARK ready")?;
+    let mut reader = boot("reader", switch.port)?;
+    for round in 1..=2 {
+        reader.wait_for(&format!("MARK read {round}"))?;
+        switch.turn(server.companion_address(round));
+        reader.signal(&format!("broken{round}"))?;
+        reader.wait_for(&format!("MARK connected {round}"))?;
+        writer.signal(&format!("connected{round}"))?;
+        writer.wait_for(&format!("MARK changed {round}"))?;
+        reader.signal(&format!("changed{round}"))?;
+        ensure!(server.counter(round, "forebay_nfs_relayed_total")? > 0, "node {round} has relayed nothing");
+    }
+    judge("the reader", reader.wait()?)?;
+    judge("the writer", writer.wait()?)?;
+    ensure!(count("forebay_delegations_recalled_total")? >= 2, "it had not both files");
+    ensure!(count("forebay_delegations_revoked_total")? == 0, "it has lost a delegation");
     server.terminate()?;
     Ok(())
 }

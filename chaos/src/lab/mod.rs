@@ -20,6 +20,7 @@ pub mod namespace;
 pub mod net;
 mod reset;
 pub mod server;
+pub mod switch;
 pub mod tls;
 pub mod wire;
 

@@ -3,7 +3,10 @@
 use std::time::{Duration, Instant};
 
 use forebay_node::client::{Connection, Session};
-use forebay_proto::nfs4::{Attr, Attributes, Op, Stateid, ops::open::OpenDelegation};
+use forebay_proto::nfs4::{
+    Attr, Attributes, Op, Stateid,
+    ops::{destroy_session::DestroySessionArgs, open::OpenDelegation},
+};
 use futures_util::future::join_all;
 
 use crate::{
@@ -116,7 +119,26 @@ async fn connect_anew(session: &mut Session, farm: &Farm, node: usize) {
     session.connection = Connection::connect(farm.nfs(node), credential).await.unwrap().into();
 }
 
-/// Its connection broke, and the next one went to another node, which relays: its home cannot call it there. It is moved as soon as a file is wanted.
+/// Its home is another node than the one that it is connected to.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_is_called_through_the_node_that_relays() {
+    let farm = three();
+    let others = [farm.client(0, "a").await, farm.client(1, "b").await, farm.client(2, "c").await];
+    let first = Session::open(&options(&farm, 0, "holder")).await.unwrap();
+    for number in 0..FILES {
+        make(&first, number).await;
+    }
+    let again = Session::again(&options(&farm, 1, "holder"), first.clientid, first.sequence + 1).await.unwrap();
+    done(&again, [Op::DestroySession(DestroySessionArgs { session: first.id })]).await;
+    let _holder = Holder::of(again, Manner::Sends, None);
+    for number in 0..FILES {
+        let began = Instant::now();
+        assert_eq!(read(&others[number % 3], number).await, KEPT.as_bytes(), "file {number}");
+        println!("file {number} took {:?}", began.elapsed());
+    }
+}
+
+/// Its connection broke, the next one went to another node, and is not bound for callbacks. It is moved as soon as a file is wanted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_client_keeps_is_asked_for_when_it_calls_through_another_node() {
     let farm = three();

@@ -1,4 +1,4 @@
-//! Calls that reached this node and belong to another: sent on to it as they are, and its replies sent back.
+//! Calls that reached this node and belong to another: sent on to it as they are, and its replies sent back. That node's callbacks go the other way.
 //!
 //! Owns: for one client's connection, its links to other nodes, and who is at its other end. Never does: look into calls, but for the first operation.
 //!
@@ -13,7 +13,7 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     sync::{
-        Arc, OnceLock,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -30,12 +30,13 @@ use forebay_proto::{
     rpc::{AcceptStatus, AuthFlavor, AuthStatus, Call, CallHeader, Credential, Reply, ReplyHeader},
     xdr::{Encoded, Reader, Writer},
 };
+use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use ring::{
     hmac,
     rand::{SecureRandom as _, SystemRandom},
 };
-use tokio::net::TcpStream;
+use tokio::{net::TcpStream, sync::mpsc};
 
 use super::{
     outcome::Outcome,
@@ -60,6 +61,8 @@ const SPEAK_FOR: u32 = 2;
 const ENCRYPT: u32 = 3;
 /// As [`SPEAK_FOR`], for a client whose connection is encrypted: a line for its address, and one for each name in its certificate.
 const SPEAK_FOR_ENCRYPTED: u32 = 4;
+/// Callbacks that are made on this connection reach the client. A node that does not say so drops them.
+const PASS_CALLBACKS: u32 = 5;
 /// What the code is of, besides the number and the address.
 const PURPOSE: &[u8] = b"forebay relay 1\0";
 const PURPOSE_ENCRYPTED: &[u8] = b"forebay relay encrypted 1\0";
@@ -76,6 +79,9 @@ const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(50);
 /// How often it is looked whether a node that does not answer still counts as there.
 const LOOK: Duration = Duration::from_millis(200);
+
+/// Callbacks under way on a link: one for each session, and those that were given up.
+const CALLBACKS_MAX: usize = 16;
 
 /// For how long after a connection was made calls may come that were sent on another before.
 const SENT_AGAIN: Duration = Duration::from_secs(60);
@@ -115,6 +121,8 @@ pub struct Relay {
     has_begun: AtomicBool,
     kernel_has_keys: AtomicBool,
     callbacks: Arc<Callbacks>,
+    /// See [`PASS_CALLBACKS`].
+    passes_callbacks: AtomicBool,
 }
 
 impl Relay {
@@ -132,12 +140,13 @@ impl Relay {
             has_begun: AtomicBool::new(false),
             kernel_has_keys: AtomicBool::new(false),
             callbacks,
+            passes_callbacks: AtomicBool::new(false),
         }
     }
 
-    /// How a client is called that is at the other end itself.
+    /// How the client is called, if it can be.
     pub fn callbacks(&self) -> Option<&Arc<Callbacks>> {
-        (!self.is_relayed()).then_some(&self.callbacks)
+        (!self.is_relayed() || self.passes_callbacks.load(Ordering::Relaxed)).then_some(&self.callbacks)
     }
 
     fn at_the_end(&self) -> Client {
@@ -314,6 +323,7 @@ impl Relay {
         }
         let connecting = introduce(server, to, client, within);
         let link = Arc::new(tokio::time::timeout(CONNECT, connecting).await.ok()??);
+        tokio::spawn(pass_callbacks(link.calls(), Arc::downgrade(&link), self.callbacks.clone()));
         links.insert(key, link.clone());
         Some(link)
     }
@@ -358,6 +368,10 @@ impl Relay {
                         answer(ReplyHeader::AuthError(AuthStatus::TOO_WEAK), &[])
                     }
                 }
+            }
+            (VERSION, PASS_CALLBACKS) if self.is_relayed() => {
+                self.passes_callbacks.store(true, Ordering::Relaxed);
+                answer(ReplyHeader::Accepted(AcceptStatus::Success), &[])
             }
             _ => answer(ReplyHeader::Accepted(AcceptStatus::ProcedureUnavailable), &[]),
         }
@@ -421,7 +435,23 @@ async fn introduce(
     };
     let procedure = if is_encrypted { SPEAK_FOR_ENCRYPTED } else { SPEAK_FOR };
     accepted(call(procedure, &speak).await.ok()?)?;
+    // A node of an earlier release refuses it, and makes none.
+    call(PASS_CALLBACKS, &|_| {}).await.ok()?;
     Some(link)
+}
+
+/// Takes a home's callbacks to its client, and the answers back, as long as the link lasts.
+async fn pass_callbacks(mut calls: mpsc::Receiver<Bytes>, link: Weak<Connection>, client: Arc<Callbacks>) {
+    let (link, client) = (&link, &client);
+    let pass = |call| async move {
+        if let Some(answer) = client.pass_on(call).await
+            && let Some(link) = link.upgrade()
+        {
+            // The home notices a broken link itself.
+            let _ = link.send(&answer).await;
+        }
+    };
+    stream::poll_fn(|context| calls.poll_recv(context)).for_each_concurrent(CALLBACKS_MAX, pass).await;
 }
 
 fn header(xid: u32, procedure: u32) -> CallHeader {

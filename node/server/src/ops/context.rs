@@ -59,7 +59,7 @@ pub struct Context<'a> {
     pub(crate) began: Instant,
     /// Bytes the reply may still grow by.
     pub room: usize,
-    /// How the client can be called on the connection that this came on, unless another node speaks there.
+    /// How the client can be called on the connection that this came on, if it can be.
     pub callbacks: Option<&'a Arc<Callbacks>>,
     /// Of a call that is no COMPOUND.
     pub without_session: Option<WithoutSession>,

@@ -206,7 +206,7 @@ fn ask_back(server: &Arc<Server>, holder: Delegated, why: Why) {
                 has_heard |= said == Some(Status::Ok);
                 lacks_it = matches!(said, Some(Status::BadStateid | Status::BadHandle));
             }
-            // Through a node that relays nobody can be called, which is not the holder's fault.
+            // Through a node of an earlier release nobody can be called, which is not the holder's fault.
             if !has_heard && server.sessions.to_call(client).is_none() {
                 let waits = server.sessions.of_client(client).iter().any(|session| session.busy(None));
                 is_moving |= server.clients.lock().shared(client).is_some_and(|holder| holder.miss(since, waits));

@@ -16,7 +16,7 @@ use forebay_proto::nfs4::{
 
 use super::Context;
 
-/// BIND_CONN_TO_SESSION. A connection needs no binding for calls (SP4_NONE); for callbacks it is granted as asked, unless another node holds it.
+/// BIND_CONN_TO_SESSION. A connection needs no binding for calls (SP4_NONE); for callbacks it is granted as asked, unless a node holds it that passes none on.
 pub fn bind(cx: &Context<'_>, args: &BindConnArgs) -> Result<BindConnOk, Status> {
     let session = cx.server.sessions.find(&args.session)?;
     session.client.renew(cx.server.now());
@@ -28,7 +28,7 @@ pub fn bind(cx: &Context<'_>, args: &BindConnArgs) -> Result<BindConnOk, Status>
     };
     match cx.callbacks {
         _ if matches!(args.direction, ChannelFromClient::Fore) => {}
-        Some(callbacks) => session.back.bind(callbacks, cx.minor_version),
+        Some(callbacks) => session.bind(callbacks, cx.minor_version),
         None => session.back.offered_elsewhere(),
     }
     Ok(BindConnOk { session: args.session, direction, use_rdma: false })

@@ -67,6 +67,13 @@ impl Callbacks {
         (1..self.next_xid.load(Ordering::Relaxed)).contains(&xid)
     }
 
+    /// Makes another node's call under a transaction id of this connection; the answer, under the id that the call had.
+    pub(crate) async fn pass_on(&self, call: Bytes) -> Option<Encoded> {
+        let theirs = *call.first_chunk::<4>()?;
+        let answer = self.call(|xid| Encoded::from(call).with_prefix(&xid.to_be_bytes())).await?;
+        Some(Encoded::from(answer).with_prefix(&theirs))
+    }
+
     /// Makes a call and waits for its answer.
     async fn call(&self, build: impl FnOnce(u32) -> Encoded) -> Option<Bytes> {
         let xid = self.next_xid.fetch_add(1, Ordering::Relaxed);
@@ -97,7 +104,7 @@ impl Drop for Waiting<'_> {
 #[derive(Debug, Default)]
 pub struct BackChannel {
     path: watch::Sender<Option<(Arc<Callbacks>, u32)>>,
-    /// Its client offers a connection that another node holds.
+    /// Its client offers a connection to a node that passes no callbacks on.
     is_elsewhere: AtomicBool,
     /// Its client has not answered yet what it was asked a while ago: the connection may be dead, and nobody has heard of it.
     is_silent: AtomicBool,
@@ -131,6 +138,11 @@ impl BackChannel {
 
     fn path(&self) -> Option<(Arc<Callbacks>, u32)> {
         self.path.borrow().clone().filter(|(path, _)| path.is_open())
+    }
+
+    /// Whether the connection that it was called on is closed, and it has offered no other.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.path.borrow().as_ref().is_some_and(|(path, _)| !path.is_open())
     }
 
     /// Whether the client can be called.

@@ -26,7 +26,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::{
     Now,
-    callbacks::{BackChannel, usual_caller},
+    callbacks::{BackChannel, Callbacks, usual_caller},
     clients::ClientShared,
 };
 
@@ -88,6 +88,8 @@ impl Drop for Waiting<'_> {
 
 /// A client that cannot be called is told so no more often: it may have no better connection to offer.
 const TELL_PATH_MS: u64 = 30_000;
+/// One that calls after its connection was closed has a better one.
+const TELL_CLOSED_MS: u64 = 2_000;
 
 /// What SEQUENCE's arguments come to.
 #[derive(Debug)]
@@ -125,6 +127,12 @@ impl Session {
         caller.map(|caller| *self.caller.lock() = caller).is_some()
     }
 
+    /// Its client is called on this connection from now on, and told at once when that fails too.
+    pub(crate) fn bind(&self, to: &Arc<Callbacks>, minor_version: u32) {
+        self.back.bind(to, minor_version);
+        self.wants_calls.iter().for_each(|told| told.store(0, Ordering::Relaxed));
+    }
+
     /// Asks its client one thing, and returns how that went; `None`: it may not have heard.
     pub async fn ask(&self, op: CallbackOp) -> Option<Status> {
         self.call(op).await.map(|(status, _)| status)
@@ -145,7 +153,8 @@ impl Session {
         let lost = if self.client.has_lost_delegations() { sequence_status::RECALLABLE_STATE_REVOKED } else { 0 };
         let Some(told) = self.wants_calls.as_ref().filter(|_| self.back.is_wanting()) else { return lost };
         let before = told.load(Ordering::Relaxed);
-        if before != 0 && now.since(Now(before)) < TELL_PATH_MS {
+        let pause = if self.back.is_closed() { TELL_CLOSED_MS } else { TELL_PATH_MS };
+        if before != 0 && now.since(Now(before)) < pause {
             return lost;
         }
         told.store(now.0.max(1), Ordering::Relaxed);
