@@ -53,7 +53,7 @@ impl Nfs4Source {
         set: &SetAttributes,
     ) -> Result<Made, SourceError> {
         let session = self.engine.current().await?;
-        let creation = creation(&session.facts.lock().exclusive, set);
+        let creation = creation(&session.facts.lock().exclusive, set, exclusive);
         let (after, mark) = (creation.after.is_some(), creation.mark);
         // With what the client may do, and the directory's own attributes, if there is room for four more.
         let whole = session.has_room(10);
@@ -296,11 +296,13 @@ impl Nfs4Source {
 
 /// EXCLUSIVE4_1 where the source can: a creation that is repeated in another session finds its own file. Since servers
 /// keep its verifier in the times, which are set right afterwards, the access time takes over as the mark of the file.
-fn creation(exclusive: &Bitmap, set: &SetAttributes) -> Creation {
+fn creation(exclusive: &Bitmap, set: &SetAttributes, must_be_new: bool) -> Creation {
     let mark = if set.accessed.is_none() { Some(mark()) } else { None };
     let marked = SetAttributes { accessed: set.accessed.or(mark.map(SetTime::To)), ..set.clone() };
     let wanted = attributes::to_make(&marked, exclusive);
-    if !exclusive.has(Attr::Mode) {
+    // Whoever brings both times knows his file by them. A verifier would take their place, and the source a second sync to set them.
+    let has_times = matches!((set.accessed, set.modified), (Some(SetTime::To(_)), Some(SetTime::To(_))));
+    if !exclusive.has(Attr::Mode) || has_times && !must_be_new {
         return Creation { how: CreateHow::Guarded(wanted.to_fattr(&Attributes::NAMED)), after: None, mark };
     }
     let verifier = uuid::Uuid::new_v4().as_u64_pair().0.to_be_bytes();
