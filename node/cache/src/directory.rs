@@ -16,7 +16,7 @@ use super::{
     file::Asked,
     for_client,
     page::{KeptPage, Listing, Since},
-    policy::version_of,
+    policy::{Consistency, version_of},
     resolved::{ResolvedEntry, ResolvedPage},
 };
 
@@ -57,6 +57,8 @@ const ENTRY_BYTES: usize = 200;
 const ASKED_SINGLY: usize = 64;
 /// A page that is to be told once is no larger than the client's call, but for a few entries.
 const FRESH_MIN: usize = 16 << 10;
+/// How often a call waits for another's question: for the page, then for what owners say of its entries.
+const WAITS_MAX: u32 = 2;
 
 impl CachedSource {
     /// Entries after `cookie` into `sink`, at most `max` and about `bytes`; `true` if the end was reached. Without
@@ -84,8 +86,11 @@ impl CachedSource {
         // What else a page has would be looked up in vain.
         let likely = (bytes / ENTRY_BYTES).max(ASKED_SINGLY);
         let (mut cookie, mut taken) = (cookie, 0);
+        let mut waits = if shared && self.policy().consistency != Consistency::Strict { WAITS_MAX } else { 0 };
         loop {
-            let known = if shared { self.part_now(dir, cookie, likely.min(max - taken).max(1)) } else { None };
+            // In a cluster owners are asked about a page's entries together.
+            let fit = if taken < likely && self.shared.is_none() { (likely - taken).max(ASKED_SINGLY) } else { likely };
+            let known = if shared { self.part_now(dir, cookie, fit.min(max - taken).max(1)) } else { None };
             let unknown = match &known {
                 Some((resolved, _)) if want_files => self.unknown(resolved),
                 _ => Unknown::default(),
@@ -96,6 +101,14 @@ impl CachedSource {
                 |resolved: &ResolvedPage| unknown.files.len() <= ASKED_SINGLY || self.is_told_again(resolved);
             let known = known.filter(|(resolved, _)| is_cheap(resolved));
             let was_known = known.is_some();
+            let (asks, mut turn) = (if was_known { !unknown.files.is_empty() } else { taken == 0 }, None);
+            if asks && waits > 0 {
+                turn = self.listing.take((dir.key(), cookie)).await;
+                if turn.is_none() {
+                    waits -= 1;
+                    continue;
+                }
+            }
             let FetchedPage { page: resolved, content, is_fresh } = match known {
                 Some((page, content)) => {
                     self.counters.page_hits.increment(1);
@@ -106,6 +119,7 @@ impl CachedSource {
                 None => self.page(user, dir, (cookie, bytes), shared, want_files).await?,
             };
             let news = if is_fresh { News::new() } else { self.news_of(user, &unknown.files).await };
+            drop(turn);
             let mut unknown = unknown.places.into_iter().peekable();
             for entry in resolved.entries() {
                 let (place, next) = (entry.place, entry.cookie);
@@ -329,6 +343,7 @@ impl CachedSource {
     }
 
     /// An entry with what is known of its object now.
+    #[inline(always)]
     fn entry(
         &self,
         entry: ResolvedEntry<'_>,

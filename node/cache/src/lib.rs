@@ -33,6 +33,7 @@ mod resolved;
 pub mod shared;
 mod table;
 pub mod tiers;
+mod turns;
 mod version;
 mod volume;
 mod walk;
@@ -130,6 +131,8 @@ pub struct CachedSource {
     fetching: Fetches,
     pages: Pages,
     opening: Mutex<std::collections::HashMap<(u128, Bytes), Flight>>,
+    /// Pages that are being asked about.
+    listing: turns::Turns,
     /// Files on their way that nobody has opened yet.
     coming: walk::Coming,
     read_there: atime::ReadThere,
@@ -213,6 +216,7 @@ impl CachedSource {
             fetching: Fetches::default(),
             pages: page::no_pages(options.metadata_bytes / NAMES_SHARE),
             opening: Mutex::default(),
+            listing: turns::Turns::default(),
             coming: Mutex::default(),
             read_there: atime::ReadThere::new(url),
             ahead: Arc::new(Semaphore::new(data::ahead_limit(cache.stats().ram.capacity))),

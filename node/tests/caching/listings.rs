@@ -105,3 +105,21 @@ async fn who_opens_one_small_file_after_the_other_finds_the_next_ones_fetched_ma
     let all: u64 = calls.values().sum();
     assert!(all <= 20, "{calls:?} for 300 files");
 }
+
+#[tokio::test]
+async fn many_who_list_at_once_cost_the_source_as_many_pages_as_one() {
+    let mut pages = Vec::new();
+    for listers in [1, 20] {
+        let bench = Bench::new(Consistency::Scratch).await;
+        for number in 0..2000 {
+            std::fs::write(bench.home.path().join(format!("file-{number}")), "").unwrap();
+        }
+        // Until the directory's time tells it from a later state.
+        tokio::time::sleep(Duration::from_millis(2500)).await;
+        bench.upstream.delay_us.store(20_000, std::sync::atomic::Ordering::Relaxed);
+        let all = futures_util::future::join_all((0..listers).map(|_| list(&bench, 8000))).await;
+        assert!(all.iter().all(|names| names.len() == 2000));
+        pages.push(bench.upstream.take_calls()["readdir"]);
+    }
+    assert_eq!(pages[0], pages[1]);
+}

@@ -290,9 +290,11 @@ impl FileNode {
         want_objects: bool,
         sink: EntrySink<'_>,
     ) -> Result<bool, Status> {
-        let sink: EntrySink<'_> = &mut |entry: DirectoryEntry<Arc<dyn Object>>| {
+        let mut without_ours = |entry: DirectoryEntry<Arc<dyn Object>>| {
             if self.is_ours(&entry.name) { ControlFlow::Continue(()) } else { sink(entry) }
         };
+        // Entries are large, and each sink on the way copies them.
+        let sink: EntrySink<'_> = if self.file.is_root() { &mut without_ours } else { sink };
         let user = self.credentials(caller);
         Ok(self.volume().read_directory(&user, &self.file, cookie, limits, want_objects, sink).await?)
     }

@@ -187,13 +187,13 @@ impl Listing<'_, '_> {
                         .and_then(|found| telling.of_file(&found, &found.attributes_now().ok_or(Status::Delay)??));
                     self.told(entry.cookie, entry.name, told)
                 }
-                Some(Ok(EntryObject::Told { id, attributes: told })) => {
+                Some(Ok(EntryObject::Told { ref id, attributes: ref told })) => {
                     if first {
-                        listed.add(cx, node, &id, told.kind);
+                        listed.add(cx, node, id, told.kind);
                     }
                     let told = index(id.fsid)
                         .inspect(|fsid| judge(*fsid, id.handle.as_bytes()))
-                        .and_then(|fsid| telling.of_told(fsid, &id, &told));
+                        .and_then(|fsid| telling.of_told(fsid, id, told));
                     self.told(entry.cookie, entry.name, told)
                 }
             };
