@@ -144,6 +144,11 @@ impl Volume for CachedVolume {
         own(object).map(|file| self.0.attributes_since(file, began)).transpose()
     }
 
+    fn attributes_lately(&self, object: &dyn Object) -> Option<Result<FileAttributes>> {
+        self.0.shared.as_ref()?;
+        self.attributes_since(object, Instant::now().checked_sub(self.0.policy().longest_window(object.kind()))?)
+    }
+
     async fn space(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<SpaceAttributes> {
         self.0.space(user, own(&**object)?).await
     }

@@ -114,6 +114,25 @@ async fn what_a_client_keeps_outlives_its_home() {
     assert_eq!(read(&other, FILES).await, KEPT.as_bytes(), "there it may write others");
 }
 
+/// What it has sent at its former home is no change behind it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_keeps_what_it_has_written_at_its_next_home() {
+    let mut farm = three();
+    let session = writer(&farm).await.session;
+    for number in 0..FILES {
+        done(&session, at(number, ops::write(Stateid::ANONYMOUS, 0, "sent"))).await;
+    }
+    farm.kill(0);
+    let again = Session::again(&options(&farm, 2, "holder"), session.clientid, session.sequence + 1).await;
+    let mut again = Holder::of(again.unwrap(), Manner::Sends, None);
+    for _ in 0..8 {
+        done(&again.session, []).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    assert_eq!(again.was_asked(), []);
+    assert_eq!(read(&farm.client(1, "b").await, 0).await, KEPT.as_bytes(), "it has the file still");
+}
+
 async fn connect_anew(session: &mut Session, farm: &Farm, node: usize) {
     let credential = session.connection.credential().clone();
     session.connection = Connection::connect(farm.nfs(node), credential).await.unwrap().into();

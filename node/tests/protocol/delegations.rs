@@ -358,6 +358,29 @@ async fn a_client_is_asked_on_its_newest_connection() {
     assert_eq!(all_flags(&holder.session).await, 0, "all is well");
 }
 
+/// Linux tells of changes only as long as it has not sent them.
+#[tokio::test]
+async fn what_a_client_sends_while_it_is_asked_others_see() {
+    let lab = lab(Delegations::On);
+    let running = lab.start().await;
+    let options = SessionOptions { is_called: true, ..running.options("a", 0) };
+    let (holder, other) = (Session::open(&options).await.unwrap(), running.client("b").await);
+    let made = done(&holder, at_then("data", [create("o", "file", BOTH)])).await;
+    let stateid = value!(made, Open).delegation.stateid().unwrap();
+    let look = async |client| {
+        let told = done(client, at_then("data/file", [getattr(&[Attr::Change, Attr::Size])])).await;
+        Attributes::from_fattr(&value!(told, GetAttr)).unwrap()
+    };
+    let unchanged = fattr(&Attributes { size: Some(4), ..look(&holder).await });
+    let sends = async {
+        let call = holder.connection.calls().recv().await.unwrap();
+        done(&holder, at_then("data/file", [write(stateid, 0, "sent")])).await;
+        let answer = BackChannel::default().answer_each(call, |_| Some(CallbackReply::GetAttr(Ok(unchanged.clone()))));
+        holder.connection.send(&answer.unwrap()).await.unwrap();
+    };
+    assert_eq!(tokio::join!(look(&other), sends).0.size, Some(4));
+}
+
 #[tokio::test]
 async fn what_a_client_writes_without_asking_others_see() {
     let lab = lab(Delegations::On);
@@ -419,6 +442,33 @@ async fn what_is_changed_behind_the_server_is_asked_back() {
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(running.server.files.delegations(), (0, 0), "nor is one kept of a file that is gone");
+    watching.abort();
+}
+
+#[tokio::test]
+async fn what_is_changed_behind_a_client_that_writes_is_asked_back() {
+    let lab = lab(Delegations::On).lease(Duration::from_secs(60));
+    let running = lab.start().await;
+    let watching = tokio::spawn(forebay_server::ops::recalls::watch(running.server.clone()));
+    let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
+    let mut stateids = Vec::new();
+    for name in ["at once", "later", "never"] {
+        let made = value!(done(&holder.session, at_then("data", [create("o", name, BOTH)])).await, Open);
+        let stateid = made.delegation.stateid().unwrap();
+        let changes = [write(stateid, 0, "one"), setattr(stateid, &mode(0o640)), close(made.stateid)];
+        done(&holder.session, at_then(&format!("data/{name}"), changes)).await;
+        stateids.push(stateid);
+    }
+    // File systems have coarse clocks.
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    for (name, stateid) in ["at once", "later"].into_iter().zip(stateids) {
+        std::fs::write(lab.path(name), "another").unwrap();
+        let asked = tokio::time::timeout(Duration::from_secs(15), holder.asked.recv()).await;
+        assert!(matches!(&asked, Ok(Some(CallbackOp::Recall(args))) if args.stateid == stateid), "{name}: {asked:?}");
+    }
+    running.upstreams.iter().for_each(|source| source.down.store(true, std::sync::atomic::Ordering::Relaxed));
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(holder.was_asked(), [], "its own changes are no reason, nor is a source that is away");
     watching.abort();
 }
 
@@ -570,7 +620,7 @@ async fn none_to_write_is_kept_of_what_is_gone() {
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(running.server.files.delegations(), (0, 1));
     // What it writes itself is no reason.
-    std::fs::write(lab.path("stays"), "more").unwrap();
+    done(&holder.session, at_then("data/stays", [write(Stateid::ANONYMOUS, 0, "more")])).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(holder.was_asked(), []);
     // The export gives none any more.
@@ -678,10 +728,9 @@ async fn who_has_too_many_is_asked_for_the_oldest() {
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
     let holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
-    holder.may_read("file").await;
+    let mut given = vec![holder.may_read("file").await];
     let (files, now) = (&running.server.files, Now(1_000));
     let Delegated { client, user, node, .. } = files.delegated(0, 1).pop().unwrap();
-    let mut given = Vec::new();
     let full = (0_u32..)
         .map(|fsid| FileNode { fsid, ..node.clone() }.key())
         .find(|key| {

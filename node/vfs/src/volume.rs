@@ -166,6 +166,11 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         None
     }
 
+    /// In a cluster: attributes that were asked for within the longest time for which any are believed. Other nodes may have changed the object since.
+    fn attributes_lately(&self, _object: &dyn Object) -> Option<Result<FileAttributes>> {
+        None
+    }
+
     /// Space of an object's file system.
     async fn space(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<SpaceAttributes>;
 

@@ -36,7 +36,14 @@ pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
     }
     // These come with all attributes that they touch, where those are remembered; others may touch more.
     let tells_all = !is_change || matches!(op, Op::Write(_) | Op::Open(_));
+    let is_open = matches!(op, Op::Open(_));
+    if is_change {
+        ops::recalls::note_change(cx);
+    }
     let reply = run_op(cx, op).await;
+    if is_change || is_open {
+        ops::recalls::note_change(cx);
+    }
     if !tells_all {
         cx.began = Instant::now();
     }

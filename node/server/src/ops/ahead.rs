@@ -24,7 +24,10 @@ use super::{
 };
 use crate::{
     files::{FileNode, attributes::DELEGATED},
-    state::{FileKey, files::Need},
+    state::{
+        FileKey,
+        files::{Delegated, Need},
+    },
 };
 
 /// Of a change that only the holder has: far from what the source will tell of it.
@@ -32,7 +35,12 @@ const STRIDE: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Whether a client of this node may have changes of a file that nobody else knows.
 pub fn is_written_here(cx: &Context<'_>, file: FileKey) -> bool {
-    cx.server.files.are_written_ahead() && cx.server.files.of(file).written_by_another(file, caller(cx)).is_some()
+    writer_here(cx, file).is_some()
+}
+
+fn writer_here(cx: &Context<'_>, file: FileKey) -> Option<Delegated> {
+    let files = &cx.server.files;
+    if files.are_written_ahead() { files.of(file).written_by_another(file, caller(cx)) } else { None }
 }
 
 /// The same of any client, as far as this node knows that without asking.
@@ -109,9 +117,10 @@ pub fn attributes_known(cx: &Context<'_>, node: &FileNode) -> Option<Result<File
 
 /// Attributes of a file, as whoever writes it has them.
 pub async fn attributes(cx: &Context<'_>, node: &FileNode) -> Result<FileAttributes, Status> {
-    let since = sent(cx, node).await?;
-    let told = node.attributes_in_call(cx.caller, since).await?;
-    as_holder_has_them(cx, node, told).await
+    match writer_here(cx, node.key()) {
+        Some(holder) => as_holder_has_them(cx, node, holder).await,
+        None => node.attributes_in_call(cx.caller, sent(cx, node).await?).await,
+    }
 }
 
 /// The keys of files in a listing that may be another than their sources say; empty where nobody writes by himself.
@@ -146,43 +155,48 @@ pub async fn wait_for_writers(cx: &Context<'_>, node: &FileNode, need: Need) -> 
     sent(cx, node).await.map(drop)
 }
 
-/// Attributes for somebody else while a holder may have changes that only it knows (RFC 8881 §10.4.3): it is asked, and if it says nothing, for the
-/// delegation.
-async fn as_holder_has_them(cx: &Context<'_>, node: &FileNode, told: FileAttributes) -> Result<FileAttributes, Status> {
-    if !cx.server.files.are_written_ahead() {
-        return Ok(told);
-    }
-    let key = node.key();
-    let holder = cx.server.files.of(key).written_by_another(key, caller(cx));
-    let Some(holder) = holder else { return Ok(told) };
+/// What a holder says of its file (RFC 8881 §10.4.3); `None`: nothing.
+async fn ask(cx: &Context<'_>, node: &FileNode, holder: &Delegated) -> Result<Option<Held>, Status> {
+    let Some(session) = cx.server.sessions.to_call(holder.client) else { return Ok(None) };
     let attributes = Bitmap::of(&[Attr::Change, Attr::Size]);
     let attributes = if holder.keeps_times { attributes.union_const(DELEGATED) } else { attributes };
     let asked = CbGetAttrArgs { handle: handle(cx.server, node.clone()).await?, attributes };
-    let answer = match cx.server.sessions.to_call(holder.client) {
-        Some(session) => session.question(CallbackOp::GetAttr(asked)).await,
-        None => None,
-    };
-    let answer = match answer {
+    let answer = match session.question(CallbackOp::GetAttr(asked)).await {
         Some(CallbackReply::GetAttr(Ok(answer))) => Attributes::from_fattr(&answer).ok(),
         _ => None,
     };
-    let Some(Attributes { change: Some(change), size: Some(size), time_deleg_access, time_deleg_modify, .. }) = answer
-    else {
+    let kept = |told: Option<NfsTime>| told.filter(|_| holder.keeps_times).and_then(time);
+    Ok(answer.and_then(|answer| {
+        let (accessed, modified) = (kept(answer.time_deleg_access), kept(answer.time_deleg_modify));
+        Some(Held { change: answer.change?, size: answer.size?, accessed, modified })
+    }))
+}
+
+/// A file as its holder has it.
+struct Held {
+    change: u64,
+    size: u64,
+    accessed: Option<Time>,
+    modified: Option<Time>,
+}
+
+/// Attributes for somebody else while a holder may have changes that only it knows: it is asked, and if it says nothing, for the delegation.
+async fn as_holder_has_them(cx: &Context<'_>, node: &FileNode, holder: Delegated) -> Result<FileAttributes, Status> {
+    let Some(Held { change, size, accessed, modified }) = ask(cx, node, &holder).await? else {
         // It may take the file to another node meanwhile.
         wait_for_writers(cx, node, Need::Look).await?;
         return node.attributes(cx.caller).await;
     };
-    let times = holder.keeps_times.then_some((time_deleg_access, time_deleg_modify));
-    let (accessed, modified) = times.unwrap_or_default();
-    let accessed = accessed.and_then(time).unwrap_or(told.accessed);
+    // Only now: Linux does not tell of changes that it has sent.
+    let told = node.attributes(cx.caller).await?;
+    let accessed = accessed.unwrap_or(told.accessed);
     if change == holder.change {
-        return Ok(FileAttributes { accessed, modified: modified.and_then(time).unwrap_or(told.modified), ..told });
+        return Ok(FileAttributes { accessed, modified: modified.unwrap_or(told.modified), ..told });
     }
+    let (key, now) = (node.key(), wall());
     let times = cx.server.files.of(key).tells_ahead(key, &holder.stateid);
-    let now = wall();
     let change = told.change.wrapping_add(times.wrapping_mul(STRIDE));
-    let modified = modified.and_then(time).unwrap_or(now);
-    Ok(FileAttributes { change, size, accessed, modified, changed: now, ..told })
+    Ok(FileAttributes { change, size, accessed, modified: modified.unwrap_or(now), changed: now, ..told })
 }
 
 /// A time that a client told, if it is one.

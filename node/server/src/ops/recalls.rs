@@ -4,6 +4,7 @@
 //! Invariants: a change begins once nobody else believes the state before it; a holder that is silent keeps nobody waiting but those who want its files.
 
 use std::{
+    hash::{DefaultHasher, Hash, Hasher},
     pin::pin,
     sync::{Arc, Weak},
     time::{Duration, Instant},
@@ -15,7 +16,7 @@ use forebay_proto::nfs4::{
     callback::{CallbackOp, CbRecallArgs},
 };
 use forebay_vfs::{
-    SourceError,
+    FileAttributes, SourceError,
     keeping::{Clients, Kept, TakenBack, Whereabouts},
 };
 use futures_util::StreamExt;
@@ -244,6 +245,28 @@ fn revoke(server: &Server, key: FileKey, (client, stateid): &(ClientId, Stateid)
     server.files.returned.notify_waiters();
 }
 
+/// What tells one state of a delegated file from another. The change attribute of one that was just written may move once more without a change.
+fn version(told: &FileAttributes, kind: DelegationKind) -> u64 {
+    if kind == DelegationKind::Read {
+        return told.change;
+    }
+    let mut hasher = DefaultHasher::new();
+    (told.changed.seconds, told.changed.nanoseconds, told.size).hash(&mut hasher);
+    hasher.finish()
+}
+
+/// Before and after the caller changes the current file. If it has a delegation to write it, that is nothing to ask it back for.
+pub(crate) fn note_change(cx: &Context<'_>) {
+    let files = &cx.server.files;
+    let (true, Ok(node)) = (files.are_written_ahead(), cx.file()) else { return };
+    let key = node.key();
+    let holder = files.of(key).written_by_another(key, None);
+    if let Some(holder) = holder.filter(|holder| Some(holder.client) == caller(cx)) {
+        let change = node.attributes_known(cx.began).and_then(Result::ok).map(|told| version(&told, holder.kind));
+        files.of(key).note_sent(key, &holder.stateid, change);
+    }
+}
+
 /// Asks sources about delegated files, as often as the exports' policies want it: nobody else does while clients believe what they have.
 pub async fn watch(server: Arc<Server>) {
     let mut ticks = tokio::time::interval(LOOK);
@@ -259,7 +282,9 @@ async fn look(server: &Arc<Server>, holder: Delegated) {
     let Delegated { user, stateid, node, kind, .. } = &holder;
     let exports = server.namespace.tree();
     let export = exports.exports().iter().find(|export| export.id() == node.export.id());
-    let told = match node.attributes_now() {
+    // No node believes a file that a client writes: each look would be a call to the source.
+    let lately = || node.volume().attributes_lately(&*node.file).filter(|_| *kind == DelegationKind::Write);
+    let told = match node.attributes_now().or_else(lately) {
         Some(told) => told,
         None => node.volume().attributes(user, &node.file).await,
     };
@@ -270,10 +295,9 @@ async fn look(server: &Arc<Server>, holder: Delegated) {
     let key = node.key();
     let is_good = match told {
         _ if is_gone => false,
-        // Its holder changes it.
-        _ if *kind == DelegationKind::Write => true,
-        Ok(told) => server.files.of(key).is_as_known(key, stateid, told.change),
-        Err(_) => false,
+        Ok(told) => server.files.of(key).is_as_known(key, stateid, version(&told, *kind)),
+        // Its holder could not send what it has written, and would lose the file.
+        Err(_) => *kind == DelegationKind::Write,
     };
     let least = if *kind == DelegationKind::Write { Delegations::On } else { Delegations::Read };
     if is_good && export.is_some_and(|export| server.delegates(export) >= least) {

@@ -463,7 +463,7 @@ impl FileTable {
         check_seqid(stateid.seqid, state.opens[place].seqid)?;
         let closed = state.opens.swap_remove(place);
         if closed.access & open::ACCESS_WRITE != 0 {
-            self.delegations.changed_by(file, Some(client));
+            self.delegations.closed_by(file, client);
         }
         state.doubtful.retain(|owner| owner.client != client);
         let mut gone = vec![stateid.other];

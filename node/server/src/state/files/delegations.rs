@@ -92,8 +92,10 @@ struct Delegation {
     is_recalled: bool,
     /// Higher than those that were given before.
     number: u64,
-    /// What the change attribute was when it was last looked at; `None`: the holder has changed the file since.
+    /// The version of the file when it was last looked at; `None`: the holder has changed the file since.
     seen: Option<u64>,
+    /// Its holder has sent changes since the last look: more may be under way.
+    is_busy: bool,
     /// How often others were told of changes that only the holder has.
     told: u64,
 }
@@ -208,6 +210,13 @@ impl Delegations {
         held.filter(|one| Some(one.held.client) == by).for_each(|one| one.seen = None);
     }
 
+    /// A client has closed an open to write. With a delegation to write, each of its changes was noted.
+    pub(super) fn closed_by(&mut self, file: FileKey, by: ClientId) {
+        if self.files.get(&file).is_some_and(|held| held.iter().all(|one| one.held.kind == DelegationKind::Read)) {
+            self.changed_by(file, Some(by));
+        }
+    }
+
     fn has_too_many(&self, client: ClientId) -> bool {
         self.counts.get(&client).is_some_and(|count| *count >= CLIENT_MAX)
     }
@@ -287,8 +296,16 @@ impl FileTable {
         *delegations.counts.entry(held.client).or_default() += 1;
         delegations.tally.add(&held);
         delegations.given += 1;
-        let (seen, number) = (Some(held.change), delegations.given);
-        delegations.files.entry(file).or_default().push(Delegation { held, is_recalled: false, number, seen, told: 0 });
+        // One to write may come from another node, with changes that nobody here has seen.
+        let (seen, number) = ((held.kind == DelegationKind::Read).then_some(held.change), delegations.given);
+        delegations.files.entry(file).or_default().push(Delegation {
+            held,
+            is_recalled: false,
+            number,
+            seen,
+            is_busy: false,
+            told: 0,
+        });
     }
 
     /// A client that goes on here has this delegation of its former home.
@@ -435,7 +452,7 @@ impl FileTable {
         self.delegations.changed_by(file, by);
     }
 
-    /// Delegations whose files the source is to be asked about: of those to read, only where nobody but others can have changed them.
+    /// Delegations whose files the source is to be asked about: those that their holders have not open to write.
     pub fn to_watch(&mut self) -> Vec<Delegated> {
         let mut watched = Vec::new();
         for (file, held) in &mut self.delegations.files {
@@ -443,7 +460,7 @@ impl FileTable {
             for one in held.iter_mut().filter(|one| !one.is_recalled) {
                 let writes = |open: &Open| open.client == one.held.client && open.access & open::ACCESS_WRITE != 0;
                 if opens.iter().any(writes) {
-                    one.seen = None;
+                    one.seen = one.seen.filter(|_| one.held.kind == DelegationKind::Write);
                 } else {
                     watched.push(one.held.clone());
                 }
@@ -452,9 +469,19 @@ impl FileTable {
         watched
     }
 
-    /// The change attribute of a delegated file as it is now; whether it is what its holder knows.
+    /// The holder of a delegation to write is changing the file; its version now, if that is known.
+    pub(crate) fn note_sent(&mut self, file: FileKey, stateid: &Stateid, change: Option<u64>) {
+        if let Some(one) = self.delegations.find_mut(file, stateid) {
+            (one.seen, one.is_busy) = (change, true);
+        }
+    }
+
+    /// The version of a delegated file as it is now; whether it is what its holder knows.
     pub fn is_as_known(&mut self, file: FileKey, stateid: &Stateid, change: u64) -> bool {
-        self.delegations.find_mut(file, stateid).is_none_or(|one| *one.seen.get_or_insert(change) == change)
+        self.delegations.find_mut(file, stateid).is_none_or(|one| {
+            let was_busy = std::mem::take(&mut one.is_busy);
+            *one.seen.get_or_insert(change) == change || was_busy
+        })
     }
 
     /// Another client's delegation to write: it may have changes that nobody else knows.
