@@ -1,4 +1,5 @@
-//! Takes one call and its reply for each operation out of a capture: how `testdata/golden` was made (see README.md there).
+//! Extracts one call and its reply per operation from a packet capture. This produced `testdata/golden` (see the
+//! README.md there).
 //!
 //! ```text
 //! cargo run -p forebay-proto --example golden -- CAPTURE.pcap DIRECTORY
@@ -21,7 +22,7 @@ use forebay_proto::{
 
 const NFS: u16 = 2049;
 
-/// One direction of a connection: the client's address and port, and whether it is what the client sends.
+/// One direction of a connection: the client's address and port, and whether the client is the sender.
 type Direction = (u32, u16, bool);
 
 fn main() {
@@ -45,7 +46,7 @@ fn main() {
     }
 }
 
-/// `4.MINOR-OPERATION` for each operation of a call that went well.
+/// Returns `4.MINOR-OPERATION` for each successful operation of a call.
 fn operations(call: &Bytes, reply: &Bytes) -> Option<Vec<String>> {
     let call = Call::decode(Reader::new(call.clone())).ok().filter(|call| call.header.procedure == PROC_COMPOUND)?;
     let mut arguments = call.arguments;
@@ -92,7 +93,7 @@ fn frames(capture: &[u8]) -> Vec<&[u8]> {
     frames
 }
 
-/// Where a segment belongs: direction, sequence number, data.
+/// Parses a frame into its TCP direction, sequence number and payload.
 fn segment(frame: &[u8]) -> Option<(Direction, u32, &[u8])> {
     let packet = frame.get(14..).filter(|packet| frame[12..14] == [8, 0] && packet.get(9) == Some(&6))?;
     let total = usize::from(u16::from_be_bytes([packet[2], packet[3]]));
@@ -111,12 +112,12 @@ fn segment(frame: &[u8]) -> Option<(Direction, u32, &[u8])> {
     }
 }
 
-/// The records of one direction. Streams here are short: sequence numbers do not wrap.
+/// Reassembles the records of one direction. The streams are short, so sequence numbers do not wrap.
 fn records(segments: &BTreeMap<u32, Vec<u8>>) -> Vec<Bytes> {
     let (mut reader, mut input, mut records) = (RecordReader::new(RECORD_MAX), BytesMut::new(), Vec::new());
     let mut next = segments.keys().next().copied().unwrap_or_default();
     for (&sequence, data) in segments {
-        // What was sent again is here already.
+        // Skip retransmitted bytes.
         let Some(known) = next.checked_sub(sequence) else { break };
         let Some(fresh) = data.get(known as usize..) else { continue };
         input.extend_from_slice(fresh);

@@ -1,10 +1,10 @@
-//! Everything of Forebay that crosses a wire, sans-IO.
+//! Forebay's wire formats. The crate is sans-IO: it uses no sockets, clocks, randomness or threads.
 //!
-//! Owns: XDR ([`xdr`]), ONC RPC v2 ([`rpc`]), NFSv4.1/4.2 ([`nfs4`]), NFSv3 with MOUNT and the port mapper ([`nfs3`]),
-//! what nodes of a cluster tell each other ([`cluster`]), and their limits ([`limits`]).
-//! Never does: sockets, clocks, randomness, threads.
-//! Invariants: whatever decodes proves its bounds by its type; no input, however long or wrong, panics; what was
-//! decoded encodes to the same bytes.
+//! It covers XDR ([`xdr`]), ONC RPC v2 ([`rpc`]), NFSv4.1/4.2 ([`nfs4`]), NFSv3 with MOUNT and the port mapper
+//! ([`nfs3`]), the protocol between nodes ([`cluster`]), and their size limits ([`limits`]).
+//!
+//! Invariants: a decoded value's type guarantees its bounds; no input causes a panic; encoding a decoded value and
+//! decoding it again gives the same value.
 
 pub mod cluster;
 pub mod limits;

@@ -1,6 +1,6 @@
-//! The decoders' properties over the committed corpus and seeded mutations of it.
+//! Checks the decoders' properties on the committed corpus and on seeded mutations of it.
 //!
-//! `FOREBAY_FUZZ_SEED` and `FOREBAY_FUZZ_ROUNDS` choose other mutations, and more of them.
+//! `FOREBAY_FUZZ_SEED` and `FOREBAY_FUZZ_ROUNDS` set the seed and the number of mutations.
 
 mod allocation;
 mod properties;
@@ -9,7 +9,7 @@ use std::{fs, path::Path};
 
 /// Mutations of each target, spread over its corpus.
 const ROUNDS: u64 = 20_000;
-/// Most bytes that decoding, encoding and decoding again may hold at once: for each byte of input, and at all.
+/// The memory allowed for a decode, encode and decode round trip: per byte of input, and as a fixed allowance.
 const BYTES_PER_BYTE: usize = 128;
 const BYTES_AT_LEAST: usize = 16 << 10;
 
@@ -35,7 +35,7 @@ fn judge(name: &str, property: fn(&[u8]), input: &[u8]) {
     assert!(peak <= allowed, "{name} held {peak} bytes for an input of {} ({input:02x?})", input.len());
 }
 
-/// The committed inputs of a target, always in one order.
+/// Returns a target's committed inputs in a deterministic order.
 fn corpus(name: &str) -> Vec<Vec<u8>> {
     let mut inputs: Vec<_> = files(&Path::new("fuzz/corpus").join(name));
     assert!(!inputs.is_empty(), "no corpus for {name}");
@@ -59,7 +59,7 @@ impl Random {
     }
 }
 
-/// An input of the corpus with a few changes of the kind that break decoders.
+/// Returns a corpus input with a few mutations of the kinds that tend to break decoders.
 fn mutation(corpus: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     let mut input = corpus[random.below(corpus.len())].clone();
     for _ in 0..=random.below(4) {

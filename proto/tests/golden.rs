@@ -1,5 +1,5 @@
-//! What a real Linux kernel said and was told (`testdata/golden`): every record decodes to its end and encodes to the
-//! same bytes, and the operations hold what was done.
+//! Tests with traffic captured from a Linux client (`testdata/golden`). Every record must decode completely, re-encode
+//! to the same bytes, and contain the expected values.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 use std::{collections::BTreeMap, path::Path};
@@ -23,7 +23,7 @@ use forebay_proto::{
     xdr::{Reader, Writer, Xdr},
 };
 
-/// A call and its reply, taken apart.
+/// A decoded call and its reply.
 struct Pair {
     minor_version: u32,
     ops: Vec<Op>,
@@ -59,10 +59,10 @@ fn what_linux_sends_and_is_sent_decodes_to_its_end_and_encodes_to_the_same_bytes
     }
 }
 
-/// What is known of an operation's arguments and result from what the client was told to do.
+/// An operation's name and a check of its arguments and result against the captured workload.
 type Known = (&'static str, fn(&Op, &OpReply) -> bool);
 
-/// For an operation that both minor versions have, the row is for both.
+/// A row applies to both minor versions if both have the operation.
 const KNOWN: &[Known] = &[
     ("ACCESS", |op, reply| match (op, reply) {
         (Op::Access(args), OpReply::Access(Ok(told))) => args.access != 0 && told.access & !told.supported == 0,

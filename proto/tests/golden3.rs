@@ -1,5 +1,5 @@
-//! What a real NFSv3 server was asked and said (`testdata/golden3`): every record decodes to its end and encodes to the same
-//! bytes, and holds what was done.
+//! Tests with traffic captured from an NFSv3 server (`testdata/golden3`). Every record must decode completely,
+//! re-encode to the same bytes, and contain the expected values.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 use std::{collections::BTreeMap, path::Path};

@@ -1,7 +1,7 @@
-//! The frames between peers, byte by byte (`testdata/peer`), their bounds, and payloads however they are cut.
+//! Tests of peer frames: exact bytes (`testdata/peer`), limits, and payloads split at any point.
 //!
-//! `FOREBAY_WRITE_GOLDEN=1` writes the golden frames anew; other bytes than the committed ones mean that nodes of two
-//! releases do not understand each other, and want another version number.
+//! `FOREBAY_WRITE_GOLDEN=1` rewrites the golden frames. Any change to them breaks compatibility between releases and
+//! requires a new protocol version.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 use std::path::Path;
@@ -74,7 +74,7 @@ fn greetings() -> Vec<(&'static str, Greeting)> {
     vec![("hello", Greeting::Hello(hello(1, 2))), ("greeting-refused", refused)]
 }
 
-/// A kind's golden frame; the kind's number is what the fuzz target's first byte picks it by.
+/// Checks values against their golden frames. `pick` is the byte that selects their type in the fuzz target.
 fn check<T: Xdr + PartialEq + std::fmt::Debug>(pick: u8, named: Vec<(&'static str, T)>) {
     let root = Path::new(".");
     for (name, value) in named {
@@ -148,7 +148,7 @@ fn payloads_come_whole_however_they_are_cut() {
     let length = PayloadLength::new(sent.len()).unwrap();
     for early in [0, 1, 4096, 9_999, 10_000] {
         for step in [1, 1000, 20_000] {
-            // What comes behind the payload stays where it is.
+            // Bytes after the payload must not be consumed.
             let mut input = BytesMut::from(&sent[..early]);
             let mut payload = Payload::keep(length);
             let mut done = payload.take(&mut input);

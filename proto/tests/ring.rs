@@ -1,18 +1,17 @@
-//! What the ring promises: the same placement for ever, an even load, weights, and that no more moves than must.
+//! Tests of the ring's guarantees: stable placement, even load, weights, and minimal movement.
 //!
-//! `FOREBAY_WRITE_GOLDEN=1` writes the golden placements anew; another result than the committed one moves data in every
-//! cluster there is.
+//! `FOREBAY_WRITE_GOLDEN=1` rewrites the golden placements. Any change to them moves data in every existing cluster.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 use std::{collections::BTreeMap, fmt::Write as _, path::Path};
 
 use forebay_proto::cluster::{FileKey, NodeId, Ring, RingEpoch, RingError, STRIPE_BYTES, Stripe, Weight, moved};
 
-/// What a figure of the simulation is made of.
+/// The number of keys in each simulation.
 const KEYS: u64 = 1_000_000;
-/// How far from ideal a moved share may be, as a share of the ideal.
+/// The allowed relative deviation of the moved share from the ideal.
 const MOVED_TOLERANCE: f64 = 0.05;
-/// The most loaded node over the mean.
+/// The allowed ratio of the highest load to the mean.
 const SPREAD_MAX: f64 = 1.25;
 
 fn ring(members: impl IntoIterator<Item = (u64, u32)>) -> Ring {
@@ -25,7 +24,7 @@ fn usual(nodes: impl IntoIterator<Item = u64>) -> Ring {
     ring(nodes.into_iter().map(|node| (node, Weight::STANDARD.units())))
 }
 
-/// Files as they occur: a few file systems, numbers in sequence or with gaps.
+/// Returns a realistic file key: a few file systems, with sequential or sparse file IDs.
 fn key(number: u64) -> FileKey {
     FileKey { fsid: (number % 3) as u32, fileid: 2 + number / 3 * (1 + number % 7) }
 }
@@ -75,7 +74,7 @@ fn the_order_of_members_makes_no_difference() {
 #[test]
 fn load_is_spread_evenly() {
     for nodes in [3, 4, 5, 8, 13, 21, 34, 55, 100] {
-        // Numbers of nodes are not always 1, 2, 3: some have gone, and each fleet has its own.
+        // Real node IDs have gaps and differ between clusters.
         for first in [1, 1_000_003] {
             let ring = usual((0..nodes).map(|node| first + node * 3));
             let loads = loads(&ring, KEYS);
@@ -88,8 +87,8 @@ fn load_is_spread_evenly() {
     }
 }
 
-/// Files of one file system in the order in which most make them: where nodes and files are hashed too much alike, a node
-/// gets thousands of neighbours too many.
+/// Sequential file IDs are the common case. If node and file hashes are correlated, one node receives thousands of
+/// extra consecutive files.
 #[test]
 fn files_made_one_after_the_other_are_spread_evenly() {
     let ring = usual(1..=100);
@@ -113,7 +112,7 @@ fn weights_are_respected() {
         let due = f64::from(weight) / f64::from(total);
         let (share, load) = (ring.share(NodeId(node)) / due, loads[&NodeId(node)] as f64 / KEYS as f64 / due);
         println!("weight {weight:3}: {share:.3} of its due by arcs, {load:.3} by keys");
-        // Four standard deviations of the smallest node's points, and of the keys that fall to it.
+        // Allow four standard deviations, both for the node's points and for the keys that it receives.
         let tolerance = 4.0 / f64::from(weight * 64).sqrt() + 4.0 / (KEYS as f64 * due).sqrt();
         assert!((share - 1.0).abs() <= tolerance && (load - 1.0).abs() <= tolerance, "weight {weight}");
     }
@@ -133,7 +132,7 @@ fn what_moves_is_what_must() {
         let old = usual(1..=nodes);
         for joins in [nodes + 1, nodes + 2, 4711, 1 << 33] {
             let new = usual((1..=nodes).chain([joins]));
-            // Joining and leaving are the same two rings, seen from either side.
+            // A join and a leave compare the same two rings, so this covers both.
             let (share, ideal) = (new.share(NodeId(joins)), 1.0 / (nodes + 1) as f64);
             let off = (share / ideal - 1.0).abs();
             println!(

@@ -1,5 +1,5 @@
-//! No module of a crate imports, over however many others, one that imports it: each can be read after those that it stands on.
-//! Crates need no such test, since cargo refuses a cycle. It is here because this crate is built first.
+//! Checks that no crate has an import cycle among its modules, so that modules can be read in dependency order. Cargo
+//! already rejects cycles between crates. The test is in this crate because it is built first.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,12 +9,12 @@ use std::{
 
 use syn::{Item, UseTree, Visibility, visit::Visit};
 
-/// A module's own items, what it passes on of others, and what it names.
+/// A module's own items, its re-exports, and the paths that it references.
 #[derive(Default)]
 struct Module {
     children: BTreeSet<String>,
     items: BTreeSet<String>,
-    /// Name here, path there; `*` for all of a module.
+    /// Re-exports as (local name, original path). The name `*` denotes a glob.
     passed_on: Vec<(String, Vec<String>)>,
     names: Vec<Vec<String>>,
 }
@@ -111,7 +111,7 @@ impl Modules {
         self.0.insert(path, module);
     }
 
-    /// The module in which what `here` calls so is made, if it is one of this crate's.
+    /// Resolves `name`, as written in module `here`, to the module that defines it, if that is in this crate.
     fn find(&self, here: &[String], name: &[String], depth: usize) -> Option<Vec<String>> {
         let (first, mut rest) = name.split_first()?;
         let mut at = match first.as_str() {
@@ -156,7 +156,7 @@ impl Modules {
     }
 }
 
-/// Imports between neighbours, each with all that is in it, that lead back to where they come from. A module and its own parts are one.
+/// Finds import cycles among sibling modules. Each module is treated as one unit with its descendants.
 fn circles(imports: &BTreeMap<Vec<String>, BTreeSet<Vec<String>>>) -> BTreeSet<String> {
     let mut neighbours: BTreeMap<&[String], BTreeSet<&[String]>> = BTreeMap::new();
     let mut why = Vec::new();

@@ -1,4 +1,4 @@
-//! The properties that the targets check; they lie where `cargo test` runs them too.
+//! The properties that the fuzz targets check. They live in `tests` directories, so that `cargo test` runs them too.
 
 #[path = "../../../node/tests/properties/filehandle.rs"]
 pub mod filehandle;

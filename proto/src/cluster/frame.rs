@@ -1,43 +1,41 @@
-//! The stream between two peers over which chunks go: frames, what is in them, their bounds.
+//! The wire format of the peer protocol, which transfers chunks between nodes.
 //!
-//! Owns: the bytes. Never does: sockets, who may ask, which replies are awaited.
+//! A frame is a 32-bit big-endian length followed by that many bytes of XDR, the *head*. The head of [`Answer::Data`]
+//! is followed by the chunk's bytes, without padding. The connecting node sends [`Greeting::Hello`] and receives one.
+//! It then sends [`Request`]s, at most [`IN_FLIGHT_MAX`] outstanding, and receives one final [`Reply`] for each, in any
+//! order.
 //!
-//! A frame is a length (32 bits, big endian) and as many bytes of XDR, its *head*; after the head of [`Answer::Data`] come
-//! the chunk's own bytes, as many as it says, with no padding. Whoever connects sends [`Greeting::Hello`] and is sent one;
-//! then it sends [`Request`]s, of which up to [`IN_FLIGHT_MAX`] may await their reply, and is sent one [`Reply`] for each,
-//! in any order.
-//!
-//! Invariants: a head that decodes proves its bounds; a stream that is out of bounds is an error that says so, and of no
-//! more use; nothing is reserved because of a length that somebody sent.
+//! Invariants: a decoded head is within its limits; a frame that exceeds them is a fatal error for the stream; no
+//! memory is allocated merely because of a received length.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut, buf::Limit};
 
 use super::keys::{ClusterId, FileKey, NodeId, RingEpoch, Version};
 use crate::xdr::{Opaque, Reader, Writer, Xdr, XdrError, xdr_enum, xdr_struct, xdr_union};
 
-/// The newest version of this protocol that we speak. 2 has [`PeerOp::Want`].
+/// The newest supported protocol version. Version 2 adds [`PeerOp::Want`].
 pub const NEWEST: u32 = 2;
-/// The oldest that we speak: a cluster is upgraded node by node, so the one before must stay until all have the next.
+/// The oldest supported version. Rolling upgrades need the previous version until every node has the next.
 pub const OLDEST: u32 = 1;
-/// Bytes of a chunk that go in one reply: a whole chunk.
+/// Maximum payload of one reply: a whole chunk.
 pub const PAYLOAD_MAX: u32 = 1 << 20;
-/// Bytes that tell an owner how to get a chunk: an export's name, a user with groups, a handle, attributes.
+/// Maximum size of the description of how to fetch a chunk: export name, user and groups, filehandle and attributes.
 pub const HOW_MAX: usize = 4 << 10;
-/// Bytes of a head: one of [`PeerOp::Want`] has 152 and what tells how, others have no more than 76.
+/// Maximum size of a head. [`PeerOp::Want`] takes 152 bytes plus the fetch description, and others at most 76.
 pub const HEAD_MAX: usize = HOW_MAX + 256;
-/// Requests of one connection whose reply is not sent yet: 128 MiB on the way are more than any network needs.
+/// Maximum outstanding requests per connection. 128 MiB in flight is enough to saturate any network.
 pub const IN_FLIGHT_MAX: usize = 128;
 
-/// What a stream of this protocol begins with, after the first length.
+/// The magic number in the greeting.
 const MAGIC: [u8; 4] = *b"FbP\x01";
 
-/// Why a stream is of no more use.
+/// A fatal error on a peer stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// A head longer than any, as when something else than a peer speaks.
+    /// The head exceeds [`HEAD_MAX`], for example because the sender speaks another protocol.
     #[error("a head of {0} bytes where at most {HEAD_MAX} are allowed")]
     TooLong(u32),
-    /// A head that is not what was expected.
+    /// The head does not decode as the expected type.
     #[error("a head that is none: {0}")]
     Head(#[from] XdrError),
 }
@@ -45,40 +43,40 @@ pub enum FrameError {
 xdr_union! {
     /// The first frame in each direction.
     pub enum Greeting {
-        /// Who speaks, and to whom.
+        /// Identifies the sender and the intended receiver.
         1 => Hello(Hello),
-        /// Instead of an answer to it; the connection ends.
+        /// Rejects a `Hello`. The connection is then closed.
         2 => Refused(GreetingRefusal),
     }
 }
 
 xdr_struct! {
-    /// Who speaks, and to whom.
+    /// Identifies the sender and the intended receiver, and negotiates the protocol version.
     pub struct Hello {
-        /// So that it is seen at once when something else speaks.
+        /// Detects immediately that the other side speaks another protocol.
         magic: Magic,
-        /// The oldest version that the sender speaks.
+        /// The oldest version that the sender supports.
         oldest: u32,
-        /// The newest; what is spoken is the smaller of both newest ones.
+        /// The newest version that the sender supports. The connection uses the lower of both sides' values.
         newest: u32,
         /// The sender's cluster.
         cluster: ClusterId,
         from: NodeId,
-        /// Whom it wants to speak to.
+        /// The node that the sender intends to reach.
         to: NodeId,
-        /// The sender's ring.
+        /// The sender's ring epoch.
         epoch: RingEpoch,
     }
 }
 
 xdr_enum! {
-    /// Why a greeting leads nowhere.
+    /// The reason why a greeting is rejected.
     pub enum GreetingRefusal {
-        /// Another cluster's node.
+        /// The sender belongs to another cluster.
         Cluster = 1,
-        /// The sender is not the node it says, or this is not the node it wants.
+        /// The sender is not the node it claims to be, or the receiver is not the intended node.
         Node = 2,
-        /// No version that both speak.
+        /// There is no common protocol version.
         Version = 3,
         /// Too many connections; try again later.
         Busy = 4,
@@ -86,129 +84,127 @@ xdr_enum! {
 }
 
 xdr_struct! {
-    /// What one peer asks of another.
+    /// A request from one peer to another.
     pub struct Request {
-        /// Names the request; not in use by another one that awaits its reply.
+        /// The request ID, unique among the connection's outstanding requests.
         id: u64,
-        /// The ring by which the sender chose whom to ask.
+        /// The ring epoch that the sender used to choose the receiver.
         epoch: RingEpoch,
         op: PeerOp,
     }
 }
 
 xdr_union! {
-    /// What can be asked.
+    /// The operation of a request.
     pub enum PeerOp {
-        /// Part of a chunk.
+        /// Reads part of a cached chunk.
         1 => Fetch(Fetch),
-        /// The request of the same id is not wanted any more. It gets its reply, and this gets none.
+        /// Cancels the request with the same ID. That request still gets a reply; the cancellation does not.
         2 => Cancel,
-        /// A sign of life.
+        /// A liveness check.
         3 => Ping,
-        /// Part of a chunk, which its owner gets from the source if it must. From version 2 on.
+        /// Reads part of a chunk, which the stripe owner fetches from the source on a miss. Requires version 2.
         4 => Want(Want),
     }
 }
 
 xdr_struct! {
-    /// Part of a chunk.
+    /// Identifies a byte range of a chunk.
     #[derive(Copy)]
     pub struct Fetch {
         file: FileKey,
-        /// The state of its content that is wanted, and no other.
+        /// The exact file version that is requested.
         version: Version,
-        /// Which chunk of the file, from 0.
+        /// The zero-based index of the chunk in the file.
         chunk: u32,
-        /// Which of its bytes.
+        /// The byte range within the chunk.
         range: ChunkRange,
-        /// How urgent it is.
         priority: Priority,
     }
 }
 
 xdr_struct! {
-    /// Part of a chunk, and how to get it.
+    /// A byte range of a chunk, with the information needed to fetch it from the source.
     pub struct Want {
         fetch: Fetch,
-        /// As nodes ask each other about files; only they look into it.
+        /// The fetch description, in the encoding of the nodes' file requests. It is opaque to this protocol.
         how: Opaque<HOW_MAX>,
-        /// The client's call that it is for, and the step of its trace.
+        /// The client call that caused the request, followed by its trace context.
         call: u64,
         trace: Opaque<64>,
     }
 }
 
 xdr_enum! {
-    /// How urgent a chunk is; smaller numbers go first.
+    /// The priority of a chunk request. Lower numbers are served first.
     #[derive(PartialOrd, Ord)]
     pub enum Priority {
-        /// A reader waits for it.
+        /// A client read is waiting for the chunk.
         Reader = 0,
-        /// A reader will probably want it.
+        /// The chunk is being prefetched.
         ReadAhead = 1,
-        /// It moves house: hand-over, warm-up.
+        /// A cache handoff or warming.
         Background = 2,
     }
 }
 
 xdr_struct! {
-    /// What a request is answered with.
+    /// The reply to a request.
     pub struct Reply {
-        /// The request's.
+        /// The ID of the request.
         id: u64,
-        /// What came of it.
         answer: Answer,
     }
 }
 
 xdr_union! {
-    /// What came of a request.
+    /// The result of a request.
     pub enum Answer {
-        /// The bytes, which follow the head.
+        /// The requested bytes, which follow the head.
         1 => Data(Data),
-        /// Not here: ask the source, or the owner.
+        /// The chunk is not cached. The requester should try the source or the stripe owner.
         2 => Miss,
-        /// The sender's ring is an old one; this is the present one.
+        /// The requester's ring is out of date. Carries the current ring epoch.
         3 => Stale(RingEpoch),
-        /// Too much to do: ask somebody else, or later.
+        /// The node is overloaded. The requester should try elsewhere or later.
         4 => Busy,
-        /// Never so.
+        /// A failure that a retry would not fix.
         5 => Refused(Refusal),
-        /// It was not wanted any more.
+        /// The request was cancelled.
         6 => Cancelled,
-        /// Alive; the ring here.
+        /// The reply to a ping, with the responder's ring epoch.
         7 => Pong(RingEpoch),
-        /// To [`PeerOp::Want`]: the source is being asked, and another answer follows.
+        /// An interim reply to [`PeerOp::Want`]: the chunk is being fetched from the source, and another reply follows.
         8 => Coming,
     }
 }
 
 xdr_struct! {
-    /// The head of a chunk's bytes.
+    /// The header of a chunk payload.
     #[derive(Copy)]
     pub struct Data {
-        /// How many bytes follow.
+        /// The number of bytes that follow.
         length: PayloadLength,
-        /// The file ends with them.
+        /// Whether the payload reaches the end of the file.
         eof: bool,
     }
 }
 
 xdr_enum! {
-    /// Why something is refused however often it is asked.
+    /// The reason for a failure that should not be retried.
     pub enum Refusal {
-        /// No such file system in this cluster.
+        /// The file system is unknown in this cluster.
         UnknownFile = 1,
-        /// The chunk has no such bytes.
+        /// The range lies outside the chunk.
         OutOfRange = 2,
-        /// The node cannot: its cache or its source failed.
+        /// The node's cache or source failed.
         Failed = 3,
-        /// The node is about to go.
+        /// The node is draining.
         Draining = 4,
     }
 }
 
-/// The four bytes that tell this protocol from others.
+/// The four bytes that identify this protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Magic;
 
@@ -224,7 +220,7 @@ impl Xdr for Magic {
     }
 }
 
-/// Bytes of a payload, at most [`PAYLOAD_MAX`].
+/// The length of a payload, at most [`PAYLOAD_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PayloadLength(u32);
 
@@ -234,7 +230,7 @@ impl PayloadLength {
         u32::try_from(length).ok().filter(|length| *length <= PAYLOAD_MAX).map(Self)
     }
 
-    /// As a number.
+    /// Returns the length in bytes.
     pub fn bytes(self) -> usize {
         self.0 as usize
     }
@@ -250,7 +246,7 @@ impl Xdr for PayloadLength {
     }
 }
 
-/// Bytes of a chunk: at least one, and none beyond [`PAYLOAD_MAX`].
+/// A non-empty byte range of a chunk that ends at or before [`PAYLOAD_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkRange {
     offset: u32,
@@ -266,12 +262,12 @@ impl ChunkRange {
         within.then_some(Self { offset, length })
     }
 
-    /// The first byte.
+    /// Returns the offset within the chunk.
     pub fn offset(self) -> usize {
         self.offset as usize
     }
 
-    /// How many at most; the file may end before.
+    /// Returns the requested length. The reply is shorter if the file ends first.
     pub fn length(self) -> usize {
         self.length as usize
     }
@@ -289,17 +285,17 @@ impl Xdr for ChunkRange {
 }
 
 impl Hello {
-    /// The version that two peers speak.
+    /// Returns the highest protocol version that both peers support.
     ///
     /// # Errors
-    /// [`GreetingRefusal::Version`]: there is none.
+    /// Returns [`GreetingRefusal::Version`] if there is none.
     pub fn version_with(&self, other: &Self) -> Result<u32, GreetingRefusal> {
         let newest = self.newest.min(other.newest);
         if newest < self.oldest.max(other.oldest) { Err(GreetingRefusal::Version) } else { Ok(newest) }
     }
 }
 
-/// A head with its length in front of it.
+/// Encodes a head with its length prefix.
 pub fn frame<T: Xdr>(head: &T) -> Bytes {
     let mut writer = Writer::with_capacity(128);
     let place = writer.mark();
@@ -311,10 +307,10 @@ pub fn frame<T: Xdr>(head: &T) -> Bytes {
     writer.finish().to_bytes()
 }
 
-/// Takes the next head off the front of `input`, if it is there.
+/// Removes and decodes the next head from `input`, or returns `None` if it is incomplete.
 ///
 /// # Errors
-/// The stream is not one of such heads.
+/// Fails if the head is too long or does not decode.
 pub fn take_head<T: Xdr>(input: &mut BytesMut) -> Result<Option<T>, FrameError> {
     let Some(length) = input.first_chunk().map(|bytes| u32::from_be_bytes(*bytes)) else { return Ok(None) };
     if length as usize > HEAD_MAX {
@@ -324,12 +320,12 @@ pub fn take_head<T: Xdr>(input: &mut BytesMut) -> Result<Option<T>, FrameError> 
         return Ok(None);
     }
     input.advance(4);
-    // A copy of a few bytes: sharing would keep the whole input's memory while the next bytes need room.
+    // Copy the few bytes: a shared slice would pin the whole input buffer and prevent its reuse.
     let head = Bytes::copy_from_slice(&input.split_to(length as usize));
     Ok(Some(T::from_bytes(head)?))
 }
 
-/// A payload on its way in: kept in memory of its own, or skipped.
+/// A payload that is being received, either into its own buffer or to be discarded.
 #[derive(Debug)]
 pub struct Payload {
     kept: Option<Vec<u8>>,
@@ -337,22 +333,22 @@ pub struct Payload {
 }
 
 impl Payload {
-    /// One that is wanted. Reserves its memory: call it only for what was asked for.
+    /// Receives a payload into a new buffer. This allocates `length` bytes, so use it only for requested data.
     pub fn keep(length: PayloadLength) -> Self {
         Self::keep_in(Vec::with_capacity(length.bytes()), length)
     }
 
-    /// As [`Payload::keep`], after what is in `buffer`.
+    /// Like [`Payload::keep`], but appends to `buffer`.
     pub fn keep_in(buffer: Vec<u8>, length: PayloadLength) -> Self {
         Self { kept: Some(buffer), left: length.bytes() }
     }
 
-    /// One that nobody wants any more.
+    /// Discards a payload that is no longer wanted.
     pub fn skip(length: PayloadLength) -> Self {
         Self { kept: None, left: length.bytes() }
     }
 
-    /// Takes what has already come to the front of `input`; whether that was all.
+    /// Consumes payload bytes from the front of `input`. Returns whether the payload is complete.
     pub fn take(&mut self, input: &mut BytesMut) -> bool {
         let count = self.left.min(input.len());
         if let Some(kept) = &mut self.kept {
@@ -363,19 +359,19 @@ impl Payload {
         self.left == 0
     }
 
-    /// Where the next bytes of the stream belong, so that they need not be copied; `None` if they are skipped or complete.
+    /// Returns the buffer to read the remaining bytes into directly, or `None` if the payload is skipped or complete.
     pub fn room(&mut self) -> Option<Limit<&mut Vec<u8>>> {
         let left = self.left;
         self.kept.as_mut().filter(|_| left > 0).map(|kept| kept.limit(left))
     }
 
-    /// That `count` bytes were put into [`Payload::room`]; whether that was all.
+    /// Records that `count` bytes were written to [`Payload::room`]. Returns whether the payload is complete.
     pub fn filled(&mut self, count: usize) -> bool {
         self.left = self.left.saturating_sub(count);
         self.left == 0
     }
 
-    /// The bytes, if they were kept.
+    /// Returns the buffer, or `None` if the payload was skipped.
     pub fn into_buffer(self) -> Option<Vec<u8>> {
         self.kept
     }

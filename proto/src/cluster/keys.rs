@@ -1,21 +1,20 @@
-//! What nodes, files and their contents are called, on the wire and on the ring.
+//! Identifiers of nodes, files and file versions, as used on the wire and in the ring.
 //!
-//! Owns: the names. Never does: decide where anything is ([`super::ring`] does).
-//! Invariant: a name is a number of fixed width; nothing about it depends on the machine.
+//! Each identifier is a fixed-width number that does not depend on the machine. [`super::ring`] maps them to nodes.
 
 use serde::{Deserialize, Serialize};
 
 use crate::xdr::{Reader, Writer, Xdr, XdrError, xdr_struct};
 
-/// Bytes of a file that have one owner: large enough that a sequential reader seldom changes peers, small enough that a
-/// large file is served by all nodes.
+/// The size of a stripe, the unit of data ownership. It is large enough that a sequential reader seldom changes peers,
+/// and small enough that all nodes serve a large file.
 pub const STRIPE_BYTES: u64 = 64 << 20;
 
-/// A node. Never used again, even if a machine comes back without its disk.
+/// A node ID. It is never reused, even if a machine returns without its disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
-/// Counts the states of the ring; the next membership has the next number.
+/// The sequence number of a ring. Each membership change increments it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct RingEpoch(pub u64);
 
@@ -23,38 +22,38 @@ pub struct RingEpoch(pub u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub [u8; 16]);
 
-/// A state of a file's content: it is never given to another state.
+/// Identifies one version of a file's content. It is never reused for another version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version(pub [u8; 16]);
 
-/// A part of a file of [`STRIPE_BYTES`], from 0.
+/// The zero-based index of a [`STRIPE_BYTES`] range of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Stripe(pub u32);
 
 xdr_struct! {
-    /// A file, the same on every node for ever.
+    /// A file's permanent, cluster-wide identifier.
     #[derive(Copy, PartialOrd, Ord, Hash, Serialize, Deserialize)]
     pub struct FileKey {
         /// The file system's index in the cluster's table.
         fsid: u32,
-        /// The file's number in it.
+        /// The file ID within that file system.
         fileid: u64,
     }
 }
 
 impl FileKey {
-    /// The name as one number, as the cache keys chunks: no two files have the same.
+    /// Returns the key as one number, unique per file. The cache uses it in chunk keys.
     pub fn to_u128(self) -> u128 {
         (u128::from(self.fsid) << 64) | u128::from(self.fileid)
     }
 
-    /// The name that 96 bits of a digest make.
+    /// Builds a key from the low 96 bits of a digest.
     pub fn of_digest(digest: u128) -> Self {
         let low = digest & (u128::MAX >> 32);
         Self::from_u128(low).expect("96 bits are a name")
     }
 
-    /// The inverse of [`FileKey::to_u128`], if the number is such a name.
+    /// The inverse of [`FileKey::to_u128`]. Returns `None` if the number exceeds 96 bits.
     pub fn from_u128(number: u128) -> Option<Self> {
         let fsid = u32::try_from(number >> 64).ok()?;
         let fileid = u64::try_from(number & u128::from(u64::MAX)).expect("64 bits are left");
@@ -63,35 +62,36 @@ impl FileKey {
 }
 
 impl Version {
-    /// The version of a content whose name has 64 bits.
+    /// Converts a 64-bit version ID.
     pub fn from_content(content: u64) -> Self {
         Self(u128::from(content).to_be_bytes())
     }
 
-    /// The content's name, if it has no more than 64 bits.
+    /// Returns the version ID, if it fits in 64 bits.
     pub fn content(self) -> Option<u64> {
         u64::try_from(u128::from_be_bytes(self.0)).ok()
     }
 }
 
 impl Stripe {
-    /// The stripe that `offset` is in. Counts around after 2³² of them (256 PiB), which moves ownership and harms nothing.
+    /// Returns the stripe that contains `offset`. The index wraps after 2³² stripes (256 PiB), which affects only
+    /// placement.
     pub fn of(offset: u64) -> Self {
         Self(u32::try_from((offset / STRIPE_BYTES) & u64::from(u32::MAX)).expect("masked to 32 bits"))
     }
 }
 
-/// How much of the ring a node takes, relative to the others. [`Weight::STANDARD`] is what a node of the cluster's
-/// usual size has; the scale is fixed once per cluster, since another scale would move nearly everything.
+/// A node's relative share of the ring. A node of the cluster's standard size has [`Weight::STANDARD`]. The scale is
+/// fixed per cluster, since changing it would move nearly all keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Weight(u32);
 
 impl Weight {
-    /// The smallest: a sixty-fourth of a usual node.
+    /// The minimum: 1/64 of a standard node.
     pub const MIN: Self = Self(1);
-    /// A usual node's.
+    /// The weight of a standard node.
     pub const STANDARD: Self = Self(64);
-    /// The largest: sixteen usual nodes. A larger one would be the whole cluster's bottleneck.
+    /// The maximum: 16 standard nodes. A larger node would be the cluster's bottleneck.
     pub const MAX: Self = Self(1024);
 
     /// `None` outside of [`Weight::MIN`] to [`Weight::MAX`].
@@ -99,14 +99,14 @@ impl Weight {
         (Self::MIN.0..=Self::MAX.0).contains(&weight).then_some(Self(weight))
     }
 
-    /// The weight of a node with a cache of `bytes` where a usual one has `standard_bytes`, rounded to what can be told.
+    /// Returns the weight for a cache of `bytes`, where a standard node has `standard_bytes`, rounded and clamped.
     pub fn of_cache(bytes: u64, standard_bytes: u64) -> Self {
         let standard = u128::from(standard_bytes.max(1));
         let units = (u128::from(bytes) * u128::from(Self::STANDARD.0) + standard / 2) / standard;
         Self(u32::try_from(units).unwrap_or(u32::MAX).clamp(Self::MIN.0, Self::MAX.0))
     }
 
-    /// As a number.
+    /// Returns the weight as a number.
     pub fn units(self) -> u32 {
         self.0
     }
@@ -122,7 +122,7 @@ impl Xdr for Weight {
     }
 }
 
-/// A newtype goes over the wire as what is in it.
+/// Implements `Xdr` for newtypes, which are encoded as their inner value.
 macro_rules! transparent {
     ($($name:ident),*) => { $(
         impl Xdr for $name {

@@ -1,8 +1,6 @@
-//! What nodes of one cluster say to each other and agree on without asking.
+//! Cluster identifiers ([`keys`]), data placement ([`ring`]) and the chunk transfer protocol ([`frame`]).
 //!
-//! Owns: names of nodes, files and contents ([`keys`]), who owns what ([`ring`]), the stream for chunks ([`frame`]).
-//! Never does: sockets, clocks, randomness.
-//! Invariant: from the same members every node, on every machine, computes the same owners.
+//! Invariant: given the same members, every node on every machine computes the same file owners and stripe owners.
 
 pub mod frame;
 pub mod keys;

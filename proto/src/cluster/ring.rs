@@ -1,74 +1,71 @@
-//! Who owns a file, and each stripe of it: consistent hashing over weighted nodes.
+//! Consistent hashing of files and stripes over weighted nodes.
 //!
-//! Owns: the function from (members, key) to nodes. Never does: know who is alive or reachable; change. A membership has
-//! a ring, and the next membership has another.
+//! A ring is immutable and knows nothing about liveness. Each membership change builds a new one. Invariants:
 //!
-//! Invariants:
-//! * The order in which members are given, the machine and the compiler make no difference: points and keys are XXH3 of
-//!   little-endian numbers under fixed seeds. `testdata/ring-v1.txt` holds what came out when the rule was made.
-//! * When a node joins, keys move to it and nowhere else; when one leaves, only its keys move.
+//! - Placement does not depend on the order of members, the machine or the compiler: points and keys are XXH3 hashes of
+//!   little-endian numbers with fixed seeds. `testdata/ring-v1.txt` records the expected placement.
+//! - When a node joins, keys move only to that node. When a node leaves, only its keys move.
 //!
-//! The circle is a sorted array of points, each with its node in the low bits, and a table by the first bits of a hash
-//! that says where to begin. A look-up reads one word of the table and mostly one of the array.
+//! The ring is a sorted array of points (virtual nodes), each with its member index in the low bits. A table indexed by
+//! the top bits of a hash gives the start of the search. A lookup reads one table entry and usually one point.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::keys::{FileKey, NodeId, RingEpoch, Stripe, Weight};
 
-/// Points for each unit of weight; a node of usual weight has 4,096. A node's share then differs from its due by 1.6 %
-/// (standard deviation), so that what moves when it comes or goes is within 5 % of ideal. Part of the rule: another
-/// number is another ring.
+/// Points per unit of weight, so a standard node has 4,096. A node's share then has a standard deviation of 1.6%, and
+/// the data moved when it joins or leaves is within 5% of ideal. Changing this value changes the placement.
 pub const POINTS_PER_UNIT: u32 = 64;
-/// Members at most: their number shares a word with the point.
+/// Maximum number of members. The member index must fit in the low bits of a point.
 pub const MEMBERS_MAX: usize = 4096;
-/// Points at most: 64 MiB of them, two thousand usual nodes.
+/// Maximum number of points: 64 MiB of memory, or about 2,000 standard nodes.
 pub const POINTS_MAX: usize = 8 << 20;
 
-/// Low bits of a point that hold its member.
+/// The number of low bits of a point that hold its member index.
 const MEMBER_BITS: u32 = 16;
 const MEMBER_MASK: u64 = (1 << MEMBER_BITS) - 1;
-/// Any numbers would do as long as they stay and have nothing in common: XXH3 mixes seed and input so simply that with
-/// seeds close to each other the points of some node are the very positions of some file system's first files.
+/// The seeds are arbitrary, but must never change and must be unrelated. XXH3 mixes the seed in so simply that, with
+/// similar seeds, one node's points coincide with the positions of one file system's first files.
 const POINT_SEED: u64 = 0x9d37_c1f2_58a4_e06b;
 const KEY_SEED: u64 = 0x3be9_4a1d_c6f0_7582;
 
 const _: () = assert!(MEMBERS_MAX <= 1 << MEMBER_BITS);
 
-/// Why members make no ring.
+/// An error from building a ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RingError {
-    /// Nobody to own anything.
+    /// The member list is empty.
     #[error("a ring needs a member")]
     Empty,
-    /// A node is there twice.
+    /// A node is listed twice.
     #[error("node {} is a member twice", .0.0)]
     Duplicate(NodeId),
-    /// More than [`MEMBERS_MAX`].
+    /// There are more than [`MEMBERS_MAX`] members.
     #[error("{0} members where at most {MEMBERS_MAX} are allowed")]
     TooManyMembers(usize),
-    /// All weights together are more than the ring has room for.
+    /// The total weight needs more than [`POINTS_MAX`] points.
     #[error("weights need {0} points where at most {POINTS_MAX} are allowed")]
     TooHeavy(usize),
 }
 
-/// The owners of one ring epoch.
+/// The placement of files and stripes for one ring epoch.
 #[derive(Clone, Debug)]
 pub struct Ring {
     epoch: RingEpoch,
-    /// By number of the node.
+    /// Sorted by node ID.
     members: Vec<(NodeId, Weight)>,
-    /// Hash in the upper bits, place in `members` in the lower; ascending.
+    /// The hash in the upper bits and the index into `members` in the lower bits, in ascending order.
     points: Vec<u64>,
-    /// For each value of a hash's first bits: the first point that is not before it.
+    /// For each hash prefix, the index of the first point with that prefix or a greater one.
     starts: Vec<u32>,
     shift: u32,
 }
 
 impl Ring {
-    /// The ring of `members` in any order.
+    /// Builds the ring of `members`, which may be in any order.
     ///
     /// # Errors
-    /// There are none, too many, or one twice.
+    /// Fails if the list is empty, has a duplicate, or exceeds the limit on members or points.
     pub fn new(epoch: RingEpoch, members: &[(NodeId, Weight)]) -> Result<Self, RingError> {
         let mut members = members.to_vec();
         members.sort_unstable();
@@ -99,32 +96,32 @@ impl Ring {
         self.epoch
     }
 
-    /// The members, by number.
+    /// Returns the members in node ID order.
     pub fn members(&self) -> &[(NodeId, Weight)] {
         &self.members
     }
 
-    /// Whether `node` owns anything here.
+    /// Whether `node` is a member.
     pub fn contains(&self, node: NodeId) -> bool {
         self.members.binary_search_by_key(&node, |member| member.0).is_ok()
     }
 
-    /// The node that answers for a file: its attributes, names, locks, and its first stripe.
+    /// Returns the file owner, which is responsible for the file's attributes, names and first stripe.
     pub fn file_owner(&self, key: FileKey) -> NodeId {
         self.stripe_owner(key, Stripe(0))
     }
 
-    /// The node that fetches the data at `offset`.
+    /// Returns the owner of the stripe that contains `offset`.
     pub fn data_owner(&self, key: FileKey, offset: u64) -> NodeId {
         self.stripe_owner(key, Stripe::of(offset))
     }
 
-    /// The node that fetches a stripe.
+    /// Returns the stripe owner, which fetches the stripe from the source.
     pub fn stripe_owner(&self, key: FileKey, stripe: Stripe) -> NodeId {
         self.node_at(self.place(position(key, stripe)))
     }
 
-    /// Every member in the order in which they would own the stripe if those before were not there; the owner is first.
+    /// Returns the stripe's preference list: its owner, then each member that would own it without those before.
     pub fn preference(&self, key: FileKey, stripe: Stripe) -> impl Iterator<Item = NodeId> {
         let first = self.place(position(key, stripe));
         let (mut seen, mut left) = (vec![false; self.members.len()], self.members.len());
@@ -137,12 +134,12 @@ impl Ring {
         })
     }
 
-    /// Who comes after the owner of the file: whom its state is handed to when the owner goes.
+    /// Returns the file's preference list without its owner: the nodes that take over its state, in order.
     pub fn successors(&self, key: FileKey) -> impl Iterator<Item = NodeId> {
         self.preference(key, Stripe(0)).skip(1)
     }
 
-    /// The share of all keys that each member owns, from 0 to 1, in one walk around the circle.
+    /// Returns the fraction of the key space that each member owns, computed in one pass.
     pub fn shares(&self) -> Vec<(NodeId, f64)> {
         let mut lengths = vec![0.0; self.members.len()];
         for ((length, _), point) in self.arcs().zip(&self.points) {
@@ -151,13 +148,13 @@ impl Ring {
         self.members.iter().zip(lengths).map(|((node, _), length)| (*node, length / CIRCLE)).collect()
     }
 
-    /// The share of all keys that `node` owns, from 0 to 1.
+    /// Returns the fraction of the key space that `node` owns.
     pub fn share(&self, node: NodeId) -> f64 {
         let arcs = self.arcs().filter(|(_, owner)| *owner == node);
         arcs.map(|(length, _)| length as f64).sum::<f64>() / CIRCLE
     }
 
-    /// The first point at or after a position, around the end if need be.
+    /// Returns the index of the first point at or after `position`, wrapping around at the end.
     fn place(&self, position: u64) -> usize {
         let bucket = usize::try_from(position >> self.shift).expect("there are at most 2^23 buckets");
         let start = self.starts[bucket] as usize;
@@ -170,25 +167,25 @@ impl Ring {
         self.members[member(self.points[place])].0
     }
 
-    /// Stretches of the circle, whose length is 2⁴⁸, and their owners.
+    /// Returns the length and owner of each arc. The whole ring has length 2⁴⁸.
     fn arcs(&self) -> impl Iterator<Item = (u64, NodeId)> {
         let last = self.points.last().map_or(0, |point| point >> MEMBER_BITS);
         let before = std::iter::once(last).chain(self.points.iter().map(|point| point >> MEMBER_BITS));
         self.points.iter().zip(before).enumerate().map(|(place, (point, before))| {
             let length = (point >> MEMBER_BITS).wrapping_sub(before) & (u64::MAX >> MEMBER_BITS);
-            // A single point has all of the circle, which is as long as nothing.
+            // A single point owns the whole ring, although the subtraction yields zero.
             let whole = self.points.len() == 1;
             (if whole { 1 << (64 - MEMBER_BITS) } else { length }, self.node_at(place))
         })
     }
 }
 
-/// The length of the circle.
+/// The size of the key space.
 const CIRCLE: f64 = (1_u64 << (64 - MEMBER_BITS)) as f64;
 
-/// The share of all keys, from 0 to 1, that has another owner in `new` than in `old`.
+/// Returns the fraction of the key space whose owner differs between `old` and `new`.
 pub fn moved(old: &Ring, new: &Ring) -> f64 {
-    // Between two neighbouring points of either ring both owners stay the same.
+    // Between two adjacent points of the merged rings, neither owner changes.
     let mut cuts: Vec<u64> = old.points.iter().chain(&new.points).map(|point| point & !MEMBER_MASK).collect();
     cuts.sort_unstable();
     cuts.dedup();
@@ -208,7 +205,7 @@ fn member(point: u64) -> usize {
     usize::try_from(point & MEMBER_MASK).expect("sixteen bits")
 }
 
-/// Where a stripe is on the circle: fsid and stripe share the first number, the fileid is the second.
+/// Returns a stripe's position on the ring. The first hashed word holds fsid and stripe, the second the file ID.
 fn position(key: FileKey, stripe: Stripe) -> u64 {
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&((u64::from(key.fsid) << 32) | u64::from(stripe.0)).to_le_bytes());
@@ -216,7 +213,7 @@ fn position(key: FileKey, stripe: Stripe) -> u64 {
     xxh3_64_with_seed(&bytes, KEY_SEED) & !MEMBER_MASK
 }
 
-/// Where a node's point is. Longer than a key, so that XXH3 goes another way with it.
+/// Returns the position of a node's point. The input is longer than a key, so XXH3 takes a different code path.
 fn point_hash(node: NodeId, point: u64) -> u64 {
     let mut bytes = [0; 24];
     bytes[..8].copy_from_slice(&node.0.to_le_bytes());
@@ -225,7 +222,7 @@ fn point_hash(node: NodeId, point: u64) -> u64 {
     xxh3_64_with_seed(&bytes, POINT_SEED)
 }
 
-/// The table of beginnings, with about as many rows as there are points, and how far a hash is shifted to be a row.
+/// Builds the lookup table, with about one entry per point, and returns it with the shift from hash to table index.
 fn index(points: &[u64]) -> (Vec<u32>, u32) {
     let bits = points.len().next_power_of_two().trailing_zeros().max(1);
     let shift = u64::BITS - bits;
@@ -240,7 +237,7 @@ fn index(points: &[u64]) -> (Vec<u32>, u32) {
     (starts, shift)
 }
 
-/// The crate `consistent_hash` is given the same points and positions, and must come to the same owners.
+/// Compares placement with the `consistent_hash` crate, given the same points and positions.
 #[cfg(test)]
 mod tests {
     use std::hash::{Hash, Hasher};
@@ -250,7 +247,7 @@ mod tests {
 
     use super::*;
 
-    /// What is hashed there is a number already.
+    /// An identity hasher: the inputs are already hashes.
     #[derive(Default)]
     struct Number(u64);
 

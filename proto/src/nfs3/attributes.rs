@@ -1,4 +1,4 @@
-//! Attributes as they are told and set (RFC 1813 §2.5.5, §2.6).
+//! NFSv3 file attributes, as returned and as set (RFC 1813 §2.5.5, §2.6).
 
 use super::{FileType, NfsTime};
 use crate::xdr::{xdr_struct, xdr_union};
@@ -31,13 +31,13 @@ xdr_struct! {
 }
 
 xdr_struct! {
-    /// `wcc_attr`: what tells whether an object changed.
+    /// `wcc_attr`: the attributes that show whether an object has changed.
     #[derive(Copy)]
     pub struct WccAttr { size: u64, modified: NfsTime, changed: NfsTime }
 }
 
 xdr_struct! {
-    /// `wcc_data`: an object just before and just after a change, as far as the server tells.
+    /// `wcc_data`: attributes just before and after an operation, each optional (weak cache consistency).
     #[derive(Copy, Default)]
     pub struct WccData { before: Option<WccAttr>, after: Option<Fattr> }
 }
@@ -55,7 +55,7 @@ xdr_union! {
 }
 
 xdr_struct! {
-    /// `sattr3`: what is to be set; `None` stays as it is.
+    /// `sattr3`: the attributes to set. `None` leaves an attribute unchanged.
     #[derive(Copy, Default)]
     pub struct Sattr {
         mode: Option<u32>,

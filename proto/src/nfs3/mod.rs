@@ -1,8 +1,7 @@
-//! NFSv3 and what one needs to reach it: MOUNT v3 (RFC 1813) and the port mapper v2 (RFC 1833).
+//! Types and procedures of NFSv3, MOUNT v3 (RFC 1813) and the port mapper v2 (RFC 1833).
 //!
-//! Owns: their types and procedures. Never does: deciding what an answer means.
-//! Invariants: bounds are part of types (a filehandle has 64 bytes at most); results that fail carry the attributes that
-//! the RFC sends along with the failure.
+//! Bounds are part of the types: a filehandle, for example, has at most 64 bytes. Failed results carry the attributes
+//! that the RFC returns with the error.
 
 mod attributes;
 pub mod mount;

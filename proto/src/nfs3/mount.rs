@@ -1,4 +1,4 @@
-//! MOUNT version 3 (RFC 1813 §5): from a path to a filehandle.
+//! MOUNT version 3 (RFC 1813 §5), which resolves an export path to a filehandle.
 
 use super::{Chain, FileHandle, Outcome, procedure::procedures};
 use crate::{
@@ -25,13 +25,13 @@ xdr_struct! {
     /// `mountres3_ok`.
     pub struct MountOk {
         root: FileHandle,
-        /// Flavours of authentication that are accepted for it.
+        /// The authentication flavours that the export accepts.
         flavors: List<u32, SHORT_LIST_MAX>,
     }
 }
 
 xdr_struct! {
-    /// `mountbody`: who has mounted what, as far as a server remembers.
+    /// `mountbody`: a client and the path it has mounted, as recorded by the server.
     pub struct Mount { host: Opaque<MOUNT_NAME_MAX>, path: DirPath }
 }
 
@@ -40,7 +40,7 @@ pub type Mounts = Chain<Mount>;
 impl super::Answer for Mounts {}
 
 xdr_struct! {
-    /// `exportnode`: a path, and who may mount it (nobody named: everybody).
+    /// `exportnode`: a path and the groups that may mount it. An empty list means no restriction.
     pub struct ExportNode { path: DirPath, groups: Chain<Opaque<MOUNT_NAME_MAX>> }
 }
 

@@ -3,10 +3,10 @@
 use super::procedure::procedures;
 use crate::xdr::xdr_struct;
 
-/// The port mapper's program.
+/// The port mapper's RPC program number.
 pub const PROGRAM: u32 = 100_000;
 pub const VERSION: u32 = 2;
-/// Where it listens.
+/// The port mapper's well-known port.
 pub const PORT: u16 = 111;
 /// `IPPROTO_TCP`, as a mapping's protocol.
 pub const TCP: u32 = 6;
@@ -19,7 +19,7 @@ procedures! { PROGRAM, VERSION;
 }
 
 xdr_struct! {
-    /// `mapping`; as an argument its port means nothing.
+    /// `mapping`. GETPORT and UNSET ignore the port.
     #[derive(Copy)]
     pub struct Mapping { program: u32, version: u32, protocol: u32, port: u32 }
 }

@@ -1,6 +1,4 @@
-//! What a procedure is: numbers, arguments, results.
-//!
-//! Owns: the trait, and the macro that declares a program's procedures in one table. Never does: sending.
+//! The [`Procedure`] trait, and the macro that declares an RPC program's procedures in one table.
 
 use super::{Outcome, Status};
 use crate::{
@@ -8,7 +6,7 @@ use crate::{
     xdr::{Encoded, Writer, Xdr},
 };
 
-/// A procedure of a program, as a type without values.
+/// An RPC procedure, represented by an uninhabited type.
 pub trait Procedure {
     /// Program number.
     const PROGRAM: u32;
@@ -16,14 +14,14 @@ pub trait Procedure {
     const NUMBER: u32;
     /// The RFC's name.
     const NAME: &'static str;
-    /// What it is called with.
+    /// The type of the arguments.
     type Arguments: Xdr + Send + Sync;
     type Reply: Answer + Send;
 }
 
-/// What a procedure gives.
+/// The result of a procedure.
 pub trait Answer: Xdr {
-    /// [`Status::Ok`] unless it says otherwise.
+    /// Returns the result's status, or [`Status::Ok`] if it has none.
     fn status(&self) -> Status {
         Status::Ok
     }
@@ -39,7 +37,7 @@ impl<T: Xdr, F: Xdr> Answer for Outcome<T, F> {
     }
 }
 
-/// A whole call, without its record marker.
+/// Encodes a complete call, without its record marker.
 pub fn call_record<P: Procedure>(xid: u32, credential: &Credential, arguments: &P::Arguments) -> Encoded {
     let (program, version, procedure) = (P::PROGRAM, P::VERSION, P::NUMBER);
     let mut writer = Writer::new();
@@ -48,8 +46,7 @@ pub fn call_record<P: Procedure>(xid: u32, credential: &Credential, arguments: &
     writer.finish()
 }
 
-/// Declares a program's procedures: a type for each, and all calls and all replies as enums for whoever serves or reads
-/// them.
+/// Declares a program's procedures: one type for each, and the enums `Call` and `Reply` over all of them.
 macro_rules! procedures {
     ($program:path, $version:path; $($number:literal $name:ident $rfc:literal ($args:ty) -> $reply:ty;)*) => {
         $(
@@ -75,7 +72,7 @@ macro_rules! procedures {
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum Reply { $(#[doc = $rfc] $name($reply)),* }
 
-        /// Numbers of the procedures there are.
+        /// The numbers of all procedures.
         pub const PROCEDURES: &[u32] = &[$($number),*];
 
         impl Call {

@@ -60,13 +60,13 @@ xdr_union! {
     pub enum CreateHow {
         0 => Unchecked(Sattr),
         1 => Guarded(Sattr),
-        /// The same verifier again finds the file it made.
+        /// Exclusive creation. A retry with the same verifier succeeds and returns the same file.
         2 => Exclusive(Verifier),
     }
 }
 xdr_struct! { pub struct CreateArgs { place: DirOpArgs, how: CreateHow } }
 xdr_struct! {
-    /// What CREATE, MKDIR, SYMLINK and MKNOD give.
+    /// The result of CREATE, MKDIR, SYMLINK and MKNOD.
     pub struct Created { file: Option<FileHandle>, attributes: Option<Fattr>, directory: WccData }
 }
 xdr_struct! { pub struct MkdirArgs { place: DirOpArgs, attributes: Sattr } }
@@ -78,7 +78,7 @@ xdr_struct! {
     pub struct DeviceData { attributes: Sattr, numbers: DeviceNumbers }
 }
 xdr_union! {
-    /// `mknoddata3`, as far as there is something to make: its other arms are BADTYPE.
+    /// `mknoddata3`, limited to the types that MKNOD can create. The other arms mean BADTYPE.
     pub enum MknodData {
         3 => BlockDevice(DeviceData),
         4 => CharDevice(DeviceData),
@@ -130,7 +130,7 @@ xdr_struct! {
         total_files: u64,
         free_files: u64,
         available_files: u64,
-        /// Seconds for which this will not change.
+        /// `invarsec`: seconds for which the file system is not expected to change.
         steady: u32,
     }
 }

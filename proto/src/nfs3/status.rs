@@ -3,7 +3,7 @@
 use crate::xdr::{Reader, Writer, Xdr, XdrError, xdr_status};
 
 xdr_status! {
-    /// What became of a call.
+    /// The status of a call.
     Status {
         0 Ok "OK", 1 Perm "PERM", 2 NoEnt "NOENT", 5 Io "IO", 6 Nxio "NXIO", 13 Access "ACCES", 17 Exist "EXIST",
         18 Xdev "XDEV", 19 NoDev "NODEV", 20 NotDir "NOTDIR", 21 IsDir "ISDIR", 22 Inval "INVAL", 27 Fbig "FBIG",
@@ -14,16 +14,16 @@ xdr_status! {
     }
 }
 
-/// A result that is not what was asked for.
+/// A failed result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Failed<F> {
-    /// Why; never [`Status::Ok`].
+    /// The error. Never [`Status::Ok`].
     pub status: Status,
-    /// What comes along all the same, mostly attributes.
+    /// The body returned with the error, usually attributes.
     pub told: F,
 }
 
-/// What a procedure gives: `T` when all went well, `F` with the status when not.
+/// A procedure's result: `T` on success, or the status and `F` on failure.
 pub type Outcome<T, F> = Result<T, Failed<F>>;
 
 impl<T: Xdr, F: Xdr> Xdr for Outcome<T, F> {

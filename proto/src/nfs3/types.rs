@@ -7,13 +7,13 @@ use crate::{
 
 /// `nfs_fh3`.
 pub type FileHandle = Opaque<NFS3_FILEHANDLE_MAX>;
-/// `filename3`, not yet judged.
+/// `filename3`, not validated.
 pub type Filename = Opaque<COMPONENT_MAX>;
 /// `cookieverf3`, `createverf3`, `writeverf3`.
 pub type Verifier = [u8; 8];
 
 xdr_struct! {
-    /// `nfstime3`. Nanoseconds are not yet judged.
+    /// `nfstime3`. The nanoseconds are not validated.
     #[derive(Copy, Default, PartialOrd, Ord)]
     pub struct NfsTime { seconds: u32, nanoseconds: u32 }
 }
@@ -52,8 +52,8 @@ pub mod access {
     pub const EXECUTE: u32 = 0x20;
 }
 
-/// Entries that form a chain of optional items on the wire. Each takes at least eight bytes of its record, so the
-/// record's bound is the chain's.
+/// A list encoded as a chain of optional items. Each entry takes at least eight bytes, so the record size bounds its
+/// length.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chain<T>(pub Vec<T>);
 

@@ -1,6 +1,6 @@
 //! File attributes (RFC 8881 §5, RFC 7862 §12.2, RFC 8276 §8.2): the bitmap, the encoded list, the values.
 //!
-//! Invariant: one table gives number, name, type and order, so encoding follows the bitmap exactly.
+//! One table defines each attribute's number, name, type and order, so the encoding always matches the bitmap.
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use crate::{
     xdr::{List, Opaque, Reader, Writer, Xdr, XdrError, xdr_struct},
 };
 
-/// `bitmap4`, as far as attributes have numbers.
+/// `bitmap4`. Bits beyond the first `BITMAP_WORDS` words are reduced to one flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Hash)]
 pub struct Bitmap {
     words: [u32; BITMAP_WORDS],
@@ -32,7 +32,7 @@ impl Bitmap {
         bitmap
     }
 
-    /// What Linux asks of each object again and again.
+    /// The attributes that the Linux client routinely requests.
     pub const OF_LINUX: Self = Self::of(&[
         Attr::Type,
         Attr::Change,
@@ -61,7 +61,7 @@ impl Bitmap {
         Self { words, beyond: self.beyond || other.beyond }
     }
 
-    /// Bits that are not in `other`.
+    /// Returns the bits of `self` that are not in `other`.
     pub const fn without_const(self, other: Self) -> Self {
         let (mut words, mut i) = (self.words, 0);
         while i < BITMAP_WORDS {
@@ -86,14 +86,14 @@ impl Bitmap {
         self.words[attr as usize / 32] |= 1 << (attr as u32 % 32);
     }
 
-    /// Sets `number`, if it is among those kept.
+    /// Sets bit `number`, unless it lies beyond the stored words.
     pub fn insert_number(&mut self, number: u32) {
         if let Some(word) = self.words.get_mut(number as usize / 32) {
             *word |= 1 << (number % 32);
         }
     }
 
-    /// Words that the bitmap takes on the wire, without their count.
+    /// Returns the number of words in the encoding, excluding the length.
     pub fn encoded_words(&self) -> usize {
         if self.beyond {
             return BITMAP_WORDS + 1;
@@ -120,7 +120,7 @@ impl Bitmap {
         Self { words, beyond: self.beyond || other.beyond }
     }
 
-    /// Bits here that are not in `other`; a bit beyond those with names counts.
+    /// Whether every set bit is also set in `other`. Always `false` if a bit beyond the stored words is set.
     pub fn is_subset_of(&self, other: &Self) -> bool {
         !self.beyond && self.words.iter().zip(other.words).all(|(word, other)| word & !other == 0)
     }
@@ -130,7 +130,7 @@ impl Bitmap {
         *self == Self::EMPTY
     }
 
-    /// First word: hints of IO_ADVISE and other small sets that are bitmaps too.
+    /// Returns the first word, for small sets such as IO_ADVISE hints.
     pub fn first_word(&self) -> u32 {
         self.words[0]
     }
@@ -140,7 +140,7 @@ impl Xdr for Bitmap {
     fn encode(&self, writer: &mut Writer) {
         let used = self.encoded_words();
         writer.u32(used as u32);
-        // That there were bits beyond the last word is kept, though not which: one more word stands for them.
+        // If bits were set beyond the stored words, one extra non-zero word represents them.
         self.words.iter().chain([&1]).take(used).for_each(|word| writer.u32(*word));
     }
     fn decode(reader: &mut Reader) -> Result<Self, XdrError> {
@@ -157,7 +157,7 @@ impl Xdr for Bitmap {
 }
 
 xdr_struct! {
-    /// `fattr4`: which attributes, and their values one after the other, not yet looked into.
+    /// `fattr4`: an attribute bitmap and the undecoded values.
     #[derive(Default)]
     pub struct Fattr {
         mask: Bitmap,
@@ -166,16 +166,16 @@ xdr_struct! {
     }
 }
 
-/// `owner` and `owner_group`: a number in digits (RFC 8881 §5.9 allows it with AUTH_SYS), or a name we do not map.
+/// `owner` and `owner_group`: a decimal ID (RFC 8881 §5.9 allows it with AUTH_SYS), or a name, which is not mapped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Principal {
-    /// Digits.
+    /// A numeric user or group ID.
     Id(u32),
-    /// Anything else.
+    /// Any other string.
     Name(Opaque<OPAQUE_LIMIT>),
 }
 
-/// A number as text.
+/// Formats `number` in decimal, using `room` as the buffer.
 pub fn digits(number: u32, room: &mut [u8; 10]) -> &[u8] {
     let (mut rest, mut start) = (number, room.len());
     loop {
@@ -233,24 +233,25 @@ impl Xdr for SetTime {
 
 macro_rules! attributes {
     ($($number:literal $attr:ident $field:ident: $type:ty),* $(,)?) => {
-        /// Attribute numbers that have a meaning here.
+        /// The numbers of the supported attributes.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[repr(u32)]
         pub enum Attr { $($attr = $number),* }
 
-        /// Values of attributes; `None` is "not asked, not told".
+        /// Decoded attribute values. `None` means not requested or not returned.
         #[derive(Clone, Debug, PartialEq, Eq, Default)]
         pub struct Attributes { $(pub $field: Option<$type>),* }
 
-        /// Who asks for this along with an object's attributes wants to know that it has lost its last name: nodes do, which must not take it for what its
-/// name stands for now. Kernels ask for it once a mount, if at all.
+        /// Requesting this attribute opts in to a link count of 0 for a removed object; other callers get at least 1.
+        /// Nodes request it so that they do not mistake a removed object for the one that now has its name. Kernel
+        /// clients request it at most once per mount.
 pub const KNOWS_REMOVED: Attr = Attr::UniqueHandles;
 
 impl Attributes {
-            /// Every attribute with a name.
+            /// All attributes that [`Attr`] defines.
             pub const NAMED: Bitmap = Bitmap::of(&[$(Attr::$attr),*]);
 
-            /// Which values are there.
+            /// Returns the bitmap of the values that are present.
             pub fn mask(&self) -> Bitmap {
                 let mut mask = Bitmap::EMPTY;
                 $(if self.$field.is_some() { mask.insert(Attr::$attr); })*
@@ -332,24 +333,24 @@ attributes! {
 }
 
 xdr_struct! {
-    /// `open_arguments4` (RFC 9754 §4): what OPEN understands, a set of numbers each.
+    /// `open_arguments4` (RFC 9754 §4): the supported values of each OPEN argument.
     #[derive(Copy)]
     pub struct OpenArguments { access: Bitmap, deny: Bitmap, want: Bitmap, claim: Bitmap, create: Bitmap }
 }
 
 xdr_struct! {
-    /// `threshold_item4` (RFC 8881 §3.3.20): below which sizes clients need ask for no layout of this type.
+    /// `threshold_item4` (RFC 8881 §3.3.20): the sizes below which a client should not request this layout type.
     pub struct MdsThreshold {
         layout_type: u32,
-        /// Which values there are.
+        /// The bitmap of the thresholds that are present.
         hints: Bitmap,
-        /// 64 bits each.
+        /// The thresholds, 64 bits each.
         values: Opaque<32>,
     }
 }
 
 impl MdsThreshold {
-    /// Smaller files are neither read nor written by layouts.
+    /// Builds the file size thresholds below which clients do not use a layout for reading and for writing.
     pub fn new(layout_type: u32, read: u64, write: u64) -> Self {
         const SIZES: [u32; 2] = [0, 1];
         let mut hints = Bitmap::EMPTY;
@@ -370,18 +371,18 @@ xdr_struct! {
 }
 
 xdr_struct! {
-    /// `mode_umask4` (RFC 8275 §4): of a new object. Where its directory has ACLs to inherit the umask means nothing.
+    /// `mode_umask4` (RFC 8275 §4) for a new object. The umask is ignored if the directory has inheritable ACLs.
     #[derive(Copy)]
     pub struct ModeUmask {
-        /// As the program asked for it.
+        /// The mode that the application requested.
         mode: u32,
-        /// What is taken from it.
+        /// The bits to clear from it.
         umask: u32,
     }
 }
 
 impl Attributes {
-    /// The values of `mask` that are there, as they go over the wire.
+    /// Encodes the attributes that are both in `mask` and present.
     pub fn to_fattr(&self, mask: &Bitmap) -> Fattr {
         let mask = mask.intersection(&self.mask());
         let mut writer = Writer::with_capacity(256);
@@ -390,7 +391,8 @@ impl Attributes {
         Fattr { mask, values }
     }
 
-    /// Reads the values. A bit we have no name for makes the rest unreadable: ATTRNOTSUPP; bad bytes: BADXDR.
+    /// Decodes the values. Returns ATTRNOTSUPP for an unknown bit, which makes the rest unreadable, and BADXDR for
+    /// malformed data.
     pub fn from_fattr(fattr: &Fattr) -> Result<Self, Status> {
         if !fattr.mask.is_subset_of(&Self::NAMED) {
             return Err(Status::AttrNotSupp);

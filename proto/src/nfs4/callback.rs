@@ -1,4 +1,4 @@
-//! What a server asks of its client: CB_COMPOUND and its operations (RFC 8881 §20, RFC 7862 §16.1).
+//! Callbacks from server to client: CB_COMPOUND and its operations (RFC 8881 §20, RFC 7862 §16.1).
 
 use crate::{
     limits::{LONG_LIST_MAX, OPAQUE_LIMIT, SHORT_LIST_MAX},
@@ -9,7 +9,7 @@ use crate::{
     xdr::{List, Opaque, Reader, Writer, Xdr, XdrError, xdr_struct, xdr_union},
 };
 
-/// RPC procedures of the callback program; its number is the client's choice, its version 1.
+/// RPC procedures of the callback program. The client chooses the program number; the version is 1.
 pub const PROC_CB_NULL: u32 = 0;
 pub const PROC_CB_COMPOUND: u32 = 1;
 pub const CALLBACK_VERSION: u32 = 1;
@@ -19,7 +19,7 @@ xdr_struct! {
     pub struct CallbackHeader {
         tag: Opaque<OPAQUE_LIMIT>,
         minor_version: u32,
-        /// Of no use since minor version 1.
+        /// Unused since minor version 1.
         callback_ident: u32,
         operations: u32,
     }
@@ -57,7 +57,7 @@ xdr_struct! {
 xdr_struct! { pub struct CbWantsCancelledArgs { contended: bool, resourced: bool } }
 xdr_struct! { pub struct CbNotifyLockArgs { handle: FileHandle, owner: StateOwner } }
 xdr_struct! { pub struct CbNotifyDeviceIdArgs { changes: List<Notification, LONG_LIST_MAX> } }
-/// `offload_info4`: all went well, or the status and how many bytes were copied.
+/// `offload_info4`: the result of a successful copy, or an error and the number of bytes copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Offloaded {
     Ok(WriteResponse),
@@ -126,7 +126,7 @@ xdr_union! {
 }
 
 impl CallbackReply {
-    /// How the operation went.
+    /// Returns the operation's status.
     pub fn status(&self) -> Status {
         let failed = match self {
             Self::GetAttr(Err(status)) | Self::Sequence(Err(status)) => Some(*status),

@@ -1,4 +1,4 @@
-//! The frame of COMPOUND (RFC 8881 §16.2): what stands before the operations and before their results.
+//! The headers of a COMPOUND request and reply (RFC 8881 §16.2).
 
 use super::Status;
 use crate::{
@@ -9,7 +9,7 @@ use crate::{
 xdr_struct! {
     /// `COMPOUND4args` up to the operations, which follow one by one.
     pub struct CompoundHeader {
-        /// Carried back in the reply; a client's note to itself.
+        /// A value chosen by the client and echoed in the reply.
         tag: Opaque<OPAQUE_LIMIT>,
         /// 1 or 2.
         minor_version: u32,
@@ -23,7 +23,7 @@ xdr_struct! {
     pub struct ReplyHeader {
         /// The last result's status.
         status: Status,
-        /// As it was sent.
+        /// The tag of the request.
         tag: Opaque<OPAQUE_LIMIT>,
         /// How many results follow.
         results: u32,

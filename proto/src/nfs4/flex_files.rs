@@ -1,4 +1,4 @@
-//! The flexible file layout (RFC 8435): where a client may read a file's data besides the server that it mounted.
+//! The pNFS flexible file layout (RFC 8435), which directs a client's I/O to data servers.
 
 use super::{Stateid, Status};
 use crate::{
@@ -21,12 +21,12 @@ xdr_struct! {
     /// `ff_data_server4`.
     pub struct DataServer {
         device: DeviceId,
-        /// Clients read from the mirror that has the most.
+        /// Clients read from the mirror with the highest value.
         efficiency: u32,
         stateid: Stateid,
-        /// One for each version that the device speaks.
+        /// One filehandle for each NFS version that the device supports.
         handles: List<FileHandle, SHORT_LIST_MAX>,
-        /// As whom the client reads there: a number in digits.
+        /// The user ID, in decimal, that the client presents to the data server.
         user: Opaque<OPAQUE_LIMIT>,
         group: Opaque<OPAQUE_LIMIT>,
     }
@@ -38,11 +38,11 @@ xdr_struct! {
 xdr_struct! {
     /// `ff_layout4`.
     pub struct FlexLayout {
-        /// 0: each mirror has all of it.
+        /// 0 means no striping: each mirror has the whole file.
         stripe_unit: u64,
         mirrors: List<Mirror, SHORT_LIST_MAX>,
         flags: u32,
-        /// Seconds between reports of what was read; 0: as the client likes.
+        /// Seconds between LAYOUTSTATS reports. 0 leaves the interval to the client.
         statistics_hint: u32,
     }
 }
@@ -63,7 +63,7 @@ xdr_struct! {
     }
 }
 xdr_struct! {
-    /// `device_error4` (RFC 7862 §15.6): what went wrong for a client at a device.
+    /// `device_error4` (RFC 7862 §15.6): an error that a client encountered at a device.
     pub struct DeviceError { device: DeviceId, status: Status, operation: u32 }
 }
 xdr_struct! {

@@ -19,5 +19,5 @@ pub const PROGRAM: u32 = 100_003;
 /// RPC program version.
 pub const VERSION: u32 = 4;
 pub const PROC_NULL: u32 = 0;
-/// Does everything else.
+/// The COMPOUND procedure, which carries all operations.
 pub const PROC_COMPOUND: u32 = 1;

@@ -3,7 +3,7 @@
 use crate::xdr::{Reader, Writer, Xdr, XdrError, xdr_status};
 
 xdr_status! {
-    /// What became of an operation.
+    /// The status of an operation.
     Status {
         0 Ok "OK", 1 Perm "PERM", 2 NoEnt "NOENT", 5 Io "IO", 6 Nxio "NXIO", 13 Access "ACCESS", 17 Exist "EXIST",
         18 Xdev "XDEV", 20 NotDir "NOTDIR", 21 IsDir "ISDIR", 22 Inval "INVAL", 27 Fbig "FBIG", 28 NoSpc "NOSPC",
@@ -44,7 +44,7 @@ xdr_status! {
     }
 }
 
-/// Most results: a body when all went well, nothing but the status when not.
+/// The encoding of most results: the status, followed by a body only on success.
 impl<T: Xdr> Xdr for Result<T, Status> {
     fn encode(&self, writer: &mut Writer) {
         match self {

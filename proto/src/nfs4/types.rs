@@ -5,7 +5,7 @@ use crate::{
     xdr::{Opaque, Reader, Writer, Xdr, XdrError, xdr_enum, xdr_struct},
 };
 
-/// `component4`: a name in a directory, not yet judged.
+/// `component4`: a name in a directory, not validated.
 pub type Component = Opaque<COMPONENT_MAX>;
 /// `nfs_fh4`.
 pub type FileHandle = Opaque<FILEHANDLE_MAX>;
@@ -13,7 +13,7 @@ pub type FileHandle = Opaque<FILEHANDLE_MAX>;
 pub type Verifier = [u8; 8];
 /// Owner strings, server owners, scopes.
 pub type LimitedOpaque = Opaque<OPAQUE_LIMIT>;
-/// Opaque bodies that are carried only.
+/// An opaque body that is not interpreted here.
 pub type Blob = Opaque<BLOB_MAX>;
 
 /// `clientid4`.
@@ -50,11 +50,11 @@ pub struct Stateid {
 }
 
 impl Stateid {
-    /// RFC 8881 §8.2.3: no open at all.
+    /// RFC 8881 §8.2.3: the anonymous stateid, for I/O without an open.
     pub const ANONYMOUS: Self = Self { seqid: 0, other: [0; 12] };
     /// RFC 8881 §8.2.3: READ that bypasses locks.
     pub const READ_BYPASS: Self = Self { seqid: u32::MAX, other: [0xff; 12] };
-    /// RFC 8881 §8.2.3: the one an earlier operation of this COMPOUND returned.
+    /// RFC 8881 §8.2.3: refers to the stateid that an earlier operation of this COMPOUND returned.
     pub const CURRENT: Self = Self { seqid: 1, other: [0; 12] };
     /// RFC 8881 §8.2.3: never valid.
     pub const INVALID: Self = Self { seqid: u32::MAX, other: [0; 12] };
@@ -71,7 +71,7 @@ impl Xdr for Stateid {
 }
 
 xdr_struct! {
-    /// `nfstime4`. Nanoseconds are not yet judged.
+    /// `nfstime4`. The nanoseconds are not validated.
     #[derive(Copy, Default, PartialOrd, Ord)]
     pub struct NfsTime { seconds: i64, nanoseconds: u32 }
 }
@@ -125,20 +125,20 @@ xdr_enum! {
     pub enum LockType {
         Read = 1,
         Write = 2,
-        /// Read, and the client will wait for it.
+        /// A blocking read lock.
         ReadWait = 3,
-        /// Write, and the client will wait for it.
+        /// A blocking write lock.
         WriteWait = 4,
     }
 }
 
 impl LockType {
-    /// Whether the lock excludes all others.
+    /// Whether the lock is exclusive.
     pub fn is_write(self) -> bool {
         matches!(self, Self::Write | Self::WriteWait)
     }
 
-    /// Whether the client will ask again.
+    /// Whether this is a blocking lock, for which the client will poll.
     pub fn waits(self) -> bool {
         matches!(self, Self::ReadWait | Self::WriteWait)
     }
@@ -184,7 +184,7 @@ pub mod open {
     pub const WANT_PUSH_DELEG_WHEN_UNCONTENDED: u32 = 0x2_0000;
     /// RFC 9754 §5.
     pub const WANT_DELEG_TIMESTAMPS: u32 = 0x10_0000;
-    /// RFC 9754 §4: who gets a delegation does without the open.
+    /// RFC 9754 §4: a client that receives a delegation does not need an open stateid.
     pub const WANT_OPEN_XOR_DELEGATION: u32 = 0x20_0000;
     pub const RESULT_CONFIRM: u32 = 2;
     pub const RESULT_LOCKTYPE_POSIX: u32 = 4;
@@ -205,7 +205,7 @@ pub mod exchange_id {
     pub const PNFS_MASK: u32 = 0x7_0000;
     pub const UPD_CONFIRMED_REC_A: u32 = 0x4000_0000;
     pub const CONFIRMED_R: u32 = 0x8000_0000;
-    /// Every flag a client may send. RFC 7862's SUPP_FENCE_OPS (4) is not one: see decision note 6.
+    /// All flags that a client may send. RFC 7862's SUPP_FENCE_OPS (4) is excluded: see decision 6 in `docs/decisions`.
     pub const ARGUMENT_MASK: u32 = 0x4007_0103;
 }
 

@@ -1,4 +1,4 @@
-//! Who calls: AUTH_NONE and AUTH_SYS (RFC 5531 §8.2, appendix A).
+//! RPC credentials, including AUTH_NONE and AUTH_SYS (RFC 5531 §8.2, appendix A).
 
 use bytes::Bytes;
 
@@ -8,19 +8,19 @@ use crate::{
     xdr::{List, Opaque, Reader, Writer, Xdr, XdrError, xdr_struct},
 };
 
-/// Flavour numbers.
+/// An authentication flavour number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AuthFlavor(pub u32);
 
 impl AuthFlavor {
     pub const NONE: Self = Self(0);
-    /// uid, gid and groups as the client says.
+    /// AUTH_SYS: uid, gid and groups as asserted by the client.
     pub const SYS: Self = Self(1);
-    /// Kerberos and kin.
+    /// RPCSEC_GSS, used for Kerberos.
     pub const RPCSEC_GSS: Self = Self(6);
-    /// Asks whether TLS may begin (RFC 9289 §4.1).
+    /// AUTH_TLS: probes whether the server supports TLS (RFC 9289 §4.1).
     pub const TLS: Self = Self(7);
-    /// [`Vouched`], among the nodes of a cluster: a number that nobody else uses.
+    /// A private flavour that carries a [`Vouched`] identity between the nodes of a cluster.
     pub const VOUCHED: Self = Self(0x2f62_7901);
 }
 
@@ -39,14 +39,14 @@ xdr_struct! {
     }
 }
 
-/// A call's credential, parsed as far as we know its flavour.
+/// A call's credential, decoded if its flavour is known.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credential {
     None,
     Sys(AuthSys),
-    /// Another node has proved who calls.
+    /// An identity that another node has authenticated.
     Vouched(Vouched),
-    /// A flavour that is not served; its body is kept.
+    /// Any other flavour, with its undecoded body.
     Other(AuthFlavor, Bytes),
 }
 
@@ -61,7 +61,7 @@ impl Credential {
         }
     }
 
-    /// uid, gid and groups, if it is anybody's.
+    /// Returns the uid, gid and groups, if the credential identifies a user.
     pub fn user(&self) -> Option<(u32, u32, &[u32])> {
         match self {
             Self::Sys(sys) => Some((sys.uid, sys.gid, &sys.groups)),

@@ -1,14 +1,14 @@
-//! RPCSEC_GSS (RFC 2203): who calls is proved by keys that a context stands for. Also how a node tells another one what it has proved.
+//! RPCSEC_GSS (RFC 2203) messages, and the credential with which a node relays an authenticated identity to a peer.
 
 use crate::{
     limits::{GSS_GROUPS_MAX, GSS_HANDLE_MAX, GSS_TOKEN_MAX, OPAQUE_LIMIT},
     xdr::{List, Opaque, Reader, Writer, Xdr, XdrError, xdr_enum, xdr_struct},
 };
 
-/// The only version that clients speak; RFC 5403's second adds channel bindings.
+/// The only version that clients use. Version 2 (RFC 5403) adds channel bindings.
 const VERSION: u32 = 1;
 
-/// Sequence numbers end there (RFC 2203 §5.3.3.1): then a client makes another context.
+/// The limit on sequence numbers (RFC 2203 §5.3.3.1). A client that reaches it creates a new context.
 pub const GSS_SEQUENCE_MAX: u32 = 0x8000_0000;
 
 xdr_enum! {
@@ -17,31 +17,31 @@ xdr_enum! {
 }
 
 xdr_enum! {
-    /// `rpc_gss_service_t`: what is done with arguments and results.
+    /// `rpc_gss_service_t`: the protection applied to arguments and results.
     #[derive(PartialOrd, Ord)]
     pub enum GssService {
-        /// Nothing: only the header is proved.
+        /// No protection: only the header is authenticated.
         None = 1,
-        /// Nobody can change them.
+        /// Arguments and results carry a checksum.
         Integrity = 2,
-        /// Nor read them.
+        /// Arguments and results are also encrypted.
         Privacy = 3,
     }
 }
 
-/// The body of a credential.
+/// The body of an RPCSEC_GSS credential.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GssCredential {
     pub procedure: GssProcedure,
     pub sequence: u32,
-    /// A [`GssService`]; whatever it likes where a context begins.
+    /// A [`GssService`] number. It may have any value during context creation.
     pub service: u32,
-    /// The context, by the name that the server gave it.
+    /// The context handle that the server assigned.
     pub handle: Opaque<GSS_HANDLE_MAX>,
 }
 
 impl GssCredential {
-    /// What is done with arguments and results, where that means something.
+    /// Returns the service, or `None` if the number is invalid.
     pub fn service(&self) -> Option<GssService> {
         [GssService::None, GssService::Integrity, GssService::Privacy]
             .into_iter()
@@ -72,32 +72,32 @@ xdr_struct! {
     /// `rpc_gss_init_res`.
     pub struct GssInitResult {
         handle: Opaque<GSS_HANDLE_MAX>,
-        /// GSS-API's statuses.
+        /// The GSS-API major status, followed by the minor status.
         major: u32,
         minor: u32,
-        /// Sequence numbers that may be under way at once.
+        /// The size of the sequence window, which limits the calls in flight.
         window: u32,
         token: Opaque<GSS_TOKEN_MAX>,
     }
 }
 
 xdr_struct! {
-    /// Somebody whom the machine's tables know.
+    /// A user as resolved by the machine's name service.
     pub struct GssUser { uid: u32, gid: u32, groups: List<u32, GSS_GROUPS_MAX> }
 }
 
 xdr_struct! {
-    /// What a node has proved of a caller, for another node of its cluster. From a client it means nothing.
+    /// An identity that one node has authenticated and relays to a peer. It must not be trusted from a client.
     pub struct Vouched {
         service: GssService,
-        /// As `ann@FARM.EXAMPLE`.
+        /// The Kerberos principal, such as `ann@FARM.EXAMPLE`.
         principal: Opaque<OPAQUE_LIMIT>,
-        /// `None`: nobody's user here.
+        /// `None` if the principal maps to no local user.
         user: Option<GssUser>,
     }
 }
 
 impl Vouched {
-    /// Longest form.
+    /// Maximum encoded size.
     pub(super) const BYTES_MAX: usize = 4 * (7 + GSS_GROUPS_MAX) + OPAQUE_LIMIT;
 }

@@ -9,28 +9,28 @@ use crate::{
 };
 
 xdr_enum! {
-    /// What a record is.
+    /// Whether a record is a call or a reply.
     pub enum MessageType {
         Call = 0,
         Reply = 1,
     }
 }
 
-/// Why a record is not a call that can be answered by running it.
+/// The reason why a record cannot be executed as a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RpcError {
-    /// Not even a transaction id, or a reply where a call was expected: nothing can be answered.
+    /// The header is truncated, or the record is not a call. No reply can be sent.
     #[error("not an RPC call: {0}")]
     NotACall(XdrError),
-    /// An RPC version that does not exist: answered with RPC_MISMATCH.
+    /// The RPC version is unsupported. The reply is RPC_MISMATCH.
     #[error("RPC version {version}, not 2")]
     Version {
         /// The call's transaction id.
         xid: u32,
-        /// What the caller said.
+        /// The version that the caller sent.
         version: u32,
     },
-    /// The credential is malformed: answered with AUTH_BADCRED.
+    /// The credential is malformed. The reply is AUTH_BADCRED.
     #[error("bad credential: {error}")]
     Credential {
         /// The call's transaction id.
@@ -51,11 +51,11 @@ pub struct CallHeader {
     pub credential: Credential,
 }
 
-/// A call: its header, and a reader at its arguments.
+/// A call: its header, and a reader for its arguments.
 #[derive(Clone, Debug)]
 pub struct Call {
     pub header: CallHeader,
-    /// Stands at the arguments.
+    /// Positioned at the start of the arguments.
     pub arguments: Reader,
 }
 
@@ -96,7 +96,7 @@ impl CallHeader {
         Credential::None.encode(writer);
     }
 
-    /// The whole call.
+    /// Encodes a complete call with the given arguments.
     pub fn record(&self, arguments: &[u8]) -> Bytes {
         let mut writer = Writer::with_capacity(arguments.len() + 256);
         self.encode(&mut writer);
@@ -105,14 +105,14 @@ impl CallHeader {
     }
 }
 
-/// Why a call that was understood was not run (RFC 5531 §9, `accept_stat`).
+/// The status of an accepted call (RFC 5531 §9, `accept_stat`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AcceptStatus {
     /// Results follow.
     Success,
-    /// No such program here.
+    /// The server does not export the program.
     ProgramUnavailable,
-    /// The program is here in other versions.
+    /// The server does not support this version of the program.
     ProgramMismatch {
         /// Lowest version served.
         low: u32,
@@ -122,11 +122,11 @@ pub enum AcceptStatus {
     ProcedureUnavailable,
     /// The arguments cannot be decoded.
     GarbageArguments,
-    /// We failed.
+    /// The server had an internal error.
     SystemError,
 }
 
-/// Why a caller is not who it says (RFC 5531 §9, `auth_stat`).
+/// The reason why authentication failed (RFC 5531 §9, `auth_stat`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AuthStatus(pub u32);
 
@@ -135,31 +135,31 @@ impl AuthStatus {
     pub const BAD_VERIFIER: Self = Self(3);
     /// Flavour too weak for this server.
     pub const TOO_WEAK: Self = Self(5);
-    /// RPCSEC_GSS: no such context; the client makes another.
+    /// RPCSEC_GSS: the context is unknown, so the client must create a new one.
     pub const GSS_CREDENTIAL: Self = Self(13);
-    /// RPCSEC_GSS: the context is used up, or the arguments are not what was proved.
+    /// RPCSEC_GSS: the context is exhausted, or the arguments failed verification.
     pub const GSS_CONTEXT: Self = Self(14);
 }
 
-/// The header of an answer; results follow only [`AcceptStatus::Success`].
+/// The header of a reply. Results follow only [`AcceptStatus::Success`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplyHeader {
-    /// The call was understood.
+    /// The call was accepted.
     Accepted(AcceptStatus),
-    /// An RPC version that is not served.
+    /// The RPC version is unsupported.
     RpcMismatch,
     /// The credential is not accepted.
     AuthError(AuthStatus),
 }
 
-/// An answer: its header, and a reader at its results.
+/// A reply: its header, and a reader for its results.
 #[derive(Clone, Debug)]
 pub struct Reply {
     /// Transaction id of the call.
     pub xid: u32,
-    /// What became of the call.
+    /// The outcome of the call.
     pub header: ReplyHeader,
-    /// Stands at the results.
+    /// Positioned at the start of the results.
     pub results: Reader,
 }
 
@@ -179,7 +179,7 @@ impl ReplyHeader {
         }
     }
 
-    /// A whole reply to the call `xid`, without results.
+    /// Encodes a complete reply to the call `xid`, without results.
     pub fn alone(self, xid: u32) -> Encoded {
         let mut writer = Writer::with_capacity(32);
         self.encode(xid, &mut writer);
@@ -190,7 +190,7 @@ impl ReplyHeader {
 /// The verifier of a server that speaks TLS (RFC 9289 §4.1).
 pub const STARTTLS: &[u8] = b"STARTTLS";
 
-/// The answer after which TLS begins.
+/// Encodes the STARTTLS reply, after which the TLS handshake begins.
 pub fn begin_tls(xid: u32) -> Encoded {
     let mut writer = Writer::with_capacity(32);
     writer.u32(xid);

@@ -12,5 +12,5 @@ pub use message::{
 };
 pub use record::{RecordError, RecordReader, marker};
 
-/// The only RPC version there is.
+/// The only supported RPC version.
 pub const RPC_VERSION: u32 = 2;

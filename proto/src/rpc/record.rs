@@ -6,28 +6,28 @@ use crate::limits::FRAGMENTS_MAX;
 
 const LAST_FRAGMENT: u32 = 1 << 31;
 
-/// Why a stream cannot be cut into records any further: the connection is of no more use.
+/// A record marking error. The connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// The record is longer than was agreed.
+    /// The record exceeds the size limit.
     #[error("record of at least {length} bytes where at most {max} are allowed")]
     TooLong {
         /// Bytes announced so far.
         length: u64,
         max: u32,
     },
-    /// The record came in more pieces than anybody needs.
+    /// The record has too many fragments.
     #[error("record in more than {FRAGMENTS_MAX} fragments")]
     TooManyFragments,
 }
 
-/// The marker before a record sent as one fragment.
+/// Returns the record marker for a single-fragment record.
 pub fn marker(length: usize) -> [u8; 4] {
     let length = u32::try_from(length).expect("records are bounded far below 2 GiB");
     (length | LAST_FRAGMENT).to_be_bytes()
 }
 
-/// Cuts a byte stream into records. A record in one fragment, the usual case, is not copied.
+/// Splits a byte stream into records. A single-fragment record, the usual case, is not copied.
 #[derive(Debug)]
 pub struct RecordReader {
     max: u32,
@@ -41,7 +41,7 @@ impl RecordReader {
         Self { max, partial: BytesMut::new(), fragments: 0 }
     }
 
-    /// Takes the next whole record off the front of `input`, if it is there.
+    /// Removes and returns the next record from `input`, or returns `None` if it is incomplete.
     pub fn next_record(&mut self, input: &mut BytesMut) -> Result<Option<Bytes>, RecordError> {
         while let Some((length, last)) = self.fragment(input)? {
             if input.len() - 4 < length {
@@ -65,12 +65,13 @@ impl RecordReader {
         Ok(None)
     }
 
-    /// Whether fragments of a record have been taken and its last has not.
+    /// Whether a multi-fragment record is partly received.
     pub fn in_record(&self) -> bool {
         self.fragments > 0
     }
 
-    /// How many more bytes complete the fragment at the front of `input`; 4 or fewer if not even its marker is there.
+    /// Returns the number of bytes needed to complete the first fragment in `input`, or its marker if that is
+    /// incomplete.
     pub fn missing(&self, input: &BytesMut) -> usize {
         match input.first_chunk::<4>() {
             None => 4 - input.len(),
@@ -81,7 +82,8 @@ impl RecordReader {
         }
     }
 
-    /// Makes room in `input` for the rest of the fragment at its front, and as a rule for `ahead` bytes more. A long fragment is not moved for those.
+    /// Reserves space in `input` for the rest of the first fragment and normally `ahead` further bytes. A large
+    /// fragment is not reallocated just for those further bytes.
     pub fn make_room(&self, input: &mut BytesMut, ahead: usize) {
         let missing = self.missing(input);
         if input.len() < ahead || input.capacity() - input.len() < missing.max(1) {

@@ -4,21 +4,21 @@ use bytes::Bytes;
 
 use super::{Reader, Writer, XdrError};
 
-/// A type with an XDR form.
+/// A type with an XDR encoding.
 pub trait Xdr: Sized {
-    /// Appends the XDR form.
+    /// Appends the encoding of `self`.
     fn encode(&self, writer: &mut Writer);
-    /// Reads the XDR form.
+    /// Decodes a value.
     fn decode(reader: &mut Reader) -> Result<Self, XdrError>;
 
-    /// The XDR form alone, contiguous.
+    /// Encodes `self` into one contiguous buffer.
     fn to_bytes(&self) -> Bytes {
         let mut writer = Writer::new();
         self.encode(&mut writer);
         writer.finish().to_bytes()
     }
 
-    /// Reads the XDR form from all of `bytes`; anything left over is an error.
+    /// Decodes a value from all of `bytes`. Trailing bytes are an error.
     fn from_bytes(bytes: Bytes) -> Result<Self, XdrError> {
         let mut reader = Reader::new(bytes);
         let value = Self::decode(&mut reader)?;
@@ -96,7 +96,7 @@ impl<A: Xdr, B: Xdr> Xdr for (A, B) {
     }
 }
 
-/// XDR's `*` (optional data) and a union over a boolean have the same form.
+/// XDR optional data (`*`), which has the same encoding as a union over a boolean.
 impl<T: Xdr> Xdr for Option<T> {
     fn encode(&self, writer: &mut Writer) {
         self.is_some().encode(writer);
@@ -124,7 +124,7 @@ impl<const MAX: usize> Opaque<MAX> {
         &self.0
     }
 
-    /// The bytes, given away.
+    /// Converts into the underlying bytes.
     pub fn into_bytes(self) -> Bytes {
         self.0
     }
@@ -162,7 +162,7 @@ impl<T, const MAX: usize> List<T, MAX> {
         (elements.len() <= MAX).then_some(Self(elements))
     }
 
-    /// The elements, given away.
+    /// Converts into the underlying vector.
     pub fn into_vec(self) -> Vec<T> {
         self.0
     }
@@ -182,7 +182,8 @@ impl<T: Xdr, const MAX: usize> Xdr for List<T, MAX> {
     }
     fn decode(reader: &mut Reader) -> Result<Self, XdrError> {
         let length = reader.length(MAX)?;
-        // No element is shorter than four bytes, so a lying count cannot make us reserve more than was sent.
+        // Every element takes at least four bytes, so the input's size bounds the allocation even if the count is
+        // false.
         let mut elements = Vec::with_capacity(length.min(reader.remaining() / 4));
         for _ in 0..length {
             elements.push(T::decode(reader)?);

@@ -1,6 +1,6 @@
 //! Declares a type and its codec from one description, so that encode and decode cannot drift apart.
 
-/// A struct: fields in wire order.
+/// Declares an XDR struct. Fields are listed in wire order.
 macro_rules! xdr_struct {
     ($(#[$meta:meta])* pub struct $name:ident { $($(#[$field_meta:meta])* $field:ident: $type:ty),* $(,)? }) => {
         $(#[$meta])*
@@ -18,7 +18,7 @@ macro_rules! xdr_struct {
     };
 }
 
-/// An enum of known values: any other is an error.
+/// Declares an XDR enum. Decoding any other value is an error.
 macro_rules! xdr_enum {
     ($(#[$meta:meta])* pub enum $name:ident { $($(#[$variant_meta:meta])* $variant:ident = $value:expr),* $(,)? }) => {
         $(#[$meta])*
@@ -39,7 +39,7 @@ macro_rules! xdr_enum {
     };
 }
 
-/// A discriminated union: each arm has a value and at most one item.
+/// Declares an XDR discriminated union. Each arm has a discriminant and at most one item.
 macro_rules! xdr_union {
     ($(#[$meta:meta])* pub enum $name:ident {
         $($(#[$arm_meta:meta])* $value:literal => $variant:ident $(($type:ty))?),* $(,)?
@@ -73,7 +73,7 @@ macro_rules! xdr_union {
     (@decode $variant:ident $reader:ident $type:ty) => { Self::$variant(<$type as $crate::xdr::Xdr>::decode($reader)?) };
 }
 
-/// Status codes: number, name here, the RFC's name without what all of them begin with. Numbers no RFC names decode to `Unknown`.
+/// Declares status codes as number, variant name, and RFC name without its prefix. Other numbers decode to `Unknown`.
 macro_rules! xdr_status {
     ($(#[$meta:meta])* $name:ident { $($value:literal $variant:ident $rfc:literal),* $(,)? }) => {
         $(#[$meta])*
@@ -88,7 +88,7 @@ macro_rules! xdr_status {
                 match self { $(Self::$variant => $value,)* Self::Unknown(value) => value }
             }
 
-            /// As the RFC has it, without `NFS4ERR_` or `NFS3ERR_`.
+            /// Returns the RFC's name, without `NFS4ERR_` or `NFS3ERR_`.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$variant => $rfc,)* Self::Unknown(_) => "unknown" }
             }

@@ -1,7 +1,7 @@
 //! XDR (RFC 4506): one reader, one writer, one codec trait.
 //!
-//! Invariants: a [`Reader`] never copies opaque data longer than it must (it slices the record's `Bytes`); a
-//! [`Writer`] never copies a payload given to [`Writer::payload`]; a list's bound is part of its type.
+//! A [`Reader`] returns opaque data as slices of the record's `Bytes`, without copying. A [`Writer`] does not copy
+//! large payloads given to [`Writer::payload`]. A list's bound is part of its type.
 
 mod codec;
 mod macros;

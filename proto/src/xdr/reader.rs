@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-/// Why bytes are not the XDR that was expected.
+/// An XDR decoding error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum XdrError {
     /// The record ends inside an item.
@@ -11,16 +11,16 @@ pub enum XdrError {
     /// A variable-length item is longer than its type allows.
     #[error("{length} elements or bytes where at most {max} are allowed")]
     TooLong {
-        /// What the peer said.
+        /// The length that the peer sent.
         length: u32,
-        /// What the type allows.
+        /// The maximum that the type allows.
         max: usize,
     },
     /// A discriminant or boolean is none of the known values.
     #[error("{value} is not a value of {name}")]
     BadValue {
         name: &'static str,
-        /// What the peer sent.
+        /// The value that the peer sent.
         value: u32,
     },
     /// Bytes are left after the last item.
@@ -51,12 +51,12 @@ impl Reader {
         self.position
     }
 
-    /// Everything not yet read, without reading it.
+    /// Returns the unread bytes without consuming them.
     pub fn rest(&self) -> Bytes {
         self.bytes.slice(self.position..)
     }
 
-    /// The same as a borrowed slice: no reference count is touched.
+    /// Like `rest`, but borrows the bytes and so avoids updating a reference count.
     #[inline]
     pub fn rest_slice(&self) -> &[u8] {
         &self.bytes[self.position..]
@@ -101,14 +101,14 @@ impl Reader {
         }
     }
 
-    /// Variable-length opaque data of at most `max` bytes and its padding.
+    /// Reads variable-length opaque data of at most `max` bytes, and its padding.
     ///
-    /// Padding bytes are skipped whatever they hold: RFC 4506 wants zeros, and clients exist that send others.
+    /// The padding is not checked: RFC 4506 requires zeros, but some clients send other values.
     pub fn opaque(&mut self, max: usize) -> Result<Bytes, XdrError> {
         let length = self.length(max)?;
         let end = self.position.checked_add(length).ok_or(XdrError::Truncated)?;
         let padded = end.checked_next_multiple_of(4).ok_or(XdrError::Truncated)?;
-        // The padding counts from the record's start, which is itself aligned: every item is a multiple of four.
+        // Padding is computed from the start of the record, which works because every item is a multiple of four.
         if padded > self.bytes.len() {
             return Err(XdrError::Truncated);
         }
@@ -117,7 +117,7 @@ impl Reader {
         Ok(data)
     }
 
-    /// Variable-length opaque data as a borrowed slice: no reference count is touched.
+    /// Like `opaque`, but borrows the bytes and so avoids updating a reference count.
     pub fn opaque_slice(&mut self, max: usize) -> Result<&[u8], XdrError> {
         let length = self.length(max)?;
         let start = self.position;

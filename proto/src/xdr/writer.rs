@@ -1,11 +1,11 @@
-//! Writes XDR; large payloads are set between the written bytes, not copied into them.
+//! Writes XDR. Large payloads become separate segments instead of being copied.
 
 use bytes::{Bytes, BytesMut};
 
-/// Payloads up to this size are copied: an `iovec` of their own would cost more.
+/// Payloads up to this size are copied, which is cheaper than a separate `iovec`.
 const COPY_MAX: usize = 1024;
 
-/// An encoder. Small items go to one buffer; payloads are remembered with their place in it.
+/// An XDR encoder. Small items go into one buffer; large payloads are stored separately with their offset in it.
 #[derive(Debug, Default)]
 pub struct Writer {
     buffer: BytesMut,
@@ -13,7 +13,7 @@ pub struct Writer {
     payload_bytes: usize,
 }
 
-/// A place to come back to with [`Writer::truncate`].
+/// A saved position, for [`Writer::truncate`] and [`Writer::patch_u32`].
 #[derive(Clone, Copy, Debug)]
 pub struct Mark {
     buffer: usize,
@@ -21,7 +21,7 @@ pub struct Mark {
     payload_bytes: usize,
 }
 
-/// What a [`Writer`] wrote: slices to be sent one after the other.
+/// The output of a [`Writer`]: segments to be sent in order.
 #[derive(Clone, Debug, Default)]
 pub struct Encoded {
     segments: Vec<Bytes>,
@@ -29,24 +29,24 @@ pub struct Encoded {
 }
 
 impl From<Bytes> for Encoded {
-    /// What was encoded before.
+    /// Wraps bytes that are already encoded.
     fn from(bytes: Bytes) -> Self {
         Self { length: bytes.len(), segments: vec![bytes] }
     }
 }
 
 impl Encoded {
-    /// The slices in order.
+    /// Returns the segments in order.
     pub fn segments(&self) -> &[Bytes] {
         &self.segments
     }
 
-    /// The slices in order, given away.
+    /// Converts into the segments, in order.
     pub fn into_segments(self) -> Vec<Bytes> {
         self.segments
     }
 
-    /// Bytes in all.
+    /// Returns the total length in bytes.
     pub fn len(&self) -> usize {
         self.length
     }
@@ -56,7 +56,7 @@ impl Encoded {
         self.length == 0
     }
 
-    /// The same with its first bytes replaced, as many as `prefix` has. Copies the first slice only.
+    /// Returns a copy whose first bytes are overwritten with `prefix`. Only the first segment is copied or changed.
     pub fn with_prefix(&self, prefix: &[u8]) -> Self {
         let mut segments = self.segments.clone();
         if let Some(first) = segments.first_mut() {
@@ -68,7 +68,7 @@ impl Encoded {
         Self { segments, length: self.length }
     }
 
-    /// The same with other bytes in place of its first ones, however many.
+    /// Replaces the first `replaced` bytes with `head`, which may have a different length.
     pub fn behind(self, head: Encoded, replaced: usize) -> Self {
         let (mut left, mut segments, length) = (replaced, head.segments, head.length + self.length - replaced);
         for segment in self.segments {
@@ -81,7 +81,7 @@ impl Encoded {
         Self { segments, length }
     }
 
-    /// One contiguous copy.
+    /// Returns the bytes as one contiguous buffer, copying if there are several segments.
     pub fn to_bytes(&self) -> Bytes {
         match self.segments.as_slice() {
             [one] => one.clone(),
@@ -111,7 +111,7 @@ impl Writer {
         self.len() == 0
     }
 
-    /// The first `N` bytes written, zeros where there are fewer.
+    /// Returns the first `N` bytes written, padded with zeros.
     pub fn prefix<const N: usize>(&self) -> [u8; N] {
         let mut prefix = [0; N];
         let length = N.min(self.buffer.len());
@@ -131,20 +131,20 @@ impl Writer {
         self.raw(&value.to_be_bytes());
     }
 
-    /// Bytes as they are; the caller keeps the alignment.
+    /// Appends raw bytes. The caller is responsible for alignment.
     #[inline]
     pub fn raw(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
-    /// Variable-length opaque data: length, bytes, padding. Copies.
+    /// Appends variable-length opaque data (length, bytes and padding) by copying it.
     pub fn opaque(&mut self, bytes: &[u8]) {
         self.u32(wire_length(bytes.len()));
         self.raw(bytes);
         self.pad(bytes.len());
     }
 
-    /// Variable-length opaque data that is large: kept aside, never copied.
+    /// Appends variable-length opaque data, without copying it if it is larger than `COPY_MAX`.
     pub fn payload(&mut self, bytes: &Bytes) {
         if bytes.len() <= COPY_MAX {
             return self.opaque(bytes);
@@ -155,7 +155,7 @@ impl Writer {
         self.pad(bytes.len());
     }
 
-    /// Gives the empty opaque that was written last its data, which is never copied.
+    /// Fills the empty opaque that was written last with `pieces`, without copying them.
     pub fn fill(&mut self, pieces: Vec<Bytes>) {
         let length = pieces.iter().map(Bytes::len).sum();
         self.announce(length);
@@ -164,7 +164,7 @@ impl Writer {
         self.pad(length);
     }
 
-    /// Gives the empty opaque that was written last its length; whoever sends this adds data and padding.
+    /// Sets the length of the empty opaque that was written last. The sender must append the data and padding.
     pub fn announce(&mut self, length: usize) {
         if let Some(last) = self.buffer.last_chunk_mut() {
             *last = wire_length(length).to_be_bytes();
@@ -177,13 +177,13 @@ impl Writer {
         }
     }
 
-    /// Remembers this place.
+    /// Returns the current position.
     #[inline]
     pub fn mark(&self) -> Mark {
         Mark { buffer: self.buffer.len(), payloads: self.payloads.len(), payload_bytes: self.payload_bytes }
     }
 
-    /// Forgets everything written since `mark`.
+    /// Discards everything written since `mark`.
     pub fn truncate(&mut self, mark: Mark) {
         self.buffer.truncate(mark.buffer);
         self.payloads.truncate(mark.payloads);
@@ -198,12 +198,12 @@ impl Writer {
         }
     }
 
-    /// Makes room for `length` bytes, so that they are not copied as the buffer grows.
+    /// Reserves space for `length` more bytes, to avoid reallocation.
     pub fn reserve(&mut self, length: usize) {
         self.buffer.reserve(length);
     }
 
-    /// The slices to send.
+    /// Returns the segments to send.
     pub fn finish(mut self) -> Encoded {
         let length = self.len();
         if self.payloads.is_empty() {
@@ -223,7 +223,7 @@ impl Writer {
     }
 }
 
-/// Lengths we write come from our own limits, far below 4 GiB.
+/// Converts a length for the wire. The protocol limits keep all lengths far below 4 GiB.
 fn wire_length(length: usize) -> u32 {
     u32::try_from(length).expect("items are bounded far below 4 GiB before they are encoded")
 }

@@ -1,4 +1,4 @@
-//! Counts what this thread has allocated, so that a test can say how much a decoder may hold.
+//! Counts each thread's allocations, so that tests can bound a decoder's memory use.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -15,7 +15,7 @@ thread_local! {
     static PEAK: Cell<isize> = const { Cell::new(0) };
 }
 
-/// Runs `work` and tells how many bytes it held at most, beyond what was held before.
+/// Runs `work` and returns its result and its peak additional allocation in bytes.
 pub fn peak_of<T>(work: impl FnOnce() -> T) -> (T, usize) {
     HELD.set(0);
     PEAK.set(0);
@@ -24,7 +24,7 @@ pub fn peak_of<T>(work: impl FnOnce() -> T) -> (T, usize) {
 }
 
 fn count(change: isize) {
-    // A thread that is going has no counters any more, and nobody asks for them.
+    // The counters are unavailable during thread exit, when they are no longer needed.
     let _ = HELD.try_with(|held| {
         held.set(held.get() + change);
         PEAK.with(|peak| peak.set(peak.get().max(held.get())));
@@ -35,13 +35,13 @@ fn count(change: isize) {
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size().cast_signed());
-        // SAFETY: the caller's promise is passed on.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, place: *mut u8, layout: Layout) {
         count(-layout.size().cast_signed());
-        // SAFETY: the caller's promise is passed on.
+        // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`.
         unsafe { System.dealloc(place, layout) }
     }
 }

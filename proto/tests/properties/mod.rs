@@ -1,7 +1,7 @@
-//! What must hold for any bytes, one function a decoder: they run under `cargo test` over the corpus and seeded mutations
-//! of it, and under libFuzzer (`proto/fuzz`), which includes this file.
+//! Properties that must hold for any input, with one function per decoder. `cargo test` runs them on the corpus and
+//! seeded mutations of it, and the libFuzzer targets (`proto/fuzz`) include this file.
 //!
-//! Each function panics if its property is broken. Never does: I/O, randomness.
+//! Each function is deterministic, does no I/O, and panics if its property is violated.
 #![allow(dead_code, reason = "each user of this file calls what it needs")]
 
 use bytes::{Bytes, BytesMut};
@@ -25,7 +25,7 @@ use forebay_proto::{
 /// A property and its name, which is also that of its fuzz target and of its corpus.
 pub type Target = (&'static str, fn(&[u8]));
 
-/// One row a decoder.
+/// One entry per decoder.
 pub const TARGETS: &[Target] = &[
     ("record_reader", record_reader),
     ("rpc_call", rpc_call),
@@ -41,8 +41,8 @@ pub const TARGETS: &[Target] = &[
     ("gss", gss),
 ];
 
-/// A stream gives the same records and the same error however it is cut; every record is within bounds and comes back
-/// when it is sent again. The first byte says how the stream is cut.
+/// A stream yields the same records and error however it is split, and every record is within bounds and round-trips.
+/// The first byte selects how the stream is split.
 pub fn record_reader(data: &[u8]) {
     let Some((&step, stream)) = data.split_first() else { return };
     // A small limit, so that short inputs reach it.
@@ -75,7 +75,7 @@ fn cut(stream: &[u8], step: usize, max: u32) -> (Vec<Bytes>, Option<RecordError>
     (records, None)
 }
 
-/// A call's header comes back from what it encodes to, and its arguments are the rest.
+/// A call header round-trips, and the remaining bytes are its arguments.
 pub fn rpc_call(data: &[u8]) {
     let Ok(call) = Call::decode(reader(data)) else { return };
     let mut writer = Writer::new();
@@ -85,7 +85,7 @@ pub fn rpc_call(data: &[u8]) {
     assert_eq!((&again.header, again.arguments.rest()), (&call.header, call.arguments.rest()));
 }
 
-/// A reply's header comes back from what it encodes to, and its results are the rest.
+/// A reply header round-trips, and the remaining bytes are its results.
 pub fn rpc_reply(data: &[u8]) {
     let Ok(reply) = Reply::decode(reader(data)) else { return };
     let mut writer = Writer::new();
@@ -95,7 +95,7 @@ pub fn rpc_reply(data: &[u8]) {
     assert_eq!((again.xid, again.header, again.results.rest()), (reply.xid, reply.header, reply.results.rest()));
 }
 
-/// What RPCSEC_GSS says beside calls. The first byte picks which.
+/// RPCSEC_GSS structures round-trip. The first byte selects the type.
 pub fn gss(data: &[u8]) {
     let Some((&pick, data)) = data.split_first() else { return };
     match pick % 3 {
@@ -105,7 +105,7 @@ pub fn gss(data: &[u8]) {
     }
 }
 
-/// COMPOUND's arguments, read as a server does: operation after operation until one cannot be read.
+/// COMPOUND arguments round-trip when read as a server reads them: one operation at a time, until one fails to decode.
 pub fn compound_arguments(data: &[u8]) {
     let mut input = reader(data);
     let Ok(header) = CompoundHeader::decode(&mut input) else { return };
@@ -116,21 +116,21 @@ pub fn compound_arguments(data: &[u8]) {
             return;
         }
         let Ok(op) = Op::decode(&mut input) else { return };
-        // What failed is still to be told in this operation's words.
+        // Every operation must be able to report an error in its own result type.
         let failed = OpReply::failed(op.number(), Status::Io);
         assert_eq!((failed.number(), failed.status()), (op.number() as u32, Status::Io));
         identity(&op);
     }
 }
 
-/// COMPOUND's reply as a whole.
+/// A complete COMPOUND reply round-trips.
 pub fn compound_reply(data: &[u8]) {
     let Ok((header, replies)) = ReplyHeader::decode_all(&mut reader(data)) else { return };
     identity(&header);
     replies.iter().for_each(identity);
 }
 
-/// CB_COMPOUND's frame, operations and results. The first byte picks which.
+/// CB_COMPOUND headers, operations and results round-trip. The first byte selects the type.
 pub fn callbacks(data: &[u8]) {
     let Some((&pick, data)) = data.split_first() else { return };
     match pick % 3 {
@@ -140,7 +140,7 @@ pub fn callbacks(data: &[u8]) {
     }
 }
 
-/// An attribute list: the bitmap, its values, and what is said of those with names.
+/// Bitmaps, attribute lists and the values of known attributes round-trip.
 pub fn attributes(data: &[u8]) {
     decodes_to_itself::<Bitmap>(data);
     decodes_to_itself::<Principal>(data);
@@ -172,7 +172,7 @@ pub fn xdr_lists(data: &[u8]) {
     }
 }
 
-/// Decodes what a procedure takes or gives, and what that encodes to.
+/// Checks that a procedure's arguments or results round-trip.
 macro_rules! procedures_decode_to_themselves {
     ($kind:ident, $pick:expr, $procedure:expr, $data:expr) => {
         match $pick % 3 {
@@ -206,14 +206,14 @@ pub fn nfs3_calls(data: &[u8]) {
     procedures_decode_to_themselves!(Call, pick, u32::from(procedure), data);
 }
 
-/// Their results, picked likewise.
+/// Like `nfs3_calls`, for results.
 pub fn nfs3_replies(data: &[u8]) {
     let Some((&[pick, procedure, _, _], data)) = data.split_first_chunk() else { return };
     procedures_decode_to_themselves!(Reply, pick, u32::from(procedure), data);
 }
 
-/// A peer's stream gives the same heads and the same error however it is cut, and each head comes back from its frame. The
-/// first byte picks what is expected, the second how the stream is cut.
+/// A peer stream yields the same heads and error however it is split, and each head round-trips. The first byte selects
+/// the type, and the second how the stream is split.
 pub fn peer_frames(data: &[u8]) {
     let Some((&[pick, step], stream)) = data.split_first_chunk() else { return };
     match pick % 4 {
@@ -256,7 +256,7 @@ fn decodes_to_itself<T: Xdr + PartialEq + std::fmt::Debug>(data: &[u8]) {
     }
 }
 
-/// Decoding what a decoded value encodes to gives the value, and so the same bytes for ever after.
+/// Checks that a value survives encoding and decoding, and then encodes to the same bytes.
 fn identity<T: Xdr + PartialEq + std::fmt::Debug>(value: &T) {
     let bytes = value.to_bytes();
     assert!(bytes.len().is_multiple_of(4), "XDR comes in words");

@@ -1,4 +1,4 @@
-//! ACCESS (RFC 8881 §18.1): which of the asked rights the caller has.
+//! ACCESS (RFC 8881 §18.1): checks which of the requested permissions the caller has.
 
 use crate::xdr::xdr_struct;
 

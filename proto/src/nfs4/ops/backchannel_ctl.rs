@@ -11,7 +11,7 @@ xdr_struct! {
     /// `gss_cb_handles4`.
     pub struct GssCallbackHandles { service: u32, from_server: Blob, from_client: Blob }
 }
-/// `callback_sec_parms4`: with which identity the server may call back.
+/// `callback_sec_parms4`: a credential that the server may use for callbacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallbackSecurity {
     None,

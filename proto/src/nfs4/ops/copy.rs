@@ -33,7 +33,7 @@ xdr_struct! {
     pub struct CopyRequirements { consecutive: bool, synchronous: bool }
 }
 xdr_struct! { pub struct CopyOk { response: WriteResponse, requirements: CopyRequirements } }
-/// OFFLOAD_NO_REQS has a body: what the server could do.
+/// The result of COPY. OFFLOAD_NO_REQS carries the requirements that the server can meet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CopyReply {
     Ok(CopyOk),

@@ -1,4 +1,4 @@
-//! CREATE (RFC 8881 §18.4): anything but a regular file.
+//! CREATE (RFC 8881 §18.4): creates any object except a regular file.
 
 use crate::{
     limits::LINK_TEXT_MAX,
@@ -6,7 +6,7 @@ use crate::{
     xdr::{Opaque, Reader, Writer, Xdr, XdrError, xdr_struct},
 };
 
-/// `createtype4`; a type with no item of its own is carried as its number.
+/// `createtype4`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CreateType {
     Symlink(Opaque<LINK_TEXT_MAX>),
@@ -15,7 +15,7 @@ pub enum CreateType {
     Socket,
     Fifo,
     Directory,
-    /// A regular file or a number without meaning: BADTYPE.
+    /// A type that CREATE does not support, such as a regular file. The server returns BADTYPE.
     Other(u32),
 }
 

@@ -10,7 +10,7 @@ xdr_struct! {
 }
 xdr_struct! { pub struct DeviceAddress { layout_type: u32, body: Blob } }
 xdr_struct! { pub struct GetDeviceInfoOk { address: DeviceAddress, notifications: Bitmap } }
-/// TOOSMALL has a body: the count that would do.
+/// The result of GETDEVICEINFO. TOOSMALL carries the minimum count that is needed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GetDeviceInfoReply {
     Ok(GetDeviceInfoOk),

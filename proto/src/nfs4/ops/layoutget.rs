@@ -23,7 +23,7 @@ xdr_struct! { pub struct Layout { offset: u64, length: u64, iomode: u32, content
 xdr_struct! {
     pub struct LayoutGetOk { return_on_close: bool, stateid: Stateid, layouts: List<Layout, LONG_LIST_MAX> }
 }
-/// LAYOUTTRYLATER has a body: whether the server will signal.
+/// The result of LAYOUTGET. LAYOUTTRYLATER carries whether the server will signal when a layout is available.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LayoutGetReply {
     Ok(LayoutGetOk),

@@ -1,4 +1,4 @@
-//! LINK (RFC 8881 §18.9): the saved filehandle gets a name in the current one.
+//! LINK (RFC 8881 §18.9): links the saved filehandle into the current filehandle's directory.
 
 use crate::{nfs4::Component, xdr::xdr_struct};
 

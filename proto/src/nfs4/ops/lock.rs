@@ -19,10 +19,10 @@ xdr_union! {
 }
 xdr_struct! { pub struct LockArgs { kind: LockType, reclaim: bool, offset: u64, length: u64, locker: Locker } }
 xdr_struct! {
-    /// `LOCK4denied`: who is in the way.
+    /// `LOCK4denied`: the conflicting lock.
     pub struct LockDenied { offset: u64, length: u64, kind: LockType, owner: StateOwner }
 }
-/// The result of LOCK and LOCKT: DENIED has a body too.
+/// The result of LOCK and LOCKT. DENIED carries the conflicting lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LockReply<T> {
     Ok(T),

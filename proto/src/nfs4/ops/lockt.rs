@@ -1,4 +1,4 @@
-//! LOCKT (RFC 8881 §18.11): would this lock be granted?
+//! LOCKT (RFC 8881 §18.11): tests for a conflicting lock.
 
 use crate::{
     nfs4::{LockType, StateOwner},

@@ -1,4 +1,4 @@
-//! The operations: one row each, one file each for arguments and results.
+//! The NFSv4 operations. One table lists them all, and a submodule defines each one's arguments and results.
 
 pub mod access;
 pub mod allocate;
@@ -59,7 +59,7 @@ pub mod write;
 use super::{ChangeInfo, Fattr, Stateid, Status, Verifier};
 use crate::xdr::{Reader, Writer, Xdr, XdrError};
 
-/// Status of any kind of result.
+/// Extracts the status from any result type.
 trait HasStatus {
     fn status_of(&self) -> Status;
 }
@@ -89,7 +89,7 @@ has_status!(
 
 macro_rules! operations {
     ($($number:literal $name:ident $rfc:literal ($args:ty) -> $reply:ty;)*) => {
-        /// Numbers of operations whose arguments we can read.
+        /// The numbers of the operations that can be decoded.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[repr(u32)]
         pub enum OpNumber { $($name = $number),* }
@@ -97,7 +97,7 @@ macro_rules! operations {
         impl OpNumber {
             pub const ALL: &[Self] = &[$(Self::$name),*];
 
-            /// `None` for a number that no operation we can read has.
+            /// Returns `None` for an operation that cannot be decoded.
             pub fn from_number(number: u32) -> Option<Self> {
                 match number { $($number => Some(Self::$name),)* _ => None }
             }
@@ -131,7 +131,7 @@ macro_rules! operations {
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub enum OpReply {
             $($name($reply),)*
-            /// An operation we do not read, or OP_ILLEGAL: its number, and a status.
+            /// The number and status of OP_ILLEGAL or of an operation that is not decoded.
             Other(u32, Status),
         }
 
@@ -168,7 +168,7 @@ macro_rules! operations {
     };
 }
 
-/// Every kind of result can say that nothing was done.
+/// Builds an error value of any result type.
 trait Failed {
     fn failed(status: Status) -> Self;
 }

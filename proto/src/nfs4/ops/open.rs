@@ -67,14 +67,14 @@ xdr_union! {
         1 => Read(ReadDelegation),
         2 => Write(WriteDelegation),
         3 => NoneExtended(NoDelegation),
-        /// With the file's times (RFC 9754 §5).
+        /// A read delegation with delegated timestamps (RFC 9754 §5).
         4 => ReadAttributes(ReadDelegation),
         5 => WriteAttributes(WriteDelegation),
     }
 }
 
 impl OpenDelegation {
-    /// Of what was given, if anything was.
+    /// Returns the delegation's stateid, if one was granted.
     pub fn stateid(&self) -> Option<Stateid> {
         match self {
             Self::Read(given) | Self::ReadAttributes(given) => Some(given.stateid),

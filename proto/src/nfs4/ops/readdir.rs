@@ -22,7 +22,7 @@ pub struct ReadDirOk {
 
 impl Xdr for ReadDirOk {
     fn encode(&self, writer: &mut Writer) {
-        // Around name and values an entry has its flag, cookie, bitmap, two lengths and two paddings.
+        // 48 bytes cover an entry's flag, cookie, bitmap, two lengths and two paddings.
         let length = |entry: &Entry| entry.name.len() + entry.attributes.values.len() + 48;
         writer.reserve(16 + self.entries.iter().map(length).sum::<usize>());
         self.verifier.encode(writer);
@@ -36,7 +36,7 @@ impl Xdr for ReadDirOk {
     fn decode(reader: &mut Reader) -> Result<Self, XdrError> {
         let verifier = Xdr::decode(reader)?;
         let mut entries = Vec::new();
-        // Each entry takes at least 20 bytes of the record, so the record's bound is this list's.
+        // Each entry takes at least 20 bytes, so the record size bounds the list.
         while bool::decode(reader)? {
             entries.push(Xdr::decode(reader)?);
         }

@@ -14,7 +14,7 @@ xdr_enum! {
 }
 xdr_struct! { pub struct SecInfoNoNameArgs { style: SecInfoStyle } }
 xdr_struct! { pub struct GssInfo { oid: Blob, qop: u32, service: u32 } }
-/// `secinfo4`: a flavour; GSS says more.
+/// `secinfo4`: a security flavour, with mechanism details for RPCSEC_GSS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SecInfo {
     Gss(GssInfo),

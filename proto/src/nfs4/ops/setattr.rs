@@ -7,7 +7,7 @@ use crate::{
 
 xdr_struct! { pub struct SetAttrArgs { stateid: Stateid, attributes: Fattr } }
 xdr_struct! {
-    /// The result: what was set is told even when something failed.
+    /// The result of SETATTR. It reports the attributes that were set, even on failure.
     pub struct SetAttrReply { status: Status, attributes_set: Bitmap }
 }
 impl SetAttrReply {
