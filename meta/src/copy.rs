@@ -1,7 +1,7 @@
-//! Copies of the metadata store that outlive all its nodes: taken from a running one, and made a new node's beginning.
+//! Backup and restore of the metadata store, for recovery from the loss of all nodes.
 //!
-//! Owns: which tables count as changed, the way from a copy's rows to a data directory. Never does: sealing, files
-//! elsewhere. Invariant: a data directory has a metadata store of a whole copy, or none.
+//! A backup is taken from a running store and restored into a new node's data directory. The caller encrypts and stores
+//! it. Invariant: a restore leaves either a complete metadata store or none.
 
 use std::{io, path::Path};
 
@@ -15,32 +15,32 @@ use crate::{
     state::{Beginning, NotRevived, Revival, Revived, Table, is_copied},
 };
 
-/// What makes a new copy worth while. Nodes and locks are not in it, and time alone changes nothing.
+/// Tables whose changes call for a new backup. Changes to nodes, locks or the time alone do not.
 const TABLES: [Table; 7] =
     [Table::Exports, Table::Fsids, Table::Handles, Table::Clients, Table::Pins, Table::Secrets, Table::NodeKeys];
 
-/// As which something was copied: another one means that there is more to copy.
+/// Change counters at the time of a backup. A different mark means that the backup is out of date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyMark {
-    /// Changes that identities would be lost by: file systems, handles, exports.
+    /// Changes to the tables that filehandles depend on: file systems, handles and exports.
     identity: u64,
     all: u64,
     epoch: u32,
 }
 
 impl CopyMark {
-    /// Whether handles would be lost that were told since `earlier`.
+    /// Whether restoring a backup taken at `earlier` could invalidate filehandles issued since.
     pub fn has_new_identities(&self, earlier: &Self) -> bool {
         self.identity != earlier.identity
     }
 }
 
-/// Why no metadata store was made of a copy.
+/// An error from restoring a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum ReviveError {
     #[error("{0} has a plane already: a copy is for an empty data directory")]
     Exists(std::path::PathBuf),
-    /// The copy could not be read.
+    /// The backup could not be read.
     #[error("the copy: {0}")]
     Copy(io::Error),
     #[error("the copy: {0}")]
@@ -54,7 +54,7 @@ pub enum ReviveError {
 }
 
 impl MetadataStore {
-    /// What there is to copy. Cheap.
+    /// Returns the current change counters. This is cheap.
     pub fn copy_mark(&self) -> CopyMark {
         let replica = self.group().replica();
         let changed = |tables: &[Table]| tables.iter().map(|table| replica.changed(*table as u8)).sum();
@@ -62,21 +62,21 @@ impl MetadataStore {
         CopyMark { identity: changed(&identity), all: changed(&TABLES), epoch: self.read(|state| state.epoch) }
     }
 
-    /// A copy as of now, in chunks; an error is the last thing that comes. Secrets named by `ours` are not in it; the
-    /// others are, unsealed.
+    /// Streams a backup of the current state in chunks. An error ends the stream. Secrets named in `ours` are omitted;
+    /// the others are included unencrypted.
     ///
     /// # Errors
-    /// The disk.
+    /// Fails on a disk error.
     pub async fn copy(&self, ours: &'static [&'static str]) -> io::Result<mpsc::Receiver<io::Result<Bytes>>> {
         let snapshot = self.group().replica().copy().await?;
         Ok(snapshot.chunks_of(move |row| is_copied(row.table, row.key, ours)))
     }
 }
 
-/// Makes the metadata store of a node that has none, in its data directory, of a copy's chunks. Blocks.
+/// Restores a backup into a data directory that has no metadata store. `next` yields the chunks. Blocks.
 ///
 /// # Errors
-/// There is a metadata store, the copy is not whole, or the disk.
+/// Fails if a metadata store exists, if the backup is incomplete or corrupt, or on a disk error.
 pub fn revive(
     data_dir: &Path,
     beginning: Beginning,
@@ -96,8 +96,8 @@ pub fn revive(
     made
 }
 
-/// What node a copy's founder is depends on all of it, and the group's first entry says who that is: rows go through a
-/// spool of chunks.
+/// A restore in progress. Rows pass through a spool file, because the first chunk of the new state names the bootstrap
+/// node, whose ID depends on the whole backup.
 struct Reviving {
     decoder: ChunkDecoder,
     revival: Revival,
@@ -113,8 +113,7 @@ impl Reviving {
         directory: &Path,
         next: &mut impl FnMut() -> io::Result<Option<Bytes>>,
     ) -> Result<Revived, ReviveError> {
-        // The first chunk of the new state names the founder, whose number is behind the last row: that is only known
-        // at the end, so the rows wait in a file.
+        // The bootstrap node's ID is known only after the last row, so spool the rows until then.
         let mut spool = tempfile_in(directory)?;
         let mut encoder = ChunkEncoder::new(&raft::Applied::default()).0;
         while let Some(chunk) = next().map_err(ReviveError::Copy)? {
@@ -154,7 +153,7 @@ impl Reviving {
     }
 }
 
-/// Chunks on disk, first in first out. It goes with the value.
+/// A FIFO queue of chunks in a temporary file, which is deleted on drop.
 struct Spool {
     file: std::fs::File,
     path: std::path::PathBuf,
@@ -163,7 +162,7 @@ struct Spool {
 fn tempfile_in(directory: &Path) -> Result<Spool, ReviveError> {
     let path = directory.join("restoring");
     let file = std::fs::File::options().create(true).truncate(true).read(true).write(true).open(&path);
-    // It has no name: whatever happens, it goes with the process.
+    // Unlink the file at once, so that it disappears even if the process crashes.
     match file.and_then(|file| std::fs::remove_file(&path).map(|()| file)) {
         Ok(file) => Ok(Spool { file, path }),
         Err(error) => Err(ReviveError::Io(path, error)),
@@ -287,8 +286,8 @@ mod tests {
         }
     }
 
-    /// `FOREBAY_HANDLES` handles (a million) copied and made a metadata store of. Chunks wait in a file, as those of a
-    /// copy do, so that what memory shows is the way's.
+    /// Measures backup and restore of `FOREBAY_HANDLES` handles (default: a million). The chunks are stored in a file,
+    /// like a real backup, so they do not count towards the measured memory.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "a measurement"]
     async fn many_handles() {

@@ -1,31 +1,31 @@
-//! Why the metadata store does not do or tell something.
+//! Errors of proposals and reads.
 
-/// The largest command: a directory of 10,000 entries is registered in one or two.
+/// Maximum size of an encoded command. The handles of a directory with 10,000 entries fit in one or two.
 pub const MAX_COMMAND_BYTES: usize = 2 << 20;
 
-/// Why there is no reply to a proposal.
+/// The reason why a proposal has no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     #[error("the command has {0} bytes; {MAX_COMMAND_BYTES} are the most")]
     TooLarge(usize),
-    /// It was not done: nobody led for as long as the caller had patience.
+    /// The command was not applied: no leader was available before the timeout.
     #[error("not done: the group has no leader that this node reaches")]
     NoLeader,
-    /// It may have been done, or be done yet.
+    /// The outcome is unknown: the command may have been applied, or may be applied later.
     #[error("whether it is done is not known: {0}")]
     Unknown(String),
-    /// It was not done, and trying again helps nothing.
+    /// The command was not applied, and a retry would fail too.
     #[error("refused: {0}")]
     Refused(String),
-    /// It was done, but this node does not understand the reply.
+    /// The command was applied, but this node cannot decode the reply.
     #[error("the reply is unreadable: {0}")]
     Reply(#[from] Damaged),
 }
 
-/// Why nothing could be read.
+/// An error from a linearizable read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Nobody led, or this node did not catch up, for as long as the caller had patience.
+    /// No leader was available, or this node did not catch up, before the timeout.
     #[error("the group has no leader that this node reaches, or this node is behind")]
     NotNow,
     /// This node has stopped.
@@ -33,7 +33,7 @@ pub enum ReadError {
     Stopped(String),
 }
 
-/// Bytes that are not what they should be.
+/// Corrupt or undecodable data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Damaged(pub String);

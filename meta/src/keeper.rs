@@ -1,67 +1,67 @@
-//! Who should vote: pure judgement of the leader's view of its cluster.
+//! Voter selection: a pure function of the leader's view of the cluster.
 //!
-//! Owns: the rule by which members come, vote, and go. Never does: changing anything; the leader carries out one
-//! [`Step`] at a time and asks again. Invariants: a voter that is alive and eligible is never replaced for a better
-//! one; voters are an odd number; nobody votes whose log is far behind.
+//! This module decides when members are added, promoted, demoted and removed. The leader executes one [`Step`] at a
+//! time and then calls [`next_step`] again. Invariants: a live, eligible voter is never replaced by a better one; the
+//! number of voters is odd; a learner whose log is far behind is not promoted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::state::{NodeId, NodeRecord, NodeState, Nodes};
 
-/// How far behind a new voter's log may be: some milliseconds of a busy leader's work.
+/// Maximum log lag of a new voter, in entries: a few milliseconds of work for a busy leader.
 const LAG_MAX: u64 = 1_000;
 
-/// What the leader knows of its group.
+/// The leader's view of the Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupView {
-    /// Members that vote; of both sets while they change.
+    /// The voters; during joint consensus, those of both configurations.
     pub voters: BTreeSet<NodeId>,
-    /// Whether there are two sets. A leader that dies between the two steps of a change leaves that to the next one,
-    /// and as long as nobody ends it each set needs its majority.
+    /// Whether the group is in joint consensus. If a leader fails between the two steps of a membership change, its
+    /// successor must complete the change. Until then, each configuration needs its own quorum.
     pub is_changing: bool,
-    /// Members that do not.
+    /// Members that do not vote.
     pub learners: BTreeSet<NodeId>,
-    /// How many entries each member's log is behind; absent while the leader has not heard of it.
+    /// Log lag of each member, in entries. A member is absent until it has responded to the leader.
     pub lag: BTreeMap<NodeId, u64>,
-    /// For how long each member has not answered, in milliseconds; absent while it answers.
+    /// How long each unresponsive member has not responded, in milliseconds.
     pub silent_ms: BTreeMap<NodeId, u64>,
 }
 
-/// Who should vote, as the cluster is configured.
+/// The configuration of voter selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VoterPolicy {
-    /// The most voters: 1, 3, 5 or 7.
+    /// Maximum number of voters: 1, 3, 5 or 7.
     pub voters: usize,
-    /// For how long a voter may be silent before another takes its place, in milliseconds.
+    /// How long a voter may be unresponsive before it is replaced, in milliseconds.
     pub patience_ms: u64,
 }
 
 impl Default for VoterPolicy {
     fn default() -> Self {
-        // Longer than an election and a restart of the process, shorter than an operator notices.
+        // Longer than an election or a process restart, but too short for an operator to notice.
         VoterPolicy { voters: 3, patience_ms: 5_000 }
     }
 }
 
-/// What the leader should do next.
+/// The next membership change for the leader to make.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// A node that the metadata store knows becomes a member; with it may all others that [`newcomers`] names.
+    /// Add a registered node as a learner. The other [`newcomers`] may be added in the same change.
     AddLearner(NodeId),
-    /// From now on these vote; members that voted and are not among them stay as learners. A leader that is not hands
-    /// the lead over first, if one of them votes already.
+    /// Make these members the voters; former voters become learners. A leader that is not in the set first transfers
+    /// leadership, if a member of the set is already a voter.
     SetVoters(BTreeSet<NodeId>),
-    /// A node that the metadata store does not know any more is a member no longer. It does not vote.
+    /// Remove a learner that is no longer registered in the metadata store.
     RemoveLearner(NodeId),
 }
 
-/// Nodes that the metadata store knows and that are no members yet. One change takes them all: its entry in the log names
-/// every member, and goes to every member.
+/// Registered nodes that are not yet members of the Raft group. One membership change adds them all, because each such
+/// log entry lists every member and is sent to every member.
 pub fn newcomers<'a>(nodes: &'a Nodes, group: &'a GroupView) -> impl Iterator<Item = (NodeId, &'a NodeRecord)> {
     nodes.iter().filter(|(id, _)| !group.voters.contains(id) && !group.learners.contains(id))
 }
 
-/// The next step, if anything is to be done. `leader` is the one who asks.
+/// Returns the next membership change, if one is needed. `leader` is the calling node.
 pub fn next_step(nodes: &Nodes, group: &GroupView, leader: NodeId, policy: VoterPolicy) -> Option<Step> {
     if let Some((id, _)) = newcomers(nodes, group).next() {
         return Some(Step::AddLearner(id));
@@ -73,7 +73,7 @@ pub fn next_step(nodes: &Nodes, group: &GroupView, leader: NodeId, policy: Voter
     group.learners.iter().find(|id| nodes.node(**id).is_none()).copied().map(Step::RemoveLearner)
 }
 
-/// The best set of voters that can be had now.
+/// Returns the best set of voters currently available.
 fn chosen(nodes: &Nodes, group: &GroupView, leader: NodeId, policy: VoterPolicy) -> BTreeSet<NodeId> {
     let fit = |id: &NodeId| nodes.node(*id).is_some_and(|node| is_well(*id, node, group, leader, policy));
     let mut voters: BTreeSet<NodeId> = group.voters.iter().copied().filter(fit).collect();
@@ -86,14 +86,14 @@ fn chosen(nodes: &Nodes, group: &GroupView, leader: NodeId, policy: VoterPolicy)
         voters.insert(best);
         candidates.retain(|id| *id != best);
     }
-    // Nobody is dropped before somebody else stands ready: a voter that is silent still counts once it is back.
+    // Demote a voter only if there is a replacement: an unresponsive voter counts again when it returns.
     let mut missing: Vec<NodeId> =
         group.voters.iter().copied().filter(|id| !voters.contains(id) && nodes.node(*id).is_some()).collect();
     while voters.len().is_multiple_of(2) || voters.len() < group.voters.len().min(policy.voters) {
         let Some(kept) = missing.pop() else { break };
         voters.insert(kept);
     }
-    // One too many for an odd number, or more than are wanted. The lead changes hands only for somebody better.
+    // Trim to an odd number within the limit. The leader is demoted only in favour of an eligible voter.
     let stays = may_vote(nodes, leader) || !voters.iter().any(|id| may_vote(nodes, *id));
     while voters.len().is_multiple_of(2) || voters.len() > policy.voters.max(1) {
         let others = voters.iter().copied().filter(|id| *id != leader || !stays);
@@ -104,8 +104,8 @@ fn chosen(nodes: &Nodes, group: &GroupView, leader: NodeId, policy: VoterPolicy)
     voters
 }
 
-/// Spot instances vote only while there are not enough others, and one that leads is no exception: the first of a fleet
-/// to start may be one.
+/// Replaces voters on Spot instances with eligible candidates. This includes the leader, since the first node of a
+/// cluster may be a Spot instance.
 fn give_way_to_eligible(nodes: &Nodes, voters: &mut BTreeSet<NodeId>, candidates: &[NodeId]) {
     let mut better: Vec<NodeId> = candidates.iter().copied().filter(|id| may_vote(nodes, *id)).collect();
     let stopgaps: Vec<NodeId> = voters.iter().copied().filter(|id| !may_vote(nodes, *id)).collect();
@@ -118,23 +118,23 @@ fn give_way_to_eligible(nodes: &Nodes, voters: &mut BTreeSet<NodeId>, candidates
     }
 }
 
-/// Whether a node is there, and no Spot instance.
+/// Whether the node is registered and eligible to vote (not a Spot instance).
 fn may_vote(nodes: &Nodes, id: NodeId) -> bool {
     nodes.node(id).is_some_and(|node| node.description.may_vote)
 }
 
-/// Alive, and meant to stay. A leader that drains is not: another takes its vote, and the lead with it.
+/// Whether the node is responsive and not draining. A draining leader thus loses its vote and its leadership.
 fn is_well(id: NodeId, node: &NodeRecord, group: &GroupView, leader: NodeId, policy: VoterPolicy) -> bool {
     let silent = group.silent_ms.get(&id).is_some_and(|silent| *silent > policy.patience_ms);
     node.state != NodeState::Draining && (id == leader || !silent)
 }
 
-/// The candidate whose loss together with the others' is least likely.
+/// Returns the candidate that is least likely to fail together with the voters.
 fn best_of(nodes: &Nodes, voters: &BTreeSet<NodeId>, candidates: &[NodeId]) -> Option<NodeId> {
     candidates.iter().copied().min_by_key(|id| worth(nodes, voters, *id))
 }
 
-/// Less is better: eligible before Spot, a zone with few voters before others, then by id.
+/// Sort key, lowest is best: eligible before Spot, then fewest other voters in the zone, then node ID.
 fn worth(nodes: &Nodes, voters: &BTreeSet<NodeId>, id: NodeId) -> (bool, usize, NodeId) {
     let Some(node) = nodes.node(id) else { return (true, usize::MAX, id) };
     let zone = &node.description.zone;
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
     use crate::state::{Changes, Command, NodeDescription, State};
 
-    /// Nodes 1… in zones, some of which may vote.
+    /// Builds a state with nodes numbered from 1, given as (zone, may vote).
     fn cluster(nodes: &[(&str, bool)]) -> State {
         let mut state = State::default();
         for (place, (zone, may_vote)) in nodes.iter().enumerate() {
@@ -175,7 +175,7 @@ mod tests {
         GroupView { voters: ids(voters), learners: ids(learners), lag, ..GroupView::default() }
     }
 
-    /// What the leader would come to, step by step.
+    /// Executes membership steps until none is left.
     fn settle(state: &State, group: &mut GroupView, leader: u64) {
         for _ in 0..50 {
             match next_step(&state.nodes, group, NodeId(leader), VoterPolicy::default()) {

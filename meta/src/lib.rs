@@ -1,7 +1,7 @@
-//! The metadata store: facts that outlive a process.
+//! The metadata store: durable state on which all nodes agree.
 //!
-//! Owns: the pure state core ([`state`]) and the group that replicates it ([`raft`]), and a node's way to it
-//! ([`MetadataStore`]). Never does: NFS, sockets. Invariant: a fact is on disk before anybody is told of it.
+//! [`state`] is the pure state machine, [`raft`] replicates it, and [`MetadataStore`] is a node's interface to both.
+//! Invariant: a change is on disk before it is acknowledged.
 
 #[cfg(feature = "replicated")]
 pub mod copy;
@@ -20,6 +20,6 @@ pub mod state;
 #[cfg(feature = "replicated")]
 pub use member::OpenError;
 pub use metadata_store::{MetadataError, MetadataStore};
-/// The names of release 0.1.0.
+/// Aliases for the names used in release 0.1.0.
 pub use metadata_store::{MetadataError as PlaneError, MetadataStore as Plane};
 pub use state::{Command, Reply, State};

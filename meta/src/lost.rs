@@ -1,23 +1,22 @@
-//! Which nodes are forgotten: pure judgement of the leader's view of its cluster.
+//! Selects failed nodes for removal: a pure function of the leader's view of the cluster.
 //!
-//! Never does: forget; the leader does, one node at a time. A node that comes back after it was forgotten is let in as a
-//! new one, with its cache. Why at all: the table of nodes has an end, and the leader looks for each member, there or
-//! not.
+//! Removal is needed because the node table is bounded and the leader keeps contacting every member, live or not. The
+//! leader removes one node at a time. A removed node that returns joins as a new node and keeps its cache.
 
 use crate::{
     keeper::GroupView,
     state::{NODES_MAX, NodeId, NodeState, State},
 };
 
-/// A node that has been lost for this long will not come back.
+/// A node whose lease expired this long ago is not expected to return.
 const FORGET_AFTER_MS: u64 = 4 * 3_600_000;
-/// With more nodes, there or not, those that have been lost for longest go sooner: a fleet that is replaced within
-/// hours, as upgrades and Spot instances have it, would fill the table, and then nobody is let in.
+/// Above this number of registered nodes, failed nodes are removed early, oldest first. Otherwise upgrades and Spot
+/// interruptions, which replace a fleet within hours, would fill the table and block joins.
 const KNOWN_MAX: usize = NODES_MAX / 8 * 5;
-/// But not before their clients have gone on elsewhere, or were given up.
+/// Minimum time since lease expiry for an early removal. It lets the node's clients fail over or expire.
 const SOONEST_MS: u64 = 600_000;
 
-/// The next node to forget.
+/// Returns the next node to remove.
 pub fn next(state: &State, group: &GroupView) -> Option<NodeId> {
     let lost = || state.nodes.iter().filter(|(_, node)| node.state == NodeState::Lost);
     let is_lost_for = |ms: u64| move |until: u64| until.saturating_add(ms) <= state.now_ms;
@@ -33,7 +32,7 @@ pub fn next(state: &State, group: &GroupView) -> Option<NodeId> {
             return Some(id);
         }
     }
-    // A machine that was let in and went before it began has no lease that could end.
+    // A node that joined but never started has no lease to expire, so use the time for which it was unresponsive.
     let never_began = state.nodes.iter().filter(|(_, node)| node.epoch == 0);
     let is_silent = |id: &NodeId| group.silent_ms.get(id).is_some_and(|silent| *silent >= FORGET_AFTER_MS);
     never_began.map(|(id, _)| id).find(is_silent)
@@ -48,7 +47,7 @@ mod tests {
         state.apply(command, &mut Changes::default())
     }
 
-    /// A machine is let in; its process begins, if it does.
+    /// Joins a new node and, if `begins`, starts its process.
     fn join(state: &mut State, begins: bool) -> NodeId {
         let node = NodeId(state.nodes.iter().last().map_or(1, |(id, _)| id.0 + 1));
         let [nfs, peer, control, zone] = [(); 4].map(|()| String::new());
@@ -78,7 +77,7 @@ mod tests {
     #[test]
     fn a_fleet_that_is_replaced_again_and_again_does_not_fill_the_table() {
         let (mut state, group) = (State::default(), GroupView::default());
-        // Twenty minutes after each other: 300 machines that are gone soon.
+        // Every twenty minutes, 300 short-lived nodes join.
         for _ in 0..20 {
             for _ in 0..300 {
                 join(&mut state, true);

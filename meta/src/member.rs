@@ -1,7 +1,6 @@
-//! A node's member of the group that keeps the metadata store: on its own, or with others.
+//! Starts and stops a node's Raft member, standalone or in a cluster, and manages its directory.
 //!
-//! Owns: its directory, its start and its end. Never does: judging what it is asked. Invariant: when
-//! [`MetadataStore::propose`] returns, the fact is on the disks of a majority of the voters.
+//! Invariant: when [`MetadataStore::propose`] succeeds, the command is on disk on a quorum of voters.
 
 use std::{
     collections::BTreeMap,
@@ -20,54 +19,50 @@ use crate::{
         self, ChangeError, Group, Options, Peer, Rpc, RpcReply, SnapshotAfter, StartError, Timing, Vote, Wire,
         WireError,
     },
-    state::{Command, Identity, NodeId, State},
+    state::{Command, Identity, LATEST_VERSION, NodeId, State},
 };
 
 /// The directory of the metadata store in a node's data directory.
 pub(crate) const DIRECTORY: &str = "plane";
-/// What development versions before the metadata store was replicated kept.
+/// The journal file of development versions that predate Raft.
 const JOURNAL: &str = "meta.journal";
-/// A node on its own is its cluster's first.
+/// The node ID of a standalone node.
 const ALONE: NodeId = NodeId(1);
-/// For how long a command is tried: shorter than a client waits before it asks again.
+/// Timeout for a proposal. It is shorter than a client's retransmission timeout.
 const PATIENCE: Duration = Duration::from_secs(8);
 
-/// For how long another process may still have the directory.
+/// How long to wait for another process to release the directory.
 const OVERLAP: Duration = Duration::from_secs(3);
 
-/// For how long a disk that does not answer may keep a process from ending.
+/// How long an unresponsive disk may delay shutdown.
 const CLOSING: Duration = Duration::from_secs(5);
 
-/// Why the metadata store does not open.
+/// An error from opening the metadata store.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The group's log or state.
+    /// The Raft log or state could not be opened.
     #[error("{0}")]
     Start(#[from] StartError),
-    /// The system refused.
+    /// A file system operation failed.
     #[error("{path}: {error}")]
-    Io {
-        path: PathBuf,
-        /// What the system said.
-        error: std::io::Error,
-    },
-    /// A former development version's.
+    Io { path: PathBuf, error: std::io::Error },
+    /// The directory holds the unsupported journal of a development version.
     #[error(
         "{0} was kept by a development version whose form is not read any more. Move it away to begin anew \
          (clients then lose their handles and must mount again)"
     )]
     Former(PathBuf),
-    /// A group of one could not begin.
+    /// The single-member group could not be bootstrapped.
     #[error("the plane does not begin: {0}")]
     Begin(String),
 }
 
 impl MetadataStore {
-    /// Opens or begins the metadata store of a node on its own, in its data directory. `identity` makes one at the very
+    /// Opens or creates a standalone node's metadata store in its data directory. `identity` is called only on the
     /// first start.
     ///
     /// # Errors
-    /// When the directory cannot be written, is another process's, or is damaged.
+    /// Fails if the directory is not writable, is in use by another process, or is corrupt.
     pub async fn open(directory: &Path, identity: impl FnOnce() -> Identity) -> Result<MetadataStore, OpenError> {
         let journal = directory.join(JOURNAL);
         if journal.exists() {
@@ -91,11 +86,16 @@ impl MetadataStore {
             }
         }
         let plane = MetadataStore(Backend::Replicated(group.clone()));
-        // The first command comes after all that are in the log: afterwards the state is whole.
+        // A linearizable read waits until the whole log is applied, so the state is complete.
         let began = match group.read_linearizable(|replica| replica.read(|state| state.identity.is_some())).await {
             Ok(true) => Ok(()),
             Ok(false) => {
-                plane.propose(Command::Initialise(identity())).await.map(drop).map_err(|error| error.to_string())
+                // A new store has no earlier release to roll back to.
+                let first = async {
+                    plane.propose(Command::Finalize { version: LATEST_VERSION, checked: Vec::new() }).await?;
+                    plane.propose(Command::Initialise(identity())).await
+                };
+                first.await.map(drop).map_err(|error| error.to_string())
             }
             Err(error) => Err(error.to_string()),
         };
@@ -108,8 +108,8 @@ impl MetadataStore {
         }
     }
 
-    /// Takes part in a group of several, as node `id`, with whatever is in the data directory. A node that was never a
-    /// member waits to be made one.
+    /// Starts node `id` as a cluster member from the contents of its data directory. A new node waits until the leader
+    /// adds it to the Raft group.
     ///
     /// # Errors
     /// As [`MetadataStore::open`].
@@ -126,15 +126,15 @@ impl MetadataStore {
         Ok(MetadataStore(Backend::Replicated(begin(&options, wire).await?)))
     }
 
-    /// Whether a node has kept a metadata store of its own in this data directory.
+    /// Whether the data directory contains a metadata store.
     pub fn is_there(directory: &Path) -> bool {
         directory.join(DIRECTORY).exists()
     }
 
-    /// Removes what is there of one that nobody has open.
+    /// Deletes the metadata store, if there is one. It must not be open.
     ///
     /// # Errors
-    /// The disk refuses.
+    /// Fails on a disk error.
     pub fn remove(directory: &Path) -> std::io::Result<()> {
         match std::fs::remove_dir_all(directory.join(DIRECTORY)) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
@@ -142,10 +142,11 @@ impl MetadataStore {
         }
     }
 
-    /// Begins a cluster: once in its life, on one node. Does nothing if it has begun.
+    /// Bootstraps a cluster, which happens once and on one node, and proposes the commands in `first`. If the Raft
+    /// group is already initialised, only the commands are proposed.
     ///
     /// # Errors
-    /// The first commands are not carried out.
+    /// Fails if the group cannot be initialised or a proposal fails.
     pub async fn found(&self, id: NodeId, address: String, first: Vec<Command>) -> Result<(), OpenError> {
         match self.group().initialise(BTreeMap::from([(id.0, address)])).await {
             Ok(()) | Err(ChangeError::Initialised) => {}
@@ -157,16 +158,16 @@ impl MetadataStore {
         Ok(())
     }
 
-    /// Waits until this node's member has stopped, and tells why: a damaged or full disk, a command that it does not
-    /// know.
+    /// Waits until this node's Raft member stops and returns the reason, such as a corrupt or full disk or an unknown
+    /// command.
     pub async fn stopped(&self) -> String {
         self.group().stopped().await
     }
 
-    /// This node's member of the group.
+    /// Returns this node's Raft member.
     ///
     /// # Panics
-    /// When the store is in memory, which no node's is.
+    /// Panics if the store is in memory, which it never is on a real node.
     pub fn group(&self) -> &Group<State> {
         match &self.0 {
             Backend::Replicated(group) => group,
@@ -174,7 +175,7 @@ impl MetadataStore {
         }
     }
 
-    /// Takes part no more, and returns when everything is on disk. A process must not end before.
+    /// Shuts down the Raft member and waits up to `CLOSING` for its log to close. Call this before the process exits.
     pub async fn close(&self) {
         let Backend::Replicated(group) = &self.0 else { return };
         if tokio::time::timeout(CLOSING, group.shutdown()).await.is_err() {
@@ -183,7 +184,7 @@ impl MetadataStore {
     }
 }
 
-/// Starts the group. A process that is just ending may have the directory a moment longer.
+/// Starts the Raft member, retrying while an exiting process still holds the directory lock.
 async fn begin(options: &Options, wire: Arc<dyn Wire>) -> Result<Group<State>, OpenError> {
     let deadline = tokio::time::Instant::now() + OVERLAP;
     loop {
@@ -196,13 +197,13 @@ async fn begin(options: &Options, wire: Arc<dyn Wire>) -> Result<Group<State>, O
     }
 }
 
-/// The key in it makes handles: nobody else may read it.
+/// Creates a directory that only its owner can read, because the store contains the filehandle key.
 pub(crate) fn private_directory(directory: &Path) -> std::io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)
 }
 
-/// Timing of a node on its own, which need not wait for others to agree.
+/// Short timeouts for a standalone node, which has no peers to wait for.
 fn alone() -> Timing {
     Timing {
         heartbeat: Duration::from_millis(60),
@@ -212,7 +213,7 @@ fn alone() -> Timing {
     }
 }
 
-/// The wire of a node on its own.
+/// The transport of a standalone node. Every call fails.
 struct Nobody;
 
 #[async_trait]

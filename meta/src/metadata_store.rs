@@ -1,6 +1,6 @@
-//! The metadata store as a node sees it: propose, read, look up a row.
+//! A node's interface to the metadata store: proposals, reads and row lookups.
 //!
-//! Owns: the way to where it is kept: a group of nodes, or this process's memory. Never does: judging what it is asked.
+//! The backend is either a Raft group or the memory of this process.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -8,26 +8,26 @@ use parking_lot::Mutex;
 
 use crate::{
     errors::{ProposeError, ReadError},
-    state::{Changes, Command, Identity, Reply, State, Table},
+    state::{Changes, Command, Identity, LATEST_VERSION, Reply, State, Table},
 };
 
-/// Why a command was not carried out, or not known to be.
+/// The reason why a command was not applied, or why its outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum MetadataError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// This node does not know yet what became of it.
+    /// This node could not read the outcome.
     #[error(transparent)]
     Read(#[from] ReadError),
 }
 
-/// The metadata store. Clones are the same one.
+/// A handle to the metadata store. Clones share the same store.
 #[derive(Clone)]
 pub struct MetadataStore(pub(crate) Backend);
 
 #[derive(Clone)]
 pub(crate) enum Backend {
-    /// On the disks of a majority of the voters before [`MetadataStore::propose`] returns.
+    /// Commands are on disk on a quorum of voters before [`MetadataStore::propose`] returns.
     #[cfg(feature = "replicated")]
     Replicated(crate::raft::Group<State>),
     InMemory(Arc<Mutex<InMemory>>),
@@ -36,7 +36,7 @@ pub(crate) enum Backend {
 #[derive(Default)]
 pub(crate) struct InMemory {
     state: State,
-    /// Those that the state does not have.
+    /// Rows of non-resident tables, which `state` does not hold.
     rows: BTreeMap<(Table, Vec<u8>), Vec<u8>>,
 }
 
@@ -61,17 +61,18 @@ impl std::fmt::Debug for MetadataStore {
 }
 
 impl MetadataStore {
-    /// One that ends with the process, for tests of what stands on it.
+    /// Creates a non-persistent store for tests.
     pub fn in_memory(identity: Identity) -> Self {
         let mut kept = InMemory::default();
         kept.apply(&Command::Initialise(identity));
+        kept.apply(&Command::Finalize { version: LATEST_VERSION, checked: Vec::new() });
         Self(Backend::InMemory(Arc::new(Mutex::new(kept))))
     }
 
-    /// Looks at a state that has everything that was acknowledged anywhere before this call.
+    /// Calls `look` on a state that includes every command acknowledged on any node before this call.
     ///
     /// # Errors
-    /// Nobody leads, or this node is behind.
+    /// Fails if there is no leader or this node does not catch up in time.
     pub async fn read_linearizable<R>(&self, look: impl FnOnce(&State) -> R) -> Result<R, ReadError> {
         match &self.0 {
             #[cfg(feature = "replicated")]
@@ -80,19 +81,23 @@ impl MetadataStore {
         }
     }
 
-    /// Waits until this node's replica has everything that was acknowledged anywhere before this call.
+    /// Waits until the local replica has applied every command acknowledged on any node before this call.
     ///
     /// # Errors
-    /// Nobody leads, or this node is behind.
+    /// Fails if there is no leader or this node does not catch up in time.
     pub async fn catch_up(&self) -> Result<(), ReadError> {
         self.read_linearizable(|_| ()).await
     }
 
-    /// Has a command carried out, and says what it came to.
+    /// Proposes a command and returns its reply once it is applied.
     ///
     /// # Errors
-    /// When it was not, or it is unknown whether it was.
+    /// Fails if the command was not applied or its outcome is unknown.
     pub async fn propose(&self, command: Command) -> Result<Reply, MetadataError> {
+        // A node of an earlier release stops at a command that it cannot decode.
+        if let Some(feature) = command.feature().filter(|feature| !self.read(|state| state.supports(*feature))) {
+            return Err(ProposeError::Refused(format!("{feature:?} is off until the upgrade is finalised")).into());
+        }
         match &self.0 {
             #[cfg(feature = "replicated")]
             Backend::Replicated(group) => Ok(group.propose(&command).await?),
@@ -100,7 +105,7 @@ impl MetadataStore {
         }
     }
 
-    /// Looks at the state as this node knows it.
+    /// Calls `look` on the local replica's state, which may be stale.
     pub fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
         match &self.0 {
             #[cfg(feature = "replicated")]
@@ -109,10 +114,26 @@ impl MetadataStore {
         }
     }
 
-    /// A row of a table that is not in the state, as this node knows it: a handle.
+    /// Returns up to `limit` rows of a non-resident table, starting at key `start`.
     ///
     /// # Errors
-    /// When the disk does not tell whether there is one.
+    /// Fails on a disk error.
+    pub fn rows_from(&self, table: Table, start: &[u8], limit: usize) -> std::io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+        match &self.0 {
+            #[cfg(feature = "replicated")]
+            Backend::Replicated(group) => group.replica().rows_from(table as u8, start, limit),
+            Backend::InMemory(memory) => {
+                let memory = memory.lock();
+                let rows = memory.rows.range((table, start.to_vec())..).take_while(|((of, _), _)| *of == table);
+                Ok(rows.take(limit).map(|((_, key), value)| (key.clone(), value.clone())).collect())
+            }
+        }
+    }
+
+    /// Looks up a row of a non-resident table (a handle) in the local replica.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
     pub fn row(&self, table: Table, key: &[u8]) -> std::io::Result<Option<Vec<u8>>> {
         match &self.0 {
             #[cfg(feature = "replicated")]

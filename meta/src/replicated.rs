@@ -1,6 +1,4 @@
-//! The state core as the group's: the same commands, rows and replies, in the group's words.
-//!
-//! Never does: judging; that is the core's.
+//! Implements the Raft [`Core`] trait for [`State`], by converting its row changes and errors.
 
 use crate::{
     raft::{self, Core},
@@ -40,7 +38,7 @@ impl Core for State {
     }
 
     fn is_resident(table: u8) -> bool {
-        // A table that is unknown is loaded, so that it is found to be.
+        // An unknown table counts as resident, so that loading it reports an error.
         Table::from_number(table).is_none_or(Table::is_resident)
     }
 

@@ -1,51 +1,50 @@
-//! What the group replicates, as far as the group knows it: a pure core behind a trait.
+//! The interface between the replicated state machine and its storage.
 //!
-//! Owns: the contract between the replicated facts and their storage. Never does: I/O, time. Invariants asked of an
-//! implementation: the same commands in the same order give the same replies and the same changes on every node; a core
-//! that was loaded from the rows that its changes left behind judges like the one that made them.
+//! An implementation must not do I/O or read a clock. The same commands in the same order must produce the same replies
+//! and row changes on every node. A core loaded from stored rows must behave like the core that wrote them.
 
 use std::fmt::Debug;
 
 pub use crate::errors::Damaged;
 
-/// The replicated facts. In memory it keeps the rows that later commands are judged by; every change of a row comes out
+/// A replicated state machine. It holds in memory the rows that later commands depend on, and reports every row change
 /// in [`Changes`].
 pub trait Core: Default + Send + Sync + 'static {
-    /// A change that is asked for.
+    /// A proposed change.
     type Command: Clone + Debug + Send + Sync + 'static;
-    /// What a command came to.
+    /// The result of a command.
     type Reply: Clone + Debug + PartialEq + Send + Sync + 'static;
 
-    /// Changes the facts, the only way they change. Deterministic: no clock, no randomness, nothing from outside.
+    /// Applies a command; nothing else may change the state. Must be deterministic: no clock, randomness or I/O.
     fn apply(&mut self, command: &Self::Command, changes: &mut Changes) -> Self::Reply;
 
-    /// Takes a row that was kept: at start, or from a snapshot. Rows come in the order of (table, key), each once.
+    /// Loads a stored row, at startup or from a snapshot. Each row is loaded once, in (table, key) order.
     fn load(&mut self, table: u8, key: &[u8], value: &[u8]) -> Result<(), Damaged>;
 
-    /// Whether rows of the table are loaded. Those of a table that is not live on disk only, however many they are.
+    /// Whether the table's rows are loaded into memory. A non-resident table is on disk only and may be of any size.
     fn is_resident(table: u8) -> bool;
 
-    /// The command as bytes, the first of them the version of the form.
+    /// Encodes a command. The first byte is the format version.
     fn encode_command(command: &Self::Command) -> Vec<u8>;
 
-    /// A command from bytes. An unknown version is an error, which stops the node: a guess would make its facts other
-    /// ones.
+    /// Decodes a command. An unknown version is an error that stops the node, since guessing could make replicas
+    /// diverge.
     fn decode_command(bytes: &[u8]) -> Result<Self::Command, Damaged>;
 
-    /// The reply as bytes, the first of them the version of the form. Replies are sent, never kept.
+    /// Encodes a reply. The first byte is the format version. Replies are sent but never stored.
     fn encode_reply(reply: &Self::Reply) -> Vec<u8>;
 
-    /// A reply from bytes.
+    /// Decodes a reply.
     fn decode_reply(bytes: &[u8]) -> Result<Self::Reply, Damaged>;
 }
 
-/// A row that changes.
+/// A change to one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub table: u8,
-    /// Its key within the table.
+    /// The row's key within the table.
     pub key: Vec<u8>,
-    /// The new value; `None`: the row is deleted.
+    /// The new value, or `None` if the row is deleted.
     pub value: Option<Vec<u8>>,
 }
 
@@ -56,22 +55,22 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// The row is `value` from now on.
+    /// Inserts or replaces a row.
     pub fn put(&mut self, table: u8, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
         self.rows.push(Change { table, key: key.into(), value: Some(value.into()) });
     }
 
-    /// There is no such row from now on.
+    /// Deletes a row.
     pub fn delete(&mut self, table: u8, key: impl Into<Vec<u8>>) {
         self.rows.push(Change { table, key: key.into(), value: None });
     }
 
-    /// Everything so far.
+    /// Returns the changes recorded so far.
     pub fn rows(&self) -> &[Change] {
         &self.rows
     }
 
-    /// Takes everything so far out.
+    /// Removes and returns the changes recorded so far.
     pub fn drain(&mut self) -> impl Iterator<Item = Change> + '_ {
         self.rows.drain(..)
     }

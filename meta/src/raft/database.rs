@@ -1,7 +1,7 @@
-//! How RocksDB is opened for the log and for the state, and how its errors become ours.
+//! RocksDB options for the log and state databases, and conversion of RocksDB errors.
 //!
-//! Invariants: no compression, so that a library built with any set of codecs opens it; an incomplete last record of
-//! the write-ahead log is what a power cut leaves and is dropped, any other damage refuses to open.
+//! Compression is off, so a library built with any set of codecs can open the databases. An incomplete last record in
+//! the write-ahead log, as left by a power failure, is dropped. Any other corruption makes opening fail.
 
 use std::{
     fs::File,
@@ -13,51 +13,50 @@ use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, LogLevel, Options,
 };
 
-/// Two of them a database: one is written to the disk while the other fills.
+/// Each database has two memtables: one is flushed while the other fills.
 const MEMTABLE_BYTES: usize = 16 << 20;
-/// Write-ahead logs are let go of by flushing before they are larger: opening replays them, and must take a second at
-/// most.
+/// Write-ahead log size that forces a flush. Opening replays the log and must take at most a second.
 const MAX_WAL_BYTES: u64 = 64 << 20;
-/// Blocks, filters and indices of the state: ten million handles' filters are 13 MB, the rest is for rows.
+/// Cache for the state's blocks, filters and indices. Filters for ten million handles take 13 MB; the rest holds rows.
 const STATE_CACHE_BYTES: usize = 48 << 20;
-/// The log is read from memory; from the disk only by who is far behind.
+/// The log cache is small because only followers that are far behind cause disk reads.
 const LOG_CACHE_BYTES: usize = 2 << 20;
-/// A tenth of a limit of 1,024 descriptors for each database.
+/// Each database may use a tenth of a limit of 1,024 file descriptors.
 const MAX_OPEN_FILES: i32 = 100;
-/// Filter bits a key: one look-up in a hundred of an absent key goes to the disk.
+/// Bloom filter bits per key: about 1% of lookups of absent keys read the disk.
 const BLOOM_BITS: f64 = 10.0;
 
-/// Why a database, or a directory of ours, cannot be opened.
+/// An error from opening a database or its directory.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The system or RocksDB refused, or what is there is damaged.
+    /// The operating system or RocksDB returned an error, or the data is corrupt.
     #[error("{path}: {error}")]
     Io {
-        /// Which file or directory.
+        /// The affected file or directory.
         path: PathBuf,
         error: io::Error,
     },
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error("{0} is in use by another process")]
     InUse(PathBuf),
-    /// The log is another node's.
+    /// The log belongs to another node.
     #[error("{path} is the log of node {found}, not of node {expected}; a node that lost its log needs a new id")]
     OtherNode {
         path: PathBuf,
-        /// The node whose log it is.
+        /// The node ID recorded in the log.
         found: u64,
         expected: u64,
     },
 }
 
 impl OpenError {
-    /// For errors about `path`.
+    /// Returns a function that attaches `path` to an I/O error.
     pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> Self + '_ {
         |error| Self::Io { path: path.to_owned(), error }
     }
 }
 
-/// RocksDB's error as the system's kind of error, for openraft.
+/// Converts a RocksDB error to the `io::Error` that openraft expects.
 pub(super) fn broken(error: rocksdb::Error) -> io::Error {
     let kind = match error.kind() {
         rocksdb::ErrorKind::Corruption => io::ErrorKind::InvalidData,
@@ -66,12 +65,12 @@ pub(super) fn broken(error: rocksdb::Error) -> io::Error {
     io::Error::new(kind, error.into_string())
 }
 
-/// What is on the disk is not what was written there.
+/// Returns an error for corrupt data on disk.
 pub(super) fn damaged(what: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what.to_string())
 }
 
-/// Opens, or makes, a database.
+/// Opens or creates a database.
 pub(super) fn open(options: &Options, path: &Path) -> Result<DB, OpenError> {
     DB::open(options, path).map_err(|error| match error.kind() {
         rocksdb::ErrorKind::IOError if error.to_string().contains("lock") => OpenError::InUse(path.to_owned()),
@@ -79,12 +78,12 @@ pub(super) fn open(options: &Options, path: &Path) -> Result<DB, OpenError> {
     })
 }
 
-/// For the log: every record is written in order, read seldom, and deleted soon.
+/// Options for the log, whose records are written sequentially, rarely read and soon deleted.
 pub(super) fn log_options() -> Options {
     options(LOG_CACHE_BYTES)
 }
 
-/// For the state: many small rows, read one by one.
+/// Options for the state, which has many small rows and point lookups.
 pub(super) fn state_options() -> Options {
     options(STATE_CACHE_BYTES)
 }
@@ -98,11 +97,10 @@ fn options(cache_bytes: usize) -> Options {
     options.set_max_write_buffer_number(2);
     options.set_max_total_wal_size(MAX_WAL_BYTES);
     options.set_max_open_files(MAX_OPEN_FILES);
-    // One thread to flush and compact is enough for a few megabytes a second, and leaves processors to the clients.
+    // One thread each for flushes and compactions handles a few megabytes per second and leaves CPU for clients.
     options.set_max_background_jobs(2);
-    // RocksDB's own log: kept short, the node has its own. And quiet: built with assertions, as distributions do,
-    // RocksDB ends the process without a word when it cannot write there because the disk is full, before anybody is
-    // told why.
+    // Keep RocksDB's info log minimal. When built with assertions, as in distributions, RocksDB aborts the process if a
+    // full disk prevents writing to that log, before the node can report the cause.
     options.set_log_level(LogLevel::Fatal);
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(1 << 20);
@@ -112,21 +110,20 @@ fn options(cache_bytes: usize) -> Options {
 
 fn tables(cache_bytes: usize) -> BlockBasedOptions {
     let mut tables = BlockBasedOptions::default();
-    // Nodes of 0.1.0 have RocksDB 7.8, which reads no later one: who goes back to them finds all there.
+    // Release 0.1.0 uses RocksDB 7.8, which cannot read later formats. This keeps a rollback possible.
     tables.set_format_version(5);
     tables.set_block_cache(&Cache::new_lru_cache(cache_bytes));
     tables.set_bloom_filter(BLOOM_BITS, false);
-    // In partitions: the filter of a whole file does not fit a shard of the cache, and would be read again for each
-    // look-up.
+    // Partition the filters: a whole file's filter does not fit in a cache shard and would be reread on every lookup.
     tables.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     tables.set_partition_filters(true);
-    // Filters and indices count as cache: otherwise memory grows with the number of rows.
+    // Charge filters and indices to the cache. Otherwise memory use grows with the number of rows.
     tables.set_cache_index_and_filter_blocks(true);
     tables.set_pin_l0_filter_and_index_blocks_in_cache(true);
     tables
 }
 
-/// Makes names in `directory` durable.
+/// Makes the entries of `directory` durable.
 pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }

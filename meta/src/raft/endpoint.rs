@@ -1,7 +1,7 @@
-//! A node's answers to the others.
+//! Handles Raft RPCs from other nodes.
 //!
-//! Invariants: a snapshot that no leader can have made is refused before openraft sees it, which would panic; nothing
-//! is passed on twice: who is asked as the leader and is not says so.
+//! A snapshot that no valid leader could have produced is rejected here, because it would make openraft panic. A
+//! request is forwarded at most once: a node that receives one and is not the leader reports that to the sender.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use super::{
     types::{Types, Vote},
 };
 
-/// A request of another node ends after this long: that node's patience is about as long.
+/// Timeout for a forwarded request, about as long as the sender's own timeout.
 const FORWARDED_WITHIN: Duration = Duration::from_secs(10);
 
 #[async_trait]
@@ -46,7 +46,7 @@ impl<C: Core> Endpoint for Group<C> {
 }
 
 impl<C: Core> Group<C> {
-    /// Whether a leader of `vote` can have made the snapshot of the log that this node has.
+    /// Checks that a leader with `vote` could have produced the snapshot, given this node's committed log.
     fn plausible(&self, vote: &Vote, snapshot: &SnapshotFiles) -> Result<(), String> {
         let Some(last) = snapshot.meta().last_log_id else { return Err("a snapshot of nothing".into()) };
         if last.leader_id > vote.leader_id {

@@ -1,9 +1,11 @@
-//! A node of the group: propose, read, and change who belongs to it, from any node.
+//! A member of the Raft group: proposals, reads and membership changes.
 //!
-//! Owns: openraft's node, the way to the leader, when snapshots are made. Never does: sockets, judging commands.
-//! Invariants: a proposal whose fate is unknown is not made again; one that certainly was not taken is, until the
-//! caller's patience ends; what is read linearizably is as of after the call began. Reads never rely on a leader's
-//! lease: nodes have different election timeouts, so their leases differ too.
+//! This module wraps the openraft node, forwards requests to the leader and triggers snapshots. Invariants:
+//!
+//! - A proposal with an unknown outcome is never retried. One that was certainly not accepted is retried until the
+//!   timeout.
+//! - A linearizable read reflects every command acknowledged before the call.
+//! - Reads never rely on a leader lease: nodes have different election timeouts, so their leases differ too.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,69 +39,68 @@ use super::{
 };
 pub use crate::errors::{MAX_COMMAND_BYTES, ProposeError, ReadError};
 
-/// Commands of this node that are on their way; who has another one waits.
+/// Limit on the bytes of this node's in-flight proposals. Further proposals wait.
 const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
-/// What a command counts at least: it costs more than its bytes.
+/// Minimum charge for a command against that limit, to account for its overhead.
 const MIN_COMMAND_BYTES: usize = 1 << 10;
-/// Before the leader is asked again that did not take a command, or that nobody knows: a twentieth of an election.
+/// Retry delay when the leader is unknown or did not accept a request. It is a small fraction of an election timeout.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Why a node did not begin.
+/// An error from starting a Raft member.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// openraft refused, or what is on the disk contradicts itself.
+    /// openraft returned an error, or the data on disk is inconsistent.
     #[error("{0}")]
     Raft(String),
 }
 
-/// Why the members are as before.
+/// An error from a membership change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// Only the leader changes them. Who that may be.
+    /// Only the leader can change the membership. Carries the probable leader, if known.
     #[error("this node does not lead; {0:?} may")]
     NotLeader(Option<NodeId>),
-    /// The group exists: it is initialised once, ever.
+    /// The group is already initialised.
     #[error("the group is initialised already")]
     Initialised,
-    /// Another change is under way, or the leader is new. Nothing was done; it can be tried again.
+    /// Another change is in progress, or the leader is newly elected. Nothing changed, and the caller may retry.
     #[error("not now: {0}")]
     NotNow(String),
-    /// Something else.
+    /// Any other failure.
     #[error("{0}")]
     Failed(String),
 }
 
-/// How a node sees the group.
+/// One node's view of the Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     pub id: NodeId,
     pub leads: bool,
     pub leader: Option<NodeId>,
     pub term: u64,
-    /// Voters, of both sets while they change.
+    /// The voters; during joint consensus, those of both configurations.
     pub voters: BTreeSet<NodeId>,
-    /// Voters that stay voters whatever becomes of a membership change under way: a majority of them goes on without
-    /// the others.
+    /// Nodes that remain voters whether or not the membership change in progress is committed.
     pub settled_voters: BTreeSet<NodeId>,
     /// All members and their addresses.
     pub members: BTreeMap<NodeId, String>,
-    /// The last entry of the log.
+    /// Index of the last log entry.
     pub last: Option<u64>,
-    /// The last entry that was applied.
+    /// Index of the last applied entry.
     pub applied: Option<u64>,
-    /// The last entry of the snapshot.
+    /// Index of the last entry that the snapshot covers.
     pub snapshot: Option<u64>,
-    /// The last entry that the log does not have any more.
+    /// Index of the last entry purged from the log.
     pub purged: Option<u64>,
-    /// On the leader: the last entry that each member has.
+    /// On the leader: the index of the last entry replicated to each member.
     pub matched: BTreeMap<NodeId, Option<u64>>,
-    /// Why this node has stopped.
+    /// The reason why this node has stopped, if it has.
     pub stopped: Option<String>,
 }
 
-/// A node of the group. Clones are the same node.
+/// A handle to this node's Raft member. Clones share the same member.
 pub struct Group<C: Core> {
     pub(super) inner: Arc<Inner<C>>,
 }
@@ -122,7 +123,7 @@ pub(super) struct Inner<C: Core> {
 }
 
 impl<C: Core> Group<C> {
-    /// Opens or begins this node's log and state, and takes part from now on.
+    /// Opens or creates the log and state, and starts the Raft member.
     pub async fn start(options: Options, wire: Arc<dyn Wire>) -> Result<Self, StartError> {
         let config = config(&options).map_err(StartError::Raft)?;
         let Options { id, directory, patience, snapshot_after, timing } = options;
@@ -147,8 +148,8 @@ impl<C: Core> Group<C> {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Begins the group: once in the life of a cluster, on one node. Others are invited by [`Self::add_learner`], or
-    /// named here and started empty.
+    /// Bootstraps the group, once per cluster and on one node. Other nodes are either added later with
+    /// [`Self::add_learner`], or listed in `members` and started empty.
     pub async fn initialise(&self, members: BTreeMap<NodeId, String>) -> Result<(), ChangeError> {
         let members: BTreeMap<_, _> = members.into_iter().map(|(id, addr)| (id, BasicNode { addr })).collect();
         self.inner.raft.initialize(members).await.map_err(|error| match error {
@@ -157,7 +158,7 @@ impl<C: Core> Group<C> {
         })
     }
 
-    /// Has the command applied by all, and tells what it came to. From any node.
+    /// Proposes a command and returns its reply once the leader has applied it. Works on any node.
     pub async fn propose(&self, command: &C::Command) -> Result<C::Reply, ProposeError> {
         let bytes = Bytes::from(C::encode_command(command));
         if bytes.len() > MAX_COMMAND_BYTES {
@@ -182,8 +183,8 @@ impl<C: Core> Group<C> {
         }
     }
 
-    /// Looks at facts that are at least as new as everything that was acknowledged anywhere before this call. Asks a
-    /// majority.
+    /// Calls `look` on a replica that includes every command acknowledged on any node before this call. This needs a
+    /// round trip to a quorum.
     pub async fn read_linearizable<R>(&self, look: impl FnOnce(&Replica<C>) -> R) -> Result<R, ReadError> {
         let deadline = Instant::now() + self.inner.patience;
         loop {
@@ -193,71 +194,69 @@ impl<C: Core> Group<C> {
                     return Ok(look(&self.inner.replica));
                 }
                 RequestOutcome::Refused(why) => return Err(ReadError::Stopped(why)),
-                // A question has no fate: it can be asked again.
+                // A read has no side effects, so it is always safe to retry.
                 _ if Instant::now() + PAUSE < deadline => self.inner.pause().await,
                 _ => return Err(ReadError::NotNow),
             }
         }
     }
 
-    /// Looks at the resident facts as this node has them: maybe old, never ones that were not.
+    /// Calls `look` on the local resident state, which may be stale but contains only committed commands.
     pub fn read_local<R>(&self, look: impl FnOnce(&C) -> R) -> R {
         self.inner.replica.read(look)
     }
 
-    /// A row as this node has it.
+    /// Looks up a row in the local replica.
     pub fn row_local(&self, table: u8, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         self.inner.replica.row(table, key)
     }
 
-    /// This node's state.
+    /// Returns the local replica.
     pub fn replica(&self) -> &Replica<C> {
         &self.inner.replica
     }
 
-    /// On the leader: a node gets everything and votes for nothing. Returns when it is a member, not when it has caught
-    /// up.
+    /// Adds a learner, without waiting for it to catch up. Leader only.
     pub async fn add_learner(&self, peer: Peer) -> Result<(), ChangeError> {
         let added = self.inner.raft.add_learner(peer.id, BasicNode { addr: peer.address }, false).await;
         added.map(drop).map_err(change_error)
     }
 
-    /// As [`Self::add_learner`], of several in one change.
+    /// Like [`Self::add_learner`], but adds several learners in one membership change.
     pub async fn add_learners(&self, peers: impl IntoIterator<Item = Peer>) -> Result<(), ChangeError> {
         let nodes = peers.into_iter().map(|peer| (peer.id, BasicNode { addr: peer.address })).collect();
         self.inner.raft.change_membership(ChangeMembers::AddNodes(nodes), true).await.map(drop).map_err(change_error)
     }
 
-    /// On the leader: these are the voters from now on. Others stay as learners if `keep_others`, else they are members
-    /// no more.
+    /// Sets the voters. Former voters become learners if `keep_others`, and are removed otherwise. Leader only.
     pub async fn change_voters(&self, voters: BTreeSet<NodeId>, keep_others: bool) -> Result<(), ChangeError> {
         self.inner.raft.change_membership(voters, keep_others).await.map(drop).map_err(change_error)
     }
 
-    /// On the leader: these, who do not vote, are members no more.
+    /// Removes learners from the group. Leader only.
     pub async fn remove_learners(&self, learners: BTreeSet<NodeId>) -> Result<(), ChangeError> {
         let change = ChangeMembers::RemoveNodes(learners);
         self.inner.raft.change_membership(change, false).await.map(drop).map_err(change_error)
     }
 
-    /// On the leader: another member is to lead.
+    /// Starts a leadership transfer to `to`. Leader only.
     pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), ChangeError> {
         self.inner.raft.trigger().transfer_leader(to).await.map_err(|error| ChangeError::Failed(error.to_string()))
     }
 
-    /// Makes a snapshot now.
+    /// Triggers a snapshot.
     pub async fn snapshot_now(&self) -> Result<(), ChangeError> {
         self.inner.raft.trigger().snapshot().await.map_err(|error| ChangeError::Failed(error.to_string()))
     }
 
-    /// How this node sees the group.
+    /// Returns this node's view of the group.
     pub fn status(&self) -> Status {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let index = |id: &Option<LogIdOf>| id.map(|id| id.index);
         let matched = metrics.replication.iter().flatten().map(|(&id, at)| (id, index(at)));
-        // Until a change is committed the sets of before may be what is left after a failure.
+        // Until a membership change is committed, a failure may revert the group to the previous configuration.
         let committed = metrics.committed_membership_config.membership().get_joint_config();
         let sets = committed.iter().chain(membership.get_joint_config());
         let settled = sets.cloned().reduce(|all, set| &all & &set);
@@ -278,7 +277,7 @@ impl<C: Core> Group<C> {
         }
     }
 
-    /// Waits until this node has stopped, and tells why: a damaged or full disk, a command that it does not know, or
+    /// Waits until this member stops and returns the reason: a corrupt or full disk, an unknown command, or
     /// [`Self::shutdown`].
     pub async fn stopped(&self) -> String {
         let mut metrics = self.inner.raft.metrics();
@@ -292,12 +291,12 @@ impl<C: Core> Group<C> {
         }
     }
 
-    /// What the log's thread has done.
+    /// Returns the log writer's counters.
     pub fn log_figures(&self) -> Arc<LogFigures> {
         self.inner.log.figures()
     }
 
-    /// Takes part no more, and returns when the log is closed: a process must not end before.
+    /// Shuts down the member and waits until the log is closed. The process must not exit earlier.
     pub async fn shutdown(&self) {
         if let Err(error) = self.inner.raft.shutdown().await {
             tracing::error!(%error, "the Raft node ended badly");
@@ -313,7 +312,7 @@ async fn make_snapshots<C: Core>(raft: Raft<Types, StateMachine<C>>, replica: Re
             () = replica.snapshot_due() => {}
         }
         if raft.trigger().snapshot().await.is_err() {
-            // The node has stopped, and has said why.
+            // The Raft node has stopped and has already reported why.
             return;
         }
     }
@@ -330,7 +329,7 @@ fn change_error(error: RaftError<Types, ClientWriteError<Types>>) -> ChangeError
 }
 
 impl<C: Core> Inner<C> {
-    /// Asks who leads, this node or another, once.
+    /// Sends a request to the leader, which may be this node. Makes one attempt.
     async fn ask_leader(&self, request: &Request, deadline: Instant) -> RequestOutcome {
         let (leader, stopped) = {
             let metrics = self.raft.metrics();
@@ -353,7 +352,7 @@ impl<C: Core> Inner<C> {
         }
     }
 
-    /// Does it, if this node leads.
+    /// Executes a request locally if this node is the leader.
     pub(super) async fn do_here(&self, request: Request, within: Duration) -> RequestOutcome {
         match request {
             Request::Propose(command) => match acceptable::<C>(&command) {
@@ -384,7 +383,7 @@ impl<C: Core> Inner<C> {
         }
     }
 
-    /// Waits until this node's state is as far as `at`.
+    /// Waits until the local state has applied the log up to `at`.
     async fn catch_up(&self, at: LogIdOf, deadline: Instant) -> Result<(), ReadError> {
         let within = deadline.saturating_duration_since(Instant::now());
         let linearizer = Linearizer::<Types>::new(self.id, ReadLogId::from_log_id(at), self.replica.applied().last);
@@ -395,15 +394,15 @@ impl<C: Core> Inner<C> {
         }
     }
 
-    /// Waits a little, or until something about the leader changes.
+    /// Waits for `PAUSE` or until the leader or server state changes.
     async fn pause(&self) {
         let mut metrics = self.raft.server_metrics();
-        // Neither outcome tells anything: the leader is asked again either way.
+        // The caller retries whether this times out or not.
         let _ = time::timeout(PAUSE, metrics.changed()).await;
     }
 }
 
-/// Whether this node knows the command. Once it is in the log, a node that does not has to stop.
+/// Checks that a command is within the size limit and decodes. Once in the log, an undecodable command stops nodes.
 fn acceptable<C: Core>(command: &CommandBytes) -> Result<(), String> {
     if command.0.len() > MAX_COMMAND_BYTES {
         return Err(format!("the command has {} bytes", command.0.len()));
@@ -413,7 +412,7 @@ fn acceptable<C: Core>(command: &CommandBytes) -> Result<(), String> {
 
 fn write_outcome(error: RaftError<Types, ClientWriteError<Types>>) -> RequestOutcome {
     match error {
-        // Not appended: this node does not lead, or has not heard from a majority since it was elected.
+        // Not appended: this node is not the leader, or has not heard from a quorum since its election.
         RaftError::APIError(ClientWriteError::ForwardToLeader(to)) => RequestOutcome::NotDone(to.leader_id),
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
             RequestOutcome::Unknown("another leader came, and may have the entry or not".into())

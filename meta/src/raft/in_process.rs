@@ -1,7 +1,6 @@
-//! A wire between nodes of one process, for tests and measurements.
+//! An in-process transport for tests and benchmarks.
 //!
-//! Owns: who is connected. Invariant: what a [`Weather`] takes away on the way there never arrives; what it takes away
-//! on the way back did.
+//! A [`Weather`] injects faults. A lost request is never delivered; if a reply is lost, its request was delivered.
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
@@ -15,13 +14,13 @@ use super::{
     types::{NodeId, Vote},
 };
 
-/// What happens to messages on their way.
+/// A model of network delay and loss.
 pub trait Weather: Send + Sync + 'static {
-    /// How long a message or a reply takes from a node to another; `None`: it is lost.
+    /// Returns the delay of a request or reply between two nodes, or `None` if it is lost.
     fn passage(&self, from: NodeId, to: NodeId) -> Option<Duration>;
 }
 
-/// Nothing happens to them.
+/// A network without delay or loss.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Fair;
 
@@ -31,7 +30,7 @@ impl Weather for Fair {
     }
 }
 
-/// Connects nodes of one process. Clones are the same network.
+/// Connects nodes in one process. Clones share the same network.
 #[derive(Clone)]
 pub struct InProcess(Arc<Inner>);
 
@@ -40,36 +39,36 @@ struct Inner {
     weather: Arc<dyn Weather>,
 }
 
-/// The network, from one node.
+/// One node's transport on the network.
 pub struct From {
     network: InProcess,
     id: NodeId,
 }
 
 impl InProcess {
-    /// Without nodes.
+    /// Creates an empty network.
     pub fn new(weather: Arc<dyn Weather>) -> Self {
         Self(Arc::new(Inner { endpoints: RwLock::default(), weather }))
     }
 
-    /// The wire of node `id`.
+    /// Returns the transport for node `id`.
     pub fn from(&self, id: NodeId) -> Arc<dyn Wire> {
         Arc::new(From { network: self.clone(), id })
     }
 
-    /// Node `id` is there from now on.
+    /// Makes node `id` reachable.
     pub fn connect(&self, id: NodeId, endpoint: Arc<dyn Endpoint>) {
         self.0.endpoints.write().insert(id, endpoint);
     }
 
-    /// Node `id` is gone from now on.
+    /// Makes node `id` unreachable.
     pub fn disconnect(&self, id: NodeId) {
         self.0.endpoints.write().remove(&id);
     }
 }
 
 impl From {
-    /// A message's way there; whom it reaches.
+    /// Simulates the transit of a request and returns the destination's endpoint.
     async fn there(&self, to: NodeId) -> Result<Arc<dyn Endpoint>, WireError> {
         self.pass(self.id, to).await?;
         let endpoint = self.network.0.endpoints.read().get(&to).cloned();
@@ -83,7 +82,7 @@ impl From {
                 time::sleep(takes).await;
                 Ok(())
             }
-            // Nobody is told of a loss: whoever waits does so until its own time is over.
+            // A loss is silent: the caller waits until its timeout.
             None => std::future::pending().await,
         }
     }

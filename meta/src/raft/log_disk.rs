@@ -1,6 +1,6 @@
-//! The log as it is on the disk, read.
+//! Reads the Raft log from disk.
 //!
-//! Invariant: a record that does not check out, is not where it belongs, or is not there is an error.
+//! A record that is corrupt, stored under the wrong key or missing is an error.
 
 use std::{io, path::Path};
 
@@ -19,28 +19,28 @@ pub(super) const VOTE_KEY: &[u8] = b"m.vote";
 pub(super) const PURGED_KEY: &[u8] = b"m.purged";
 pub(super) const COMMITTED_KEY: &[u8] = b"m.committed";
 
-/// The log as it is, whether on the disk yet or not.
+/// The current state of the log, including entries that are not yet durable.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     pub(super) vote: Option<Vote>,
     pub(super) purged: Option<LogIdOf>,
     pub(super) last: Option<LogIdOf>,
-    /// The index of the first entry that there is, or else of the next one.
+    /// Index of the first entry, or of the next entry if the log is empty.
     pub(super) first: u64,
     pub(super) committed: Option<LogIdOf>,
     pub(super) tail: Tail,
-    /// Counts what takes entries away: a reader that sees another number has to look again.
+    /// Counts truncations and purges. A reader that sees it change must retry.
     pub(super) removals: u64,
 }
 
-/// The key of the entry at `index`: in the order of indices.
+/// Returns the key of the entry at `index`. Keys sort in index order.
 pub(super) fn entry_key(index: u64) -> [u8; 9] {
     let mut key = [ENTRY; 9];
     key[1..].copy_from_slice(&index.to_be_bytes());
     key
 }
 
-/// Notes whose log it is, or checks it.
+/// Records `node` as the owner of a new log, or checks the owner of an existing one.
 pub(super) fn claim(database: &DB, directory: &Path, node: NodeId) -> Result<(), OpenError> {
     let at = OpenError::at(directory);
     match read_record::<Owner>(database, OWNER_KEY).map_err(&at)? {
@@ -99,7 +99,7 @@ fn entries_from(database: &DB, start: u64, end: u64) -> impl Iterator<Item = io:
     })
 }
 
-/// Entries from the disk, and whether they are all that was asked for.
+/// Reads entries from disk. The flag is `false` if `max_bytes` cut the range short.
 pub(super) fn read_entries(database: &DB, start: u64, end: u64, max_bytes: usize) -> io::Result<(Vec<Entry>, bool)> {
     let (mut entries, mut bytes, mut expected) = (Vec::new(), 0, start);
     if start >= end {

@@ -1,8 +1,10 @@
-//! The Raft log on RocksDB: entries, the vote, how far it is committed and purged.
+//! The Raft log on RocksDB: entries, the vote, and the committed and purged positions.
 //!
-//! Owns: the database `log`, and the thread that writes it. Never does: looking into commands. Invariants: entries
-//! follow each other without a gap, in memory and on the disk; a record that does not check out is an error, which
-//! stops the node; the thread has ended when the store is gone (RocksDB aborts a process that exits under it).
+//! The store owns the `log` database and its writer thread, and treats commands as opaque. Invariants:
+//!
+//! - Entries are contiguous, in memory and on disk.
+//! - A corrupt record is an error that stops the node.
+//! - Dropping the store joins the thread, because RocksDB aborts a process that exits while it is in use.
 
 use std::{
     fmt::Debug,
@@ -33,15 +35,15 @@ use super::{
     types::{Entry, LogIdOf, NodeId, Types, Vote},
 };
 
-/// Writes that wait for the thread; whoever has another one waits for room.
+/// Capacity of the writer's queue. Callers wait while it is full.
 const QUEUE: usize = 256;
-/// One message to a follower, and one page of what is applied, has about this many bytes of entries, or one entry.
+/// Approximate size of a message to a follower, or of a page of entries to apply. A page has at least one entry.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// How often is looked whether the log is closed.
+/// Polling interval while waiting for the log to close.
 const LOOK_AGAIN: std::time::Duration = std::time::Duration::from_millis(2);
 
-/// The log. Clones are the same log.
+/// A handle to the Raft log. Clones share the same log.
 #[derive(Clone)]
 pub struct LogStore(Arc<Inner>);
 
@@ -52,15 +54,15 @@ struct Inner {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
     figures: Arc<LogFigures>,
-    /// After the database: what it holds on to, such as the directory's lock, is let go of when that is closed.
+    /// Declared after `database`, so that what it holds, such as the directory lock, outlives the database.
     _barrier: Barrier,
-    /// The last field: gone when the database is closed.
+    /// Declared last, so that it is dropped after the database is closed.
     open: Arc<()>,
 }
 
 impl LogStore {
-    /// Opens or begins the log of `node` in `directory`. Reads all of it, so that damage is found now and not when a
-    /// follower asks.
+    /// Opens or creates the log of `node` in `directory`. Reads the whole log, so that corruption is detected at
+    /// startup instead of during replication.
     ///
     /// `barrier` makes the state durable; it is called before entries are purged.
     pub fn open(
@@ -95,12 +97,12 @@ impl LogStore {
         Ok(Self(Arc::new(Inner { database, contents, queue, stop, thread, figures, _barrier: barrier, open })))
     }
 
-    /// What the log's thread has done.
+    /// Returns the log writer's counters.
     pub fn figures(&self) -> Arc<LogFigures> {
         self.0.figures.clone()
     }
 
-    /// To see from outside when the log is closed.
+    /// Returns a watcher that detects when the log is closed.
     pub(super) fn watch(&self) -> LogWatch {
         LogWatch { open: Arc::downgrade(&self.0.open), figures: self.0.figures.clone() }
     }
@@ -116,13 +118,13 @@ impl LogStore {
         told.await.map_err(|_| io::Error::other("the Raft log's thread has ended"))?
     }
 
-    /// Entries from `start` to before `end` that there are; of these the first ones that have about `max_bytes`.
+    /// Returns the existing entries in `start..end`, limited to about `max_bytes`.
     fn entries(&self, start: u64, end: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         loop {
             let (removals, from, to, mut recent) = self.plan(start, end, max_bytes);
             let read = read_entries(&self.0.database, from, to, max_bytes);
             if self.0.contents.lock().removals != removals {
-                // Something was truncated or purged meanwhile, so a gap may be no damage.
+                // The log was truncated or purged during the read, so a gap need not mean corruption.
                 continue;
             }
             let (mut entries, whole) = read?;
@@ -133,7 +135,7 @@ impl LogStore {
         }
     }
 
-    /// What is to be read from the disk, and the entries after it, which are in memory.
+    /// Splits a read. Returns the removal count, the start and end of the part on disk, and the entries in memory.
     fn plan(&self, start: u64, end: u64, max_bytes: usize) -> (u64, u64, u64, Vec<Entry>) {
         let contents = self.0.contents.lock();
         let start = start.max(contents.first);
@@ -150,7 +152,7 @@ impl LogStore {
     }
 }
 
-/// Sees whether a log is still in use, without being a use.
+/// Observes whether a log is open, without keeping it open.
 pub(super) struct LogWatch {
     open: Weak<()>,
     figures: Arc<LogFigures>,
@@ -161,9 +163,9 @@ impl LogWatch {
         self.figures.clone()
     }
 
-    /// Waits until the last user of the log is gone, and its thread with it.
+    /// Waits until the last handle to the log is dropped and the writer thread has exited.
     pub(super) async fn closed(&self) {
-        // openraft's tasks end one after another and tell nobody.
+        // openraft's tasks exit one by one without notification, so poll.
         while self.open.strong_count() > 0 {
             tokio::time::sleep(LOOK_AGAIN).await;
         }
@@ -197,8 +199,8 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 }
 
 impl RaftLogReader<Types> for LogStore {
-    // Reads go to memory, but for a node that is far behind or has just started; those read the disk here, a page at a
-    // time.
+    // Reads are normally served from memory. For a node that is far behind or has just started, they block on the disk
+    // here, one page at a time.
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -216,7 +218,7 @@ impl RaftLogReader<Types> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = bounds(&range);
-        // Holds one page, not the range: after a long partition that is much to apply at once.
+        // Hold only one page in memory: after a long partition the range can be large.
         let pages = futures_util::stream::unfold((self.clone(), start), move |(log, at)| async move {
             if at >= end {
                 return None;

@@ -1,6 +1,6 @@
-//! The end of the log in memory: what is not on the disk yet, and as much of what is as followers that keep up ask for.
+//! The in-memory tail of the log: all entries that are not yet durable, and recent ones for replication.
 //!
-//! Invariants: entries follow each other without a gap; an entry leaves from the front, and only when it is durable.
+//! Invariants: entries are contiguous; an entry is evicted only from the front, and only once it is durable.
 
 use std::collections::VecDeque;
 
@@ -10,22 +10,22 @@ use super::types::Entry;
 
 /// Followers that are at most this far behind are served from memory.
 const MAX_BYTES: usize = 16 << 20;
-/// Small entries cost more memory than their bytes: about 10 MB for this many.
+/// Limits the overhead of small entries, which is about 10 MB at this count.
 const MAX_ENTRIES: usize = 65_536;
 
-/// What an entry counts beside its command.
+/// Memory charged for an entry in addition to its command.
 const ENTRY_BYTES: usize = 96;
 
-/// The last entries.
+/// The most recent log entries.
 #[derive(Debug, Default)]
 pub(super) struct Tail {
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// Entries below this index are on the disk.
+    /// Entries below this index are durable.
     durable_before: u64,
 }
 
-/// About how much memory an entry takes.
+/// Returns the approximate memory use of an entry.
 pub(super) fn weight(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(command) => ENTRY_BYTES + command.0.len(),
@@ -34,29 +34,29 @@ pub(super) fn weight(entry: &Entry) -> usize {
 }
 
 impl Tail {
-    /// The index of the first entry here; `None`: there is none.
+    /// Returns the index of the first entry, or `None` if the tail is empty.
     pub(super) fn first(&self) -> Option<u64> {
         self.entries.front().map(|entry| entry.log_id.index)
     }
 
-    /// Takes an entry that follows the last one.
+    /// Appends an entry.
     pub(super) fn push(&mut self, entry: Entry) {
         if self.entries.back().is_some_and(|last| last.log_id.index + 1 != entry.log_id.index) {
-            // The caller checks that entries follow each other; those before a jump (after a snapshot) are of no use.
+            // The caller checks contiguity, so a gap follows a snapshot and the earlier entries are obsolete.
             self.clear();
         }
         self.bytes += weight(&entry);
         self.entries.push_back(entry);
     }
 
-    /// Entries from `start` to before `end`, those that are here.
+    /// Returns the entries in `start..end` that are in memory.
     pub(super) fn range(&self, start: u64, end: u64) -> impl Iterator<Item = &Entry> {
         let first = self.first().unwrap_or(u64::MAX);
         let skip = usize::try_from(start.saturating_sub(first)).unwrap_or(usize::MAX);
         self.entries.iter().skip(skip).take_while(move |entry| entry.log_id.index < end)
     }
 
-    /// Entries below `index` are on the disk; lets go of what is more than is to be kept.
+    /// Marks entries below `index` as durable, and evicts durable entries while the tail exceeds its limits.
     pub(super) fn durable(&mut self, index: u64) {
         self.durable_before = self.durable_before.max(index);
         while self.bytes > MAX_BYTES || self.entries.len() > MAX_ENTRIES {
@@ -67,7 +67,7 @@ impl Tail {
         }
     }
 
-    /// Entries from `index` on are no more.
+    /// Removes the entries from `index` onwards.
     pub(super) fn truncate_from(&mut self, index: u64) {
         while self.entries.back().is_some_and(|entry| entry.log_id.index >= index) {
             if let Some(entry) = self.entries.pop_back() {
@@ -76,12 +76,12 @@ impl Tail {
         }
     }
 
-    /// Whatever comes at `index` and after it is not on the disk.
+    /// Marks the entries from `index` onwards as not durable.
     pub(super) fn not_durable_from(&mut self, index: u64) {
         self.durable_before = self.durable_before.min(index);
     }
 
-    /// Entries up to `index` are no more.
+    /// Removes the entries up to and including `index`.
     pub(super) fn purge(&mut self, index: u64) {
         while self.entries.front().is_some_and(|entry| entry.log_id.index <= index) {
             self.pop_front();

@@ -1,9 +1,7 @@
-//! The one thread that writes the log: it takes what is queued, writes it as one batch, syncs once, and then tells
-//! everybody.
+//! The log writer thread, which does group commit: it writes queued changes in order as one batch and syncs once.
 //!
-//! Owns: the order of writes. Never does: reading, waiting for anything but its queue and the disk. Invariants: nobody
-//! is told before the sync; after a write failed every later one is refused, because a disk that failed a sync may have
-//! dropped what it will not report again.
+//! The thread waits only for its queue and the disk. No write is acknowledged before the sync. After one write fails,
+//! all later writes fail too, because a failed sync may have lost data without the error being reported again.
 
 use std::{
     io,
@@ -26,34 +24,33 @@ use super::{
     types::{Entry, LogIdOf, Types, Vote},
 };
 
-/// A batch is written when it has this many bytes, however much more is queued: memory, and the time that the first
-/// waits for the last.
+/// Maximum size of a batch. It bounds memory use and the latency of the batch's first write.
 const MAX_BATCH_BYTES: usize = 8 << 20;
 const MAX_BATCH_WRITES: usize = 1024;
 
-/// Told that a write is durable, or why it is not.
+/// Receives the result of a write once it is durable or has failed.
 pub(super) type Done = oneshot::Sender<io::Result<()>>;
-/// Makes the state durable; called before entries that it was made of are deleted.
+/// Makes the state durable. Called before applied entries are purged.
 pub(super) type Barrier = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
 
-/// A change of the log, to be made durable.
+/// A change to the log that must be made durable.
 pub(super) enum Write {
-    /// Entries follow the last one.
+    /// Appends entries.
     Append { entries: Vec<Entry>, done: IOFlushed<Types> },
-    /// The vote is another one.
+    /// Saves the vote.
     Vote { vote: Vote, done: Done },
-    /// Entries from `first` to before `end` are no more.
+    /// Deletes the entries in `first..end`.
     Truncate { first: u64, end: u64, done: Done },
-    /// Entries from `first` up to `upto` are in the state and are no more.
+    /// Deletes the entries from `first` to `upto` inclusive, which the state has applied.
     Purge { first: u64, upto: LogIdOf, done: Done },
 }
 
-/// What the thread has done, for whoever wants to know.
+/// Counters of the log writer.
 #[derive(Debug, Default)]
 pub struct LogFigures {
     pub batches: AtomicU64,
     pub entries: AtomicU64,
-    /// Bytes of entries' records.
+    /// Total size of the entry records written.
     pub bytes: AtomicU64,
 }
 
@@ -62,7 +59,7 @@ pub(super) struct Writer {
     pub(super) contents: Arc<Mutex<Contents>>,
     pub(super) queue: mpsc::Receiver<Write>,
     pub(super) barrier: Barrier,
-    /// Set when the store is dropped: what is queued is left undone, as at a crash.
+    /// Set when the store is dropped. Queued writes are then discarded, as in a crash.
     pub(super) stop: Arc<AtomicBool>,
     pub(super) figures: Arc<LogFigures>,
     pub(super) committed_on_disk: Option<LogIdOf>,
@@ -113,7 +110,7 @@ impl Writer {
         for write in writes {
             self.add(write, &mut batch);
         }
-        // The committed position costs no write of its own: it goes along with what comes next.
+        // The committed position is piggybacked on the next batch and needs no write of its own.
         let committed = self.contents.lock().committed;
         if committed != self.committed_on_disk
             && let Some(position) = committed
@@ -157,8 +154,8 @@ impl Writer {
                         contents.tail.durable(last.log_id.index + 1);
                     }
                 }
-                // Nobody appends while a truncation is waited for: what comes after it at the same indices is not
-                // durable yet.
+                // No append is issued while a truncation is pending, so later entries at these indices are not yet
+                // durable.
                 Write::Truncate { first, .. } => contents.tail.not_durable_from(*first),
                 Write::Vote { vote, .. } => contents.vote = Some(*vote),
                 Write::Purge { .. } => {}
@@ -182,7 +179,7 @@ fn tell(write: Write, failure: Option<&(io::ErrorKind, String)>) {
     match write {
         Write::Append { done, .. } => done.io_completed(result),
         Write::Vote { done, .. } | Write::Truncate { done, .. } | Write::Purge { done, .. } => {
-            // Who asked may have been cancelled; that changes nothing about the write.
+            // The caller may have been cancelled, which does not affect the write.
             let _ = done.send(result);
         }
     }

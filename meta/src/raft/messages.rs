@@ -1,6 +1,7 @@
-//! The forms in which nodes say things to each other: our own, so that those with another openraft are understood.
+//! The wire format of Raft messages. It is independent of openraft's types, so that nodes with different openraft
+//! versions interoperate.
 //!
-//! Invariant: what release 0.1.0 said has the same bytes for ever.
+//! Invariant: the encoding of the messages of release 0.1.0 never changes.
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
@@ -25,7 +26,7 @@ pub(super) enum MessageForm {
 pub(super) struct AskedForm {
     vote: VoteForm,
     last: Option<LogIdForm>,
-    /// The leader wants it so.
+    /// Whether a leadership transfer triggered the election.
     is_transfer: bool,
 }
 
@@ -259,7 +260,7 @@ mod tests {
         ]
     }
 
-    /// The golden files were written by release 0.1.0, with openraft's own forms of then.
+    /// The golden files were written by release 0.1.0, which serialised openraft's own types.
     fn check<R: Record + std::fmt::Debug>(name: &str, said: &[R]) {
         let mut bytes = Vec::new();
         for one in said {

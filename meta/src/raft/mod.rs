@@ -1,8 +1,8 @@
-//! The replicated metadata store: one Raft group whose core is the cluster's truth, its log and its state on RocksDB.
+//! Raft replication of the metadata store, with its log and state on RocksDB.
 //!
-//! Owns: durability, replication, snapshots, and the way to the leader. Never does: judging commands; that is the
-//! [`Core`]'s. Invariant: what was acknowledged is on the disks of a majority, and is applied once, in the same order,
-//! everywhere.
+//! This module provides durability, replication, snapshots and forwarding to the leader. The [`Core`] interprets
+//! commands. Invariant: an acknowledged command is on disk on a quorum, and every node applies it once, in the same
+//! order.
 
 pub mod core;
 mod database;
@@ -43,8 +43,8 @@ pub use self::{
     },
 };
 
-/// The bytes of a golden file, which `bytes` must equal. With `FOREBAY_WRITE_GOLDEN` set a file that is not there is
-/// written: a form that was ever written is read for ever, so a file that is there is never replaced.
+/// Asserts that `bytes` equals a golden file, and returns the file. With `FOREBAY_WRITE_GOLDEN` set, a missing file is
+/// created. An existing file is never replaced, because every format once written must stay readable.
 #[cfg(test)]
 fn golden(name: &str, bytes: &[u8]) -> Vec<u8> {
     let path = std::path::Path::new("testdata").join(name);

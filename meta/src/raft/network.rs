@@ -1,9 +1,8 @@
-//! What nodes of a group say to each other, and the two traits that carry it: [`Wire`] at who asks, [`Endpoint`] at who
-//! is asked.
+//! Raft messages and the transport interface: [`Wire`] on the sender and [`Endpoint`] on the receiver.
 //!
-//! Owns: the messages, and openraft's network on any wire. Never does: sockets. Invariants: a Pre-Vote is asked of the
-//! peer, never presumed; an error says whether the message may have arrived, because only what certainly has not may be
-//! said again.
+//! This module adapts any [`Wire`] to openraft's network traits. A Pre-Vote is always sent to the peer, never assumed
+//! to be granted. An error states whether the message may have been delivered, because only a message that certainly
+//! was not may be resent.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -27,92 +26,87 @@ use super::{
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotFiles>;
 
-/// A node to talk to.
+/// The destination of an RPC.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     pub id: NodeId,
-    /// Where, in the wire's own terms.
+    /// The address, in a format that the transport defines.
     pub address: String,
 }
 
 /// A call from one node to another.
 #[derive(Clone, Debug)]
 pub enum Rpc {
-    /// Entries of the log, or a heartbeat.
+    /// Log entries, or a heartbeat.
     Append(AppendEntriesRequest<Types>),
     Vote(VoteRequest<Types>),
-    /// Whether a vote would be given.
+    /// Asks whether a vote would be granted.
     PreVote(VoteRequest<Types>),
-    /// To stand for election at once.
+    /// Leadership transfer: asks the target to start an election immediately.
     Transfer {
-        /// The leader that asks.
+        /// The current leader's vote.
         from: Vote,
-        /// The node that is asked.
+        /// The target node.
         to: NodeId,
-        /// What that node must have.
+        /// The last log entry that the target must have.
         last: Option<LogIdOf>,
     },
-    /// Something for the leader.
+    /// A request forwarded to the leader.
     Forward(Request),
 }
 
-/// What a node that is not the leader asks the leader.
+/// A request that only the leader can execute.
 #[derive(Clone, Debug)]
 pub enum Request {
     Propose(CommandBytes),
-    /// How far a state must be, to be read from as of now.
+    /// Asks for the log position that a replica must apply before a linearizable read.
     ReadIndex,
 }
 
 /// The reply to the [`Rpc`] of the same name.
 #[derive(Clone, Debug)]
 pub enum RpcReply {
-    /// To [`Rpc::Append`].
     Append(AppendEntriesResponse<Types>),
-    /// To [`Rpc::Vote`].
     Vote(VoteResponse<Types>),
-    /// To [`Rpc::PreVote`].
     PreVote(VoteResponse<Types>),
-    /// To [`Rpc::Transfer`].
     Transfer(Result<(), TransferLeaderError<Types>>),
-    /// To [`Rpc::Forward`].
     Forward(RequestOutcome),
 }
 
-/// What became of a [`Request`].
+/// The outcome of a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestOutcome {
     /// The command was applied.
     Reply(ReplyBytes),
-    /// A state that is this far may be read from.
+    /// A replica that has applied this position may serve the read.
     ReadAt(LogIdOf),
-    /// Nothing: this node does not lead, or not for certain. Who may.
+    /// Not executed: the node is not the leader or cannot confirm that it is. Carries the probable leader.
     NotDone(Option<NodeId>),
-    /// The command may be applied, or not, or still be.
+    /// The command may have been applied, or may be applied later.
     Unknown(String),
-    /// Nothing, and trying again helps nothing.
+    /// Not executed, and a retry would fail too.
     Refused(String),
 }
 
-/// Why there is no answer.
+/// The reason why an RPC has no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// The message certainly did not arrive.
+    /// The message was certainly not delivered.
     #[error("not sent: {0}")]
     NotSent(String),
-    /// It may have arrived.
+    /// The message may have been delivered.
     #[error("no answer: {0}")]
     Lost(String),
 }
 
-/// Carries messages to other nodes.
+/// A transport for messages to other nodes.
 #[async_trait]
 pub trait Wire: Send + Sync + 'static {
-    /// Asks `to`, and waits for the answer no longer than `within`.
+    /// Sends `message` to `to` and waits up to `within` for the response.
     async fn call(&self, to: &Peer, message: Rpc, within: Duration) -> Result<RpcReply, WireError>;
 
-    /// Sends the chunks of a snapshot under the leader's vote; the answer is the vote of who got it. An error among the
-    /// chunks breaks the transfer off: the receiver must not take what came for all.
+    /// Sends a snapshot under the leader's vote and returns the receiver's vote. An error in `chunks` aborts the
+    /// transfer; the receiver must not install the partial snapshot.
     async fn snapshot(
         &self,
         to: &Peer,
@@ -122,21 +116,21 @@ pub trait Wire: Send + Sync + 'static {
     ) -> Result<Vote, WireError>;
 }
 
-/// Answers messages: what a wire's server calls.
+/// The message handler that a transport's server calls.
 #[async_trait]
 pub trait Endpoint: Send + Sync + 'static {
-    /// Answers. An error: this node has stopped.
+    /// Handles a message. An error means that this node has stopped.
     async fn answer(&self, message: Rpc) -> Result<RpcReply, String>;
 
-    /// Takes the chunks of a snapshot in, and answers with this node's vote.
+    /// Receives and installs a snapshot, and returns this node's vote.
     async fn take_snapshot(&self, vote: Vote, chunks: mpsc::Receiver<Bytes>) -> Result<Vote, String>;
 }
 
-/// openraft's network on a wire.
+/// Implements openraft's network factory over a [`Wire`].
 #[derive(Clone)]
 pub(super) struct Links {
     pub(super) wire: Arc<dyn Wire>,
-    /// A snapshot of which no chunk goes over for this long is broken off.
+    /// A snapshot transfer is aborted if no chunk is sent for this long.
     pub(super) stall: Duration,
 }
 
@@ -165,18 +159,18 @@ impl Link {
     }
 }
 
-/// The peer answered something else than was asked.
+/// Returns the error for a response whose type does not match the request.
 fn astray() -> RPCError<Types> {
     RPCError::Network(NetworkError::from_string("the answer is to another question"))
 }
 
-/// Hands chunks over as they are taken. Returns when none is for as long as `stall`, or there is no answer to the last
-/// for so long.
+/// Feeds chunks to the transport. Returns only on a stall: when no chunk is accepted for `stall`, or `stall` has passed
+/// since the last one.
 async fn feed(mut chunks: mpsc::Receiver<io::Result<Bytes>>, sender: mpsc::Sender<io::Result<Bytes>>, stall: Duration) {
     while let Some(chunk) = chunks.recv().await {
         match time::timeout(stall, sender.send(chunk)).await {
             Ok(Ok(())) => {}
-            // Nobody takes any more: the wire has failed, and will say so.
+            // The transport has failed and will report its own error.
             Ok(Err(_)) => break,
             Err(_) => return,
         }

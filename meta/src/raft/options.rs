@@ -1,7 +1,7 @@
-//! What a node is begun with, and what that means for openraft.
+//! Options of a Raft member, and the openraft configuration derived from them.
 //!
-//! Invariant: nodes have different election timeouts, so that they do not stand for election all at once; their leases
-//! differ with them, which is why no read relies on a lease.
+//! Nodes have different election timeouts, so that they do not all start an election at once. Their leader leases
+//! therefore differ too, and no read may rely on a lease.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -9,33 +9,32 @@ use openraft::{Config, SnapshotPolicy};
 
 use super::{state_machine::SnapshotAfter, types::NodeId};
 
-/// A snapshot of ten million rows over a slow network.
+/// Snapshot transfer timeout, sufficient for ten million rows over a slow network.
 const SNAPSHOT_WITHIN: Duration = Duration::from_secs(600);
-/// Entries that stay in the log behind a snapshot, for nodes that are not far behind.
+/// Entries retained in the log after a snapshot, for followers that lag slightly.
 const KEPT_BEHIND_SNAPSHOT: u64 = 10_000;
-/// Calls that wait for the group's one task; more wait outside. Sixteen times what a busy node has under way.
+/// Capacity of the channels to openraft's core task: 16 times the requests that a busy node has in flight.
 const CHANNEL_SLOTS: u64 = 2_048;
-/// Entries of one message, if they are small; their bytes are bounded by the log.
+/// Maximum entries per message. The log store separately limits their total size.
 const MESSAGE_ENTRIES: u64 = 2048;
-/// Different election timeouts so that nodes do not stand for election all at once.
+/// Number of distinct election timeouts.
 const ELECTION_SLOTS: u64 = 5;
 
-/// How long things take.
+/// Raft intervals and timeouts.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// Between two heartbeats of the leader.
+    /// The leader's heartbeat interval.
     pub heartbeat: Duration,
-    /// A node whose slot is 0 waits at least this long, after the lease of the leader that it heard last.
+    /// Minimum election timeout of a node in slot 0, counted from the end of the last leader's lease.
     pub election: Duration,
-    /// The next slot waits this much longer. A slot is the node's id modulo 5.
+    /// Additional timeout per slot. A node's slot is its ID modulo 5.
     pub election_step: Duration,
-    /// A snapshot of which no chunk goes over for this long is broken off and begun anew. Longer than it takes to take
-    /// one in.
+    /// A snapshot transfer is restarted if no chunk is sent for this long. Must exceed the time to install a snapshot.
     pub snapshot_stall: Duration,
 }
 
 impl Default for Timing {
-    /// A new leader within two seconds: 1.1 s until the longest lease is over, and the election.
+    /// Elects a new leader within two seconds: 1.1 s for the longest lease to expire, plus the election.
     fn default() -> Self {
         let (heartbeat, election) = (Duration::from_millis(200), Duration::from_millis(600));
         let (election_step, snapshot_stall) = (Duration::from_millis(100), Duration::from_secs(15));
@@ -43,22 +42,21 @@ impl Default for Timing {
     }
 }
 
-/// What a node needs to begin.
+/// Options for starting a Raft member.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// This node's id, for ever. A node whose directory is lost comes back with another id.
+    /// This node's permanent ID. A node that loses its directory must rejoin with a new ID.
     pub id: NodeId,
-    /// Where the log and the state are.
+    /// The directory of the log and the state.
     pub directory: PathBuf,
-    /// How long things take.
     pub timing: Timing,
-    /// When snapshots are made.
+    /// Thresholds that trigger a snapshot.
     pub snapshot_after: SnapshotAfter,
-    /// How long a proposal or a linearizable read is tried.
+    /// Timeout for a proposal or a linearizable read, including retries.
     pub patience: Duration,
 }
 
-/// openraft's configuration.
+/// Builds and validates the openraft configuration.
 pub(super) fn config(options: &Options) -> Result<Config, String> {
     let millis = |duration: Duration| duration.as_millis() as u64;
     let Timing { heartbeat, election, election_step, .. } = options.timing;
@@ -70,14 +68,14 @@ pub(super) fn config(options: &Options) -> Result<Config, String> {
         election_timeout_max: millis(least + election_step),
         install_snapshot_timeout: millis(SNAPSHOT_WITHIN),
         max_payload_entries: MESSAGE_ENTRIES,
-        // openraft makes room for all of them when it starts.
+        // openraft preallocates these channels at startup.
         api_channel_size: Some(CHANNEL_SLOTS),
         notification_channel_size: Some(CHANNEL_SLOTS),
-        // By what was applied, not by a count alone: see `SnapshotAfter`.
+        // Snapshots are triggered by applied bytes as well as by entry count: see `SnapshotAfter`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: KEPT_BEHIND_SNAPSHOT.min(options.snapshot_after.entries),
         enable_pre_vote: Some(true),
-        // The state is not synced when it is applied: a leader that restarts is to be elected again.
+        // Applied state is not synced, so a restarted leader must win a new election.
         enable_leader_restore: Some(false),
         ..Config::default()
     };

@@ -1,8 +1,8 @@
-//! The forms in which log entries, votes and the applied state are kept: our own, so that a change of a library changes
-//! no disk.
+//! The on-disk format of log entries, votes and the applied position. It is independent of openraft's types, so that a
+//! library upgrade does not change it.
 //!
-//! A record is one byte of version, eight of checksum, and a body. The checksum covers the key under which the record
-//! is kept too: a record in another's place is damage. Invariant: what does not check out is an error, never a default.
+//! A record is a version byte, an 8-byte checksum and a body. The checksum also covers the record's key, which detects
+//! misplaced records. A record that fails validation is an error and is never replaced by a default.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,11 +16,11 @@ use super::{
     types::{CommandBytes, Entry, LeaderId, LogIdOf, Membership, StoredMembership, Vote, log_id},
 };
 
-/// The version that is written. Others are refused: there is none yet that could be read.
+/// The only record version so far. Any other version is rejected.
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 9;
 
-/// Something with a form that lasts.
+/// A type with a stable serialised representation.
 pub(super) trait Record: Sized {
     type Form: Serialize + DeserializeOwned;
 
@@ -29,7 +29,7 @@ pub(super) trait Record: Sized {
     fn from_form(form: Self::Form) -> Result<Self, Damaged>;
 }
 
-/// The record of `value`, to be kept under `key`.
+/// Encodes `value` as a record to be stored under `key`.
 pub(super) fn encode<R: Record>(key: &[u8], value: &R) -> Vec<u8> {
     let mut bytes = vec![0; HEADER_BYTES];
     bytes[0] = VERSION;
@@ -39,7 +39,7 @@ pub(super) fn encode<R: Record>(key: &[u8], value: &R) -> Vec<u8> {
     bytes
 }
 
-/// The value of the record that was found under `key`.
+/// Validates and decodes the record stored under `key`.
 pub(super) fn decode<R: Record>(key: &[u8], record: &[u8]) -> Result<R, Damaged> {
     let (header, body) =
         record.split_at_checked(HEADER_BYTES).ok_or_else(|| Damaged::new("a record is shorter than its header"))?;
@@ -105,7 +105,7 @@ impl Record for Vote {
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct MembershipForm {
-    /// One set of voters; two while the group changes from one to the other.
+    /// One set of voters, or two during joint consensus.
     voters: Vec<BTreeSet<u64>>,
     /// Every member, voter or learner, and its address.
     members: BTreeMap<u64, String>,
@@ -123,7 +123,7 @@ impl Record for Membership {
 
     fn from_form(form: MembershipForm) -> Result<Self, Damaged> {
         if form.voters.is_empty() && form.members.is_empty() {
-            // Before the first membership there is none, which `new` would refuse.
+            // The membership is empty before initialisation, which `new` would reject.
             return Ok(Self::default());
         }
         let members: BTreeMap<_, _> = form.members.into_iter().map(|(id, addr)| (id, BasicNode { addr })).collect();
@@ -166,7 +166,7 @@ impl Record for Entry {
     }
 }
 
-/// How far the state machine is: kept with the rows, in the same batch.
+/// The state machine's applied position. It is written in the same batch as the rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     /// The last entry that was applied.
@@ -202,7 +202,7 @@ impl Record for Applied {
     }
 }
 
-/// Which node a log belongs to.
+/// The ID of the node that a log belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Owner(pub u64);
 

@@ -1,7 +1,7 @@
-//! A state that is there before the group is: rows of another group's, taken in as if its first entry had made them.
+//! Seeds a new Raft group with restored rows, as if its first log entry had created them.
 //!
-//! Invariants: the group that begins with it has one member; its log begins behind what the rows are, so whoever joins
-//! is sent all of them as a snapshot; until the last row is on disk there is no state at all.
+//! The seeded group has one member. Its log starts after the seeded state, so every joining node receives that state as
+//! a snapshot. The state becomes visible only once its last row is on disk.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +20,7 @@ use super::{
     types::{Membership, NodeId, StoredMembership, log_id},
 };
 
-/// What a group of `founder` alone has applied once it has begun, and nothing else.
+/// Returns the applied position of a new group whose only member is `founder`.
 pub fn begun_by(founder: NodeId) -> Result<Applied, super::Damaged> {
     let members = BTreeMap::from([(founder, BasicNode { addr: String::new() })]);
     let membership = Membership::new(vec![BTreeSet::from([founder])], members)
@@ -29,10 +29,10 @@ pub fn begun_by(founder: NodeId) -> Result<Applied, super::Damaged> {
     Ok(Applied { last: Some(first), membership: StoredMembership::new(Some(first), membership) })
 }
 
-/// Makes the state in `directory`, which has none, of the chunks of a snapshot. Blocks.
+/// Creates the state in `directory` from snapshot chunks. Blocks.
 ///
 /// # Errors
-/// The directory has a state, cannot be written, or the chunks are not whole.
+/// Fails if the directory already has a state or is not writable, or if the snapshot is incomplete or corrupt.
 pub fn seed(directory: &Path, next: impl FnMut() -> io::Result<Option<Bytes>>) -> Result<(), OpenError> {
     let (directories, path, exists) = Directories::open(directory)?;
     if exists {

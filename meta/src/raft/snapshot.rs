@@ -1,10 +1,11 @@
-//! The form of a snapshot on the wire and in a file: a stream of chunks with checksums, of which none is large.
+//! The snapshot format, on the wire and in files: a stream of checksummed chunks of bounded size.
 //!
-//! A chunk is its body's length (4 bytes), its number from 0 (4), the checksum of number and body (8), and the body.
-//! The first body says what the snapshot covers; then come rows in the order of (table, key), each once; the last body
-//! says how many there were. Integers are little endian. Owns: that form. Never does: I/O. Invariants: a stream that
-//! ends early, lacks a chunk, has two the same or in another order, or is altered is an error; nothing is allocated
-//! that a length asks for before the bytes are there.
+//! A chunk consists of the body length (4 bytes), a sequence number from 0 (4), the checksum of number and body (8),
+//! and the body. The first body holds the applied position. Rows follow in (table, key) order, each once. The last body
+//! holds the row count. Integers are little-endian.
+//!
+//! The decoder rejects a truncated stream and missing, duplicate, reordered or altered chunks. It never allocates for a
+//! length field before the data is present.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::Xxh3;
@@ -14,15 +15,15 @@ use super::{
     records::{self, Applied},
 };
 
-/// The version that is written; only this one is read.
+/// The only format version that is written and read.
 const VERSION: u16 = 1;
 const MAGIC: &[u8; 8] = b"FBAYMETA";
 const HEADER_BYTES: usize = 16;
-/// A chunk is closed when it has this many bytes.
+/// A chunk is emitted once it reaches this size.
 const CHUNK_BYTES: usize = 1 << 20;
-/// The largest row: one command's worth.
+/// Maximum size of a row's key and value, enough for any one command.
 pub const MAX_ROW_BYTES: usize = 4 << 20;
-/// The largest chunk: one row more than it is closed at.
+/// Maximum size of a chunk: the emit threshold plus one row.
 pub const MAX_CHUNK_BYTES: usize = HEADER_BYTES + 1 + CHUNK_BYTES + ROW_HEADER_BYTES + MAX_ROW_BYTES;
 const ROW_HEADER_BYTES: usize = 9;
 
@@ -30,7 +31,7 @@ const KIND_START: u8 = 0;
 const KIND_ROWS: u8 = 1;
 const KIND_END: u8 = 2;
 
-/// Makes chunks of rows.
+/// Encodes rows into chunks.
 #[derive(Debug)]
 pub struct ChunkEncoder {
     number: u32,
@@ -39,7 +40,7 @@ pub struct ChunkEncoder {
 }
 
 impl ChunkEncoder {
-    /// A snapshot that covers `applied`, and its first chunk.
+    /// Starts a snapshot at position `applied`. Returns the encoder and the first chunk.
     pub fn new(applied: &Applied) -> (Self, Bytes) {
         let mut encoder = Self { number: 0, rows: 0, body: BytesMut::new() };
         let mut body = BytesMut::new();
@@ -51,7 +52,7 @@ impl ChunkEncoder {
         (encoder, chunk)
     }
 
-    /// Adds a row; gives a chunk when one is full.
+    /// Adds a row, and returns a chunk if the row filled one.
     pub fn row(&mut self, table: u8, key: &[u8], value: &[u8]) -> Result<Option<Bytes>, Damaged> {
         if key.len() + value.len() > MAX_ROW_BYTES {
             return Err(Damaged::new(format!("a row of table {table} has more than {MAX_ROW_BYTES} bytes")));
@@ -96,12 +97,12 @@ impl ChunkEncoder {
     }
 }
 
-/// Reads chunks, in order.
+/// Validates and decodes chunks in order.
 #[derive(Debug, Default)]
 pub struct ChunkDecoder {
     number: u32,
     rows: u64,
-    /// The last row's table and key: the next one's are greater.
+    /// Table and key of the previous row. The next row must sort after it.
     last: Option<(u8, Vec<u8>)>,
     ended: bool,
 }
@@ -109,23 +110,23 @@ pub struct ChunkDecoder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Row<'a> {
     pub table: u8,
-    /// Its key within the table.
+    /// The row's key within the table.
     pub key: &'a [u8],
     pub value: &'a [u8],
 }
 
-/// What a chunk had.
+/// The contents of a chunk.
 #[derive(Debug)]
 pub enum Decoded<'a> {
-    /// What the snapshot covers. The first chunk, and only that.
+    /// The snapshot's applied position. This is always and only the first chunk.
     Start(Box<Applied>),
     Rows(Vec<Row<'a>>),
-    /// That was all, and it was whole.
+    /// The end of a complete snapshot.
     End,
 }
 
 impl ChunkDecoder {
-    /// Reads the next chunk.
+    /// Decodes the next chunk.
     pub fn chunk<'a>(&mut self, chunk: &'a [u8]) -> Result<Decoded<'a>, Damaged> {
         let body = self.open(chunk)?;
         let first = self.number == 0;
@@ -138,7 +139,7 @@ impl ChunkDecoder {
         }
     }
 
-    /// Whether the last chunk has come.
+    /// Whether the last chunk has been decoded.
     pub fn ended(&self) -> bool {
         self.ended
     }
@@ -291,7 +292,7 @@ mod tests {
         for rows in [vec![b.clone(), a.clone()], vec![a.clone(), a.clone()], vec![b.clone(), (2, vec![9], vec![])]] {
             decode(&encode(&applied(), &rows)).expect_err("out of order");
         }
-        // The order holds over the border of two chunks too.
+        // Row order is also checked across a chunk boundary.
         let large = (3, b"c".to_vec(), vec![0; CHUNK_BYTES]);
         assert_eq!(encode(&applied(), &[large.clone(), a.clone()]).len(), 4);
         decode(&encode(&applied(), &[large, a])).expect_err("out of order");
@@ -317,7 +318,7 @@ mod tests {
         fn whatever_comes_is_an_error_and_no_panic(
             bytes in prop::collection::vec(any::<u8>(), 0..100), number in 0_u32..3, kind in 0_u8..4
         ) {
-            // With a checksum that is right, so that what is behind it is reached.
+            // Use a valid checksum, so that the body is parsed.
             let mut body = vec![kind];
             body.extend(bytes);
             let mut chunk = BytesMut::new();

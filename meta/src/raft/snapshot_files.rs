@@ -1,7 +1,7 @@
-//! Snapshots as directories: made as checkpoints, sent as chunks, and built anew from chunks.
+//! Snapshots on disk: created as RocksDB checkpoints, sent as chunks, and rebuilt from chunks.
 //!
-//! Invariants: a directory is whole before anybody has a handle of it, and goes with the last handle; sending and
-//! receiving hold a few chunks and a memtable, however many rows there are.
+//! A snapshot's directory is complete before a handle to it exists, and is deleted with the last handle. Sending and
+//! receiving need memory for a few chunks and a memtable, regardless of the number of rows.
 
 use std::{
     fs, io,
@@ -21,12 +21,12 @@ use super::{
     types::SnapshotMeta,
 };
 
-/// Chunks that are read before they can be sent, or came before they can be written.
+/// Number of chunks buffered between the disk and the network.
 pub(super) const CHUNKS_AHEAD: usize = 4;
-/// A table file is closed when it has this many bytes: RocksDB's own default.
+/// Target size of an SST file, the same as RocksDB's default.
 const TABLE_FILE_BYTES: u64 = 64 << 20;
 
-/// A snapshot. Clones are the same one.
+/// A handle to a snapshot. Clones share the same files.
 #[derive(Clone, Debug)]
 pub struct SnapshotFiles(Arc<Files>);
 
@@ -34,7 +34,8 @@ pub struct SnapshotFiles(Arc<Files>);
 struct Files {
     path: PathBuf,
     applied: Applied,
-    /// Built here from chunks: installing may take the directory instead of copying it.
+    /// Whether the snapshot was built here from chunks, so that installing may move the directory instead of copying
+    /// it.
     received: bool,
 }
 
@@ -45,11 +46,11 @@ impl Drop for Files {
 }
 
 impl SnapshotFiles {
-    /// A checkpoint of `state`. Blocks while what is in memory is written.
+    /// Creates a checkpoint of `state`. Blocks while the memtables are flushed.
     pub(super) fn of(directories: &Directories, state: &StateDatabase) -> io::Result<Self> {
         let path = directories.fresh("snapshots");
         state.checkpoint(&path)?;
-        // Entries may have been applied since the caller asked: what the checkpoint covers is in it.
+        // More entries may have been applied since the call began, so read the position from the checkpoint itself.
         let applied = StateDatabase::open_read_only(path.clone()).and_then(|copy| copy.applied());
         match applied {
             Ok(applied) => Ok(Self(Arc::new(Files { path, applied, received: false }))),
@@ -68,12 +69,12 @@ impl SnapshotFiles {
         &self.0.applied
     }
 
-    /// All of it, in chunks; an error is the last thing that comes.
+    /// Streams the whole snapshot in chunks. An error ends the stream.
     pub fn chunks(&self) -> mpsc::Receiver<io::Result<Bytes>> {
         self.chunks_of(|_| true)
     }
 
-    /// The rows that `keep` wants, in chunks as [`Self::chunks`].
+    /// Like [`Self::chunks`], but includes only the rows for which `keep` returns `true`.
     pub fn chunks_of(&self, keep: impl Fn(&Row<'_>) -> bool + Send + 'static) -> mpsc::Receiver<io::Result<Bytes>> {
         let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
         let files = self.clone();
@@ -82,7 +83,7 @@ impl SnapshotFiles {
                 sender.blocking_send(Ok(chunk)).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))
             });
             if let Err(error) = sent {
-                // Nobody listens any more if that was the error.
+                // This fails if the error was that the receiver is gone.
                 let _ = sender.blocking_send(Err(error));
             }
         });
@@ -109,7 +110,7 @@ impl SnapshotFiles {
         encoder.finish().into_iter().try_for_each(send)
     }
 
-    /// Builds one from chunks as they come. Ends in an error if they end too early.
+    /// Builds a snapshot from chunks as they arrive. Fails if the stream is truncated.
     pub(super) async fn receive(directories: Arc<Directories>, mut chunks: mpsc::Receiver<Bytes>) -> io::Result<Self> {
         let build = move || Self::build(&directories, || Ok(chunks.blocking_recv()));
         tokio::task::spawn_blocking(build).await.map_err(io::Error::other)?
@@ -126,12 +127,12 @@ impl SnapshotFiles {
         }
     }
 
-    /// Gives the directory `path`, which is not there, the snapshot's database.
+    /// Moves or copies the snapshot's database to `path`, which must not exist.
     pub(super) fn place(&self, directories: &Directories, path: &Path) -> io::Result<()> {
         if self.0.received {
             return fs::rename(&self.0.path, path);
         }
-        // Another's checkpoint, maybe on another disk: its chunks go through memory.
+        // This is another store's checkpoint, possibly on another disk, so copy it as a stream of chunks.
         let (sender, receiver) = std::sync::mpsc::sync_channel(CHUNKS_AHEAD);
         let files = self.clone();
         std::thread::scope(|scope| {
@@ -141,7 +142,7 @@ impl SnapshotFiles {
                     |chunk| sender.send(chunk).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe)),
                 )
             });
-            // The closure owns the receiver: when building fails, sending ends too.
+            // The closure owns the receiver, so a failed build also stops the sender.
             let built = Self::build(directories, move || Ok(receiver.recv().ok()));
             let sent = sending.join().map_err(|_| io::Error::other("reading a snapshot panicked"))?;
             let built = built?;
@@ -151,7 +152,7 @@ impl SnapshotFiles {
     }
 }
 
-/// Makes a database at `path` of the chunks of a snapshot: sorted table files, taken in at the end.
+/// Builds a database at `path` from snapshot chunks, by writing SST files and ingesting them at the end.
 pub(super) fn build_database(
     path: &Path,
     lock: Lock,

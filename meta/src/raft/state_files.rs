@@ -1,4 +1,4 @@
-//! The directories of a node's state: the database that is in use, snapshots of it, and what arrives from the leader.
+//! The directory layout of a node's state: the active database, its snapshots, and snapshots from the leader.
 //!
 //! ```text
 //! log/            the Raft log's database
@@ -8,8 +8,9 @@
 //! incoming/N/     a database that a snapshot is being built into
 //! LOCK            locked by whoever has any of it open
 //! ```
-//! Invariants: nothing is touched before the lock is had (RocksDB renames files before it looks at its own); what
-//! `CURRENT` names is whole and durable; everything else is of no use after a restart and is removed.
+//! Invariants: the lock is taken before any database is touched, because RocksDB renames files before it checks its own
+//! lock. The database that `CURRENT` names is complete and durable. All other state and snapshot directories are
+//! removed at startup.
 
 use std::{
     fs::{self, File},
@@ -33,7 +34,7 @@ use super::{
 pub(super) const APPLIED_KEY: &[u8] = &[0];
 const ROW: u8 = 1;
 
-/// The key of a row: in the order of (table, key).
+/// Returns the database key of a row. Keys sort in (table, key) order.
 pub(super) fn row_key(table: u8, key: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(2 + key.len());
     bytes.extend_from_slice(&[ROW, table]);
@@ -41,18 +42,18 @@ pub(super) fn row_key(table: u8, key: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A database of rows, open.
+/// An open state database.
 pub(super) struct StateDatabase {
     database: Option<DB>,
     path: PathBuf,
     retired: AtomicBool,
-    /// A write failed: what the disk has of it nobody knows, and nothing may come after it.
+    /// Set after a failed write. The contents of the disk are then unknown, so all later writes fail.
     failed: AtomicBool,
     /// Held until the database is closed.
     _lock: Option<Lock>,
 }
 
-/// That nobody else has the directory.
+/// The exclusive lock on the directory.
 pub(super) type Lock = Arc<File>;
 
 impl StateDatabase {
@@ -67,7 +68,7 @@ impl StateDatabase {
         })
     }
 
-    /// Opens what nobody writes any more.
+    /// Opens a database that is no longer written.
     pub(super) fn open_read_only(path: PathBuf) -> io::Result<Self> {
         let database = DB::open_for_read_only(&state_options(), &path, false).map_err(broken)?;
         Ok(Self {
@@ -83,7 +84,7 @@ impl StateDatabase {
         self.database.as_ref().expect("closed only when dropped")
     }
 
-    /// How far the rows are applied.
+    /// Reads the applied position.
     pub(super) fn applied(&self) -> io::Result<Applied> {
         match self.database().get(APPLIED_KEY).map_err(broken)? {
             Some(record) => records::decode(APPLIED_KEY, &record).map_err(|error| damaged(format!("state: {error}"))),
@@ -91,14 +92,14 @@ impl StateDatabase {
         }
     }
 
-    /// Calls `each` for every row from the table `from` to the table `to`, in the order of keys.
+    /// Calls `each` for every row of the tables `from..=to`, in key order.
     pub(super) fn rows(&self, from: u8, to: u8, mut each: impl FnMut(Row<'_>) -> io::Result<()>) -> io::Result<()> {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(match to.checked_add(1) {
             Some(next) => vec![ROW, next],
             None => vec![ROW + 1],
         });
-        // A walk over all rows must not push out those that are asked for.
+        // A scan must not evict frequently read rows from the block cache.
         options.fill_cache(false);
         let start = [ROW, from];
         for item in self.database().iterator_opt(IteratorMode::From(&start, Direction::Forward), options) {
@@ -116,7 +117,7 @@ impl StateDatabase {
         self.unless_failed(|database| database.write(batch))
     }
 
-    /// Makes all that was written durable.
+    /// Makes all previous writes durable.
     pub(super) fn sync(&self) -> io::Result<()> {
         self.unless_failed(|database| database.flush_wal(true))
     }
@@ -133,12 +134,12 @@ impl StateDatabase {
         changed
     }
 
-    /// A durable copy at `path`, which must not be there. Hard links, but for what the write-ahead log still has.
+    /// Creates a durable checkpoint at `path`, which must not exist. Files are hard-linked, except the write-ahead log.
     pub(super) fn checkpoint(&self, path: &Path) -> io::Result<()> {
         Checkpoint::new(self.database()).and_then(|checkpoint| checkpoint.create_checkpoint(path)).map_err(broken)
     }
 
-    /// The directory goes when the last reader has.
+    /// Marks the directory for deletion when the last reader drops the database.
     pub(super) fn retire(&self) {
         self.retired.store(true, Ordering::Release);
     }
@@ -153,7 +154,7 @@ impl Drop for StateDatabase {
     }
 }
 
-/// Removes a directory that is of no use; what is left of it goes at the next start.
+/// Removes an obsolete directory. Whatever remains after a failure is removed at the next startup.
 pub(super) fn remove(path: &Path) {
     if let Err(error) = fs::remove_dir_all(path)
         && error.kind() != io::ErrorKind::NotFound
@@ -162,22 +163,22 @@ pub(super) fn remove(path: &Path) {
     }
 }
 
-/// Where everything is.
+/// The locked root directory and the allocator of subdirectory names.
 #[derive(Debug)]
 pub(super) struct Directories {
     root: PathBuf,
     lock: Lock,
-    /// Names that were not used in this process; directories of earlier ones are removed at start.
+    /// The next unused directory number. Leftovers from earlier processes are removed at startup.
     next: AtomicU64,
 }
 
 impl Directories {
-    /// Makes what is missing, removes what is of no use, and says which database is in use, and whether it is one
-    /// already: if not, it is to be made there and switched to.
+    /// Creates missing directories and removes obsolete ones. Also returns the path of the active database and whether
+    /// it exists. If it does not, the caller must create it and call `switch`.
     pub(super) fn open(root: &Path) -> Result<(Self, PathBuf, bool), OpenError> {
         for name in ["state", "snapshots", "incoming"] {
             let path = root.join(name);
-            // Secrets are among the rows: nobody else may read them.
+            // The rows include secrets, so only the owner may read them.
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&path).map_err(OpenError::at(&path))?;
         }
         let lock = lock(root)?;
@@ -197,17 +198,17 @@ impl Directories {
         Ok((directories, path, true))
     }
 
-    /// The lock, to be held for as long as anything is open.
+    /// Returns the lock, which must be held while any database is open.
     pub(super) fn lock(&self) -> Lock {
         self.lock.clone()
     }
 
-    /// A name in `state`, `snapshots` or `incoming` that nothing has.
+    /// Returns an unused path in `state`, `snapshots` or `incoming`.
     pub(super) fn fresh(&self, folder: &str) -> PathBuf {
         self.root.join(folder).join(self.next.fetch_add(1, Ordering::Relaxed).to_string())
     }
 
-    /// From now on, and after a crash at any moment, the database at `path` is the one in use.
+    /// Atomically and durably makes the database at `path` the active one.
     pub(super) fn switch(&self, path: &Path) -> io::Result<()> {
         let (folder, name) = (self.root.join("state"), path.file_name().unwrap_or_default());
         sync_directory(path)?;

@@ -1,9 +1,11 @@
-//! Applies committed entries to the core and to its rows on disk, and makes and takes in snapshots.
+//! Applies committed entries to the core and its rows on disk, and builds and installs snapshots.
 //!
-//! Owns: the core, the state's database. Never does: deciding what is committed. Invariants: rows and how far they are
-//! applied are written in one batch; nothing is fsynced here, for the log has it, and the state is made durable before
-//! the log is purged; what cannot be decoded stops the node; readers see the core and the database of one state, before
-//! or after a snapshot was taken in.
+//! Invariants:
+//!
+//! - Rows and the applied position are written in one batch.
+//! - Applying does not fsync, because the log is durable. The state is synced before the log is purged.
+//! - An entry that cannot be decoded stops the node.
+//! - Installing a snapshot replaces the core and the database together, so readers never see a mixture.
 
 use std::{
     io,
@@ -34,31 +36,30 @@ use super::{
     types::{LogIdOf, ReplyBytes, SnapshotMeta, StoredMembership, Types},
 };
 
-/// Entries are applied in pages of this many: readers wait for no more than that.
+/// Maximum entries applied under one write lock, which bounds how long readers wait.
 const PAGE_ENTRIES: usize = 256;
-/// Such a page has about this many bytes at most.
+/// Approximate maximum size of such a page of entries.
 const PAGE_BYTES: usize = 1 << 20;
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotFiles>;
 
-/// When a snapshot is made, so that the log can be purged.
+/// Thresholds that trigger a snapshot, after which the log can be purged.
 #[derive(Clone, Copy, Debug)]
 pub struct SnapshotAfter {
-    /// Entries applied since the last one.
+    /// Entries applied since the last snapshot.
     pub entries: u64,
-    /// Bytes of entries applied since the last one.
+    /// Bytes of entries applied since the last snapshot.
     pub bytes: u64,
 }
 
 impl Default for SnapshotAfter {
-    /// The log of a node that was away for minutes under load is still there, and reading it at start takes about a
-    /// second.
+    /// The log then covers an outage of several minutes under load, and takes about a second to read at startup.
     fn default() -> Self {
         Self { entries: 200_000, bytes: 128 << 20 }
     }
 }
 
-/// The state of this node, to look at. Clones look at the same.
+/// A read handle to this node's state. Clones share the same state.
 pub struct Replica<C> {
     shared: Arc<Shared<C>>,
 }
@@ -77,7 +78,7 @@ struct Shared<C> {
     entries: AtomicU64,
     bytes: AtomicU64,
     due: Notify,
-    /// Rows changed in each table since the process began.
+    /// Number of row changes in each table since the process started.
     changed: [AtomicU64; 256],
 }
 
@@ -91,7 +92,7 @@ impl<C: Core> Current<C> {
     fn load(path: &Path, lock: Lock) -> io::Result<Self> {
         let rows = StateDatabase::open(path.to_owned(), lock).map_err(io::Error::other)?;
         let mut core = C::default();
-        // Tables that are not resident are not even read: each table is a range of its own.
+        // Each table is a separate key range, so non-resident tables are not read at all.
         for table in (0..=u8::MAX).filter(|&table| C::is_resident(table)) {
             rows.rows(table, table, |row| {
                 let damage = |error| damaged(format!("a row of table {table}: {error}"));
@@ -104,18 +105,34 @@ impl<C: Core> Current<C> {
 }
 
 impl<C: Core> Replica<C> {
-    /// Looks at the resident facts. Short: entries wait meanwhile.
+    /// Calls `look` on the resident state. It must be quick, because it blocks the application of entries.
     pub fn read<R>(&self, look: impl FnOnce(&C) -> R) -> R {
         look(&self.shared.current.read().core)
     }
 
-    /// A row of a table, from memory or the disk.
+    /// Looks up a row in the state database.
     pub fn row(&self, table: u8, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let rows = self.shared.current.read().rows.clone();
         rows.database().get(row_key(table, key)).map_err(broken)
     }
 
-    /// Calls `each` for all rows of the tables from `from` to `to`, as they are when they are reached.
+    /// Returns up to `limit` rows of a table, starting at key `start`.
+    pub(crate) fn rows_from(&self, table: u8, start: &[u8], limit: usize) -> io::Result<Vec<(Vec<u8>, Vec<u8>)>> {
+        let (rows, prefix) = (self.shared.current.read().rows.clone(), row_key(table, &[]));
+        let (mut cursor, mut found) = (rows.database().raw_iterator(), Vec::new());
+        cursor.seek(row_key(table, start));
+        while found.len() < limit
+            && let Some((key, value)) = cursor.item()
+            && let Some(key) = key.strip_prefix(&prefix[..])
+        {
+            found.push((key.to_vec(), value.to_vec()));
+            cursor.next();
+        }
+        cursor.status().map_err(broken)?;
+        Ok(found)
+    }
+
+    /// Calls `each` for every row of the tables `from..=to`.
     pub fn rows(&self, from: u8, to: u8, mut each: impl FnMut(u8, &[u8], &[u8])) -> io::Result<()> {
         let rows = self.shared.current.read().rows.clone();
         rows.rows(from, to, |row| {
@@ -124,47 +141,46 @@ impl<C: Core> Replica<C> {
         })
     }
 
-    /// How many changes of a table's rows this process has seen: whether anything is another than it was when it was
-    /// asked last.
+    /// Returns the number of row changes to `table` in this process. Compare two values to detect a change.
     pub fn changed(&self, table: u8) -> u64 {
         self.shared.changed[usize::from(table)].load(Ordering::Acquire)
     }
 
-    /// How far the state is.
+    /// Returns the applied position.
     pub fn applied(&self) -> Applied {
         self.shared.current.read().applied.clone()
     }
 
-    /// Makes the state durable as far as it is.
+    /// Makes all applied state durable.
     pub fn sync(&self) -> io::Result<()> {
         let rows = self.shared.current.read().rows.clone();
         rows.sync()
     }
 
-    /// Waits until so much was applied that a snapshot is due.
+    /// Waits until a snapshot is due.
     pub async fn snapshot_due(&self) {
         self.shared.due.notified().await;
     }
 
-    /// Takes in the chunks of a snapshot, beside the state.
+    /// Builds a snapshot from received chunks, without installing it.
     pub async fn receive(&self, chunks: mpsc::Receiver<Bytes>) -> io::Result<SnapshotFiles> {
         SnapshotFiles::receive(self.shared.directories.clone(), chunks).await
     }
 
-    /// A snapshot of the state as it is, apart from those that the log is purged by: for a copy elsewhere.
+    /// Takes a snapshot of the current state without registering it with Raft, for example for a backup.
     pub async fn copy(&self) -> io::Result<SnapshotFiles> {
         let (directories, rows) = (self.shared.directories.clone(), self.shared.current.read().rows.clone());
         tokio::task::spawn_blocking(move || SnapshotFiles::of(&directories, &rows)).await.map_err(io::Error::other)?
     }
 }
 
-/// What openraft applies entries to.
+/// The state machine to which openraft applies entries.
 pub struct StateMachine<C> {
     replica: Replica<C>,
 }
 
 impl<C: Core> StateMachine<C> {
-    /// Opens or begins the state in `directory`, and loads the resident rows.
+    /// Opens or creates the state in `directory`, and loads the resident rows.
     pub fn open(directory: &Path, after: SnapshotAfter) -> Result<Self, OpenError> {
         let (directories, path, exists) = Directories::open(directory)?;
         let current = Current::load(&path, directories.lock()).map_err(OpenError::at(&path))?;
@@ -184,13 +200,13 @@ impl<C: Core> StateMachine<C> {
         Ok(Self { replica: Replica { shared: Arc::new(shared) } })
     }
 
-    /// The state, to look at.
+    /// Returns a read handle to the state.
     pub fn replica(&self) -> Replica<C> {
         self.replica.clone()
     }
 
-    // The write goes to the system's memory, without a sync: microseconds, unless RocksDB holds writers back because
-    // the disk does not keep up.
+    // The write goes to the page cache without a sync. It takes microseconds, unless RocksDB stalls writers because the
+    // disk cannot keep up.
     fn apply_page(&self, page: Vec<EntryResponder<Types>>) -> io::Result<()> {
         let (mut batch, mut replies) = (WriteBatch::default(), Vec::with_capacity(page.len()));
         let rows = self.decide(page, &mut batch, &mut replies)?;
@@ -318,7 +334,7 @@ fn install<C: Core>(shared: &Shared<C>, snapshot: &SnapshotFiles) -> io::Result<
     Ok(())
 }
 
-/// Makes a snapshot while entries go on being applied.
+/// Builds a snapshot while entries continue to be applied.
 pub struct SnapshotMaker<C> {
     replica: Replica<C>,
 }
@@ -330,7 +346,7 @@ impl<C: Core> RaftSnapshotBuilder<Types> for SnapshotMaker<C> {
         let snapshot = self.replica.copy().await?;
         let meta = snapshot.meta();
         let mut held = self.replica.shared.snapshot.lock();
-        // One that came from the leader meanwhile may cover more.
+        // A snapshot received from the leader in the meantime may be newer.
         if held.as_ref().is_none_or(|held| held.applied().last <= snapshot.applied().last) {
             *held = Some(snapshot.clone());
         }

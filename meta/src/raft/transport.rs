@@ -1,9 +1,10 @@
-//! The wire over gRPC.
+//! The gRPC transport for Raft: framing, size limits, deadlines and one channel per node and address.
 //!
-//! Owns: frames, their bounds and deadlines, one channel for each address. Never does: TLS, names, listening: channels
-//! are made by who begins this, and the service goes into that one's server. Invariants: a frame for another node is
-//! refused, for an address may have changed hands; what a peer sends is an error at worst; only what certainly did not
-//! arrive is called [`WireError::NotSent`].
+//! The caller creates the channels and runs the server, and so handles TLS, name resolution and listening. Invariants:
+//!
+//! - A frame for another node is rejected, because an address may have been reassigned.
+//! - Invalid input from a peer causes at most an error.
+//! - [`WireError::NotSent`] is returned only if the message was certainly not delivered.
 
 use std::{collections::HashMap, error::Error, io, sync::Arc, time::Duration};
 
@@ -32,33 +33,33 @@ use schema::{
     Frame, SnapshotPart, raft_client::RaftClient, raft_server::Raft, raft_server::RaftServer, snapshot_part::Part,
 };
 
-/// The form of payloads: `messages.rs`.
+/// Version of the payload format, which `messages.rs` defines.
 const VERSION: u32 = 1;
-/// The largest frame: one message's entries are a page of the log and one command more, and what frames them.
+/// Maximum frame size: one page of log entries, one further command, and the encoding overhead.
 const MAX_FRAME_BYTES: usize = (MAX_COMMAND_BYTES + (2 << 20)) * 5 / 4;
-/// The largest part of a snapshot.
+/// Maximum size of one message of a snapshot stream.
 const MAX_PART_BYTES: usize = MAX_CHUNK_BYTES + 64;
 
-/// Makes the channel to an address; it may connect later. Here TLS comes in.
+/// Creates the channel to a peer, including its TLS configuration. The channel may connect lazily.
 pub type Connect = Arc<dyn Fn(&Peer) -> Result<Channel, String> + Send + Sync>;
 
-/// The gRPC service of a node, to be put into a server.
+/// A node's gRPC service, to be added to a server.
 pub type Service = RaftServer<Server>;
 
-/// Which nodes whoever is at a connection's other end may speak for, by what it proved. A server that knows puts it
-/// into its requests; without it they are believed, as on a wire without TLS.
+/// Checks whether the authenticated peer of a connection may act as a given node. The server adds this to each
+/// request's extensions. Without it, as without TLS, the claimed node ID is trusted.
 #[derive(Clone)]
 pub struct SpeaksFor(pub Arc<dyn Fn(NodeId) -> bool + Send + Sync>);
 
 pub struct Grpc {
     connect: Connect,
-    /// By node and address: an address may become another node's, to whom a channel says who is meant. As many as the
-    /// group ever had members while this process ran.
+    /// Keyed by node and address, because a channel is for a specific node and an address may be reassigned. Entries
+    /// are never removed, so there is one for every member seen by this process.
     channels: Mutex<HashMap<(NodeId, String), Channel>>,
 }
 
 impl Grpc {
-    /// A wire whose channels `connect` makes.
+    /// Creates a transport that obtains its channels from `connect`.
     pub fn new(connect: Connect) -> Arc<Self> {
         Arc::new(Self { connect, channels: Mutex::default() })
     }
@@ -102,7 +103,7 @@ fn read<R: Record>(frame: &Frame) -> Result<R, String> {
     }
 }
 
-/// Whether a call failed because there was no connection: then it certainly did not arrive.
+/// Whether a call failed to connect, in which case it was certainly not delivered.
 pub fn is_unconnected(status: &Status) -> bool {
     let mut cause = status.source();
     while let Some(error) = cause {
@@ -114,14 +115,14 @@ pub fn is_unconnected(status: &Status) -> bool {
     false
 }
 
-/// What a failed call tells about whether it arrived.
+/// Classifies a failed call by whether it may have been delivered.
 fn wire_error(status: &Status) -> WireError {
     let why = format!("{:?}: {}", status.code(), status.message());
     if is_unconnected(status) {
         return WireError::NotSent(why);
     }
     match status.code() {
-        // The server's word that it did nothing.
+        // The server rejected the message without executing it.
         Code::FailedPrecondition => WireError::NotSent(why),
         _ => WireError::Lost(why),
     }
@@ -159,7 +160,7 @@ impl Wire for Grpc {
     }
 }
 
-/// The parts of a snapshot. It ends where an error is: without its last chunk the receiver does not take it.
+/// Streams the parts of a snapshot. An error ends the stream early, and the receiver rejects the truncated snapshot.
 fn parts(
     begin: SnapshotPart,
     chunks: mpsc::Receiver<io::Result<Bytes>>,
@@ -175,7 +176,7 @@ fn parts(
     futures_util::stream::iter([begin]).chain(rest)
 }
 
-/// In whose name a message speaks.
+/// Returns the node ID that a message claims as its sender.
 fn claimed(message: &Rpc) -> Option<NodeId> {
     match message {
         Rpc::Append(rpc) => Some(rpc.vote.leader_id.node_id),
@@ -185,7 +186,7 @@ fn claimed(message: &Rpc) -> Option<NodeId> {
     }
 }
 
-/// Answers what comes over gRPC.
+/// Handles incoming gRPC calls.
 pub struct Server {
     id: NodeId,
     endpoint: Arc<dyn Endpoint>,
@@ -199,7 +200,7 @@ impl Server {
         }
     }
 
-    /// A vote is a node's own, and entries are of a term that it leads: nobody speaks so in another's name.
+    /// Rejects a sender that impersonates another node. A node may send only its own vote and entries of its own term.
     fn may_say(proved: Option<SpeaksFor>, claimed: Option<NodeId>) -> Result<(), Status> {
         match (proved, claimed) {
             (Some(SpeaksFor(is)), Some(claimed)) if !is(claimed) => {
@@ -238,7 +239,7 @@ impl Raft for Server {
         Self::may_say(proved, Some(vote.leader_id.node_id))?;
         let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
         let receiving = async move {
-            // Whatever ends it early ends the chunks early, which is noticed where they are read.
+            // Any failure truncates the chunk stream, which the decoder detects.
             while let Ok(Some(SnapshotPart { part: Some(Part::Chunk(chunk)) })) = parts.message().await {
                 if sender.send(chunk).await.is_err() {
                     break;
@@ -260,7 +261,7 @@ mod tests {
         #[test]
         fn whatever_comes_is_an_error_or_a_message_and_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             let frame = Frame { version: VERSION, node: 1, payload: bytes.into() };
-            // Either is right; what is tested is that it returns.
+            // Either result is acceptable: the test is that decoding does not panic.
             let _ = read::<Rpc>(&frame);
             let _ = read::<RpcReply>(&frame);
             let newer = Frame { version: VERSION + 1, ..frame };

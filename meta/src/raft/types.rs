@@ -1,6 +1,6 @@
-//! openraft's types as the metadata store uses them.
+//! The openraft type configuration of the metadata store.
 //!
-//! Invariant: none of them is kept on disk as openraft writes it; [`records`](super::records) has the forms that last.
+//! These types are never stored in openraft's own serialisation; [`records`](super::records) defines the disk format.
 
 use std::fmt;
 
@@ -9,15 +9,15 @@ use openraft::{BasicNode, LogId, type_config::alias};
 use openraft_rt_tokio::TokioRuntime;
 use serde::{Deserialize, Serialize};
 
-/// A command as its core encoded it. Only the state machine looks inside.
+/// A command encoded by the core. The log and the transport treat it as opaque.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandBytes(pub Bytes);
 
-/// A reply as the core encoded it; empty for entries that are no commands.
+/// A reply encoded by the core. It is empty for entries that are not commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplyBytes(pub Bytes);
 
-// Logs print entries: a command may hold secrets and be large, so neither form shows it.
+// Entries get logged, and a command may be large or contain secrets, so `Debug` and `Display` show only its size.
 impl fmt::Debug for CommandBytes {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "command of {} bytes", self.0.len())
@@ -40,23 +40,23 @@ openraft::declare_raft_types!(
         AsyncRuntime = TokioRuntime,
 );
 
-/// Identifies a node for ever; never used again once its log is lost.
+/// A node's permanent ID. It is never reused, even if the node loses its log.
 pub type NodeId = u64;
-/// Where an entry is, and who put it there.
+/// The index of a log entry and the leader that created it.
 pub type LogIdOf = alias::LogIdOf<Types>;
-/// A vote: the term, and the leader or candidate of it.
+/// A term and its leader or candidate.
 pub type Vote = alias::VoteOf<Types>;
-/// An entry of the log.
+/// A log entry.
 pub type Entry = alias::EntryOf<Types>;
-/// The members, and the entry that said so.
+/// A membership and the ID of the log entry that set it.
 pub type StoredMembership = alias::StoredMembershipOf<Types>;
 pub type Membership = openraft::Membership<NodeId, BasicNode>;
-/// What a snapshot covers.
+/// The last log ID and the membership that a snapshot covers.
 pub type SnapshotMeta = alias::SnapshotMetaOf<Types>;
-/// The leader under which an entry was made, with its term.
+/// The term and node ID of the leader that created an entry.
 pub(super) type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, NodeId>;
 
-/// An entry's place from its parts.
+/// Builds a log ID from its parts.
 pub(super) fn log_id(term: u64, node: NodeId, index: u64) -> LogIdOf {
     LogId::new(LeaderId { term, node_id: node }, index)
 }

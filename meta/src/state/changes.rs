@@ -1,14 +1,14 @@
-//! Which rows a command changed, for whoever keeps them on disk.
+//! The row changes that a command produces, for the storage layer to persist.
 //!
-//! Owns: the tables' numbers, which are on disk for ever, and the list of changes. Never does: I/O.
+//! The table numbers are part of the disk format and must never change.
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// A table of rows. Numbers are never given to another table.
+/// A table of rows. Table numbers are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Table {
-    /// What there is one of: identity, counters, time, settings.
+    /// Singleton values: identity, counters, time and settings.
     Facts = 0,
     /// Nodes by id.
     Nodes = 1,
@@ -28,9 +28,9 @@ pub enum Table {
     Pins = 8,
     /// Secrets by name.
     Secrets = 9,
-    /// Ids of nodes by their public keys.
+    /// Node IDs by public key.
     NodeKeys = 10,
-    /// Former clientids of clients that may reclaim, by clientid.
+    /// Former client IDs of clients that may reclaim, by current client ID.
     Inherited = 11,
 }
 
@@ -55,23 +55,23 @@ impl Table {
         Table::ALL.get(usize::from(number)).copied()
     }
 
-    /// Whether its rows are kept in memory as well. Handles are not: there may be ten million.
+    /// Whether the table's rows are also held in memory. Handles are not, since there may be ten million.
     pub const fn is_resident(self) -> bool {
         !matches!(self, Table::Handles)
     }
 }
 
-/// A row that is new, changed, or gone.
+/// An inserted, updated or deleted row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     pub table: Table,
-    /// Its key; keys of one table sort as their numbers do.
+    /// The row's key. Numeric keys sort in numeric order.
     pub key: Vec<u8>,
-    /// Its new value; `None` if the row is deleted.
+    /// The new value, or `None` if the row is deleted.
     pub value: Option<Vec<u8>>,
 }
 
-/// The changes of one or more commands, in order; a later one of the same row stands.
+/// The row changes of one or more commands, in order. A later change to the same row wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     rows: Vec<Change>,
@@ -83,7 +83,7 @@ impl Changes {
         &self.rows
     }
 
-    /// Hands the rows over and begins anew.
+    /// Removes and returns all changes.
     pub fn take(&mut self) -> Vec<Change> {
         std::mem::take(&mut self.rows)
     }
@@ -106,19 +106,19 @@ impl Changes {
     }
 }
 
-/// The first byte of each row. A program that meets another number stops rather than guess.
+/// The first byte of each encoded row. Any other version stops the node.
 const ROW_VERSION: u8 = 1;
 
-/// Why a row cannot be read.
+/// An error from decoding a row.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damaged {
     /// The row has a version that this program does not know.
     #[error("a row of version {0}; this program reads {ROW_VERSION}: was it written by a newer one?")]
     Version(u8),
-    /// Its bytes make no sense.
+    /// The row is malformed.
     #[error("a row of {table:?} does not decode: {what}")]
     Row { table: Table, what: String },
-    /// There is no such table.
+    /// The table number is unknown.
     #[error("a row of table {0}, which this program does not know: was it written by a newer one?")]
     Table(u8),
 }
@@ -140,12 +140,12 @@ pub(super) fn decode_row<T: DeserializeOwned>(table: Table, value: &[u8]) -> Res
     }
 }
 
-/// A number as a key, so that keys sort as numbers do.
+/// Encodes a number as a big-endian key, so that keys sort numerically.
 pub(super) fn number_key(number: u64) -> [u8; 8] {
     number.to_be_bytes()
 }
 
-/// A key as the number that it was made of.
+/// Decodes a key made by `number_key`.
 pub(super) fn key_number(table: Table, key: &[u8]) -> Result<u64, Damaged> {
     let bytes = key.try_into().map_err(|_| Damaged::Row { table, what: format!("a key of {} bytes", key.len()) })?;
     Ok(u64::from_be_bytes(bytes))

@@ -1,7 +1,7 @@
-//! Clients that hold state: where each one's session lives, and who may reclaim.
+//! The client recovery database: each client that holds state, its home node, and whether it may reclaim.
 //!
-//! Invariants: one record per owner and per clientid; a client's home changes only if the mover knows the home it moves
-//! from.
+//! Invariants: there is one record per client owner and per client ID; a client moves only if the command names its
+//! current home.
 
 use std::collections::BTreeMap;
 
@@ -10,50 +10,50 @@ use serde::{Deserialize, Serialize};
 use super::changes::{Bytes, Changes, Damaged, Table, decode_row, key_number, number_key};
 use super::nodes::NodeId;
 
-/// A node's process: where sessions live.
+/// The node process that holds a client's sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Home {
     pub node: NodeId,
-    /// The epoch that its process began with.
+    /// The boot epoch of the process.
     pub epoch: u32,
 }
 
 impl Home {
-    /// Nowhere: the client's home has let go of it in good order, and whatever node it comes to takes it.
+    /// No home: the previous home released the client gracefully, and any node may adopt it.
     pub const NONE: Self = Self { node: NodeId(0), epoch: 0 };
 }
 
-/// What is kept of a client.
+/// The replicated record of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientRecord {
-    /// `co_ownerid`: what stays the same over the client's own restarts.
+    /// `co_ownerid`, which is stable across client restarts.
     pub owner: Bytes,
-    /// The id it was given; the upper half is the epoch that gave it.
+    /// The client ID. Its upper 32 bits are the boot epoch that issued it.
     pub clientid: u64,
-    /// `co_verifier`: changes when the client restarts, and then there is nothing to reclaim.
+    /// `co_verifier`. It changes when the client restarts, which leaves nothing to reclaim.
     pub verifier: [u8; 8],
-    /// Who it is, as its home judged; another may not take its place.
+    /// The principal that the home node authenticated. No other principal may replace the client.
     pub principal: Bytes,
-    /// Where its sessions live.
+    /// The process that holds the client's sessions.
     pub home: Home,
     /// `csa_sequence` of the next CREATE_SESSION.
     pub sequence: u32,
-    /// MetadataStore time until when it may reclaim what it held at a home that is gone.
+    /// Deadline, in metadata store time, for reclaiming state held at a failed home.
     pub reclaim_until_ms: Option<u64>,
 }
 
-/// The most clients: more mounts than one cluster is for, and less than would fill memory.
+/// Maximum number of clients: above the intended size of a cluster, but low enough to bound memory use.
 pub const CLIENTS_MAX: usize = 1 << 17;
 /// RFC 8881 §3.3: `client_owner4` has at most NFS4_OPAQUE_LIMIT bytes; principals are shorter.
 const OPAQUE_MAX: usize = 1_024;
 
-/// What became of a client's record.
+/// The outcome of recording a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Recorded {
     New,
-    /// It is there; this one, an earlier incarnation of the same owner, is forgotten.
+    /// The client was recorded and replaced this client ID, an earlier incarnation of the same client owner.
     Instead(u64),
-    /// A later incarnation of the same owner is on record, and stays.
+    /// The client was not recorded, because a possibly later incarnation of the same client owner is.
     Newer,
 }
 
@@ -64,17 +64,16 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// How many clients hold state.
+    /// Returns the number of recorded clients.
     pub fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// Whether nobody does.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    /// All records, in order of their clientids.
+    /// Returns all records in client ID order.
     pub fn iter(&self) -> impl Iterator<Item = &ClientRecord> {
         self.records.values()
     }
@@ -84,28 +83,28 @@ impl Clients {
         self.records.get(&clientid)
     }
 
-    /// The record of `owner`, if it held state.
+    /// Returns the record of a client owner, if there is one.
     pub fn of_owner(&self, owner: &[u8]) -> Option<&ClientRecord> {
         self.by_owner.get(owner).and_then(|clientid| self.records.get(clientid))
     }
 
-    /// Whether `owner` held state.
+    /// Whether the client owner has a record.
     pub fn may_reclaim(&self, owner: &[u8]) -> bool {
         self.of_owner(owner).is_some()
     }
 
-    /// Whether this very clientid is on record.
+    /// Whether this exact client ID has a record.
     pub fn is_recorded(&self, clientid: u64) -> bool {
         self.records.contains_key(&clientid)
     }
 
-    /// How many may reclaim what they held at a home that is gone.
+    /// Returns the number of clients that may reclaim state from a failed home.
     pub fn reclaiming(&self) -> usize {
         self.records.values().filter(|record| record.reclaim_until_ms.is_some()).count()
     }
 
-    /// Puts a client on record; returns the clientid of an earlier incarnation of the same owner, which is forgotten.
-    /// That must be `known`: of any other it is not known that it came before this one.
+    /// Records a client. An existing incarnation of the same client owner is replaced only if its client ID is `known`,
+    /// because any other might be newer than `record`.
     pub(super) fn record(
         &mut self,
         record: ClientRecord,
@@ -140,13 +139,13 @@ impl Clients {
         true
     }
 
-    /// Clients whose home is an earlier process of the node.
+    /// Returns the clients whose home is an earlier process of the same node.
     pub(super) fn of_earlier(&self, home: Home) -> Vec<u64> {
         let left = |record: &&ClientRecord| record.home.node == home.node && record.home.epoch < home.epoch;
         self.records.values().filter(left).map(|record| record.clientid).collect()
     }
 
-    /// Clients whose home is this process of the node.
+    /// Returns the clients whose home is exactly this process.
     pub(super) fn of_home(&self, home: Home) -> Vec<u64> {
         self.records.values().filter(|record| record.home == home).map(|record| record.clientid).collect()
     }
@@ -165,13 +164,13 @@ impl Clients {
         true
     }
 
-    /// Clients at such homes that may reclaim until some time.
+    /// Returns the clients that have a reclaim deadline and whose home satisfies `is_there`.
     pub(super) fn awaited(&self, is_there: impl Fn(Home) -> bool) -> Vec<u64> {
         let awaited = |record: &&ClientRecord| record.reclaim_until_ms.is_some() && is_there(record.home);
         self.records.values().filter(awaited).map(|record| record.clientid).collect()
     }
 
-    /// Clients that may reclaim no longer, by the metadata store's time.
+    /// Returns the clients whose reclaim deadline has passed.
     pub(super) fn late(&self, now_ms: u64) -> Vec<u64> {
         let late = |record: &&ClientRecord| record.reclaim_until_ms.is_some_and(|until| until <= now_ms);
         self.records.values().filter(late).map(|record| record.clientid).collect()

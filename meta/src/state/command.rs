@@ -1,181 +1,193 @@
-//! What can be asked of the metadata store, and what it comes to.
+//! The commands of the metadata store and their replies.
 //!
-//! Owns: the commands' binary form, which is in the log for ever. A new command is added at the end, never in between;
-//! a field is never added to one that exists. The golden file has one of each.
+//! The encoding of commands is part of the log format and must never change. Add new variants only at the end, and
+//! never add a field to an existing one. The golden file contains one of each command.
 
 use serde::{Deserialize, Serialize};
 
 use super::{
     Identity,
+    budgets::Spending,
     changes::Bytes,
     clients::{ClientRecord, Home},
     fsids::FsidKey,
     locks::{ByteRangeLock, FileKey, LockRefused, Range, Share, StateOwner},
     nodes::{NodeDescription, NodeId, NodeState},
     tables::{ExportRecord, HandleKey},
+    version::Feature,
 };
 
-/// A change of the state.
+/// A change to the state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Sets the identity, if there is none yet.
     Initialise(Identity),
-    /// The metadata store's time goes on; the leader says how far. Leases and reclaims that are over end.
+    /// Advances metadata store time, and expires node leases and reclaim deadlines. The leader proposes it.
     Tick {
-        /// Milliseconds that some leader has led. Never goes back.
+        /// Total milliseconds during which the cluster has had a leader. Never decreases.
         now_ms: u64,
     },
-    /// A node becomes known, or tells anew what it is.
+    /// Registers a node or updates its description.
     Join {
         node: NodeId,
         description: NodeDescription,
     },
-    /// A node's process begins: clientids and stateids of its epoch differ from all before, on whatever node.
+    /// Allocates a boot epoch for a starting process, which makes its client IDs and stateids unique in the cluster.
     StartEpoch {
         node: NodeId,
     },
-    /// A node begins to serve, or to drain. Only its latest process may say so.
+    /// Sets a node's state, for example to serving or draining. Only the node's latest process may do so.
     SetNodeState {
         node: NodeId,
         epoch: u32,
-        /// What it is now.
         state: NodeState,
     },
-    /// The leader has heard of these nodes, with the epochs of their processes, since its last command.
+    /// Renews the leases of the nodes, with their boot epochs, that have contacted the leader since the last renewal.
     RenewLeases {
         nodes: Vec<(NodeId, u32)>,
         /// As in `Tick`.
         now_ms: u64,
     },
-    /// A node is gone for good.
+    /// Removes a node permanently.
     Leave {
         node: NodeId,
     },
-    /// Serves a source under a name, or changes how.
+    /// Adds an export or changes its options.
     PutExport {
-        /// The name, with its slash.
+        /// The export name, with its leading slash.
         name: String,
         record: ExportRecord,
     },
-    /// Serves it no longer.
+    /// Removes an export.
     RemoveExport {
         name: String,
     },
-    /// The index of a source's file system; assigned at first sight.
+    /// Returns the index of a source's file system, assigning one on first use.
     AssignFsid(FsidKey),
-    /// Source handles that do not fit into ours, under their keys.
+    /// Stores source handles that are too long to embed in a Forebay filehandle, by key.
     RegisterHandles(Vec<(HandleKey, Bytes)>),
-    /// A client holds state: after a restart it may reclaim.
+    /// Records that a client holds state, so that it may reclaim after a server restart.
     RecordClient(ClientRecord),
-    /// A client holds nothing any more; its locks and opens go.
+    /// Removes a client with its locks and share reservations.
     ForgetClient {
         clientid: u64,
     },
-    /// The node's grace period is over: clients of its earlier processes that did not come back may not reclaim.
+    /// Ends a node's grace period: removes the clients of its earlier processes that have not returned.
     ForgetUnreclaimed {
-        /// The process that ends the grace.
+        /// The process whose grace period ends.
         home: Home,
     },
-    /// A client's sessions live elsewhere from now on.
+    /// Changes a client's home.
     MoveClient {
         clientid: u64,
-        /// Where the mover believes that they live.
+        /// The expected current home. The command has no effect if the actual home differs.
         from: Home,
-        /// Where they live now.
+        /// The new home.
         to: Home,
     },
-    /// Clients of a home that is gone may reclaim until then.
+    /// Sets the reclaim deadline for the clients of a failed home.
     OpenReclaim {
         home: Home,
-        /// MetadataStore time.
+        /// The deadline in metadata store time.
         until_ms: u64,
     },
-    /// A client has reclaimed what it wanted.
+    /// Records that a client has finished reclaiming, and releases what it did not reclaim.
     ReclaimComplete {
         clientid: u64,
     },
-    /// Takes a byte range.
+    /// Acquires a byte-range lock.
     Lock {
         file: FileKey,
-        /// Where, how, for whom.
+        /// The range, lock type and lock-owner.
         lock: ByteRangeLock,
-        /// Whether the client will ask again.
+        /// Whether this is a blocking lock, for which the client will poll.
         waits: bool,
     },
-    /// Gives up a byte range.
+    /// Releases a byte range.
     Unlock {
         file: FileKey,
         owner: StateOwner,
         range: Range,
     },
-    /// Gives up all ranges of an owner.
+    /// Releases all of a lock-owner's ranges in a file.
     ReleaseOwner {
         file: FileKey,
         owner: StateOwner,
     },
-    /// Reserves an open, or changes what the owner's open reserves.
+    /// Adds or updates an open-owner's share reservation.
     Share {
         file: FileKey,
-        /// For whom, and what.
+        /// The open-owner and its access and deny modes.
         share: Share,
     },
-    /// Gives up an open.
+    /// Releases a share reservation.
     Unshare {
         file: FileKey,
         owner: StateOwner,
     },
-    /// Keeps a path in the cache.
+    /// Pins a path in the cache.
     Pin {
         export: String,
-        /// Below its root.
+        /// The path relative to the export's root.
         path: Bytes,
     },
-    /// Keeps it no longer.
+    /// Removes a pin.
     Unpin {
         export: String,
-        /// Below its root.
+        /// The path relative to the export's root.
         path: Bytes,
     },
     PutSecret {
         name: String,
         secret: Bytes,
     },
-    /// Keeps it no longer.
+    /// Deletes a secret.
     RemoveSecret {
         name: String,
     },
-    /// Lets a new node in; the same key gets the same id.
+    /// Admits a node and assigns its ID. The same key always gets the same ID.
     AdmitNode {
         /// The node's public key.
         key: Bytes,
     },
-    /// As [`Command::ForgetClient`] for each of at most [`FORGET_MAX`].
+    /// Like [`Command::ForgetClient`], for up to [`FORGET_MAX`] clients.
     ForgetClients {
         clientids: Vec<u64>,
     },
-    /// As [`Command::RecordClient`], whatever clientids say of the order of incarnations, of which each node counts its
-    /// own: only if what is on record of the owner is what was when the client introduced itself.
+    /// Like [`Command::RecordClient`], but does not order incarnations by client ID, since each node issues its own. An
+    /// existing record of the client owner is replaced only if it is the one in `known`.
     RecordClientAfter {
         record: ClientRecord,
-        /// The clientid that the owner had on record then.
+        /// The client ID recorded for the client owner when the client introduced itself.
         known: Option<u64>,
     },
-    /// As [`Command::ForgetClients`], but only those whose home is this node: what a node knows of others' clients may
-    /// be old by the time that the metadata store hears it.
+    /// Like [`Command::ForgetClients`], but removes only clients whose home is still `node`. A client may have moved by
+    /// the time the command is applied.
     ForgetClientsAt {
-        /// The node that forgets them.
+        /// The node that proposes the removal.
         node: NodeId,
         clientids: Vec<u64>,
     },
-    /// A client locks or gives up something, through the process where it has its sessions. What was held up there
-    /// until the client had gone on elsewhere does nothing any more.
+    /// A locking operation that takes effect only if `home` is still the client's home. This fences operations that
+    /// were delayed on a former home until after a failover.
     AtHome {
         home: Home,
         locking: Locking,
     },
+    /// Raises the cluster version. Earlier releases cannot read this command, so it ends the possibility of a rollback.
+    Finalize {
+        version: u32,
+        /// The processes, by node and boot epoch, known to support the version. Any other running process causes a
+        /// refusal.
+        checked: Vec<(NodeId, u32)>,
+    },
+    /// Removes rows of the handle table whose files are gone.
+    RemoveHandles(Vec<HandleKey>),
+    /// A node has spent part of a cluster-wide budget.
+    SpendBudget(Spending),
 }
 
-/// What a client does with locks and denials. As [`Command`]s of their own they hold whoever sends them.
+/// A lock or share reservation operation for [`Command::AtHome`]. The equivalent plain [`Command`]s are not fenced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Locking {
     /// As [`Command::Lock`].
@@ -200,29 +212,29 @@ impl Locking {
     }
 }
 
-/// Clients that are forgotten at once: few enough that the metadata store does other things in between.
+/// Maximum number of clients removed by one command, so that other commands are not delayed for long.
 pub const FORGET_MAX: usize = 1_024;
 
-/// What a command came to.
+/// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     Done,
-    /// The epoch that begins.
+    /// The new boot epoch.
     Epoch(u32),
     /// The file system's index.
     Fsid(u32),
-    /// The client is recorded; an earlier incarnation of the same owner is forgotten.
+    /// The client was recorded, and this earlier incarnation of the same client owner was removed.
     Replaced {
         clientid: u64,
     },
-    /// Nothing is changed: there is no such thing, or it is not the caller's any more.
+    /// Nothing changed: the object does not exist or no longer belongs to the caller.
     Absent,
-    /// The lock or open is not granted.
+    /// The lock or share reservation was not granted.
     NotGranted(LockRefused),
-    /// Nothing is changed: it is more than the metadata store keeps.
+    /// Nothing changed: the command is invalid or exceeds a limit.
     Refused(String),
     Node(NodeId),
-    /// As [`Reply::Replaced`]; the client may reclaim, and what it held is reserved for it.
+    /// Like [`Reply::Replaced`], but the client may reclaim, and its former locks and shares are reserved for it.
     Inherits {
         clientid: u64,
     },
@@ -231,39 +243,48 @@ pub enum Reply {
 /// The first byte of a command in the log, and of a reply on the wire.
 const VERSION: u8 = 1;
 
-/// Why bytes are no command, or no reply.
+/// An error from decoding a command or reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotEncoded {
-    /// Written by another program.
+    /// The format version is unknown.
     #[error("a command or reply of version {0}; this program reads {VERSION}: does a newer one lead the cluster?")]
     Version(u8),
-    /// Its bytes make no sense.
+    /// The data is malformed.
     #[error("a command or reply does not decode: {0}")]
     Damaged(String),
 }
 
 impl Command {
-    /// Its form in the log.
+    /// The feature that must be enabled before this command is written to the log.
+    pub fn feature(&self) -> Option<Feature> {
+        match self {
+            Self::RemoveHandles(_) => Some(Feature::HandleRemoval),
+            Self::SpendBudget(_) => Some(Feature::ClusterBudget),
+            _ => None,
+        }
+    }
+
+    /// Encodes the command for the log.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }
 
-    /// What [`Command::encode`] made.
+    /// Decodes the output of [`Command::encode`].
     ///
     /// # Errors
-    /// When it was made by a program with other commands, or is damaged.
+    /// Fails if the version or command is unknown, or the data is corrupt.
     pub fn decode(bytes: &[u8]) -> Result<Command, NotEncoded> {
         decode(bytes)
     }
 }
 
 impl Reply {
-    /// Its form on the wire.
+    /// Encodes the reply for the wire.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }
 
-    /// What [`Reply::encode`] made.
+    /// Decodes the output of [`Reply::encode`].
     ///
     /// # Errors
     /// As [`Command::decode`].

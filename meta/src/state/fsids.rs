@@ -1,4 +1,4 @@
-//! Indices of file systems: given at first sight, never changed, never reused.
+//! File system indices. An index is assigned on first use and is never changed or reused.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::{Changes, Damaged, Table, decode_row, key_number, number_key};
 
-/// A file system as its source knows it.
+/// Identifies a file system at a source.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FsidKey {
     /// The source's URL and the export it appears in.
@@ -21,10 +21,10 @@ impl FsidKey {
     }
 }
 
-/// More file systems than any set of filers has; a source that makes up ids does not fill the metadata store.
+/// Maximum number of file systems. It keeps a source that invents IDs from filling the metadata store.
 pub const FSIDS_MAX: usize = 1 << 20;
 
-/// The table; the index is the place, counted from 1 (0 is the pseudo file system).
+/// The table of file systems. Indices start at 1, because 0 is the pseudo file system.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fsids {
     keys: Vec<FsidKey>,
@@ -42,17 +42,16 @@ impl Fsids {
         self.keys.get(usize::try_from(index).ok()?.checked_sub(1)?)
     }
 
-    /// How many are known.
+    /// Returns the number of known file systems.
     pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// Whether none is known.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// The index, given now if there was none; `None` if there are too many.
+    /// Returns the index, assigning one if necessary, or `None` if the table is full.
     pub(super) fn assign(&mut self, key: &FsidKey, changes: &mut Changes) -> Option<u32> {
         if let Some(index) = self.index_of(key) {
             return Some(index);
@@ -78,7 +77,7 @@ impl Fsids {
         }
     }
 
-    /// Rows come in the order of their keys, so indices follow each other.
+    /// Loads a row. Rows arrive in key order, so the indices must be consecutive.
     pub(super) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), Damaged> {
         let index = key_number(Table::Fsids, key)?;
         if index != self.keys.len() as u64 + 1 || self.keys.len() >= FSIDS_MAX {

@@ -1,10 +1,12 @@
-//! The state core: `apply(command) -> reply`, deterministic, no clock, no randomness, no I/O.
+//! The replicated state machine: `apply(command) -> reply`. It is deterministic and uses no clock, randomness or I/O.
 //!
-//! Owns: every replicated fact but the handles, which are only on disk. Each change of a row comes out in [`Changes`];
-//! whoever keeps rows can make the state again with [`State::load`]. Time is the metadata store's own: milliseconds
-//! that some leader has led, told by [`Command::Tick`]. It stands still without a leader, so it never runs ahead of a
-//! node's own clock.
+//! [`State`] holds all replicated data except the handles, which are on disk only. Every row change is reported in
+//! [`Changes`], and [`State::load`] rebuilds the state from stored rows.
+//!
+//! Metadata store time is the number of milliseconds during which the cluster has had a leader. [`Command::Tick`]
+//! advances it. It stops while there is no leader, so it never runs faster than a node's own clock.
 
+mod budgets;
 mod changes;
 mod clients;
 mod command;
@@ -15,7 +17,12 @@ mod revive;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod upgrade;
+mod version;
+#[cfg(test)]
+mod version_2_tests;
 
+pub use budgets::{BudgetTerms, SharedBudget, Spending};
 use changes::decode_row;
 pub use changes::{Bytes, Change, Changes, Damaged, Table};
 use clients::Recorded;
@@ -32,8 +39,9 @@ pub use tables::{
     EXPORTS_MAX, ExportRecord, Exports, HANDLES_MAX, HandleKey, PINS_MAX, Pins, SECRETS_MAX, SOURCE_HANDLE_MAX,
     Secrets, is_inside,
 };
+pub use version::{FIRST_VERSION, Feature, LATEST_VERSION};
 
-/// The cluster's identity, set once and for ever.
+/// The cluster's identity. It is set once and never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// `server_scope` and `so_major_id` of every node.
@@ -42,14 +50,14 @@ pub struct Identity {
     pub handle_key: [u8; 16],
 }
 
-/// Everything the metadata store knows.
+/// The resident state of the metadata store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
     /// Set once.
     pub identity: Option<Identity>,
-    /// Starts of nodes so far; the latest one's epoch.
+    /// The latest boot epoch. Each node start increments it.
     pub epoch: u32,
-    /// The metadata store's time.
+    /// The current metadata store time.
     pub now_ms: u64,
     pub nodes: Nodes,
     pub exports: Exports,
@@ -58,7 +66,7 @@ pub struct State {
     /// Clients that hold state.
     pub clients: Clients,
     pub locks: Locks,
-    /// What stays in the cache.
+    /// Paths that are exempt from eviction.
     pub pins: Pins,
     /// Keys and tokens.
     pub secrets: Secrets,
@@ -69,7 +77,7 @@ const EPOCH: &[u8] = b"epoch";
 const TIME: &[u8] = b"time";
 
 impl State {
-    /// Changes the state. The only way it changes. `changes` learns of every row that is another than before.
+    /// Applies a command and reports every changed row in `changes`. Nothing else may change the state.
     pub fn apply(&mut self, command: &Command, changes: &mut Changes) -> Reply {
         match command {
             Command::Initialise(identity) => self.initialise(identity, changes),
@@ -78,7 +86,7 @@ impl State {
             Command::StartEpoch { node } => self.start_epoch(*node, changes),
             Command::SetNodeState { node, epoch, state } => self.set_node_state(*node, *epoch, *state, changes),
             Command::RenewLeases { nodes, now_ms } => {
-                // First, or a lease that was over in the meantime would be renewed unseen.
+                // Advance time first, or a lease that has expired in the meantime would be renewed.
                 self.tick(*now_ms, changes);
                 self.nodes.renew(nodes, self.now_ms, changes);
                 Reply::Done
@@ -98,10 +106,21 @@ impl State {
             Command::Unpin { export, path } => found(self.pins.unpin(export, path, changes)),
             Command::PutSecret { name, secret } => done(self.secrets.put(name, secret, changes)),
             Command::RemoveSecret { name } => found(self.secrets.remove(name, changes)),
-            Command::AdmitNode { key } => match self.nodes.admit(key, changes) {
-                Ok(node) => Reply::Node(node),
-                Err(why) => Reply::Refused(why.into()),
-            },
+            Command::AdmitNode { key } => {
+                if self.supports(Feature::NodeKeyRemoval) {
+                    self.nodes.remove_old_keys(changes);
+                }
+                self.nodes.admit(key, changes).map_or_else(|why| Reply::Refused(why.into()), Reply::Node)
+            }
+            Command::Finalize { version, checked } => self.finalize(*version, checked, changes),
+            Command::RemoveHandles(keys) => done(self.exports.remove_handles(keys, changes)),
+            Command::SpendBudget(spending) => {
+                let is_served = self.exports.export(&spending.export).is_some();
+                if is_served {
+                    self.exports.budgets.spend(spending, (self.nodes.ring().members.len(), self.now_ms), changes);
+                }
+                found(is_served)
+            }
             other => self.apply_for_clients(other, changes),
         }
     }
@@ -110,7 +129,7 @@ impl State {
         match command {
             Command::RecordClient(record) => {
                 let newest = self.clients.of_owner(&record.owner.0).map(|known| known.clientid);
-                // Clientids of one node grow.
+                // The client IDs that one node issues increase, so a smaller one is an earlier incarnation.
                 let known = newest.filter(|newest| *newest < record.clientid);
                 self.record_client(record, known, changes)
             }
@@ -120,7 +139,7 @@ impl State {
                 for clientid in self.clients.of_earlier(*home) {
                     self.forget_client(clientid, changes);
                 }
-                // Those who came back, too, reclaim nothing any more.
+                // Clients that did return can no longer reclaim either.
                 for clientid in self.clients.of_home(*home) {
                     self.locks.settle(clientid, changes);
                 }
@@ -129,7 +148,7 @@ impl State {
             Command::MoveClient { clientid, from, to } => found(self.clients.change(*clientid, changes, |record| {
                 let known = record.home == *from;
                 if known {
-                    // Whoever takes it over goes on where it was: there is nothing to reclaim.
+                    // The new home adopts the client's state, so there is nothing to reclaim.
                     (record.home, record.reclaim_until_ms) = (*to, None);
                 }
                 known
@@ -137,7 +156,7 @@ impl State {
             Command::OpenReclaim { home, until_ms } => {
                 let at_home = self.clients.iter().filter(|record| record.home == *home).map(|record| record.clientid);
                 for clientid in at_home.collect::<Vec<_>>() {
-                    // Whoever asks first says when; nobody makes it later.
+                    // The first deadline stands. Later commands do not extend it.
                     self.clients.change(clientid, changes, |record| {
                         let is_first = record.reclaim_until_ms.is_none();
                         record.reclaim_until_ms.get_or_insert(*until_ms);
@@ -186,20 +205,19 @@ impl State {
         Reply::Done
     }
 
-    /// Whether the process where a client's sessions live is there, as far as the metadata store knows.
+    /// Whether `home` is its node's current process and has not lost its lease.
     pub fn lives(&self, home: Home) -> bool {
         let node = self.nodes.node(home.node);
         node.is_some_and(|node| node.epoch == home.epoch && node.state != NodeState::Lost)
     }
 
-    /// Whether any node may take over the clients of a home: it has let go of them, or its process is gone. One that
-    /// the metadata store never heard of was another fleet's, and not all is known of what its clients held.
+    /// Whether any node may adopt the clients of `home`, because it released them or its process has failed. An unknown
+    /// node does not qualify: it predates a restore from backup, so its clients' state is incomplete.
     pub fn is_vacant(&self, home: Home) -> bool {
         home == Home::NONE || (self.nodes.node(home.node).is_some() && !self.lives(home))
     }
 
-    /// Whether clients may still reclaim of which the metadata store does not know all that they held: those of a fleet
-    /// that is gone, whose copy may be older.
+    /// Whether clients restored from a backup may still reclaim. The metadata store does not know all of their state.
     pub fn awaits_strangers(&self) -> bool {
         self.clients.iter().any(|record| record.reclaim_until_ms.is_some() && !self.is_vacant(record.home))
     }
@@ -213,7 +231,7 @@ impl State {
         Reply::Done
     }
 
-    /// Time that would go back stands still: a leader that was deposed may be late.
+    /// Advances time. An earlier value, such as a late one from a deposed leader, is ignored.
     fn tick(&mut self, now_ms: u64, changes: &mut Changes) -> Reply {
         if now_ms <= self.now_ms {
             return Reply::Done;
@@ -224,7 +242,7 @@ impl State {
         for clientid in self.clients.late(now_ms) {
             let home = self.clients.client(clientid).map(|record| record.home);
             if home.is_some_and(|home| self.lives(home)) {
-                // It has come back and has a home; it was only slow to say that it is done.
+                // The client has returned and has a live home; it has only not completed its reclaim yet.
                 self.clients.change(clientid, changes, |record| record.reclaim_until_ms.take().is_some());
             } else {
                 self.forget_client(clientid, changes);
@@ -240,7 +258,7 @@ impl State {
         self.epoch = epoch;
         changes.put(Table::Facts, EPOCH, &epoch);
         self.nodes.start(node, epoch, self.now_ms, changes);
-        // From now on the node says how long its clients may reclaim.
+        // The restarted node's own grace period now governs the reclaims of its clients.
         self.end_deadlines(|home| home.node == node, changes);
         Reply::Epoch(epoch)
     }
@@ -248,7 +266,7 @@ impl State {
     fn set_node_state(&mut self, node: NodeId, epoch: u32, state: NodeState, changes: &mut Changes) -> Reply {
         let is_set = self.nodes.set_state(node, epoch, state, self.now_ms, changes);
         if is_set && state == NodeState::Serving {
-            // It was not gone: it judges its clients again.
+            // The process is alive after all and manages its clients' leases again.
             self.end_deadlines(|home| home == Home { node, epoch }, changes);
         }
         found(is_set)
@@ -264,7 +282,7 @@ impl State {
         let may_reclaim = self.clients.of_owner(&record.owner.0).is_some_and(|before| self.may_reclaim(before, record));
         match self.clients.record(record.clone(), known, changes) {
             Ok(Recorded::New) => match self.locks.inherits(record.clientid) {
-                // It is told again.
+                // The command is a duplicate, so repeat the original reply.
                 Some(clientid) => Reply::Inherits { clientid },
                 None => Reply::Done,
             },
@@ -281,7 +299,7 @@ impl State {
         }
     }
 
-    /// Whether it is the same client, not restarted, whose server was: then it may reclaim what it held.
+    /// Whether the client may reclaim: it has the same verifier and principal, and its former home process is gone.
     fn may_reclaim(&self, before: &ClientRecord, now: &ClientRecord) -> bool {
         let is_same = before.verifier == now.verifier && before.principal == now.principal;
         let home = before.home;
@@ -306,7 +324,7 @@ impl State {
         Reply::Done
     }
 
-    /// Who is not on record holds nothing but what is reserved for somebody who is.
+    /// Removes a client and its state. State under an unrecorded client ID stays: it is reserved for a reclaim.
     fn forget_client(&mut self, clientid: u64, changes: &mut Changes) -> bool {
         let is_known = self.clients.forget(clientid, changes);
         if is_known {
@@ -315,7 +333,7 @@ impl State {
         is_known
     }
 
-    /// A lock of a client that is not on record would stay for ever.
+    /// Acquires a lock for a recorded client only. An unrecorded client's lock would never be released.
     fn lock(&mut self, file: FileKey, lock: &ByteRangeLock, waits: bool, changes: &mut Changes) -> Reply {
         if !self.clients.is_recorded(lock.owner.clientid) {
             return Reply::Absent;
@@ -330,7 +348,7 @@ impl State {
         granted(self.locks.share(file, share, changes))
     }
 
-    /// Every row of the resident tables; loading them makes an equal state.
+    /// Returns every row of the resident tables. Loading them produces an equal state.
     pub fn rows(&self) -> Vec<Change> {
         let mut changes = Changes::default();
         if let Some(identity) = &self.identity {
@@ -352,10 +370,10 @@ impl State {
         changes.take()
     }
 
-    /// Takes a row from disk. Rows of one table come in the order of their keys.
+    /// Loads a row from disk. The rows of a table must be loaded in key order.
     ///
     /// # Errors
-    /// When it is damaged or of a program with other tables: the node must stop rather than go on without it.
+    /// Fails if the row is corrupt or from an unsupported release. The node must then stop, not skip the row.
     pub fn load(&mut self, table: u8, key: &[u8], value: &[u8]) -> Result<(), Damaged> {
         match Table::from_number(table).ok_or(Damaged::Table(table))? {
             Table::Facts => self.load_fact(key, value),
@@ -378,6 +396,16 @@ impl State {
             IDENTITY => self.identity = Some(decode_row(Table::Facts, value)?),
             EPOCH => self.epoch = decode_row(Table::Facts, value)?,
             TIME => self.now_ms = decode_row(Table::Facts, value)?,
+            version::VERSION => match decode_row(Table::Facts, value)? {
+                version @ ..=LATEST_VERSION => self.nodes.version = Some(version),
+                version => {
+                    let what =
+                        format!("the cluster is at version {version}, and this release supports {LATEST_VERSION}");
+                    return Err(Damaged::Row { table: Table::Facts, what });
+                }
+            },
+            tables::HANDLE_REMOVALS => self.exports.handle_removals = decode_row(Table::Facts, value)?,
+            budget if budget.starts_with(budgets::BUDGET) => self.exports.budgets.load(key, value)?,
             other => {
                 let what = format!("the fact {:?} is unknown", String::from_utf8_lossy(other));
                 return Err(Damaged::Row { table: Table::Facts, what });

@@ -1,8 +1,7 @@
-//! Nodes of the cluster, their leases, and the ring of those that serve.
+//! The cluster's nodes, their leases, and the ring of serving nodes.
 //!
-//! Invariants: a ring's epoch names one set of members for ever; a node owns nothing in the metadata store's eyes
-//! before it serves, and nothing after its lease is over by the metadata store's time, which is later than by the
-//! node's own.
+//! Invariants: a ring epoch always denotes the same members. A node is in the ring only while it is serving and its
+//! lease is valid. A lease expires later in metadata store time than on the node's own clock.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -14,74 +13,75 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::{Bytes, Changes, Damaged, Table, decode_row, key_number, number_key};
 
-/// Where in its life a node is.
+/// The lifecycle state of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeState {
-    /// Known, catching up; owns nothing.
+    /// Registered and catching up, but not yet in the ring.
     Joining,
     Serving,
-    /// Out of the ring, still answering for what it hands over.
+    /// Out of the ring, but still responding while it hands over its files and clients.
     Draining,
-    /// Its lease is over; it may come back.
+    /// The node's lease has expired. The node may return.
     Lost,
 }
 
-/// What a node tells of itself when it joins.
+/// The information that a node registers when it joins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeDescription {
-    /// Where clients and relaying peers reach its NFS service.
+    /// The NFS address, for clients and relaying peers.
     pub nfs: String,
-    /// Where peers fetch chunks.
+    /// The address from which peers fetch chunks.
     pub peer: String,
-    /// Where peers ask everything else: the metadata store, leases.
+    /// The address for all other peer requests, such as Raft and leases.
     pub control: String,
-    /// Its availability zone; empty if there are none.
+    /// The availability zone, or empty if there are no zones.
     pub zone: String,
-    /// Its share of the ring: the size of its cache in MiB.
+    /// The node's share of the ring: its cache size in MiB.
     pub weight: u32,
-    /// Whether it may vote: instances that are not reclaimed at short notice.
+    /// Whether the node is eligible to vote. Instances that can be reclaimed at short notice are not.
     pub may_vote: bool,
 }
 
-/// What the metadata store knows of a node.
+/// The replicated record of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
     pub description: NodeDescription,
-    /// Where in its life it is.
     pub state: NodeState,
-    /// The epoch of its latest start; 0 before the first.
+    /// The boot epoch of the latest start, or 0 before the first.
     pub epoch: u32,
-    /// MetadataStore time when it stops owning anything unless it renews.
+    /// Expiry of the node lease, in metadata store time.
     pub lease_until_ms: u64,
 }
 
-/// A ring, which says who owns which file: the nodes that serve, with their weights, in order of their ids.
+/// A ring, which assigns files to nodes: the serving nodes and their weights, in node ID order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingRecord {
-    /// Counts up with each change of the members.
+    /// The ring epoch, incremented at each change of members.
     pub epoch: u64,
     /// Members and their weights.
     pub members: Vec<(NodeId, u32)>,
-    /// MetadataStore time when it became so.
+    /// When the ring took effect, in metadata store time.
     pub since_ms: u64,
 }
 
-/// How long a node may act as owner after the leader heard of it.
+/// The duration of a node lease, from the node's last contact with the leader.
 pub const NODE_LEASE_MS: u64 = 3_000;
-/// More nodes than one metadata store is for.
+/// Maximum number of registered nodes.
 pub const NODES_MAX: usize = 1_024;
-/// Nodes that a cluster lets in during its life.
+/// Maximum number of stored node keys. Before cluster version 2 none is removed, so this limits the total admissions.
 pub const ADMITTED_MAX: usize = 64 << 10;
-/// Longer than any public key in use.
+/// The keys of this many of the newest nodes stay, since a node may be admitted and not have joined yet.
+const RECENT_KEYS: u64 = 1_024;
+/// Maximum length of a public key, larger than any in use.
 const KEY_MAX: usize = 512;
-/// Longer than any host name with a port.
+/// Maximum length of an address, enough for any host name with a port.
 const ADDRESS_MAX: usize = 300;
 
-/// Earlier rings that are remembered.
+/// Number of rings retained before the two latest.
 const EARLIER: usize = 14;
 
-/// Rings before the two latest, as far as this replica has seen them turn: for who did not look in time. That is no
-/// part of the state, and not on disk.
+/// The rings before the two latest that this replica has seen, for readers that missed a ring change. They are neither
+/// replicated nor stored on disk.
 #[derive(Clone, Debug, Default)]
 struct Earlier(VecDeque<Arc<RingRecord>>);
 
@@ -93,15 +93,17 @@ impl PartialEq for Earlier {
 
 impl Eq for Earlier {}
 
-/// The table, and the two latest rings.
+/// The node table and the two latest rings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Nodes {
     nodes: BTreeMap<NodeId, NodeRecord>,
     ring: RingRecord,
     previous: RingRecord,
     earlier: Earlier,
-    /// Ids of the nodes that were let in, by their public keys.
+    /// IDs of admitted nodes, by public key.
     keys: BTreeMap<Vec<u8>, NodeId>,
+    /// The finalised cluster version.
+    pub(super) version: Option<u32>,
 }
 
 impl Nodes {
@@ -114,17 +116,17 @@ impl Nodes {
         self.nodes.get(&id)
     }
 
-    /// The ring that is in force.
+    /// Returns the current ring.
     pub fn ring(&self) -> &RingRecord {
         &self.ring
     }
 
-    /// The ring before it: whom to ask for what has moved.
+    /// Returns the previous ring, which identifies the former owners of files that have moved.
     pub fn previous_ring(&self) -> &RingRecord {
         &self.previous
     }
 
-    /// Rings before that one, the oldest first, as far as this replica knows them.
+    /// Returns the rings before the previous one that this replica has seen, oldest first.
     pub fn earlier_rings(&self) -> impl Iterator<Item = &Arc<RingRecord>> {
         self.earlier.0.iter()
     }
@@ -151,7 +153,16 @@ impl Nodes {
         Ok(())
     }
 
-    /// The id of the node with this public key: a new one, or the one that it has.
+    /// Removes the keys of nodes that are no longer registered, except the `RECENT_KEYS` newest.
+    pub(super) fn remove_old_keys(&mut self, changes: &mut Changes) {
+        let newest = self.keys.values().max().map_or(0, |node| node.0);
+        let is_old = |node: &NodeId| node.0 + RECENT_KEYS <= newest && !self.nodes.contains_key(node);
+        for (key, _) in self.keys.extract_if(.., |_, node| is_old(node)) {
+            changes.remove(Table::NodeKeys, key);
+        }
+    }
+
+    /// Returns the ID of the node with this public key, assigning one if the key is new.
     pub(super) fn admit(&mut self, key: &Bytes, changes: &mut Changes) -> Result<NodeId, &'static str> {
         if let Some(node) = self.keys.get(&key.0) {
             return Ok(*node);
@@ -160,9 +171,11 @@ impl Nodes {
             return Err("a public key is longer than 512 bytes");
         }
         if self.keys.len() >= ADMITTED_MAX {
-            return Err("65536 nodes have been let in, which is the most");
+            return Err(
+                "65536 nodes have been let in, which is the most until the upgrade is finalised: forebay upgrade finalize",
+            );
         }
-        // Keys are never forgotten, so no id is given twice.
+        // The newest key is never removed, so no id is given twice.
         let taken = self.keys.values().chain(self.nodes.keys()).max();
         let node = NodeId(taken.map_or(1, |node| node.0 + 1));
         changes.put(Table::NodeKeys, key.0.clone(), &node);
@@ -170,19 +183,19 @@ impl Nodes {
         Ok(node)
     }
 
-    /// A process of the node begins; whatever an earlier one owned, it does not.
+    /// Records the start of a new process. The node leaves the ring until that process serves.
     pub(super) fn start(&mut self, id: NodeId, epoch: u32, now_ms: u64, changes: &mut Changes) {
         if let Some(record) = self.nodes.get_mut(&id) {
             record.epoch = epoch;
             record.state = NodeState::Joining;
-            // What an earlier process granted lasts no longer than this, whatever becomes of the new one.
+            // This bounds the grants of an earlier process, even if the new process fails.
             record.lease_until_ms = now_ms.saturating_add(NODE_LEASE_MS);
             self.put(id, changes);
             self.turn(now_ms, changes);
         }
     }
 
-    /// Only the process that began with `epoch` speaks for the node.
+    /// Sets a node's state. Returns `false` unless `epoch` is the node's latest boot epoch.
     pub(super) fn set_state(
         &mut self,
         id: NodeId,
@@ -201,7 +214,7 @@ impl Nodes {
         true
     }
 
-    /// Renews leases; a node whose lease was over has lost it, and must ask to serve again.
+    /// Renews leases. An expired lease is not renewed: that node must request the serving state again.
     pub(super) fn renew(&mut self, nodes: &[(NodeId, u32)], now_ms: u64, changes: &mut Changes) {
         for &(id, epoch) in nodes {
             let Some(record) = self.nodes.get_mut(&id) else { continue };
@@ -212,7 +225,7 @@ impl Nodes {
         }
     }
 
-    /// Takes those whose lease is over out of the ring.
+    /// Marks nodes with expired leases as lost and removes them from the ring.
     pub(super) fn expire(&mut self, now_ms: u64, changes: &mut Changes) {
         let holds = |record: &NodeRecord| record.epoch != 0 && record.state != NodeState::Lost;
         let over = self.nodes.iter().filter(|(_, record)| holds(record) && record.lease_until_ms <= now_ms);
@@ -233,7 +246,7 @@ impl Nodes {
         }
     }
 
-    /// A new ring, if those that serve are not its members.
+    /// Starts a new ring epoch if the serving nodes or their weights differ from the current ring.
     fn turn(&mut self, now_ms: u64, changes: &mut Changes) {
         let serving = self.nodes.iter().filter(|(_, record)| record.state == NodeState::Serving);
         let members: Vec<_> = serving.map(|(&id, record)| (id, record.description.weight)).collect();
@@ -257,6 +270,9 @@ impl Nodes {
     pub(super) fn rows(&self, changes: &mut Changes) {
         self.nodes.keys().for_each(|&id| self.put(id, changes));
         self.keys.iter().for_each(|(key, node)| changes.put(Table::NodeKeys, key.clone(), node));
+        if let Some(version) = &self.version {
+            changes.put(Table::Facts, super::version::VERSION, version);
+        }
         if self.ring.epoch > 0 {
             changes.put(Table::Rings, number_key(0), &self.previous);
             changes.put(Table::Rings, number_key(1), &self.ring);

@@ -1,9 +1,10 @@
-//! What of a dead cluster's state a new one begins with.
+//! Selects the rows of a backup and transforms them into the initial state of a restored cluster.
 //!
-//! Owns: which rows a copy has, and how they are changed for the new cluster. Never does: I/O, sealing. Invariants:
-//! handles, file systems and the cluster's id are as they were; nothing that was given out once (an epoch, a node's id)
-//! is given out again, though the copy may be older than what was given out last; no node, ring or lock of the old
-//! cluster is in the new one.
+//! Invariants:
+//!
+//! - Handles, file system indices and the cluster identity are preserved.
+//! - Boot epochs and node IDs are not reused, including those issued after the backup was taken.
+//! - No node record, ring member or lock of the old cluster is restored.
 
 use std::collections::BTreeMap;
 
@@ -16,23 +17,24 @@ use super::{
     tables::SOURCE_HANDLE_MAX,
 };
 
-/// Starts of nodes that may have come after the copy. There are 4 Gi in all, so a cluster can be revived some ten
-/// thousand times.
+/// Boot epochs skipped to cover node starts after the backup. With 32-bit epochs, this allows tens of thousands of
+/// restores.
 pub const EPOCHS_SKIPPED: u32 = 1 << 16;
-/// Nodes that may have been let in after it.
+/// Node IDs skipped to cover admissions after the backup.
 pub const NODES_SKIPPED: u64 = 1_000;
 
-/// File systems that may have been seen first after it: their numbers are in handles, and stand for no other one.
+/// File system indices skipped to cover assignments after the backup. Filehandles contain them, so they must not be
+/// reused.
 pub const FSIDS_SKIPPED: usize = 1_024;
 
-/// The new ring has the old one's epoch, and no members.
+/// The key of the current ring. The restored ring keeps its epoch and has no members.
 const RING: [u8; 8] = 1_u64.to_be_bytes();
-/// The node of a cluster that has only one, for ever.
+/// The node ID of a standalone node.
 const ALONE: NodeId = NodeId(1);
 const EPOCH: &[u8] = super::EPOCH;
 
-/// Whether a row belongs in a copy: what clients and sources know the cluster by, and what operators told it. `ours`
-/// are secrets that a new cluster makes anew.
+/// Whether a row belongs in a backup, which holds the identities that clients and sources rely on and the operator's
+/// configuration. `ours` names secrets that are omitted because a restored cluster regenerates them.
 pub fn is_copied(table: u8, key: &[u8], ours: &[&str]) -> bool {
     match Table::from_number(table) {
         Some(Table::Nodes | Table::Locks) | None => false,
@@ -42,60 +44,60 @@ pub fn is_copied(table: u8, key: &[u8], ours: &[&str]) -> bool {
     }
 }
 
-/// How the new cluster begins.
+/// How the restored store starts.
 #[derive(Clone, Debug)]
 pub enum Beginning {
-    /// A node on its own.
+    /// As a standalone node.
     Alone,
-    /// The first node of a cluster.
+    /// As the first node of a cluster.
     Cluster {
         public_key: Vec<u8>,
-        /// Secrets that are new.
+        /// Newly generated secrets.
         secrets: Vec<(String, Vec<u8>)>,
-        /// For how long clients may reclaim what they held, in the metadata store's time.
+        /// How long clients may reclaim their state, in metadata store time.
         reclaim_ms: u64,
     },
 }
 
-/// Why a copy is of no use.
+/// The reason why a backup cannot be restored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotRevived {
     #[error(transparent)]
     Row(#[from] Damaged),
-    /// A row that no copy has.
+    /// The backup contains a row that backups never include.
     #[error("it has a row of table {0}, which no copy has")]
     Foreign(u8),
-    /// There is no identity in it.
+    /// The backup contains no cluster identity.
     #[error("it has no identity: it was made before its cluster had begun")]
     Nobody,
     #[error("nodes have been started too often: no epochs are left")]
     Epochs,
 }
 
-/// What came of it.
+/// A summary of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Revived {
     pub identity: Identity,
     pub founder: NodeId,
-    /// File systems.
+    /// Number of file systems.
     pub fsids: usize,
-    /// Clients that may reclaim.
+    /// Number of clients that may reclaim.
     pub clients: usize,
     pub exports: usize,
-    /// Handles in the table.
+    /// Number of rows in the handle table.
     pub handles: u64,
 }
 
-/// Takes the rows of a copy, in their order, and gives those of the new cluster, in the same order.
+/// Transforms the rows of a backup into those of the restored cluster, preserving their order.
 #[derive(Debug)]
 pub struct Revival {
     beginning: Beginning,
-    /// All resident rows, to see that they make a state.
+    /// Resident rows are loaded into this state to validate them.
     state: State,
     handles: u64,
     secrets: BTreeMap<Vec<u8>, Vec<u8>>,
     last_node: u64,
-    /// File systems of the copy, once numbers were skipped.
+    /// Number of file systems in the backup. Set once the skipped indices have been emitted.
     fsids: Option<usize>,
 }
 
@@ -111,11 +113,11 @@ impl Revival {
         }
     }
 
-    /// The row as the new cluster has it, after those that come before it and are in no copy; none: it has none like
-    /// it, or gets it at the end.
+    /// Transforms one row and returns it, preceded by any generated rows that sort before it. The row is omitted if it
+    /// is dropped or deferred to [`Self::finish`].
     ///
     /// # Errors
-    /// A row that no copy has.
+    /// Fails if the row is corrupt or does not belong in a backup, or if boot epochs are exhausted.
     pub fn row(&mut self, table: u8, key: &[u8], value: &[u8]) -> Result<Vec<Change>, NotRevived> {
         let known = Table::from_number(table).ok_or(NotRevived::Foreign(table))?;
         if !is_copied(table, key, &[]) {
@@ -144,10 +146,12 @@ impl Revival {
             }
             Table::Clients => changes.put(known, key, &self.client(decode_row(known, value)?)),
             Table::Secrets => drop(self.secrets.insert(key.to_vec(), value.to_vec())),
+            // A pending reclaim refers to locks, which a backup does not contain.
+            Table::Inherited => {}
             Table::NodeKeys => self.last_node = self.last_node.max(decode_row::<NodeId>(known, value)?.0),
             _ => changes.put_bytes(known, key, value.to_vec()),
         }
-        // Each is judged as the new cluster's nodes will when they start.
+        // Validate each row in the way that the restored nodes will at startup.
         match known {
             Table::Handles => {}
             Table::Secrets | Table::NodeKeys => self.state.load(table, key, value)?,
@@ -160,7 +164,7 @@ impl Revival {
         Ok(rows)
     }
 
-    /// Numbers that no file system gets: sources' names are never empty.
+    /// Emits placeholders for the skipped indices. Their source name is empty, so no real file system matches them.
     fn skip_fsids(&mut self) -> Result<Vec<Change>, NotRevived> {
         if self.fsids.is_some() {
             return Ok(Vec::new());
@@ -180,9 +184,9 @@ impl Revival {
 
     fn client(&self, mut record: ClientRecord) -> ClientRecord {
         match &self.beginning {
-            // As after an ordinary restart of that one node.
+            // Treat the restore as an ordinary restart of the standalone node.
             Beginning::Alone => (record.home, record.reclaim_until_ms) = (Home { node: ALONE, ..record.home }, None),
-            // Its home is gone: it may come anywhere.
+            // The client's home is gone, so it may reclaim at any node.
             Beginning::Cluster { reclaim_ms, .. } => {
                 record.reclaim_until_ms = Some(self.state.now_ms.saturating_add(*reclaim_ms));
             }
@@ -190,10 +194,10 @@ impl Revival {
         record
     }
 
-    /// The last rows.
+    /// Returns the remaining rows and a summary.
     ///
     /// # Errors
-    /// What came makes no cluster.
+    /// Fails if the backup contains no cluster identity.
     pub fn finish(mut self) -> Result<(Vec<Change>, Revived), NotRevived> {
         let identity = self.state.identity.clone().ok_or(NotRevived::Nobody)?;
         let skipped = self.skip_fsids()?;
@@ -225,7 +229,7 @@ impl Revival {
     }
 }
 
-/// Facts come before clients in the order of tables, so the time is known when clients come.
+/// Facts sort before clients, so the time is known when client rows are transformed.
 const _: () = assert!((Table::Facts as u8) < (Table::Clients as u8) && !TIME.is_empty());
 
 #[cfg(test)]
@@ -260,8 +264,19 @@ mod tests {
 
     fn revive(beginning: Beginning) -> (State, Revived) {
         let (mut revival, mut state) = (Revival::new(beginning), State::default());
-        let mut load = |row: Change| state.load(row.table as u8, &row.key, &row.value.unwrap()).unwrap();
-        let mut rows = old().rows();
+        let mut last = None;
+        let mut load = |row: Change| {
+            let place = Some((row.table, row.key.clone()));
+            assert!(last < place, "a snapshot needs its rows in order: {last:?}, then {place:?}");
+            last = place;
+            state.load(row.table as u8, &row.key, &row.value.unwrap()).unwrap();
+        };
+        let (mut rows, mut pending_reclaim) = (old().rows(), Changes::default());
+        pending_reclaim.put(Table::Inherited, (1_u64 << 32).to_be_bytes(), &vec![7_u64]);
+        rows.extend(pending_reclaim.take());
+        let missing = Table::ALL.into_iter().filter(|table| rows.iter().all(|row| row.table != *table));
+        let late: Vec<_> = missing.filter(|table| *table > Table::Secrets).collect();
+        assert_eq!(late, [], "the tables after the deferred secrets need a row in this test");
         rows.sort_by(|a, b| (a.table, &a.key).cmp(&(b.table, &b.key)));
         for row in rows.into_iter().filter(|row| is_copied(row.table as u8, &row.key, &["authority.key"])) {
             let rows = revival.row(row.table as u8, &row.key, &row.value.unwrap()).unwrap();

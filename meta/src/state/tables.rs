@@ -1,14 +1,17 @@
-//! Plain tables: exports, pins, secrets; and the handles, which only pass through.
+//! The simple tables: exports, pins and secrets, and the handles, which are written to disk only.
 //!
-//! Never does: understanding an export's options; that is the nodes' affair, who all have the same program.
+//! Export options are opaque here. Each node parses them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::changes::{Bytes, Changes, Damaged, Table, decode_row};
+use super::{
+    budgets::{Budgets, SharedBudget},
+    changes::{Bytes, Changes, Damaged, Table, decode_row},
+};
 
-/// What is served under a name.
+/// The definition of an export.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportRecord {
     /// The source's URL.
@@ -20,45 +23,75 @@ pub struct ExportRecord {
 /// The key of a source's handle: a digest of its file system and its bytes.
 pub type HandleKey = [u8; 16];
 
-/// The longest handle a source may have (NFSv4's NFS4_FHSIZE).
+/// Maximum length of a source handle (NFS4_FHSIZE).
 pub const SOURCE_HANDLE_MAX: usize = 128;
-/// Handles in one command: a listing of 10,000 names takes three.
+/// Maximum handles per command. A listing of 10,000 names takes three commands.
 pub const HANDLES_MAX: usize = 4_096;
-/// Exports of one cluster.
+/// Maximum number of exports.
 pub const EXPORTS_MAX: usize = 1_024;
-/// Pinned paths of one cluster.
+/// Maximum number of pinned paths.
 pub const PINS_MAX: usize = 4_096;
-/// Secrets: handle key, authority, tokens.
+/// Maximum number of secrets, such as the certificate authority and tokens.
 pub const SECRETS_MAX: usize = 64;
-/// A path as Linux allows it, a URL, or a certificate with its key.
+/// Maximum length of a text field, enough for a Linux path, a URL, or a certificate with its key.
 const TEXT_MAX: usize = 8_192;
+
+/// The key of [`Exports::handle_removals`] in [`Table::Facts`].
+pub(super) const HANDLE_REMOVALS: &[u8] = b"handle removals";
 
 /// Exports by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Exports(BTreeMap<String, ExportRecord>);
+pub struct Exports {
+    records: BTreeMap<String, ExportRecord>,
+    pub(super) budgets: Budgets,
+    /// Number of commands that have removed handles.
+    pub(super) handle_removals: u64,
+}
 
 impl Exports {
-    /// All, in order of their names.
+    /// Returns all exports in name order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &ExportRecord)> {
-        self.0.iter().map(|(name, record)| (name.as_str(), record))
+        self.records.iter().map(|(name, record)| (name.as_str(), record))
     }
 
     pub fn export(&self, name: &str) -> Option<&ExportRecord> {
-        self.0.get(name)
+        self.records.get(name)
     }
 
-    /// Serves a source, or changes its options. Refused is what all nodes could not make one tree of, and another
-    /// source under a name that clients have handles of: so whatever order commands come in, every node has the same
-    /// exports.
+    /// Returns an export's cluster-wide budget, which exists once a node has reported spending.
+    pub fn budget(&self, name: &str) -> Option<&SharedBudget> {
+        self.budgets.0.get(name)
+    }
+
+    /// Changes whenever rows of the handle table are removed. Caches of that table must then be cleared.
+    pub fn handle_removals(&self) -> u64 {
+        self.handle_removals
+    }
+
+    pub(super) fn remove_handles(&mut self, keys: &[HandleKey], changes: &mut Changes) -> Result<(), &'static str> {
+        if keys.len() > HANDLES_MAX {
+            return Err("more than 4096 handles in one command");
+        }
+        keys.iter().for_each(|key| changes.remove(Table::Handles, *key));
+        self.handle_removals += 1;
+        changes.put(Table::Facts, HANDLE_REMOVALS, &self.handle_removals);
+        Ok(())
+    }
+
+    /// Adds an export or changes its options. Rejects nested exports, which cannot form one namespace, and a new source
+    /// for an existing name, for which clients hold filehandles. Checking here keeps the exports valid on every node
+    /// when commands race.
     pub(super) fn put(&mut self, name: &str, record: &ExportRecord, changes: &mut Changes) -> Result<(), String> {
-        match self.0.get(name) {
+        match self.records.get(name) {
             Some(known) if known.source != record.source => {
                 return Err(format!("{name} is served from {} already; remove it first", known.source));
             }
             Some(_) => {}
-            None if self.0.len() >= EXPORTS_MAX => return Err("the cluster has 1024 exports, which is the most".into()),
+            None if self.records.len() >= EXPORTS_MAX => {
+                return Err("the cluster has 1024 exports, which is the most".into());
+            }
             None => {
-                let other = self.0.keys().find(|other| is_inside(name, other) || is_inside(other, name));
+                let other = self.records.keys().find(|other| is_inside(name, other) || is_inside(other, name));
                 if let Some(other) = other {
                     return Err(format!("{name} and {other} cannot both be served: one is inside the other"));
                 }
@@ -69,35 +102,36 @@ impl Exports {
             return Err("an export's name, source or options are longer than 8192 bytes".into());
         }
         changes.put(Table::Exports, name.as_bytes(), record);
-        self.0.insert(name.to_owned(), record.clone());
+        self.records.insert(name.to_owned(), record.clone());
         Ok(())
     }
 
     pub(super) fn remove(&mut self, name: &str, changes: &mut Changes) -> bool {
-        let found = self.0.remove(name).is_some();
+        let found = self.records.remove(name).is_some();
         if found {
             changes.remove(Table::Exports, name.as_bytes());
+            self.budgets.remove(name, changes);
         }
         found
     }
 
     pub(super) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), Damaged> {
-        self.0.insert(text(Table::Exports, key)?, decode_row(Table::Exports, value)?);
+        self.records.insert(text(Table::Exports, key)?, decode_row(Table::Exports, value)?);
         Ok(())
     }
 }
 
-/// Whether the name of an export is below another's. All are below `/`.
+/// Whether the export name `path` is below `above`. Every name is below `/`.
 pub fn is_inside(path: &str, above: &str) -> bool {
     above == "/" || path.strip_prefix(above).is_some_and(|rest| rest.starts_with('/'))
 }
 
-/// Paths that stay in the cache: of an export, below its root.
+/// Pinned paths, each given as an export and a path relative to its root.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pins(BTreeSet<(String, Bytes)>);
 
 impl Pins {
-    /// All, by export and path.
+    /// Returns all pins, ordered by export and path.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &[u8])> {
         self.0.iter().map(|(export, path)| (export.as_str(), path.0.as_slice()))
     }
@@ -130,12 +164,12 @@ impl Pins {
     }
 }
 
-/// Export names have no NUL, so this names one pin only.
+/// Returns the row key of a pin. It is unique because export names contain no NUL.
 fn pin_key(pin: &(String, Bytes)) -> Vec<u8> {
     [pin.0.as_bytes(), &[0], &pin.1.0].concat()
 }
 
-/// Secrets by name. Not shown by `Debug`.
+/// Secrets by name. `Debug` shows only the names.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secrets(BTreeMap<String, Bytes>);
 
@@ -176,7 +210,7 @@ impl std::fmt::Debug for Secrets {
     }
 }
 
-/// Puts handles into their table. The same key always has the same handle, so nobody need look whether it is there.
+/// Writes handles to their table. A key always maps to the same handle, so existing rows are simply overwritten.
 pub(super) fn register(handles: &[(HandleKey, Bytes)], changes: &mut Changes) -> Result<(), &'static str> {
     if handles.len() > HANDLES_MAX {
         return Err("more than 4096 handles in one command");
@@ -192,7 +226,11 @@ pub(super) fn register(handles: &[(HandleKey, Bytes)], changes: &mut Changes) ->
 
 impl Exports {
     pub(super) fn rows(&self, changes: &mut Changes) {
-        self.0.iter().for_each(|(name, record)| changes.put(Table::Exports, name.as_bytes(), record));
+        self.records.iter().for_each(|(name, record)| changes.put(Table::Exports, name.as_bytes(), record));
+        self.budgets.rows(changes);
+        if self.handle_removals > 0 {
+            changes.put(Table::Facts, HANDLE_REMOVALS, &self.handle_removals);
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The core as a whole: a transcript, random commands, and the bytes of every command.
+//! Tests of the whole state machine: scenarios, random commands, and the encoding of every command.
 
 use proptest::prelude::*;
 
@@ -86,7 +86,7 @@ fn take(state: &mut State, clientid: u64, first: u64, last: u64) -> Reply {
     apply(state, Command::Lock { file: FILE, lock, waits: false })
 }
 
-/// A client `a` with the bytes 0 to 9 and a denial, and its node started again.
+/// A state in which client `a` holds a lock on bytes 0 to 9 and a share reservation, and its node has restarted.
 fn restarted() -> State {
     let mut state = State::default();
     apply(&mut state, Command::StartEpoch { node: NODE });
@@ -138,12 +138,12 @@ fn a_node_forgets_only_clients_of_its_own() {
         apply(&mut state, Command::RecordClient(client(owner, clientid, home(1, 1))));
     }
     take(&mut state, stays, 0, 9);
-    // What the node says was true when it said so; the client has gone on since.
+    // The client moves after its node has decided to remove it.
     apply(&mut state, Command::MoveClient { clientid: stays, from: home(1, 1), to: home(2, 2) });
     apply(&mut state, Command::ForgetClientsAt { node: NODE, clientids: vec![stays, goes] });
     assert!(state.clients.is_recorded(stays) && !state.clients.is_recorded(goes));
     assert!(!state.locks.is_empty());
-    // A process that began again speaks for clients of the ones before.
+    // The command matches by node, so a restarted process can remove the clients of its predecessors.
     apply(&mut state, Command::ForgetClientsAt { node: NodeId(2), clientids: vec![stays] });
     assert!(state.clients.is_empty() && state.locks.is_empty());
     let many = Command::ForgetClientsAt { node: NODE, clientids: vec![1; FORGET_MAX + 1] };
@@ -194,7 +194,7 @@ fn what_a_client_of_a_lost_node_holds_stays_until_its_deadline() {
     let mut later = state.clone();
     apply(&mut later, Command::Tick { now_ms: 20_000 });
     assert_eq!(take(&mut later, 2 << 32, 0, 0), Reply::Done, "the first deadline counts");
-    // It comes to the other node instead.
+    // The client reconnects to the other node instead.
     assert_eq!(
         apply(&mut state, Command::RecordClient(client("a", 3 << 32, home(2, 2)))),
         Reply::Inherits { clientid: 1 << 32 }
@@ -254,7 +254,7 @@ fn put(name: &str, source: &str, option: &str) -> Command {
     Command::PutExport { name: name.into(), record }
 }
 
-/// Two nodes' administrators add at once: whoever comes second is refused, on every node.
+/// Of two conflicting exports added concurrently, every node rejects the second.
 #[test]
 fn exports_make_a_tree_and_keep_their_sources() {
     let mut state = State::default();
@@ -325,9 +325,9 @@ fn of_two_incarnations_that_met_different_nodes_the_one_that_knew_of_the_other_i
     };
     assert_eq!(apply(&mut state, after(7 << 32, 7, None)), Reply::Done);
     assert_eq!(apply(&mut state, after(7 << 32, 7, None)), Reply::Done, "told again");
-    // It goes on at a node whose process began earlier, so that its clientids are smaller.
+    // The client moves to a node with an earlier boot epoch, which issues smaller client IDs.
     assert_eq!(apply(&mut state, after(3 << 32, 3, Some(7 << 32))), Reply::Replaced { clientid: 7 << 32 });
-    // What it said elsewhere before comes late.
+    // Delayed commands from its former nodes arrive.
     assert_eq!(apply(&mut state, after((7 << 32) + 1, 7, Some(7 << 32))), Reply::Absent);
     assert_eq!(apply(&mut state, after(5 << 32, 5, None)), Reply::Absent);
     assert_eq!(state.clients.of_owner(b"a").map(|record| record.clientid), Some(3 << 32));
@@ -339,8 +339,8 @@ fn at_home(locking: Locking) -> Command {
     Command::AtHome { home: home(1, 4), locking }
 }
 
-/// A node that stood still wakes with a client's UNLOCK still to send: the client has done it elsewhere since, and has
-/// the range again.
+/// A paused node resumes and proposes a stale unlock. The client has since unlocked and relocked the range through
+/// another node.
 #[test]
 fn what_a_former_home_still_had_to_say_does_nothing() {
     let mut state = State::default();
@@ -358,7 +358,7 @@ fn what_a_former_home_still_had_to_say_does_nothing() {
     assert!(state.locks.file(file).is_none());
 }
 
-/// One of each, as it was written by the first program that had them.
+/// One of each command, as encoded by the release that introduced it.
 fn every_command() -> Vec<Command> {
     let (file, path) = (FileKey { fsid: 3, fileid: 300 }, Bytes(b"a/b".to_vec()));
     let share = Share { owner: owner(5), access: 3, deny: 2 };
@@ -401,6 +401,14 @@ fn every_command() -> Vec<Command> {
         at_home(Locking::ReleaseOwner(file, owner(5))),
         at_home(Locking::Share(file, Share { owner: owner(5), access: 3, deny: 2 })),
         at_home(Locking::Unshare(file, owner(5))),
+        Command::Finalize { version: 2, checked: vec![(NODE, 4)] },
+        Command::RemoveHandles(vec![[7; 16]]),
+        Command::SpendBudget(Spending {
+            bytes: 900,
+            period_ms: 1_000,
+            is_limited: true,
+            ..Spending::new("/data".into(), NODE, BudgetTerms { baseline: 1, balance_max: 3, initial_balance: 2 })
+        }),
     ]
 }
 
@@ -525,7 +533,7 @@ fn validate(state: &State) {
 }
 
 proptest! {
-    /// Whatever happens: rows on disk are the state, invariants hold, and another replica comes to the same.
+    /// For any commands, the stored rows equal the state, the invariants hold, and a second replica agrees.
     #[test]
     fn rows_are_the_state(commands in prop::collection::vec(any_command(), 0..200)) {
         let (mut state, mut replica) = (State::default(), State::default());
@@ -535,7 +543,7 @@ proptest! {
             let reply = state.apply(command, &mut changes);
             prop_assert_eq!(&replica.apply(command, &mut Changes::default()), &reply);
             if changes.is_empty() {
-                // Nothing is told, so nothing may have changed.
+                // No change was reported, so the state must be unchanged.
                 let mut unchanged = disk_state(&disk);
                 unchanged.now_ms = state.now_ms;
                 prop_assert_eq!(&unchanged, &state, "{:?} changed rows and did not tell", command);

@@ -1,4 +1,4 @@
-//! Nodes that live and die: each has a runtime of its own, and dies by losing it in whatever it was doing.
+//! A test cluster. Each node has its own runtime, and a crash is simulated by shutting that runtime down.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -19,7 +19,7 @@ use crate::ledger::Ledger;
 
 pub type Node = Group<Ledger>;
 
-/// Short, so that a test sees many elections.
+/// Short timeouts, so that a test sees many elections.
 pub const TIMING: Timing = Timing {
     heartbeat: Duration::from_millis(100),
     election: Duration::from_millis(300),
@@ -42,7 +42,7 @@ impl Cluster {
         Self { directory, network, snapshot_after, patience, running: RwLock::default() }
     }
 
-    /// `count` nodes from 1 on, of which the first `voters` vote, and a leader.
+    /// Starts nodes 1 to `count`, of which the first `voters` vote, and waits for a leader.
     pub fn begun(self, voters: u64, count: u64) -> Self {
         for id in 1..=count {
             self.start(id);
@@ -63,7 +63,7 @@ impl Cluster {
         self.directory.path().join(id.to_string())
     }
 
-    /// Begins a node, which then is no part of the cluster yet.
+    /// Starts a node without connecting it to the cluster.
     pub async fn begin(&self, id: NodeId) -> Result<Node, StartError> {
         let options = Options {
             id,
@@ -81,7 +81,7 @@ impl Cluster {
         let node = loop {
             match runtime.block_on(self.begin(id)) {
                 Ok(node) => break node,
-                // Whoever was asking the dead node something still has its database open.
+                // An in-flight call to the killed node still holds its database open.
                 Err(StartError::Open(OpenError::InUse(_))) if Instant::now() < until => {
                     std::thread::sleep(Duration::from_millis(5));
                 }
@@ -92,7 +92,7 @@ impl Cluster {
         self.running.write().insert(id, (runtime, node));
     }
 
-    /// The node is gone in the middle of what it did; what it had queued is not written.
+    /// Crashes a node. Its queued writes are lost.
     pub fn kill(&self, id: NodeId) {
         self.network.disconnect(id);
         let gone = self.running.write().remove(&id);
@@ -122,7 +122,7 @@ impl Cluster {
         nodes
     }
 
-    /// Who leads, according to itself and with the highest term.
+    /// Returns the node with the highest term among those that consider themselves leader.
     pub fn leader_now(&self) -> Option<NodeId> {
         let statuses = self.nodes().into_iter().map(|(_, node)| node.status());
         statuses.filter(|status| status.leads).max_by_key(|status| status.term).map(|status| status.id)
@@ -132,7 +132,7 @@ impl Cluster {
         wait_for("a leader", || self.leader_now())
     }
 
-    /// Waits until every running node has applied as much as the one that has applied most.
+    /// Waits until all running nodes have the same applied index.
     pub fn settle(&self) {
         let statuses = || self.nodes().iter().map(|(_, node)| node.status()).collect::<Vec<_>>();
         let until = Instant::now() + Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! What a group promises when nothing, or one thing, goes wrong.
+//! Tests of a Raft group's guarantees without faults and with a single fault.
 
 use std::{
     collections::BTreeSet,
@@ -45,7 +45,7 @@ fn any_node_takes_proposals_and_reads_what_was_acknowledged() {
 #[test]
 fn a_group_begins_once() {
     let cluster = cluster().begun(3, 3);
-    // A node that has heard nothing yet cannot know that there is a group.
+    // Replicate an entry first: a node that has received nothing cannot know that the group exists.
     block_on(cluster.node(1).unwrap().propose(&append(1, 0, 0))).unwrap();
     cluster.settle();
     for (_, node) in cluster.nodes() {
@@ -114,7 +114,7 @@ fn a_leaders_death_stalls_writes_for_a_moment_only() {
         block_on(other.propose(&append(1, 0, round))).unwrap();
         cluster.kill(leader);
         let began = Instant::now();
-        // The first may be under way to the dead leader: its fate is not known. The next is done.
+        // The first proposal may go to the dead leader and have an unknown outcome. A later one succeeds.
         let again = || block_on(other.propose(&append(1, 1, round))).ok();
         wait_for("a proposal to be done", again);
         longest = longest.max(began.elapsed());
@@ -180,7 +180,7 @@ fn a_newcomer_gets_a_snapshot_when_the_log_is_purged() {
     for serial in (0..450_u32).step_by(2) {
         assert!(newcomer.row_local(ARCHIVE, &[serial as u8, 9]).unwrap().is_some());
     }
-    // From there on it takes part as any other.
+    // The node now participates like any other member.
     block_on(node.change_voters(BTreeSet::from([1, 2, 3, 4]), false)).unwrap();
     block_on(node.change_voters(BTreeSet::from([2, 3, 4]), false)).unwrap();
     let status = wait_for("node 1 to be no member", || {

@@ -1,4 +1,4 @@
-//! A small core for the tests: lists that remember who wrote what in which order, and a table that is on disk only.
+//! A small test core: lists that record which client wrote what in which order, and a non-resident table.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +29,7 @@ pub enum Command {
         list: u8,
         mark: Mark,
     },
-    /// A row of the archive.
+    /// Stores a row in the archive.
     Keep {
         key: Vec<u8>,
         value: Vec<u8>,
@@ -51,7 +51,7 @@ impl Debug for Command {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Where in the list.
+    /// The position of the new entry in its list.
     Position(u64),
     Done,
 }
@@ -139,7 +139,7 @@ pub fn append(list: u8, client: u32, serial: u32) -> Command {
     Command::Append { list, mark: Mark { client, serial } }
 }
 
-/// The place of an entry that node 1 made as leader of `term`.
+/// Returns the log ID of an entry that node 1 created as leader of `term`.
 pub fn at(term: u64, index: u64) -> LogIdOf {
     openraft::testing::log_id::<forebay_meta::raft::Types>(term, 1, index)
 }

@@ -1,4 +1,4 @@
-//! The log: what is there after a restart, a power cut, damage.
+//! Tests of the log's durability across restarts, power failures and corruption.
 
 use std::{path::Path, sync::Arc, sync::atomic::Ordering};
 
@@ -53,7 +53,7 @@ async fn what_has_left_memory_is_read_from_the_disk() {
         log_id: at(1, index),
         payload: EntryPayload::Normal(CommandBytes(vec![index as u8; 400_000].into())),
     };
-    // 80 MB: five times what stays in memory.
+    // 80 MB is five times the size of the in-memory tail.
     for first in (0..200).step_by(10) {
         log.blocking_append((first..first + 10).map(large)).await.unwrap();
     }
@@ -86,7 +86,7 @@ async fn what_comes_together_is_synced_together() {
     assert_eq!(log.figures().entries.load(Ordering::Relaxed), 2000);
 }
 
-/// Changes a database behind the log's back.
+/// Modifies the database directly, bypassing the log store.
 fn meddle(directory: &Path, change: impl FnOnce(&rocksdb::DB)) {
     let database = rocksdb::DB::open_default(directory).unwrap();
     change(&database);
@@ -137,7 +137,7 @@ async fn damage_is_found_while_running() {
     let mut log = open(directory.path()).unwrap();
     log.blocking_append(entries(0, 10)).await.unwrap();
     drop(log);
-    // 40 MB push the first entries out of memory; then one of their files is altered on the disk.
+    // Evict the first entries from memory with 40 MB of new ones, then corrupt a file on disk.
     let mut log = open(directory.path()).unwrap();
     let payload = EntryPayload::normal(CommandBytes(vec![0xAB; 2_000_000].into()));
     for index in 10..30 {
@@ -148,7 +148,7 @@ async fn damage_is_found_while_running() {
         let path = file.unwrap().path();
         if path.extension().is_some_and(|extension| extension == "sst") {
             let mut bytes = std::fs::read(&path).unwrap();
-            // In place: the store has the file open.
+            // Overwrite in place, because the store has the file open.
             for at in bytes.len() / 8..bytes.len() / 2 {
                 bytes[at] ^= 0xFF;
             }
@@ -174,7 +174,7 @@ async fn a_log_is_one_nodes_and_one_processs() {
     assert!(matches!(other, Err(OpenError::OtherNode { found: 1, expected: 2, .. })));
 }
 
-/// The write-ahead log that a database in `directory` writes, and where it ends.
+/// Returns the path and length of the current write-ahead log of the database in `directory`.
 fn write_ahead_log(directory: &Path) -> (std::path::PathBuf, u64) {
     let files = std::fs::read_dir(directory).unwrap().map(|file| file.unwrap().path());
     let newest = files.filter(|path| path.extension().is_some_and(|extension| extension == "log")).max().unwrap();
@@ -182,7 +182,7 @@ fn write_ahead_log(directory: &Path) -> (std::path::PathBuf, u64) {
     (newest, length)
 }
 
-/// A power cut takes what was not synced: of the state possibly all, of the log nothing that was told.
+/// A power failure loses unsynced data: possibly all of the state, but no acknowledged log entry.
 #[tokio::test]
 async fn a_power_cut_takes_nothing_that_was_acknowledged() {
     let directory = tempfile::tempdir().unwrap();
@@ -192,7 +192,7 @@ async fn a_power_cut_takes_nothing_that_was_acknowledged() {
     let mut log = LogStore::open(&state_path.join("log"), 1, Arc::new(move || replica.sync())).unwrap();
     log.blocking_append(entries(0, 100)).await.unwrap();
     apply(&mut state, entries(0, 60)).await;
-    // The purge needs the state to be durable as far as it goes.
+    // The purge syncs the state first.
     log.purge(at(1, 29)).await.unwrap();
     let rows = state_path.join("state/1");
     let (write_ahead_log, durable) = write_ahead_log(&rows);
@@ -201,7 +201,7 @@ async fn a_power_cut_takes_nothing_that_was_acknowledged() {
     log.save_vote(&Vote::new(2, 1)).await.unwrap();
     let before = state.replica().read(Clone::clone);
     drop((state, log));
-    // Everything that was written to the state since then is gone, in the middle of a record.
+    // Drop all later writes to the state, cutting in the middle of a record.
     let file = std::fs::OpenOptions::new().write(true).open(write_ahead_log).unwrap();
     assert!(file.metadata().unwrap().len() > durable + 7, "nothing was written since");
     file.set_len(durable + 7).unwrap();
@@ -221,7 +221,7 @@ pub async fn apply(state: &mut StateMachine<Ledger>, entries: Vec<Entry>) {
 
 const FULL_DISK: &str = "FOREBAY_TEST_FULL_DISK";
 
-/// Files can grow to 6 MB only, as on a disk that is full from there on; the test runs itself again under that limit.
+/// Simulates a full disk: the test runs itself again with a file size limit of 6 MB.
 #[test]
 fn a_full_disk_stops_the_node_and_takes_nothing_that_was_acknowledged() {
     if let Some(directory) = std::env::var_os(FULL_DISK) {

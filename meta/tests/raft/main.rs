@@ -1,4 +1,4 @@
-//! The replicated metadata store from outside: its storage, its snapshots, and groups of nodes under faults.
+//! Integration tests of the replicated metadata store: storage, snapshots, and Raft groups under faults.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

@@ -1,4 +1,4 @@
-//! What a released node stored opens here; and what is stored here opens there, for whoever goes back.
+//! Disk format compatibility with release 0.1.0, for both upgrade and rollback.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use crate::{cluster::block_on, state::copy};
 
 /// Written by 0.1.0, which was started three times.
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/data-directory-0.1.0/plane");
-/// RocksDB 7.8 reads no tables of a later form.
+/// RocksDB 7.8 cannot read later table formats.
 const FORMAT: &str = "format_version=5";
 
 fn options(directory: &Path) -> Vec<String> {

@@ -1,9 +1,7 @@
-//! Groups under faults that a seed decides: lost and slow messages, partitions, nodes that die and come back, members
-//! that change.
+//! Raft groups under random faults: lost and delayed messages, partitions, crashes, restarts and membership changes.
 //!
-//! The seed decides the faults and what clients ask; threads decide the rest, so a run is like another of the same
-//! seed, not equal to it. `FOREBAY_SIMULATION_SEED` and `FOREBAY_SIMULATION_SECONDS` run one seed for as long as is
-//! asked.
+//! The seed determines the faults and the client requests, but not thread scheduling, so runs with one seed are similar
+//! rather than identical. `FOREBAY_SIMULATION_SEED` and `FOREBAY_SIMULATION_SECONDS` select a seed and a duration.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -26,7 +24,7 @@ use crate::{
 const CLIENTS: u32 = 6;
 const LISTS: u64 = 3;
 
-/// Numbers from a seed (splitmix64).
+/// A seeded random number generator (splitmix64).
 struct Dice(u64);
 
 impl Dice {
@@ -43,7 +41,7 @@ impl Dice {
     }
 }
 
-/// Loses and delays messages, and lets none from one side of a partition to the other.
+/// Drops and delays messages, and blocks all messages across a partition.
 struct Storm {
     dice: Mutex<Dice>,
     sides: RwLock<HashMap<NodeId, bool>>,
@@ -80,7 +78,7 @@ impl Weather for Storm {
     }
 }
 
-/// What a client was told of a mark.
+/// The outcome that a client observed for a mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Told {
     Done { list: u8, position: u64 },
@@ -88,7 +86,7 @@ enum Told {
     Unknown,
 }
 
-/// What is wrong with the final lists, given what clients were told.
+/// Checks the final lists against the outcomes that clients observed.
 fn judge(history: &BTreeMap<Mark, Told>, ledger: &Ledger) -> Result<(), String> {
     let mut times: BTreeMap<Mark, u32> = BTreeMap::new();
     for mark in ledger.all() {
@@ -142,14 +140,14 @@ fn client(number: u32, seed: u64, cluster: &Cluster, stop: &AtomicBool) -> BTree
                 assert_eq!(seen, Some(mark), "a linearizable read on another node did not see what was acknowledged");
             }
             let row = Command::Keep { key: serial.to_be_bytes().to_vec(), value: vec![number as u8; 50] };
-            // Its fate is of no interest: the nodes must agree on it, which is looked at in the end.
+            // The outcome does not matter. The final check verifies that all nodes agree on it.
             let _ = block_on(node.propose(&row));
         }
     }
     history
 }
 
-/// One more thing goes wrong, or is repaired.
+/// Injects or repairs one fault.
 fn happen(dice: &mut Dice, cluster: &Cluster, storm: &Storm, down: &mut Vec<NodeId>, count: u64) -> String {
     let minority = (count as usize - 1) / 2;
     let anyone = dice.below(count) + 1;
@@ -203,7 +201,7 @@ fn happen(dice: &mut Dice, cluster: &Cluster, storm: &Storm, down: &mut Vec<Node
     }
 }
 
-/// Clients end however the rest does.
+/// Stops the clients even if the test panics.
 struct StopOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -242,7 +240,7 @@ fn run(seed: u64, count: u64, seconds: u64) {
     });
     let mut history = history;
     let last = Mark { client: CLIENTS, serial: 0 };
-    // A proposal that is tried again is another one: each attempt has its own mark.
+    // A retry is a new proposal, so each attempt has its own mark.
     let mut serial = 0;
     wait_for("the group to go on", || {
         let mark = Mark { client: last.client, serial };
@@ -283,7 +281,7 @@ fn compare(seed: u64, cluster: &Cluster, history: &BTreeMap<Mark, Told>, count: 
     drop(nodes);
     for id in 1..=count {
         cluster.stop(id);
-        // The others, which still run, may be in the middle of asking it something.
+        // A call from a node that is still running may hold the database open.
         let state = wait_for("the directory to be free", || {
             match StateMachine::<Ledger>::open(&cluster.path(id), SnapshotAfter::default()) {
                 Ok(state) => Some(state),
@@ -313,7 +311,7 @@ fn five_nodes_under_faults() {
     run(seed(2), 5, seconds());
 }
 
-/// The judge finds what it is there to find.
+/// The checker detects deliberately injected violations.
 #[test]
 fn planted_violations_are_found() {
     let (a, b, c) = (Mark { client: 0, serial: 0 }, Mark { client: 0, serial: 1 }, Mark { client: 0, serial: 2 });

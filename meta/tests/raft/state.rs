@@ -18,7 +18,7 @@ fn open(directory: &Path) -> State {
     StateMachine::open(directory, SnapshotAfter::default()).unwrap()
 }
 
-/// Entries from index `from` on: every third keeps a row, every seventh of those goes again.
+/// Returns the entries `from..to`. Every third stores a row, except that every seventh of those deletes one.
 fn story(from: u64, to: u64) -> Vec<Entry> {
     let command = |index: u64| match (index % 3, index % 7) {
         (0, 0) => Command::Drop { key: (index / 2).to_be_bytes().to_vec() },
@@ -106,7 +106,7 @@ async fn a_snapshot_goes_over_in_chunks_and_replaces_everything() {
     apply(&mut state, story(0, 30_000)).await;
     let snapshot = build(&mut state).await;
     let expected = everything(&state);
-    // Applying goes on; the snapshot does not see it.
+    // Entries applied after the snapshot was taken do not appear in it.
     apply(&mut state, story(30_000, 31_000)).await;
     let sent = chunks(&snapshot).await;
     assert!(sent.len() > 3, "{} chunks", sent.len());
@@ -181,7 +181,7 @@ async fn a_crash_while_installing_leaves_the_old_state() {
     let mut other = open(there.path());
     apply(&mut other, story(0, 500)).await;
     let before = everything(&other);
-    // All that installing does before it switches: the database is built, and has its place.
+    // Simulate a crash during installation: the database is built and in place, but `CURRENT` is not yet replaced.
     let received = receive(&other, &sent).await.unwrap();
     let built = folders(there.path(), "incoming");
     copy(&there.path().join("incoming").join(&built[0]), &there.path().join("state/900"));

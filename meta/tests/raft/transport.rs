@@ -1,4 +1,4 @@
-//! The same group over gRPC on loopback.
+//! Tests of a Raft group over gRPC on loopback.
 
 use std::{
     collections::BTreeMap,
@@ -105,7 +105,7 @@ async fn a_group_over_grpc() {
         let count = other.read_linearizable(|replica| replica.read(|core| core.all().count())).await.unwrap();
         assert_eq!(count, serial as usize + 1);
     }
-    // Three megabytes, so that a snapshot has chunks; a command near the limit crosses the wire.
+    // Three megabytes make a snapshot of several chunks, and each command is close to the size limit.
     for key in 0..2_u8 {
         let keep = Command::Keep { key: vec![key], value: vec![key; 1_500_000] };
         nodes[&3].node.propose(&keep).await.unwrap();
@@ -120,7 +120,7 @@ async fn a_group_over_grpc() {
     assert!(nodes[&4].node.status().purged.is_some(), "it got no snapshot");
     assert_eq!(nodes[&4].node.row_local(ARCHIVE, &[1]).unwrap(), Some(vec![1; 1_500_000]));
 
-    // The leader vanishes: its connections break, its port refuses.
+    // The leader fails: its connections break and its port refuses new ones.
     let gone = nodes.remove(&leader.status().id).unwrap();
     gone.server.abort();
     gone.node.shutdown().await;
@@ -188,7 +188,7 @@ async fn what_certainly_did_not_arrive_is_told_from_what_may_have() {
     let nobody = grpc.call(&Peer { id: 1, address: free.to_string() }, propose(), within).await;
     assert!(matches!(nobody, Err(WireError::NotSent(_))), "{nobody:?}");
 
-    // One that takes the connection and says nothing.
+    // This peer accepts the connection but never responds.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = Peer { id: 1, address: listener.local_addr().unwrap().to_string() };
     let began = Instant::now();

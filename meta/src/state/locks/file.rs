@@ -1,7 +1,7 @@
-//! What is held of one file, by whom, and who waits for it.
+//! The byte-range locks, share reservations and waiters of one file, and the conflict checks among them.
 //!
-//! Owns: who excludes whom. Never does: rows, limits. Invariants: no exclusive range overlaps another owner's; nobody
-//! reserves what another denies; waiters are in the order of their numbers.
+//! Invariants: no exclusive range overlaps another lock-owner's range; no share reservation has access that another
+//! denies; waiters are sorted by sequence number.
 
 use std::collections::BTreeMap;
 
@@ -12,33 +12,33 @@ use super::{
     ranges::{Difference, Piece, Pieces, Range},
 };
 
-/// What an open does, and what it denies.
+/// The access and deny modes of a share reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Shared {
     pub access: u8,
     pub deny: u8,
 }
 
-/// Somebody who asked for a lock that was taken, and will ask again.
+/// A lock-owner whose blocking lock was denied and that will poll for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Waiter {
     pub range: Range,
     pub exclusive: bool,
-    /// Grows with each that comes to wait for this file.
+    /// Position in the file's queue. It increases with each new waiter.
     pub number: u64,
     pub asked_ms: u64,
-    /// Between its last two questions.
+    /// The interval between the waiter's last two requests.
     pub pause_ms: u64,
 }
 
-/// Waiters that are served in order; further ones ask again all the same, and are served as they come.
+/// Maximum length of a file's queue. Further lock-owners still poll, but are not served in order.
 const WAITERS_MAX: usize = 64;
-/// A Linux client asks again after 1 s at first.
+/// The initial polling interval of a Linux client.
 const FIRST_PAUSE_MS: u64 = 1_000;
-/// A client that waits asks at least every 30 s; one that is silent for more than twice as long has gone.
+/// A waiting client polls at least every 30 s. After twice that time, it is assumed to have given up.
 const PATIENCE_MAX_MS: u64 = 60_000;
 
-/// For whom one asks: an owner, whose clientid may have been another before its server was started again.
+/// A requesting state owner, with the client IDs that its client had before server restarts.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asker<'a> {
     pub owner: &'a StateOwner,
@@ -51,7 +51,7 @@ impl Asker<'_> {
     }
 }
 
-/// What is held of a file.
+/// The lock state of one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileLocks {
     pub(super) ranges: BTreeMap<StateOwner, Pieces>,
@@ -60,12 +60,12 @@ pub struct FileLocks {
 }
 
 impl FileLocks {
-    /// The locks, in order of their owners.
+    /// Returns the byte-range locks, ordered by lock-owner.
     pub fn ranges(&self) -> impl Iterator<Item = ByteRangeLock> {
         self.ranges.iter().flat_map(|(owner, pieces)| pieces.iter().map(|piece| held(owner, piece)))
     }
 
-    /// The reserved opens, in order of their owners.
+    /// Returns the share reservations, ordered by open-owner.
     pub fn shares(&self) -> impl Iterator<Item = Share> {
         self.shares.iter().map(|(owner, shared)| share(owner, *shared))
     }
@@ -81,7 +81,7 @@ impl FileLocks {
         others.find(|(_, held)| excludes(**held)).map(|(owner, held)| share(owner, *held))
     }
 
-    /// An earlier waiter that this lock would overtake.
+    /// Returns the request of an earlier, conflicting waiter that this lock would overtake.
     pub(super) fn ahead(&self, asker: Asker<'_>, range: Range, exclusive: bool, now_ms: u64) -> Option<ByteRangeLock> {
         let before = self.waiters.iter().take_while(|(owner, _)| !asker.is(owner));
         let mut before = before.filter(|(_, waiter)| waiter.is_patient(now_ms));
@@ -90,14 +90,13 @@ impl FileLocks {
         Some(ByteRangeLock { range: waiter.range, exclusive: waiter.exclusive, owner: owner.clone() })
     }
 
-    /// Drops the waiters that do not ask any more, but for this owner.
+    /// Returns the waiters, other than `owner`, that have stopped polling.
     pub(super) fn impatient(&self, owner: &StateOwner, now_ms: u64) -> Vec<StateOwner> {
         let gone = self.waiters.iter().filter(|(other, waiter)| other != owner && !waiter.is_patient(now_ms));
         gone.map(|(owner, _)| owner.clone()).collect()
     }
 
-    /// Remembers that an owner waits, in the order of first questions. `None`: so many wait already that it is not
-    /// remembered.
+    /// Queues a waiter, or refreshes it without changing its position. Returns `None` if the queue is full.
     pub(super) fn wait(&mut self, owner: &StateOwner, range: Range, exclusive: bool, now_ms: u64) -> Option<&Waiter> {
         let fresh = |number, pause_ms| Waiter { range, exclusive, number, asked_ms: now_ms, pause_ms };
         if let Some(place) = self.waiters.iter().position(|(other, _)| other == owner) {
@@ -120,7 +119,7 @@ impl FileLocks {
         before != self.waiters.len()
     }
 
-    /// The range is held so from now on.
+    /// Sets the lock type of a range, or unlocks it if `exclusive` is `None`.
     pub(super) fn set(&mut self, owner: &StateOwner, range: Range, exclusive: Option<bool>) -> Difference {
         let Some(pieces) = self.ranges.get_mut(owner) else {
             let Some(exclusive) = exclusive else { return Difference::new() };
@@ -133,7 +132,7 @@ impl FileLocks {
         difference
     }
 
-    /// Owners of a client that hold anything or wait.
+    /// Returns a client's state owners that hold a lock or share reservation, or are waiting.
     pub(super) fn owners(&self, clientid: u64) -> Vec<StateOwner> {
         let from = StateOwner { clientid, name: crate::state::changes::Bytes(Vec::new()) };
         let held = self.ranges.range(&from..).map(|(owner, _)| owner);
@@ -144,12 +143,12 @@ impl FileLocks {
         held.chain(shared).chain(waiting).cloned().collect()
     }
 
-    /// Whether a client holds anything or waits.
+    /// Whether a client holds a lock or share reservation, or is waiting.
     pub(super) fn knows(&self, clientid: u64) -> bool {
         !self.owners(clientid).is_empty()
     }
 
-    /// Whether an owner waits.
+    /// Whether a lock-owner is in the queue.
     pub(super) fn waits(&self, owner: &StateOwner) -> bool {
         self.waiters.iter().any(|(other, _)| other == owner)
     }
@@ -168,7 +167,7 @@ fn share(owner: &StateOwner, Shared { access, deny }: Shared) -> Share {
 }
 
 impl Waiter {
-    /// Clients double their pauses: one that is silent for longer than that does not wait any more.
+    /// Whether the waiter is still polling. Clients double their interval, so a longer silence means it gave up.
     fn is_patient(&self, now_ms: u64) -> bool {
         let patience_ms = self.pause_ms.saturating_mul(2).saturating_add(FIRST_PAUSE_MS).min(PATIENCE_MAX_MS);
         now_ms.saturating_sub(self.asked_ms) <= patience_ms

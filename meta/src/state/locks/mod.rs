@@ -1,10 +1,13 @@
-//! Byte-range locks and share reservations of the whole cluster, and who waits.
+//! The cluster-wide table of byte-range locks, share reservations and waiters, with its limits and reclaim.
 //!
-//! Owns: the table, its limits, and what clients whose server was started again have not reclaimed yet. Invariants:
-//! ranges of one owner never overlap; no exclusive range overlaps another owner's; nobody has a file open for what
-//! another denies. What a client holds is found without looking at all files. What is reserved for a client under its
-//! former clientid excludes others as before, and only that client takes it over, owner by owner and range by range;
-//! the rest goes when it says that it is done, or is forgotten.
+//! Invariants:
+//!
+//! - The ranges of one lock-owner never overlap, and no exclusive range overlaps another lock-owner's range.
+//! - No share reservation has access that another denies.
+//! - A client's state can be found without scanning all files.
+//! - After a server restart, state under a client's former client ID still conflicts with other clients. Only that
+//!   client can reclaim it, by state owner and range. The remainder is released when the client completes its reclaim
+//!   or is removed.
 
 mod file;
 mod ranges;
@@ -24,11 +27,11 @@ use serde::{Deserialize, Serialize};
 
 use super::changes::{Bytes, Changes, Damaged, Table, decode_row, key_number, number_key};
 
-/// Whom a lock or an open belongs to (RFC 8881 §3.3.10, `state_owner4`).
+/// A lock-owner or open-owner (RFC 8881 §3.3.10, `state_owner4`).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct StateOwner {
     pub clientid: u64,
-    /// The client's name for its process.
+    /// The opaque owner name that the client chose.
     pub name: Bytes,
 }
 
@@ -39,36 +42,36 @@ pub struct ByteRangeLock {
     pub owner: StateOwner,
 }
 
-/// An open that reserves shares (RFC 8881 §9.7): bit 1 is read, bit 2 write.
+/// A share reservation (RFC 8881 §9.7). In both masks, 1 is read and 2 is write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Share {
     pub owner: StateOwner,
-    /// What the owner of the open may do.
+    /// The access that the open-owner has.
     pub access: u8,
-    /// What no other owner may do meanwhile.
+    /// The access denied to other open-owners.
     pub deny: u8,
 }
 
-/// Ranges, reserved opens and places in queues of one client: a program that locks a large database record by record
-/// has some thousands.
+/// Limit on one client's ranges, share reservations and waiters. A program that locks individual records of a large
+/// database holds a few thousand.
 pub const CLIENT_MAX: usize = 64 << 10;
 /// The same limit for all clients together: about 600 MB on every node, at 150 bytes each.
 pub const ALL_MAX: usize = 4 << 20;
 /// RFC 8881 §3.3: NFS4_OPAQUE_LIMIT.
 const OWNER_MAX: usize = 1_024;
-/// A lock in the middle of another one of the same owner makes three of one.
+/// Maximum entries that one operation adds: a lock inside another of the same lock-owner splits one range into three.
 const GROWTH: usize = 2;
 
-/// Why a lock or an open is not granted.
+/// The reason why a lock or share reservation is not granted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LockRefused {
-    /// Somebody holds it, or is to have it first.
+    /// A conflicting lock is held, or an earlier waiter has priority.
     Held(ByteRangeLock),
-    /// Somebody has the file open, and they exclude each other.
+    /// A conflicting share reservation exists.
     Shared(Share),
-    /// It is more than the metadata store keeps of one client, or makes no sense.
+    /// The request exceeds the per-client limit or is invalid.
     Limit,
-    /// It is more than the metadata store keeps of all clients.
+    /// The request exceeds the limit for all clients.
     Full,
 }
 
@@ -78,50 +81,49 @@ struct Client {
     entries: usize,
 }
 
-/// What is held of all files.
+/// The lock state of all files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Locks {
     files: BTreeMap<FileKey, FileLocks>,
     clients: BTreeMap<u64, Client>,
     entries: usize,
-    /// Clients that may reclaim, with their former clientids: the latest, and those before by which they still have
-    /// something.
+    /// The former client IDs of each client that may reclaim, oldest first: the most recent one, and older ones that
+    /// still hold state.
     inherited: BTreeMap<u64, Vec<u64>>,
 }
 
 impl Locks {
-    /// What is held of a file.
+    /// Returns the lock state of a file.
     pub fn file(&self, file: FileKey) -> Option<&FileLocks> {
         self.files.get(&file)
     }
 
-    /// How many files have anything held.
+    /// Returns the number of files with lock state.
     pub fn len(&self) -> usize {
         self.files.len()
     }
 
-    /// Whether nothing is held.
     pub fn is_empty(&self) -> bool {
         self.files.is_empty()
     }
 
-    /// A lock of somebody else that excludes this one.
+    /// Returns another lock-owner's lock that conflicts with `lock`.
     pub fn conflict(&self, file: FileKey, lock: &ByteRangeLock) -> Option<ByteRangeLock> {
         self.file(file)?.conflict(self.asker(&lock.owner), lock.range, lock.exclusive)
     }
 
-    /// An open of somebody else that excludes this one.
+    /// Returns another open-owner's share reservation that conflicts with `share`.
     pub fn share_conflict(&self, file: FileKey, share: &Share) -> Option<Share> {
         let wanted = Shared { access: share.access, deny: share.deny };
         self.file(file)?.share_conflict(self.asker(&share.owner), wanted)
     }
 
-    /// Whether an owner has any range of a file.
+    /// Whether a lock-owner holds any range of the file.
     pub fn holds(&self, file: FileKey, owner: &StateOwner) -> bool {
         self.file(file).is_some_and(|locks| locks.ranges.contains_key(owner))
     }
 
-    /// What an owner's open denies, and what is reserved for it under its former clientids.
+    /// Returns an open-owner's deny mode, including that reserved under its former client IDs.
     pub fn denies(&self, file: FileKey, owner: &StateOwner) -> u8 {
         let Some(locks) = self.file(file) else { return 0 };
         let of = |clientid| locks.shares.get(&StateOwner { clientid, name: owner.name.clone() });
@@ -129,12 +131,12 @@ impl Locks {
         all.filter_map(|clientid| of(*clientid)).fold(0, |deny, shared| deny | shared.deny)
     }
 
-    /// The clientid before of a client that may reclaim.
+    /// Returns the previous client ID of a client that may reclaim.
     pub fn inherits(&self, clientid: u64) -> Option<u64> {
         self.inherited.get(&clientid)?.last().copied()
     }
 
-    /// The client that may take over what this former clientid still has.
+    /// Returns the client that may reclaim the state of the former client ID `clientid`.
     pub fn heir(&self, clientid: u64) -> Option<u64> {
         self.inherited.iter().find(|(_, before)| before.contains(&clientid)).map(|(&heir, _)| heir)
     }
@@ -154,7 +156,8 @@ impl Locks {
         if self.entries + GROWTH > ALL_MAX { Err(LockRefused::Full) } else { Ok(()) }
     }
 
-    /// Takes a lock. One that `waits` keeps its place among those who ask again; others are not served before it.
+    /// Acquires a lock. A blocking request (`waits`) is queued if denied and does not overtake earlier waiters. A
+    /// non-blocking request ignores the queue.
     pub(super) fn lock(
         &mut self,
         file: FileKey,
@@ -199,7 +202,7 @@ impl Locks {
         });
     }
 
-    /// Gives up every range of one owner.
+    /// Releases all of a lock-owner's ranges in the file.
     pub(super) fn release_owner(&mut self, file: FileKey, owner: &StateOwner, changes: &mut Changes) {
         self.edit(file, changes, |edit| {
             edit.forget_waiter(owner);
@@ -207,7 +210,7 @@ impl Locks {
         });
     }
 
-    /// Reserves an open, or changes what the owner's open reserves.
+    /// Adds or updates an open-owner's share reservation.
     pub(super) fn share(&mut self, file: FileKey, share: &Share, changes: &mut Changes) -> Result<(), LockRefused> {
         let Share { owner, access, deny } = share;
         if owner.name.0.len() > OWNER_MAX {
@@ -231,18 +234,18 @@ impl Locks {
         Ok(())
     }
 
-    /// Gives up an open.
+    /// Releases a share reservation.
     pub(super) fn unshare(&mut self, file: FileKey, owner: &StateOwner, changes: &mut Changes) {
         self.edit(file, changes, |edit| edit.share(owner, None));
     }
 
-    /// Gives up all that a client holds or waits for, and what was reserved for it.
+    /// Releases all of a client's locks, share reservations and waiters, including unreclaimed state.
     pub(super) fn release_client(&mut self, clientid: u64, changes: &mut Changes) {
         self.settle(clientid, changes);
         self.release(clientid, changes);
     }
 
-    /// From now on a client is known by another id, and may reclaim what it holds by the one before.
+    /// Reserves the state of client ID `before` for reclaim by the client's new ID, `clientid`.
     pub(super) fn inherit(&mut self, before: u64, clientid: u64, changes: &mut Changes) {
         for file in self.files_of(before) {
             self.edit(file, changes, |edit| {
@@ -258,7 +261,7 @@ impl Locks {
         self.inherited.insert(clientid, all);
     }
 
-    /// What a client has not reclaimed goes; whether it might have.
+    /// Releases the state that a client has not reclaimed. Returns whether the client was entitled to reclaim.
     pub(super) fn settle(&mut self, clientid: u64, changes: &mut Changes) -> bool {
         let inherited = self.take_inherited(clientid, changes);
         let may_reclaim = inherited.is_some();
@@ -298,7 +301,7 @@ impl Locks {
         self.count(file, counts);
     }
 
-    /// Brings what is known of clients up to date with what is held of a file.
+    /// Updates the entry counts and the per-client file index after an edit, and drops empty records.
     fn count(&mut self, file: FileKey, counts: Vec<(u64, isize)>) {
         for (clientid, more) in counts {
             self.entries = self.entries.saturating_add_signed(more);
@@ -366,7 +369,7 @@ impl Locks {
     }
 }
 
-/// Changes of what is held of one file, with their rows, and by how much each client has more.
+/// An edit of one file's lock state. It records the row changes and the change in each client's entry count.
 struct Edit<'a> {
     file: FileKey,
     locks: &'a mut FileLocks,
@@ -407,7 +410,7 @@ impl Edit<'_> {
         self.counts.push((owner.clientid, more));
     }
 
-    /// Remembers that an owner waits, and that others do not any more.
+    /// Queues a waiter and drops those that have stopped polling.
     fn wait(&mut self, owner: &StateOwner, range: Range, exclusive: bool, now_ms: u64, has_room: bool) {
         for gone in self.locks.impatient(owner, now_ms) {
             self.forget_waiter(&gone);

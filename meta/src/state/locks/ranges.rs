@@ -1,7 +1,7 @@
-//! What one owner has of one file: byte ranges, split and merged as POSIX wants.
+//! One lock-owner's byte ranges in one file, split and merged with POSIX semantics.
 //!
-//! Invariants: pieces do not overlap; neighbours of one kind are one piece. A step costs by what it touches, not by how
-//! much there is.
+//! Invariants: pieces do not overlap, and adjacent pieces of the same type are merged. The cost of an operation depends
+//! on the pieces that it touches, not on the total number.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +18,10 @@ pub struct Range {
 }
 
 impl Range {
-    /// From the wire's offset and length, where a length of all ones is "to the end" (RFC 8881 §18.10.3).
+    /// Converts an NFS offset and length. A length of all ones means "to the end of the file" (RFC 8881 §18.10.3).
     ///
     /// # Errors
-    /// It is empty, or ends beyond any file.
+    /// Fails if the length is zero or the end overflows 64 bits.
     pub fn from_wire(offset: u64, length: u64) -> Result<Self, Status> {
         match length {
             0 => Err(Status::Inval),
@@ -39,17 +39,17 @@ impl Range {
     }
 }
 
-/// A range that is held; where it begins is its key.
+/// A locked range. Its first byte is its key in the map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Piece {
     pub last: u64,
     pub exclusive: bool,
 }
 
-/// Pieces that are other than before, by their first bytes; `None` where there is none any more.
+/// Changed pieces, by first byte. `None` marks a removed piece.
 pub type Difference = BTreeMap<u64, Option<Piece>>;
 
-/// All pieces of an owner.
+/// All locked ranges of one lock-owner in one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pieces(BTreeMap<u64, Piece>);
 
@@ -66,12 +66,12 @@ impl Pieces {
         self.0.iter().map(|(&first, &piece)| (first, piece))
     }
 
-    /// The first piece that a lock of somebody else may not overlap.
+    /// Returns the first piece that conflicts with another lock-owner's request.
     pub fn in_the_way(&self, range: Range, exclusive: bool) -> Option<(u64, Piece)> {
         self.overlapping(range).find(|(_, piece)| exclusive || piece.exclusive)
     }
 
-    /// The range is held so from now on; `None`: not at all.
+    /// Sets the lock type of a range, or unlocks it if `exclusive` is `None`.
     pub fn set(&mut self, range: Range, exclusive: Option<bool>) -> Difference {
         let mut difference = Difference::new();
         if range.first > range.last {
@@ -87,7 +87,7 @@ impl Pieces {
             }
         }
         let Some(exclusive) = exclusive else { return difference };
-        // A program that locks byte after byte would grow the list for ever.
+        // Merge with adjacent pieces, or a program that locks consecutive bytes would grow the map without bound.
         let Range { mut first, mut last } = range;
         let before = self.0.range(..first).next_back().map(|(&first, &piece)| (first, piece));
         if let Some((start, piece)) = before
@@ -108,7 +108,7 @@ impl Pieces {
         difference
     }
 
-    /// Takes a piece from disk.
+    /// Inserts a piece loaded from disk.
     pub fn load(&mut self, first: u64, piece: Piece) {
         self.0.insert(first, piece);
     }

@@ -1,12 +1,13 @@
-//! Rows of locks: one for each piece, share and waiter, so that a step writes what it changes and no more.
+//! Row keys of the lock table. Each piece, share reservation and waiter has its own row, so that an operation writes
+//! only what it changes.
 //!
-//! Owns: their keys. Never does: judging. A key is the file, the kind of row, the client, the piece's first byte (0 in
-//! other rows), and the owner's name, which may be empty.
+//! A key consists of the file, the row kind, the client ID, the piece's first byte (0 for other kinds), and the state
+//! owner's name, which may be empty.
 
 use super::{FileKey, StateOwner};
 use crate::state::changes::Bytes;
 
-/// What a row tells.
+/// The kind of entry that a row stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Kind {
@@ -15,7 +16,7 @@ pub(super) enum Kind {
     Waiter = 2,
 }
 
-/// A key, taken apart.
+/// A decoded row key.
 pub(super) struct Key {
     pub file: FileKey,
     pub kind: Kind,

@@ -1,4 +1,4 @@
-//! The table against a byte-by-byte model, its queue, its limits, and what is reserved over a restart.
+//! Tests of the lock table: comparison with a per-byte model, the waiter queue, limits, and reclaim after a restart.
 
 use super::*;
 
@@ -12,7 +12,7 @@ fn held(clientid: u64, first: u64, last: u64, exclusive: bool) -> ByteRangeLock 
     ByteRangeLock { range: Range { first, last }, exclusive, owner: owner(clientid) }
 }
 
-/// A model: each of 64 bytes has a writer or a set of readers; the last stands for all bytes from there on.
+/// A model in which each of 64 bytes has a writer or a set of readers. The last represents the rest of the file.
 struct Model {
     write: [Option<u64>; 64],
     read: [u8; 64],
@@ -125,7 +125,7 @@ fn rows_are_as_many_as_a_step_changes() {
         locks.lock(FILE, &lock, false, 0, &mut changes).expect("nothing is in the way");
         changes.take().len()
     };
-    // Each thousandth owner, and each thousandth range of one owner, costs what the first did.
+    // The number of rows written does not grow with the number of lock-owners or of ranges.
     for who in 0..2_000_u64 {
         assert_eq!(rows(&mut locks, held(who, 10 * who, 10 * who + 3, true)), 1);
         assert_eq!(rows(&mut locks, held(9_999, 10 * who + 5, 10 * who + 5, false)), 1);

@@ -1,0 +1,34 @@
+//! The finalisation of an upgrade, which raises the [cluster version](super::version).
+
+use super::{
+    Changes, NodeId, NodeState, Reply, State, Table,
+    version::{FIRST_VERSION, Feature, VERSION},
+};
+
+impl State {
+    pub fn cluster_version(&self) -> u32 {
+        self.nodes.version.unwrap_or(FIRST_VERSION)
+    }
+
+    pub fn supports(&self, feature: Feature) -> bool {
+        self.cluster_version() >= feature.version()
+    }
+
+    /// The running processes, each of which must support a version before it is finalised.
+    pub fn running_nodes(&self) -> impl Iterator<Item = (NodeId, u32)> {
+        let running = self.nodes.iter().filter(|(_, node)| node.epoch != 0 && node.state != NodeState::Lost);
+        running.map(|(id, node)| (id, node.epoch))
+    }
+
+    pub(super) fn finalize(&mut self, version: u32, checked: &[(NodeId, u32)], changes: &mut Changes) -> Reply {
+        if version <= self.cluster_version() {
+            return Reply::Done;
+        }
+        if let Some((node, _)) = self.running_nodes().find(|process| !checked.contains(process)) {
+            return Reply::Refused(format!("node {} has started since the nodes were checked; try again", node.0));
+        }
+        self.nodes.version = Some(version);
+        changes.put(Table::Facts, VERSION, &version);
+        Reply::Done
+    }
+}

@@ -1,0 +1,46 @@
+//! The cluster version, which gates replicated commands and rules that earlier releases do not have.
+//!
+//! A cluster runs at version 1 until its upgrade is finalised. Until then nothing is written that an earlier release
+//! cannot read, so any node can be rolled back. To add a gated feature, raise [`LATEST_VERSION`] if it is released, add
+//! a [`Feature`], and name it in [`Command::feature`](super::Command::feature) or check
+//! [`State::supports`](super::State::supports).
+
+/// The version of a cluster that was never finalised.
+pub const FIRST_VERSION: u32 = 1;
+/// The highest version that this program supports.
+pub const LATEST_VERSION: u32 = 2;
+
+/// The key in [`Table::Facts`](super::Table::Facts). It is absent at version 1.
+pub(super) const VERSION: &[u8] = b"version";
+
+/// A feature that is disabled until the cluster version allows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Feature {
+    /// Rows of the handle table are removed when their file is gone.
+    HandleRemoval,
+    /// The keys of removed nodes are deleted, so the total number of admissions is unlimited.
+    NodeKeyRemoval,
+    /// The export option `budget_scope`.
+    ClusterBudget,
+    /// The export option `source_quotas`.
+    SourceQuotas,
+    /// `policy=read-mostly`, which earlier releases know only as `policy=scratch`.
+    ReadMostlyName,
+    /// The export option `prefetch`.
+    PrefetchOption,
+}
+
+impl Feature {
+    /// Returns the first cluster version that enables the feature.
+    pub const fn version(self) -> u32 {
+        match self {
+            Self::HandleRemoval
+            | Self::NodeKeyRemoval
+            | Self::ClusterBudget
+            | Self::SourceQuotas
+            | Self::ReadMostlyName
+            | Self::PrefetchOption => 2,
+        }
+    }
+}
