@@ -1,4 +1,4 @@
-//! Makes the gRPC service's code from its schema, without protoc.
+//! Generates the gRPC service code from its schema, without protoc.
 
 #[cfg(feature = "member")]
 fn main() -> Result<(), Box<dyn std::error::Error>> {

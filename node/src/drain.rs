@@ -1,8 +1,7 @@
-//! A node of a cluster goes in good order: its clients go on at others before it ends.
+//! Moves a draining node's clients to other nodes before it exits.
 //!
-//! Owns: the order of things, and its pace. Never does: end the process. Invariant: a client's connections are closed
-//! only once the metadata store says that any node may take it, so whatever node it comes to next goes on where this
-//! one stopped.
+//! A client's connections are closed only after the metadata store records that any node may adopt it, so the next node
+//! that it reaches continues with its state.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,16 +11,16 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::{fleet::Fleet, health::Health};
 
-/// Clients that go at the same time: each costs the metadata store a write, and its new node a session.
+/// Clients that are released concurrently. Each costs the metadata store a write, and its new node a session.
 const AT_ONCE: usize = 8;
-/// How long a client's running calls may take. Who is slower is tried again.
+/// How long to wait for a client's calls in flight. A client that takes longer is retried in the next round.
 const QUIET: Duration = Duration::from_secs(2);
-/// Between two rounds over those that are still here.
+/// Delay between rounds over the remaining clients.
 const AGAIN: Duration = Duration::from_millis(100);
-/// What is left of the time for everything else: leaving the ring, closing the metadata store.
+/// The part of the drain time that is reserved for leaving the ring and closing the metadata store.
 pub const REST: Duration = Duration::from_secs(5);
 
-/// Hands all clients over, until `until` at the latest.
+/// Moves all clients to other nodes, and gives up at `until`.
 pub async fn hand_over(server: &Arc<Server>, health: &Health, fleet: Option<&Fleet>, until: Instant) {
     server.begin_to_leave();
     if !has_successor(server) {
@@ -33,7 +32,7 @@ pub async fn hand_over(server: &Arc<Server>, health: &Health, fleet: Option<&Fle
         let clients = server.clients.lock().counts().0;
         tracing::warn!(clients, "time is up: these clients are taken over once this node is gone");
     }
-    // Connections that come meanwhile are relayed.
+    // Wait for the load balancer. Connections that arrive in the meantime are relayed.
     let heard = async {
         health.until_heard().await;
         if let Some(fleet) = fleet {
@@ -43,7 +42,7 @@ pub async fn hand_over(server: &Arc<Server>, health: &Health, fleet: Option<&Fle
     if timeout_at(until, heard).await.is_err() {
         tracing::warn!("the balancer has not noticed that this node goes");
     }
-    // Of those who introduced themselves just before it began to leave some have a session only now.
+    // Clients that got a client ID just before the drain began may have created a session since.
     let _ = timeout_at(until, release_all(server)).await;
 }
 

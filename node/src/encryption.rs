@@ -1,6 +1,4 @@
-//! The certificates by which clients' connections are encrypted (RFC 9289).
-//!
-//! Owns: reading them, and reading them again when their files change. Never does: speak TLS.
+//! Loads the certificates for RPC-with-TLS (RFC 9289), and reloads them when their files change.
 
 use std::{
     path::Path,
@@ -27,15 +25,16 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use crate::config::{TlsConfig, text};
 
-/// What NFS within TLS is called (RFC 9289 §5.1).
+/// The ALPN identifier of RPC-with-TLS (RFC 9289 §5.1).
 const ALPN: &[u8] = b"sunrpc";
-/// How often it is looked whether files have changed.
+/// Interval between checks for changed files.
 pub const LOOK: Duration = Duration::from_secs(10);
 
-/// From now on clients may encrypt, or must. A node whose files are of no use serves the others: its log says why, and [`follow`] looks for better ones.
+/// Enables TLS for clients. If TLS is optional and the files are unusable, the node serves without it until [`follow`]
+/// finds valid ones.
 ///
 /// # Errors
-/// All must encrypt, and a file is not what it should be; which, and why. Such a node would serve nobody.
+/// TLS is required and a file is unusable, so the node could serve no client.
 pub fn begin(server: &Server, config: &TlsConfig) -> Result<Arc<Encryption>> {
     let wrong_names = Arc::new(WrongNames::default());
     let tls = match load(config, &wrong_names) {
@@ -52,10 +51,10 @@ pub fn begin(server: &Server, config: &TlsConfig) -> Result<Arc<Encryption>> {
     Ok(encryption)
 }
 
-/// Which file servers are believed: those with a certificate of these authorities, or of the system's.
+/// The TLS configuration for sources, which trusts the CAs in `authorities`, or else the system's.
 ///
 /// # Errors
-/// The file has none.
+/// The file contains no valid CA certificate.
 pub fn of_sources(authorities: Option<&Path>) -> Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     match authorities {
@@ -75,14 +74,14 @@ fn roots_of(path: &Path, roots: &mut RootCertStore) -> Result<()> {
     Ok(())
 }
 
-/// How this node sends on calls of clients that encrypt; `None`: the cluster's nodes prove nothing to each other.
+/// The TLS configuration for relaying the calls of TLS clients; `None` if nodes do not authenticate each other.
 pub fn links(cluster: &Cluster) -> Option<Links> {
     let identity = cluster.identity().clone();
     let (client, server) = identity.links()?;
     Some(Links { client, server, name: Box::new(move |node| identity.server_name(node)) })
 }
 
-/// Takes certificates anew when their files change. What cannot be read changes nothing.
+/// Reloads the certificates when their files change. Unusable files leave the current configuration in place.
 pub async fn follow(encryption: Arc<Encryption>, config: TlsConfig, every: Duration) {
     let (now, is_offered) = (stamps(&config), encryption.config().is_some());
     let (mut seen, mut refused) = if is_offered { (now, Vec::new()) } else { (Vec::new(), now) };
@@ -99,7 +98,7 @@ pub async fn follow(encryption: Arc<Encryption>, config: TlsConfig, every: Durat
                 encryption.renew(config);
                 tracing::info!("new certificates for clients' connections");
             }
-            // Told once; it is read again and again, since rights to read it are no change of the file.
+            // Log once, but keep retrying, because a fix of the permissions changes neither `mtime` nor size.
             Err(error) if now != refused => {
                 refused = now;
                 tracing::warn!("certificates stay as they were: {error:#}");
@@ -117,15 +116,15 @@ fn stamps(config: &TlsConfig) -> Vec<Option<(SystemTime, u64)>> {
     [Some(&config.certificate), Some(&config.key), config.clients.as_ref()].into_iter().flatten().map(stamp).collect()
 }
 
-/// What the files say.
+/// Loads the TLS configuration from its files.
 ///
 /// # Errors
-/// One is not what it should be, or over; which, and why.
+/// A file is unusable, or the certificate has expired.
 pub fn read(config: &TlsConfig) -> Result<Arc<ServerConfig>> {
     renewed(config, &Arc::default())
 }
 
-/// A certificate that is over does not take the place of one that may be good.
+/// Like `load`, but rejects an expired certificate, so that it cannot replace a valid one.
 fn renewed(config: &TlsConfig, wrong_names: &Arc<WrongNames>) -> Result<Arc<ServerConfig>> {
     let (path, life) = (config.certificate.display(), Life::read(config)?);
     ensure!(UnixTime::now() <= life.ends, "{path}: the certificate has expired on {}", life.last_day());
@@ -150,22 +149,23 @@ fn load(config: &TlsConfig, wrong_names: &Arc<WrongNames>) -> Result<Arc<ServerC
             let mut roots = RootCertStore::empty();
             roots_of(path, &mut roots)?;
             let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
-            // Who has none is a client like any: exports say who must have one.
+            // A client certificate is optional here. Exports decide whether it is required.
             builder.with_client_cert_verifier(verifier.allow_unauthenticated().build()?)
         }
     };
     let mut server =
         builder.with_cert_resolver(Arc::new(Shows { pair: pair.into(), wrong_names: wrong_names.clone() }));
     server.alpn_protocols = vec![ALPN.to_vec()];
-    // Linux takes no tickets.
+    // The Linux client does not use session tickets.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
-    // Then it encrypts by itself, where this node's kernel can.
+    // Allow the keys to be handed to kernel TLS, where it is available.
     server.enable_secret_extraction = true;
     Ok(Arc::new(server))
 }
 
-/// Shows every client the same certificate, and notes for whom it is another's. Linux says which name it has mounted, and wants that in it.
+/// Presents the same certificate to every client, and records SNI names that it does not cover. Linux sends the mounted
+/// host name, and requires it in the certificate.
 #[derive(Debug)]
 struct Shows {
     pair: Arc<CertifiedKey>,
@@ -199,7 +199,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
     Ok(certificates)
 }
 
-/// When a certificate is good.
+/// A certificate's validity period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Life {
     pub begins: UnixTime,
@@ -212,7 +212,7 @@ impl Life {
         Self::of(&certificates(path)?[0]).with_context(|| format!("{}: not a server's certificate", path.display()))
     }
 
-    /// Judged long before it begins and long after its end it is wrong, and the judge says since when.
+    /// Extracts the validity period from the errors of verifying the certificate in the far future and the far past.
     fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let parsed = EndEntityCert::try_from(certificate).ok()?;
         let judged = |at| {
@@ -240,18 +240,18 @@ impl Life {
     }
 }
 
-/// What the files are good for now.
+/// The state of the certificate files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Examined {
-    /// Clients can encrypt, be it by what was read earlier.
+    /// TLS is available, possibly with files that were loaded earlier.
     pub is_offered: bool,
-    /// Why they are good for nothing, else how long.
+    /// The validity period, or why the files are unusable.
     pub life: Result<Life, String>,
-    /// Names that clients want in it and do not find.
+    /// Names that clients requested and the certificate does not cover.
     pub wrong_names: Vec<String>,
 }
 
-/// Reads them, and changes nothing.
+/// Checks the files without changing the active configuration.
 pub fn examine(config: &TlsConfig, encryption: &Encryption) -> Examined {
     let life = load(config, &Arc::default()).and_then(|_| Life::read(config)).map_err(|error| format!("{error:#}"));
     let certificate = certificates(&config.certificate).ok().and_then(|chain| chain.into_iter().next());

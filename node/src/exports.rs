@@ -1,10 +1,8 @@
-//! The exports of this node: what the metadata store says, at the start and while it serves.
+//! Applies the metadata store's export table to this node, and reports to peers which changes are applied.
 //!
-//! Owns: following the metadata store's table; which of its changes are in force here; telling other nodes so. Never
-//! does: decide what is served (the metadata store does), keep names (`files` does), reach sources (`source` does).
-//! Invariants: one task changes what is served. An export comes into force after its source was begun; one that goes is
-//! nobody's to name before what clients have of it is freed, and that before its source is left. An export that cannot
-//! be served here keeps no other from being.
+//! One task makes all changes. An export becomes visible after its source is started. A removed export first leaves the
+//! namespace, then its clients' state is released, and then its source is closed. An export that cannot be served here
+//! does not affect the others.
 
 use std::{
     collections::BTreeMap,
@@ -34,39 +32,40 @@ use crate::{
     source::{Source, network::Network},
 };
 
-/// How often the metadata store's table is looked at.
+/// Interval between polls of the export table.
 const LOOK: Duration = Duration::from_millis(100);
 /// How often an export that cannot be served is tried again.
 const AGAIN: Duration = Duration::from_secs(5);
-/// How long a node may take to apply a change that was committed.
+/// How long to wait for a committed change to be applied.
 const APPLY_MAX: Duration = Duration::from_secs(5);
-/// How long another node may take to answer.
+/// Timeout for a peer's response.
 const ASK_MAX: Duration = Duration::from_secs(7);
 
-/// What nodes ask each other.
+/// A request between nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Question {
-    /// Whether this is in force: answered as soon as it is.
+    /// Waits until this record, or the removal for `None`, is applied.
     InForce { name: String, record: Option<ExportRecord> },
-    /// How many opens clients have there.
+    /// Requests the number of opens in the export.
     Opens { name: String },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Answer {
-    /// It is in force; if it cannot be served, why.
+    /// The change is applied, with the error if the export cannot be served.
     InForce(Option<String>),
     Behind,
     Opens(u64),
 }
 
-/// What became of a change at a node.
+/// The state of a change on one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
     pub node: u64,
-    /// "applied"; "behind", if it has not yet; "silent", if it did not answer; "failed", if it cannot serve the export.
+    /// "applied"; "behind" if not yet applied; "silent" if the node did not respond; "failed" if it cannot serve the
+    /// export.
     pub state: AppliedState,
-    /// Why, if it failed.
+    /// The error, if the state is "failed".
     #[serde(default)]
     pub why: Option<String>,
 }
@@ -93,16 +92,16 @@ struct Failed {
     at: Instant,
 }
 
-/// The exports of a node of a cluster.
+/// The exports of a cluster node.
 pub struct Exports {
     plane: MetadataStore,
     me: NodeId,
     control: Arc<dyn Control>,
     server: Arc<Server>,
     network: Arc<Network>,
-    /// By name. Changed by the task alone.
+    /// The applied exports by name. Only `refresh` changes them.
     in_force: Mutex<BTreeMap<String, InForce>>,
-    /// One administrator of this node at a time: who changes something has read it first.
+    /// Serialises this node's export changes, each of which is a read-modify-write.
     pub(crate) changing: tokio::sync::Mutex<()>,
 }
 
@@ -113,7 +112,7 @@ impl std::fmt::Debug for Exports {
 }
 
 impl Exports {
-    /// Serves what this node's replica of the metadata store says. Follow it with [`Exports::follow`].
+    /// Applies the exports in this node's replica of the metadata store. Run [`Exports::follow`] afterwards.
     pub fn begin(cluster: &Cluster, server: Arc<Server>, network: Arc<Network>) -> Arc<Self> {
         let exports = Arc::new(Self {
             plane: cluster.plane.clone(),
@@ -129,7 +128,7 @@ impl Exports {
         exports
     }
 
-    /// Follows the metadata store for ever.
+    /// Polls the metadata store and applies changes. Never returns.
     pub async fn follow(self: Arc<Self>) {
         loop {
             tokio::time::sleep(LOOK).await;
@@ -141,13 +140,13 @@ impl Exports {
         &self.plane
     }
 
-    /// Why an export that the metadata store knows is not served here.
+    /// Why an export in the metadata store is not served here.
     pub fn failure(&self, name: &str) -> Option<String> {
         let in_force = self.in_force.lock();
         in_force.get(name)?.outcome.as_ref().err().map(|failed| failed.why.clone())
     }
 
-    /// Puts in force what the metadata store says and is not yet.
+    /// Applies pending changes of the export table.
     fn refresh(&self) {
         let Some(wanted) = self.news() else { return };
         let before = self.in_force.lock().clone();
@@ -156,7 +155,7 @@ impl Exports {
             let known = before.get(&name).filter(|known| known.record.source == record.source);
             let above = now.keys().find(|above| is_inside(&name, above));
             let in_force = match above {
-                // The metadata store takes no such export any more; an older one may have.
+                // The metadata store now rejects nested exports, but an earlier release may have accepted one.
                 Some(above) => {
                     let failed = Failed { why: format!("it is inside {above}"), at: Instant::now() };
                     InForce { record, outcome: Err(failed) }
@@ -176,10 +175,10 @@ impl Exports {
                 let freed = self.server.files.release_file_systems(&fsids.into_iter().collect());
                 let opens: usize = freed.iter().map(|file| file.opens).sum();
                 let server = self.server.clone();
-                // Many take a while, and their stateids are bad already.
+                // Release in the background, since many opens take a while. Their stateids are already invalid.
                 tokio::spawn(async move { server.give_up_freed(&freed).await });
                 for name in gone {
-                    // One that came in its place has its source already, under the same name.
+                    // A replacement of the same name already has its own source, which must stay.
                     if !now.contains_key(name) {
                         self.network.remove(name);
                     }
@@ -192,7 +191,7 @@ impl Exports {
         *self.in_force.lock() = now;
     }
 
-    /// What the metadata store says, if it is not what is in force, or is to be tried again.
+    /// The export table, if it differs from what is applied or a failed export is due for a retry.
     fn news(&self) -> Option<Vec<(String, ExportRecord)>> {
         let in_force = self.in_force.lock();
         let is_due = |known: &InForce| known.outcome.as_ref().is_err_and(|failed| failed.at.elapsed() >= AGAIN);
@@ -218,7 +217,8 @@ impl Exports {
         InForce { record, outcome }
     }
 
-    /// The same export with other options. They are another program's if they cannot be read: then it goes on as it was.
+    /// Applies new options to an export. If they cannot be parsed, as may happen with another release's, the old ones
+    /// stay.
     fn reshape(&self, name: &str, record: &ExportRecord, export: &Arc<Export>) -> Result<Arc<Export>, Failed> {
         match ExportConfig::of_record(name, record) {
             Ok(config) => {
@@ -237,7 +237,7 @@ impl Exports {
         let failed = |why: String| Failed { why, at: Instant::now() };
         let config = ExportConfig::of_record(name, record).map_err(|error| failed(error.to_string()))?;
         refuse_local(std::slice::from_ref(&config)).map_err(|error| failed(error.to_string()))?;
-        // Another source had this name a moment ago.
+        // Remove the source that previously had this name.
         if self.network.source(name).is_some() {
             self.network.remove(name);
         }
@@ -247,7 +247,7 @@ impl Exports {
         Ok(Arc::new(opened))
     }
 
-    /// Waits until a change is in force here.
+    /// Waits until a change is applied on this node.
     async fn applied_here(&self, name: &str, record: Option<&ExportRecord>) -> Answer {
         let begun = Instant::now();
         loop {
@@ -269,7 +269,7 @@ impl Exports {
         self.server.files.opens_on(&fsids) as u64
     }
 
-    /// What became of a committed change on every node that is there; `None`: the export is removed.
+    /// The state of a committed change on every node that has not failed. `record` is `None` for a removal.
     pub async fn applied(&self, name: &str, record: Option<&ExportRecord>) -> Vec<Applied> {
         let question = Question::InForce { name: name.to_owned(), record: record.cloned() };
         let answers = self.ask_all(&question).await;
@@ -285,7 +285,7 @@ impl Exports {
         answers.into_iter().map(applied).collect()
     }
 
-    /// How many opens clients have of an export, by node; `None` where a node does not answer.
+    /// The number of opens in an export, by node; `None` for a node that does not respond.
     pub async fn opens(&self, name: &str) -> Vec<(u64, Option<u64>)> {
         let answers = self.ask_all(&Question::Opens { name: name.to_owned() }).await;
         let opens = |answer| if let Some(Answer::Opens(opens)) = answer { Some(opens) } else { None };
@@ -315,7 +315,7 @@ impl Exports {
     }
 }
 
-/// Answers other nodes.
+/// Handles requests from peers.
 struct Answers(Weak<Exports>);
 
 #[async_trait]
@@ -326,10 +326,10 @@ impl Answerer for Answers {
     }
 }
 
-/// An export with its source, which is begun if it is on the network.
+/// Creates an export with its source. A remote source starts to connect.
 ///
 /// # Errors
-/// Its directory cannot be served.
+/// The local directory cannot be served, or there is no cache for a remote source.
 pub fn open(config: &ExportConfig, network: &Network) -> anyhow::Result<Export> {
     let source = match &config.source {
         SourceConfig::Local(path) => {

@@ -1,6 +1,7 @@
-//! What a balancer is told: whether NFS is served. And what it has heard of that.
+//! The state behind `/healthz`, and the request to drain.
 //!
-//! Owns: the answer to `/healthz`, and the wish that this node drain. Never does: drain. Invariant: once the node goes it says nothing but no.
+//! Once the node starts to drain, every health check fails. The timing of the checks shows whether a load balancer is
+//! polling, and when it has seen enough failures.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU32, Ordering},
@@ -10,16 +11,16 @@ use std::{
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// Of so many questions it is remembered how far apart they were: a balancer asks from several places, each at its own pace.
+/// Number of intervals between checks that are recorded. A load balancer checks from several places independently.
 const GAPS: usize = 4;
-/// And it may be late by this much.
+/// Tolerance for a late check.
 const LATE: Duration = Duration::from_secs(1);
-/// After so many refusals a balancer has taken the node out: two in a row are usual.
+/// Failed checks after which a load balancer has removed the node. Its usual threshold is two.
 const REFUSALS: u32 = 3;
-/// How often it is looked.
+/// Polling interval while waiting for those checks.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// A node's health, as others ask for it.
+/// A node's health as reported to load balancers.
 #[derive(Debug, Default)]
 pub struct Health {
     is_over: AtomicBool,
@@ -28,7 +29,7 @@ pub struct Health {
     drain: CancellationToken,
 }
 
-/// When it was asked.
+/// The timing of recent health checks.
 #[derive(Debug, Default)]
 struct Asked {
     last: Option<Instant>,
@@ -44,7 +45,7 @@ impl Asked {
         }
     }
 
-    /// Whether somebody asks regularly, and has not stopped.
+    /// Whether checks arrive regularly and have not stopped.
     fn goes_on(&self, now: Instant) -> bool {
         let longest = self.gaps.iter().max().copied().unwrap_or_default();
         self.count >= GAPS && self.last.is_some_and(|last| now.duration_since(last) < longest * 2 + LATE)
@@ -57,35 +58,35 @@ impl Health {
         !self.is_over.load(Ordering::Acquire)
     }
 
-    /// No more clients from now on.
+    /// Fails all further health checks.
     pub fn refuse(&self) {
         self.is_over.store(true, Ordering::Release);
     }
 
-    /// Somebody asks; `able`: whether the node can serve.
+    /// Records a health check and returns its result. `able`: whether the node can serve.
     pub(super) fn answer(&self, able: bool) -> bool {
         self.asked.lock().again(Instant::now());
         let serves = self.serves();
         if !serves {
-            // What was refused for want of a lease, earlier, tells nobody that the node goes.
+            // Count only failures due to the drain, not earlier ones due to a missing node lease.
             self.refused.fetch_add(1, Ordering::Relaxed);
         }
         serves && able
     }
 
-    /// Waits until whoever asks now and then has heard the refusal often enough; at once if nobody does.
+    /// Waits until the load balancer has seen enough failed checks. Returns at once if nothing is polling.
     pub async fn until_heard(&self) {
         while self.asked.lock().goes_on(Instant::now()) && self.refused.load(Ordering::Relaxed) < REFUSALS {
             tokio::time::sleep(LOOK).await;
         }
     }
 
-    /// The node is to drain and end.
+    /// Requests that the node drain and exit.
     pub fn ask_to_drain(&self) {
         self.drain.cancel();
     }
 
-    /// Waits until it is.
+    /// Waits for a drain request.
     pub async fn asked_to_drain(&self) {
         self.drain.cancelled().await;
     }
@@ -101,10 +102,10 @@ mod tests {
         let at = |ms: u64| start + Duration::from_millis(ms);
         let mut asked = Asked::default();
         assert!(!asked.goes_on(at(0)));
-        // Somebody waits for the node to start, and then asks no more.
+        // A script polls until the node has started, and then stops.
         (0..20).for_each(|time| asked.again(at(time * 50)));
         assert!(asked.goes_on(at(1_500)) && !asked.goes_on(at(2_200)));
-        // Two places that ask every five seconds each.
+        // Two checkers that each poll every five seconds.
         (0..8).for_each(|round| asked.again(at(10_000 + round / 2 * 5_000 + round % 2 * 100)));
         assert!(asked.goes_on(at(34_000)) && !asked.goes_on(at(36_000)));
     }

@@ -1,16 +1,14 @@
-//! The keytab by which clients prove who they are.
-//!
-//! Owns: saying what is wrong with it. Never does: use its keys.
+//! Validates the keytab and enables Kerberos authentication.
 
 use std::{fs, path::Path, sync::Arc};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use forebay_server::{kerberos::Kerberos, server::Server};
 
-/// From now on clients may prove who calls.
+/// Enables Kerberos for clients.
 ///
 /// # Errors
-/// The keytab is not what it should be, or the library is missing; which, and what to do about it.
+/// The keytab is unusable, or the GSS library is missing. The message gives the remedy.
 pub fn begin(server: &Server, keytab: &Path) -> Result<Arc<Kerberos>> {
     let file = keytab.display();
     let bytes = fs::read(keytab).with_context(|| format!("the keytab {file} cannot be read"))?;
@@ -27,13 +25,13 @@ pub fn begin(server: &Server, keytab: &Path) -> Result<Arc<Kerberos>> {
     Ok(kerberos)
 }
 
-/// Whose keys a keytab has, each once. `None`: it is none. MIT's documentation has the format, "Keytab file format".
+/// The distinct principals in a keytab; `None` if it is malformed. See "Keytab file format" in MIT's documentation.
 fn principals(bytes: &[u8]) -> Option<Vec<String>> {
     let mut rest = bytes.strip_prefix(&[5, 2])?;
     let mut names = Vec::new();
     while let Some((length, after)) = rest.split_first_chunk::<4>() {
         let length = i32::from_be_bytes(*length);
-        // Zero ends it; what was removed has left a hole, whose length is negative.
+        // A zero length ends the file. A negative length marks the hole of a removed entry.
         if length == 0 {
             break;
         }
@@ -90,7 +88,7 @@ mod tests {
         assert_eq!(principals(&keytab).as_deref(), Some(&names[..]));
         assert_eq!(principals(&[5, 2]), Some(vec![]));
         assert_eq!((principals(b"[libdefaults]"), principals(b"")), (None, None));
-        // Whatever is cut off or changed, it is told or refused.
+        // Truncated or corrupt input must not cause a panic.
         for cut in 0..keytab.len() {
             let mut changed = keytab.clone();
             changed[cut] ^= 0xff;

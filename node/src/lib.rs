@@ -1,6 +1,6 @@
-//! The Forebay node: puts together what the crates below `node/` do, from its configuration, and the `forebay` command.
+//! The Forebay node and the `forebay` command. This crate assembles the crates under `node/` from a configuration.
 //!
-//! Modules that are not here are re-exported under the names that they have had since release 0.1.0.
+//! Modules of those crates are re-exported under their names of release 0.1.0.
 
 pub mod admin;
 pub mod backup;
@@ -29,7 +29,7 @@ pub mod client {
     pub use forebay_sources::nfs4::vector::{ReadAt, VectorClient, WriteAt, WroteAt};
 }
 
-/// How nodes give each other chunks.
+/// Chunk transfer between nodes.
 pub mod peer {
     pub use forebay_cluster::{
         chunks::*,

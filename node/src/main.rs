@@ -4,13 +4,14 @@ use std::process::ExitCode;
 
 use clap::Parser;
 
-/// Small allocations from many threads dominate; the system's allocator keeps what threads freed to itself.
+/// mimalloc, because small allocations from many threads dominate, and the system allocator retains freed memory per
+/// thread.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    // Small allocations of many threads, each on a huge page of its own, take 25 MiB of an idle node; large ones are not faster on them. A kernel
-    // without huge pages says no, and that is as well.
+    // With transparent huge pages, per-thread heaps cost an idle node 25 MiB, and large allocations are no faster. The
+    // call fails harmlessly on a kernel without them.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     forebay_node::cli::main(forebay_node::cli::Command::parse())
 }

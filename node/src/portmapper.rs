@@ -1,6 +1,6 @@
-//! Tells this machine's port mapper, if there is one, where NFSv3 and MOUNT are served: some clients ask it first.
+//! Registers NFSv3 and MOUNT with the local port mapper, because some clients query it first.
 //!
-//! Owns: the mappings that lead to this node's port. Never does: take away another server's, or need a port mapper.
+//! The port mapper is optional, and another server's mappings are never replaced.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -18,21 +18,21 @@ use forebay_proto::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// One that was started anew has forgotten everything.
+/// Interval between registrations, because a restarted port mapper has lost its mappings.
 const AGAIN: Duration = Duration::from_secs(60);
-/// It is on this machine.
+/// Call timeout. The port mapper is local.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
 const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), portmap::PORT);
 const SERVED: [(u32, u32); 2] = [(nfs3::PROGRAM, nfs3::VERSION), (mount::PROGRAM, mount::VERSION)];
 
-/// Keeps the node at `nfs` known until `stop`. Whoever listens for this machine alone is found by nobody else, and not registered.
+/// Keeps `nfs` registered until `stop`. A loopback address is not registered, since no other host can reach it.
 pub async fn register(nfs: SocketAddr, stop: CancellationToken) {
     if !nfs.ip().is_loopback() {
         register_at(HERE, nfs.port(), stop).await;
     }
 }
 
-/// As [`register`], at a port mapper anywhere.
+/// Like [`register`], with the port mapper at `mapper`.
 pub async fn register_at(mapper: SocketAddr, port: u16, stop: CancellationToken) {
     let mut was_told = false;
     loop {
@@ -65,12 +65,12 @@ pub async fn register_at(mapper: SocketAddr, port: u16, stop: CancellationToken)
 #[derive(Debug, PartialEq, Eq)]
 enum Told {
     Registered,
-    /// It was known, from a process before this one or a minute ago.
+    /// This port was already registered, by this or an earlier process.
     Known,
     Taken(u32),
 }
 
-/// `None`: there is no port mapper, or it refuses.
+/// Registers a program unless it has a mapping. `None`: there is no port mapper, or it refuses.
 async fn tell(mapper: SocketAddr, program: (u32, u32), port: u16) -> Option<Told> {
     match ask::<GetPort>(mapper, program, 0).await? {
         0 => ask::<Set>(mapper, program, port).await?.then_some(Told::Registered),

@@ -1,11 +1,12 @@
-//! Starts the parts of a node and stops them: one cancellation down, one join up.
+//! Starts the components of a node, and stops them by cancelling and then joining their tasks.
 
 use std::{collections::BTreeMap, net::SocketAddr, os::unix::ffi::OsStrExt, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use forebay_cache::{heirs, heirs::Heir};
+use forebay_cache::handoff::{self, HandoffReceiver};
 use forebay_cluster::{
     NodeLease,
+    control::ThisNode,
     life::{Cluster, NodeOptions},
     options::{ClientAddress, ClusterConfig, Failover},
 };
@@ -16,11 +17,11 @@ use forebay_meta::{
 };
 use forebay_server::{
     balance,
-    files::{ExportOptions, HIDDEN_DIRECTORY},
+    files::{ExportOptions, HIDDEN_DIRECTORY, handle_collector},
     front::listener,
     metrics::NfsMetrics,
     ops::{layouts, recalls},
-    server::{Server, ServerOptions},
+    server::{Server, ServerOptions, fencing::Fencing},
     shared::{devices::Devices, duplicates::Duplicates, locks::SharedLocks},
 };
 use forebay_telemetry::trace::export::Exporting;
@@ -37,21 +38,21 @@ use crate::{
     fleet::{Fleet, Watched},
     kerberos, portmapper,
     source::{
-        Source,
+        Source, cluster_budget,
         network::{Network, Others},
     },
 };
 
-/// How often leases and grace are looked at.
+/// Interval between checks of client leases and the grace period.
 const TICK: Duration = Duration::from_secs(2);
-/// How often it is looked whether clients have been taken over.
+/// Interval between checks for clients that other nodes have adopted.
 const FOLLOW: Duration = Duration::from_millis(250);
-/// How long a drain waits for what is not a call.
+/// How long a drain waits for background tasks.
 const TASKS_MAX: Duration = Duration::from_secs(1);
-/// Ticks between sweeps of cached descriptors: each asks about every one of them.
+/// Ticks between sweeps of cached descriptors. A sweep calls `statx` on each.
 const SWEEP_TICKS: u64 = 5;
 
-/// A node that serves.
+/// A running node.
 #[derive(Debug)]
 pub struct Node {
     /// Where NFS is served.
@@ -60,23 +61,23 @@ pub struct Node {
     pub admin: SocketAddr,
     /// The server, for those in the same process.
     pub server: Arc<Server>,
-    /// Sources on the network, and the cache.
+    /// Remote sources and the cache.
     pub network: Arc<Network>,
-    /// What makes it one of several.
+    /// `None` for a standalone node.
     pub cluster: Option<Arc<Cluster>>,
     drain: CancellationToken,
     stop: CancellationToken,
     tasks: TaskTracker,
-    /// What a balancer is told.
+    /// The state behind the health check.
     pub health: Arc<Health>,
     drain_within: Duration,
-    /// What watches the machine.
+    /// The AWS instance monitor.
     fleet: Option<Fleet>,
     tracing: Option<Exporting>,
     nfs_task: tokio::task::JoinHandle<()>,
 }
 
-/// Opens the metadata store and the exports and begins to serve. `fleet`: what watches the machine, if anything does.
+/// Opens the metadata store and the exports, and starts serving. `fleet` is the AWS instance monitor, if any.
 pub async fn start(
     config: Config,
     metrics: metrics_exporter_prometheus::PrometheusHandle,
@@ -109,14 +110,17 @@ async fn enter(cluster: ClusterConfig, config: &Config, fleet: Option<&Fleet>) -
     let options = NodeOptions { data_dir: config.data_dir.clone(), nfs: config.listen, cache_bytes, seeds, cluster };
     let identity =
         |cluster: uuid::Uuid| Identity { cluster: cluster.to_string(), handle_key: uuid::Uuid::new_v4().into_bytes() };
-    Cluster::start(options, identity).await
+    let cluster = Cluster::start(options, identity).await?;
+    admin::upgrade::advertise(&cluster);
+    Ok(cluster)
 }
 
-/// What the cluster serves: what the metadata store says, or if it says nothing yet, what this node was told.
+/// Replaces the configured exports with the cluster's. If the cluster has none, proposes the configured ones first.
 async fn shared_exports(cluster: &Cluster, config: Config) -> anyhow::Result<Config> {
     let read = || cluster.plane.read_linearizable(|state| state.exports.iter().next().is_none());
     if read().await.context("the plane does not tell what is served")? {
         for export in &config.exports {
+            admin::upgrade::check_options(&cluster.plane, export).map_err(anyhow::Error::msg)?;
             let command = Command::PutExport { name: export.name.clone(), record: export.to_record() };
             if let Reply::Refused(why) = cluster.plane.propose(command).await? {
                 tracing::warn!(export = %export.name, why, "the cluster does not take this node's export");
@@ -132,7 +136,7 @@ async fn shared_exports(cluster: &Cluster, config: Config) -> anyhow::Result<Con
     for own in config.exports.iter().filter(|own| !told.contains(&(own.name.clone(), own.to_record()))) {
         tracing::warn!(export = %own.name, "this export is not the cluster's, which decides what all nodes serve");
     }
-    // One that this program does not understand is told of where it is to be served.
+    // Skip records that cannot be parsed. `Exports` logs them when it applies the table.
     let exports = told.iter().filter_map(|(name, record)| ExportConfig::of_record(name, record).ok()).collect();
     Ok(Config { exports, ..config })
 }
@@ -191,6 +195,8 @@ async fn start_on(
         }
         server.share_locks(SharedLocks::begin(cluster, &server));
         server.tell_duplicates(Duplicates::begin(cluster));
+        cluster.run(Fencing::install(cluster, &server, network.clone()).run());
+        cluster.run(cluster_budget::run(ThisNode::clone(cluster), network.clone()));
         if let Some(links) = encryption::links(cluster) {
             server.encrypt_links(links);
         }
@@ -210,7 +216,7 @@ async fn start_on(
             cluster.give_chunks(chunks);
         }
         if let (Some(cache), Some(coherence)) = (network.cache(), network.coherence()) {
-            Heir::begin(cluster, coherence.clone(), cache.clone());
+            HandoffReceiver::begin(cluster, coherence.clone(), cache.clone());
         }
         shared = Some(Exports::begin(cluster, server.clone(), network.clone()));
     }
@@ -252,6 +258,9 @@ async fn start_on(
     tasks.spawn(admin::serve(admin, state, stop.clone()));
     tasks.spawn(tick(server.clone(), metrics, stop.clone()));
     tasks.spawn(stop.clone().run_until_cancelled_owned(recalls::watch(server.clone())));
+    let collected = server.clone();
+    let collector = async move { handle_collector::run(&collected.namespace).await };
+    tasks.spawn(stop.clone().run_until_cancelled_owned(collector));
     if let Some((encryption, tls)) = encryption.zip(config.tls.clone()) {
         tasks.spawn(stop.clone().run_until_cancelled_owned(encryption::follow(encryption, tls, encryption::LOOK)));
     }
@@ -287,7 +296,7 @@ async fn start_on(
 }
 
 impl Node {
-    /// The machine goes in this time: a drain takes no longer.
+    /// Limits a drain to the time left until the instance is terminated.
     pub fn has_only(&mut self, left: Duration) {
         self.drain_within = self.drain_within.min(left);
     }
@@ -302,11 +311,12 @@ impl Node {
         if self.cluster.is_some() {
             drain::hand_over(&self.server, &self.health, self.fleet.as_ref(), until).await;
         }
-        // Clients have gone on, but some node may still ask about a session that was here: until others know that this node is gone it answers.
+        // The clients have moved, but a peer may still query a session that was here. Keep responding until the peers
+        // know that this node has left.
         if let (Some(cluster), Some(coherence)) = (&self.cluster, self.network.coherence()) {
             cluster.leave(|| coherence.epoch()).await;
             if let Some(cache) = self.network.cache() {
-                match tokio::time::timeout_at(until, heirs::leave(cluster, coherence, cache)).await {
+                match tokio::time::timeout_at(until, handoff::hand_off(cluster, coherence, cache)).await {
                     Ok(chunks) => tracing::info!(chunks, "others have what this node had in memory"),
                     Err(_) => tracing::info!("time is up: others fetch the rest of what this node had from the source"),
                 }
@@ -321,7 +331,7 @@ impl Node {
         }
         self.stop.cancel();
         self.tasks.close();
-        // A sweep that waits for a dead disk must not keep the node from going.
+        // A sweep that is stuck on a failed disk must not block shutdown.
         if tokio::time::timeout(TASKS_MAX, self.tasks.wait()).await.is_err() {
             tracing::warn!("something still waits for a disk");
         }
@@ -341,7 +351,7 @@ impl Node {
         self.server.plane.close().await;
     }
 
-    /// Ends when the listener or the metadata store does, which they should not; says why.
+    /// Completes if the listener or the metadata store stops unexpectedly, and returns the reason.
     pub async fn failed(&mut self) -> String {
         tokio::select! {
             _ = &mut self.nfs_task => "the listener ended".into(),
@@ -350,7 +360,7 @@ impl Node {
     }
 }
 
-/// Where clients reach this node itself.
+/// The address at which clients reach this node directly, for pNFS.
 fn reached_by_clients(clients: ClientAddress, cluster: &Cluster, listen: SocketAddr) -> Option<SocketAddr> {
     match clients {
         ClientAddress::At(address, port) => Some(SocketAddr::new(address, port.unwrap_or(listen.port()))),
@@ -366,7 +376,7 @@ fn reached_by_clients(clients: ClientAddress, cluster: &Cluster, listen: SocketA
     }
 }
 
-/// What copies the metadata store, if it can.
+/// Creates the backup scheduler, if there is a recovery key.
 fn keeper(config: &Config, plane: &MetadataStore, name: Option<String>) -> Option<Arc<Keeper>> {
     let is_cluster = name.is_some();
     let Some(key) = config.backup.key.clone() else {
@@ -381,7 +391,7 @@ fn keeper(config: &Config, plane: &MetadataStore, name: Option<String>) -> Optio
     Some(Keeper::new(Copier::new(plane.clone(), key, name.unwrap_or_default()), config.backup.every))
 }
 
-/// Where copies go: the root of each source that may be written, and a directory if there is one. What a cluster serves may change.
+/// Returns a function that lists the current backup destinations: each writable source, and the configured directory.
 fn targets(config: &Config, server: &Arc<Server>) -> impl Fn() -> Targets + Send + use<> {
     let (server, to_sources) = (server.clone(), config.backup.to_sources);
     let local = config.exports.iter().filter_map(|export| match &export.source {
@@ -415,7 +425,8 @@ fn fresh_identity() -> Identity {
     Identity { cluster, handle_key: uuid::Uuid::new_v4().into_bytes() }
 }
 
-/// Clients that the metadata store has given to other nodes are theirs: this one may have been thought dead.
+/// Drops clients that the metadata store has assigned to other nodes, which happens if this node was considered failed.
+/// Also passes node lease renewals to the server.
 async fn follow_clients(server: Arc<Server>, mut lease: watch::Receiver<Option<NodeLease>>, stop: CancellationToken) {
     loop {
         tokio::select! {
@@ -444,7 +455,7 @@ async fn tick(server: Arc<Server>, metrics: metrics_exporter_prometheus::Prometh
         }
         if number % SWEEP_TICKS == 0 {
             let server = server.clone();
-            // Letting go of files may wait for a disk.
+            // Closing files may block on the disk.
             if tokio::task::spawn_blocking(move || server.sweep()).await.is_err() {
                 tracing::error!("the timer's work failed: this is a bug");
             }

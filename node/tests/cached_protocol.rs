@@ -1,5 +1,5 @@
-//! The protocol's rules once more, of a server that has everything from a source on the network, through the cache.
-//! Its handles are 128 bytes long, so all that clients hold are keys into the metadata store's table.
+//! Runs the protocol tests again, against a server that caches a remote source. The source's filehandles are 128 bytes
+//! long, so clients receive only keys into the filehandle table.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 #[path = "common/mod.rs"]
@@ -53,7 +53,7 @@ mod version3;
 #[path = "protocol/versions.rs"]
 mod versions;
 
-/// ACCESS says no in either case; people look for the cause in permissions if they are told so.
+/// ACCESS denies writing in both cases, but a permission error would send users looking for the wrong cause.
 #[tokio::test]
 async fn writing_to_a_read_only_source_is_refused_as_that() {
     use common::ops::{READ, WRITE, at_then, open};

@@ -1,4 +1,4 @@
-//! What the documentation says is there, and what is there it says: links, options, keys, commands, metrics.
+//! Checks the documentation against the code: links, options, keys, commands and metrics.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 use std::{
@@ -13,7 +13,7 @@ use forebay_node::{
     config::{ExportConfig, FileConfig},
 };
 
-/// Where all packages are; cargo runs tests in their package's directory.
+/// The workspace root. Cargo runs tests in their package's directory.
 const ROOT: &str = "..";
 
 fn files(directory: &Path, ending: &str, found: &mut Vec<PathBuf>) {
@@ -32,13 +32,13 @@ fn text(path: &str) -> String {
     fs::read_to_string(Path::new(ROOT).join(path)).unwrap()
 }
 
-/// A heading's name in a link: small letters, digits and hyphens.
+/// The link anchor of a heading: lowercase letters, digits, hyphens and underscores.
 fn anchor(heading: &str) -> String {
     let kept = heading.trim().chars().filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
     kept.collect::<String>().to_lowercase().replace(' ', "-")
 }
 
-/// Lines that are no code.
+/// The lines outside code fences.
 fn prose(text: &str) -> impl Iterator<Item = &str> {
     let mut is_code = false;
     text.lines().filter(move |line| {

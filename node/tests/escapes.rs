@@ -1,4 +1,4 @@
-//! Ways around the permissions, and what a client may vary when it sends a call again.
+//! Permission checks cannot be bypassed, and a client may vary some fields in a retransmission.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 #[macro_use]

@@ -1,6 +1,7 @@
-//! Peers that mean ill or are broken: no bytes make the server panic, leak a descriptor, or hold memory for long.
+//! Malicious or broken clients: no input makes the server panic, leak a descriptor, or hold memory for long.
 //!
-//! One test, since it counts descriptors and memory of the whole process. `FOREBAY_FUZZ_SEED` chooses other mutations.
+//! This is one test, since it measures the descriptors and memory of the whole process. `FOREBAY_FUZZ_SEED` selects
+//! other mutations.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 #[macro_use]
@@ -24,15 +25,15 @@ use tokio::{
     net::TcpStream,
 };
 
-/// The server's patience here; what must be cut off is, within a few of these.
+/// The server's stall timeout. A stalled connection must be closed within a few multiples of it.
 const STALL: Duration = Duration::from_millis(400);
-/// An answer or a close comes within this, or never.
+/// The timeout for a reply or a close.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Files that the server may keep open although nobody has them open, and directories that it may go on listing.
+/// The limit on cached descriptors of files that no client has open, and of directories being listed.
 const OPEN_FILES_MAX: usize = 128;
 const MUTATIONS: usize = 4000;
 const CONNECTIONS: usize = 3000;
-/// The slot of calls that are changed; making a session uses the first.
+/// The slot for mutated calls. Session setup uses the first slot.
 const SLOT: u32 = 7;
 const MEGABYTE: usize = 1 << 20;
 
@@ -63,7 +64,7 @@ async fn hostile_peers_neither_crash_nor_fill_the_server() {
     no_panics();
 }
 
-/// Every stream here ends in a close by the server, well before any patience is over.
+/// The server closes each of these streams well before a timeout.
 async fn wrong_streams_are_closed(running: &Running) {
     let fragment = |length: u32| length.to_be_bytes().to_vec();
     let last = |body: &[u8]| [&marker(body.len())[..], body].concat();
@@ -80,13 +81,13 @@ async fn wrong_streams_are_closed(running: &Running) {
         ("TLS", vec![0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]),
     ] {
         let mut peer = TcpStream::connect(running.address).await.unwrap();
-        // The server may close before it has taken all: that is what is wanted.
+        // The write may fail because the server has already closed, as intended.
         let _ = peer.write_all(&stream).await;
         assert!(closed(&mut peer).await, "{what}");
     }
 }
 
-/// Whether the server closes, without sending anything. A reset is a close too.
+/// Whether the server closes or resets the connection without sending anything.
 async fn closed(peer: &mut TcpStream) -> bool {
     let read = tokio::time::timeout(PATIENCE, peer.read(&mut [0; 64])).await;
     matches!(read, Ok(Ok(0) | Err(_)))
@@ -109,7 +110,7 @@ async fn stalled_peers_are_cut_off(running: &Running) {
         assert!(closed(&mut peer).await, "{what}");
         assert!(began.elapsed() >= STALL && began.elapsed() < STALL * 8, "{what} after {:?}", began.elapsed());
     }
-    // One that was so quick that the server waits for its next call awake.
+    // A client so fast that the server busy-polls for its next call.
     let mut quick = TcpStream::connect(running.address).await.unwrap();
     for _ in 0..200 {
         quick.write_all(&call).await.unwrap();
@@ -123,17 +124,17 @@ async fn stalled_peers_are_cut_off(running: &Running) {
     let reader = takes_no_replies(running);
     let (drips, ()) = tokio::join!(futures_util::future::join_all(drips), reader);
     assert!(drips.iter().all(|lasted| *lasted < STALL * 20), "{drips:?}");
-    // Who has nothing half done may be silent as long as it likes.
+    // A connection without a partial call may stay idle indefinitely.
     idle.write_all(&call).await.unwrap();
     assert!(matches!(idle.read(&mut [0; 64]).await, Ok(1..)));
 }
 
-/// Sends a byte now and then, and then the same byte for ever; how long it took until the server closed.
+/// Sends `stream` and then zeros, one byte at a time. Returns the time until the server closed the connection.
 async fn drip(running: &Running, stream: Vec<u8>) -> Duration {
     let mut peer = TcpStream::connect(running.address).await.unwrap();
     let began = Instant::now();
     let endless = stream.iter().copied().chain(std::iter::repeat_n([0_u8; 4], 10_000).flatten());
-    // The announced length is far beyond what drips in time.
+    // The announced length is far more than can arrive before the timeout.
     let announced = (MEGABYTE as u32).to_be_bytes();
     peer.write_all(&announced).await.unwrap();
     for byte in endless {
@@ -147,7 +148,7 @@ async fn drip(running: &Running, stream: Vec<u8>) -> Duration {
     began.elapsed()
 }
 
-/// Asks for a hundred megabytes and takes nothing: the server gives up, and holds little meanwhile.
+/// Requests 100 MB and reads no replies. The server must buffer little and close the connection.
 async fn takes_no_replies(running: &Running) {
     let session = running.client("takes-nothing").await;
     let mut peer = TcpStream::connect(running.address).await.unwrap();
@@ -176,7 +177,7 @@ fn framed(record: &[u8]) -> Vec<u8> {
     [&marker(record.len())[..], record].concat()
 }
 
-/// Calls of every kind, with a few changes each. Whatever comes of it, it comes at once.
+/// Sends calls of every kind with a few random mutations each. The reply or close must follow promptly.
 async fn mutated_calls_are_answered_or_the_connection_is_closed(running: &Running) {
     let seed = std::env::var("FOREBAY_FUZZ_SEED").map_or(1, |text| text.parse().expect("a number"));
     println!("FOREBAY_FUZZ_SEED={seed}");
@@ -200,7 +201,7 @@ async fn mutated_calls_are_answered_or_the_connection_is_closed(running: &Runnin
         answered += 1;
         match results(answer).first() {
             Some(OpReply::Sequence(Ok(told))) if told.slot == SLOT => (sequence, ran) = (told.sequence + 1, ran + 1),
-            // A change may have destroyed the session, or moved the slot on unseen.
+            // A mutated call may have destroyed the session or advanced the slot's sequence ID.
             Some(OpReply::Sequence(Err(_))) if round % 8 == 0 => {
                 session = running.client(&format!("mutant-{round}")).await;
                 sequence = 1;
@@ -212,7 +213,7 @@ async fn mutated_calls_are_answered_or_the_connection_is_closed(running: &Runnin
     assert!(ran > MUTATIONS / 4 && closes > 10, "the changes reach every layer");
 }
 
-/// The results in a reply, which is well-formed whatever the call was; none if the call was not run.
+/// Decodes a reply, which must be well-formed for any call. The result is empty if the call was not executed.
 fn results(answer: Bytes) -> Vec<OpReply> {
     let mut reply = Reply::decode(Reader::new(answer)).unwrap();
     if reply.results.remaining() == 0 {
@@ -234,7 +235,7 @@ async fn next_record(peer: &mut TcpStream) -> Option<Bytes> {
     tokio::time::timeout(PATIENCE, read).await.expect("an answer or a close")
 }
 
-/// Compounds whose operations are of every kind that works on files. ALLOCATE is left out: a changed length fills disks.
+/// COMPOUNDs that cover every kind of file operation except ALLOCATE, where a mutated length could fill the disk.
 fn calls() -> Vec<Vec<Op>> {
     let (anonymous, now) = (Stateid::ANONYMOUS, Stateid::CURRENT);
     let attrs = [Attr::Type, Attr::Size, Attr::Owner, Attr::FileHandle, Attr::SupportedAttrs, Attr::SpaceFree];
@@ -264,7 +265,7 @@ impl Random {
 }
 
 fn mutated(record: &[u8], random: &mut Random) -> Vec<u8> {
-    /// Where the operations after SEQUENCE begin; most changes go there, the rest anywhere.
+    /// The offset of the operations after SEQUENCE. Most mutations are made from here on, the rest anywhere.
     const AFTER_SEQUENCE: usize = 4 * 6 + 8 + 4 * 5 + 8 + 12 + 36;
     let mut bytes = record.to_vec();
     for _ in 0..=random.below(3) {
@@ -290,7 +291,7 @@ async fn many_connections_come_and_go(running: &Running) {
         let mut peers = Vec::new();
         for number in 0..100 {
             let mut peer = TcpStream::connect(running.address).await.unwrap();
-            // Some say nothing, some half a call, some a call whose answer they do not wait for.
+            // Send nothing, half a call, or a whole call without waiting for the reply.
             let length = [0, call.len() / 2, call.len()][(batch + number) % 3];
             peer.write_all(&call[..length]).await.unwrap();
             peers.push(peer);
@@ -298,7 +299,7 @@ async fn many_connections_come_and_go(running: &Running) {
     }
 }
 
-/// Records of a megabyte are announced on many connections; what was not sent must not be held in memory.
+/// Announces 1 MiB records on many connections. The server must not use memory for bytes that were not sent.
 async fn announced_records_take_no_memory(running: &Running) {
     let before = resident();
     let mut peers = Vec::new();
@@ -335,7 +336,7 @@ fn descriptors() -> Descriptors {
     Descriptors { sockets: sockets.len(), files: files.len() - pipes, pipes }
 }
 
-/// Bytes of memory that the process has.
+/// The resident set size of the process, in bytes.
 fn resident() -> usize {
     let text = std::fs::read_to_string("/proc/self/statm").unwrap();
     let pages: usize = text.split(' ').nth(1).unwrap().parse().unwrap();

@@ -1,4 +1,4 @@
-//! A connection that is lost in the middle of a call: the call is done once, and its reply waits for the client.
+//! If a connection is lost during a call, the call is executed once and its reply is cached for the retransmission.
 
 #[macro_use]
 mod common;
@@ -15,7 +15,7 @@ use forebay_proto::{
     rpc::marker,
 };
 
-/// Calls whose connection is dropped at about the time they run, at slightly different moments.
+/// The number of calls. Each loses its connection at a slightly different point of its execution.
 const CALLS: u32 = 40;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -28,20 +28,20 @@ async fn a_call_is_done_once_though_its_connection_is_lost() {
         std::fs::write(lab.path(&file), vec![0; 1 << 20]).unwrap();
         let sequence =
             SequenceArgs { session: session.id, sequence: number + 1, slot: 7, highest_slot: 7, cache_this: true };
-        // REMOVE waits on a thread of its own, so its connection can go before it answers.
+        // REMOVE blocks on a separate thread, so its connection can close before the reply.
         let remove = Op::Remove(RemoveArgs { name: name(&file) });
         let ops: Vec<_> = [Op::Sequence(sequence)].into_iter().chain(at_then("data", [remove])).collect();
         let record = compound_record(99, &common::credential(0), 2, &ops).to_bytes();
         let mut lost = std::net::TcpStream::connect(running.address).unwrap();
         lost.write_all(&[&marker(record.len())[..], &record].concat()).unwrap();
         std::thread::sleep(Duration::from_micros(u64::from(number) * 25));
-        // Closed by a reset, as when a machine dies: the server's next read or write fails.
+        // Reset the connection, so that the server's next read or write fails.
         socket2::SockRef::from(&lost).set_linger(Some(Duration::ZERO)).unwrap();
         drop(lost);
         let again = running.connection(0).await;
         let last = loop {
             let (status, mut replies) = again.compound(2, &ops).await.unwrap();
-            // Still running: the client is told to ask again.
+            // NFS4ERR_DELAY means that the original call is still running.
             if status != Status::Delay {
                 break replies.pop().unwrap();
             }

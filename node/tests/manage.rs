@@ -1,5 +1,4 @@
-//! What operators do with the cache, asked of a node over its admin port, in front of a directory that counts what it is
-//! asked.
+//! Cache management through a node's admin port. The source is a directory that counts calls.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 #[macro_use]
@@ -34,7 +33,7 @@ use forebay_node::{
             CachedOptions, CachedSource, Consistency, Policy,
             manage::{
                 Target,
-                tally::{Tally, Totals},
+                progress::{self, Totals},
                 warm::WarmOptions,
             },
         },
@@ -114,12 +113,12 @@ impl Desk {
         std::fs::write(path, data).unwrap();
     }
 
-    /// Until time stamps can tell every later change.
+    /// Waits until the versions of recently modified files are stable.
     async fn settle(&self) {
         tokio::time::sleep(Duration::from_millis(2100)).await;
     }
 
-    /// Asks for something; the status and what came.
+    /// Sends a POST request and returns the status and body.
     async fn post(&self, verb: &str, body: serde_json::Value) -> (i32, String) {
         let url = format!("http://{}/v1/{verb}", self.admin);
         let send = move || {
@@ -130,7 +129,7 @@ impl Desk {
         tokio::task::spawn_blocking(send).await.unwrap()
     }
 
-    /// Asks for something that is begun; the lines but progress, and the report.
+    /// Starts a job and returns its output lines, without progress lines, and its report.
     async fn lines(&self, verb: &str, body: serde_json::Value) -> (Vec<Line>, Report) {
         let (status, text) = self.post(verb, body).await;
         assert_eq!(status, 200, "{text}");
@@ -146,7 +145,7 @@ impl Desk {
         report.totals
     }
 
-    /// OPEN and READ of all of a file.
+    /// Opens a file and reads all of it.
     async fn cat(&self, path: &str) -> Vec<u8> {
         let (cached, who) = (self.cached(), superuser());
         let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
@@ -166,7 +165,7 @@ impl Desk {
         self.upstream().read_bytes.load(Ordering::Relaxed)
     }
 
-    /// The command itself, against this node.
+    /// Runs the `forebay` command against this node.
     async fn forebay(&self, arguments: &[&str]) -> Output {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_forebay"));
         command.args(arguments).args(["--admin", &self.admin.to_string()]);
@@ -233,7 +232,7 @@ async fn what_changed_at_the_source_is_fetched_anew_and_the_rest_is_not() {
     desk.done("warm", json!({ "paths": ["/data"] })).await;
     desk.put("f3", pattern(99, 10_000));
     desk.put("large", pattern(2, 3 * MIB));
-    // Within the window in which the policy believes what it knows, and before the source's clock has moved on.
+    // The attribute timeout has not expired, and the source's clock has not advanced.
     let totals = desk.done("warm", json!({ "paths": ["/data"] })).await;
     assert_eq!((totals.present_files, totals.fetched_files), (19, 2), "{totals:?}");
     let read = desk.read_bytes();
@@ -298,7 +297,7 @@ async fn files_that_vanish_while_they_are_warmed_are_no_failure() {
             calls.extend(desk.upstream().take_calls());
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        // They have been listed, and were asked for; the answer has not been made up yet.
+        // The files have been listed and requested, but the source has not yet executed the requests.
         for name in ["d/f3", "d/f17", "d/large"] {
             std::fs::remove_file(desk.lab.path(name)).unwrap();
         }
@@ -380,7 +379,7 @@ async fn what_was_evicted_comes_from_the_source_again() {
     assert_eq!(desk.cat("d/large").await, pattern(7, 3 * MIB));
     assert_eq!(desk.cat("d/a").await, pattern(3, 20_000));
     let came = desk.read_bytes() - read;
-    // The OPEN of a file not known to be large brings its beginning along.
+    // The OPEN of a file that is not known to be large also fetches its first bytes.
     let beginning = 32 << 10;
     assert_eq!(came, 3 * (1 << 20) + 20_000 + beginning);
     let calls = desk.upstream().take_calls();
@@ -409,7 +408,7 @@ async fn what_is_pinned_stays_under_pressure_and_too_much_is_refused() {
     assert!(report.evicted_chunks > 30, "{report:?}");
     let left = desk.done("check", json!({ "paths": ["/data/pinned"] })).await;
     assert_eq!(left.ram_bytes + left.nvme_bytes, 5 << 20, "{left:?}");
-    // 80 % of what the store surely holds is less than this.
+    // These files exceed the pin limit, which is 80 % of the store's guaranteed capacity.
     let (_, report) = desk.lines("warm", json!({ "paths": ["/data/fill"], "pin": true })).await;
     assert!(report.totals.failed > 30 && report.totals.pinned_files > 10, "{report:?}");
     assert!(report.failures[0].reason.starts_with("not pinned: "), "{report:?}");
@@ -487,7 +486,7 @@ async fn work_ends_when_whoever_asked_goes_away() {
         let mut some = [0; 64];
         assert!(connection.read(&mut some).unwrap() > 0);
         std::thread::sleep(Duration::from_millis(700));
-        // Gone.
+        // The requester disconnects here.
         Instant::now()
     });
     let gone = began.await.unwrap();
@@ -530,14 +529,14 @@ async fn a_budget_that_is_spent_delays_what_is_warmed_and_drops_none_of_it() {
     }
     tokio::time::sleep(Duration::from_millis(2100)).await;
     let upstream = Upstream::new(LocalSource::open(home.path(), LocalOptions::default()).unwrap());
-    // Reads count a third: 10 MiB, of which all at once would have to wait for longer than a request may.
+    // Reads cost a third, so 10 MiB in total. Issued all at once, they would wait longer than a request may.
     let budget = Budget::new(BudgetMode::Provisioned { rate: MIB as f64 }, None, 0.0);
     let metered = MeteredSource::new(upstream.clone(), budget, "test");
     let cached = CachedSource::new(("/x", "test://x"), metered, ram_cache(), CachedOptions::default(), 1);
     let (top, above) = cached.resolve_path(&superuser(), b"").await.unwrap();
     let target =
         Target { source: cached, user: superuser(), top, above, name: Bytes::new(), label: "/x".into(), pattern: None };
-    let (tally, began) = (Tally::default(), Instant::now());
+    let (tally, began) = (progress::Progress::default(), Instant::now());
     target.warm(&WarmOptions { parallel: 64, pin: false }, &tally).await;
     let (totals, seconds) = (tally.now().0, began.elapsed().as_secs_f64());
     assert_eq!(
@@ -590,7 +589,8 @@ async fn the_commands_say_what_they_did_and_exit_as_it_went() {
     );
 }
 
-/// What a node on its own serves is in its configuration: it is listed, and who wants to change it is told so.
+/// The exports of a standalone node come from its configuration. They can be listed, and a change is refused with that
+/// explanation.
 #[tokio::test(flavor = "multi_thread")]
 async fn exports_of_a_node_on_its_own_are_listed_and_not_changed() {
     let desk = Desk::new().await;

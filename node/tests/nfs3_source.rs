@@ -1,4 +1,4 @@
-//! The NFSv3 source against a server in this process, which loses, stalls and changes things meanwhile.
+//! Tests of the NFSv3 source against an in-process server that loses replies, stalls, and changes files concurrently.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 #![allow(clippy::result_large_err, reason = "the server's results are those of the wire, attributes included")]
 
@@ -28,11 +28,11 @@ use forebay_node::source::{
     Credentials, ObjectId,
     counters::SourceCounters,
     nfs3::{Nfs3Options, Nfs3Source},
-    remote::{Health, OnBehalf, Place, Purpose, RemoteSource, Want},
+    remote::{Health, LookupOptions, LookupTarget, Purpose, RemoteSource, RequestContext},
 };
 use server::Server;
 
-/// A server and a source that reaches it.
+/// A server and a source connected to it.
 struct Bench {
     server: Server,
     source: Arc<Nfs3Source>,
@@ -56,8 +56,8 @@ impl Bench {
     }
 
     async fn find(&self, dir: ObjectId, name: &str) -> ObjectId {
-        let place = Place::Name(dir, name.as_bytes().to_vec().into());
-        self.source.lookup_attributes(&user(0), &place, Want::default()).await.unwrap().object.unwrap().id
+        let place = LookupTarget::Name(dir, name.as_bytes().to_vec().into());
+        self.source.lookup_attributes(&user(0), &place, LookupOptions::default()).await.unwrap().object.unwrap().id
     }
 }
 
@@ -70,12 +70,12 @@ fn connect(port: u16, change: impl FnOnce(&mut Nfs3Options)) -> Arc<Nfs3Source> 
     Nfs3Source::connect(options, Arc::new(SourceCounters::new("nfs3://x/data")))
 }
 
-/// A user for whom a client waits.
-fn user(uid: u32) -> OnBehalf {
-    OnBehalf { user: Credentials { uid, gid: uid, groups: [].into() }, purpose: Purpose::Client }
+/// The context of a client request by `uid`.
+fn user(uid: u32) -> RequestContext {
+    RequestContext { user: Credentials { uid, gid: uid, groups: [].into() }, purpose: Purpose::Client }
 }
 
-/// Bytes that tell where they are from.
+/// Test data in which the bytes depend on their offset.
 fn pattern(length: usize) -> Vec<u8> {
     (0..length as u32).flat_map(|number| number.wrapping_mul(2_654_435_761).to_be_bytes()).take(length).collect()
 }

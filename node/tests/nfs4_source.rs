@@ -13,6 +13,8 @@ mod proxy;
 mod real;
 #[path = "nfs4_source/recovery.rs"]
 mod recovery;
+#[path = "nfs4_source/slow.rs"]
+mod slow;
 #[path = "nfs4_source/vectors.rs"]
 mod vectors;
 
@@ -23,11 +25,11 @@ use forebay_node::source::{
     Credentials, ObjectId,
     counters::SourceCounters,
     nfs4::{Nfs4Options, Nfs4Source},
-    remote::{Health, OnBehalf, Place, Purpose, RemoteSource, Want},
+    remote::{Health, LookupOptions, LookupTarget, Purpose, RemoteSource, RequestContext},
 };
 use proxy::Proxy;
 
-/// A source, a proxy before it, a client behind that.
+/// A server, a proxy in front of it, and the NFSv4 source as its client.
 struct Bench {
     lab: Lab,
     running: Option<Running>,
@@ -48,7 +50,7 @@ impl Bench {
         Self { lab, running: Some(running), proxy, source }
     }
 
-    /// Another run of the server on what the last one kept.
+    /// Restarts the server with its persistent state.
     async fn restart(&mut self) {
         self.proxy.refuse(true);
         self.proxy.cut();
@@ -63,9 +65,9 @@ impl Bench {
         self.source.root(&user(0)).await.unwrap().id
     }
 
-    async fn find(&self, by: &OnBehalf, dir: ObjectId, name: &str) -> ObjectId {
-        let place = Place::Name(dir, name.as_bytes().to_vec().into());
-        self.source.lookup_attributes(by, &place, Want::default()).await.unwrap().object.unwrap().id
+    async fn find(&self, by: &RequestContext, dir: ObjectId, name: &str) -> ObjectId {
+        let place = LookupTarget::Name(dir, name.as_bytes().to_vec().into());
+        self.source.lookup_attributes(by, &place, LookupOptions::default()).await.unwrap().object.unwrap().id
     }
 }
 
@@ -81,9 +83,9 @@ fn connect_to(address: SocketAddr, change: impl FnOnce(&mut Nfs4Options)) -> Arc
     Nfs4Source::connect(options, Arc::new(SourceCounters::new("nfs://x/data")))
 }
 
-/// A user for whom a client waits.
-fn user(uid: u32) -> OnBehalf {
-    OnBehalf { user: Credentials { uid, gid: uid, groups: [].into() }, purpose: Purpose::Client }
+/// The context of a client request by `uid`.
+fn user(uid: u32) -> RequestContext {
+    RequestContext { user: Credentials { uid, gid: uid, groups: [].into() }, purpose: Purpose::Client }
 }
 
 async fn up(source: &Nfs4Source) {
@@ -100,7 +102,7 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     panic!("ten seconds, and not yet: {what}");
 }
 
-/// RFC 9289: a source may refuse whoever speaks in the clear.
+/// RFC 9289: a source may refuse unencrypted connections.
 #[tokio::test]
 async fn a_source_is_spoken_to_within_tls() {
     let (lab, authority) = (Lab::default(), Authority::new());
@@ -112,8 +114,8 @@ async fn a_source_is_spoken_to_within_tls() {
     let source = connect_to(running.address, |options| options.encrypts = Some(authority.client(None)));
     up(&source).await;
     let root = source.root(&user(0)).await.unwrap().id;
-    let place = Place::Name(root, b"file".to_vec().into());
-    let found = source.lookup_attributes(&user(0), &place, Want::default()).await.unwrap();
+    let place = LookupTarget::Name(root, b"file".to_vec().into());
+    let found = source.lookup_attributes(&user(0), &place, LookupOptions::default()).await.unwrap();
     assert!(found.object.is_ok());
     assert_ne!(clear.health(), Health::Up);
     assert_ne!(deceived.health(), Health::Up);

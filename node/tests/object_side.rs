@@ -1,5 +1,5 @@
-//! One volume, two doors: an S3 server writes into the directory that a file server exports, and a cache in front of that file server
-//! shows what was written at once; what is written through the cache, S3 reads.
+//! An S3 server and a file server share one directory. Objects written through S3 are visible at once through a cache
+//! of the file server, and data written through the cache is readable through S3.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 #[path = "common/mod.rs"]
@@ -36,7 +36,7 @@ async fn s3(root: &Path) -> SocketAddr {
     address
 }
 
-/// One request; the answer's body. It must go well.
+/// Sends a request that must succeed, and returns the response body.
 async fn ask(method: &'static str, url: String, body: Bytes) -> String {
     let asked = tokio::task::spawn_blocking(move || {
         let request = minreq::Request::new(minreq::Method::Custom(method.into()), &url);
@@ -61,7 +61,7 @@ fn pattern(seed: u64, length: usize) -> Bytes {
     words.take(length).collect::<Vec<_>>().into()
 }
 
-/// All of a file, read through the cache in calls of 1 MiB.
+/// Reads a whole file through the cache in calls of 1 MiB.
 async fn cat(client: &VectorClient, path: &str, length: usize) -> Bytes {
     let mut all = Vec::new();
     while all.len() < length {
@@ -86,13 +86,13 @@ async fn what_s3_writes_is_read_through_the_cache_at_once_and_the_other_way_roun
     let root = Credentials { uid: 0, gid: 0, groups: Arc::from([]) };
     let client = VectorClient::connect("127.0.0.1", cache.address.port(), "/data", root).await.unwrap();
 
-    // One object. Its name was asked for, in vain, just before.
+    // One object, whose name was looked up and found missing just before.
     let missing = client.getattrsv(&["bucket/one"]).await.unwrap().remove(0);
     assert!(missing.is_err());
     ask("PUT", url("one"), pattern(1, 100_000)).await;
     assert!(cat(&client, "bucket/one", 100_000).await == pattern(1, 100_000));
 
-    // 50 MB in parts.
+    // A multipart upload of 50 MB.
     let large = pattern(2, 50_000_000);
     let begun = ask("POST", url("large?uploads"), Bytes::new()).await;
     let id = begun.split("<UploadId>").nth(1).unwrap().split('<').next().unwrap().to_owned();
@@ -117,7 +117,7 @@ async fn what_s3_writes_is_read_through_the_cache_at_once_and_the_other_way_roun
         assert!(read.unwrap().bytes == pattern(100 + number as u64, 4096), "object {number}");
     }
 
-    // And back: written through the cache, read by S3.
+    // The other direction: written through the cache, read through S3.
     let data = pattern(3, 300_000);
     let write =
         WriteAt { path: "bucket/through".into(), offset: 0, data: data.clone(), create: Some(0o644), sync: true };

@@ -1,4 +1,4 @@
-//! Calls that arrive together, with more bytes of replies than a connection lets wait: all are answered, at once.
+//! Pipelined calls whose replies exceed a connection's buffer limit are all answered without a stall.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use futures_util::future::join_all;
 
 const MEGABYTE: u32 = 1 << 20;
 
-/// Any stall in the connection's loop would last until its watch ticks, many seconds later.
+/// A stall in the connection's loop would last until its watchdog timer fires, many seconds later.
 const AT_ONCE: Duration = Duration::from_secs(8);
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! A source that does not answer hinders only those who ask it: other exports go on, also on the same connection.
+//! An unresponsive source blocks only its own calls. Other exports keep working, even on the same connection.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 #[path = "common/mod.rs"]
@@ -26,7 +26,7 @@ async fn a_hundred_calls_that_wait_for_one_source_do_not_hold_up_another() {
         std::fs::write(lab.path(&format!("file-{number}")), "x").unwrap();
     }
     let running = lab.start().await;
-    // More slots than calls: a client whose slots all wait cannot ask for anything else.
+    // Use more slots than calls: a client whose slots are all blocked cannot send anything else.
     let options = SessionOptions { slots: 128, ..running.options("a", 0) };
     let session = Arc::new(Session::open(&options).await.unwrap());
     done(&session, at_then("sick", [getattr(&[Attr::Size])])).await;

@@ -1,4 +1,4 @@
-//! How long things stop when the leader dies: by itself, since other tests would take the processors that its successor needs.
+//! Measures the pause after the leader fails. This is a separate binary, since other tests would compete for the CPU.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 #![allow(dead_code, reason = "what other tests use")]
 
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use farm::Farm;
 
-/// The leader dies by kill -9: commands go through again within three seconds.
+/// After the leader is killed with SIGKILL, Raft commands commit again within 3 s.
 #[test]
 fn a_dead_leader_is_replaced_within_seconds() {
     let mut farm = Farm::new(3);

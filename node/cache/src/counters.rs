@@ -1,4 +1,4 @@
-//! What the cache did, in numbers.
+//! The cache's metrics.
 
 use forebay_telemetry::metrics::Count;
 use metrics::counter;
@@ -8,40 +8,40 @@ use crate::tiers::Tiers;
 /// Counters of one export. See `docs/metrics.md`.
 #[derive(Debug)]
 pub struct CachedCounters {
-    /// Questions about attributes that went to the source (or joined one that did).
+    /// Revalidations that sent a request or joined one.
     pub revalidations: Count,
-    /// Answers given from what was known because the source could not be reached.
+    /// Replies served from stale entries because the source was unreachable.
     pub stale: Count,
-    /// Names answered without a question.
+    /// Lookups served from the dentry cache.
     pub name_hits: Count,
-    /// Names that had to be asked for.
+    /// Lookups that needed a request.
     pub name_misses: Count,
-    /// Pages of directories answered without a question.
+    /// Directory pages served from the cache.
     pub page_hits: Count,
-    /// Pages that had to be asked for.
+    /// Directory pages that needed a request.
     pub page_misses: Count,
-    /// Bytes that clients were served out of RAM.
+    /// Bytes served to clients from RAM.
     pub ram_bytes: Count,
     pub nvme_bytes: Count,
     pub source_bytes: Count,
-    /// From other nodes of the cluster.
+    /// Bytes fetched from peers.
     pub peer_bytes: Count,
-    /// Fetched for readers of other nodes, who count it as theirs.
+    /// Bytes fetched for clients of other nodes, which count them too.
     pub passed_bytes: Count,
-    /// Peers that were passed over because they took too long.
+    /// Requests to peers that were abandoned because they took too long.
     pub hedged: Count,
-    /// Chunks fetched ahead of their readers.
+    /// Chunks requested by read-ahead.
     pub ahead_chunks: Count,
-    /// Small files fetched ahead of whoever opens one after the other.
+    /// Small files prefetched after sequential opens.
     pub ahead_files: Count,
-    /// Chunks not fetched ahead because enough was under way.
+    /// Times that read-ahead was cut short because too many chunks were in flight.
     pub ahead_dropped: Count,
-    /// Data that was in memory only to be let go: its file was changed through us.
+    /// Local mutations after which the object's cached content was dropped.
     pub private_contents: Count,
 }
 
 impl CachedCounters {
-    /// Registers with the recorder that is installed, if one is.
+    /// Registers the counters with the installed metrics recorder, if there is one.
     pub fn new(export: &str) -> Self {
         let count = |name: &'static str| Count::new(counter!(name, "export" => export.to_owned()));
         let read = |tier: &'static str| {
@@ -58,7 +58,7 @@ impl CachedCounters {
             nvme_bytes: read("nvme"),
             source_bytes: read("source"),
             peer_bytes: read("peer"),
-            // Of `source` and `peer`, and no metric of its own.
+            // Already included in `source` and `peer`, so it is not exported.
             passed_bytes: Count::new(metrics::Counter::noop()),
             hedged: count("forebay_peer_hedged_total"),
             ahead_chunks: count("forebay_readahead_chunks_total"),
@@ -68,7 +68,7 @@ impl CachedCounters {
         }
     }
 
-    /// Bytes that clients were served so far.
+    /// The bytes served to clients so far, by tier.
     pub fn served(&self) -> Tiers<u64> {
         Tiers {
             ram: self.ram_bytes.sum(),

@@ -1,95 +1,99 @@
-//! What is known of one object of a source.
+//! The cache entry of one object: its attributes and their age, its version ID, its dentries and users' access masks.
 //!
-//! Owns: attributes and since when they hold, the key its data is kept under, names in a directory, rights of users.
-//! Never does: ask the source; whoever does tells here what came back. Time and randomness are arguments.
+//! The module does no I/O. Callers pass in the replies that they receive, as well as time and randomness.
 //!
 //! Invariants:
-//! * What is cached under the number of a [`Version`] may be served as long as that version is the current one.
-//! * An answer to a question that was asked before a change of ours ended never counts as newer than the change.
-//! * While the version is tentative nothing is cached under a number that outlives the process, and once it is stable
-//!   what was cached before is forgotten.
+//! * Anything cached under the ID of a [`Version`] may be served while that version is current.
+//! * The reply to a request that was sent before a local mutation ended never counts as newer than that mutation.
+//! * Versions are never ordered by their attributes. If two replies differ and their requests overlapped, neither is
+//!   cached.
+//! * Nothing of a tentative version is cached under an ID that outlives the process, and its cached content is dropped
+//!   when it becomes stable.
 
 use std::{
-    sync::{LazyLock, Weak},
+    sync::Weak,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use forebay_meta::state::FileKey;
-use forebay_vfs::{
-    AccessMask, Credentials, FileAttributes, FileKind, ObjectId, SourceFsid, SourceHandle, remote::AttributeSource,
-};
+use forebay_vfs::{Credentials, FileAttributes, FileKind, ObjectId, SourceFsid, SourceHandle, remote::AttributeSource};
 use parking_lot::{Mutex, MutexGuard};
-use smallvec::SmallVec;
 
+pub(crate) use self::marks::Needs;
+pub use self::rights::{Stamp, digest};
+use self::{marks::Marks, rights::Rights};
 use super::{
-    Flight,
-    page::{KeptPage, Listing},
-    policy::{Consistency, OPEN_SHARE, Policy, SMALL, is_stable, version_of},
+    dentries::DentryCache,
+    dir_page::{CachedDirPage, Listing},
+    policy::{Consistency, OPEN_SHARE, Policy, REFRESH_SHARE, SMALL, is_stable, version_of},
     readahead::Reads,
-    remembered::Names,
+    single_flight::Flight,
     version::Version,
 };
 
-/// Users whose rights are remembered for one object.
-const RIGHTS_MAX: usize = 16;
-/// Chunks of one file that came before they were read: more are counted as if they had been here.
-const UNREAD_MAX: usize = 64;
+mod marks;
+mod names;
+mod prefetched;
+mod rights;
 
-/// An object of a source on the network. Millions of them are known: what few have, or have for a moment, is in boxes.
+/// A cached object of a remote source. There can be millions, so rare and short-lived state is boxed.
 #[derive(Debug)]
 pub struct CachedFile {
     fsid: SourceFsid,
-    /// As long as it is, and not as it might be.
+    /// Allocated at its actual length, not at the maximum length of a filehandle.
     handle: Box<[u8]>,
     kind: FileKind,
     key: FileKey,
     is_root: bool,
-    state: Mutex<State>,
+    pub(crate) marks: Marks,
+    state: Mutex<FileState>,
 }
 
-/// What must be true of an answer's age.
+/// How fresh attributes must be for an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum Freshness {
     Window,
     /// Fresh enough for an OPEN.
     Open,
 }
 
-/// Who answered a question about attributes: an [`AttributeSource`], with what an owner says about them.
+/// The origin of a reply with attributes: an [`AttributeSource`], with the details of the file owner's grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AnsweredBy {
     Source,
-    /// The source, while the object may be being changed.
+    /// The source, while a mutation of the object may be in flight.
     Tentative,
-    /// The object's owner, in a cluster.
+    /// The file owner, in a cluster.
     Owner {
-        /// What it caches data of this version under.
+        /// The owner's version ID.
         content: u64,
         is_stable: bool,
-        /// The number of its grant.
+        /// The request number under which the grant was issued.
         number: u64,
-        /// How long ago the owner asked the source, at least.
+        /// A lower bound on the time since the owner revalidated at the source.
         age: Duration,
     },
-    /// Somebody who does not own the object: nothing to remember.
+    /// A node that does not own the object. The attributes must not be served from the cache.
     Unverified,
 }
 
-/// When a question was asked, and who answered.
+/// When a request was sent, and where its reply came from.
 #[derive(Clone, Copy, Debug)]
-pub struct Asked {
-    /// When it was sent, at the latest.
+pub struct RequestStamp {
+    /// A time no later than the sending of the request.
     pub at: Instant,
     /// The same moment by the wall clock, in nanoseconds since 1970.
     pub wall: i128,
-    /// How far this source's count of our changes was.
+    /// When the reply arrived.
+    pub received: Instant,
+    /// The cache's mutation sequence number when the request was sent.
     pub epoch: u64,
     pub answered_by: AnsweredBy,
 }
 
-impl Asked {
-    /// The same question, with who answered it. What an owner knows is as old as it says.
+impl RequestStamp {
+    /// Records the origin of the reply. A file owner's reply is backdated by the age that it reports.
     pub fn told_by(self, source: &AttributeSource) -> Self {
         match source {
             AttributeSource::Source => self,
@@ -103,11 +107,12 @@ impl Asked {
         }
     }
 
-    /// The version that these attributes are of. `nonce` is its number if it is tentative and nobody has given it one.
+    /// The version that these attributes describe. `nonce` becomes its ID if it is tentative and no owner has assigned
+    /// one.
     fn version(&self, attributes: &FileAttributes, nonce: u64) -> Version {
         match self.answered_by {
-            // Not by the owner's number: a node of release 0.1.0 has another for small files, and may have zeros under
-            // it.
+            // The owner's ID is not used: release 0.1.0 computes another for small files, and may have cached zeros
+            // under it.
             AnsweredBy::Owner { is_stable: true, .. } => Version::stable(attributes),
             AnsweredBy::Owner { content, .. } => Version::tentative(content),
             _ if self.is_stable(attributes) => Version::stable(attributes),
@@ -115,117 +120,151 @@ impl Asked {
         }
     }
 
-    /// Whether by what the source says no later version has the same attributes.
+    /// Whether the reply shows that these attributes are current, and describe a stable version.
+    pub(crate) fn proves_stable(&self, attributes: &FileAttributes) -> bool {
+        self.answered_by != AnsweredBy::Unverified && self.version(attributes, 0).is_stable()
+    }
+
+    /// Whether the source's reply shows that no later version can have the same attributes.
     fn is_stable(&self, attributes: &FileAttributes) -> bool {
         self.answered_by != AnsweredBy::Tentative && is_stable(attributes, self.wall)
     }
 }
 
-/// A change of ours that ended.
+/// Attributes that may be returned to the call that requested them.
+#[derive(Clone, Debug)]
+pub struct Validated {
+    pub attributes: FileAttributes,
+    /// They describe a stable version that was current during the call.
+    pub is_stable: bool,
+    /// They have expired, and the source is unreachable.
+    pub is_stale: bool,
+}
+
+/// The outcome of a mutation, for [`FileState::end_change`].
 #[derive(Clone, Copy, Debug)]
 pub struct ChangeEnded<'a> {
-    /// Attributes then; `None`: its outcome is not known.
+    /// The post-operation attributes; `None` if they are unknown.
     pub after: Option<&'a FileAttributes>,
     pub began: Instant,
-    /// Its end, by the source's count of changes.
+    /// The mutation sequence number at its end.
     pub epoch: u64,
-    /// What is cached of the object as it is now; `None`: nothing.
+    /// The cached content that is valid for the new version, if any.
     pub kept: Option<KeptContent>,
-    /// No other change of ours ran at the same time.
+    /// No other mutation overlapped with this one.
     pub is_alone: bool,
 }
 
-/// An object with its key in the cache.
+/// What [`FileState::observe`] did with a reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Observation {
+    /// The reply describes the cached version.
+    Current,
+    /// The reply may predate the cached version, and contradicts nothing.
+    Ignored,
+    /// The reply contradicts the cached version and their order is unknown. The caller must invalidate the entry.
+    Conflict,
+}
+
+/// How the cached attributes relate to this node's own mutations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Provenance {
+    /// They include the effect of every completed mutation.
+    Complete,
+    /// They are the post-operation attributes of one of several overlapping mutations, and valid only for its reply.
+    Overlapped,
+    /// A mutation ended without post-operation attributes.
+    Incomplete,
+}
+
+/// The result of comparing the pre-operation change attributes of mutations with the cached one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PreOpCheck {
+    Pending,
+    /// No mutation of the current overlapping group has found the cached value so far. The first one executed must.
+    Mismatch,
+    Match,
+    /// A group ended with a mismatch: the object had been changed at the source.
+    OutOfBandChange,
+}
+
+/// An object's identity at the source and in the cache.
 #[derive(Clone, Copy, Debug)]
 pub struct FileIdentity {
     pub id: ObjectId,
-    /// The cache's own, made of `id`.
+    /// The cache key, a hash of `id`.
     pub key: u128,
-    /// It is the export's root.
+    /// Whether the object is the export's root.
     pub is_root: bool,
 }
 
-/// What is known. Behind the object's lock.
+/// The mutable part of a cache entry, protected by the object's lock.
 #[derive(Debug)]
-pub struct State {
-    /// As last told.
+pub struct FileState {
+    /// The attributes last received.
     pub attributes: FileAttributes,
-    /// When what told them was asked; `None`: ask again before you believe them.
+    /// When the attributes were requested; `None` if they must be revalidated before use.
     pub asked: Option<Instant>,
-    /// How long they are believed.
+    /// The current attribute timeout.
     pub window: Duration,
-    /// Since when that long.
+    /// When `window` took its current value. Never earlier than the arrival of the first reply with this version.
     pub window_since: Instant,
     pub version: Version,
-    /// The source's count of changes when one of this object began or ended last.
+    /// The mutation sequence number at the last begin or end of a mutation of this object. Replies to earlier requests
+    /// are not cached.
     pub epoch: u64,
-    /// Our own changes under way.
+    /// The number of mutations in flight.
     pub changing: u32,
-    /// The outcome of one of our changes is not known.
+    /// The outcome of one of the current overlapping mutations is unknown.
     pub blurred: bool,
-    /// The number of the owner's grant that came with the attributes; 0 if the source told them.
+    /// The number of the grant that came with the attributes; 0 if they came from the source.
     pub grant: u64,
-    /// The source says that it is no more.
+    /// The source has reported that the object no longer exists.
     pub gone: bool,
-    /// A question under way, and when it was asked.
-    flight: Option<Box<(Instant, Flight)>>,
-    /// The latest listing that had it.
-    listed_in: Weak<KeptPage>,
-    /// Its place in that listing.
-    listed_at: u32,
+    /// The revalidation in flight, and when it began.
+    flight: Option<Box<(Instant, Flight<Validated>)>>,
+    /// The latest directory page that listed the object.
+    listed_in: Weak<CachedDirPage>,
+    /// The object's index in that page.
+    listed_at: u16,
+    /// If data or dentries were carried across mutations: milliseconds from the first of those to `asked`. Else 0.
+    carried_ms: u16,
+    provenance: Provenance,
+    pre_op_check: PreOpCheck,
     rights: Option<Box<Rights>>,
-    more: Option<Box<More>>,
+    more: Option<Box<ColdState>>,
 }
 
-/// What users may do, by their digests, and when that was asked: mostly one or two.
-type Rights = SmallVec<[(u64, AccessMask, Stamp); 2]>;
-
-/// A moment in few bytes: seconds since this program first wanted one, and a day.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stamp(u32);
-
-impl Stamp {
-    /// Before all others.
-    pub const NEVER: Self = Self(0);
-
-    /// A moment, rounded down to seconds.
-    pub fn at(moment: Instant) -> Self {
-        static BEGUN: LazyLock<Instant> = LazyLock::new(Instant::now);
-        const DAY: u64 = 24 * 60 * 60;
-        let since = moment.saturating_duration_since(*BEGUN).as_secs() + DAY;
-        let before = BEGUN.saturating_duration_since(moment).as_secs();
-        Self(u32::try_from(since.saturating_sub(before)).unwrap_or(u32::MAX))
-    }
-}
-
-/// What is known only of some: of directories, of symbolic links, of large files that are read.
+/// State that only directories, symbolic links and files that are being read need.
 #[derive(Debug, Default)]
-pub struct More {
-    /// How its data is read.
+pub struct ColdState {
+    /// The read-ahead streams.
     pub reads: Reads,
-    /// On whose behalf to read ahead.
+    /// The credentials for read-ahead.
     pub reads_as: Option<Credentials>,
-    /// Where a symbolic link points.
+    /// The target of a symbolic link.
     pub link: Option<Bytes>,
     /// The cookie verifier of the source's last page.
     pub verifier: u64,
-    /// A directory's pages, to which the next one may belong.
+    /// The directory's latest listing, which the next page may continue.
     pub listing: Weak<Mutex<Listing>>,
-    /// A user who found a name here without his rights having been asked: he may search.
+    /// A user whose successful lookup in this directory proves search permission without an ACCESS, and its time.
     pub search_proven: Option<(u64, Stamp)>,
-    /// Chunks that came before anybody read them: whoever reads one first is served from the source.
+    /// Chunks that were fetched before their first read. That read counts as served from the source.
     unread: Vec<u32>,
-    /// A directory's.
-    names: Option<Names>,
+    /// The file has changed since this state was allocated, and within its current attribute timeout.
+    has_changed: bool,
+    /// The dentries of a directory.
+    names: Option<DentryCache>,
 }
 
 impl CachedFile {
-    /// An object as it was told.
+    /// Creates an entry from the attributes in a reply.
     pub fn new(
         FileIdentity { id, key, is_root }: FileIdentity,
         attributes: FileAttributes,
-        asked: Asked,
-        names: Option<Names>,
+        asked: RequestStamp,
+        names: Option<DentryCache>,
         nonce: u64,
         policy: &Policy,
     ) -> Self {
@@ -235,13 +274,13 @@ impl CachedFile {
             AnsweredBy::Owner { number, age, .. } => (number, age),
             _ => (0, Duration::ZERO),
         };
-        let state = State {
+        let state = FileState {
             version,
             attributes,
             grant,
             asked: (asked.answered_by != AnsweredBy::Unverified).then_some(asked.at),
             window: policy.window_beyond(kind, policy.first_window(kind), age),
-            window_since: asked.at,
+            window_since: asked.received,
             epoch: 0,
             changing: 0,
             blurred: false,
@@ -249,11 +288,14 @@ impl CachedFile {
             flight: None,
             listed_in: Weak::new(),
             listed_at: 0,
+            carried_ms: 0,
+            provenance: Provenance::Complete,
+            pre_op_check: PreOpCheck::Pending,
             rights: None,
-            more: names.map(|names| Box::new(More { names: Some(names), ..More::default() })),
+            more: names.map(|names| Box::new(ColdState { names: Some(names), ..ColdState::default() })),
         };
         let (handle, key) = (id.handle.as_bytes().into(), FileKey::of_digest(key));
-        Self { fsid: id.fsid, handle, kind, key, is_root, state: Mutex::new(state) }
+        Self { fsid: id.fsid, handle, kind, key, is_root, marks: Marks::default(), state: Mutex::new(state) }
     }
 
     pub fn id(&self) -> ObjectId {
@@ -261,120 +303,199 @@ impl CachedFile {
         ObjectId { fsid: self.fsid, handle }
     }
 
-    /// Its handle at the source, as it is kept.
+    /// The source's filehandle.
     pub fn handle_bytes(&self) -> &[u8] {
         &self.handle
     }
 
-    /// Whether that is what names it.
+    /// Whether `id` identifies this object.
     pub fn is(&self, id: &ObjectId) -> bool {
         self.fsid == id.fsid && *self.handle == *id.handle.as_bytes()
     }
 
-    /// Which file system of the source it is on.
+    /// The source file system that contains the object.
     pub fn fsid(&self) -> SourceFsid {
         self.fsid
     }
 
-    /// Whether all of its data comes along with an OPEN.
+    /// Whether the file is small enough for its data to be piggybacked on an OPEN.
     pub fn is_small(&self) -> bool {
         self.state().attributes.size <= SMALL
     }
 
-    /// What kind of object it is.
     pub fn kind(&self) -> FileKind {
         self.kind
     }
 
-    /// What the cache knows it by: the same after a restart and on every node.
+    /// The cache key, which is the same on every node and after a restart.
     pub fn key(&self) -> u128 {
         self.key.to_u128()
     }
 
-    /// The cluster's name of the object.
+    /// The cache key as the type that the cluster uses.
     pub fn cluster_key(&self) -> FileKey {
         self.key
     }
 
-    /// It is the export's root.
+    /// Whether the object is the export's root.
     pub fn is_root(&self) -> bool {
         self.is_root
     }
 
-    pub fn state(&self) -> MutexGuard<'_, State> {
+    pub fn state(&self) -> MutexGuard<'_, FileState> {
         self.state.lock()
     }
 }
 
-impl State {
-    /// What data or names of the current version are cached under.
+impl FileState {
+    /// The version ID under which the current data or names are cached.
     pub fn content(&self) -> u64 {
         self.version.number()
     }
 
-    /// Whether a name can stand for it, as far as is known: a file that was removed lives on for those who have it
-    /// open.
+    /// Whether the object still has a link, as far as is known. A removed file continues to exist while it is open.
     pub fn has_names(&self) -> bool {
         !self.gone && (self.attributes.links > 0 || self.attributes.kind != FileKind::Regular)
     }
 
-    /// Whether the attributes may be told for an operation that begins now.
-    pub fn is_fresh(&self, policy: &Policy, need: Need, now: Instant) -> bool {
+    /// Whether the attributes are within their timeout for an operation that begins at `now`.
+    pub fn is_fresh(&self, policy: &Policy, need: Freshness, now: Instant) -> bool {
+        // Carried content is as old as the first mutation that it was carried across. Dentries need not be newer for an
+        // OPEN: they are carried only if the source reports an atomic change.
+        let is_directory_open = need == Freshness::Open && self.attributes.kind == FileKind::Directory;
+        let now = if self.carried_ms == 0 || is_directory_open { now } else { now + self.carried_for() };
         self.asked.is_some_and(|asked| self.would_be_fresh(asked, policy, need, now))
     }
 
-    /// When [`Need::Window`] has them asked for again, unless each time has.
+    pub(super) fn carried_for(&self) -> Duration {
+        Duration::from_millis(self.carried_ms.into())
+    }
+
+    /// How long the content will have been carried across mutations at `at`, as `carried_ms`; `None` if the policy does
+    /// not allow that long.
+    ///
+    /// Pre-operation attributes are not atomic with the operation, so a write by another machine can hide behind each
+    /// of this node's. The limit bounds how long it stays hidden.
+    fn carried_until(&self, at: Instant, policy: &Policy) -> Option<u16> {
+        let since = self.asked.filter(|_| self.carried_ms > 0).map(|asked| at.saturating_duration_since(asked));
+        let age = since.unwrap_or_default() + self.carried_for();
+        let is_allowed = age < policy.carry_limit(self.attributes.kind) && (self.carried_ms == 0 || since.is_some());
+        u16::try_from(age.as_micros().div_ceil(1000).max(1)).ok().filter(|_| is_allowed)
+    }
+
+    /// Whether cached content may be carried across a mutation that began at `began`.
+    pub(crate) fn may_carry(&self, began: Instant, policy: &Policy) -> bool {
+        self.carried_until(began, policy).is_some()
+    }
+
+    /// Whether the attributes may be returned to a call that began at `began`: they were requested since then, or came
+    /// with a mutation that was sent since then.
+    pub(crate) fn is_valid_for_call(&self, began: Instant) -> bool {
+        let post_op = (self.provenance == Provenance::Overlapped).then_some(self.window_since);
+        !self.gone && self.asked.or(post_op).is_some_and(|asked| asked >= began)
+    }
+
+    /// The change attribute that a mutation which begins now finds, if it is executed first and no other machine has
+    /// changed the object.
+    pub(crate) fn expected_change(&self) -> Option<u64> {
+        (self.provenance == Provenance::Complete).then_some(self.attributes.change)
+    }
+
+    /// The cached attributes, however old, if they include the effect of all of this node's mutations.
+    pub(crate) fn last_attributes(&self) -> Option<&FileAttributes> {
+        (self.provenance == Provenance::Complete && self.changing == 0).then_some(&self.attributes)
+    }
+
+    /// Whether a mutation since the previous call has found that the object was changed at the source.
+    pub(crate) fn take_out_of_band_change(&mut self) -> bool {
+        let was_found = self.pre_op_check == PreOpCheck::OutOfBandChange;
+        if was_found {
+            self.pre_op_check = PreOpCheck::Pending;
+        }
+        was_found
+    }
+
+    /// Records whether a mutation found its [`FileState::expected_change`].
+    pub(crate) fn check_pre_op(&mut self, matches: bool) {
+        self.pre_op_check = match self.pre_op_check {
+            PreOpCheck::Pending | PreOpCheck::Mismatch if matches => PreOpCheck::Match,
+            PreOpCheck::Pending => PreOpCheck::Mismatch,
+            settled => settled,
+        };
+    }
+
+    /// When the attributes expire for [`Freshness::Window`]; `None` if they are already invalid.
     pub fn believed_until(&self, policy: &Policy) -> Option<Instant> {
         Some(self.asked? + self.window.min(policy.longest_window(self.attributes.kind)))
     }
 
-    /// Whether they might if they had been asked for at `asked`.
-    pub fn would_be_fresh(&self, asked: Instant, policy: &Policy, need: Need, now: Instant) -> bool {
+    /// Whether valid attributes are in the last part of their timeout.
+    pub(crate) fn is_expiring(&self, now: Instant) -> bool {
+        self.asked
+            .is_some_and(|asked| now.saturating_duration_since(asked) + self.window / REFRESH_SHARE >= self.window)
+    }
+
+    /// Whether attributes requested at `asked` would be fresh at `now`.
+    pub fn would_be_fresh(&self, asked: Instant, policy: &Policy, need: Freshness, now: Instant) -> bool {
         let age = now.saturating_duration_since(asked);
         match (policy.consistency, need) {
             (Consistency::Strict, _) => asked >= now,
-            (Consistency::CloseToOpen, Need::Open) => age < OPEN_SHARE,
+            (Consistency::CloseToOpen, Freshness::Open) => age < OPEN_SHARE,
             _ => age < self.window.min(policy.longest_window(self.attributes.kind)),
         }
     }
 
-    /// Whether the source itself has told them since, and no other version has the same.
-    pub fn is_stable_since(&self, began: Instant) -> bool {
-        let is_told = self.grant == 0 && self.asked.is_some_and(|asked| asked >= began);
-        is_told && !self.gone && self.changing == 0 && self.version == Version::stable(&self.attributes)
-    }
-
-    /// Whether they may still be told although the source cannot be asked.
+    /// Whether the attributes may be served after a revalidation has failed.
     pub fn is_servable(&self, policy: &Policy, now: Instant) -> bool {
         let window = match policy.consistency {
             Consistency::Strict => Duration::ZERO,
             _ => self.window.min(policy.longest_window(self.attributes.kind)),
         };
         let allowed = window.saturating_add(policy.serve_stale);
-        self.asked.is_some_and(|asked| now.saturating_duration_since(asked) < allowed)
+        !policy.serve_stale.is_zero() && self.asked.is_some_and(|asked| now.saturating_duration_since(asked) < allowed)
     }
 
-    /// Attributes came. `false` if they may be older than a change of ours: then they are nothing to remember.
-    pub fn observe(&mut self, attributes: &FileAttributes, asked: Asked, nonce: u64, policy: &Policy) -> bool {
-        if self.changing > 0 || self.epoch > asked.epoch || asked.answered_by == AnsweredBy::Unverified {
-            return false;
-        }
-        if let AnsweredBy::Owner { number, age, .. } = asked.answered_by {
-            return self.observe_grant(attributes, asked, number, age, policy);
+    /// Processes the attributes in a reply.
+    pub fn observe(
+        &mut self,
+        attributes: &FileAttributes,
+        asked: RequestStamp,
+        nonce: u64,
+        policy: &Policy,
+    ) -> Observation {
+        let current_if = |is_current| if is_current { Observation::Current } else { Observation::Ignored };
+        let overlaps_mutation = self.changing > 0 || self.epoch > asked.epoch;
+        match asked.answered_by {
+            AnsweredBy::Unverified => return Observation::Ignored,
+            AnsweredBy::Owner { number, age, .. } => {
+                return current_if(!overlaps_mutation && self.observe_grant(attributes, asked, number, age, policy));
+            }
+            AnsweredBy::Source | AnsweredBy::Tentative => {}
         }
         let is_stable = asked.is_stable(attributes);
         let is_same = version_of(attributes) == version_of(&self.attributes);
-        if self.asked.is_some_and(|known| known > asked.at) {
-            // Of what an owner told since, the same attributes do not say that nothing happened in between: nodes
-            // change things in one tick.
-            return self.grant == 0 && is_same && (!self.version.is_stable() || is_stable);
+        if !is_same && (overlaps_mutation || asked.at < self.window_since) {
+            if self.changing == 0 {
+                // Further replies with this version are then no conflict, so the entry becomes valid again under load.
+                self.replace_version(attributes, asked, Version::tentative(nonce), policy);
+                self.attributes = attributes.clone();
+                self.provenance = Provenance::Incomplete;
+            }
+            return Observation::Conflict;
+        }
+        if overlaps_mutation {
+            return Observation::Ignored;
+        }
+        if is_same && self.asked.is_some_and(|known| known > asked.at) {
+            // The cached attributes were requested later. If they came with a grant, equal attributes do not prove that
+            // nothing happened in between, because nodes can mutate within one clock tick.
+            return current_if(self.grant == 0 && (!self.version.is_stable() || is_stable));
         }
         self.gone = false;
         if is_same {
-            // It grows once it is over, however often it was asked meanwhile.
+            // The timeout grows only once it has elapsed, however many revalidations happened meanwhile.
             if asked.at.saturating_duration_since(self.window_since) >= self.window {
-                self.window = policy.next_window(attributes.kind, self.window);
-                self.window_since = asked.at;
+                self.grow_window(asked.at, policy);
             }
             let who = |told: &FileAttributes| (told.mode, told.uid, told.gid);
             if who(attributes) != who(&self.attributes) {
@@ -385,37 +506,78 @@ impl State {
                     self.forget_rights();
                     self.forget_names();
                     self.version.become_stable(attributes);
+                    self.carried_ms = 0;
                 }
-                // Its data may be another already; if it is the same in the end, it has its number again.
+                Version::Tentative(_) if self.carried_ms > 0 => {
+                    self.carried_ms = self.carried_until(asked.at, policy).unwrap_or(0);
+                    if self.carried_ms == 0 {
+                        self.renew(nonce);
+                    }
+                }
+                // The data may already differ. If the attributes stay the same, the version regains its stable ID.
                 Version::Stable(_) if asked.answered_by == AnsweredBy::Tentative => {
                     self.version.become_tentative(nonce)
                 }
                 Version::Stable(_) | Version::Tentative(_) => {}
             }
         } else {
-            self.window = policy.first_window(attributes.kind);
-            self.window_since = asked.at;
-            self.forget_names();
-            self.forget_rights();
-            self.version = asked.version(attributes, nonce);
+            self.replace_version(attributes, asked, asked.version(attributes, nonce), policy);
         }
         self.attributes = attributes.clone();
         self.asked = Some(asked.at);
         self.grant = 0;
-        true
+        self.provenance = Provenance::Complete;
+        Observation::Current
     }
 
-    /// Attributes came from the owner. Of two answers the one to the later question holds, whatever this node knew by
-    /// itself.
+    /// Begins the next attribute timeout of an unchanged object.
+    fn grow_window(&mut self, asked: Instant, policy: &Policy) {
+        (self.window, self.window_since) = (policy.next_window(self.attributes.kind, self.window), asked);
+        self.set_changed(false);
+    }
+
+    /// Drops everything that was cached for the previous version.
+    fn replace_version(&mut self, attributes: &FileAttributes, asked: RequestStamp, version: Version, policy: &Policy) {
+        if version_of(attributes) != version_of(&self.attributes) {
+            self.set_changed(true);
+        }
+        self.window = policy.first_window(attributes.kind);
+        self.window_since = asked.received;
+        self.version = version;
+        self.carried_ms = 0;
+        // A request in flight may return the previous version: later calls must not join it.
+        self.flight = None;
+        self.forget_names();
+        self.forget_rights();
+        if let Some(more) = &mut self.more {
+            // A source that reuses filehandles may have given this one to another symbolic link.
+            more.link = None;
+            more.reads.forget_touched();
+        }
+    }
+
+    /// Forces the next access to revalidate. With `epoch`, replies to requests in flight are not cached either.
+    pub(crate) fn invalidate(&mut self, epoch: Option<u64>) {
+        self.asked = None;
+        self.grant = 0;
+        self.flight = None;
+        self.epoch = epoch.unwrap_or(self.epoch);
+        if self.provenance == Provenance::Overlapped {
+            self.provenance = Provenance::Incomplete;
+        }
+    }
+
+    /// Processes attributes that came with a grant. The reply to the later request wins, regardless of what this node
+    /// has seen at the source. Returns whether the reply describes the cached version.
     fn observe_grant(
         &mut self,
         attributes: &FileAttributes,
-        asked: Asked,
+        asked: RequestStamp,
         number: u64,
         age: Duration,
         policy: &Policy,
     ) -> bool {
-        // An owner gives the number of a tentative version.
+        // No nonce is needed, because the owner supplies the ID of a tentative version.
         let version = asked.version(attributes, 0);
         let is_same = version.number() == self.content();
         if self.grant > number {
@@ -428,21 +590,18 @@ impl State {
         }
         if is_same {
             if asked.at.saturating_duration_since(self.window_since) >= self.window {
-                self.window = policy.next_window(attributes.kind, self.window);
-                self.window_since = asked.at;
+                self.grow_window(asked.at, policy);
             }
         } else {
-            self.window = policy.first_window(attributes.kind);
-            self.window_since = asked.at;
-            self.forget_names();
-            self.forget_rights();
+            self.replace_version(attributes, asked, version, policy);
         }
-        // Else what the owner has believed for long would be asked about each time.
+        // Otherwise attributes that the owner has cached for long would arrive expired, and be requested on every call.
         self.window = policy.window_beyond(attributes.kind, self.window, age);
         self.version = version;
         self.attributes = attributes.clone();
         self.asked = Some(asked.at);
         self.grant = number;
+        self.provenance = Provenance::Complete;
         true
     }
 
@@ -459,13 +618,13 @@ impl State {
         }
     }
 
-    /// What is known only of some, if anything is.
-    pub fn more(&self) -> Option<&More> {
+    /// The cold state, if it has been allocated.
+    pub fn more(&self) -> Option<&ColdState> {
         self.more.as_deref()
     }
 
-    /// [`State::more`], to set something.
-    pub fn more_mut(&mut self) -> &mut More {
+    /// The cold state, which is allocated on first use.
+    pub fn more_mut(&mut self) -> &mut ColdState {
         self.more.get_or_insert_default()
     }
 
@@ -474,32 +633,33 @@ impl State {
         self.more().map_or(0, |more| more.verifier)
     }
 
-    fn names(&mut self) -> Option<&mut Names> {
+    fn names(&mut self) -> Option<&mut DentryCache> {
         self.more.as_mut()?.names.as_mut()
     }
 
-    /// A question under way, and when it was asked.
-    pub fn flight(&self) -> Option<&(Instant, Flight)> {
+    /// The revalidation in flight, and when it began.
+    pub fn flight(&self) -> Option<&(Instant, Flight<Validated>)> {
         self.flight.as_deref()
     }
 
-    /// One begins, or the last one has ended.
-    pub fn set_flight(&mut self, flight: Option<(Instant, Flight)>) {
+    pub fn set_flight(&mut self, flight: Option<(Instant, Flight<Validated>)>) {
         self.flight = flight.map(Box::new);
     }
 
-    /// The listing that told of it last, if that is kept, and its place there.
-    pub fn listed(&self) -> Option<(std::sync::Arc<KeptPage>, usize)> {
-        Some((self.listed_in.upgrade()?, self.listed_at as usize))
+    /// The latest directory page that listed the object, if it is still cached, and the object's index in it.
+    pub fn listed(&self) -> Option<(std::sync::Arc<CachedDirPage>, usize)> {
+        Some((self.listed_in.upgrade()?, self.listed_at.into()))
     }
 
-    /// A listing told of it.
-    pub fn set_listed(&mut self, page: Weak<KeptPage>, place: u32) {
-        self.listed_in = page;
-        self.listed_at = place;
+    /// Records the directory page that listed the object, and its index there.
+    pub fn set_listed(&mut self, page: Weak<CachedDirPage>, place: u32) {
+        if let Ok(place) = u16::try_from(place) {
+            (self.listed_in, self.listed_at) = (page, place);
+        }
     }
 
-    /// Lets go of what is known: whoever comes next asks. What names its data stays, since data is let go by name.
+    /// Drops the cached metadata, so that the next access revalidates. The version ID stays, because chunks are evicted
+    /// separately, by key.
     pub fn forget(&mut self) {
         self.forget_names();
         self.forget_rights();
@@ -509,23 +669,29 @@ impl State {
         }
     }
 
-    /// What is cached may be of another version than the current one, though the attributes are the same.
+    /// Invalidates the entry and replaces its tentative version ID. Used when cached content may belong to another
+    /// version with the same attributes.
     pub fn renew(&mut self, nonce: u64) {
         self.forget_names();
         self.version.renumber(nonce);
+        self.carried_ms = 0;
         self.asked = None;
         self.grant = 0;
     }
 
-    /// A change of ours begins, with this number of its own.
+    /// Records the start of a mutation, whose sequence number is `ticket`.
     pub fn begin_change(&mut self, ticket: u64) {
         self.changing += 1;
         self.epoch = ticket;
         self.flight = None;
+        // Dentries may be carried across the mutation, but a listing no longer shows which names are missing.
+        if let Some(names) = self.names() {
+            names.clear_listing();
+        }
     }
 
-    /// Whether the change begun with `ticket` is the only thing that happened to the object since it was last asked:
-    /// nobody of us changed it meanwhile, and the source says that nobody else had before.
+    /// Whether the mutation `ticket` is the only change since the last validation: no other one overlapped with it, and
+    /// the pre-operation change attribute `before` equals the cached one.
     pub fn is_ours_alone(&self, ticket: u64, before: Option<u64>) -> bool {
         self.changing == 1 && self.epoch == ticket && self.asked.is_some() && before == Some(self.attributes.change)
     }
@@ -533,10 +699,13 @@ impl State {
     pub fn end_change(&mut self, ended: ChangeEnded<'_>, nonce: u64, policy: &Policy) {
         let ChangeEnded { after, began, epoch, kept, is_alone } = ended;
         self.changing = self.changing.saturating_sub(1);
+        self.set_changed(true);
         self.epoch = epoch;
         self.flight = None;
         self.grant = 0;
-        let content = match kept {
+        let carried_ms = kept.and_then(|_| self.carried_until(began, policy));
+        self.carried_ms = carried_ms.unwrap_or(0);
+        let content = match kept.filter(|_| carried_ms.is_some()) {
             Some(KeptContent::Same) => self.content(),
             Some(KeptContent::Under(content)) => content,
             None => {
@@ -545,7 +714,7 @@ impl State {
                 nonce
             }
         };
-        // The source's clock may hide a change by others in the very tick of ours.
+        // The source's clock may hide another machine's write in the same tick as this mutation.
         self.version = Version::tentative(content);
         self.window = policy.first_window(self.attributes.kind);
         self.window_since = began;
@@ -556,102 +725,35 @@ impl State {
                 if !same_rights {
                     self.forget_rights();
                 }
-                // Replies of changes that ran together come in any order.
-                if is_alone || is_newer(after, &self.attributes) {
-                    self.attributes = after.clone();
-                }
-                self.asked = Some(self.asked.map_or(began, |asked| asked.max(began)));
+                self.attributes = after.clone();
+                // The order in which the source executed overlapping mutations is unknown.
+                self.asked = is_alone.then_some(began);
+                self.provenance = if is_alone { Provenance::Complete } else { Provenance::Overlapped };
             }
             None => self.blurred = true,
         }
         if self.blurred {
-            // What those that ran beside it told may be older than what it did.
+            // The post-operation attributes of overlapping mutations may predate the one whose outcome is unknown.
             self.asked = None;
+            self.provenance = Provenance::Incomplete;
             self.blurred = self.changing > 0;
         }
-    }
-
-    /// What the user with this digest may do, if it was asked since then. The source may have changed its mind though
-    /// the object is the same: who belongs to a group it alone knows.
-    pub fn rights(&self, user: u64, since: Stamp) -> Option<AccessMask> {
-        let known = self.rights.as_ref()?.iter().find(|(known, _, asked)| *known == user && *asked >= since);
-        known.map(|(_, mask, _)| *mask)
-    }
-
-    /// The source said what a user may do.
-    pub fn set_rights(&mut self, user: u64, mask: AccessMask, asked: Stamp) {
-        let rights = self.rights.get_or_insert_default();
-        rights.retain(|(known, ..)| *known != user);
-        if rights.len() == RIGHTS_MAX {
-            rights.remove(0);
-        }
-        rights.push((user, mask, asked));
-    }
-
-    /// Whether a user is known to be allowed to search: by his rights, or if they were not asked for by what he found.
-    pub fn may_search(&self, user: u64, since: Stamp) -> bool {
-        if let Some(rights) = self.rights(user, since) {
-            return rights.execute;
-        }
-        let proven = self.more().and_then(|more| more.search_proven);
-        proven.is_some_and(|(known, seen)| known == user && seen >= since)
-    }
-
-    /// A chunk came before anybody read it.
-    pub fn set_unread(&mut self, index: u32) {
-        let unread = &mut self.more_mut().unread;
-        if unread.len() == UNREAD_MAX {
-            unread.remove(0);
-        }
-        unread.push(index);
-    }
-
-    /// Whether this is the first read of a chunk that came before; only once.
-    pub fn take_unread(&mut self, index: u32) -> bool {
-        let Some(more) = &mut self.more else { return false };
-        let place = more.unread.iter().position(|known| *known == index);
-        place.map(|place| more.unread.swap_remove(place)).is_some()
-    }
-
-    /// What a name in this directory stands for: `None` if it is not known, `Some(None)` if it is not there.
-    pub fn name(&self, name: &[u8]) -> Option<Option<u128>> {
-        self.more.as_ref()?.names.as_ref()?.get(name)
-    }
-
-    pub fn set_name(&mut self, name: &[u8], stands_for: Option<u128>) {
-        if let Some(names) = self.names() {
-            names.set(name, stands_for);
-        }
-    }
-
-    /// A name about which nothing is known any more.
-    pub fn forget_name(&mut self, name: &[u8]) {
-        if let Some(names) = self.names() {
-            names.remove(name);
+        if self.changing == 0 {
+            self.pre_op_check = match self.pre_op_check {
+                PreOpCheck::Mismatch | PreOpCheck::OutOfBandChange => PreOpCheck::OutOfBandChange,
+                PreOpCheck::Pending | PreOpCheck::Match => PreOpCheck::Pending,
+            };
         }
     }
 }
 
-/// What remains cached of an object after a change of ours.
+/// The content that stays cached across a mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeptContent {
-    /// All of it: the change was of attributes, or the names were set right.
+    /// Everything, under the same version ID, because the mutation changed only attributes.
     Same,
-    /// What was put under this new name.
+    /// The content that was carried over to this new version ID.
     Under(u64),
-}
-
-/// Whether `a` was told after `b` by a source whose clock does not go back.
-fn is_newer(a: &FileAttributes, b: &FileAttributes) -> bool {
-    (a.changed, a.change, a.size) >= (b.changed, b.change, b.size)
-}
-
-/// A digest of a user: two users with one digest would share rights, so it is a good one.
-pub fn digest(user: &Credentials) -> u64 {
-    // At once: a hasher that takes pieces costs more to set up than the ids do.
-    let ids = [user.uid, user.gid].into_iter().chain(user.groups.iter().copied());
-    let ids: smallvec::SmallVec<[[u8; 4]; 20]> = ids.map(u32::to_be_bytes).collect();
-    xxhash_rust::xxh3::xxh3_64(ids.as_flattened())
 }
 
 #[cfg(test)]
@@ -661,15 +763,16 @@ mod tests {
 
     #[test]
     fn a_known_file_takes_little_memory() {
-        // With an Arc's two counts that is 320 bytes, which is one of the allocator's sizes: eight more would cost 64.
+        // With the two counts of an `Arc` this is 320 bytes, a size class of the allocator. Eight more would cost 64.
         assert!(size_of::<CachedFile>() <= 304, "{} bytes", size_of::<CachedFile>());
     }
 
     #[test]
     fn a_stable_version_has_one_number_whatever_its_owner_calls_it() {
         let told = attributes(FileKind::Regular, 100);
-        let by = |is_stable| Asked {
+        let by = |is_stable| RequestStamp {
             at: Instant::now(),
+            received: Instant::now(),
             wall: 0,
             epoch: 0,
             answered_by: AnsweredBy::Owner { content: 7, is_stable, number: 1, age: Duration::ZERO },

@@ -1,15 +1,15 @@
-//! Keys of objects, in few bytes.
+//! A compact representation of object keys.
 
 use std::fmt;
 
 use forebay_meta::state::FileKey;
 
-/// A key in 12 bytes that need no alignment: each place of the table has one.
+/// A 96-bit object key in 12 bytes. Unlike a `u128`, it adds no padding to each slot of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Key([u32; 3]);
 
 impl Key {
-    /// A key that no object has: no digest is all ones, or one in 2⁹⁶.
+    /// The key of no object. A digest is all ones with a probability of 2⁻⁹⁶.
     pub const NONE: Self = Self([u32::MAX; 3]);
 }
 

@@ -1,15 +1,15 @@
-//! What an operator does with a part of a tree: see how much of it is cached, let it go, pin it, fetch it beforehand.
+//! Operator commands on a subtree: check how much of it is cached, evict it, pin it or warm it.
 //!
-//! Owns: which files a path and a pattern mean, and what is done with each. Never does: follow a symbolic link, leave
-//! the export, read data to find out whether it is there.
+//! A path and an optional pattern select the files. The commands never follow a symbolic link or leave the export, and
+//! they test for presence without reading data.
 //!
 //! Invariants:
-//! * Memory is bounded however many files there are: they are dealt with page by page as directories are listed.
-//! * Dropping a future ends the work; at most what is on its way to the source still comes.
-//! * Files that vanish meanwhile are counted and no failure.
+//! * Memory is bounded for any number of files, because they are processed one directory page at a time.
+//! * Dropping a future cancels the work. Only requests that are already in flight complete.
+//! * Files that are deleted during the walk are counted, but are not failures.
 
+pub mod progress;
 mod queue;
-pub mod tally;
 mod walk;
 pub mod warm;
 
@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use self::{
-    tally::Tally,
+    progress::Progress,
     walk::{Patience, Step, TreeEntry, Walk},
 };
 use super::{
@@ -31,8 +31,10 @@ use super::{
     policy::{is_stable, version_of},
     wall,
 };
+#[doc(hidden)]
+pub use crate::compat::tally;
 
-/// Why a path leads nowhere. `at` is the part of it below the export's root up to where it failed.
+/// Why a path cannot be resolved. `at` is its prefix up to the failing component, relative to the export's root.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
     #[error("`..` in a path is not followed: name the place itself")]
@@ -43,39 +45,39 @@ pub enum PathError {
     Source { at: String, error: SourceError },
 }
 
-/// A place in an export, and which files below it are meant.
+/// A path in an export, and the files selected below it.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// The export's files.
+    /// The export's cache.
     pub source: Arc<CachedSource>,
-    /// On whose behalf the source is asked.
+    /// The credentials for requests to the source.
     pub user: Credentials,
-    /// A directory or a file.
+    /// The directory or file that the path resolves to.
     pub top: Arc<CachedFile>,
-    /// The directory a file was found in.
+    /// The directory in which `top` was found.
     pub above: Option<Arc<CachedFile>>,
-    /// The last name of the path; empty at the export's root.
+    /// The last component of the path; empty at the export's root.
     pub name: Bytes,
-    /// The path as it was given, to be shown.
+    /// The path as the operator gave it, for display.
     pub label: String,
-    /// Matched against paths below `top` (of a file: its name).
+    /// Matched against paths relative to `top`, or against the name if `top` is a file.
     pub pattern: Option<GlobMatcher>,
 }
 
 /// How much of one file is cached.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileRow {
-    /// As a client sees it.
+    /// The path as a client sees it.
     pub path: String,
-    /// Bytes of data.
+    /// The file's size in bytes.
     pub size: u64,
-    /// Of those, bytes in RAM.
+    /// Bytes in RAM.
     pub ram_bytes: u64,
-    /// Of the others, bytes on NVMe.
+    /// Bytes on NVMe that are not in RAM.
     pub nvme_bytes: u64,
 }
 
-/// What an errno or its like means to an operator.
+/// Describes a source error for an operator.
 pub fn reason(error: SourceError) -> String {
     match error {
         SourceError::Errno(libc::EACCES | libc::EPERM) => {
@@ -86,17 +88,17 @@ pub fn reason(error: SourceError) -> String {
     }
 }
 
-/// The object is no more, or the name stands for nothing.
+/// Whether the error means that the object or the name no longer exists.
 fn is_vanished(error: SourceError) -> bool {
     matches!(error, SourceError::Stale | SourceError::BadHandle | SourceError::Errno(libc::ENOENT))
 }
 
 impl CachedSource {
-    /// What is at a path below the root, and the directory it is in. Names are asked for as far as the policy wants it;
+    /// Resolves a path below the export's root to an object and its directory. Lookups follow the export's policy, and
     /// symbolic links are not followed.
     ///
     /// # Errors
-    /// There is nothing, or it cannot be reached.
+    /// The path does not exist, contains `..` or a symbolic link, or the source fails a lookup.
     pub async fn resolve_path(
         self: &Arc<Self>,
         user: &Credentials,
@@ -130,9 +132,9 @@ impl CachedSource {
         }
     }
 
-    /// What a file's data is kept under, and its size; `None` if nothing can be there.
+    /// A file's version ID and size; `None` if none of its data can be cached.
     fn content_of(&self, found: &TreeEntry) -> Option<(u64, u64)> {
-        match self.table.peek(found.key) {
+        match self.attributes.table.peek(found.key) {
             Some(file) => {
                 let state = file.state();
                 (!state.gone).then_some((state.content(), state.attributes.size))
@@ -143,46 +145,47 @@ impl CachedSource {
         }
     }
 
-    /// Whether all of a file is in the cache. Reads nothing.
+    /// Whether a file is completely cached. Reads no data.
     fn is_present(&self, found: &TreeEntry) -> bool {
         let size = found.attributes.size;
         let Some((content, known)) = self.content_of(found) else { return false };
         let has = |index: u64| {
             let index = u32::try_from(index).unwrap_or(u32::MAX);
-            self.cache.contains(&ChunkKey { file: found.key, version: content, index }).is_some()
+            self.data.cache.contains(&ChunkKey { file: found.key, version: content, index }).is_some()
         };
         let last = size.div_ceil(CHUNK).saturating_sub(1);
         if size == 0 || known != size || !has(0) || !has(last) {
             return size == 0;
         }
-        // Walking the list of a file's chunks is for files that have one.
+        // The chunk list is scanned only for files of more than two chunks.
         last <= 1
-            || self.cache.file_presence(found.key, content).map(|chunk| u64::from(chunk.length)).sum::<u64>() == size
+            || self.data.cache.file_presence(found.key, content).map(|chunk| u64::from(chunk.length)).sum::<u64>()
+                == size
     }
 
-    /// Bytes of a file in RAM, and of the others on NVMe.
+    /// A file's bytes in RAM, and its bytes that are only on NVMe.
     fn presence(&self, found: &TreeEntry) -> (u64, u64) {
         let Some((content, size)) = self.content_of(found) else { return (0, 0) };
         let mut bytes = (0, 0);
         if size <= CHUNK {
-            match self.cache.contains(&ChunkKey { file: found.key, version: content, index: 0 }) {
+            match self.data.cache.contains(&ChunkKey { file: found.key, version: content, index: 0 }) {
                 Some(Tier::Ram) => bytes.0 = size,
                 Some(Tier::Nvme) => bytes.1 = size,
                 None => {}
             }
             return bytes;
         }
-        for chunk in self.cache.file_presence(found.key, content) {
+        for chunk in self.data.cache.file_presence(found.key, content) {
             let place = if chunk.tier == Tier::Ram { &mut bytes.0 } else { &mut bytes.1 };
             *place += u64::from(chunk.length);
         }
         bytes
     }
 
-    /// Lets go of what is known of an object. One that somebody works on stays the only one of its kind.
+    /// Evicts an object's cache entry. An entry that is in use is cleared instead, so that no second one is created.
     fn forget_object(&self, key: u128) {
-        if !self.table.remove_unused(key)
-            && let Some(file) = self.table.peek(key)
+        if !self.attributes.table.remove_unused(key)
+            && let Some(file) = self.attributes.table.peek(key)
         {
             file.state().forget();
         }
@@ -190,13 +193,13 @@ impl CachedSource {
 }
 
 impl Target {
-    /// Whether a file is meant.
+    /// Whether an entry is a regular file that matches the pattern.
     fn is_meant(&self, found: &TreeEntry) -> bool {
         let path = OsStr::from_bytes(&found.path);
         found.attributes.kind == FileKind::Regular && self.pattern.as_ref().is_none_or(|glob| glob.is_match(path))
     }
 
-    /// A path as a client sees it.
+    /// Converts a path relative to `top` to the path that a client sees.
     fn shown(&self, below: &[u8]) -> String {
         let label = self.label.trim_end_matches('/');
         if self.top.kind() != FileKind::Directory || below.is_empty() {
@@ -205,8 +208,8 @@ impl Target {
         format!("{label}/{}", String::from_utf8_lossy(below))
     }
 
-    /// Counts what a step of a walk came upon; the files that are meant.
-    fn meant(&self, step: Step, tally: &Tally) -> Vec<TreeEntry> {
+    /// Counts a step of the walk in `tally`, and returns its selected files.
+    fn meant(&self, step: Step, tally: &Progress) -> Vec<TreeEntry> {
         match step {
             Step::Failed { path, error } if is_vanished(error) => {
                 tracing::debug!(path = %self.shown(&path), "vanished while the tree was walked");
@@ -236,9 +239,9 @@ impl Target {
         Walk::new(self, false, Arc::new(Patience::new(Duration::ZERO)))
     }
 
-    /// Sums up how much is cached; a row for each file into `rows`, if anybody wants them. The source is asked for what
-    /// the policy does not let us believe.
-    pub async fn check(&self, tally: &Tally, rows: Option<&mpsc::Sender<FileRow>>) {
+    /// Totals how much is cached, and sends one row for each file to `rows`, if given. Metadata that has expired under
+    /// the policy is fetched again.
+    pub async fn check(&self, tally: &Progress, rows: Option<&mpsc::Sender<FileRow>>) {
         let mut walk = self.walk();
         while let Some(step) = walk.next().await {
             for found in self.meant(step, tally) {
@@ -257,14 +260,13 @@ impl Target {
                     }
                 }
             }
-            // A tree that is known is walked without waiting for anything.
+            // A walk of a cached tree would otherwise never yield.
             tokio::task::yield_now().await;
         }
     }
 
-    /// Lets go of the data, and of what is known of names, attributes and listings. Pinned files are not pinned any
-    /// more.
-    pub async fn evict(&self, tally: &Tally) {
+    /// Evicts the files' data, dentries, attributes and directory pages, and unpins the files.
+    pub async fn evict(&self, tally: &Progress) {
         let (mut walk, mut dirs) = (self.walk(), HashSet::new());
         while let Some(step) = walk.next().await {
             let whole = match &step {
@@ -272,7 +274,7 @@ impl Target {
                 _ => None,
             };
             for found in self.meant(step, tally) {
-                let removed = self.source.cache.remove_file(found.key).await;
+                let removed = self.source.data.cache.remove_file(found.key).await;
                 self.source.forget_object(found.key);
                 tally.update(|totals| {
                     totals.done_files += 1;
@@ -286,7 +288,7 @@ impl Target {
                 dirs.insert(dir);
             }
             if dirs.len() >= FORGOTTEN_AT_ONCE {
-                self.source.forget_pages(&std::mem::take(&mut dirs));
+                self.source.directories.forget_pages(&std::mem::take(&mut dirs));
             }
             tokio::task::yield_now().await;
         }
@@ -294,19 +296,19 @@ impl Target {
             above.state().forget_name(&self.name);
             dirs.insert(above.key());
         }
-        self.source.forget_pages(&dirs);
-        // Otherwise a restart might bring some of it back.
-        if let Err(error) = self.source.cache.flush().await {
+        self.source.directories.forget_pages(&dirs);
+        // Without a flush, a restart could bring evicted data back.
+        if let Err(error) = self.source.data.cache.flush().await {
             tally.fail(self.label.clone(), format!("removed, but a restart may bring data back: {error}"));
         }
     }
 
-    /// Pins the files' data, what is here and what will come, or unpins it. Fetches nothing.
-    pub async fn pin(&self, pinned: bool, tally: &Tally) {
+    /// Pins or unpins the files' data, including data that is cached later. Fetches no data.
+    pub async fn pin(&self, pinned: bool, tally: &Progress) {
         let mut walk = self.walk();
         while let Some(step) = walk.next().await {
             for found in self.meant(step, tally) {
-                match self.source.cache.pin_file(found.key, pinned).await {
+                match self.source.data.cache.pin_file(found.key, pinned).await {
                     Ok(()) => tally.update(|totals| totals.pinned_files += 1),
                     Err(error) => tally.fail(self.shown(&found.path), error.to_string()),
                 }
@@ -320,7 +322,7 @@ impl Target {
     }
 }
 
-/// Directories whose listings are let go by one pass over all listings.
+/// The number of directories whose pages are evicted in one scan of the page cache.
 const FORGOTTEN_AT_ONCE: usize = 10_000;
 
 fn is_tree(attributes: &FileAttributes) -> bool {

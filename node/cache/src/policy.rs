@@ -1,75 +1,78 @@
-//! How long what is known of a source may be believed.
+//! Cache policies: the presets, their options and the adaptive attribute timeout (`window` in identifiers).
 //!
-//! Owns: presets, knobs, the adaptive window. Never does: look at a clock, ask a source.
+//! The module reads no clock and does no I/O.
 
 use std::time::Duration;
 
 use forebay_vfs::{FileAttributes, FileKind, Time};
 
-/// What a preset promises about changes made at the source behind our back.
+/// How soon a preset detects out-of-band changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Consistency {
-    /// Changes at the source are seen within the window.
+    /// `read-mostly`: changes at the source are seen within the attribute timeout.
     Scratch,
-    /// Changes at the source are seen at OPEN, else within the window.
+    /// Changes at the source are seen at OPEN, and otherwise within the attribute timeout.
     #[default]
     CloseToOpen,
-    /// Changes at the source are seen at once: the source is asked each time.
+    /// Changes at the source are seen immediately, because every call revalidates.
     Strict,
 }
 
-/// Which answers to LOOKUP are believed (the `lookupcache` option of Linux' NFS client).
+/// Which LOOKUP results are served from the cache, like the `lookupcache` option of the Linux NFS client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LookupCache {
-    /// Names that are there and names that are not.
+    /// Positive and negative dentries.
     All,
-    /// Names that are there; that a name is missing is asked each time.
+    /// Positive dentries only.
     Positive,
     None,
 }
 
-/// What a node of a cluster does that can ask neither the others nor the source.
+/// What a node of a cluster does when it can reach neither its peers nor the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum OnPartition {
-    /// It lets its clients wait: others may have changed what it knows.
+    /// Clients wait, because other nodes may have mutated what this node has cached.
     #[default]
     Refuse,
-    /// It tells what it knows, for as long as `serve_stale` allows.
+    /// The node serves from its cache for as long as `serve_stale` allows.
     Serve,
 }
 
-/// What an export lets us believe.
+/// An export's rules for revalidation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     pub consistency: Consistency,
-    /// Window of a file that has just changed.
+    /// The attribute timeout of a file that has just changed.
     pub acregmin: Duration,
-    /// Window of a file that has not changed for long.
+    /// The attribute timeout of a file that has long been unchanged.
     pub acregmax: Duration,
-    /// Window of a directory that has just changed.
+    /// The attribute timeout of a directory that has just changed.
     pub acdirmin: Duration,
-    /// Window of a directory that has not changed for long.
+    /// The attribute timeout of a directory that has long been unchanged.
     pub acdirmax: Duration,
-    /// Which names are believed.
+    /// Which dentries are served from the cache.
     pub lookupcache: LookupCache,
-    /// How long beyond its window something is believed while the source cannot be reached.
+    /// How long past its attribute timeout an entry may be served while the source is unreachable.
     pub serve_stale: Duration,
-    /// Whether that holds for a node that is cut off from its cluster.
+    /// Whether `serve_stale` also applies to a node that is partitioned from its cluster.
     pub on_partition: OnPartition,
 }
 
-/// Files up to this size come along with the answer to an OPEN.
+/// The data of files up to this size is piggybacked on the lookup for an OPEN.
 pub const SMALL: u64 = 256 << 10;
 
-/// In `close-to-open`, OPENs within this time share one question.
+/// Under `close-to-open`, OPENs within this period share one revalidation.
 pub const OPEN_SHARE: Duration = Duration::from_secs(1);
 
-/// Clocks of source and node may differ by this much before two changes in one tick of the source's clock can be taken
-/// for one.
+/// Attributes in steady use are refreshed in the last `1 / REFRESH_SHARE` of their timeout.
+pub(crate) const REFRESH_SHARE: u32 = 16;
+
+/// The age of the ctime at which a version becomes stable. If the source's clock lags this node's by more, two
+/// mutations in one tick of the source's clock can be mistaken for one.
 const STABLE_AFTER: Duration = Duration::from_secs(2);
 
 impl Policy {
-    /// A preset: `scratch`, `close-to-open` or `strict`.
+    /// A preset: `read-mostly`, `close-to-open` or `strict`.
     pub fn preset(consistency: Consistency) -> Self {
         let seconds = Duration::from_secs;
         let ((acregmin, acregmax), (acdirmin, acdirmax), lookupcache, serve_stale) = match consistency {
@@ -89,12 +92,31 @@ impl Policy {
         }
     }
 
-    /// The window of what has just been seen to change.
+    /// Whether attributes can be served to more than the call that fetched them.
+    pub(crate) fn caches_attributes(&self) -> bool {
+        self.consistency != Consistency::Strict && !self.longest_window(FileKind::Regular).is_zero()
+    }
+
+    /// How long attributes must stay valid for a predicted use, or else be prefetched again.
+    pub(crate) fn prefetch_margin(&self, kind: FileKind) -> Duration {
+        (OPEN_SHARE / 2).min(self.first_window(kind) / 4)
+    }
+
+    /// The attribute timeout of an object that has just changed.
     pub fn first_window(&self, kind: FileKind) -> Duration {
         if kind == FileKind::Directory { self.acdirmin } else { self.acregmin }
     }
 
-    /// No window is longer; those that began under another policy end by this one.
+    /// How long cached data or dentries may be carried across this node's own mutations before they are fetched again.
+    pub(crate) fn carry_limit(&self, kind: FileKind) -> Duration {
+        match self.consistency {
+            Consistency::Strict => Duration::ZERO,
+            Consistency::CloseToOpen if kind != FileKind::Directory => OPEN_SHARE.min(self.acregmin),
+            Consistency::CloseToOpen | Consistency::Scratch => self.first_window(kind),
+        }
+    }
+
+    /// The maximum attribute timeout. It also caps timeouts that began under an earlier policy.
     pub fn longest_window(&self, kind: FileKind) -> Duration {
         match kind {
             FileKind::Directory => self.acdirmax.max(self.acdirmin),
@@ -102,7 +124,7 @@ impl Policy {
         }
     }
 
-    /// The window of what has been seen not to have changed.
+    /// The attribute timeout after a revalidation has found no change.
     pub fn next_window(&self, kind: FileKind, window: Duration) -> Duration {
         let (least, most) = match kind {
             FileKind::Directory => (self.acdirmin, self.acdirmax),
@@ -111,7 +133,7 @@ impl Policy {
         window.saturating_mul(2).clamp(least, most.max(least))
     }
 
-    /// The shortest window in which something of this `age` is still believed, but no shorter than `window`.
+    /// Grows the timeout `window` until it exceeds `age` or reaches its maximum.
     pub fn window_beyond(&self, kind: FileKind, mut window: Duration, age: Duration) -> Duration {
         while window <= age {
             let next = self.next_window(kind, window);
@@ -124,11 +146,12 @@ impl Policy {
     }
 }
 
-/// Files that release 0.1.0 read many at a time in one COMPOUND, of which Linux's server fills only the first: what is
-/// on NVMe under their old names may be zeros. Their names have another seed, so it is never found again.
+/// The sizes of the files that release 0.1.0 read in batches within one COMPOUND. The Linux server fills only the first
+/// READ of such a batch, so data on NVMe under the old version IDs may be zeros. These sizes are hashed with another
+/// seed, which makes that data unreachable.
 const RENAMED: std::ops::RangeInclusive<u64> = 1..=256 << 10;
 
-/// What data must have been read under to be the same data.
+/// Hashes the attributes that identify a version. The result is the version ID if the version is stable.
 pub fn version_of(attributes: &FileAttributes) -> u64 {
     let mut bytes = [0_u8; 8 * 4];
     let modified = attributes.modified;
@@ -145,12 +168,17 @@ pub fn version_of(attributes: &FileAttributes) -> u64 {
     xxhash_rust::xxh3::xxh3_64_with_seed(&bytes, is_renamed.into())
 }
 
-/// Whether a further change would surely look different: file servers stamp changes with clocks that tick every few
-/// milliseconds, so of an object that changed just now nobody can tell whether it is about to change unseen.
-/// `now`: nanoseconds since 1970, by our clock.
+/// Whether a further mutation is certain to change the attributes. File servers take timestamps from clocks that tick
+/// every few milliseconds, so a recently modified object can change again undetectably. `now` is this node's time in
+/// nanoseconds since 1970.
 pub fn is_stable(attributes: &FileAttributes, now: i128) -> bool {
-    // A file may be given any time of modification; that of its last change nobody can set.
-    nanoseconds(attributes.changed) + STABLE_AFTER.as_nanos().cast_signed() <= now
+    // Uses the ctime, because clients can set the mtime to any value.
+    !changed_within(attributes, STABLE_AFTER, now)
+}
+
+/// Whether the object's ctime is less than `period` before `now`, in nanoseconds since 1970.
+pub fn changed_within(attributes: &FileAttributes, period: Duration, now: i128) -> bool {
+    nanoseconds(attributes.changed) + period.as_nanos().cast_signed() > now
 }
 
 fn nanoseconds(time: Time) -> i128 {
@@ -185,7 +213,7 @@ pub(super) mod tests {
         }
     }
 
-    /// The numbers are those of release 0.1.0.
+    /// The expected values are the version IDs of release 0.1.0.
     #[test]
     fn what_an_older_release_kept_is_found_again_unless_it_may_be_wrong() {
         let same = [

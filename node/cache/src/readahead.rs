@@ -1,57 +1,111 @@
-//! What will be read next, guessed from what was read.
+//! Detection of sequential, strided and scattered reads, which selects the chunks to read ahead.
 //!
-//! Owns: a few streams per file. Never does: read. Invariants: what is suggested lies inside the file, at most the
-//! limit ahead of its stream, and is suggested once.
+//! The module tracks a few streams for each file and does no I/O. Invariants: a selected chunk lies inside the file, is
+//! within the limit of its stream, and is selected once for that stream.
 
-use std::ops::Range;
+use std::{
+    ops::Range,
+    time::{Duration, Instant},
+};
 
-/// Streams followed in one file: several clients read one file from different places.
+/// The number of streams tracked in one file, since several clients may read it at different offsets.
 const STREAMS: usize = 4;
-/// Reads in a row before anything is suggested.
+/// The number of consecutive reads that starts read-ahead.
 const RUN_MIN: u32 = 2;
-/// A client's own parallel reads arrive in any order within this many reads of each other.
+/// A client's parallel reads may arrive out of order by up to this many reads.
 const JITTER: u64 = 16;
+/// The read-ahead window of a stream that never waits for the source, in chunks.
+pub(crate) const WINDOW_MIN: u64 = 8;
+/// A file is fetched whole once reads have touched `1 / WHOLE_FILE_SHARE` of its chunks, and at least two.
+const WHOLE_FILE_SHARE: u64 = 8;
 
-/// How a file is read.
+/// The read streams of one file.
 #[derive(Debug, Default)]
 pub struct Reads {
     streams: Vec<Stream>,
+    /// A bit for each of the first 64 chunks that has been read.
+    touched: u64,
 }
 
 #[derive(Debug)]
 struct Stream {
-    /// Where the last read began.
+    /// The offset of the last read.
     last: u64,
-    /// Where it ended, the furthest.
+    /// The highest end offset so far.
     end: u64,
-    /// Distance between beginnings; 0: not known yet.
+    /// The distance between the offsets of strided reads; 0 if the stream is sequential or the stride is unknown.
     stride: u64,
     run: u32,
-    /// The first chunk not yet suggested.
+    /// The first chunk that has not been selected yet.
     ahead: u64,
+    /// The maximum distance of read-ahead, in chunks.
+    window: u64,
+    /// When the stream waited for the source, and its value of `last` then.
+    waited: Option<(Instant, u64)>,
 }
 
 impl Reads {
-    /// A read of `count` bytes at `offset` of a file of `size` bytes in chunks of `chunk`; at most `limit` chunks
-    /// ahead. Which chunks to fetch now; empty mostly.
+    /// Records a read of `count` bytes at `offset`, in a file of `size` bytes with chunks of `chunk` bytes. Returns the
+    /// chunks to fetch now, at most `limit` ahead, and usually none.
     pub fn on_read(&mut self, offset: u64, count: u64, size: u64, chunk: u64, limit: u64) -> Vec<u64> {
         if size <= chunk || limit == 0 || count == 0 {
             return Vec::new();
         }
+        self.touched |= 1_u64.unbounded_shl(u32::try_from(offset / chunk).unwrap_or(u32::MAX));
         let place = self.streams.iter().position(|stream| stream.takes(offset, count));
         let Some(place) = place else {
             if self.streams.len() == STREAMS {
                 self.streams.remove(0);
             }
             let run = u32::from(offset == 0);
-            self.streams.push(Stream { last: offset, end: offset + count, stride: 0, run, ahead: 0 });
+            self.streams.push(Stream {
+                last: offset,
+                end: offset + count,
+                stride: 0,
+                run,
+                ahead: 0,
+                window: WINDOW_MIN,
+                waited: None,
+            });
             return Vec::new();
         };
-        // Most recently used at the end.
+        // The most recently used stream goes last.
         let mut stream = self.streams.remove(place);
         let suggested = stream.advance(offset, count, size, chunk, limit);
         self.streams.push(stream);
         suggested
+    }
+
+    /// Records that the read at `offset` waits for the source. Its stream's window becomes twice what it has read in a
+    /// round trip, so the window doubles until the link is full, and shrinks if the source slows down.
+    pub(crate) fn on_wait(&mut self, offset: u64, chunk: u64, round_trip: Duration, now: Instant) {
+        let is_own = |stream: &&mut Stream| stream.stride == 0 && stream.last.abs_diff(offset) <= JITTER * chunk;
+        let Some(stream) = self.streams.iter_mut().rev().find(is_own) else { return };
+        let (since, from) = *stream.waited.get_or_insert((now, stream.last));
+        let (elapsed, chunks) = (now.saturating_duration_since(since), stream.last.saturating_sub(from) / chunk);
+        if elapsed >= round_trip && !elapsed.is_zero() {
+            let per_round_trip = chunks as f64 * round_trip.as_secs_f64() / elapsed.as_secs_f64();
+            (stream.window, stream.waited) =
+                (((2.0 * per_round_trip).ceil() as u64).max(WINDOW_MIN), Some((now, stream.last)));
+        } else {
+            // The round trip is not over, so this is a lower bound.
+            stream.window = stream.window.max(2 * chunks);
+        }
+    }
+
+    /// Discounts the reads of an earlier version.
+    pub(crate) fn forget_touched(&mut self) {
+        self.touched = 0;
+    }
+
+    /// Whether reads have touched enough of a file of this many chunks to fetch the rest. Then counts from zero again.
+    pub(crate) fn take_whole_file(&mut self, chunks: u64) -> bool {
+        let touched = u64::from(self.touched.count_ones());
+        let is_due = chunks <= u64::BITS.into() && touched >= 2 && touched * WHOLE_FILE_SHARE >= chunks;
+        if is_due {
+            self.touched = 0;
+        }
+        is_due
     }
 }
 
@@ -69,7 +123,7 @@ impl Stream {
         if is_sequential {
             self.stride = 0;
         } else if distance == self.stride {
-            // As expected.
+            // The read continues the stride.
         } else {
             self.stride = distance;
             self.run = 0;
@@ -80,8 +134,9 @@ impl Stream {
         if self.run < RUN_MIN {
             return Vec::new();
         }
-        // Twice as far with each read, up to the limit.
-        let reach = limit.min(1 << (self.run - RUN_MIN).min(16));
+        // The distance grows with each read, up to the window. Small reads of a few chunks justify less than large ones.
+        let steps = (self.run - RUN_MIN + if count >= chunk { 2 } else { 0 }).min(16);
+        let reach = limit.min(self.window).min(1 << steps);
         let chunks = size.div_ceil(chunk);
         if self.stride == 0 {
             let here = offset / chunk;
@@ -143,6 +198,32 @@ mod tests {
         let mut once = suggested.clone();
         once.dedup();
         assert_eq!(once, suggested);
+    }
+
+    #[test]
+    fn window_follows_the_bandwidth_delay_product() {
+        let (mut reads, mut now, mut index, mut ahead) = (Reads::default(), Instant::now(), 0, 0);
+        let mut distance_at = |milliseconds_per_chunk| {
+            for _ in 0..200 {
+                ahead = reads.on_read(index * MIB, MIB, 1 << 40, MIB, 64).last().copied().unwrap_or(ahead);
+                reads.on_wait(index * MIB, MIB, Duration::from_millis(200), now);
+                (index, now) = (index + 1, now + Duration::from_millis(milliseconds_per_chunk));
+            }
+            ahead + 1 - index
+        };
+        assert_eq!([distance_at(10), distance_at(1), distance_at(500)], [40, 64, WINDOW_MIN]);
+    }
+
+    #[test]
+    fn file_is_fetched_whole_after_an_eighth_of_its_chunks() {
+        for (chunks, expected) in [(4, Some(2)), (24, Some(3)), (64, Some(8)), (65, None)] {
+            let mut reads = Reads::default();
+            let is_due = |step: &u64| {
+                reads.on_read(step * 7 % chunks * MIB, 4096, chunks * MIB, MIB, 8);
+                reads.take_whole_file(chunks)
+            };
+            assert_eq!((1..100).find(is_due), expected, "{chunks} chunks");
+        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! A page of a listing together with its objects' records, while a client is told of it.
+//! A directory page with the cache entries of its objects, held while a READDIR is served.
 
 use std::{
     ops::Range,
@@ -8,59 +8,66 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use forebay_vfs::{
-    FileAttributes, SourceError,
+    FileAttributes, FileKind, SourceError,
     remote::{Page, PageEntry},
 };
 use parking_lot::Mutex;
 
 use super::{
     CachedFile,
+    dir_page::{CachedDirEntry, CachedDirPage, HIDDEN, PagePart},
     key::Key,
-    page::{HIDDEN, KeptEntry, KeptPage, PagePart},
+    listed_names::is_plain,
 };
 
-/// What came with an entry: its object's record, and what was said of it.
+/// The cache entry of a listed object, and its attributes in the reply.
 type NotedObject = Result<(Arc<CachedFile>, FileAttributes), SourceError>;
 
-/// A page from some place on, with its objects.
+/// A page from index `from` onwards, with its objects.
 #[derive(Debug)]
 pub struct ResolvedPage {
-    pub page: Arc<KeptPage>,
+    pub page: Arc<CachedDirPage>,
     from: usize,
     objects: Vec<Result<Arc<CachedFile>, SourceError>>,
-    /// What the source said of them with this page, if it has just come.
+    /// The attributes in the reply, if the page has just been fetched.
     told: Vec<Option<FileAttributes>>,
 }
 
 /// An entry of a resolved page.
 #[derive(Clone, Debug)]
 pub struct ResolvedEntry<'a> {
-    /// Its place in the page.
+    /// The index in the page.
     pub place: usize,
     pub cookie: u64,
     pub name: Bytes,
     pub object: Result<&'a Arc<CachedFile>, SourceError>,
-    /// What the source has just said of it.
+    /// The attributes in the reply, if the page has just been fetched.
     pub told: Option<&'a FileAttributes>,
 }
 
 impl ResolvedEntry<'_> {
-    /// What its object was like when that was told last.
+    /// The attributes that came with the page, or else the cached ones.
     pub fn attributes(&self, object: &CachedFile) -> FileAttributes {
         self.told.cloned().unwrap_or_else(|| object.state().attributes.clone())
     }
 }
 
-impl KeptPage {
-    /// A page that was asked for at `asked`, without names that are not for clients. `note` makes an entry's object
-    /// known.
-    pub fn resolve(page: Page, asked: Instant, mut note: impl FnMut(&PageEntry) -> NotedObject) -> ResolvedPage {
+impl CachedDirPage {
+    /// Builds a page from the reply to a request sent at `asked`, without silly-rename entries. `note` caches the
+    /// object of an entry.
+    pub fn resolve(
+        dir: &CachedFile,
+        page: Page,
+        asked: Instant,
+        mut note: impl FnMut(&PageEntry) -> NotedObject,
+    ) -> ResolvedPage {
         let last = page.entries.last().map_or(0, |entry| entry.cookie);
         let visible: Vec<_> = page.entries.iter().filter(|entry| !entry.name.starts_with(HIDDEN)).collect();
-        // Names of their own: those that came are parts of a reply that would be kept for them.
+        // The names are copied, because slices would keep the whole reply in memory.
         let mut names = BytesMut::with_capacity(visible.iter().map(|entry| entry.name.len()).sum());
         let (mut entries, mut failed) = (Vec::with_capacity(visible.len()), Vec::new());
         let (mut objects, mut told) = (Vec::with_capacity(visible.len()), Vec::with_capacity(visible.len()));
+        let mut subdirectories = Vec::new();
         for (place, entry) in visible.into_iter().enumerate() {
             names.extend_from_slice(&entry.name);
             let (object, attributes) = match note(entry) {
@@ -72,13 +79,18 @@ impl KeptPage {
             };
             let key = object.as_ref().map_or(Key::NONE, |file| file.key().into());
             let name_end = u32::try_from(names.len()).expect("a page has a few megabytes at most");
-            entries.push(KeptEntry { cookie: entry.cookie, key, name_end });
+            entries.push(CachedDirEntry { cookie: entry.cookie, key, name_end });
+            // Snapshot directories have names that are not plain, or are other file systems.
+            let is_in_tree = |file: &Arc<CachedFile>| file.kind() == FileKind::Directory && file.fsid() == dir.fsid();
+            subdirectories.extend((object.as_ref().is_ok_and(is_in_tree) && is_plain(&entry.name)).then_some(key));
             objects.push(object);
             told.push(attributes);
         }
         let (entries, names) = (entries.into_boxed_slice(), names.freeze());
         let (eof, verifier) = (page.eof, page.verifier);
         let page = Self {
+            dir: dir.key().into(),
+            subdirectories: subdirectories.into(),
             asked,
             entries,
             names,
@@ -94,7 +106,7 @@ impl KeptPage {
 }
 
 impl PagePart {
-    /// Its first `most` entries with their objects, as `find` finds them: `None` if it does not find one.
+    /// Resolves the first `most` entries with `find`. Returns `None` if `find` does so for any of them.
     pub fn resolve(
         self,
         most: usize,
@@ -110,48 +122,46 @@ impl PagePart {
 }
 
 impl ResolvedPage {
-    /// The page from one of its places on, to be kept.
+    /// The page from index `from` onwards, in the form that is cached.
     pub fn kept(&self, from: usize) -> PagePart {
         PagePart { page: self.page.clone(), from }
     }
 
-    /// The places of its entries.
+    /// The indices of the resolved entries.
     pub fn places(&self) -> Range<usize> {
         self.from..self.from + self.objects.len()
     }
 
-    /// Where in the page those entries begin that are left out here.
+    /// The index of the first entry after the resolved ones, if there is one.
     pub fn rest(&self) -> Option<usize> {
         let end = self.places().end;
         (end < self.page.len()).then_some(end)
     }
 
-    /// Whether it begins where the source's page did.
+    /// Whether the resolved entries begin at the start of the page.
     pub fn is_whole(&self) -> bool {
         self.from == 0
     }
 
-    /// Entries that are left.
+    /// The number of resolved entries.
     pub fn len(&self) -> usize {
         self.objects.len()
     }
 
-    /// None is left.
     pub fn is_empty(&self) -> bool {
         self.objects.is_empty()
     }
 
-    /// Its objects, as far as they could be told.
+    /// The objects with their indices, without the entries that have an error.
     pub fn files(&self) -> impl Iterator<Item = (usize, &Arc<CachedFile>)> {
         let files = (self.from..).zip(&self.objects);
         files.filter_map(|(place, object)| Some((place, object.as_ref().ok()?)))
     }
 
-    /// What is left of it.
     pub fn entries(&self) -> impl Iterator<Item = ResolvedEntry<'_>> {
         (0..self.objects.len()).map(|at| {
             let (place, page) = (self.from + at, &self.page);
-            let KeptEntry { cookie, name_end, .. } = page.entries[place];
+            let CachedDirEntry { cookie, name_end, .. } = page.entries[place];
             ResolvedEntry {
                 place,
                 cookie,

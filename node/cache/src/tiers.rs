@@ -1,27 +1,27 @@
-//! Where data is served from, and something for each such place.
+//! The tiers from which data is served.
 
 use serde::{Deserialize, Serialize};
 
-/// Something for each place that data is served from.
+/// One value for each tier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Tiers<T> {
-    /// The memory of the node that was asked.
+    /// The RAM of the node that received the read.
     pub ram: T,
     pub nvme: T,
     /// Another node.
     pub peer: T,
     /// The file server.
     pub source: T,
-    /// A directory of the node's own machine, which needs no cache.
+    /// A local directory, which is not cached.
     pub local: T,
-    /// None of them: what a node fetched for readers of others, who have it from a peer. Nothing in sums of all nodes,
-    /// see [`Tiers::settle`].
+    /// Not a tier: the data that a node fetched for other nodes' readers, which count it under `peer`. It is zero in
+    /// sums over all nodes; see [`Tiers::settle`].
     pub passed: T,
 }
 
 impl<T> Tiers<T> {
-    /// Another thing for each.
+    /// Applies `f` to each value.
     pub fn map<U>(self, mut f: impl FnMut(T) -> U) -> Tiers<U> {
         let Self { ram, nvme, peer, source, local, passed } = self;
         let [ram, nvme, peer, source, local, passed] = [ram, nvme, peer, source, local, passed].map(&mut f);
@@ -39,7 +39,7 @@ impl<T> Tiers<T> {
         }
     }
 
-    /// With their names, the cheapest first.
+    /// The values with the names of their tiers, cheapest first.
     pub fn named(self) -> [(&'static str, T); 5] {
         let Self { ram, nvme, peer, source, local, .. } = self;
         [("RAM", ram), ("NVMe", nvme), ("peer", peer), ("source", source), ("local", local)]
@@ -51,8 +51,7 @@ impl Tiers<u64> {
         self.named().iter().map(|(_, value)| value).sum()
     }
 
-    /// Of a sum over all nodes: what one fetched from the source for another's reader is counted once, as from the
-    /// source.
+    /// Corrects a sum over all nodes, so that data fetched for another node's reader counts once, under its origin.
     pub fn settle(self) -> Self {
         Self { peer: self.peer.saturating_sub(self.passed), passed: 0, ..self }
     }
@@ -61,7 +60,7 @@ impl Tiers<u64> {
         self.zip(other).map(|(one, other)| one.saturating_add(other))
     }
 
-    /// The share that no file server was asked for, of what needed a cache; `None` if there was nothing.
+    /// The share of reads of cached exports that did not go to the source; `None` if there were none.
     pub fn hit_ratio(self) -> Option<f64> {
         let total = self.total() - self.local;
         (total > 0).then(|| 1.0 - self.source as f64 / total as f64)

@@ -1,30 +1,30 @@
-//! Which version of an object's data is known, and whether a later one may look the same.
+//! Stable and tentative versions of an object, and their version IDs.
 //!
-//! Invariant: a number names one version for ever; whatever is cached under it may be served as long as it is the
-//! current one.
+//! Invariant: a version ID is never reused for other content, so anything cached under it may be served while it is the
+//! object's current ID.
 
 use forebay_vfs::FileAttributes;
 
 use super::policy::version_of;
 
-/// A version of an object's data (of a directory: of its names), with the number that the data is cached under.
+/// A version of a file's data or a directory's names, with the version ID under which they are cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Version {
-    /// No later version has the same attributes. The number is made of them: the same on every node, and after a
-    /// restart.
+    /// No later version can have the same attributes. The ID is a hash of them, so it is the same on every node and
+    /// after a restart.
     Stable(Number),
-    /// The source's clock, or a change under way, may hide another version behind the same attributes. What is cached
-    /// under the number does not outlive the process.
+    /// A coarse clock at the source, or a mutation in flight, may hide another version behind the same attributes. Data
+    /// cached under the ID does not outlive the process.
     Tentative(Number),
 }
 
-/// Packed, since millions of objects are known.
+/// A version ID. Packed, because millions of objects are cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(Rust, packed(4))]
 pub struct Number(u64);
 
 impl Version {
-    /// The version with these attributes, if no later one can have the same.
+    /// The version with these attributes. The caller must know that no later version can have the same ones.
     pub fn stable(attributes: &FileAttributes) -> Self {
         Self::Stable(Number(version_of(attributes)))
     }
@@ -37,25 +37,25 @@ impl Version {
         matches!(self, Self::Stable(_))
     }
 
-    /// What data of this version is cached under.
+    /// The version ID.
     pub fn number(self) -> u64 {
         let (Self::Stable(Number(number)) | Self::Tentative(Number(number))) = self;
         number
     }
 
-    /// The source's clock has moved on, and its attributes are still these.
+    /// Makes the version stable once the source's clock has advanced and the attributes are unchanged.
     pub fn become_stable(&mut self, attributes: &FileAttributes) {
         debug_assert!(!self.is_stable(), "a stable version has its number already");
         *self = Self::stable(attributes);
     }
 
-    /// The object may be being changed under the same attributes.
+    /// Makes the version tentative, because a mutation may be in flight that leaves the attributes unchanged.
     pub fn become_tentative(&mut self, number: u64) {
         debug_assert!(self.is_stable(), "a tentative version keeps its number");
         *self = Self::tentative(number);
     }
 
-    /// Another version may have hidden behind the same attributes while this node did not hear of changes.
+    /// Replaces a tentative ID, because this node may have missed a mutation that left the attributes unchanged.
     pub fn renumber(&mut self, number: u64) {
         debug_assert!(!self.is_stable(), "nothing hides behind a stable version");
         *self = Self::tentative(number);

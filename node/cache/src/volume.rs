@@ -1,6 +1,9 @@
-//! A cached source as a volume.
+//! The [`Volume`] implementation of a cached source. Only operations that pass through it cause prefetching.
 
-use std::{sync::Arc, time::Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -8,14 +11,19 @@ use forebay_meta::state::{FileKey, NodeId};
 use forebay_vfs::{
     AccessMask, Credentials, FileAttributes, FileKind, NewObject, ObjectId, SeekWhat, SetAttributes, SourceError,
     SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
-    remote::{DirectoryChange, KeepsOpen},
+    remote::{DirectoryChange, LookupOptions, LookupTarget, OpenPin, Purpose, RequestContext},
     volume::{
-        Created, EntrySink, FileAt, KeptOpen, ListLimits, Looked, NameIn, NeedsKeeping, Object, Renamed, Volume,
-        WriteDone, own, own_shared,
+        AccessAndAttributes, Created, EntrySink, FileAt, ListLimits, NameIn, NeedsKeeping, Object, PinnedFile, Renamed,
+        Volume, WriteDone, own, own_shared,
     },
 };
 
 use super::{CachedFile, CachedSource, HIDDEN};
+use crate::{
+    CHUNK, Consistency,
+    data::Stale,
+    file::{Freshness, Needs},
+};
 
 type Result<T> = std::result::Result<T, SourceError>;
 
@@ -49,17 +57,17 @@ impl Object for CachedFile {
     }
 }
 
-/// A file server behind the cache. Clones are the same one.
+/// A [`CachedSource`] as a [`Volume`]. Clones share the cache.
 #[derive(Clone, Debug)]
 pub struct CachedVolume(pub Arc<CachedSource>);
 
-/// What is about to lose its name while it is open.
+/// How a file stays usable when it is unlinked while open.
 enum Leaving {
-    /// Nothing that anybody would miss.
+    /// No open file is affected.
     Nothing,
-    /// The file works on through an open at the source.
-    Open(Arc<CachedFile>, Box<dyn KeepsOpen>),
-    /// The file needs a hidden name.
+    /// An open at the source keeps the file usable.
+    Open(Arc<CachedFile>, Box<dyn OpenPin>),
+    /// The file needs a silly rename.
     Hide(Arc<CachedFile>),
 }
 
@@ -71,18 +79,30 @@ impl Leaving {
         }
     }
 
-    fn kept(self, hidden: Option<super::Hidden>) -> Option<KeptOpen> {
+    fn kept(self, hidden: Option<super::SillyRename>) -> Option<PinnedFile> {
         match self {
             Self::Nothing => None,
-            Self::Open(file, keeper) => Some(KeptOpen { file, keeper }),
-            Self::Hide(file) => hidden.map(|hidden| KeptOpen { file, keeper: Box::new(hidden) }),
+            Self::Open(file, keeper) => Some(PinnedFile { file, keeper }),
+            Self::Hide(file) => hidden.map(|hidden| PinnedFile { file, keeper: Box::new(hidden) }),
         }
     }
 }
 
 impl CachedVolume {
-    /// Before a name goes: if somebody has the file open, it is kept open at the source too, or else must get a hidden
-    /// name.
+    /// Serves an operation from the cache if `serve` can, and reports the hit to the prefetcher.
+    #[inline]
+    fn hit<T>(
+        &self,
+        user: Option<&Credentials>,
+        object: &dyn Object,
+        needs: Needs,
+        serve: impl FnOnce(&CachedFile) -> Option<T>,
+    ) -> Option<Result<T>> {
+        own(object).map(|file| serve(file).inspect(|_| self.0.prefetcher.on_hit(user, file, needs))).transpose()
+    }
+
+    /// Prepares the removal of a name. If a client has the file open, it is kept open at the source, or else needs a
+    /// silly rename.
     async fn leaving(&self, user: &Credentials, what: NameIn<'_>, needs: NeedsKeeping<'_>) -> Result<Leaving> {
         let dir = own_shared(what.directory)?;
         let found = match self.0.lookup_now(user, &dir, what.name) {
@@ -92,7 +112,7 @@ impl CachedVolume {
         let file = match found {
             Ok(file) if file.kind() == FileKind::Regular => file,
             Ok(_) | Err(SourceError::Errno(libc::ENOENT | libc::EACCES)) => return Ok(Leaving::Nothing),
-            // Whether somebody has it open cannot be told, and then it must not go.
+            // The file may be open, so it must not be removed.
             Err(error) => return Err(error),
         };
         if !needs(&*file) {
@@ -105,7 +125,12 @@ impl CachedVolume {
     }
 }
 
-/// Hidden names are ours alone: a client's own would be seen by nobody.
+/// What a READ at this offset needs, as far as the prefetcher can provide it.
+fn read_needs(offset: u64) -> Needs {
+    if offset < CHUNK { Needs::ATTRIBUTES | Needs::DATA } else { Needs::ATTRIBUTES }
+}
+
+/// Rejects names with the silly-rename prefix, because they would be hidden from listings.
 fn reserved(name: &[u8]) -> Result<()> {
     if name.starts_with(HIDDEN) { Err(SourceError::Errno(libc::EACCES)) } else { Ok(()) }
 }
@@ -133,11 +158,12 @@ impl Volume for CachedVolume {
     }
 
     fn attributes_now(&self, object: &dyn Object) -> Option<Result<FileAttributes>> {
-        own(object).map(|file| self.0.attributes_now(file)).transpose()
+        self.hit(None, object, Needs::ATTRIBUTES, |file| self.0.attributes_now(file))
     }
 
     async fn attributes(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
-        self.0.attributes(user, &own_shared(object)?).await
+        let file = own_shared(object)?;
+        self.0.prefetcher.demand(user, &file, Needs::ATTRIBUTES, self.0.attributes(user, &file)).await
     }
 
     fn attributes_since(&self, object: &dyn Object, began: Instant) -> Option<Result<FileAttributes>> {
@@ -145,8 +171,36 @@ impl Volume for CachedVolume {
     }
 
     fn attributes_lately(&self, object: &dyn Object) -> Option<Result<FileAttributes>> {
-        self.0.shared.as_ref()?;
+        self.0.context.cluster.as_ref()?;
         self.attributes_since(object, Instant::now().checked_sub(self.0.policy().longest_window(object.kind()))?)
+    }
+
+    async fn probe(&self, user: &Credentials, objects: &[ObjectId]) -> Result<Vec<Result<()>>> {
+        let source = self.0.context.cluster.as_ref().map_or(&self.0.context.remote, |sharing| sharing.source.direct());
+        let by = RequestContext { user: user.clone(), purpose: Purpose::Ahead };
+        let places: Vec<_> = objects.iter().copied().map(LookupTarget::Object).collect();
+        let all = source.lookup_attributes_many(&by, &places, LookupOptions::default()).await?;
+        Ok(all.into_iter().map(|seen| seen.and_then(|seen| seen.object).map(drop)).collect())
+    }
+
+    fn attribute_timeout(&self) -> Duration {
+        self.0.policy().longest_window(FileKind::Regular)
+    }
+
+    fn last_attributes(&self, object: &dyn Object) -> Option<FileAttributes> {
+        own::<CachedFile>(object).ok()?.state().last_attributes().cloned()
+    }
+
+    async fn attributes_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
+        self.0.attributes.attributes_at_source(user, own(&**object)?).await
+    }
+
+    fn take_out_of_band_change(&self, object: &dyn Object) -> bool {
+        own::<CachedFile>(object).is_ok_and(|file| file.state().take_out_of_band_change())
+    }
+
+    async fn quota_available(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<Option<u64>> {
+        self.0.context.remote.quota_available(&crate::for_client(user), &own::<CachedFile>(&**file)?.id()).await
     }
 
     async fn space(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<SpaceAttributes> {
@@ -154,11 +208,11 @@ impl Volume for CachedVolume {
     }
 
     fn access_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessMask>> {
-        own(object).map(|file| self.0.access_now(user, file)).transpose()
+        self.hit(Some(user), object, Needs::METADATA, |file| self.0.access_now(user, file))
     }
 
-    fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<Looked>> {
-        own(object).map(|file| self.0.look_now(user, file)).transpose()
+    fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessAndAttributes>> {
+        self.hit(Some(user), object, Needs::METADATA, |file| self.0.attributes.look_now(user, file))
     }
 
     fn access_since(&self, user: &Credentials, object: &dyn Object, began: Instant) -> Option<Result<AccessMask>> {
@@ -166,18 +220,25 @@ impl Volume for CachedVolume {
     }
 
     async fn access(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask> {
-        self.0.access(user, &own_shared(object)?).await
+        let file = own_shared(object)?;
+        self.0.prefetcher.demand(user, &file, Needs::METADATA, self.0.access(user, &file)).await
     }
 
     fn lookup_now(&self, user: &Credentials, dir: &dyn Object, name: &[u8]) -> Option<Result<Arc<dyn Object>>> {
         match own(dir) {
-            Ok(dir) => Some(self.0.lookup_now(user, dir, name)?.map(|file| file as _)),
+            Ok(dir) => {
+                let found = self.0.lookup_now(user, dir, name)?;
+                self.0.prefetcher.on_lookup(user, dir, &found);
+                Some(found.map(|file| file as _))
+            }
             Err(error) => Some(Err(error)),
         }
     }
 
     async fn lookup(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8]) -> Result<Arc<dyn Object>> {
-        Ok(self.0.lookup(user, &own_shared(dir)?, name).await?)
+        let dir = own_shared(dir)?;
+        let lookup = self.0.lookup(user, &dir, name);
+        Ok(self.0.prefetcher.demand_name(user, (&dir, name), Needs::NONE, lookup, |file| file).await?)
     }
 
     fn lookup_to_open_now(
@@ -186,7 +247,9 @@ impl Volume for CachedVolume {
         dir: &dyn Object,
         name: &[u8],
     ) -> Option<Result<(Arc<dyn Object>, u64)>> {
-        let (file, change) = self.0.lookup_to_open_now(user, own(dir).ok()?, name)?;
+        let dir = own(dir).ok()?;
+        let (file, change) = self.0.lookup_to_open_now(user, dir, name)?;
+        self.0.prefetcher.on_open(user, dir, &file);
         Some(Ok((file, change)))
     }
 
@@ -196,12 +259,48 @@ impl Volume for CachedVolume {
         dir: &Arc<dyn Object>,
         name: &[u8],
     ) -> Result<(Arc<dyn Object>, u64)> {
-        let (file, change) = self.0.lookup_to_open(user, &own_shared(dir)?, name).await?;
+        let dir = own_shared(dir)?;
+        let lookup = self.0.lookup_to_open(user, &dir, name);
+        let (file, change) =
+            self.0.prefetcher.demand_name(user, (&dir, name), Needs::OPEN, lookup, |(file, _)| file).await?;
         Ok((file, change))
     }
 
     async fn refresh_to_open(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<()> {
-        self.0.refresh_to_open(user, &own_shared(object)?).await
+        let file = own_shared(object)?;
+        self.0.prefetcher.demand(user, &file, Needs::OPEN, self.0.refresh_to_open(user, &file)).await
+    }
+
+    async fn lookup_to_write(
+        &self,
+        user: &Credentials,
+        dir: &Arc<dyn Object>,
+        name: &[u8],
+    ) -> Result<(Arc<dyn Object>, u64)> {
+        let (file, change) = self.0.directories.open_by_name(user, &own_shared(dir)?, name, Stale::Refuse).await?;
+        Ok((file, change))
+    }
+
+    async fn refresh_to_write(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<()> {
+        self.0.data.refresh_opened(user, &own_shared(object)?, Stale::Refuse).await
+    }
+
+    async fn revalidate_for_stateless_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<()> {
+        // Under the other policies an open needs nothing fresher than any other call.
+        if self.0.policy().consistency != Consistency::CloseToOpen {
+            return Ok(());
+        }
+        let file = own_shared(file)?;
+        self.0
+            .prefetcher
+            .demand(
+                user,
+                &file,
+                Needs::ATTRIBUTES | Needs::FRESH,
+                self.0.attributes.revalidate(user, &file, Freshness::Open),
+            )
+            .await
+            .map(drop)
     }
 
     async fn parent(&self, user: &Credentials, dir: &Arc<dyn Object>) -> Result<Option<Arc<dyn Object>>> {
@@ -209,7 +308,7 @@ impl Volume for CachedVolume {
     }
 
     fn read_now(&self, file: &dyn Object, offset: u64, count: usize) -> Option<Result<(Bytes, bool)>> {
-        own(file).map(|file| self.0.read_now(file, offset, count)).transpose()
+        self.hit(None, file, read_needs(offset), |file| self.0.read_now(file, offset, count))
     }
 
     async fn read(
@@ -219,7 +318,8 @@ impl Volume for CachedVolume {
         offset: u64,
         count: usize,
     ) -> Result<(Bytes, bool)> {
-        self.0.read(user, &own_shared(file)?, offset, count).await
+        let file = own_shared(file)?;
+        self.0.prefetcher.demand(user, &file, read_needs(offset), self.0.read(user, &file, offset, count)).await
     }
 
     async fn write(
@@ -290,7 +390,7 @@ impl Volume for CachedVolume {
         user: &Credentials,
         what: NameIn<'_>,
         needs: NeedsKeeping<'_>,
-    ) -> Result<(DirectoryChange, Option<KeptOpen>)> {
+    ) -> Result<(DirectoryChange, Option<PinnedFile>)> {
         let leaving = self.leaving(user, what, needs).await?;
         let hide = leaving.to_hide().is_some();
         let (change, hidden) = self.0.remove(user, &own_shared(what.directory)?, what.name, hide).await?;
@@ -312,7 +412,7 @@ impl Volume for CachedVolume {
         Ok(Renamed { from, to, replaced: leaving.kept(hidden) })
     }
 
-    async fn keep_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Option<Box<dyn KeepsOpen>> {
+    async fn keep_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Option<Box<dyn OpenPin>> {
         self.0.keep_open(user, own(&**file).ok()?).await.ok().flatten()
     }
 
@@ -339,7 +439,12 @@ impl Volume for CachedVolume {
         want_objects: bool,
         sink: EntrySink<'_>,
     ) -> Result<bool> {
-        self.0.read_directory(user, &own_shared(dir)?, cookie, limits, want_objects, sink).await
+        let dir = own_shared(dir)?;
+        let needs = if cookie == 0 { Needs::METADATA | Needs::LISTING } else { Needs::METADATA };
+        self.0
+            .prefetcher
+            .demand(user, &dir, needs, self.0.read_directory(user, &dir, cookie, limits, want_objects, sink))
+            .await
     }
 
     async fn seek(&self, user: &Credentials, from: FileAt<'_>, what: SeekWhat) -> Result<Option<u64>> {
@@ -353,7 +458,7 @@ impl Volume for CachedVolume {
     async fn copy(&self, user: &Credentials, from: FileAt<'_>, to: FileAt<'_>, length: u64) -> Result<WriteDone> {
         let (source, target) = (own_shared(from.file)?, own_shared(to.file)?);
         let (count, verifier) = self.0.copy(user, (&source, from.offset), (&target, to.offset), length).await?;
-        // Of nothing there is nothing to commit.
+        // An empty copy needs no COMMIT.
         Ok(WriteDone { count, stable: count == 0, verifier })
     }
 

@@ -1,6 +1,7 @@
-//! What a server asks of a client that has layouts or delegations: CB_COMPOUND, on a connection that the client made (RFC 8881 §2.10.3, §20).
+//! The client side of the back channel: handles CB_COMPOUND calls for layouts and delegations, on a connection that the
+//! client opened (RFC 8881 §2.10.3, §20).
 //!
-//! Owns: the one slot of a session's back channel, as Linux has it. Never does: decide what becomes of the layouts.
+//! The channel has one slot, as in Linux. The caller supplies the handler for each operation.
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -12,30 +13,31 @@ use forebay_proto::{
     xdr::{Encoded, Reader, Writer, Xdr},
 };
 
-/// Answers to those of a server's calls that are taken.
+/// The slot state of a session's back channel.
 #[derive(Debug, Default)]
 pub struct BackChannel {
-    /// Whose slot it is: a new session begins anew.
+    /// The session that the slot belongs to. A different session resets the sequence ID.
     session: Option<SessionId>,
     /// `csa_sequenceid` of the last call.
     last: u32,
 }
 
 impl BackChannel {
-    /// The answer to a call, unless it is none. `recalled` says what comes of CB_LAYOUTRECALL.
+    /// Builds the reply to a callback; `None` if the call is malformed. `recalled` handles CB_LAYOUTRECALL.
     pub fn answer(&mut self, call: Bytes, recalled: impl Fn(&CbLayoutRecallArgs) -> Status) -> Option<Encoded> {
         self.answer_each(call, |op| match op {
             CallbackOp::LayoutRecall(args) => {
                 let status = recalled(args);
                 Some(CallbackReply::LayoutRecall(if status == Status::Ok { Ok(()) } else { Err(status) }))
             }
-            // It is a hint.
+            // CB_NOTIFY_LOCK is only a hint, so acknowledging it is enough.
             CallbackOp::NotifyLock(_) => Some(CallbackReply::NotifyLock(Ok(()))),
             _ => None,
         })
     }
 
-    /// As [`BackChannel::answer`], for a client that says itself what comes of each operation but CB_SEQUENCE; `None`: it knows it not.
+    /// Like [`BackChannel::answer`], but `run` handles every operation except CB_SEQUENCE. It returns `None` for an
+    /// unsupported one, which gets NFS4ERR_OP_ILLEGAL.
     pub fn answer_each(
         &mut self,
         call: Bytes,
@@ -44,7 +46,7 @@ impl BackChannel {
         let mut call = Call::decode(Reader::new(call)).ok()?;
         let header = CallbackHeader::decode(&mut call.arguments).ok()?;
         let (mut replies, mut status) = (Vec::new(), Status::Ok);
-        // More than two operations nobody sends.
+        // Bound the work. In practice servers send at most two operations.
         for _ in 0..header.operations.min(8) {
             let reply = match CallbackOp::decode(&mut call.arguments).ok()? {
                 CallbackOp::Sequence(args) => {

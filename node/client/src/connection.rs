@@ -1,4 +1,4 @@
-//! One connection: calls out, replies in, matched by transaction id; and what the server asks of its client on it.
+//! An RPC connection: matches replies to calls by transaction ID (XID), and queues the server's callbacks.
 
 use std::{
     collections::HashMap,
@@ -27,23 +27,23 @@ use tokio::{
 
 use crate::encrypted;
 
-/// Longest reply record taken: a full READ and its frame, with room for servers that send more.
+/// Maximum size of a reply record: a full READ with its headers, plus a margin for servers that send more.
 const REPLY_MAX: u32 = 8 << 20;
-/// Calls of the server that wait for their answer; what comes beyond is not looked at.
+/// Capacity of the callback queue. Further callbacks are dropped.
 const CALLS_MAX: usize = 16;
-/// `msg_type` of a call (RFC 5531 §9), behind its transaction id.
+/// The `msg_type` of a call (RFC 5531 §9), which follows the XID.
 const CALL: [u8; 4] = [0; 4];
 
-/// Why a call has no result.
+/// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The connection failed or was closed.
     #[error("connection: {0}")]
     Io(#[from] io::Error),
-    /// The server did not run the call.
+    /// The server rejected the call at the RPC level.
     #[error("the server refused the call: {0:?}")]
     Refused(rpc::ReplyHeader),
-    /// The reply is not what its operations should give.
+    /// The reply cannot be decoded.
     #[error("reply: {0}")]
     Reply(#[from] XdrError),
     /// An operation failed.
@@ -55,7 +55,7 @@ pub enum CallError {
     },
 }
 
-/// Whatever takes a connection's calls.
+/// The write half of a connection.
 trait Writes: AsyncWrite + std::fmt::Debug + Send + Unpin {}
 impl<T: AsyncWrite + std::fmt::Debug + Send + Unpin> Writes for T {}
 
@@ -68,7 +68,8 @@ pub struct Connection {
     writer: tokio::sync::Mutex<Box<dyn Writes>>,
     waiting: Waiting,
     called: Called,
-    /// Calls of the server that came before anybody listened: the first may follow the very reply that makes a session.
+    /// The initial callback queue, until [`Connection::calls`] takes it. The first callback can arrive right after the
+    /// CREATE_SESSION reply.
     early: Mutex<Option<mpsc::Receiver<Bytes>>>,
     xid: AtomicU32,
     credential: Credential,
@@ -87,17 +88,17 @@ impl Connection {
         Self::over(TcpStream::connect(address).await?, credential)
     }
 
-    /// The same on a stream that stands.
+    /// Like [`Connection::connect`], on an established TCP stream.
     pub fn over(stream: TcpStream, credential: Credential) -> io::Result<Self> {
         stream.set_nodelay(true)?;
         let (reader, writer) = stream.into_split();
         Ok(Self::within(reader, writer, credential))
     }
 
-    /// As [`Connection::connect`], and encrypts all calls: the server is to show that it is `name`.
+    /// Like [`Connection::connect`], with RPC-with-TLS. The server's certificate must be valid for `name`.
     ///
     /// # Errors
-    /// It does not speak TLS, or one end does not trust the other.
+    /// The connection fails, the server does not support TLS, or either side rejects the other's certificate.
     pub async fn encrypted(
         address: SocketAddr,
         credential: Credential,
@@ -107,7 +108,7 @@ impl Connection {
         Self::encrypted_over(TcpStream::connect(address).await?, credential, config, name).await
     }
 
-    /// The same on a stream that stands.
+    /// Like [`Connection::encrypted`], on an established TCP stream.
     ///
     /// # Errors
     /// As [`Connection::encrypted`].
@@ -122,7 +123,7 @@ impl Connection {
         Ok(Self::within(reader, writer, credential))
     }
 
-    /// The same on whatever carries bytes both ways.
+    /// Creates a connection over any pair of byte streams.
     pub fn within(
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + std::fmt::Debug + Send + Unpin + 'static,
@@ -143,7 +144,7 @@ impl Connection {
         }
     }
 
-    /// Sends a record as it is and returns the reply record, matched by the record's first four bytes.
+    /// Sends an encoded record and returns the reply record, matched by the XID in its first four bytes.
     pub async fn raw(&self, record: Encoded) -> Result<Bytes, CallError> {
         let first = record.segments().first().and_then(|segment| segment.first_chunk::<4>());
         let xid = first.map_or(0, |xid| u32::from_be_bytes(*xid));
@@ -156,13 +157,13 @@ impl Connection {
         receiver.await.map_err(|_| closed().into())
     }
 
-    /// Sends a record that nothing comes back for: an answer.
+    /// Sends a record without waiting for a reply, such as the reply to a callback.
     pub async fn send(&self, record: &Encoded) -> io::Result<()> {
         let mut writer = self.writer.lock().await;
         let mut bytes = BytesMut::with_capacity(record.len().min(64 << 10) + 4);
         bytes.extend_from_slice(&marker(record.len()));
         for segment in record.segments() {
-            // Small pieces go out together, a payload by itself without a copy.
+            // Coalesce small segments, and write large ones directly to avoid a copy.
             if segment.len() > 16 << 10 {
                 writer.write_all(&bytes).await?;
                 bytes.clear();
@@ -175,7 +176,8 @@ impl Connection {
         writer.flush().await
     }
 
-    /// Calls of the server come out there from now on, the first time also some that came before.
+    /// Returns a receiver for the server's callbacks, replacing any earlier one. The first receiver also gets the
+    /// callbacks that arrived before it was requested.
     pub fn calls(&self) -> mpsc::Receiver<Bytes> {
         if let Some(calls) = self.early.lock().take() {
             return calls;
@@ -202,7 +204,7 @@ impl Connection {
         accepted(self.raw(writer.finish()).await?).map(drop)
     }
 
-    /// One COMPOUND: its status and the results of the operations that ran.
+    /// Sends one COMPOUND, and returns its status and the results of the operations that ran.
     pub async fn compound(
         &self,
         minor_version: u32,
@@ -213,7 +215,7 @@ impl Connection {
     }
 }
 
-/// What a reply record says of a COMPOUND: its status and the results of the operations that ran.
+/// Decodes a COMPOUND reply record into its status and the results of the operations that ran.
 pub fn compound_reply(record: Bytes) -> Result<(forebay_proto::nfs4::Status, Vec<OpReply>), CallError> {
     let mut results = accepted(record)?;
     let (header, replies) = CompoundReply::decode_all(&mut results)?;
@@ -252,7 +254,7 @@ async fn read_replies(mut reader: impl AsyncRead + Unpin, waiting: Waiting, call
     loop {
         match records.next_record(&mut input) {
             Ok(Some(record)) if record.get(4..8) == Some(&CALL) => {
-                // Whoever takes none, or is behind, does not answer.
+                // The callback is dropped if the receiver is gone or the queue is full.
                 let _ = called.lock().as_ref().map(|called| called.try_send(record));
             }
             Ok(Some(record)) => deliver(&waiting, record),
@@ -265,7 +267,7 @@ async fn read_replies(mut reader: impl AsyncRead + Unpin, waiting: Waiting, call
             Err(_) => break,
         }
     }
-    // Whoever waits is told, and whoever comes later too.
+    // Fail all pending and future calls.
     waiting.lock().take();
     called.lock().take();
 }
@@ -273,7 +275,7 @@ async fn read_replies(mut reader: impl AsyncRead + Unpin, waiting: Waiting, call
 fn deliver(waiting: &Waiting, record: Bytes) {
     let Some(xid) = record.first_chunk::<4>().map(|xid| u32::from_be_bytes(*xid)) else { return };
     let sender = waiting.lock().as_mut().and_then(|waiting| waiting.remove(&xid));
-    // A reply nobody waits for: its call was given up.
+    // The caller may have stopped waiting for this reply.
     if let Some(sender) = sender {
         let _ = sender.send(record);
     }

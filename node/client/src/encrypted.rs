@@ -1,4 +1,4 @@
-//! A connection that becomes encrypted before its first call (RFC 9289 §4.1).
+//! RPC-with-TLS: upgrades a connection to TLS before its first call (RFC 9289 §4.1).
 
 use std::{io, sync::Arc};
 
@@ -15,17 +15,17 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-/// No answer to such a call is longer.
+/// Maximum size of a reply that [`ask`] accepts, ample for the AUTH_TLS probe.
 const ANSWER_MAX: u32 = 1024;
 const READ_BYTES: usize = 128 << 10;
-/// Where a reply's verifier has its bytes: behind the transaction id, `REPLY`, `MSG_ACCEPTED`, flavour and length.
+/// Offset of a reply's verifier body: after the XID, `REPLY`, `MSG_ACCEPTED`, the flavour and the length.
 const VERIFIER_AT: usize = 20;
 
-/// Asks a server whether it speaks TLS, and begins it. `program`: the one that is spoken afterwards, and its version, without which a server might not
-/// know what it is asked.
+/// Sends the AUTH_TLS probe and performs the TLS handshake. The probe names the RPC program and version that will be
+/// used afterwards, since a server may reject others.
 ///
 /// # Errors
-/// It does not, or one end does not trust the other.
+/// The server does not support TLS, or either side rejects the other's certificate.
 pub async fn begin(
     mut tcp: TcpStream,
     (program, version): (u32, u32),
@@ -43,20 +43,20 @@ pub async fn begin(
     within(tcp, config, name).await
 }
 
-/// TLS on a connection whose other end expects it.
+/// Performs the TLS handshake with a server that already expects it.
 ///
 /// # Errors
-/// One end does not trust the other.
+/// The handshake fails, for example because a certificate is rejected.
 pub async fn within(
     tcp: TcpStream,
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
 ) -> io::Result<TlsStream<BufReader<TcpStream>>> {
-    // By itself rustls reads 4 KiB at a time.
+    // Without this buffer rustls reads 4 KiB at a time.
     TlsConnector::from(config).connect(name, BufReader::with_capacity(READ_BYTES, tcp)).await
 }
 
-/// One call on a connection that has no other; its whole reply.
+/// Sends one call on an otherwise idle connection and returns the whole reply record.
 pub async fn ask(tcp: &mut TcpStream, call: &Encoded) -> io::Result<Bytes> {
     let mut bytes = marker(call.len()).to_vec();
     bytes.extend_from_slice(&call.to_bytes());

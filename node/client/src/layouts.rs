@@ -1,6 +1,6 @@
-//! Reading a file where its data is (RFC 8435): what a layout says, where its devices are, and READ there, over NFSv3.
+//! Helpers for pNFS flexfiles reads (RFC 8435): LAYOUTGET, GETDEVICEINFO, and NFSv3 READ from a data server.
 //!
-//! Never does: keep layouts, or choose among their servers.
+//! The caller keeps the layouts and chooses among their data servers.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -20,15 +20,15 @@ use forebay_proto::{
 
 use super::{CallError, Connection, connection::accepted};
 
-/// What a server's descriptions may take: as Linux has it.
+/// The `maxcount` for layouts and device addresses, as in Linux.
 const DESCRIPTION_MAX: u32 = 4096;
 
-/// Who has a stretch of a file.
+/// A layout segment: a byte range of a file and the data servers that have it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stretch {
     pub offset: u64,
     pub length: u64,
-    /// The first is to be asked first.
+    /// In order of preference.
     pub servers: Vec<DataServer>,
 }
 
@@ -46,7 +46,7 @@ pub fn get(stateid: Stateid, offset: u64) -> Op {
     })
 }
 
-/// What LAYOUTGET told; `None` if it told none, or what no client understands.
+/// Decodes a LAYOUTGET reply; `None` unless it holds exactly one valid flexfiles layout.
 pub fn told(reply: &LayoutGetReply) -> Option<Stretch> {
     let LayoutGetReply::Ok(told) = reply else { return None };
     let [layout] = &told.layouts[..] else { return None };
@@ -61,12 +61,12 @@ pub fn device(device: DeviceId) -> Op {
     Op::GetDeviceInfo(GetDeviceInfoArgs { device, layout_type, max_count, notifications })
 }
 
-/// Where GETDEVICEINFO says that a device speaks NFSv3.
+/// The device's address from a GETDEVICEINFO reply; `None` if it is invalid or the device does not offer NFSv3.
 pub fn address(reply: &GetDeviceInfoReply) -> Option<SocketAddr> {
     let GetDeviceInfoReply::Ok(told) = reply else { return None };
     let told = FlexDevice::from_bytes(told.address.body.as_bytes().clone()).ok()?;
     told.versions.iter().find(|version| version.version == nfs3::VERSION)?;
-    // RFC 5665 §5.2.3.3: the address, and the port's two bytes.
+    // A universal address (RFC 5665 §5.2.3.3): the IP address, then the two bytes of the port.
     let text = std::str::from_utf8(&told.addresses.first()?.address).ok()?;
     let (text, low) = text.rsplit_once('.')?;
     let (ip, high) = text.rsplit_once('.')?;
@@ -74,7 +74,7 @@ pub fn address(reply: &GetDeviceInfoReply) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip.parse::<IpAddr>().ok()?, port))
 }
 
-/// As whom a file is read at a server.
+/// The AUTH_SYS credential that the layout specifies for a data server.
 pub fn credential(server: &DataServer) -> Option<Credential> {
     let number = |digits: &[u8]| std::str::from_utf8(digits).ok()?.parse().ok();
     let (uid, gid) = (number(&server.user)?, number(&server.group)?);
@@ -82,14 +82,14 @@ pub fn credential(server: &DataServer) -> Option<Credential> {
     Some(Credential::Sys(AuthSys { stamp: 0, machine_name, uid, gid, groups: List::default() }))
 }
 
-/// READ at a device, by the handle that the layout has for it.
+/// Sends an NFSv3 READ to a data server, with the filehandle from the layout.
 pub async fn read(
     device: &Connection,
     handle: &FileHandle,
     offset: u64,
     count: u32,
 ) -> Result<Result<ReadOk, nfs3::Status>, CallError> {
-    // One that is too long for NFSv3 is no such handle.
+    // A filehandle that exceeds the NFSv3 size limit is invalid.
     let Some(file) = Opaque::new(handle.as_bytes().clone()) else { return Ok(Err(nfs3::Status::BadHandle)) };
     let arguments = nfs3::ReadArgs { file, offset, count };
     let record = call_record::<nfs3::Read>(device.next_xid(), device.credential(), &arguments);

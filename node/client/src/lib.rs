@@ -1,8 +1,7 @@
-//! An NFSv4.1/4.2 client: a plain session, which the demo, the tests and the load generator drive servers with, and what layouts ask of a client.
+//! A minimal NFSv4.1/4.2 client, used by the demo, the tests and the load generator, with helpers for pNFS layouts.
 //!
-//! Owns: of the session, one connection, its transaction ids, one session's slots. Never does: caching; the session sends
-//! nothing again of its own accord.
-//! Invariant: a slot carries one call at a time, and its sequence grows by one with each call that was answered.
+//! A session uses one connection, caches nothing and never retransmits. A slot carries one call at a time, and its
+//! sequence ID increases by one with each call.
 
 mod back_channel;
 mod connection;

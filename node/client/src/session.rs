@@ -1,4 +1,4 @@
-//! A session: EXCHANGE_ID to RECLAIM_COMPLETE, then COMPOUNDs on slots.
+//! An NFSv4.1 session: set-up from EXCHANGE_ID to RECLAIM_COMPLETE, then COMPOUNDs on its slots.
 
 use std::{
     net::SocketAddr,
@@ -29,23 +29,23 @@ use tokio::sync::{Mutex, Semaphore};
 
 use super::{CallError, Connection};
 
-/// How a session is made.
+/// Parameters for creating a session.
 #[derive(Clone, Debug)]
 pub struct SessionOptions {
-    /// Where the server is.
+    /// The server's address.
     pub server: SocketAddr,
-    /// `co_ownerid`: one string, one client.
+    /// `co_ownerid`, which identifies the client.
     pub owner: String,
-    /// `co_verifier`: another value is another start of the same client.
+    /// `co_verifier`. A new value tells the server that the client has restarted.
     pub verifier: Verifier,
     pub credential: Credential,
     /// 1 or 2.
     pub minor_version: u32,
-    /// Slots to ask for.
+    /// The number of slots to request.
     pub slots: u32,
     /// Send RECLAIM_COMPLETE, without which nothing can be opened.
     pub reclaim_complete: bool,
-    /// The server may call on its connection; see [`Connection::calls`].
+    /// Whether to request a back channel on the connection; see [`Connection::calls`].
     pub is_called: bool,
 }
 
@@ -73,24 +73,24 @@ pub struct Session {
     pub connection: Arc<Connection>,
     pub id: SessionId,
     pub clientid: ClientId,
-    /// `csa_sequence` of the CREATE_SESSION that made it.
+    /// `csa_sequence` of the CREATE_SESSION that created this session.
     pub sequence: u32,
-    /// What was agreed for calls.
+    /// The negotiated attributes of the fore channel.
     pub fore: ChannelAttributes,
     minor_version: u32,
-    /// The sequence each slot used last, in the hands of whoever uses the slot.
+    /// The last sequence ID of each slot. A call holds the slot's lock until it completes.
     slots: Vec<Mutex<u32>>,
     free: Semaphore,
     next: AtomicU32,
 }
 
 impl Session {
-    /// Connects and makes a session.
+    /// Connects and creates a session.
     pub async fn open(options: &SessionOptions) -> Result<Self, CallError> {
         Self::over(Connection::connect(options.server, options.credential.clone()).await?, options).await
     }
 
-    /// As [`Session::open`], on a connection that stands.
+    /// Like [`Session::open`], on an established connection.
     pub async fn over(connection: Connection, options: &SessionOptions) -> Result<Self, CallError> {
         let connection = Arc::new(connection);
         let exchanged = exchange_id(&connection, options).await?;
@@ -99,7 +99,7 @@ impl Session {
         if options.reclaim_complete {
             let result = session.call(vec![Op::ReclaimComplete(ReclaimCompleteArgs { one_fs: false })]).await;
             match result {
-                // The server knew this client, which had said so before.
+                // The server already has this client, which sent RECLAIM_COMPLETE earlier.
                 Err(CallError::Status { status: Status::CompleteAlready, .. }) => {}
                 other => drop(other?),
             }
@@ -107,8 +107,8 @@ impl Session {
         Ok(session)
     }
 
-    /// As Linux does when its session is gone: another one for the same client, at whatever server answers. `sequence` is one more than that of the
-    /// CREATE_SESSION before.
+    /// Creates a new session for an existing client ID on a new connection, as Linux does after losing its session.
+    /// `sequence` is that of the previous CREATE_SESSION plus one.
     pub async fn again(options: &SessionOptions, clientid: ClientId, sequence: u32) -> Result<Self, CallError> {
         let connection = Arc::new(Connection::connect(options.server, options.credential.clone()).await?);
         Self::create(connection, options, (clientid, sequence)).await
@@ -134,7 +134,7 @@ impl Session {
         })
     }
 
-    /// One COMPOUND: SEQUENCE is put before `ops`, its result left out. Fails if any operation fails.
+    /// Sends `ops` in one COMPOUND after a SEQUENCE, whose result is omitted. Fails if any operation fails.
     pub async fn call(&self, ops: Vec<Op>) -> Result<Vec<OpReply>, CallError> {
         let replies = self.try_call(ops).await?;
         match replies.last() {
@@ -143,7 +143,7 @@ impl Session {
         }
     }
 
-    /// One COMPOUND as [`Session::call`]; an operation that failed is the last of the results.
+    /// Like [`Session::call`], but a failed operation other than SEQUENCE is returned as the last result.
     pub async fn try_call(&self, ops: Vec<Op>) -> Result<Vec<OpReply>, CallError> {
         let _permit = self.free.acquire().await.expect("the semaphore is never closed");
         let (slot, mut sequence) = self.take_slot();
@@ -214,7 +214,8 @@ async fn exchange_id(connection: &Connection, options: &SessionOptions) -> Resul
     }
 }
 
-/// CREATE_SESSION with so many slots, each for COMPOUNDs of so many operations, and channels as large as any READ or WRITE.
+/// CREATE_SESSION arguments with `slots` slots, up to `operations` operations per COMPOUND, and size limits that fit
+/// any READ or WRITE.
 pub fn create_session_args(clientid: ClientId, sequence: u32, slots: u32, operations: u32) -> CreateSessionArgs {
     let channel = ChannelAttributes {
         header_pad_size: 0,

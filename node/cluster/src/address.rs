@@ -1,23 +1,23 @@
-//! The address under which others reach this node.
+//! Chooses the address that this node advertises to its peers. No packets are sent to probe routes.
 //!
-//! Never does: send anything. Invariants: an address that leads a machine to itself is told to others only if all of
-//! them are on this machine.
+//! Unless it is configured, a loopback address is advertised only if a seed is given as a numeric address on this
+//! machine.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use anyhow::Context;
 
-/// Addresses that nobody has (RFC 5737, RFC 3849): the route to them is the default route.
+/// Unassigned documentation addresses (RFC 5737, RFC 3849), used to look up the default route.
 const ANYBODY: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 1),
     SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 1),
 ];
 
-/// What is told to others: what was `said`, else the address `listened` on, else the one from which this machine
-/// reaches the seeds.
+/// Returns the address to advertise: the configured one (`said`), else the listen address (`listened`) if it is
+/// specific, else the local address of the route to the seeds, else that of the default route.
 ///
 /// # Errors
-/// None of them does.
+/// None of these gives a usable address.
 pub async fn to_tell(said: Option<IpAddr>, listened: IpAddr, seeds: &[String]) -> anyhow::Result<IpAddr> {
     if let Some(said) = said {
         return Ok(said);
@@ -36,7 +36,8 @@ async fn seen_from(seeds: &[String]) -> Option<(IpAddr, String)> {
     for seed in seeds {
         let is_number = seed.parse::<SocketAddr>().is_ok();
         for address in tokio::net::lookup_host(seed).await.into_iter().flatten() {
-            // Debian's /etc/hosts has a machine's own name for 127.0.1.1, and a first node's seeds have its own name.
+            // Debian's /etc/hosts maps the machine's own name to 127.0.1.1, and the seeds of a first node include that
+            // name.
             if let Some(mine) = way_to(address).await.filter(|mine| is_number || !mine.is_loopback()) {
                 return Some((mine, format!("it leads to {seed}")));
             }
@@ -50,7 +51,7 @@ async fn seen_from(seeds: &[String]) -> Option<(IpAddr, String)> {
     None
 }
 
-/// The system only chooses a way.
+/// Returns the local address of the route to `address`. Connecting a UDP socket sends nothing.
 async fn way_to(address: SocketAddr) -> Option<IpAddr> {
     let any: SocketAddr = if address.is_ipv4() { ([0, 0, 0, 0], 0).into() } else { ([0_u16; 8], 0).into() };
     let socket = tokio::net::UdpSocket::bind(any).await.ok()?;
@@ -69,7 +70,7 @@ mod tests {
             let seeds = [seed.to_owned()];
             async move { to_tell(None, any, &seeds).await }
         };
-        // All of them on one machine, as somebody has said in so many numbers.
+        // A numeric loopback seed means that all nodes are on one machine.
         assert_eq!(told("127.0.0.1:2051").await.unwrap(), Ipv4Addr::LOCALHOST);
         match told("localhost:2051").await {
             Ok(address) => assert!(!address.is_loopback(), "{address}"),

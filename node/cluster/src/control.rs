@@ -1,7 +1,7 @@
-//! Short messages between nodes, on the connections that the metadata store uses too.
+//! Control RPCs between nodes, carried on the same port as the metadata store's Raft traffic.
 //!
-//! Owns: the two traits that carry them, and who answers what. Never does: look into what is said; each [`Topic`] has
-//! its own form.
+//! [`Control`] sends requests, and an [`Answerer`] handles those of one [`Topic`]. Payloads are opaque here: each topic
+//! has its own encoding.
 
 use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 
@@ -10,91 +10,108 @@ use bytes::Bytes;
 use forebay_meta::{MetadataStore, state::NodeId};
 use parking_lot::RwLock;
 
-/// Longest message or answer: a page of a directory, or the data of a small file, with what belongs to it.
+/// Maximum size of a request or response. Fits a directory page or the data of a small file, with its metadata.
 pub const MESSAGE_MAX: usize = 4 << 20;
 
-/// What messages are about: who answers them.
+/// Selects the handler of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u32)]
 pub enum Topic {
     /// Node leases, joining and leaving.
     Life = 1,
-    /// Files: what their owners are asked, what is taken back.
+    /// Cache coherence: requests to file owners, and invalidation of grants.
     Files = 2,
     /// Opens and locks.
     State = 3,
     Exports = 4,
-    /// Chunks that a node which goes leaves to others.
+    /// Cache handoff from a draining node.
     Chunks = 5,
-    /// What operators ask one node about all of them.
+    /// Admin requests that one node forwards to all others.
     Operators = 6,
-    /// Calls that must not be done twice.
+    /// Duplicate detection for non-idempotent calls.
     Duplicates = 7,
-    /// Where clients reach a node.
+    /// The addresses at which pNFS clients reach a node.
     Devices = 8,
-    /// Files that clients keep.
+    /// Delegations.
     Kept = 9,
-    /// Who clients have proved to be.
+    /// Kerberos contexts of authenticated clients.
     Kerberos = 10,
+    /// File versions that a node has seen at the source.
+    Invalidation = 11,
+    /// Mutations that a node still has in flight to a source.
+    Fencing = 12,
+    /// The highest cluster version that a node supports.
+    Version = 13,
 }
 
-/// Why there is no answer.
+/// Why a call returned no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// It certainly did not arrive.
+    /// The request was certainly not processed.
     #[error("not sent: {0}")]
     NotSent(String),
-    /// It may have arrived.
+    /// The request may have been processed.
     #[error("no answer: {0}")]
     Unknown(String),
+}
+
+/// The refusal of a message on a topic that the receiver has no handler for. Released nodes send this text.
+pub(crate) const UNKNOWN_TOPIC: &str = "nobody answers on this topic yet";
+
+impl CallError {
+    /// Whether the node was reached and has no handler for the topic: it runs an earlier release, or is starting.
+    pub fn is_unknown_topic(&self) -> bool {
+        matches!(self, Self::NotSent(why) if why.contains(UNKNOWN_TOPIC))
+    }
 }
 
 /// Sends messages to other nodes.
 #[async_trait]
 pub trait Control: Send + Sync + 'static {
-    /// Asks a node, and returns its answer within the time given. Both ends have proved who they are.
+    /// Sends a request to node `to` over a mutually authenticated connection and returns the response.
     ///
     /// # Errors
-    /// There is none.
+    /// The call fails, or no response arrives `within` the timeout.
     async fn call(&self, to: NodeId, topic: Topic, message: Bytes, within: Duration) -> Result<Bytes, CallError>;
 }
 
 #[async_trait]
 pub trait Answerer: Send + Sync + 'static {
-    /// Answers `from`, which has proved that it is. `None`: the message is none, which is counted and told as an error.
+    /// Handles a request from the authenticated node `from`. Returns `None` for a malformed request, which is counted
+    /// and reported to the sender as an error.
     async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes>;
 }
 
-/// Who answers other nodes, by topic.
+/// The request handlers, by topic.
 #[derive(Default)]
 pub struct Answerers(RwLock<HashMap<u32, Arc<dyn Answerer>>>);
 
 impl Answerers {
-    /// From now on; whoever did it before does no more.
+    /// Sets the handler of `topic`, replacing any previous one.
     pub fn register(&self, topic: Topic, answerer: Arc<dyn Answerer>) {
         self.0.write().insert(topic as u32, answerer);
     }
 
-    /// `topic` as it came from another node, which may know more topics.
+    /// Returns the handler of a topic number as received. A newer release may send numbers that are unknown here.
     pub fn find(&self, topic: u32) -> Option<Arc<dyn Answerer>> {
         self.0.read().get(&topic).cloned()
     }
 }
 
-/// This node among others: who it is, what all of them know, and how it asks and answers them.
+/// This node's handle on the cluster: its ID and boot epoch, the metadata store and control RPCs.
 #[derive(Clone)]
 pub struct ThisNode {
     pub me: NodeId,
     pub epoch: u32,
-    /// Facts that all nodes share.
+    /// The metadata store.
     pub plane: MetadataStore,
-    /// Messages to the others.
+    /// Sends requests to other nodes.
     pub control: Arc<dyn Control>,
     pub answerers: Arc<Answerers>,
 }
 
 impl ThisNode {
-    /// Other nodes' questions on a topic are answered from now on.
+    /// Sets the handler for other nodes' requests on `topic`.
     pub fn register(&self, topic: Topic, answerer: Arc<dyn Answerer>) {
         self.answerers.register(topic, answerer);
     }

@@ -1,13 +1,14 @@
-//! How a node gets into a cluster, and how a cluster begins.
+//! Joining a cluster, and bootstrapping a new one.
 //!
-//! Owns: what a node keeps of its membership, the proofs that strangers give each other, the rule by which one of
-//! several nodes that start together begins the cluster. Never does: Raft, serving.
+//! This module stores a node's membership on disk, authenticates joining nodes by the join token, and elects the
+//! founder among nodes that start together.
 //!
 //! Invariants:
-//! * The token never crosses the wire: both ends prove that they know it by a code over what only this connection's
-//!   ends know, so a proof is worth nothing anywhere else.
-//! * Nobody begins a cluster without the promise of so many others that no second one can have as many. A promise is on
-//!   disk before it is given, and is taken back only by whom it was given to.
+//!
+//! * The token is never sent. Each side proves that it knows the token with an HMAC over the TLS channel binding, so
+//!   the HMAC cannot be replayed on another connection.
+//! * A node bootstraps a cluster only with enough votes (`Promise`) that no second node can collect as many. A vote is
+//!   on disk before it is sent, and only the candidate that received it can release it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +26,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_meta::{
     Command, MetadataStore, Reply,
-    state::{Bytes as Stored, NodeDescription, NodeId, NodeState},
+    state::{Bytes as Stored, FIRST_VERSION, LATEST_VERSION, NodeDescription, NodeId, NodeState},
 };
 use forebay_proto::cluster::ClusterId;
 use parking_lot::Mutex;
@@ -41,98 +42,98 @@ use crate::{
     identity::{ClusterAuthority, IdentityError, NodeKey, PeerIdentity},
 };
 
-/// The shortest token: shorter ones can be guessed by who has heard one proof.
+/// Minimum length of the join token. A shorter one could be brute-forced from one observed HMAC.
 pub const TOKEN_MIN: usize = 16;
-/// The authority's key and certificate among the metadata store's secrets.
+/// Names of the CA's key and certificate among the metadata store's secrets.
 pub const AUTHORITY_KEY: &str = "authority.key";
 pub const AUTHORITY_CERTIFICATE: &str = "authority.certificate";
-/// Among them too: the token since it was changed.
+/// Name of the secret that holds the join token once it has been rotated.
 pub const JOIN_TOKEN: &str = "join.token";
-/// How long a question to a stranger may take.
+/// Timeout of a discovery or bootstrap request.
 const ASK: Duration = Duration::from_secs(3);
-/// Letting somebody in takes commands.
+/// Timeout of a join request. It is longer because admission commits Raft commands.
 const JOIN: Duration = Duration::from_secs(15);
-/// Between two rounds.
+/// Delay between discovery rounds, before jitter.
 const ROUND: Duration = Duration::from_millis(300);
-/// Nodes that are asked in one round.
+/// Maximum addresses taken from one seed name in a round.
 const SEEDS_MAX: usize = 256;
-/// Nodes that a newcomer is told of: the metadata store tells it of all others, and the answer stays within
-/// [`KNOCK_MAX`].
+/// Maximum node addresses sent to a joining node, so that the reply fits in a join message. The node learns the rest
+/// from the metadata store.
 const KNOWN_MAX: usize = 64;
-/// Longest message of a stranger.
+/// Maximum size of a request or reply at the join endpoint.
 const KNOCK_MAX: usize = 8 << 10;
 
 type Code = [u8; 32];
-/// A node that has no number yet: a digest of its public key.
+/// Identifies a node that has no node ID yet: a digest of its public key.
 type Instance = [u8; 16];
 
-/// Why a node is in no cluster.
+/// Why a node cannot become a cluster member.
 #[derive(Debug, thiserror::Error)]
 pub enum EnterError {
-    /// What it keeps cannot be read or written.
+    /// A membership file cannot be read or written.
     #[error("{path}: {error}")]
     Io { path: PathBuf, error: io::Error },
-    /// What it keeps makes no sense.
+    /// A membership file is corrupt.
     #[error("{0}: {1}")]
     Damaged(PathBuf, String),
-    /// It is another cluster's.
+    /// The data directory belongs to another cluster.
     #[error("{path} is of cluster {found}; this node is told to be of {wanted}. Give it another data directory")]
     OtherCluster { path: PathBuf, found: String, wanted: String },
-    /// The data directory is that of a node on its own.
+    /// The data directory belongs to a standalone node.
     #[error(
         "{0} was used by a node on its own; a node of a cluster needs another data directory (what clients know of the old one they must mount anew)"
     )]
     Alone(PathBuf),
-    /// It was away for too long.
+    /// The node was removed from the cluster after a long outage.
     #[error("the cluster has forgotten node {0}, which was away for hours; started again it is a new one")]
     Forgotten(u64),
-    /// Keys or certificates.
+    /// A key or certificate is invalid or cannot be created.
     #[error(transparent)]
     Identity(#[from] IdentityError),
 }
 
-/// What a node keeps of its membership.
+/// A node's persistent membership record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
     /// The cluster's name.
     pub name: String,
     pub cluster: uuid::Uuid,
     pub node: u64,
-    /// The authority's certificate.
+    /// The CA certificate.
     pub authority: Vec<u8>,
-    /// This node's.
+    /// This node's certificate.
     pub certificate: Vec<u8>,
-    /// When it was made, in seconds since 1970. Release 0.1.0 did not say.
+    /// When the certificate was issued, in Unix seconds. 0 in records of release 0.1.0, which lacked this field.
     #[serde(default)]
     pub issued: u64,
-    /// This node began the cluster, with the authority's key, until the metadata store has it.
+    /// The CA's private key. Set only on the founder, until the key is in the metadata store.
     pub begins_with: Option<Vec<u8>>,
-    /// Where other nodes were when it was let in.
+    /// Control addresses of other nodes, by node ID, as of this node's admission.
     pub known: BTreeMap<u64, String>,
 }
 
 impl Membership {
-    /// The node's identity for TLS.
+    /// The node's TLS identity.
     ///
     /// # Errors
-    /// What it keeps does not belong together.
+    /// The certificates, the key and the node ID do not match.
     pub fn identity(&self, key: &NodeKey) -> Result<PeerIdentity, IdentityError> {
         let cluster = ClusterId(self.cluster.into_bytes());
         PeerIdentity::mutual(cluster, NodeId(self.node), &self.authority, &self.certificate, key)
     }
 }
 
-/// A node's files.
+/// The files that hold a node's key, membership and bootstrap vote.
 #[derive(Clone, Debug)]
 pub struct Files {
     directory: PathBuf,
 }
 
 impl Files {
-    /// In the data directory.
+    /// Opens the `cluster` subdirectory of `data_dir`, creating it if necessary.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The directory cannot be created.
     pub fn open(data_dir: &Path) -> Result<Self, EnterError> {
         use std::os::unix::fs::DirBuilderExt;
         let directory = data_dir.join("cluster");
@@ -153,7 +154,7 @@ impl Files {
         }
     }
 
-    /// Whole or not at all, and for nobody else to read.
+    /// Replaces a file atomically and durably, with mode 0600.
     fn write(&self, name: &str, value: &impl Serialize) -> Result<(), EnterError> {
         let path = self.directory.join(name);
         let written = || {
@@ -168,10 +169,10 @@ impl Files {
         written().map_err(|error| EnterError::Io { path: path.clone(), error })
     }
 
-    /// The node's key; a new one the first time.
+    /// Loads the node's key, generating it on first use.
     ///
     /// # Errors
-    /// It cannot be read or kept.
+    /// The key cannot be read, generated or written.
     pub fn key(&self) -> Result<NodeKey, EnterError> {
         if let Some(key) = self.read::<Vec<u8>>("node.key")? {
             return Ok(NodeKey::restore(&key)?);
@@ -181,10 +182,10 @@ impl Files {
         Ok(key)
     }
 
-    /// The membership, if there is one.
+    /// Loads the membership record, if there is one.
     ///
     /// # Errors
-    /// It is damaged, or of another cluster.
+    /// The record is unreadable or corrupt, or its cluster is not called `name`.
     pub fn membership(&self, name: &str) -> Result<Option<Membership>, EnterError> {
         let found: Option<Membership> = self.read("member.json")?;
         match found {
@@ -196,20 +197,21 @@ impl Files {
         }
     }
 
-    /// Keeps it.
+    /// Writes the membership record to disk.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// The file cannot be written.
     pub fn keep(&self, membership: &Membership) -> Result<(), EnterError> {
         self.write("member.json", membership)
     }
 
-    /// Nothing is known of a membership any more: the next one is a new node's. The metadata store goes first, since a
-    /// member without one is told again that it is forgotten, and a metadata store without a member is that of a node
-    /// on its own.
+    /// Deletes the metadata store, membership, key and vote, so that the node next joins as a new one.
+    ///
+    /// The order is crash safe. A member without a metadata store learns again that it was removed, whereas a metadata
+    /// store without a membership would be mistaken for that of a standalone node.
     ///
     /// # Errors
-    /// It cannot be removed.
+    /// A file cannot be removed.
     pub fn begin_anew(&self, data_dir: &Path) -> Result<(), EnterError> {
         MetadataStore::remove(data_dir).map_err(|error| EnterError::Io { path: data_dir.to_owned(), error })?;
         for name in ["member.json", "node.key", "promise.json"] {
@@ -231,7 +233,7 @@ impl Files {
     }
 }
 
-/// What a node that is in no cluster sends to another, with its proof that it knows the token.
+/// A request to the join endpoint, with the HMAC that proves knowledge of the token.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Knock {
     code: Code,
@@ -241,22 +243,32 @@ struct Knock {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum DoorRequest {
     Hello,
-    /// I want to begin the cluster. Rounds of one founder grow.
+    /// Requests a vote for `founder` to bootstrap the cluster. A candidate's round numbers increase.
     Promise {
         founder: Instance,
         round: u64,
     },
-    /// I do not begin it now. What was promised in a later round holds, however late this comes.
+    /// Releases the vote for `founder`. A vote from a later round is unaffected, however late this request arrives.
     Release {
         founder: Instance,
         round: u64,
     },
-    /// Let me in.
+    /// Requests admission to the cluster.
     Join {
         key: Vec<u8>,
         description: NodeDescription,
     },
+    /// As `Join`, for a cluster that has refused it with [`FINALISED`]. Earlier releases cannot decode this request.
+    JoinAs {
+        key: Vec<u8>,
+        description: NodeDescription,
+        /// The highest cluster version that the joining node supports.
+        version: u32,
+    },
 }
+
+/// The start of the reason with which a node of too old a release is refused.
+const FINALISED: &str = "the cluster's upgrade is finalised";
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct DoorAnswer {
@@ -266,15 +278,15 @@ struct DoorAnswer {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum DoorReply {
-    /// The node is in no cluster yet; `expect`: how many nodes are to begin one.
+    /// The node is not a member yet. `expect` is the number of nodes with which it is configured to bootstrap.
     Outside {
         instance: Instance,
         expect: Option<u32>,
     },
     Member,
-    /// To a promise or a release.
+    /// The reply to `Promise` (the vote was granted) or `Release` (a vote is still outstanding).
     Promised(bool),
-    /// To whom is let in.
+    /// The reply to a successful join request.
     Admitted {
         cluster: [u8; 16],
         node: u64,
@@ -285,18 +297,18 @@ enum DoorReply {
     NotNow(String),
 }
 
-/// A node that is in no cluster yet, as it answered.
+/// A discovered node that is not a member yet.
 #[derive(Clone, Copy, Debug)]
 struct Outsider {
     address: SocketAddr,
-    /// How many nodes it is told to begin the cluster with.
+    /// The number of nodes with which it is configured to bootstrap.
     expect: Option<u32>,
 }
 
-/// The name of release 0.1.0.
+/// The name of this type in release 0.1.0.
 pub use self::TokenKey as Token;
 
-/// The key that is made of the cluster's token, and the cluster's name: both ends must have them.
+/// The HMAC key derived from the join token, and the cluster name. Both must match on the two sides.
 #[derive(Clone)]
 pub struct TokenKey {
     key: hmac::Key,
@@ -310,12 +322,12 @@ impl std::fmt::Debug for TokenKey {
 }
 
 impl TokenKey {
-    /// Of a cluster with this name.
+    /// Creates the key for the cluster called `name`.
     pub fn new(token: &[u8], name: &str) -> Self {
         Self { key: hmac::Key::new(hmac::HMAC_SHA256, token), name: name.to_owned() }
     }
 
-    /// What somebody says first who knows the token, on the connection with this binding.
+    /// Encodes an authenticated `Hello` request for the connection with this channel binding.
     pub fn hello(&self, binding: &[u8; BINDING_BYTES]) -> Bytes {
         encode(&Knock { code: self.code("stranger", binding), request: DoorRequest::Hello })
     }
@@ -334,40 +346,40 @@ impl TokenKey {
     }
 }
 
-/// The door of one node.
+/// The join service of one node: handles discovery, bootstrap votes and admission.
 pub struct Gate {
     token: TokenKey,
     files: Files,
     instance: Instance,
     expect: Option<u32>,
-    /// To whom, and in which of its rounds; 0 if that was before this process.
+    /// The candidate that has this node's vote, and its round. The round is 0 for a vote loaded from disk.
     promised: Mutex<Option<(Instance, u64)>>,
-    /// By its disk it belongs to a cluster, though it may not let others in yet.
+    /// Whether a membership is on disk. The node may not be able to admit others yet.
     belongs: AtomicBool,
     member: OnceLock<(MetadataStore, Membership)>,
 }
 
 impl Gate {
-    /// Of a node that is in no cluster, as far as this process knows yet.
+    /// Creates the service from the vote and membership on disk. It admits no nodes before [`Gate::open`].
     ///
     /// # Errors
-    /// What it keeps cannot be read.
+    /// The files cannot be read, or belong to another cluster.
     pub fn new(token: TokenKey, files: Files, key: &NodeKey, expect: Option<u32>) -> Result<Arc<Self>, EnterError> {
         let promised = Mutex::new(files.promise()?.map(|founder| (founder, 0)));
-        // A member that is starting must not help to begin a second cluster.
+        // A member that is restarting must not vote to bootstrap a second cluster.
         let belongs = AtomicBool::new(files.membership(&token.name)?.is_some());
         let digest = ring::digest::digest(&ring::digest::SHA256, key.public_key());
         let instance = digest.as_ref()[..16].try_into().expect("SHA-256 has more");
         Ok(Arc::new(Self { token, files, instance, expect, promised, belongs, member: OnceLock::new() }))
     }
 
-    /// From now on it lets others in.
+    /// Starts admitting nodes.
     pub fn open(&self, plane: MetadataStore, membership: Membership) {
-        // Once in the life of a process.
+        // Set only once per process.
         let _ = self.member.set((plane, membership));
     }
 
-    /// The cluster's token, which may have been changed since this node was told its own.
+    /// The current join token: the rotated one in the metadata store if there is one, otherwise the configured one.
     fn token(&self) -> TokenKey {
         let changed = |(plane, _): &(MetadataStore, Membership)| {
             plane.read(|state| state.secrets.secret(JOIN_TOKEN).map(|secret| TokenKey::new(secret, &self.token.name)))
@@ -375,7 +387,7 @@ impl Gate {
         self.member.get().and_then(changed).unwrap_or_else(|| self.token.clone())
     }
 
-    /// Keeps it, and gives no promise from then on. One after the other: a promise may be asked for at the same moment.
+    /// Persists the membership and stops granting votes. Holds the vote lock to exclude a concurrent vote request.
     fn belong(&self, membership: &Membership) -> Result<(), EnterError> {
         let _promised = self.promised.lock();
         self.files.keep(membership)?;
@@ -407,10 +419,16 @@ impl Gate {
         promised.is_none()
     }
 
-    async fn admit(&self, key: Vec<u8>, description: NodeDescription) -> DoorReply {
+    async fn admit(&self, key: Vec<u8>, description: NodeDescription, supported: u32) -> DoorReply {
         let Some((plane, membership)) = self.member.get() else {
             return DoorReply::NotNow("this node is in no cluster yet".into());
         };
+        let version = plane.read(|state| state.cluster_version());
+        if supported < version {
+            return DoorReply::NotNow(format!(
+                "{FINALISED} at version {version}: install a newer release on this node"
+            ));
+        }
         let admitted = admit(plane, membership, key, description).await;
         admitted.unwrap_or_else(|why| {
             tracing::warn!(why, "a node that may come in cannot be let in now");
@@ -419,7 +437,7 @@ impl Gate {
     }
 }
 
-/// Whoever is a member has it.
+/// Loads the cluster's CA from the metadata store. Every member can do this.
 pub(super) async fn authority(plane: &MetadataStore, cluster: ClusterId) -> Result<ClusterAuthority, String> {
     let secrets = plane.read_linearizable(|state| {
         let secret = |name| state.secrets.secret(name).map(<[u8]>::to_vec);
@@ -430,7 +448,7 @@ pub(super) async fn authority(plane: &MetadataStore, cluster: ClusterId) -> Resu
     ClusterAuthority::restore(cluster, &secret, &certificate).map_err(|error| error.to_string())
 }
 
-/// Since 1970.
+/// Converts `time` to Unix seconds.
 pub fn seconds(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }
@@ -477,7 +495,8 @@ impl Door for Gate {
         }
         let is_member = self.belongs.load(Ordering::Acquire) || self.member.get().is_some();
         let reply = match knock.request {
-            DoorRequest::Join { key, description } => self.admit(key, description).await,
+            DoorRequest::Join { key, description } => self.admit(key, description, FIRST_VERSION).await,
+            DoorRequest::JoinAs { key, description, version } => self.admit(key, description, version).await,
             _ if is_member => DoorReply::Member,
             DoorRequest::Hello => DoorReply::Outside { instance: self.instance, expect: self.expect },
             DoorRequest::Promise { founder, round } => DoorReply::Promised(self.promise(founder, round)),
@@ -503,19 +522,20 @@ async fn ask(
     Ok(answered.reply)
 }
 
-/// Grows, also over restarts, as long as the clock does.
+/// A bootstrap round number. It increases across restarts too, unless the wall clock steps back.
 fn round() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Tells where other nodes may be. Asked anew each round: machines that start together come to be known one after the
-/// other.
+/// Supplies the addresses at which other nodes may be found. It is queried in every round, because machines that start
+/// together appear one by one.
 #[async_trait]
 pub trait Seeds: std::fmt::Debug + Send + Sync + 'static {
-    /// `HOST:PORT` of each, or why nobody knows.
+    /// Returns the `HOST:PORT` of each seed, or the reason why discovery failed.
     async fn names(&self) -> Result<Vec<String>, String>;
-    /// Whether each name is one node's, which may have several addresses; else a name may stand for many.
+    /// Whether each name identifies one node, even if it has several addresses. Otherwise a name may resolve to many
+    /// nodes.
     fn is_one_each(&self) -> bool {
         false
     }
@@ -529,15 +549,14 @@ impl Seeds for Vec<String> {
     }
 }
 
-/// Gets into the cluster, however long it takes.
+/// The client side of joining or bootstrapping a cluster.
 pub struct Entering<'a> {
-    /// The cluster's.
+    /// The cluster's join token.
     pub token: TokenKey,
-    /// Where others may be.
     pub seeds: Arc<dyn Seeds>,
-    /// How many nodes begin the cluster together.
+    /// How many nodes bootstrap the cluster together; `None` to join an existing cluster only.
     pub expect: Option<u32>,
-    /// What this node tells of itself.
+    /// The description that this node registers.
     pub description: NodeDescription,
     pub gate: &'a Gate,
     pub key: &'a NodeKey,
@@ -545,10 +564,10 @@ pub struct Entering<'a> {
 }
 
 impl Entering<'_> {
-    /// Tries until it is in. Dropping it takes nothing back.
+    /// Retries until this node is a member. Dropping the future releases no votes.
     ///
     /// # Errors
-    /// What is to be kept cannot be.
+    /// The membership cannot be written, or a key or certificate is invalid or cannot be created.
     pub async fn run(&self) -> Result<Membership, EnterError> {
         let (mut said, mut nameless) = (String::new(), BTreeSet::new());
         loop {
@@ -559,13 +578,13 @@ impl Entering<'_> {
                         .iter()
                         .map(|seed| async { (*seed, ask(&self.token, *seed, DoorRequest::Hello, ASK).await) });
                     let heard = futures_util::future::join_all(asked).await;
-                    // One that has no address yet is there all the same.
+                    // A seed that does not resolve yet still counts when the majority is computed.
                     match self.step(names.len().max(seeds.len()), &heard).await? {
                         Ok(membership) => return Ok(membership),
                         Err(what) => what,
                     }
                 }
-                // Nobody must begin a cluster since nobody told of the others.
+                // A discovery failure must not lead to a bootstrap: other nodes may exist.
                 Err(why) => format!("it is not known where other nodes are: {why}"),
             };
             if what != said {
@@ -576,7 +595,7 @@ impl Entering<'_> {
         }
     }
 
-    /// `nameless`: those of which it has been told that they have no address.
+    /// Resolves the seed names. `nameless` records the names whose failure has been logged, to warn only once.
     async fn resolve(&self, names: &[String], nameless: &mut BTreeSet<String>) -> BTreeSet<SocketAddr> {
         let mut seeds = BTreeSet::new();
         for seed in names {
@@ -590,7 +609,8 @@ impl Entering<'_> {
         seeds
     }
 
-    /// One round among so many nodes; what is waited for, if it came to nothing.
+    /// Acts on the replies of one discovery round among `there` nodes. The inner error says what the node is waiting
+    /// for.
     async fn step(
         &self,
         there: usize,
@@ -621,14 +641,15 @@ impl Entering<'_> {
                 "{address} expects {other} nodes to begin with and this one {expect}: all must agree"
             )));
         }
-        // Another set of as many shares a node with this one, and that node gives one promise.
+        // Any two majorities share a node, and that node grants only one vote.
         let needed = (expect as usize).max(there / 2 + 1);
         let here = outside.len() + 1;
         if here < needed {
             return Ok(Err(format!("{here} of {needed} nodes are here; the cluster begins when all are")));
         }
         if outside.keys().next().is_some_and(|first| *first < self.gate.instance) {
-            // Before that one was here this node may have been promised something, and a release may have been lost.
+            // Yield to the lower instance ID. This node may hold votes from before that node appeared, and an earlier
+            // release may have been lost.
             self.release(&outside, round()).await;
             return Ok(Err("another node begins the cluster".into()));
         }
@@ -636,8 +657,14 @@ impl Entering<'_> {
     }
 
     async fn join(&self, address: SocketAddr) -> Result<Result<Membership, String>, EnterError> {
-        let request = DoorRequest::Join { key: self.key.public_key().to_vec(), description: self.description.clone() };
-        match ask(&self.token, address, request, JOIN).await {
+        let (key, description) = (self.key.public_key().to_vec(), self.description.clone());
+        let request = DoorRequest::Join { key: key.clone(), description: description.clone() };
+        let mut reply = ask(&self.token, address, request, JOIN).await;
+        if matches!(&reply, Ok(DoorReply::NotNow(why)) if why.starts_with(FINALISED)) {
+            reply = ask(&self.token, address, DoorRequest::JoinAs { key, description, version: LATEST_VERSION }, JOIN)
+                .await;
+        }
+        match reply {
             Ok(DoorReply::Admitted { cluster, node, authority, certificate, known }) => {
                 let membership = Membership {
                     name: self.token.name.clone(),
@@ -649,7 +676,7 @@ impl Entering<'_> {
                     begins_with: None,
                     known,
                 };
-                // A certificate that is not ours would be noticed only later.
+                // Verify the certificate before persisting it.
                 membership.identity(self.key)?;
                 self.gate.belong(&membership)?;
                 Ok(Ok(membership))
@@ -660,7 +687,7 @@ impl Entering<'_> {
         }
     }
 
-    /// It is certain that this node has not begun anything: those who promised it something are free again.
+    /// Releases the votes given to this node, including its own. Call only if this node has not bootstrapped a cluster.
     async fn release(&self, others: &BTreeMap<Instance, Outsider>, round: u64) {
         let founder = self.gate.instance;
         let request = || DoorRequest::Release { founder, round };
@@ -710,7 +737,7 @@ impl Entering<'_> {
 mod tests {
     use super::*;
 
-    /// A member that is starting looks like nobody's for a moment: it must not help another cluster to begin.
+    /// A restarting member briefly cannot admit nodes. It must not vote to bootstrap another cluster in that time.
     #[test]
     fn who_belongs_to_a_cluster_promises_nothing() {
         let directory = tempfile::tempdir().unwrap();

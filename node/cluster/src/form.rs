@@ -1,20 +1,20 @@
-//! The binary form of what nodes say to each other: a version, then postcard.
+//! The wire format of messages between nodes: a version byte, then postcard.
 //!
-//! Invariant: bytes from a peer are a whole value or none; nothing may be left over.
+//! A message must decode to exactly one value; trailing bytes are an error.
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
-/// The form. A node that does not know it refuses.
+/// The format version. Messages with any other version are rejected.
 const VERSION: u8 = 1;
 
-/// A value's bytes.
+/// Encodes a value, prefixed with the version byte.
 pub fn encode(value: &impl Serialize) -> Bytes {
     let bytes = postcard::to_extend(value, vec![VERSION]);
     bytes.expect("our own types have a binary form, and memory grows").into()
 }
 
-/// What [`encode`] made; `None` if it is none, or longer than `longest`.
+/// Decodes the output of [`encode`]. Returns `None` if `bytes` is malformed or longer than `longest`.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8], longest: usize) -> Option<T> {
     let (&version, value) = bytes.split_first()?;
     if version != VERSION || bytes.len() > longest {

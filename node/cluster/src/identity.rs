@@ -1,14 +1,12 @@
-//! Who a node is: the cluster's own authority, a node's certificate, and what both ends of a connection prove with
-//! them.
+//! Node identity: the cluster's certificate authority (CA), node certificates and TLS configurations.
 //!
-//! Owns: making certificates, TLS settings, the check that a peer is the node it says it is. Never does: keep keys on
-//! disk, decide who may join.
+//! Storing keys and admitting nodes are the job of [`crate::enter`].
 //!
 //! Invariants:
-//! * Nobody without a certificate of this cluster's authority gets as far as a first frame, and no other authority
-//!   counts.
-//! * A certificate names one node of one cluster; a node id that it does not name is not believed.
-//! * Only TLS 1.3, and every connection proves everything anew: no session is resumed.
+//!
+//! * Only the cluster's CA is trusted. Without a certificate from it, a peer can reach only the join endpoint.
+//! * A certificate names one node of one cluster. A peer that claims another node ID is rejected.
+//! * Only TLS 1.3 is used, without session resumption, so every connection is fully authenticated.
 
 use std::{
     fmt,
@@ -39,44 +37,44 @@ use rustls::{
     version::TLS13,
 };
 
-/// What this protocol is called when TLS begins, so that its certificates cannot be used to be talked into another.
+/// The ALPN name of the chunk protocol. It prevents cross-protocol use of the certificates.
 const ALPN: &[u8] = b"forebay-peer";
-/// The protocol where what follows the greeting is not encrypted.
+/// The ALPN name of the chunk protocol without encryption after the handshake.
 pub(super) const CLEAR: &[u8] = b"forebay-peer-clear";
-/// Clients' calls that are another node's.
+/// The ALPN name for relaying client calls to their home node.
 const LINK: &[u8] = b"forebay-link";
-/// What gRPC speaks.
+/// The ALPN name of HTTP/2, which gRPC uses.
 const HTTP2: &[u8] = b"h2";
-/// How long the authority lives: longer than any cluster.
+/// Validity period of the CA certificate, chosen to outlast any cluster.
 const AUTHORITY_LIFE: Duration = Duration::from_secs(30 * 365 * 86_400);
-/// How long a node's certificate lives. Each node makes itself a new one in time.
+/// Validity period of a node certificate. Each node renews its own before it expires.
 pub const NODE_LIFE: Duration = Duration::from_secs(5 * 365 * 86_400);
-/// Certificates are valid from this long ago: clocks of machines that just booted differ.
+/// Certificates are backdated by this much, to allow for clock skew on machines that have just booted.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(86_400);
-/// Bytes of a public key: an uncompressed point of P-256.
+/// Length of a public key: an uncompressed P-256 point.
 const PUBLIC_KEY_BYTES: usize = 65;
 
-/// Why there is no identity.
+/// Why an identity cannot be created or used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// A key or certificate cannot be made or read.
+    /// A key or certificate cannot be generated or parsed.
     #[error("certificate: {0}")]
     Certificate(#[from] rcgen::Error),
-    /// TLS takes no such key or certificate.
+    /// rustls rejects the key or certificate.
     #[error("TLS: {0}")]
     Tls(#[from] rustls::Error),
-    /// The authority's certificate is none.
+    /// The CA certificate is invalid.
     #[error("the cluster's authority: {0}")]
     Authority(#[from] VerifierBuilderError),
     /// The certificate names another node or cluster.
     #[error("the certificate is not that of node {}", .0.0)]
     OtherNode(NodeId),
-    /// What a joining node sent is no public key.
+    /// A joining node sent a malformed public key.
     #[error("not a public key")]
     PublicKey,
 }
 
-/// The cluster's authority. Made once, when the cluster begins; whoever has it can let nodes in.
+/// The cluster's CA, created once at bootstrap. Any holder of its key can admit nodes.
 pub struct ClusterAuthority {
     cluster: ClusterId,
     key: KeyPair,
@@ -84,10 +82,10 @@ pub struct ClusterAuthority {
 }
 
 impl ClusterAuthority {
-    /// A new one.
+    /// Generates a key and a self-signed certificate.
     ///
     /// # Errors
-    /// There is no randomness to be had.
+    /// The random number generator fails.
     pub fn create(cluster: ClusterId, now: SystemTime) -> Result<Self, IdentityError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut params = authority_params(cluster);
@@ -96,28 +94,28 @@ impl ClusterAuthority {
         Ok(Self { cluster, key, certificate })
     }
 
-    /// One that was made before, from its key and certificate in DER.
+    /// Loads an existing CA from its key and certificate in DER.
     ///
     /// # Errors
-    /// The key is none.
+    /// The key is invalid.
     pub fn restore(cluster: ClusterId, key: &[u8], certificate: &[u8]) -> Result<Self, IdentityError> {
         Ok(Self { cluster, key: KeyPair::try_from(key)?, certificate: certificate.to_vec().into() })
     }
 
-    /// The certificate in DER: what every node needs to know its peers.
+    /// The CA certificate in DER, which every node needs to verify its peers.
     pub fn certificate(&self) -> &[u8] {
         &self.certificate
     }
 
-    /// The key in DER (PKCS#8). A secret.
+    /// The private key in DER (PKCS#8). Must be kept secret.
     pub fn secret_key(&self) -> Vec<u8> {
         self.key.serialize_der()
     }
 
-    /// A certificate, in DER, for the node with this [`NodeKey::public_key`].
+    /// Issues a certificate, in DER, for the node with this [`NodeKey::public_key`].
     ///
     /// # Errors
-    /// It is no public key.
+    /// The public key is malformed.
     pub fn issue(&self, node: NodeId, public_key: &[u8], now: SystemTime) -> Result<Vec<u8>, IdentityError> {
         let public_key = PublicKey::new(public_key)?;
         let mut params = CertificateParams::new([node_name(self.cluster, node)])?;
@@ -160,7 +158,7 @@ fn cluster_name(cluster: ClusterId) -> String {
     format!("{:032x}", u128::from_be_bytes(cluster.0))
 }
 
-/// What a node is called in its certificate. The domain is reserved for private use: nobody else can have it.
+/// The DNS name in a node's certificate. `.internal` is reserved for private use, so the name cannot be registered.
 fn node_name(cluster: ClusterId, node: NodeId) -> String {
     format!("node-{}.{}.forebay.internal", node.0, cluster_name(cluster))
 }
@@ -169,7 +167,7 @@ fn server_name(cluster: ClusterId, node: NodeId) -> ServerName<'static> {
     ServerName::try_from(node_name(cluster, node)).expect("labels of digits and letters, shorter than 64")
 }
 
-/// A public key that somebody sent.
+/// A public key received from a joining node.
 struct PublicKey(Vec<u8>);
 
 impl PublicKey {
@@ -189,7 +187,7 @@ impl PublicKeyData for PublicKey {
     }
 }
 
-/// A node's own key. It never leaves the node.
+/// A node's private key. It never leaves the node.
 pub struct NodeKey(KeyPair);
 
 impl fmt::Debug for NodeKey {
@@ -199,34 +197,34 @@ impl fmt::Debug for NodeKey {
 }
 
 impl NodeKey {
-    /// A new one.
+    /// Generates a key.
     ///
     /// # Errors
-    /// There is no randomness to be had.
+    /// The random number generator fails.
     pub fn create() -> Result<Self, IdentityError> {
         Ok(Self(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?))
     }
 
-    /// One that was made before, in DER (PKCS#8).
+    /// Loads an existing key from DER (PKCS#8).
     ///
     /// # Errors
-    /// It is none.
+    /// The key is invalid.
     pub fn restore(key: &[u8]) -> Result<Self, IdentityError> {
         Ok(Self(KeyPair::try_from(key)?))
     }
 
-    /// What the authority makes a certificate for.
+    /// The public key, for which the CA issues a certificate.
     pub fn public_key(&self) -> &[u8] {
         self.0.public_key_raw()
     }
 
-    /// In DER. A secret.
+    /// The private key in DER. Must be kept secret.
     pub fn secret_key(&self) -> Vec<u8> {
         self.0.serialize_der()
     }
 }
 
-/// The certificate that a node shows: the latest, on every connection that begins.
+/// The certificate that this node presents. Renewal replaces it for all new connections.
 pub(super) struct Shown(RwLock<Arc<CertifiedKey>>);
 
 impl Shown {
@@ -259,22 +257,22 @@ impl ResolvesClientCert for Shown {
     }
 }
 
-/// What a connection is protected by.
+/// How connections are authenticated.
 #[derive(Clone)]
 pub(super) enum Protection {
-    /// Both ends prove who they are.
+    /// Mutual TLS.
     Mutual {
         client: Arc<ClientConfig>,
         server: Arc<ServerConfig>,
-        /// As `server`, for those too who are no nodes yet.
+        /// Like `server`, but also accepts clients without a certificate, so that they can join.
         door: Arc<ServerConfig>,
         shown: Arc<Shown>,
     },
-    /// Nobody proves anything.
+    /// No TLS and no authentication.
     None,
 }
 
-/// This node's identity, and what proves it.
+/// This node's cluster ID, node ID and TLS credentials.
 #[derive(Clone)]
 pub struct PeerIdentity {
     pub cluster: ClusterId,
@@ -290,10 +288,10 @@ impl fmt::Debug for PeerIdentity {
 }
 
 impl PeerIdentity {
-    /// A node with its certificate and its authority's, in DER.
+    /// Creates an identity for mutual TLS from the CA certificate and the node certificate, both in DER.
     ///
     /// # Errors
-    /// They do not belong together, or to this node.
+    /// A certificate is invalid, or the node certificate does not match the key, cluster or node.
     pub fn mutual(
         cluster: ClusterId,
         node: NodeId,
@@ -328,7 +326,7 @@ impl PeerIdentity {
         server.alpn_protocols = vec![ALPN.to_vec()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
-        // Linux encrypts, where it can.
+        // Allows the session keys to be passed to kernel TLS.
         server.enable_secret_extraction = true;
 
         let mut client = ClientConfig::builder_with_provider(provider)
@@ -343,10 +341,10 @@ impl PeerIdentity {
         Ok(Self { cluster, node, protection })
     }
 
-    /// Shows this certificate from now on, wherever this identity was given to.
+    /// Presents this certificate on new connections, in every clone of this identity.
     ///
     /// # Errors
-    /// It is another node's, or does not belong to the key.
+    /// The certificate names another node or does not match the key.
     pub fn renew(&self, certificate: &[u8], key: &NodeKey) -> Result<(), IdentityError> {
         if !is_node(&[CertificateDer::from(certificate.to_vec())], self.cluster, self.node) {
             return Err(IdentityError::OtherNode(self.node));
@@ -357,8 +355,8 @@ impl PeerIdentity {
         Ok(())
     }
 
-    /// Both ends prove who they are, and then chunks go as they are, if the other end is told so too. What is not of
-    /// chunks stays encrypted.
+    /// Sends chunks unencrypted after the mutual TLS handshake, if the peer is configured likewise. All other traffic
+    /// stays encrypted.
     #[must_use]
     pub fn with_clear_chunks(mut self) -> Self {
         if let Protection::Mutual { client, server, .. } = &mut self.protection {
@@ -369,7 +367,7 @@ impl PeerIdentity {
         self
     }
 
-    /// This process encrypts even where the kernel could, as in earlier releases.
+    /// Encrypts in user space even where kernel TLS is available, as earlier releases do.
     #[must_use]
     pub fn without_kernel_tls(mut self) -> Self {
         if let Protection::Mutual { client, server, .. } = &mut self.protection {
@@ -383,17 +381,17 @@ impl PeerIdentity {
         matches!(&self.protection, Protection::Mutual { server, .. } if server.enable_secret_extraction)
     }
 
-    /// A node that proves nothing and believes what peers say, for measurements and for networks that see to it
-    /// themselves.
+    /// Creates an identity without TLS that trusts the node IDs that peers claim. For benchmarks, and for networks that
+    /// provide their own security.
     pub fn open(cluster: ClusterId, node: NodeId) -> Self {
         Self { cluster, node, protection: Protection::None }
     }
 
-    /// How the node connects to others for what is not chunks, and how they connect to it: HTTP/2 over the same mutual
-    /// TLS, where who has no certificate is let as far as the door, to ask to be let in.
+    /// The client and server TLS configurations for control traffic: HTTP/2 over mutual TLS. The server also accepts
+    /// clients without a certificate, for the join endpoint.
     ///
     /// # Errors
-    /// The identity proves nothing.
+    /// The identity has no TLS credentials.
     pub fn control(&self) -> Result<(Arc<ClientConfig>, Arc<ServerConfig>), IdentityError> {
         let Protection::Mutual { client, door, .. } = &self.protection else {
             return Err(IdentityError::OtherNode(self.node));
@@ -403,7 +401,8 @@ impl PeerIdentity {
         Ok((Arc::new(client), door.clone()))
     }
 
-    /// How nodes send on calls of clients that encrypt: both ends prove themselves. `None`: the identity proves nothing.
+    /// The mutual TLS configurations for relaying the calls of clients that use TLS. `None` if the identity has no TLS
+    /// credentials.
     pub fn links(&self) -> Option<(Arc<ClientConfig>, Arc<ServerConfig>)> {
         let Protection::Mutual { client, server, .. } = &self.protection else { return None };
         let (mut client, mut server) = (ClientConfig::clone(client), ServerConfig::clone(server));
@@ -441,11 +440,11 @@ fn is_node(chain: &[CertificateDer<'_>], cluster: ClusterId, node: NodeId) -> bo
     verify_server_name(&parsed, &server_name(cluster, node)).is_ok()
 }
 
-/// TLS of a node that has no certificate yet: whoever connects to it learns nothing and believes nothing but the proof
-/// that it knows the cluster's token.
+/// The TLS server configuration of a node that has no certificate yet. It uses a throwaway self-signed certificate, and
+/// both sides authenticate by the join token.
 ///
 /// # Errors
-/// There is no randomness to be had.
+/// The random number generator fails.
 pub fn unproved_server() -> Result<Arc<ServerConfig>, IdentityError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let certificate = CertificateParams::new([UNPROVED.to_owned()])?.self_signed(&key)?;
@@ -459,11 +458,11 @@ pub fn unproved_server() -> Result<Arc<ServerConfig>, IdentityError> {
     Ok(Arc::new(server))
 }
 
-/// TLS towards a node of which nothing is known: it proves by the cluster's token, bound to the very connection, who it
-/// is.
+/// The TLS client configuration for a join endpoint. It accepts any certificate: the server authenticates by an HMAC of
+/// the join token that is bound to the connection.
 ///
 /// # Errors
-/// There is no randomness to be had.
+/// The crypto provider does not support TLS 1.3.
 pub fn unproved_client() -> Result<Arc<ClientConfig>, IdentityError> {
     let provider = Arc::new(provider());
     let mut client = ClientConfig::builder_with_provider(provider.clone())
@@ -476,10 +475,10 @@ pub fn unproved_client() -> Result<Arc<ClientConfig>, IdentityError> {
     Ok(Arc::new(client))
 }
 
-/// What a node is called that has no certificate.
+/// The server name of a node that has no certificate yet.
 pub const UNPROVED: &str = "node.forebay.internal";
 
-/// Takes every certificate; that the other end has its key is checked all the same.
+/// Accepts any certificate, but still verifies that the server has the matching private key.
 #[derive(Debug)]
 struct AnyCertificate(Arc<CryptoProvider>);
 
@@ -518,7 +517,7 @@ impl ServerCertVerifier for AnyCertificate {
     }
 }
 
-/// AES first: every machine worth a cache has instructions for it, and 128 bits cost less than 256.
+/// The crypto provider. It prefers AES-128-GCM: server CPUs have AES instructions, and AES-128 is cheaper than AES-256.
 pub fn provider() -> CryptoProvider {
     let mut provider = ring::default_provider();
     provider.cipher_suites = vec![

@@ -1,7 +1,6 @@
-//! This node as one of several: what it knows of the others, and how it asks them.
+//! Cluster membership and communication between nodes: node leases, TLS identities, control RPCs and chunk transfer.
 //!
-//! Owns: membership and its leases, nodes' identities, messages between nodes, streams of chunks. Never does: NFS,
-//! files, caching.
+//! This crate knows nothing about the NFS protocol, files or caching.
 
 #[cfg(feature = "member")]
 pub mod address;
@@ -35,32 +34,32 @@ use forebay_meta::{
     state::{NodeId, NodeRecord, NodeState, RingRecord},
 };
 
-/// For how long a node believes another, which owns files, without another word from it.
+/// Duration of a peer lease: how long a grant holder may use a file owner's grants without a renewal.
 pub const PAIR_LEASE_MS: u64 = 3_000;
-/// What clocks of two nodes may differ by over a lease: one in a hundred, a hundred times more than quartz does.
+/// Allowance for clock drift between two nodes over one lease: 1% (a hundred times the drift of quartz) plus 20 ms.
 pub const DRIFT_MS: u64 = PAIR_LEASE_MS / 100 + 20;
 
-/// The cluster as this node's replica of the metadata store has it. May be behind; never goes back.
+/// A snapshot of the membership from the local replica of the metadata store. It may lag, but never moves backwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct View {
     pub me: NodeId,
-    /// The epoch of this process, as the metadata store gave it.
+    /// The boot epoch of this process, assigned by the metadata store.
     pub epoch: u32,
-    /// The ring that is in force.
+    /// The current ring.
     pub ring: RingRecord,
-    /// The one before it.
+    /// The ring before the current one.
     pub previous: RingRecord,
-    /// Those before it, the oldest first, as far as this node knows them: who follows rings may have missed some.
+    /// Earlier rings that this node still knows, oldest first. A consumer of views may have skipped some of them.
     pub earlier: Vec<Arc<RingRecord>>,
-    /// Their leases are those of when something else changed.
+    /// All node records. Their lease times may be stale, because a renewal alone produces no new view.
     pub nodes: Arc<BTreeMap<NodeId, NodeRecord>>,
-    /// Nodes that have said that they are gone. One whose lease ran out may still answer its clients.
+    /// Nodes that have announced their shutdown. In contrast, a node whose lease expired may still serve its clients.
     pub departed: Vec<NodeId>,
 }
 
 impl View {
-    /// The cluster as `state` has it, for a process of a node with its epoch; `None` if that is what is `known`. That
-    /// leases were renewed, as they are all the time, is no news.
+    /// Builds the view of `state` for the given node and boot epoch. Returns `None` if it differs from `known` in
+    /// nothing but lease renewals, which happen constantly.
     pub fn news(state: &State, (me, epoch): (NodeId, u32), known: Option<&Self>) -> Option<Self> {
         let nodes = &state.nodes;
         let is_same = |(known, (id, node)): ((&NodeId, &NodeRecord), (NodeId, &NodeRecord))| {
@@ -83,22 +82,22 @@ impl View {
     }
 }
 
-/// All nodes but `me` that are not lost.
+/// All nodes except `me` that are not in state `Lost`. Includes joining nodes.
 pub fn others(state: &State, me: NodeId) -> Vec<NodeId> {
     let there = |(id, node): &(NodeId, &NodeRecord)| *id != me && node.state != NodeState::Lost;
     state.nodes.iter().filter(there).map(|(id, _)| id).collect()
 }
 
-/// Nodes that have said that they are gone, for as long as their leases would last.
+/// Nodes that have announced their shutdown and whose last lease has not expired yet.
 pub fn departed(state: &State) -> Vec<NodeId> {
     let said_so = |node: &NodeRecord| node.state == NodeState::Lost && node.lease_until_ms > state.now_ms;
     state.nodes.iter().filter(|(_, node)| said_so(node)).map(|(id, _)| id).collect()
 }
 
-/// The metadata store has promised that this node's files are given to nobody else until `sent + valid`.
+/// The metadata store's guarantee that this node's files are not reassigned before `sent + valid`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeLease {
-    /// When this node asked for it.
+    /// When this node sent the renewal request.
     pub sent: Instant,
     pub valid: Duration,
 }

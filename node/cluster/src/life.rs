@@ -1,9 +1,9 @@
-//! A node's life in its cluster: it gets in, keeps its lease, serves, sees who else is there, and leads if it is chosen
-//! to.
+//! A node's membership lifecycle: joining, lease renewal, tracking the other nodes, and leaving.
 //!
-//! Owns: the tasks that do so, and what they share. Never does: files, NFS. Invariants: the lease is counted from
-//! before it was asked for; the metadata store's time is what some leader has led, so it never runs ahead of a node's
-//! own clock.
+//! The Raft leader also renews all node leases, manages the voters, and expires orphaned clients and failed nodes.
+//!
+//! A node counts its lease from before it sent the request. The metadata store's clock advances only by time that a
+//! leader has measured while leading, so it never runs faster than a node's own clock.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -21,7 +21,10 @@ use forebay_meta::{
     keeper::{self, Step, VoterPolicy},
     lost,
     raft::{Group, Peer, transport::Grpc},
-    state::{Bytes as Stored, ClientRecord, Identity, NODE_LEASE_MS, NodeDescription, NodeId, NodeState, State},
+    state::{
+        Bytes as Stored, ClientRecord, Identity, LATEST_VERSION, NODE_LEASE_MS, NodeDescription, NodeId, NodeState,
+        State,
+    },
 };
 use forebay_proto::cluster::Weight;
 use parking_lot::Mutex;
@@ -48,49 +51,49 @@ use crate::{
 
 /// How often a node asks the leader to renew its lease.
 pub const HEARTBEAT: Duration = Duration::from_millis(700);
-/// How soon it asks again after a failure.
+/// Retry delay after a failed heartbeat or proposal.
 const HEARTBEAT_RETRY: Duration = Duration::from_millis(150);
-/// How long the leader may take to answer.
+/// Timeout of a heartbeat.
 const HEARTBEAT_MAX: Duration = Duration::from_millis(1_500);
-/// How often the leader tells the metadata store the time, and whom it has heard of.
+/// How often the leader commits the time and the pending lease renewals.
 pub const LEAD: Duration = Duration::from_millis(150);
-/// How often it looks at who votes.
+/// How often the leader reconciles the Raft membership.
 pub const KEEP: Duration = Duration::from_millis(500);
-/// One such step: a newcomer may have to take in all that was said before it came.
+/// Timeout of one Raft membership change. A new node may first have to catch up on the whole log.
 const STEP_MAX: Duration = Duration::from_secs(60);
-/// Time that the leader did not run for longer than this has not passed for the metadata store.
+/// Maximum advance of the metadata store's clock in one tick, so that a stalled leader does not expire leases.
 const LEAP_MAX: Duration = Duration::from_secs(1);
-/// How often the state of the cluster is read.
+/// Polling interval for the cluster state.
 pub const POLL: Duration = Duration::from_millis(30);
-/// Clients of a node that is gone have this long to go on at another: more than a lease, and than the longest silence
-/// of a Linux client that waits for a machine which vanished.
+/// How long the clients of a failed node have to fail over. This exceeds a client lease, and the longest time that a
+/// Linux client waits for an unreachable server before it reconnects.
 const ABANDONED: Duration = Duration::from_secs(240);
-/// What a usual node's cache has: the ring's scale, fixed for ever.
+/// The cache size that corresponds to the standard ring weight. It sets the scale of all weights and must never change.
 const STANDARD_CACHE: u64 = 256 << 30;
-/// Less weight than this is too few points to be spread evenly.
+/// Minimum weight. Fewer points on the ring would not spread evenly.
 const WEIGHT_MIN: u32 = 16;
-/// A node that has had no lease for this long asks whether the cluster still knows it.
+/// A node that has had no lease renewal for this long checks whether it was removed from the cluster.
 const ALONE: Duration = Duration::from_secs(10);
-/// Between two tries of a node that the leader does not find to have others tell where it is.
+/// Interval at which a node that the leader cannot reach announces its address through other nodes.
 const INTRODUCE: Duration = Duration::from_secs(1);
-/// The answer to a node that has told where it is: the metadata store knows.
+/// Reply to an address announcement: the metadata store has the address.
 const INTRODUCED: u8 = 1;
-/// The answer to a node that is none of the cluster's any more.
+/// Reply to an address announcement: the node was removed from the cluster.
 const FORGOTTEN: u8 = 2;
-/// How long leaving in good order may take.
+/// Timeout of each step of a graceful leave.
 const LEAVE: Duration = Duration::from_secs(2);
 
-/// A node as a member.
+/// This node's membership in a cluster, with the tasks that maintain it.
 pub struct Cluster {
     this: ThisNode,
     pub name: String,
-    /// No earlier process of this node was ever a member.
+    /// Whether this is the node's first start as a member.
     pub is_first: bool,
-    /// The others' chunks.
+    /// Chunk clients for the other nodes.
     pub peers: Arc<Peers>,
     /// The cluster as this node sees it.
     pub view: watch::Receiver<Option<Arc<View>>>,
-    /// Whether it may act as an owner.
+    /// The latest node lease. The node may act as a file owner only while it is valid.
     pub lease: watch::Receiver<Option<NodeLease>>,
     identity: PeerIdentity,
     metrics: Arc<PeerMetrics>,
@@ -111,7 +114,7 @@ impl std::ops::Deref for Cluster {
 }
 
 impl Cluster {
-    /// Who this node is to others.
+    /// This node's TLS identity.
     pub fn identity(&self) -> &PeerIdentity {
         &self.identity
     }
@@ -123,29 +126,30 @@ impl std::fmt::Debug for Cluster {
     }
 }
 
-/// The name of release 0.1.0.
+/// The name of this type in release 0.1.0.
 pub use self::NodeOptions as Being;
 
 /// What a node needs to know to become a member.
 #[derive(Clone, Debug)]
 pub struct NodeOptions {
-    /// What outlives the process.
+    /// The directory for persistent state.
     pub data_dir: PathBuf,
     /// Where NFS is served.
     pub nfs: SocketAddr,
-    /// Bytes of its cache.
+    /// The cache size, from which the ring weight is derived.
     pub cache_bytes: u64,
-    /// Tells where other nodes are; `None`: the configuration does.
+    /// Seed discovery; `None` uses the configured seeds.
     pub seeds: Option<Arc<dyn Seeds>>,
     pub cluster: ClusterConfig,
 }
 
 impl Cluster {
-    /// Gets in, or begins the cluster, however long that takes; returns once this node knows what all know.
+    /// Joins or bootstraps the cluster, without a timeout. Returns once the local replica of the metadata store has
+    /// caught up.
     ///
     /// # Errors
-    /// What it keeps is damaged or another cluster's, an address cannot be listened on, or the cluster has forgotten
-    /// this node: then nothing is kept any more, and started again it is a new one.
+    /// The data directory is corrupt or belongs to another cluster, an address cannot be bound, or the node was removed
+    /// from the cluster. In the last case its state is deleted, and on restart it joins as a new node.
     pub async fn start(options: NodeOptions, fresh: impl FnOnce(uuid::Uuid) -> Identity) -> anyhow::Result<Arc<Self>> {
         let config = &options.cluster;
         let listen = |address: SocketAddr, what: &str| {
@@ -194,8 +198,8 @@ impl Cluster {
         let Reply::Epoch(epoch) = propose(&plane, Command::StartEpoch { node: me }).await else {
             anyhow::bail!("the cluster counts no further starts of nodes");
         };
-        // Whoever owns files waits until nobody can believe this node's last process any more. That is better over
-        // before it is in the ring.
+        // A file owner must wait until the peer leases of this node's previous process have expired. Waiting before
+        // entering the ring avoids blocking requests.
         let believed = if is_first { Duration::ZERO } else { Duration::from_millis(PAIR_LEASE_MS + 2 * DRIFT_MS) };
         let ready = Instant::now() + believed;
         let renewal = Renewal {
@@ -250,7 +254,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Something that this node does for as long as it is a member; then it is dropped.
+    /// Spawns a task that is dropped when the membership is closed.
     pub fn run(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
@@ -261,20 +265,20 @@ impl Cluster {
         });
     }
 
-    /// Other nodes are given chunks from now on.
+    /// Starts the chunk server. Later calls do nothing.
     pub fn give_chunks(&self, provider: Arc<dyn ChunkProvider>) {
         let Some(listener) = self.chunks.lock().take() else { return };
         let (identity, metrics, stop) = (self.identity.clone(), self.metrics.clone(), self.stop.clone());
         self.tasks.spawn(server::serve(identity, provider, metrics, PeerServerOptions::default(), listener, stop));
     }
 
-    /// This node owns files from now on.
+    /// Lets this node enter the ring and own files.
     pub fn serve(&self) {
         self.serves.send_replace(true);
     }
 
-    /// Leaves in good order: its files go to others, who need not wait for its lease to end. `ring_seen`: the epoch of
-    /// the ring that this node goes by.
+    /// Leaves the ring gracefully, so that the new file owners need not wait for this node's lease to expire, and
+    /// transfers Raft leadership. `ring_seen` returns the ring epoch that this node currently uses.
     pub async fn leave(&self, ring_seen: impl Fn() -> u64) {
         self.serves.send_replace(false);
         let draining = Command::SetNodeState { node: self.me, epoch: self.epoch, state: NodeState::Draining };
@@ -282,7 +286,7 @@ impl Cluster {
             if self.plane.propose(draining).await.is_err() {
                 return;
             }
-            // Those who ask whether its files are free are answered meanwhile.
+            // Stay up while the new file owners confirm the handoff with this node.
             while self.view.borrow().as_ref().is_some_and(|view| view.ring.epoch > ring_seen()) {
                 tokio::time::sleep(POLL).await;
             }
@@ -294,20 +298,21 @@ impl Cluster {
         hand_the_lead_over(self.plane.group(), |_| true).await;
     }
 
-    /// Says that this node is gone, so that nobody looks for it until its lease is over. It owns nothing any more.
+    /// Announces this node's shutdown, so that peers stop contacting it before its lease expires. The node must no
+    /// longer own files.
     pub async fn say_goodbye(&self) {
         let gone = Command::SetNodeState { node: self.me, epoch: self.epoch, state: NodeState::Lost };
-        // If nobody hears it they find out by themselves.
+        // If this fails, the others detect the shutdown when the lease expires.
         let _ = tokio::time::timeout(LEAVE, self.plane.propose(gone)).await;
     }
 
-    /// Until the cluster does not know this node any more. Started again it comes back as a new one.
+    /// Waits until this node has been removed from the cluster. It can then rejoin only as a new node.
     pub async fn forgotten(&self) -> EnterError {
         self.forgotten.cancelled().await;
         EnterError::Forgotten(self.me.0)
     }
 
-    /// Ends everything but the metadata store, which is closed by whoever closes that of a node on its own.
+    /// Stops all tasks and connections. The caller closes the metadata store, as for a standalone node.
     pub async fn close(&self) {
         self.stop.cancel();
         self.tasks.close();
@@ -317,8 +322,8 @@ impl Cluster {
     }
 }
 
-/// To the voter that has most of the log, of those that `may_lead`: the others then need not find out that nobody
-/// leads. Says whether one took it.
+/// If this node is the leader, transfers leadership to the most up-to-date voter for which `may_lead` holds. This
+/// spares the others an election timeout. Returns whether leadership was transferred.
 async fn hand_the_lead_over(group: &Group<State>, may_lead: impl Fn(NodeId) -> bool) -> bool {
     let status = group.status();
     let others = status.matched.iter().filter(|(id, _)| **id != status.id && status.voters.contains(id));
@@ -341,7 +346,7 @@ async fn hand_the_lead_over(group: &Group<State>, may_lead: impl Fn(NodeId) -> b
     })
 }
 
-/// What the cluster begins with.
+/// The Raft commands that initialise a new cluster.
 fn first_commands(
     membership: &Membership,
     authority: &[u8],
@@ -351,6 +356,7 @@ fn first_commands(
 ) -> Vec<Command> {
     let secret = |name: &str, secret: &[u8]| Command::PutSecret { name: name.into(), secret: Stored(secret.to_vec()) };
     vec![
+        Command::Finalize { version: LATEST_VERSION, checked: Vec::new() },
         Command::Initialise(identity),
         secret(AUTHORITY_KEY, authority),
         secret(AUTHORITY_CERTIFICATE, &membership.authority),
@@ -378,16 +384,16 @@ async fn open_plane(
     let find: Arc<dyn Fn(NodeId) -> Option<SocketAddr> + Send + Sync> = Arc::new(find);
     let calling = Calling::new(identity.clone(), find)?;
     let channels = calling.clone();
-    // The metadata store knows best, but who is just beginning has only the group's own word.
+    // Prefer the address in the metadata store. A new node has only the one in the Raft membership.
     let connect = move |peer: &Peer| Ok(channels.channel_wherever(NodeId(peer.id), peer.address.parse().ok()));
     let plane = MetadataStore::member(&options.data_dir, identity.node, Grpc::new(Arc::new(connect))).await?;
-    // It is set once, here.
+    // This is the only place that sets the slot.
     let _ = slot.set(plane.clone());
     listening.become_node(identity, Arc::new(plane.group().clone()))?;
     Ok((plane, calling))
 }
 
-/// Until this node has everything that was said before it came. `false`: the cluster does not know it any more.
+/// Waits until the local replica has caught up. Returns `false` if this node was removed from the cluster.
 async fn wait_for_plane(
     plane: &MetadataStore,
     control: &Calling,
@@ -411,8 +417,8 @@ async fn wait_for_plane(
     }
 }
 
-/// Has other nodes tell the metadata store where this one is: the leader looks for it where it was, and has nothing for
-/// it until it finds it. Returns only when the cluster has forgotten this node.
+/// Repeatedly announces this node's address through other nodes. After an address change the leader still replicates to
+/// the old address, so the node cannot update its record itself. Returns only if the node was removed from the cluster.
 async fn be_introduced(
     plane: &MetadataStore,
     control: &Calling,
@@ -427,7 +433,7 @@ async fn be_introduced(
         }
     };
     loop {
-        // A node that is where it was is found long before.
+        // A node whose address is unchanged normally catches up before this delay ends.
         tokio::time::sleep(INTRODUCE).await;
         let mut others: BTreeSet<u64> = plane.read(|state| state.nodes.iter().map(|(node, _)| node.0).collect());
         others.extend(membership.known.keys());
@@ -443,7 +449,8 @@ async fn be_introduced(
     }
 }
 
-/// For as long as the cluster knows this node, which it may be cut off from.
+/// Returns once this node learns that it was removed from the cluster. Checks whenever lease renewals have stopped for
+/// [`ALONE`], as they do in a partition.
 async fn until_forgotten(
     plane: &MetadataStore,
     control: &Calling,
@@ -463,7 +470,7 @@ async fn until_forgotten(
     }
 }
 
-/// What must be said before the node goes on, and does no harm said twice.
+/// Proposes an idempotent command, retrying until it is committed.
 async fn propose(plane: &MetadataStore, command: Command) -> Reply {
     loop {
         match plane.propose(command.clone()).await {
@@ -492,12 +499,12 @@ async fn describe(options: &NodeOptions, control: SocketAddr, peer: SocketAddr) 
     })
 }
 
-/// What a node does whoever leads.
+/// The tasks that run on every node, leader or not.
 #[derive(Clone)]
 struct Node {
     me: NodeId,
     epoch: u32,
-    /// From when on it may join a ring without holding others up.
+    /// The earliest time at which the node can enter the ring without delaying other nodes.
     ready: Instant,
     plane: MetadataStore,
     control: Arc<dyn Control>,
@@ -556,7 +563,7 @@ impl Node {
     }
 }
 
-/// What the leader knows; on every node, idle where it does not lead.
+/// The leader's duties and their state. Present on every node, but idle unless the node is the Raft leader.
 struct Leader {
     plane: MetadataStore,
     me: NodeId,
@@ -573,7 +580,7 @@ struct Waiting {
     told: oneshot::Sender<bool>,
 }
 
-/// Nodes that may wait at once: all there can be, twice.
+/// Maximum pending lease renewals: two for each node of the largest possible cluster.
 const WAITING_MAX: usize = 2_048;
 
 impl Leader {
@@ -581,7 +588,7 @@ impl Leader {
         Self { plane, me, voters, waiting: Mutex::default(), heard: Mutex::default(), led_since: Mutex::default() }
     }
 
-    /// Takes a node's heartbeat; whether its lease is renewed.
+    /// Queues a node's heartbeat for the next commit, and returns whether its lease was renewed.
     async fn heard_from(&self, node: NodeId, epoch: u32) -> bool {
         let (told, renewed) = oneshot::channel();
         {
@@ -595,7 +602,7 @@ impl Leader {
         tokio::time::timeout(HEARTBEAT_MAX, renewed).await.is_ok_and(|renewed| renewed.unwrap_or(false))
     }
 
-    /// Leads whenever it is this node's turn.
+    /// While this node is the leader, advances the metadata store's clock and renews leases every [`LEAD`].
     async fn lead(self: Arc<Self>) {
         let (mut time, mut last) = (None, Instant::now());
         loop {
@@ -607,12 +614,12 @@ impl Leader {
                 continue;
             }
             if time.is_none() {
-                // Whom an earlier leader heard of is not known here: everybody has been heard of just now.
+                // The previous leader's heartbeat times are unknown, so treat every node as seen just now.
                 self.heard.lock().clear();
                 last = Instant::now();
                 *self.led_since.lock() = Some(last);
             }
-            // First those who wait, then the time: a lease must not count from before it was asked for.
+            // Take the requests before reading the clock: a lease must not start before it was requested.
             let waiting = std::mem::take(&mut *self.waiting.lock());
             let now = Instant::now();
             let passed = now.duration_since(last).min(LEAP_MAX);
@@ -624,7 +631,8 @@ impl Leader {
         }
     }
 
-    /// While it leads: sees to it that the right nodes vote. Apart from what renews leases, which must not wait for it.
+    /// While this node is the leader, reconciles the Raft membership. A separate task, so that it never delays lease
+    /// renewals.
     async fn govern(self: Arc<Self>) {
         loop {
             tokio::time::sleep(KEEP).await;
@@ -644,12 +652,12 @@ impl Leader {
                     let record = state.nodes.node(node);
                     record.is_some_and(|record| record.epoch == epoch && record.state != NodeState::Lost)
                 });
-            // It may have stopped waiting.
+            // The heartbeat may have timed out.
             let _ = told.send(is_held);
         }
     }
 
-    /// One step towards the right voters.
+    /// Makes one Raft membership change or, if none is needed, cleans up orphaned clients and failed nodes.
     async fn keep(&self, led_since: Instant) {
         let status = self.plane.group().status();
         let (voters, members) = (status.voters.clone(), status.members.clone());
@@ -697,7 +705,8 @@ impl Leader {
         }
     }
 
-    /// Clients whose home is gone, and who go on nowhere, keep what they hold only for so long.
+    /// Sets a reclaim deadline for the orphaned clients of one vacant home node. They lose their state unless they fail
+    /// over within [`ABANDONED`].
     async fn give_up_the_abandoned(&self) {
         let (home, now_ms) = self.plane.read(|state| {
             let waits = |record: &&ClientRecord| record.reclaim_until_ms.is_none() && state.is_vacant(record.home);
@@ -710,7 +719,7 @@ impl Leader {
         }
     }
 
-    /// Nodes that will not come back are forgotten.
+    /// Removes one long-failed node from the cluster, if any is due.
     async fn forget_the_lost(&self, group: &keeper::GroupView) {
         let gone = self.plane.read(|state| lost::next(state, group));
         if let Some(node) = gone
@@ -721,7 +730,7 @@ impl Leader {
     }
 }
 
-/// Answers the heartbeats of other nodes, and those that cannot be found where they were.
+/// Handles heartbeats (a four-byte boot epoch) and address announcements (any other length).
 struct Heartbeats(Arc<Leader>);
 
 #[async_trait]
@@ -738,7 +747,7 @@ impl Answerer for Heartbeats {
 }
 
 impl Heartbeats {
-    /// Tells the metadata store where a node is, which cannot be told so by the leader itself.
+    /// Updates a node's address in the metadata store on its behalf, since the leader cannot reach it.
     async fn introduce(&self, node: NodeId, description: NodeDescription) -> u8 {
         let plane = &self.0.plane;
         let known = plane.read_linearizable(|state| state.nodes.node(node).map(|record| record.description.clone()));

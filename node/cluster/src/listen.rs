@@ -1,4 +1,4 @@
-//! Sockets that listen, and the connections that come.
+//! Listening sockets, and an accept loop with a connection limit and graceful shutdown.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -10,20 +10,20 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Whose connections these are, and what they may take.
+/// Settings of an accept loop.
 #[derive(Clone, Copy, Debug)]
 pub struct Accepting {
-    /// As logs name them: "clients".
+    /// The kind of peer, for log messages, such as "clients".
     pub whose: &'static str,
-    /// Connections at most; more wait to be accepted.
+    /// Maximum open connections. Further ones wait in the listen backlog.
     pub connections_max: usize,
-    /// How long they may go on once the node drains.
+    /// How long connections may keep running after the drain starts.
     pub drain: Duration,
 }
 
 impl Accepting {
-    /// Has each connection served by what `begin` gives for it, until `drain` is cancelled; then waits for what they
-    /// still do. `None`: it is closed.
+    /// Accepts connections until `drain` is cancelled, then waits up to `self.drain` for them to finish. `begin`
+    /// returns the future that serves a connection, or `None` to close it.
     pub async fn run<S: Future<Output = ()> + Send + 'static>(
         self,
         listener: TcpListener,
@@ -46,7 +46,7 @@ impl Accepting {
                         }
                     }
                     Err(error) => {
-                        // Out of descriptors or memory: it may pass, and spinning would not help.
+                        // Probably out of descriptors or memory. That may be temporary, so retry after a delay.
                         tracing::warn!(%error, whose, "cannot accept");
                         time::sleep(Duration::from_millis(100)).await;
                     }
@@ -75,8 +75,8 @@ impl Accepting {
     }
 }
 
-/// Binds `address`. A restarted node gets its port back at once; `[::]` serves both families, or IPv4 alone on a
-/// machine without IPv6.
+/// Binds `address` with `SO_REUSEADDR`, so that a restarted node can reuse its port at once. `[::]` serves both address
+/// families, or only IPv4 on a machine without IPv6.
 pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     let any_v6 = address.is_ipv6() && address.ip().is_unspecified();
     match bind_one(address) {

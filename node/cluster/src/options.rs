@@ -1,4 +1,4 @@
-//! What a node is told about its cluster.
+//! A node's cluster configuration.
 
 use std::{
     fmt,
@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-/// A cluster's token. Not shown by `Debug`.
+/// The join token. `Debug` does not print it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token(pub String);
 
@@ -16,58 +16,58 @@ impl fmt::Debug for Token {
     }
 }
 
-/// What a node of a cluster needs to know.
+/// The settings of a cluster member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
     pub name: String,
-    /// What lets nodes in.
+    /// The shared secret that admits nodes.
     pub token: Token,
-    /// `HOST:PORT`, where other nodes may be.
+    /// The `HOST:PORT` addresses at which to look for other nodes.
     pub seeds: Vec<String>,
-    /// They are the instances of this machine's Auto Scaling group, at this port.
+    /// If set, the seeds are the instances of this machine's Auto Scaling group, at this port.
     pub group: Option<u16>,
-    /// How many nodes begin the cluster together; `None`: it exists.
+    /// How many nodes bootstrap the cluster together; `None` to join an existing cluster only.
     pub expect: Option<u32>,
-    /// Where other nodes ask everything but chunks.
+    /// The listen address for Raft, control RPCs and join requests.
     pub control: SocketAddr,
-    /// Where they fetch chunks.
+    /// The listen address for chunk requests.
     pub peer: SocketAddr,
-    /// Under which address they reach this node.
+    /// The address at which other nodes reach this one; `None` to detect it.
     pub advertise: Option<IpAddr>,
-    /// Where clients reach this node itself, to read from it what others send them for; `None`: they do not.
+    /// The address at which pNFS clients read directly from this node; `None` if they do not.
     pub clients: Option<ClientAddress>,
     pub zone: String,
-    /// Whether it may vote; `None`: unless the machine is one that is taken away at short notice.
+    /// Whether the node may be a voter. `None` means yes, except on a Spot instance.
     pub may_vote: Option<bool>,
-    /// How many vote at most.
+    /// The maximum number of voters.
     pub voters: usize,
-    /// Whether chunks are encrypted on their way between nodes.
+    /// Whether chunks are encrypted between nodes.
     pub encrypt_chunks: bool,
-    /// What becomes of clients whose node is gone.
+    /// How the clients of a failed node recover.
     pub failover: Failover,
-    /// How long the node may take to hand over its clients before it ends.
+    /// How long a draining node may take to hand over its clients.
     pub drain: Duration,
-    /// Where the machine says what it is, and that it is about to be taken away.
+    /// The endpoint of the instance metadata service, which describes the machine and announces its termination.
     pub imds: Option<String>,
-    /// The CloudWatch namespace that figures are published in.
+    /// The CloudWatch namespace in which metrics are published.
     pub cloudwatch: Option<String>,
 }
 
-/// Where clients reach a node itself.
+/// The address at which clients reach one particular node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientAddress {
-    /// Where other nodes do.
+    /// The address that is advertised to other nodes.
     Advertised,
-    /// There; without a port at the one that NFS is served on.
+    /// This address. The port defaults to the NFS port.
     At(IpAddr, Option<u16>),
 }
 
-/// What becomes of clients whose node is gone.
+/// How the clients of a failed node recover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Failover {
-    /// Whatever node they come to takes them over: they go on with what they had open and locked.
+    /// The node that a client reaches next adopts it, with its opens and locks.
     #[default]
     Adopt,
-    /// They are told to reclaim it, as from a server that was started again.
+    /// Clients must reclaim their opens and locks, as after a server restart.
     Reclaim,
 }

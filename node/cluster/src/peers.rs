@@ -1,7 +1,5 @@
-//! The other nodes' chunks, over their streams.
-//!
-//! Owns: one [`Peer`] for each node of the view, for as long as it is there under its address. Never does: decide whom
-//! to ask.
+//! Maintains one chunk client ([`Peer`]) for each other live node in the view, and replaces it if the node's address
+//! changes.
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 
@@ -14,7 +12,7 @@ use crate::{
     identity::PeerIdentity,
 };
 
-/// Streams to all other nodes.
+/// Chunk clients for all other nodes.
 pub struct Peers {
     identity: PeerIdentity,
     metrics: Arc<PeerMetrics>,
@@ -22,12 +20,12 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// None yet.
+    /// Creates an empty set.
     pub fn new(identity: PeerIdentity, metrics: Arc<PeerMetrics>) -> Arc<Self> {
         Arc::new(Self { identity, metrics, peers: RwLock::default() })
     }
 
-    /// The nodes are these now. Needs a runtime around it.
+    /// Adds and removes clients to match `view`. Requires a Tokio runtime.
     pub fn follow(&self, view: &View) {
         let wanted: HashMap<NodeId, SocketAddr> = addresses(view).collect();
         let mut peers = self.peers.write();
@@ -40,7 +38,7 @@ impl Peers {
         }
     }
 
-    /// Ends all streams.
+    /// Closes all connections.
     pub async fn close(&self) {
         let peers: Vec<_> = self.peers.write().drain().map(|(_, peer)| peer).collect();
         for peer in peers {
@@ -48,14 +46,14 @@ impl Peers {
         }
     }
 
-    /// The stream to a node.
+    /// The chunk client for `node`.
     pub fn peer(&self, node: NodeId) -> Option<Arc<Peer>> {
         self.peers.read().get(&node).cloned()
     }
 }
 
-/// Addresses of the nodes to connect to. Not of lost ones: another node may have such an address now, and would refuse
-/// the connection.
+/// Addresses of the nodes to connect to. Failed nodes are excluded: another node may have their address by now, and
+/// would refuse the connection.
 fn addresses(view: &View) -> impl Iterator<Item = (NodeId, SocketAddr)> {
     let there = view.nodes.iter().filter(|(node, record)| **node != view.me && record.state != NodeState::Lost);
     there.filter_map(|(node, record)| Some((*node, record.description.peer.parse().ok()?)))

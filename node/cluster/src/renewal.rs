@@ -1,6 +1,6 @@
-//! Certificates last for years, and a cluster may last longer: each node makes itself a new one in time.
+//! Renews this node's certificate before it expires.
 //!
-//! Never does: end a connection. Invariants: what is shown is on disk.
+//! A new certificate is written to disk before it is presented. Existing connections are unaffected.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,11 +10,11 @@ use forebay_proto::cluster::ClusterId;
 use super::enter::{Files, Membership, authority, seconds};
 use crate::identity::{NODE_LIFE, NodeKey, PeerIdentity};
 
-/// How often it is looked.
+/// How often to check whether renewal is due.
 const LOOK: Duration = Duration::from_secs(3600);
 const DAY: u64 = 86_400;
 
-/// What a node needs for it.
+/// The certificate renewal task.
 pub(super) struct Renewal {
     pub plane: MetadataStore,
     pub files: Files,
@@ -24,7 +24,7 @@ pub(super) struct Renewal {
 }
 
 impl Renewal {
-    /// Sees to it for as long as the node lives.
+    /// Checks every [`LOOK`], and renews the certificate when it is due. Never returns.
     pub async fn run(mut self) {
         loop {
             if is_due(self.membership.issued, SystemTime::now()) {
@@ -54,7 +54,7 @@ impl Renewal {
     }
 }
 
-/// At two thirds of its life, so that there are years left to notice that it does not work.
+/// Renewal is due after two thirds of the validity period, which leaves more than a year to notice failures.
 fn is_due(issued: u64, now: SystemTime) -> bool {
     seconds(now) >= issued + NODE_LIFE.as_secs() / 3 * 2
 }
@@ -75,7 +75,7 @@ mod tests {
         assert!(!is_due(issued, after(life / 3 * 2 - 1)) && is_due(issued, after(life / 3 * 2 + 1)));
         assert!(is_due(0, after(0)), "one of release 0.1.0, which did not say when it was made");
         assert_eq!([days_left(issued, after(0)), days_left(issued, after(life + 9))], [life, 0]);
-        // A clock that was wrong when it was made.
+        // The clock was wrong when the certificate was issued.
         assert!(!is_due(issued, SystemTime::UNIX_EPOCH));
     }
 }

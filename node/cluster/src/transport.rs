@@ -1,10 +1,9 @@
-//! gRPC between nodes, over mutual TLS: Raft, and [`Control`]'s messages; and the door at which strangers ask to be let
-//! in.
+//! The gRPC transport between nodes: Raft and [`Control`] messages over mutual TLS, and the join endpoint.
 //!
-//! Owns: the listener, who is at the other end of each connection, channels to other nodes. Never does: decide who is
-//! let in, know what is said. Invariants: nothing but the door answers a connection that has not proved to be a node of
-//! this cluster; a message is taken only from the node that its connection's certificate names, and only by the node
-//! that it is meant for.
+//! Payloads are opaque here, and a [`Door`] decides on admission.
+//!
+//! A connection without a certificate from this cluster's CA can reach only the join endpoint. A message is accepted
+//! only if the connection's certificate names its sender and this node is its addressee.
 
 use std::{
     collections::HashMap,
@@ -67,55 +66,55 @@ use schema::{
 };
 
 const FRAME_MAX: usize = MESSAGE_MAX + 1024;
-/// How long a handshake may take.
+/// TLS handshake timeout.
 const HANDSHAKE: Duration = Duration::from_secs(5);
-/// How long TCP may take to connect.
+/// TCP connect timeout.
 const CONNECT: Duration = Duration::from_secs(1);
-/// A connection on which nothing comes for this long is asked for a sign of life.
+/// A connection is pinged after this much silence.
 const PING: Duration = Duration::from_secs(1);
-/// A connection that gives no sign of life within this is given up.
+/// A connection is closed if a ping gets no response within this time.
 const PING_MAX: Duration = Duration::from_secs(2);
-/// A node that could not be connected to is not tried again for this long: who asks has other ways.
+/// After a failure to connect, calls to that node fail immediately for this long, so that callers can fall back.
 const DOWN: Duration = Duration::from_millis(300);
-/// Handshakes at once, of all and of one machine: one that only connects must not keep the others' out.
+/// Maximum concurrent handshakes, in total and per IP address, so that one host cannot lock out the others.
 const HANDSHAKES: usize = 256;
 const HANDSHAKES_EACH: usize = 32;
-/// Messages of those who have proved nothing: a few kilobytes, one after the other, and then they go.
+/// Limits for unauthenticated connections, which need only a few small, sequential requests.
 const STRANGER_FRAME_MAX: usize = 16 << 10;
 const STRANGER_STREAMS: u32 = 4;
 const STRANGER_CALL: Duration = Duration::from_secs(20);
 const STRANGER_STAY: Duration = Duration::from_secs(30);
-/// Connections of such: each may hold its streams' frames.
+/// Maximum unauthenticated connections. Each can buffer one frame per stream.
 const STRANGERS: usize = 256;
-/// Connections that a server has not taken yet.
+/// Capacity of the queue of connections between the accept loop and a gRPC server.
 const WAITING: usize = 64;
-/// Bytes that bind a proof to its connection.
+/// Length of the TLS channel binding, which ties a join HMAC to its connection.
 pub const BINDING_BYTES: usize = 32;
-/// What the binding is for (RFC 5705).
+/// The exporter label of the channel binding (RFC 5705).
 const BINDING_LABEL: &[u8] = b"EXPORTER-forebay-enter";
 
-/// What a connection has proved.
+/// The authentication data of an incoming connection.
 #[derive(Clone, Debug)]
 pub struct Proof {
-    /// The certificates that the other end showed, which this cluster's authority made.
+    /// The peer's certificate chain, if it presented one. It was verified against this cluster's CA.
     chain: Option<Arc<Vec<CertificateDer<'static>>>>,
-    /// Known to both ends of this connection and to nobody else.
+    /// The channel binding, known only to the two ends of this connection.
     pub binding: [u8; BINDING_BYTES],
     pub address: SocketAddr,
 }
 
-/// Answers nodes that are not members yet.
+/// The handler of the join endpoint.
 #[async_trait]
 pub trait Door: Send + Sync + 'static {
-    /// Answers somebody who is no node, or has not said so.
+    /// Handles a request from a peer that TLS need not have authenticated.
     async fn knock(&self, proof: &Proof, message: Bytes) -> Result<Bytes, Refused>;
 }
 
-/// A connection of the server.
+/// An accepted TLS connection.
 struct Secured {
     stream: server::TlsStream<TcpStream>,
     proof: Proof,
-    /// Held as long as a stranger's connection lasts.
+    /// For an unauthenticated connection, its permit under the limit on joining nodes.
     place: Option<OwnedSemaphorePermit>,
 }
 
@@ -146,16 +145,16 @@ impl AsyncWrite for Secured {
 
 type Incoming = mpsc::Sender<io::Result<Secured>>;
 
-/// What the listener hands its connections to.
+/// The listener's current TLS configuration, and the queues of the servers behind it.
 struct Behind {
     tls: Arc<ServerConfig>,
-    /// Takes connections of which the other end has proved nothing.
+    /// The queue for unauthenticated connections.
     strangers: Incoming,
-    /// Takes connections of members, once this node is one.
+    /// The queue for members' connections; `None` until this node is a member itself.
     members: Option<Incoming>,
 }
 
-/// This node's end of everything that is said to it.
+/// The server side of the control port.
 pub struct Listening {
     address: SocketAddr,
     behind: Arc<RwLock<Behind>>,
@@ -167,10 +166,10 @@ pub struct Listening {
 }
 
 impl Listening {
-    /// Listens; only strangers are answered until there is an identity.
+    /// Starts listening. Only the join endpoint is served until [`Listening::become_node`].
     ///
     /// # Errors
-    /// There is no randomness.
+    /// The temporary certificate cannot be generated.
     pub fn begin(
         listener: TcpListener,
         door: Arc<dyn Door>,
@@ -205,10 +204,10 @@ impl Listening {
         self.address
     }
 
-    /// From now on this is a node: connections that come are judged by its identity, and Raft is answered too.
+    /// Starts authenticating new connections with `identity`, and serving Raft and control RPCs to members.
     ///
     /// # Errors
-    /// The identity proves nothing.
+    /// The identity has no TLS credentials.
     pub fn become_node(&self, identity: &PeerIdentity, raft: Arc<dyn Endpoint>) -> Result<(), IdentityError> {
         let (_, tls) = identity.control()?;
         let (connections, incoming) = mpsc::channel(WAITING);
@@ -222,17 +221,17 @@ impl Listening {
         Ok(())
     }
 
-    /// The answerers of messages, by topic.
+    /// The request handlers, by topic.
     pub fn answerers(&self) -> &Arc<Answerers> {
         &self.answerers
     }
 
-    /// Has messages on a topic answered by `answerer` from now on.
+    /// Sets the handler of `topic`.
     pub fn register(&self, topic: Topic, answerer: Arc<dyn Answerer>) {
         self.answerers.register(topic, answerer);
     }
 
-    /// Ends all connections.
+    /// Stops the listener and its gRPC servers.
     pub async fn close(&self) {
         self.stop.cancel();
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
@@ -268,7 +267,7 @@ impl Listening {
     }
 }
 
-/// Raft is for nodes, each in its own name.
+/// Rejects Raft requests without a certificate, and attaches the check that a sender uses its own node ID.
 fn must_be_node(identity: &PeerIdentity, mut request: Request<()>) -> Result<Request<()>, Status> {
     let chain = request.extensions().get::<Proof>().and_then(|proof| proof.chain.clone());
     let chain = chain.ok_or_else(|| Status::permission_denied("not a node of this cluster"))?;
@@ -308,11 +307,12 @@ async fn accept(
                             strangers
                         }
                     };
-                    // A server that has ended takes no more.
+                    // This fails only if the server has stopped.
                     drop(connections.send(Ok(secured)).await);
                 }
                 Ok(Err(error)) => {
-                    // That the other end does not like us is its affair: it looks for whoever had this address before.
+                    // An alert from the peer is not our refusal: it probably expected the node that had this address
+                    // before.
                     let is_ours = !error.to_string().contains("received fatal alert");
                     if error.kind() == io::ErrorKind::InvalidData && is_ours {
                         metrics.refuse(Refused::Certificate);
@@ -324,12 +324,12 @@ async fn accept(
             drop(permit);
         })
     };
-    // Whoever is in a handshake when the node ends has lost nothing.
+    // Only handshakes run in this loop, so shutdown need not wait for them.
     let accepting = Accepting { whose: "nodes", connections_max: usize::MAX, drain: Duration::ZERO };
     accepting.run(listener, stop, begin).await;
 }
 
-/// Handshakes under way, by where they come from.
+/// The number of handshakes in progress, by IP address.
 #[derive(Default)]
 struct Handshakes(Mutex<HashMap<IpAddr, usize>>);
 
@@ -339,7 +339,7 @@ struct Handshake {
 }
 
 impl Handshakes {
-    /// One more, if there may be.
+    /// Registers a handshake. Returns `None` if a limit has been reached.
     fn begin(self: &Arc<Self>, from: IpAddr) -> Option<Handshake> {
         let mut under_way = self.0.lock();
         let (all, mine) = (under_way.values().sum::<usize>(), under_way.get(&from).copied().unwrap_or(0));
@@ -373,7 +373,7 @@ async fn secure(stream: TcpStream, address: SocketAddr, tls: Arc<ServerConfig>) 
     Ok(Secured { proof: Proof { chain, binding, address }, stream, place: None })
 }
 
-/// The service of one identity, or of none.
+/// The gRPC control service. Without an identity it serves only the join endpoint.
 struct Serving {
     identity: Option<PeerIdentity>,
     answerers: Arc<Answerers>,
@@ -402,11 +402,11 @@ impl Service for Serving {
             return self.refuse(Refused::Node, "the certificate is not the sender's");
         }
         if envelope.to != identity.node.0 {
-            // The server's word that it did nothing.
+            // This status guarantees to the caller that the request was not processed.
             return Err(Status::failed_precondition(format!("this is node {}", identity.node.0)));
         }
         let answerer = self.answerers.find(envelope.topic);
-        let answerer = answerer.ok_or_else(|| Status::failed_precondition("nobody answers on this topic yet"))?;
+        let answerer = answerer.ok_or_else(|| Status::failed_precondition(crate::control::UNKNOWN_TOPIC))?;
         let for_call = (envelope.call, &envelope.trace[..]);
         let answer = answerer.answer(from, envelope.payload);
         match trace::answering("answer node", from.0, for_call, answer).await {
@@ -433,35 +433,35 @@ impl Service for Serving {
     }
 }
 
-/// Where a node is.
+/// Looks up a node's control address.
 pub type Find = Arc<dyn Fn(NodeId) -> Option<SocketAddr> + Send + Sync>;
 
-/// This node's channels to others.
+/// The client side of the control port: gRPC channels to other nodes.
 pub struct Calling {
     identity: PeerIdentity,
     tls: Arc<rustls::ClientConfig>,
     find: Find,
     channels: Mutex<HashMap<NodeId, (SocketAddr, Channel)>>,
-    /// Nodes that could not be connected to, and when that was found.
+    /// The time of the last failure to connect, by node.
     down: Mutex<HashMap<NodeId, Instant>>,
 }
 
 impl Calling {
-    /// None yet. `find` says where nodes are.
+    /// Creates a client that looks up addresses with `find`. Channels are opened on demand.
     ///
     /// # Errors
-    /// The identity proves nothing.
+    /// The identity has no TLS credentials.
     pub fn new(identity: PeerIdentity, find: Find) -> Result<Arc<Self>, IdentityError> {
         let (tls, _) = identity.control()?;
         Ok(Arc::new(Self { identity, tls, find, channels: Mutex::default(), down: Mutex::default() }))
     }
 
-    /// A channel to a node at an address, which connects when it is used.
+    /// A channel to a node at a fixed address. It connects on first use.
     pub fn channel(&self, node: NodeId, address: SocketAddr) -> Channel {
         self.channel_to(node, Arc::new(move |_| Some(address)))
     }
 
-    /// A channel to a node wherever it is whenever it has to connect: where it is known to be, or else at `told`.
+    /// A channel that looks up the node's address each time it connects, and falls back to `told`.
     pub fn channel_wherever(&self, node: NodeId, told: Option<SocketAddr>) -> Channel {
         let find = self.find.clone();
         self.channel_to(node, Arc::new(move |node| find(node).or(told)))
@@ -499,7 +499,7 @@ impl Calling {
 }
 
 fn endpoint() -> tonic::transport::Endpoint {
-    // The name is the connector's affair.
+    // The URI is a placeholder: the connector chooses the address and the TLS server name.
     Channel::from_static("http://node.forebay.internal")
         .http2_keep_alive_interval(PING)
         .keep_alive_timeout(PING_MAX)
@@ -520,7 +520,7 @@ async fn dial(
     if let Some(binding) = binding {
         let bytes = stream.get_ref().1.export_keying_material([0; BINDING_BYTES], BINDING_LABEL, None);
         let bytes = bytes.map_err(|error| io::Error::other(error.to_string()))?;
-        // One connection is made for one conversation.
+        // A join exchange uses only one connection, so this is set once.
         let _ = binding.set(bytes);
     }
     Ok(stream)
@@ -558,7 +558,7 @@ impl Calling {
     }
 }
 
-/// What a failed call tells about whether it arrived.
+/// Classifies a failed call by whether the request may have been processed.
 fn call_error(status: &Status) -> CallError {
     let why = format!("{:?}: {}", status.code(), status.message());
     if is_unconnected(status) {
@@ -570,18 +570,18 @@ fn call_error(status: &Status) -> CallError {
     }
 }
 
-/// A conversation with whoever is at an address, who may be of any cluster or of none.
+/// A client connection to a join endpoint. The server is not authenticated yet, and may belong to any cluster or none.
 pub struct Knocking {
     client: ControlClient<Channel>,
-    /// Known to both ends of this connection and to nobody else.
+    /// The channel binding, known only to the two ends of this connection.
     pub binding: [u8; BINDING_BYTES],
 }
 
 impl Knocking {
-    /// Connects.
+    /// Connects to the join endpoint at `address`.
     ///
     /// # Errors
-    /// Nobody is there, or nobody who speaks TLS.
+    /// The TCP connection or the TLS handshake fails.
     pub async fn at(address: SocketAddr) -> Result<Self, String> {
         let connector = TlsConnector::from(unproved_client().map_err(|error| error.to_string())?);
         let binding = Arc::new(OnceLock::new());
@@ -589,7 +589,7 @@ impl Knocking {
         let seen = binding.clone();
         let connect = tower::service_fn(move |_: Uri| {
             let (connector, name, seen) = (connector.clone(), name.clone(), seen.clone());
-            // Another connection would have another binding.
+            // Do not reconnect: a new connection would have a different channel binding.
             let is_first = seen.get().is_none();
             async move {
                 if !is_first {
@@ -604,10 +604,10 @@ impl Knocking {
         Ok(Self { client, binding })
     }
 
-    /// Asks to be let in, or about the cluster.
+    /// Sends a discovery, bootstrap or join request and returns the reply.
     ///
     /// # Errors
-    /// It is refused, or there is no answer in time.
+    /// The request is refused, or no reply arrives in time.
     pub async fn ask(&mut self, message: Bytes, within: Duration) -> Result<Bytes, String> {
         let envelope = Envelope { payload: message, ..Envelope::default() };
         let answer = time::timeout(within, self.client.enter(envelope)).await;

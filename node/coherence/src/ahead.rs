@@ -1,11 +1,10 @@
-//! Files that clients write: until they have sent it the source lacks what is in them, so whoever is to be told of such a
-//! file has it sent first.
+//! Flushes write delegations before another client accesses the file.
 //!
-//! Owns: whom to ask, and having it sent. Never does: remember who writes ([`super::kept`] does).
+//! A client with a write delegation may have dirty data that the source has not seen. Before serving the file, a node
+//! asks the file's registry replicas ([`super::kept`]) to recall the delegation, and waits for its return.
 //!
-//! Those who know are asked by every ring since the last that was settled, one after the other: what has moved the next
-//! ones have been told before those before them forget it. Only where all are lost that knew of a client is the source
-//! believed without it.
+//! During a ring change the replicas of every ring since the last converged one are queried, oldest first. A replica
+//! hands its records over before dropping them, so this order misses a record only if all its replicas fail.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +14,7 @@ use std::{
 
 use forebay_cluster::control::CallError;
 use forebay_meta::state::{FileKey, NodeId};
-use forebay_vfs::keeping::Kept;
+use forebay_vfs::delegation::DelegationRecord;
 use futures_util::future::join_all;
 
 use super::{
@@ -24,16 +23,16 @@ use super::{
     kept::LAST,
 };
 
-/// For how long somebody who wants to know of a file is kept waiting before he is to ask again.
+/// How long a call waits for a flush before its client has to retry.
 const SENT_WITHIN: Duration = Duration::from_secs(4);
-/// For how long another node is asked, which waits for clients a moment.
+/// Timeout of a flush request to a peer, which itself waits briefly for its clients.
 const ASKED_WITHIN: Duration = SHORT.saturating_mul(2);
 
-/// Who is asked about files: by each ring since the last that was settled, the oldest first.
+/// A file's registry replicas in each ring since the last converged one, oldest first.
 type Knowing = Vec<Vec<NodeId>>;
 
 impl Coherence {
-    /// This node's clients are to write files: all others know that first. `false`: not all do.
+    /// Notifies all other nodes that this node grants write delegations. Returns whether all have acknowledged.
     pub(super) async fn tells_of_writers(&self) -> bool {
         self.writers.heard_of();
         let untold = self.writers.untold(self.others()).into_iter();
@@ -46,12 +45,12 @@ impl Coherence {
         unknown.is_empty()
     }
 
-    /// Asks all others whether their clients write, until they have said so.
+    /// Asks all other nodes whether write delegations are in use, unless that is already known.
     pub(super) async fn hears_of_writers(self: Arc<Self>) {
         if !self.writers.may_be() || self.writers.are_some() {
             return;
         }
-        // Nothing comes after this.
+        // This cursor is past the last record, so the replies carry only the flags.
         let message = Message::CatchUp { epoch: self.epoch(), after: Some((u64::MAX, LAST)) };
         let others = self.others().into_iter().filter(|node| !self.old.lock().contains(node));
         let told = join_all(others.map(|node| self.say(node, &message, SHORT))).await;
@@ -63,14 +62,14 @@ impl Coherence {
         }
     }
 
-    /// Has clients but for `by` send what they have written in these files. Those of which not all is there yet.
+    /// Recalls the write delegations of these files, except those of client `by`. Returns the files not yet flushed.
     pub(super) async fn unsent(&self, files: &[FileKey], by: Option<u64>) -> Vec<FileKey> {
         let mut groups: BTreeMap<Knowing, Vec<FileKey>> = BTreeMap::new();
         let mut lacking = Vec::new();
         let epoch = {
             let now = self.now();
             let inner = self.inner.read();
-            // While somebody believes a file nobody writes it.
+            // A file with a valid grant has no write delegation.
             for file in files.iter().filter(|file| !inner.holder.believes(**file, now)) {
                 match inner.rings.keepers_since_settled(*file) {
                     Some(knowing) => groups.entry(knowing).or_default().push(*file),
@@ -88,14 +87,14 @@ impl Coherence {
     async fn unsent_of(&self, epoch: u64, knowing: &Knowing, files: &[FileKey], by: Option<u64>) -> Vec<FileKey> {
         let mut lacking = BTreeSet::new();
         let mut said = BTreeMap::new();
-        // Who has been among them all along knows all.
+        // A node that was a replica in every ring has all records.
         let is_me = |keepers: &Vec<NodeId>| keepers.contains(&self.me);
         let rings = if knowing.iter().all(is_me) { &knowing[..1] } else { &knowing[..] };
         for keepers in rings {
             let others = self.others();
             let is_there = |node: &NodeId| *node == self.me || others.contains(node);
             let mut keepers: Vec<NodeId> = keepers.iter().copied().filter(is_there).collect();
-            // First who need not be asked, or the owner.
+            // Try this node first, which needs no RPC, and then the file owner.
             keepers.sort_by_key(|node| *node != self.me);
             let mut has_told = false;
             for node in &keepers {
@@ -116,7 +115,7 @@ impl Coherence {
         lacking.into_iter().collect()
     }
 
-    /// What a node says of files that it knows, or knew by an earlier ring than that of `epoch`.
+    /// Runs [`Coherence::unsent_here`] on `node`. Returns `None` if the node refuses or does not respond.
     async fn ask_for(&self, node: NodeId, epoch: u64, files: &[FileKey], by: Option<u64>) -> Option<Vec<FileKey>> {
         if node == self.me {
             return self.unsent_here(epoch, files, by).await;
@@ -128,9 +127,10 @@ impl Coherence {
         }
     }
 
-    /// As [`Coherence::unsent`], by what this node knows; `None`: it may have forgotten some for a later ring.
+    /// Like [`Coherence::unsent`], using only this node's records. Returns `None` if they may be incomplete: the node
+    /// has not fetched them yet, or uses a newer ring than `epoch`.
     pub(super) async fn unsent_here(&self, epoch: u64, files: &[FileKey], by: Option<u64>) -> Option<Vec<FileKey>> {
-        let writers: Vec<Kept> = {
+        let writers: Vec<DelegationRecord> = {
             let kept = self.kept.lock();
             if kept.is_new() {
                 return None;
@@ -147,7 +147,7 @@ impl Coherence {
         Some(join_all(asked).await.into_iter().flatten().collect())
     }
 
-    /// Waits until what others than `by` have written in these files is at the source. `false`: it takes too long.
+    /// Waits until all clients except `by` have flushed these files to the source. Returns `false` on timeout.
     pub(super) async fn is_sent(&self, files: &[FileKey], by: Option<u64>) -> bool {
         let (until, mut lacking) = (Instant::now() + SENT_WITHIN, files.to_vec());
         while self.writers.may_be() && !lacking.is_empty() {
@@ -162,8 +162,8 @@ impl Coherence {
         true
     }
 
-    /// Those of these files where the source may have lacked what others than `by` had written when it was asked a moment
-    /// ago.
+    /// Returns the files that a client other than `by` may have, or recently had, a write delegation of. Attributes
+    /// that were just fetched for them may be out of date.
     pub(super) async fn were_written(&self, files: &[FileKey], by: Option<u64>) -> Vec<FileKey> {
         if !self.writers.may_be() {
             return Vec::new();
@@ -173,7 +173,7 @@ impl Coherence {
             let now = self.now();
             let inner = self.inner.read();
             if !inner.owner.is_settled() {
-                // Whoever knew may not be the owner any more.
+                // During a ring change the current file owner may not have the records.
                 return files.to_vec();
             }
             for file in files.iter().filter(|file| !inner.holder.believes(**file, now)) {
@@ -197,7 +197,8 @@ impl Coherence {
         join_all(asked).await.into_iter().flatten().collect()
     }
 
-    /// The same of this node's files.
+    /// Like [`Coherence::were_written`], for files that this node owns. Returns `None` if its ring is not that of
+    /// `epoch`.
     pub(super) fn were_written_here(&self, epoch: u64, files: &[FileKey], by: Option<u64>) -> Option<Vec<FileKey>> {
         let written = {
             let (now, kept) = (self.now(), self.kept.lock());

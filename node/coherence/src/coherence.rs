@@ -1,15 +1,14 @@
-//! Coherence at work: the rules of [`super::Owner`] and [`super::Holder`] with clocks, messages and waiting.
+//! Drives the [`super::Owner`] and [`super::Holder`] state machines with timers and peer messages.
 //!
-//! Owns: both state machines of this node, which rings there were, changes that other nodes make of this node's files.
-//! Never does: know what is cached (a [`Subject`] does), speak to sources.
+//! This module also tracks the ring history and other nodes' write intents on this node's files. It reaches the cache
+//! only through [`Subject`] and never contacts a source.
 //!
 //! Invariants:
-//! * A change is answered only after its object's owner, whoever that is then, has seen to it that nobody believes the
-//!   state before.
-//! * No lock is held while another node is asked.
-//! * A change of another node that is not heard of any more is taken for done with an unknown outcome: after
-//!   [`super::holds::HOLD_MAX`], when the metadata store says that the node is lost, or as soon after a new process has
-//!   its place; its own end then touches the object once more.
+//! - A mutation is acknowledged only after the object's current file owner has invalidated all grants.
+//! - No lock is held during an RPC.
+//! - Another node's write intent is ended with an unknown outcome after [`super::holds::HOLD_MAX`], when the metadata
+//!   store declares that node failed, or one peer lease after its acquisition if that node has restarted. A writer that
+//!   is still alive then repeats the invalidation.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -31,7 +30,7 @@ use forebay_meta::state::{FileKey, NodeId, NodeState};
 use forebay_proto::cluster::{Ring as Placement, Stripe};
 use forebay_vfs::{
     FileAttributes, ObjectId, SourceError,
-    keeping::{Clients, Returned},
+    delegation::{DelegationHost, DelegationReturn},
 };
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, mpsc, watch};
@@ -46,38 +45,51 @@ use super::{
     writers::Writers,
 };
 
-/// Nodes that are told of as having a file's data: its owner, and two that would take over.
+/// Number of nodes reported as locations of a stripe: the stripe owner and two successors.
 const HOLDERS: usize = 3;
-/// How often leases and settling are looked at.
+/// Interval at which leases and handoffs are checked.
 const TICK: Duration = Duration::from_millis(TICK_MS);
-/// Ticks between looks at clients that are gone for good.
+/// Ticks between sweeps for delegation records of removed clients.
 const FORGET_TICKS: u64 = 300;
-/// How long somebody who goes by a newer ring waits for this node to know it: nodes see rings turn within a tenth of
-/// this.
+/// How long a request with a newer ring epoch waits for this node to learn that ring. Nodes normally see a ring change
+/// within a tenth of this time.
 const RING_WAIT: Duration = Duration::from_secs(1);
-/// Between tries where another node is not ready.
+/// Retry delay when another node is not ready.
 pub(super) const PAUSE: Duration = Duration::from_millis(30);
-/// For how long an owner may be asked: it may have to ask the source.
+/// Timeout of a request that the file owner may have to pass to the source.
 const QUESTION: Duration = Duration::from_secs(8);
-/// For how long anything is asked that needs no source.
+/// Timeout of a request that does not involve the source.
 pub(super) const SHORT: Duration = Duration::from_millis(900);
+/// Maximum number of invalidation reports that are retried concurrently.
+const REPEATED_REPORTS_MAX: usize = 1024;
 
-/// What is cached of one export's files.
+/// The cache of one export, as the coherence protocol sees it.
 #[async_trait]
 pub trait Subject: Send + Sync {
-    /// What the cluster calls an object.
+    /// Returns the cluster-wide key of an object.
     fn key(&self, object: &ObjectId) -> FileKey;
 
-    /// A change begins that this export has not begun itself; what it says is given back at the end.
+    /// Announces a mutation that this cache did not start. The result is passed to [`Subject::change_ends`].
     fn change_begins(&self, object: &ObjectId) -> Option<u64>;
 
-    /// That change is over.
+    /// Announces the end of that mutation, with the post-operation attributes if they are known.
     fn change_ends(&self, object: &ObjectId, began: Option<u64>, after: Option<&FileAttributes>);
 
-    /// What names in a directory stand for.
+    /// Whether the cache entry of a file has this version, valid or not.
+    fn has_version(&self, _file: FileKey, _version: u64) -> bool {
+        false
+    }
+
+    /// A node has seen this version at the source: invalidates any other. Returns `false` if the cache has a valid
+    /// entry with this version, in which case no grant exists for another.
+    fn supersede(&self, _file: FileKey, _version: u64) -> bool {
+        true
+    }
+
+    /// Resolves names in a directory from the cache.
     fn names(&self, dir: &ObjectId, names: &[Bytes]) -> Vec<Named>;
 
-    /// Answers a question about files of which this node is the owner.
+    /// Handles a peer's request about files that this node owns.
     async fn answer(self: Arc<Self>, from: NodeId, epoch: u64, question: Question) -> Answer;
 }
 
@@ -86,7 +98,7 @@ pub trait Subject: Send + Sync {
 pub enum Route {
     Mine,
     At(NodeId),
-    /// Nobody yet: there is no ring.
+    /// There is no ring yet.
     Nobody,
 }
 
@@ -99,39 +111,41 @@ pub(super) struct Inner {
     pub(super) held: HashMap<RemoteHoldId, RemoteHold>,
 }
 
-/// A ring has turned.
+/// A ring change.
 struct RingTurn {
     before: Option<Arc<Placement>>,
     now: Arc<Placement>,
-    /// Which process of each node there was then.
+    /// The boot epoch of each node at the time of the change.
     starts: Vec<(NodeId, u32)>,
 }
 
-/// One node's part in coherence.
+/// One node's coherence state.
 pub struct Coherence {
     pub(super) me: NodeId,
     pub(super) control: Arc<dyn Control>,
     began: Instant,
-    /// Every call of a client reads it.
+    /// Read-locked by every client call.
     pub(super) inner: RwLock<Inner>,
     pub(super) changed: Notify,
-    /// The epoch of the ring that this node goes by, for those who wait for another.
+    /// Publishes the current ring epoch to tasks that wait for a ring change.
     pub(super) turns: watch::Sender<u64>,
     subjects: RwLock<HashMap<String, Weak<dyn Subject>>>,
-    /// Files that owners took back.
+    /// Number of invalidations received from file owners.
     recalls: AtomicU64,
-    /// Never locked before `inner` by who wants both.
+    /// The delegation registry. Lock order: `inner` first, then this.
     pub(super) kept: Mutex<KeptFiles>,
-    /// How many of these clients write.
+    /// Number of write delegations in `kept`.
     pub(super) written: Arc<AtomicUsize>,
     pub(super) writers: Writers,
-    /// Of which keepers are to hear.
-    pub(super) returned: Mutex<Vec<Returned>>,
-    /// Nodes that know nothing of what clients keep.
+    /// Returned delegations that the registry replicas have yet to be notified of.
+    pub(super) returned: Mutex<Vec<DelegationReturn>>,
+    /// Nodes that run a release without the delegation registry.
     pub(super) old: Mutex<BTreeSet<NodeId>>,
-    /// Nodes that have gone without a word of late.
+    /// Nodes that recently failed without draining.
     pub(super) vanished: Mutex<Vec<(Instant, NodeId)>>,
-    pub(super) clients: OnceLock<Arc<dyn Clients>>,
+    /// Permits for reports of source versions that are repeated in the background.
+    pub(super) repeated_reports: Arc<tokio::sync::Semaphore>,
+    pub(super) clients: OnceLock<Arc<dyn DelegationHost>>,
     pub(super) stop: CancellationToken,
 }
 
@@ -141,7 +155,7 @@ impl std::fmt::Debug for Coherence {
     }
 }
 
-/// A question to an owner that is under way.
+/// An attribute request in flight to a file owner.
 #[derive(Debug)]
 pub struct Asking {
     coherence: Arc<Coherence>,
@@ -150,7 +164,7 @@ pub struct Asking {
 }
 
 impl Asking {
-    /// What was answered is remembered, and believed from now on.
+    /// Records the grant that came with the response, unless it was invalidated while the request was in flight.
     pub fn granted(&self, owner: NodeId, incarnation: u64) {
         if let Some(ask) = self.ask.lock().take() {
             self.coherence.inner.write().holder.asked(ask, Some((owner, incarnation)));
@@ -167,7 +181,7 @@ impl Drop for Asking {
 }
 
 impl Coherence {
-    /// A process of node `me` that begins, the `epoch`th of the cluster. It does nothing before [`Coherence::run`].
+    /// Creates the state of node `me` with boot epoch `epoch`. It is idle until [`Coherence::run`] is called.
     pub fn new(me: NodeId, epoch: u32, control: Arc<dyn Control>) -> Arc<Self> {
         let first = u64::from(epoch) << 32;
         let inner = Inner {
@@ -194,12 +208,13 @@ impl Coherence {
             returned: Mutex::default(),
             old: Mutex::default(),
             vanished: Mutex::default(),
+            repeated_reports: Arc::new(tokio::sync::Semaphore::new(REPEATED_REPORTS_MAX)),
             clients: OnceLock::new(),
             stop: CancellationToken::new(),
         })
     }
 
-    /// Begins for a node that has just become a member, and ends with its membership.
+    /// Starts coherence for a node that has just joined the cluster. It stops when the membership ends.
     pub fn begin(cluster: &Cluster) -> Arc<Self> {
         let coherence = Self::new(cluster.me, cluster.epoch, cluster.control.clone());
         if cluster.is_first {
@@ -207,6 +222,7 @@ impl Coherence {
         }
         cluster.register(Topic::Files, Arc::new(Answers(coherence.clone())));
         cluster.register(Topic::Kept, coherence.keeping());
+        cluster.register(Topic::Invalidation, coherence.invalidation_handler());
         let (runs, ends) = (coherence.clone(), Ends(coherence.clone()));
         let (view, lease) = (cluster.view.clone(), cluster.lease.clone());
         cluster.run(async move {
@@ -216,7 +232,7 @@ impl Coherence {
         coherence
     }
 
-    /// There never was an earlier process of this node.
+    /// Records that this is the node's first start, so no grants of an earlier process exist.
     pub fn is_first(&self) {
         self.inner.write().owner.is_first();
     }
@@ -225,15 +241,15 @@ impl Coherence {
         self.me
     }
 
-    /// What is cached of an export takes part from now on.
+    /// Registers the cache of an export.
     pub fn register(&self, export: &str, subject: &Arc<dyn Subject>) {
         let mut subjects = self.subjects.write();
-        // Exports come and go, under other names each time.
+        // Prune removed exports, whose names are never reused.
         subjects.retain(|_, subject| subject.strong_count() > 0);
         subjects.insert(export.to_owned(), Arc::downgrade(subject));
     }
 
-    /// Milliseconds of this process.
+    /// Milliseconds since this instance was created.
     pub(super) fn now(&self) -> u64 {
         self.at(Instant::now())
     }
@@ -246,8 +262,8 @@ impl Coherence {
         self.subjects.read().get(export)?.upgrade()
     }
 
-    /// Whether attributes that were asked for at `asked` may be told. `grant`: the number that their owner's grant was
-    /// cached under, 0 if the source told them.
+    /// Whether cached attributes that were requested at `asked` may be served. `grant` is the request number under
+    /// which the file owner's grant was cached, or 0 if the attributes came from the source.
     pub fn holds(&self, key: FileKey, grant: u64, asked: Instant) -> bool {
         let now = self.now();
         let inner = self.inner.read();
@@ -260,12 +276,12 @@ impl Coherence {
         }
     }
 
-    /// The node that owns an object.
+    /// Returns the file owner of an object.
     pub fn route(&self, key: FileKey) -> Route {
         self.inner.read().route(self.me, key)
     }
 
-    /// The node that fetches the data at `offset`.
+    /// Returns the stripe owner for `offset`.
     pub fn data_route(&self, key: FileKey, offset: u64) -> Route {
         let inner = self.inner.read();
         match inner.rings.latest() {
@@ -277,15 +293,15 @@ impl Coherence {
         }
     }
 
-    /// The node that fetches the data at `offset`, and those that would if it were not there, in that order.
+    /// Returns the stripe owner for `offset`, followed by its successors in order.
     pub fn data_holders(&self, key: FileKey, offset: u64) -> Vec<NodeId> {
         let inner = self.inner.read();
         let ring = inner.rings.latest();
         ring.map_or_else(Vec::new, |ring| ring.preference(key, Stripe::of(offset)).take(HOLDERS).collect())
     }
 
-    /// Who fetched the data at `offset` before the ring turned, the latest first: other nodes that still answer. More
-    /// than one where rings turned again before everything that had moved was asked for.
+    /// Returns the other live nodes that owned the stripe at `offset` in earlier rings, newest first. There can be
+    /// several if the ring changed again before all moved data was requested.
     pub fn former_data_owners(&self, key: FileKey, offset: u64) -> Vec<NodeId> {
         let inner = self.inner.read();
         let Some(view) = &inner.view else { return Vec::new() };
@@ -302,8 +318,9 @@ impl Coherence {
         owners
     }
 
-    /// Does what takes hold of several things, and begins anew if the ring turns meanwhile: what is held already would
-    /// keep former owners from releasing it, and new ones let nobody hold anything before they have.
+    /// Runs `take`, which acquires several write intents, and restarts it if the ring changes. Otherwise it would
+    /// deadlock: the intents already acquired block the handoff, and new owners accept none until the handoff is
+    /// complete.
     pub async fn in_one_ring<T, F: Future<Output = T>>(&self, take: impl Fn() -> F) -> T {
         loop {
             if let Some(taken) = self.until_the_ring_turns(take()).await {
@@ -312,7 +329,7 @@ impl Coherence {
         }
     }
 
-    /// What comes of `work`; `None` if the ring turns before.
+    /// Runs `work`, or returns `None` if the ring changes first.
     async fn until_the_ring_turns<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut turns = self.turns.subscribe();
         tokio::select! {
@@ -322,13 +339,13 @@ impl Coherence {
         }
     }
 
-    /// What comes of `work`; `None` once `node` owns the object no more: it may stand still, and then it is not heard
-    /// of for longer than it is an owner.
+    /// Runs `work`, or returns `None` once `node` no longer owns the object. An RPC to a stalled node can outlast that
+    /// node's ownership.
     pub(super) async fn while_owner<T>(&self, node: NodeId, key: FileKey, work: impl Future<Output = T>) -> Option<T> {
         let mut turns = self.turns.subscribe();
         let moved = async {
             while self.route(key) == Route::At(node) {
-                // The sender is this node's own.
+                // Cannot fail: `self` owns the sender.
                 let _ = turns.changed().await;
             }
         };
@@ -339,14 +356,14 @@ impl Coherence {
         }
     }
 
-    /// Waits until this node goes by a ring that is as new, but not for long.
+    /// Waits briefly until this node uses a ring of at least this epoch.
     pub async fn wait_for_ring(&self, epoch: u64) {
         let mut turns = self.turns.subscribe();
         let _ = tokio::time::timeout(RING_WAIT, turns.wait_for(|now| *now >= epoch)).await;
     }
 
-    /// Whether this node acts as an owner by the ring of `epoch`, of all that is its own, and has leave to believe its
-    /// other members.
+    /// Whether this node uses the ring of `epoch`, the ring has converged, and the node has its node lease and a peer
+    /// lease from every other member.
     pub fn is_in_order(&self, epoch: u64) -> bool {
         let now = self.now();
         let inner = self.inner.read();
@@ -358,24 +375,25 @@ impl Coherence {
             && others.all(|node| inner.holder.is_paired(node, now))
     }
 
-    /// Since when this node knows of all changes of an object; `None`: it does not.
+    /// Returns the time since which this node has seen every mutation of an object as its file owner, if it has.
     pub fn owned_since(&self, key: FileKey) -> Option<Instant> {
         self.inner.read().rings.mine_since(self.me, key)
     }
 
-    /// Whether a change of an object is under way: anybody's if this node owns it, else this node's.
+    /// Whether a mutation of an object is in flight: by any node if this node is the file owner, otherwise by this
+    /// node.
     pub fn is_changing(&self, key: FileKey) -> bool {
         let inner = self.inner.read();
         inner.owner.under_way(key).is_some() || inner.holder.is_changing(key)
     }
 
-    /// Whether what the source says of an object, or of a name in a directory, may be told: see [`Owner::may_show`].
+    /// Whether the source's state of an object, or of a name in a directory, may be served. See [`Owner::may_show`].
     pub fn may_show(&self, key: FileKey, name: Option<&[u8]>) -> bool {
         let now = self.now();
-        self.inner.write().owner.may_show(key, name, now)
+        self.inner.read().owner.may_show(key, name, now)
     }
 
-    /// The epoch of the ring that this node goes by.
+    /// The epoch of the ring that this node uses.
     pub fn epoch(&self) -> u64 {
         self.inner.read().owner.epoch()
     }
@@ -384,17 +402,17 @@ impl Coherence {
         self.inner.read().rings.latest().cloned()
     }
 
-    /// How many files owners have taken back from this node so far: others changed them.
+    /// The number of invalidations received from file owners so far.
     pub fn recalls(&self) -> u64 {
         self.recalls.load(Ordering::Relaxed)
     }
 
-    /// Whether what `from` was told by the ring of `epoch` may be believed.
+    /// Decides whether `from`, which uses the ring of `epoch`, gets a grant with the response to request `number`.
     pub fn grant(&self, from: NodeId, epoch: u64, key: FileKey, number: u64) -> Grant {
         let now = self.now();
         let mut inner = self.inner.write();
         let granted = inner.owner.grant(from, epoch, key, number, now);
-        // Still under the lock: whoever is given the file to write afterwards finds who believes it.
+        // Checked under `inner`, so that a concurrent registration of a write delegation sees this grant.
         let is_written =
             self.written.load(Ordering::Acquire) > 0 && self.kept.lock().writers(key, None).next().is_some();
         if is_written && matches!(granted, Grant::Believe { .. }) {
@@ -404,22 +422,21 @@ impl Coherence {
         granted
     }
 
-    /// A question about an object begins; `None` while a change of it by this node is under way.
+    /// Begins an attribute request. Returns `None` while this node is mutating the object.
     pub fn ask(self: &Arc<Self>, key: FileKey) -> Option<Asking> {
         let ask = self.inner.write().holder.ask(key)?;
         Some(Asking { coherence: self.clone(), number: ask.number, ask: Mutex::new(Some(ask)) })
     }
 
-    /// Whether all these objects are this node's by a ring that is as new as that of `epoch`, which it waits for, but
-    /// not for long.
+    /// Whether this node owns all these objects, after waiting briefly for a ring of at least `epoch`.
     pub async fn owns(&self, epoch: u64, keys: impl IntoIterator<Item = FileKey>) -> bool {
         self.wait_for_ring(epoch).await;
         let inner = self.inner.read();
         keys.into_iter().all(|key| inner.route(self.me, key) == Route::Mine)
     }
 
-    /// As [`Coherence::question`], of the owner by the present ring; `None` once there is another: whoever was asked
-    /// may now ask this node the same, and both would wait.
+    /// Like [`Coherence::question`], but returns `None` if the ring changes. The former owner might then send the same
+    /// request to this node, and the two would wait for each other.
     pub async fn question_to_owner(
         &self,
         to: NodeId,
@@ -429,10 +446,11 @@ impl Coherence {
         self.until_the_ring_turns(self.question(to, export, question)).await
     }
 
-    /// Asks a node about an export's files.
+    /// Sends a node a request about an export's files.
     ///
     /// # Errors
-    /// It does not answer.
+    ///
+    /// The node does not respond, or its response cannot be decoded.
     pub async fn question(&self, to: NodeId, export: &str, question: Question) -> Result<Answer, CallError> {
         let message = Message::Of { export: export.to_owned(), epoch: self.epoch(), question: Box::new(question) };
         self.call(to, &message, QUESTION).await
@@ -443,12 +461,12 @@ impl Coherence {
         Answer::decode(&answer).ok_or_else(|| CallError::Unknown("the answer is none".into()))
     }
 
-    /// Waits a moment for whatever may have changed.
+    /// Waits for a state change, at most for one retry delay.
     pub async fn wait_a_little(&self) {
         let _ = tokio::time::timeout(PAUSE, self.changed.notified()).await;
     }
 
-    /// Answers another node.
+    /// Handles a message from a peer.
     async fn answer(&self, from: NodeId, message: Message) -> Answer {
         match message {
             Message::Heartbeat { incarnation, epoch } => {
@@ -478,14 +496,14 @@ impl Coherence {
                 }
                 question => match self.subject(&export) {
                     Some(subject) => subject.answer(from, epoch, question).await,
-                    // Nothing is wrong with the handle: the export has not come yet, or from another source.
+                    // The handle is not stale: this node does not have the export yet, or has it with another source.
                     None => Answer::Failed(SourceError::Unavailable),
                 },
             },
         }
     }
 
-    /// Follows the metadata store until told to stop: rings, the node lease, heartbeats.
+    /// Follows the ring and the node lease in the metadata store and sends heartbeats, until stopped.
     pub async fn run(
         self: Arc<Self>,
         mut views: watch::Receiver<Option<Arc<View>>>,
@@ -510,7 +528,7 @@ impl Coherence {
                     && let Some(now) = self.ring()
                 {
                     let starts = view.nodes.iter().map(|(node, record)| (*node, record.epoch)).collect();
-                    // It goes on for as long as this does.
+                    // The receiving task runs as long as this loop.
                     let _ = turned.send(RingTurn { before, now, starts });
                 }
             }
@@ -530,17 +548,17 @@ impl Coherence {
         }
     }
 
-    /// Ends; what waits for other nodes is given up.
+    /// Stops coherence and cancels waits for other nodes.
     pub fn close(&self) {
         self.stop.cancel();
         self.changed.notify_waiters();
     }
 
-    /// Whenever the ring has turned.
+    /// Hands delegation records over to their new replicas after each ring change.
     async fn hand_over_all(self: Arc<Self>, mut turns: mpsc::UnboundedReceiver<RingTurn>) {
         let (mut known, mut are_told) = (BTreeMap::new(), true);
         while let Some(RingTurn { before, now, starts }) = turns.recv().await {
-            // What a node was told its next process does not know, also where nobody saw a ring without it.
+            // A restarted node has lost its records, even if no ring without it was ever seen.
             let anew = starts.into_iter().filter(|(node, start)| known.insert(*node, *start) != Some(*start));
             let anew = anew.map(|(node, _)| node).collect();
             tokio::spawn(self.clone().hears_of_writers());
@@ -567,7 +585,7 @@ impl Coherence {
         self.inner.write().owner.leased(self.at(lease.sent), valid);
     }
 
-    /// The metadata store as it is now. Whether the ring is another.
+    /// Applies a view of the metadata store. Returns whether the ring changed.
     fn see(&self, view: Arc<View>) -> bool {
         let epoch = {
             let inner = self.inner.read();
@@ -576,7 +594,7 @@ impl Coherence {
             }
             inner.owner.epoch()
         };
-        // Nobody else turns rings, and whoever looks something up must not wait until a large one is made.
+        // Building a large ring is slow, so do it outside the lock. Only this task changes rings.
         let rings_since = Rings::turned(epoch, &view, Rings::make);
         let turned = !rings_since.is_empty();
         let mut inner = self.inner.write();
@@ -628,7 +646,7 @@ impl Coherence {
         for owner in owners {
             let this = self.clone();
             tokio::spawn(async move {
-                let heartbeat = this.inner.write().holder.heartbeat(owner);
+                let heartbeat = this.inner.read().holder.heartbeat(owner);
                 let sent = this.now();
                 let message = Message::Heartbeat { incarnation: heartbeat.incarnation, epoch: heartbeat.epoch };
                 if let Ok(Answer::Lease(reply)) = this.call(owner, &message, SHORT).await {
@@ -666,7 +684,7 @@ impl Inner {
     }
 }
 
-/// Whoever waits for other nodes waits no longer once this is dropped.
+/// Calls [`Coherence::close`] when dropped.
 struct Ends(Arc<Coherence>);
 
 impl Drop for Ends {
@@ -675,7 +693,7 @@ impl Drop for Ends {
     }
 }
 
-/// Answers other nodes about files.
+/// The handler for [`Topic::Files`].
 pub struct Answers(pub Arc<Coherence>);
 
 #[async_trait]

@@ -1,8 +1,7 @@
-//! Changes that run together: of one object several may be under way, and to its owner they are one.
+//! Groups concurrent write intents on one object into a single mutation of the [`Owner`].
 //!
-//! Owns: which changes of which object are under way on this node as its owner, and the names they touch. Never does:
-//! waiting, asking; it is pure. Invariants: nobody joins a group before everybody has forgotten the object; of one name
-//! in a directory one change is under way.
+//! This is a pure state machine at the file owner. Invariants: no intent joins a group before all grants for the object
+//! are invalidated, and at most one intent covers a given name in a directory.
 
 use ahash::HashMap;
 use bytes::Bytes;
@@ -10,7 +9,7 @@ use forebay_meta::state::{FileKey, NodeId};
 
 use super::owner::{Begun, MutationId, Owner, Refusal};
 
-/// A change under way.
+/// Identifies a write intent at the file owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct HoldId(pub u64);
 
@@ -22,27 +21,27 @@ struct Group {
     names: Vec<(HoldId, Bytes)>,
 }
 
-/// A change that a node wants to make.
+/// A request for a write intent.
 #[derive(Clone, Debug)]
 pub struct HoldRequest {
     pub by: NodeId,
-    /// The ring by which it knows that this node is the owner.
+    /// The epoch of the ring by which the requester chose this file owner.
     pub epoch: u64,
     pub key: FileKey,
-    /// The change's number, by its node's count.
+    /// The requester's sequence number for the mutation.
     pub number: u64,
-    /// In a directory: names.
+    /// The affected names, if the object is a directory.
     pub names: Vec<Bytes>,
 }
 
-/// What came of a [`HoldRequest`].
+/// The result of a [`HoldRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entered {
-    /// A member; the group may go on at once, or once these have forgotten.
+    /// The intent is in a group. If nodes are listed, their grants must be invalidated before it may proceed.
     Member(HoldId, Option<(MutationId, Vec<NodeId>)>),
-    /// Another change is in the way, or the owner is not ready: ask again soon.
+    /// Another intent conflicts, or the file owner is not ready. Retry soon.
     Wait,
-    /// This node is not the owner.
+    /// This node is not the file owner, or the ring epochs differ.
     Refused(Refusal),
 }
 
@@ -53,7 +52,7 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// Begins or joins.
+    /// Starts a group for the object, or joins the existing one.
     pub fn enter(&mut self, owner: &mut Owner, request: &HoldRequest, now: u64) -> Entered {
         let hold = HoldId(self.next + 1);
         if let Some(group) = self.by_key.get_mut(&request.key) {
@@ -81,19 +80,19 @@ impl Groups {
         Entered::Member(hold, recall)
     }
 
-    /// Everybody has forgotten what the change is of.
+    /// Marks a group as ready: all grants for its object are invalidated.
     pub fn ready(&mut self, mutation: MutationId) {
         let group = self.by_key.values_mut().find(|group| group.mutation == mutation);
         group.into_iter().for_each(|group| group.is_ready = true);
     }
 
-    /// Whether a member may change the object now; `None` while not everybody has forgotten it.
+    /// Whether a member may mutate the object now. Returns `None` while invalidations are outstanding.
     pub fn may_proceed(&self, owner: &Owner, key: FileKey, now: u64) -> Option<bool> {
         let group = self.by_key.get(&key)?;
         group.is_ready.then(|| owner.may_proceed(group.mutation, now))
     }
 
-    /// A member's change is over. Whether this node has owned the object all along.
+    /// Removes a member. Returns whether this node has owned the object throughout.
     pub fn leave(&mut self, owner: &mut Owner, key: FileKey, hold: HoldId, now: u64) -> bool {
         let Some(group) = self.by_key.get_mut(&key) else { return false };
         let Some(place) = group.members.iter().position(|member| *member == hold) else { return false };

@@ -1,4 +1,4 @@
-//! Changes of other nodes that this node, which owns their objects, knows of.
+//! Write intents that other nodes have on this node's objects.
 
 use std::time::{Duration, Instant};
 
@@ -7,30 +7,30 @@ use forebay_vfs::ObjectId;
 
 use super::{HOLD_MAX_MS, PAIR_LEASE_MS, groups::HoldId};
 
-/// How long another node's change may take before it counts as over.
+/// Time after which another node's write intent expires.
 pub const HOLD_MAX: Duration = Duration::from_millis(HOLD_MAX_MS);
 
-/// Names a hold that another node has here.
+/// Identifies another node's write intent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct RemoteHoldId {
     pub(super) node: NodeId,
-    /// The number that the node gave it.
+    /// The number that the writing node assigned.
     pub(super) number: u64,
 }
 
 impl RemoteHoldId {
-    /// Whether the process is gone whose change it is, and what it had asked of the source is done. A process that
-    /// comes back at once is never lost to the metadata store; it is given as much time as if it had been.
+    /// Whether the writing process is gone and its requests to the source are over. The metadata store never declares a
+    /// node failed that restarts at once, so such a node is given the same time that a failure would take.
     pub(super) fn is_gone(self, node: &NodeRecord, since: Instant) -> bool {
-        // Numbers begin with the epoch of their process.
+        // The upper 32 bits of a number are the boot epoch of its process.
         let is_earlier = self.number >> 32 < u64::from(node.epoch);
         node.state == NodeState::Lost || is_earlier && since.elapsed() > Duration::from_millis(PAIR_LEASE_MS)
     }
 }
 
-/// A hold that another node has on an object of this one.
+/// Another node's write intent on an object that this node owns.
 pub(super) struct RemoteHold {
-    /// As a member of its group.
+    /// Its ID within its group.
     pub(super) id: HoldId,
     pub(super) key: FileKey,
     pub(super) export: String,

@@ -1,8 +1,8 @@
-//! The holder's side: what this node may believe of other owners' files.
+//! The grant holder's state machine: which files of other owners this node may serve from its cache.
 //!
-//! Invariants: nothing is believed beyond its pair lease, under another incarnation, or of a node that is not the owner
-//! in the ring that this node goes by; an answer that was on its way when the file was recalled is used once and not
-//! believed.
+//! Invariants: a grant is valid only while its peer lease lasts, under the same incarnation, and while its issuer is
+//! the file owner in this node's ring. A response that was in flight during an invalidation is used once and not
+//! cached.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,7 @@ use super::{
     ring::Ring,
 };
 
-/// Files that are believed at most, at about 64 bytes each. Beyond that some are forgotten, which costs a question when
-/// they are wanted.
+/// Maximum number of grants, at about 64 bytes each. At the limit some are dropped, which costs a request on next use.
 const BELIEVED_MAX: usize = 512 << 10;
 
 #[derive(Debug, Clone, Copy)]
@@ -29,31 +28,31 @@ struct PairLease {
 struct Believed {
     owner: NodeId,
     incarnation: u64,
-    /// The number of the question whose answer it is.
+    /// The number of the request that obtained the grant.
     number: u64,
 }
 
-/// Questions and changes of one file that are under way.
+/// The attribute requests and mutations in flight for one file.
 #[derive(Clone, Debug, Default)]
 struct UnderWay {
     asks: u32,
     changes: u32,
-    /// Counts up with each recall.
+    /// Incremented by each invalidation.
     recalls: u64,
 }
 
-/// A question to an owner that is under way.
+/// An attribute request in flight to a file owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ask {
     pub file: FileKey,
-    /// Counts up with each question and change of this node.
+    /// From one sequence for all requests and mutations of this node.
     pub number: u64,
-    /// The ring that the question goes by.
+    /// The ring epoch under which the request was sent.
     pub epoch: u64,
     recalls: u64,
 }
 
-/// One node as a holder.
+/// One node's state as a grant holder.
 #[derive(Clone, Debug)]
 pub struct Holder {
     me: NodeId,
@@ -62,14 +61,14 @@ pub struct Holder {
     believed: HashMap<FileKey, Believed>,
     under_way: HashMap<FileKey, UnderWay>,
     number: u64,
-    /// Counts files that were taken back, and changes of this node.
+    /// Counts invalidations, including those for this node's own mutations.
     recalls: u64,
     /// When the next heartbeats are due.
     beat_at: u64,
 }
 
 impl Holder {
-    /// One that believes nothing. `number` is higher than any that an earlier process of the node used.
+    /// Creates a holder without grants. `number` must exceed all that earlier processes of the node used.
     pub fn new(me: NodeId, number: u64) -> Holder {
         Holder {
             me,
@@ -83,13 +82,13 @@ impl Holder {
         }
     }
 
-    /// The epoch of the ring that it goes by; 0 if there is none yet.
+    /// The epoch of the ring in use, or 0 if there is none yet.
     pub fn epoch(&self) -> u64 {
         self.ring.as_ref().map_or(0, |ring| ring.epoch)
     }
 
-    /// A new ring: what moved is not believed any more, which is everything if rings were left out. Only afterwards may
-    /// a heartbeat say that it was seen.
+    /// Switches to a new ring and drops the grants of moved files, or all grants if a ring was skipped. Only afterwards
+    /// may a heartbeat acknowledge the ring.
     pub fn ring_changed(&mut self, ring: Ring) {
         if ring.epoch <= self.epoch() {
             return;
@@ -99,11 +98,11 @@ impl Holder {
         }
         self.believed.retain(|file, believed| (ring.placement)(*file) == Some(believed.owner));
         self.ring = Some(ring);
-        // Whoever waits for this node to see it is told at once.
+        // Send heartbeats at once, because handoffs wait for this acknowledgement.
         self.beat_at = 0;
     }
 
-    /// The owners that are to get a heartbeat now; `None`: it is not time yet.
+    /// Returns the file owners to send a heartbeat to, or `None` if heartbeats are not due yet.
     pub fn beat(&mut self, now: u64) -> Option<Vec<NodeId>> {
         if now < self.beat_at {
             return None;
@@ -119,44 +118,44 @@ impl Holder {
         Heartbeat { from: self.me, incarnation, epoch: self.epoch() }
     }
 
-    /// What came back on the heartbeat that was sent at `sent`.
+    /// Applies the reply to the heartbeat that was sent at `sent`.
     pub fn heartbeat_answered(&mut self, owner: NodeId, sent: u64, reply: HeartbeatReply) {
         let HeartbeatReply::Lease { incarnation, valid_ms } = reply else { return };
         let until = sent + valid_ms;
         match self.pairs.get_mut(&owner) {
-            // A reply that was overtaken by one of a newer incarnation says nothing.
+            // Ignore a reply that was overtaken by one with a newer incarnation.
             Some(pair) if pair.incarnation > incarnation => {}
             Some(pair) if pair.incarnation == incarnation => pair.until = pair.until.max(until),
             _ => drop(self.pairs.insert(owner, PairLease { incarnation, until })),
         }
     }
 
-    /// Whether what is cached of the file may be told without asking.
+    /// Whether this node has a valid grant for the file.
     pub fn believes(&self, file: FileKey, now: u64) -> bool {
         self.believed(file, now).is_some()
     }
 
-    /// The number of the question whose answer may be told without asking again.
+    /// Returns the number of the request that obtained the file's grant, if the grant is valid.
     pub fn believed(&self, file: FileKey, now: u64) -> Option<u64> {
         let believed = self.believed.get(&file)?;
         let pair = self.pairs.get(&believed.owner)?;
         (pair.incarnation == believed.incarnation && now < pair.until).then_some(believed.number)
     }
 
-    /// Whether anything that an owner grants now could be believed.
+    /// Whether this node has an unexpired peer lease from `owner`.
     pub fn is_paired(&self, owner: NodeId, now: u64) -> bool {
         self.pairs.get(&owner).is_some_and(|pair| now < pair.until)
     }
 
-    /// Two numbers, of which one moves on with each file that is taken back, the other when an owner may have forgotten
-    /// that this node believes it. `None` while it may not believe all others.
+    /// Returns two counters: one changes with each invalidation, the other with each new peer lease incarnation.
+    /// Returns `None` unless this node has a peer lease from every other member.
     pub fn since(&self, now: u64) -> Option<(u64, u64)> {
         let mut others = self.ring.as_ref()?.members.iter().filter(|node| **node != self.me);
         let incarnations = self.pairs.values().fold(0_u64, |sum, pair| sum.wrapping_add(pair.incarnation));
         others.all(|node| self.is_paired(*node, now)).then_some((self.recalls, incarnations))
     }
 
-    /// A question to the owner begins; `None` while a change by this node is under way: its reply will tell.
+    /// Begins an attribute request. Returns `None` while this node is mutating the file.
     pub fn ask(&mut self, file: FileKey) -> Option<Ask> {
         let epoch = self.epoch();
         let state = self.under_way.entry(file).or_default();
@@ -168,8 +167,10 @@ impl Holder {
         Some(Ask { file, number: self.next_number(), epoch, recalls })
     }
 
-    /// The question is over. With a grant from the owner, the answer may be believed from now on; `false` if it must
-    /// not be: it is of before a recall, or of another ring.
+    /// Completes an attribute request and records the grant, if there is one.
+    ///
+    /// Returns `false` if the response must not be cached: it has no grant, or an invalidation, a local mutation or a
+    /// ring change happened while the request was in flight.
     pub fn asked(&mut self, ask: Ask, grant: Option<(NodeId, u64)>) -> bool {
         let Some(state) = self.under_way.get_mut(&ask.file) else { return false };
         state.asks = state.asks.saturating_sub(1);
@@ -187,14 +188,14 @@ impl Holder {
         }
         let news = Believed { owner, incarnation, number: ask.number };
         let known = self.believed.entry(ask.file).or_insert(news);
-        // Of two answers that came in the other order the later question's counts.
+        // If responses were reordered, the later request wins.
         if known.number <= news.number {
             *known = news;
         }
         true
     }
 
-    /// The owner takes a file back, or this node is about to change it.
+    /// Invalidates a file's grant, at the file owner's request or before a local mutation.
     pub fn recall(&mut self, file: FileKey) {
         self.recalls += 1;
         self.believed.remove(&file);
@@ -203,26 +204,25 @@ impl Holder {
         }
     }
 
-    /// What answers to questions before the number returned made this node believe it believes no more.
+    /// Invalidates a file's grant. Returns a number higher than that of every request whose grant is now void.
     pub fn forgets(&mut self, file: FileKey) -> u64 {
         self.recall(file);
         self.next_number()
     }
 
-    /// A change by this node begins: what was believed is forgotten before the owner is asked. Returns the change's
-    /// number.
+    /// Begins a local mutation and returns its number. The grant is dropped before the file owner is contacted.
     pub fn change_begins(&mut self, file: FileKey) -> u64 {
         self.under_way.entry(file).or_default().changes += 1;
         self.forgets(file)
     }
 
-    /// A number that no other question or change of this node has.
+    /// Returns a number that is unique among this node's requests and mutations.
     pub fn next_number(&mut self) -> u64 {
         self.number += 1;
         self.number
     }
 
-    /// The change is over.
+    /// Ends a local mutation.
     pub fn change_ends(&mut self, file: FileKey) {
         if let Some(state) = self.under_way.get_mut(&file) {
             state.changes = state.changes.saturating_sub(1);
@@ -230,22 +230,22 @@ impl Holder {
         self.forget_if_idle(file);
     }
 
-    /// Whether a change of the file by this node is under way.
+    /// Whether this node is mutating the file.
     pub fn is_changing(&self, file: FileKey) -> bool {
         self.under_way.get(&file).is_some_and(|state| state.changes > 0)
     }
 
-    /// Who owns a file in the ring that this node goes by.
+    /// The file owner in the ring that this node uses.
     pub fn owner_of(&self, file: FileKey) -> Option<NodeId> {
         self.ring.as_ref().and_then(|ring| (ring.placement)(file))
     }
 
-    /// How many files are believed.
+    /// The number of grants.
     pub fn len(&self) -> usize {
         self.believed.len()
     }
 
-    /// Whether nothing is.
+    /// Whether there are no grants.
     pub fn is_empty(&self) -> bool {
         self.believed.is_empty()
     }

@@ -1,8 +1,7 @@
-//! Changes under hold: what a node of the cluster changes, its owner has taken back first.
+//! Acquisition and release of write intents, at both the writing node and the file owner.
 //!
-//! Owns: holding an object at its owner, joining changes under way, releasing it; other nodes' holds of this node's
-//! objects. Never does: decide who must forget what (the owner's rules do), make the change. Invariants: see
-//! [`super::coherence`].
+//! Before a node mutates an object it acquires a write intent ([`Hold`]) at the file owner, which recalls delegations
+//! and invalidates grants. The caller performs the mutation itself. See [`super::coherence`] for the invariants.
 
 use std::{
     sync::Arc,
@@ -23,59 +22,59 @@ use super::{
     messages::{Answer, Message, Named, Question},
 };
 
-/// For how long a change waits to begin before the client is told to come again.
+/// How long a mutation waits for its write intent before the client has to retry.
 const HOLD_WAIT: Duration = Duration::from_secs(8);
-/// Changes of other nodes under way at most.
+/// Maximum number of write intents that other nodes can have here.
 const HOLDS_MAX: usize = 64 << 10;
-/// Between tries to end a hold of which it is not known whether it began, at first; each is twice as long as the one
-/// before.
+/// Initial delay between attempts to release a write intent whose state is unknown. It doubles with each attempt.
 const RETRACT_PAUSE: Duration = Duration::from_millis(10);
 
-/// Leave to change an object: nobody believes the state before. If it is dropped it is released in the background, and
-/// the outcome counts as unknown.
+/// A write intent: all grants for the object are invalidated, and it may be mutated. If dropped, the intent is released
+/// in the background and the outcome counts as unknown.
 #[derive(Debug)]
 pub struct Hold {
     coherence: Arc<Coherence>,
     export: String,
     object: ObjectId,
     key: FileKey,
-    /// This node's number of the change.
+    /// This node's sequence number for the mutation.
     number: u64,
     place: Option<HeldAt>,
-    /// What the subject answered when it was told that the change begins; it is to be told of the end too.
+    /// The result of [`Subject::change_begins`](super::coherence::Subject::change_begins), while the matching
+    /// `change_ends` call is outstanding.
     told: Option<Option<u64>>,
-    /// It was dropped, and is being released in the background.
+    /// The intent was dropped and is being released in the background.
     is_abandoned: bool,
-    /// What the names stand for, as far as the owner knows.
+    /// What the names resolve to, as far as the file owner has them cached.
     pub names: Vec<Named>,
 }
 
 impl Hold {
-    /// Whether what the source has answered may be told before the hold is released: its owner lets nobody believe
-    /// anything until then.
+    /// Whether the intent is still valid. If so, the client may get its reply before the release, because the file
+    /// owner issues no grant until then.
     pub fn is_in_force(&self) -> bool {
         let now = self.coherence.now();
-        self.coherence.inner.write().owner.change_is_held(self.number, now)
+        self.coherence.inner.read().owner.change_is_held(self.number, now)
     }
 
-    /// Another change of the object begins under this hold. `false`: it must have its own.
+    /// Reuses the intent for another mutation of the object. Returns `false` if that needs a new intent.
     pub(super) fn serve_again(&self) -> bool {
         let now = self.coherence.now();
         self.coherence.inner.write().owner.change_goes_out_again(self.number, now)
     }
 
-    /// The source has answered all changes that the hold was for; others may follow.
+    /// Records that the source has replied to all mutations under this intent. More may follow.
     pub(super) fn rests(&self) {
         self.coherence.inner.write().owner.change_is_made(self.number);
     }
 
-    /// Tells when the ring turns: owners may be others then.
+    /// Subscribes to ring changes, which may move the object to another file owner.
     pub(super) fn turns(&self) -> watch::Receiver<u64> {
         self.coherence.turns.subscribe()
     }
 
-    /// The change is over; returns when it may be answered: at once if another node holds the object still, which hears
-    /// of the end in the background.
+    /// Ends the mutation and returns when the client may get its reply. A valid intent at another node is released in
+    /// the background.
     pub async fn end(self) {
         if matches!(self.place, Some(HeldAt::There(..))) && self.is_in_force() {
             tokio::spawn(self.release(None));
@@ -84,12 +83,13 @@ impl Hold {
         }
     }
 
-    /// The change is over; returns when its owner knows of it. `after`: the object's attributes then, if they are known.
+    /// Releases the intent and waits for the file owner's confirmation. `after` are the object's post-operation
+    /// attributes, if known.
     pub async fn release(mut self, after: Option<&FileAttributes>) {
         let coherence = self.coherence.clone();
         coherence.inner.write().owner.change_is_made(self.number);
         let mut good = coherence.release_once(&mut self, after).await;
-        // Somebody else owned the object meanwhile, or may have: whoever owns it now is to see that it changed.
+        // Ownership may have changed meanwhile, so repeat the invalidation at the current file owner.
         while !good && !coherence.stop.is_cancelled() {
             let number = coherence.inner.write().holder.change_begins(self.key);
             let until = Instant::now() + HOLD_WAIT;
@@ -110,11 +110,12 @@ enum HeldAt {
 }
 
 impl Coherence {
-    /// Begins a change of an object: returns when nobody believes the state before. `is_own`: the subject knows of it
-    /// already.
+    /// Acquires a write intent and returns when all grants for the object are invalidated. `is_own` means that the
+    /// local cache already knows of the mutation.
     ///
     /// # Errors
-    /// The owner is not there, or not ready; nothing was done.
+    ///
+    /// The file owner is unreachable or not ready. Nothing was mutated.
     pub async fn hold(
         self: &Arc<Self>,
         export: &str,
@@ -183,10 +184,11 @@ impl Coherence {
         }
     }
 
-    /// A change of an object of this node's begins, as soon as nobody believes the state before.
+    /// Acquires a write intent on an object that this node owns, once delegations and grants are gone.
     async fn enter(&self, request: HoldRequest, until: Instant) -> Result<HoldId, Refusal> {
         let (key, mut its_own) = (request.key, Vec::new());
-        // First, since clients may have to open the file before they return it, and nobody who reads it need wait with them.
+        // Recall delegations first: a client may have to open the file before it returns one, and readers need not be
+        // blocked meanwhile.
         if !self.take_back((key, request.by), &mut its_own, until).await {
             return Err(Refusal::Busy);
         }
@@ -205,12 +207,12 @@ impl Coherence {
                 Entered::Wait => drop(tokio::time::timeout(PAUSE, changed).await),
             }
         };
-        // Whoever stops waiting leaves.
+        // Leaves the group on an error or on cancellation.
         let guard = Leaving { coherence: self, key, id, armed: true };
         if let Some((mutation, nodes)) = recall {
             self.recall(key, mutation, nodes).await;
         }
-        // Somebody may have got it in between; now nobody does.
+        // A delegation may have been registered in between. The intent now prevents new ones.
         if !self.take_back((key, request.by), &mut its_own, until).await {
             return Err(Refusal::Busy);
         }
@@ -218,7 +220,7 @@ impl Coherence {
             let changed = self.changed.notified();
             let now = self.now();
             let may = {
-                let inner = self.inner.write();
+                let inner = self.inner.read();
                 inner.groups.may_proceed(&inner.owner, key, now)
             };
             match may {
@@ -233,10 +235,10 @@ impl Coherence {
         }
     }
 
-    /// Takes a file back from those who believe it, until they have forgotten it or their pair lease is over.
-    async fn recall(&self, key: FileKey, mutation: MutationId, nodes: Vec<NodeId>) {
+    /// Sends invalidations to grant holders until each has acknowledged or lost its peer lease.
+    pub(super) async fn recall(&self, key: FileKey, mutation: MutationId, nodes: Vec<NodeId>) {
         let all = nodes.into_iter().map(|node| async move {
-            while self.inner.write().owner.waits_for(mutation, node) {
+            while self.inner.read().owner.waits_for(mutation, node) {
                 let answer = self.call(node, &Message::Recall { file: key }, SHORT).await;
                 if answer == Ok(Answer::Done) {
                     let mut inner = self.inner.write();
@@ -253,8 +255,8 @@ impl Coherence {
         futures_util::future::join_all(all).await;
     }
 
-    /// A change of this node, as a member of its group, is over. Whether the node has owned the object all along.
-    fn leave(&self, key: FileKey, id: HoldId) -> bool {
+    /// Removes a write intent from its group. Returns whether this node has owned the object throughout.
+    pub(super) fn leave(&self, key: FileKey, id: HoldId) -> bool {
         let now = self.now();
         let good = {
             let mut inner = self.inner.write();
@@ -265,7 +267,7 @@ impl Coherence {
         good
     }
 
-    /// Another node's change of one of our objects begins.
+    /// Acquires a write intent for another node on an object that this node owns.
     pub(super) async fn hold_for(
         &self,
         by: RemoteHoldId,
@@ -276,7 +278,7 @@ impl Coherence {
         names: Vec<Bytes>,
     ) -> Answer {
         let Some(subject) = self.subject(export) else { return Answer::Failed(SourceError::Unavailable) };
-        if self.inner.write().held.len() >= HOLDS_MAX {
+        if self.inner.read().held.len() >= HOLDS_MAX {
             return Answer::Refused(Refusal::Busy);
         }
         let key = subject.key(&object);
@@ -293,19 +295,19 @@ impl Coherence {
         Answer::Held { names }
     }
 
-    /// Another node's change of one of our objects is over. Whether this node has owned the object all along; `None`:
-    /// there is no such change.
+    /// Releases another node's write intent. Returns whether this node has owned the object throughout, or `None` if
+    /// there is no such intent.
     pub(super) fn release_for(&self, by: RemoteHoldId, after: Option<&FileAttributes>) -> Option<bool> {
         let held = self.inner.write().held.remove(&by)?;
-        // Before anybody may be told anything again.
+        // Update the cache before grants are issued again.
         if let Some(subject) = self.subject(&held.export) {
             subject.change_ends(&held.object, held.began, after);
         }
         Some(self.leave(held.key, held.id))
     }
 
-    /// Asks another node about a hold there. Whatever keeps the answer away, also that nobody waits for it any more or
-    /// that the node owns the object no more, has the hold ended there in the background.
+    /// Sends a request about a write intent to a peer. If no response arrives, also because of cancellation or a change
+    /// of ownership, the intent is released there in the background.
     async fn ask_about(&self, hold: &Hold, at: (NodeId, u64), question: Question) -> Option<Answer> {
         let mut unanswered = Unanswered { hold, at: Some(at) };
         let answer = self.question(at.0, &hold.export, question);
@@ -314,8 +316,7 @@ impl Coherence {
         Some(answer)
     }
 
-    /// Ends a hold at another node of which it is not known whether it has begun, or ended: left there, it would be in
-    /// the way of others for as long as a change may take.
+    /// Releases a write intent that may or may not exist at a peer. Left there, it would block others until it expires.
     async fn retract(self: Arc<Self>, node: NodeId, export: String, object: ObjectId, hold: u64) {
         let (until, mut pause) = (Instant::now() + HOLD_WAIT, RETRACT_PAUSE);
         while Instant::now() < until && !self.stop.is_cancelled() {
@@ -352,7 +353,7 @@ impl Coherence {
     }
 }
 
-/// A hold at another node that was asked about. Retracted unless told that there was an answer.
+/// Guard for a request about a remote write intent. It retracts the intent on drop unless `at` was cleared.
 struct Unanswered<'a> {
     hold: &'a Hold,
     at: Option<(NodeId, u64)>,
@@ -369,7 +370,7 @@ impl Drop for Unanswered<'_> {
     }
 }
 
-/// Leaves a group unless it is told not to.
+/// Guard that leaves a group on drop unless it was disarmed.
 struct Leaving<'a> {
     coherence: &'a Coherence,
     key: FileKey,
@@ -406,7 +407,7 @@ impl Drop for Hold {
             inner.holder.change_ends(self.key);
             return;
         }
-        // Its future was dropped: what it did is not known.
+        // The mutation's future was dropped, so its outcome is unknown.
         let rest = Hold {
             coherence: self.coherence.clone(),
             export: std::mem::take(&mut self.export),
@@ -418,7 +419,7 @@ impl Drop for Hold {
             is_abandoned: true,
             names: Vec::new(),
         };
-        // The change goes on as the other's: nothing may be believed in between, so it is not ended here.
+        // `rest` takes the mutation over. It is not ended here, so that no grant is accepted in between.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(rest.release(None));
         }

@@ -1,9 +1,8 @@
-//! Changes of one object that go through one node, beside or after each other, share a hold at its owner: a client
-//! sends WRITE after WRITE, and the owner would hear of each twice.
+//! Shared write intents. Concurrent and consecutive mutations of one object through one node use one intent
+//! ([`super::holds`]), since each WRITE would otherwise cost two RPCs to the file owner.
 //!
-//! Owns: who shares a hold, and how long it is kept for those who may follow. Never does: hold ([`super::holds`]),
-//! change. Invariants: a change is answered while its hold is in force, or after the hold was released; one that nobody
-//! uses is released soon, since meanwhile everybody asks the source about the object.
+//! Invariants: a mutation is acknowledged either while its intent is valid or after the release. An idle intent is
+//! released soon, because all nodes get the object's attributes from the source while it exists.
 
 use std::{
     collections::HashMap,
@@ -19,23 +18,23 @@ use tokio::sync::{Notify, OnceCell, watch};
 
 use super::holds::Hold;
 
-/// How long a hold is kept after a change: whoever waits for each WRITE sends the next one sooner. Not longer, since
-/// until then all who want to know something of the object ask the source, as of a log that many follow.
+/// How long an intent lingers after a mutation. A synchronous writer sends its next WRITE sooner. A longer time would
+/// send more readers to the source, for example those that follow a log file.
 const KEPT: Duration = Duration::from_millis(20);
-/// How long a hold may be joined: each change must be over well before the owner gives the hold up.
+/// How long an intent accepts new mutations. Each must end well before the intent expires at the file owner.
 const JOINED: Duration = Duration::from_secs(2);
-/// How long one that shares a hold waits for the others, where the hold is in force no more, before it makes sure by
-/// itself: the source may have lost a call.
+/// How long a member of an intent that became invalid waits for the other members before it repeats the invalidation
+/// itself. The source may have lost one of their calls.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// A hold and those who share it.
+/// A write intent and the mutations that share it.
 #[derive(Debug)]
 struct Joint {
     since: Instant,
     hold: OnceCell<Result<Mutex<Option<Hold>>, SourceError>>,
     is_over: watch::Sender<bool>,
     members: Mutex<Members>,
-    /// Nobody joins any more, or the last one has left after that.
+    /// Notified when the intent is closed to new members, and when the last member leaves after that.
     wake: Notify,
 }
 
@@ -44,19 +43,19 @@ struct Members {
     under_way: usize,
     ever: usize,
     is_closed: bool,
-    /// When the last one left.
+    /// When the last member left.
     idle_since: Instant,
-    /// What the object looked like after the only change.
+    /// The post-operation attributes, if there was only one mutation.
     after: Option<FileAttributes>,
 }
 
 type Open = Arc<Mutex<HashMap<FileKey, Arc<Joint>>>>;
 
-/// The holds that may still be joined.
+/// The write intents that may still be joined.
 #[derive(Debug, Default)]
 pub struct JointHolds(Open);
 
-/// One who shares a hold. Dropped, its change is over, whatever it came to.
+/// A mutation that shares an intent. Dropping it ends the mutation, whatever the outcome.
 struct Member<'a> {
     open: &'a Open,
     key: FileKey,
@@ -65,11 +64,12 @@ struct Member<'a> {
 }
 
 impl JointHolds {
-    /// Makes a change under a hold: one that others have or had, or one that `hold` takes. `after` tells what the object
-    /// looks like then.
+    /// Runs `change` under an existing write intent, or under one that `hold` acquires. `after` extracts the
+    /// post-operation attributes from the result.
     ///
     /// # Errors
-    /// The hold's, before anything was done, and the change's own.
+    ///
+    /// The error of `hold`, in which case nothing was mutated, or that of `change`.
     pub async fn change<T, H: Future<Output = Result<Hold, SourceError>>>(
         &self,
         key: FileKey,
@@ -94,7 +94,7 @@ impl JointHolds {
         if is_in_force {
             return done;
         }
-        // Somebody else may own the object: it is to know of the change first.
+        // Ownership may have changed. The current file owner must learn of the mutation before the reply.
         let mut over = joint.is_over.subscribe();
         joint.close();
         tokio::select! {
@@ -105,7 +105,7 @@ impl JointHolds {
         done
     }
 
-    /// No change of the object is expected to follow soon.
+    /// Closes the object's shared intent, because no further mutation is expected soon.
     pub fn finish(&self, key: FileKey) {
         let joint = self.0.lock().get(&key).cloned();
         joint.into_iter().for_each(|joint| joint.close());
@@ -126,7 +126,7 @@ impl JointHolds {
 }
 
 impl Joint {
-    /// With its first member.
+    /// Creates a shared intent with one member.
     fn new() -> Self {
         let now = Instant::now();
         let members = Members { under_way: 1, ever: 1, is_closed: false, idle_since: now, after: None };
@@ -139,7 +139,7 @@ impl Joint {
         }
     }
 
-    /// Another member, if the hold can serve it.
+    /// Adds a member. Returns `false`, and closes the intent, if it cannot cover another mutation.
     fn take_in(&self) -> bool {
         let mut members = self.members.lock();
         let serves = !members.is_closed
@@ -164,13 +164,13 @@ impl Joint {
         hold.lock().as_ref().is_some_and(Hold::is_in_force)
     }
 
-    /// Nobody joins any more.
+    /// Closes the intent to new members.
     fn close(&self) {
         self.members.lock().is_closed = true;
         self.wake.notify_one();
     }
 
-    /// How long the hold is kept yet, if nobody joins; `None`: it is to be released.
+    /// Returns how much longer the intent lingers if no member joins, or `None` if it is due for release.
     fn rest(&self) -> Option<Duration> {
         let members = self.members.lock();
         match members.under_way {
@@ -181,18 +181,18 @@ impl Joint {
     }
 }
 
-/// Keeps a hold until nobody uses it, and releases it.
+/// Waits until an intent is idle, then releases it.
 async fn keep(open: Open, key: FileKey, joint: Arc<Joint>, mut turns: watch::Receiver<u64>) {
     loop {
         let rest = joint.rest().unwrap_or_default();
         tokio::select! {
             () = tokio::time::sleep(rest) => {}
             () = joint.wake.notified() => {}
-            // Owners may be others: those before them wait for the hold's end.
+            // The handoff to a new file owner waits for this intent to end.
             _ = turns.changed() => joint.close(),
         }
         let mut open = open.lock();
-        // Under the lock, so that nobody joins meanwhile.
+        // Checked under the lock, so that no member joins meanwhile.
         if joint.rest().is_none() && joint.hold.initialized() {
             if open.get(&key).is_some_and(|open| Arc::ptr_eq(open, &joint)) {
                 open.remove(&key);
@@ -208,7 +208,7 @@ async fn keep(open: Open, key: FileKey, joint: Arc<Joint>, mut turns: watch::Rec
     joint.is_over.send_replace(true);
 }
 
-/// Has the object taken back once more, after a change that was made.
+/// Repeats the invalidation after a mutation, by acquiring and releasing a new intent.
 async fn make_sure<H: Future<Output = Result<Hold, SourceError>>>(hold: impl Fn() -> H) {
     loop {
         tokio::time::sleep(PATIENCE).await;
@@ -227,11 +227,11 @@ impl Drop for Member<'_> {
             return;
         }
         members.idle_since = Instant::now();
-        // Of several nobody knows which was the last at the source.
+        // With several mutations, their order at the source is unknown.
         members.after = self.after.take().filter(|_| members.ever == 1);
         match self.joint.hold.get() {
             Some(Ok(hold)) => hold.lock().iter().for_each(Hold::rests),
-            // There is none to keep.
+            // No intent was acquired.
             _ if open.get(&self.key).is_some_and(|joint| Arc::ptr_eq(joint, &self.joint)) => {
                 drop(open.remove(&self.key))
             }

@@ -1,9 +1,8 @@
-//! Files that clients keep, at work: those who would ask for one know of it before its client does, and a change waits
-//! until it is returned.
+//! The protocol of the delegation registry: registration, recall, and handover after a ring change.
 //!
-//! Owns: telling keepers, asking clients' homes, having others know when the ring turns. Never does: remember
-//! ([`super::kept`] does), call clients (a [`Clients`] does). A node of a release that knows nothing of this is no
-//! keeper: while there is one nobody gets anything.
+//! A delegation is recorded at the file's registry replicas before the client gets it, and a mutation waits for its
+//! return. [`super::kept`] stores the records, and a [`DelegationHost`] sends the callbacks to clients. No delegation
+//! is granted while a node runs a release without the registry.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +18,10 @@ use forebay_cluster::{
 };
 use forebay_meta::state::{FileKey, NodeId, NodeState};
 use forebay_proto::cluster::Ring as Placement;
-use forebay_vfs::keeping::{Claimed, Clients, Keepers, Kept, Leave, Returned, TakenBack, Whereabouts};
+use forebay_vfs::delegation::{
+    ClaimedDelegations, ClientLocation, DelegationHost, DelegationRecord, DelegationRegistry, DelegationReturn,
+    RecallStatus, Registration,
+};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
@@ -29,61 +31,61 @@ use super::{
     messages,
 };
 
-/// Files in one message.
+/// Maximum number of files or records in one message.
 pub(super) const PAGE: usize = 1_000;
-/// What a home needs to know of one: a handle, and who its user is.
+/// Maximum size of a record's opaque part, which gives the home node a filehandle and the user.
 const WHAT_MAX: usize = 1_024;
-/// For how long a node that has come anew, or is told what has moved to it, may not answer.
+/// How long a registry request is retried, for example to a node that has just started or become a replica.
 const TOLD_WITHIN: Duration = Duration::from_secs(3);
-/// For how long others are asked for a file that somebody wants to lock.
+/// How long a lock request waits for the recall of a file's delegations.
 const CLEARED_WITHIN: Duration = Duration::from_secs(4);
-/// Nodes that vanish within so long of each other may have known alone what some client keeps.
+/// If as many nodes as there are replicas fail within this time, records may have been lost.
 const AT_ONCE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Message {
-    /// A client keeps this from now on, by the ring of this epoch.
+    /// Registers a delegation under the ring of `epoch`.
     Keep {
         epoch: u64,
-        kept: Kept,
-        /// What the asker was told of the file by answers to earlier questions than this it believes no more.
+        kept: DelegationRecord,
+        /// The sender has dropped the file's grants from requests with a lower number than this.
         forgot: u64,
     },
-    /// Clients keep these, which the node asked is to know by the ring of this epoch.
+    /// Hands over records for which the receiver is a replica in the ring of `epoch`.
     Know {
         epoch: u64,
-        kept: Vec<Kept>,
+        kept: Vec<DelegationRecord>,
     },
-    Returned(Vec<Returned>),
-    /// A client of the node asked is to return a file.
-    TakeBack(Kept),
-    /// Whether the node asked, which is changing a file, has seen to a client of its own that keeps it.
-    SeeTo(Kept),
-    /// A client goes on at the asker: what it keeps.
+    Returned(Vec<DelegationReturn>),
+    /// Recalls a delegation from a client of the receiver.
+    TakeBack(DelegationRecord),
+    /// Asks the receiver, which is mutating the file, whether it has dealt with its own client's delegation.
+    SeeTo(DelegationRecord),
+    /// Requests the records of a client that the sender is adopting.
     Claim {
         client: u64,
         after: Option<FileKey>,
     },
-    /// The asker has come anew into the ring of this epoch: what it is to know.
+    /// Requests the records for which the newly started sender is a replica in the ring of `epoch`.
     CatchUp {
         epoch: u64,
         after: After,
     },
-    /// Nobody is to keep a file, and to get it for a while: somebody locks it.
+    /// Recalls all delegations of a file before a lock, and starts a cooldown.
     Clear {
         epoch: u64,
         file: FileKey,
     },
-    /// Clients of the asker write files that they keep, from now on.
+    /// Announces that the sender grants write delegations from now on.
     Writes,
-    /// Clients but for `by` are to send what they have written in these files, as far as the node asked knew of them by the
-    /// ring of this epoch, or an earlier one.
+    /// Flushes the write delegations of these files, except those of client `by`, that the receiver has recorded under
+    /// the ring of `epoch` or an earlier one.
     Send {
         epoch: u64,
         files: Vec<FileKey>,
         by: Option<u64>,
     },
-    /// Which of these files of the node asked clients but for `by` write, or did a moment ago.
+    /// Asks the file owner which of these files have, or recently had, a write delegation of a client other than `by`.
     WereWritten {
         epoch: u64,
         files: Vec<FileKey>,
@@ -94,22 +96,22 @@ pub(super) enum Message {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Answer {
     Done,
-    /// Not now.
+    /// The request cannot be completed now.
     Refused,
-    /// The client is not there.
+    /// The client is not at this node.
     NotHere,
     Kept {
-        kept: Vec<Kept>,
-        /// None is missing.
+        kept: Vec<DelegationRecord>,
+        /// The responder has lost no records.
         is_whole: bool,
-        /// There are, or were, clients that write what they keep.
+        /// Write delegations are or were in use.
         are_written: bool,
-        /// The highest that the node asked has heard of: what the client returned may be on its way still.
+        /// The highest delegation number that the responder has seen. A return by the client may still be in flight.
         number: u64,
     },
-    /// Files, of those that were asked about.
+    /// A subset of the files in the request.
     Written(Vec<FileKey>),
-    /// Done, and nobody has changed the file for so many milliseconds, at least.
+    /// The delegation is registered, and the file has been unchanged for at least this many milliseconds.
     Unchanged(u64),
 }
 
@@ -118,39 +120,39 @@ impl Answer {
         if is_done { Self::Done } else { Self::Refused }
     }
 
-    fn of(taken: TakenBack) -> Self {
+    fn of(taken: RecallStatus) -> Self {
         match taken {
-            TakenBack::Returned => Self::Done,
-            TakenBack::Asked => Self::Refused,
-            TakenBack::NotHere => Self::NotHere,
+            RecallStatus::Returned => Self::Done,
+            RecallStatus::Asked => Self::Refused,
+            RecallStatus::NotHere => Self::NotHere,
         }
     }
 
-    fn taken(self) -> TakenBack {
+    fn taken(self) -> RecallStatus {
         match self {
-            Self::Done => TakenBack::Returned,
-            Self::Refused => TakenBack::Asked,
-            _ => TakenBack::NotHere,
+            Self::Done => RecallStatus::Returned,
+            Self::Refused => RecallStatus::Asked,
+            _ => RecallStatus::NotHere,
         }
     }
 }
 
-/// Why a node says nothing.
+/// Why a node does not respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Silent {
-    /// It answers other questions: its release knows nothing of this.
+    /// It responds on other topics, so its release has no delegation registry.
     Old,
     Away,
 }
 
 impl Coherence {
-    /// Whom changes of files ask for what clients keep.
-    pub fn attend_to(&self, clients: Arc<dyn Clients>) {
-        // Once, before anything is served.
+    /// Sets the host through which this node's clients are recalled.
+    pub fn attend_to(&self, clients: Arc<dyn DelegationHost>) {
+        // Called once, before the node serves.
         let _ = self.clients.set(clients);
     }
 
-    /// Answers other nodes about what clients keep.
+    /// The handler for [`Topic::Kept`].
     pub fn keeping(self: &Arc<Self>) -> Arc<dyn Answerer> {
         Arc::new(Answers(self.clone()))
     }
@@ -160,8 +162,8 @@ impl Coherence {
         self.take_back((file, by), &mut Vec::new(), Instant::now() + CLEARED_WITHIN).await
     }
 
-    /// Whether nobody keeps a file any more that `by` is about to change; waits for that until then. `its_own`: clients
-    /// of that node to which it has seen itself.
+    /// Recalls the delegations of a file that node `by` is about to mutate. Returns `false` if some remain at `until`.
+    /// `its_own` collects the clients that `by` has dealt with itself.
     pub(super) async fn take_back(
         &self,
         (file, by): (FileKey, NodeId),
@@ -200,85 +202,87 @@ impl Coherence {
         }
     }
 
-    /// The node that is asked for what a client keeps: where it is, or was when it got it.
-    pub(super) fn home(&self, kept: &Kept) -> NodeId {
+    /// The node that receives a recall: the client's current home node, or else the one in the record.
+    pub(super) fn home(&self, kept: &DelegationRecord) -> NodeId {
         match self.clients.get().map(|clients| clients.whereabouts(kept.client)) {
-            Some(Whereabouts::At(node)) => node,
+            Some(ClientLocation::At(node)) => node,
             _ => kept.home,
         }
     }
 
-    /// Whether the node that changes a file has asked this client of its own for it, or lets it change what it keeps. A
-    /// client that has just gone on its way from there is nobody's for a moment.
-    async fn is_seen_to(&self, by: NodeId, kept: &Kept) -> bool {
+    /// Whether the mutating node has recalled its own client's delegation, or that client is the writer. A client that
+    /// has just begun to migrate from there briefly has no home node.
+    async fn is_seen_to(&self, by: NodeId, kept: &DelegationRecord) -> bool {
         let seen_to = match self.clients.get() {
             Some(clients) if by == self.me => clients.sees_to(kept),
-            _ => self.say(by, &Message::SeeTo(kept.clone()), SHORT).await.map_or(TakenBack::NotHere, Answer::taken),
+            _ => self.say(by, &Message::SeeTo(kept.clone()), SHORT).await.map_or(RecallStatus::NotHere, Answer::taken),
         };
         self.judge(kept, seen_to)
     }
 
-    /// Whether a client has returned a file, or has lost it.
-    pub(super) async fn is_returned(&self, home: NodeId, kept: &Kept) -> bool {
+    /// Recalls a delegation. Returns whether it has been returned or revoked.
+    pub(super) async fn is_returned(&self, home: NodeId, kept: &DelegationRecord) -> bool {
         let taken = match self.clients.get() {
             Some(clients) if home == self.me => clients.take_back(kept).await,
-            _ => {
-                self.say(home, &Message::TakeBack(kept.clone()), SHORT).await.map_or(TakenBack::NotHere, Answer::taken)
-            }
+            _ => self
+                .say(home, &Message::TakeBack(kept.clone()), SHORT)
+                .await
+                .map_or(RecallStatus::NotHere, Answer::taken),
         };
-        if taken == TakenBack::Returned {
+        if taken == RecallStatus::Returned {
             self.forget(kept);
         }
         self.judge(kept, taken)
     }
 
-    fn forget(&self, kept: &Kept) {
-        let Kept { file, client, number, .. } = *kept;
+    fn forget(&self, kept: &DelegationRecord) {
+        let DelegationRecord { file, client, number, .. } = *kept;
         let now = self.now();
-        self.kept.lock().returned(Returned { file, client, number, is_revoked: false }, now);
+        self.kept.lock().returned(DelegationReturn { file, client, number, is_revoked: false }, now);
     }
 
-    /// Whether a client is not waited for any longer: its node says so, it is gone for good, or has been away for too
-    /// long.
-    fn judge(&self, kept: &Kept, taken: TakenBack) -> bool {
-        let Kept { file, client, number, .. } = *kept;
-        if taken != TakenBack::NotHere {
+    /// Whether the wait for a recalled delegation is over: its home node reports it returned, or the client has been
+    /// removed or has been unreachable for too long.
+    fn judge(&self, kept: &DelegationRecord, taken: RecallStatus) -> bool {
+        let DelegationRecord { file, client, number, .. } = *kept;
+        if taken != RecallStatus::NotHere {
             self.kept.lock().is_answered_for(file, client);
-            return taken == TakenBack::Returned;
+            return taken == RecallStatus::Returned;
         }
-        if self.clients.get().is_some_and(|clients| clients.whereabouts(client) == Whereabouts::Gone) {
+        if self.clients.get().is_some_and(|clients| clients.whereabouts(client) == ClientLocation::Gone) {
             self.forget(kept);
             return true;
         }
-        let now = self.now();
-        // Without a majority no node can take the client in: it is not his fault.
-        let is_given_up = self.inner.write().owner.has_lease(now) && self.kept.lock().is_given_up(file, client, now);
+        let (now, lease_ms) = (self.now(), self.clients.get().map_or(0, |clients| clients.lease_ms()));
+        // Without a quorum no node can adopt the client, so its delegation is not revoked.
+        let is_given_up =
+            self.inner.read().owner.has_lease(now) && self.kept.lock().revoke_if_overdue(file, client, lease_ms, now);
         if is_given_up {
-            self.returned(Returned { file, client, number, is_revoked: true });
+            self.returned(DelegationReturn { file, client, number, is_revoked: true });
         }
         is_given_up
     }
 
-    /// As one of those who are to know: a client may keep a file from now on, which nobody has changed for so many
-    /// milliseconds.
-    fn let_keep(&self, epoch: u64, kept: Kept, forgot: u64) -> Option<u64> {
+    /// Registers a delegation at this replica. Returns for how many milliseconds the file has been unchanged, or `None`
+    /// if the delegation is refused.
+    fn let_keep(&self, epoch: u64, kept: DelegationRecord, forgot: u64) -> Option<u64> {
         let now = self.now();
         let mut inner = self.inner.write();
         inner.owner.forgot(kept.home, kept.file, forgot);
         let is_mine = inner.rings.owner_of(kept.file) == Some(self.me);
-        // Nobody goes on believing what was there before the client writes.
+        // A write delegation must not coexist with a grant.
         let is_believed = kept.is_to_write && inner.owner.is_believed(kept.file, now);
         if inner.owner.epoch() != epoch || is_mine && is_believed {
             return None;
         }
         let unchanged = if is_mine { inner.owner.may_be_kept(kept.file, now)? } else { 0 };
-        // Still under the lock: a change that begins afterwards finds it.
+        // Still under `inner`, so that a mutation that begins afterwards finds the record.
         let mut files = self.kept.lock();
         (files.may_be_kept(&kept, now) && files.put(kept)).then_some(unchanged)
     }
 
     pub(super) fn others(&self) -> Vec<NodeId> {
-        let inner = self.inner.write();
+        let inner = self.inner.read();
         let nodes = inner.view.iter().flat_map(|view| view.nodes.iter());
         let there = nodes.filter(|(_, node)| matches!(node.state, NodeState::Serving | NodeState::Draining));
         there.map(|(node, _)| *node).filter(|node| *node != self.me).collect()
@@ -290,7 +294,7 @@ impl Coherence {
         decode(&answer, MESSAGE_MAX).ok_or_else(|| CallError::Unknown("the answer is none".into()))
     }
 
-    /// As [`Coherence::say`], until the node answers, is gone, or has been silent for too long.
+    /// Like [`Coherence::say`], but retries until the node responds or leaves, or the timeout expires.
     async fn insist(&self, to: NodeId, message: &Message) -> Result<Answer, Silent> {
         let until = Instant::now() + TOLD_WITHIN;
         loop {
@@ -307,7 +311,7 @@ impl Coherence {
         }
     }
 
-    /// Whether a node answers other questions, and none about this.
+    /// Probes whether a node responds on other topics but not on the registry's, and records it if so.
     async fn is_old(&self, node: NodeId) -> bool {
         let asks = messages::Message::Released { epoch: 0 };
         let is_old = self.call(node, &asks, SHORT).await.is_ok()
@@ -318,8 +322,12 @@ impl Coherence {
         is_old
     }
 
-    /// A whole list of another node, and whether nothing is missing in it.
-    async fn all_pages(&self, node: NodeId, question: impl Fn(Option<&Kept>) -> Message) -> (Vec<Kept>, bool) {
+    /// Fetches all pages of records from a peer. Also returns whether the list is complete.
+    async fn all_pages(
+        &self,
+        node: NodeId,
+        question: impl Fn(Option<&DelegationRecord>) -> Message,
+    ) -> (Vec<DelegationRecord>, bool) {
         let mut all = Vec::new();
         loop {
             let answer = self.insist(node, &question(all.last())).await;
@@ -335,14 +343,14 @@ impl Coherence {
         }
     }
 
-    /// Tells keepers what is kept no more; without them nothing is lost but a question.
+    /// Notifies the replicas of returned delegations. A lost notification only costs a needless recall.
     pub(super) fn tell_returned(self: &Arc<Self>) {
         let returned = std::mem::take(&mut *self.returned.lock());
         if returned.is_empty() {
             return;
         }
         let Some(ring) = self.ring() else { return };
-        let (now, mut told) = (self.now(), BTreeMap::<NodeId, Vec<Returned>>::new());
+        let (now, mut told) = (self.now(), BTreeMap::<NodeId, Vec<DelegationReturn>>::new());
         for one in returned {
             self.kept.lock().returned(one, now);
             let others = keepers(&ring, one.file).filter(|node| *node != self.me);
@@ -358,16 +366,17 @@ impl Coherence {
         }
     }
 
-    /// Files of clients that are on record no more.
+    /// Drops the records of clients that are no longer in the metadata store.
     pub(super) fn forget_clients(&self) {
         if let Some(clients) = self.clients.get() {
-            self.kept.lock().forget_clients(|client| clients.whereabouts(client) != Whereabouts::Gone);
+            self.kept.lock().forget_clients(|client| clients.whereabouts(client) != ClientLocation::Gone);
         }
     }
 
-    /// The ring has turned, and is not released before this ends: those who are to know what clients keep hear of it.
-    /// One turn after the other; `are_told`: the turn before had its end. `false`: the ring has turned again, and all is
-    /// to be told by that. `anew`: nodes whose processes began since the turn before.
+    /// Sends records to their new replicas after a ring change. The handoff is not complete until this returns.
+    ///
+    /// Calls must be sequential. `are_told` is the result of the previous call, and `anew` are the nodes that have
+    /// started since. Returns `false` if the ring changed again, in which case the next call sends all records.
     pub(super) async fn hand_over(
         &self,
         (before, now): (Option<&Placement>, &Placement),
@@ -377,10 +386,10 @@ impl Coherence {
         let (others, is_new) = (self.others(), before.is_none());
         if is_new && !others.is_empty() {
             self.catch_up(now.epoch().0, &others).await;
-        } else if is_new && self.inner.write().owner.has_no_past() {
+        } else if is_new && self.inner.read().owner.has_no_past() {
             self.kept.lock().lacks_none();
         } else if is_new || self.have_vanished_at_once(before, now) {
-            // Whoever was here before may have left clients behind.
+            // Failed nodes or earlier processes may have left clients with unrecorded delegations.
             self.kept.lock().may_lack_some(self.now());
         }
         let (places, told) = self.kept.lock().places();
@@ -396,9 +405,9 @@ impl Coherence {
         true
     }
 
-    /// Whether so many nodes have gone without a word at about the same time that nobody may know what some client keeps.
+    /// Whether so many nodes have failed at about the same time that all replicas of a record may be lost.
     fn have_vanished_at_once(&self, before: Option<&Placement>, now: &Placement) -> bool {
-        let inner = self.inner.write();
+        let inner = self.inner.read();
         let has_vanished = |node: &&NodeId| {
             let record = inner.view.as_ref().and_then(|view| view.nodes.get(node));
             !now.contains(**node) && record.is_none_or(|record| record.state != NodeState::Draining)
@@ -412,10 +421,10 @@ impl Coherence {
         vanished.len() >= KEEPERS
     }
 
-    /// `false`: the ring has turned again.
+    /// Sends records to one new replica. Returns `false` if the ring changed again.
     async fn tell_moved(&self, node: NodeId, places: &[(u64, FileKey)], epoch: u64) -> bool {
         for page in places.chunks(PAGE) {
-            let kept: Vec<Kept> = {
+            let kept: Vec<DelegationRecord> = {
                 let files = self.kept.lock();
                 page.iter().filter_map(|place| files.get(*place).cloned()).collect()
             };
@@ -429,7 +438,7 @@ impl Coherence {
             if is_told {
                 continue;
             }
-            // It would let them be changed without a word: this node's clients are to have none of them.
+            // That replica would allow mutations without a recall, so recall the delegations of this node's clients.
             let own = kept.iter().filter(|kept| kept.home == self.me);
             let until = Instant::now() + TOLD_WITHIN;
             join_all(own.map(|kept| async move {
@@ -445,9 +454,9 @@ impl Coherence {
         true
     }
 
-    /// This process knows nothing yet: others do.
+    /// Fetches this node's records from the other nodes after a start.
     async fn catch_up(&self, epoch: u64, others: &[NodeId]) {
-        let after = |last: Option<&Kept>| last.map(|kept| (kept.client, kept.file));
+        let after = |last: Option<&DelegationRecord>| last.map(|kept| (kept.client, kept.file));
         let asked = others.iter().map(|node| async move {
             let (all, is_whole) = self.all_pages(*node, |last| Message::CatchUp { epoch, after: after(last) }).await;
             let mut files = self.kept.lock();
@@ -461,7 +470,7 @@ impl Coherence {
         if are_whole { kept.lacks_none() } else { kept.may_lack_some(self.now()) }
     }
 
-    fn tell_kept(&self, files: &KeptFiles, kept: Vec<Kept>) -> Answer {
+    fn tell_kept(&self, files: &KeptFiles, kept: Vec<DelegationRecord>) -> Answer {
         let (is_whole, are_written) = (files.is_whole(self.now()), self.writers.are_some());
         Answer::Kept { kept, is_whole, are_written, number: files.number() }
     }
@@ -475,9 +484,9 @@ impl Coherence {
                 unchanged.map_or(Answer::Refused, Answer::Unchanged)
             }
             Message::Know { epoch, kept } => {
-                // Under the lock, so that it is handed on with all that is known here when the ring turns again. If it has
-                // already, others are to know.
-                let inner = self.inner.write();
+                // Under `inner`, so that the next ring change hands these records on. If the ring has changed already,
+                // they belong to other replicas.
+                let inner = self.inner.read();
                 let mut files = self.kept.lock();
                 Answer::done(inner.owner.epoch() <= epoch && kept.into_iter().all(|kept| files.put(kept)))
             }
@@ -524,16 +533,16 @@ impl Coherence {
 }
 
 #[async_trait]
-impl Keepers for Coherence {
-    async fn keep(&self, file: FileKey, client: u64, what: Bytes, is_to_write: bool) -> Option<Leave> {
+impl DelegationRegistry for Coherence {
+    async fn keep(&self, file: FileKey, client: u64, what: Bytes, is_to_write: bool) -> Option<Registration> {
         if !self.old.lock().is_empty() && self.others().iter().any(|node| self.old.lock().contains(node)) {
             return None;
         }
         let (epoch, keepers) = {
-            let inner = self.inner.write();
+            let inner = self.inner.read();
             (inner.owner.epoch(), keepers(inner.rings.latest()?, file).collect::<Vec<_>>())
         };
-        // By this ring: whoever comes with the next asks the others.
+        // This covers the members of the current ring. A node that joins later asks the others.
         if is_to_write && !self.tells_of_writers().await {
             return None;
         }
@@ -541,7 +550,7 @@ impl Keepers for Coherence {
         let kept = {
             let mut files = self.kept.lock();
             let number = files.next_number();
-            let kept = Kept { file, client, home: self.me, number, what, is_to_write, is_revoked: false };
+            let kept = DelegationRecord { file, client, home: self.me, number, what, is_to_write, is_revoked: false };
             if !keepers.contains(&self.me) && !files.put(kept.clone()) {
                 return None;
             }
@@ -557,7 +566,7 @@ impl Keepers for Coherence {
                 let message = Message::Keep { epoch, kept, forgot };
                 match self.say(node, &message, SHORT).await {
                     Ok(Answer::Unchanged(unchanged)) => Some(unchanged),
-                    // An older node does not say.
+                    // An earlier release does not report the time.
                     Ok(Answer::Done) => Some(0),
                     _ => None,
                 }
@@ -565,20 +574,20 @@ impl Keepers for Coherence {
         });
         let told: Option<Vec<u64>> = join_all(told).await.into_iter().collect();
         if let Some(told) = told.filter(|_| self.epoch() == epoch) {
-            // Only its owner knows.
+            // Only the file owner reports a time other than 0.
             let unchanged = Duration::from_millis(told.into_iter().max().unwrap_or(0));
             let now = Instant::now();
-            return Some(Leave { number, unchanged_since: now.checked_sub(unchanged).unwrap_or(now) });
+            return Some(Registration { number, unchanged_since: now.checked_sub(unchanged).unwrap_or(now) });
         }
-        self.returned(Returned { file, client, number, is_revoked: false });
+        self.returned(DelegationReturn { file, client, number, is_revoked: false });
         None
     }
 
-    fn returned(&self, returned: Returned) {
+    fn returned(&self, returned: DelegationReturn) {
         self.returned.lock().push(returned);
     }
 
-    async fn claim(&self, client: u64) -> Claimed {
+    async fn claim(&self, client: u64) -> ClaimedDelegations {
         let others = self
             .others()
             .into_iter()
@@ -586,8 +595,8 @@ impl Keepers for Coherence {
         let others = join_all(others).await;
         let mut files = self.kept.lock();
         let own = (files.claim(client, self.me, None, usize::MAX), files.is_whole(self.now()));
-        let mut claimed = Claimed { is_whole: true, ..Claimed::default() };
-        let mut known: BTreeMap<FileKey, Kept> = BTreeMap::new();
+        let mut claimed = ClaimedDelegations { is_whole: true, ..ClaimedDelegations::default() };
+        let mut known: BTreeMap<FileKey, DelegationRecord> = BTreeMap::new();
         for (all, is_whole) in others.into_iter().chain([own]) {
             claimed.is_whole &= is_whole;
             for kept in all {
@@ -628,7 +637,7 @@ impl Keepers for Coherence {
         };
         match self.say(node, &Message::Clear { epoch: self.epoch(), file }, CLEARED_WITHIN + SHORT).await {
             Ok(answer) => answer == Answer::Done,
-            // Beside such a node nobody keeps anything.
+            // No delegations exist while a node runs a release without the registry.
             Err(CallError::NotSent(_)) => self.is_old(node).await,
             Err(CallError::Unknown(_)) => false,
         }
@@ -647,7 +656,7 @@ impl Message {
     }
 }
 
-/// Answers other nodes about what clients keep.
+/// The handler for [`Topic::Kept`].
 struct Answers(Arc<Coherence>);
 
 #[async_trait]
@@ -662,7 +671,7 @@ impl Answerer for Answers {
 mod tests {
     use super::*;
 
-    /// Nodes of two builds answer each other during an upgrade.
+    /// Nodes of two releases exchange these responses during an upgrade.
     #[test]
     fn answers_keep_their_numbers() {
         let kept = Answer::Kept { kept: Vec::new(), is_whole: true, are_written: false, number: 0 };

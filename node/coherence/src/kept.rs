@@ -1,11 +1,8 @@
-//! What clients keep: they go on believing a file by themselves, whatever becomes of the node that they call.
+//! The records of the delegation registry, as a pure state machine.
 //!
-//! Owns: which client of which node keeps which file, and which of them is in the way of a change. Never does: ask,
-//! wait; it is pure.
-//!
-//! A file's owner has this, the nodes that would own it next, and the client's own node: it outlives any two of them. A
-//! file that a client has just returned is kept by nobody for a while, else whoever works on it with others would wait
-//! for them again and again.
+//! A client keeps using a delegation even if its home node fails. Each delegation is therefore recorded at the file
+//! owner, its two successors and the home node, and survives the loss of any two of them. After a recall a file is not
+//! delegated for a cooldown period, so that clients that share it do not wait for one recall after another.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,40 +16,40 @@ use std::{
 use ahash::{HashMap, HashSet};
 use forebay_meta::state::{FileKey, NodeId};
 use forebay_proto::cluster::Ring as Placement;
-use forebay_vfs::keeping::{Kept, Returned};
+use forebay_vfs::delegation::{DelegationRecord, DelegationReturn};
 
-/// So many at most, at about 400 bytes each.
+/// Maximum number of records, at about 400 bytes each.
 const KEPT_MAX: usize = 1 << 20;
 const REST_MS: u64 = 30_000;
-/// For how long it is known that a client has sent what it had written.
+/// How long a file counts as recently written after its write delegation ended.
 const SENT_MS: u64 = 10_000;
-/// Files that something is noted of, beyond which those are looked for of which it is true no more.
+/// Size at which a [`Noted`] starts to prune expired entries. It prunes again at each higher power of two.
 const NOTED: usize = 4_096;
-/// For how long a change waits for a client whose node is gone, or does not answer for it.
+/// How long a mutation waits for a client whose home node has failed or does not respond for it.
 pub const PATIENCE_MS: u64 = 15_000;
-/// One that was not missed for so long may have been there meanwhile.
+/// If a client was not found missing for this long, it may have been reachable meanwhile, and the wait restarts.
 const MISSED_MS: u64 = 5_000;
-/// After that a client that nobody has heard of has no lease left: no more than four minutes.
+/// How long records count as incomplete after a possible loss: the longest client lease, four minutes.
 const DOUBT_MS: u64 = 240_000;
 
-/// So many nodes know what clients keep of a file, beside the clients' own: a Spot wave takes several at once.
+/// Number of registry replicas, in addition to the home node. Several Spot instances can be reclaimed at once.
 pub const KEEPERS: usize = 3;
-/// After this there is none.
+/// The highest possible key.
 pub const LAST: FileKey = FileKey { fsid: u32::MAX, fileid: u64::MAX };
 
-/// Where a list is gone on with.
+/// A pagination cursor: the client and file of the last record returned.
 pub type After = Option<(u64, FileKey)>;
 
 #[derive(Debug)]
 struct Record {
-    kept: Kept,
-    /// Since when no node answers for the client, and when that was found last.
+    kept: DelegationRecord,
+    /// When the client was first and last found to have no responding home node.
     missing: Option<(u64, u64)>,
-    /// When this node was told of it last, as a count.
+    /// The value of `KeptFiles::told` when this record was last received.
     told: u64,
 }
 
-/// Files of which something is true until then.
+/// A set of files whose entries expire.
 #[derive(Debug, Default)]
 struct Noted(HashMap<FileKey, u64>);
 
@@ -69,48 +66,48 @@ impl Noted {
     }
 }
 
-/// What this node knows of files that clients keep.
+/// This node's delegation records.
 #[derive(Debug, Default)]
 pub struct KeptFiles {
     records: BTreeMap<(u64, FileKey), Record>,
     files: HashMap<FileKey, Vec<u64>>,
-    /// Nobody is given these.
+    /// Files in cooldown, which are not delegated.
     resting: Noted,
-    /// A client has sent what it had written there.
+    /// Files whose write delegation ended recently.
     sent: Noted,
-    /// How many clients write: whoever asks about a file looks here first.
+    /// Number of write delegations, shared so that callers can check it without the lock.
     written: Arc<AtomicUsize>,
-    /// Clients that were on no record when that was last looked at: this node may not have heard of them yet.
+    /// Clients that were not in the metadata store at the last sweep. This node's replica may have been lagging.
     unknown: HashSet<u64>,
     doubts: Doubts,
-    /// The highest that there was.
+    /// The highest delegation number seen.
     number: u64,
-    /// How often this node was told of one.
+    /// Counts the records received.
     told: u64,
 }
 
-/// Whether some may be missing.
+/// Whether records may be missing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Doubts {
-    /// This process has not asked others yet.
+    /// This process has not fetched its records from the other nodes yet.
     #[default]
     New,
     None,
-    /// Since then.
+    /// Records may have been lost at this time.
     Since(u64),
 }
 
-/// What a ring that has turned makes of what this node knows.
+/// The records that a ring change moves.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Moved {
-    /// Who is to know now, and did not before.
+    /// The records to send to each new replica.
     pub to: BTreeMap<NodeId, Vec<(u64, FileKey)>>,
-    /// What this one need not know any more.
+    /// The records for which this node is no longer a replica.
     pub away: Vec<(u64, FileKey)>,
 }
 
 impl Moved {
-    /// From one ring to another; nodes that begin `anew` know nothing.
+    /// Compares two rings. The nodes in `anew` have just started and have no records.
     pub fn of(
         places: &[(u64, FileKey)],
         (before, now): (Option<&Placement>, &Placement),
@@ -136,35 +133,35 @@ impl Moved {
     }
 }
 
-/// Those who know what clients keep of a file: its owner, and those who come after it.
+/// The registry replicas of a file: its file owner and that node's successors.
 pub fn keepers(ring: &Placement, file: FileKey) -> impl Iterator<Item = NodeId> {
     std::iter::once(ring.file_owner(file)).chain(ring.successors(file).take(KEEPERS - 1))
 }
 
 impl KeptFiles {
-    /// Numbers are higher than `number`.
+    /// Creates an empty registry whose delegation numbers start above `number`.
     pub fn new(number: u64) -> Self {
         Self { number, ..Self::default() }
     }
 
-    /// For what a client of this node is to keep: higher than for anything that it kept before, wherever it was.
+    /// Returns the number for a new delegation, higher than any that the client had before at any node.
     pub fn next_number(&mut self) -> u64 {
         self.number += 1;
         self.number
     }
 
-    /// The highest that this node has heard of.
+    /// The highest delegation number seen.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// Another node has heard of `number`.
+    /// Raises the highest delegation number to one that another node has seen.
     pub fn goes_on_from(&mut self, number: u64) {
         self.number = self.number.max(number);
     }
 
-    /// A client keeps a file from now on. `false`: there are too many.
-    pub fn put(&mut self, kept: Kept) -> bool {
+    /// Records a delegation. Returns `false` if the registry is full.
+    pub fn put(&mut self, kept: DelegationRecord) -> bool {
         let place = (kept.client, kept.file);
         self.goes_on_from(kept.number);
         self.told += 1;
@@ -183,12 +180,12 @@ impl KeptFiles {
         true
     }
 
-    fn is_over(&self, kept: &Kept) {
+    fn is_over(&self, kept: &DelegationRecord) {
         self.written.fetch_sub(usize::from(kept.is_to_write), Ordering::AcqRel);
     }
 
-    /// A client keeps a file no more, unless it was given it anew meanwhile.
-    pub fn returned(&mut self, Returned { file, client, number, is_revoked }: Returned, now: u64) {
+    /// Removes a returned delegation or marks a revoked one, unless a newer delegation has replaced it.
+    pub fn returned(&mut self, DelegationReturn { file, client, number, is_revoked }: DelegationReturn, now: u64) {
         let place = (client, file);
         let Some(known) = self.records.get_mut(&place).filter(|known| known.kept.number <= number) else { return };
         if known.kept.is_to_write {
@@ -212,63 +209,68 @@ impl KeptFiles {
         }
     }
 
-    /// Whether a client may be given a file to keep: one that writes it, alone.
-    pub fn may_be_kept(&self, wanted: &Kept, now: u64) -> bool {
-        let is_in_the_way = |other: &Kept| other.client != wanted.client && (other.is_to_write || wanted.is_to_write);
+    /// Whether a delegation may be granted: the file is not in cooldown, and a write delegation would be exclusive.
+    pub fn may_be_kept(&self, wanted: &DelegationRecord, now: u64) -> bool {
+        let is_in_the_way =
+            |other: &DelegationRecord| other.client != wanted.client && (other.is_to_write || wanted.is_to_write);
         !self.resting.holds(wanted.file, now) && !self.kept_of(wanted.file).any(is_in_the_way)
     }
 
-    /// Nobody is given this file for a while.
+    /// Starts a file's cooldown.
     pub fn rest(&mut self, file: FileKey, now: u64) {
         self.resting.until(file, now + REST_MS, now);
     }
 
-    /// How many clients write, for whoever would rather not wait for all this.
+    /// The number of write delegations, readable without locking the registry.
     pub fn written(&self) -> Arc<AtomicUsize> {
         self.written.clone()
     }
 
-    /// Clients but for `by` that write a file, and may have what the source lacks.
-    pub fn writers(&self, file: FileKey, by: Option<u64>) -> impl Iterator<Item = &Kept> {
+    /// The write delegations of a file, except that of client `by`.
+    pub fn writers(&self, file: FileKey, by: Option<u64>) -> impl Iterator<Item = &DelegationRecord> {
         self.kept_of(file).filter(move |kept| kept.is_to_write && Some(kept.client) != by)
     }
 
-    /// Whether the source may lack what somebody has written, or did at some time in the last seconds.
+    /// Whether a client other than `by` has a write delegation of the file, or one ended in the last few seconds.
     pub fn is_written_of_late(&self, file: FileKey, by: Option<u64>, now: u64) -> bool {
         self.sent.holds(file, now) || self.writers(file, by).next().is_some()
     }
 
-    /// Clients that keep a file.
-    pub fn of_file(&self, file: FileKey) -> Vec<Kept> {
+    /// The unrevoked delegations of a file.
+    pub fn of_file(&self, file: FileKey) -> Vec<DelegationRecord> {
         self.kept_of(file).cloned().collect()
     }
 
-    fn kept_of(&self, file: FileKey) -> impl Iterator<Item = &Kept> {
+    fn kept_of(&self, file: FileKey) -> impl Iterator<Item = &DelegationRecord> {
         let clients = self.files.get(&file).into_iter().flatten();
         let records = clients.filter_map(move |client| self.records.get(&(*client, file)));
         records.map(|record| &record.kept).filter(|kept| !kept.is_revoked)
     }
 
-    /// A client's node answers for it.
+    /// Records that a home node has responded for the client.
     pub fn is_answered_for(&mut self, file: FileKey, client: u64) {
         if let Some(record) = self.records.get_mut(&(client, file)) {
             record.missing = None;
         }
     }
 
-    /// Nobody answers for a client that is to return a file: after a while it has lost it. Whether it has.
-    pub fn is_given_up(&mut self, file: FileKey, client: u64, now: u64) -> bool {
-        // It has been returned meanwhile, or others are to know of it.
+    /// Records that no node answers for the holder of a recalled delegation, and returns whether it is now revoked.
+    ///
+    /// A write delegation lasts for `lease_ms`: its holder may have buffered writes, and an idle client notices the
+    /// failure of its node only when it renews its lease.
+    pub fn revoke_if_overdue(&mut self, file: FileKey, client: u64, lease_ms: u64, now: u64) -> bool {
+        // The delegation was returned meanwhile, or its record has moved to other replicas.
         let Some(record) = self.records.get_mut(&(client, file)) else { return false };
         let since = record.missing.filter(|(_, last)| now < last + MISSED_MS).map_or(now, |(since, _)| since);
         record.missing = Some((since, now));
-        let is_over = now >= since + PATIENCE_MS;
+        let patience = if record.kept.is_to_write { lease_ms.max(PATIENCE_MS) } else { PATIENCE_MS };
+        let is_over = now >= since.saturating_add(patience);
         record.kept.is_revoked |= is_over;
         is_over
     }
 
-    /// A client goes on at `home`: some of what it keeps, up to `most`, from `after` on.
-    pub fn claim(&mut self, client: u64, home: NodeId, after: Option<FileKey>, most: usize) -> Vec<Kept> {
+    /// Returns up to `most` of a client's records following `after`, and sets their home node to `home`.
+    pub fn claim(&mut self, client: u64, home: NodeId, after: Option<FileKey>, most: usize) -> Vec<DelegationRecord> {
         let from = match after {
             Some(file) => Excluded((client, file)),
             None => Included((client, FileKey { fsid: 0, fileid: 0 })),
@@ -285,7 +287,7 @@ impl KeptFiles {
             .collect()
     }
 
-    /// Clients that are gone for good keep nothing: those that are not known now, nor were the last time.
+    /// Drops the records of clients that are unknown now and were also unknown at the previous call.
     pub fn forget_clients(&mut self, is_known: impl Fn(u64) -> bool) {
         let clients: HashSet<u64> = self.records.keys().map(|(client, _)| *client).collect();
         let unknown: HashSet<u64> = clients.into_iter().filter(|client| !is_known(*client)).collect();
@@ -295,17 +297,17 @@ impl KeptFiles {
         self.unknown = unknown;
     }
 
-    /// All that are kept, and how often this node was told of one so far.
+    /// Returns the keys of all records, and the count of records received so far.
     pub fn places(&self) -> (Vec<(u64, FileKey)>, u64) {
         (self.records.keys().copied().collect(), self.told)
     }
 
-    pub fn get(&self, place: (u64, FileKey)) -> Option<&Kept> {
+    pub fn get(&self, place: (u64, FileKey)) -> Option<&DelegationRecord> {
         self.records.get(&place).map(|record| &record.kept)
     }
 
-    /// What others have to know is forgotten, but for what this node's clients keep, and what it was told since: the ring
-    /// may have turned back meanwhile.
+    /// Drops records that have moved to other replicas. Those of this node's clients stay, as do those received after
+    /// the count `told`, because the ring may have changed back.
     pub fn forget(&mut self, places: &[(u64, FileKey)], told: u64, me: NodeId) {
         for place in places {
             if self.records.get(place).is_some_and(|record| record.kept.home != me && record.told <= told) {
@@ -314,29 +316,29 @@ impl KeptFiles {
         }
     }
 
-    /// What a node that has come anew is to know, up to `most`, from `after` on.
-    pub fn of_newcomer(&self, ring: &Placement, node: NodeId, after: After, most: usize) -> Vec<Kept> {
+    /// Returns up to `most` of the records following `after` for which `node` is a replica.
+    pub fn of_newcomer(&self, ring: &Placement, node: NodeId, after: After, most: usize) -> Vec<DelegationRecord> {
         let from = after.map_or(Unbounded, Excluded);
         let records = self.records.range((from, Unbounded)).map(|(_, record)| &record.kept);
         records.filter(|kept| keepers(ring, kept.file).any(|keeper| keeper == node)).take(most).cloned().collect()
     }
 
-    /// Some may be missing, until clients that keep them have no lease left.
+    /// Marks the records as incomplete until all client leases from before `now` have expired.
     pub fn may_lack_some(&mut self, now: u64) {
         self.doubts = Doubts::Since(now);
     }
 
-    /// All that others know is here.
+    /// Marks the records as complete.
     pub fn lacks_none(&mut self) {
         self.doubts = Doubts::None;
     }
 
-    /// Whether this process has not asked others yet.
+    /// Whether this process has yet to fetch its records from the other nodes.
     pub fn is_new(&self) -> bool {
         self.doubts == Doubts::New
     }
 
-    /// Whether nothing is missing.
+    /// Whether no records are missing.
     pub fn is_whole(&self, now: u64) -> bool {
         match self.doubts {
             Doubts::New => false,
@@ -345,12 +347,12 @@ impl KeptFiles {
         }
     }
 
-    /// Whether changes wait for clients that have no node: one of them may keep anything.
+    /// Whether mutations must wait for orphaned clients, which may have unrecorded delegations.
     pub fn waits_for_strays(&self, now: u64) -> bool {
         matches!(self.doubts, Doubts::Since(since) if now < since + PATIENCE_MS)
     }
 
-    /// How many are kept.
+    /// The number of records.
     pub fn len(&self) -> usize {
         self.records.len()
     }
@@ -371,13 +373,13 @@ mod tests {
         FileKey { fsid: 0, fileid }
     }
 
-    fn kept(fileid: u64, number: u64) -> Kept {
+    fn kept(fileid: u64, number: u64) -> DelegationRecord {
         let (file, what) = (file(fileid), Bytes::new());
-        Kept { file, client: CLIENT, home: HOME, number, what, is_to_write: false, is_revoked: false }
+        DelegationRecord { file, client: CLIENT, home: HOME, number, what, is_to_write: false, is_revoked: false }
     }
 
-    fn returned(fileid: u64, number: u64) -> Returned {
-        Returned { file: file(fileid), client: CLIENT, number, is_revoked: false }
+    fn returned(fileid: u64, number: u64) -> DelegationReturn {
+        DelegationReturn { file: file(fileid), client: CLIENT, number, is_revoked: false }
     }
 
     fn ring(nodes: &[u64]) -> Placement {
@@ -402,12 +404,12 @@ mod tests {
     fn who_writes_a_file_keeps_it_alone() {
         let mut files = KeptFiles::default();
         let written = files.written();
-        let (to_read, to_write) = (kept(1, 1), Kept { is_to_write: true, ..kept(1, 1) });
-        let others = |kept: &Kept| Kept { client: CLIENT + 1, ..kept.clone() };
+        let (to_read, to_write) = (kept(1, 1), DelegationRecord { is_to_write: true, ..kept(1, 1) });
+        let others = |kept: &DelegationRecord| DelegationRecord { client: CLIENT + 1, ..kept.clone() };
         assert!(files.put(to_read.clone()));
         assert!(files.may_be_kept(&others(&to_read), 0) && !files.may_be_kept(&others(&to_write), 0));
         assert!(files.may_be_kept(&to_write, 0), "it is the same client's");
-        assert!(files.put(Kept { number: 2, ..to_write }) && !files.may_be_kept(&others(&to_read), 0));
+        assert!(files.put(DelegationRecord { number: 2, ..to_write }) && !files.may_be_kept(&others(&to_read), 0));
         let writers = |files: &KeptFiles, by| (files.writers(file(1), by).count(), written.load(Ordering::Relaxed));
         assert_eq!((writers(&files, None), writers(&files, Some(CLIENT))), ((1, 1), (0, 1)));
         files.returned(returned(1, 2), 1_000);
@@ -421,7 +423,7 @@ mod tests {
     fn who_is_not_answered_for_loses_the_file_and_its_next_home_hears_so() {
         let mut files = KeptFiles::default();
         files.put(kept(1, 1));
-        let is_given_up = |files: &mut KeptFiles, now| files.is_given_up(file(1), CLIENT, now);
+        let is_given_up = |files: &mut KeptFiles, now| files.revoke_if_overdue(file(1), CLIENT, 60_000, now);
         assert!(!is_given_up(&mut files, 1_000));
         assert!(!is_given_up(&mut files, 99_000), "it may have been there meanwhile");
         for since in 1..PATIENCE_MS / 1_000 {
@@ -432,17 +434,25 @@ mod tests {
             assert!(!is_given_up(&mut files, 114_000 + since * 1_000));
         }
         assert!(is_given_up(&mut files, 114_000 + PATIENCE_MS));
-        assert!(!files.is_given_up(file(2), CLIENT, 0), "others may know of it, and wait");
+        assert!(!files.revoke_if_overdue(file(2), CLIENT, 60_000, 0), "others may know of it, and wait");
         assert_eq!(files.of_file(file(1)), []);
         let claimed = files.claim(CLIENT, OTHER, None, 9);
-        assert_eq!(claimed, [Kept { home: OTHER, is_revoked: true, ..kept(1, 1) }]);
+        assert_eq!(claimed, [DelegationRecord { home: OTHER, is_revoked: true, ..kept(1, 1) }]);
+    }
+
+    #[test]
+    fn orphaned_write_delegation_is_revoked_only_after_the_lease() {
+        let mut files = KeptFiles::default();
+        files.put(DelegationRecord { is_to_write: true, ..kept(1, 1) });
+        let revoked_at = (0..100).find(|second| files.revoke_if_overdue(file(1), CLIENT, 60_000, second * 1_000));
+        assert_eq!(revoked_at, Some(60));
     }
 
     #[test]
     fn lists_go_on_where_they_ended() {
         let mut files = KeptFiles::default();
         (0..10).for_each(|fileid| assert!(files.put(kept(fileid, fileid + 1))));
-        files.put(Kept { client: CLIENT + 1, ..kept(3, 1) });
+        files.put(DelegationRecord { client: CLIENT + 1, ..kept(3, 1) });
         let (mut after, mut told) = (None, Vec::new());
         loop {
             let page = files.claim(CLIENT, OTHER, after, 3);
@@ -481,7 +491,7 @@ mod tests {
         assert_eq!(moved(&[2]), BTreeMap::from([(OTHER, its)]));
     }
 
-    /// Whoever is lost or comes: the file's owner and those after it know of every file, if each does as told.
+    /// Whichever nodes fail or join, every record ends up at exactly its replicas if all nodes carry out the handover.
     #[test]
     fn a_ring_that_turns_leaves_all_who_are_to_know_of_each_file() {
         let turns: [&[u64]; 5] = [&[1, 2, 3], &[1, 3], &[1, 3, 4], &[1, 3, 4, 5, 6], &[3, 4, 5, 6]];
@@ -494,7 +504,7 @@ mod tests {
         }
         for pair in turns.windows(2) {
             let (before, now) = (ring(pair[0]), ring(pair[1]));
-            // Who is not there any more tells nobody.
+            // A node that has left hands nothing over.
             let plans: Vec<_> = pair[1]
                 .iter()
                 .map(|node| {
@@ -517,7 +527,7 @@ mod tests {
             let gone = (1..=6).filter(|node| !pair[1].contains(node));
             gone.for_each(|node| drop(nodes.insert(node, KeptFiles::default())));
             for fileid in 0..300 {
-                // The client's own node knows too, as long as it is there.
+                // The home node also has the record while it is a member.
                 let knows = |node: &u64| nodes[node].files.contains_key(&file(fileid)) && NodeId(*node) != HOME;
                 let known: Vec<u64> = (1..=6).filter(knows).collect();
                 let wanted = keepers(&now, file(fileid)).filter(|node| *node != HOME);

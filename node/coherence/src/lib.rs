@@ -1,18 +1,18 @@
-//! What keeps the cluster coherent: who may believe what about a file, and until when.
+//! The cluster's cache coherence protocol: which node may serve a file from its cache, and for how long.
 //!
-//! Owns: the rules by which a file's owner lets other nodes believe what it knows ([`Owner`]), and by which they
-//! believe it ([`Holder`]). Never does: sockets, clocks; `now` is an argument, milliseconds of the node's own monotonic
-//! clock. Three fences, each inside the next:
+//! A file owner ([`Owner`]) issues grants to other nodes ([`Holder`]) and invalidates them before a mutation. Both are
+//! pure state machines that take the time as `now`, in milliseconds of the node's monotonic clock. [`coherence`] drives
+//! them with timers and messages. Three mechanisms bound stale state:
 //!
-//! - A node is an owner while its **node lease** with the metadata store lasts. The metadata store gives its files to
-//!   others only afterwards.
-//! - A holder believes an owner while its **pair lease** with it lasts, which never outlasts the owner's node lease.
-//!   One call a second renews it for all files at once.
-//! - A new ring is in force for a new owner once every former owner has **released** it: it has seen the ring, and so
-//!   has everybody who believed it.
+//! - A node acts as a file owner only while its **node lease** lasts. The metadata store reassigns its files only
+//!   afterwards.
+//! - Grants are valid only while the **peer lease** (`Pair` in the code) lasts, which never outlasts the file owner's
+//!   node lease. One heartbeat per second renews it for all files.
+//! - A new file owner takes over a file only after every former owner has **completed the handoff**: that node and all
+//!   its grant holders use the new ring.
 //!
-//! Invariant, checked by the simulation in `tests.rs`: once a change was answered, or its effect seen anywhere, nobody
-//! is told what was before.
+//! Invariant, checked by the simulation in `tests.rs`: once a mutation was acknowledged, or its effect seen anywhere,
+//! no node serves the earlier state.
 
 mod ahead;
 pub mod coherence;
@@ -20,6 +20,7 @@ mod groups;
 mod held;
 mod holder;
 pub mod holds;
+mod invalidation;
 pub mod joint;
 mod keeping;
 mod kept;
@@ -36,14 +37,15 @@ mod writers;
 
 pub use forebay_cluster::{DRIFT_MS, PAIR_LEASE_MS};
 pub use holder::{Ask, Holder};
+pub use invalidation::SourceVersion;
 pub use moment::Moment;
 pub use owner::{Begun, Grant, Heartbeat, HeartbeatReply, MutationId, Owner, Refusal};
 pub use ring::{Placement, Ring};
 pub use rings::{Rings, Turned};
 
-/// How often a holder asks for more.
+/// Interval at which a grant holder renews its peer leases.
 pub const HEARTBEAT_MS: u64 = 1_000;
-/// How often leases are looked at, and former owners asked whether they have released the ring.
+/// Interval at which leases are checked and former owners are polled for the handoff.
 pub const TICK_MS: u64 = 100;
-/// How long a change may take, from when its object is held: then owners take it for done, whatever it did.
+/// Lifetime of a write intent. Afterwards the file owner ends it with an unknown outcome.
 pub const HOLD_MAX_MS: u64 = 10_000;

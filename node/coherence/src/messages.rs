@@ -1,8 +1,7 @@
-//! What nodes say to each other about files.
+//! The peer messages of the coherence protocol, encoded with [`forebay_cluster::form`].
 //!
-//! Owns: the messages' form ([`forebay_cluster::form`]) and their bounds. Never does: act on them. Invariant: bytes
-//! from a peer decode or are refused; nothing in a message is longer than [`MESSAGE_MAX`] allows, places and names have
-//! bounds of their own.
+//! Invariant: bytes from a peer either decode or are rejected. No message exceeds [`MESSAGE_MAX`], and lookup targets
+//! and names have their own limits.
 
 use bytes::Bytes;
 use forebay_cluster::{
@@ -12,92 +11,92 @@ use forebay_cluster::{
 use forebay_meta::state::FileKey;
 use forebay_vfs::{
     AccessMask, Credentials, FileAttributes, ObjectId, SourceError,
-    remote::{Place, Want},
+    remote::{LookupOptions, LookupTarget},
 };
 use serde::{Deserialize, Serialize};
 
 use super::owner::{HeartbeatReply, Refusal};
 
-/// Places in one question: more than any source takes in one round trip.
+/// Maximum number of lookup targets in one request: more than any source accepts in one round trip.
 pub const PLACES_MAX: usize = 1_024;
-/// Names that one change touches in one directory.
+/// Maximum number of names that one mutation affects in one directory.
 pub const NAMES_MAX: usize = 2;
-/// Longest name of a file, as NFS clients and file systems have it.
+/// Maximum length of a file name in NFS clients and file systems.
 pub const NAME_MAX: usize = 255;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// From a holder, once a second.
+    /// Renews a peer lease. A grant holder sends it once per second.
     Heartbeat {
-        /// The incarnation of the pair lease that it has.
+        /// The incarnation of the sender's peer lease.
         incarnation: Option<u64>,
-        /// The ring that it goes by.
+        /// The sender's ring epoch.
         epoch: u64,
     },
-    /// Whether the ring with this epoch is released.
+    /// Asks whether the receiver has completed the handoff for a ring.
     Released {
-        /// The epoch of the ring that the asker goes by.
+        /// The sender's ring epoch.
         epoch: u64,
     },
-    /// The owner takes a file back.
+    /// Invalidates the receiver's grant for a file.
     Recall { file: FileKey },
-    /// Something about an export's files.
+    /// A request about an export's files.
     Of {
-        /// The export, as nodes that have it from the same source call it.
+        /// The export's key, which is equal on nodes that serve it from the same source.
         export: String,
-        /// The ring by which the node was chosen.
+        /// The epoch of the ring by which the receiver was chosen.
         epoch: u64,
         question: Box<Question>,
     },
 }
 
-/// What is asked about an export's files.
+/// A request about an export's files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Question {
-    /// What is at these places.
+    /// Looks up objects or names and gets their attributes.
     Look {
         user: Credentials,
-        /// Where, with the numbers of the questions.
-        places: Vec<(Place, u64)>,
-        /// What to bring along.
-        want: Want,
+        /// The lookup targets, each with its request number.
+        places: Vec<(LookupTarget, u64)>,
+        /// What to piggyback on the response.
+        want: LookupOptions,
     },
-    /// Entries of a directory.
+    /// Reads a directory page.
     List {
         user: Credentials,
-        /// Which, with the number of the question.
+        /// The directory, with the request number.
         dir: (ObjectId, u64),
         cookie: u64,
-        /// As the page before told it.
+        /// The cookie verifier of the previous page.
         verifier: u64,
-        /// About how many bytes of them.
+        /// The approximate size of the page.
         bytes: u32,
     },
-    /// A change of an object begins.
+    /// Acquires a write intent.
     Hold {
         object: ObjectId,
-        /// The change's number.
+        /// The sender's sequence number for the mutation.
         number: u64,
-        /// What the asker calls this hold; it has called none so before.
+        /// The sender's unique ID for this intent.
         hold: u64,
-        /// In a directory: the names that it touches.
+        /// The affected names, if the object is a directory.
         names: Vec<Bytes>,
     },
-    /// A change of an object is over.
+    /// Releases a write intent.
     Release {
-        /// As [`Question::Hold`] called it.
+        /// The ID from [`Question::Hold`].
         hold: u64,
         object: ObjectId,
-        /// Attributes just after, if they are known.
+        /// The post-operation attributes, if known.
         after: Option<Box<FileAttributes>>,
     },
-    /// The data's owner is to fetch a chunk.
+    /// Asks the stripe owner to fill a chunk from the source.
     Pull {
         user: Credentials,
         object: ObjectId,
-        /// As its owner told them: only data of this version is wanted.
+        /// The attributes from the file owner. Only data of this version is wanted.
         attributes: Box<FileAttributes>,
-        /// What data of this version is cached under.
+        /// The version ID under which the data is cached.
         content: u64,
         /// No later version has the same attributes.
         is_stable: bool,
@@ -105,10 +104,10 @@ pub enum Question {
     },
 }
 
-/// What a name in a directory stands for, as far as is known.
+/// What a name in a directory resolves to, according to the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Named {
-    /// This node does not know what the name stands for.
+    /// The name is not cached.
     Unknown,
     /// There is no such name.
     Missing,
@@ -119,53 +118,53 @@ pub enum Named {
 pub enum Answer {
     /// To [`Message::Heartbeat`].
     Lease(HeartbeatReply),
-    /// To [`Message::Released`]: the newest ring that is released, if it is not older.
+    /// To [`Message::Released`]: the epoch for which the handoff is complete, unless it is older than the request's.
     Released(Option<u64>),
     Done,
     /// This node does not act as the owner.
     Refused(Refusal),
     Failed(SourceError),
-    /// To [`Question::Look`], in the places' order.
+    /// To [`Question::Look`], in the order of the lookup targets.
     Seen(Vec<Result<LookupReply, SourceError>>),
     /// To [`Question::List`].
     Page(Box<Listed>),
     /// To [`Question::Hold`].
     Held {
-        /// What the names stand for.
+        /// What the names resolve to.
         names: Vec<Named>,
     },
-    /// To [`Question::Release`]: whether the node has owned the file all along; `None`: there is no such hold.
+    /// To [`Question::Release`]: whether the node has owned the file throughout, or `None` if there is no such intent.
     HoldReleased(Option<bool>),
-    /// To [`Question::Pull`]: the chunk is here. `false`: the file is in another state.
+    /// To [`Question::Pull`]: `true` if the chunk is cached now, `false` if the file has another version.
     Pulled(bool),
 }
 
 /// The names of release 0.1.0.
 pub use self::{AttributeGrant as Sight, LookupReply as Glance, Validity as Standing};
 
-/// An object's attributes as its owner tells them, and how far they may be believed.
+/// An object's attributes from its file owner, with their validity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttributeGrant {
     pub attributes: FileAttributes,
-    /// What its data or names are cached under.
+    /// The version ID under which its data or names are cached.
     pub content: u64,
     /// No later version has the same attributes.
     pub is_stable: bool,
-    /// For how long the owner has known it.
+    /// How long the file owner has had the attributes cached.
     pub age_ms: u32,
     pub validity: Validity,
 }
 
-/// How far attributes may be believed.
+/// How long attributes from a file owner are valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Validity {
-    /// Until the owner recalls the file, while the pair lease with this incarnation lasts.
+    /// A grant: valid until invalidated, while the peer lease with this incarnation lasts.
     Believe(u64),
-    /// They were so at some moment since the question was asked: use them once.
+    /// They were current at some time after the request was sent, and may be used for one call.
     Once,
-    /// The same, but the object is being changed: its data may be of before the change though the attributes are not.
+    /// Like `Once`, but a mutation is in flight, so cached data may be older than the attributes.
     Tentative,
-    /// They may be older than the question: only the kind of the object holds.
+    /// They may be older than the request. Only the object's type is reliable.
     Unverified,
 }
 
@@ -175,7 +174,7 @@ impl AttributeGrant {
         Self { attributes, content: 0, is_stable: false, age_ms: 0, validity: Validity::Once }
     }
 
-    /// Attributes that may be older than the question.
+    /// Attributes that may be older than the request.
     pub fn unverified(attributes: FileAttributes) -> Self {
         Self { validity: Validity::Unverified, ..Self::once(attributes) }
     }
@@ -187,10 +186,10 @@ impl AttributeGrant {
     }
 }
 
-/// What is at a place.
+/// The result for one lookup target.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LookupReply {
-    /// The directory, if it was looked up by name.
+    /// The directory's attributes, if the target was a name.
     pub directory: Option<AttributeGrant>,
     /// The object, or why there is none.
     pub object: Result<Found, SourceError>,
@@ -200,13 +199,13 @@ pub struct LookupReply {
 pub struct Found {
     pub id: ObjectId,
     pub grant: AttributeGrant,
-    /// What the user may do, if it was asked for.
+    /// The user's access rights, if requested.
     pub access: Option<AccessMask>,
-    /// All of its data, if it was asked for and is at hand.
+    /// The file's whole content, if requested and available.
     pub data: Option<Bytes>,
 }
 
-/// Entries of a directory.
+/// A directory page.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
     pub directory: AttributeGrant,
@@ -214,9 +213,9 @@ pub struct Listed {
     pub verifier: u64,
     /// In the source's order.
     pub entries: Vec<ListedEntry>,
-    /// Nothing follows.
+    /// This is the last page.
     pub eof: bool,
-    /// The source was asked for it since the question came: attributes of entries are news.
+    /// The page was fetched from the source after the request arrived, so the entries' attributes are current.
     pub fresh: bool,
 }
 
@@ -225,7 +224,7 @@ pub struct ListedEntry {
     /// Resume position.
     pub cookie: u64,
     pub name: Bytes,
-    /// The object, or why it cannot be told.
+    /// The object and its attributes, or why they are unavailable.
     pub object: Result<(ObjectId, FileAttributes), SourceError>,
 }
 
@@ -234,16 +233,16 @@ impl Message {
         encode(self)
     }
 
-    /// What [`Message::encode`] made; `None` if it is none, or out of bounds.
+    /// Decodes the output of [`Message::encode`]. Returns `None` if it is malformed or exceeds a limit.
     pub fn decode(bytes: &[u8]) -> Option<Message> {
         decode(bytes, MESSAGE_MAX).filter(Message::is_in_bounds)
     }
 
     fn is_in_bounds(&self) -> bool {
         let name = |name: &Bytes| name.len() <= NAME_MAX && !name.is_empty();
-        let place = |(place, _): &(Place, u64)| match place {
-            Place::Object(_) => true,
-            Place::Name(_, of) => name(of),
+        let place = |(place, _): &(LookupTarget, u64)| match place {
+            LookupTarget::Object(_) => true,
+            LookupTarget::Name(_, of) => name(of),
         };
         match self {
             Message::Of { question, .. } => match &**question {
@@ -261,7 +260,7 @@ impl Answer {
         encode(self)
     }
 
-    /// What [`Answer::encode`] made; `None` if it is none.
+    /// Decodes the output of [`Answer::encode`]. Returns `None` if it is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Answer> {
         decode(bytes, MESSAGE_MAX)
     }

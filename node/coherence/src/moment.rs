@@ -1,11 +1,10 @@
-//! Whether what was found out of many objects a moment ago still holds, by one look instead of one for each.
+//! A coherence stamp, which validates many cached objects with one comparison.
 //!
-//! Invariant: as long as two moments are the same, no owner has taken anything back in between, and this node has not
-//! ceased to be one.
+//! Invariant: if two stamps are equal, this node received no invalidation between them and remained a file owner.
 
 use super::coherence::Coherence;
 
-/// What moves on whenever this node may have to forget something.
+/// A stamp that changes whenever one of this node's grants may have become invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moment {
     epoch: u64,
@@ -14,9 +13,10 @@ pub struct Moment {
 }
 
 impl Coherence {
-    /// This moment. An object of which [`Coherence::holds`] said after it that it may be told may be told again while the
-    /// moment is the same and no change of an object of this node's own has begun, for as long as its attributes are
-    /// believed. `None`: owners may be others by now, or this node has no leave to believe one of them.
+    /// Returns the current stamp, or `None` if this node lacks its node lease or a peer lease.
+    ///
+    /// Attributes that [`Coherence::holds`] accepted after the stamp was taken stay valid within their timeout,
+    /// provided that the stamp is unchanged and no mutation of an object that this node owns has begun.
     pub fn moment(&self) -> Option<Moment> {
         let now = self.now();
         let inner = self.inner.read();

@@ -1,12 +1,12 @@
-//! Changes that this node's own clients make: what is on its way to the source, whoever holds it.
+//! Tracks, as a pure state machine, the mutations that this node's clients have in flight to the source.
 //!
-//! Owns: which of them an owner may know nothing of. Never does: wait, ask; it is pure.
+//! A mutation is visible at the source long before it may be acknowledged. While the file owner has a write intent for
+//! it, no node serves the earlier state. Two failures can end that protection early:
 //!
-//! Why: a change is seen at the source as soon as it is made there, which may be long before it is answered. While the
-//! object's owner knows of it, nobody is told what was before. Two things can end that too early: the owner is lost, so
-//! that another takes over, or this node is, so that its changes are given up. Against the first a ring is not released
-//! before changes that were held by former owners are over at the source; against the second nobody is shown here what
-//! a change may have made of its object until an owner has heard of it again.
+//! - The file owner fails and another node takes over. The handoff therefore waits until the source has executed the
+//!   mutations that began under former owners.
+//! - This node's lease expires and file owners drop its intents. This node therefore does not serve the possible effect
+//!   of such a mutation until a file owner has learned of it again.
 
 use ahash::HashMap;
 use bytes::Bytes;
@@ -17,26 +17,26 @@ use super::{DRIFT_MS, HOLD_MAX_MS, Ring};
 #[derive(Clone, Debug)]
 struct Change {
     key: FileKey,
-    /// In a directory: what it touches. It says nothing about other names.
+    /// The affected names, if the object is a directory.
     names: Vec<Bytes>,
     owner: NodeId,
     since: u64,
-    /// Until then its owner does not give it up by itself.
+    /// The write intent does not expire at the file owner before this time.
     held_until: u64,
-    /// The source has answered.
+    /// The source has replied.
     is_made: bool,
-    /// Another node owns the object since.
+    /// The object has moved to another file owner since the mutation began.
     moved: bool,
-    /// This node's lease ended meanwhile: owners have given the change up.
+    /// The mutation is orphaned: this node's lease expired, so file owners have dropped its intent.
     is_adrift: bool,
 }
 
-/// All of them, by the numbers that this node gave them.
+/// The mutations in flight, by sequence number.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OwnChanges(HashMap<u64, Change>);
 
 impl OwnChanges {
-    /// `owner` holds the object: the source may be asked to change it.
+    /// Records a mutation whose write intent was acquired at `owner`, so that it may go to the source.
     pub(super) fn begin(&mut self, number: u64, (key, names): (FileKey, Vec<Bytes>), owner: NodeId, now: u64) {
         let held_until = 0;
         let change =
@@ -44,21 +44,20 @@ impl OwnChanges {
         self.0.insert(number, change);
     }
 
-    /// Its owner was asked for the hold at `asked`, or later.
+    /// Sets the intent's expiry, given that it was requested no earlier than `asked`.
     pub(super) fn held_since(&mut self, number: u64, asked: u64) {
         if let Some(change) = self.0.get_mut(&number) {
             change.held_until = asked + HOLD_MAX_MS - DRIFT_MS;
         }
     }
 
-    /// Whether the owner that held it does so still, and lets nobody believe anything: what the source has answered may
-    /// be told without a word from the owner. While this node has its lease, nobody becomes the owner before this node
-    /// has seen the ring that says so.
+    /// Whether the write intent is still valid, so that the client may get its reply without an RPC to the file owner.
+    /// While this node has its lease, no other node takes the file over before this node has seen the new ring.
     pub(super) fn is_held(&self, number: u64, now: u64) -> bool {
         self.0.get(&number).is_some_and(|change| !change.moved && !change.is_adrift && now < change.held_until)
     }
 
-    /// Another change goes to the source under the same hold, if it can.
+    /// Reuses the intent for another mutation. Returns `false` if it is no longer valid.
     pub(super) fn again(&mut self, number: u64, now: u64) -> bool {
         let is_held = self.is_held(number, now);
         if let Some(change) = self.0.get_mut(&number).filter(|_| is_held) {
@@ -67,38 +66,36 @@ impl OwnChanges {
         is_held
     }
 
-    /// The source has made it, or never will.
+    /// Records that the source has executed the mutation, or never will.
     pub(super) fn made(&mut self, number: u64) {
         if let Some(change) = self.0.get_mut(&number) {
             change.is_made = true;
         }
     }
 
-    /// Whoever owns the object knows what became of it.
+    /// Removes a mutation whose end the current file owner has learned of.
     pub(super) fn end(&mut self, number: u64) {
         self.0.remove(&number);
     }
 
-    /// A new ring; `left_out`: there were others before it.
+    /// Applies a ring change. `left_out` means that rings were skipped.
     pub(super) fn ring_changed(&mut self, ring: &Ring, left_out: bool) {
         for change in self.0.values_mut() {
             change.moved |= left_out || (ring.placement)(change.key) != Some(change.owner);
         }
     }
 
-    /// The node lease is over.
+    /// Marks all mutations as orphaned, because the node lease expired.
     pub(super) fn lapse(&mut self) {
         self.0.values_mut().for_each(|change| change.is_adrift = true);
     }
 
-    /// Whether the source has made all changes of which present owners may not know; those that take too long are not
-    /// waited for.
+    /// Whether the source has executed all mutations that began under former owners, except those that have expired.
     pub(super) fn have_settled(&self, now: u64) -> bool {
         !self.0.values().any(|change| change.moved && !change.is_made && now < change.since + HOLD_MAX_MS)
     }
 
-    /// Whether what the source says of an object, or of a name in it, can show no change that its owner does not know
-    /// of.
+    /// Whether the file owner knows of every local mutation that may have affected this object or name at the source.
     pub(super) fn are_known(&self, key: FileKey, name: Option<&[u8]>, now: u64) -> bool {
         let touches = |change: &&Change| {
             let is_named = |name: &[u8]| change.names.iter().any(|changed| changed == name);
@@ -123,7 +120,7 @@ mod tests {
         Ring { epoch, members: BTreeSet::from([ME, owner]), placement: Arc::new(move |_| Some(owner)) }
     }
 
-    /// A member of a settled ring in which the other owns everything, with a lease until 13 s.
+    /// A member of a converged ring in which the other node owns everything, with a lease until 13 s.
     fn owner() -> Owner {
         let mut owner = Owner::new(ME, 0, 0);
         owner.ring_changed(ring(1, OTHER), &BTreeSet::new());
@@ -148,7 +145,7 @@ mod tests {
         assert!(owner.is_settled());
     }
 
-    /// A hold serves change after change, and vouches for them, as long as nobody else can have become the owner.
+    /// An intent covers one mutation after another, as long as no other node can have become the file owner.
     #[test]
     fn a_hold_serves_again_until_another_may_own_the_object() {
         let taken = |now| {

@@ -1,8 +1,8 @@
-//! The owner's side: who believes what about its files, and what must be taken back before they change.
+//! The file owner's state machine: grants, peer leases, invalidation before mutations, and handoffs.
 //!
-//! Invariants: a file is granted only while nobody changes it; a change is ready only when nobody believes the state
-//! before; nothing is granted or begun without a node lease, of a file of another owner, or before former owners have
-//! released the ring.
+//! Invariants: no grant is issued during a mutation, and a mutation is ready only when all grants are invalidated.
+//! Neither a grant nor a mutation is accepted without a node lease, for another node's file, or for a moved file before
+//! its former owners have completed the handoff.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,38 +16,36 @@ use serde::{Deserialize, Serialize};
 
 use super::{DRIFT_MS, PAIR_LEASE_MS, own::OwnChanges, quiet::Quiet, ring::Ring};
 
-/// Files that are granted at most, over all holders, at about 200 bytes each; beyond that they are told and not
-/// believed.
+/// Maximum number of grants over all holders, at about 200 bytes each. Beyond it, responses carry no grant.
 const GRANTS_MAX: usize = 512 << 10;
 
-/// What a holder says once a second.
+/// A grant holder's request to renew its peer lease, sent once per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
     pub from: NodeId,
-    /// The incarnation of the pair lease that it has, if any.
+    /// The incarnation of the sender's peer lease, if it has one.
     pub incarnation: Option<u64>,
-    /// The ring that it goes by.
+    /// The sender's ring epoch.
     pub epoch: u64,
 }
 
 /// The reply to a [`Heartbeat`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HeartbeatReply {
-    /// It may believe what was granted under this incarnation, for so long from when it asked. Under another than it
-    /// had, nothing is granted.
+    /// The peer lease is renewed. Only grants that were issued under this incarnation are valid.
     Lease {
-        /// Counts up when earlier grants are void.
+        /// Increases when earlier grants are void.
         incarnation: u64,
-        /// From the moment when the heartbeat was sent.
+        /// The duration, counted from when the heartbeat was sent.
         valid_ms: u64,
     },
     Refused(Refusal),
 }
 
-/// Why an owner does not act as one.
+/// Why a node refuses to act as the file owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// Its node lease is over.
+    /// Its node lease has expired.
     NoLease,
     /// The caller's ring is older than the owner's, which has this epoch.
     StaleRing(u64),
@@ -55,37 +53,37 @@ pub enum Refusal {
     Behind,
     /// The file is another node's.
     NotOwner,
-    /// Former owners have not released the ring yet.
+    /// Former owners have not completed the handoff.
     Settling,
-    /// The file is being changed; ask again when it is done.
+    /// The file is being mutated. Retry afterwards.
     Busy,
 }
 
-/// What may be done with an answer about a file.
+/// Whether a response about a file carries a grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grant {
-    /// Believe it until it is recalled, while the pair lease with this incarnation lasts.
+    /// The response is valid until invalidated, while the peer lease with this incarnation lasts.
     Believe {
-        /// The incarnation of the pair lease.
+        /// The incarnation of the peer lease.
         incarnation: u64,
     },
     Once,
-    /// There is no answer.
+    /// The request is refused.
     Refused(Refusal),
 }
 
-/// A change under way.
+/// Identifies a mutation in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct MutationId(pub u64);
 
-/// How a change begins.
+/// The result of [`Owner::begin`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Begun {
-    /// Nobody believes the state before: go on.
+    /// No grant exists, so the mutation may proceed.
     Ready(MutationId),
-    /// These must be told to forget; [`Owner::acknowledged`] or [`Owner::tick`] says when all have.
+    /// These nodes' grants must be invalidated. [`Owner::acknowledged`] or [`Owner::tick`] reports when all are.
     Recall(MutationId, Vec<NodeId>),
-    /// The change does not begin.
+    /// The mutation was not started.
     Refused(Refusal),
 }
 
@@ -93,9 +91,9 @@ pub enum Begun {
 struct Pair {
     incarnation: u64,
     until: u64,
-    /// The ring that the holder goes by.
+    /// The ring epoch that the holder has acknowledged.
     epoch: u64,
-    /// The files that it may believe, with the numbers of the questions that were answered so.
+    /// The holder's grants, each with the number of the latest request that obtained it.
     files: HashMap<FileKey, u64>,
 }
 
@@ -110,42 +108,43 @@ struct Mutation {
     file: FileKey,
     waiting: BTreeSet<NodeId>,
     ready: bool,
-    /// Another node has owned the file since it began.
+    /// Another node may have owned the file since the mutation began.
     moved: bool,
 }
 
-/// One node as an owner.
+/// One node's state as a file owner.
 #[derive(Clone, Debug)]
 pub struct Owner {
     me: NodeId,
-    /// When its process began: an earlier one's pairs may last until a pair lease later.
+    /// When this process started. Peer leases from an earlier process may last for one more lease period.
     began: u64,
     /// There may have been earlier processes of this node.
     has_past: bool,
     lease_until: u64,
     ring: Ring,
-    /// Former owners that have not released the ring.
+    /// Former owners that have not completed the handoff.
     settling: BTreeSet<NodeId>,
-    /// The latest ring that was settled, and those since: a file that was this node's in all of them need not wait.
+    /// The last converged ring and those since. A file that this node owned in all of them needs no handoff.
     unsettled: Vec<Ring>,
     pairs: BTreeMap<NodeId, Pair>,
-    /// Whoever believes this node goes by its ring. So it stays until the ring turns: pairs begin with the ring in force.
+    /// All grant holders use the current ring. This stays true until the next ring change, because new peer leases
+    /// start with the current ring.
     is_seen: bool,
     files: HashMap<FileKey, FileState>,
     mutations: BTreeMap<MutationId, Mutation>,
-    /// What this node's clients change, whoever owns it.
+    /// The mutations of this node's clients, at any file owner.
     own: OwnChanges,
     quiet: Quiet,
     grants: usize,
     next_incarnation: u64,
     next_mutation: u64,
-    /// Others are being told what clients keep.
+    /// The number of handovers of delegation records in progress.
     handing_over: u32,
 }
 
 impl Owner {
-    /// A process that begins now, in no ring yet. `incarnation` is higher than any that an earlier process of the node
-    /// gave.
+    /// Creates the state of a new process, without a ring. `incarnation` must exceed all that earlier processes of the
+    /// node issued.
     pub fn new(me: NodeId, incarnation: u64, now: u64) -> Owner {
         let ring = Ring { epoch: 0, members: BTreeSet::new(), placement: Arc::new(|_| None) };
         Owner {
@@ -169,7 +168,7 @@ impl Owner {
         }
     }
 
-    /// The metadata store renewed the node lease with a call that was sent at `sent`, for `valid_ms` from then.
+    /// Records a renewal of the node lease for `valid_ms`, counted from `sent`, when the request was sent.
     pub fn leased(&mut self, sent: u64, valid_ms: u64) {
         if sent >= self.lease_until {
             self.own.lapse();
@@ -177,26 +176,27 @@ impl Owner {
         self.lease_until = self.lease_until.max(sent + valid_ms);
     }
 
-    /// The metadata store has taken the node out of the ring, or the node gives up by itself.
+    /// Ends the node lease, because the metadata store declared the node failed or the node gave the lease up.
     pub fn lease_lost(&mut self) {
         self.lease_until = 0;
         self.own.lapse();
     }
 
-    /// Whether it may act as an owner.
+    /// Whether the node lease is valid.
     pub fn has_lease(&self, now: u64) -> bool {
         now < self.lease_until
     }
 
-    /// The epoch of the ring that it goes by.
+    /// The epoch of the ring in use.
     pub fn epoch(&self) -> u64 {
         self.ring.epoch
     }
 
-    /// A new ring. `former` are the nodes that may have owned anything in rings before it and whose leases may still
-    /// last: all but those that the metadata store has declared lost or that have left. This node waits for itself too:
-    /// those who believed it may not have seen what moved away and came back. Rings may be left out; then every file
-    /// counts as moved.
+    /// Switches to a new ring. If rings were skipped, every file counts as moved.
+    ///
+    /// `former` are the possible former owners whose leases may still last: all nodes that have neither failed nor
+    /// left. This node also waits for itself, because its grant holders may have missed that a file moved away and
+    /// back.
     pub fn ring_changed(&mut self, ring: Ring, former: &BTreeSet<NodeId>) {
         if ring.epoch <= self.ring.epoch {
             return;
@@ -223,8 +223,7 @@ impl Owner {
         for mutation in self.mutations.values_mut() {
             mutation.moved |= left_out || placement(mutation.file) != Some(me);
         }
-        // Whoever believed something of these files forgets it with the new ring; who has not seen it holds up the
-        // release.
+        // Holders drop these grants when they switch rings. Until they have, the handoff is not complete.
         self.files.retain(|file, state| {
             let stays = !left_out && placement(*file) == Some(me) || state.mutation.is_some();
             if !stays {
@@ -237,110 +236,115 @@ impl Owner {
         });
     }
 
-    /// A former owner has released the ring with this epoch, or a later one; or the metadata store has declared it
-    /// lost.
+    /// Records that a former owner has completed the handoff for `epoch`. An epoch older than the ring's is ignored.
     pub fn released_by(&mut self, node: NodeId, epoch: u64) {
         if epoch >= self.ring.epoch {
             self.settling.remove(&node);
         }
     }
 
-    /// The metadata store says that the node's lease is over: nothing that it granted lasts.
+    /// Stops waiting for a node that the metadata store declared failed. None of its grants is valid.
     pub fn lost(&mut self, node: NodeId) {
         self.settling.remove(&node);
     }
 
-    /// Former owners that are to be asked whether they have released the ring.
+    /// The other nodes whose handoff is outstanding.
     pub fn settling(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.settling.iter().copied().filter(|node| *node != self.me)
     }
 
-    /// Whether everybody who is waited for has released the ring.
+    /// Whether the ring has converged: no handoff is outstanding.
     pub fn is_settled(&self) -> bool {
         self.settling.is_empty()
     }
 
-    /// Whether this node may tell what it knows of a file as its owner: it is its owner, and nobody changes the file.
+    /// Whether this node may serve a file from its cache as the file owner: it has a lease, and no mutation is in
+    /// flight.
     pub fn may_tell(&self, file: FileKey, now: u64) -> bool {
         self.has_lease(now)
             && self.owns_in_ring(file)
             && self.files.get(&file).is_none_or(|state| state.mutation.is_none())
     }
 
-    /// Whether a client may be given a file of this node's to keep: nobody changes it, or has for so many milliseconds.
+    /// Whether this node has a lease, owns the file, and knows of all grants for it.
+    pub(crate) fn acts_as_owner(&self, file: FileKey, now: u64) -> bool {
+        self.has_lease(now) && self.owns(file).is_ok()
+    }
+
+    /// Returns for how many milliseconds a file of this node has been unchanged, or `None` if it cannot be delegated
+    /// now.
     pub fn may_be_kept(&mut self, file: FileKey, now: u64) -> Option<u64> {
         let may = self.may_tell(file, now) && self.owns(file).is_ok();
         match may {
-            // It may have been another's in a ring that not all have released.
+            // Before the ring has converged, another node may have owned the file recently.
             true if self.is_settled() => Some(self.quiet.lasts(file, now)),
             true => Some(0),
             false => None,
         }
     }
 
-    /// Whether another node may believe what it was told of a file of this node's.
+    /// Whether another node has a valid grant for the file.
     pub fn is_believed(&self, file: FileKey, now: u64) -> bool {
         let believes = |node: &NodeId| self.pairs.get(node).is_some_and(|pair| now < pair.until);
         self.files.get(&file).is_some_and(|state| state.holders.iter().any(believes))
     }
 
-    /// Others begin (1) to be told what clients keep, or have been told (-1): until then a ring is not released.
+    /// Counts the start (1) or end (-1) of a handover of delegation records, for which the handoff waits.
     pub fn hands_over(&mut self, more: i32) {
         self.handing_over = self.handing_over.saturating_add_signed(more);
     }
 
-    /// The change of a file that is under way.
+    /// The mutation of a file that is in flight.
     pub fn under_way(&self, file: FileKey) -> Option<MutationId> {
         self.files.get(&file).and_then(|state| state.mutation)
     }
 
-    /// A holder has forgotten what answers to its questions before `number` made it believe.
+    /// Withdraws a holder's grant if it came from a request before `number`. The holder has dropped those itself.
     pub fn forgot(&mut self, holder: NodeId, file: FileKey, number: u64) {
         if self.pairs.get(&holder).and_then(|pair| pair.files.get(&file)).is_some_and(|asked| *asked < number) {
             self.withdraw(holder, file);
         }
     }
 
-    /// A change by this node's clients goes to the source, held by `owner`.
+    /// Records that a local client's mutation goes to the source under a write intent at `owner`.
     pub fn change_goes_out(&mut self, number: u64, what: (FileKey, Vec<Bytes>), owner: NodeId, now: u64) {
         self.own.begin(number, what, owner, now);
     }
 
-    /// The hold of a change was asked for at `asked`, or later.
+    /// Records that a mutation's write intent was requested no earlier than `asked`.
     pub fn change_is_held_since(&mut self, number: u64, asked: u64) {
         self.own.held_since(number, asked);
     }
 
-    /// Whether a change that the source has answered may be told to the client, before its owner has heard of its end:
-    /// the owner holds it still.
+    /// Whether a local mutation's write intent is still valid, so that the client may get its reply before the release.
     pub fn change_is_held(&self, number: u64, now: u64) -> bool {
         self.has_lease(now) && self.own.is_held(number, now)
     }
 
-    /// Another change of the same object goes out under the hold of one that may be over. `false`: it needs its own.
+    /// Reuses a write intent for another mutation of the same object. Returns `false` if that needs a new intent.
     pub fn change_goes_out_again(&mut self, number: u64, now: u64) -> bool {
         self.has_lease(now) && self.own.again(number, now)
     }
 
-    /// The source has answered a change by this node's clients.
+    /// Records that the source has replied to a local mutation.
     pub fn change_is_made(&mut self, number: u64) {
         self.own.made(number);
     }
 
-    /// The object's owner has heard that a change by this node's clients is over.
+    /// Records that the file owner has learned of the end of a local mutation.
     pub fn change_is_known(&mut self, number: u64) {
         self.own.end(number);
     }
 
-    /// Whether the source's own word on an object, or on a name in a directory, may be told to this node's clients: not
-    /// while it may show them a change of theirs that the object's owner has given up.
+    /// Whether the source's state of an object, or of a name in a directory, may be served to this node's clients. It
+    /// may not while it could reflect a local mutation whose write intent the file owner has dropped.
     pub fn may_show(&self, file: FileKey, name: Option<&[u8]>, now: u64) -> bool {
         let now = if self.has_lease(now) { now } else { u64::MAX };
         self.own.are_known(file, name, now)
     }
 
-    /// Whether this node has released its ring: nobody believes, or is changing, what is not its own any more, and the
-    /// source has made what this node's clients changed under former owners.
+    /// Whether this node has completed the handoff: no grant or write intent remains for a file that it no longer owns,
+    /// its delegation records are handed over, and the source has executed its clients' mutations under former owners.
     pub fn has_released(&self, now: u64) -> bool {
         let owns = |file: FileKey| (self.ring.placement)(file) == Some(self.me);
         self.outlasts_its_past(now)
@@ -354,31 +358,31 @@ impl Owner {
         !self.pairs.values().any(|pair| pair.epoch < self.ring.epoch && now < pair.until)
     }
 
-    /// Whether nobody can believe an earlier process of this node any more.
+    /// Whether all peer leases from an earlier process of this node have expired.
     fn outlasts_its_past(&self, now: u64) -> bool {
         !self.has_past || now >= self.began + PAIR_LEASE_MS + DRIFT_MS
     }
 
-    /// Whether there never was an earlier process of this node.
+    /// Whether this is the node's first process.
     pub fn has_no_past(&self) -> bool {
         !self.has_past
     }
 
-    /// There never was an earlier process of this node: nobody needs to be waited for on its account.
+    /// Records that this is the node's first process, so the handoff need not wait for earlier peer leases.
     pub fn is_first(&mut self) {
         self.has_past = false;
     }
 
-    /// A node asks by the ring of `epoch`: whatever it believed of files that have moved since it has forgotten. One
-    /// that is in the ring no more gets no heartbeats, and learns it only so.
+    /// Records that `node` uses the ring of `epoch` and has thus dropped the grants of moved files. A node that has
+    /// left the ring receives no heartbeats and learns this only here.
     pub fn seen_by(&mut self, node: NodeId, epoch: u64) {
         if let Some(pair) = self.pairs.get_mut(&node) {
             pair.epoch = pair.epoch.max(epoch);
         }
     }
 
-    /// A holder's heartbeat. While a pair lease lasts its incarnation stays, whatever the holder says: its word may be
-    /// old, and what was granted may still be believed.
+    /// Handles a heartbeat. An unexpired peer lease keeps its incarnation whatever the heartbeat says, because the
+    /// heartbeat may be delayed and the grants may still be in use.
     pub fn heartbeat(&mut self, heartbeat: Heartbeat, now: u64) -> HeartbeatReply {
         if let Err(refusal) = self.may_act(heartbeat.epoch, now) {
             return HeartbeatReply::Refused(refusal);
@@ -396,8 +400,8 @@ impl Owner {
         HeartbeatReply::Lease { incarnation: pair.incarnation, valid_ms }
     }
 
-    /// Whether `from`, which goes by the ring with this epoch, may be told of a file, and believe it. What it is told
-    /// MUST be what the owner knows at this very moment. `number` is the question's, from [`super::Ask`].
+    /// Decides whether `from`, which uses the ring of `epoch`, gets a grant for a file. The response MUST contain the
+    /// attributes that the file owner has at this very moment. `number` is the request's, from [`super::Ask`].
     pub fn grant(&mut self, from: NodeId, epoch: u64, file: FileKey, number: u64, now: u64) -> Grant {
         let acting = self.may_act(epoch, now).and_then(|()| self.owns(file));
         if let Err(refusal) = acting {
@@ -423,8 +427,8 @@ impl Owner {
         }
     }
 
-    /// Begins a change of a file for `by`, which has forgotten what answers to questions before `number` made it
-    /// believe. Also for a change that the source made and the owner has just seen.
+    /// Begins a mutation for node `by`, which has dropped its grants from requests before `number`. Also used for an
+    /// out-of-band change that the file owner has just detected.
     pub fn begin(&mut self, by: NodeId, epoch: u64, file: FileKey, number: u64, now: u64) -> Begun {
         let acting = self.may_act(epoch, now).and_then(|()| self.owns(file));
         if let Err(refusal) = acting {
@@ -445,12 +449,12 @@ impl Owner {
         if recall.is_empty() { Begun::Ready(id) } else { Begun::Recall(id, recall) }
     }
 
-    /// Whether a change still waits for a holder to forget.
+    /// Whether a mutation still waits for this holder to acknowledge the invalidation.
     pub fn waits_for(&self, id: MutationId, holder: NodeId) -> bool {
         self.mutations.get(&id).is_some_and(|mutation| mutation.waiting.contains(&holder))
     }
 
-    /// A holder has forgotten the file. `true` if the change is ready now.
+    /// Records that a holder has acknowledged the invalidation. Returns whether that made the mutation ready.
     pub fn acknowledged(&mut self, id: MutationId, from: NodeId) -> bool {
         let Some(mutation) = self.mutations.get_mut(&id) else { return false };
         let file = mutation.file;
@@ -463,12 +467,12 @@ impl Owner {
         ready
     }
 
-    /// Changes that became ready since the holders that they waited for believe nothing any more.
+    /// Expires peer leases and checks this node's own handoff. Returns the mutations that became ready.
     pub fn tick(&mut self, now: u64) -> Vec<MutationId> {
         let over: Vec<NodeId> =
             self.pairs.iter().filter(|(_, pair)| pair.until <= now).map(|(node, _)| *node).collect();
         let ready = over.into_iter().flat_map(|node| self.departed(node)).collect();
-        // Hundreds of nodes ask for it at once.
+        // Cached, because hundreds of nodes poll for it at once.
         self.is_seen = self.is_seen || self.is_seen_by_all(now);
         if self.has_released(now) {
             self.settling.remove(&self.me);
@@ -476,8 +480,7 @@ impl Owner {
         ready
     }
 
-    /// A holder tells nobody anything any more: its lease is over, or it has said that it is gone. Changes that are
-    /// ready since nobody else believes the state before.
+    /// Drops all grants of a holder whose peer lease expired or that has left. Returns the mutations that became ready.
     pub fn departed(&mut self, node: NodeId) -> Vec<MutationId> {
         self.forget_holder(node);
         let mut ready = Vec::new();
@@ -490,13 +493,13 @@ impl Owner {
         ready
     }
 
-    /// Whether a change may go to the source now: it is ready, and the node is still the owner.
+    /// Whether a mutation may go to the source: it is ready, and this node is still the file owner.
     pub fn may_proceed(&self, id: MutationId, now: u64) -> bool {
         self.has_lease(now) && self.mutations.get(&id).is_some_and(|mutation| mutation.ready && !mutation.moved)
     }
 
-    /// The change is over, whatever came of it. `true` if it may be answered, and what the source said of it is news:
-    /// the node has been the owner all along.
+    /// Ends a mutation, whatever its outcome. Returns `true` if this node was the file owner throughout, so that the
+    /// mutation may be acknowledged and the source's reply cached.
     pub fn finish(&mut self, id: MutationId, now: u64) -> bool {
         let Some(mutation) = self.mutations.remove(&id) else { return false };
         self.quiet.changed(mutation.file, now);

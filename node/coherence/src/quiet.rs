@@ -1,22 +1,22 @@
-//! For how long nobody has changed a file: who is about to keep one has seen it a moment before.
+//! Tracks how long each file has been unchanged, to check the attributes of an OPEN that gets a delegation.
 //!
-//! Owns: when changes under this node as the owner ended, at last. Never does: tell files apart that share a place, so
-//! one may count as changed with another. Pure.
+//! This pure state machine stores the end of the last mutation per hash slot. A file may therefore count as changed
+//! when another file in its slot was.
 
 use forebay_meta::state::FileKey;
 
-/// Thousands of changes a second leave most places alone for as long as an OPEN takes.
+/// Number of slots. Even at thousands of mutations per second, most stay untouched for the duration of an OPEN.
 const PLACES: usize = 1 << 10;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Quiet {
-    /// Since when this node has seen all changes of what it owns.
+    /// Since when this node has seen all mutations of the files that it owns.
     since: Option<u64>,
     ended: Vec<u64>,
 }
 
 impl Quiet {
-    /// Others may have owned anything until now.
+    /// Restarts the tracking, because other nodes may have owned any file until now.
     pub(super) fn ring_changed(&mut self) {
         self.since = None;
     }
@@ -26,11 +26,12 @@ impl Quiet {
         self.ended[place(file)] = now;
     }
 
-    /// Milliseconds, at most as many as it was. Nobody else owns the file, and nobody is changing it.
+    /// Returns a lower bound on the milliseconds since the last mutation. This node must own the file, and no mutation
+    /// may be in flight.
     pub(super) fn lasts(&mut self, file: FileKey, now: u64) -> u64 {
         let since = *self.since.get_or_insert(now);
         let ended = self.ended.get(place(file)).copied().unwrap_or(0);
-        // Both are rounded down.
+        // Subtract 1 ms because both times are rounded down.
         now.saturating_sub(since.max(ended)).saturating_sub(1)
     }
 }

@@ -1,13 +1,13 @@
-//! A ring, as far as coherence goes.
+//! The ring as the coherence state machines see it.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use forebay_meta::state::{FileKey, NodeId};
 
-/// Tells the owner of a file in a ring.
+/// Maps a file to its file owner.
 pub type Placement = Arc<dyn Fn(FileKey) -> Option<NodeId> + Send + Sync>;
 
-/// A ring, as far as ownership goes.
+/// One epoch of the ring: its members and the file owners.
 #[derive(Clone)]
 pub struct Ring {
     pub epoch: u64,

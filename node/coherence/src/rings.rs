@@ -1,7 +1,7 @@
-//! The rings that a node goes by, and those that it went by.
+//! A node's current ring and its ring history.
 //!
-//! Owns: what a new view of the cluster means for a node's part in it; who owns an object, and since when nobody else
-//! can have; who fetched its data before. Never does: sockets, clocks; it is pure.
+//! This module applies views of the cluster to the [`Owner`] and the [`Holder`]. It tracks who owns an object, since
+//! when, and which nodes owned its stripes before. It does no I/O and reads no clock.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -15,16 +15,16 @@ use forebay_proto::cluster::{Ring as Placement, RingEpoch, Stripe, Weight};
 
 use super::{Holder, MutationId, Owner, Ring, kept::keepers};
 
-/// Rings before the present one by which data is still looked for.
+/// Number of former rings whose stripe owners are still tried for data.
 const FORMER_MAX: usize = 8;
-/// Rings that are remembered.
+/// Number of rings in the history of file ownership.
 const RINGS: usize = 4;
 
-/// A ring that is or was.
+/// The current ring or a former one.
 #[derive(Clone, Debug)]
 struct Past {
     ring: Arc<Placement>,
-    /// Since when nobody may be believed who owned something before it.
+    /// When the ring converged. Since then no grant of a former owner is valid.
     settled: Option<Instant>,
 }
 
@@ -32,7 +32,7 @@ struct Past {
 #[derive(Clone, Debug)]
 pub struct Turned {
     ring: Arc<Placement>,
-    /// The one just before it, unless the node goes by that.
+    /// Its predecessor, if this node skipped that ring.
     before: Option<Arc<Placement>>,
 }
 
@@ -40,14 +40,16 @@ pub struct Turned {
 #[derive(Clone, Debug, Default)]
 pub struct Rings {
     past: VecDeque<Past>,
-    /// Rings before the present one: whom to ask for what has moved.
+    /// Former rings, for finding the former owners of moved stripes.
     former: VecDeque<Arc<Placement>>,
 }
 
 impl Rings {
-    /// The rings that turn with a view for a node that goes by the ring of `epoch`, the oldest first. They are all that
-    /// it has not seen, or the latest alone if it is not known which those are: then every file counts as moved. `make`
-    /// makes a ring, which takes tenths of a second for hundreds of nodes: [`Rings::make`], unless somebody has it.
+    /// Returns the rings in `view` that are newer than `epoch`, oldest first. If the view lacks some, it returns only
+    /// the latest, and every file counts as moved.
+    ///
+    /// `make` builds a ring, which takes tenths of a second for hundreds of nodes. Pass [`Rings::make`] or a cache of
+    /// it.
     pub fn turned(epoch: u64, view: &View, mut make: impl FnMut(&RingRecord) -> Option<Arc<Placement>>) -> Vec<Turned> {
         if view.ring.epoch <= epoch {
             return Vec::new();
@@ -62,7 +64,7 @@ impl Rings {
         ring.into_iter().map(|ring| Turned { ring, before: make(&view.previous) }).collect()
     }
 
-    /// The ring of these members; `None` if there are none: then nobody owns anything either.
+    /// Builds the ring of a record. Returns `None` if it has no members.
     pub fn make(record: &RingRecord) -> Option<Arc<Placement>> {
         let weight = |units: u32| Weight::new(units.clamp(Weight::MIN.units(), Weight::MAX.units()));
         let member = |(node, units): &(NodeId, u32)| (*node, weight(*units).unwrap_or(Weight::STANDARD));
@@ -70,7 +72,7 @@ impl Rings {
         Placement::new(RingEpoch(record.epoch), &members).ok().map(Arc::new)
     }
 
-    /// The metadata store as it is now, and what turned with it. Changes that are ready since.
+    /// Applies a view of the metadata store and its new rings. Returns the mutations that became ready.
     pub fn follow(
         &mut self,
         view: &View,
@@ -92,7 +94,7 @@ impl Rings {
         ready
     }
 
-    /// The ring that is in force.
+    /// The current ring.
     pub fn latest(&self) -> Option<&Arc<Placement>> {
         self.past.back().map(|past| &past.ring)
     }
@@ -101,27 +103,28 @@ impl Rings {
         self.latest().map(|ring| ring.file_owner(key))
     }
 
-    /// Who knew, by each ring since the last that was settled, what clients keep of an object, the oldest first; `None`:
-    /// rings were missed.
+    /// Returns an object's registry replicas in each ring since the last converged one, oldest first. Returns `None` if
+    /// the history has no converged ring.
     pub fn keepers_since_settled(&self, key: FileKey) -> Option<Vec<Vec<NodeId>>> {
         let settled = self.past.iter().rposition(|past| past.settled.is_some())?;
         Some(self.past.range(settled..).map(|past| keepers(&past.ring, key).collect()).collect())
     }
 
-    /// Everybody who is waited for has released the ring.
+    /// Records that the current ring has converged.
     pub fn settled(&mut self, now: Instant) {
         if let Some(past) = self.past.back_mut() {
             past.settled.get_or_insert(now);
         }
     }
 
-    /// Since when nobody but `me` can have owned an object of its; what was asked before may be old.
+    /// Returns since when `me` has been the only possible owner of an object. Attributes requested earlier may be
+    /// stale.
     pub fn mine_since(&self, me: NodeId, key: FileKey) -> Option<Instant> {
         let mine = self.past.iter().rev().take_while(|past| past.ring.file_owner(key) == me);
         mine.filter_map(|past| past.settled).min()
     }
 
-    /// Who fetched a stripe by the rings before the present one, the latest first; maybe several times the same.
+    /// The owners of a stripe in former rings, newest first, possibly with duplicates.
     pub fn former_owners(&self, key: FileKey, stripe: Stripe) -> impl Iterator<Item = NodeId> + '_ {
         self.former.iter().rev().map(move |ring| ring.stripe_owner(key, stripe))
     }
@@ -176,7 +179,7 @@ mod tests {
         }
     }
 
-    /// A node alone in its ring, which knows its files, and then sees a ring with `more` others that came one by one.
+    /// A node that is alone in a converged ring and then sees a view in which `more` nodes have joined one by one.
     fn after(more: u64) -> (Rings, Owner, Instant) {
         let (mut state, began) = (State::default(), Instant::now());
         let (mut rings, mut owner, mut holder) = (Rings::default(), Owner::new(ME, 0, 0), Holder::new(ME, 0));

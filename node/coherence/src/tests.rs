@@ -1,7 +1,8 @@
-//! A cluster in virtual time: nodes with clocks of their own, messages that are late or lost, nodes that stand still,
-//! rings that turn. Whatever happens, nobody is told what was before a change that was answered, or whose effect
-//! somebody has seen. Each run is its seed: `FOREBAY_RING_SEED` is the first, `FOREBAY_RING_SEEDS` the last,
-//! `FOREBAY_RING_TRACE=1` prints every event.
+//! Simulates a cluster in virtual time, with drifting clocks, delayed and lost messages, stalled nodes and ring
+//! changes.
+//!
+//! No read may return a version older than one that was acknowledged or already read. A seed determines each run:
+//! `FOREBAY_RING_SEED` is the first, `FOREBAY_RING_SEEDS` the last, and `FOREBAY_RING_TRACE=1` prints every event.
 
 use std::{
     collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap},
@@ -31,7 +32,7 @@ impl Random {
     }
 }
 
-/// What a node is told of the metadata store.
+/// A ring change as a node receives it from the metadata store.
 #[derive(Clone, Debug)]
 struct Turn {
     epoch: u64,
@@ -95,7 +96,7 @@ impl Ord for Queued {
 
 struct Change {
     by: NodeId,
-    /// The write that it is for; none if the source made the change.
+    /// The client's write, or `None` for an out-of-band change.
     write: Option<usize>,
     file: FileKey,
     recall: Vec<NodeId>,
@@ -108,9 +109,9 @@ struct Node {
     cache: HashMap<FileKey, u64>,
     known: HashMap<FileKey, u64>,
     changes: BTreeMap<MutationId, Change>,
-    /// Thousandths by which its clock is fast.
+    /// The speed of its clock, in thousandths of real time.
     rate: u64,
-    /// It stands still until then.
+    /// The node is stalled until this time.
     stands_until: u64,
     epoch: u64,
 }
@@ -121,15 +122,15 @@ impl Node {
     }
 }
 
-/// What can be wrong with a cluster that the simulation must notice.
+/// Injected protocol bugs that the simulation must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Fault {
     None,
-    /// Changes do not wait for recalls.
+    /// Mutations do not wait for invalidations.
     NoRecall,
-    /// Pair leases outlast node leases.
+    /// Peer leases outlast node leases.
     LongPairs,
-    /// New owners do not wait for former ones.
+    /// New file owners do not wait for the handoff.
     NoSettling,
 }
 
@@ -144,9 +145,9 @@ struct World {
     turns: Vec<Turn>,
     leases: BTreeMap<NodeId, u64>,
     lost: BTreeSet<NodeId>,
-    /// Versions that must not be undercut.
+    /// The oldest version of each file that a read may return.
     floor: HashMap<FileKey, u64>,
-    /// Reads under way: the floor when they began.
+    /// For each read, its file and that file's floor when the read began.
     reads: Vec<(FileKey, u64)>,
     writes: usize,
     open_writes: BTreeSet<usize>,
@@ -163,7 +164,7 @@ fn file(number: u64) -> FileKey {
 fn placement(epoch: u64, members: &BTreeSet<NodeId>) -> Placement {
     let members: Vec<NodeId> = members.iter().copied().collect();
     Arc::new(move |file| {
-        // Another owner in nearly every ring.
+        // Most files change owner with every ring.
         let place = (file.fileid * 7 + epoch * (file.fileid % 3)) as usize;
         members.get(place % members.len().max(1)).copied()
     })
@@ -253,7 +254,7 @@ impl World {
                 Event::Deliver { to, .. } | Event::Tick(to) | Event::GiveUp { node: to, .. }
                     if self.nodes.get(&to).is_some_and(|node| node.stands_until > self.now) =>
                 {
-                    // Its messages wait in its socket, its timers are late.
+                    // A stalled node's messages and timers are delayed.
                     let rest = self.nodes[&to].stands_until - self.now;
                     self.at(rest, event);
                 }
@@ -288,7 +289,7 @@ impl World {
         }
     }
 
-    /// Somebody joins, leaves in good order, comes back, or stands still for a while.
+    /// A random node joins, drains, rejoins or stalls.
     fn turn_somehow(&mut self) {
         let pause = 500 + self.random.below(8_000);
         self.at(pause, Event::Turn);
@@ -302,7 +303,7 @@ impl World {
         let mut members = self.turns.last().expect("there is a ring").members.clone();
         if members.contains(&id) {
             if members.len() > 1 {
-                // It goes on renewing until its files are released.
+                // A draining node keeps renewing its lease during the handoff.
                 members.remove(&id);
                 self.turn(members);
             }
@@ -407,7 +408,7 @@ impl World {
         self.send(from, to, Message::ReadReply { ask, read, answer: Some((version, None)) });
     }
 
-    /// The metadata store and the source are nobody's.
+    /// Delivers a message to the metadata store or the source, which share node ID 0.
     fn deliver_elsewhere(&mut self, from: NodeId, message: Message) {
         match message {
             Message::Renew { sent } => {
@@ -507,7 +508,7 @@ impl World {
     }
 
     fn write_ended(&mut self, id: NodeId, file: FileKey, write: usize, version: Option<u64>) {
-        // Its reply, or giving it up, whichever is first, ends it.
+        // The reply or the timeout ends the write, whichever comes first.
         if self.open_writes.remove(&write) {
             self.nodes.get_mut(&id).expect("a node").holder.change_ends(file);
         }
@@ -568,7 +569,7 @@ impl World {
         }
         if change.write.is_some() {
             self.send(id, NodeId(0), Message::Source { id: mutation });
-            // A source that does not answer is asked no more; the client is not told that it was done.
+            // If the source does not reply, the mutation times out and is not acknowledged.
             let wait = 6_500;
             let lost = Message::SourceReply { id: mutation, version: 0 };
             self.at(wait, Event::Deliver { from: NodeId(0), to: id, message: lost });
@@ -593,7 +594,7 @@ impl World {
                 let known = node.known.entry(change.file).or_default();
                 *known = version.max(*known);
             }
-            // What the source has now is not known: it is asked before anybody is told.
+            // The state at the source is unknown, so the next read revalidates.
             _ => drop(node.known.remove(&change.file)),
         }
         let version = version.filter(|_| may_answer);

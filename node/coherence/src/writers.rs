@@ -1,4 +1,4 @@
-//! Whether any client writes files by itself: until one does nobody asks about such files.
+//! Tracks whether write delegations are in use. Until they are, nodes send no flush requests.
 
 use std::{
     collections::BTreeSet,
@@ -8,13 +8,13 @@ use std::{
 use forebay_meta::state::NodeId;
 use parking_lot::Mutex;
 
-/// Whether clients write files by themselves, anywhere: where none does nobody is asked about them.
+/// What this node knows about the use of write delegations in the cluster.
 #[derive(Debug, Default)]
 pub struct Writers {
     are_some: AtomicBool,
     /// All other nodes have been asked since this process began.
     is_known: AtomicBool,
-    /// Nodes that know that this one has some.
+    /// Nodes that have been notified that this node grants write delegations.
     told: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -31,12 +31,12 @@ impl Writers {
         self.are_some.store(true, Ordering::Release);
     }
 
-    /// There are none but those that this node has heard of.
+    /// Records that all other nodes have reported whether they use write delegations.
     pub fn are_known(&self) {
         self.is_known.store(true, Ordering::Release);
     }
 
-    /// Those of these nodes that do not know yet that this one has some.
+    /// Returns those of `nodes` that have not been notified yet.
     pub fn untold(&self, nodes: Vec<NodeId>) -> Vec<NodeId> {
         let told = self.told.lock();
         nodes.into_iter().filter(|node| !told.contains(node)).collect()

@@ -1,9 +1,7 @@
-//! Kerberos by MIT's GSS library, for both ends of a connection.
+//! Kerberos security contexts for acceptors and initiators, using MIT's GSS-API library.
 //!
-//! Owns: contexts, and what the library hands out. Never does: know what is said within a context.
-//!
-//! The library is opened when it is first wanted, so that the program runs where it is not installed. All that is unsafe is in [`library`]; here each
-//! thing that the library hands out is freed when it is dropped.
+//! The library is loaded on first use, so the program also runs where it is not installed. All unsafe code is in
+//! [`library`], whose types free the library's objects on drop.
 
 mod library;
 
@@ -13,13 +11,13 @@ use bytes::Bytes;
 use library::{Credentials, Established, Handle, Name, Usage};
 use parking_lot::Mutex;
 
-/// Why there is no context, or a message is not what it says.
+/// Why a context cannot be established, or a message cannot be protected or verified.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GssError {
     /// The library is not installed.
     #[error("Kerberos needs MIT's GSS library, {file} (Debian: libgssapi-krb5-2, Red Hat: krb5-libs): {0}", file = library::FILE)]
     Missing(String),
-    /// What the library says.
+    /// The library returned an error status.
     #[error("{text}")]
     Refused { major: u32, minor: u32, text: String },
 }
@@ -28,37 +26,38 @@ pub enum GssError {
 #[derive(Debug)]
 pub struct Acceptor(Credentials);
 
-/// What a client's first token comes to.
+/// The result of accepting a client's initial token.
 #[derive(Debug)]
 pub struct Accepted {
     pub context: Context,
-    /// For the client.
+    /// The reply token for the client.
     pub token: Bytes,
-    /// Who it is, as `ann@FARM.EXAMPLE`.
+    /// The client's principal, such as `ann@FARM.EXAMPLE`.
     pub principal: String,
-    /// What this system calls him, by `auth_to_local` of krb5.conf.
+    /// The principal's local user name, according to `auth_to_local` in krb5.conf.
     pub local: Option<String>,
-    /// How long the ticket is good.
+    /// The remaining lifetime of the ticket.
     pub lasts: Duration,
 }
 
 impl Acceptor {
-    /// Takes the keys of a service, as `nfs`, under whatever host's name. The file is read again for each context.
+    /// Uses the keytab's keys for `service`, such as `nfs`, with any host name. The file is read again for each
+    /// context.
     ///
     /// # Errors
-    /// The library is not there, or the keytab has no such key.
+    /// The library is not installed, or the keytab has no key for the service.
     pub fn new(keytab: &Path, service: &str) -> Result<Self, GssError> {
         let name = Name::service(service)?;
-        // Who sends a ticket again gets a context whose keys he does not know, so nobody need remember tickets: that would be a file that each one is
-        // written to, and synced.
+        // Disable the replay cache, which would write and sync a file for every ticket. An attacker who replays a
+        // ticket gets a context but does not know its keys.
         let store = [(c"keytab", file(keytab)), (c"rcache", c"none:".to_owned())];
         Credentials::acquire(&name, Usage::Accept, &store).map(Self)
     }
 
-    /// Reads files, and may ask others for names: it blocks.
+    /// Accepts a client's initial token. Blocks: it reads files and may look up names over the network.
     ///
     /// # Errors
-    /// The token is no ticket for a key that is here.
+    /// The token is not a valid ticket for a key in the keytab.
     pub fn accept(&self, token: &[u8]) -> Result<Accepted, GssError> {
         let Established { handle, token, source, lasts } = Handle::accept(&self.0, token)?;
         let principal = source.display()?;
@@ -66,7 +65,7 @@ impl Acceptor {
     }
 }
 
-/// Keys that both ends share, and nobody else.
+/// An established security context, with the session keys that only its two ends share.
 #[derive(Debug)]
 pub struct Context(Mutex<Handle>);
 
@@ -75,34 +74,34 @@ impl Context {
         Self(Mutex::new(handle))
     }
 
-    /// A context as [`Context::export`] wrote it.
+    /// Restores a context from the output of [`Context::export`].
     ///
     /// # Errors
-    /// Another release of the library wrote it, or nobody did.
+    /// The data is invalid, or from an incompatible release of the library.
     pub fn import(exported: &[u8]) -> Result<Self, GssError> {
         Handle::import(exported).map(Self::of)
     }
 
-    /// All that it is, keys included, for another process. That ends it here.
+    /// Serializes the context, including its keys, for another process. This destroys the local context.
     ///
     /// # Errors
-    /// The library cannot.
+    /// The library reports an error.
     pub fn export(self) -> Result<Bytes, GssError> {
         self.0.into_inner().export()
     }
 
-    /// What proves a message.
+    /// Computes the message integrity code (MIC) of a message.
     ///
     /// # Errors
-    /// The library cannot.
+    /// The library reports an error.
     pub fn sign(&self, message: &[u8]) -> Result<Bytes, GssError> {
         self.0.lock().sign(message)
     }
 
-    /// Whether the other end has signed a message.
+    /// Verifies the peer's MIC of a message.
     ///
     /// # Errors
-    /// It has not.
+    /// The MIC is invalid.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> Result<(), GssError> {
         self.0.lock().verify(message, signature)
     }
@@ -110,21 +109,21 @@ impl Context {
     /// Encrypts a message.
     ///
     /// # Errors
-    /// The library cannot.
+    /// The library reports an error.
     pub fn wrap(&self, message: &[u8]) -> Result<Bytes, GssError> {
         self.0.lock().wrap(message)
     }
 
-    /// What the other end has encrypted; `None`: it is its message, and was not encrypted.
+    /// Decrypts a message from the peer. Returns `None` if it is authentic but was not encrypted.
     ///
     /// # Errors
-    /// It is not its message.
+    /// The message fails verification.
     pub fn unwrap(&self, wrapped: &[u8]) -> Result<Option<Bytes>, GssError> {
         self.0.lock().unwrap(wrapped)
     }
 }
 
-/// The other end: what tests and measurements have for a client.
+/// The client side of context establishment, for tests and benchmarks.
 #[derive(Debug)]
 pub struct Initiator {
     credentials: Credentials,
@@ -132,30 +131,30 @@ pub struct Initiator {
 }
 
 impl Initiator {
-    /// Gets tickets for a principal whose keys are in a keytab.
+    /// Acquires credentials for a principal whose keys are in a keytab.
     ///
     /// # Errors
-    /// The library is not there, or nobody gives it a ticket.
+    /// The library is not installed, or no ticket can be obtained.
     pub fn new(principal: &str, keytab: &Path) -> Result<Self, GssError> {
-        // In memory, under a name of their own.
+        // Use an in-memory credential cache for each principal.
         let cache = CString::new(format!("MEMORY:{principal}")).unwrap_or_default();
         let store = [(c"client_keytab", file(keytab)), (c"ccache", cache)];
         let credentials = Credentials::acquire(&Name::principal(principal)?, Usage::Initiate, &store)?;
         Ok(Self { credentials, handle: None })
     }
 
-    /// The first token for a service, as `nfs@cache.example`.
+    /// Creates the initial token for a service, such as `nfs@cache.example`.
     ///
     /// # Errors
-    /// There is no ticket for it.
+    /// No ticket for the service can be obtained.
     pub fn begin(&mut self, service: &str) -> Result<Bytes, GssError> {
         self.step(service, &[])
     }
 
-    /// The context, once the service's token is here.
+    /// Completes the context with the service's reply token.
     ///
     /// # Errors
-    /// The service is not who it should be.
+    /// Mutual authentication fails.
     pub fn finish(&mut self, service: &str, token: &[u8]) -> Result<Context, GssError> {
         self.step(service, token)?;
         let handle = self.handle.take();
@@ -171,6 +170,6 @@ impl Initiator {
 }
 
 fn file(path: &Path) -> CString {
-    // A path with a NUL is none: what is left of it is not found.
+    // A path with a NUL byte is invalid. It becomes the empty string here.
     CString::new([b"FILE:", path.as_os_str().as_bytes()].concat()).unwrap_or_default()
 }

@@ -1,9 +1,7 @@
-//! MIT's GSS library as it is, in types that free what it hands out.
+//! Bindings to MIT's GSS-API library, with wrappers that free its objects on drop.
 //!
-//! Owns: all that is unsafe about it. Never does: keep a pointer beyond the call that it was for.
-//!
-//! What the library is given are its own handles, or memory that outlives the call. Contexts are used by one thread at a time, which [`Handle`]'s methods
-//! see to by `&mut self`; credentials and names have locks of the library's own or are never changed.
+//! The library receives only its own handles, or memory that outlives the call. The methods of [`Handle`] take `&mut
+//! self`, so a context is used by one thread at a time. Credentials and names are immutable or locked by the library.
 
 use std::{
     ffi::{CStr, CString, c_char, c_int, c_void},
@@ -16,10 +14,11 @@ use bytes::Bytes;
 
 use super::GssError;
 
-/// Where the dynamic linker looks for it.
+/// The file name passed to `dlopen`.
 pub const FILE: &str = "libgssapi_krb5.so.2";
 
-/// Errors are in a status' upper half; below are hints, as that a message came out of order, which RPC judges itself.
+/// The error bits of a major status. The lower half holds supplementary information, such as out-of-order delivery,
+/// which RPCSEC_GSS checks itself.
 const ERRORS: u32 = 0xffff_0000;
 const CONTINUE_NEEDED: u32 = 1;
 const ENCRYPT: c_int = 1;
@@ -34,7 +33,7 @@ struct Buffer {
 }
 
 impl Buffer {
-    /// The library only reads what it is given as input.
+    /// An input buffer. The cast to a mutable pointer is sound because the library only reads it.
     fn of(bytes: &[u8]) -> Self {
         Self { length: bytes.len(), value: bytes.as_ptr().cast_mut().cast() }
     }
@@ -50,7 +49,7 @@ struct Oid {
     elements: *const c_void,
 }
 
-// SAFETY: they point to constants.
+// SAFETY: an `Oid` points only to static, immutable data.
 unsafe impl Sync for Oid {}
 
 #[repr(C)]
@@ -75,12 +74,13 @@ const fn oid(der: &'static [u8]) -> Oid {
     Oid { length: der.len() as u32, elements: der.as_ptr().cast() }
 }
 
-/// Kerberos (RFC 4121), names of services (RFC 2743 §4.1) and of principals (RFC 1964 §2.1.1).
+/// OIDs of the Kerberos mechanism (RFC 4121), and of the name types for services (RFC 2743 §4.1) and principals (RFC
+/// 1964 §2.1.1).
 static KERBEROS: Oid = oid(&[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x12, 0x01, 0x02, 0x02]);
 static SERVICE: Oid = oid(&[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x12, 0x01, 0x02, 0x01, 0x04]);
 static PRINCIPAL: Oid = oid(&[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x12, 0x01, 0x02, 0x02, 0x01]);
 
-/// What is taken of the library, by the names that it has there.
+/// Declares `Functions`, the table of library functions, and its loader.
 macro_rules! functions {
     ($($name:ident($($argument:ty),*);)*) => {
         struct Functions { $($name: unsafe extern "C" fn($($argument),*) -> u32),* }
@@ -90,12 +90,12 @@ macro_rules! functions {
                 let library = open()?;
                 Ok(Self { $($name: {
                     let name = concat!(stringify!($name), "\0");
-                    // SAFETY: the name ends with NUL, and the library stays open.
+                    // SAFETY: the name is NUL-terminated, and the library is never closed.
                     let found = unsafe { libc::dlsym(library, name.as_ptr().cast()) };
                     if found.is_null() {
                         return Err(format!("it has no {}", stringify!($name)));
                     }
-                    // SAFETY: the function has these arguments in gssapi.h and gssapi_ext.h.
+                    // SAFETY: the signature matches the declaration in gssapi.h or gssapi_ext.h.
                     unsafe { std::mem::transmute::<*mut c_void, unsafe extern "C" fn($($argument),*) -> u32>(found) }
                 }),* })
             }
@@ -133,17 +133,17 @@ functions! {
 
 fn open() -> Result<*mut c_void, String> {
     let file = CString::new(FILE).unwrap_or_default();
-    // SAFETY: a name that ends with NUL. What the library does as it is opened is what it does in every program that is linked to it.
+    // SAFETY: the name is NUL-terminated. The library runs the same initializers as in any program linked to it.
     let library = unsafe { libc::dlopen(file.as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL) };
     if !library.is_null() {
         return Ok(library);
     }
-    // SAFETY: it tells of this thread's last error, and the text is copied before another one can take its place.
+    // SAFETY: `dlerror` is per thread, and the text is copied before another call can replace it.
     let why = unsafe { libc::dlerror() };
     if why.is_null() {
         return Err("it cannot be opened".into());
     }
-    // SAFETY: as above, and it ends with NUL.
+    // SAFETY: as above, and the text is non-null and NUL-terminated.
     Err(unsafe { CStr::from_ptr(why) }.to_string_lossy().into_owned())
 }
 
@@ -152,17 +152,17 @@ fn functions() -> Result<&'static Functions, GssError> {
     LOADED.get_or_init(Functions::load).as_ref().map_err(|why| GssError::Missing(why.clone()))
 }
 
-/// Those of whoever has something of the library: it is open.
+/// The function table, for callers that hold a library object and so know that the library is loaded.
 fn loaded() -> &'static Functions {
     functions().expect("the library stays open")
 }
 
-/// Bytes that the library has allocated.
+/// An output buffer allocated by the library.
 struct Output(Buffer);
 
-// SAFETY: nobody but its owner knows the memory.
+// SAFETY: this value is the sole owner of the memory.
 unsafe impl Send for Output {}
-// SAFETY: it is only read.
+// SAFETY: shared access only reads.
 unsafe impl Sync for Output {}
 
 impl Output {
@@ -184,7 +184,7 @@ impl AsRef<[u8]> for Output {
         if self.0.value.is_null() {
             return &[];
         }
-        // SAFETY: the library has said how long its memory is, and it is freed with this.
+        // SAFETY: the library set `length` to the size of the allocation, which lives until `self` is dropped.
         unsafe { std::slice::from_raw_parts(self.0.value.cast(), self.0.length) }
     }
 }
@@ -192,7 +192,7 @@ impl AsRef<[u8]> for Output {
 impl Drop for Output {
     fn drop(&mut self) {
         if !self.0.value.is_null() {
-            // SAFETY: the library has allocated it, and nobody uses it any more.
+            // SAFETY: the library allocated the buffer, and no reference to it remains.
             unsafe { (loaded().gss_release_buffer)(&mut 0, &raw mut self.0) };
         }
     }
@@ -204,22 +204,22 @@ fn judge(major: u32, minor: u32) -> Result<(), GssError> {
     }
     let said = [(major, 1), (minor, 2)].map(|(status, kind)| {
         let mut text = Output::new();
-        // SAFETY: all places outlive the call.
+        // SAFETY: all pointer arguments outlive the call.
         unsafe { (loaded().gss_display_status)(&mut 0, status, kind, &raw const KERBEROS, &mut 0, &raw mut text.0) };
         text.text()
     });
-    // The mechanism's own words say more, where it has any.
+    // Prefer the mechanism's minor status text, which is more specific.
     let [general, own] = said;
     let text = if minor == 0 || own.is_empty() { general } else { own };
     Err(GssError::Refused { major, minor, text })
 }
 
-/// Who somebody is.
+/// A GSS-API name of a principal or service.
 #[derive(Debug)]
 pub struct Name(Opaque);
 
 impl Name {
-    /// As `nfs`, which is any host's, or `nfs@cache.example`.
+    /// A host-based service name: `nfs@cache.example`, or `nfs` for any host.
     pub fn service(text: &str) -> Result<Self, GssError> {
         Self::import(text, &SERVICE)
     }
@@ -231,19 +231,19 @@ impl Name {
     fn import(text: &str, kind: &'static Oid) -> Result<Self, GssError> {
         let (mut minor, mut name) = (0, null_mut());
         let text = Buffer::of(text.as_bytes());
-        // SAFETY: all places outlive the call.
+        // SAFETY: all pointer arguments outlive the call.
         let major = unsafe { (functions()?.gss_import_name)(&mut minor, &raw const text, kind, &raw mut name) };
         judge(major, minor).map(|()| Self(name))
     }
 
     pub fn display(&self) -> Result<String, GssError> {
         let (mut minor, mut text) = (0, Output::new());
-        // SAFETY: all places outlive the call, and the name is the library's.
+        // SAFETY: all pointer arguments outlive the call, and the name is a handle from the library.
         let major = unsafe { (loaded().gss_display_name)(&mut minor, self.0, &raw mut text.0, null_mut()) };
         judge(major, minor).map(|()| text.text())
     }
 
-    /// What this system calls him, if it has a name for him.
+    /// The local user name that the principal maps to, if any.
     pub fn local(&self) -> Option<String> {
         let (mut minor, mut text) = (0, Output::new());
         // SAFETY: as above.
@@ -255,7 +255,7 @@ impl Name {
 impl Drop for Name {
     fn drop(&mut self) {
         if !self.0.is_null() {
-            // SAFETY: the library has made it, and nobody uses it any more.
+            // SAFETY: the library created the name, and no reference to it remains.
             unsafe { (loaded().gss_release_name)(&mut 0, &raw mut self.0) };
         }
     }
@@ -268,24 +268,24 @@ pub enum Usage {
     Accept = 2,
 }
 
-/// Keys, or tickets.
+/// A credential handle: an acceptor's keys or an initiator's tickets.
 #[derive(Debug)]
 pub struct Credentials(Opaque);
 
-// SAFETY: the library locks them.
+// SAFETY: the library locks credentials internally.
 unsafe impl Send for Credentials {}
-// SAFETY: the same.
+// SAFETY: as for `Send`.
 unsafe impl Sync for Credentials {}
 
 impl Credentials {
-    /// Somebody's, out of a keytab or cache that `store` names.
+    /// Acquires credentials for `name` from the keytab or credential cache that `store` specifies.
     pub fn acquire(name: &Name, usage: Usage, store: &[(&CStr, CString)]) -> Result<Self, GssError> {
         let pairs: Vec<Pair> =
             store.iter().map(|(key, value)| Pair { key: key.as_ptr(), value: value.as_ptr() }).collect();
         let store = Store { count: pairs.len() as u32, elements: pairs.as_ptr() };
         let mechanisms = OidSet { count: 1, elements: &raw const KERBEROS };
         let (mut minor, mut credentials) = (0, null_mut());
-        // SAFETY: all places outlive the call, and the library copies what it keeps.
+        // SAFETY: all pointer arguments outlive the call, and the library copies what it retains.
         let major = unsafe {
             (functions()?.gss_acquire_cred_from)(
                 &mut minor,
@@ -305,7 +305,7 @@ impl Credentials {
 
 impl Drop for Credentials {
     fn drop(&mut self) {
-        // SAFETY: the library has made them, and nobody uses them any more.
+        // SAFETY: the library created the credentials, and no reference to them remains.
         unsafe { (loaded().gss_release_cred)(&mut 0, &raw mut self.0) };
     }
 }
@@ -318,11 +318,11 @@ pub struct Established {
     pub lasts: Duration,
 }
 
-/// A context.
+/// A security context handle.
 #[derive(Debug)]
 pub struct Handle(Opaque);
 
-// SAFETY: the library does not care which thread uses it, as long as it is one at a time.
+// SAFETY: a context may be used from any thread, as long as only one uses it at a time.
 unsafe impl Send for Handle {}
 
 impl Handle {
@@ -330,7 +330,7 @@ impl Handle {
         let (mut minor, mut lasts) = (0, 0);
         let (mut handle, mut source, mut answer) = (Self(null_mut()), Name(null_mut()), Output::new());
         let token = Buffer::of(token);
-        // SAFETY: all places outlive the call; what it puts into them is freed when they are dropped, whatever it returns.
+        // SAFETY: all pointer arguments outlive the call. The outputs are freed on drop, whatever the status.
         let major = unsafe {
             (functions()?.gss_accept_sec_context)(
                 &mut minor,
@@ -348,13 +348,13 @@ impl Handle {
         };
         judge(major, minor)?;
         if major & CONTINUE_NEEDED != 0 {
-            // Only DCE's Kerberos has more than two tokens.
+            // Only DCE-style Kerberos needs more than one round trip.
             return Err(GssError::Refused { major, minor, text: "it would take more than one token".into() });
         }
         Ok(Established { handle, token: answer.into_bytes(), source, lasts: Duration::from_secs(lasts.into()) })
     }
 
-    /// The next token for a service, with what it has answered to the one before.
+    /// Produces the next token for a service. `token` is the service's reply to the previous one, or empty at first.
     pub fn initiate(
         begun: Option<Self>,
         credentials: &Credentials,
@@ -363,7 +363,7 @@ impl Handle {
     ) -> Result<(Self, Bytes), GssError> {
         let (mut minor, mut answer) = (0, Output::new());
         let (mut handle, token) = (begun.unwrap_or(Self(null_mut())), Buffer::of(token));
-        // SAFETY: as with `accept`.
+        // SAFETY: as in `accept`.
         let major = unsafe {
             (functions()?.gss_init_sec_context)(
                 &mut minor,
@@ -387,7 +387,7 @@ impl Handle {
     pub fn import(exported: &[u8]) -> Result<Self, GssError> {
         let (mut minor, mut handle) = (0, Self(null_mut()));
         let exported = Buffer::of(exported);
-        // SAFETY: all places outlive the call.
+        // SAFETY: all pointer arguments outlive the call.
         let major =
             unsafe { (functions()?.gss_import_sec_context)(&mut minor, &raw const exported, &raw mut handle.0) };
         judge(major, minor).map(|()| handle)
@@ -395,14 +395,15 @@ impl Handle {
 
     pub fn export(mut self) -> Result<Bytes, GssError> {
         let (mut minor, mut exported) = (0, Output::new());
-        // SAFETY: all places outlive the call; the library frees the context, and says so by a null handle.
+        // SAFETY: all pointer arguments outlive the call. The library sets the handle to null when it frees the
+        // context.
         let major = unsafe { (loaded().gss_export_sec_context)(&mut minor, &raw mut self.0, &raw mut exported.0) };
         judge(major, minor).map(|()| exported.into_bytes())
     }
 
     pub fn sign(&mut self, message: &[u8]) -> Result<Bytes, GssError> {
         let (mut minor, mut signature, message) = (0, Output::new(), Buffer::of(message));
-        // SAFETY: all places outlive the call, and the context stands.
+        // SAFETY: all pointer arguments outlive the call, and the context is valid.
         let major = unsafe { (loaded().gss_get_mic)(&mut minor, self.0, 0, &raw const message, &raw mut signature.0) };
         judge(major, minor).map(|()| signature.into_bytes())
     }
@@ -446,7 +447,7 @@ impl Handle {
 impl Drop for Handle {
     fn drop(&mut self) {
         if !self.0.is_null() {
-            // SAFETY: the library has made it, and nobody uses it any more.
+            // SAFETY: the library created the context, and no reference to it remains.
             unsafe { (loaded().gss_delete_sec_context)(&mut 0, &raw mut self.0, null_mut()) };
         }
     }

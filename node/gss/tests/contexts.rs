@@ -1,4 +1,5 @@
-//! Contexts of a real realm. A process reads its krb5.conf once, so each test runs in one that was told of it.
+//! Tests against a real KDC. A process reads krb5.conf only once, so the tests run in a child process that is
+//! configured for the test realm.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 #[path = "../../../chaos/src/lab/kdc.rs"]
@@ -14,7 +15,7 @@ fn with_a_realm() {
     kdc::run_ignored_tests(&[("nfs", &services), ("host", &["host/other.example"]), ("users", &users)]).unwrap();
 }
 
-/// Both ends of a context.
+/// Establishes a context and returns its acceptor and initiator ends.
 fn agree(who: &str) -> (forebay_gss::Accepted, Context) {
     let acceptor = Acceptor::new(&keytab("nfs"), "nfs").unwrap();
     let mut initiator = Initiator::new(who, &keytab("users")).unwrap();
@@ -40,7 +41,7 @@ fn both_ends_know_who_speaks_and_nobody_changes_what_is_said() {
         assert!(!wrapped.windows(6).any(|part| part == b"secret"));
         assert_eq!(server.unwrap(&wrapped).unwrap().as_deref(), Some(&b"a secret"[..]));
         assert!(server.unwrap(&wrapped[..wrapped.len() - 1]).is_err());
-        // It goes on in another process, in whatever order messages come.
+        // An exported context works after each import, even if messages arrive out of order.
         let later = client.wrap(b"later").unwrap();
         let exported = server.export().unwrap();
         println!("exported: {} bytes", exported.len());

@@ -1,6 +1,6 @@
-//! TLS by Linux itself: both ends have agreed on keys, and the kernel encrypts and decrypts what a connection carries.
+//! Linux kernel TLS (kTLS): after a handshake in user space, the kernel encrypts and decrypts the connection's data.
 //!
-//! Owns: what the kernel is told of keys, and what its records say that are no data. Never does: agree on keys, or change them.
+//! This crate passes the session keys to the kernel and interprets control records. It does not support key updates.
 
 mod stream;
 
@@ -18,25 +18,28 @@ use tokio::{io::Interest, net::TcpStream};
 
 pub use self::stream::Stream;
 
-/// A connection that has sent and received more is to end: AES-GCM is good for 2^24.5 records (RFC 8446 §5.5).
+/// A connection must be closed once it has sent and received more records than this. One AES-GCM key is safe for 2^24.5
+/// records (RFC 8446 §5.5).
 pub const RECORDS_MAX: u64 = 1 << 23;
-/// The kernel counts records and is asked after so many bytes: even if each held one, no more than these would go unseen.
+/// The kernel's record counts are queried after this many bytes. Even with one byte per record, the count lags by about
+/// this many records at most.
 const ASK_BYTES: usize = 8 << 20;
-/// Version and cipher stand before a key, the next record's number behind it.
+/// In the kernel's `crypto_info`, the version and cipher come first, and the record sequence number comes last.
 const HEAD_BYTES: usize = 4;
 const NUMBER_BYTES: usize = 8;
-/// What AES-GCM's nonces begin with for Linux, which calls it salt; the rest comes before the key.
+/// Length of the AES-GCM nonce prefix that Linux calls the salt. The rest of the nonce precedes the key.
 const SALT_BYTES: usize = 4;
-/// The longest of its keys with all that belongs to them.
+/// Size of the largest `crypto_info` structure.
 const KEYS_BYTES: usize = mem::size_of::<libc::tls12_crypto_info_aes_gcm_256>();
 
-/// What a record holds (RFC 8446 §5.1), if it is no data, and what is in it (§6, §4).
+/// Record content types other than application data (RFC 8446 §5.1), then alert and handshake message types (§6, §4).
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 const CLOSE_NOTIFY: u8 = 0;
 const KEY_UPDATE: u8 = 24;
 
-/// What the kernel takes keys for. It is asked once: where it has no TLS, each connection would have it look for a module.
+/// The cipher suites that the kernel supports. They are probed once: on a kernel without TLS, every attempt would
+/// trigger a search for the module.
 static TAKEN: LazyLock<Vec<CipherSuite>> = LazyLock::new(|| {
     let zeros = |length| vec![0; length];
     [
@@ -50,17 +53,17 @@ static TAKEN: LazyLock<Vec<CipherSuite>> = LazyLock::new(|| {
     .collect()
 });
 
-/// Whether the kernel has TLS, as far as clients use it.
+/// Whether the kernel supports TLS 1.3 with at least one of the cipher suites.
 pub fn is_there() -> bool {
     !TAKEN.is_empty()
 }
 
-/// Whether it takes keys of this kind.
+/// Whether the kernel supports this cipher suite.
 pub fn takes(suite: SupportedCipherSuite) -> bool {
     TAKEN.contains(&suite.suite())
 }
 
-/// Gives the kernel a key for both ways of a connection of this machine with itself, and asks for them.
+/// Probes a cipher: installs the key in both directions of a loopback connection, and reads it back.
 fn tried(keys: &Keys) -> io::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let stream = StdStream::connect(listener.local_addr()?)?;
@@ -71,31 +74,32 @@ fn tried(keys: &Keys) -> io::Result<()> {
     kernel.ask(stream.as_fd())
 }
 
-/// Tells the kernel that keys will come. Until then a connection is what it was.
+/// Attaches the TLS upper layer protocol to a socket. The socket behaves as before until keys are installed.
 ///
 /// # Errors
-/// It has no TLS, or the connection's other end has closed it.
+/// The kernel has no TLS support, or the peer has closed the connection.
 pub fn prepare(socket: &impl AsFd) -> io::Result<()> {
     set(socket.as_fd(), libc::SOL_TCP, libc::TCP_ULP, b"tls")
 }
 
-/// A connection whose keys the kernel has.
+/// The kTLS state of a connection whose keys are installed in the kernel.
 #[derive(Debug)]
 pub struct Kernel {
-    /// Of its keys, as the kernel writes them.
+    /// Size of the cipher's `crypto_info` structure.
     length: usize,
-    /// So many were sent and received when the kernel was last asked, and so many bytes since.
+    /// Records sent and received as of the last query. `unasked` counts the bytes transferred since then.
     records: u64,
     unasked: usize,
 }
 
 impl Kernel {
-    /// Hands over the keys of a connection that was [prepared](prepare). All that was read of it is decrypted, all that was encrypted is sent.
+    /// Installs the keys on a [prepared](prepare) socket. The user-space session must have decrypted all that it read,
+    /// and sent all that it encrypted.
     ///
-    /// The socket does not tell of what had come before: whoever calls this reads next.
+    /// Data that arrived earlier raises no readiness event, so the caller must read before it waits.
     ///
     /// # Errors
-    /// The kernel does not take them: the connection is of no use any more.
+    /// The kernel rejects the keys. The connection is then unusable.
     pub fn begin(tcp: &TcpStream, secrets: &ExtractedSecrets) -> io::Result<Self> {
         let (sends, receives) = (Keys::of(&secrets.tx)?, Keys::of(&secrets.rx)?);
         sends.give(tcp.as_fd(), libc::TLS_TX)?;
@@ -103,7 +107,7 @@ impl Kernel {
         Ok(Self { length: sends.length, records: secrets.tx.0 + secrets.rx.0, unasked: 0 })
     }
 
-    /// So many were sent and received, or a few more.
+    /// The number of records sent and received as of the last query. The true count may be higher.
     pub fn records(&self) -> u64 {
         self.records
     }
@@ -121,10 +125,10 @@ impl Kernel {
         self.moved(tcp, tcp.try_write_vectored(slices)?)
     }
 
-    /// So many bytes have passed the socket in another way; gives that count back.
+    /// Accounts for `count` bytes that were transferred on the socket by other means, and returns `count`.
     ///
     /// # Errors
-    /// The kernel does not tell how many records that makes.
+    /// The kernel's record counts cannot be queried.
     pub fn moved(&mut self, tcp: &TcpStream, count: usize) -> io::Result<usize> {
         self.unasked += count;
         if self.unasked >= ASK_BYTES {
@@ -140,7 +144,7 @@ impl Kernel {
     }
 }
 
-/// One way's key as the kernel reads and writes it: `struct tls12_crypto_info_…`, which has no gaps.
+/// The key material of one direction, laid out as the kernel's `struct tls12_crypto_info_…`, which has no padding.
 struct Keys {
     bytes: [u8; KEYS_BYTES],
     length: usize,
@@ -157,7 +161,7 @@ impl Keys {
         Ok(Self::new(cipher, key.as_ref(), nonce.as_ref(), *number))
     }
 
-    /// `number`: the next record's.
+    /// `number` is the sequence number of the next record.
     fn new(cipher: u16, key: &[u8], nonce: &[u8], number: u64) -> Self {
         let salt = if cipher == libc::TLS_CIPHER_CHACHA20_POLY1305 { 0 } else { SALT_BYTES };
         let (salt, nonce) = nonce.split_at(salt);
@@ -179,12 +183,12 @@ impl Keys {
         set(socket, libc::SOL_TLS, way, &self.bytes[..self.length])
     }
 
-    /// What the kernel has, of this length.
+    /// Reads one direction's current key material, of `length` bytes, from the kernel.
     fn taken(socket: BorrowedFd<'_>, way: libc::c_int, length: usize) -> io::Result<Self> {
         let mut keys = Self { bytes: [0; KEYS_BYTES], length };
         let mut room = libc::socklen_t::try_from(length).map_err(io::Error::other)?;
         let into = keys.bytes[..length].as_mut_ptr().cast();
-        // SAFETY: the buffer is as long as is said.
+        // SAFETY: the buffer is valid for writes of `room` bytes.
         let failed = unsafe { libc::getsockopt(socket.as_raw_fd(), libc::SOL_TLS, way, into, &mut room) };
         if failed == 0 { Ok(keys) } else { Err(io::Error::last_os_error()) }
     }
@@ -192,23 +196,23 @@ impl Keys {
 
 fn set(socket: BorrowedFd<'_>, level: libc::c_int, option: libc::c_int, value: &[u8]) -> io::Result<()> {
     let length = libc::socklen_t::try_from(value.len()).map_err(io::Error::other)?;
-    // SAFETY: the value is as long as is said, and only read.
+    // SAFETY: `value` is valid for reads of `length` bytes, and the kernel only reads it.
     let failed = unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, value.as_ptr().cast(), length) };
     if failed == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Reads a record that a plain read does not give out, and says what that read should have said.
+/// Reads a control record, on which a plain read fails with `EIO`, and converts it to a read result.
 fn no_data(tcp: &TcpStream) -> io::Result<usize> {
     let (mut body, mut control) = ([0_u8; 64], [0_u64; 8]);
     let mut slice = libc::iovec { iov_base: body.as_mut_ptr().cast(), iov_len: body.len() };
-    // SAFETY: all of `msghdr` may be zero.
+    // SAFETY: all zeros is a valid `msghdr`.
     let mut message: libc::msghdr = unsafe { mem::zeroed() };
     (message.msg_iov, message.msg_iovlen) = (&raw mut slice, 1);
     (message.msg_control, message.msg_controllen) = (control.as_mut_ptr().cast(), mem::size_of_val(&control));
-    // SAFETY: both buffers are as long as is said, and outlive the call.
+    // SAFETY: both buffers have the stated lengths and outlive the call.
     let count = unsafe { libc::recvmsg(tcp.as_raw_fd(), &mut message, 0) };
     let count = usize::try_from(count).map_err(|_| io::Error::last_os_error())?;
-    // SAFETY: the kernel has filled in what the message points to, which is aligned as a header is.
+    // SAFETY: the kernel has filled in the control buffer, which is aligned for a `cmsghdr`.
     let kind = unsafe {
         let header = libc::CMSG_FIRSTHDR(&message);
         let is_kind = |header: &libc::cmsghdr| {
@@ -219,7 +223,7 @@ fn no_data(tcp: &TcpStream) -> io::Result<usize> {
     meant(kind, &body[..count])
 }
 
-/// What a record means for whoever reads data.
+/// Maps a control record to a read result: end of file for `close_notify`, and an error for anything else.
 fn meant(kind: Option<u8>, body: &[u8]) -> io::Result<usize> {
     let why = match (kind, body) {
         (Some(ALERT), [_, CLOSE_NOTIFY]) => return Ok(0),
@@ -234,7 +238,7 @@ fn meant(kind: Option<u8>, body: &[u8]) -> io::Result<usize> {
 mod tests {
     use super::*;
 
-    /// As a C compiler lays them out, whose word is libc's.
+    /// The sizes are checked against libc's definitions of the C structures.
     #[test]
     fn keys_lie_as_the_kernel_reads_them() {
         let (key, nonce): (Vec<u8>, Vec<u8>) = ((100..132).collect(), (1..13).collect());

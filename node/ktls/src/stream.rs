@@ -1,6 +1,6 @@
-//! A connection whose keys the kernel has, for whoever reads and writes by tokio's traits.
+//! A kTLS socket that implements Tokio's `AsyncRead` and `AsyncWrite`.
 //!
-//! Owns: its socket. Invariant: it fails once its keys are used up, before rustls at the other end would change them.
+//! I/O fails once the keys reach their record limit, before a rustls peer would start a key update.
 
 use std::{
     io::{self, IoSlice},
@@ -21,23 +21,24 @@ use crate::{ALERT, CLOSE_NOTIFY, Kernel, RECORDS_MAX, no_data, set};
 /// The level of a `close_notify` (RFC 8446 §6).
 const WARNING: u8 = 1;
 
-/// See the module.
+/// A TCP stream that the kernel encrypts and decrypts.
 #[derive(Debug)]
 pub struct Stream {
     tcp: TcpStream,
     kernel: Kernel,
-    /// The socket tells of what comes only once it has been read to its end.
+    /// Whether read readiness is reliable. It is only after a read has returned `WouldBlock`.
     tells: bool,
 }
 
 impl Stream {
-    /// As [`Kernel::begin`], with an other end that pads no records.
+    /// Like [`Kernel::begin`], for a peer that does not pad its records.
     ///
     /// # Errors
-    /// The kernel does not take the keys.
+    /// The kernel rejects the keys.
     pub fn begin(tcp: TcpStream, secrets: &ExtractedSecrets) -> io::Result<Self> {
         let kernel = Kernel::begin(&tcp, secrets)?;
-        // Then it decrypts into the reader's memory; before Linux 6.0 it copies.
+        // Lets the kernel decrypt directly into the reader's buffer. Before Linux 6.0 this fails, and the kernel
+        // copies.
         let _ = set(tcp.as_fd(), libc::SOL_TLS, libc::TLS_RX_EXPECT_NO_PAD, &1_u32.to_ne_bytes());
         Ok(Self { tcp, kernel, tells: false })
     }
@@ -94,13 +95,13 @@ impl AsyncWrite for Stream {
         Poll::Ready(Ok(()))
     }
 
-    /// By TLS alone: TCP's own end would overtake records that the kernel has taken and not sent yet.
+    /// Sends only `close_notify`. A TCP FIN could overtake records that the kernel has accepted but not yet sent.
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.get_mut().poll_io(context, Interest::WRITABLE, notify_close).map_ok(drop)
     }
 }
 
-/// Records that the other end did not make like this are `InvalidData`.
+/// Reports forged or malformed records as `InvalidData`, as rustls does.
 fn as_rustls_says(error: io::Error) -> io::Error {
     match error.raw_os_error() {
         Some(libc::EBADMSG | libc::EMSGSIZE | libc::EINVAL) => io::Error::new(io::ErrorKind::InvalidData, error),
@@ -109,12 +110,12 @@ fn as_rustls_says(error: io::Error) -> io::Error {
 }
 
 fn read(tcp: &TcpStream, into: &mut ReadBuf<'_>) -> io::Result<usize> {
-    // SAFETY: the kernel only puts bytes there.
+    // SAFETY: the kernel only writes initialized bytes to the buffer.
     let count = match rustix::io::read(tcp, unsafe { into.unfilled_mut() }) {
         Err(rustix::io::Errno::IO) => return no_data(tcp),
         read => read?.0.len(),
     };
-    // SAFETY: so many it has put there.
+    // SAFETY: the read initialized `count` bytes.
     unsafe { into.assume_init(count) };
     into.advance(count);
     Ok(count)
@@ -123,7 +124,8 @@ fn read(tcp: &TcpStream, into: &mut ReadBuf<'_>) -> io::Result<usize> {
 fn notify_close(tcp: &TcpStream) -> io::Result<usize> {
     let (mut body, mut control) = ([WARNING, CLOSE_NOTIFY], [0_u64; 4]);
     let mut slice = libc::iovec { iov_base: body.as_mut_ptr().cast(), iov_len: body.len() };
-    // SAFETY: all of `msghdr` may be zero; `control` is aligned as a header is, with room for one and its byte; both buffers outlive the call.
+    // SAFETY: all zeros is a valid `msghdr`. `control` is aligned for a `cmsghdr`, and fits one with a byte of data.
+    // Both buffers outlive the call.
     let count = unsafe {
         let mut message: libc::msghdr = mem::zeroed();
         (message.msg_iov, message.msg_iovlen) = (&raw mut slice, 1);

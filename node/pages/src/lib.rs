@@ -1,7 +1,7 @@
-//! Data that goes to a socket without a copy: the kernel is given its pages, through a pipe (`docs/decisions/0036-pages-go-to-sockets.md`).
+//! Zero-copy sending: passes pages to a socket through a pipe (`docs/decisions/0036-pages-go-to-sockets.md`).
 //!
-//! Owns: pipes, memory that may be lent, and all that is unsafe about both. Never does: encrypt, or wait for a socket.
-//! Invariant: whatever the kernel refuses here can be done with a copy.
+//! This crate holds the pipes, the frozen memory and the unsafe code for both. It neither encrypts nor waits for a
+//! socket. Whenever the kernel refuses an operation here, an ordinary copy works instead.
 
 mod frozen;
 mod pipe;
@@ -13,5 +13,5 @@ pub use frozen::{freeze, is_frozen};
 pub use pipe::Piped;
 pub use sending::send;
 
-/// Fewer bytes than these are copied: a pipe takes two more system calls.
+/// Minimum size for a zero-copy send. Smaller data is copied, because a pipe costs two extra system calls.
 pub const WORTH: usize = 64 << 10;

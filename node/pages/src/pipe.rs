@@ -1,6 +1,6 @@
-//! Pages on their way to a socket.
+//! The process-wide pool of pipes through which pages are spliced to sockets.
 //!
-//! Owns: the process's pipes for that. Invariants: there are at most [`PIPES_MAX`]; one that is handed out is empty.
+//! There are at most [`PIPES_MAX`] pipes, and a pipe is empty when it is taken from the pool.
 
 use std::{
     fs::File,
@@ -17,14 +17,14 @@ use rustix::pipe::{IoSliceRaw, PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_
 
 use crate::frozen::is_frozen;
 
-/// What any process may ask for (`fs.pipe-max-size`).
+/// The largest pipe that an unprivileged process may request by default (`fs.pipe-max-size`).
 const PIPE_BYTES: usize = 1 << 20;
-/// Half of what all programs of a user may have (`fs.pipe-user-pages-soft`).
+/// Uses half of the default per-user limit on pipe memory (`fs.pipe-user-pages-soft`).
 const PIPES_MAX: usize = 32;
 
 static IDLE: Mutex<Vec<Pipe>> = Mutex::new(Vec::new());
 static OPEN: AtomicUsize = AtomicUsize::new(0);
-/// Takes what a pipe is to be rid of.
+/// The sink for draining a pipe before it returns to the pool.
 static NOWHERE: LazyLock<Option<File>> = LazyLock::new(|| File::options().write(true).open("/dev/null").ok());
 
 #[derive(Debug)]
@@ -52,18 +52,19 @@ impl Drop for Pipe {
     }
 }
 
-/// Bytes that only the kernel has.
+/// Data in a pipe, which has not been copied to user space.
 #[derive(Debug)]
 pub struct Piped {
-    /// There until this is dropped.
+    /// `Some` until drop.
     pipe: Option<Pipe>,
     length: usize,
 }
 
 impl Piped {
-    /// Pages of a file: `count` bytes, fewer only at its end. May wait for a disk. What is written into them before they have left the machine goes along.
+    /// Splices `count` bytes of a file into a pipe, or fewer at the end of the file. May block on disk I/O. The pages
+    /// are shared with the page cache, so a write to the file before they are transmitted changes the data sent.
     ///
-    /// `None`: no pipe is free, they do not fit into one, or the file cannot be read so.
+    /// Returns `None` if no pipe is free, the range does not fit in one, or the file does not support `splice`.
     pub fn of_file(file: BorrowedFd<'_>, mut offset: u64, count: usize) -> Option<Self> {
         if offset as usize % rustix::param::page_size() + count > PIPE_BYTES {
             return None;
@@ -78,15 +79,15 @@ impl Piped {
         Some(Self { pipe: Some(pipe), length })
     }
 
-    /// As many of these bytes as fit, if they are frozen.
+    /// Maps as much of `bytes` into a pipe as fits. Returns `None` if `bytes` is not frozen or no pipe is free.
     pub(crate) fn of_frozen(bytes: &[u8]) -> Option<Self> {
         let pipe = is_frozen(bytes).then(Pipe::take)??;
-        // SAFETY: at this end of a pipe the kernel only reads, and frozen pages never change.
+        // SAFETY: on the write end of a pipe `vmsplice` only reads the memory, and frozen pages never change.
         let lent = unsafe { vmsplice(&pipe.into, &[IoSliceRaw::from_slice(bytes)], SpliceFlags::NONBLOCK) };
         Some(Self { pipe: Some(pipe), length: lent.unwrap_or(0) }).filter(|piped| !piped.is_empty())
     }
 
-    /// Bytes that are left.
+    /// The number of bytes not yet sent.
     pub fn len(&self) -> usize {
         self.length
     }
@@ -95,13 +96,13 @@ impl Piped {
         self.length == 0
     }
 
-    /// Gives a socket as many as it takes now.
+    /// Splices as many bytes to the socket as it accepts now, and returns their number.
     ///
     /// # Errors
-    /// Those of `write`.
+    /// The same as for `write`.
     pub fn send(&mut self, socket: BorrowedFd<'_>) -> io::Result<usize> {
         let Some(pipe) = &self.pipe else { return Ok(0) };
-        // Never with `MORE`: into a record of TLS that is left open some kernels write over its pages (CVE-2024-0646).
+        // Never set `MORE`: if a kTLS record is left open, some kernels overwrite the spliced pages (CVE-2024-0646).
         let sent = splice(&pipe.out, None, socket, None, self.length, SpliceFlags::NONBLOCK)?;
         self.length -= sent;
         Ok(sent)
@@ -113,7 +114,7 @@ impl Drop for Piped {
         if !self.is_empty()
             && let Some(nowhere) = &*NOWHERE
         {
-            // If this fails the pipe is closed.
+            // If draining fails, the pipe is closed instead of reused.
             let _ = self.send(nowhere.as_fd());
         }
         if self.is_empty() {

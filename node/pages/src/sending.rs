@@ -1,4 +1,4 @@
-//! `writev` that lends frozen memory and copies the rest.
+//! A `writev` replacement that sends frozen memory without copying, and copies the rest.
 
 use std::{
     io::{self, IoSlice},
@@ -9,13 +9,15 @@ use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
 
 use crate::{WORTH, frozen::is_frozen, pipe::Piped};
 
-/// Gives a TCP socket the beginning of `slices`; how many bytes. `more_follows`: they need no packet of their own, since whoever calls this goes on at once.
+/// Sends a prefix of `slices` to a TCP socket and returns its length. Set `more_follows` if more data will be sent
+/// immediately, so that the kernel need not send a partial packet (`MSG_MORE`).
 ///
 /// # Errors
-/// Those of `writev`.
+/// The same as for `writev`.
 pub fn send(socket: BorrowedFd<'_>, slices: &[IoSlice<'_>], more_follows: bool) -> io::Result<usize> {
     let copied = match slices.iter().position(|slice| slice.len() >= WORTH && is_frozen(slice)) {
-        // What the socket does not take is lent again the next time: no slow reader keeps a pipe.
+        // The unsent rest is discarded from the pipe and spliced again by the next call, so a slow reader holds no
+        // pipe.
         Some(0) => match Piped::of_frozen(&slices[0]) {
             Some(mut piped) => return piped.send(socket),
             None => slices,

@@ -1,4 +1,4 @@
-//! With real sockets and files.
+//! Tests with real sockets and files.
 
 use std::{
     io::{ErrorKind, IoSlice, Read, Write},
@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 use crate::{Piped, WORTH, freeze, is_frozen, send};
 
 const MIB: usize = 1 << 20;
-/// Pipes and slots are the process's.
+/// Serializes the tests, because pipes and slots are process-wide.
 static ALONE: Mutex<()> = Mutex::new(());
 
-/// The first end does not wait, and takes little at once.
+/// A connected socket pair. The first socket is non-blocking and has a small send buffer.
 fn connection() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

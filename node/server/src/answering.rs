@@ -1,4 +1,4 @@
-//! What other nodes ask about this node's clients and opens, and what this one asks about theirs.
+//! Peer requests about client leases and conflicting opens.
 
 use std::sync::{Arc, Weak};
 
@@ -18,7 +18,7 @@ use crate::{
 };
 
 impl SharedLocks {
-    /// Of this node; from now on it answers others about its opens and clients.
+    /// Creates this node's view of the cluster's locks, and registers the handler for peers' requests.
     pub fn begin(node: &ThisNode, server: &Arc<Server>) -> Arc<Self> {
         let (plane, control) = (node.plane.clone(), node.control.clone());
         let locks = Self { plane, me: node.me, home: server.home(), control };
@@ -27,9 +27,9 @@ impl SharedLocks {
         Arc::new(locks)
     }
 
-    /// Whether a client of whichever node was past its lease, and is freed now.
+    /// Expires a client of any node if its lease is over. Returns whether its state is now freed.
     pub async fn expire(&self, server: &Server, holder: ClientId) -> bool {
-        // What is reserved under a former clientid goes with the client that may reclaim it.
+        // Locks under a former client ID belong to the client that may reclaim them.
         let known = self.plane.read(|state| {
             let holder = state.locks.heir(holder.0).unwrap_or(holder.0);
             state.clients.client(holder).map(|record| (ClientId(holder), record.home.node))
@@ -37,7 +37,7 @@ impl SharedLocks {
         match known {
             Some((holder, home)) if home == self.me => server.expire_if_over(holder).await,
             Some((holder, home)) => self.ask(home, &Question::Expire { clientid: holder.0 }).await == Some(1),
-            // It went: or this replica has not heard of it yet.
+            // The client was removed, or this replica does not have its record yet.
             None => match server.is_on_record(holder).await {
                 Ok(true) => true,
                 Ok(false) => {
@@ -50,7 +50,7 @@ impl SharedLocks {
     }
 }
 
-/// Answers other nodes.
+/// The handler for [`Topic::State`].
 struct Answers {
     plane: MetadataStore,
     server: Weak<Server>,
@@ -64,9 +64,10 @@ impl Answerer for Answers {
         let answer: u64 = match question {
             Question::Expire { clientid } => u64::from(server.expire_if_over(ClientId(clientid)).await),
             Question::Opens { file, clientid, owner, access, deny } => {
-                // The denial that this is about was acknowledged before it was asked: now this replica has it.
+                // The share reservation was committed before this request was sent, so the replica has it after
+                // catching up.
                 self.plane.catch_up().await.ok()?;
-                // What is to be reclaimed is not known yet.
+                // During the grace period, opens that will be reclaimed are not known yet.
                 if server.in_grace() {
                     return None;
                 }
@@ -75,14 +76,14 @@ impl Answerer for Answers {
                     server.files.of(file).opened_against(file, (ClientId(clientid), &owner), access.into(), deny.into())
                 };
                 let mut holder = find();
-                // Who went on at another node since has nothing open here any more.
+                // Drop the opens of clients that have since registered anew at another node.
                 let is_gone = |holder: &ClientId| !self.plane.read(|state| state.clients.is_recorded(holder.0));
                 while let Some(gone) = holder.filter(is_gone) {
                     server.supersede(gone);
                     holder = find();
                 }
                 match holder {
-                    // Its lease may be over.
+                    // The holder's lease may have expired.
                     Some(holder) if server.expire_if_over(holder).await => 0,
                     Some(holder) => holder.0,
                     None => 0,

@@ -1,10 +1,9 @@
-//! Clients spread over the nodes: long-lived connections stay where they once went, also when there are more nodes than then.
+//! Rebalances clients across nodes, since long-lived connections do not move by themselves when nodes are added.
 //!
-//! Owns: which of this node's clients are asked to go, and how many. Never does: choose where to; the balancer in front does. Each goes as from a node that
-//! drains: its connections are closed, and whatever node it comes to goes on with it.
-//!
-//! Two kinds go, one a second: those that reach this node only through others, since a call that is relayed costs two nodes; and those of a node that has more
-//! than the mean, while any node is far from it. Those that must be called, and can be only at another node, go at once.
+//! A client is migrated as in a drain: its connections are closed, the load balancer picks a node, and that node adopts
+//! it. One client is migrated per second. Clients that reach this node only through relays go first, since a relayed
+//! call occupies two nodes. Others go if this node has more than the mean while some node is far from it. Clients that
+//! need a callback and can only get it at another node are migrated at once.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -19,31 +18,32 @@ use tokio::time::Instant;
 
 use crate::server::Server;
 
-/// How often it is looked.
+/// Interval between balance checks.
 const LOOK: Duration = Duration::from_secs(1);
-/// A node may be so far from the mean, up or down, or a few clients: of a handful an even spread is chance.
+/// A node may deviate from the mean by this fraction or by `FEW` clients. Smaller differences are random noise.
 const UNEVEN: f64 = 0.2;
 const FEW: f64 = 3.0;
-/// A node whose share is too small may be one that the balancer sends nobody to. So nobody gives more than so many times what he began with, or the mean.
+/// A node migrates at most this multiple of its highest client count, or of the mean. The load balancer may be sending
+/// no clients at all to an underloaded node.
 const GIVEN_MAX: usize = 2;
-/// How long a client's running calls may take; who is busier stays.
+/// How long a migration waits for the client's running calls. A busier client stays.
 const QUIET: Duration = Duration::from_secs(1);
-/// A client that comes back here has no balancer in front of it, or chance would have it so. If most do, none is sent away for this long.
+/// How long rebalancing pauses if most migrated clients come back, which suggests that they use no load balancer.
 const TRUCE: Duration = Duration::from_secs(1_800);
-/// Of so many that were sent away it is looked how many have come back, and so many are no chance even with two nodes.
+/// Rebalancing pauses if `BACK` of `SAMPLE` migrated clients come back, which is unlikely even with two nodes.
 const SAMPLE: usize = 8;
 const BACK: usize = 7;
 
-/// How clients are spread, seen from one of the nodes.
+/// The distribution of clients, as one node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Spread {
-    /// As evenly as chance has it.
+    /// All nodes are close to the mean.
     Even,
     /// This node has too many.
     TooMany,
     /// Another has too few, and this one more than the mean.
     CanSpare,
-    /// Others see to it.
+    /// The distribution is uneven, but other nodes have to correct it.
     Elsewhere,
 }
 
@@ -59,17 +59,17 @@ fn spread(mine: usize, all: &[usize]) -> Spread {
     }
 }
 
-/// What a node has done for an even spread, since all was even last.
+/// This node's rebalancing since the distribution was last even.
 #[derive(Clone, Copy, Debug, Default)]
 struct Giving {
-    /// Clients that went.
+    /// Clients migrated.
     given: usize,
-    /// The most that it had.
+    /// This node's highest client count, or the mean if that was higher.
     most: usize,
 }
 
 impl Giving {
-    /// Whether one of `mine` clients is to go, where `all` is how many each node has.
+    /// Decides whether to migrate one of this node's `mine` clients. `all` has the client count of every node.
     fn gives(&mut self, mine: usize, all: &[usize]) -> bool {
         let spread = spread(mine, all);
         if spread == Spread::Even {
@@ -83,7 +83,7 @@ impl Giving {
     }
 }
 
-/// Sees to it until it is dropped.
+/// Rebalances until the future is dropped.
 pub async fn run(server: Arc<Server>) {
     let (mut sent, mut truce, mut giving) = (HashSet::new(), None::<Instant>, Giving::default());
     loop {
@@ -112,7 +112,7 @@ pub async fn run(server: Arc<Server>) {
                 return None;
             }
             let ids = server.clients.lock().ids();
-            // Another one each time: who is too busy to go now is left alone for a while.
+            // Pick a different client each time, so that a busy one is not retried at once.
             ids.get(server.now().0 as usize / LOOK.as_millis() as usize % ids.len().max(1)).copied()
         };
         let Some(client) = relayed.or_else(one_too_many) else { continue };
@@ -130,7 +130,7 @@ fn came_back(server: &Server, sent: &HashSet<ClientId>) -> usize {
     if sent.len() < SAMPLE { 0 } else { sent.iter().filter(|client| clients.shared(**client).is_some()).count() }
 }
 
-/// How many clients this node has, and how many each.
+/// Returns the client count of this node, and those of all nodes.
 fn counts(server: &Server) -> (usize, Vec<usize>) {
     server.plane.read(|state| {
         let mut all: BTreeMap<NodeId, usize> = state.nodes.ring().members.iter().map(|(node, _)| (*node, 0)).collect();
@@ -164,7 +164,8 @@ mod tests {
         }
     }
 
-    /// Lets nodes give clients to a balancer that chooses at random among the first `open` of them. How many went, and the second since which all is even.
+    /// Simulates rebalancing behind a load balancer that picks at random among the first `open` nodes. Returns the
+    /// number of migrations, and the second from which the distribution stayed even.
     fn play(mut all: Vec<usize>, open: usize, seconds: u32, seed: u64) -> (usize, Option<u32>) {
         let mut random = seed;
         let mut giving = vec![Giving::default(); all.len()];

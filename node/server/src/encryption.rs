@@ -1,6 +1,4 @@
-//! Whether clients encrypt, and with which certificate.
-//!
-//! Owns: what a connection that begins TLS is given. Never does: read files.
+//! TLS for client connections: the server's configuration and the identity of clients.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,13 +16,13 @@ use rustls::{
 };
 use webpki::EndEntityCert;
 
-/// Names of a client's certificate that count.
+/// Maximum number of names taken from a client certificate.
 const NAMES_MAX: usize = 64;
-/// Wrong names that are remembered, and for how long.
+/// How many mismatched server names are recorded, and for how long.
 const WRONG_NAMES_MAX: usize = 16;
 const LATELY: Duration = Duration::from_secs(86_400);
 
-/// What a client's end of a connection has shown, which is encrypted.
+/// The identity of a TLS client: the names in its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shown {
     names: Arc<[String]>,
@@ -32,7 +30,7 @@ pub struct Shown {
 }
 
 impl Shown {
-    /// A certificate's names; none if there is no certificate.
+    /// `names` is empty if the client presented no certificate.
     pub fn new(names: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         let names: BTreeSet<String> = names.into_iter().map(|name| name.as_ref().to_ascii_lowercase()).collect();
         let names: Arc<[String]> = names.into_iter().collect();
@@ -41,7 +39,7 @@ impl Shown {
         Self { names, mark: format!("{ENCRYPTED}{told})").into() }
     }
 
-    /// Of a certificate that was found good.
+    /// Extracts the names from a verified certificate chain.
     pub fn of(chain: &[CertificateDer<'_>]) -> Self {
         let certificate = chain.first().and_then(|first| EndEntityCert::try_from(first).ok());
         Self::new(certificate.iter().flat_map(|certificate| certificate.valid_dns_names()).take(NAMES_MAX))
@@ -51,7 +49,7 @@ impl Shown {
         &self.names
     }
 
-    /// Whether one of its names is this, or of this kind: `*.farm.example` stands for one more part.
+    /// Whether a name matches `wanted`. The wildcard in `*.farm.example` matches exactly one label.
     pub fn is_called(&self, wanted: &str) -> bool {
         let fits = |name: &String| match wanted.strip_prefix("*.") {
             Some(domain) => name.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),
@@ -61,28 +59,28 @@ impl Shown {
     }
 }
 
-/// What a client's name of itself ends with here if its connection is encrypted.
+/// Start of the suffix that is appended to the client owner of a TLS client.
 const ENCRYPTED: &str = " (encrypted";
 const IN_THE_CLEAR: &str = " (in the clear)";
-/// Longer lists of names stand there as a digest.
+/// A longer list of names is replaced by its digest in the suffix.
 const MARK_MAX: usize = 256;
 
 fn digits(text: &[u8]) -> String {
     digest(&SHA256, text).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Where what [`Shown::new`] makes of a client begins in its name.
+/// Returns the offset of the TLS suffix in a client owner, if it has one.
 fn marked(name: &[u8]) -> Option<usize> {
     let begins = |at: &usize| name[*at..].starts_with(ENCRYPTED.as_bytes());
     (0..name.len()).rev().find(begins).filter(|_| !name.ends_with(IN_THE_CLEAR.as_bytes()))
 }
 
-/// The name that a client has here. Linux takes two mounts of one client for one, and uses the first one's connection for both, if it is told the same
-/// names: then what is to be encrypted would go in the clear.
+/// Appends the connection's TLS identity to an owner string. If two mounts got the same names, Linux would treat them
+/// as one client and use the first mount's connection for both, sending data unencrypted that should be encrypted.
 pub fn named(told: &[u8], shown: Option<&Shown>) -> Vec<u8> {
     let mark = match shown {
         Some(shown) => &*shown.mark,
-        // Nobody passes for one that encrypts.
+        // An unencrypted client must not be able to imitate the suffix.
         None if told.windows(ENCRYPTED.len()).any(|part| part == ENCRYPTED.as_bytes()) => IN_THE_CLEAR,
         None => return told.to_vec(),
     };
@@ -91,17 +89,18 @@ pub fn named(told: &[u8], shown: Option<&Shown>) -> Vec<u8> {
     [told, mark.as_bytes()].concat()
 }
 
-/// What a client has shown that has this name here; see [`is_same`].
+/// Returns the TLS suffix of a client owner. See [`is_same`].
 pub fn mark_of(name: &[u8]) -> Option<Box<[u8]>> {
     marked(name).map(|at| name[at..].into())
 }
 
-/// Whether a connection's other end is the client with this mark. Sessions have numbers that can be guessed.
+/// Whether a connection's TLS identity matches a client's suffix. The check is needed because session IDs are
+/// guessable.
 pub fn is_same(mark: Option<&[u8]>, shown: Option<&Shown>) -> bool {
     mark == shown.map(|shown| shown.mark.as_bytes())
 }
 
-/// Names under which clients want to see this node, and that its certificate does not have: they refuse it.
+/// Server names that clients requested and that this node's certificate lacks. Such clients reject the node.
 #[derive(Debug, Default)]
 pub struct WrongNames(Mutex<BTreeMap<String, Instant>>);
 
@@ -109,14 +108,14 @@ impl WrongNames {
     pub fn add(&self, name: &str) {
         let mut names = self.0.lock();
         names.insert(name.to_owned(), Instant::now());
-        // Anybody can ask for any.
+        // Any peer can request any name, so the table is bounded.
         if names.len() > WRONG_NAMES_MAX {
             let oldest = names.iter().min_by_key(|(_, asked)| **asked).map(|(name, _)| name.clone());
             oldest.map(|name| names.remove(&name));
         }
     }
 
-    /// Those of late that are wrong still.
+    /// Returns the recently requested names for which `is_wrong` still holds.
     pub fn lately(&self, is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
         let mut names = self.0.lock();
         names.retain(|name, asked| asked.elapsed() < LATELY && is_wrong(name));
@@ -124,13 +123,13 @@ impl WrongNames {
     }
 }
 
-/// What a node offers clients.
+/// A node's TLS configuration for clients.
 #[derive(Debug)]
 pub struct Encryption {
-    /// Who does not encrypt is not served.
+    /// Unencrypted calls are refused.
     pub is_required: bool,
     pub wrong_names: Arc<WrongNames>,
-    /// `None`: nobody can encrypt, as long as the node's files are of no use.
+    /// `None` while the node's certificate files are unusable, which makes TLS unavailable.
     config: RwLock<Option<Arc<ServerConfig>>>,
 }
 
@@ -139,7 +138,7 @@ impl Encryption {
         Self { is_required, wrong_names, config: RwLock::new(config) }
     }
 
-    /// Connections that begin from now on use this; others go on as they are.
+    /// Replaces the configuration for new connections. Existing ones are unaffected.
     pub fn renew(&self, config: Arc<ServerConfig>) {
         *self.config.write() = Some(config);
     }
@@ -149,11 +148,11 @@ impl Encryption {
     }
 }
 
-/// How nodes encrypt what they send on for clients that do.
+/// The TLS configuration of relay links between nodes.
 pub struct Links {
     pub client: Arc<ClientConfig>,
     pub server: Arc<ServerConfig>,
-    /// What a node is called in its certificate.
+    /// Returns the name in a node's certificate.
     pub name: Box<dyn Fn(NodeId) -> ServerName<'static> + Send + Sync>,
 }
 

@@ -1,10 +1,11 @@
-//! The NFSv4.1/4.2 server.
+//! The NFSv4.1/4.2 server, with NFSv3 on top of the same operations.
 //!
-//! From bytes to files: [`front`] cuts streams into COMPOUNDs and runs [`ops`], which ask [`state`] whether they may and [`files`] for what they act on,
-//! which is in a [`Volume`](forebay_vfs::volume::Volume). Never does: know what is behind a volume.
+//! [`front`] splits streams into COMPOUNDs and runs the [`ops`]. These check and update the NFS [`state`], and act on
+//! [`files`]. Storage is reached only through a [`Volume`](forebay_vfs::volume::Volume).
 
 mod answering;
 pub mod balance;
+mod connection_load;
 pub mod encryption;
 pub mod files;
 pub mod front;

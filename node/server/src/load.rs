@@ -1,13 +1,28 @@
-//! What all connections together have under way.
+//! The calls and replies in progress on all connections, and the limits on them.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use forebay_proto::limits::IO_MAX;
 
-/// Calls that wait on all connections, and the megabytes of results that some have beyond one.
+/// Maximum number of waiting calls per connection. It equals a session's slots, so that calls for a hung source leave
+/// room for others. Calls that need not wait are not counted.
+pub(crate) const CALLS_IN_FLIGHT_MAX: usize = 128;
+/// While more calls than this wait on all connections together, each connection is limited to
+/// [`CALLS_IN_FLIGHT_CROWDED`]. Each call may produce a megabyte, whether or not its peer reads replies.
+const ALL_CALLS_IN_FLIGHT_MAX: usize = 2048;
+pub(crate) const CALLS_IN_FLIGHT_CROWDED: usize = 16;
+/// Limit on the record bytes of a connection's running calls, enough for the parallel WRITEs of a fast client.
+pub(crate) const CALL_BYTES_MAX: usize = 24 << 20;
+
+/// The number of waiting calls on all connections, plus one for each megabyte of results beyond a call's first.
 pub(crate) static ALL_CALLS: AtomicUsize = AtomicUsize::new(0);
 
-/// One call that waits.
+/// Whether each connection is limited to [`CALLS_IN_FLIGHT_CROWDED`] reads.
+pub(crate) fn is_crowded() -> bool {
+    ALL_CALLS.load(Ordering::Relaxed) > ALL_CALLS_IN_FLIGHT_MAX
+}
+
+/// Counts one waiting call until dropped.
 pub(crate) struct Waits;
 
 impl Waits {
@@ -23,12 +38,12 @@ impl Drop for Waits {
     }
 }
 
-/// Results of a call that goes on: each further megabyte counts like another call.
+/// Accounts for the results of a running call. Each megabyte after the first counts as another call.
 #[derive(Default)]
 pub(crate) struct Results(usize);
 
 impl Results {
-    /// They have so many bytes now.
+    /// Records that the results have grown to `bytes`.
     pub fn have(&mut self, bytes: usize) {
         let more = (bytes / IO_MAX as usize).saturating_sub(1);
         if more > self.0 {

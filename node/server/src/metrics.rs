@@ -1,6 +1,6 @@
-//! Metrics of operations: count, errors, bytes, queue and service time.
+//! Metrics of NFS operations: counts, errors, bytes, queue time and service time.
 //!
-//! Owns: the counters of the NFS front. Never does: naming by string on the hot path.
+//! All metrics are registered up front, so the hot path looks none up by name.
 
 use std::{fmt::Write as _, time::Duration};
 
@@ -20,16 +20,16 @@ struct Row {
     service: Times,
 }
 
-/// What became of delegations.
+/// Counters of delegation events.
 #[derive(Debug)]
 pub struct DelegationMetrics {
     pub given: Count,
-    /// Asked back, since somebody else wanted the file.
+    /// Delegations recalled, for any reason.
     pub recalled: Count,
     pub returned: Count,
-    /// Taken away: their clients had not returned them in time.
+    /// Delegations revoked because the client did not return them in time.
     pub revoked: Count,
-    /// CLOSEs that clients need not send, since they got one in place of an open.
+    /// CLOSEs saved by granting a delegation instead of an open.
     pub spared: Count,
 }
 
@@ -52,32 +52,32 @@ pub struct NfsMetrics {
     pub connections_refused: Counter,
     /// Connections that were encrypted.
     pub encrypted: Counter,
-    /// Those of them whose keys the kernel has taken.
+    /// Encrypted connections that switched to kernel TLS.
     pub encrypted_by_kernel: Counter,
-    /// Calls refused since their clients do not encrypt.
+    /// Calls refused because they were unencrypted.
     pub in_the_clear: Counter,
-    /// Calls of users with as many groups as a call can carry: they may have more.
+    /// Calls whose credential has the maximum number of groups, so that the list may be truncated.
     pub full_groups: Count,
-    /// Contexts that were not made, since a client's ticket is no good here.
+    /// Kerberos tickets that were rejected.
     pub refused_tickets: Count,
-    /// Calls of other versions.
+    /// Calls for an unsupported protocol version.
     pub wrong_version: Counter,
-    /// Calls that were another node's.
+    /// Calls relayed to another node.
     pub relayed: Count,
-    /// Clients that came from a home that is gone.
+    /// Clients adopted from another node.
     pub taken_over: Count,
-    /// Calls that a client's former home had done already.
+    /// Retried calls whose first attempt had succeeded.
     pub repeated: Count,
     /// Layouts given.
     pub layouts: Count,
-    /// What went wrong for clients that read straight from nodes.
+    /// Errors that clients reported for reads from data servers.
     pub layout_errors: Count,
     /// Bytes that clients with layouts have read here.
     pub straight_bytes: Count,
     pub delegations: DelegationMetrics,
     /// Calls of NFSv3 clients.
     pub nfs3_calls: Count,
-    /// The slowest operations of late.
+    /// The slowest recent operations.
     pub slowest: Slowest,
 }
 
@@ -128,7 +128,7 @@ impl NfsMetrics {
         }
     }
 
-    /// One operation is done. `asker` is asked only if it was slow.
+    /// Records a finished operation. `asker` is called only if it was slow.
     pub fn operation(&self, number: u32, status: Status, time: Duration, asker: impl FnOnce() -> Asker) {
         let known = OpNumber::from_number(number).map_or(0, |known| known as usize);
         let Some(row) = self.rows.get(known) else { return };
@@ -139,17 +139,17 @@ impl NfsMetrics {
         }
     }
 
-    /// A call waited this long between its last byte and its first operation.
+    /// Records the time between a call's last byte and its first operation.
     pub fn queued(&self, time: Duration) {
         self.queue.record(time);
     }
 
-    /// Operations so far, all together.
+    /// The total number of operations so far.
     pub fn operations(&self) -> u64 {
         self.rows.iter().map(|row| row.service.total().0).sum()
     }
 
-    /// Operations by name, and calls with the time they waited, all together.
+    /// Returns the operation counts by name, and the number of calls with their total queue time.
     pub fn counted(&self) -> (Vec<(&'static str, u64)>, (u64, Duration)) {
         let count = |row: &Row| (row.name, row.service.total().0);
         (self.rows.iter().map(count).filter(|(_, count)| *count > 0).collect(), self.queue.total())

@@ -1,8 +1,8 @@
-//! The server behind all connections: state, name space, clock.
+//! The server that all connections share: the NFS state tables, the namespace and the clock.
 //!
-//! Owns: the tables of `state` and their locks. Never does: bytes, sockets.
-//! Invariants: no lock is held across an await; locks are taken in the order clients, sessions, files.
+//! Invariants: no lock is held across an await. The lock order is clients, sessions, files.
 
+pub mod fencing;
 mod groups;
 mod moves;
 
@@ -24,7 +24,7 @@ use forebay_proto::{
     limits::{OPERATIONS_MAX, RECORD_MAX},
     nfs4::{ClientId, SessionId, Status, Verifier},
 };
-use forebay_vfs::keeping::Keepers;
+use forebay_vfs::delegation::DelegationRegistry;
 use parking_lot::Mutex;
 
 use crate::{
@@ -37,34 +37,35 @@ use crate::{
         Now,
         clients::{ClientShared, Clients, Stay},
         files::{Files, Freed},
+        mutations::Mutations,
         recovery::Recovery,
         replies::Replies,
-        rooms::Rooms,
+        rooms::{Quotas, Rooms},
         sessions::{ChannelLimits, Sessions},
         waiting::Waiter,
     },
     users::Users,
 };
 
-/// A node on its own is its cluster's first.
+/// The ID of a standalone node.
 const NODE: NodeId = NodeId(1);
 
-/// What the protocol side can be told.
+/// The options of the NFS server.
 #[derive(Clone, Copy, Debug)]
 pub struct ServerOptions {
-    /// How long a client may be silent before others may take what it holds.
+    /// The client lease. After it expires, other clients may take over conflicting state.
     pub lease: Duration,
     /// How long clients may reclaim after a restart.
     pub grace: Duration,
-    /// Slots of a session at most.
+    /// Maximum number of slots per session.
     pub slots: u32,
-    /// A peer that moves nothing for this long although something is half done is cut off.
+    /// A peer is disconnected if a partly transferred record makes no progress for this long.
     pub stall: Duration,
-    /// What becomes of clients whose node is gone.
+    /// How clients recover after their home node fails.
     pub failover: Failover,
     /// NFSv3 and MOUNT are served too.
     pub nfs3: bool,
-    /// The most that clients may have of any export's files.
+    /// The upper bound on the exports' delegation settings.
     pub delegations: Delegations,
 }
 
@@ -76,10 +77,10 @@ impl Default for ServerOptions {
     }
 }
 
-/// Longest reply kept for a replay: any reply of an operation that changes something fits.
+/// Maximum size of a reply in a session's reply cache. The reply of any mutation fits.
 const CACHED_REPLY_MAX: u32 = 4096;
 
-/// An expired client that nobody waits for keeps its state this many leases (courtesy), then it goes.
+/// An expired client without conflicts keeps its state for this many leases (a courtesy client).
 const COURTESY_LEASES: u64 = 24 * 60;
 
 /// Why a server cannot start.
@@ -89,58 +90,61 @@ pub enum StartError {
     MetadataStore(#[from] MetadataError),
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
-    /// The metadata store counts no further.
+    /// The metadata store has run out of boot epochs.
     #[error("the data directory has seen 4 Gi starts; move it away to begin anew")]
     Epochs,
 }
 
 #[derive(Debug)]
 pub struct Server {
-    /// Name space and handles.
+    /// The namespace and filehandles.
     pub namespace: Namespace,
     /// Opens and locks.
     pub files: Files,
     pub sessions: Sessions,
     pub clients: Mutex<Clients>,
-    /// What clients without a session were told.
+    /// The duplicate request cache for NFSv3.
     pub replies: Replies,
     pub metrics: Arc<NfsMetrics>,
-    /// Facts that outlive the process.
+    /// The metadata store.
     pub plane: MetadataStore,
     pub identity: Identity,
     options: ServerOptions,
     recovery: Mutex<Recovery>,
-    /// Small files that were opened just now; see [`kept::opened`](crate::ops).
+    /// The queue of newly opened small files. See [`kept::opened`](crate::ops).
     pub(crate) opened: OnceLock<tokio::sync::mpsc::Sender<Opened>>,
-    /// Where clients may keep changes to themselves.
+    /// Cached free space, for the space limits of write delegations.
     pub(crate) rooms: Rooms,
-    /// Where those go who wait for a lock.
+    pub(crate) quotas: Quotas,
+    /// The queue of new lock waiters.
     pub(crate) waiting: OnceLock<tokio::sync::mpsc::Sender<Waiter>>,
-    /// In a cluster: its locks.
+    /// In a cluster: the shared locks.
     shared: OnceLock<Arc<SharedLocks>>,
-    /// In a cluster: calls that are not to be done twice, whatever becomes of this node.
+    /// In a cluster: the records of non-idempotent calls, which survive this node's failure.
     duplicates: OnceLock<Arc<Duplicates>>,
-    /// In a cluster: those who know what clients may do without asking.
-    keepers: OnceLock<Arc<dyn Keepers>>,
-    /// In a cluster: the nodes that clients read from.
+    /// In a cluster: the delegation registry.
+    keepers: OnceLock<Arc<dyn DelegationRegistry>>,
+    /// In a cluster: the pNFS data servers.
     devices: OnceLock<Arc<Devices>>,
     encryption: OnceLock<Arc<Encryption>>,
     kerberos: OnceLock<Arc<Kerberos>>,
-    /// Users of this machine, as its name service has them.
+    /// The cache of this machine's name service.
     pub users: LazyLock<Users>,
-    /// In a cluster: how calls of clients that encrypt are sent on.
+    /// In a cluster: the TLS configuration of relay links.
     links: OnceLock<Links>,
-    /// Clients that are gone, and that the metadata store has not forgotten yet.
+    /// Removed clients whose records are still in the metadata store.
     unfreed: Mutex<BTreeSet<ClientId>>,
-    /// Clients that are being taken over: the metadata store says that they are here before the tables do.
+    /// Clients being adopted. The metadata store assigns them to this node before they are in its tables.
     coming: Mutex<HashSet<ClientId>>,
     in_grace: AtomicBool,
-    /// It began in the grace period of a fleet that was lost.
+    /// The server started during the grace period after a restore from backup, when unrecorded clients may exist.
     awaits_strangers: bool,
-    /// The node is about to go: new clients are other nodes'.
+    /// The node is draining, so new clients are relayed to other nodes.
     leaves: AtomicBool,
-    /// Until when files may be changed for this node's clients; see [`Server::may_change`].
-    changes_until: AtomicU64,
+    /// Mutations in flight, and the lease that they depend on; see [`Server::may_change`].
+    pub(crate) mutations: Mutations,
+    /// In a cluster: holds mutations back while those of a failed node may still reach the source.
+    pub(crate) fencing: OnceLock<Arc<fencing::Fencing>>,
     started: Instant,
     node: NodeId,
     epoch: u32,
@@ -149,7 +153,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Begins a new epoch; grace begins if clients are on record.
+    /// Starts a standalone server in a new boot epoch. A grace period begins if there are client records.
     pub async fn start(
         exports: Vec<Export>,
         plane: MetadataStore,
@@ -162,10 +166,11 @@ impl Server {
         Self::start_at(exports, plane, options, metrics, Home { node: NODE, epoch })
     }
 
-    /// As [`Server::start`], in an epoch that has begun; of several nodes the one of `home`.
+    /// Like [`Server::start`], with the node ID and the existing boot epoch in `home`.
     ///
     /// # Errors
-    /// The exports.
+    ///
+    /// The exports do not form a namespace.
     pub fn start_at(
         exports: Vec<Export>,
         plane: MetadataStore,
@@ -175,12 +180,12 @@ impl Server {
     ) -> Result<Self, StartError> {
         let identity = plane.read(|state| state.identity.clone()).expect("an open store has an identity");
         let Home { node, epoch } = home;
-        // Those who had their sessions at an earlier process of this node.
+        // The clients of an earlier process of this node.
         let expected: Vec<_> = plane.read(|state| {
             let here = state.clients.iter().filter(|record| record.home.node == node);
             here.map(|record| record.owner.0.clone()).collect()
         });
-        // Those whose home is gone for good: they may come to any node.
+        // Clients whose home node is gone for good may reclaim at any node.
         let (homeless, awaits_strangers) = plane.read(|state| (state.clients.reclaiming(), state.awaits_strangers()));
         let grace_ms = u64::try_from(options.grace.as_millis()).unwrap_or(u64::MAX);
         let recovery = Recovery::new(expected, Now(grace_ms));
@@ -205,10 +210,12 @@ impl Server {
             in_grace: AtomicBool::new(recovery.in_grace() || homeless > 0),
             awaits_strangers,
             leaves: AtomicBool::new(false),
-            changes_until: AtomicU64::new(u64::MAX),
+            mutations: Mutations::default(),
+            fencing: OnceLock::new(),
             recovery: Mutex::new(recovery),
             opened: OnceLock::new(),
             rooms: Rooms::default(),
+            quotas: Quotas::default(),
             waiting: OnceLock::new(),
             shared: OnceLock::new(),
             duplicates: OnceLock::new(),
@@ -228,57 +235,57 @@ impl Server {
         })
     }
 
-    /// From now on locks are the whole cluster's.
+    /// Enables cluster-wide locks.
     pub fn share_locks(&self, locks: Arc<SharedLocks>) {
-        // Once, before anything is served.
+        // Called once, before the node serves.
         let _ = self.shared.set(locks);
     }
 
-    /// The whole cluster's locks; `None` where a node is on its own.
+    /// The cluster-wide locks, or `None` on a standalone node.
     pub fn shared_locks(&self) -> Option<&Arc<SharedLocks>> {
         self.shared.get()
     }
 
-    /// From now on another node is told of calls that are not to be done twice.
+    /// Enables recording non-idempotent calls at another node.
     pub fn tell_duplicates(&self, duplicates: Arc<Duplicates>) {
-        // Once, before anything is served.
+        // Called once, before the node serves.
         let _ = self.duplicates.set(duplicates);
     }
 
-    /// Who tells other nodes of such calls, and knows theirs; `None` where a node is on its own.
+    /// The cluster's records of non-idempotent calls, or `None` on a standalone node.
     pub fn duplicates(&self) -> Option<&Arc<Duplicates>> {
         self.duplicates.get()
     }
 
-    /// From now on other nodes, which change the same files, know what clients may do with them without asking.
-    pub fn share_delegations(&self, keepers: Arc<dyn Keepers>) {
-        // Once, before anything is served.
+    /// Enables the cluster's delegation registry.
+    pub fn share_delegations(&self, keepers: Arc<dyn DelegationRegistry>) {
+        // Called once, before the node serves.
         let _ = self.keepers.set(keepers);
     }
 
-    /// Who must know before a client gets a delegation; `None` where a node is on its own.
-    pub fn keepers(&self) -> Option<&Arc<dyn Keepers>> {
+    /// The delegation registry, or `None` on a standalone node.
+    pub fn keepers(&self) -> Option<&Arc<dyn DelegationRegistry>> {
         self.keepers.get()
     }
 
-    /// Whether what a client had at a lost home goes on with it.
+    /// Whether clients keep their state across a failover without reclaiming it.
     pub fn carries_on(&self) -> bool {
         self.options.failover != Failover::Reclaim
     }
 
-    /// From now on clients may be told to read from other nodes.
+    /// Enables pNFS.
     pub fn share_devices(&self, devices: Arc<Devices>) {
-        // Once, before anything is served.
+        // Called once, before the node serves.
         let _ = self.devices.set(devices);
         self.namespace.give_layouts();
     }
 
-    /// The nodes that clients read from, if they reach any.
+    /// The pNFS data servers, if pNFS is enabled.
     pub fn devices(&self) -> Option<&Arc<Devices>> {
         self.devices.get()
     }
 
-    /// From now on clients may encrypt, or must.
+    /// Enables TLS for clients.
     pub fn offer_encryption(&self, encryption: Arc<Encryption>) {
         let _ = self.encryption.set(encryption);
     }
@@ -287,7 +294,7 @@ impl Server {
         self.encryption.get()
     }
 
-    /// From now on clients may prove who calls.
+    /// Enables Kerberos authentication.
     pub fn accept_kerberos(&self, kerberos: Arc<Kerberos>) {
         let _ = self.kerberos.set(kerberos);
     }
@@ -296,7 +303,7 @@ impl Server {
         self.kerberos.get()
     }
 
-    /// Calls of clients that encrypt are sent on by these.
+    /// Sets the TLS configuration of relay links.
     pub fn encrypt_links(&self, links: Links) {
         let _ = self.links.set(links);
     }
@@ -305,7 +312,7 @@ impl Server {
         self.links.get()
     }
 
-    /// Where the sessions of this process live.
+    /// The node ID and boot epoch that identify this process as a home node.
     pub fn home(&self) -> Home {
         Home { node: self.node, epoch: self.epoch }
     }
@@ -314,7 +321,7 @@ impl Server {
         self.at(Instant::now())
     }
 
-    /// A moment by the same clock.
+    /// Converts an instant to the server's clock.
     pub fn at(&self, moment: Instant) -> Now {
         let since = moment.saturating_duration_since(self.started);
         Now(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
@@ -325,18 +332,18 @@ impl Server {
         u64::try_from(self.options.lease.as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// The lease as GETATTR tells it.
+    /// The lease in seconds, as GETATTR reports it.
     pub fn lease_seconds(&self) -> u32 {
         u32::try_from(self.options.lease.as_secs()).unwrap_or(u32::MAX).max(1)
     }
 
-    /// What a session gets at most.
+    /// The limits of a session's fore channel.
     pub fn channel_limits(&self) -> ChannelLimits {
         let (record, operations) = (RECORD_MAX, OPERATIONS_MAX);
         ChannelLimits { record, cached: CACHED_REPLY_MAX, operations, slots: self.options.slots }
     }
 
-    /// The most that clients may have of any export's files.
+    /// The upper bound on the exports' delegation settings.
     pub fn delegations(&self) -> Delegations {
         self.options.delegations
     }
@@ -346,19 +353,20 @@ impl Server {
         self.options.nfs3
     }
 
-    /// How long a peer may leave something half done.
+    /// How long a partly transferred record may make no progress.
     pub fn stall(&self) -> Duration {
         self.options.stall
     }
 
-    /// A session id never used before: the epoch, by which any node finds whose it is, a number, and the client for the reader of a trace.
+    /// Returns a unique session ID. It consists of the boot epoch, by which any node finds the home node, the lower
+    /// half of the client ID, which helps in reading traces, and a counter.
     pub fn fresh_session(&self, client: ClientId) -> SessionId {
         let number = u128::from(self.next_session.fetch_add(1, Ordering::Relaxed));
         let id = u128::from(self.epoch) << 96 | u128::from(client.0 & 0xffff_ffff) << 64 | number;
         SessionId(id.to_be_bytes())
     }
 
-    /// The epoch of this process, as the upper half of its clientids has it.
+    /// The boot epoch of this process, which is the upper half of its client IDs.
     pub fn epoch(&self) -> u64 {
         u64::from(self.epoch)
     }
@@ -368,7 +376,7 @@ impl Server {
         self.write_verifier.load(Ordering::Relaxed).to_be_bytes()
     }
 
-    /// Unstable data may have been lost: clients must send it again.
+    /// Changes the write verifier, so that clients resend unstable data that may have been lost.
     pub fn lost_writes(&self) {
         self.write_verifier.fetch_add(1, Ordering::Relaxed);
     }
@@ -378,15 +386,17 @@ impl Server {
         self.in_grace.load(Ordering::Acquire)
     }
 
-    /// Whether a client's opens and locks must wait for others' to be reclaimed. In a cluster the metadata store keeps
-    /// what may be reclaimed, so only those wait who may reclaim themselves, and opens that `deny`: who else has the
-    /// file open is not known yet. After a fleet was lost all wait.
+    /// Whether the grace period blocks a client's opens and locks.
+    ///
+    /// In a cluster the metadata store reserves reclaimable locks. Grace then blocks only clients that are still
+    /// reclaiming, and opens with a `deny` mode, since other opens are not known yet. After a restore from backup it
+    /// blocks all clients.
     pub fn in_grace_for(&self, client: &ClientShared, deny: bool) -> bool {
         self.in_grace()
             && (deny || !client.reclaim_complete() || self.shared_locks().is_none() || self.awaits_strangers)
     }
 
-    /// Clients still expected, and milliseconds left.
+    /// Returns the number of clients that may still reclaim, and the milliseconds of grace left.
     pub fn grace_left(&self) -> (usize, u64) {
         let (homeless, left) = self.plane.read(|state| {
             let until = state.clients.iter().filter_map(|record| record.reclaim_until_ms);
@@ -396,19 +406,18 @@ impl Server {
         (recovery.expected() + homeless, recovery.left_ms(self.now()).max(left))
     }
 
-    /// Whether clients of a fleet that is gone may still reclaim, at whatever node: the metadata store ends that, for
-    /// all nodes at once.
+    /// Whether orphaned clients may still reclaim at any node. The metadata store ends this for all nodes at once.
     fn is_reclaimed_elsewhere(&self) -> bool {
         self.plane.read(|state| state.clients.reclaiming() > 0)
     }
 
-    /// What the metadata store reserves for a client from before this process, and what it has not reclaimed, others
-    /// may have.
+    /// Releases the locks that the metadata store reserved for a client and that it did not reclaim.
     ///
     /// # Errors
-    /// DELAY: the metadata store does not answer.
+    ///
+    /// DELAY: the metadata store is unavailable.
     pub async fn give_up_unreclaimed(&self, client: ClientId) -> Result<(), Status> {
-        // Where several nodes propose, this one's replica may not have heard of what it has just told itself.
+        // In a cluster always propose, because this replica may lag behind even this node's own proposals.
         let reserves = self.shared_locks().is_some()
             || self.plane.read(|state| {
                 let record = state.clients.client(client.0);
@@ -419,14 +428,14 @@ impl Server {
         if is_done { Ok(()) } else { Err(Status::Delay) }
     }
 
-    /// A client has reclaimed what it wanted, or will never come.
+    /// Records that a client has finished reclaiming or will never reclaim, and ends the grace period after the last.
     pub async fn reclaim_done(&self, owner: &[u8]) {
         let elsewhere = self.plane.read(|state| {
             let record = state.clients.of_owner(owner).filter(|record| record.reclaim_until_ms.is_some());
             record.filter(|record| record.home != self.home()).map(|record| record.clientid)
         });
         if let Some(clientid) = elsewhere {
-            // It was never put on record here: what it was elsewhere it is no more.
+            // The client was never recorded at this node, and its record at the former home node is obsolete.
             self.keep(Command::ForgetClient { clientid }).await;
         }
         let is_over = {
@@ -439,34 +448,35 @@ impl Server {
     }
 
     async fn grace_over(&self, why: &str) {
-        // Those who did not come back may not reclaim after the next restart: others may have had their files since. So
-        // the metadata store must know first; if it does not take it, the timer tries again.
+        // Clients that did not return must not reclaim after the next restart, since others may use their files from
+        // now on. The metadata store therefore has to record this first. If that fails, the timer retries.
         if self.keep(Command::ForgetUnreclaimed { home: self.home() }).await {
             self.in_grace.store(false, Ordering::Release);
             tracing::info!(why, "grace period over");
         }
     }
 
-    /// Frees everything of a client. What it still sends finds no session from this moment on. `false`: the metadata
-    /// store has not forgotten it, so its opens and locks stay until the timer has had more luck.
+    /// Frees all state of a client. Its sessions end at once. Returns `false` if its record could not be removed from
+    /// the metadata store, in which case its opens and locks stay until a retry by the timer succeeds.
     pub async fn free_client(&self, client: ClientId) -> bool {
         self.free_clients(&[client]).await
     }
 
-    /// As [`Server::free_client`], for many in one go.
+    /// Like [`Server::free_client`], for many clients in batches.
     async fn free_clients(&self, clients: &[ClientId]) -> bool {
         clients.iter().for_each(|client| self.sessions.remove_client(*client));
         let mut are_free = true;
         for some in clients.chunks(FORGET_MAX) {
-            // On disk before others can have its files: it must not reclaim them after a crash. Most that go were never on
-            // record, and a command costs a wait for the disk.
+            // Remove the record before others can use the client's files, so that it cannot reclaim them after a crash.
+            // Skip unrecorded clients, which are the majority, because a proposal waits for the disk.
             let recorded: Vec<u64> = self.plane.read(|state| {
                 let may_be = |client: &u64| self.shared_locks().is_some() || state.clients.is_recorded(*client);
                 some.iter().map(|client| client.0).filter(may_be).collect()
             });
             let is_forgotten = match recorded[..] {
                 [] => true,
-                // Only as long as they are this node's: they may go on elsewhere before the metadata store hears it.
+                // Conditional on this node still being their home node, since they may fail over before the proposal
+                // commits.
                 _ => {
                     let node = self.home().node;
                     self.keep(Command::ForgetClientsAt { node, clientids: recorded.clone() }).await
@@ -485,8 +495,8 @@ impl Server {
         are_free
     }
 
-    /// Tells the metadata store of locks and denials that were freed with their export. What it does not hear goes with
-    /// the clients.
+    /// Releases in the metadata store the locks and share reservations of a removed export. If that fails, they are
+    /// released with their clients.
     pub async fn give_up_freed(&self, freed: &[Freed]) {
         let Some(shared) = self.shared_locks() else { return };
         for file in freed {
@@ -499,23 +509,25 @@ impl Server {
         }
     }
 
-    /// What is on record of a client owner, as of now.
+    /// Returns the record of a client owner, with a linearizable read.
     ///
     /// # Errors
-    /// DELAY: the metadata store does not answer.
+    ///
+    /// DELAY: the metadata store is unavailable.
     pub async fn on_record(&self, owner: &[u8]) -> Result<Option<ClientRecord>, Status> {
         if self.shared_locks().is_none() {
-            // Nobody else puts clients on record.
+            // On a standalone node the local replica is always current.
             return Ok(self.plane.read(|state| state.clients.of_owner(owner).cloned()));
         }
         let asked = self.plane.read_linearizable(|state| state.clients.of_owner(owner).cloned()).await;
         asked.map_err(|_| Status::Delay)
     }
 
-    /// Whether a client that was recorded here still is: it may have gone on at another node.
+    /// Whether a client still has its record. It may have registered anew at another node.
     ///
     /// # Errors
-    /// DELAY: the metadata store does not answer.
+    ///
+    /// DELAY: the metadata store is unavailable.
     pub async fn is_on_record(&self, client: ClientId) -> Result<bool, Status> {
         if self.shared_locks().is_none() || self.plane.read(|state| state.clients.is_recorded(client.0)) {
             return Ok(true);
@@ -529,11 +541,13 @@ impl Server {
         self.clients.lock().owner(client.id).is_some()
     }
 
-    /// A call has just got something for its client. If that went while the call ran, nobody else would free it here.
+    /// Checks that a client still exists after a call has created state for it. If not, this frees that state, which
+    /// would otherwise leak.
     ///
     /// # Errors
-    /// BADSESSION: the client is no more. DELAY: it goes on at another node with all that the metadata store has of it,
-    /// and is to ask there.
+    ///
+    /// BADSESSION: the client was removed. DELAY: it migrated with its state in the metadata store, and must retry
+    /// there.
     pub async fn is_still_here(&self, client: &ClientShared) -> Result<(), Status> {
         if self.has_client(client) {
             return Ok(());
@@ -546,26 +560,24 @@ impl Server {
         Err(Status::BadSession)
     }
 
-    /// Whether files may be changed for clients of this node. In a cluster only while it holds its lease: others may take its clients over as soon as that
-    /// is over, and a call that slept with the process would undo what they have done since.
+    /// Whether this node may send mutations. In a cluster that needs the node lease: once it expires, other nodes may
+    /// adopt the clients, and a call from a stalled process could undo their later work.
     pub fn may_change(&self) -> bool {
-        self.now().0 < self.changes_until.load(Ordering::Acquire)
+        self.mutations.lease.is_valid_at(Instant::now())
     }
 
-    /// The node holds a lease from `sent` on. If there was none for a while, clients that others have taken over meanwhile are let go of first.
+    /// Renews the node lease from `sent` on. After a gap, it first drops the clients that other nodes have adopted.
     pub async fn holds_lease(&self, sent: Instant, valid: Duration) {
-        let at =
-            |time: Instant| u64::try_from(time.saturating_duration_since(self.started).as_millis()).unwrap_or(u64::MAX);
-        if at(sent) > self.changes_until.load(Ordering::Acquire) {
+        if !self.mutations.lease.is_valid_at(sent) {
             if self.plane.catch_up().await.is_err() {
                 return;
             }
             self.let_go_of_moved();
         }
-        self.changes_until.store(at(sent + valid), Ordering::Release);
+        self.mutations.lease.renew(sent, valid);
     }
 
-    /// New clients are other nodes' from now on.
+    /// Begins a drain: new clients are relayed to other nodes.
     pub fn begin_to_leave(&self) {
         self.leaves.store(true, Ordering::Release);
     }
@@ -574,15 +586,16 @@ impl Server {
         self.leaves.load(Ordering::Acquire)
     }
 
-    /// Clients of a home that is gone may reclaim, at whatever node, for as long as a grace period is.
+    /// Starts a grace period in which the clients of a failed home node may reclaim at any node.
     ///
     /// # Errors
-    /// DELAY: the metadata store does not answer.
+    ///
+    /// DELAY: the metadata store is unavailable.
     pub async fn open_reclaim(&self, home: Home) -> Result<(), Status> {
         let grace_ms = u64::try_from(self.options.grace.as_millis()).unwrap_or(u64::MAX);
         let until_ms = self.plane.read(|state| state.now_ms).saturating_add(grace_ms);
         self.plane.propose(Command::OpenReclaim { home, until_ms }).await.map_err(|_| Status::Delay)?;
-        // This node's replica must say so before anybody asks it whether somebody still reclaims: else grace ends at once.
+        // This replica must show the reclaiming clients before grace begins, or grace would end at once.
         self.plane.catch_up().await.map_err(|_| Status::Delay)?;
         self.in_grace.store(true, Ordering::Release);
         Ok(())
@@ -596,13 +609,13 @@ impl Server {
         proposed.is_ok()
     }
 
-    /// Whether a client whose state is in the way is past its lease; if so it is freed, and the way is clear.
+    /// Frees a client with conflicting state if its lease has expired. Returns whether it was freed.
     pub async fn expire_if_over(&self, holder: ClientId) -> bool {
         (self.take_expired(holder) || self.is_nobodys(holder).await) && self.free_client(holder).await
     }
 
-    /// Whether a client that is not known here is not known elsewhere either. In a cluster it may just have gone on at another node, which whoever
-    /// asks has not heard of yet; and only that node can say whether its lease is over.
+    /// Whether a client is unknown both here and at all other nodes. It may have just migrated without this replica
+    /// knowing, and only its new home node can tell whether its lease has expired.
     async fn is_nobodys(&self, client: ClientId) -> bool {
         let is_awaited = || self.clients.lock().owner(client).is_some() || self.may_come(client);
         if self.shared_locks().is_none() || !self.may_change() || is_awaited() {
@@ -614,34 +627,33 @@ impl Server {
         matches!(self.plane.read_linearizable(at_another).await, Ok(false)) && !is_awaited()
     }
 
-    /// Whether a client that is not known here may be at any moment: to reclaim, or since it goes on here.
+    /// Whether an unknown client may appear at any moment, to reclaim or because it is being adopted.
     fn may_come(&self, client: ClientId) -> bool {
         self.in_grace() || self.is_coming(client)
     }
 
-    /// Forgets a client whose lease is over; the caller frees it.
+    /// Removes a client from the table if its lease has expired. The caller frees its state.
     fn take_expired(&self, client: ClientId) -> bool {
         if !self.may_change() {
-            // It may be at another node by now, and not silent at all.
+            // Without a node lease, the client may be active at another node by now.
             return false;
         }
         let mut clients = self.clients.lock();
-        // Who is still expected is not known here yet, and what it holds is reserved for it.
+        // A client that is still expected is not in the table yet, and its state is reserved for it.
         let is_expected = clients.owner(client).is_none() && self.may_come(client);
         // In a cluster it may be at another node.
         let is_here = clients.owner(client).is_some() || self.shared_locks().is_none();
         let is_over = is_here && !is_expected && clients.is_expired(client, self.lease_ms(), self.now());
         if is_over {
             clients.remove(client);
-            // Until the metadata store has forgotten it, it is not to be taken for one that has just been given to this
-            // node.
+            // Until its record is removed, the client must not be mistaken for one that was just assigned to this node.
             self.unfreed.lock().insert(client);
             tracing::warn!(client = client.0, "client silent for longer than its lease: its opens and locks are freed");
         }
         is_over
     }
 
-    /// What a timer does every few seconds: ends grace, frees clients that hold nothing and are gone.
+    /// Periodic work, every few seconds: ends the grace period and frees expired clients.
     pub async fn tick(&self) {
         let now = self.now();
         let is_over = self.recovery.lock().tick(now);
@@ -649,10 +661,10 @@ impl Server {
         if may_end && !self.is_reclaimed_elsewhere() {
             self.grace_over("time is up").await;
         }
-        // Without a lease others may be taking them over.
+        // Without a node lease, other nodes may be adopting the clients.
         if self.may_change() {
             if self.shared_locks().is_some() {
-                // One that was to leave and whose move was given up may have moved all the same.
+                // A migration that seemed to fail may have been committed after all.
                 self.let_go_of_moved();
             }
             let unfreed: Vec<ClientId> = self.unfreed.lock().iter().copied().collect();
@@ -664,20 +676,21 @@ impl Server {
         let long_gone = self.clients.lock().expired(lease.saturating_mul(COURTESY_LEASES), now);
         let long_gone: HashSet<ClientId> = long_gone.into_iter().collect();
         let goes = |client: &ClientId| !self.files.has_state(*client) || long_gone.contains(client);
-        // Judged once more: one may have come back since.
+        // Check again, because a client may have renewed its lease since.
         let gone: Vec<ClientId> =
             expired.into_iter().filter(goes).filter(|client| self.take_expired(*client)).collect();
         self.free_clients(&gone).await;
     }
 
-    /// What a slower timer does: lets go of files that were deleted behind our back.
+    /// Less frequent periodic work: releases files that were removed out of band.
     pub fn sweep(&self) {
         for export in self.namespace.tree().exports() {
             export.volume.sweep();
         }
     }
 
-    /// DENIED or SHARE_DENIED by `holder`, unless its lease is over: then try again.
+    /// Resolves a conflict with `holder`. Returns `Ok` if its lease had expired and the caller may retry, else
+    /// `status`.
     pub async fn conflict(&self, holder: ClientId, status: Status) -> Result<(), Status> {
         let is_gone = match self.shared_locks() {
             Some(shared) => shared.expire(self, holder).await,

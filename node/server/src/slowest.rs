@@ -1,7 +1,7 @@
 //! The slowest operations of the last ten minutes.
 //!
-//! Owns: which they are. Never does: say why. Of each minute the slowest are kept, so those of ten minutes are among them.
-//! Invariant: an operation that is not among the slowest costs one relaxed load and no lock.
+//! The slowest of each minute are kept, which include those of the whole window. Invariant: an operation that is not
+//! among the slowest costs one relaxed load and no lock.
 
 use std::{
     collections::VecDeque,
@@ -17,12 +17,12 @@ use forebay_proto::nfs4::Status;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// What is told of.
+/// The period that is reported.
 pub const WINDOW_MS: u64 = 600_000;
-/// So many are kept of each minute, and told of all.
+/// The number of operations kept per minute, and reported in total.
 pub const ROWS: usize = 20;
 const MINUTE_MS: u64 = 60_000;
-/// Longest name of a client that is kept.
+/// Client host names are truncated to this many characters.
 const HOST_MAX: usize = 64;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -30,30 +30,30 @@ const HOST_MAX: usize = 64;
 pub struct SlowView {
     /// How long it took.
     pub took_ms: f64,
-    /// Its name, as READ.
+    /// The operation's name, such as READ.
     pub operation: String,
-    /// How it ended, as OK or NOENT.
+    /// Its status, such as OK or NOENT.
     pub status: String,
     /// The client's address.
     pub client: String,
-    /// What the client calls itself; may be empty.
+    /// The client's machine name or principal. May be empty.
     pub host: String,
     /// The export; may be empty.
     pub export: String,
     /// How long ago it ended.
     pub age_ms: u64,
-    /// The node that did it.
+    /// The node that executed it.
     pub node: u64,
 }
 
-/// Whose operation it was.
+/// The origin of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asker {
     /// The client's address.
     pub address: IpAddr,
-    /// What it calls itself; may be empty.
+    /// The client's machine name or principal. May be empty.
     pub host: String,
-    /// The export it was about; empty if none was.
+    /// The export that the operation used. Empty if there was none.
     pub export: String,
 }
 
@@ -66,12 +66,13 @@ struct Slow {
     asker: Asker,
 }
 
-/// The slowest of each minute. Pure: time is an argument, and must not go back.
+/// The slowest operations of each minute. Time is an argument and must not decrease.
 #[derive(Debug, Default)]
 struct Minutes(VecDeque<(u64, Vec<Slow>)>);
 
 impl Minutes {
-    /// Begins the minute of this moment, if it has not begun, and forgets those that are over for long. Returns how slow an operation must be to count.
+    /// Starts the current minute if necessary, and drops those outside the window. Returns the duration that an
+    /// operation must exceed to be kept.
     fn turn(&mut self, now_ms: u64) -> Duration {
         let minute = now_ms / MINUTE_MS;
         if self.0.back().is_none_or(|(last, _)| *last < minute) {
@@ -122,10 +123,10 @@ impl Minutes {
     }
 }
 
-/// The slowest, as connections tell them and pages ask for them.
+/// The thread-safe record of the slowest operations.
 #[derive(Debug, Default)]
 pub struct Slowest {
-    /// Nanoseconds; what took no longer does not count.
+    /// Operations that take at most this many nanoseconds are ignored.
     floor: AtomicU64,
     minutes: Mutex<Minutes>,
     began: OnceLock<Instant>,
@@ -141,7 +142,7 @@ impl Slowest {
         self.floor.store(u64::try_from(floor.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// An operation is done.
+    /// Records a finished operation if it is among the slowest.
     pub fn note(&self, operation: &'static str, status: Status, took: Duration, asker: impl FnOnce() -> Asker) {
         if took.as_nanos() <= u128::from(self.floor.load(Ordering::Relaxed)) {
             return;
@@ -156,7 +157,7 @@ impl Slowest {
         self.set_floor(floor);
     }
 
-    /// To be called now and then: a new minute begins without a floor.
+    /// Must be called periodically, so that the threshold is reset in each new minute.
     pub fn turn(&self) {
         let mut minutes = self.minutes.lock();
         let floor = minutes.turn(self.now_ms());

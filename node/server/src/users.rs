@@ -1,9 +1,7 @@
-//! Users and their groups as the machine's name service has them: files, LDAP, SSSD.
+//! A cache of users and groups from the machine's name service, such as files, LDAP or SSSD.
 //!
-//! Owns: what it said, and when it is asked again. Never does: say what a user may.
-//!
-//! Invariants: the name service is asked on a few threads of its own, whatever it does to them. Who is known waits for nothing; who is not waits
-//! once, and not for longer than [`PATIENCE`]. Where it fails what it said before holds.
+//! Invariants: lookups run on a few dedicated threads, since they may hang. A cached user never waits. An uncached one
+//! waits once, for at most [`PATIENCE`]. If a lookup fails, the previous result stays in use.
 
 use std::{
     collections::VecDeque,
@@ -21,17 +19,17 @@ use tokio::sync::Notify;
 
 mod system;
 
-/// How long what the name service said is believed without asking it again.
+/// How long a result is used before it is refreshed in the background.
 const FRESH: Duration = Duration::from_secs(300);
-/// When it is asked again about whom it did not know, or if it failed.
+/// The same for an unknown user or a failed lookup.
 const AGAIN: Duration = Duration::from_secs(30);
-/// Whoever has not called for so long is as one who is not known: groups from before are not good enough.
+/// A user who has been inactive for this long counts as uncached, because the groups may be outdated.
 const ABSENT: Duration = Duration::from_secs(3600);
 /// How long a call waits for the name service.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Users that are remembered.
+/// Maximum number of cached users.
 const KNOWN_MAX: usize = 16 << 10;
-/// Threads that ask, and questions that wait for one of them.
+/// The number of lookup threads, and the capacity of their queue.
 const THREADS: usize = 4;
 const WAITING_MAX: usize = 4 << 10;
 
@@ -41,44 +39,45 @@ pub struct User {
     pub uid: u32,
     /// The primary group.
     pub gid: u32,
-    /// All groups, the primary one too, by their numbers.
+    /// The IDs of all groups, including the primary one.
     pub groups: Arc<[u32]>,
 }
 
-/// Who is looked for.
+/// The key of a user lookup.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Who {
     Uid(u32),
     Name(Box<str>),
 }
 
-/// What the name service says of somebody.
+/// The result of a user lookup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Known {
     Is(Arc<User>),
     /// There is no such user.
     Nobody,
-    /// It has not answered.
+    /// The name service has not responded.
     #[default]
     Unsaid,
 }
 
-/// What knows users. It may take its time.
+/// A source of user information. Lookups may block.
 pub trait NameService: Send + Sync {
-    /// `None`: there is no such user.
+    /// Returns `None` if there is no such user.
     ///
     /// # Errors
-    /// It cannot say.
+    ///
+    /// The lookup failed.
     fn find(&self, who: &Who) -> io::Result<Option<User>>;
 }
 
-/// What is known of one user.
+/// The cache entry of one user.
 #[derive(Debug)]
 struct Memory {
     known: Known,
-    /// When it was last asked for, once that had an answer or was given up.
+    /// The last use. `None` until a lookup has finished or timed out, and after long inactivity.
     used: Option<Instant>,
-    /// When the name service is to be asked again.
+    /// When the entry is due for a refresh.
     due: Instant,
     is_asked: bool,
 }
@@ -88,13 +87,13 @@ impl Memory {
         Self { known: Known::Unsaid, used: None, due: now, is_asked: false }
     }
 
-    /// What is good enough without waiting.
+    /// Returns the cached result if it may be used without waiting, and records the use.
     fn now(&mut self, now: Instant) -> Option<Known> {
         self.used = self.used.filter(|used| now.saturating_duration_since(*used) < ABSENT).map(|used| used.max(now));
         self.used.map(|_| self.known.clone())
     }
 
-    /// Whether the name service is to be asked now; the caller does.
+    /// Returns whether the caller must start a lookup now, and marks it as started.
     fn begin(&mut self, now: Instant) -> bool {
         let begins = !self.is_asked && (self.used.is_none() || now >= self.due);
         self.is_asked |= begins;
@@ -111,7 +110,7 @@ impl Memory {
         (self.used, self.due, self.is_asked) = (Some(now), now + fresh, false);
     }
 
-    /// Nobody waits for this user any longer.
+    /// Ends the wait for this user, and returns whatever is cached.
     fn give_up(&mut self, now: Instant) -> Known {
         self.used = Some(now);
         self.known.clone()
@@ -124,7 +123,7 @@ struct Seat {
     told: Notify,
 }
 
-/// Where questions are put for the threads that ask.
+/// The queue and the threads for lookups.
 struct Desk {
     service: Box<dyn NameService>,
     line: Mutex<Line>,
@@ -137,7 +136,7 @@ struct Line {
     threads: usize,
 }
 
-/// Users that were asked for of late.
+/// The cache of recently used users.
 pub struct Users {
     seats: Cache<Who, Arc<Seat>>,
     desk: Arc<Desk>,
@@ -151,32 +150,32 @@ impl fmt::Debug for Users {
 }
 
 impl Default for Users {
-    /// Those of this machine.
+    /// Uses this machine's name service.
     fn default() -> Self {
         Self::of(system::System, PATIENCE)
     }
 }
 
 impl Users {
-    /// Those that `service` knows, for which a call waits so long.
+    /// Creates a cache over `service`. A call waits at most `patience` for a lookup.
     pub fn of(service: impl NameService + 'static, patience: Duration) -> Self {
         let desk = Desk { service: Box::new(service), line: Mutex::default(), is_silent: AtomicBool::new(false) };
         Self { seats: Cache::new(KNOWN_MAX), desk: Arc::new(desk), patience }
     }
 
-    /// A user, if that needs no waiting.
+    /// Returns a user if that needs no waiting.
     pub fn now(&self, who: &Who) -> Option<Known> {
         self.look(who, &self.seats.get(who)?)
     }
 
-    /// A user.
+    /// Returns a user, and waits for the name service if necessary.
     pub async fn find(&self, who: &Who) -> Known {
         let seat = self.seats.get_or_insert_with(who, || {
             let memory = Mutex::new(Memory::new(Instant::now()));
             Ok::<_, std::convert::Infallible>(Arc::new(Seat { memory, told: Notify::new() }))
         });
         let Ok(seat) = seat;
-        // Before looking: what is told in between is heard.
+        // Subscribe before checking, so that a result that arrives in between is not missed.
         let told = seat.told.notified();
         if let Some(known) = self.look(who, &seat) {
             return known;
@@ -216,12 +215,12 @@ impl Desk {
         if line.threads < THREADS {
             let desk = self.clone();
             let thread = std::thread::Builder::new().name("name service".into());
-            // Where there is no thread to be had, the next question tries again.
+            // If the thread cannot be spawned, the next lookup tries again.
             line.threads += usize::from(thread.spawn(move || desk.work()).is_ok());
         }
     }
 
-    /// Asks until nothing is left to be asked.
+    /// Runs lookups until the queue is empty.
     fn work(&self) {
         loop {
             let (who, seat) = {
@@ -258,7 +257,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers each question with what the test says next; until then it hangs.
+    /// A name service that blocks each lookup until the test supplies its result.
     struct Slow(Mutex<mpsc::Receiver<io::Result<Option<User>>>>);
 
     impl NameService for Slow {
@@ -288,7 +287,7 @@ mod tests {
         let who = Who::Uid(7);
         assert_eq!(users.now(&who), None);
         let answer = async { says.send(Ok(Some(user(&[1, 2])))).unwrap() };
-        // Whoever asks a second time would wait for ever.
+        // A second lookup would block forever.
         let (one, other, ()) = tokio::join!(users.find(&who), users.find(&who), answer);
         assert_eq!((one, other), (is(&[1, 2]), is(&[1, 2])));
         assert_eq!(users.now(&who), Some(is(&[1, 2])));
@@ -308,7 +307,7 @@ mod tests {
         }
         assert_eq!(users.desk.line.lock().threads, THREADS);
         assert_eq!(users.now(&Who::Uid(7)), Some(is(&[1])));
-        // What comes late is as good.
+        // Late results are cached too.
         (100..110).for_each(|_| says.send(Ok(Some(user(&[2])))).unwrap());
         while users.now(&Who::Uid(109)) != Some(is(&[2])) {
             tokio::task::yield_now().await;
@@ -327,11 +326,11 @@ mod tests {
         memory.told(Err(io::ErrorKind::ConnectionRefused.into()), after(302));
         assert_eq!((memory.now(after(331)), memory.begin(after(331))), (Some(is(&[1])), false));
         assert_eq!((memory.now(after(332)), memory.begin(after(332))), (Some(is(&[1])), true));
-        // As long as this user calls nobody waits, however long that takes.
+        // An active user never waits, however long the refresh takes.
         assert!((1..10).all(|hours| memory.now(after(332 + 3_599 * hours)) == Some(is(&[1]))));
         memory.told(Ok(Some(user(&[2]))), after(40_000));
         assert_eq!(memory.now(after(40_000)), Some(is(&[2])));
-        // Who was away for long has new groups at once, unless there is no answer.
+        // After long inactivity the user waits for current groups, unless the lookup times out.
         assert_eq!((memory.now(after(43_600)), memory.begin(after(43_600))), (None, true));
         assert_eq!(memory.give_up(after(43_602)), is(&[2]));
         assert_eq!((memory.now(after(43_603)), memory.begin(after(43_603))), (Some(is(&[2])), false));

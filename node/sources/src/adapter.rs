@@ -1,8 +1,8 @@
-//! [`RemoteSource`](forebay_vfs::remote::RemoteSource) over NFS, for what its versions have in common.
+//! The part of [`RemoteSource`](forebay_vfs::remote::RemoteSource) that NFSv3 and NFSv4 have in common.
 //!
-//! Owns: which calls have a deadline: those that only ask. Never does: anything else.
+//! Read-only calls have a deadline, except for `fetch`. Mutations have none.
 
-/// Implements the trait by the source's own methods of the same meaning, and what only this version has.
+/// Implements the trait by forwarding to the source's own methods. The body holds the version-specific methods.
 macro_rules! remote_source {
     ($source:ty { $($own:tt)* }) => {
         const _: () = {
@@ -10,43 +10,81 @@ macro_rules! remote_source {
             use forebay_vfs::{
                 NewObject, ObjectId, SetAttributes, SourceError, SpaceAttributes,
                 remote::{
-                    Changed, Committed, DataRead, DirectoryChange, Made, OnBehalf, Page, Place, RemoteSource, Seen,
-                    SeenObject, Want, Written,
+                    Committed, CreateResult, DataRead, DirectoryChange, LookupOptions, LookupResult, LookupTarget,
+                    ObjectInfo, Page, RemoteSource, RequestContext, WccData, Written,
                 },
             };
+
+            impl $source {
+                /// The object that a name resolves to before a mutation, which reports any error but an outage itself.
+                async fn resolve_name(
+                    &self,
+                    by: &RequestContext,
+                    dir: &ObjectId,
+                    name: &[u8],
+                ) -> Result<Option<ObjectId>, SourceError> {
+                    let place = LookupTarget::Name(*dir, Bytes::copy_from_slice(name));
+                    match self.look_at(by, &place, LookupOptions::default()).await.and_then(|seen| seen.object) {
+                        Ok(object) => Ok(Some(object.id)),
+                        Err(SourceError::Unavailable) => Err(SourceError::Unavailable),
+                        Err(_) => Ok(None),
+                    }
+                }
+            }
 
             #[async_trait::async_trait]
             impl RemoteSource for $source {
                 $($own)*
 
-                async fn root(&self, by: &OnBehalf) -> Result<SeenObject, SourceError> {
+                async fn root(&self, by: &RequestContext) -> Result<ObjectInfo, SourceError> {
                     self.engine.asking(self.root_object(by)).await
                 }
 
-                async fn lookup_attributes(&self, by: &OnBehalf, place: &Place, want: Want) -> Result<Seen, SourceError> {
+                async fn lookup_attributes(
+                    &self,
+                    by: &RequestContext,
+                    place: &LookupTarget,
+                    want: LookupOptions,
+                ) -> Result<LookupResult, SourceError> {
                     self.engine.asking(self.look_at(by, place, want)).await
                 }
 
                 async fn lookup_attributes_many(
                     &self,
-                    by: &OnBehalf,
-                    places: &[Place],
-                    want: Want,
-                ) -> Result<Vec<Result<Seen, SourceError>>, SourceError> {
+                    by: &RequestContext,
+                    places: &[LookupTarget],
+                    want: LookupOptions,
+                ) -> Result<Vec<Result<LookupResult, SourceError>>, SourceError> {
                     self.engine.asking(self.look_at_many(by, places, want)).await
                 }
 
-                async fn parent(&self, by: &OnBehalf, dir: &ObjectId) -> Result<SeenObject, SourceError> {
+                async fn parent(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo, SourceError> {
                     self.engine.asking(self.parent_of(by, dir)).await
                 }
 
-                async fn read(&self, by: &OnBehalf, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead, SourceError> {
+                async fn read(
+                    &self,
+                    by: &RequestContext,
+                    file: &ObjectId,
+                    offset: u64,
+                    count: u32,
+                ) -> Result<DataRead, SourceError> {
                     self.engine.asking(self.read_data(by, file, offset, count)).await
+                }
+
+                async fn fetch(
+                    &self,
+                    by: &RequestContext,
+                    file: &ObjectId,
+                    offset: u64,
+                    count: u32,
+                ) -> Result<DataRead, SourceError> {
+                    self.engine.fetching(self.read_data(by, file, offset, count)).await
                 }
 
                 async fn write(
                     &self,
-                    by: &OnBehalf,
+                    by: &RequestContext,
                     file: &ObjectId,
                     offset: u64,
                     data: Bytes,
@@ -55,44 +93,44 @@ macro_rules! remote_source {
                     self.write_data(by, file, offset, data, stable).await
                 }
 
-                async fn commit(&self, by: &OnBehalf, file: &ObjectId) -> Result<Committed, SourceError> {
+                async fn commit(&self, by: &RequestContext, file: &ObjectId) -> Result<Committed, SourceError> {
                     self.commit_data(by, file).await
                 }
 
                 async fn set_attributes(
                     &self,
-                    by: &OnBehalf,
+                    by: &RequestContext,
                     file: &ObjectId,
                     set: &SetAttributes,
-                ) -> Result<Changed, SourceError> {
+                ) -> Result<WccData, SourceError> {
                     self.set_attributes_of(by, file, set).await
                 }
 
                 async fn create(
                     &self,
-                    by: &OnBehalf,
+                    by: &RequestContext,
                     dir: &ObjectId,
                     name: &[u8],
                     exclusive: bool,
                     set: &SetAttributes,
-                ) -> Result<Made, SourceError> {
+                ) -> Result<CreateResult, SourceError> {
                     self.create_file(by, dir, name, exclusive, set).await
                 }
 
                 async fn make(
                     &self,
-                    by: &OnBehalf,
+                    by: &RequestContext,
                     dir: &ObjectId,
                     name: &[u8],
                     object: &NewObject,
                     set: &SetAttributes,
-                ) -> Result<Made, SourceError> {
+                ) -> Result<CreateResult, SourceError> {
                     self.make_object(by, dir, name, object, set).await
                 }
 
                 async fn link(
                     &self,
-                    by: &OnBehalf,
+                    by: &RequestContext,
                     file: &ObjectId,
                     dir: &ObjectId,
                     name: &[u8],
@@ -100,26 +138,52 @@ macro_rules! remote_source {
                     self.link_name(by, file, dir, name).await
                 }
 
-                async fn remove(&self, by: &OnBehalf, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange, SourceError> {
-                    self.remove_name(by, dir, name).await
+                async fn remove(
+                    &self,
+                    by: &RequestContext,
+                    dir: &ObjectId,
+                    name: &[u8],
+                ) -> Result<DirectoryChange, SourceError> {
+                    let existed = self.resolve_name(by, dir, name).await?.is_some();
+                    self.remove_name(by, dir, name, existed).await
+                }
+
+                async fn remove_existing(
+                    &self,
+                    by: &RequestContext,
+                    dir: &ObjectId,
+                    name: &[u8],
+                ) -> Result<DirectoryChange, SourceError> {
+                    self.remove_name(by, dir, name, true).await
                 }
 
                 async fn rename(
                     &self,
-                    by: &OnBehalf,
+                    by: &RequestContext,
                     from: (&ObjectId, &[u8]),
                     to: (&ObjectId, &[u8]),
                 ) -> Result<(DirectoryChange, DirectoryChange), SourceError> {
-                    self.rename_name(by, from, to).await
+                    let object = self.resolve_name(by, from.0, from.1).await?;
+                    self.rename_name(by, object.as_ref(), from, to).await
                 }
 
-                async fn read_link(&self, by: &OnBehalf, link: &ObjectId) -> Result<Bytes, SourceError> {
+                async fn rename_existing(
+                    &self,
+                    by: &RequestContext,
+                    object: &ObjectId,
+                    from: (&ObjectId, &[u8]),
+                    to: (&ObjectId, &[u8]),
+                ) -> Result<(DirectoryChange, DirectoryChange), SourceError> {
+                    self.rename_name(by, Some(object), from, to).await
+                }
+
+                async fn read_link(&self, by: &RequestContext, link: &ObjectId) -> Result<Bytes, SourceError> {
                     self.engine.asking(self.link_text(by, link)).await
                 }
 
                 async fn read_directory(
                     &self,
-                    by: &OnBehalf,
+                    by: &RequestContext,
                     dir: &ObjectId,
                     cookie: u64,
                     verifier: u64,
@@ -128,7 +192,7 @@ macro_rules! remote_source {
                     self.engine.asking(self.page(by, dir, cookie, verifier, bytes)).await
                 }
 
-                async fn space(&self, by: &OnBehalf, object: &ObjectId) -> Result<SpaceAttributes, SourceError> {
+                async fn space(&self, by: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes, SourceError> {
                     self.engine.asking(self.space_of(by, object)).await
                 }
 

@@ -1,10 +1,8 @@
-//! What a source counts of what it is asked, and how much more it will let us ask.
+//! A model of a source that bills or throttles throughput, consulted before each request.
 //!
-//! Owns: the arithmetic of billed and throttled file systems, as a pure model. Never does: wait, look at a clock, ask.
-//!
-//! Such file systems meter each request at a least size, count reads at a third, and let a balance pay for bursts:
-//! whoever drains it falls to the baseline rate, which for a small file system is that of a floppy drive. The model
-//! says how far that is, and is asked before each request.
+//! Such a file system meters each request at a minimum size, counts reads at one third, and pays for bursts from a
+//! credit balance. Once the balance is empty, throughput drops to the baseline rate, which is very low for a small file
+//! system. The model is pure: it does no I/O and takes the time as an argument.
 
 use std::time::Duration;
 
@@ -15,56 +13,56 @@ const MIB: f64 = 1024.0 * KIB;
 const GIB: f64 = 1024.0 * MIB;
 const TIB: f64 = 1024.0 * GIB;
 
-/// Most that a balance holds for each TiB stored, and for the first in any case.
+/// Maximum balance per TiB stored. A smaller file system counts as 1 TiB.
 const BALANCE_MAX: f64 = 2.1 * TIB;
-/// What may be used at once of a rate: smooths single requests.
+/// Capacity of the token bucket, in seconds at the current rate.
 const BURST_SECONDS: f64 = 1.0;
-/// A request that would have to wait longer is told to come again.
+/// A request that would have to wait longer is refused, and the client retries.
 const WAIT_MAX: Duration = Duration::from_secs(8);
-/// While less than this share of a full balance is left, nothing is read ahead.
+/// Read-ahead stops while the balance is below this fraction of its maximum.
 const AHEAD_MIN: f64 = 0.02;
-/// The slope is that of about the last ten minutes.
+/// Time constant of the moving average of usage.
 const SLOPE_SECONDS: f64 = 600.0;
 
-/// How a source counts, and what it allows.
+/// How a source meters and limits throughput.
 #[derive(Clone, Copy, Debug, PartialEq, Default)]
 pub enum BudgetMode {
-    /// It allows everything; what it would count is told all the same.
+    /// No limit. Metered bytes are still reported.
     #[default]
     None,
-    /// Baseline by size, bursts from a balance. `stored`: bytes the file system holds.
+    /// The baseline rate depends on the file system's size, and a credit balance pays for bursts.
     Bursting {
         /// Bytes the file system holds.
         stored: f64,
     },
-    /// Everything, for money.
+    /// No limit, but usage is billed.
     Elastic,
-    /// So many metered bytes a second.
+    /// A fixed rate.
     Provisioned {
         /// Metered bytes a second.
         rate: f64,
     },
 }
 
-/// What a request moves.
+/// The data that a request transfers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Charge {
-    /// It reads this much file data.
+    /// Bytes of file data read.
     pub read: u64,
-    /// In so many READs.
+    /// Number of READ operations.
     pub reads: u32,
-    /// It writes this much.
+    /// Bytes of file data written.
     pub write: u64,
-    /// It lists so much of a directory.
+    /// Bytes of directory entries listed.
     pub listed: u64,
 }
 
-/// Metered bytes since the beginning, by what they were for.
+/// Metered bytes by kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Default)]
 pub struct Metered {
     /// Requests that moved no data.
     pub metadata: f64,
-    /// Reads, at a third.
+    /// Reads, counted at one third.
     pub read: f64,
     pub write: f64,
 }
@@ -75,21 +73,21 @@ impl Metered {
     }
 }
 
-/// What becomes of a request.
+/// The admission decision for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Send it after this time.
+    /// Send the request after this delay.
     After(Duration),
-    /// Do not: it was for later, or would have to wait too long.
+    /// Do not send the request: it is read-ahead, or it would have to wait too long.
     Refused,
 }
 
-/// The state of a budget, as shown.
+/// The state of a budget, for reporting.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Outlook {
     /// Bytes left to burst with; `None` where there is no balance.
     pub balance: Option<f64>,
-    /// Metered bytes a second that may be used for ever; infinite where there is no limit.
+    /// Sustainable rate in metered bytes per second; infinite if there is no limit.
     pub baseline: f64,
     /// Change of the balance, bytes a second; negative while it drains.
     pub slope: f64,
@@ -97,21 +95,43 @@ pub struct Outlook {
     pub hours_to_empty: Option<f64>,
 }
 
-/// A budget. Times are seconds since any fixed moment and must not go back.
+/// The rate limiter of one source. Times are monotonic seconds since an arbitrary origin.
 #[derive(Clone, Debug)]
 pub struct Budget {
     mode: BudgetMode,
     metered: Metered,
     balance: f64,
-    /// What may be used at once; negative: that much is owed by requests that wait.
+    /// Token bucket in metered bytes. It is negative while admitted requests wait.
     bucket: f64,
     last: f64,
-    /// Metered bytes a second, lately.
+    /// Moving average of metered bytes per second.
     usage: f64,
+    /// This node's part of a budget that belongs to the cluster.
+    share: Option<BudgetShare>,
+    /// A request was delayed or refused since [`Budget::take_limited`].
+    was_limited: bool,
+}
+
+/// A node's part of a cluster-wide budget.
+#[derive(Clone, Copy, Debug, PartialEq)]
+#[non_exhaustive]
+pub struct BudgetShare {
+    /// Its fraction of the rate.
+    pub fraction: f64,
+    /// The cluster's balance.
+    pub balance: f64,
+    /// Metered bytes per second of the other nodes.
+    pub usage_of_others: f64,
+}
+
+impl BudgetShare {
+    pub fn new(fraction: f64, balance: f64, usage_of_others: f64) -> Self {
+        Self { fraction, balance, usage_of_others }
+    }
 }
 
 impl BudgetMode {
-    /// `none`, `bursting:SIZE` (of the file system), `elastic`, `provisioned:SIZE` (a second).
+    /// Parses `none`, `bursting:SIZE` (of the file system), `elastic` or `provisioned:SIZE` (per second).
     pub fn parse(text: &str) -> Result<Self, String> {
         let size = |text: &str| forebay_vfs::units::size(text).map(|bytes| bytes as f64);
         match text.split_once(':') {
@@ -128,8 +148,8 @@ impl BudgetMode {
         }
     }
 
-    /// Metered bytes a second that may be used for ever.
-    fn baseline(&self) -> f64 {
+    /// Sustainable rate in metered bytes per second.
+    pub fn baseline(&self) -> f64 {
         match self {
             Self::None | Self::Elastic => f64::INFINITY,
             Self::Bursting { stored } => (50.0 * KIB * stored / GIB).max(MIB),
@@ -146,7 +166,7 @@ impl BudgetMode {
         }
     }
 
-    /// Most that its balance holds.
+    /// Maximum balance in bytes.
     fn balance_max(&self) -> f64 {
         match self {
             Self::Bursting { stored } => BALANCE_MAX * (stored / TIB).max(1.0),
@@ -154,14 +174,24 @@ impl BudgetMode {
         }
     }
 
+    /// The largest balance, or `None` in a mode without one.
+    pub fn balance_limit(&self) -> Option<f64> {
+        self.has_balance().then(|| self.balance_max())
+    }
+
+    /// Metered bytes a second that may be used with this balance.
+    pub fn rate(&self, balance: f64) -> f64 {
+        if self.has_balance() && balance > 0.0 { self.burst() } else { self.baseline() }
+    }
+
     fn has_balance(&self) -> bool {
         matches!(self, Self::Bursting { .. })
     }
 
-    /// What a request counts for.
+    /// The metered size of a request.
     pub fn metered(&self, charge: Charge) -> Metered {
         let least = if matches!(self, Self::Elastic) { 32.0 * KIB } else { 4.0 * KIB };
-        // Reads count for a third, but each for the least.
+        // Reads count at one third, but each READ costs at least the minimum size.
         let read = (charge.read as f64 / 3.0).max(f64::from(charge.reads) * least);
         let write = if charge.write == 0 { 0.0 } else { (charge.write as f64).max(least) };
         let is_data = charge.reads > 0 || charge.write > 0;
@@ -171,20 +201,28 @@ impl BudgetMode {
 }
 
 impl Budget {
-    /// A budget with this balance (`None`: a full one), beginning at `now`.
+    /// Creates a budget with this initial balance (`None`: full).
     pub fn new(mode: BudgetMode, balance: Option<u64>, now: f64) -> Self {
         let most = mode.balance_max();
         let balance = balance.map_or(most, |bytes| (bytes as f64).min(most));
         let bucket = mode.burst() * BURST_SECONDS;
-        Self { mode, metered: Metered::default(), balance, bucket, last: now, usage: 0.0 }
+        Self {
+            mode,
+            metered: Metered::default(),
+            balance,
+            bucket,
+            last: now,
+            usage: 0.0,
+            share: None,
+            was_limited: false,
+        }
     }
 
-    /// How the source counts.
     pub fn mode(&self) -> BudgetMode {
         self.mode
     }
 
-    /// Goes on counting where another left off.
+    /// Carries over the totals and the usage average of the budget that this one replaces.
     pub fn after(self, before: &Self) -> Self {
         Self { metered: before.metered, usage: before.usage, ..self }
     }
@@ -204,16 +242,31 @@ impl Budget {
 
     /// Metered bytes a second that may be used now.
     fn rate(&self) -> f64 {
-        if self.mode.has_balance() && self.balance > 0.0 { self.mode.burst() } else { self.mode.baseline() }
+        self.mode.rate(self.balance) * self.share.map_or(1.0, |share| share.fraction)
     }
 
-    /// A request is about to be sent at `now`. What is sent is counted; what is refused is not.
+    /// Limits this node to its share of a cluster-wide budget. `None`: the whole budget is this node's.
+    pub(crate) fn set_share(&mut self, share: Option<BudgetShare>, now: f64) {
+        self.pass(now);
+        self.share = share;
+        self.balance = share.map_or(self.balance, |share| share.balance);
+        self.pass(now);
+    }
+
+    pub(crate) fn take_limited(&mut self) -> bool {
+        std::mem::take(&mut self.was_limited) || self.bucket < 0.0
+    }
+
+    /// Decides whether and when a request may be sent. Only an admitted request is charged.
     pub fn admit(&mut self, charge: Charge, purpose: Purpose, now: f64) -> Verdict {
         self.pass(now);
         let metered = self.mode.metered(charge);
         let cost = metered.total();
         let rate = self.rate();
-        let wait = if rate.is_finite() && self.bucket < cost { (cost - self.bucket) / rate } else { 0.0 };
+        // A share of a large cluster may be too small to save up for one READ, so a request pays afterwards.
+        let needed = if self.share.is_some() { 0.0 } else { cost };
+        let wait = if rate.is_finite() && self.bucket < needed { (needed - self.bucket) / rate } else { 0.0 };
+        self.was_limited |= wait > 0.0;
         let is_low = self.mode.has_balance() && self.balance < self.mode.balance_max() * AHEAD_MIN;
         if purpose == Purpose::Ahead && (wait > 0.0 || is_low) {
             return Verdict::Refused;
@@ -226,7 +279,7 @@ impl Budget {
         Verdict::After(wait)
     }
 
-    /// More was moved than was said (an answer brought data along).
+    /// Corrects the charge of an admitted request from its estimate (`said`) to the actual transfer (`moved`).
     pub fn settle(&mut self, said: Charge, moved: Charge, now: f64) {
         self.pass(now);
         let (said, moved) = (self.mode.metered(said), self.mode.metered(moved));
@@ -252,16 +305,17 @@ impl Budget {
         }
     }
 
-    /// What was metered so far.
+    /// Totals so far.
     pub fn metered(&self) -> Metered {
         self.metered
     }
 
-    /// How it stands and where it goes.
+    /// The current balance and its trend.
     pub fn outlook(&mut self, now: f64) -> Outlook {
         self.pass(now);
         let baseline = self.mode.baseline();
-        let slope = if baseline.is_finite() { baseline - self.usage } else { -self.usage };
+        let usage = self.usage + self.share.map_or(0.0, |share| share.usage_of_others);
+        let slope = if baseline.is_finite() { baseline - usage } else { -usage };
         let balance = self.mode.has_balance().then_some(self.balance.max(0.0));
         let drains = balance.filter(|_| slope < 0.0);
         Outlook { balance, baseline, slope, hours_to_empty: drains.map(|left| left / -slope / 3600.0) }
@@ -362,7 +416,7 @@ mod tests {
             }
         }
         let outlook = budget.outlook(7200.0);
-        // 3 MiB a second against a floor of 1.
+        // 3 MiB/s against a baseline of 1 MiB/s.
         assert!((outlook.slope / MIB + 2.0).abs() < 0.05, "{outlook:?}");
         let expected = outlook.balance.unwrap() / (2.0 * MIB) / 3600.0;
         assert!((outlook.hours_to_empty.unwrap() - expected).abs() < expected * 0.05, "{outlook:?}");

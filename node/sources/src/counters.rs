@@ -1,7 +1,6 @@
-//! What one source on the network was asked, and how it did.
+//! Call counters and latency histograms of one remote source, and their Prometheus text format.
 //!
-//! Owns: the counters and histograms of calls, and their text for Prometheus. Never does: deciding anything.
-//! Invariant: the hot path adds to atomics; names are put together only when somebody reads them.
+//! The hot path only updates atomics. Metric names are formatted when the metrics are read.
 
 use std::{
     fmt::Write as _,
@@ -14,7 +13,7 @@ use opentelemetry::KeyValue;
 
 macro_rules! kinds {
     ($($(#[$meta:meta])* $variant:ident $name:literal),* $(,)?) => {
-        /// What a call to a source is for, whatever the protocol.
+        /// The kind of a call to a source, independent of the NFS version.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
         pub enum Kind { $($(#[$meta])* $variant),* }
 
@@ -22,7 +21,7 @@ macro_rules! kinds {
             /// Every kind, in the order of its counters.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
-            /// As it stands in metrics.
+            /// The value of the `operation` label in metrics.
             pub fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name),* }
             }
@@ -31,54 +30,44 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// An object, by handle or by name, with what comes along.
+    /// Lookup of one object by handle or name, with piggybacked attributes, access mask or data.
     Look "LOOK",
-    /// Many objects in one call.
+    /// Batched lookup of several objects.
     LookMany "LOOK_MANY",
-    /// A path, name by name.
+    /// Lookup of a name or path.
     Lookup "LOOKUP",
     GetAttr "GETATTR",
-    /// What a user may do.
     Access "ACCESS",
     Read "READ",
-    /// Data to the source.
     Write "WRITE",
-    /// Data to the source's disk.
     Commit "COMMIT",
-    /// Attributes to the source.
     SetAttr "SETATTR",
-    /// A regular file.
+    /// Creation of a regular file.
     Create "CREATE",
-    /// Any other object.
+    /// Creation of any other kind of object.
     Make "MAKE",
-    /// Another name.
     Link "LINK",
-    /// A name away.
     Remove "REMOVE",
-    /// A name moved.
     Rename "RENAME",
-    /// What a symbolic link says.
     ReadLink "READLINK",
-    /// A directory's entries.
     ReadDir "READDIR",
-    /// Space of a file system.
+    /// File system space statistics.
     Space "SPACE",
-    /// Data or hole.
     Seek "SEEK",
-    /// Space reserved or freed.
+    /// ALLOCATE or DEALLOCATE.
     Allocate "ALLOCATE",
     /// Extended attributes.
     Xattr "XATTR",
-    /// An open where reading or writing without one is refused.
+    /// An OPEN for a source that refuses I/O with the anonymous stateid.
     Open "OPEN",
-    /// The end of such an open.
+    /// The CLOSE of such an open.
     Close "CLOSE",
     /// Connections, sessions, leases.
     Session "SESSION",
 }
 
 impl Kind {
-    /// Whether such a call changes something.
+    /// Whether this kind of call is a mutation.
     pub fn is_change(self) -> bool {
         use Kind::{Allocate, Commit, Create, Link, Make, Remove, Rename, SetAttr, Write};
         matches!(self, Write | Commit | SetAttr | Create | Make | Link | Remove | Rename | Allocate)
@@ -106,35 +95,35 @@ pub struct SourceCounters {
     connections: AtomicU64,
 }
 
-/// What one kind of call counted so far.
+/// Totals for one kind of call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KindSnapshot {
     pub kind: Kind,
     pub calls: u64,
-    /// Of those, the ones that failed, for whatever reason.
+    /// Calls that failed, for any reason.
     pub errors: u64,
-    /// Times that a call was sent again.
+    /// Retries and retransmissions.
     pub retries: u64,
-    /// Time from the call to its being sent, all together.
+    /// Total time that calls waited before they were sent.
     pub queue: Duration,
-    /// Time from sending to the reply, all together.
+    /// Total round-trip time.
     pub rtt: Duration,
-    /// Time from the call to its end, all together.
+    /// Total time from the start of a call to its completion.
     pub exec: Duration,
 }
 
-/// Everything one source counted so far.
+/// Totals for one source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CountersSnapshot {
-    /// Kinds that were called or sent again at least once.
+    /// Kinds with at least one call or retry.
     pub kinds: Vec<KindSnapshot>,
-    /// Messages sent that a reply was waited for, retries and housekeeping included.
+    /// RPC calls sent, including retries and session maintenance.
     pub round_trips: u64,
     /// Bytes of file data read.
     pub read_bytes: u64,
     /// Bytes of file data written.
     pub write_bytes: u64,
-    /// The source answers.
+    /// Whether the source is reachable.
     pub up: bool,
     pub connections: u64,
 }
@@ -166,7 +155,7 @@ impl SourceCounters {
         &self.rows[kind as usize]
     }
 
-    /// A call ended after this time.
+    /// Records a completed call and its total duration.
     pub fn ended(&self, kind: Kind, exec: Duration, failed: bool) {
         let row = self.row(kind);
         row.exec.record(exec);
@@ -178,53 +167,52 @@ impl SourceCounters {
         });
     }
 
-    /// A call is sent again.
+    /// Records a retry.
     pub fn retried(&self, kind: Kind) {
         self.row(kind).retries.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A message was sent after it had waited this long.
+    /// Records a sent RPC and the time that it was queued.
     pub fn sent(&self, kind: Kind, queue: Duration) {
         self.round_trips.fetch_add(1, Ordering::Relaxed);
         self.row(kind).queue.record(queue);
     }
 
-    /// A reply came this long after its message was sent.
+    /// Records the round-trip time of an RPC.
     pub fn replied(&self, kind: Kind, rtt: Duration) {
         self.row(kind).rtt.record(rtt);
     }
 
-    /// File data came.
+    /// Records bytes of file data read.
     pub fn read(&self, bytes: usize) {
         self.read_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// File data was taken.
+    /// Records bytes of file data written.
     pub fn written(&self, bytes: usize) {
         self.write_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Whether the source answers.
+    /// Whether the source is reachable.
     pub fn is_up(&self) -> bool {
         self.up.load(Ordering::Relaxed)
     }
 
-    /// From now on the source answers, or does not.
     pub fn set_up(&self, up: bool) {
         self.up.store(up, Ordering::Relaxed);
     }
 
-    /// A connection was made.
+    /// Records a new connection.
     pub fn connected(&self) {
         self.connections.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A connection is gone.
+    /// Records a closed connection.
     pub fn disconnected(&self) {
         self.connections.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// What was counted so far; not of one instant.
+    /// Reads all counters. The snapshot is not atomic.
     pub fn snapshot(&self) -> CountersSnapshot {
         let row = |kind: &Kind| {
             let row = self.row(*kind);
@@ -242,7 +230,7 @@ impl SourceCounters {
         }
     }
 
-    /// All sources' counters in Prometheus' text format: each metric's type is told once.
+    /// Renders the counters of all sources in the Prometheus text format, with one header per metric.
     pub fn render<'a>(all: impl Iterator<Item = &'a Self> + Clone) -> String {
         let mut out = String::new();
         let snapshots: Vec<_> = all.clone().map(|one| (escaped(&one.source), one, one.snapshot())).collect();
@@ -291,7 +279,7 @@ impl SourceCounters {
     }
 }
 
-/// A metric's name, what it is, and where its value is.
+/// A metric's name, help text and accessor.
 type Metric<F> = (&'static str, &'static str, F);
 type OfKind = fn(&KindSnapshot) -> u64;
 type OfRow = fn(&Row) -> &Times;
@@ -301,7 +289,7 @@ fn head(out: &mut String, name: &str, help: &str, kind: &str) {
     let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
 }
 
-/// A label's value may hold neither quote nor line end as they are.
+/// Escapes backslashes, quotes and newlines in a label value.
 fn escaped(text: &str) -> String {
     text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }

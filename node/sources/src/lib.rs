@@ -1,13 +1,16 @@
-//! Where files come from: directories of this machine, file servers behind NFSv4 and NFSv3, and what the latter may be asked for the money.
+//! The sources behind exports: local directories, NFSv4 and NFSv3 file servers, and throughput budgets for the latter.
 //!
-//! Never does: caching policy, judging who may. A source judges permissions as the user that a call is made for.
+//! This crate has no caching policy and no access policy. Each call carries a user's credentials, and the source checks
+//! that user's permissions.
 
 mod adapter;
 pub mod budget;
 pub mod counters;
+mod latency;
 pub mod local;
 pub mod metered;
 pub mod nfs3;
 pub mod nfs4;
+mod read_window;
 mod resolve;
 mod rpc;

@@ -1,12 +1,15 @@
-//! A source whose budget is kept: each request is counted as the source counts it, delayed or, if nobody waits for it,
-//! refused when there is no more to spend.
+//! Enforces a budget on a source. Each request is metered as the source would meter it. When the budget is exhausted,
+//! requests are delayed, or refused if they are read-ahead or would wait too long.
 //!
-//! Owns: the budget, and which connection to the source is in use: another may take its place while calls are under way,
-//! which end as they began. Invariant: a connection that is out of use is closed once no call is on it.
+//! The connection to the source can be replaced at run time. Calls in flight finish on the old connection, which is
+//! closed once it is idle.
 
 use std::{
     fmt,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -16,28 +19,35 @@ use forebay_telemetry::metrics::Count;
 use forebay_vfs::{
     NewObject, ObjectId, SeekWhat, SetAttributes, SourceError, SpaceAttributes, XattrSet,
     remote::{
-        Changed, Committed, DataRead, DirectoryChange, Health, KeepsOpen, Made, OnBehalf, Page, Place, RemoteSource,
-        Seen, SeenObject, Want, Written,
+        Committed, CreateResult, DataRead, DirectoryChange, Health, LookupOptions, LookupResult, LookupTarget,
+        ObjectInfo, OpenPin, Page, RemoteSource, RequestContext, SourceLoad, WccData, Written,
     },
 };
 use metrics::{Counter, Gauge, counter, gauge};
 use parking_lot::{Mutex, RwLock};
 
-use super::budget::{Budget, BudgetMode, Charge, Metered, Outlook, Verdict};
+use super::{
+    budget::{Budget, BudgetMode, BudgetShare, Charge, Metered, Outlook, Verdict},
+    latency::Latency,
+    read_window::{ReadWindow, SMALL_READ},
+};
 
 type Result<T> = std::result::Result<T, SourceError>;
 
-/// A source behind its budget.
+/// A source with a budget.
 pub struct MeteredSource {
     /// `None` once it is closed.
     connection: RwLock<Option<Arc<Connection>>>,
     retired: Mutex<Vec<Arc<Connection>>>,
     budget: Mutex<Budget>,
+    window: ReadWindow,
+    latency: Mutex<Latency>,
+    has_no_quotas: AtomicBool,
     began: Instant,
     metrics: BudgetMetrics,
 }
 
-/// A connection to the source. Each call shares it for as long as the call lasts.
+/// A connection to the source. Each call in flight holds a reference.
 #[derive(Debug)]
 struct Connection(Arc<dyn RemoteSource>);
 
@@ -56,7 +66,7 @@ struct BudgetMetrics {
     read: Counter,
     write: Counter,
     source: String,
-    /// Only where there is a balance, or was.
+    /// Registered only once the budget has a balance.
     balance: OnceLock<(Gauge, Gauge)>,
     slope: Gauge,
     delayed: Count,
@@ -64,12 +74,12 @@ struct BudgetMetrics {
     refused: Count,
 }
 
-/// What the budget kept back so far.
+/// Totals of the requests that the budget has throttled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeptBack {
     /// Requests that had to wait.
     pub delayed: u64,
-    /// How long, all together.
+    /// Their total delay.
     pub waited: Duration,
     /// Requests that were not sent.
     pub refused: u64,
@@ -100,14 +110,23 @@ impl BudgetMetrics {
 }
 
 impl MeteredSource {
-    /// `source`: what its metrics are labelled with.
+    /// `source` is the label for metrics.
     pub fn new(inner: Arc<dyn RemoteSource>, budget: Budget, source: &str) -> Arc<Self> {
         let metrics = BudgetMetrics::new(source);
         let (connection, retired) = (RwLock::new(Some(Arc::new(Connection(inner)))), Mutex::default());
-        Arc::new(Self { connection, retired, budget: Mutex::new(budget), began: Instant::now(), metrics })
+        Arc::new(Self {
+            connection,
+            retired,
+            budget: Mutex::new(budget),
+            window: ReadWindow::new(),
+            latency: Mutex::new(Latency::new(Instant::now())),
+            has_no_quotas: AtomicBool::new(false),
+            began: Instant::now(),
+            metrics,
+        })
     }
 
-    /// The next calls go over `inner`. `false`: the source is closed, and the caller must close `inner` too.
+    /// Switches new calls to `inner`. Returns `false` if the source is closed; the caller must then close `inner`.
     pub fn reach_by(&self, inner: Arc<dyn RemoteSource>) -> bool {
         let mut connection = self.connection.write();
         let Some(before) = connection.as_mut() else { return false };
@@ -116,13 +135,28 @@ impl MeteredSource {
         true
     }
 
-    /// From the next call on another budget is kept, which begins as it was configured.
+    /// Replaces the budget. The new one starts with the configured balance.
     pub fn keep_to(&self, mode: BudgetMode, balance: Option<u64>) {
         let mut budget = self.budget.lock();
         *budget = Budget::new(mode, balance, self.now()).after(&budget);
     }
 
-    /// Closes connections that are out of use and that no call is on; whether none is left. To be called until there is none.
+    /// Limits this node to its share of a cluster-wide budget. `None`: the whole budget is this node's.
+    pub fn set_budget_share(&self, share: Option<BudgetShare>) {
+        self.budget.lock().set_share(share, self.now());
+    }
+
+    /// Whether the budget has delayed or refused a request since the previous call.
+    pub fn take_limited(&self) -> bool {
+        self.budget.lock().take_limited()
+    }
+
+    /// Sets whether the operator has declared that the source enforces no quotas.
+    pub fn assume_no_quotas(&self, has_none: bool) {
+        self.has_no_quotas.store(has_none, Ordering::Relaxed);
+    }
+
+    /// Closes replaced connections that are idle. Returns `true` if none remain; call it repeatedly until then.
     pub async fn tidy(&self) -> bool {
         let idle: Vec<_> =
             self.retired.lock().extract_if(.., |connection| Arc::strong_count(connection) == 1).collect();
@@ -132,7 +166,7 @@ impl MeteredSource {
         self.retired.lock().is_empty()
     }
 
-    /// The connection in use. After the source was closed every object is gone.
+    /// The current connection, or `Stale` if the source is closed.
     fn inner(&self) -> Result<Arc<Connection>> {
         self.connection.read().clone().ok_or(SourceError::Stale)
     }
@@ -141,21 +175,21 @@ impl MeteredSource {
         self.began.elapsed().as_secs_f64()
     }
 
-    /// How the budget stands, and what was metered.
+    /// The state of the budget and the metered totals.
     pub fn outlook(&self) -> (Outlook, Metered) {
         let mut budget = self.budget.lock();
         let outlook = budget.outlook(self.now());
         (outlook, budget.metered())
     }
 
-    /// What the budget kept back so far.
+    /// Totals of the requests that the budget has throttled.
     pub fn kept_back(&self) -> KeptBack {
         let BudgetMetrics { delayed, delayed_us, refused, .. } = &self.metrics;
         let waited = Duration::from_micros(delayed_us.sum());
         KeptBack { delayed: delayed.sum(), waited, refused: refused.sum() }
     }
 
-    /// Sets the gauges and counters to what is now.
+    /// Updates the budget's gauges and counters.
     pub fn publish(&self) {
         let (outlook, metered) = self.outlook();
         self.metrics.metadata.absolute(metered.metadata as u64);
@@ -170,7 +204,7 @@ impl MeteredSource {
     }
 
     /// Waits until a request may be sent.
-    async fn admit(&self, by: &OnBehalf, charge: Charge) -> Result<()> {
+    async fn admit(&self, by: &RequestContext, charge: Charge) -> Result<()> {
         let verdict = self.budget.lock().admit(charge, by.purpose, self.now());
         match verdict {
             Verdict::After(Duration::ZERO) => Ok(()),
@@ -187,6 +221,53 @@ impl MeteredSource {
         }
     }
 
+    /// Runs a call, and records its latency if it succeeds.
+    async fn timed<T>(&self, call: impl Future<Output = Result<T>>, is_small: impl FnOnce(&T) -> bool) -> Result<T> {
+        let sent = Instant::now();
+        let reply = call.await?;
+        let now = Instant::now();
+        self.latency.lock().sample(now - sent, is_small(&reply), now);
+        Ok(reply)
+    }
+
+    /// Runs a READ within the read window and the budget.
+    async fn metered_read(
+        &self,
+        by: &RequestContext,
+        count: u32,
+        read: impl Future<Output = Result<DataRead>>,
+    ) -> Result<DataRead> {
+        let said = reads(count.into());
+        let share = self.window.admit(count.into(), by.purpose).await?;
+        self.admit(by, said).await?;
+        let length = |read: &DataRead| read.data.bytes.len() as u64;
+        let read = share.run(self.timed(read, |_| false), length).await;
+        self.settle(said, reads(read.as_ref().map_or(0, length)));
+        read
+    }
+
+    /// Runs a lookup of `places` objects. Their data is piggybacked only if the read window has room.
+    async fn metered_lookup<T, F: Future<Output = Result<T>>>(
+        &self,
+        by: &RequestContext,
+        (places, want): (usize, LookupOptions),
+        lookup: impl FnOnce(LookupOptions) -> F,
+        delivered: impl Fn(&T) -> u64,
+    ) -> Result<T> {
+        let bytes = places as u64 * u64::from(want.read);
+        let Some(share) = (bytes > 0).then(|| self.window.try_admit(bytes)).flatten() else {
+            self.admit(by, PLAIN).await?;
+            return self.timed(lookup(LookupOptions { read: 0, ..want }), |_| places == 1).await;
+        };
+        let said = Charge { read: bytes, reads: u32::try_from(places).unwrap_or(u32::MAX), ..PLAIN };
+        self.admit(by, said).await?;
+        let is_small = |seen: &T| places == 1 && delivered(seen) <= SMALL_READ;
+        let seen = share.run(self.timed(lookup(want), is_small), &delivered).await;
+        let read = seen.as_ref().map_or(0, delivered);
+        self.settle(said, if places == 1 { reads(read) } else { Charge { read, ..said } });
+        seen
+    }
+
     fn settle(&self, said: Charge, moved: Charge) {
         if said != moved {
             self.budget.lock().settle(said, moved, self.now());
@@ -201,15 +282,15 @@ impl fmt::Debug for MeteredSource {
 }
 
 const PLAIN: Charge = Charge { read: 0, reads: 0, write: 0, listed: 0 };
-/// Of an entry of a listing besides its name: handle and attributes.
+/// Estimated size of a directory entry's handle and attributes.
 const ENTRY_BYTES: u64 = 250;
 
-/// One READ, or none.
+/// The charge for one READ, or for none if `bytes` is 0.
 fn reads(bytes: u64) -> Charge {
     Charge { read: bytes, reads: u32::from(bytes > 0), ..PLAIN }
 }
 
-fn came_along(seen: &Seen) -> u64 {
+fn came_along(seen: &LookupResult) -> u64 {
     let data = seen.object.as_ref().ok().and_then(|object| object.data.as_ref());
     data.map_or(0, |data| data.bytes.len() as u64)
 }
@@ -220,57 +301,80 @@ impl RemoteSource for MeteredSource {
         self.inner().map_or(Health::Down, |inner| inner.health())
     }
 
+    fn load(&self) -> SourceLoad {
+        let is_in_trouble = self.window.is_saturated() || self.health() == Health::Down;
+        let latency = self.latency.lock();
+        SourceLoad::new(latency.base(), is_in_trouble || latency.is_congested(Instant::now()))
+    }
+
+    fn sustained_rate(&self) -> Option<f64> {
+        Some(self.budget.lock().mode().baseline()).filter(|rate| rate.is_finite())
+    }
+
     fn has_xattrs(&self) -> bool {
         self.inner().is_ok_and(|inner| inner.has_xattrs())
     }
 
-    async fn root(&self, by: &OnBehalf) -> Result<SeenObject> {
+    async fn root(&self, by: &RequestContext) -> Result<ObjectInfo> {
         self.admit(by, PLAIN).await?;
         self.inner()?.root(by).await
     }
 
-    async fn lookup_attributes(&self, by: &OnBehalf, place: &Place, want: Want) -> Result<Seen> {
-        let said = reads(want.read.into());
-        self.admit(by, said).await?;
-        let seen = self.inner()?.lookup_attributes(by, place, want).await;
-        self.settle(said, reads(seen.as_ref().map_or(0, came_along)));
-        seen
+    async fn lookup_attributes(
+        &self,
+        by: &RequestContext,
+        place: &LookupTarget,
+        want: LookupOptions,
+    ) -> Result<LookupResult> {
+        let lookup = |want| async move { self.inner()?.lookup_attributes(by, place, want).await };
+        self.metered_lookup(by, (1, want), lookup, came_along).await
     }
 
-    async fn lookup_attributes_many(&self, by: &OnBehalf, places: &[Place], want: Want) -> Result<Vec<Result<Seen>>> {
-        let count = if want.read > 0 { u32::try_from(places.len()).unwrap_or(u32::MAX) } else { 0 };
-        let said = Charge { read: u64::from(count) * u64::from(want.read), reads: count, ..PLAIN };
-        self.admit(by, said).await?;
-        let seen = self.inner()?.lookup_attributes_many(by, places, want).await;
-        let read = seen.iter().flatten().flatten().map(came_along).sum();
-        self.settle(said, Charge { read, ..said });
-        seen
+    async fn lookup_attributes_many(
+        &self,
+        by: &RequestContext,
+        places: &[LookupTarget],
+        want: LookupOptions,
+    ) -> Result<Vec<Result<LookupResult>>> {
+        if places.is_empty() {
+            return Ok(Vec::new());
+        }
+        let lookup = |want| async move { self.inner()?.lookup_attributes_many(by, places, want).await };
+        let delivered = |seen: &Vec<Result<LookupResult>>| seen.iter().flatten().map(came_along).sum();
+        self.metered_lookup(by, (places.len(), want), lookup, delivered).await
     }
 
-    async fn parent(&self, by: &OnBehalf, dir: &ObjectId) -> Result<SeenObject> {
+    async fn parent(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo> {
         self.admit(by, PLAIN).await?;
         self.inner()?.parent(by, dir).await
     }
 
-    async fn read(&self, by: &OnBehalf, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
-        let said = reads(count.into());
-        self.admit(by, said).await?;
-        let read = self.inner()?.read(by, file, offset, count).await;
-        self.settle(said, reads(read.as_ref().map_or(0, |read| read.data.bytes.len() as u64)));
-        read
+    async fn read(&self, by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
+        self.metered_read(by, count, async { self.inner()?.read(by, file, offset, count).await }).await
     }
 
-    async fn keep_open(&self, by: &OnBehalf, file: &ObjectId) -> Result<Option<Box<dyn KeepsOpen>>> {
+    async fn fetch(&self, by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
+        self.metered_read(by, count, async { self.inner()?.fetch(by, file, offset, count).await }).await
+    }
+
+    async fn keep_open(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>> {
         self.admit(by, PLAIN).await?;
         self.inner()?.keep_open(by, file).await
     }
 
-    async fn open_to_write(&self, by: &OnBehalf, file: &ObjectId) -> Result<()> {
+    async fn open_to_write(&self, by: &RequestContext, file: &ObjectId) -> Result<()> {
         self.admit(by, PLAIN).await?;
         self.inner()?.open_to_write(by, file).await
     }
 
-    async fn write(&self, by: &OnBehalf, file: &ObjectId, offset: u64, data: Bytes, stable: bool) -> Result<Written> {
+    async fn write(
+        &self,
+        by: &RequestContext,
+        file: &ObjectId,
+        offset: u64,
+        data: Bytes,
+        stable: bool,
+    ) -> Result<Written> {
         let said = Charge { write: data.len() as u64, ..PLAIN };
         self.admit(by, said).await?;
         let written = self.inner()?.write(by, file, offset, data, stable).await;
@@ -279,53 +383,53 @@ impl RemoteSource for MeteredSource {
         written
     }
 
-    async fn commit(&self, by: &OnBehalf, file: &ObjectId) -> Result<Committed> {
+    async fn commit(&self, by: &RequestContext, file: &ObjectId) -> Result<Committed> {
         self.admit(by, PLAIN).await?;
         self.inner()?.commit(by, file).await
     }
 
-    async fn set_attributes(&self, by: &OnBehalf, file: &ObjectId, set: &SetAttributes) -> Result<Changed> {
+    async fn set_attributes(&self, by: &RequestContext, file: &ObjectId, set: &SetAttributes) -> Result<WccData> {
         self.admit(by, PLAIN).await?;
         self.inner()?.set_attributes(by, file, set).await
     }
 
     async fn create(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         exclusive: bool,
         set: &SetAttributes,
-    ) -> Result<Made> {
+    ) -> Result<CreateResult> {
         self.admit(by, PLAIN).await?;
         self.inner()?.create(by, dir, name, exclusive, set).await
     }
 
     async fn make(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         object: &NewObject,
         set: &SetAttributes,
-    ) -> Result<Made> {
+    ) -> Result<CreateResult> {
         self.admit(by, PLAIN).await?;
         self.inner()?.make(by, dir, name, object, set).await
     }
 
-    async fn link(&self, by: &OnBehalf, file: &ObjectId, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
+    async fn link(&self, by: &RequestContext, file: &ObjectId, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
         self.admit(by, PLAIN).await?;
         self.inner()?.link(by, file, dir, name).await
     }
 
-    async fn remove(&self, by: &OnBehalf, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
+    async fn remove(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
         self.admit(by, PLAIN).await?;
         self.inner()?.remove(by, dir, name).await
     }
 
     async fn rename(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         from: (&ObjectId, &[u8]),
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange)> {
@@ -333,14 +437,30 @@ impl RemoteSource for MeteredSource {
         self.inner()?.rename(by, from, to).await
     }
 
-    async fn read_link(&self, by: &OnBehalf, link: &ObjectId) -> Result<Bytes> {
+    async fn remove_existing(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
+        self.admit(by, PLAIN).await?;
+        self.inner()?.remove_existing(by, dir, name).await
+    }
+
+    async fn rename_existing(
+        &self,
+        by: &RequestContext,
+        object: &ObjectId,
+        from: (&ObjectId, &[u8]),
+        to: (&ObjectId, &[u8]),
+    ) -> Result<(DirectoryChange, DirectoryChange)> {
+        self.admit(by, PLAIN).await?;
+        self.inner()?.rename_existing(by, object, from, to).await
+    }
+
+    async fn read_link(&self, by: &RequestContext, link: &ObjectId) -> Result<Bytes> {
         self.admit(by, PLAIN).await?;
         self.inner()?.read_link(by, link).await
     }
 
     async fn read_directory(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         cookie: u64,
         verifier: u64,
@@ -353,44 +473,58 @@ impl RemoteSource for MeteredSource {
         Ok(page)
     }
 
-    async fn space(&self, by: &OnBehalf, object: &ObjectId) -> Result<SpaceAttributes> {
+    async fn space(&self, by: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes> {
         self.admit(by, PLAIN).await?;
         self.inner()?.space(by, object).await
     }
 
-    async fn seek(&self, by: &OnBehalf, file: &ObjectId, offset: u64, what: SeekWhat) -> Result<Option<u64>> {
+    async fn quota_available(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<u64>> {
+        if self.has_no_quotas.load(Ordering::Relaxed) {
+            return Ok(Some(u64::MAX));
+        }
+        self.inner()?.quota_available(by, file).await
+    }
+
+    async fn seek(&self, by: &RequestContext, file: &ObjectId, offset: u64, what: SeekWhat) -> Result<Option<u64>> {
         self.admit(by, PLAIN).await?;
         self.inner()?.seek(by, file, offset, what).await
     }
 
-    async fn allocate(&self, by: &OnBehalf, file: &ObjectId, offset: u64, length: u64, punch: bool) -> Result<Changed> {
+    async fn allocate(
+        &self,
+        by: &RequestContext,
+        file: &ObjectId,
+        offset: u64,
+        length: u64,
+        punch: bool,
+    ) -> Result<WccData> {
         self.admit(by, PLAIN).await?;
         self.inner()?.allocate(by, file, offset, length, punch).await
     }
 
-    async fn xattr_get(&self, by: &OnBehalf, file: &ObjectId, name: &[u8]) -> Result<Bytes> {
+    async fn xattr_get(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<Bytes> {
         self.admit(by, PLAIN).await?;
         self.inner()?.xattr_get(by, file, name).await
     }
 
-    async fn xattr_list(&self, by: &OnBehalf, file: &ObjectId) -> Result<Vec<Bytes>> {
+    async fn xattr_list(&self, by: &RequestContext, file: &ObjectId) -> Result<Vec<Bytes>> {
         self.admit(by, PLAIN).await?;
         self.inner()?.xattr_list(by, file).await
     }
 
     async fn xattr_set(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         name: &[u8],
         value: &Bytes,
         how: XattrSet,
-    ) -> Result<Changed> {
+    ) -> Result<WccData> {
         self.admit(by, PLAIN).await?;
         self.inner()?.xattr_set(by, file, name, value, how).await
     }
 
-    async fn xattr_remove(&self, by: &OnBehalf, file: &ObjectId, name: &[u8]) -> Result<Changed> {
+    async fn xattr_remove(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<WccData> {
         self.admit(by, PLAIN).await?;
         self.inner()?.xattr_remove(by, file, name).await
     }

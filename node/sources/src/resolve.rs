@@ -1,7 +1,6 @@
-//! From a source's name to a TCP connection: names, reserved ports, socket options.
+//! Opens TCP connections to sources: name resolution, reserved ports and socket options.
 //!
-//! Owns: how a socket to a source is made. Never does: deciding when, or what is said on it.
-//! Invariant: a name is asked for anew each time, since the address behind a source may move.
+//! Host names are not cached, because a source's address may change.
 
 use std::{
     io,
@@ -15,14 +14,14 @@ use tokio::{
     time::timeout,
 };
 
-/// Ports that servers with `secure` in their exports ask for, as far as no well-known service uses them.
+/// Reserved source ports, which exports with the `secure` option require. The range avoids most well-known services.
 const RESERVED: std::ops::Range<u16> = 665..1024;
-/// A resolver that says nothing must not hold up a reconnect for ever.
+/// Timeout for name resolution, so that an unresponsive resolver cannot block a reconnect.
 const RESOLVE_LIMIT: Duration = Duration::from_secs(5);
-/// A connection to the same address and port may still linger; as many other ports are tried.
+/// Reserved ports to try, because an earlier connection with the same address pair may still linger.
 const PORT_TRIES: usize = 8;
 
-/// The addresses of a host, those of `before` first if it is still among them.
+/// Resolves a host. `before` comes first if it is still among the addresses.
 pub(crate) async fn addresses(host: &str, port: u16, before: Option<SocketAddr>) -> io::Result<Vec<SocketAddr>> {
     let found = timeout(RESOLVE_LIMIT, tokio::net::lookup_host((host, port)))
         .await
@@ -57,8 +56,10 @@ pub(crate) async fn connect(address: SocketAddr, reserved: bool, limit: Duration
     stream.set_nodelay(true)?;
     let alive =
         TcpKeepalive::new().with_time(Duration::from_secs(15)).with_interval(Duration::from_secs(5)).with_retries(3);
-    // Without it a dead peer is found later, by a call that is not answered.
+    // Failure is harmless: a dead peer is then detected later, by a call that times out.
     let _ = SockRef::from(&stream).set_tcp_keepalive(&alive);
+    // Closing resets the connection, so that the kernel does not retransmit a mutation that was abandoned.
+    SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
     Ok(stream)
 }
 
@@ -91,7 +92,7 @@ mod tests {
         assert_eq!(found, [address]);
         let stream = connect(address, true, Duration::from_secs(5)).await.unwrap();
         let port = stream.local_addr().unwrap().port();
-        // Root may, others need the capability: both must connect.
+        // Binding a reserved port needs root or a capability. The connection must succeed either way.
         let may = std::net::TcpListener::bind("127.0.0.1:664").is_ok();
         assert_eq!(RESERVED.contains(&port), may, "port {port}");
         let plain = connect(address, false, Duration::from_secs(5)).await.unwrap();

@@ -1,11 +1,13 @@
-//! Who may have a node do something.
-//!
-//! Owns: judging requests that act, by their headers. Never does: judge those that only look; whoever reaches the port may.
+//! Authorises admin requests that act on the node, by their headers. Read-only requests are open to anyone who can
+//! reach the port.
 //!
 //! Invariants:
-//! * No foreign web page can have a browser act: each such request needs a header that a form cannot send and that another site's script may not.
-//! * Without a token no web page can at all, and whoever else reaches the port may. With one nobody can without it, and this node's own page can with it.
-//! * How long a comparison takes says nothing about the token.
+//!
+//! - Cross-site requests are impossible: each request needs a header that neither a form nor another site's script can
+//!   send.
+//! - Without a token, no web page can act, and any other caller can. With a token, only callers that present it can,
+//!   including this node's own page.
+//! - The duration of the comparison reveals nothing about the token.
 
 use std::{fmt, sync::Arc};
 
@@ -18,11 +20,11 @@ use crate::config::ADMIN_TOKEN_VARIABLE;
 
 const SCHEME: &str = "Bearer ";
 
-/// What the port wants of those who act.
+/// The admin port's authorisation policy.
 #[derive(Clone, Default)]
 pub struct Access(Option<Arc<Secret>>);
 
-/// A code over the token under a key that nobody else has: what is compared has nothing to do with how much of a guess is right.
+/// An HMAC of the token under a random key, so that a comparison does not reveal how much of a guess is correct.
 struct Secret {
     key: hmac::Key,
     code: hmac::Tag,
@@ -35,10 +37,10 @@ impl fmt::Debug for Access {
 }
 
 impl Access {
-    /// By this token, if there is one.
+    /// Creates a policy that requires `token`, if one is given.
     ///
     /// # Errors
-    /// There is no randomness.
+    /// The system's random number generator failed.
     pub fn new(token: Option<&Token>) -> Result<Self, ring::error::Unspecified> {
         let Some(token) = token else { return Ok(Self::default()) };
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new())?;
@@ -46,7 +48,7 @@ impl Access {
         Ok(Self(Some(Arc::new(Secret { key, code }))))
     }
 
-    /// Whether there is a token.
+    /// Whether a token is required.
     pub fn takes_token(&self) -> bool {
         self.0.is_some()
     }
@@ -85,7 +87,7 @@ fn refuse(code: StatusCode, why: &str) -> Result<(), Refusal> {
     Err(Refusal(code, why.into()))
 }
 
-/// Whether the page that asks came from where it asks.
+/// Whether the request is same-origin.
 fn is_own_page(headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let origin = text(header::ORIGIN).and_then(|origin| origin.split_once("://")).map(|(_, authority)| authority);

@@ -1,4 +1,4 @@
-//! Answers other nodes whose operators ask about all.
+//! Handles the admin requests that peers send on behalf of their operators.
 
 use std::{
     sync::{Arc, Weak},
@@ -14,16 +14,17 @@ use super::{
     doctor,
     live::Live,
     others::{LOOK_MAX, QUESTION_MAX, Question},
+    waits::WithWaits,
 };
 
-/// Other nodes are answered from now on, as long as `live` lives.
+/// Registers the handler. It responds for as long as `live` exists.
 pub fn begin(live: &Arc<Live>) {
     if let Some(cluster) = &live.admin.cluster {
         cluster.register(Topic::Operators, Arc::new(Answers(Arc::downgrade(live))));
     }
 }
 
-/// Answers other nodes, as long as the admin port is served.
+/// The handler. It responds for as long as the admin port is served.
 struct Answers(Weak<Live>);
 
 #[async_trait]
@@ -32,7 +33,9 @@ impl Answerer for Answers {
         let question = (message.len() <= QUESTION_MAX).then(|| serde_json::from_slice::<Question>(&message).ok())??;
         let live: Arc<Live> = self.0.upgrade()?;
         let told = match question {
-            Question::Live { into_ms } => serde_json::to_vec(&live.told(into_ms)),
+            Question::Live { into_ms } => {
+                serde_json::to_vec(&WithWaits { rest: live.told(into_ms), waits: live.waits() })
+            }
             Question::Doctor { interval_ms } => {
                 let interval = Duration::from_millis(interval_ms).min(LOOK_MAX);
                 serde_json::to_vec(&doctor::examine(&live.admin, interval).await)

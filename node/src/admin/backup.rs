@@ -1,4 +1,4 @@
-//! A copy of the metadata store for whoever asks: `GET /v1/backup`, sealed as those on the sources are.
+//! `GET /v1/backup`: streams an encrypted backup of the metadata store, in the same format as scheduled backups.
 
 use axum::{
     body::{Body, Bytes},
@@ -14,16 +14,16 @@ use crate::backup::{
     keeper::{Standing, wall_ms},
 };
 
-/// What the status page says of one place that copies are written to.
+/// The status of one backup destination.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 pub struct CopyStatus {
     pub to: String,
-    /// Seconds since the last one, if this process wrote one.
+    /// Seconds since the last backup, if this process wrote one.
     pub age_seconds: Option<u64>,
     pub bytes: u64,
-    /// Nothing has changed since.
+    /// The metadata store has not changed since the last backup.
     pub is_current: bool,
-    /// Why there is none newer.
+    /// Why the last attempt failed.
     pub error: Option<String>,
 }
 
@@ -40,9 +40,9 @@ impl CopyStatus {
     }
 }
 
-/// Streams a copy. It is whole if it ends as copies do.
+/// Streams a backup. It is complete only if it ends with the end marker.
 pub async fn answer(State(state): State<AdminState>, headers: HeaderMap) -> Response {
-    // The whole metadata store is more than a look, even sealed.
+    // A backup needs authorisation, although it is read-only and encrypted.
     if let Err(refusal) = state.access.judge(&headers) {
         return refusal.into_response();
     }

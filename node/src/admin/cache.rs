@@ -1,11 +1,7 @@
-//! What operators do with the cache, over HTTP: `POST /v1/{warm,check,evict,pin,unpin}`.
+//! The cache management API: `POST /v1/{warm,check,evict,pin,unpin}`.
 //!
-//! Owns: reading requests, and the stream of JSON lines that answers one: progress twice a second, rows, one report at the
-//! end. Never does: decide what becomes of a file.
-//!
-//! Invariants:
-//! * Whoever goes away ends what he asked for.
-//! * Nothing is begun that [`super::access`] does not allow.
+//! The response is a stream of JSON lines: progress twice per second, result rows, and a final report. A job starts
+//! only if [`super::access`] allows it, and is cancelled when the client disconnects.
 
 use std::{
     pin::pin,
@@ -25,7 +21,7 @@ use forebay_cache::{
     CachedSource,
     manage::{
         FileRow, Target,
-        tally::{Failure, Tally, Totals},
+        progress::{self, Failure, Totals},
         warm::{PARALLEL, PARALLEL_MAX, WarmOptions},
     },
 };
@@ -43,36 +39,36 @@ use tokio_util::sync::CancellationToken;
 use super::AdminState;
 use crate::source::Source;
 
-/// What a request must carry.
+/// The header that every request that acts on the node must carry.
 pub const HEADER: &str = "x-forebay";
-/// Paths of one request.
+/// Maximum paths per request.
 pub const PATHS_MAX: usize = 1024;
-/// Requests worked on at once: each may have a whole tree on its way.
+/// Maximum concurrent jobs. Each may be fetching a whole tree.
 const JOBS_MAX: usize = 4;
 /// Time between two lines of progress.
 const PROGRESS: Duration = Duration::from_millis(500);
-/// Lines that wait for a slow reader.
+/// Response lines that are buffered for a slow reader.
 const LINES: usize = 256;
 
-/// What is to be done.
+/// A cache management operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
-    /// Fetch what is not here.
+    /// Fetch data that is not cached.
     Warm,
-    /// Say how much is here.
+    /// Report how much is cached.
     Check,
-    /// Let it go.
+    /// Remove files from the cache.
     Evict,
-    /// Keep it whatever else is wanted, and fetch it unless told not to.
+    /// Exempt files from eviction, and fetch them unless `no_warm` is set.
     Pin,
-    /// Treat it as all else.
+    /// Make files evictable again.
     Unpin,
 }
 
 impl Verb {
     pub const ALL: [Self; 5] = [Self::Warm, Self::Check, Self::Evict, Self::Pin, Self::Unpin];
 
-    /// As in the path.
+    /// The last component of the URL path.
     pub fn name(self) -> &'static str {
         match self {
             Self::Warm => "warm",
@@ -84,15 +80,15 @@ impl Verb {
     }
 }
 
-/// What is asked for.
+/// The body of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Request {
     /// `/export/path/inside`, as clients see it.
     pub paths: Vec<String>,
-    /// Only files whose path below theirs matches this.
+    /// A glob that selects files by their path relative to each of `paths`.
     pub r#match: Option<String>,
-    /// Calls to the source under way at once; 1 to 256, 16 if absent.
+    /// Concurrent calls to the source: 1 to 256, default 16.
     pub parallel: Option<usize>,
     /// `warm`: pin as well.
     pub pin: bool,
@@ -102,11 +98,11 @@ pub struct Request {
     pub files: bool,
 }
 
-/// A line of an answer.
+/// A line of the response.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "line", rename_all = "snake_case")]
 pub enum Line {
-    /// How far it is.
+    /// A progress update.
     Progress {
         /// Sums so far.
         totals: Totals,
@@ -118,7 +114,7 @@ pub enum Line {
     Path {
         /// As it was given.
         path: String,
-        /// What was found and done below it.
+        /// Totals for this path.
         totals: Totals,
     },
     /// Everything is done. The last line.
@@ -128,17 +124,17 @@ pub enum Line {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     pub totals: Totals,
-    /// What failed, the first hundred.
+    /// The first hundred failures.
     pub failures: Vec<Failure>,
     /// How long it took.
     pub seconds: f64,
-    /// Bytes fetched from the source a second.
+    /// Bytes per second fetched from the source.
     pub rate: f64,
-    /// Chunks that the cache let go meanwhile for want of room.
+    /// Chunks that the cache evicted for lack of space during the job.
     pub evicted_chunks: u64,
 }
 
-/// Why nothing is begun.
+/// The HTTP status and message of a rejected request.
 pub(super) struct Refusal(pub(super) StatusCode, pub(super) String);
 
 impl IntoResponse for Refusal {
@@ -158,16 +154,16 @@ struct Manage {
     stop: CancellationToken,
 }
 
-/// One of the paths, its export found.
+/// A requested path, resolved to its export.
 struct Wanted {
     source: Arc<CachedSource>,
     user: Credentials,
     label: String,
-    /// Below the export's root.
+    /// The path relative to the export's root.
     inside: String,
 }
 
-/// The routes. What is under way ends with `stop`.
+/// The routes. `stop` cancels running jobs.
 pub fn routes(admin: AdminState, stop: CancellationToken) -> Router {
     let manage = Manage { admin, jobs: Arc::new(Semaphore::new(JOBS_MAX)), stop };
     let route = |router: Router<Manage>, verb: Verb| {
@@ -217,7 +213,7 @@ fn glob(text: &str) -> Result<GlobMatcher, Refusal> {
     glob.map(|glob| glob.compile_matcher()).map_err(|error| Refusal(StatusCode::BAD_REQUEST, format!("match: {error}")))
 }
 
-/// The export a path is in: the longest name that it begins with.
+/// Finds the export whose name is the longest prefix of `path`.
 fn wanted(exports: &[Arc<Export>], path: &str) -> Result<Wanted, Refusal> {
     if !path.starts_with('/') {
         return Err(Refusal(
@@ -242,7 +238,7 @@ fn wanted(exports: &[Arc<Export>], path: &str) -> Result<Wanted, Refusal> {
     Ok(Wanted { source, user: superuser(export), label: path.into(), inside })
 }
 
-/// root, as the export lets root in.
+/// Root's credentials after the export's squashing.
 fn superuser(export: &Export) -> Credentials {
     let root = rpc::AuthSys { stamp: 0, machine_name: Opaque::default(), uid: 0, gid: 0, groups: List::default() };
     let address = std::net::Ipv4Addr::LOCALHOST.into();
@@ -258,7 +254,7 @@ struct Job {
     lines: mpsc::Sender<Line>,
 }
 
-/// Works until it is done, the reader is gone, or the node stops.
+/// Runs a job until it completes, the client disconnects, or the node stops.
 async fn run(job: Job, stop: CancellationToken, _permit: OwnedSemaphorePermit) {
     tokio::select! {
         () = report(&job) => {}
@@ -268,7 +264,7 @@ async fn run(job: Job, stop: CancellationToken, _permit: OwnedSemaphorePermit) {
 }
 
 async fn report(job: &Job) {
-    let (tally, began) = (Tally::default(), Instant::now());
+    let (tally, began) = (progress::Progress::default(), Instant::now());
     // One cache serves all exports.
     let evicted = || {
         let stats = job.wanted.first().map(|wanted| wanted.source.cache().stats()).unwrap_or_default();
@@ -282,7 +278,7 @@ async fn report(job: &Job) {
             () = &mut work => break,
             _ = ticks.tick() => {
                 let (totals, current) = tally.now();
-                // A reader that is slow misses some.
+                // Drop the progress line if the reader is slow.
                 let _ = job.lines.try_send(Line::Progress { totals, current });
             }
         }
@@ -294,8 +290,8 @@ async fn report(job: &Job) {
     let _ = job.lines.send(Line::Report(report)).await;
 }
 
-/// One path after the other.
-async fn all(job: &Job, tally: &Tally) {
+/// Processes the paths in sequence.
+async fn all(job: &Job, tally: &progress::Progress) {
     for wanted in &job.wanted {
         let before = tally.now().0;
         match target(job, wanted).await {
@@ -310,7 +306,7 @@ async fn all(job: &Job, tally: &Tally) {
     if matches!(job.verb, Verb::Warm | Verb::Pin | Verb::Unpin)
         && let Some(wanted) = job.wanted.first()
     {
-        // What was fetched and pinned survives a restart once this is answered. A store that fails is in its metrics.
+        // Flush, so that fetched data and pins survive a restart after the reply. Store errors show in the metrics.
         let _ = wanted.source.cache().flush().await;
     }
 }
@@ -330,7 +326,7 @@ async fn target(job: &Job, wanted: &Wanted) -> Result<Target, String> {
     })
 }
 
-async fn one(job: &Job, target: &Target, tally: &Tally) {
+async fn one(job: &Job, target: &Target, tally: &progress::Progress) {
     match job.verb {
         Verb::Warm => target.warm(&job.options, tally).await,
         Verb::Pin if !job.request.no_warm => target.warm(&job.options, tally).await,
@@ -347,7 +343,7 @@ async fn one(job: &Job, target: &Target, tally: &Tally) {
                 }
             };
             let check = async {
-                // The sender goes with the check, and that ends the telling.
+                // Move the sender in: dropping it after the check ends the forwarding loop.
                 let rows = rows;
                 target.check(tally, Some(&rows)).await;
             };

@@ -1,4 +1,4 @@
-//! The cluster as one of its nodes sees it.
+//! Cluster membership as one node sees it.
 
 use forebay_cluster::life::Cluster;
 use forebay_meta::state::{NodeRecord, NodeState};
@@ -7,23 +7,23 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Members {
     pub name: String,
-    /// The node that tells.
+    /// The reporting node.
     pub me: u64,
-    /// Who leads, as far as it knows.
+    /// The Raft leader, as far as this node knows.
     pub leader: Option<u64>,
     /// Raft's term.
     pub term: u64,
-    /// The last entry of the log that it has applied.
+    /// Index of the last applied log entry.
     pub applied: u64,
     pub ring_epoch: u64,
-    /// How many own files.
+    /// Number of nodes in the ring.
     pub ring_members: usize,
     pub nodes: Vec<Member>,
 }
 
 #[cfg(test)]
 impl Members {
-    /// Voters in these states, the first of which leads.
+    /// A cluster of voters in these states, with the first as leader.
     pub fn example(states: &[&str]) -> Self {
         let member = |(node, state): (u64, &&str)| Member {
             node,
@@ -56,21 +56,21 @@ pub struct Member {
     pub state: String,
     /// "voter", "learner", or "-" while it is neither.
     pub role: String,
-    /// Entries of the log that it lacks; known on the leader only.
+    /// Replication lag in log entries. Only the leader knows it.
     pub lag: Option<u64>,
     /// Its share of the ring.
     pub weight: u32,
-    /// Milliseconds of metadata store time until it owns nothing unless it renews.
+    /// Time left on its node lease, in milliseconds of metadata store time.
     pub lease_ms: u64,
     pub zone: String,
     /// Where it serves NFS.
     pub nfs: String,
-    /// Where other nodes ask it.
+    /// Its control address for peers.
     pub control: String,
 }
 
 impl Members {
-    /// As the node has it now.
+    /// Reads the membership from this node's replica.
     pub fn of(cluster: &Cluster) -> Self {
         let group = cluster.plane.group().status();
         let last = group.last.unwrap_or(0);

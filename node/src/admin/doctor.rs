@@ -1,12 +1,14 @@
-//! What bounds the node now: `GET /v1/doctor[?interval=SECONDS]`; and every node of its cluster: `GET /v1/doctor/cluster[?interval=SECONDS]`.
+//! Diagnoses bottlenecks: `GET /v1/doctor[?interval=SECONDS]` for this node, and `GET
+//! /v1/doctor/cluster[?interval=SECONDS]` for all nodes.
 //!
-//! Owns: taking two samples and having them judged. Never does: change anything; judge by itself ([`diagnose`] and [`members`] do, and
-//! know no clock).
+//! This module takes two samples. The pure functions in [`diagnose`] and [`members`] evaluate them.
 
 pub mod certificates;
+mod configuration;
 pub mod diagnose;
 pub mod members;
 pub mod sample;
+mod waiting;
 
 use std::{collections::HashMap, time::Duration};
 
@@ -15,46 +17,46 @@ use axum::{
     extract::{Query, State},
     http::StatusCode,
 };
+use diagnose::diagnose;
+use sample::Sample;
 use serde::{Deserialize, Serialize};
 
 use super::{
     AdminState,
     cluster::Members,
     others::{self, Question},
+    waits::Waits,
 };
-use diagnose::diagnose;
-use sample::Sample;
 
-/// Seconds between the samples, unless told.
+/// Default seconds between the samples.
 pub const INTERVAL: f64 = 2.0;
-/// At least: shorter, chance decides.
+/// Minimum interval. Shorter ones are dominated by noise.
 const INTERVAL_MIN: f64 = 0.5;
-/// At most: a request is not to hang for long.
+/// Maximum interval, which bounds the duration of a request.
 const INTERVAL_MAX: f64 = 60.0;
-/// Another node has this long beyond the interval.
+/// Time allowed for a peer's response, in addition to the interval.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// How bad it is.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
-    /// Something to know.
+    /// Informational.
     Info,
-    /// It bounds the node, or soon will.
+    /// A current or imminent bottleneck.
     Warning,
-    /// Something fails.
+    /// A failure.
     Critical,
 }
 
-/// Something that bounds the node.
+/// A bottleneck or problem.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// How bad it is.
     pub severity: Severity,
-    /// What it is, in short: a word that does not change.
+    /// A stable identifier for the kind of finding.
     pub what: String,
     pub why: String,
-    /// What would help.
+    /// The suggested remedy.
     pub advice: String,
 }
 
@@ -62,78 +64,82 @@ fn say(found: &mut Vec<Finding>, severity: Severity, what: &str, why: String, ad
     found.push(Finding { severity, what: what.into(), why, advice: advice.into() });
 }
 
-/// What the node did between the samples, a second.
+/// The node's activity between the samples. Counts are per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Figures {
     /// Seconds between the samples.
     pub seconds: f64,
     pub operations: f64,
     pub reads: f64,
-    /// GETATTR, LOOKUP and ACCESS among them.
+    /// GETATTR, LOOKUP and ACCESS operations.
     pub metadata: f64,
-    /// Messages to all sources.
+    /// RPCs to all sources.
     pub source_calls: f64,
     /// Bytes read from all sources.
     pub source_read_bytes: f64,
     /// Bytes sent to clients.
     pub sent_bytes: f64,
-    /// Share of chunks that were in RAM or on NVMe; `None` if none was asked for.
+    /// Fraction of chunk lookups that hit RAM or NVMe; `None` if there were none.
     pub hit_ratio: Option<f64>,
     /// Cores the process used.
     pub cores_used: f64,
-    /// Cores it may use.
+    /// Cores available to the process.
     pub cores: f64,
-    /// Bytes of memory it has.
+    /// Resident memory in bytes.
     pub resident_bytes: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Diagnosis {
-    /// The worst first; empty if nothing bounds the node.
+    /// Most severe first; empty if there is no bottleneck.
     pub findings: Vec<Finding>,
-    /// What it did meanwhile.
     pub figures: Figures,
 }
 
-/// A finding, and whose it is.
+/// A finding and the node that it concerns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Found {
-    /// `None`: the whole cluster's.
+    /// `None`: the finding concerns the whole cluster.
     pub node: Option<u64>,
     #[serde(flatten)]
     pub finding: Finding,
 }
 
-/// What a node did.
+/// One node's activity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeFigures {
     pub node: u64,
-    /// What it did meanwhile.
     pub figures: Figures,
 }
 
-/// What is answered of all nodes.
+/// The diagnosis of all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClusterDiagnosis {
-    /// The worst first.
+    /// Most severe first.
     pub findings: Vec<Found>,
     pub nodes: Vec<NodeFigures>,
 }
 
-/// Answers for this node.
+/// Handles `GET /v1/doctor`.
 pub async fn answer(
     State(state): State<AdminState>,
     Query(query): Query<HashMap<String, String>>,
 ) -> Result<Json<Diagnosis>, (StatusCode, String)> {
-    Ok(Json(examine(&state, interval(&query)?).await))
+    let mut diagnosis = examine(&state, interval(&query)?).await;
+    diagnosis.findings.extend(configuration::findings(&state));
+    diagnosis.findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+    Ok(Json(diagnosis))
 }
 
-/// Answers for all nodes.
+/// Handles `GET /v1/doctor/cluster`.
 pub async fn answer_for_all(
     State(state): State<AdminState>,
     Query(query): Query<HashMap<String, String>>,
 ) -> Result<Json<ClusterDiagnosis>, (StatusCode, String)> {
-    Ok(Json(examine_all(&state, interval(&query)?).await))
+    let mut diagnosis = examine_all(&state, interval(&query)?).await;
+    diagnosis.findings.extend(configuration::findings(&state).into_iter().map(|finding| Found { node: None, finding }));
+    diagnosis.findings.sort_by_key(|found| std::cmp::Reverse(found.finding.severity));
+    Ok(Json(diagnosis))
 }
 
 fn interval(query: &HashMap<String, String>) -> Result<Duration, (StatusCode, String)> {
@@ -151,14 +157,15 @@ pub async fn look(state: &AdminState, interval: Duration) -> Diagnosis {
 
 /// Compares two samples of this node.
 pub async fn examine(state: &AdminState, interval: Duration) -> Diagnosis {
-    let before = Sample::take(state);
+    let (before, waits_before) = (Sample::take(state), Waits::of(&state.network));
     tokio::time::sleep(interval).await;
     let after = Sample::take(state);
-    let (findings, figures) = (diagnose(&before, &after), diagnose::figures(&before, &after));
+    let (mut findings, figures) = (diagnose(&before, &after), diagnose::figures(&before, &after));
+    waiting::findings(&Waits::of(&state.network).since(&waits_before), figures.seconds, &mut findings);
     Diagnosis { findings, figures }
 }
 
-/// Tells the log of a node that begins to serve what keeps clients that encrypt from it.
+/// Logs a warning at startup for each certificate problem.
 pub fn warn_of_certificates(state: &AdminState) {
     let mut found = Vec::new();
     certificates::judge(&sample::certificates_at_start(state), &mut found);
@@ -167,7 +174,7 @@ pub fn warn_of_certificates(state: &AdminState) {
 
 /// Examines all nodes at the same time.
 async fn examine_all(state: &AdminState, interval: Duration) -> ClusterDiagnosis {
-    // Before anybody is asked: who is lost meanwhile is still one that should have answered.
+    // Read the membership first: a node that fails during the request was still expected to respond.
     let members = state.cluster.as_deref().map(Members::of);
     let question = Question::Doctor { interval_ms: u64::try_from(interval.as_millis()).unwrap_or(u64::MAX) };
     let asking = async {

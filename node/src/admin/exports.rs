@@ -1,8 +1,7 @@
-//! What is served, and changes of it, over HTTP: `GET /v1/exports`, `POST /v1/exports/{add,set,rm}`.
+//! The export API: `GET /v1/exports` and `POST /v1/exports/{add,set,rm}`.
 //!
-//! Owns: reading a change, judging it by what the metadata store says now, having it committed, and telling where it is
-//! in force. Never does: serve. Invariants: what changes something is allowed by [`super::access`]; what the metadata
-//! store is given this program can read.
+//! A change is authorised by [`super::access`], validated against the metadata store and committed. The response lists
+//! the nodes that have applied it. Only records that this program can parse are committed.
 
 use axum::{
     Json, Router,
@@ -16,18 +15,18 @@ use forebay_meta::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{AdminState, cache::Refusal};
+use super::{AdminState, cache::Refusal, upgrade::check_options};
 use crate::{
     config::{ExportConfig, changed_options, refuse_local},
     exports::{Applied, Exports},
 };
 
-/// Why a source is not changed by `set`.
+/// The error for an attempt to change an export's source with `set`.
 pub const SOURCE_STAYS: &str = "an export's source cannot be changed: what clients have of its files would be of others. Remove it and add it anew: forebay export rm, forebay export add";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
-    /// The cluster whose exports they are; none: they are this node's own.
+    /// The cluster's name; `None` for a standalone node.
     pub cluster: Option<String>,
     /// In order of their names.
     pub exports: Vec<ListedExport>,
@@ -41,12 +40,12 @@ pub struct ListedExport {
     pub source: String,
     /// As they were given.
     pub options: Vec<String>,
-    /// Why the node that was asked does not serve it, if it does not.
+    /// Why the responding node cannot serve the export, if it cannot.
     #[serde(default)]
     pub failed: Option<String>,
 }
 
-/// A change that is asked for.
+/// A request to change an export.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Change {
@@ -54,11 +53,11 @@ pub struct Change {
     pub name: String,
     /// `add`: the source's URL.
     pub source: Option<String>,
-    /// `add`: all of them; `set`: those that change.
+    /// `add`: all options. `set`: the options to change.
     pub options: Vec<String>,
-    /// `set`: those that are not given go back to what they are by default.
+    /// `set`: reset all other options to their defaults.
     pub reset: bool,
-    /// `rm`: whatever clients have open.
+    /// `rm`: remove the export even if clients have files open.
     pub force: bool,
 }
 
@@ -67,9 +66,9 @@ pub struct Change {
 pub struct Changed {
     /// `/name`.
     pub name: String,
-    /// All its options now.
+    /// The export's options after the change.
     pub options: Vec<String>,
-    /// Where it is in force.
+    /// The state of the change on each node.
     pub nodes: Vec<Applied>,
 }
 
@@ -141,7 +140,7 @@ async fn answer(verb: Verb, admin: &AdminState, headers: &HeaderMap, change: Cha
     Ok(Changed { name, options: record.map(|record| record.options).unwrap_or_default(), nodes })
 }
 
-/// Looks at the exports that the whole cluster has at this moment.
+/// Runs a linearizable read of the export table.
 async fn current<R>(exports: &Exports, look: impl FnOnce(&Table) -> R) -> Result<R, Refusal> {
     let read = exports.plane().read_linearizable(|state| look(&state.exports)).await;
     read.map_err(|error| unavailable(format!("the plane does not answer, nothing is changed: {error}")))
@@ -156,6 +155,7 @@ async fn added(exports: &Exports, change: &Change) -> Result<ExportRecord, Refus
         let why = format!("{} is served already; forebay export set changes its options", change.name);
         return Err(conflict(why));
     }
+    check_options(exports.plane(), &config).map_err(conflict)?;
     Ok(config.to_record())
 }
 
@@ -170,7 +170,9 @@ async fn set(exports: &Exports, change: &Change) -> Result<ExportRecord, Refusal
     let known = known.ok_or_else(|| unknown(exports, &change.name))?;
     let options = if change.reset { change.options.clone() } else { changed_options(&known.options, &change.options) };
     let config = ExportConfig::new(&change.name, &known.source, options.iter().map(String::as_str));
-    config.map(|config| config.to_record()).map_err(|error| Refusal(StatusCode::BAD_REQUEST, error.0))
+    let config = config.map_err(|error| Refusal(StatusCode::BAD_REQUEST, error.0))?;
+    check_options(exports.plane(), &config).map_err(conflict)?;
+    Ok(config.to_record())
 }
 
 async fn may_remove(exports: &Exports, change: &Change) -> Result<(), Refusal> {

@@ -1,8 +1,9 @@
-//! What operators see and do: health, metrics, status, what bounds the node, what is in the cache; on a port of their own.
+//! The admin port: health check, metrics, status, diagnostics and management over HTTP.
 //!
-//! Whoever reaches the port may look. Whoever reaches it may act as well, unless there is a token ([`access`]); it listens on loopback unless told otherwise.
+//! Anyone who can reach the port may read. They may also act, unless a token is configured ([`access`]). By default the
+//! port listens on loopback.
 //!
-//! Invariant: `/healthz` is 200 only while NFS is served; a balancer stops sending clients before the node goes.
+//! `/healthz` returns 200 only while NFS is served, so a load balancer stops sending clients before the node exits.
 
 pub mod access;
 mod answers;
@@ -12,15 +13,17 @@ pub mod cluster;
 pub mod doctor;
 pub mod exports;
 pub mod live;
-/// Metrics of the NFS server, and what metrics are made of.
+/// The NFS server's metrics, and the metric types.
 pub mod metrics {
     pub use forebay_server::metrics::NfsMetrics;
     pub use forebay_telemetry::metrics::{Count, Level, Stopwatch, Times};
 }
 pub mod others;
 mod token;
+pub(crate) mod upgrade;
+mod waits;
 
-use std::{future::IntoFuture, sync::Arc};
+use std::{collections::BTreeSet, future::IntoFuture, sync::Arc};
 
 use access::Access;
 use axum::{
@@ -48,30 +51,30 @@ use crate::{
 };
 pub use crate::{fleet, health};
 
-/// How long another node may take to say that it drains.
+/// Timeout for a peer to acknowledge a drain request.
 const DRAIN_ASKED: std::time::Duration = std::time::Duration::from_secs(2);
 
-/// What the pages show.
+/// State shared by the admin handlers.
 #[derive(Clone, Debug)]
 pub struct AdminState {
     pub server: Arc<Server>,
     /// Whether NFS is served.
     pub health: Arc<Health>,
     pub metrics: PrometheusHandle,
-    /// Sources on the network, and the cache.
+    /// Remote sources and the cache.
     pub network: Arc<Network>,
-    /// What makes the node one of several.
+    /// `None` for a standalone node.
     pub cluster: Option<Arc<Cluster>>,
     pub exports: Option<Arc<Exports>>,
-    /// What it serves if it is not.
+    /// The exports at startup, which a standalone node serves.
     pub configured: Arc<[ExportConfig]>,
-    /// What copies the metadata store; `None` without a recovery key.
+    /// The backup scheduler; `None` without a recovery key.
     pub backup: Option<Arc<Keeper>>,
-    /// What watches the machine; `None` without `--imds`.
+    /// The AWS instance monitor; `None` without `--imds`.
     pub fleet: Option<Fleet>,
-    /// By which files clients encrypt; `None`: none can.
+    /// The TLS configuration for clients; `None` if TLS is off.
     pub tls: Option<Arc<TlsConfig>>,
-    /// Who may have the node do something.
+    /// Authorises requests that act on the node.
     pub access: Access,
 }
 
@@ -84,9 +87,8 @@ pub struct Status {
     pub cluster: String,
     /// "serving" or "draining".
     pub state: String,
-    /// Starts so far.
+    /// The boot epoch.
     pub epoch: u64,
-    /// Seconds since this one.
     pub uptime_seconds: u64,
     /// Clients with a session.
     pub clients: usize,
@@ -94,7 +96,7 @@ pub struct Status {
     pub opens: usize,
     /// Byte-range locks.
     pub locks: usize,
-    /// Seconds of grace left, and clients still expected.
+    /// Seconds left in the grace period.
     pub grace_seconds_left: u64,
     /// Clients still expected in grace.
     pub grace_clients_expected: usize,
@@ -102,13 +104,13 @@ pub struct Status {
     /// Whether clients may encrypt: "off", "offered" or "required".
     #[serde(default)]
     pub tls: String,
-    /// The cluster, if the node is one of several.
+    /// The membership; `None` for a standalone node.
     #[serde(default)]
     pub members: Option<cluster::Members>,
-    /// Whether the node can copy the metadata store: it has a recovery key.
+    /// Whether the node has a recovery key, and so can make backups.
     #[serde(default)]
     pub seals_copies: bool,
-    /// Where copies of the metadata store go, as far as this process wrote or tried to.
+    /// The backup destinations that this process has written to or tried.
     #[serde(default)]
     pub copies: Vec<backup::CopyStatus>,
     /// The machine and its Auto Scaling group, with `--imds`.
@@ -120,7 +122,7 @@ pub struct Status {
 pub struct ExportStatus {
     /// `/name`.
     pub name: String,
-    /// Where its files are.
+    /// The source's URL.
     pub source: String,
     /// "rw" or "ro".
     pub access: String,
@@ -139,6 +141,8 @@ pub async fn serve(listener: TcpListener, state: AdminState, stop: CancellationT
         .route("/v1/access", post(may_act))
         .route("/v1/backup", get(backup::answer))
         .route("/v1/drain", post(drain))
+        .route("/v1/upgrade", get(upgrade::status))
+        .route("/v1/upgrade/finalize", post(upgrade::finalize))
         .route("/v1/token", post(token::answer))
         .with_state(state.clone())
         .merge(live::routes(live.clone()))
@@ -148,7 +152,7 @@ pub async fn serve(listener: TcpListener, state: AdminState, stop: CancellationT
         let stop = stop.clone();
         async move { stop.cancelled().await }
     });
-    // A reader that never goes must not keep the node from going.
+    // A client that never disconnects must not block shutdown.
     let grace = async {
         stop.cancelled().await;
         tokio::time::sleep(std::time::Duration::from_millis(500)).await;
@@ -161,7 +165,8 @@ pub async fn serve(listener: TcpListener, state: AdminState, stop: CancellationT
 }
 
 async fn health(State(state): State<AdminState>) -> (StatusCode, &'static str) {
-    // One that is cut off from the others' majority: clients are better off at another node. If all are, a balancer takes them all.
+    // Report a node without a quorum as unhealthy, so that clients use another. If all nodes are unhealthy, the load
+    // balancer fails open.
     let able = state.server.may_change();
     match (state.health.answer(able), able) {
         (true, _) => (StatusCode::OK, "serving\n"),
@@ -170,19 +175,19 @@ async fn health(State(state): State<AdminState>) -> (StatusCode, &'static str) {
     }
 }
 
-/// Says whether whoever asks may act: a page that is given a token wants to know at once.
+/// Checks authorisation only, so that the page can validate a token at once.
 async fn may_act(State(state): State<AdminState>, headers: HeaderMap) -> Result<&'static str, cache::Refusal> {
     state.access.judge(&headers).map(|()| "you may\n")
 }
 
-/// Which node is to drain.
+/// The query of a drain request.
 #[derive(Debug, Deserialize)]
 struct Drained {
-    /// This one, if it is not said.
+    /// The node to drain. The default is this node.
     node: Option<u64>,
 }
 
-/// A node drains, as after SIGTERM, and ends.
+/// Makes a node drain and exit, as on SIGTERM.
 async fn drain(
     State(state): State<AdminState>,
     Query(drained): Query<Drained>,
@@ -223,7 +228,15 @@ async fn render(State(state): State<AdminState>) -> String {
         backup.observe();
     }
     let network = state.network.render();
-    state.metrics.render() + &state.server.metrics.render() + &network
+    without_forgotten_peers(&state.metrics.render(), &state.server) + &state.server.metrics.render() + &network
+}
+
+/// Drops the series of removed peers. The recorder cannot remove a series, and a Spot fleet has new node IDs daily.
+fn without_forgotten_peers(metrics: &str, server: &Server) -> String {
+    let members: BTreeSet<u64> = server.plane.read(|state| state.nodes.iter().map(|(node, _)| node.0).collect());
+    let peer =
+        |line: &str| line.strip_prefix("forebay_peer_")?.split_once("node=\"")?.1.split('"').next()?.parse().ok();
+    metrics.split_inclusive('\n').filter(|line| peer(line).is_none_or(|node| members.contains(&node))).collect()
 }
 
 async fn status(State(state): State<AdminState>) -> Json<Status> {
@@ -251,7 +264,7 @@ async fn status(State(state): State<AdminState>) -> Json<Status> {
         exports: server.namespace.tree().exports().iter().map(export).collect(),
         tls: match server.encryption() {
             None => "off",
-            // Its files are of no use.
+            // The certificate files are unusable.
             Some(offered) if offered.config().is_none() => "off",
             Some(offered) if offered.is_required => "required",
             Some(_) => "offered",
@@ -264,7 +277,7 @@ async fn status(State(state): State<AdminState>) -> Json<Status> {
     })
 }
 
-/// Those that there is something to say of: who follows writes none.
+/// The destinations with a backup or an error. Only the leader writes backups.
 fn copies(state: &AdminState) -> Vec<backup::CopyStatus> {
     let standings = state.backup.as_ref().map(|backup| backup.standings()).unwrap_or_default();
     let told = standings.into_iter().filter(|standing| standing.made_ms.is_some() || standing.error.is_some());

@@ -1,8 +1,7 @@
-//! What operators ask one node about all of them: it asks the others, on the connections that nodes have anyway.
+//! Sends admin requests to peers over the cluster's control connections, so that any node can report on all.
 //!
-//! Owns: the questions, asking all nodes at once. Never does: act for anybody but a node of this cluster.
-//! Invariants: a question has a time by which it is over; an answer that is none counts as silence. Both are JSON, so that nodes of different versions
-//! understand each other as far as they can.
+//! Every request has a timeout, and an undecodable response counts as no response. Requests and responses are JSON, so
+//! that different releases interoperate as far as possible.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,34 +13,34 @@ use forebay_meta::state::{NodeId, NodeState};
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Longer than any question.
+/// Maximum size of an encoded request.
 pub(super) const QUESTION_MAX: usize = 256;
-/// Nodes asked at the same time.
+/// Maximum concurrent requests.
 const AT_ONCE: usize = 64;
-/// How long a node may look at itself: as `GET /v1/doctor` has it.
+/// Maximum sampling interval, as for `GET /v1/doctor`.
 pub(super) const LOOK_MAX: Duration = Duration::from_secs(60);
 
-/// What a node is asked.
+/// An admin request to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Question {
-    /// What the live page shows of it; `into_ms`: how long ago a step of the history ended.
+    /// Requests the node's report for the live view.
     Live {
-        /// By the clock of whoever asks.
+        /// Time since the last history step boundary, by the requester's clock.
         into_ms: u64,
     },
     Doctor {
-        /// Between its two looks.
+        /// Time between the two samples.
         interval_ms: u64,
     },
-    /// To drain and end.
+    /// Makes the node drain and exit.
     Drain,
 }
 
-/// What nodes told, or why they did not.
+/// Each node's response or error.
 pub type Answered<T> = BTreeMap<u64, Result<T, String>>;
 
-/// Asks all other nodes that are not lost.
+/// Sends a request to all peers that have not failed.
 pub async fn ask_all<T: DeserializeOwned>(cluster: &Cluster, question: Question, within: Duration) -> Answered<T> {
     let Some(view) = cluster.view.borrow().clone() else { return BTreeMap::new() };
     let there = view.nodes.iter().filter(|(node, record)| **node != view.me && record.state != NodeState::Lost);
@@ -52,10 +51,10 @@ pub async fn ask_all<T: DeserializeOwned>(cluster: &Cluster, question: Question,
     stream::iter(asking.collect::<Vec<_>>()).buffer_unordered(AT_ONCE).collect().await
 }
 
-/// Asks one node.
+/// Sends a request to one peer.
 ///
 /// # Errors
-/// It does not answer, or not so that it is understood: why.
+/// The peer did not respond, or its response cannot be decoded.
 pub async fn ask<T: DeserializeOwned>(
     cluster: &Cluster,
     node: NodeId,

@@ -1,4 +1,4 @@
-//! `POST /v1/token`: new nodes are let in with another token from now on.
+//! `POST /v1/token`: replaces the cluster's join token.
 
 use axum::{
     extract::State,
@@ -9,7 +9,7 @@ use forebay_meta::{Command, Reply, state::Bytes as Stored};
 
 use super::{AdminState, cache::Refusal};
 
-/// No token comes near it.
+/// Maximum length of a token in bytes.
 const TOKEN_MAX: usize = 4096;
 
 /// The body is the token.

@@ -1,7 +1,7 @@
-//! When copies are written: by whoever leads, after changes, not too often.
+//! Schedules backups. The leader writes one to each destination after the metadata store has changed.
 //!
-//! Owns: the timer, what became of each place. Never does: the sealed form. Invariants: only a node that a majority follows writes; large copies
-//! are written less often, so that a source sees few of their bytes a second; a place that refuses is told of once, until it takes a copy again.
+//! The leader confirms its quorum before each backup. Large backups are written less often, to limit their average rate
+//! at the source. A failing destination is logged once, until it succeeds again.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -10,6 +10,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use forebay_cache::CachedSource;
 use forebay_meta::{MetadataStore, copy::CopyMark};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -19,21 +20,24 @@ use super::{
     place::{Pieces, Place},
     sealed::{Head, Sealer},
 };
-use forebay_cache::CachedSource;
 
-/// How often it is looked whether there is anything to copy.
+/// Interval between checks for changes.
 const LOOK: Duration = Duration::from_millis(500);
-/// A place gets so many bytes a second on the average: a copy with ten million handles (about 1.5 GiB) comes every three minutes.
-const AVERAGE: u64 = 8 << 20;
-/// Pieces that are sealed before they can be written.
+/// The average bytes per second that backups write to a local directory.
+const DIRECTORY_RATE: f64 = (8 << 20) as f64;
+/// The part of a source's sustained rate that backups may use.
+const BUDGET_SHARE: f64 = 0.05;
+/// The sustained rate that is assumed of a source without a limiting `budget=`: the smallest that Amazon EFS has.
+const ASSUMED_RATE: f64 = (1 << 20) as f64;
+/// Encrypted pieces that are buffered ahead of the writer.
 const AHEAD: usize = 2;
 
-/// What is needed to make copies.
+/// Produces backups of the metadata store.
 #[derive(Clone, Debug)]
 pub struct Copier {
     plane: MetadataStore,
     key: RecoveryKey,
-    /// The cluster's; empty for a node on its own.
+    /// The cluster's name; empty for a standalone node.
     name: String,
 }
 
@@ -42,15 +46,15 @@ impl Copier {
         Self { plane, key, name }
     }
 
-    /// A copy as of now, sealed, piece by piece. The last one comes only if all is well.
+    /// Streams an encrypted backup of the current state. The end marker is sent only on success.
     ///
     /// # Errors
-    /// The disk, or nothing can be sealed.
+    /// The metadata store cannot be read, or encryption failed.
     pub async fn copy(&self, made_ms: u64) -> Result<Pieces, String> {
         self.copy_as(&self.head(made_ms)?).await
     }
 
-    /// What a copy made now says of itself.
+    /// The header for a backup made at `made_ms`.
     fn head(&self, made_ms: u64) -> Result<Head, String> {
         let cluster = self.plane.read(|state| state.identity.as_ref().map(|identity| identity.cluster.clone()));
         let cluster = cluster.ok_or("the plane has no identity yet")?;
@@ -74,7 +78,7 @@ impl Copier {
                     None => break,
                 };
             }
-            // Whoever reads may have gone.
+            // The receiver may have been dropped.
             drop(sender.send(Ok(Sealer::end())).await);
         });
         Ok(receiver)
@@ -87,15 +91,15 @@ pub fn wall_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// What became of one place.
+/// The status of one backup destination.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// What to call it.
+    /// The destination's name.
     pub to: String,
-    /// When this process wrote the last copy there, in milliseconds since 1970.
+    /// When this process last wrote a backup there, in milliseconds since 1970.
     pub made_ms: Option<u64>,
     pub bytes: u64,
-    /// Nothing has changed since.
+    /// The metadata store has not changed since that backup.
     pub is_current: bool,
     /// Why the last try failed.
     pub error: Option<String>,
@@ -107,36 +111,45 @@ struct Target {
     next: Instant,
 }
 
-/// Writes copies.
+/// How long to wait after a backup of this size, so that backups use a small part of what the place allows.
+fn pause_after(place: &Place, bytes: u64) -> Duration {
+    let rate = match place {
+        Place::Directory(_) => DIRECTORY_RATE,
+        Place::Export(source) => BUDGET_SHARE * source.remote().sustained_rate().unwrap_or(ASSUMED_RATE),
+    };
+    Duration::from_secs_f64(bytes as f64 / rate.min(DIRECTORY_RATE))
+}
+
+/// The backup scheduler.
 #[derive(Debug)]
 pub struct Keeper {
     copier: Copier,
     every: Duration,
-    /// By place, with what the last copy was made of.
+    /// Each destination's status, and the state of the metadata store at its last backup.
     standings: Mutex<BTreeMap<String, (Standing, Option<CopyMark>)>>,
 }
 
-/// Where copies go.
+/// The backup destinations.
 #[derive(Debug, Default)]
 pub struct Targets {
-    /// File servers' exports by name.
+    /// Exports with a remote source, by name.
     pub exports: Vec<(String, Arc<CachedSource>)>,
-    /// Directories of this machine, by what they are called.
+    /// Local directories, by name.
     pub directories: Vec<(String, PathBuf)>,
 }
 
 impl Keeper {
-    /// Writes nothing yet.
+    /// Creates the scheduler. Backups start with [`Keeper::run`].
     pub fn new(copier: Copier, every: Duration) -> Arc<Self> {
         Arc::new(Self { copier, every, standings: Mutex::default() })
     }
 
-    /// Makes copies by hand.
+    /// The producer, for backups on demand.
     pub fn copier(&self) -> &Copier {
         &self.copier
     }
 
-    /// What became of each place, as far as this process wrote there.
+    /// The status of each destination, as far as this process has written to it.
     pub fn standings(&self) -> Vec<Standing> {
         let mark = self.copier.plane.copy_mark();
         let standings = self.standings.lock();
@@ -147,7 +160,7 @@ impl Keeper {
         standings.values().map(told).collect()
     }
 
-    /// For ever. Where copies go is asked each time: exports come and go.
+    /// Runs the scheduler and never returns. `wanted` is called in each round, because exports can change.
     pub async fn run(self: Arc<Self>, wanted: impl Fn() -> Targets) {
         let mut targets: BTreeMap<String, Target> = BTreeMap::new();
         loop {
@@ -166,7 +179,7 @@ impl Keeper {
         }
     }
 
-    /// A place that is another than before under its name is a new one.
+    /// Updates the destinations. A name that now refers to a different place counts as a new destination.
     fn aim(&self, targets: &mut BTreeMap<String, Target>, wanted: Targets) {
         let exports = wanted.exports.into_iter().map(|(name, source)| (name, Place::Export(source)));
         let directories = wanted.directories.into_iter().map(|(name, path)| (name, Place::Directory(path)));
@@ -185,7 +198,7 @@ impl Keeper {
     async fn copy_to(&self, to: &str, target: &mut Target, mark: CopyMark) {
         let (began, made_ms) = (Instant::now(), wall_ms());
         let written = async {
-            // A leader that is none any more must not write what others have gone beyond.
+            // Confirm that the state is current, so that a deposed leader does not write an outdated backup.
             let led = self.copier.plane.catch_up().await;
             led.map_err(|error| error.to_string())?;
             let head = self.copier.head(made_ms)?;
@@ -194,7 +207,7 @@ impl Keeper {
         let written = written.await;
         let took = began.elapsed();
         let bytes = *written.as_ref().unwrap_or(&0);
-        target.next = Instant::now() + self.every.max(Duration::from_secs(bytes / AVERAGE));
+        target.next = Instant::now() + self.every.max(pause_after(&target.place, bytes));
         let mut standings = self.standings.lock();
         let Some((standing, copied)) = standings.get_mut(to) else { return };
         let to = to.to_owned();
@@ -223,7 +236,7 @@ impl Keeper {
         }
     }
 
-    /// Tells the age of what was written.
+    /// Updates the backup age gauges.
     pub fn observe(&self) {
         for (standing, _) in self.standings.lock().values() {
             if let Some(made_ms) = standing.made_ms {

@@ -1,9 +1,7 @@
-//! Copies of the metadata store for the day when all nodes and their disks are gone: sealed, written to the sources and
-//! wherever operators want them, and made a new cluster of.
+//! Encrypted backups of the metadata store, from which a cluster is restored after the loss of all nodes and disks.
 //!
-//! Owns: the sealed form, when and where copies are written, the restored data directory. Never does: deciding what
-//! identities depend on; that is the metadata store's. Invariant: nothing of a copy but its head leaves the process
-//! unsealed, and the recovery key is in no copy.
+//! Backups go to the sources and to directories that operators choose. The metadata store decides what they contain.
+//! Only a backup's header leaves the process unencrypted, and no backup contains the recovery key.
 
 pub mod keeper;
 mod place;
@@ -15,14 +13,14 @@ use std::{fmt, path::Path};
 use forebay_cluster::enter;
 pub use forebay_server::files::HIDDEN_DIRECTORY;
 
-/// Secrets that a restored cluster makes or is given anew.
+/// Secrets that backups omit. A restored cluster generates or is given new ones.
 pub const OWN_SECRETS: &[&str] = &[enter::AUTHORITY_CERTIFICATE, enter::AUTHORITY_KEY, enter::JOIN_TOKEN];
-/// Where the recovery key is if no file is given.
+/// The environment variable with the recovery key, used if no file is given.
 pub const RECOVERY_VARIABLE: &str = "FOREBAY_RECOVERY_KEY";
-/// A shorter one could be guessed by whoever has a copy.
+/// Minimum key length. A shorter key could be guessed by anyone who has a backup.
 const RECOVERY_MIN: usize = 32;
 
-/// What seals copies. Not shown by `Debug`.
+/// The secret that encrypts and authenticates backups. `Debug` does not show it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RecoveryKey(Vec<u8>);
 
@@ -32,12 +30,12 @@ impl fmt::Debug for RecoveryKey {
     }
 }
 
-/// Why there is no recovery key.
+/// Why the recovery key cannot be loaded.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum NoKey {
     #[error("{0}: {1}")]
     File(String, String),
-    /// It is too short.
+    /// The key is too short.
     #[error(
         "the recovery key has {0} bytes; it must have at least {RECOVERY_MIN} that nobody can guess (try: head -c 32 /dev/urandom | base64)"
     )]
@@ -45,16 +43,16 @@ pub enum NoKey {
 }
 
 impl RecoveryKey {
-    /// Of a text, without the space around it.
+    /// Takes the key from a text, without surrounding whitespace.
     ///
     /// # Errors
-    /// It is too short.
+    /// The key is too short.
     pub fn new(text: &str) -> Result<Self, NoKey> {
         let text = text.trim().as_bytes();
         if text.len() < RECOVERY_MIN { Err(NoKey::Short(text.len())) } else { Ok(Self(text.to_vec())) }
     }
 
-    /// From the file, else from the environment, if it is there.
+    /// Reads the key from the file if one is given, or else from the environment.
     ///
     /// # Errors
     /// The file cannot be read, or the key is too short.

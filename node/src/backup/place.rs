@@ -1,7 +1,7 @@
-//! Where copies are kept: a directory of this machine, or the hidden one in the root of a file server's export.
+//! Backup destinations: a local directory, or the hidden directory in the root of a remote export.
 //!
-//! Never does: deciding when. Invariants: a copy has its name only once all of it is on stable storage; the last few of each cluster stay, and
-//! nobody touches those of another.
+//! A backup gets its final name only once it is completely on stable storage. The latest few backups of this cluster
+//! are retained, and those of other clusters are never touched.
 
 use std::{
     fs, io,
@@ -23,27 +23,27 @@ use tokio::sync::mpsc;
 
 use super::sealed::Head;
 
-/// Copies that stay in one place: if the last one was cut short by a dying source, there are others.
+/// Backups retained per destination. The older ones are a fallback if a failing source truncates the latest.
 const KEPT: usize = 3;
 const PREFIX: &str = "plane-";
 const SUFFIX: &str = ".copy";
-/// What is not whole yet. A name of one process: two that believe that they lead do not write into one file.
+/// Suffix of incomplete backups. Their names are random, so two nodes that both act as leader never share a file.
 const UNFINISHED: &str = ".new";
-/// Names that are looked at in the hidden directory; nobody but nodes puts any there.
+/// Maximum number of directory entries examined. Only nodes create files there.
 const NAMES_MAX: usize = 4_096;
 
 #[derive(Debug)]
 pub enum Place {
-    /// A directory of this machine; it is made if it is not there.
+    /// A local directory, which is created if it is missing.
     Directory(PathBuf),
-    /// The root of an export of a file server.
+    /// The root of an export with a remote source.
     Export(Arc<CachedSource>),
 }
 
-/// What a copy is made of as it comes; its last word is whether it is whole.
+/// A backup as a stream of pieces. An error item means that it is incomplete.
 pub type Pieces = mpsc::Receiver<Result<Vec<u8>, String>>;
 
-/// The name of this copy: names sort as times do.
+/// The file name of a backup. Names sort chronologically.
 fn name(head: &Head) -> String {
     format!("{PREFIX}{:015}-{}{SUFFIX}", head.made_ms, head.cluster)
 }
@@ -52,13 +52,13 @@ fn unfinished_name(head: &Head) -> String {
     format!("{PREFIX}{}-{}{UNFINISHED}", uuid::Uuid::new_v4().simple(), head.cluster)
 }
 
-/// Whose a file is.
+/// The cluster that a file belongs to, according to its name.
 #[derive(Debug, PartialEq, Eq)]
 enum Owner {
     Us,
-    /// Another cluster, or somebody else.
+    /// The file belongs to another cluster, or is not a backup.
     Other,
-    /// Names of copies did not always say it: its head does.
+    /// The name has the earlier format without a cluster ID, so the header decides.
     Unsaid,
 }
 
@@ -74,7 +74,7 @@ fn owner(name: &str, cluster: &str) -> Owner {
     }
 }
 
-/// What goes when these are there of ours: all whole copies but the latest, and what earlier processes did not finish.
+/// Selects the files to delete from this cluster's: complete backups except the latest `KEPT`, and incomplete ones.
 fn outdated(mut ours: Vec<String>) -> Vec<String> {
     ours.sort();
     let (whole, unfinished): (Vec<_>, Vec<_>) = ours.into_iter().partition(|name| name.ends_with(SUFFIX));
@@ -92,10 +92,10 @@ impl Place {
         }
     }
 
-    /// Writes a copy that says this of itself; how many bytes it had.
+    /// Writes a backup with this header, and returns its size in bytes.
     ///
     /// # Errors
-    /// A sentence for the operator.
+    /// A message for the operator.
     pub async fn write(&self, head: &Head, pieces: Pieces) -> Result<u64, String> {
         match self {
             Self::Directory(path) => {
@@ -111,7 +111,7 @@ impl Place {
 fn write_local(directory: &Path, head: &Head, mut pieces: Pieces) -> Result<u64, String> {
     let told = |error: io::Error| format!("{}: {error}", directory.display());
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(told)?;
-    // In an export a client may have put a link there before the name was hidden: nobody may lead this process elsewhere.
+    // Never follow a symbolic link. A client may have created one in the export before the name was hidden.
     if !fs::symlink_metadata(directory).map_err(told)?.is_dir() {
         return Err(format!("{} is a symbolic link", directory.display()));
     }
@@ -130,7 +130,7 @@ fn write_local(directory: &Path, head: &Head, mut pieces: Pieces) -> Result<u64,
         Ok(bytes)
     })();
     if written.is_err() {
-        // The next one that succeeds removes it otherwise.
+        // If this fails, the next successful backup removes the file.
         drop(fs::remove_file(&unfinished));
         return written;
     }
@@ -155,7 +155,7 @@ fn write_local(directory: &Path, head: &Head, mut pieces: Pieces) -> Result<u64,
     written
 }
 
-/// The hidden directory of a file server's export, as the user that owns it there.
+/// The hidden directory of a remote export, accessed as root.
 struct Remote<'a> {
     source: &'a Arc<CachedSource>,
     user: Credentials,
@@ -234,7 +234,7 @@ impl<'a> Remote<'a> {
             let mut rest = Bytes::from(piece?);
             while !rest.is_empty() {
                 let part = rest.slice(..rest.len().min(IO_MAX as usize));
-                // Stable at once: what a source forgets between WRITE and COMMIT would have to be sent again.
+                // Use stable writes, so that data lost between WRITE and COMMIT never has to be resent.
                 let done = self.source.write(&self.user, &file, offset, part, true).await;
                 let done = done.map_err(told("the copy cannot be written"))?;
                 if done.count == 0 || !done.stable {
@@ -326,7 +326,7 @@ mod tests {
         let place = Place::Directory(home.path().to_owned());
         let key = crate::backup::RecoveryKey::new("a recovery key that only the test knows").unwrap();
         let begin = |cluster| crate::backup::sealed::Sealer::begin(&key, &head(cluster, 1)).unwrap().1;
-        // As names were before they told whose a copy is.
+        // The earlier name format, without a cluster ID.
         let unsaid = |number: u64| format!("{PREFIX}{number:015}{SUFFIX}");
         let lost = [unsaid(11), unsaid(12), name(&head(LOST, 13)), unfinished_name(&head(LOST, 14))];
         for name in &lost {

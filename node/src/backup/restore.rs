@@ -1,7 +1,7 @@
-//! A data directory made of a copy, for the first node of a new fleet.
+//! Restores a backup into the data directory of a new cluster's first node.
 //!
-//! Never does: anything to a directory that somebody uses. Invariant: a directory has all of a restored node, or a new `restoring` folder that is of
-//! no use and goes with the next try.
+//! A directory that is in use is never modified. The node is built in the subdirectory `restoring` and then moved into
+//! place. The next attempt removes a leftover one.
 
 use std::{
     collections::BTreeMap,
@@ -27,13 +27,13 @@ use super::{
     sealed::{Head, Opened, SealError},
 };
 
-/// Where a directory is made before it is one.
+/// The staging subdirectory.
 const RESTORING: &str = "restoring";
 
 /// Why nothing was restored.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// Somebody's.
+    /// The data directory already belongs to a node.
     #[error(
         "{0} belongs to a node already (it has {1}): a copy is restored into a data directory that was never used, or was emptied"
     )]
@@ -42,23 +42,24 @@ pub enum RestoreError {
     Copy(#[from] SealError),
     #[error(transparent)]
     Revive(#[from] ReviveError),
-    /// Its id is none.
+    /// The backup's cluster ID is invalid.
     #[error("the copy's cluster id {0:?} is no UUID")]
     Cluster(String),
-    /// Keys and certificates.
+    /// Keys or certificates cannot be created.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The node's files.
+    /// The node's files cannot be read or written.
     #[error(transparent)]
     Files(#[from] EnterError),
     #[error("{0}: {1}")]
     Io(PathBuf, io::Error),
 }
 
-/// Makes `data_dir` that of the first node of the cluster `name` (or, without one, of a node on its own), which clients know by the copy.
+/// Restores a backup into `data_dir`, as the first node of the cluster `name` or as a standalone node. Clients see the
+/// same server identity as before.
 ///
 /// # Errors
-/// The directory is in use, the copy is damaged or sealed with another key, or the disk.
+/// The directory is in use, the backup is damaged or has another key, or disk I/O failed.
 pub fn restore(
     data_dir: &Path,
     name: Option<&str>,
@@ -76,7 +77,7 @@ pub fn restore(
     let restoring = data_dir.join(RESTORING);
     remove(&restoring)?;
     let made = make(&restoring, name, reclaim, &mut opened).and_then(|revived| {
-        // The metadata store first: a directory with a membership and no metadata store would wait for others for ever.
+        // Move the metadata store first: a node with a membership but no store would wait for its peers forever.
         for part in ["plane", "cluster"] {
             let from = restoring.join(part);
             if from.exists() {

@@ -1,14 +1,16 @@
-//! The form of a copy: a head that all may read, then the metadata store's chunks, each sealed.
+//! The backup format: a plaintext header, then the metadata store's chunks, each encrypted and authenticated.
 //!
 //! ```text
 //! FBAYCOPY  version u16  length u16  head  checksum u64  salt 32  proof 16
 //! length u32  sealed chunk, its tag included                               … as often as there are chunks
 //! 0 u32  FBAYEND.
 //! ```
-//! Integers are little endian. The key is drawn from the recovery key and the salt (HKDF-SHA256), which is new for each copy, so the number of a
-//! chunk is nonce enough (AES-256-GCM). The proof is the tag of nothing, with all before it as associated data: a wrong key is told from a
-//! damaged chunk. Owns: that form. Never does: reading rows. Invariants: nothing is believed before its tag was verified; no length is
-//! believed beyond its bound; the chunks' own numbers and their last one tell that none is missing.
+//! Integers are little-endian. The key is derived from the recovery key and the salt (HKDF-SHA256). Each backup has a
+//! new salt, so the chunk number suffices as the nonce (AES-256-GCM). The proof is the tag of an empty message with all
+//! preceding bytes as associated data, which distinguishes a wrong key from a damaged chunk.
+//!
+//! No chunk is returned before its tag is verified, and every length is bounded. The end marker is not authenticated:
+//! the metadata store detects missing chunks by their own numbers and by its final chunk.
 
 use std::io::{self, Read};
 
@@ -26,31 +28,31 @@ use super::RecoveryKey;
 
 const MAGIC: &[u8; 8] = b"FBAYCOPY";
 const END: &[u8; 8] = b"FBAYEND.";
-/// The version that is written; only this one is read.
+/// The format version. No other is read.
 const VERSION: u16 = 1;
 const SALT_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
-/// A name, a UUID, two times.
+/// Maximum size of the encoded header.
 const HEAD_MAX: usize = 1_024;
 
-/// What is told of a copy without its key.
+/// The header of a backup, which is readable without the key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
     /// The cluster's id.
     pub cluster: String,
-    /// The cluster's name; empty for a node on its own.
+    /// The cluster's name; empty for a standalone node.
     pub name: String,
     /// When it was made, in milliseconds since 1970.
     pub made_ms: u64,
 }
 
-/// Why a copy is not read.
+/// Why a backup cannot be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum SealError {
-    /// It is something else.
+    /// The file is not a backup.
     #[error("this is no copy of a Forebay cluster")]
     NoCopy,
-    /// It was made by another program.
+    /// The format version is not supported.
     #[error("a copy of version {0}; this program reads {VERSION}")]
     Version(u16),
     #[error("the copy's head is damaged")]
@@ -63,7 +65,7 @@ pub enum SealError {
     End,
     #[error("the copy cannot be read: {0}")]
     Io(#[from] io::Error),
-    /// The system has no randomness, or a chunk cannot be sealed.
+    /// The random number generator or the encryption failed.
     #[error("the copy cannot be sealed")]
     Seal,
 }
@@ -74,14 +76,14 @@ fn derive(key: &RecoveryKey, salt: &[u8; SALT_BYTES]) -> Result<LessSafeKey, Sea
     Ok(LessSafeKey::new(UnboundKey::from(okm)))
 }
 
-/// Number 0 is the proof's.
+/// The nonce of a chunk. Number 0 is reserved for the proof.
 fn nonce(number: u64) -> Nonce {
     let mut bytes = [0; 12];
     bytes[4..].copy_from_slice(&number.to_be_bytes());
     Nonce::assume_unique_for_key(bytes)
 }
 
-/// Seals chunks, in order.
+/// Encrypts a backup's chunks in order.
 pub struct Sealer {
     key: LessSafeKey,
     number: u64,
@@ -94,10 +96,10 @@ impl std::fmt::Debug for Sealer {
 }
 
 impl Sealer {
-    /// A copy, and how it begins.
+    /// Starts a backup. Returns the sealer and the bytes that precede the first chunk.
     ///
     /// # Errors
-    /// The system has no randomness.
+    /// The random number generator failed, or the header is too large.
     pub fn begin(key: &RecoveryKey, head: &Head) -> Result<(Self, Vec<u8>), SealError> {
         let mut salt = [0; SALT_BYTES];
         SystemRandom::new().fill(&mut salt).map_err(|_| SealError::Seal)?;
@@ -118,10 +120,10 @@ impl Sealer {
         Ok((Self { key, number: 0 }, begin))
     }
 
-    /// A chunk.
+    /// Encrypts the next chunk.
     ///
     /// # Errors
-    /// It is too large.
+    /// The chunk is empty or too large.
     pub fn chunk(&mut self, chunk: &[u8]) -> Result<Vec<u8>, SealError> {
         if chunk.is_empty() || chunk.len() > MAX_CHUNK_BYTES {
             return Err(SealError::Seal);
@@ -140,12 +142,12 @@ impl Sealer {
     }
 }
 
-/// Whether these are the last bytes of a copy that was written to its end. What is before them is not looked at.
+/// Whether `tail` ends with the end marker. Nothing before it is checked.
 pub fn is_ended(tail: &[u8]) -> bool {
     tail.ends_with(&Sealer::end())
 }
 
-/// All before the proof, and the head in it: as it says of itself, which only the key proves.
+/// Reads everything before the proof, and parses the header, which is not yet authenticated.
 fn read_begin(reader: &mut impl Read) -> Result<(Vec<u8>, Head), SealError> {
     let mut begin = vec![0; 12];
     reader.read_exact(&mut begin).map_err(|error| early(error, SealError::NoCopy))?;
@@ -173,19 +175,19 @@ fn read_begin(reader: &mut impl Read) -> Result<(Vec<u8>, Head), SealError> {
 }
 
 impl Head {
-    /// So many bytes of a copy are enough to read it.
+    /// Number of leading bytes of a backup that suffice for [`Head::read`].
     pub const WITHIN: usize = 12 + HEAD_MAX + 8 + SALT_BYTES;
 
-    /// What a copy says of itself, without its key.
+    /// Reads a backup's header without authenticating it.
     ///
     /// # Errors
-    /// It is no copy, or its head is damaged.
+    /// The input is not a backup, or its header is damaged.
     pub fn read(mut copy: impl Read) -> Result<Self, SealError> {
         read_begin(&mut copy).map(|(_, head)| head)
     }
 }
 
-/// Reads a copy.
+/// Reads and decrypts a backup.
 pub struct Opened<R> {
     reader: R,
     key: LessSafeKey,
@@ -205,10 +207,10 @@ fn early(error: io::Error, otherwise: SealError) -> SealError {
 }
 
 impl<R: Read> Opened<R> {
-    /// Reads the head, and sees whether the key is right.
+    /// Reads the header and verifies the key.
     ///
     /// # Errors
-    /// It is no copy, the key is another, or the head is damaged.
+    /// The input is not a backup, the key is wrong, or the header is damaged.
     pub fn open(mut reader: R, key: &RecoveryKey) -> Result<Self, SealError> {
         let (begin, head) = read_begin(&mut reader)?;
         let salt = begin.last_chunk().ok_or(SealError::Head)?;
@@ -219,7 +221,7 @@ impl<R: Read> Opened<R> {
         Ok(Self { reader, key, head, number: 0, ended: false })
     }
 
-    /// What it tells of itself.
+    /// The authenticated header.
     pub fn head(&self) -> &Head {
         &self.head
     }
@@ -227,7 +229,7 @@ impl<R: Read> Opened<R> {
     /// The next chunk; `None` at the end.
     ///
     /// # Errors
-    /// It is damaged, or the copy is cut short.
+    /// The chunk is damaged, or the backup is truncated.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>, SealError> {
         if self.ended {
             return Ok(None);
@@ -243,7 +245,7 @@ impl<R: Read> Opened<R> {
             return Err(SealError::Chunk(self.number));
         }
         let mut sealed = Vec::new();
-        // As much memory as there are bytes, whatever the length says.
+        // Grow the buffer as data arrives, because the length is not authenticated yet.
         let read = (&mut self.reader).take(length as u64).read_to_end(&mut sealed)?;
         if read < length {
             return Err(SealError::End);
@@ -308,7 +310,7 @@ mod tests {
         assert_eq!(read(&again, &key()).unwrap(), Vec::<Bytes>::new());
     }
 
-    /// The bytes of a small copy are what they always were, or old copies cannot be read.
+    /// The encoding must never change, or existing backups become unreadable.
     #[test]
     fn the_form_is_what_it_was() {
         let digest = ring::digest::digest(&ring::digest::SHA256, &sealed(&[b"one", b"two"]));

@@ -1,4 +1,4 @@
-//! `forebay export show --for`: what a client gets of each export, and why.
+//! `forebay export show --for`: shows a client's access to each export, and the reason.
 
 use std::net::IpAddr;
 
@@ -96,7 +96,7 @@ fn judged(options: &ExportOptions, client: IpAddr, shown: Option<&Shown>) -> Str
         Squash::None | Squash::Root if options.looks_up_groups => ", in the groups that the node looks up",
         _ => "",
     };
-    // It asks for the export in the clear.
+    // An NFSv3 client sends MOUNT without TLS.
     let has_nfs3 = options.serves_nfs3() && !options.wants_tls();
     let access = if options.read_only { "read only" } else { "read and write" };
     format!("yes: {access}; {who}{groups}{}", if has_nfs3 { "" } else { "; not over NFSv3" })

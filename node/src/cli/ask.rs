@@ -1,7 +1,5 @@
-//! Asks a node for work on its cache and shows how far it is.
-//!
-//! Owns: the request, the stream of lines, bars on a terminal and plain lines elsewhere, the end of an answer. Never does:
-//! decide what is printed as a result.
+//! The client of the cache management API: sends a request and shows its progress, as a bar on a terminal and as plain
+//! lines elsewhere. The commands format the results.
 
 use std::{
     io::{BufRead as _, BufReader, IsTerminal as _, Read as _},
@@ -20,13 +18,13 @@ use crate::admin::cache::Verb;
 use crate::admin::doctor::diagnose::bytes;
 use forebay_cache::manage::tally::Totals;
 
-/// A node says something twice a second; silent for this long it is gone.
+/// Read timeout. A working node sends a line twice per second.
 const SILENCE: Duration = Duration::from_secs(60);
 /// Time between two lines of progress where there is no terminal.
 const PLAIN: Duration = Duration::from_secs(5);
-/// Longest line of an answer; a path and its numbers are far shorter.
+/// Maximum length of a response line.
 const LINE_MAX: u64 = 4 << 20;
-/// Lines read before they are shown.
+/// Response lines that are buffered before they are shown.
 const LINES: usize = 256;
 
 /// Which files, and whom to ask.
@@ -46,16 +44,16 @@ pub struct Files {
 }
 
 impl Files {
-    /// A request for them.
+    /// A request for these paths.
     pub fn request(&self) -> Request {
         Request { paths: self.paths.clone(), r#match: self.pattern.clone(), ..Request::default() }
     }
 }
 
-/// Has a node do something. Rows go to `row` (unless JSON is wanted, which is printed); the report comes back.
+/// Runs a cache operation on a node and returns its report. Rows go to `row`, or are printed as is with `--json`.
 ///
 /// # Errors
-/// The node cannot be reached, refuses, or stops in the middle.
+/// The node is unreachable, rejects the request, or ends the response early.
 pub fn ask(verb: Verb, files: &Files, request: &Request, mut row: impl FnMut(Line)) -> anyhow::Result<Report> {
     let lines = begin(verb, &files.node, request)?;
     let mut shown = Shown::new(!files.json && std::io::stderr().is_terminal());
@@ -83,7 +81,7 @@ pub fn ask(verb: Verb, files: &Files, request: &Request, mut row: impl FnMut(Lin
     }
 }
 
-/// Sends the request; the answer's lines. They are read by a thread of their own, so that silence is noticed.
+/// Sends the request and returns the response lines. A separate thread reads them, so that the caller can time out.
 fn begin(verb: Verb, node: &Node, request: &Request) -> anyhow::Result<mpsc::Receiver<anyhow::Result<String>>> {
     let body = serde_json::to_string(request)?;
     let asked =
@@ -112,7 +110,7 @@ fn begin(verb: Verb, node: &Node, request: &Request) -> anyhow::Result<mpsc::Rec
     Ok(receiver)
 }
 
-/// Progress, as far as it was shown.
+/// The progress display.
 struct Shown {
     bar: Option<ProgressBar>,
     last: Instant,
@@ -122,7 +120,7 @@ impl Shown {
     fn new(terminal: bool) -> Self {
         let bar = terminal.then(|| {
             let style = ProgressStyle::with_template("{spinner} [{bar:24}] {prefix}  {wide_msg}");
-            // A template that does not parse would be a mistake in the line above; the default one serves as well.
+            // The template is constant. Should it be invalid, the default style will do.
             let style = style.unwrap_or_else(|_| ProgressStyle::default_bar()).progress_chars("=> ");
             ProgressBar::new(0).with_style(style)
         });
@@ -163,10 +161,10 @@ impl Shown {
     }
 }
 
-/// Lists what failed.
+/// Prints the failures.
 ///
 /// # Errors
-/// Something did.
+/// There was at least one failure.
 pub fn judge(report: &Report) -> anyhow::Result<()> {
     for failure in &report.failures {
         eprintln!("{}: {}", failure.path, failure.reason);
@@ -179,7 +177,7 @@ pub fn judge(report: &Report) -> anyhow::Result<()> {
     }
 }
 
-/// What vanished, if anything did, to be appended to a summary.
+/// A suffix for a summary that counts files that disappeared, if any did.
 pub fn vanished(totals: &Totals) -> String {
     match totals.vanished {
         0 => String::new(),

@@ -1,4 +1,4 @@
-//! What commands about exports have in common: which node they ask, and its answer.
+//! Arguments and HTTP helpers shared by the export commands.
 
 use std::net::SocketAddr;
 

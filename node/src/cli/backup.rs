@@ -24,7 +24,7 @@ const BACKUP_EXAMPLES: &str = "\
 Examples:
   forebay backup --to /backup/forebay.copy
 
-The copy has what clients know the cluster by: its id, the keys of its handles, file systems, handles, exports, clients, pins. It is sealed with the
+The copy has what clients know the cluster by: its id, the keys of its handles, file systems, handles, exports and clients. It is sealed with the
 node's recovery key. The node that leads writes such copies by itself to .forebay/ in the root of each writable source.";
 
 const RESTORE_EXAMPLES: &str = "\
@@ -67,7 +67,7 @@ pub struct RestoreArguments {
     reclaim_seconds: u64,
 }
 
-/// Asks a node for a copy.
+/// Downloads a backup from a node.
 pub fn backup(arguments: &BackupArguments) -> anyhow::Result<()> {
     let reply = arguments.node.act(minreq::get, "/v1/backup")?.send_lazy();
     let reply = reply.with_context(|| format!("no node answers on {}; is it running?", arguments.node.admin))?;
@@ -105,7 +105,7 @@ fn keep(reader: &mut impl Read, to: &Path) -> anyhow::Result<u64> {
     Ok(bytes)
 }
 
-/// Makes a data directory of a copy.
+/// Restores a backup into a data directory.
 pub fn restore(arguments: &RestoreArguments) -> anyhow::Result<()> {
     super::log("warn", LogFormat::Text);
     let key = RecoveryKey::find(arguments.recovery_key_file.as_deref())?.with_context(|| {

@@ -49,7 +49,7 @@ fn row(line: &Line) -> String {
         Line::Progress { .. } | Line::Report(_) => return String::new(),
     };
     let share = if size == 0 { 100.0 } else { (ram + nvme) as f64 * 100.0 / size as f64 };
-    // All but a little is not all.
+    // Never round a partially cached file up to 100 %.
     let share = if ram + nvme < size { share.min(99.0) } else { share };
     let [size, ram, nvme] = [size, ram, nvme].map(|count| bytes(count as f64));
     format!("{files:>10} {size:>12} {ram:>12} {nvme:>12} {share:>5.0}%  {path}\n")

@@ -1,6 +1,4 @@
-//! Which copy is meant by the directory that copies are in.
-//!
-//! Invariant: of copies of several clusters none is chosen.
+//! Selects the backup to restore from a directory. It is an error if there are backups of several clusters.
 
 use std::{
     collections::BTreeMap,
@@ -14,7 +12,7 @@ use forebay_server::files::HIDDEN_DIRECTORY;
 use super::status::duration;
 use crate::backup::{keeper::wall_ms, sealed::Head};
 
-/// A file is itself; of a directory, or of `.forebay` in it, the latest copy.
+/// Returns `path` if it is not a directory. Otherwise returns the latest backup in it, or in its `.forebay`.
 pub fn latest(path: &Path) -> anyhow::Result<PathBuf> {
     if !path.is_dir() {
         return Ok(path.to_owned());
@@ -75,7 +73,7 @@ mod tests {
             fs::write(directory.join(name), Sealer::begin(&key, &head).unwrap().1).unwrap();
         };
         assert!(latest(home.path()).unwrap_err().to_string().contains("has no copy"));
-        // Both forms of names that copies have had.
+        // Both the current and the earlier name format.
         keep("plane-000000000000005.copy", "lost", 5);
         keep("plane-000000000000009-lost.copy", "lost", 9);
         keep("plane-000000000000007.copy", "lost", 7);

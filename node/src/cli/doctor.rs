@@ -23,7 +23,7 @@ Run it while it is slow: it looks twice and says what bounded the node in betwee
 Exit status: 0 nothing fails, 1 something does (source, disk, memory; with --cluster also a node that does not answer) or no node answers,
 2 wrong arguments.";
 
-/// Seconds beyond the interval that a node may take.
+/// Request timeout in seconds, in addition to the interval.
 const PATIENCE_S: u64 = 10;
 /// NFS operations a second below which a node is idle.
 const IDLE: f64 = 1.0;
@@ -51,7 +51,7 @@ fn interval(text: &str) -> Result<f64, String> {
     seconds.ok_or_else(|| "expected 0.5 to 60 seconds".into())
 }
 
-/// Asks a node what bounds it, or all, and prints it.
+/// Requests and prints the diagnosis of a node or cluster.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let (admin, interval) = (arguments.admin, arguments.interval);
     let path = if arguments.cluster { "/v1/doctor/cluster" } else { "/v1/doctor" };

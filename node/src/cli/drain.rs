@@ -14,7 +14,7 @@ Examples:
 
 The node says to its balancer that it is not to be sent clients, hands those that it has over to the other nodes, and ends: the same as after SIGTERM.
 Clients notice a pause of well under a second. Exit status: 0 it has ended.";
-/// How often it is looked how far the node is.
+/// Interval between polls of the drain's progress.
 const LOOK: Duration = Duration::from_millis(500);
 
 /// Arguments.
@@ -28,7 +28,7 @@ pub struct Arguments {
     no_wait: bool,
 }
 
-/// Has a node drain.
+/// Drains a node.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let admin = arguments.node.admin;
     let asked = arguments.node.act(minreq::post, "/v1/drain")?.with_timeout(5).send();

@@ -20,7 +20,7 @@ pub struct Arguments {
     files: Files,
 }
 
-/// Lets go of what the node has of files.
+/// Evicts files from a node's cache.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let report = ask(Verb::Evict, &arguments.files, &arguments.files.request(), |_| {})?;
     let totals = &report.totals;

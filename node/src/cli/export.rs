@@ -26,7 +26,7 @@ listed.";
 const ADD_EXAMPLES: &str = "\
 Examples:
   forebay export add /models=nfs://filer/vol/models,ro,10.0.0.0/8
-  forebay export add /scratch=nfs3://filer/scratch,policy=scratch --admin 10.0.0.5:9049
+  forebay export add /assets=nfs3://filer/assets,policy=read-mostly --admin 10.0.0.5:9049
 
 EXPORT is as after `forebay serve --export`, whose help lists the options. The name may not be inside another export's, nor one inside it.
 Clients see the name within a second, without mounting anew; those that had looked before when they look at the directory again (Linux: within
@@ -58,7 +58,7 @@ opened between that question and the removal is lost to its client as with --for
 removed at the source. What is cached goes when the room is needed; added again with the same name and source, handles are good again.
 Exit status: 0 no node serves it, 1 some do still (they are listed), or nothing is changed (it says why), 2 wrong arguments.";
 
-/// How long a node may take: it waits for a majority, and for the others.
+/// Request timeout. The node waits for a quorum, and then for its peers to apply the change.
 const PATIENCE_SECONDS: u64 = 60;
 
 /// Arguments.
@@ -182,7 +182,7 @@ fn ask(verb: &str, asked: &Asked, change: &Change) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What became of a change, and whether it is in force everywhere.
+/// Describes the outcome of a change, and returns whether all nodes have applied it.
 fn outcome(verb: &str, changed: &Changed) -> (String, bool) {
     let done = match verb {
         "add" => "is added",
@@ -247,7 +247,7 @@ mod tests {
             ("forebay export set /a nfs://filer/b", "cannot be changed"),
             ("forebay export rm a", "as /data"),
             ("forebay export add /a", "expected /NAME=URL"),
-            ("forebay export add /a=nfs://filer/a,policy=lax", "scratch, close-to-open or strict"),
+            ("forebay export add /a=nfs://filer/a,policy=lax", "read-mostly, close-to-open or strict"),
             ("forebay export add /a=nfs://filer/a,readonly", "Known are: rw, ro"),
         ] {
             let error = parsed(line).map(drop).unwrap_err();

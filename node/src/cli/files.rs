@@ -1,4 +1,4 @@
-//! `forebay completions` and `forebay man-pages`: what packages of the program carry besides it.
+//! `forebay completions` and `forebay man-pages`, which generate files for packages.
 
 use std::{
     io::{self, Write as _},
@@ -30,15 +30,15 @@ pub struct ManPages {
     directory: PathBuf,
 }
 
-/// Prints them.
+/// Prints the completion script for a shell.
 pub fn completions(arguments: &Completions) -> anyhow::Result<()> {
-    // Not to standard output itself: it panics when whoever reads that has had enough.
+    // Generate into a buffer, because `clap_complete` panics if standard output is a closed pipe.
     let mut script = Vec::new();
     clap_complete::generate(arguments.shell, &mut super::Command::command(), "forebay", &mut script);
     Ok(io::stdout().write_all(&script)?)
 }
 
-/// Writes one for the program, and one for each command.
+/// Writes a man page for the program and for each command.
 pub fn man_pages(arguments: &ManPages) -> anyhow::Result<()> {
     let to = &arguments.directory;
     std::fs::create_dir_all(to)

@@ -1,6 +1,4 @@
-//! The command line: arguments in, exit status out.
-//!
-//! Owns: reading arguments, the runtime, signals, what is printed. Never does: anything a library user could want.
+//! The command line: argument parsing, runtime, signals and output. Reusable logic belongs in the other modules.
 
 mod access;
 mod ask;
@@ -20,6 +18,7 @@ mod serve;
 mod status;
 mod token;
 mod top;
+mod upgrade;
 mod warm;
 
 use std::{io::IsTerminal, process::ExitCode};
@@ -67,6 +66,9 @@ pub enum Command {
     Completions(files::Completions),
     /// Write the manual pages into a directory.
     ManPages(files::ManPages),
+    /// Show the state of a rolling upgrade, or finalise it.
+    #[command(subcommand)]
+    Upgrade(upgrade::Arguments),
 }
 
 /// Runs a command.
@@ -84,6 +86,7 @@ pub fn main(command: Command) -> ExitCode {
         Command::Pin(arguments) => pin::pin(&arguments),
         Command::Unpin(arguments) => pin::unpin(&arguments),
         Command::Token(arguments) => token::run(&arguments),
+        Command::Upgrade(arguments) => upgrade::run(&arguments),
         Command::Backup(arguments) => backup::backup(&arguments),
         Command::Restore(arguments) => backup::restore(&arguments),
         Command::Demo(arguments) => demo::run(&arguments),
@@ -99,8 +102,8 @@ pub fn main(command: Command) -> ExitCode {
     }
 }
 
-/// Logs to standard error; `FOREBAY_LOG` chooses what (as `debug` or `forebay_node::front=trace`). Of openraft's steps only what goes wrong is
-/// told, unless it is asked for by name.
+/// Sets up logging to standard error. `FOREBAY_LOG` sets the filter, such as `debug` or `forebay_server::front=trace`.
+/// openraft logs only errors, unless the filter names it.
 fn log(default: &str, format: LogFormat) {
     let chosen = std::env::var("FOREBAY_LOG").unwrap_or_else(|_| default.to_owned());
     let quiet = if chosen.contains("openraft") { chosen.clone() } else { format!("{chosen},openraft=error") };
@@ -119,8 +122,8 @@ fn log(default: &str, format: LogFormat) {
     }
 }
 
-/// One worker for each processor: more than can run take them from each other for milliseconds at a time, in which whoever waits for an answer waits on.
-/// Twice as many if calls wait for disks in them, as those on a local directory may: others must go on meanwhile.
+/// Builds the runtime with one worker per CPU, because surplus workers preempt each other for milliseconds and add
+/// latency. With `waits_for_disks` there are twice as many, because calls on a local directory may block a worker.
 fn runtime(waits_for_disks: bool) -> anyhow::Result<tokio::runtime::Runtime> {
     let processors = std::thread::available_parallelism().map_or(2, usize::from);
     let workers = if waits_for_disks { (2 * processors).clamp(4, 64) } else { processors.min(64) };

@@ -1,4 +1,4 @@
-//! The node that a command asks, and what lets the command have it do something.
+//! The target node of a command, and the authorisation of requests to it.
 
 use std::{io::Read, net::SocketAddr, path::PathBuf};
 
@@ -9,13 +9,13 @@ use crate::{
     config::{DEFAULT_ADMIN, admin_token},
 };
 
-/// The most that is read of why something is refused.
+/// Maximum bytes read from the body of an error response.
 const REFUSAL_MAX: u64 = 64 << 10;
 
-/// Whether a node did what it was asked, by the code of its reply.
+/// Checks the HTTP status of a response.
 ///
 /// # Errors
-/// It did not; `why` is what it said instead.
+/// The status is not 200. The message is the response body, `why`.
 pub fn obeyed(code: i32, why: impl Read) -> anyhow::Result<()> {
     if code == 200 {
         return Ok(());
@@ -28,10 +28,10 @@ pub fn obeyed(code: i32, why: impl Read) -> anyhow::Result<()> {
     }
 }
 
-/// A node's answer to a GET, within so many seconds.
+/// Sends a GET with a timeout and returns the body.
 ///
 /// # Errors
-/// No node answers there, or not with this.
+/// The node is unreachable, or the status is not 200.
 pub fn fetch(admin: SocketAddr, path: &str, seconds: u64) -> anyhow::Result<String> {
     let asked = minreq::get(format!("http://{admin}{path}")).with_timeout(seconds).send();
     let reply = asked.with_context(|| format!("no node answers on {admin}; is it running?"))?;
@@ -51,7 +51,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// A request that acts: it says that it is meant, and brings the token if there is one.
+    /// Builds a request that acts on the node, with the `X-Forebay` header and the admin token, if there is one.
     ///
     /// # Errors
     /// The token cannot be read.

@@ -22,7 +22,7 @@ use crate::{
 const EXAMPLES: &str = "\
 Examples:
   forebay serve --export /tools=nfs://filer/vol/tools --ram-cache 16GiB --cache /var/cache/forebay
-  forebay serve --export /scratch=nfs3://filer/scratch,policy=scratch --export /home=nfs://filer/home,policy=strict
+  forebay serve --export /assets=nfs3://filer/assets,policy=read-mostly --export /home=nfs://filer/home,policy=strict
   forebay serve --export /data=file:///srv/data,ro,10.0.0.0/8
   forebay serve --config /etc/forebay.toml --lease-seconds 30
 
@@ -37,7 +37,7 @@ Sources: nfs://host[:port]/path (NFSv4.2, else 4.1) and nfs3://host[:port]/path 
 
 Options of every export: rw (default), ro, sync (default), async (names and attributes may be lost by a power cut), root_squash (default), no_root_squash, all_squash, anonuid=N, anongid=N, backup=on|off|visible (whether copies of the plane may be written there; visible: not, and those of nodes whose source this is are not hidden), and any number of client networks as 10.0.0.0/8 (default: every client). A comma in a path is written %2C.
 
-Options of cached exports: policy=scratch|close-to-open|strict, acregmin= acregmax= acdirmin= acdirmax= actimeo=TIME, lookupcache=all|positive|none, serve_stale=TIME, on_partition=serve|refuse, atime=on|off, readahead=SIZE, quota=SIZE, ttl=TIME, metadata=SIZE, connections=1..16, slots=1..128, mountport=N, timeout=TIME, budget=none|bursting:SIZE|elastic|provisioned:SIZE, budget_balance=SIZE. Sizes as 512MiB, times as 500ms, 30, 5m, 2h.
+Options of cached exports: policy=read-mostly|close-to-open|strict (scratch is the same as read-mostly), acregmin= acregmax= acdirmin= acdirmax= actimeo=TIME, lookupcache=all|positive|none, serve_stale=TIME, on_partition=serve|refuse, atime=on|off, readahead=SIZE, prefetch=on|off, quota=SIZE, ttl=TIME, metadata=SIZE, connections=1..16, slots=1..128, mountport=N, timeout=TIME, budget=none|bursting:SIZE|elastic|provisioned:SIZE, budget_balance=SIZE. Sizes as 512MiB, times as 500ms, 30, 5m, 2h.
 
 On a client:
   mount -t nfs -o vers=4.2,hard SERVER:/data /mnt";
@@ -227,7 +227,7 @@ pub fn run(arguments: Arguments) -> anyhow::Result<()> {
     };
     let mut config = Config::resolve(file, flags)?;
     raise_descriptors();
-    // Before any thread: quotas and reserved blocks must bind us as they bind the callers we act for.
+    // Drop the capability before any thread starts, so that quotas and reserved blocks apply to clients' writes.
     if let Err(error) = source::local::drop_resource_capability() {
         tracing::warn!(%error, "CAP_SYS_RESOURCE stays: disk quotas may not bind clients");
     }
@@ -237,7 +237,7 @@ pub fn run(arguments: Arguments) -> anyhow::Result<()> {
     let ended = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        // Getting into a cluster may take as long as it likes; who has had enough of waiting may go.
+        // Joining a cluster has no timeout, so signals must be able to interrupt it.
         let fleet = tokio::select! {
             fleet = Fleet::begin(config.cluster.as_mut()) => fleet?,
             _ = terminate.recv() => return Ok(()),
@@ -285,7 +285,7 @@ pub fn run(arguments: Arguments) -> anyhow::Result<()> {
     })
 }
 
-/// The same program with the same arguments takes this one's place, as whatever started this one would have it. Returns only if it cannot.
+/// Re-executes the program with the same arguments, as a supervisor would. Returns only on failure.
 fn start_again(why: &anyhow::Error) -> anyhow::Error {
     tracing::warn!("{why}: starting again");
     let mut program = std::process::Command::new("/proc/self/exe");
@@ -299,7 +299,7 @@ async fn told_to_end(fleet: Option<&Fleet>) -> Option<std::time::Duration> {
     }
 }
 
-/// The machine's group is told that the node is done, if it waits for that. Whoever ends the process does not wait.
+/// Notifies the Auto Scaling group that the node has finished, if the group waits for that. A signal ends the wait.
 async fn part(fleet: Option<Fleet>, terminate: &mut Signal, interrupt: &mut Signal) -> anyhow::Result<()> {
     let Some(fleet) = fleet else { return Ok(()) };
     tokio::select! {

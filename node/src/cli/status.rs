@@ -27,7 +27,7 @@ pub struct Arguments {
     json: bool,
 }
 
-/// Asks a node and prints what it says.
+/// Fetches and prints a node's status.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let text = fetch(arguments.admin, "/status", 5)?;
     let status: Status = serde_json::from_str(&text).context("the answer is not a node's status")?;
@@ -122,7 +122,7 @@ fn render_members(members: &Members) -> String {
     text
 }
 
-/// In the unit that people would say it in.
+/// Formats a duration in a unit that suits its length.
 pub(super) fn duration(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),

@@ -10,13 +10,13 @@ use crate::config::text;
 
 const EXAMPLES: &str = "\
 Examples:
-  forebay token rotate > /etc/forebay.token
+  (umask 077; forebay token rotate > /run/new-token) && install -m 0600 /run/new-token /etc/forebay.token
   forebay token rotate --new-token-file /run/new-token --admin 10.0.0.12:9049
 
 Nodes that are in the cluster stay in it, restarts included: only who wants to be let in needs the token. Put the new one where new nodes look for it; in
 AWS that is the parameter /forebay/NAME/join-token of SSM.
 Exit status: 0 the old token lets nobody in any more.";
-/// Bytes of a token that is made here.
+/// Random bytes in a generated token.
 const BYTES: usize = 24;
 
 /// Arguments.
@@ -37,7 +37,7 @@ pub struct Rotate {
     new_token_file: Option<PathBuf>,
 }
 
-/// Carries it out.
+/// Rotates the join token.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let Arguments::Rotate(rotate) = arguments;
     let token = match &rotate.new_token_file {

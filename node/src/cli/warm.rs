@@ -38,7 +38,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     judge(&report)
 }
 
-/// What was fetched, in words.
+/// Summarises a warm operation.
 pub fn summary(report: &Report) -> String {
     let totals = &report.totals;
     let mut text = format!(

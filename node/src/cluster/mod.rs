@@ -1,4 +1,4 @@
-//! A node as one of several.
+//! Re-exports of the cluster functionality of other crates.
 
 pub use forebay_cache::heirs;
 pub use forebay_cluster::*;

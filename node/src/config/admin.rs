@@ -1,4 +1,4 @@
-//! The token of the admin port: what a node wants of those who act, and what those bring.
+//! Loads the admin token, for both the node and the commands.
 
 use std::path::Path;
 
@@ -6,13 +6,13 @@ use forebay_cluster::{enter::TOKEN_MIN, options::Token};
 
 use super::{ConfigError, text};
 
-/// Where it is if no file is given.
+/// The environment variable with the token, used if no file is given.
 pub const ADMIN_TOKEN_VARIABLE: &str = "FOREBAY_ADMIN_TOKEN";
 
-/// Reads it. `None`: neither a file nor the variable is given.
+/// Reads the admin token. `None` if neither a file nor the variable is given.
 ///
 /// # Errors
-/// The file cannot be read, or what it has is no token.
+/// The file cannot be read, or the token is invalid.
 pub fn admin_token(file: Option<&Path>) -> Result<Option<Token>, ConfigError> {
     let text = match file {
         Some(path) => text::read(path).map_err(ConfigError)?,

@@ -1,4 +1,4 @@
-//! Copies of what identities depend on: where, how often, sealed with what.
+//! Backup configuration: destinations, interval and recovery key.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -7,37 +7,37 @@ use serde::Deserialize;
 use super::{ConfigError, in_range, on_or_off};
 use crate::backup::RecoveryKey;
 
-/// After a change this long may pass: what is told meanwhile and is not in the copy is a handle in the table, which is rare.
+/// Default interval. A backup this old may lack recent entries of the filehandle table, which are rare.
 const DEFAULT_SECONDS: u32 = 10;
 
-/// What a node needs to know of copies.
+/// The resolved backup configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupConfig {
-    /// What seals them; `None`: there are none.
+    /// The recovery key. `None` disables backups.
     pub key: Option<RecoveryKey>,
-    /// Whether they are written to writable sources.
+    /// Whether backups are written to writable sources.
     pub to_sources: bool,
-    /// A directory that they are written to as well.
+    /// An additional directory for backups.
     pub to: Option<PathBuf>,
-    /// At most so often.
+    /// Minimum interval between backups.
     pub every: Duration,
 }
 
-/// What was said of it, in the file or on the command line.
+/// Backup settings from the file or the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct BackupFlags {
-    /// Where the recovery key is.
+    /// The file with the recovery key.
     pub recovery_key_file: Option<PathBuf>,
-    /// `on` or `off`: copies on the sources.
+    /// `on` or `off`: whether backups are written to the sources.
     pub backup: Option<String>,
-    /// A directory for copies.
+    /// An additional directory for backups.
     pub backup_to: Option<PathBuf>,
-    /// At most so often.
+    /// Minimum interval between backups.
     pub backup_seconds: Option<u32>,
 }
 
 impl BackupConfig {
-    /// Flags over file over defaults.
+    /// Merges the settings: flags override the file, which overrides the defaults.
     pub(super) fn resolve(file: BackupFlags, flags: BackupFlags) -> Result<Self, ConfigError> {
         let key_file = flags.recovery_key_file.or(file.recovery_key_file);
         let key = RecoveryKey::find(key_file.as_deref()).map_err(|error| ConfigError(error.to_string()))?;

@@ -1,4 +1,4 @@
-//! What makes a node one of several.
+//! Cluster configuration.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -14,49 +14,49 @@ use serde::{Deserialize, Deserializer};
 
 use super::{ConfigError, ExportConfig, SourceConfig, in_range, text};
 
-/// Where other nodes ask everything but chunks.
+/// Default address for control traffic between nodes, which is everything except chunks.
 pub const DEFAULT_CONTROL: &str = "[::]:2051";
-/// Where other nodes fetch chunks.
+/// Default address for chunk transfers between nodes.
 pub const DEFAULT_PEER: &str = "[::]:2050";
-/// Voters: any one may fail.
+/// Three voters tolerate one failure.
 const DEFAULT_VOTERS: u32 = 3;
-/// Less than the two minutes between a Spot notice and the end.
+/// Less than the two minutes between a Spot notice and the instance's termination.
 const DEFAULT_DRAIN_SECONDS: u32 = 100;
-/// What `--join` says for every instance of this machine's Auto Scaling group.
+/// The `--join` value that means all instances of this machine's Auto Scaling group.
 const GROUP: &str = "asg";
-/// Where the token is if no file is given.
+/// The environment variable with the join token, used if no file is given.
 const TOKEN_VARIABLE: &str = "FOREBAY_JOIN_TOKEN";
 
-/// What was said of it, in the file or on the command line.
+/// Cluster settings from the file or the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct ClusterFlags {
     /// The cluster's name.
     pub cluster: Option<String>,
-    /// Where other nodes may be.
+    /// Seed addresses.
     #[serde(default, deserialize_with = "one_or_many")]
     pub join: Vec<String>,
-    /// How many nodes begin it.
+    /// Number of nodes that bootstrap the cluster.
     pub bootstrap_expect: Option<u32>,
-    /// Where the token is.
+    /// The file with the join token.
     pub token_file: Option<PathBuf>,
-    /// Where to listen for other nodes.
+    /// Listen address for control traffic.
     pub control: Option<SocketAddr>,
-    /// Where to listen for their fetches.
+    /// Listen address for chunk transfers.
     pub peer: Option<SocketAddr>,
-    /// Where they reach this node.
+    /// The address at which peers reach this node.
     pub advertise: Option<IpAddr>,
-    /// Where clients reach it.
+    /// The address at which clients reach this node directly, for pNFS.
     pub client_address: Option<String>,
     pub zone: Option<String>,
-    /// Whether it may vote.
+    /// Whether this node may be a voter.
     pub vote: Option<bool>,
-    /// How many vote at most.
+    /// Maximum number of voters.
     pub voters: Option<u32>,
     /// Whether chunks are encrypted.
     pub encrypt_chunks: Option<bool>,
     /// `adopt` or `reclaim`.
     pub failover: Option<String>,
-    /// How long draining may take.
+    /// Time limit for a drain.
     pub drain_seconds: Option<u32>,
     /// `http://ADDRESS` of the instance metadata service.
     pub imds: Option<String>,
@@ -87,7 +87,7 @@ impl ClusterFlags {
 }
 
 impl ClusterFlags {
-    /// These over the file's over defaults; `None` for a node on its own.
+    /// Merges these flags over the file and the defaults. `None` for a standalone node.
     pub(super) fn resolve(self, file: Self) -> Result<Option<ClusterConfig>, ConfigError> {
         let said = self.over(file);
         let Some(name) = said.cluster.clone() else {
@@ -180,7 +180,7 @@ fn client_address(text: &str) -> Result<ClientAddress, ConfigError> {
     }
 }
 
-/// A list, or what the flag takes.
+/// Deserialises a list, or a comma-separated string as on the command line.
 fn one_or_many<'de, D: Deserializer<'de>>(value: D) -> Result<Vec<String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected \"HOST:PORT,…\", \"asg\" or a list of such texts")]
@@ -194,7 +194,7 @@ fn one_or_many<'de, D: Deserializer<'de>>(value: D) -> Result<Vec<String>, D::Er
     })
 }
 
-/// The port of `asg[:PORT]`, if that is what was said.
+/// The port if `join` is `asg[:PORT]`.
 fn group(join: &[String]) -> Result<Option<u16>, ConfigError> {
     let default = || DEFAULT_CONTROL.rsplit(':').next().unwrap_or_default().to_owned();
     let port = |seed: &String| match seed.split_once(':') {
@@ -240,7 +240,7 @@ fn token(file: Option<PathBuf>) -> Result<Token, ConfigError> {
     Ok(Token(token))
 }
 
-/// A directory of one machine is not that of another.
+/// Rejects local directories as cluster exports, because each node would serve a different directory.
 pub(crate) fn refuse_local(exports: &[ExportConfig]) -> Result<(), ConfigError> {
     match exports.iter().find(|export| matches!(export.source, SourceConfig::Local(_))) {
         Some(export) => Err(ConfigError(format!(

@@ -1,8 +1,9 @@
-//! One export as it was asked for: `/name=URL[,option…]`.
+//! Parses an export: `/name=URL[,option…]`.
 
 use std::{fmt::Write as _, path::PathBuf, time::Duration};
 
 use forebay_cache::{CachedOptions, Consistency, LookupCache, OnPartition, Policy};
+use forebay_meta::state::Feature;
 use forebay_server::files::{Delegations, ExportOptions, Squash};
 use forebay_sources::budget::BudgetMode;
 use forebay_vfs::units;
@@ -17,14 +18,14 @@ pub struct ExportConfig {
     pub url: String,
     /// Its options, as given.
     pub given: Vec<String>,
-    /// Where the files are.
+    /// The parsed `url`.
     pub source: SourceConfig,
     pub options: ExportOptions,
-    /// How a source on the network is used.
+    /// Options for a remote source.
     pub network: NetworkOptions,
 }
 
-/// What a source's URL says.
+/// A parsed source URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SourceConfig {
     /// `file:///path`.
@@ -35,39 +36,39 @@ pub enum SourceConfig {
     Nfs3(Server),
 }
 
-/// A file server and what it exports.
+/// A file server and an exported path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
     /// Name or address.
     pub host: String,
-    /// `None`: the usual one.
+    /// `None`: the default port.
     pub port: Option<u16>,
     /// `/path`.
     pub path: String,
 }
 
-/// How a source on the network is used.
+/// Options for a remote source.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NetworkOptions {
-    /// What may be believed, and how far it is read ahead.
+    /// Cache policy and read-ahead.
     pub cached: CachedOptions,
-    /// Memory for what is known of files without their data; `None`: a share of the memory for data.
+    /// Memory for the metadata cache; `None`: a share of the RAM cache.
     pub metadata: Option<u64>,
-    /// Bytes of the cache's store that the export may fill.
+    /// Bytes of the NVMe store that the export may fill.
     pub quota: Option<u64>,
-    /// TCP connections to the source; `None`: as many as do at such a host.
+    /// TCP connections to the source; `None`: a default that depends on the host.
     pub connections: Option<u32>,
-    /// Calls under way at the source.
+    /// Maximum calls in flight to the source.
     pub slots: u32,
-    /// The source is spoken to within TLS.
+    /// Whether to use TLS to the source.
     pub encrypted: bool,
-    /// Where an NFSv3 source answers MOUNT; `None`: its portmapper tells.
+    /// The MOUNT port of an NFSv3 source; `None`: query its port mapper.
     pub mount_port: Option<u16>,
-    /// How long a question may take before the client is told to try again.
+    /// Timeout for read-only calls, after which the client is told to retry.
     pub timeout: Duration,
-    /// How the source counts what it is asked.
+    /// How the source meters and limits throughput.
     pub budget: BudgetMode,
-    /// Bytes already paid for, where the mode has a balance.
+    /// The initial balance in bytes, if the mode has one.
     pub budget_balance: Option<u64>,
 }
 
@@ -121,6 +122,7 @@ const NETWORK_OPTIONS: &[&str] = &[
     "serve_stale=",
     "on_partition=",
     "readahead=",
+    "prefetch=",
     "quota=",
     "ttl=",
     "atime=",
@@ -128,10 +130,12 @@ const NETWORK_OPTIONS: &[&str] = &[
     "connections=",
     "slots=",
     "source_tls=",
+    "source_quotas=",
     "mountport=",
     "timeout=",
     "budget=",
     "budget_balance=",
+    "budget_scope=",
 ];
 
 impl std::str::FromStr for ExportConfig {
@@ -149,23 +153,54 @@ impl std::str::FromStr for ExportConfig {
 }
 
 impl ExportConfig {
-    /// An export as the metadata store keeps it.
+    /// Parses an export record from the metadata store.
     ///
     /// # Errors
-    /// It is none.
+    /// The record is invalid.
     pub fn of_record(name: &str, record: &forebay_meta::state::ExportRecord) -> Result<Self, ConfigError> {
         Self::new(name, &record.source, record.options.iter().map(String::as_str))
     }
 
-    /// As the metadata store keeps it.
+    /// Converts the export to its record for the metadata store.
     pub fn to_record(&self) -> forebay_meta::state::ExportRecord {
         forebay_meta::state::ExportRecord { source: self.url.clone(), options: self.given.clone() }
     }
 
-    /// An export out of its parts.
+    /// Whether the operator has declared that the source enforces no quotas.
+    pub(crate) fn has_no_quotas(&self) -> bool {
+        self.value_of("source_quotas") == Some("none")
+    }
+
+    /// Whether the cache may fetch what no client has requested yet.
+    pub(crate) fn is_prefetching(&self) -> bool {
+        self.value_of("prefetch") != Some("off")
+    }
+
+    /// Whether `budget=` is for the whole cluster rather than for each node.
+    pub(crate) fn has_cluster_budget(&self) -> bool {
+        self.value_of("budget_scope") == Some("cluster")
+    }
+
+    /// The given options that earlier releases do not know, with the feature that each needs.
+    pub(crate) fn gated_options(&self) -> impl Iterator<Item = (&'static str, Feature)> {
+        let gated = [
+            ("budget_scope=", Feature::ClusterBudget),
+            ("source_quotas=", Feature::SourceQuotas),
+            ("prefetch=", Feature::PrefetchOption),
+            ("policy=read-mostly", Feature::ReadMostlyName),
+        ];
+        gated.into_iter().filter(|(prefix, _)| self.given.iter().any(|option| option.starts_with(prefix)))
+    }
+
+    /// The value of an option's last occurrence.
+    fn value_of(&self, key: &str) -> Option<&str> {
+        self.given.iter().rev().find_map(|option| option.strip_prefix(key)?.strip_prefix('='))
+    }
+
+    /// Builds an export from its parts.
     ///
     /// # Errors
-    /// One of them is wrong; which, and what would do.
+    /// A part is invalid. The message names it and the accepted values.
     pub fn new<'a>(name: &str, url: &str, options: impl Iterator<Item = &'a str>) -> Result<Self, ConfigError> {
         let wrong = |what: &str| ConfigError(format!("export `{name}`: {what}"));
         let parts = || name.split('/').skip(1);
@@ -233,7 +268,7 @@ impl Server {
 }
 
 impl ExportConfig {
-    /// Options in any order: a policy is the ground that its knobs change.
+    /// Applies the options. The policy goes first, so that individual settings override it in any order.
     fn apply(&mut self, given: &[&str]) -> Result<(), String> {
         let is_network = !matches!(self.source, SourceConfig::Local(_));
         for option in given {
@@ -244,7 +279,7 @@ impl ExportConfig {
             }
         }
         if is_network && self.network.cached.policy.consistency == Consistency::Scratch {
-            // Clients believe nothing that this node would not.
+            // A read delegation lets a client cache no longer than this policy lets the node.
             self.options.delegations = Delegations::Read;
         }
         for option in given {
@@ -314,6 +349,8 @@ impl NetworkOptions {
             "connections" => self.connections = Some(number(value, 1, 16)?),
             "slots" => self.slots = number(value, 1, 128)?,
             "source_tls" => self.encrypted = is_first(key, value, ["on", "off"])?,
+            "prefetch" => drop(is_first(key, value, ["on", "off"])?),
+            "source_quotas" => drop(is_first(key, value, ["auto", "none"])?),
             "mountport" => self.mount_port = u16::try_from(number(value, 1, 65_535)?).ok(),
             "timeout" => {
                 let limits = Duration::from_secs(1)..=Duration::from_secs(600);
@@ -321,6 +358,7 @@ impl NetworkOptions {
                 self.timeout = Some(timeout).filter(|time| limits.contains(time)).ok_or("1s to 600s")?;
             }
             "budget" => self.budget = BudgetMode::parse(value)?,
+            "budget_scope" => drop(is_first(key, value, ["node", "cluster"])?),
             "budget_balance" => self.budget_balance = Some(units::size(value)?),
             _ => return Err(format!("{value}: not known")),
         }
@@ -330,10 +368,10 @@ impl NetworkOptions {
 
 fn preset(value: &str) -> Result<Consistency, String> {
     match value {
-        "scratch" => Ok(Consistency::Scratch),
+        "read-mostly" | "scratch" => Ok(Consistency::Scratch),
         "close-to-open" => Ok(Consistency::CloseToOpen),
         "strict" => Ok(Consistency::Strict),
-        _ => Err(format!("policy=`{value}`: expected scratch, close-to-open or strict")),
+        _ => Err(format!("policy=`{value}`: expected read-mostly, close-to-open or strict")),
     }
 }
 
@@ -358,7 +396,7 @@ fn unknown(option: &str, is_network: bool) -> String {
     message
 }
 
-/// Which of an option's two words it has.
+/// Whether `value` is the first of an option's two values. Any third value is an error.
 fn is_first(key: &str, value: &str, [first, second]: [&str; 2]) -> Result<bool, String> {
     match value {
         _ if value == first => Ok(true),
@@ -367,7 +405,7 @@ fn is_first(key: &str, value: &str, [first, second]: [&str; 2]) -> Result<bool, 
     }
 }
 
-/// An option that every export has; `false` if it is none.
+/// Applies an option that is valid for all exports. Returns `false` if it is not one.
 fn plain_option(options: &mut ExportOptions, option: &str) -> Result<bool, String> {
     let id = |key: &str, value: &str| {
         value.parse::<u32>().ok().filter(|id| *id != u32::MAX).ok_or(format!("{key}={value}: expected 0 to 4294967294"))
@@ -407,7 +445,8 @@ fn plain_option(options: &mut ExportOptions, option: &str) -> Result<bool, Strin
     Ok(true)
 }
 
-/// The options of an export after some of them were given anew: each takes the place of what it excludes, and of all client networks if it is one.
+/// Merges new options into an export's. Each replaces those it conflicts with, and a client network replaces all
+/// earlier networks.
 pub fn changed_options(before: &[String], given: &[String]) -> Vec<String> {
     let subject = |option: &str| match option.split_once('=') {
         Some((key, _)) => key.to_owned(),
@@ -422,7 +461,7 @@ pub fn changed_options(before: &[String], given: &[String]) -> Vec<String> {
     };
     let changed: Vec<String> = given.iter().map(|option| subject(option)).collect();
     let mut after: Vec<String> = before.iter().filter(|option| !changed.contains(&subject(option))).cloned().collect();
-    // Given last, so that it wins over what names the same knob in other words, as actimeo= does.
+    // New options go last, so that they override overlapping ones, as `actimeo=` does `acregmin=`.
     after.extend_from_slice(given);
     after
 }
@@ -431,7 +470,7 @@ fn bad_network(value: &str) -> String {
     format!("clients={value}: expected an address or a network, as 10.1.2.3 or 10.0.0.0/8 or fd00::/8")
 }
 
-/// A name of a certificate, or `*.` and the domain of some.
+/// Validates a certificate name, or a wildcard of the form `*.domain`.
 fn certificate_name(value: &str) -> Result<String, String> {
     let parts = value.strip_prefix("*.").unwrap_or(value).split('.');
     let is_part =
@@ -517,6 +556,15 @@ mod tests {
     }
 
     #[test]
+    fn read_mostly_is_scratch_under_a_name_that_needs_a_finalised_upgrade() {
+        let parse = |policy| format!("/a=nfs://h/x,policy={policy}").parse::<ExportConfig>().unwrap();
+        let (new, old) = (parse("read-mostly"), parse("scratch"));
+        assert_eq!(new.network.cached.policy, old.network.cached.policy);
+        assert_eq!(new.options.delegations, Delegations::Read);
+        assert_eq!((new.gated_options().count(), old.gated_options().count()), (1, 0));
+    }
+
+    #[test]
     fn options_given_anew_take_the_place_of_what_they_exclude() {
         for (before, given, after) in [
             ("", "ro", "ro"),
@@ -547,7 +595,7 @@ mod tests {
             ("/a=nfs://[fd00::2]2050/x", "only :PORT"),
             ("/a=nfs://h/a/../b", "`..`"),
             ("/a=file:///x,policy=strict", "sources on the network"),
-            ("/a=nfs://h/x,policy=lax", "scratch, close-to-open or strict"),
+            ("/a=nfs://h/x,policy=lax", "read-mostly, close-to-open or strict"),
             ("/a=nfs://h/x,delegations=some", "off, read or on"),
             ("/a=nfs://h/x,delegations=read,policy=strict", "asked each time"),
             ("/a=nfs://h/x,acregmin=90", "may not be longer"),

@@ -1,6 +1,6 @@
-//! Configuration: one table of defaults, from flags and a TOML file; flags win.
+//! Configuration from flags, a TOML file and defaults, in that order of precedence.
 //!
-//! Invariant: a key or option that is not known is refused, with the nearest one that is and where it stands.
+//! An unknown key or option is rejected, with its location and the closest known name.
 
 use std::{
     fmt::Write as _,
@@ -37,12 +37,12 @@ pub const DEFAULT_LISTEN: &str = "[::]:2049";
 pub const DEFAULT_ADMIN: &str = "127.0.0.1:9049";
 /// Where packages keep state.
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/forebay";
-/// RFC 8881 leaves it to the server; Linux renews after two thirds.
+/// RFC 8881 leaves the lease time to the server. Linux clients renew after two thirds of it.
 pub const DEFAULT_LEASE_SECONDS: u32 = 60;
-/// Slots of a session at most.
+/// Default maximum number of slots per session.
 pub const DEFAULT_SLOTS: u32 = 128;
 
-/// Least memory for data: less holds too few chunks to read ahead.
+/// Minimum RAM cache. Less holds too few chunks for read-ahead.
 const RAM_MIN: u64 = 64 << 20;
 
 /// Everything `serve` needs to know.
@@ -50,35 +50,35 @@ const RAM_MIN: u64 = 64 << 20;
 pub struct Config {
     /// Where NFS is served.
     pub listen: SocketAddr,
-    /// Where operators look and act.
+    /// The admin port's address.
     pub admin: SocketAddr,
-    /// What those bring who act there; `None`: whoever reaches it may.
+    /// The token for requests that act on the node; `None`: anyone who can reach the admin port may act.
     pub admin_token: Option<Token>,
-    /// What outlives the process.
+    /// The directory for persistent state.
     pub data_dir: PathBuf,
     pub lease: Duration,
     /// Grace period after a restart.
     pub grace: Duration,
-    /// Slots of a session at most.
+    /// Maximum number of slots per session.
     pub slots: u32,
     /// NFSv3 clients are served too.
     pub nfs3: bool,
-    /// The most that clients may have of any export's files, to do without asking.
+    /// The strongest kind of delegation that any export may grant.
     pub delegations: Delegations,
     pub exports: Vec<ExportConfig>,
-    /// Where data of network sources is kept.
+    /// The cache for remote sources.
     pub cache: CacheConfig,
-    /// The cluster that this node is of; `None`: it is on its own.
+    /// `None` for a standalone node.
     pub cluster: Option<ClusterConfig>,
-    /// Copies of what identities depend on.
+    /// Backups of the metadata store.
     pub backup: BackupConfig,
-    /// Where traces of calls go, if they go anywhere.
+    /// Trace export; `None` if it is off.
     pub trace: Option<TraceConfig>,
-    /// How clients encrypt, if they can.
+    /// TLS for clients; `None` if it is off.
     pub tls: Option<TlsConfig>,
-    /// Authorities that sources' certificates must be of; `None`: the system's.
+    /// The CA file for sources' certificates; `None`: the system's CAs.
     pub source_authorities: Option<PathBuf>,
-    /// The keys by which clients prove who they are; `None`: nobody can.
+    /// The Kerberos keytab; `None` disables Kerberos.
     pub keytab: Option<PathBuf>,
 }
 
@@ -89,16 +89,16 @@ pub struct CacheConfig {
     pub ram: u64,
     /// A directory or a block device for data; `None`: memory alone.
     pub store: Option<PathBuf>,
-    /// Bytes of it; `None`: nine tenths of what is free.
+    /// Size of the store in bytes; `None`: 90 % of the free space.
     pub store_bytes: Option<u64>,
 }
 
-/// Why a configuration is refused: a sentence to show.
+/// An invalid configuration, as a message for the operator.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("{0}")]
 pub struct ConfigError(pub String);
 
-/// The TOML file. Every key is optional; unknown ones are refused by name before it is read.
+/// The TOML file. Every key is optional, and unknown keys are rejected before deserialisation.
 #[derive(Debug, Default, Deserialize)]
 pub struct FileConfig {
     /// `ADDR:PORT`.
@@ -109,7 +109,6 @@ pub struct FileConfig {
     pub data_dir: Option<PathBuf>,
     pub lease_seconds: Option<u32>,
     pub grace_seconds: Option<u32>,
-    /// A number.
     pub session_slots: Option<u32>,
     /// `on` or `off`.
     pub nfs3: Option<String>,
@@ -123,10 +122,10 @@ pub struct FileConfig {
     /// `[[export]]` tables.
     #[serde(default)]
     pub export: Vec<FileExport>,
-    /// Keys of a cluster's node.
+    /// Cluster settings.
     #[serde(flatten)]
     pub cluster: ClusterFlags,
-    /// Keys of copies.
+    /// Backup settings.
     #[serde(flatten)]
     pub backup: BackupFlags,
     #[serde(flatten)]
@@ -200,7 +199,7 @@ impl FileConfig {
         Self::parse(&text).map_err(|error| ConfigError(format!("{}: {error}", path.display())))
     }
 
-    /// Reads a text.
+    /// Parses the text of a configuration file.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let table = toml::de::DeTable::parse(text).map_err(|error| {
             let line = error.span().map_or(1, |span| line_of(text, span.start));
@@ -233,7 +232,7 @@ fn known_keys(text: &str, table: &toml::de::DeTable<'_>, known: &[&str]) -> Resu
     Err(ConfigError(message))
 }
 
-/// Adds "did you mean" and the list of what would do.
+/// Appends a "did you mean" suggestion and the list of known names.
 fn suggest(message: &mut String, given: &str, known: &[&str]) {
     let near = |candidate: &&&str| strsim::damerau_levenshtein(given, candidate.trim_end_matches('='));
     let nearest = known.iter().min_by_key(near).filter(|best| near(best) <= 1 + given.len() / 3);
@@ -246,7 +245,7 @@ fn suggest(message: &mut String, given: &str, known: &[&str]) {
     let _ = write!(message, " Known are: {}", known.join(", "));
 }
 
-/// What the command line said; `None` where it said nothing.
+/// Settings from the command line; `None` where a flag is absent.
 #[derive(Debug, Default)]
 pub struct Overrides {
     /// `--listen`.
@@ -273,7 +272,7 @@ pub struct Overrides {
     pub cache_size: Option<String>,
     /// `--export`, each as given; they add to the file's.
     pub exports: Vec<String>,
-    /// Those of a cluster's node.
+    /// Cluster flags.
     pub cluster: ClusterFlags,
     pub backup: BackupFlags,
     pub trace: TraceFlags,
@@ -283,7 +282,7 @@ pub struct Overrides {
 }
 
 impl Config {
-    /// Flags over file over defaults.
+    /// Merges the settings: flags override the file, which overrides the defaults.
     pub fn resolve(file: FileConfig, flags: Overrides) -> Result<Self, ConfigError> {
         let fixed = |text: &str| text.parse::<SocketAddr>().expect("a default is a valid address");
         let lease = flags.lease_seconds.or(file.lease_seconds).unwrap_or(DEFAULT_LEASE_SECONDS);
@@ -367,7 +366,7 @@ fn default_ram() -> u64 {
     (total.unwrap_or(1 << 20) * 1024 / 4).max(RAM_MIN)
 }
 
-/// `on` unless it says otherwise.
+/// Parses `on` or `off`. The default is `on`.
 fn on_or_off(key: &str, value: Option<&str>) -> Result<bool, ConfigError> {
     match value {
         None | Some("on") => Ok(true),

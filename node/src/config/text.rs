@@ -1,17 +1,17 @@
-//! Small texts, as people, editors and Windows save them.
+//! Reads small text files in the encodings and line endings that common editors produce.
 //!
-//! Never does: guess what was meant. What can be read in one way only is read; else the message names the line and the remedy.
+//! Only unambiguous input is accepted. Otherwise the error names the line and the remedy.
 
 use std::{fs::File, io::Read, path::Path};
 
-/// No configuration, token or key comes near it.
+/// Maximum file size, far above that of any configuration, token or key.
 const MAX: u64 = 4 << 20;
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// The text of a file: UTF-8 or UTF-16, without the mark that says which.
+/// Reads a UTF-8 or UTF-16 file, and strips its byte order mark.
 ///
 /// # Errors
-/// A sentence that names the file: it cannot be read, or is no text.
+/// The file cannot be read or is not text. The message names the file.
 pub fn read(path: &Path) -> Result<String, String> {
     let named = |why: String| format!("{}: {why}", path.display());
     let mut bytes = Vec::new();
@@ -24,7 +24,7 @@ pub fn read(path: &Path) -> Result<String, String> {
 }
 
 fn decode(bytes: Vec<u8>) -> Result<String, String> {
-    // Windows' shell writes UTF-16. A text has no zeros else.
+    // PowerShell writes UTF-16. Text in other encodings has no zero bytes.
     let wide = |order: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks(2).map(|two| order([two[0], two.get(1).copied().unwrap_or(0)])).collect();
         String::from_utf16(&units).map_err(|_| "begins as UTF-16 and does not go on so: save it as UTF-8".to_owned())
@@ -44,12 +44,12 @@ fn decode(bytes: Vec<u8>) -> Result<String, String> {
     Ok(text.strip_prefix(BYTE_ORDER_MARK).map(ToOwned::to_owned).unwrap_or(text))
 }
 
-/// The lines of a file that ends them as old Macs did, ended as everywhere else.
+/// Converts classic Mac line endings (CR alone) to LF.
 pub fn with_usual_lines(text: String) -> String {
     if text.contains('\n') { text } else { text.replace('\r', "\n") }
 }
 
-/// What on this line (the first is 1) is not what it looks like, if anything: editors and web pages put such things in.
+/// Describes a misleading character or a Markdown fence on a line (counted from 1), as pasted from a web page.
 pub fn lookalike(text: &str, line: usize) -> Option<String> {
     let written = text.lines().nth(line.checked_sub(1)?)?;
     if written.trim_start().starts_with("```") {

@@ -1,4 +1,4 @@
-//! Whether clients encrypt (RFC 9289), and with which files.
+//! TLS configuration for clients (RFC 9289).
 
 use std::path::PathBuf;
 
@@ -6,24 +6,24 @@ use serde::Deserialize;
 
 use super::{ConfigError, ExportConfig};
 
-/// What was said of it, in the file or on the command line.
+/// TLS settings from the file or the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 pub struct TlsFlags {
     /// `off`, `offered` or `required`.
     pub tls: Option<String>,
-    /// This node's certificate, and what connects it to its authority.
+    /// This node's certificate chain.
     pub tls_certificate: Option<PathBuf>,
     pub tls_key: Option<PathBuf>,
-    /// Authorities whose clients' certificates are believed.
+    /// The CA file for clients' certificates.
     pub tls_clients: Option<PathBuf>,
-    /// Authorities that sources' certificates must be of.
+    /// The CA file for sources' certificates.
     pub tls_sources: Option<PathBuf>,
 }
 
-/// How clients encrypt.
+/// The resolved TLS configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsConfig {
-    /// Who does not is not served.
+    /// Clients without TLS are refused.
     pub is_required: bool,
     pub certificate: PathBuf,
     pub key: PathBuf,
@@ -31,7 +31,7 @@ pub struct TlsConfig {
 }
 
 impl TlsFlags {
-    /// These over the file's over defaults; `None`: nobody can encrypt.
+    /// Merges these flags over the file and the defaults. `None` if TLS is off.
     pub(super) fn resolve(self, file: Self, exports: &[ExportConfig]) -> Result<Option<TlsConfig>, ConfigError> {
         let wrong = |what: &str| Err(ConfigError(what.to_owned()));
         let certificate = self.tls_certificate.or(file.tls_certificate);

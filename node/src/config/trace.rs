@@ -1,24 +1,24 @@
-//! Traces: where to, and of how many calls.
+//! Trace configuration: the collector and the sampling ratio.
 
 use forebay_telemetry::trace::export::TraceConfig;
 use serde::Deserialize;
 
 use super::ConfigError;
 
-/// One call of a thousand: enough to see what calls wait for, and no load.
+/// One call in a thousand shows where calls wait, at negligible cost.
 const DEFAULT_RATIO: f64 = 0.001;
 
-/// What was said of it, in the file or on the command line.
+/// Trace settings from the file or the command line.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 pub struct TraceFlags {
     /// A collector's address.
     pub otlp: Option<String>,
-    /// Share of calls.
+    /// The fraction of calls to trace.
     pub trace_ratio: Option<f64>,
 }
 
 impl TraceFlags {
-    /// These over the file's over defaults; `None`: no call is traced.
+    /// Merges these flags over the file and the defaults. `None` if tracing is off.
     pub(super) fn resolve(self, file: Self) -> Result<Option<TraceConfig>, ConfigError> {
         let ratio = self.trace_ratio.or(file.trace_ratio);
         let Some(to) = self.otlp.or(file.otlp) else {

@@ -1,4 +1,4 @@
-//! A node built without the feature `aws`: no controller, and whoever asks for one is told so.
+//! The stub for builds without the feature `aws`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,12 +6,12 @@ use forebay_cluster::{enter::Seeds, options::ClusterConfig};
 
 use super::{FleetStatus, Watched};
 
-/// There is none, and there can be none.
+/// An uninhabited type: this build has no fleet controller.
 #[derive(Clone, Debug)]
 pub enum Fleet {}
 
 impl Fleet {
-    /// Refuses what it cannot do.
+    /// Returns `None`.
     ///
     /// # Errors
     /// `--imds` is given.

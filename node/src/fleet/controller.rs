@@ -1,7 +1,5 @@
-//! A node that watches its machine and its group.
-//!
-//! Owns: what the controller (`forebay-deploy`) is told of the node, and what the node takes from it. Never does: decide about the group.
-//! Without `--imds` there is none, and nobody is asked anything.
+//! Connects the node to the fleet controller (`forebay-deploy`), which monitors the instance and its Auto Scaling
+//! group. Without `--imds` there is no controller, and AWS is never contacted.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,11 +17,10 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Begins to watch the machine, if the node is told where to ask, and fills in what the machine knows better than whoever wrote the
-    /// configuration.
+    /// Starts the controller if `--imds` is given, and fills in unset configuration from the instance's metadata.
     ///
     /// # Errors
-    /// None here; a program built without this refuses.
+    /// Never. Only the stub for builds without `aws` fails.
     pub async fn begin(config: Option<&mut ClusterConfig>) -> anyhow::Result<Option<Self>> {
         let Some((config, endpoint)) = config.and_then(|config| config.imds.clone().map(|endpoint| (config, endpoint)))
         else {
@@ -40,7 +37,7 @@ impl Fleet {
                     config.advertise = config.advertise.or(machine.address);
                 }
             }
-            // One of which nobody knows whether it may vanish votes only while there are not enough others.
+            // The instance might be a Spot instance, so it votes only while there are too few other voters.
             None if !controller.is_heard() => config.may_vote = config.may_vote.or(Some(false)),
             None => {}
         }
@@ -49,32 +46,32 @@ impl Fleet {
         Ok(Some(Self { controller, publisher }))
     }
 
-    /// Those of the group, at this port.
+    /// The group's instances as seeds, with this port.
     pub fn seeds(&self, port: u16) -> Arc<dyn Seeds> {
         Arc::new(Group { controller: self.controller.clone(), port })
     }
 
-    /// Waits until the machine is to end; how long there is, if that is known.
+    /// Waits for a termination notice. Returns the time left, if it is known.
     pub async fn told_to_end(&self) -> Option<Duration> {
         self.controller.told_to_end().await
     }
 
-    /// The node serves, or is about to.
+    /// Registers the node with the controller, just before it starts serving.
     pub fn attend_to(&self, node: Watched) {
         self.controller.attend_to(Arc::new(node), self.publisher.clone());
     }
 
-    /// The node begins to drain.
+    /// Notifies the controller that the node is draining.
     pub fn leave(&self) {
         self.controller.leave();
     }
 
-    /// Waits until the balancer sends nobody here any more, as far as it can be asked.
+    /// Waits until the load balancer no longer sends clients here, as far as it can be queried.
     pub async fn until_out(&self) {
         self.controller.until_out().await;
     }
 
-    /// The node is done; returns once the group knows, if it waits for that.
+    /// Notifies the group that the node has finished, if the group waits for that.
     pub async fn gone(&self) {
         self.controller.gone().await;
     }
@@ -129,7 +126,7 @@ impl Node for Watched {
         let cache = self.network.cache().map(|cache| cache.stats());
         let sources = self.network.sources();
         let budgets = sources.iter().map(|source| source.metered.outlook().0);
-        // Only what has a limit can run out.
+        // Only budgets with a limit can run out.
         let budgets: Vec<_> = budgets.filter(|budget| budget.baseline.is_finite()).collect();
         let least = |values: &mut dyn Iterator<Item = f64>| values.reduce(f64::min);
         let nodes = self.cluster.as_ref().and_then(|cluster| cluster.view.borrow().clone());
@@ -141,7 +138,7 @@ impl Node for Watched {
             misses: cache.as_ref().map_or(0.0, |cache| cache.misses as f64),
             budget_slope: least(&mut budgets.iter().map(|budget| budget.slope)),
             budget_hours: least(&mut budgets.iter().filter_map(|budget| budget.hours_to_empty)),
-            // Who leaves gives its lease back in the end, which says nothing about the majority.
+            // A departing node gives up its lease, which does not mean that the quorum is lost.
             has_quorum: self.server.may_change() || self.server.leaves(),
             nodes: nodes as f64,
         }

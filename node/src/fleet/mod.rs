@@ -1,4 +1,4 @@
-//! This node as an instance of an Auto Scaling group: what `--imds` turns on.
+//! Integration with an AWS Auto Scaling group, enabled by `--imds`.
 
 #[cfg(not(feature = "aws"))]
 mod absent;
@@ -18,14 +18,14 @@ pub use self::controller::Fleet;
 pub use self::status::{FleetStatus, TroubleStatus};
 use crate::{health::Health, source::network::Network};
 
-/// The parts of a node that the controller is told of.
+/// The parts of a node that the controller monitors.
 #[derive(Clone, Debug)]
 pub struct Watched {
     /// Whether NFS is served.
     pub health: Arc<Health>,
     pub server: Arc<Server>,
-    /// Its sources, and the cache.
+    /// Remote sources and the cache.
     pub network: Arc<Network>,
-    /// What makes it one of several.
+    /// `None` for a standalone node.
     pub cluster: Option<Arc<Cluster>>,
 }

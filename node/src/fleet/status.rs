@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What the metadata service and AWS say. What nobody has told yet is empty.
+/// Information from the instance metadata service and the AWS APIs. Unknown values are empty.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq, Eq)]
 pub struct FleetStatus {
     /// `i-…`
@@ -12,26 +12,26 @@ pub struct FleetStatus {
     pub life_cycle: String,
     /// The group's name.
     pub group: String,
-    /// The instance's state there, as `InService`.
+    /// The instance's lifecycle state in the group, such as `InService`.
     pub state: String,
-    /// What the balancer thinks of the node, as `healthy`.
+    /// The node's target health at the load balancer, such as `healthy`.
     pub target: String,
-    /// The machine is likely to be taken away.
+    /// The instance is at elevated risk of interruption.
     pub at_risk: bool,
     pub ends: bool,
-    /// What does not work, while the node serves on.
+    /// AWS calls that are failing. The node continues to serve.
     pub troubles: Vec<TroubleStatus>,
 }
 
-/// Something that does not work.
+/// A failing AWS call.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 pub struct TroubleStatus {
     /// `imds`, or the name of AWS' action.
     pub call: String,
     /// `unreachable`, `throttled`, `denied`, `credentials`, `failing` or `refused`.
     pub reason: String,
-    /// As it was told.
+    /// The error message.
     pub why: String,
-    /// Since so long.
+    /// How long the call has been failing.
     pub seconds: u64,
 }

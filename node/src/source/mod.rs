@@ -1,7 +1,8 @@
-//! What is behind an export of this node: a directory, or a file server and the cache in front of it.
+//! The source behind an export: a local directory, or a file server with a cache in front of it.
 //!
-//! Owns: the choice between the two, for who puts a node together or manages it. The server knows only volumes.
+//! Only setup and management code distinguishes the two. The NFS server sees only volumes.
 
+pub(crate) mod cluster_budget;
 pub mod network;
 
 use std::{any::Any, sync::Arc};
@@ -16,7 +17,7 @@ pub use forebay_vfs::*;
 /// An object of a source.
 pub type File = Arc<dyn Object>;
 
-/// Where an export's files are. Clones are the same source.
+/// An export's source. Clones share it.
 #[derive(Clone, Debug)]
 pub enum Source {
     /// A directory of this machine.
@@ -26,7 +27,7 @@ pub enum Source {
 }
 
 impl Source {
-    /// What a volume is made of, if it is one of these.
+    /// Downcasts a volume to its source, if it is one of these kinds.
     pub fn of(volume: &dyn Volume) -> Option<Self> {
         let volume: &dyn Any = volume;
         let cached = volume.downcast_ref::<CachedVolume>().map(|volume| Self::Cached(volume.0.clone()));

@@ -1,25 +1,35 @@
-//! The sources of a node that are reached over a network, and the cache they share.
+//! A node's remote sources and their shared cache.
 //!
-//! Owns: putting source, budget and cache together, and taking them apart, at the start and while the node serves. Never does: what they do.
-//! Invariant: what is cached of an export is known as long as the export is there, however its source is reached meanwhile.
+//! This module assembles connection, budget and cache for each export, and tears them down, at startup and at run time.
+//! An export's cache survives any change of how its source is connected.
 
 use std::{
     collections::HashMap,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
+use forebay_cache::{
+    CachedOptions, CachedSource, ChunkPeers, ChunkService, ClusterContext, ClusterSource, export_number,
+};
 use forebay_coherence::coherence::Coherence;
 use forebay_meta::state::{Identity, NodeId};
+use forebay_server::server::fencing;
 use forebay_sources::{
-    budget::Budget,
+    budget::{Budget, BudgetMode},
     counters::SourceCounters,
     metered::MeteredSource,
     nfs3::{Nfs3Options, Nfs3Source},
     nfs4::{Nfs4Options, Nfs4Source},
 };
 use forebay_store::{Cache, CacheOptions, OpenError, QUEUE_BYTES, StoreOptions};
-use forebay_vfs::remote::RemoteSource;
+use forebay_vfs::{
+    SourceError,
+    remote::{Health, RemoteSource},
+};
 use parking_lot::{Mutex, RwLock};
 use rustls::ClientConfig;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -28,27 +38,22 @@ use crate::{
     config::{CacheConfig, ExportConfig, NetworkOptions, Server, SourceConfig},
     encryption::of_sources,
 };
-use forebay_cache::CachedOptions;
-use forebay_cache::CachedSource;
-use forebay_cache::ChunkPeers;
-use forebay_cache::SharedChunks;
-use forebay_cache::Sharing;
-use forebay_cache::export_number;
-use forebay_cache::shared::SharedSource;
 
+/// Client owners that a node uses in turn for one export, so that survivors know all of them when they fence it.
+const WAYS: u64 = 4;
 /// The usual port of NFS.
 const NFS_PORT: u16 = 2049;
-/// Memory for what is known of an export's files, unless it says how much.
+/// Bounds of the default size of an export's metadata cache.
 const METADATA_MIN: u64 = 4 << 20;
 const METADATA_MAX: u64 = 256 << 20;
-/// Bytes that wait to be written to the store, at least so many may.
+/// Minimum size of the NVMe store's write queue, in bytes.
 const QUEUE_MIN: u64 = 8 << 20;
-/// How long a source may take to say good-bye.
+/// Timeout for closing the sources.
 const CLOSE_MAX: Duration = Duration::from_secs(2);
 
-/// How long calls that are under way may take to end when their export is removed; then they are told that its objects are gone.
+/// How long calls in flight may continue after their export is removed. After that they get stale handle errors.
 const RETIRE_MAX: Duration = Duration::from_secs(5);
-/// How often it is looked whether they have.
+/// Interval between checks for calls in flight.
 const RETIRE_LOOK: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
@@ -56,20 +61,31 @@ pub struct NetworkSource {
     /// The export's name.
     pub export: String,
     pub url: String,
-    /// How its budget stands.
+    /// The connection with its budget.
     pub metered: Arc<MeteredSource>,
-    /// What it was asked.
+    /// Call statistics.
     pub counters: Arc<SourceCounters>,
-    /// What stands in front of it.
+    /// The cache in front of the source.
     pub cached: Arc<CachedSource>,
     options: Mutex<NetworkOptions>,
+    address: SourceConfig,
+    has_cluster_budget: AtomicBool,
 }
 
-/// What the sources of one of several nodes need of the others.
+impl NetworkSource {
+    /// The mode and the configured balance of a budget that limits the rate, and whether it belongs to the cluster.
+    pub(crate) fn limiting_budget(&self) -> Option<(BudgetMode, Option<u64>, bool)> {
+        let options = self.options.lock();
+        let is_shared = self.has_cluster_budget.load(Ordering::Relaxed);
+        options.budget.baseline().is_finite().then_some((options.budget, options.budget_balance, is_shared))
+    }
+}
+
+/// The cluster services that a node's sources need.
 #[derive(Clone)]
 pub struct Others {
     pub me: NodeId,
-    /// Who owns what, and who believes what.
+    /// Tracks file owners and grants.
     pub coherence: Arc<Coherence>,
     pub chunks: Arc<dyn ChunkPeers>,
 }
@@ -85,25 +101,25 @@ pub struct Network {
     identity: Identity,
     others: Option<Others>,
     cache: Option<Arc<Cache>>,
-    /// Memory for what is known of an export's files, unless it says how much.
+    /// The default size of an export's metadata cache.
     share: u64,
-    chunks: OnceLock<Arc<SharedChunks>>,
-    /// By what sources are spoken to that want it.
+    chunks: OnceLock<Arc<ChunkService>>,
+    /// The TLS configuration for sources with `source_tls=on`.
     encrypts: OnceLock<Arc<ClientConfig>>,
     sources: RwLock<Vec<Arc<NetworkSource>>>,
-    /// Ways to sources that were made so far, by the names of their exports: each is a client of its own to its source.
+    /// The next client owner number for each export, modulo `WAYS`.
     ways: Mutex<HashMap<String, u64>>,
-    /// What waits for calls to end.
+    /// Tasks that close replaced or removed sources once their calls have ended.
     leaving: TaskTracker,
     stop: CancellationToken,
 }
 
 impl Network {
-    /// Opens the cache, if one of `exports` needs one or others may come. A store that cannot be used is no reason not to serve: then data is kept
-    /// in memory, and the log says so.
+    /// Opens the cache, if an export needs one or the node is in a cluster. If the NVMe store is unusable, logs an
+    /// error and caches only in RAM.
     ///
     /// # Errors
-    /// The store must not be touched: it is another program's or another version's.
+    /// The store belongs to another program or has an incompatible version.
     pub async fn open(
         exports: &[ExportConfig],
         config: &CacheConfig,
@@ -112,8 +128,8 @@ impl Network {
     ) -> Result<Self, OpenError> {
         let far: Vec<&ExportConfig> =
             exports.iter().filter(|export| !matches!(export.source, SourceConfig::Local(_))).collect();
-        // Attributes and names are in the memory that was given too; at least half of it is for data. An export that comes later gets as much as
-        // those that were there: it is far less than what the data has.
+        // The metadata caches count against the configured RAM, but at least half of it stays for data. An export that
+        // is added later gets the same share on top, which is small next to the data cache.
         let share = (config.ram / 8 / far.len().max(1) as u64).clamp(METADATA_MIN, METADATA_MAX);
         let mut cache = None;
         if !far.is_empty() || others.is_some() {
@@ -135,25 +151,26 @@ impl Network {
         })
     }
 
-    /// Who believes what, if there are other nodes.
+    /// The coherence protocol; `None` for a standalone node.
     pub fn coherence(&self) -> Option<&Arc<Coherence>> {
         self.others.as_ref().map(|others| &others.coherence)
     }
 
-    /// Sources with `source_tls=on` must show a certificate that this believes, and not one of the system's authorities.
+    /// Sets the TLS configuration for sources with `source_tls=on`, in place of the system's CAs.
     pub fn believe(&self, config: Arc<ClientConfig>) {
         let _ = self.encrypts.set(config);
     }
 
     fn encrypts(&self) -> Option<Arc<ClientConfig>> {
         if self.encrypts.get().is_none() {
-            // Read when the first source wants it: few do.
+            // Load the system's CAs lazily, because few sources use TLS.
             self.believe(of_sources(None).ok()?);
         }
         self.encrypts.get().cloned()
     }
 
-    /// Begins to connect to an export's source. `None`: it is not on the network, or there is no cache to put in front of it.
+    /// Starts connecting to an export's source. `None` if it is local, or there is no cache or TLS configuration for
+    /// it.
     pub fn add(&self, export: &ExportConfig) -> Option<Arc<NetworkSource>> {
         let cache = self.cache.as_ref()?;
         let counters = Arc::new(SourceCounters::new(export.url.clone()));
@@ -161,17 +178,19 @@ impl Network {
         let options = &export.network;
         let budget = Budget::new(options.budget, options.budget_balance, 0.0);
         let metered = MeteredSource::new(remote, budget, &export.url);
+        metered.assume_no_quotas(export.has_no_quotas());
         let cached = self.cached_options(options);
         let seed = uuid::Uuid::new_v4().as_u64_pair().0;
         let name = (export.name.as_str(), export.url.as_str());
         let cached = match &self.others {
             None => CachedSource::new(name, metered.clone(), cache.clone(), cached, seed),
             Some(others) => {
-                let source = SharedSource::new(metered.clone(), others.coherence.clone(), name);
-                let sharing = Sharing::new(source, others.chunks.clone());
+                let source = ClusterSource::new(metered.clone(), others.coherence.clone(), name);
+                let sharing = ClusterContext::new(source, others.chunks.clone());
                 CachedSource::shared(name, sharing, cache.clone(), cached, seed)
             }
         };
+        cached.set_prefetching(export.is_prefetching());
         cache.set_quota(export_number(&export.name), options.quota);
         let source = Arc::new(NetworkSource {
             export: export.name.clone(),
@@ -180,6 +199,8 @@ impl Network {
             counters,
             cached,
             options: Mutex::new(options.clone()),
+            address: export.source.clone(),
+            has_cluster_budget: AtomicBool::new(export.has_cluster_budget()),
         });
         if let Some(chunks) = self.chunks.get() {
             chunks.add(&source.cached);
@@ -188,12 +209,16 @@ impl Network {
         Some(source)
     }
 
-    /// Uses an export's source as it is configured now. What is cached stays; calls that are under way end as they began.
+    /// Applies changed options to an export's source. The cache is retained, and calls in flight finish on their old
+    /// connection.
     pub fn reshape(&self, export: &ExportConfig) {
         let (Some(source), Some(cache)) = (self.source(&export.name), &self.cache) else { return };
         let now = &export.network;
         let before = std::mem::replace(&mut *source.options.lock(), now.clone());
-        source.cached.reshape(self.cached_options(now));
+        source.metered.assume_no_quotas(export.has_no_quotas());
+        source.has_cluster_budget.store(export.has_cluster_budget(), Ordering::Relaxed);
+        source.cached.reconfigure(self.cached_options(now));
+        source.cached.set_prefetching(export.is_prefetching());
         if before.quota != now.quota {
             cache.set_quota(export_number(&export.name), now.quota);
         }
@@ -216,8 +241,8 @@ impl Network {
         }
     }
 
-    /// An export is not served any more: once the calls that are under way have ended its source is left. Its data stays cached until the room is
-    /// needed, and nothing of it is pinned.
+    /// Removes an export's source, and closes it once the calls in flight have ended. Its data is unpinned, and stays
+    /// cached until it is evicted.
     pub fn remove(&self, export: &str) {
         let mut sources = self.sources.write();
         let Some(place) = sources.iter().position(|source| source.export == export) else { return };
@@ -246,7 +271,7 @@ impl Network {
         CachedOptions { metadata_bytes: options.metadata.unwrap_or(self.share), ..options.cached }
     }
 
-    /// A new way to an export's source; `None` if it is not on the network.
+    /// Creates a new NFS client for an export's source. `None` if the source is local, or TLS cannot be set up.
     fn way(&self, export: &ExportConfig, counters: &Arc<SourceCounters>) -> Option<Arc<dyn RemoteSource>> {
         let options = &export.network;
         let encrypts = match options.encrypted {
@@ -266,24 +291,25 @@ impl Network {
         }
     }
 
-    /// Who a source takes us for. To it a name that comes again is a client that was restarted, whose state it forgets: so each node has its own,
-    /// and so has each way that is made while another is in use.
+    /// The NFSv4 client owner for a new connection. The source treats a reused owner as a restarted client and discards
+    /// its state, so each node has its own, as does a connection that overlaps the one it replaces.
     fn owner(&self, export: &ExportConfig) -> String {
-        let node = self.others.as_ref().map(|others| format!(" node {}", others.me.0)).unwrap_or_default();
-        let mut owner = format!("forebay {}{node} {} {}", self.identity.cluster, export.name, export.url);
         let mut ways = self.ways.lock();
         let number = ways.entry(export.name.clone()).or_default();
-        if *number > 0 {
-            owner += &format!(" way {number}");
-        }
-        *number += 1;
-        owner
+        let way = std::mem::replace(number, (*number + 1) % WAYS);
+        self.owner_of(self.others.as_ref().map(|others| others.me), (&export.name, &export.url), way)
     }
 
-    /// The chunks that other nodes are given.
-    pub fn chunks(&self) -> Option<Arc<SharedChunks>> {
+    fn owner_of(&self, node: Option<NodeId>, (export, url): (&str, &str), way: u64) -> String {
+        let node = node.map(|node| format!(" node {}", node.0)).unwrap_or_default();
+        let way = if way > 0 { format!(" way {way}") } else { String::new() };
+        format!("forebay {}{node} {export} {url}{way}", self.identity.cluster)
+    }
+
+    /// The service that provides chunks to peers.
+    pub fn chunks(&self) -> Option<Arc<ChunkService>> {
         let cache = self.cache.clone()?;
-        let chunks = self.chunks.get_or_init(|| Arc::new(SharedChunks::new(cache)));
+        let chunks = self.chunks.get_or_init(|| Arc::new(ChunkService::new(cache)));
         self.sources().iter().for_each(|source| chunks.add(&source.cached));
         Some(chunks.clone())
     }
@@ -301,7 +327,7 @@ impl Network {
         self.cache.as_ref()
     }
 
-    /// Brings gauges up to date; what counters have to say in Prometheus' text format.
+    /// Updates the gauges, and renders the sources' counters in the Prometheus text format.
     pub fn render(&self) -> String {
         if let Some(cache) = &self.cache {
             cache.stats();
@@ -311,7 +337,7 @@ impl Network {
         SourceCounters::render(sources.iter().map(|source| &*source.counters))
     }
 
-    /// Says good-bye to the sources and puts what is queued on disk.
+    /// Closes the sources and flushes the cache's write queue.
     pub async fn close(&self) {
         self.stop.cancel();
         self.leaving.close();
@@ -329,18 +355,38 @@ impl Network {
     }
 }
 
+#[async_trait::async_trait]
+impl fencing::Sources for Network {
+    async fn fence(&self, export: &str, node: NodeId) -> Result<(), SourceError> {
+        let Some(source) = self.source(export) else { return Ok(()) };
+        let SourceConfig::Nfs4(server) = &source.address else { return Ok(()) };
+        let network = source.options.lock().clone();
+        let encrypts = match network.encrypted {
+            true => Some(self.encrypts().ok_or(SourceError::UNSUPPORTED)?),
+            false => None,
+        };
+        let options = Nfs4Options { encrypts, ..nfs4_options(server, &network, String::new()) };
+        let owners: Vec<_> = (0..WAYS).map(|way| self.owner_of(Some(node), (export, &source.url), way)).collect();
+        forebay_sources::nfs4::fence::fence(options, &owners, source.counters.clone()).await
+    }
+
+    fn is_connected(&self, export: &str) -> bool {
+        self.source(export).is_some_and(|source| source.metered.health() == Health::Up)
+    }
+}
+
 async fn open_cache(exports: &[&ExportConfig], config: &CacheConfig) -> Result<Arc<Cache>, OpenError> {
     let quotas: HashMap<u64, u64> =
         exports.iter().filter_map(|export| Some((export_number(&export.name), export.network.quota?))).collect();
     let store = config.store.clone().map(|path| StoreOptions { bytes: config.store_bytes, ..StoreOptions::at(path) });
-    // What waits to be written, and what is on its way from the sources, is memory too.
+    // The write queue and the data in flight from sources also count against the configured RAM.
     let queue_bytes = (config.ram / 32).clamp(QUEUE_MIN, QUEUE_BYTES);
     let ram = config.ram.saturating_sub(queue_bytes + config.ram / 10);
     let options = CacheOptions { store, quotas, queue_bytes, ..CacheOptions::ram(ram) };
-    // Reading what the store has takes a while if it is large.
+    // Loading a large store takes a while.
     let opening = tokio::task::spawn_blocking(move || {
         if let Some(store) = &options.store {
-            // Only the last part: a path that is missing further up is a disk that is not mounted.
+            // Create only the last component: a missing parent indicates a disk that is not mounted.
             let _ = std::fs::create_dir(&store.path);
         }
         match Cache::open(options.clone()) {
@@ -355,7 +401,7 @@ async fn open_cache(exports: &[&ExportConfig], config: &CacheConfig) -> Result<A
     opening.await.expect("opening a cache does not panic")
 }
 
-/// TCP connections to a source. Amazon EFS takes only one of a client.
+/// The number of TCP connections to a source. Amazon EFS accepts only one per client.
 fn connections(host: &str, options: &NetworkOptions) -> usize {
     let host = host.trim_end_matches('.').to_ascii_lowercase();
     let is_efs = host.contains(".efs.") && (host.ends_with(".amazonaws.com") || host.ends_with(".amazonaws.com.cn"));

@@ -1,64 +1,63 @@
-//! What a chunk is called and how it is to be kept.
+//! Chunk keys, placement options and result types of the cache.
 //!
-//! Owns: the vocabulary of the cache. Never does: I/O.
-//! Invariant: a key names one content for ever, unless [`super::Cache::replace_in_ram`] says that it changed.
+//! A key always identifies the same content, unless [`super::Cache::replace_in_ram`] replaces it.
 
-/// Longest chunk the cache takes, in bytes. Callers use 1 MiB; the store has 24 bits for a length.
+/// Maximum chunk length in bytes. Callers use 1 MiB; the index has 24 bits for a length.
 pub const CHUNK_MAX: usize = 8 << 20;
 
-/// The name of a chunk.
+/// Identifies a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
 pub struct ChunkKey {
     /// Stable hash of the file's identity.
     pub file: u128,
     /// Version of the file's content.
     pub version: u64,
-    /// Which chunk of the file, from 0.
+    /// The chunk's position in the file, from 0.
     pub index: u32,
 }
 
-/// How a chunk is to be kept.
+/// How a chunk is to be cached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Placement {
     /// Stable hash of the export, the unit of quotas.
     pub export: u64,
-    /// Goes to NVMe too; otherwise to RAM only.
+    /// Whether the chunk is also written to NVMe; otherwise it stays in RAM only.
     pub durable: bool,
-    /// Is not evicted from NVMe.
+    /// Whether the chunk is exempt from eviction on NVMe.
     pub pinned: bool,
-    /// Seconds since 1970 from which on it is a miss.
+    /// Expiry time in Unix seconds.
     pub expires: Option<u64>,
 }
 
-/// Where a chunk is.
+/// A cache tier.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub enum Tier {
     Ram,
     Nvme,
 }
 
-/// A chunk in memory.
+/// A chunk in the RAM tier.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Held {
     pub key: ChunkKey,
     /// Its length in bytes.
     pub length: u32,
-    /// Seconds since 1970 from which on it is a miss.
+    /// Expiry time in Unix seconds.
     pub expires: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Removed {
-    /// Chunks, one that was in both tiers counted once.
+    /// The number of chunks. A chunk that was in both tiers counts once.
     pub chunks: u64,
-    /// Their bytes of data.
+    /// The total length of their data in bytes.
     pub bytes: u64,
 }
 
-/// A chunk as [`super::Cache::file_presence`] tells it.
+/// A cached chunk, as reported by [`super::Cache::file_presence`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Present {
-    /// Which chunk of the file.
+    /// The chunk's position in the file.
     pub index: u32,
     /// The fastest tier that has it.
     pub tier: Tier,

@@ -1,16 +1,16 @@
-//! The cache of chunks: RAM over NVMe.
+//! The chunk cache: a RAM tier over a log-structured store on NVMe.
 //!
-//! Owns: chunks of files under their keys, in two tiers, and when each goes. Never does: know a network, NFS, or what a
-//! chunk means; fail a caller because a cache failed.
+//! Chunks are opaque bytes here. A failure of the device causes cache misses, never a failed read or insertion.
 //!
 //! Invariants:
-//! * What is returned for a key is what was last kept under it; every byte from the device was checked on the way.
-//! * While the device is healthy nothing handed over to be written is dropped: a full queue makes insertions wait.
-//! * RAM accounts for at most what it was given; what waits to be written is bounded beside it.
 //!
-//! Reads of the device run on the runtime's blocking threads, at most [`READS_AT_ONCE`] of them: with O_DIRECT a read is one
-//! system call that sleeps, so threads cost little, and a chunk is large enough that handing it over does not show. One
-//! thread writes, since a log has one end.
+//! * A lookup returns the content last stored under the key. All data from the device is verified by checksum.
+//! * While the device is healthy no queued write is dropped: insertions wait when the queue is full.
+//! * The RAM tier stays within its capacity. The write queue has a separate bound.
+//!
+//! Device reads run on the runtime's blocking threads, at most [`READS_AT_ONCE`] at a time. With O_DIRECT a read is one
+//! blocking system call, so threads are cheap, and the thread handoff is negligible for a chunk. A single thread
+//! appends to the log.
 
 use std::{collections::HashMap, sync::Arc, thread::JoinHandle, time::Duration};
 
@@ -35,23 +35,23 @@ pub use store::{
     open::{OpenError, StoreOptions},
 };
 
-/// Reads of the device under way at once; beyond that they wait, and devices do not get faster.
+/// Maximum concurrent device reads. Further reads wait, since a deeper queue would not be faster.
 pub const READS_AT_ONCE: usize = 64;
-/// Bytes that may wait to be written, by default.
+/// Default size of the write queue in bytes.
 pub const QUEUE_BYTES: u64 = 64 << 20;
-/// Time between attempts to bring a failed store back.
+/// Upper bound on the interval between attempts to reopen a failed store. The writer caps the interval at 10 s.
 pub const RETRY: Duration = Duration::from_secs(30);
 
-/// What a cache is made of.
+/// The cache configuration.
 #[derive(Clone, Debug)]
 pub struct CacheOptions {
     /// Bytes of RAM for chunks.
     pub ram_bytes: u64,
-    /// Where the store is; none for RAM only.
+    /// The NVMe store; `None` for a RAM-only cache.
     pub store: Option<StoreOptions>,
-    /// Bytes on NVMe by export.
+    /// NVMe quotas in bytes, by export.
     pub quotas: HashMap<u64, u64>,
-    /// Bytes that may wait to be written.
+    /// Size of the write queue in bytes.
     pub queue_bytes: u64,
 }
 
@@ -63,44 +63,44 @@ impl CacheOptions {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TierStats {
-    /// Bytes it accounts for.
+    /// Bytes in use, including overhead.
     pub bytes: u64,
     /// Number of chunks.
     pub chunks: u64,
-    /// Bytes it may have.
+    /// Capacity in bytes.
     pub capacity: u64,
-    /// Chunks returned from it.
+    /// Lookups served by this tier.
     pub hits: u64,
-    /// Chunks evicted, for whatever reason but removal.
+    /// Chunks evicted, not counting explicit removals.
     pub evictions: u64,
 }
 
-/// The cache at a moment.
+/// A snapshot of the cache's statistics.
 #[derive(Clone, Debug, Default)]
 pub struct Stats {
     pub ram: TierStats,
     pub nvme: TierStats,
-    /// Chunks asked for that were nowhere.
+    /// Lookups that found the chunk in neither tier.
     pub misses: u64,
-    /// Chunks that did not read back as they were written.
+    /// Chunks that failed verification when read from the device.
     pub checksum_failures: u64,
-    /// Reads and writes of the device that failed.
+    /// Failed device reads, writes and attempts to reopen.
     pub store_errors: u64,
-    /// Bytes that wait to be written.
+    /// Bytes in the write queue.
     pub queued_bytes: u64,
-    /// How long insertions waited for room in that queue so far, all together.
+    /// Total time that insertions have waited for space in the write queue.
     pub inserts_waited: Duration,
     /// Bytes that are pinned.
     pub pinned_bytes: u64,
     /// Bytes of chunks copied when their segment was reclaimed.
     pub copied_bytes: u64,
-    /// The store failed and is not back.
+    /// Whether the store has failed and has not been reopened yet.
     pub degraded: bool,
     /// Bytes on NVMe by export.
     pub exports: Vec<ExportUsage>,
 }
 
-/// The cache. See the module.
+/// The two-tier chunk cache. The crate documentation lists its invariants.
 #[derive(Debug)]
 pub struct Cache {
     ram: Arc<Ram>,
@@ -115,10 +115,10 @@ fn wall_clock() -> u64 {
 }
 
 impl Cache {
-    /// Opens the cache; reads what the store has.
+    /// Opens the cache and recovers the store's index.
     ///
     /// # Errors
-    /// There is no store to be had. A cache of [`CacheOptions::ram`] works still.
+    /// The store cannot be opened. The caller can fall back to [`CacheOptions::ram`].
     pub fn open(options: CacheOptions) -> Result<Arc<Self>, OpenError> {
         let opener: Option<Opener> = options.store.clone().map(|store| {
             let open = move |fresh| store::open::open(&store, fresh, wall_clock());
@@ -127,10 +127,10 @@ impl Cache {
         Self::open_with(&options, opener, wall_clock, RETRY)
     }
 
-    /// As [`Cache::open`], with a clock, a way to the device, and the time between looking after it.
+    /// Like [`Cache::open`], with a custom store opener, clock and health check interval.
     ///
     /// # Errors
-    /// As there.
+    /// As [`Cache::open`].
     pub fn open_with(
         options: &CacheOptions,
         opener: Option<Opener>,
@@ -150,14 +150,15 @@ impl Cache {
         Ok(Arc::new(Self { ram, store, metrics, reads, writer: Mutex::new(writer) }))
     }
 
-    /// The chunk if it is in RAM: the bytes themselves, not a copy.
+    /// Returns the chunk if it is in RAM, without copying it.
     pub fn ram(&self, key: &ChunkKey) -> Option<Bytes> {
         let bytes = self.ram.find(key)?;
         self.metrics.hits_ram.increment(1);
         Some(bytes)
     }
 
-    /// This part of a chunk in RAM goes to a socket: one that often does is kept where that takes no copy.
+    /// Records that `part` of a chunk in RAM is sent to a socket. A frequently sent chunk is moved to frozen pages,
+    /// which can be sent without a copy.
     pub fn note_sent(&self, key: &ChunkKey, part: &[u8]) {
         let Some(freeze) = self.ram.note_sent(*key, part) else { return };
         match tokio::runtime::Handle::try_current() {
@@ -166,7 +167,7 @@ impl Cache {
         }
     }
 
-    /// The chunk, from RAM or else from the device, and then it is in RAM.
+    /// Returns the chunk from RAM, or else reads it from the device and promotes it to RAM.
     pub async fn get(self: &Arc<Self>, key: &ChunkKey) -> Option<(Bytes, Tier)> {
         let found = match self.ram.find(key) {
             Some(bytes) => Some((bytes, Tier::Ram)),
@@ -187,7 +188,7 @@ impl Cache {
             Err(store::OnDevice) => {
                 let permit = Arc::clone(&self.reads).acquire_owned().await.ok()?;
                 let key = *key;
-                // An error is a runtime that ends, or a read that panicked: a miss either way.
+                // A join error means that the runtime is shutting down or the read panicked. Both count as a miss.
                 let read = move || {
                     let _permit = permit;
                     store.read(&key)
@@ -197,7 +198,7 @@ impl Cache {
         }
     }
 
-    /// Where the chunk is. Reads nothing.
+    /// Returns the fastest tier that has the chunk, without any I/O.
     pub fn contains(&self, key: &ChunkKey) -> Option<Tier> {
         if self.ram.contains(key) {
             return Some(Tier::Ram);
@@ -205,11 +206,12 @@ impl Cache {
         self.store.as_ref()?.contains(key)
     }
 
-    /// Keeps a chunk: in RAM at once, and on the device by and by if it is durable. Waits while the queue to the device is
-    /// full. The content must be what the key names; see [`Cache::replace_in_ram`] for content that changed.
+    /// Inserts a chunk into RAM and, if it is durable, queues it for the device. Waits while the write queue is full.
+    ///
+    /// The key must not have been used for different content; see [`Cache::replace_in_ram`] for that.
     ///
     /// # Errors
-    /// It was kept, but not pinned.
+    /// The pin limit is reached. The chunk is cached, but not pinned.
     pub async fn insert(&self, key: ChunkKey, bytes: Bytes, placement: Placement) -> Result<(), PinLimit> {
         match &self.store {
             Some(store) if placement.durable && bytes.len() <= CHUNK_MAX => store.insert(key, bytes, placement).await,
@@ -221,8 +223,8 @@ impl Cache {
         }
     }
 
-    /// The content of a chunk changed by a write through us: RAM has the new one, and the one on the device is forgotten for
-    /// good, on stable storage, when this returns. Costs a sync of the device if there is something to forget.
+    /// Replaces a chunk's content after a write-through. On return RAM has the new content, and the old content is
+    /// durably removed from the device. Costs a device sync if the device may have the old content.
     pub async fn replace_in_ram(&self, key: ChunkKey, bytes: Bytes, placement: Placement) {
         match &self.store {
             Some(store) => store.replace_in_ram(key, bytes, placement).await,
@@ -233,7 +235,7 @@ impl Cache {
         }
     }
 
-    /// Removes a chunk. After a [`Cache::flush`] a restart does not bring it back.
+    /// Removes a chunk. The removal is durable after the next [`Cache::flush`].
     pub async fn remove(&self, key: &ChunkKey) -> Removed {
         match &self.store {
             Some(store) => store.remove(key).await,
@@ -241,7 +243,7 @@ impl Cache {
         }
     }
 
-    /// Removes all versions of a file, as [`Cache::remove`] does a chunk. It is not pinned any more.
+    /// Removes all chunks of all versions of a file, like [`Cache::remove`], and unpins the file.
     pub async fn remove_file(&self, file: u128) -> Removed {
         match &self.store {
             Some(store) => store.remove_file(file).await,
@@ -252,10 +254,10 @@ impl Cache {
         }
     }
 
-    /// Pins a file's chunks on the device, those there and those to come, or unpins them. Survives restarts.
+    /// Pins or unpins a file's present and future chunks on the device. The setting survives restarts.
     ///
     /// # Errors
-    /// There would be too many; nothing was changed. Without a store there is nothing to pin to.
+    /// Pinning would exceed the limit, or there is no store. Nothing is changed.
     pub async fn pin_file(&self, file: u128, pinned: bool) -> Result<(), PinLimit> {
         match &self.store {
             Some(store) => store.pin_file(file, pinned).await,
@@ -264,21 +266,21 @@ impl Cache {
         }
     }
 
-    /// How many bytes an export may have on the device from now on; `None`: as many as there is room for.
+    /// Sets an export's quota on the device in bytes; `None` removes it.
     pub fn set_quota(&self, export: u64, quota: Option<u64>) {
         if let Some(store) = &self.store {
             store.set_quota(export, quota);
         }
     }
 
-    /// Nothing of an export is pinned any more: it goes when the room is needed.
+    /// Unpins an export's files, which makes their chunks evictable.
     pub async fn unpin_export(&self, export: u64) {
         if let Some(store) = &self.store {
             store.unpin_export(export).await;
         }
     }
 
-    /// Chunks of a version of a file, by index.
+    /// The cached chunks of one file version, in index order.
     pub fn file_presence(&self, file: u128, version: u64) -> impl Iterator<Item = Present> {
         let below = self.store.as_ref().map(|store| store.of_file(file, version)).unwrap_or_default();
         let mut found: std::collections::BTreeMap<u32, Present> =
@@ -293,10 +295,10 @@ impl Cache {
         self.ram.all()
     }
 
-    /// Waits until all that was handed over is on stable storage.
+    /// Waits until all queued writes and removals are on stable storage.
     ///
     /// # Errors
-    /// The store is degraded.
+    /// The store is degraded or closed.
     pub async fn flush(&self) -> Result<(), Unavailable> {
         match &self.store {
             Some(store) => store.flush().await,
@@ -304,7 +306,7 @@ impl Cache {
         }
     }
 
-    /// What is where. Also sets the gauges: call it before metrics are rendered.
+    /// Returns the current statistics. Also updates the gauges, so call it before rendering metrics.
     pub fn stats(&self) -> Stats {
         let metrics = &self.metrics;
         let snapshot = self.store.as_ref().map(|store| store.snapshot());
@@ -344,13 +346,13 @@ impl Cache {
         }
     }
 
-    /// Bytes of memory the index of the device takes. Walks it.
+    /// Memory used by the store's index, in bytes. Traverses the index.
     pub fn index_memory(&self) -> usize {
         self.store.as_ref().map_or(0, |store| store.index_memory())
     }
 
-    /// Writes what is queued, seals the log so that the next start is quick, and ends the writer. Chunks inserted afterwards
-    /// are in RAM only.
+    /// Writes the queued chunks, seals the log so that the next start is fast, and stops the writer thread. Chunks
+    /// inserted afterwards stay in RAM only.
     pub async fn close(&self) {
         if let Some(store) = &self.store {
             store.stop();
@@ -364,7 +366,7 @@ impl Cache {
 
 impl Drop for Cache {
     fn drop(&mut self) {
-        // The writer ends by itself; it is waited for so that the store's lock is free when the cache is gone.
+        // Join the writer, so that the store's file lock is released by the time the cache is gone.
         if let Some(store) = &self.store {
             store.stop();
         }

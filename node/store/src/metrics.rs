@@ -1,6 +1,5 @@
-//! Metrics of the cache, as handles: nothing is named by a string where chunks are read.
-//!
-//! Owns: every `forebay_cache_*` metric, and the same numbers for [`super::Cache::stats`]. Never does: decide anything.
+//! The `forebay_cache_*` metrics, which also back [`super::Cache::stats`]. Handles are registered up front, so the read
+//! path looks up no metric by name.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -91,14 +90,14 @@ impl Default for CacheMetrics {
 }
 
 impl CacheMetrics {
-    /// An insertion waited for the device. The facade's counters are whole numbers, so the sum of seconds is a gauge that
-    /// only grows.
+    /// Records the time that an insertion waited for the write queue. Counters of the `metrics` crate are integers, so
+    /// the total in seconds is an ever-increasing gauge.
     pub fn waited(&self, time: Duration) {
         self.insert_wait.increment(time.as_secs_f64());
         self.insert_wait_ns.fetch_add(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// How long insertions waited so far, all together.
+    /// The total time that insertions have waited.
     pub fn inserts_waited(&self) -> Duration {
         Duration::from_nanos(self.insert_wait_ns.load(Ordering::Relaxed))
     }

@@ -1,7 +1,6 @@
-//! The tier in memory.
+//! The RAM tier: a weighted cache of chunks, and a list of the cached chunks of each file. It performs no I/O.
 //!
-//! Owns: the bytes kept in RAM, and which chunks of a file are among them. Never does: I/O, waiting.
-//! Invariant: [`weight_of`] the entries' lengths, summed, is at most the capacity, always.
+//! The sum of [`weight_of`] over all entries never exceeds the capacity.
 
 use std::{
     collections::HashMap,
@@ -19,33 +18,33 @@ use tokio::sync::Semaphore;
 
 use super::key::{ChunkKey, Held};
 
-/// What an entry costs beside its allocation: two maps' slots.
+/// Bookkeeping overhead of an entry in bytes: its slots in two maps.
 const ENTRY_OVERHEAD: u64 = 256;
 
-/// Memory that a chunk of so many bytes takes: what it came in is a little longer than it, and the allocator rounds that up.
-/// Measured with mimalloc: 1.17 bytes a byte for chunks of 1 MiB.
+/// Estimates the memory that a chunk of `length` bytes uses. Its buffer is slightly longer than the data, and the
+/// allocator rounds that up. Measured with mimalloc: a factor of 1.17 for 1 MiB chunks.
 pub const fn weight_of(length: u64) -> u64 {
     length + length / 6 + ENTRY_OVERHEAD
 }
 
-/// A shard must hold many chunks of 1 MiB, or chance would decide what stays.
+/// Minimum shard size. A shard must hold many 1 MiB chunks, or eviction would be close to random.
 const SHARD_MIN: u64 = 256 << 20;
 const SHARDS_MAX: u64 = 64;
-/// Of a shard, what is for chunks that have just come: a full cache must keep what was read ahead until its reader is there, or it would be
-/// fetched twice.
+/// Bytes of each shard reserved for newly inserted (cold) chunks. Even a full cache must retain read-ahead data until
+/// it is read, or it would be fetched twice.
 const NEW_MIN: u64 = 32 << 20;
-/// The share for those is at least the first of these, and however small the cache is at most the second.
+/// Lower and upper bound of the fraction of the cache that is reserved for new chunks.
 const NEW_SHARE: (f64, f64) = (0.03, 0.25);
-/// Locks over which files are spread.
+/// Number of lock shards for the per-file chunk lists.
 const FILE_SHARDS: usize = 64;
-/// To freeze a chunk costs about what sending it so many times without a copy saves.
+/// A chunk is frozen after it has been sent this many times. Freezing costs about what that many zero-copy sends save.
 const SENT_BEFORE_FROZEN: usize = 4;
 
 #[derive(Clone, Debug)]
 struct Entry {
     bytes: Bytes,
     expires: u64,
-    /// Bytes that were sent of it in large pieces; `None` if it is small, or frozen.
+    /// Bytes of this chunk sent in large pieces; `None` if it is too small to freeze, or already frozen.
     sent: Option<Arc<AtomicUsize>>,
 }
 
@@ -58,7 +57,7 @@ impl Weighter<ChunkKey, Entry> for Weight {
     }
 }
 
-/// Collects what a request evicted, so that megabytes are freed after the locks.
+/// Collects evicted entries, so that their memory is freed after the locks are released.
 #[derive(Clone, Debug)]
 struct Collect;
 
@@ -76,12 +75,12 @@ impl Lifecycle<ChunkKey, Entry> for Collect {
 
 type Versions = Vec<(u64, u32)>;
 
-/// What an insertion pushed out. Hand it to [`Ram::settle`] after other locks are released.
+/// The entries that an insertion evicted. Pass them to [`Ram::settle`] after releasing other locks.
 #[derive(Debug)]
 #[must_use = "the list of a file's chunks is put right by `settle`"]
 pub struct PushedOut(Vec<(ChunkKey, Entry)>);
 
-/// The tier. See the module.
+/// The RAM tier.
 pub struct Ram {
     cache: Cache<ChunkKey, Entry, Weight, DefaultHashBuilder, Collect>,
     files: Vec<Mutex<HashMap<u128, Versions>>>,
@@ -98,7 +97,7 @@ impl std::fmt::Debug for Ram {
 }
 
 impl Ram {
-    /// A tier of `capacity` bytes; `clock` tells seconds since 1970.
+    /// Creates a tier of `capacity` bytes. `clock` returns Unix seconds.
     pub fn new(capacity: u64, clock: fn() -> u64) -> Self {
         let shards = usize::try_from((capacity / SHARD_MIN).clamp(1, SHARDS_MAX)).unwrap_or(1);
         let shards = if shards.is_power_of_two() { shards } else { shards.next_power_of_two() / 2 };
@@ -108,7 +107,7 @@ impl Ram {
             .shards(shards)
             .estimated_items_capacity(items)
             .hot_allocation(1.0 - new_share.clamp(NEW_SHARE.0, NEW_SHARE.1))
-            // Shares are rounded up.
+            // Each shard's capacity is rounded up, so leave a margin.
             .weight_capacity(capacity.saturating_sub(shards as u64))
             .build()
             .expect("both capacities are set");
@@ -127,7 +126,7 @@ impl Ram {
         &self.files[self.hasher.hash_one(file) as usize % FILE_SHARDS]
     }
 
-    /// The chunk, if it is here and has not expired.
+    /// Returns the chunk if it is cached and has not expired.
     pub fn find(&self, key: &ChunkKey) -> Option<Bytes> {
         let entry = self.cache.get(key)?;
         if entry.expires != 0 && entry.expires <= (self.clock)() {
@@ -136,8 +135,10 @@ impl Ram {
         Some(entry.bytes)
     }
 
-    /// This part of a chunk goes to a socket. A chunk that does so again and again is to be moved to where that takes no copy: that work, which is for
-    /// another thread than a connection's. One chunk at a time; others have their turn when they are sent again.
+    /// Records that `part` of a chunk is sent to a socket.
+    ///
+    /// Once the chunk has been sent often enough, returns a job that freezes it, which should not run on a connection's
+    /// thread. Only one such job exists at a time; other chunks get their turn when they are next sent.
     pub fn note_sent(self: &Arc<Self>, key: ChunkKey, part: &[u8]) -> Option<impl FnOnce() + use<>> {
         if part.len() < WORTH || is_frozen(part) {
             return None;
@@ -148,7 +149,7 @@ impl Ram {
             return None;
         }
         let (turn, ram) = (self.freezing.clone().try_acquire_owned().ok()?, self.clone());
-        // If there is no room it is not tried with every read.
+        // Reset the count, so that a failed freeze is not retried on every read.
         sent.store(0, Ordering::Relaxed);
         Some(move || {
             ram.freeze(&key);
@@ -161,17 +162,17 @@ impl Ram {
         let Some(bytes) = freeze(&bytes) else { return };
         let _no_insertions = self.files(key.file).lock();
         if self.cache.peek(key).and_then(|entry| entry.sent).is_some_and(|now| Arc::ptr_eq(&now, &sent)) {
-            // Of the same weight, it pushes nothing out. It fails if it was pushed out itself just now.
+            // The weight is unchanged, so this evicts nothing. It fails if the entry has just been evicted.
             let _ = self.cache.replace(*key, Entry { bytes, expires, sent: None }, true);
         }
     }
 
-    /// Whether it is here, without counting as a use.
+    /// Whether the chunk is cached and has not expired. Does not count as an access.
     pub fn contains(&self, key: &ChunkKey) -> bool {
         self.cache.peek(key).is_some_and(|entry| entry.expires == 0 || entry.expires > (self.clock)())
     }
 
-    /// Keeps a chunk, in place of one of that name. `expires` is in seconds since 1970.
+    /// Inserts a chunk, replacing any with the same key. `expires` is in Unix seconds.
     pub fn insert(&self, key: ChunkKey, bytes: Bytes, expires: Option<u64>) -> PushedOut {
         let sent = (bytes.len() >= WORTH && !is_frozen(&bytes)).then(Arc::default);
         let entry = Entry { bytes, expires: expires.map_or(0, |at| at.max(1)), sent };
@@ -186,7 +187,7 @@ impl Ram {
         pushed_out
     }
 
-    /// Puts the lists of files right after an insertion; says how many chunks were evicted.
+    /// Removes evicted chunks from the per-file lists, and returns their number.
     pub fn settle(&self, pushed_out: PushedOut) -> u64 {
         let mut evicted = 0;
         for (key, _) in &pushed_out.0 {
@@ -209,7 +210,7 @@ impl Ram {
         }
     }
 
-    /// Takes a chunk out; its length.
+    /// Removes a chunk and returns its length.
     pub fn remove(&self, key: &ChunkKey) -> Option<u64> {
         let mut files = self.files(key.file).lock();
         let (_, entry) = self.cache.remove(key)?;
@@ -218,7 +219,7 @@ impl Ram {
         Some(entry.bytes.len() as u64)
     }
 
-    /// Takes a file's chunks out, of all versions.
+    /// Removes the chunks of all versions of a file, and returns their keys and lengths.
     pub fn remove_file(&self, file: u128) -> Vec<(ChunkKey, u64)> {
         let mut files = self.files(file).lock();
         let chunks = files.remove(&file).unwrap_or_default();
@@ -232,7 +233,7 @@ impl Ram {
         removed
     }
 
-    /// Chunks of a version of a file, with their lengths.
+    /// The index and length of each cached chunk of one file version.
     pub fn of_file(&self, file: u128, version: u64) -> Vec<(u32, u32)> {
         let chunks = self.files(file).lock().get(&file).cloned().unwrap_or_default();
         let of_version = chunks.into_iter().filter(|(of, _)| *of == version);
@@ -244,7 +245,7 @@ impl Ram {
             .collect()
     }
 
-    /// All chunks that are here.
+    /// All cached chunks.
     pub fn all(&self) -> Vec<Held> {
         let held = |(key, entry): (ChunkKey, Entry)| {
             let length = u32::try_from(entry.bytes.len()).ok()?;
@@ -253,7 +254,7 @@ impl Ram {
         self.cache.iter().filter_map(held).collect()
     }
 
-    /// Bytes it accounts for.
+    /// Bytes in use, as estimated by [`weight_of`].
     pub fn weight(&self) -> u64 {
         self.cache.weight()
     }
@@ -263,7 +264,7 @@ impl Ram {
         self.cache.len() as u64
     }
 
-    /// Bytes it may account for.
+    /// Capacity in bytes.
     pub fn capacity(&self) -> u64 {
         self.capacity
     }
@@ -310,7 +311,7 @@ mod tests {
         assert!(ram.find(&first).is_none() && is_frozen(&ram.find(&second).unwrap()));
     }
 
-    /// However full the cache is of what is read all the time.
+    /// This must hold even if the cache is full of hot chunks.
     #[test]
     fn what_was_read_ahead_is_there_when_its_reader_comes() {
         for mib in [256_u64, 300, 512, 1 << 10, 2 << 10, 5 << 10, 16 << 10, 64 << 10] {
@@ -322,7 +323,7 @@ mod tests {
             for _ in 0..3 {
                 (0..all).for_each(|index| drop(ram.find(&ChunkKey { file: 0, version: 1, index })));
             }
-            // As many as may be under way at once, of as many files as there are readers.
+            // The largest read-ahead that can be in flight, spread over the files of several readers.
             let ahead = u32::try_from(mib / 32).unwrap().clamp(4, 64);
             for round in 1..50_u128 {
                 let keys: Vec<_> = (0..ahead).map(|at| (round * 64 + u128::from(at / 8), at % 8)).collect();

@@ -1,6 +1,6 @@
-//! What a node tells of itself: counters, times, traces of calls.
+//! Building blocks for telemetry: counters, latency histograms and traces of client calls.
 //!
-//! Never does: know what is counted. Whoever counts has its metrics beside the code that they count.
+//! The metrics themselves are defined next to the code that they measure.
 
 pub mod metrics;
 pub mod trace;

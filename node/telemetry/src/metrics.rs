@@ -1,7 +1,7 @@
-//! What metrics are made of: times in buckets, counts and levels that can be read back.
+//! Latency histograms, and counters and gauges that can be read back. An update costs one or two atomic additions.
 //!
-//! Owns: their arithmetic, an atomic add or two each on the hot path. Never does: know what is measured. Histograms are kept here and written out by
-//! [`Times::render`] since the facade's would keep every sample until it is next drained; see `docs/decisions/0003-histograms.md`.
+//! Histograms are implemented here and exported by [`Times::render`], because those of the `metrics` crate store every
+//! sample until the next drain; see `docs/decisions/0003-histograms.md`.
 
 use std::{
     fmt::Write as _,
@@ -11,7 +11,7 @@ use std::{
 
 use metrics::{Counter, Gauge};
 
-/// Upper bounds in microseconds; each is about twice the one before.
+/// Upper bounds of the buckets in microseconds, mostly in a 1-2-5 series.
 const BOUNDS_US: [u64; 18] = [
     5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000, 200_000, 500_000, 1_000_000,
     5_000_000,
@@ -26,7 +26,7 @@ impl Stopwatch {
         Self(Instant::now())
     }
 
-    /// One that runs since then.
+    /// A stopwatch that was started at `at`.
     pub fn started(at: Instant) -> Self {
         Self(at)
     }
@@ -40,7 +40,7 @@ impl Stopwatch {
     }
 }
 
-/// Threads count in different places, so that processors do not take a cache line from each other with every operation.
+/// Shards per histogram. Threads are spread over them to avoid contention for one cache line.
 const SHARES: usize = 16;
 
 thread_local! {
@@ -77,7 +77,7 @@ impl Times {
         (0..=BOUNDS_US.len()).map(|place| self.sum(|share| &share.buckets[place]))
     }
 
-    /// How many were added, and their sum.
+    /// The number of samples and their sum.
     pub fn total(&self) -> (u64, Duration) {
         (self.buckets().sum(), Duration::from_nanos(self.sum(|share| &share.sum_ns)))
     }
@@ -95,7 +95,7 @@ impl Times {
     }
 }
 
-/// A counter that can be read back: the facade's cannot.
+/// A counter that can be read back, unlike that of the `metrics` crate.
 #[derive(Debug)]
 pub struct Count {
     handle: Counter,
@@ -103,7 +103,7 @@ pub struct Count {
 }
 
 impl Count {
-    /// One that is shown as `handle` is.
+    /// Creates a counter that is exported through `handle`.
     pub fn new(handle: Counter) -> Self {
         Self { handle, value: AtomicU64::new(0) }
     }
@@ -121,7 +121,7 @@ impl Count {
     }
 }
 
-/// How many of something there are, as a gauge that can be read back.
+/// An integer gauge that can be read back.
 #[derive(Debug)]
 pub struct Level {
     handle: Gauge,
@@ -129,18 +129,18 @@ pub struct Level {
 }
 
 impl Level {
-    /// None yet; shown as `handle` is.
+    /// Creates a gauge at zero that is exported through `handle`.
     pub fn new(handle: Gauge) -> Self {
         Self { handle, value: AtomicI64::new(0) }
     }
 
-    /// So many more, a whole number.
+    /// Adds `count`, which must be a whole number.
     pub fn increment(&self, count: f64) {
         self.handle.increment(count);
         self.value.fetch_add(count as i64, Ordering::Relaxed);
     }
 
-    /// So many fewer, a whole number.
+    /// Subtracts `count`, which must be a whole number.
     pub fn decrement(&self, count: f64) {
         self.handle.decrement(count);
         self.value.fetch_sub(count as i64, Ordering::Relaxed);

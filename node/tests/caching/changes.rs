@@ -1,4 +1,4 @@
-//! Changes through the cache: written through, and seen by everybody at once.
+//! Mutations through the cache are written through and are visible to all clients at once.
 
 use forebay_node::source::{SetAttributes, SourceError, cached::Consistency};
 
@@ -122,7 +122,8 @@ async fn a_removed_file_that_is_open_lives_under_a_hidden_name() {
     panic!("the hidden name is still there");
 }
 
-/// In the root it is in nobody's way who removes the directory; but what only its directory protects must not be shown to all there.
+/// A silly-renamed file goes to the export's root, where it does not block the removal of its directory, unless that
+/// would expose a file that only its directory protects.
 #[tokio::test]
 async fn a_hidden_name_is_where_no_more_people_reach_the_file() {
     use std::os::unix::fs::{PermissionsExt, chown};
@@ -137,7 +138,7 @@ async fn a_hidden_name_is_where_no_more_people_reach_the_file() {
         allow("", 0o777 | sticky);
         bench.put("d/e/f", "x");
         bench.settle().await;
-        bench.cached.forget_all();
+        bench.cached.invalidate_metadata();
         let root = bench.cached.root(&superuser()).await.unwrap();
         let d = bench.cached.lookup(&superuser(), &root, b"d").await.unwrap();
         let e = bench.cached.lookup(&superuser(), &d, b"e").await.unwrap();

@@ -1,4 +1,4 @@
-//! Everything at once: after all of it, and at each answer, nothing is older than it may be.
+//! Concurrent readers and writers: neither a reply nor the final state is staler than the policy allows.
 
 use std::{
     sync::{
@@ -16,7 +16,7 @@ use crate::{Bench, superuser};
 const FILES: u64 = 6;
 const SIZE: usize = 2 << 20;
 
-/// A small generator, so that a failure can be run again.
+/// A seeded random number generator, so that a failure can be reproduced.
 struct Seed(u64);
 
 impl Seed {
@@ -26,8 +26,8 @@ impl Seed {
     }
 }
 
-/// Each file has one writer through the cache; readers know the number of the last write that was answered before they
-/// asked, and must not see an older one.
+/// Each file has one writer through the cache. A reader must not see data older than the last write that was
+/// acknowledged before its read began.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn no_reader_sees_what_was_there_before_an_answered_write() {
     let seed: u64 = std::process::id().into();
@@ -48,7 +48,7 @@ async fn no_reader_sees_what_was_there_before_an_answered_write() {
             let mut version = 0_u64;
             while !stop.load(Ordering::Relaxed) {
                 version += 1;
-                // All cells of the file at once or one after another: a reader may look at any.
+                // Update both cells of the file, since a reader may read either.
                 for cell in 0..2 {
                     let data = Bytes::copy_from_slice(&version.to_be_bytes());
                     let at = cell * (SIZE as u64 - 8);
@@ -84,8 +84,8 @@ async fn no_reader_sees_what_was_there_before_an_answered_write() {
     }
 }
 
-/// Writers through the cache and beside it, on the same files; once they are done and the window is over, the cache
-/// shows what the source has.
+/// Writers modify the same files through the cache and out of band. After they finish and the attribute timeout
+/// expires, the cache matches the source.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn after_writes_through_and_beside_the_cache_both_sides_are_equal() {
     let seed: u64 = std::process::id().into();

@@ -1,4 +1,4 @@
-//! Data: fetched once, by whoever comes first.
+//! File data is fetched from the source once, for the first reader.
 
 use std::sync::atomic::Ordering;
 
@@ -32,7 +32,7 @@ async fn every_byte_of_a_large_file_leaves_the_source_once_however_it_is_read() 
     bench.settle().await;
     bench.upstream.delay_us.store(2000, Ordering::Relaxed);
     let file = bench.open("f").await.unwrap();
-    // Eight readers at once, in steps that cross chunks.
+    // Eight concurrent readers, whose reads cross chunk boundaries.
     let readers = (0..8_usize).map(|reader| {
         let (bench, file, data) = (&bench, &file, &data);
         async move {
@@ -61,7 +61,7 @@ async fn a_sequential_reader_finds_what_he_will_want_already_fetched() {
     for chunk in 0..32 {
         bench.read(&file, (chunk * MIB) as u64, MIB).await;
     }
-    // A reader who asks for one chunk after the other would have one call under way.
+    // Without read-ahead, a sequential reader would have only one call in flight.
     let most = bench.upstream.most_under_way.load(Ordering::Relaxed);
     assert!(most >= 4, "{most} at once");
     assert_eq!(bench.upstream.take_calls()["read"], 32);

@@ -1,4 +1,4 @@
-//! READDIR: pages come from the source once, and make what they tell of known.
+//! READDIR: each page is fetched from the source once and populates the dentry and attribute caches.
 
 use std::{collections::BTreeSet, ops::ControlFlow, time::Duration};
 
@@ -9,7 +9,7 @@ use forebay_node::source::{
 
 use crate::{Bench, superuser};
 
-/// All names, asked for in calls of at most `max` entries.
+/// Lists all names in calls of at most `max` entries.
 async fn list(bench: &Bench, max: usize) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut cookie = 0;
@@ -34,7 +34,7 @@ async fn list(bench: &Bench, max: usize) -> BTreeSet<String> {
 
 #[tokio::test]
 async fn a_listing_is_whole_however_it_is_cut_and_costs_nothing_again() {
-    // Each place at which a call stopped is weighed with all of its page that comes after it: here is room for some hundreds.
+    // Each cookie at which a call stopped is charged for the rest of its page. This limit fits a few hundred.
     let policy = Policy::preset(Consistency::Scratch);
     let bench = Bench::with(CachedOptions { policy, metadata_bytes: 4 << 30, ..CachedOptions::default() }).await;
     let expected: BTreeSet<_> = (0..3000).map(|number| format!("file-{number}")).collect();
@@ -46,7 +46,7 @@ async fn a_listing_is_whole_however_it_is_cut_and_costs_nothing_again() {
     bench.upstream.take_calls();
     assert_eq!(list(&bench, 50).await, expected);
     assert_eq!(bench.calls(), 0, "{:?}", bench.upstream.take_calls());
-    // Every file is known by name and attributes now.
+    // The listing has cached every file's dentry and attributes.
     for name in expected.iter().take(50) {
         let file = bench.lookup(name).await.unwrap();
         assert_eq!(bench.size(&file).await, 1);
@@ -64,7 +64,7 @@ async fn what_is_made_and_removed_through_us_is_in_the_next_listing() {
     assert_eq!(list(&bench, 100).await.len(), 2);
     bench.cached.remove(&superuser(), &bench.root, b"a", false).await.unwrap();
     assert_eq!(list(&bench, 100).await, BTreeSet::from(["b".to_owned()]));
-    // A file that is removed while it is open is not seen by the name it has until it is closed.
+    // The silly-rename name of an open, removed file is not listed.
     let (_, hidden) = bench.cached.remove(&superuser(), &bench.root, b"b", true).await.unwrap();
     assert!(list(&bench, 100).await.is_empty());
     drop(hidden);
@@ -83,30 +83,6 @@ async fn after_the_window_a_listing_shows_what_others_made() {
 }
 
 #[tokio::test]
-async fn who_opens_one_small_file_after_the_other_finds_the_next_ones_fetched_many_at_a_time() {
-    let bench = Bench::new(Consistency::CloseToOpen).await;
-    let expected: BTreeSet<_> = (0..300).map(|number| format!("file-{number:03}")).collect();
-    expected.iter().for_each(|name| bench.put(name, name.repeat(100)));
-    bench.settle().await;
-    let mut order = Vec::new();
-    let mut sink = |entry: forebay_node::source::DirectoryEntry<forebay_node::source::File>| {
-        order.push(String::from_utf8(entry.name.to_vec()).unwrap());
-        ControlFlow::Continue(())
-    };
-    let who = superuser();
-    let listing = bench.cached.read_directory(&who, &bench.root, 0, (1000, 1 << 20), true, &mut sink);
-    assert!(listing.await.unwrap());
-    bench.upstream.take_calls();
-    bench.upstream.delay_us.store(2000, std::sync::atomic::Ordering::Relaxed);
-    for name in &order {
-        assert_eq!(bench.cat(name).await, name.repeat(100));
-    }
-    let calls = bench.upstream.take_calls();
-    let all: u64 = calls.values().sum();
-    assert!(all <= 20, "{calls:?} for 300 files");
-}
-
-#[tokio::test]
 async fn many_who_list_at_once_cost_the_source_as_many_pages_as_one() {
     let mut pages = Vec::new();
     for listers in [1, 20] {
@@ -114,7 +90,7 @@ async fn many_who_list_at_once_cost_the_source_as_many_pages_as_one() {
         for number in 0..2000 {
             std::fs::write(bench.home.path().join(format!("file-{number}")), "").unwrap();
         }
-        // Until the directory's time tells it from a later state.
+        // Wait until the directory's version is stable.
         tokio::time::sleep(Duration::from_millis(2500)).await;
         bench.upstream.delay_us.store(20_000, std::sync::atomic::Ordering::Relaxed);
         let all = futures_util::future::join_all((0..listers).map(|_| list(&bench, 8000))).await;

@@ -1,4 +1,4 @@
-//! Names: which answers are believed.
+//! Lookups: which results are served from the dentry cache.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ async fn new_files_are_found_at_once_although_they_were_missed_before() {
 async fn in_scratch_a_missing_name_is_believed_within_the_window() {
     let bench = Bench::new(Consistency::Scratch).await;
     bench.settle().await;
-    // The right to search is asked once.
+    // Cache the search permission first.
     bench.cached.access(&crate::superuser(), &bench.root).await.unwrap();
     assert_eq!(bench.lookup("missing").await.unwrap_err(), NO_ENTRY);
     bench.upstream.take_calls();
@@ -53,7 +53,7 @@ async fn a_stale_object_is_looked_up_again_by_its_name() {
     let file = bench.open("f").await.unwrap();
     std::fs::remove_file(bench.home.path().join("f")).unwrap();
     bench.put("f", "second");
-    // Whoever finds out tells everybody.
+    // The first request that finds the filehandle stale invalidates the entry for all users.
     file.state().asked = None;
     assert_eq!(bench.cached.attributes(&crate::superuser(), &file).await, Err(SourceError::Stale));
     assert_eq!(bench.cat("f").await, "second");

@@ -1,5 +1,4 @@
-//! What the cache promises, asked of a cached source over a directory that counts what it is asked and may be changed
-//! behind the cache's back.
+//! Tests of the cache's guarantees. The source is a local directory that counts calls and can be changed out of band.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 #[path = "../common/mod.rs"]
@@ -8,10 +7,14 @@
 mod common;
 
 mod changes;
+mod clients;
 mod concurrent;
 mod data;
 mod listings;
 mod lookups;
+mod outside_writers;
+mod prefetch;
+mod quotas;
 mod races;
 mod reshaping;
 mod sick;
@@ -20,13 +23,12 @@ mod windows;
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use common::upstream::Upstream;
 use forebay_node::source::{
     Credentials, SourceError,
     cached::{CachedFile, CachedOptions, CachedSource, Consistency, Policy},
     local::{LocalOptions, LocalSource},
 };
-
-use common::upstream::Upstream;
 
 /// A cached source over a directory.
 pub struct Bench {
@@ -36,12 +38,12 @@ pub struct Bench {
     pub root: Arc<CachedFile>,
 }
 
-/// Root, whom nothing is forbidden.
+/// The credentials of root.
 pub fn superuser() -> Credentials {
     user(0)
 }
 
-/// A user and the group of the same number.
+/// Credentials whose group ID equals the user ID.
 pub fn user(uid: u32) -> Credentials {
     Credentials { uid, gid: uid, groups: Arc::from([]) }
 }
@@ -55,7 +57,7 @@ impl Bench {
         Self::of("test://x", options).await
     }
 
-    /// As if it were reached by this URL.
+    /// Creates a bench whose source is identified by `url`.
     pub async fn of(url: &str, options: CachedOptions) -> Self {
         let home = tempfile::tempdir().unwrap();
         let local = LocalSource::open(home.path(), LocalOptions::default()).unwrap();
@@ -66,7 +68,7 @@ impl Bench {
         Self { home, upstream, cached, root }
     }
 
-    /// A file behind the cache, old enough for its time stamps to tell every later change.
+    /// Writes a file directly at the source. See [`Bench::settle`] for making its version stable.
     pub fn put(&self, name: &str, data: impl AsRef<[u8]>) {
         let path = self.home.path().join(name);
         if let Some(parent) = path.parent() {
@@ -75,7 +77,7 @@ impl Bench {
         std::fs::write(path, data).unwrap();
     }
 
-    /// Lets time stamps become old enough.
+    /// Waits until the versions of recently modified files are stable.
     pub async fn settle(&self) {
         tokio::time::sleep(Duration::from_millis(2100)).await;
     }
@@ -88,7 +90,7 @@ impl Bench {
         }
     }
 
-    /// OPEN by name, as far as the cache is concerned.
+    /// Performs the cache's part of an OPEN by name.
     pub async fn open(&self, name: &str) -> Result<Arc<CachedFile>, SourceError> {
         self.open_as(&superuser(), name).await
     }
@@ -106,7 +108,7 @@ impl Bench {
         }
     }
 
-    /// OPEN and READ of all of it.
+    /// Opens a file and reads all of it.
     pub async fn cat(&self, name: &str) -> Bytes {
         let file = self.open(name).await.unwrap();
         let mut all = Vec::new();

@@ -1,4 +1,4 @@
-//! Replies that are overtaken, and what must not be believed of them.
+//! Replies that a mutation overtakes must not be cached.
 
 use crate::{Bench, superuser, user};
 use forebay_node::source::{
@@ -47,7 +47,7 @@ async fn an_overtaken_reply_proves_no_right_to_search() {
     tokio::time::sleep(ms(100)).await;
     let set = SetAttributes { mode: Some(0o700), ..Default::default() };
     bench.cached.set_attributes(&superuser(), &bench.root, &set).await.unwrap();
-    // Its answer is of before the change, and may be either.
+    // This lookup began before the mutation, so either result is valid.
     let _ = first.await.unwrap();
     bench.cached.access(&superuser(), &bench.root).await.unwrap();
     bench.cat("a").await;
@@ -65,7 +65,7 @@ async fn rights_asked_in_the_tick_of_a_change_are_asked_again() {
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
     std::fs::set_permissions(bench.home.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
     let file = bench.lookup("a").await.unwrap();
-    // The source's clock does not tick between the two.
+    // The source's clock does not tick between the ACCESS and the mode change.
     let now = crate::common::upstream::attributes_of(&bench.upstream, &file.id());
     *bench.upstream.frozen.lock().unwrap() = Some(now);
     assert!(bench.cached.access(&user(1000), &file).await.unwrap().read);
@@ -123,7 +123,7 @@ async fn a_listing_is_not_shared_with_who_may_not_search() {
         (bench, entries)
     };
     let (bench, direct) = told("alone", bench, user(1000)).await;
-    bench.cached.forget_all();
+    bench.cached.invalidate_metadata();
     let (bench, _root) = told("root", bench, superuser()).await;
     let (_, after) = told("after root", bench, user(1000)).await;
     assert_eq!(direct, after);
@@ -150,7 +150,7 @@ async fn the_tail_of_an_overtaken_page_is_not_kept() {
         (last.0, seen)
     });
     tokio::time::sleep(ms(100)).await;
-    // Everything is removed through us, and answered.
+    // Remove all files through the cache, and wait for the replies.
     for n in 0..40 {
         bench.cached.remove(&superuser(), &bench.root, format!("f{n:02}").as_bytes(), false).await.unwrap();
     }
@@ -197,7 +197,8 @@ async fn what_is_replaced_while_open_is_hidden_whether_its_name_is_remembered_or
     bench.settle().await;
     bench.lookup("a").await.unwrap();
     let open = bench.open("b").await.unwrap();
-    // FileNode::rename has just looked it up; then two creations at once make the directory forget its names.
+    // `FileNode::rename` has just looked up the target. Two concurrent creates then invalidate the directory's
+    // dentries.
     let set = SetAttributes { mode: Some(0o600), ..Default::default() };
     bench.upstream.delay_us.store(20_000, Ordering::Relaxed);
     let who = superuser();
@@ -224,7 +225,7 @@ async fn seek_believes_no_size_of_any_age() {
     bench.upstream.down.store(true, Ordering::Relaxed);
     tokio::time::sleep(ms(200)).await;
     println!("{:?}", bench.cached.attributes(&superuser(), &file).await.map(|a| a.size));
-    // serve_stale: 300 ms beyond a window of 400 ms.
+    // `serve_stale` adds 300 ms to an attribute timeout of 400 ms.
 }
 
 #[tokio::test]

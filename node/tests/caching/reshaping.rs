@@ -1,4 +1,4 @@
-//! A source that is used otherwise, or reached another way, while it is used.
+//! Changing the policy of a source, or the connection to it, while it is in use.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -8,7 +8,7 @@ use forebay_node::source::{
     cached::{CachedOptions, CachedSource, Consistency, Policy},
     local::{LocalOptions, LocalSource},
     metered::MeteredSource,
-    remote::{OnBehalf, Purpose, RemoteSource},
+    remote::{Purpose, RemoteSource, RequestContext},
 };
 
 use crate::{
@@ -30,13 +30,13 @@ async fn another_policy_holds_at_once_and_data_stays() {
     assert_eq!(bench.cat("f").await, "old");
     bench.put("f", "newer");
     assert_eq!(bench.size(&file).await, 3, "the window is a minute");
-    bench.cached.reshape(options(Consistency::Strict));
+    bench.cached.reconfigure(options(Consistency::Strict));
     assert_eq!(bench.size(&file).await, 5);
     bench.settle().await;
     assert_eq!(bench.cat("f").await, "newer");
     bench.upstream.read_bytes.store(0, Ordering::Relaxed);
-    // A window that began as a minute ends as a short one does.
-    bench.cached.reshape(options(Consistency::Scratch));
+    // A running attribute timeout of a minute is cut to the new, shorter one.
+    bench.cached.reconfigure(options(Consistency::Scratch));
     bench.size(&file).await;
     let short = Policy {
         acregmin: Duration::ZERO,
@@ -44,7 +44,7 @@ async fn another_policy_holds_at_once_and_data_stays() {
         ..Policy::preset(Consistency::Scratch)
     };
     let less = CachedOptions { policy: short, metadata_bytes: 8 << 20, ..CachedOptions::default() };
-    bench.cached.reshape(less);
+    bench.cached.reconfigure(less);
     tokio::time::sleep(Duration::from_millis(300)).await;
     bench.upstream.take_calls();
     bench.size(&file).await;
@@ -53,7 +53,7 @@ async fn another_policy_holds_at_once_and_data_stays() {
     assert_eq!(bench.upstream.read_bytes.load(Ordering::Relaxed), 0, "no byte is fetched twice");
 }
 
-/// Calls under way end where they began; then the way is closed, and not before. What is cached is known all the time.
+/// Calls in flight complete on the old connection, which is closed only afterwards. Cached data stays valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_way_to_the_source_takes_no_call_and_no_chunk_away() {
     let home = tempfile::tempdir().unwrap();
@@ -79,7 +79,7 @@ async fn another_way_to_the_source_takes_no_call_and_no_chunk_away() {
     metered.keep_to(BudgetMode::Elastic, None);
     assert!(!metered.tidy().await, "a call is on it");
     assert!(!first.closed.load(Ordering::Relaxed));
-    let by = OnBehalf { user: who.clone(), purpose: Purpose::Client };
+    let by = RequestContext { user: who.clone(), purpose: Purpose::Client };
     metered.root(&by).await.unwrap();
     assert_eq!(second.take_calls().len(), 1, "the next call goes the new way");
     assert_eq!(slow.await.unwrap().unwrap().size, 7);

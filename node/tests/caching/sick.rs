@@ -1,4 +1,4 @@
-//! A source that does not answer.
+//! The cache in front of an unresponsive source.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -9,10 +9,10 @@ use forebay_node::source::{
 
 use crate::{Bench, superuser};
 
-/// Opens within this time may share one question.
+/// Opens within this interval may share one revalidation.
 const OPEN_SHARE: Duration = Duration::from_secs(1);
 
-/// A cache whose windows are short and that may tell for so long what it knew.
+/// A cache with short attribute timeouts and the given `serve_stale`.
 async fn short_windows(serve_stale: Duration) -> Bench {
     let window = Duration::from_millis(100);
     let policy = Policy {
@@ -36,7 +36,7 @@ async fn what_was_opened_is_served_while_the_source_is_away_and_the_rest_waits()
     let bench = short_windows(Duration::from_secs(3600)).await;
     let file = bench.open("known").await.unwrap();
     bench.upstream.down.store(true, Ordering::Relaxed);
-    // Long enough for every open to be a new question, whose answer no earlier one can be.
+    // Wait until no open can share an earlier revalidation.
     tokio::time::sleep(OPEN_SHARE + Duration::from_millis(200)).await;
     assert_eq!(bench.cat("known").await, "known data", "the source cannot be asked");
     assert_eq!(bench.lookup("known").await.unwrap().key(), file.key());

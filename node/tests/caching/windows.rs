@@ -1,4 +1,4 @@
-//! How long what is known is believed.
+//! Attribute timeouts: how long cached state is served without revalidation.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use forebay_node::source::cached::{CachedOptions, Consistency, Policy};
 
 use crate::{Bench, superuser};
 
-/// Knobs as small as a test can wait for.
+/// Options with timeouts short enough for a test.
 fn quick(consistency: Consistency) -> CachedOptions {
     let seconds = Duration::from_millis;
     let policy = Policy {
@@ -42,7 +42,7 @@ async fn the_window_grows_while_nothing_changes() {
     bench.settle().await;
     let file = bench.lookup("f").await.unwrap();
     bench.upstream.take_calls();
-    // Windows of 0.8, 1.6, 3.2, 3.2 s, where fixed ones of 0.8 s would be over every time.
+    // The timeouts are 0.8, 1.6, 3.2 and 3.2 s. A fixed one of 0.8 s would cause more revalidations.
     let began = std::time::Instant::now();
     for _ in 0..60 {
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -134,13 +134,14 @@ async fn rights_are_each_users_own_and_end_when_the_mode_changes() {
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o644)).unwrap();
     tokio::time::sleep(Duration::from_millis(900)).await;
     assert!(bench.cached.access(&stranger, &file).await.unwrap().read);
-    // A change of mode through us counts at once.
+    // A mode change through the cache takes effect at once.
     let set = forebay_node::source::SetAttributes { mode: Some(0o600), ..Default::default() };
     bench.cached.set_attributes(&superuser(), &file, &set).await.unwrap();
     assert!(!bench.cached.access(&stranger, &file).await.unwrap().read);
 }
 
-/// NFSv3 has no change attribute but the time of the last change, and a client keeps what it has for as long as it is told the same.
+/// NFSv3 has only ctime in place of a change attribute, and a client uses its cached data for as long as the change
+/// attribute is the same.
 #[tokio::test]
 async fn clients_hear_of_a_second_change_in_one_tick_of_an_nfsv3_source() {
     let options = CachedOptions { policy: Policy::preset(Consistency::Strict), ..CachedOptions::default() };
@@ -159,7 +160,7 @@ async fn clients_hear_of_a_second_change_in_one_tick_of_an_nfsv3_source() {
     }
 }
 
-/// Who belongs to a group is the source's to know, and no file changes when that does.
+/// The source resolves group membership, which can change without a change to any file.
 #[tokio::test]
 async fn what_a_user_may_do_is_asked_again_though_the_file_is_the_same() {
     let bench = Bench::with(quick(Consistency::Scratch)).await;
@@ -177,11 +178,11 @@ async fn what_a_user_may_do_is_asked_again_though_the_file_is_the_same() {
         asked += bench.upstream.take_calls().get("lookup_attributes").copied().unwrap_or(0);
         drop(before);
     }
-    // The longest window is 3.2 seconds.
+    // The longest attribute timeout is 3.2 s.
     assert!((1..=3).contains(&asked), "asked {asked} times");
 }
 
-/// Whoever purges by time of last access must see that a file is read, though the cache answers.
+/// A tool that purges by atime must see that a file is being read, even if the cache serves the reads.
 #[tokio::test]
 async fn a_file_that_the_cache_serves_is_read_at_the_source_once_a_day() {
     for atime in [true, false] {
@@ -197,7 +198,7 @@ async fn a_file_that_the_cache_serves_is_read_at_the_source_once_a_day() {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
         assert_eq!(bench.upstream.take_calls().get("read").copied(), atime.then_some(1), "atime={atime}");
-        // What has just been read there needs no second time.
+        // A file that was just read from the source needs no extra read to update its atime.
         let cold = bench.open("cold").await.unwrap();
         bench.upstream.take_calls();
         bench.cached.tell_access(&superuser(), &cold);
@@ -206,7 +207,7 @@ async fn a_file_that_the_cache_serves_is_read_at_the_source_once_a_day() {
     }
 }
 
-/// XFS before Linux 6.9 does: the whole cache would be fetched anew each day.
+/// XFS before Linux 6.9 counts atime updates as changes, which would refetch the whole cache every day.
 #[tokio::test]
 async fn a_source_that_counts_reads_as_changes_is_not_told_of_them() {
     let bench = Bench::with(quick(Consistency::CloseToOpen)).await;

@@ -1,4 +1,4 @@
-//! An authority of the test's own, and clients that believe it.
+//! A certificate authority (CA) for tests, and TLS clients that trust it.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -10,13 +10,13 @@ use rustls::{
     pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer},
 };
 
-/// Text for bytes, as files of certificates and keys have it.
+/// Encodes DER bytes as PEM.
 pub fn pem(label: &str, der: &[u8]) -> String {
     let text = base64::engine::general_purpose::STANDARD.encode(der);
     format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n")
 }
 
-/// Makes certificates, and keeps them in files.
+/// Issues certificates and writes them to files.
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     directory: tempfile::TempDir,
@@ -46,13 +46,13 @@ impl Authority {
         path
     }
 
-    /// The files of a server that is called `name`.
+    /// Writes the certificate and key of a server named `name`, and returns its TLS configuration.
     pub fn files(&self, name: &str, is_required: bool) -> TlsConfig {
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
         params.is_ca = IsCa::ExplicitNoCa;
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
-        // As Windows saves it.
+        // Add a byte order mark and CRLF line endings, as Windows does.
         let text = format!("\u{feff}{}", pem("CERTIFICATE", certificate.der()).replace('\n', "\r\n"));
         TlsConfig {
             is_required,
@@ -62,7 +62,7 @@ impl Authority {
         }
     }
 
-    /// A client that believes this authority, and shows a certificate of `by` under `name`.
+    /// A client configuration that trusts this CA. `shows` gives the issuer and name of an optional client certificate.
     pub fn client(&self, shows: Option<(&Self, &str, bool)>) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(self.issuer.der().clone()).unwrap();

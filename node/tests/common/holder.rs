@@ -1,4 +1,4 @@
-//! A client that can be called, and takes what it is asked in one way or another.
+//! A client with a back channel and a configurable response to delegation recalls.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,43 +12,43 @@ use tokio::sync::mpsc;
 
 use super::{done, ops::*, patiently};
 
-/// When a client that has a file's times says that it was changed.
+/// The modification time that a holder of delegated timestamps reports.
 pub const LONG_AGO: NfsTime = NfsTime { seconds: 1_000_000_000, nanoseconds: 123_456_789 };
 
-/// What a client had written in each of its files, and nobody else knew.
+/// The dirty data that the client has buffered for each of its files.
 pub const KEPT: &str = "what was kept";
 
-/// How a client takes what it is asked.
+/// How the client responds to a recall.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Manner {
-    /// It returns what it is asked for.
+    /// Returns the delegation.
     Returns,
-    /// It sends [`KEPT`] first.
+    /// Writes [`KEPT`] to the file, then returns the delegation.
     Sends,
-    /// It says that it has heard, and goes on.
+    /// Acknowledges the recall but never returns the delegation.
     Keeps,
     Silent,
-    /// It does not know what it is asked for.
+    /// Replies NFS4ERR_BAD_STATEID.
     Lacks,
-    /// As if it had returned it, which does not arrive: the file's handle is no good any more.
+    /// Acknowledges the first recall and rejects later ones, as if its DELEGRETURN had failed on a stale filehandle.
     Drops,
 }
 
-/// A client that can be called.
+/// A client that receives callbacks.
 pub struct Holder {
     pub session: Arc<Session>,
     pub asked: mpsc::UnboundedReceiver<CallbackOp>,
-    /// Where its files are.
+    /// The directory that contains the client's files.
     pub directory: &'static str,
 }
 
 impl Holder {
-    /// `holds`: what it says of a file that it has changed and not sent, change and size.
+    /// Connects a client. `holds` is the change attribute and size that it reports to CB_GETATTR.
     pub async fn at(options: SessionOptions, manner: Manner, holds: Option<(u64, u64)>) -> Self {
         Self::of(Session::open(&SessionOptions { is_called: true, ..options }).await.unwrap(), manner, holds)
     }
 
-    /// As [`Holder::at`], of a session whose client can be called.
+    /// Like [`Holder::at`], for an existing session with a back channel.
     pub fn of(session: Session, manner: Manner, holds: Option<(u64, u64)>) -> Self {
         let session = Arc::new(session);
         let (noted, asked) = mpsc::unbounded_channel();
@@ -82,7 +82,7 @@ impl Holder {
                 }
                 called.connection.send(&answer.unwrap()).await.unwrap();
                 if let Some(recalled) = recalled.filter(|_| matches!(manner, Manner::Returns | Manner::Sends)) {
-                    // Not at once: whoever went on without it would be seen.
+                    // Delay the return, to expose a server that does not wait for it.
                     tokio::time::sleep(Duration::from_millis(20)).await;
                     let (handle, stateid) = (&recalled.handle, recalled.stateid);
                     if manner == Manner::Sends {
@@ -99,7 +99,7 @@ impl Holder {
         Self { session, asked, directory: "data" }
     }
 
-    /// Opens a file and closes it again; what it may do without asking from now on.
+    /// Opens and closes a file, and returns the delegation that the client received.
     pub async fn look_at(&self, file: &str, access: u32) -> OpenDelegation {
         let opened =
             crate::value!(done(&self.session, at_then(self.directory, [open("holder", file, access, 0)])).await, Open);

@@ -1,4 +1,4 @@
-//! A client that proves by Kerberos who it is: what it says goes through here, and is wrapped as Linux does it (RFC 2203).
+//! A Kerberos client: a proxy that wraps plain calls in RPCSEC_GSS as Linux does (RFC 2203).
 
 use std::{
     collections::HashMap,
@@ -23,19 +23,19 @@ use tokio::{
     net::TcpStream,
 };
 
-/// Bytes of a plain call before its credential, and before its arguments if it has none.
+/// Offsets in a plain call: of the credential, and of the arguments if the credential is empty.
 const BEFORE_CREDENTIAL: usize = 24;
 const BEFORE_ARGUMENTS: usize = 40;
-/// What keys are of.
+/// The name of the NFS service principal.
 pub const SERVICE: &str = "nfs@cache.example";
 
-/// One user's context.
+/// One user's GSS context.
 pub struct Prover {
     context: Context,
     pub handle: Bytes,
     pub service: GssService,
     sequence: AtomicU32,
-    /// Of calls under way, by their transaction ids.
+    /// The sequence numbers of calls in flight, by XID.
     called: Mutex<HashMap<[u8; 4], u32>>,
 }
 
@@ -56,7 +56,7 @@ pub async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Result<V
 }
 
 impl Prover {
-    /// Makes a context over a connection of its own, as gssd does.
+    /// Establishes a context over a separate connection, as gssd does.
     pub async fn begin(server: SocketAddr, who: &str, keytab: &Path, service: GssService) -> Result<Self, u32> {
         let mut initiator = Initiator::new(who, keytab).unwrap();
         let token = initiator.begin(SERVICE).unwrap();
@@ -73,7 +73,7 @@ impl Prover {
         Ok(Self { context, handle, service, sequence, called: Mutex::default() })
     }
 
-    /// A plain call as the server wants it.
+    /// Wraps a plain call in RPCSEC_GSS.
     pub fn wrap(&self, plain: &[u8]) -> Vec<u8> {
         self.wrap_as(GssProcedure::Data, self.sequence.fetch_add(1, Ordering::Relaxed), plain)
     }
@@ -100,7 +100,7 @@ impl Prover {
         writer.finish().to_bytes().to_vec()
     }
 
-    /// The plain answer, if it is the server's.
+    /// Verifies a reply and returns it unwrapped.
     pub fn unwrap(&self, reply: &[u8]) -> Vec<u8> {
         let told = Reply::decode(Reader::new(reply.to_vec().into())).unwrap();
         let ReplyHeader::Accepted(_) = told.header else { return reply.to_vec() };
@@ -128,7 +128,7 @@ impl Prover {
         [&reply[..8], &[0; 12], &status, &results].concat()
     }
 
-    /// A connection on which all is said by this user.
+    /// Opens a connection whose calls are all authenticated as this user.
     pub async fn connect(self: &Arc<Self>, server: SocketAddr) -> Connection {
         let (near, far) = tokio::io::duplex(1 << 20);
         tokio::spawn(carry(self.clone(), far, TcpStream::connect(server).await.unwrap()));
@@ -137,7 +137,7 @@ impl Prover {
     }
 }
 
-/// The first call of a context.
+/// Encodes the RPCSEC_GSS_INIT call that creates a context.
 pub fn init(token: &[u8]) -> Vec<u8> {
     let mut writer = Writer::new();
     [7, 0, 2, PROGRAM, VERSION, PROC_NULL].into_iter().for_each(|word| writer.u32(word));

@@ -1,6 +1,6 @@
-//! A server in this process, on a directory that is gone after the test, and clients to ask it things.
+//! An in-process server on a temporary directory, and clients for it.
 //!
-//! Leases, grace and the timer are the test's own: nothing here waits for wall-clock minutes.
+//! Each test controls the lease time, the grace period and the timer, so none has to wait for minutes.
 #![allow(dead_code, reason = "each test file uses what it needs")]
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
@@ -45,10 +45,10 @@ use tokio_util::sync::CancellationToken;
 
 use self::upstream::Upstream;
 
-/// Long enough that no test lets a lease run out unless it wants to.
+/// Long enough that no client lease expires unless a test intends it.
 const LEASE: Duration = Duration::from_secs(60);
 
-/// The value of an operation that went well, out of a COMPOUND's results.
+/// Extracts the result of a successful operation from a COMPOUND's results.
 #[macro_export]
 macro_rules! value {
     ($replies:expr, $kind:ident) => {{
@@ -61,31 +61,31 @@ macro_rules! value {
     }};
 }
 
-/// A server to be started, and started again.
+/// The configuration and directories of a server that can be started repeatedly.
 pub struct Lab {
     home: Arc<tempfile::TempDir>,
     exports: Vec<(&'static str, ExportOptions)>,
     options: ServerOptions,
     local: LocalOptions,
-    /// Serve through the cache, under this policy.
+    /// If set, the exports are served through a cache with these options.
     cached: Option<CachedOptions>,
-    /// Whether the source's handles are as long as handles may be.
+    /// Whether the source's filehandles have the maximum length.
     long_handles: bool,
 }
 
 /// A server that runs until it is stopped or dropped.
 pub struct Running {
-    /// Where it listens.
+    /// The listening address.
     pub address: SocketAddr,
     pub server: Arc<Server>,
-    /// What stands behind it, one for each export, if it serves through the cache.
+    /// The source of each export, if the server uses the cache.
     pub upstreams: Vec<Arc<Upstream>>,
     drain: CancellationToken,
     task: JoinHandle<()>,
     _home: Arc<tempfile::TempDir>,
 }
 
-/// An export that trusts everybody, as most tests want it.
+/// Export options without squashing or synchronous writes, as most tests need.
 pub fn trusting() -> ExportOptions {
     ExportOptions { squash: Squash::None, sync: false, ..ExportOptions::default() }
 }
@@ -97,14 +97,19 @@ impl Default for Lab {
 }
 
 impl Lab {
-    /// A directory for each export.
+    /// Creates a directory for each export.
     pub fn new(exports: Vec<(&'static str, ExportOptions)>) -> Self {
-        let home = Arc::new(tempfile::tempdir().unwrap());
+        Self::within(&std::env::temp_dir(), exports)
+    }
+
+    /// As [`Lab::new`], on the file system of `parent`.
+    pub fn within(parent: &std::path::Path, exports: Vec<(&'static str, ExportOptions)>) -> Self {
+        let home = Arc::new(tempfile::tempdir_in(parent).unwrap());
         for (name, _) in &exports {
             std::fs::create_dir_all(home.path().join(&name[1..])).unwrap();
         }
         let options = ServerOptions { lease: LEASE, grace: LEASE, ..ServerOptions::default() };
-        // The same rules are asked of a server that has everything from a source on the network.
+        // Test binaries named `cached*` run the same tests through the cache.
         let through_cache = module_path!().starts_with("cached");
         let policy = Policy::preset(Consistency::Strict);
         let cached = through_cache.then(|| CachedOptions { policy, ..CachedOptions::default() });
@@ -117,25 +122,25 @@ impl Lab {
         self
     }
 
-    /// Another grace period.
+    /// Sets the grace period.
     pub fn grace(mut self, grace: Duration) -> Self {
         self.options.grace = grace;
         self
     }
 
-    /// Other options.
+    /// Modifies the server options.
     pub fn options(mut self, change: impl Fn(ServerOptions) -> ServerOptions) -> Self {
         self.options = change(self.options);
         self
     }
 
-    /// Another patience with peers that leave something half done.
+    /// Sets the timeout for connections that stall in the middle of a call or reply.
     pub fn stall(mut self, stall: Duration) -> Self {
         self.options.stall = stall;
         self
     }
 
-    /// How many files the server may keep open although nobody has them open.
+    /// Limits the descriptors that the server caches for files that no client has open.
     pub fn open_files(mut self, most: usize) -> Self {
         self.local.max_open_files = Some(most);
         self
@@ -151,12 +156,12 @@ impl Lab {
         self.home.path().join(&self.exports[0].0[1..]).join(name)
     }
 
-    /// The directory that all exports' directories are in.
+    /// The parent of all export directories.
     pub fn home(&self) -> &std::path::Path {
         self.home.path()
     }
 
-    /// Starts the server on what it kept.
+    /// Starts the server with the persistent state of any earlier run.
     pub async fn start(&self) -> Running {
         self.start_with(ram_cache()).await
     }
@@ -195,7 +200,7 @@ impl Lab {
 }
 
 impl Running {
-    /// Stops the server; what it kept is there for the next one.
+    /// Stops the server. Its persistent state remains for the next start.
     pub async fn stop(self) {
         self.drain.cancel();
         self.task.await.unwrap();
@@ -203,22 +208,22 @@ impl Running {
         self.server.plane.close().await;
     }
 
-    /// A session of root.
+    /// Opens a session as root.
     pub async fn client(&self, owner: &str) -> Session {
         self.client_as(owner, 0).await
     }
 
-    /// A session of a user.
+    /// Opens a session as `uid`.
     pub async fn client_as(&self, owner: &str, uid: u32) -> Session {
         Session::open(&self.options(owner, uid)).await.unwrap()
     }
 
-    /// What a session of a user is made with.
+    /// Session options for `uid`.
     pub fn options(&self, owner: &str, uid: u32) -> SessionOptions {
         SessionOptions::new(self.address, owner, uid, uid)
     }
 
-    /// A bare connection of a user.
+    /// Opens a connection as `uid`, without a session.
     pub async fn connection(&self, uid: u32) -> Connection {
         Connection::connect(self.address, credential(uid)).await.unwrap()
     }
@@ -235,24 +240,23 @@ pub async fn cache_of(source: SocketAddr) -> Running {
     lab.serve(vec![export], Vec::new()).await
 }
 
-/// A cache in RAM alone.
+/// A RAM-only cache.
 pub fn ram_cache() -> Arc<Cache> {
     Cache::open(CacheOptions::ram(512 << 20)).unwrap()
 }
 
-/// AUTH_SYS of a user and the group of the same number.
+/// An AUTH_SYS credential whose group ID equals the user ID.
 pub fn credential(uid: u32) -> Credential {
     let machine_name = Opaque::new("test").unwrap();
     Credential::Sys(AuthSys { stamp: 0, machine_name, uid, gid: uid, groups: List::default() })
 }
 
-/// One COMPOUND's results, whatever they are; SEQUENCE must go well.
+/// Sends a COMPOUND and returns its results, including errors. SEQUENCE must succeed.
 pub async fn run(session: &Session, ops: impl IntoIterator<Item = Op>) -> Vec<OpReply> {
     session.try_call(ops.into_iter().collect()).await.unwrap()
 }
 
-/// The status of a COMPOUND: its last result's, or SEQUENCE's.
-/// As [`run`], again and again while the server says that it should be asked again, as clients do.
+/// Like [`run`], but retries while the server asks for a retry, as clients do.
 pub async fn patiently(session: &Session, ask: impl Fn() -> Vec<Op>) -> Vec<OpReply> {
     let begun = std::time::Instant::now();
     loop {
@@ -274,14 +278,14 @@ pub async fn status(session: &Session, ops: impl IntoIterator<Item = Op>) -> Sta
     }
 }
 
-/// The results of a COMPOUND of which every operation must go well.
+/// Sends a COMPOUND, asserts that every operation succeeds, and returns the results.
 pub async fn done(session: &Session, ops: impl IntoIterator<Item = Op>) -> Vec<OpReply> {
     let replies = run(session, ops).await;
     assert_eq!(replies.last().map_or(Status::Ok, OpReply::status), Status::Ok, "{replies:?}");
     replies
 }
 
-/// From here on a panic in any thread fails the test that ends with [`no_panics`]: a server's task would hide it.
+/// Records panics of all threads for [`no_panics`]. A panic in a server task would otherwise go unnoticed.
 pub fn watch_panics() {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -290,7 +294,7 @@ pub fn watch_panics() {
     }));
 }
 
-/// Nothing has panicked since [`watch_panics`].
+/// Asserts that no thread has panicked since [`watch_panics`].
 pub fn no_panics() {
     assert_eq!(*PANICS.lock().unwrap(), Vec::<String>::new());
 }

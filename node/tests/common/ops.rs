@@ -1,4 +1,4 @@
-//! Operations in few words.
+//! Shorthand constructors for NFSv4 operations.
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -55,7 +55,7 @@ pub fn at(path: &str) -> Vec<Op> {
     std::iter::once(Op::PutRootFh(())).chain(parts).collect()
 }
 
-/// [`at`] and what is to be done there.
+/// [`at`], followed by `ops`.
 pub fn at_then(path: &str, ops: impl IntoIterator<Item = Op>) -> Vec<Op> {
     at(path).into_iter().chain(ops).collect()
 }
@@ -80,7 +80,7 @@ pub fn access(access: u32) -> Op {
     Op::Access(AccessArgs { access })
 }
 
-/// A list of attributes on the wire.
+/// Encodes attributes as `fattr4`.
 pub fn fattr(attributes: &Attributes) -> Fattr {
     attributes.to_fattr(&Attributes::NAMED)
 }
@@ -98,7 +98,7 @@ pub fn setattr(stateid: Stateid, attributes: &Attributes) -> Op {
 }
 
 pub fn owner(owner: &str) -> StateOwner {
-    // RFC 8881 §18.16.3: the server goes by the session's client, whatever is written here.
+    // RFC 8881 §18.16.3: the server ignores this client ID and uses the session's.
     StateOwner { clientid: ClientId(0), owner: Opaque::new(Bytes::copy_from_slice(owner.as_bytes())).unwrap() }
 }
 
@@ -106,12 +106,12 @@ fn open_args(who: &str, share_access: u32, share_deny: u32, how: OpenHow, claim:
     Op::Open(OpenArgs { seqid: 0, share_access, share_deny, owner: owner(who), how, claim })
 }
 
-/// OPEN of a name that is there.
+/// OPEN of an existing name.
 pub fn open(who: &str, file: &str, access: u32, deny: u32) -> Op {
     open_args(who, access, deny, OpenHow::NoCreate, OpenClaim::Null(name(file)))
 }
 
-/// OPEN that makes the file if it is not there, with mode 0644.
+/// OPEN that creates a missing file with mode 0644.
 pub fn create(who: &str, file: &str, access: u32) -> Op {
     create_how(who, file, access, CreateHow::Unchecked(fattr(&mode(0o644))))
 }
@@ -137,7 +137,7 @@ pub fn open_fh(who: &str, access: u32, deny: u32) -> Op {
     open_args(who, access, deny, OpenHow::NoCreate, OpenClaim::FileHandle)
 }
 
-/// OPEN of the current filehandle that was open before the server's restart.
+/// OPEN that reclaims the current filehandle after a server restart.
 pub fn reclaim(who: &str, access: u32, deny: u32) -> Op {
     open_args(who, access, deny, OpenHow::NoCreate, OpenClaim::Previous(0))
 }
@@ -267,7 +267,7 @@ pub fn listxattrs(cookie: u64, max_count: u32) -> Op {
     Op::ListXattrs(ListXattrsArgs { cookie, max_count })
 }
 
-/// OPEN on another ground than a name.
+/// OPEN with the given claim.
 pub fn open_claiming(who: &str, access: u32, claim: OpenClaim) -> Op {
     open_args(who, access, 0, OpenHow::NoCreate, claim)
 }

@@ -1,4 +1,4 @@
-//! Numbers that a seed determines.
+//! Seeded pseudo-random numbers.
 
 /// Xorshift; the seed must not be 0.
 pub struct Random(pub u64);

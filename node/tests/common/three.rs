@@ -1,4 +1,4 @@
-//! An NFSv3 client: one connection, and a procedure at a time.
+//! An NFSv3 client with one connection and one call at a time.
 
 use std::net::SocketAddr;
 
@@ -23,7 +23,7 @@ impl Client {
         self.send::<P>(self.0.next_xid(), &arguments).await
     }
 
-    /// The same call under the same transaction id is the same call sent again.
+    /// Sends a call under `xid`. Repeating the call with the same XID is a retransmission.
     pub async fn send<P: Procedure>(&self, xid: u32, arguments: &P::Arguments) -> P::Reply {
         let record = self.0.raw(nfs3::call_record::<P>(xid, self.0.credential(), arguments)).await.unwrap();
         let mut reply = Reply::decode(Reader::new(record)).unwrap();

@@ -1,5 +1,4 @@
-//! A file server for the cache to stand in front of: a directory, asked as a source on the network would be, with
-//! counters of what it was asked and switches for what can go wrong.
+//! A mock source: a local directory behind the remote source interface, with call counters and fault injection.
 
 use std::{
     collections::BTreeMap,
@@ -18,44 +17,53 @@ use forebay_node::source::{
     SourceError, SourceHandle, SpaceAttributes, XattrSet,
     local::{LocalFile, LocalSource},
     remote::{
-        AttributeSource, Changed, Committed, Data, DataRead, DirectoryChange, Health, Made, OnBehalf, Page, PageEntry,
-        Place, RemoteSource, Seen, SeenObject, Want, Written,
+        AttributeSource, Committed, CreateResult, Data, DataRead, DirectoryChange, Health, LookupOptions, LookupResult,
+        LookupTarget, ObjectInfo, Page, PageEntry, Purpose, RemoteSource, RequestContext, SourceLoad, WccData, Written,
     },
 };
 
-/// What a source is asked.
+/// The mock source, with its counters and fault switches.
 #[derive(Debug)]
 pub struct Upstream {
     local: LocalSource,
     /// Calls by kind.
     calls: Mutex<BTreeMap<&'static str, u64>>,
-    /// Bytes of file data that left it.
+    /// Bytes of file data returned.
     pub read_bytes: AtomicU64,
-    /// Whether it answers.
+    /// Whether the source is unavailable.
     pub down: AtomicBool,
-    /// How long each answer takes, in microseconds.
+    /// The latency of each call, in microseconds.
     pub delay_us: AtomicU64,
-    /// Calls under way, and the most there were at once.
+    /// The number of calls in flight. The next field is its maximum.
     pub under_way: AtomicU64,
     pub most_under_way: AtomicU64,
     pub late: Mutex<Option<(&'static str, Duration)>>,
-    /// Some changes wait for up to so many milliseconds before they are made, and as long again before they are answered.
+    /// The maximum random delay, in milliseconds, that some mutations get before execution and before the reply.
     pub slow_changes_ms: AtomicU64,
-    /// The next change is made only after so long.
+    /// A delay before the next mutation is executed.
     pub made_late: Mutex<Option<Duration>>,
     busy: AtomicU64,
     pub frozen: Mutex<Option<FileAttributes>>,
     pub no_ahead: AtomicBool,
-    /// Who may not read.
+    pub congested: AtomicBool,
+    /// A user ID whose reads are denied.
     pub refused: Mutex<Option<u32>>,
-    /// Whether it is exported so.
+    /// Whether the source is exported read-only.
     pub read_only: AtomicBool,
-    /// A READ moves the change attribute and nothing else.
+    /// Whether a READ advances the change attribute, and no other attribute.
     pub reads_change: AtomicBool,
-    /// Nothing may be asked of it any more.
+    /// Whether the source was closed. Any further call panics.
     pub closed: AtomicBool,
-    /// Whether its handles are as long as handles may be.
+    /// Whether filehandles have the maximum length.
     pub long_handles: bool,
+    /// The clock never ticks: all objects have the same times and the same change attribute.
+    pub stopped_clock: AtomicBool,
+    /// Another machine writes these bytes at this offset during the next WRITE, after its pre-operation GETATTR.
+    pub concurrent_write: Mutex<Option<(u64, Bytes)>>,
+    /// The next call of this kind spends this long in the source's queue before it is executed.
+    pub queued: Mutex<Option<(&'static str, Duration)>>,
+    /// The quota that it reports. With 0 it refuses WRITEs.
+    pub quota: Mutex<Option<u64>>,
 }
 
 type Result<T> = std::result::Result<T, SourceError>;
@@ -81,14 +89,19 @@ impl Upstream {
             busy: AtomicU64::new(0),
             frozen: Mutex::default(),
             no_ahead: AtomicBool::new(false),
+            congested: AtomicBool::new(false),
             refused: Mutex::default(),
             read_only: AtomicBool::new(false),
             reads_change: AtomicBool::new(false),
             closed: AtomicBool::new(false),
+            stopped_clock: AtomicBool::new(false),
+            concurrent_write: Mutex::default(),
+            quota: Mutex::new(Some(u64::MAX)),
+            queued: Mutex::default(),
         }
     }
 
-    /// An object's id as this source tells it: of a long handle the first byte says how much of it means something.
+    /// Returns the ID that this source reports. A long filehandle is padded, and its first byte is the real length.
     pub fn told(&self, id: ObjectId) -> ObjectId {
         if !self.long_handles {
             return id;
@@ -100,20 +113,24 @@ impl Upstream {
         ObjectId { handle: SourceHandle::new(&long).unwrap(), ..id }
     }
 
-    /// Calls so far, and from now on counted from zero.
+    /// Returns the call counts and resets them.
     pub fn take_calls(&self) -> BTreeMap<&'static str, u64> {
         std::mem::take(&mut *self.calls.lock().unwrap())
     }
 
-    /// Calls since they were last taken.
+    /// The number of calls since the last [`Upstream::take_calls`].
     pub fn calls(&self) -> u64 {
         self.calls.lock().unwrap().values().sum()
     }
 
-    /// One call: counted, delayed, or not answered.
+    /// Counts a call and applies the configured delay or failure.
     async fn call(&self, kind: &'static str) -> Result<()> {
         assert!(!self.closed.load(Ordering::Relaxed), "{kind} after it was closed");
         *self.calls.lock().unwrap().entry(kind).or_default() += 1;
+        let queued = self.queued.lock().unwrap().take_if(|(of, _)| *of == kind);
+        if let Some((_, time)) = queued {
+            tokio::time::sleep(time).await;
+        }
         let delay = self.delay_us.load(Ordering::Relaxed);
         if delay > 0 {
             let now = self.under_way.fetch_add(1, Ordering::Relaxed) + 1;
@@ -124,7 +141,7 @@ impl Upstream {
         if self.down.load(Ordering::Relaxed) { Err(SourceError::Unavailable) } else { Ok(()) }
     }
 
-    /// The answer is made; it arrives late, once.
+    /// Delays the finished reply once, if `late` names this kind of call.
     async fn arrive(&self, kind: &'static str) {
         let late = {
             let mut late = self.late.lock().unwrap();
@@ -135,7 +152,7 @@ impl Upstream {
         }
     }
 
-    /// As a busy disk has it: once before a change is made and once after.
+    /// Simulates a busy disk. Called before and after a mutation is executed.
     async fn busy(&self) {
         let late = self.made_late.lock().unwrap().take();
         if let Some(late) = late {
@@ -150,6 +167,15 @@ impl Upstream {
         }
     }
 
+    fn attributes(&self, file: &LocalFile) -> Result<FileAttributes> {
+        let attributes = self.local.attributes(file)?;
+        if !self.stopped_clock.load(Ordering::Relaxed) {
+            return Ok(attributes);
+        }
+        let tick = forebay_node::source::Time { seconds: 1 << 32, nanoseconds: 0 };
+        Ok(FileAttributes { modified: tick, changed: tick, change: 1, ..attributes })
+    }
+
     fn file(&self, id: &ObjectId) -> Result<Arc<LocalFile>> {
         if !self.long_handles {
             return self.local.resolve(id.fsid, &id.handle);
@@ -159,8 +185,8 @@ impl Upstream {
         self.local.resolve(id.fsid, &short.and_then(SourceHandle::new).ok_or(SourceError::Stale)?)
     }
 
-    fn seen(&self, by: &OnBehalf, file: &LocalFile, want: Want) -> Result<SeenObject> {
-        let mut attributes = self.local.attributes(file)?;
+    fn seen(&self, by: &RequestContext, file: &LocalFile, want: LookupOptions) -> Result<ObjectInfo> {
+        let mut attributes = self.attributes(file)?;
         if let Some(frozen) = &*self.frozen.lock().unwrap()
             && frozen.fileid == attributes.fileid
         {
@@ -170,7 +196,7 @@ impl Upstream {
         let access = if want.access { Some(self.local.access(&by.user, file)?) } else { None };
         let readable = self.local.access(&by.user, file).is_ok_and(|may| may.read || may.execute);
         let data = if want.read > 0 && readable { self.data(file, 0, want.read as usize).ok() } else { None };
-        Ok(SeenObject { id: self.told(file.id()), attributes, access, data, attributes_from: AttributeSource::Source })
+        Ok(ObjectInfo { id: self.told(file.id()), attributes, access, data, attributes_from: AttributeSource::Source })
     }
 
     fn data(&self, file: &LocalFile, offset: u64, count: usize) -> Result<Data> {
@@ -184,17 +210,17 @@ impl Upstream {
         }
     }
 
-    fn look_at(&self, by: &OnBehalf, place: &Place, want: Want) -> Result<Seen> {
+    fn look_at(&self, by: &RequestContext, place: &LookupTarget, want: LookupOptions) -> Result<LookupResult> {
         match place {
-            Place::Object(id) => {
+            LookupTarget::Object(id) => {
                 let object = self.file(id).and_then(|file| self.seen(by, &file, want));
-                Ok(Seen { directory: None, directory_from: AttributeSource::Source, object })
+                Ok(LookupResult { directory: None, directory_from: AttributeSource::Source, object })
             }
-            Place::Name(id, name) => {
+            LookupTarget::Name(id, name) => {
                 let dir = self.file(id)?;
-                let directory = Some(self.local.attributes(&dir)?);
+                let directory = Some(self.attributes(&dir)?);
                 let found = self.local.lookup(&by.user, &dir, name);
-                Ok(Seen {
+                Ok(LookupResult {
                     directory,
                     directory_from: AttributeSource::Source,
                     object: found.and_then(|file| self.seen(by, &file, want)),
@@ -203,10 +229,10 @@ impl Upstream {
         }
     }
 
-    fn changed<T>(&self, file: &LocalFile, change: impl FnOnce() -> Result<T>) -> Result<(T, Changed)> {
-        let before = Some(self.local.attributes(file)?.change);
+    fn changed<T>(&self, file: &LocalFile, change: impl FnOnce() -> Result<T>) -> Result<(T, WccData)> {
+        let before = Some(self.attributes(file)?.change);
         let done = change()?;
-        Ok((done, Changed { before, attributes: self.local.attributes(file)? }))
+        Ok((done, WccData { before, attributes: self.attributes(file)? }))
     }
 
     fn directory_changed<T>(
@@ -214,9 +240,9 @@ impl Upstream {
         dir: &LocalFile,
         change: impl FnOnce() -> Result<T>,
     ) -> Result<(T, DirectoryChange)> {
-        let before = self.local.attributes(dir)?.change;
+        let before = self.attributes(dir)?.change;
         let done = change()?;
-        let after = self.local.attributes(dir)?;
+        let after = self.attributes(dir)?;
         Ok((done, DirectoryChange { atomic: true, before, after: after.change, attributes: Some(after) }))
     }
 }
@@ -232,20 +258,33 @@ impl RemoteSource for Upstream {
         if self.down.load(Ordering::Relaxed) { Health::Down } else { Health::Up }
     }
 
+    fn load(&self) -> SourceLoad {
+        SourceLoad::new(
+            Duration::from_micros(self.delay_us.load(Ordering::Relaxed)),
+            self.congested.load(Ordering::Relaxed),
+        )
+    }
+
     fn has_xattrs(&self) -> bool {
         true
     }
 
-    async fn root(&self, by: &OnBehalf) -> Result<SeenObject> {
+    async fn root(&self, by: &RequestContext) -> Result<ObjectInfo> {
         self.call("root").await?;
-        self.seen(by, &self.local.root(), Want::default())
+        self.seen(by, &self.local.root(), LookupOptions::default())
     }
 
-    async fn lookup_attributes(&self, by: &OnBehalf, place: &Place, want: Want) -> Result<Seen> {
+    async fn lookup_attributes(
+        &self,
+        by: &RequestContext,
+        place: &LookupTarget,
+        want: LookupOptions,
+    ) -> Result<LookupResult> {
         let kind = match place {
-            Place::Object(_) if want == Want::default() => "getattr",
-            Place::Object(_) => "lookup_attributes",
-            Place::Name(..) => "lookup",
+            LookupTarget::Object(_) if want == LookupOptions::default() => "getattr",
+            LookupTarget::Object(_) => "lookup_attributes",
+            LookupTarget::Name(..) if by.purpose == Purpose::Ahead => "lookup_ahead",
+            LookupTarget::Name(..) => "lookup",
         };
         self.call(kind).await?;
         let seen = self.look_at(by, place, want);
@@ -253,28 +292,33 @@ impl RemoteSource for Upstream {
         seen
     }
 
-    async fn lookup_attributes_many(&self, by: &OnBehalf, places: &[Place], want: Want) -> Result<Vec<Result<Seen>>> {
+    async fn lookup_attributes_many(
+        &self,
+        by: &RequestContext,
+        places: &[LookupTarget],
+        want: LookupOptions,
+    ) -> Result<Vec<Result<LookupResult>>> {
         self.call("lookup_attributes_many").await?;
         Ok(places.iter().map(|place| self.look_at(by, place, want)).collect())
     }
 
-    async fn parent(&self, by: &OnBehalf, dir: &ObjectId) -> Result<SeenObject> {
+    async fn parent(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo> {
         self.call("parent").await?;
         let parent = self.local.parent(&by.user, &*self.file(dir)?)?.ok_or(SourceError::Errno(libc::ENOENT))?;
-        self.seen(by, &parent, Want::default())
+        self.seen(by, &parent, LookupOptions::default())
     }
 
-    async fn read(&self, _by: &OnBehalf, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
+    async fn read(&self, _by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
         self.call("read").await?;
         if *self.refused.lock().unwrap() == Some(_by.user.uid) {
             return Err(SourceError::Errno(libc::EACCES));
         }
-        if _by.purpose == forebay_node::source::remote::Purpose::Ahead && self.no_ahead.load(Ordering::Relaxed) {
+        if _by.purpose == Purpose::Ahead && self.no_ahead.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(20)).await;
             return Err(SourceError::Unavailable);
         }
         let file = self.file(file)?;
-        let mut attributes = self.local.attributes(&file)?;
+        let mut attributes = self.attributes(&file)?;
         if let Some(frozen) = &*self.frozen.lock().unwrap()
             && frozen.fileid == attributes.fileid
         {
@@ -285,7 +329,7 @@ impl RemoteSource for Upstream {
         Ok(DataRead { attributes, data: self.data(&file, offset, count as usize)? })
     }
 
-    async fn open_to_write(&self, by: &OnBehalf, file: &ObjectId) -> Result<()> {
+    async fn open_to_write(&self, by: &RequestContext, file: &ObjectId) -> Result<()> {
         self.call("open_to_write").await?;
         if self.read_only.load(Ordering::Relaxed) {
             return Err(SourceError::Errno(libc::EROFS));
@@ -294,25 +338,44 @@ impl RemoteSource for Upstream {
         if may.write { Ok(()) } else { Err(SourceError::Errno(libc::EACCES)) }
     }
 
-    async fn write(&self, by: &OnBehalf, file: &ObjectId, offset: u64, data: Bytes, stable: bool) -> Result<Written> {
+    async fn write(
+        &self,
+        by: &RequestContext,
+        file: &ObjectId,
+        offset: u64,
+        data: Bytes,
+        stable: bool,
+    ) -> Result<Written> {
         self.call("write").await?;
+        if *self.quota.lock().unwrap() == Some(0) {
+            return Err(SourceError::Errno(libc::EDQUOT));
+        }
         self.busy().await;
         let file = self.file(file)?;
-        let write = || self.local.write(&by.user, &file, offset, &data, stable);
+        let write = || {
+            if let Some((offset, data)) = self.concurrent_write.lock().unwrap().take() {
+                self.local.write(&by.user, &file, offset, &data, stable)?;
+            }
+            self.local.write(&by.user, &file, offset, &data, stable)
+        };
         let (count, changed) = self.changed(&file, write)?;
         self.busy().await;
         self.arrive("write").await;
         Ok(Written { count: u32::try_from(count).unwrap(), stable, verifier: 7, changed })
     }
 
-    async fn commit(&self, _by: &OnBehalf, file: &ObjectId) -> Result<Committed> {
+    async fn quota_available(&self, _by: &RequestContext, _file: &ObjectId) -> Result<Option<u64>> {
+        Ok(*self.quota.lock().unwrap())
+    }
+
+    async fn commit(&self, _by: &RequestContext, file: &ObjectId) -> Result<Committed> {
         self.call("commit").await?;
         let file = self.file(file)?;
         self.local.commit(&file)?;
-        Ok(Committed { verifier: 7, attributes: self.local.attributes(&file)? })
+        Ok(Committed { verifier: 7, attributes: self.attributes(&file)? })
     }
 
-    async fn set_attributes(&self, by: &OnBehalf, file: &ObjectId, set: &SetAttributes) -> Result<Changed> {
+    async fn set_attributes(&self, by: &RequestContext, file: &ObjectId, set: &SetAttributes) -> Result<WccData> {
         self.call("setattr").await?;
         self.busy().await;
         let file = self.file(file)?;
@@ -323,46 +386,46 @@ impl RemoteSource for Upstream {
 
     async fn create(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         exclusive: bool,
         set: &SetAttributes,
-    ) -> Result<Made> {
+    ) -> Result<CreateResult> {
         self.call("create").await?;
         self.busy().await;
         let dir = self.file(dir)?;
         let mode = set.mode.unwrap_or(0o644);
         let make = || self.local.create(&by.user, &dir, name, mode, exclusive, set);
         let ((file, created), directory) = self.directory_changed(&dir, make)?;
-        let object = self.seen(by, &file, Want::default())?;
+        let object = self.seen(by, &file, LookupOptions::default())?;
         self.busy().await;
-        Ok(Made { object, created, directory })
+        Ok(CreateResult { object, created, directory })
     }
 
     async fn make(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         object: &NewObject,
         set: &SetAttributes,
-    ) -> Result<Made> {
+    ) -> Result<CreateResult> {
         self.call("make").await?;
         let dir = self.file(dir)?;
         let mode = set.mode.unwrap_or(0o755);
         let make = || self.local.make(&by.user, &dir, name, object, mode, set);
         let (file, directory) = self.directory_changed(&dir, make)?;
-        Ok(Made { object: self.seen(by, &file, Want::default())?, created: true, directory })
+        Ok(CreateResult { object: self.seen(by, &file, LookupOptions::default())?, created: true, directory })
     }
 
-    async fn link(&self, by: &OnBehalf, file: &ObjectId, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
+    async fn link(&self, by: &RequestContext, file: &ObjectId, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
         self.call("link").await?;
         let (file, dir) = (self.file(file)?, self.file(dir)?);
         Ok(self.directory_changed(&dir, || self.local.link(&by.user, &file, &dir, name))?.1)
     }
 
-    async fn remove(&self, by: &OnBehalf, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
+    async fn remove(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
         self.call("remove").await?;
         self.busy().await;
         let dir = self.file(dir)?;
@@ -373,7 +436,7 @@ impl RemoteSource for Upstream {
 
     async fn rename(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         from: (&ObjectId, &[u8]),
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange)> {
@@ -387,28 +450,28 @@ impl RemoteSource for Upstream {
         Ok((from, to))
     }
 
-    async fn read_link(&self, _by: &OnBehalf, link: &ObjectId) -> Result<Bytes> {
+    async fn read_link(&self, _by: &RequestContext, link: &ObjectId) -> Result<Bytes> {
         self.call("readlink").await?;
         self.local.read_link(&*self.file(link)?)
     }
 
     async fn read_directory(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         cookie: u64,
         _verifier: u64,
         bytes: u32,
     ) -> Result<Page> {
-        self.call("readdir").await?;
+        self.call(if by.purpose == Purpose::Ahead { "readdir_ahead" } else { "readdir" }).await?;
         let dir = self.file(dir)?;
-        let directory = self.local.attributes(&dir)?;
+        let directory = self.attributes(&dir)?;
         let most = (bytes / 256).max(1) as usize;
         let mut entries = Vec::new();
         let eof = self.local.read_directory(&by.user, &dir, cookie, most, true, &mut |entry| {
             let object = match entry.file.unwrap() {
-                Ok(EntryObject::Open(file)) => self.seen(by, &file, Want::default()),
-                Ok(EntryObject::Told { id, attributes }) => Ok(SeenObject {
+                Ok(EntryObject::Open(file)) => self.seen(by, &file, LookupOptions::default()),
+                Ok(EntryObject::Told { id, attributes }) => Ok(ObjectInfo {
                     id: self.told(id),
                     attributes,
                     access: None,
@@ -424,17 +487,24 @@ impl RemoteSource for Upstream {
         Ok(Page { directory, verifier: 0, entries, eof, directory_from: AttributeSource::Source, fresh: true })
     }
 
-    async fn space(&self, _by: &OnBehalf, object: &ObjectId) -> Result<SpaceAttributes> {
+    async fn space(&self, _by: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes> {
         self.call("space").await?;
         self.local.space(&*self.file(object)?)
     }
 
-    async fn seek(&self, _by: &OnBehalf, file: &ObjectId, offset: u64, what: SeekWhat) -> Result<Option<u64>> {
+    async fn seek(&self, _by: &RequestContext, file: &ObjectId, offset: u64, what: SeekWhat) -> Result<Option<u64>> {
         self.call("seek").await?;
         self.local.seek(&*self.file(file)?, offset, what)
     }
 
-    async fn allocate(&self, by: &OnBehalf, file: &ObjectId, offset: u64, length: u64, punch: bool) -> Result<Changed> {
+    async fn allocate(
+        &self,
+        by: &RequestContext,
+        file: &ObjectId,
+        offset: u64,
+        length: u64,
+        punch: bool,
+    ) -> Result<WccData> {
         self.call("allocate").await?;
         let file = self.file(file)?;
         let allocate = || match punch {
@@ -444,37 +514,37 @@ impl RemoteSource for Upstream {
         Ok(self.changed(&file, allocate)?.1)
     }
 
-    async fn xattr_get(&self, by: &OnBehalf, file: &ObjectId, name: &[u8]) -> Result<Bytes> {
+    async fn xattr_get(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<Bytes> {
         self.call("getxattr").await?;
         self.local.xattr_get(&by.user, &*self.file(file)?, name)
     }
 
-    async fn xattr_list(&self, by: &OnBehalf, file: &ObjectId) -> Result<Vec<Bytes>> {
+    async fn xattr_list(&self, by: &RequestContext, file: &ObjectId) -> Result<Vec<Bytes>> {
         self.call("listxattrs").await?;
         self.local.xattr_list(&by.user, &*self.file(file)?)
     }
 
     async fn xattr_set(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         name: &[u8],
         value: &Bytes,
         how: XattrSet,
-    ) -> Result<Changed> {
+    ) -> Result<WccData> {
         self.call("setxattr").await?;
         let file = self.file(file)?;
         Ok(self.changed(&file, || self.local.xattr_set(&by.user, &file, name, value, how))?.1)
     }
 
-    async fn xattr_remove(&self, by: &OnBehalf, file: &ObjectId, name: &[u8]) -> Result<Changed> {
+    async fn xattr_remove(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<WccData> {
         self.call("removexattr").await?;
         let file = self.file(file)?;
         Ok(self.changed(&file, || self.local.xattr_remove(&by.user, &file, name))?.1)
     }
 }
 
-/// Attributes of a file behind the cache, for those who change it there.
+/// Reads a file's attributes directly at the source.
 pub fn attributes_of(upstream: &Upstream, id: &ObjectId) -> FileAttributes {
     upstream.local.attributes(&upstream.file(id).unwrap()).unwrap()
 }

@@ -1,4 +1,4 @@
-//! What an export wants, and how it says so (RFC 8881 §2.6.3.1).
+//! The security flavours that an export requires, and how the server reports them (RFC 8881 §2.6.3.1).
 
 use forebay_node::files::ExportOptions;
 use forebay_proto::{
@@ -33,7 +33,7 @@ fn told(flavors: &[SecInfo]) -> Vec<u32> {
     flavors.iter().map(number).collect()
 }
 
-/// As Linux calls them: AUTH_SYS, AUTH_NONE, and the pseudo flavours of krb5, krb5i and krb5p.
+/// Flavour numbers as Linux uses them: AUTH_SYS, AUTH_NONE, and the pseudo-flavours krb5, krb5i and krb5p.
 const SYS: u32 = 1;
 const NONE: u32 = 0;
 const KRB5: u32 = 390_003;
@@ -78,11 +78,11 @@ async fn who_proves_too_little_is_told_so_where_he_enters() {
     wrong(vec![putfh(&file), read(any, 0, 9)], 0).await;
     wrong(vec![putfh(&root), lookup("file")], 1).await;
     wrong(vec![putfh(&root), open("o", "file", READ, 0)], 1).await;
-    // What leads there leaves it to the next, which has nothing to say: nobody gets past by that.
+    // PUTFH defers the flavour check to the next operation, and SAVEFH makes none. That must not bypass the check.
     wrong(vec![putfh(&file), Op::SaveFh(()), read(any, 0, 9)], 2).await;
     wrong(vec![putfh(&file), Op::SaveFh(()), look.clone()], 2).await;
     wrong([vec![putfh(&file), Op::SaveFh(())], at("open"), vec![Op::RestoreFh(()), look.clone()]].concat(), 4).await;
-    // How to do better is told to all, and the lease is the server's.
+    // Any flavour may query the required flavours, and the lease time, which is a server-wide attribute.
     for ops in [
         vec![putfh(&root), secinfo("file")],
         vec![putfh(&file), Op::SecInfoNoName(SecInfoNoNameArgs { style: SecInfoStyle::CurrentFh })],
@@ -92,7 +92,7 @@ async fn who_proves_too_little_is_told_so_where_he_enters() {
         assert_eq!(status(&weak, ops.clone()).await, Status::Ok, "{ops:?}");
     }
     done(&strong, vec![putfh(&file), read(any, 0, 9)]).await;
-    // Integrity is taken there, a proof of the header alone is not; and what trusts users wants no Kerberos.
+    // The export accepts krb5i but not plain krb5. An AUTH_SYS export rejects Kerberos.
     let (integrity, header) = (GssService::Integrity, GssService::None);
     let stronger = session(running.address, "daemon", integrity).await.unwrap();
     done(&stronger, vec![putfh(&root), look.clone()]).await;
@@ -113,7 +113,7 @@ async fn a_listing_names_what_one_may_not_enter() {
     assert_eq!(names.len(), 3, "{names:?}");
 }
 
-/// NFSv3's callers prove nothing here.
+/// The server does not support Kerberos for NFSv3.
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
 async fn nfs3_has_only_what_trusts_its_users() {

@@ -1,4 +1,4 @@
-//! Calls that are not what they say.
+//! Forged, modified and replayed RPCSEC_GSS calls.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ async fn a_call_counts_once_and_only_as_it_was_signed() {
         send(&mut stream, &call).await.unwrap();
         let reply = prover.unwrap(&receive(&mut stream).await.unwrap());
         assert_eq!(header(reply), ReplyHeader::Accepted(AcceptStatus::Success));
-        // Any bit of the header: the transaction id, the procedure, the sequence, the context's name, the proof.
+        // Corrupt each part of the header: XID, procedure, sequence number, context handle and verifier.
         for (at, expected) in
             [(1, AuthStatus::GSS_CREDENTIAL), (23, AuthStatus::GSS_CREDENTIAL), (43, AuthStatus::GSS_CREDENTIAL)]
         {
@@ -62,7 +62,7 @@ async fn a_call_counts_once_and_only_as_it_was_signed() {
             send(&mut stream, &changed).await.unwrap();
             assert_eq!(header(receive(&mut stream).await.unwrap()), ReplyHeader::AuthError(expected), "{at}");
         }
-        // Arguments that were put in place of others.
+        // Modified arguments.
         if service != GssService::None {
             let ops = compound_record(3, &Credential::None, 2, &[Op::PutRootFh(())]).to_bytes();
             let mut changed = prover.wrap_as(GssProcedure::Data, 7, &ops);
@@ -72,11 +72,11 @@ async fn a_call_counts_once_and_only_as_it_was_signed() {
             let garbage = ReplyHeader::Accepted(AcceptStatus::GarbageArguments);
             assert_eq!(header(receive(&mut stream).await.unwrap()), garbage);
         }
-        // The same call once more: no word, and no connection.
+        // A replayed call gets no reply, and its connection is closed.
         send(&mut stream, &call).await.unwrap();
         let ended = tokio::time::timeout(Duration::from_secs(5), stream.read_to_end(&mut Vec::new())).await;
         assert_eq!(ended.expect("it is closed").unwrap_or(0), 0);
-        // Sequence numbers end, and so does a context that its client has no use for.
+        // A context ends when its sequence numbers run out or its client destroys it.
         let mut stream = TcpStream::connect(running.address).await.unwrap();
         for (procedure, sequence, expected) in [
             (GssProcedure::Data, 0x8000_0001, ReplyHeader::AuthError(AuthStatus::GSS_CONTEXT)),
@@ -89,7 +89,7 @@ async fn a_call_counts_once_and_only_as_it_was_signed() {
     }
 }
 
-/// Only nodes are believed when they say for whom they call.
+/// Only cluster nodes may assert the identity of the user for whom they relay a call.
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
 async fn nobody_vouches_for_himself() {
@@ -105,7 +105,7 @@ async fn nobody_vouches_for_himself() {
     }
 }
 
-/// Changed at random, whatever it is: somebody else's calls go on.
+/// Randomly mutated calls do not disturb other clients.
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
 async fn whatever_comes_others_are_served() {
@@ -152,7 +152,7 @@ async fn a_keytab_that_is_no_good_is_named_with_what_would_do() {
         let error = format!("{:#}", kerberos::begin(&running.server, &keytab(name)).unwrap_err());
         assert!(error.contains(why) && error.contains(name), "{error}");
     }
-    // Without Kerberos all is as ever.
+    // Without Kerberos the server works as usual.
     assert!(running.server.kerberos().is_none());
     let connection = Connection::connect(running.address, Credential::None).await.unwrap();
     connection.null().await.unwrap();

@@ -1,4 +1,5 @@
-//! Clients that prove who their users are, with a real KDC. All but `with_a_realm` run in processes that it has told of its realm.
+//! Kerberos authentication against a real KDC. `with_a_realm` sets up the realm and runs the other tests in child
+//! processes.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 #[path = "../common/mod.rs"]
@@ -30,7 +31,7 @@ use crate::{
     kdc::keytab,
 };
 
-/// Users that every Debian has, by their numbers; and a machine.
+/// Users that exist on every Debian system, with their user IDs. A machine principal follows.
 const USERS: [(&str, u32); 2] = [("daemon", 1), ("bin", 2)];
 const MACHINE: &str = "host/render7.example";
 
@@ -52,7 +53,7 @@ async fn prove(server: std::net::SocketAddr, who: &str, service: GssService) -> 
     Arc::new(Prover::begin(server, who, &keytab("users"), service).await.unwrap())
 }
 
-/// A session on which all is said by one user.
+/// Opens a session whose calls are all authenticated as `who`.
 async fn session(server: std::net::SocketAddr, who: &str, service: GssService) -> Result<Session, CallError> {
     let connection = prove(server, who, service).await.connect(server).await;
     Session::over(connection, &SessionOptions::new(server, format!("client of {who}"), 0, 0)).await

@@ -1,4 +1,4 @@
-//! Contexts and sessions of several nodes: a balancer leads a client's connections wherever it likes, and nodes die.
+//! GSS contexts and sessions in a cluster, where a load balancer sends connections to any node and nodes fail.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, sync::Arc, time::Duration};
 
@@ -53,7 +53,7 @@ fn own(name: &str) -> Vec<u8> {
 async fn whatever_node_has_made_a_context_any_takes_it() {
     let farm = three();
     let prover = prove(farm.nfs(0), "daemon", GssService::Privacy).await;
-    // The session is another node's than the context, and the calls come to a third.
+    // The context is on one node, the session on a second, and calls also arrive at a third.
     let options = SessionOptions::new(farm.nfs(1), "a", 0, 0);
     let session = Session::over(prover.connect(farm.nfs(1)).await, &options).await.unwrap();
     for (turn, node) in [2, 0, 1, 2].into_iter().enumerate() {
@@ -78,7 +78,7 @@ async fn a_node_dies_and_its_users_go_on() {
     let session = Session::over(users[0].1.connect(farm.nfs(0)).await, &options).await.unwrap();
     farm.kill(0);
     for (slot, (who, prover)) in users.into_iter().enumerate() {
-        // As Linux: told that nobody knows its context, a client makes another one, over whatever connection.
+        // Like Linux, the client creates a new context on any connection when its context is reported unknown.
         let lost = prover.connect(farm.nfs(1)).await;
         let refused = reads(&lost, &session, (50 + slot as u32, 1), who).await;
         let unknown = ReplyHeader::AuthError(AuthStatus::GSS_CREDENTIAL);
@@ -87,7 +87,7 @@ async fn a_node_dies_and_its_users_go_on() {
         let read = tokio::time::timeout(Duration::from_secs(40), reads(&again, &session, (50 + slot as u32, 1), who));
         match read.await.expect("somebody answers") {
             Ok(read) => assert_eq!(read, own(who)),
-            // The session was the dead node's: the client makes another, by the same clientid.
+            // The session was on the failed node, so the client creates another with the same client ID.
             Err(CallError::Status { status: Status::BadSession, .. }) => {
                 let connection = of(&farm, "daemon", 2).await.connect(farm.nfs(1)).await;
                 let options = SessionOptions::new(farm.nfs(1), "a", 0, 0);

@@ -1,4 +1,4 @@
-//! Who calls, and what becomes of what is said.
+//! Mapping of Kerberos principals to users, and protection of their calls.
 
 use std::{fs, os::unix::fs::PermissionsExt as _};
 
@@ -23,7 +23,7 @@ use crate::{
 
 const ALL: [GssService; 3] = [GssService::None, GssService::Integrity, GssService::Privacy];
 
-/// A directory in which each user has a file of his own, and everybody may make more.
+/// A world-writable directory with one private file for each user.
 fn homes(options: ExportOptions) -> Lab {
     let lab = Lab::new(vec![("/data", options)]);
     fs::set_permissions(lab.path(""), fs::Permissions::from_mode(0o1777)).unwrap();
@@ -65,7 +65,7 @@ async fn each_user_reads_what_is_his_and_a_machine_is_nobody() {
             let told = Attributes::from_fattr(&value!(done(&session, owned).await, GetAttr)).unwrap();
             assert_eq!(told.owner, Some(Principal::Id(USERS.iter().find(|user| user.0 == who).unwrap().1)));
         }
-        // root is nobody as ever, a machine and whom nobody knows always.
+        // Root is squashed as usual. Machine principals and unknown principals always map to the anonymous user.
         for who in ["root", MACHINE, "stranger"] {
             let session = session(running.address, who, service).await.unwrap();
             for file in ["root", "daemon"] {
@@ -108,7 +108,8 @@ async fn large_files_come_back_as_they_were_written_whatever_is_done_to_them_on_
     }
 }
 
-/// Linux makes one client of a machine's mounts, whoever uses them: its session is the machine's, and calls in it are each user's own.
+/// Linux uses one NFS client for all mounts of a machine. The session belongs to the machine, and each call carries its
+/// user's credential.
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
 async fn users_with_and_without_kerberos_share_their_machines_session() {
@@ -128,7 +129,7 @@ async fn users_with_and_without_kerberos_share_their_machines_session() {
     assert_eq!(plain.compound(2, &read_it(51)).await.unwrap().0, Status::Ok);
     let Some(OpReply::Read(Ok(read))) = replies.last() else { panic!("{replies:?}") };
     assert_eq!(&read.data[..], b"daemon's own");
-    // Nobody ends its session who cannot prove that he is it, nor takes its place.
+    // Only the machine principal can destroy the session or replace the client.
     let end = [Op::DestroySession(DestroySessionArgs { session: machine.id })];
     for other in [plain, proved] {
         assert_eq!(other.compound(2, &end).await.unwrap().0, Status::WrongCred);

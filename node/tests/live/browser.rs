@@ -1,4 +1,4 @@
-//! A browser without a window, told what to do over WebDriver's HTTP.
+//! A headless browser, controlled over the WebDriver HTTP protocol.
 
 use std::{
     net::TcpListener,
@@ -11,7 +11,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::{Value, json};
 
 const MISSING: &str = "this test needs a browser: apt-get install chromium chromium-driver (`make test` does so)";
-/// What WebDriver calls an element in its answers.
+/// The key of an element reference in WebDriver responses.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
 
 pub struct Browser {
@@ -91,7 +91,7 @@ impl Browser {
         self.ask("execute/sync", &json!({ "script": format!("return {expression}"), "args": [] }))
     }
 
-    /// What somebody reads there.
+    /// The visible text of the element that matches `selector`.
     pub fn text(&self, selector: &str) -> String {
         let found = self.value(&format!("document.querySelector({})?.innerText ?? null", json!(selector)));
         found.as_str().unwrap_or_default().to_owned()
@@ -106,14 +106,14 @@ impl Browser {
         self.ask(&format!("element/{}/click", self.element(selector)), &json!({}));
     }
 
-    /// Types as with a keyboard, into what is there now.
+    /// Clears an input field and types `text` into it.
     pub fn write(&self, selector: &str, text: &str) {
         let element = self.element(selector);
         self.ask(&format!("element/{element}/clear"), &json!({}));
         self.ask(&format!("element/{element}/value"), &json!({ "text": text }));
     }
 
-    /// Waits until something can be read somewhere.
+    /// Waits until the text of the element that matches `selector` contains `part`.
     pub fn wait_for(&self, selector: &str, part: &str) {
         let begun = Instant::now();
         while !self.text(selector).contains(part) {
@@ -126,13 +126,13 @@ impl Browser {
         }
     }
 
-    /// What the page, or the browser about it, said on the console since it was last asked.
+    /// The console messages since the last call.
     pub fn console(&self) -> Vec<String> {
         let log = self.ask("se/log", &json!({ "type": "browser" }));
         log.as_array().unwrap().iter().map(|entry| format!("{} {}", entry["level"], entry["message"])).collect()
     }
 
-    /// As on a screen of this width, as tall as the page is, but no taller than `most`.
+    /// Emulates a screen with this width and colour scheme, and with the page's height up to `most`.
     pub fn resize(&self, width: u32, most: u64, scheme: &str) {
         let scheme = json!([{ "name": "prefers-color-scheme", "value": scheme }]);
         self.devtools("Emulation.setEmulatedMedia", json!({ "features": scheme }));

@@ -1,4 +1,4 @@
-//! One node tells of all; who acts must know the token.
+//! Any node reports on the whole cluster. Actions require the admin token.
 
 use forebay_node::admin::doctor::{ClusterDiagnosis, Severity};
 
@@ -62,7 +62,8 @@ async fn any_node_tells_of_all_and_of_one_that_was_killed() {
     let lost = number(&farm, killed);
     farm.kill(killed);
     let sick = forebay(asked, None, &["doctor", "--cluster", "--interval", "0.5"]);
-    // It counts as there until its lease is over, and is silent; then it is lost. Where a machine is busy the first may have passed.
+    // The killed node is reported as unresponsive until its lease expires, and as failed afterwards. On a busy machine
+    // the test may miss the first phase.
     let (text, is_early) = (said(&sick), sick.status.code() == Some(1));
     let what = if is_early { "CRITICAL node-silent" } else { "WARNING voter-lost" };
     assert!(text.contains(&format!("{what}  node {lost}\n")), "{text}");
@@ -105,13 +106,13 @@ fn who_acts_must_know_the_token() {
     }
     let changed = forebay(admin, Some(ADMIN_TOKEN), &["export", "set", "/tree", "ro"]);
     assert!(changed.status.success(), "{}", said(&changed));
-    // Looking needs none.
+    // Read-only commands need no token.
     assert!(
         forebay(admin, None, &["status"]).status.success()
             && forebay(admin, None, &["export", "list"]).status.success()
     );
 
-    // Any node has any other one drain.
+    // Any node can start the drain of any other.
     let drained = number(&farm, 2);
     let ask = |node: u64, token: &str| {
         let url = format!("http://{admin}/v1/drain?node={node}");

@@ -1,4 +1,4 @@
-//! Clients that read files of a farm, and now and then change one, until they are dropped.
+//! A load generator: clients that read a farm's files and occasionally write one, until they are dropped.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const PAUSE: Duration = Duration::from_millis(40);
 
 pub struct Load(JoinSet<()>);
 
-/// Makes the files. What has just changed may change again unseen, so they are best made before the nodes start.
+/// Creates the files. Call it before the nodes start, since recently modified files have tentative versions.
 pub fn make(farm: &Farm) {
     for (dir, files, kib) in TREE {
         let dir = farm.home.path().join("tree").join(dir);
@@ -26,7 +26,7 @@ pub fn make(farm: &Farm) {
 }
 
 impl Load {
-    /// So many clients, spread over the nodes that run, that read under `/tools`, `/models` and `/scratch`.
+    /// Starts `clients` clients, spread over the running nodes, that read under `/tools`, `/models` and `/scratch`.
     pub fn begin(farm: &Farm, clients: usize) -> Self {
         let nodes: Vec<_> = farm.running().into_iter().map(|node| farm.nfs(node)).collect();
         let mut all = JoinSet::new();
@@ -41,7 +41,7 @@ impl Load {
     }
 }
 
-/// One client: most of what it reads others have read as well. If its node goes it goes on at another.
+/// Runs one client. It mostly reads data that others also read, and fails over if its node stops.
 async fn read(mut options: SessionOptions, nodes: Vec<std::net::SocketAddr>, client: usize) {
     for turn in client.. {
         options.server = nodes[turn % nodes.len()];
@@ -54,7 +54,7 @@ async fn read(mut options: SessionOptions, nodes: Vec<std::net::SocketAddr>, cli
             number = number * 13 + 5 + client;
             let (dir, files, kib) = TREE[number / 97 % TREE.len()];
             let path = format!("/{dir}/{}", number / 7 % files);
-            // What is changed has to be fetched anew by all.
+            // A write forces all nodes to fetch the file again.
             let change = dir == "scratch" && number.is_multiple_of(11);
             let op = if change {
                 ops::write(Stateid::ANONYMOUS, 0, vec![number as u8; 64 << 10])

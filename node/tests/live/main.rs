@@ -1,4 +1,4 @@
-//! What operators see of a cluster of real processes: whichever node is asked, in a browser, with a token and without.
+//! Live monitoring of a cluster of real processes: through any node, in a browser, with and without the admin token.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 #![allow(dead_code, reason = "what other tests use")]
 
@@ -23,27 +23,27 @@ use std::{
 use farm::Farm;
 use forebay_node::admin::live::view::{NodeRow, Whole};
 
-/// What lets one act.
+/// The token that authorizes admin actions.
 pub const ADMIN_TOKEN: &str = "a-token-for-operators";
 
-/// What a node tells of all.
+/// Fetches a node's view of the whole cluster.
 pub fn live(admin: SocketAddr) -> Whole {
     let reply = minreq::get(format!("http://{admin}/v1/live")).with_timeout(5).send().unwrap();
     assert_eq!(reply.status_code, 200, "{:?}", reply.as_str());
     serde_json::from_str(reply.as_str().unwrap()).unwrap()
 }
 
-/// A node's row in it.
+/// A node's row in that view.
 pub fn row(whole: &Whole, node: u64) -> &NodeRow {
     whole.nodes.iter().find(|row| row.node == node).unwrap()
 }
 
-/// The number that a node has in its cluster.
+/// A node's ID in its cluster.
 pub fn number(farm: &Farm, node: usize) -> u64 {
     farm.members(node).unwrap().me
 }
 
-/// The program, with this token in its environment.
+/// Runs `forebay` with `token` in its environment.
 pub fn forebay(admin: SocketAddr, token: Option<&str>, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_forebay"));
     command.args(arguments).arg(format!("--admin={admin}")).env_remove("FOREBAY_ADMIN_TOKEN");

@@ -1,12 +1,13 @@
-//! The live page in a real browser, of a cluster of three that has work to do.
+//! The live page in a real browser, showing a three-node cluster under load.
 //!
-//! With `FOREBAY_PICTURES=DIR` it also makes the pictures that the documentation has (`make pictures`).
+//! With `FOREBAY_PICTURES=DIR` the test also takes the screenshots for the documentation (`make pictures`).
 
 use std::time::Duration;
 
 use crate::{ADMIN_TOKEN, browser::Browser, farm::Farm, load, load::Load, number};
 
-/// One of three nodes in three zones with disks, and exports of the same filer; only the first takes a token.
+/// Starts one of three nodes in three zones, with an NVMe store and exports of one source. Only the first node has an
+/// admin token.
 fn start(farm: &mut Farm, node: usize) {
     let path = |name: &str| farm.home.path().join(name).display().to_string();
     let export = |name: &str, options: &str| {
@@ -63,7 +64,7 @@ async fn the_page_shows_a_cluster_at_work_and_acts_only_with_the_token() {
             [] as [&String; 0]
         );
 
-        // A node without a token: its page only looks, and says how to change that.
+        // On a node without a token the page is read-only, and explains how to enable actions.
         browser.open(&at(&farm, 1));
         browser.wait_for("#cluster", "told by node");
         browser.click("#act");
@@ -94,7 +95,7 @@ fn shows_what_there_is(browser: &Browser, farm: &Farm) {
     ] {
         browser.wait_for(panel, part);
     }
-    // Figures move by themselves.
+    // The metrics update automatically.
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..40 {
         seen.insert(figures(browser));
@@ -102,7 +103,7 @@ fn shows_what_there_is(browser: &Browser, farm: &Farm) {
     }
     assert!(seen.len() >= 4, "{seen:?}");
     assert!(browser.value("document.querySelectorAll('#chart path').length").as_u64().unwrap() >= 2);
-    // Arrow keys read single moments off the chart.
+    // The arrow keys select single samples in the chart.
     browser.value("document.getElementById('chart').focus()");
     browser.value("document.getElementById('chart').dispatchEvent(new KeyboardEvent('keydown', { key: 'ArrowLeft' }))");
     browser.wait_for("#tiers caption", "ago");
@@ -129,7 +130,7 @@ fn acts_with_the_token(browser: &Browser) {
     browser.click("#close");
 }
 
-/// Once there are some minutes to show, in which a node was lost and came back.
+/// Takes the screenshots after a few minutes of history, during which a node fails and returns.
 fn pictures(browser: &Browser, farm: &mut Farm, to: &std::path::Path) {
     let seconds = std::env::var("FOREBAY_PICTURES_AFTER").map_or(540, |seconds| seconds.parse().unwrap());
     std::thread::sleep(Duration::from_secs(seconds / 2));

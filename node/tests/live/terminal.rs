@@ -1,4 +1,4 @@
-//! `forebay top` in a terminal that is a test's: it is as it was, however the program ends.
+//! `forebay top` restores the settings of its terminal, however it exits.
 
 use std::{
     fs::File,
@@ -10,23 +10,23 @@ use std::{
 
 use crate::farm::Farm;
 
-/// Both ends of a terminal of 80 by 24.
+/// Opens both ends of an 80 by 24 pseudo-terminal.
 fn terminal() -> (File, File) {
     let (mut ours, mut theirs) = (0, 0);
     let size = libc::winsize { ws_row: 24, ws_col: 80, ws_xpixel: 0, ws_ypixel: 0 };
     let none = std::ptr::null_mut();
-    // SAFETY: both numbers are ours to write, the size outlives the call, and a name and settings are not asked for.
+    // SAFETY: both descriptor variables are writable, `size` outlives the call, and the name and settings may be null.
     let made = unsafe { libc::openpty(&mut ours, &mut theirs, none, none.cast(), &size) };
     assert_eq!(made, 0, "{}", std::io::Error::last_os_error());
-    // SAFETY: the call has just opened them, and nobody else has them.
+    // SAFETY: `openpty` has just opened both descriptors, and nothing else owns them.
     unsafe { (File::from_raw_fd(ours), File::from_raw_fd(theirs)) }
 }
 
-/// How a terminal treats what is typed.
+/// The terminal's local, input and output mode flags.
 fn modes(terminal: &File) -> [libc::tcflag_t; 3] {
-    // SAFETY: plain numbers, for which zero is a value; the call fills them.
+    // SAFETY: `termios` contains only integers, for which zero is valid.
     let mut modes: libc::termios = unsafe { std::mem::zeroed() };
-    // SAFETY: the descriptor is open, and the value is ours to write.
+    // SAFETY: the descriptor is open and `modes` is writable.
     assert_eq!(unsafe { libc::tcgetattr(terminal.as_raw_fd(), &mut modes) }, 0);
     [modes.c_lflag, modes.c_iflag, modes.c_oflag]
 }
@@ -54,7 +54,7 @@ fn ended(top: &mut Child) -> bool {
 
 #[test]
 fn the_terminal_is_as_it_was_after_a_key_and_after_a_signal() {
-    // The farm's source is a node on its own.
+    // The farm's source is a standalone node.
     let farm = Farm::new(1);
     let admin = format!("--admin={}", farm.admin(99));
     for signal in [None, Some(libc::SIGTERM), Some(libc::SIGHUP)] {
@@ -67,7 +67,7 @@ fn the_terminal_is_as_it_was_after_a_key_and_after_a_signal() {
         until(&mut screen, &mut seen, "q quit");
         assert_ne!(modes(&theirs), before, "keys come as they are typed");
         match signal {
-            // SAFETY: kill takes numbers; the process is our child and has not been reaped.
+            // SAFETY: `kill` takes no pointers; the process is our child and has not been reaped.
             Some(signal) => assert_eq!(unsafe { libc::kill(top.id() as libc::pid_t, signal) }, 0),
             None => screen.write_all(b"q").unwrap(),
         }

@@ -1,4 +1,4 @@
-//! Clients that write files without asking: what they have not sent yet others at any node are told all the same.
+//! Write delegations in a cluster: clients of any node see the data that a delegation holder has not yet flushed.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use crate::{
     farm::Farm,
 };
 
-/// Enough that each node owns some.
+/// Enough files that each node is the file owner of some.
 const FILES: usize = 12;
 
 fn name(number: usize) -> String {
@@ -30,7 +30,7 @@ fn at(number: usize, op: Op) -> Vec<Op> {
     ops::at_then(&format!("tree/{}", name(number)), [op])
 }
 
-/// A client at node 0 that has made files, closed them, and sent nothing of what is in them.
+/// A client of node 0 that has created and closed files under write delegations, without flushing their data.
 async fn writer(farm: &Farm) -> Holder {
     let holder = Holder::at(options(farm, 0, "holder"), Manner::Sends, None).await;
     for number in 0..FILES {
@@ -39,7 +39,7 @@ async fn writer(farm: &Farm) -> Holder {
     holder
 }
 
-/// Its node may have come only just, and not know yet who owns what.
+/// Creates a file and retries until it is delegated: a node that has just joined may not know the ring yet.
 async fn make(session: &Session, number: usize) {
     let until = Instant::now() + Duration::from_secs(20);
     loop {
@@ -88,7 +88,7 @@ async fn what_a_client_keeps_to_itself_every_node_has_it_send() {
     assert_eq!(listed_sizes(&others[1]).await, [Some(KEPT.len() as u64); FILES]);
 }
 
-/// Its home is killed. Nobody is told that its files are empty; once it has come to another node all is there.
+/// The holder's home node is killed. No client sees the files as empty, and after the failover all data is there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_client_keeps_outlives_its_home() {
     let mut farm = three();
@@ -114,7 +114,28 @@ async fn what_a_client_keeps_outlives_its_home() {
     assert_eq!(read(&other, FILES).await, KEPT.as_bytes(), "there it may write others");
 }
 
-/// What it has sent at its former home is no change behind it.
+/// The new home cannot resolve the delegated files when it adopts the client.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_delegations_survive_a_failover_while_the_source_hangs() {
+    let mut farm = Farm::new(3);
+    farm.options = "no_root_squash,policy=scratch,delegations=on,timeout=1s";
+    (0..3).for_each(|node| farm.start(node));
+    farm.wait_for_ring();
+    farm.wait_for_voters();
+    let holder = writer(&farm).await;
+    let (clientid, sequence) = (holder.session.clientid, holder.session.sequence);
+    farm.freeze_source(true);
+    farm.kill(0);
+    let session = Session::again(&options(&farm, 2, "holder"), clientid, sequence + 1).await.unwrap();
+    let _again = Holder::of(session, Manner::Sends, None);
+    farm.freeze_source(false);
+    let others = [farm.client(1, "b").await, farm.client(2, "c").await];
+    for number in 0..FILES {
+        assert_eq!(read(&others[number % 2], number).await, KEPT.as_bytes(), "file {number}");
+    }
+}
+
+/// Writes that the holder flushed at its previous home node do not count as out-of-band changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_keeps_what_it_has_written_at_its_next_home() {
     let mut farm = three();
@@ -138,7 +159,7 @@ async fn connect_anew(session: &mut Session, farm: &Farm, node: usize) {
     session.connection = Connection::connect(farm.nfs(node), credential).await.unwrap().into();
 }
 
-/// Its home is another node than the one that it is connected to.
+/// The client is connected to a node other than its home node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_is_called_through_the_node_that_relays() {
     let farm = three();
@@ -157,7 +178,8 @@ async fn a_client_is_called_through_the_node_that_relays() {
     }
 }
 
-/// Its connection broke, the next one went to another node, and is not bound for callbacks. It is moved as soon as a file is wanted.
+/// The client reconnects to another node without binding a back channel. It is migrated as soon as one of its
+/// delegations has to be recalled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_client_keeps_is_asked_for_when_it_calls_through_another_node() {
     let farm = three();
@@ -170,7 +192,7 @@ async fn what_a_client_keeps_is_asked_for_when_it_calls_through_another_node() {
     let broke = Instant::now();
     let goes_on = async {
         while session.call(Vec::new()).await.is_ok() {
-            // Whoever is relayed for ten seconds moves anyway, but one a second: too late for most.
+            // Clients that are relayed for 10 s migrate anyway, but only one per second, which is too late for most.
             assert!(broke.elapsed() < Duration::from_secs(9), "it stays where it cannot be called");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -185,12 +207,12 @@ async fn what_a_client_keeps_is_asked_for_when_it_calls_through_another_node() {
     println!("all was told after {:?}", broke.elapsed());
 }
 
-/// Each waits for the other's file, and nobody moves while a call of his runs.
+/// Each client waits for the other's file, and a client is not migrated while it has a call in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_call_through_another_node_get_each_others_files() {
     let farm = &three();
     let mut sessions = Vec::new();
-    // A pair with one home, and a pair with two.
+    // One pair of clients shares a home node; the other pair has two.
     for (number, home) in [0, 0, 0, 2].into_iter().enumerate() {
         let mut session = Session::open(&options(farm, home, &name(number))).await.unwrap();
         make(&session, number).await;

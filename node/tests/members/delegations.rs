@@ -1,4 +1,4 @@
-//! Clients that may read files without asking, whose files are changed at other nodes, and whose home goes.
+//! Read delegations in a cluster: mutations at other nodes, and the loss of the holder's home node.
 
 use std::time::{Duration, Instant};
 
@@ -14,12 +14,12 @@ use crate::{
     farm::Farm,
 };
 
-/// Enough that each node owns some.
+/// Enough files that each node is the file owner of some.
 const FILES: usize = 12;
 
 pub fn three() -> Farm {
     let mut farm = Farm::new(3);
-    farm.options = "no_root_squash,policy=scratch,delegations=on";
+    farm.options = "no_root_squash,policy=read-mostly,delegations=on";
     (0..3).for_each(|node| farm.start(node));
     farm.wait_for_ring();
     farm.wait_for_voters();
@@ -35,7 +35,7 @@ pub fn options(farm: &Farm, node: usize, owner: &str) -> SessionOptions {
     SessionOptions { is_called: true, ..SessionOptions::new(farm.nfs(node), owner, 0, 0) }
 }
 
-/// A client at node 0 that may read all files without asking.
+/// A client of node 0 that holds read delegations for all files.
 async fn holder(farm: &Farm) -> (Holder, Vec<Stateid>) {
     let mut holder = Holder::at(options(farm, 0, "holder"), Manner::Returns, None).await;
     holder.directory = "tree";
@@ -46,7 +46,7 @@ async fn holder(farm: &Farm) -> (Holder, Vec<Stateid>) {
     (holder, stateids)
 }
 
-/// A node that has just come knows its files only after a moment.
+/// Obtains a read delegation, with retries: a node that has just joined needs a moment to take over its files.
 async fn may_read(holder: &Holder, number: usize) -> Stateid {
     let until = Instant::now() + Duration::from_secs(20);
     loop {
@@ -91,7 +91,8 @@ async fn a_change_at_any_node_waits_until_it_is_returned() {
     assert_eq!(again, OpenDelegation::None, "whoever works on it with others would only wait for them");
 }
 
-/// Its home is killed, which owned some of the files. What it believes stays true until it has come to another node, and there it goes on.
+/// The holder's home node, which owns some of the files, is killed. The delegations stay valid during and after the
+/// failover.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_waits_for_a_client_whose_home_is_gone() {
     let mut farm = three();
@@ -125,7 +126,7 @@ async fn a_change_waits_for_a_client_whose_home_is_gone() {
     println!("it came after {came:?}, and the changes were made after {:?}", killed.elapsed());
 }
 
-/// Its home is drained. It is asked nothing, and knows nothing of it.
+/// The holder's home node is drained. No delegation is recalled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_is_sent_on_keeps_what_it_had() {
     let mut farm = three();

@@ -1,4 +1,4 @@
-//! A node whose disk is full: it ends, says why, and goes on where it was once there is room.
+//! A node whose disk is full exits with the reason, and resumes once there is free space.
 
 use std::{
     ffi::CString,
@@ -16,10 +16,10 @@ use crate::{
     farm::Farm,
 };
 
-/// Locks asked for at the same time: as many as the session has slots.
+/// The number of concurrent lock requests, equal to the session's slot count.
 const AT_ONCE: u64 = 64;
 
-/// A small file system of its own, which goes with the value.
+/// A small tmpfs that is unmounted on drop.
 struct Small(PathBuf);
 
 impl Small {
@@ -34,7 +34,7 @@ impl Small {
         Self(path)
     }
 
-    /// Leaves no room for anything.
+    /// Uses up all free space and returns the path of the filler file.
     fn fill(&self) -> PathBuf {
         let filler = self.0.join("filler");
         let mut file = std::fs::File::create(&filler).unwrap();
@@ -58,12 +58,12 @@ fn opened(replies: &[OpReply]) -> Stateid {
     }
 }
 
-/// Spread, so that no file has very many.
+/// Spreads the locks over several files, so that no file has very many.
 fn path(byte: u64) -> String {
     format!("/tree/file-{}", byte % AT_ONCE)
 }
 
-/// A byte of its file for an owner with a long name: on record in the metadata store before it is granted.
+/// Locks one byte for a lock-owner with a long name. The metadata store records the lock before it is granted.
 async fn lock(session: &Session, open: Stateid, byte: u64) -> bool {
     let owner = format!("{byte:01000}");
     let ops = [ops::at(&path(byte)), vec![ops::lock(open, &owner, LockType::Write, byte, 1)]].concat();
@@ -73,7 +73,8 @@ async fn lock(session: &Session, open: Stateid, byte: u64) -> bool {
     }
 }
 
-/// The leader's disk is the full one first, then another's: what was granted before and meanwhile holds afterwards, at each node.
+/// The leader's disk fills up first, then another node's. Locks granted before and meanwhile are afterwards enforced at
+/// every node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_a_full_disk_ends_says_why_and_comes_back() {
     let mut farm = Farm::new(3);
@@ -83,10 +84,10 @@ async fn a_node_with_a_full_disk_ends_says_why_and_comes_back() {
     farm.wait_for_ring();
     farm.wait_for_voters();
     let leads = farm.leader();
-    // The clients' node has room all the time.
+    // The disk of the client's node never fills up.
     let at = (leads + 2) % 3;
     let client = Arc::new(farm.client(at, "holder").await);
-    // Who is silent for longer than its lease may lose what it holds, and judging takes its time.
+    // The checks take a while, and a client whose lease expires may lose its locks.
     let alive = tokio::spawn(keep_alive(client.clone()));
     let mut opens = Vec::new();
     for byte in 0..AT_ONCE {
@@ -133,7 +134,7 @@ async fn a_node_with_a_full_disk_ends_says_why_and_comes_back() {
 async fn keep_alive(client: Arc<Session>) {
     loop {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        // That it is there is all that counts.
+        // Only the lease renewal matters, not the result.
         let _ = client.try_call(ops::at("/")).await;
     }
 }

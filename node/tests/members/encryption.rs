@@ -1,4 +1,4 @@
-//! A client that encrypts, at a node that is not its home.
+//! A TLS client connected to a node other than its home node.
 
 use forebay_node::client::{Connection, Session, SessionOptions};
 use forebay_proto::nfs4::{Op, OpReply, Status, ops::sequence::SequenceArgs};
@@ -8,7 +8,7 @@ use crate::{
     farm::Farm,
 };
 
-/// Connections of a node that were encrypted.
+/// The number of encrypted connections that a node has accepted.
 fn encrypted(farm: &Farm, node: usize) -> u64 {
     let metrics = farm.metrics(node);
     let line = metrics.lines().find_map(|line| line.strip_prefix("forebay_nfs_connections_encrypted_total "));

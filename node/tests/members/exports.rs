@@ -1,4 +1,4 @@
-//! Exports that come, change and go while their nodes serve.
+//! Adding, changing and removing exports while the nodes are serving.
 
 use std::{
     sync::{
@@ -30,7 +30,7 @@ fn three() -> Farm {
     farm
 }
 
-/// A command that must go well.
+/// Runs a `forebay export` command that must succeed.
 fn change(farm: &Farm, node: usize, arguments: &[&str]) -> String {
     let (is_done, said) = farm.export(node, arguments);
     assert!(is_done, "{arguments:?}: {said}");
@@ -52,7 +52,7 @@ async fn root(session: &Session) -> (Vec<String>, u64) {
     (names, attributes.change.unwrap())
 }
 
-/// Asks again while the server says so, as clients do.
+/// Retries while the server asks for a retry, as clients do.
 async fn patiently(session: &Session, ask: impl Fn() -> Vec<Op>) -> Status {
     let begun = Instant::now();
     loop {
@@ -72,7 +72,7 @@ async fn opened(session: &Session, directory: &str, access: u32, deny: u32) -> (
     (value!(replies, GetFh).handle, Stateid { seqid: 0, ..value!(replies, Open).stateid })
 }
 
-/// A client that reads another export all the time; what it met but data.
+/// A client that continuously reads another export and collects every reply that is not data.
 struct Reader {
     stop: Arc<AtomicBool>,
     reads: Arc<AtomicU64>,
@@ -119,7 +119,7 @@ async fn exports_come_change_and_go_while_others_are_read() {
     let (names, change_before) = root(&c).await;
     assert_eq!(names, ["tree"]);
 
-    // It comes.
+    // Add the export.
     let export = format!("/new={},no_root_squash", farm.source_url("/tree/more"));
     let begun = Instant::now();
     let said = change(&farm, 1, &["add", &export]);
@@ -136,7 +136,7 @@ async fn exports_come_change_and_go_while_others_are_read() {
         "{listed}"
     );
 
-    // It changes, under what clients have open.
+    // Change the export while clients have files open.
     let (handle, stateid) = opened(&c, "/new", open::ACCESS_READ | open::ACCESS_WRITE, 0).await;
     let read = || vec![ops::putfh(&handle), ops::read(Stateid::ANONYMOUS, 0, 100)];
     let write = || vec![ops::putfh(&handle), ops::write(stateid, 0, &b"INSIDE"[..])];
@@ -161,7 +161,7 @@ async fn exports_come_change_and_go_while_others_are_read() {
         let sessions = farm.log(node).matches("session with the source").count();
         assert_eq!(sessions, 2, "one for each export, which no other node has taken away\n{}", farm.log(node));
     }
-    // The source is reached anew, and nothing is lost by it.
+    // These options reconnect to the source, which must lose nothing.
     change(&farm, 2, &["set", "/new", "slots=8", "connections=2", "timeout=5s", "budget=elastic", "policy=strict"]);
     for _ in 0..20 {
         assert_eq!(patiently(&c, write).await, Status::Ok);
@@ -170,7 +170,7 @@ async fn exports_come_change_and_go_while_others_are_read() {
     let listed = change(&farm, 0, &["list"]);
     assert!(listed.contains("no_root_squash,slots=8,connections=2"), "{listed}");
 
-    // It goes.
+    // Remove the export.
     let lock = |who: &'static str, stateid: Stateid| {
         vec![ops::putfh(&handle), ops::lock(stateid, who, LockType::Write, 0, 10)]
     };
@@ -196,7 +196,7 @@ async fn exports_come_change_and_go_while_others_are_read() {
     let metrics = farm.metrics(2);
     assert!(metrics.contains("forebay_nfs_opens 0") && metrics.contains("forebay_nfs_locks 0"), "{metrics}");
 
-    // Handles are good again when it comes back, and nobody holds what was locked.
+    // When the export is added again, its filehandles are valid and its old locks are gone.
     change(&farm, 2, &["add", &export]);
     assert_eq!(patiently(&b, read).await, Status::Ok);
     let (_, again) = opened(&b, "/new", open::ACCESS_READ | open::ACCESS_WRITE, DENY_WRITE).await;
@@ -214,7 +214,7 @@ async fn what_cannot_be_is_refused_with_what_would_do() {
         (&["add", &format!("/tree/below={url}")][..], "cannot both be served: one is inside the other"),
         (&["add", &format!("/={url}")], "cannot both be served"),
         (&["add", &format!("/tree={url}")], "is served already; forebay export set"),
-        (&["add", &format!("/x={url},policy=lax")], "scratch, close-to-open or strict"),
+        (&["add", &format!("/x={url},policy=lax")], "read-mostly, close-to-open or strict"),
         (&["add", "/x=file:///srv"], "each node of a cluster would serve another directory"),
         (&["set", "/nowhere", "ro"], "there is no export /nowhere; there are: /tree"),
         (&["set", "/tree", "readonly"], "Known are: rw, ro"),
@@ -230,7 +230,7 @@ async fn what_cannot_be_is_refused_with_what_would_do() {
     assert_eq!(listed.lines().count(), 2, "{listed}");
 }
 
-/// Administrators of two nodes add what excludes each other, at once: one of them is told so, and all nodes serve the same.
+/// Conflicting exports are added at two nodes concurrently. One is refused, and all nodes serve the same exports.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_two_that_exclude_each_other_one_is_added() {
     let mut farm = three();
@@ -249,7 +249,7 @@ async fn of_two_that_exclude_each_other_one_is_added() {
     let lists: Vec<_> = (0..3).map(|node| change(&farm, node, &["list"])).collect();
     assert!(lists.iter().all(|list| *list == lists[0]) && lists[0].lines().count() == 7, "{lists:?}");
 
-    // A node that was away follows when it comes back, whatever its own flags say.
+    // A node that was down applies the change when it returns, regardless of its own flags.
     farm.kill(2);
     let (is_done, said) = farm.export(0, &["rm", "/tree"]);
     assert!(!is_done && said.contains("does not say"), "{said}");
@@ -262,7 +262,7 @@ async fn of_two_that_exclude_each_other_one_is_added() {
     assert_eq!(names, ["r0", "r1", "r2", "r3", "r4"]);
     assert!(farm.log(2).contains("this export is not the cluster's"), "{}", farm.log(2));
 
-    // A cluster may serve nothing for a while; who starts with an export of its own then brings it along, for all.
+    // A cluster may have no exports. A node that then starts with an export adds it for all nodes.
     for round in 0..5 {
         let name = if listed_in(&farm, &format!("/r{round}/below")) { "/below" } else { "" };
         change(&farm, 1, &["rm", &format!("/r{round}{name}")]);

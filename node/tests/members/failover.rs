@@ -1,4 +1,4 @@
-//! Clients whose connections reach other nodes than their sessions' home, and whose home goes.
+//! Relaying of calls to a client's home node, and failover when that node stops.
 
 use std::time::{Duration, Instant};
 
@@ -55,7 +55,7 @@ async fn holder(farm: &Farm, node: usize, owner: &'static str) -> (Session, Stat
     (session, opened, locked)
 }
 
-/// The same session by connections to each node, as with `nconnect` behind a balancer.
+/// One session is used over connections to every node, as with `nconnect` behind a load balancer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_session_works_whatever_node_a_connection_reaches() {
     let farm = three(&[]);
@@ -70,7 +70,7 @@ async fn a_session_works_whatever_node_a_connection_reaches() {
         let Some(OpReply::Read(Ok(read))) = replies.last() else { panic!("{replies:?}") };
         assert_eq!(&read.data[..], b"content");
     }
-    // Introducing itself anywhere, it is who it is.
+    // EXCHANGE_ID at any node returns the same client ID.
     let again = farm.client(2, "a").await;
     assert_eq!(again.clientid, session.clientid);
     let relayed =
@@ -78,7 +78,7 @@ async fn a_session_works_whatever_node_a_connection_reaches() {
     assert!(relayed, "{}", farm.metrics(1));
 }
 
-/// Its node is killed: it goes on at another with its clientid, its opens and its locks, and reclaims nothing.
+/// The home node is killed. The client fails over with its client ID, opens and locks, and reclaims nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_of_a_dead_node_goes_on_at_another() {
     let mut farm = three(&[]);
@@ -91,7 +91,7 @@ async fn a_client_of_a_dead_node_goes_on_at_another() {
     let wants = || file(ops::lock(theirs, "b", LockType::Write, 5, 1));
     let again = Session::again(&options(&farm, 2, "a"), session.clientid, session.sequence + 1).await.unwrap();
     println!("goes on after {:?}", killed.elapsed());
-    // A lease, and an election if it led; how long that takes alone is `stall.rs`' and the harness's to say.
+    // Failover takes a node lease, plus an election if the node was the leader. `stall.rs` and the harness measure it.
     assert!(killed.elapsed() < Duration::from_secs(15), "{:?}", killed.elapsed());
     let data = patiently(&again, || file(ops::read(Stateid { seqid: 0, ..opened }, 0, 100))).await;
     assert!(matches!(data.last(), Some(OpReply::Read(Ok(read))) if &read.data[..] == b"content"), "{data:?}");
@@ -101,14 +101,14 @@ async fn a_client_of_a_dead_node_goes_on_at_another() {
     assert_eq!(patiently(&again, || file(ops::locku(locked, 0, 10))).await.last().unwrap().status(), Status::Ok);
     assert_eq!(patiently(&other, wants).await.last().unwrap().status(), Status::Ok);
     done(&again, file(ops::close(opened))).await;
-    // Its former node comes back, and has nothing of it.
+    // The previous home node restarts, without state for the client.
     farm.start(0);
     farm.wait_for_ring();
     assert_eq!(patiently(&again, || ops::at("/tree/file")).await.last().unwrap().status(), Status::Ok);
 }
 
-/// Its node is killed before it has told the client what a change came to. The client asks again at another node, and is told what it would have been:
-/// Linux takes an error for the application's.
+/// The home node is killed before it replies to a mutation. The retransmission at another node must get the original
+/// result, because Linux would pass an error on to the application.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_dead_node_has_done_is_not_a_failure_the_second_time() {
     let mut farm = three(&[]);
@@ -121,14 +121,14 @@ async fn what_a_dead_node_has_done_is_not_a_failure_the_second_time() {
     let changes =
         || [at(ops::remove("removed")), renamed(), linked(), at(ops::make(CreateType::Directory, "directory"))];
     let session = farm.client(0, "a").await;
-    // A directory as a lock, taken a while before the node dies.
+    // A directory serves as a lock, taken some time before the node fails.
     let lock = || at(ops::make(CreateType::Directory, "lock"));
     assert_eq!(patiently(&session, lock).await.last().unwrap().status(), Status::Ok);
     tokio::time::sleep(Duration::from_secs(8)).await;
     for change in changes() {
         assert_eq!(patiently(&session, || change.clone()).await.last().unwrap().status(), Status::Ok, "{change:?}");
     }
-    // Clients that are other nodes' know that it has been done.
+    // For clients of other nodes, the same mutations fail as already done.
     let other = farm.client(1, "b").await;
     for (change, expected) in changes().into_iter().zip([Status::NoEnt, Status::NoEnt, Status::Exist, Status::Exist]) {
         assert_eq!(patiently(&other, || change.clone()).await.last().unwrap().status(), expected, "{change:?}");
@@ -140,7 +140,7 @@ async fn what_a_dead_node_has_done_is_not_a_failure_the_second_time() {
         assert_eq!(told.last().unwrap().status(), Status::Ok, "{change:?}: {told:?}");
     }
     assert_eq!(patiently(&again, lock).await.last().unwrap().status(), Status::Exist, "its owner knows that it has it");
-    // What nobody has done is what it was.
+    // Mutations that were never executed fail as usual.
     assert_eq!(patiently(&again, || at(ops::remove("never"))).await.last().unwrap().status(), Status::NoEnt);
     assert_eq!(
         patiently(&again, || at(ops::make(CreateType::Directory, "untouched"))).await.last().unwrap().status(),
@@ -149,7 +149,46 @@ async fn what_a_dead_node_has_done_is_not_a_failure_the_second_time() {
     assert!(farm.metrics(2).contains("forebay_nfs_repeated_total 4"), "{}", farm.metrics(2));
 }
 
-/// The same over NFSv3, which has no sessions: by transaction ids, soon after a new connection was made.
+/// A client polls for locks and jobs that another client has taken. Its refused calls stay refused after a failover.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failover_turns_a_refusal_into_success_only_with_proof() {
+    let mut farm = three(&[]);
+    let tree = farm.home.path().join("tree");
+    std::fs::create_dir(tree.join("lock.d")).unwrap();
+    for name in ["lock.l", "claimed", "once", "taken"] {
+        std::fs::write(tree.join(name), "holder").unwrap();
+    }
+    let at = |op| ops::at_then("/tree", [op]);
+    let polls = || {
+        [
+            (at(ops::make(CreateType::Directory, "lock.d")), Status::Exist),
+            ([file(Op::SaveFh(())), ops::at("/tree"), vec![ops::link("lock.l")]].concat(), Status::Exist),
+            ([ops::at("/tree"), vec![Op::SaveFh(()), ops::rename("job", "claimed")]].concat(), Status::NoEnt),
+            (at(ops::remove("job")), Status::NoEnt),
+            (at(ops::remove("taken")), Status::NoEnt),
+        ]
+    };
+    let session = farm.client(0, "a").await;
+    // The node has a dentry for a name that another machine removes first.
+    patiently(&session, || ops::at("/tree/taken")).await;
+    std::fs::remove_file(tree.join("taken")).unwrap();
+    for (poll, refusal) in polls() {
+        assert_eq!(patiently(&session, || poll.clone()).await.last().unwrap().status(), refusal, "{poll:?}");
+    }
+    assert_eq!(patiently(&session, || at(ops::remove("once"))).await.last().unwrap().status(), Status::Ok);
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    farm.kill(0);
+    let again = Session::again(&options(&farm, 2, "a"), session.clientid, session.sequence + 1).await.unwrap();
+    for (poll, refusal) in polls() {
+        assert_eq!(patiently(&again, || poll.clone()).await.last().unwrap().status(), refusal, "{poll:?}");
+    }
+    for expected in [Status::Ok, Status::NoEnt] {
+        let status = patiently(&again, || at(ops::remove("once"))).await.last().unwrap().status();
+        assert_eq!(status, expected, "one execution explains one retry");
+    }
+}
+
+/// The same over NFSv3, which has no sessions: retransmissions are recognised by XID, shortly after a reconnect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_dead_node_has_done_for_nfs_3_is_no_failure_either() {
     let mut farm = three(&[]);
@@ -167,7 +206,7 @@ async fn what_a_dead_node_has_done_for_nfs_3_is_no_failure_either() {
         ]
     };
     assert_eq!(change(&first, 700).await, [Status3::Ok; 3]);
-    // Another call is another call, at whatever node.
+    // A call with another XID is not a retransmission, at any node.
     let other = Client::connect(farm.nfs(1), credential(0)).await;
     let failures = [Status3::NoEnt, Status3::NoEnt, Status3::Exist];
     assert_eq!(change(&other, 800).await, failures);
@@ -181,7 +220,8 @@ async fn what_a_dead_node_has_done_for_nfs_3_is_no_failure_either() {
     assert_eq!(change(&again, 900).await, failures);
 }
 
-/// A node that stood still for longer than a client's lease finds it silent when it wakes. It is another's by then, and keeps what it holds.
+/// A node that was frozen for longer than a client lease sees the client as expired when it resumes. The client has
+/// failed over by then, and must keep its state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_away_frees_nobody_that_went_on_elsewhere() {
     let farm = three(&[]);
@@ -194,7 +234,7 @@ async fn a_node_that_was_away_frees_nobody_that_went_on_elsewhere() {
     let frozen = Instant::now();
     let again = Session::again(&options(&farm, 2, "a"), session.clientid, session.sequence + 1).await.unwrap();
     let uses = || file(ops::read(Stateid { seqid: 0, ..opened }, 0, 100));
-    // The farm's clients have leases of ten seconds; whoever is silent for longer loses what others want.
+    // Client leases in the farm last 10 s. An expired client loses state that conflicts with other clients' requests.
     while frozen.elapsed() < Duration::from_secs(13) {
         assert_eq!(patiently(&again, uses).await.last().unwrap().status(), Status::Ok);
         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -209,8 +249,8 @@ async fn a_node_that_was_away_frees_nobody_that_went_on_elsewhere() {
     }
 }
 
-/// A call is still under way at a node that stood still when its client has long gone on at another: nothing comes of it, and the client keeps
-/// what it has.
+/// A call is still in flight at a frozen node long after its client has failed over. The call has no effect, and the
+/// client keeps its state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_that_ends_when_its_client_has_gone_does_no_harm() {
     let farm = three(&[]);
@@ -219,7 +259,7 @@ async fn a_call_that_ends_when_its_client_has_gone_does_no_harm() {
     let other = farm.client(1, "b").await;
     let opening = || ops::at_then("/tree", [ops::open("b", "file", open::ACCESS_BOTH, 0)]);
     let theirs = Stateid { seqid: 0, ..stateid(&patiently(&other, opening).await) };
-    // It waits for the source, and then its node does not run at all.
+    // The call blocks on the source, and then its node is frozen.
     farm.freeze_source(true);
     let making = ops::at_then("/tree", [ops::create("late", "late", open::ACCESS_BOTH)]);
     let late =
@@ -240,8 +280,8 @@ async fn a_call_that_ends_when_its_client_has_gone_does_no_harm() {
     assert!(matches!(read.last(), Some(OpReply::Read(Ok(read))) if &read.data[..] == b"content"), "{read:?}");
 }
 
-/// A client wanders from node to node, as clients do that a fleet spreads, while others want what it has locked. Wherever they ask, and whoever has
-/// not heard yet where it is: it keeps that.
+/// A client migrates from node to node while other clients request its locked range. It keeps the lock at every node,
+/// including those that have not yet learned of the migration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_wanders_keeps_its_locks() {
     let farm = three(&[]);
@@ -261,7 +301,8 @@ async fn a_client_that_wanders_keeps_its_locks() {
     for node in [1, 2, 0, 1, 2] {
         let (id, clientid, next) = (session.id, session.clientid, session.sequence + 1);
         drop(session);
-        // Who comes by another node alone is sent on by its home, so that it begins anew where it is.
+        // The home node migrates a client that connects only through another node. The client then creates a session
+        // there.
         let connection = Connection::connect(farm.nfs(node), options(&farm, node, "a").credential).await.unwrap();
         for sequence in 1.. {
             let args = SequenceArgs { session: id, sequence, slot: 60, highest_slot: 63, cache_this: false };
@@ -278,7 +319,7 @@ async fn a_client_that_wanders_keeps_its_locks() {
     assert!(ended.is_none(), "{ended:?}");
 }
 
-/// A node is told to end: whoever has a session there goes on elsewhere at once.
+/// When a node drains, its clients move to other nodes at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_a_node_that_drains_go_on_at_others() {
     let mut farm = three(&[]);
@@ -293,7 +334,7 @@ async fn clients_of_a_node_that_drains_go_on_at_others() {
     let ending = tokio::task::spawn_blocking(move || node.terminate());
     let mut longest = Duration::ZERO;
     for (owner, session, opened) in &held {
-        // Its connection ends, as by a server that goes.
+        // The connection closes as in a server shutdown.
         while status_or_gone(session).await.is_some() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -305,13 +346,13 @@ async fn clients_of_a_node_that_drains_go_on_at_others() {
     }
     ending.await.unwrap();
     println!("the longest pause was {longest:?}");
-    // Who waits until the node's lease is over waits for longer, whatever else this machine does.
+    // Waiting for the node lease to expire would take longer than this, regardless of machine load.
     assert!(longest < Duration::from_millis(2_500), "{longest:?}");
     assert!(!farm.log(0).contains("time is up"), "{}", farm.log(0));
 }
 
-/// Its client is asked to leave and still has a call under way. Who connects anew meanwhile is told something before that connection ends: Linux waits for
-/// three seconds otherwise.
+/// A client with a call in flight is being migrated. Its new connections must get a reply before they are closed, or
+/// Linux waits for 3 s.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_that_comes_while_its_client_leaves_is_answered() {
     let mut farm = three(&[]);
@@ -349,7 +390,7 @@ async fn status_or_gone(session: &Session) -> Option<Status> {
     }
 }
 
-/// Where clients are to reclaim they are told so, and nobody else waits for them.
+/// With `--failover=reclaim`, clients are made to reclaim their state, and other clients do not wait for them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_reclaim_if_they_are_to_and_others_do_not_wait() {
     let mut farm = three(&["--failover=reclaim".into()]);
@@ -373,7 +414,7 @@ async fn clients_reclaim_if_they_are_to_and_others_do_not_wait() {
     assert_eq!(late, Status::NoGrace);
 }
 
-/// What a node has in memory the others have when it has ended: nobody asks the source for it again.
+/// A draining node hands its chunks in RAM over to the other nodes, so they are not read from the source again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_node_had_in_memory_is_with_the_others() {
     let mut farm = three(&[]);
@@ -381,7 +422,7 @@ async fn what_a_node_had_in_memory_is_with_the_others() {
     for name in &names {
         std::fs::write(farm.home.path().join("tree").join(name), vec![7; 1 << 20]).unwrap();
     }
-    // Files that have just changed may change again unseen, so what is read of them now is not kept.
+    // Wait for stable versions: data read under a tentative version is not retained.
     tokio::time::sleep(Duration::from_secs(3)).await;
     read_all(&farm, 0, &names).await;
     let before = source_bytes(&farm);
@@ -404,14 +445,14 @@ async fn read_all(farm: &Farm, node: usize, names: &[String]) {
     }
 }
 
-/// Bytes of data that the source was asked for.
+/// Bytes of file data read from the source.
 fn source_bytes(farm: &Farm) -> f64 {
     let metrics = farm.source_metrics();
     let line = metrics.lines().find_map(|line| line.strip_prefix("forebay_nfs_read_bytes_total "));
     line.unwrap().parse().unwrap()
 }
 
-/// Where a machine's metadata service is; there is a notice once the flag is set.
+/// Starts a mock instance metadata service. Returns its URL and a flag that triggers the spot interruption notice.
 fn machine() -> (String, std::sync::Arc<std::sync::atomic::AtomicBool>) {
     let service = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", service.local_addr().unwrap());
@@ -421,7 +462,7 @@ fn machine() -> (String, std::sync::Arc<std::sync::atomic::AtomicBool>) {
     (endpoint, warned)
 }
 
-/// A machine that is taken away before its node has found the others.
+/// The instance is interrupted before its node has found the other nodes.
 #[test]
 fn a_spot_notice_ends_a_node_that_still_waits_for_others() {
     let (endpoint, warned) = machine();
@@ -440,7 +481,7 @@ fn a_spot_notice_ends_a_node_that_still_waits_for_others() {
     assert_eq!(status, 0, "{}", farm.log(0));
 }
 
-/// A notice of the instance metadata service is as good as SIGTERM.
+/// A spot interruption notice has the same effect as SIGTERM.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_spot_notice_has_a_node_drain() {
     let (endpoint, warned) = machine();
@@ -457,7 +498,7 @@ async fn a_spot_notice_has_a_node_drain() {
     assert_eq!(patiently(&again, || ops::at("/tree/file")).await.last().unwrap().status(), Status::Ok);
 }
 
-/// As strict as the real one: a token first, then 404 until there is a notice.
+/// Serves mock instance metadata as strictly as AWS: it requires a token, and returns 404 until there is a notice.
 fn metadata(service: &std::net::TcpListener, warned: &std::sync::atomic::AtomicBool) {
     use std::io::{Read as _, Write as _};
     for stream in service.incoming() {

@@ -1,4 +1,4 @@
-//! A source and nodes in processes of their own, each node on a loopback address of its own.
+//! A test cluster: a source and nodes in separate processes, each on its own loopback address.
 
 use std::{
     collections::BTreeMap,
@@ -20,10 +20,10 @@ const CONTROL: u16 = 20_510;
 const PEER: u16 = 20_500;
 const ADMIN: u16 = 20_491;
 
-/// A cluster's token.
+/// The join token.
 pub const TOKEN: &str = "a token that only the test knows";
 
-/// A process that ends with the value.
+/// A child process that is killed on drop.
 pub struct Process(Child);
 
 impl Process {
@@ -32,7 +32,7 @@ impl Process {
         let _ = self.0.wait();
     }
 
-    /// Ends in good order.
+    /// Shuts the process down gracefully and waits for it.
     pub fn terminate(&mut self) {
         self.signal(libc::SIGTERM);
         let begun = Instant::now();
@@ -43,7 +43,7 @@ impl Process {
     }
 
     fn signal(&self, signal: i32) {
-        // SAFETY: kill takes numbers; the process is our child and has not been reaped.
+        // SAFETY: `kill` takes no pointers; the process is our child and has not been reaped.
         unsafe { libc::kill(self.0.id() as libc::pid_t, signal) };
     }
 
@@ -60,16 +60,16 @@ impl Drop for Process {
 
 pub struct Farm {
     pub home: tempfile::TempDir,
-    /// 127.a.b.x
+    /// `a` and `b` of the farm's addresses, 127.a.b.x.
     net: (u8, u8),
     source: Process,
     pub nodes: Vec<Option<Process>>,
     pub expect: usize,
     source_admin: SocketAddr,
     seeds: usize,
-    /// Nodes that are elsewhere than their number says: by how much.
+    /// The address offset of each node that has been moved.
     moved: BTreeMap<usize, u8>,
-    /// Of the export.
+    /// The export's options.
     pub options: &'static str,
 }
 
@@ -89,7 +89,7 @@ fn spawn(arguments: &[String], log: PathBuf) -> Process {
 }
 
 impl Farm {
-    /// A source with a tree; nodes that are to be `expect`, none of which runs yet.
+    /// Starts a source with a directory tree, for a cluster of `expect` nodes. No node is started.
     pub fn new(expect: usize) -> Self {
         static NEXT: AtomicU16 = AtomicU16::new(0);
         let number = std::process::id() as u16 ^ (NEXT.fetch_add(1, Ordering::Relaxed) << 8);
@@ -121,6 +121,12 @@ impl Farm {
         };
         farm.wait("the source", || farm.ask(admin, "/healthz").is_some());
         farm
+    }
+
+    /// Nodes join through the first `seeds` nodes.
+    pub fn with_seeds(mut self, seeds: usize) -> Self {
+        self.seeds = seeds;
+        self
     }
 
     pub fn address(&self, node: usize, port: u16) -> SocketAddr {
@@ -182,7 +188,7 @@ impl Farm {
         self.nodes[node] = Some(process);
     }
 
-    /// From now on the node is at another address. It must not run.
+    /// Assigns the node another address. The node must be stopped.
     pub fn move_away(&mut self, node: usize) {
         *self.moved.entry(node).or_default() += 20;
     }
@@ -191,7 +197,7 @@ impl Farm {
         self.nodes[node].take().unwrap().kill();
     }
 
-    /// It does nothing until it is thawed, and nobody is told.
+    /// Suspends the node with SIGSTOP until it is thawed. Its peers get no notification.
     pub fn freeze(&self, node: usize) {
         self.nodes[node].as_ref().unwrap().signal(libc::SIGSTOP);
     }
@@ -208,7 +214,7 @@ impl Farm {
         std::fs::read_to_string(self.home.path().join(format!("log-{node}"))).unwrap_or_default()
     }
 
-    fn ask(&self, admin: SocketAddr, path: &str) -> Option<String> {
+    pub fn ask(&self, admin: SocketAddr, path: &str) -> Option<String> {
         let asked = minreq::get(format!("http://{admin}{path}")).with_timeout(2).send().ok()?;
         (asked.status_code == 200).then(|| asked.as_str().unwrap_or_default().to_owned())
     }
@@ -229,7 +235,7 @@ impl Farm {
         self.status(node)?.members
     }
 
-    /// Waits for something that should happen soon.
+    /// Polls until `happened` is true, and fails after 30 s.
     pub fn wait(&self, what: &str, mut happened: impl FnMut() -> bool) {
         let begun = Instant::now();
         while !happened() {
@@ -243,12 +249,12 @@ impl Farm {
         }
     }
 
-    /// Nodes that run.
+    /// The indices of the running nodes.
     pub fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].is_some()).collect()
     }
 
-    /// Waits until all nodes that run own files by one ring of one cluster with one leader.
+    /// Waits until all running nodes are in one cluster and agree on the ring and the leader.
     pub fn wait_for_ring(&self) {
         let running = self.running();
         self.wait("one ring of all", || {
@@ -265,12 +271,12 @@ impl Farm {
         });
     }
 
-    /// What the source is called in an export's URL.
+    /// The URL of `path` at the source, for use in an export.
     pub fn source_url(&self, path: &str) -> String {
         format!("nfs://{}{path}", SocketAddr::from((Ipv4Addr::new(127, self.net.0, self.net.1, 100), NFS)))
     }
 
-    /// `forebay export …` at a node; whether it went well, and all it said.
+    /// Runs `forebay export …` against a node. Returns whether it succeeded, and its output.
     pub fn export(&self, node: usize, arguments: &[&str]) -> (bool, String) {
         let admin = format!("--admin={}", self.address(node, ADMIN));
         let output = Command::new(env!("CARGO_BIN_EXE_forebay")).arg("export").args(arguments).arg(admin).output();
@@ -279,14 +285,14 @@ impl Farm {
         (output.status.success(), String::from_utf8_lossy(&said).into_owned())
     }
 
-    /// The node that leads.
+    /// The index of the leader.
     pub fn leader(&self) -> usize {
         let known = self.running().into_iter().find_map(|node| self.members(node)?.leader);
         let leader = known.expect("somebody leads");
         self.running().into_iter().find(|node| self.members(*node).unwrap().me == leader).expect("it runs")
     }
 
-    /// Until any one node may die.
+    /// Waits for three voters, so that the cluster tolerates the failure of any one node.
     pub fn wait_for_voters(&self) {
         self.wait("three voters", || {
             let members = self.running().into_iter().find_map(|node| self.members(node));
@@ -298,13 +304,13 @@ impl Farm {
         Session::open(&SessionOptions::new(self.nfs(node), owner, 0, 0)).await.unwrap()
     }
 
-    /// As [`Farm::client`], of a client that has not said yet that it has reclaimed what it wants.
+    /// Like [`Farm::client`], but without sending RECLAIM_COMPLETE.
     pub async fn client_that_reclaims(&self, node: usize, owner: &str) -> Session {
         let options = SessionOptions { reclaim_complete: false, ..SessionOptions::new(self.nfs(node), owner, 0, 0) };
         Session::open(&options).await.unwrap()
     }
 
-    /// The source does nothing until it is thawed.
+    /// Suspends or resumes the source's process.
     pub fn freeze_source(&self, is_frozen: bool) {
         self.source.signal(if is_frozen { libc::SIGSTOP } else { libc::SIGCONT });
     }

@@ -1,4 +1,4 @@
-//! A node that was away for so long that the cluster has forgotten it.
+//! A node that was removed from the cluster after a long outage.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -21,7 +21,7 @@ use crate::farm::{Farm, TOKEN};
 
 const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// A cluster of this process alone, which can so be told to forget somebody hours too early.
+/// Starts a one-node cluster in this process, so that the test can remove a node without waiting for hours.
 async fn begin(data: &Path) -> Arc<Cluster> {
     let cluster = ClusterConfig {
         name: "farm".into(),
@@ -61,7 +61,7 @@ async fn who_was_forgotten_comes_back_as_a_new_node() {
     let once = other(&farm, None);
     let forget = async |farm: &Farm, node| {
         first.plane.propose(Command::Leave { node: NodeId(node) }).await.unwrap();
-        // Until then it could come back as the one that it was.
+        // Until it has left the Raft group, the node could rejoin with its old ID.
         farm.wait("it is out of the group", || !first.plane.group().status().members.contains_key(&node));
     };
 
@@ -72,7 +72,7 @@ async fn who_was_forgotten_comes_back_as_a_new_node() {
     assert!(farm.log(0).contains("has forgotten node"), "{}", farm.log(0));
     assert!(first.plane.read(|state| state.nodes.node(NodeId(again)).is_some()));
 
-    // One that runs, and was only cut off, finds out by itself.
+    // A running node that was only partitioned detects its removal by itself.
     forget(&farm, again).await;
     other(&farm, Some(again));
     farm.kill(0);

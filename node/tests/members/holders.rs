@@ -1,6 +1,7 @@
-//! Clients of different nodes take one range in turn while nodes are killed, frozen and started again: no two ever hold it at once.
+//! Clients of different nodes compete for one byte-range lock while nodes are killed, frozen and restarted. No two
+//! clients may ever hold it at once.
 //!
-//! `FOREBAY_HOLDERS_SEED` names the run, `FOREBAY_HOLDERS_SECONDS` how long it takes; each run prints its seed.
+//! `FOREBAY_HOLDERS_SEED` sets the seed and `FOREBAY_HOLDERS_SECONDS` the duration. Each run prints its seed.
 
 use std::{
     net::SocketAddr,
@@ -20,10 +21,10 @@ use crate::{
 };
 
 const CLIENTS: usize = 6;
-/// Longer than any node is away.
+/// Longer than any node outage in this test.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// From the reply that gave the range until it was given up, or was last known to be held.
+/// The interval from the reply that granted the lock until it was released or last known to be held.
 #[derive(Clone, Copy, Debug)]
 struct Hold {
     client: usize,
@@ -31,7 +32,7 @@ struct Hold {
     end: Duration,
 }
 
-/// Two holds of different clients that overlap.
+/// Finds two overlapping intervals of different clients.
 fn overlap(holds: &[Hold]) -> Option<(Hold, Hold)> {
     let mut holds = holds.to_vec();
     holds.sort_by_key(|hold| hold.begin);
@@ -64,7 +65,7 @@ struct Record {
     lost: AtomicU64,
 }
 
-/// The node does not know the client any more, or is not there.
+/// The node no longer knows the client, or is unreachable.
 struct Gone;
 
 struct Client {
@@ -87,7 +88,7 @@ impl Client {
         format!("holder {}", self.number)
     }
 
-    /// One COMPOUND, again while the node says that it should be asked again.
+    /// Sends a COMPOUND. With `again`, retries while the node asks for a retry.
     async fn call(&self, ask: impl Fn() -> Vec<Op>, again: bool) -> Result<Vec<OpReply>, Gone> {
         let session = self.session.as_ref().ok_or(Gone)?;
         let begun = Instant::now();
@@ -120,7 +121,8 @@ impl Client {
         }
     }
 
-    /// A session with the node, once it is there; reclaims what was open, and the range if it is held. Whether that is held still.
+    /// Creates a session once the node is back, and reclaims the open and any lock. Returns whether the lock is still
+    /// held.
     async fn come_back(&mut self, holds: bool, stop: &AtomicBool) -> bool {
         loop {
             let options =
@@ -152,7 +154,7 @@ impl Client {
             self.lock = Self::locked(&self.call(again, false).await?);
         }
         let held = self.lock.is_some();
-        // COMPLETE_ALREADY: the process was not another after all.
+        // The result is COMPLETE_ALREADY if the node did not restart after all.
         self.call(|| vec![ops::reclaim_complete()], true).await?;
         if self.open.is_none() {
             let owner = self.owner();
@@ -186,7 +188,7 @@ impl Client {
         let Some(lock) = Self::locked(&self.call(take, false).await?) else { return Ok(()) };
         self.lock = Some(lock);
         let begin = self.began.elapsed();
-        // Most are short; some last over what is done to nodes.
+        // Most locks are held briefly; some are held across a node failure.
         let length = if self.random.below(20) == 0 { 300 + self.random.below(3_000) } else { self.random.below(20) };
         let until = begin + Duration::from_millis(length);
         let mut end = begin;
@@ -224,7 +226,7 @@ fn trouble(farm: &mut Farm, random: &mut Random) {
         std::thread::sleep(pause);
         farm.start(node);
     } else {
-        // Some are frozen for longer than a lease lasts: the others take them for lost meanwhile.
+        // Some freezes outlast the node lease, so the other nodes treat the node as failed.
         farm.freeze(node);
         std::thread::sleep(pause * 3);
         farm.thaw(node);
@@ -263,7 +265,7 @@ async fn no_two_hold_one_range_at_once() {
         };
         clients.spawn(client.run(stop.clone()));
     }
-    // On a machine that has other things to do it takes longer until something has happened.
+    // A busy machine needs longer to record enough lock intervals.
     let is_little = || record.holds.lock().unwrap().len() <= 40 && began.elapsed() < length * 5;
     while began.elapsed() < length || is_little() {
         tokio::task::block_in_place(|| trouble(&mut farm, &mut random));

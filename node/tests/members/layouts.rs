@@ -1,4 +1,4 @@
-//! Large files are read straight from the nodes that have them: what clients are told, and what their handles are good for.
+//! pNFS reads of large files: the layouts that clients receive, and what the filehandles in them permit.
 
 use std::net::SocketAddr;
 
@@ -7,13 +7,14 @@ use forebay_proto::{
     nfs3::{self, GetAttr, Read, ReadArgs, Status as Status3, Write, WriteArgs},
     nfs4::{
         Bitmap, Op, OpReply, Stateid, Status, access,
-        flex_files::{DataServer, DeviceId, IOMODE_READ, IOMODE_RW, LAYOUT_TYPE},
+        flex_files::{DataServer, DeviceError, DeviceId, IOMODE_READ, IOMODE_RW, LAYOUT_TYPE},
         ops::{
             getdeviceinfo::{GetDeviceInfoArgs, GetDeviceInfoReply},
+            layouterror::LayoutErrorArgs,
             layoutget::LayoutGetArgs,
         },
     },
-    xdr::Opaque,
+    xdr::{List, Opaque},
 };
 
 use crate::{
@@ -30,7 +31,7 @@ fn layout(path: &str, iomode: u32, layout_type: u32) -> Vec<Op> {
     ops::at_then(path, [Op::LayoutGet(args)])
 }
 
-/// Whom a client is to read from, the first first.
+/// The data servers in a layout, in order of preference.
 pub async fn servers(session: &Session) -> Vec<DataServer> {
     let told = patiently(session, || ops::at_then("/tree/large", [layouts::get(Stateid::ANONYMOUS, 4 << 20)])).await;
     let Some(OpReply::LayoutGet(told)) = told.last() else { panic!("{told:?}") };
@@ -47,7 +48,7 @@ async fn device(session: &Session, device: DeviceId, max_count: u32) -> GetDevic
     }
 }
 
-/// Where a device is, as clients read it.
+/// Resolves a device ID to its address, as a client does.
 pub async fn address(session: &Session, id: DeviceId) -> SocketAddr {
     layouts::address(&device(session, id, 4096).await).expect("a device's address")
 }
@@ -61,7 +62,7 @@ async fn clients_are_sent_to_the_nodes_that_have_a_files_data() {
     std::fs::write(farm.home.path().join("tree/large"), &data).unwrap();
     std::fs::write(farm.home.path().join("tree/small"), "small").unwrap();
     let session = farm.client(0, "a").await;
-    // A node asks the others where they are in the background.
+    // A node fetches the other nodes' client addresses in the background.
     let mut told = servers(&session).await;
     while told.len() < 3 {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -77,7 +78,7 @@ async fn clients_are_sent_to_the_nodes_that_have_a_files_data() {
         let reading = ReadArgs { file: file.clone(), offset: 4 << 20, count: 1 << 20 };
         let read = client.ask::<Read>(reading).await.unwrap();
         assert!(read.data[..] == data[4 << 20..] && read.eof, "from {place}");
-        // It is a leave to read this file, and nothing else.
+        // The filehandle permits reading this file and nothing else.
         assert_eq!(client.ask::<GetAttr>(file.clone()).await.unwrap_err().status, Status3::BadHandle);
         let (count, data, stable) = (1, Opaque::new("x").unwrap(), nfs3::StableHow::FileSync);
         let writing = WriteArgs { file, offset: 0, count, stable, data };
@@ -98,7 +99,7 @@ async fn clients_are_sent_to_the_nodes_that_have_a_files_data() {
     ] {
         assert_eq!(status(&session, refused.clone()).await, why, "{refused:?}");
     }
-    // One that never asks is named to whoever looks after the node.
+    // `forebay doctor` reports a client that never requests a layout.
     let old = farm.client(0, "old").await;
     let admin = farm.admin(0).to_string();
     let looking = tokio::task::spawn_blocking(move || {
@@ -134,4 +135,30 @@ async fn address_is_known(session: &Session, told: &[DataServer], gone: SocketAd
         }
     }
     false
+}
+
+/// Linux asks for a new layout after each error at a data server. Only the server can end that loop.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_layout_is_granted_for_a_file_that_data_servers_cannot_read() {
+    let mut farm = Farm::new(1);
+    farm.start_with(0, &["--client-address=advertised".into()]);
+    farm.wait_for_ring();
+    let tree = farm.home.path().join("tree");
+    for name in ["large", "refused"] {
+        std::fs::write(tree.join(name), vec![1; SIZE]).unwrap();
+    }
+    // Data servers read as the file's owner, who has no read permission here.
+    std::os::unix::fs::chown(tree.join("refused"), Some(4001), None).unwrap();
+    std::fs::set_permissions(tree.join("refused"), std::os::unix::fs::PermissionsExt::from_mode(0o044)).unwrap();
+    let (session, other) = (farm.client(0, "a").await, farm.client(0, "b").await);
+    let get = |path| layout(path, IOMODE_READ, LAYOUT_TYPE);
+    let device = servers(&session).await[0].device;
+    assert_eq!(status(&session, get("/tree/refused")).await, Status::LayoutUnavailable);
+    for (error, expected) in [(Status::Nxio, Status::Ok), (Status::Io, Status::LayoutUnavailable)] {
+        let errors = List::new(vec![DeviceError { device, status: error, operation: 25 }]).unwrap();
+        let report = LayoutErrorArgs { offset: 0, length: 4096, stateid: Stateid::ANONYMOUS, errors };
+        assert_eq!(status(&session, ops::at_then("/tree/large", [Op::LayoutError(report)])).await, Status::Ok);
+        assert_eq!(status(&session, get("/tree/large")).await, expected, "after {error:?}");
+    }
+    assert_eq!(status(&other, get("/tree/large")).await, Status::Ok, "other clients are not affected");
 }

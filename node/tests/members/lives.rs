@@ -1,4 +1,4 @@
-//! How clusters begin, and what becomes of nodes.
+//! Cluster bootstrap and the membership lifecycle of nodes.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -8,7 +8,7 @@ fn ids(farm: &Farm) -> BTreeSet<u64> {
     farm.running().into_iter().map(|node| farm.members(node).unwrap().me).collect()
 }
 
-/// However far apart they start, in whatever order: one cluster.
+/// Nodes form one cluster, regardless of the order and timing of their starts.
 #[test]
 fn nodes_that_start_together_or_apart_begin_one_cluster() {
     for (order, pause) in [([0, 1, 2], 0), ([2, 0, 1], 400), ([1, 2, 0], 1_500)] {
@@ -25,7 +25,7 @@ fn nodes_that_start_together_or_apart_begin_one_cluster() {
     }
 }
 
-/// A node that comes back is the same; one that has lost its disk is another; the dead one's vote goes to one that lives.
+/// A restarted node keeps its ID, and one that lost its disk gets a new ID. A live node replaces a failed voter.
 #[test]
 fn nodes_come_back_are_replaced_and_are_more() {
     let mut farm = Farm::new(3);
@@ -59,7 +59,7 @@ fn nodes_come_back_are_replaced_and_are_more() {
     assert_eq!(farm.members(2).unwrap().me, 5, "without its disk it is another");
 }
 
-/// The leader is told to end: the others have another one before it has.
+/// The leader transfers leadership before it shuts down.
 #[test]
 fn a_leader_that_goes_hands_the_lead_over() {
     let mut farm = Farm::new(3);
@@ -78,7 +78,7 @@ fn a_leader_that_goes_hands_the_lead_over() {
     assert!(farm.source_is_there());
 }
 
-/// A machine comes back at another address: it is found there, whether it leads or follows.
+/// A node that restarts at another address is reached there, whether it was leader or follower.
 #[test]
 fn a_node_that_comes_back_elsewhere_is_found() {
     let mut farm = Farm::new(3);
@@ -97,7 +97,7 @@ fn a_node_that_comes_back_elsewhere_is_found() {
 }
 
 impl Farm {
-    /// As [`Farm::wait_for_ring`], with so many in it.
+    /// Like [`Farm::wait_for_ring`], for a ring of `members` nodes.
     fn wait_for_ring_of(&self, members: usize) {
         self.wait("a ring of all", || {
             self.running().into_iter().all(|node| self.members(node).is_some_and(|seen| seen.ring_members == members))

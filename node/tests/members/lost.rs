@@ -1,4 +1,4 @@
-//! All nodes and their disks are gone; a new fleet begins with a copy.
+//! Disaster recovery: all nodes and their disks are lost, and a new cluster is restored from a backup.
 
 use std::{
     path::{Path, PathBuf},
@@ -35,7 +35,7 @@ fn more(farm: &Farm) -> Vec<String> {
     ]
 }
 
-/// The latest copy on the source.
+/// The latest backup on the source.
 fn latest(farm: &Farm) -> Option<PathBuf> {
     let entries = std::fs::read_dir(farm.home.path().join("tree/.forebay")).ok()?;
     let copies = entries.filter_map(|entry| Some(entry.ok()?.path()));
@@ -84,7 +84,7 @@ async fn names(session: &Session) -> Vec<String> {
     page.entries.iter().map(|entry| String::from_utf8_lossy(entry.name.as_bytes()).into_owned()).collect()
 }
 
-/// The copy that has all that was done before the call: whoever writes them says that there is nothing more to copy.
+/// Waits until the leader reports nothing left to back up, and returns the backup that covers all earlier changes.
 fn wait_for_copy(farm: &Farm) -> PathBuf {
     let leader = || {
         let leader = farm.members(0)?.leader?;
@@ -95,7 +95,7 @@ fn wait_for_copy(farm: &Farm) -> PathBuf {
     latest(farm).expect("it was just written")
 }
 
-/// Copies are where clients neither see nor reach them.
+/// Clients can neither list nor access backups.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copies_are_hidden_from_clients_and_sealed() {
     let mut farm = Farm::new(1);
@@ -141,7 +141,7 @@ async fn copies_are_hidden_from_clients_and_sealed() {
     assert!(farm.log(0).contains("there is no recovery key"));
 }
 
-/// A source that does not let the node write: it is told of once, loudly, and shown.
+/// If the source refuses the backup, the node logs that once, prominently, and reports it in its status.
 #[test]
 fn a_place_that_refuses_is_told_of() {
     let mut farm = Farm::new(1);
@@ -164,7 +164,7 @@ fn a_place_that_refuses_is_told_of() {
     farm.wait("it heals", || latest(&farm).is_some());
 }
 
-/// Kill all, wipe all: a client goes on with the handles that it had, and nobody takes what it has locked.
+/// All nodes are killed and wiped. After the restore, a client's filehandles work and no other client gets its locks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_fleet_answers_old_handles_and_gives_back_what_was_held() {
     let mut farm = Farm::new(3);
@@ -180,7 +180,7 @@ async fn a_new_fleet_answers_old_handles_and_gives_back_what_was_held() {
     let opened = stateid(&done(&session, ops::at_then("/tree", [ops::open("a", "file", both, 0)])).await);
     done(&session, vec![ops::putfh(&inline), ops::lock(opened, "p", LockType::Write, 0, 10)]).await;
     let before = session.clientid;
-    // It is not in the copy: whoever restores a fleet says what lets nodes in.
+    // The join token is not in the backup: the operator supplies one for the restored cluster.
     let lets_in = farm.home.path().join("another-token");
     std::fs::write(&lets_in, "a token that only the lost fleet knows").unwrap();
     let rotated = forebay(&[
@@ -198,7 +198,7 @@ async fn a_new_fleet_answers_old_handles_and_gives_back_what_was_held() {
         farm.kill(node);
     }
 
-    // What is refused, and that nothing is left of it.
+    // Invalid restores are refused and leave nothing behind.
     let key = farm.home.path().join("recovery");
     let data = farm.home.path().join("data-0");
     assert!(failed(&restore(&key, &copy, &data, 60)).contains("belongs to a node already"));
@@ -228,7 +228,7 @@ async fn a_new_fleet_answers_old_handles_and_gives_back_what_was_held() {
     assert_eq!(seen.cluster, cluster);
     assert!(seen.members.unwrap().me > 1_000, "no node's id is given again");
 
-    // Others wait for it, at every node, until it says that it has all back.
+    // At every node, other clients wait until this client sends RECLAIM_COMPLETE.
     let (other, third) = (farm.client(0, "b").await, farm.client(1, "c").await);
     let open_it = |who: &'static str| ops::at_then("/tree", [ops::open(who, "file", both, 0)]);
     assert_eq!(status(&other, open_it("b")).await, Status::Grace, "{}", farm.log(0));
@@ -249,7 +249,7 @@ async fn a_new_fleet_answers_old_handles_and_gives_back_what_was_held() {
     let taken = vec![ops::putfh(&inline), ops::lock(b, "q", LockType::Write, 5, 1)];
     assert_eq!(status(&other, taken).await, Status::Denied);
 
-    // Old handles of both kinds, on reading and writing.
+    // Old inline and table filehandles work for reading and writing.
     done(&session, vec![ops::putfh(&inline), ops::write(opened, 0, &b"CONTENT"[..])]).await;
     for (who, old) in [(&session, &table), (&third, &inline), (&other, &table)] {
         let replies = done(who, vec![ops::putfh(old), ops::read(Stateid::ANONYMOUS, 0, 100)]).await;
@@ -258,7 +258,7 @@ async fn a_new_fleet_answers_old_handles_and_gives_back_what_was_held() {
     }
     assert_eq!(std::fs::read_to_string(farm.home.path().join("tree/file")).unwrap(), "CONTENT");
 
-    // It is a cluster as any other: its first node may restart, and copies are written again.
+    // The restored cluster behaves normally: its first node can restart, and backups resume.
     farm.wait_for_voters();
     farm.kill(0);
     farm.start_with(0, &more);
@@ -267,7 +267,7 @@ async fn a_new_fleet_answers_old_handles_and_gives_back_what_was_held() {
     farm.wait("copies are written again", || latest(&farm).is_some_and(|copy| copy > on_source));
 }
 
-/// Who does not come back holds nobody up for longer than was said, and may not reclaim later.
+/// A client that does not return delays others only for the configured grace period, and cannot reclaim afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grace_after_a_restore_ends_in_time() {
     let mut farm = Farm::new(1);

@@ -1,4 +1,4 @@
-//! Real processes that form a cluster: beginning together, joining, coming back, being refused, leaders that die, majorities that are lost.
+//! Clusters of real processes: bootstrap, joining, restarts, refused nodes, leader failure and loss of quorum.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 #[path = "../common/mod.rs"]
@@ -13,11 +13,14 @@ mod encryption;
 mod exports;
 mod failover;
 mod farm;
+mod fencing;
 mod forgotten;
+mod growth;
 mod holders;
 mod layouts;
 mod lives;
 mod lost;
+mod quorum;
 mod ranges;
 mod recalls;
 mod refusals;

@@ -1,4 +1,4 @@
-//! Locks whose holders go on elsewhere, or ask for more while others give theirs up.
+//! Byte-range locks when their holder moves to another node, or upgrades a lock while others unlock.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ async fn open_at(farm: &Farm, node: usize, who: &'static str) -> (forebay_node::
     (session, stateid)
 }
 
-/// A client that held a lock is started again and comes to another node; somebody at its former node wants the range.
+/// A lock holder restarts and connects to another node. A client of its previous home node then requests the range.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_range_of_a_client_that_went_on_elsewhere_is_free() {
     let farm = three();
@@ -61,7 +61,7 @@ async fn a_range_of_a_client_that_went_on_elsewhere_is_free() {
     assert!(got.is_ok_and(|replies| locked(&replies).is_some()), "what a held at the node it left is free");
 }
 
-/// A reader wants to write while another unlocks.
+/// One holder of a read lock tries to upgrade it while another unlocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_reader_that_is_refused_more_is_a_reader_still() {
     let farm = three();
@@ -89,7 +89,7 @@ async fn a_reader_that_is_refused_more_is_a_reader_still() {
                 granted += 1;
             } else {
                 denied += 1;
-                // y has been told no: it goes on reading under its lock.
+                // The upgrade was denied, so y still holds its read lock.
                 if let Some(zl) = locked(&run(&z, write(zo, "z")()).await) {
                     broken.push((node, round, upgraded.last().unwrap().status()));
                     done(&z, file(ops::locku(zl, 0, 10))).await;

@@ -1,5 +1,5 @@
-//! Clients that have layouts are asked for them whenever other nodes have the data: one that never answers keeps nobody waiting, and is told nothing
-//! old, wherever it reads.
+//! Layouts are recalled at every ring change. A client that ignores recalls delays no other client and reads no stale
+//! data from any node.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -30,14 +30,14 @@ use crate::{
     layouts::{address, servers},
 };
 
-/// A node looks for a new ring four times a second, and asks those that came where they are.
+/// A node polls for a ring change four times a second, and then fetches the addresses of new nodes.
 const AT_ONCE: Duration = Duration::from_secs(3);
-/// How long a node waits for an answer.
+/// A node's timeout for a callback.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// A client that says that it has no layouts left is asked once more, for one that was on its way to it.
+/// A client that reports no layouts gets a second recall, in case a layout was in flight to it.
 const TIMES: usize = 2;
 
-/// A client that has layouts, and when it is asked for them.
+/// A client that holds layouts and records the times of recalls.
 struct Holder {
     session: Arc<Session>,
     asked: mpsc::UnboundedReceiver<Instant>,
@@ -57,7 +57,7 @@ impl Holder {
             while let Some(call) = calls.recv().await {
                 let _ = noted.send(Instant::now());
                 if answers {
-                    // What Linux says when it has given back all that it had.
+                    // Linux replies this after it has returned all its layouts.
                     let answer = back.answer(call, |_| Status::NoMatchingLayout).unwrap();
                     connection.send(&answer).await.unwrap();
                 }
@@ -66,7 +66,7 @@ impl Holder {
         Self { session, asked }
     }
 
-    /// When it is asked next, and how often within `time` from then on.
+    /// Waits for the next recall. Returns its time and the number of recalls within `time` from then.
     async fn is_asked(&mut self, time: Duration) -> (Instant, usize) {
         let first = tokio::time::timeout(Duration::from_secs(30), self.asked.recv()).await;
         let first = first.expect("it is asked").unwrap();
@@ -75,7 +75,7 @@ impl Holder {
     }
 }
 
-/// Says again and again that it can be called: a node that has waited in vain believes it no more.
+/// Rebinds the back channel repeatedly, since a node considers it down after a callback times out.
 async fn offer(session: Arc<Session>) {
     let (session, connection) = (session.id, session.connection.clone());
     let offer =
@@ -85,18 +85,18 @@ async fn offer(session: Arc<Session>) {
     }
 }
 
-/// What a client that keeps its layouts for ever reads, while another changes the file.
+/// A client that never returns its layouts, and reads while another client writes the file.
 struct Reader {
-    /// Where its layout says, each with the handle for it.
+    /// The data servers of the layout, each with its filehandle.
     places: Vec<(SocketAddr, FileHandle)>,
     connections: HashMap<SocketAddr, Connection>,
-    /// Reads at each place that brought data.
+    /// The number of successful reads from each data server.
     read: HashMap<SocketAddr, u64>,
     longest: Duration,
 }
 
 impl Reader {
-    /// Reads wherever it can: it must see `number`, which was acknowledged.
+    /// Reads from every reachable server. Each must return `number`, whose write was acknowledged.
     async fn look(&mut self, session: &Session, number: u64) {
         let begun = Instant::now();
         let replies = patiently(session, || ops::at_then("/tree/large", [ops::read(Stateid::ANONYMOUS, 0, 8)])).await;
@@ -111,7 +111,7 @@ impl Reader {
         }
     }
 
-    /// `None`: that node is gone, or does not know.
+    /// Returns `None` if the node is down or cannot serve the read.
     async fn read(&mut self, place: SocketAddr, handle: &FileHandle) -> Option<u64> {
         let connection = match self.connections.entry(place) {
             Entry::Occupied(known) => known.into_mut(),
@@ -134,7 +134,7 @@ fn write(number: u64) -> Vec<Op> {
     ops::at_then("/tree/large", [Op::Write(args)])
 }
 
-/// Waits until the first node goes by another ring, and returns when that was seen.
+/// Waits until the first node's ring epoch differs from `from`, and returns the time of that observation.
 async fn turned(farm: &Farm, from: u64) -> Instant {
     let begun = Instant::now();
     loop {
@@ -204,7 +204,7 @@ async fn a_client_that_ignores_recalls_delays_nobody_and_sees_nothing_old() {
         let (after, epoch) = (asked.saturating_duration_since(at), farm.members(0).unwrap().ring_epoch);
         println!("{what}: ring {epoch}, asked {after:?} later, {times} times");
         assert!(after < AT_ONCE, "{what}: asked after {after:?}");
-        // A node that comes may turn it more than once.
+        // A joining node may change the ring more than once.
         let turns = usize::try_from(epoch - ring).unwrap();
         assert!(times <= TIMES * turns, "{what}: asked {times} times for what it has given back");
         ring = epoch;

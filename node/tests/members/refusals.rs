@@ -1,4 +1,4 @@
-//! Who is not let in.
+//! Nodes that are refused admission to a cluster.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration, time::SystemTime};
 
@@ -60,19 +60,19 @@ fn a_token_that_was_changed_lets_nobody_in_any_more() {
     let (is_taken, told, why) = rotate(&[]);
     assert!(is_taken, "{why}");
     std::fs::write(&new, told).unwrap();
-    // With the old one.
+    // This node has the old join token.
     farm.start(1);
     farm.wait("it is refused", || farm.log(1).contains("is the token the cluster's?"));
     farm.start_with(2, &[format!("--token-file={}", new.display())]);
     farm.wait("with the new one it is let in", || farm.members(2).is_some());
     assert_eq!(farm.members(0).unwrap().nodes.len(), 2);
-    // Who is a member needs none.
+    // An existing member needs no join token.
     farm.kill(0);
     farm.start(0);
     farm.wait("a member is back", || farm.members(0).is_some_and(|seen| seen.leader.is_some()));
 }
 
-/// What somebody said who may come in is worth nothing on another connection.
+/// A valid join proof cannot be replayed on another connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_proof_said_again_is_refused() {
     let farm = alone();
@@ -92,7 +92,7 @@ async fn a_proof_said_again_is_refused() {
     farm.wait("they are counted", || refused(&farm, "token") == 1 && refused(&farm, "protocol") == 1);
 }
 
-/// Who has proved nothing says little, or is not heard out.
+/// An unauthenticated peer may send only short messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stranger_s_long_message_is_not_taken_in() {
     let farm = alone();
@@ -104,7 +104,7 @@ async fn a_stranger_s_long_message_is_not_taken_in() {
     assert!(other.ask(hello, Duration::from_secs(3)).await.is_ok(), "others are answered as before");
 }
 
-/// A certificate of another authority, and a node of this cluster that says it is another.
+/// A certificate from another CA is refused, as is a member that claims another node's ID.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_authority_s_nodes_are_refused() {
     let farm = alone();

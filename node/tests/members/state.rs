@@ -1,4 +1,4 @@
-//! What clients of different nodes may hold, and what they see while nodes come and go.
+//! Share reservations, locks and filehandles across nodes, including while nodes fail and return.
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,7 @@ fn opened(replies: &[OpReply]) -> Stateid {
     opened.expect("an OPEN that went well")
 }
 
-/// Asks again while the server says so, as clients do.
+/// Retries while the server asks for a retry, as clients do.
 async fn patiently(session: &forebay_node::client::Session, ask: impl Fn() -> Vec<Op>) -> Status {
     let begun = Instant::now();
     loop {
@@ -48,11 +48,11 @@ async fn shares_and_ranges_exclude_clients_of_other_nodes() {
     let (a, b) = (farm.client(0, "a").await, farm.client(1, "b").await);
     let open = |who: &'static str, access, deny| ops::at_then("/tree", [ops::open(who, "file", access, deny)]);
 
-    // Nobody may write while a reads, and denies it.
+    // No client may write while `a` has the file open with DENY_WRITE.
     let denying = opened(&done(&a, open("a", open::ACCESS_READ, DENY_WRITE)).await);
     assert_eq!(patiently(&b, || open("b", open::ACCESS_WRITE, 0)).await, Status::ShareDenied);
     let reading = opened(&done(&b, open("b", open::ACCESS_READ, 0)).await);
-    // And a cannot deny what b does.
+    // `a` cannot deny an access that `b` already has.
     let deny_read = || open("a", open::ACCESS_READ, DENY_READ);
     assert_eq!(patiently(&a, deny_read).await, Status::ShareDenied);
     let file = || ops::at("/tree/file");
@@ -66,7 +66,7 @@ async fn shares_and_ranges_exclude_clients_of_other_nodes() {
     let both = opened(&done(&b, open("b", open::ACCESS_WRITE, 0)).await);
     assert_eq!(both.other, reading.other);
 
-    // Ranges.
+    // Byte-range locks.
     let writing = opened(&done(&a, open("a", open::ACCESS_READ | open::ACCESS_WRITE, 0)).await);
     let lock = |stateid: Stateid, who: &'static str, first, length| {
         [file(), vec![ops::lock(Stateid { seqid: 0, ..stateid }, who, LockType::Write, first, length)]].concat()
@@ -81,13 +81,13 @@ async fn shares_and_ranges_exclude_clients_of_other_nodes() {
     let test = || [file(), vec![ops::lockt("q", LockType::Read, 99, 1)]].concat();
     assert_eq!(patiently(&b, test).await, Status::Denied);
     assert_eq!(patiently(&b, || lock(both, "q", 100, 10)).await, Status::Ok);
-    // CLOSE gives up what was locked through the open.
+    // CLOSE releases the locks that were taken through the open.
     done(&a, close(writing)).await;
     assert_eq!(patiently(&b, || lock(both, "q", 0, 100)).await, Status::Ok);
 }
 
-/// The node of a client that holds a range and denies writing is killed and comes back: nobody else gets past before the client has
-/// reclaimed; what it does not reclaim others may have as soon as it says so.
+/// A client holds a lock and a share reservation when its node is killed and restarted. Both are enforced until it has
+/// reclaimed. State that it does not reclaim is released at RECLAIM_COMPLETE.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_client_held_is_reserved_while_its_node_comes_back() {
     let mut farm = three();
@@ -110,7 +110,7 @@ async fn what_a_client_held_is_reserved_while_its_node_comes_back() {
 
     farm.kill(0);
     let excluded = async |when: &str| {
-        // A node that is down or does not know yet has others wait; nobody gets in.
+        // While the node is down or recovering, conflicting requests are denied or delayed, never granted.
         let first = status(&b, lock(theirs, "b", 0, false)).await;
         assert!(matches!(first, Status::Denied | Status::Delay), "{first:?} {when}");
         let read = status(&b, reads()).await;
@@ -135,7 +135,7 @@ async fn what_a_client_held_is_reserved_while_its_node_comes_back() {
     assert_eq!(patiently(&b, reads).await, Status::Ok);
 }
 
-/// Two of three nodes are gone: what is cached is read on, changes wait; all heals when they are back.
+/// With two of three nodes down, cached data is still served and mutations wait. Both recover when the nodes return.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_majority_reads_go_on_and_changes_wait() {
     let mut farm = three();
@@ -169,7 +169,7 @@ async fn without_a_majority_reads_go_on_and_changes_wait() {
     assert_eq!(&told.data[..], b"CONTENT");
 }
 
-/// A handle that one node told is good at every other, at once.
+/// A filehandle from one node is valid at every other node immediately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handle_is_good_at_every_node() {
     let farm = three();
@@ -185,7 +185,7 @@ async fn a_handle_is_good_at_every_node() {
     }
 }
 
-/// To the source each node is a client of its own, whose session lasts: nodes that were one client would take it from each other.
+/// Each node is a separate NFS client of the source. Nodes that shared a client owner would end each other's sessions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_node_keeps_its_session_with_the_source() {
     let farm = three();
@@ -207,7 +207,7 @@ async fn each_node_keeps_its_session_with_the_source() {
     assert!(farm.source_metrics().contains("\nforebay_nfs_clients 3\n"), "{}", farm.source_metrics());
 }
 
-/// A client whose connections come to one node and then to another is one client, wherever it introduces itself: what it has it has everywhere.
+/// A client that connects to different nodes in turn remains one client, with the same state at every node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_goes_from_node_to_node_and_back() {
     let farm = three();

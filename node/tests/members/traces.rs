@@ -1,4 +1,4 @@
-//! A client's call is followed from its node to the file's owner and to the source, and told of by one number everywhere.
+//! A client's call is traced from its node to the file owner and the source, under one trace ID.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -51,7 +51,7 @@ impl Collector {
         (collector, address)
     }
 
-    /// Steps from a call's beginning down to one of the source, each with its node.
+    /// The spans from a call's root down to a READ at the source, each with its node.
     fn way_to_the_source(&self) -> Option<Vec<(String, String)>> {
         let spans = self.0.lock();
         let by_id: BTreeMap<_, _> = spans.iter().map(|sent| (&sent.1.span_id, sent)).collect();
@@ -88,7 +88,7 @@ async fn a_call_is_followed_to_the_owner_and_the_source() {
         let replies = patiently(&session, read).await;
         assert!(matches!(replies.last(), Some(OpReply::Read(Ok(read))) if read.data.len() == 1 << 20), "{replies:?}");
     }
-    // Of eight files others own some; what is traced is sent within seconds.
+    // Other nodes own some of the eight files. Spans are exported within seconds.
     farm.wait("a trace that crosses nodes", || collector.way_to_the_source().is_some());
     let way = collector.way_to_the_source().unwrap();
     println!("{way:?}");

@@ -1,9 +1,9 @@
-//! Within TLS, against this node's own server (RFC 9289).
+//! The NFSv3 source over TLS (RFC 9289), against Forebay's own server.
 
 use bytes::Bytes;
 use forebay_node::{
     encryption,
-    source::remote::{Health, Place, RemoteSource as _, Want},
+    source::remote::{Health, LookupOptions, LookupTarget, RemoteSource as _},
 };
 
 use crate::{
@@ -24,20 +24,21 @@ async fn a_source_that_refuses_to_speak_in_the_clear_is_used_within_tls() {
     up(&source).await;
     let by = user(0);
     let root = source.root(&by).await.unwrap().id;
-    let place = Place::Name(root, Bytes::from_static(b"file"));
-    let found = source.lookup_attributes(&by, &place, Want::default()).await.unwrap().object.unwrap();
+    let place = LookupTarget::Name(root, Bytes::from_static(b"file"));
+    let found = source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap().object.unwrap();
     assert_eq!(source.read(&by, &found.id, 0, 100).await.unwrap().data.bytes, "content");
     assert_ne!(clear.health(), Health::Up);
     assert_ne!(deceived.health(), Health::Up);
     source.close().await;
 }
 
-/// As in front of Linux's `mountd`.
+/// Linux's `mountd` does not support TLS.
 #[tokio::test]
 async fn mount_is_asked_in_the_clear_where_it_knows_no_tls() {
     let (lab, mounts, authority) = (Lab::default(), Lab::default(), Authority::new());
     let (running, mountd) = (lab.start().await, mounts.start().await);
-    // Both are on one file system, have one key, and number file systems as they are asked for: the root of one is found by the other.
+    // Both servers share a file system and a filehandle key, and number file systems in order of first use. The root
+    // filehandle of one is therefore valid at the other.
     Client::connect(running.address, credential(0)).await.mount("/data").await;
     encryption::begin(&running.server, &authority.files("127.0.0.1", true)).unwrap();
     let source = connect(running.address.port(), |options| {
@@ -46,7 +47,7 @@ async fn mount_is_asked_in_the_clear_where_it_knows_no_tls() {
     });
     up(&source).await;
     std::fs::write(mounts.path("file"), "content").unwrap();
-    let place = Place::Name(source.root(&user(0)).await.unwrap().id, Bytes::from_static(b"file"));
-    assert!(source.lookup_attributes(&user(0), &place, Want::default()).await.unwrap().object.is_ok());
+    let place = LookupTarget::Name(source.root(&user(0)).await.unwrap().id, Bytes::from_static(b"file"));
+    assert!(source.lookup_attributes(&user(0), &place, LookupOptions::default()).await.unwrap().object.is_ok());
     source.close().await;
 }

@@ -1,4 +1,4 @@
-//! Each method of the trait does what it says, whatever the server leaves out.
+//! Each method of the source trait works, even if the server omits optional parts of the protocol.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use forebay_node::source::{
     Credentials, FileKind, NewObject, ObjectId, SeekWhat, SetAttributes, SetTime, SourceError, Time,
     counters::Kind,
-    remote::{OnBehalf, Place, Purpose, RemoteSource, Want},
+    remote::{LookupOptions, LookupTarget, Purpose, RemoteSource, RequestContext},
 };
 use forebay_proto::nfs3::{Lookup, Procedure, Status};
 
@@ -15,15 +15,15 @@ use crate::{Bench, pattern, tree::Manners, user};
 const ENOENT: SourceError = SourceError::Errno(libc::ENOENT);
 const EEXIST: SourceError = SourceError::Errno(libc::EEXIST);
 
-fn name(dir: ObjectId, name: &str) -> Place {
-    Place::Name(dir, Bytes::copy_from_slice(name.as_bytes()))
+fn name(dir: ObjectId, name: &str) -> LookupTarget {
+    LookupTarget::Name(dir, Bytes::copy_from_slice(name.as_bytes()))
 }
 
 fn mode(mode: u32) -> SetAttributes {
     SetAttributes { mode: Some(mode), ..SetAttributes::default() }
 }
 
-/// A server that tells and takes as little as it may.
+/// Configures a server with small transfer sizes and no optional attributes or features.
 fn poor(manners: &mut Manners) {
     (manners.read_max, manners.write_max, manners.really, manners.page) = (1000, 600, 512, 7);
     (manners.post_attributes, manners.pre_attributes, manners.plus, manners.exclusive) = (false, false, false, false);
@@ -126,14 +126,14 @@ async fn names(bench: &Bench) {
     assert_eq!(source.link(&by, &file, &dir, b"link").await.unwrap_err(), EEXIST);
     let (from, to) = source.rename(&by, (&dir, b"link"), (&root, b"moved")).await.unwrap();
     assert!(from.attributes.unwrap().kind == FileKind::Directory && to.after > 0);
-    let want = Want { access: true, read: 100, open: false };
+    let want = LookupOptions { access: true, read: 100, open: false };
     let seen = source.lookup_attributes(&by, &name(root, "moved"), want).await.unwrap();
     assert_eq!(seen.directory.unwrap().kind, FileKind::Directory);
     let object = seen.object.unwrap();
     assert_eq!((object.id, object.attributes.links), (file, 2));
     assert_eq!(object.data.unwrap().bytes, &pattern(3)[..]);
     assert!(object.access.unwrap().read && object.access.unwrap().write);
-    for place in [Place::Object(dir), name(root, "dir")] {
+    for place in [LookupTarget::Object(dir), name(root, "dir")] {
         let there = source.lookup_attributes(&by, &place, want).await.unwrap().object.unwrap();
         assert_eq!((there.data, there.access.unwrap().execute), (None, true));
     }
@@ -143,7 +143,7 @@ async fn names(bench: &Bench) {
         source.remove(&by, &dir, name).await.unwrap();
     }
     assert_eq!(source.remove(&by, &root, b"dir").await.unwrap_err(), ENOENT);
-    let gone = source.lookup_attributes(&by, &Place::Object(dir), want).await.unwrap();
+    let gone = source.lookup_attributes(&by, &LookupTarget::Object(dir), want).await.unwrap();
     assert_eq!(gone.object.unwrap_err(), SourceError::Stale);
 }
 
@@ -174,7 +174,10 @@ async fn lists(bench: &Bench) {
     assert_eq!(lost, SourceError::BadCookie);
     let mut places: Vec<_> = listed.iter().map(|(listed, _)| name(root, listed)).collect();
     places.push(name(root, "none"));
-    let seen = source.lookup_attributes_many(&by, &places, Want { access: true, read: 10, open: false }).await.unwrap();
+    let seen = source
+        .lookup_attributes_many(&by, &places, LookupOptions { access: true, read: 10, open: false })
+        .await
+        .unwrap();
     for ((name, id), seen) in listed.iter().zip(&seen) {
         let object = seen.as_ref().unwrap().object.as_ref().unwrap();
         assert_eq!(object.id, *id, "{name}");
@@ -204,11 +207,11 @@ async fn what_is_known_of_a_directory_saves_asking_and_calls_go_side_by_side() {
     let trips = || bench.source.counters().snapshot().round_trips;
     let mut before = trips();
     let mut since = || trips() - std::mem::replace(&mut before, trips());
-    bench.source.lookup_attributes(&by, &name(root, "n0"), Want::default()).await.unwrap();
+    bench.source.lookup_attributes(&by, &name(root, "n0"), LookupOptions::default()).await.unwrap();
     assert_eq!(since(), 1, "LOOKUP alone, since the root is known");
     bench
         .source
-        .lookup_attributes(&by, &name(root, "n1"), Want { access: true, read: 100, open: false })
+        .lookup_attributes(&by, &name(root, "n1"), LookupOptions { access: true, read: 100, open: false })
         .await
         .unwrap();
     assert_eq!(since(), 3, "LOOKUP, ACCESS, READ");
@@ -217,13 +220,13 @@ async fn what_is_known_of_a_directory_saves_asking_and_calls_go_side_by_side() {
     bench.source.read(&by, &file, 0, 100).await.unwrap();
     assert_eq!(since(), 1, "READ alone, since the file is known");
     let places: Vec<_> = (0..100).map(|number| name(root, &format!("n{number}"))).collect();
-    bench.source.lookup_attributes_many(&by, &places, Want::default()).await.unwrap();
+    bench.source.lookup_attributes_many(&by, &places, LookupOptions::default()).await.unwrap();
     assert_eq!(since(), 100);
     let kinds = bench.source.counters().snapshot();
     assert_eq!((kinds.kind(Kind::Lookup).retries, kinds.kind(Kind::Read).calls), (0, 2));
-    // A directory that nothing is known of is asked for once, not once for each name.
+    // The attributes of an uncached directory are fetched once, not once for each name.
     bench.server.tree.lock().generation = 2;
-    let old = bench.source.lookup_attributes_many(&by, &places, Want::default()).await.unwrap();
+    let old = bench.source.lookup_attributes_many(&by, &places, LookupOptions::default()).await.unwrap();
     assert!(old.iter().all(|seen| seen.as_ref().err() == Some(&SourceError::Stale)));
 }
 
@@ -233,8 +236,8 @@ async fn a_call_is_made_as_the_user_with_sixteen_groups_at_most() {
     let root = bench.root().await;
     bench.server.forget_calls();
     let user = Credentials { uid: 1234, gid: 5, groups: (0..40).collect::<Vec<_>>().into() };
-    let by = OnBehalf { user, purpose: Purpose::Ahead };
-    let _ = bench.source.lookup_attributes(&by, &name(root, "x"), Want::default()).await.unwrap();
+    let by = RequestContext { user, purpose: Purpose::Ahead };
+    let _ = bench.source.lookup_attributes(&by, &name(root, "x"), LookupOptions::default()).await.unwrap();
     let knobs = bench.server.knobs.lock();
     let call = knobs.arrived.iter().find(|call| call.procedure == Lookup::NUMBER).unwrap();
     assert_eq!((call.uid, call.groups), (1234, 16));
@@ -268,16 +271,17 @@ async fn what_was_before_a_change_connects_to_what_was_known_unless_another_came
     assert_eq!(second.before, Some(first.attributes.change));
     let set = source.set_attributes(&by, &file, &mode(0o600)).await.unwrap();
     assert_eq!(set.before, Some(second.attributes.change));
-    // In pieces side by side there is no before that is before all of them.
+    // A write that is split into concurrent pieces has no single pre-operation change attribute.
     bench.server.tree.lock().manners.write_max = 1000;
     let pieces = connect_again(&bench).await;
     let root = pieces.root(&by).await.unwrap().id;
-    let object = pieces.lookup_attributes(&by, &name_of(root, "mine0"), Want::default()).await.unwrap().object.unwrap();
+    let object =
+        pieces.lookup_attributes(&by, &name_of(root, "mine0"), LookupOptions::default()).await.unwrap().object.unwrap();
     let written = pieces.write(&by, &object.id, 0, Bytes::from(pattern(5000)), false).await.unwrap();
     assert_eq!((written.count, written.changed.before, written.changed.attributes.size), (5000, None, 5000));
 }
 
-fn name_of(dir: ObjectId, text: &str) -> Place {
+fn name_of(dir: ObjectId, text: &str) -> LookupTarget {
     name(dir, text)
 }
 

@@ -1,4 +1,4 @@
-//! Attributes that come with data or names are from before them, whoever changes things meanwhile.
+//! Attributes returned with data or names are never newer than those, despite concurrent changes at the server.
 
 use std::{
     collections::HashMap,
@@ -11,14 +11,14 @@ use std::{
 use bytes::Bytes;
 use forebay_node::source::{
     SourceError,
-    remote::{Place, RemoteSource, Want},
+    remote::{LookupOptions, LookupTarget, RemoteSource},
 };
 use forebay_proto::nfs3::{Lookup, Procedure, Read, ReadDirPlus};
 use parking_lot::Mutex;
 
 use crate::{Bench, pattern, user};
 
-/// A generator whose seed is printed.
+/// A random number generator whose seed the test prints.
 struct Random(u64);
 
 impl Random {
@@ -28,11 +28,11 @@ impl Random {
     }
 }
 
-/// What each version of the file had as its change attribute, by its first byte.
+/// The change attribute of each version of the file, keyed by its first byte.
 type Versions = Arc<Mutex<HashMap<u8, u64>>>;
 
-/// Between a READ and its attributes the file is written, more or less often; data is told under a version that is not
-/// newer than it.
+/// The file is written at varying rates between a READ and its post-operation attributes. Data must never be returned
+/// under a newer version than its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_is_never_older_than_the_version_it_is_told_under() {
     let seed = 0x0bad_cafe_u64;
@@ -72,8 +72,8 @@ async fn data_is_never_older_than_the_version_it_is_told_under() {
                 let read = bench.source.read(&by, &file, 0, 2000).await.unwrap();
                 (read.attributes, read.data)
             } else {
-                let place = Place::Name(root, Bytes::from_static(b"file"));
-                let want = Want { access: true, read: 500, open: false };
+                let place = LookupTarget::Name(root, Bytes::from_static(b"file"));
+                let want = LookupOptions { access: true, read: 500, open: false };
                 let object = bench.source.lookup_attributes(&by, &place, want).await.unwrap().object.unwrap();
                 (object.attributes, object.data.unwrap())
             };
@@ -85,13 +85,14 @@ async fn data_is_never_older_than_the_version_it_is_told_under() {
         let writes = writes.load(Ordering::Relaxed);
         println!("{percent}% pieces {pieces}: {} READs, {writes} writes", bench.server.calls_of(Read::NUMBER));
         assert_eq!(writes > 0, percent > 0);
-        // Under a writer that never rests a read is made three times, and no more.
+        // Under a continuous writer, a read is attempted at most three times.
         let per_call = if pieces { 4 } else { 1 };
         assert!(bench.server.calls_of(Read::NUMBER) <= 40 * 3 * per_call);
     }
 }
 
-/// A name is made between its LOOKUP and the directory's attributes: "no such name" is told of the directory before.
+/// A name is created between its LOOKUP and the directory's post-operation attributes. ENOENT must come with the
+/// directory's earlier attributes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_such_name_is_told_of_the_directory_as_it_was_before() {
     let bench = Bench::new().await;
@@ -102,17 +103,17 @@ async fn no_such_name_is_told_of_the_directory_as_it_was_before() {
             tree.put("late", b"");
         }
     }));
-    let place = Place::Name(root, Bytes::from_static(b"late"));
-    let seen = bench.source.lookup_attributes(&by, &place, Want::default()).await.unwrap();
+    let place = LookupTarget::Name(root, Bytes::from_static(b"late"));
+    let seen = bench.source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap();
     let told = seen.directory.unwrap().change;
     match seen.object {
-        // Asked again, since the directory had changed.
+        // The lookup was retried because the directory had changed.
         Ok(_) => assert!(told > before),
         Err(SourceError::Errno(libc::ENOENT)) => assert_eq!(told, before),
         Err(other) => panic!("{other}"),
     }
     assert_eq!(bench.server.calls_of(Lookup::NUMBER), 2);
-    // One that is never there while the directory changes all the time: the older attributes are told in the end.
+    // If the name never exists and the directory changes continuously, the older attributes are finally returned.
     let mut number = 0;
     bench.server.tree.lock().meanwhile = Some(Box::new(move |tree, procedure| {
         if procedure == Lookup::NUMBER {
@@ -120,8 +121,8 @@ async fn no_such_name_is_told_of_the_directory_as_it_was_before() {
             tree.put(&format!("other{number}"), b"");
         }
     }));
-    let place = Place::Name(root, Bytes::from_static(b"never"));
-    let seen = bench.source.lookup_attributes(&by, &place, Want::default()).await.unwrap();
+    let place = LookupTarget::Name(root, Bytes::from_static(b"never"));
+    let seen = bench.source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap();
     let now = bench.source.root(&by).await.unwrap().attributes.change;
     assert!(seen.object.is_err() && seen.directory.unwrap().change < now);
 }
@@ -141,13 +142,13 @@ async fn a_listing_is_told_of_the_directory_as_it_was_before() {
         let page = bench.source.read_directory(&by, &root, 0, 0, 4096).await.unwrap();
         let now = bench.source.root(&by).await.unwrap().attributes.change;
         assert!(page.directory.change < now, "an entry was made after the listing");
-        // One that is listed under these attributes was there when they were taken, or later.
+        // The page lacks the entry that was created after the listing.
         let all = bench.server.tree.lock().nodes.len() - 1;
         assert!(page.entries.len() < all, "{} of {all}", page.entries.len());
     }
 }
 
-/// Attributes remembered from long ago are not told although the server sends none with READ.
+/// Old cached attributes are not returned, even if the server sends none with READ.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_remembered_is_not_told_in_place_of_what_is() {
     let bench = Bench::new().await;
@@ -161,7 +162,7 @@ async fn what_is_remembered_is_not_told_in_place_of_what_is() {
     bench.server.tree.lock().overwrite(id, &pattern(9));
     let seen = bench
         .source
-        .lookup_attributes(&by, &Place::Object(file), Want { access: true, read: 100, open: false })
+        .lookup_attributes(&by, &LookupTarget::Object(file), LookupOptions { access: true, read: 100, open: false })
         .await
         .unwrap();
     let object = seen.object.unwrap();

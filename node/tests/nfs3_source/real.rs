@@ -1,7 +1,8 @@
-//! Against a server that is not ours: `FOREBAY_TEST_NFS3=host:port:mountport:/path cargo test --test nfs3_source -- --ignored`.
-//! Ports may be left empty: then they are found out.
+//! Tests against a third-party server:
+//! `FOREBAY_TEST_NFS3=host:port:mountport:/path cargo test --test nfs3_source -- --ignored`. Ports that are left empty
+//! are discovered.
 //!
-//! The path must be writable for root. What one server has and another has not is printed, not judged.
+//! The path must be writable for root. Features that differ between servers are printed, not asserted.
 
 use std::{sync::Arc, time::Instant};
 
@@ -10,7 +11,7 @@ use forebay_node::source::{
     FileKind, NewObject, ObjectId, SetAttributes, SetTime, SourceError, Time,
     counters::SourceCounters,
     nfs3::{Nfs3Options, Nfs3Source},
-    remote::{Place, RemoteSource, Want},
+    remote::{LookupOptions, LookupTarget, RemoteSource},
 };
 
 use crate::{pattern, up, user};
@@ -108,19 +109,19 @@ async fn names(source: &Nfs3Source, dir: ObjectId, file: ObjectId) {
     let null = NewObject::CharDevice { major: 1, minor: 3 };
     println!("device: {:?}", source.make(&by, &dir, b"null", &null, &none).await.map(|made| made.object.attributes));
     let _ = source.remove(&by, &dir, b"null").await;
-    let want = Want { access: true, read: 100, open: false };
-    let seen = source.lookup_attributes(&by, &Place::Name(dir, "moved".into()), want).await.unwrap();
+    let want = LookupOptions { access: true, read: 100, open: false };
+    let seen = source.lookup_attributes(&by, &LookupTarget::Name(dir, "moved".into()), want).await.unwrap();
     println!("look: {:?} {:?}", seen.directory, seen.object.as_ref().map(|object| (&object.attributes, object.access)));
     let object = seen.object.unwrap();
     assert_eq!((object.id, object.data.unwrap().bytes.len(), object.attributes.links), (file, 100, 2));
-    let none = source.lookup_attributes(&by, &Place::Name(dir, "none".into()), want).await.unwrap();
+    let none = source.lookup_attributes(&by, &LookupTarget::Name(dir, "none".into()), want).await.unwrap();
     assert_eq!(none.object.unwrap_err(), SourceError::Errno(libc::ENOENT));
     let sub_is_full = source.link(&by, &file, &sub, b"x").await;
     assert!(sub_is_full.is_ok());
     assert_eq!(source.remove(&by, &dir, b"sub").await.unwrap_err(), SourceError::Errno(libc::ENOTEMPTY));
     source.remove(&by, &sub, b"x").await.unwrap();
     println!("rmdir: {:?}", source.remove(&by, &dir, b"sub").await.unwrap());
-    let gone = source.lookup_attributes(&by, &Place::Object(sub), want).await.unwrap().object.unwrap_err();
+    let gone = source.lookup_attributes(&by, &LookupTarget::Object(sub), want).await.unwrap().object.unwrap_err();
     assert_eq!(gone, SourceError::Stale);
     let time = Time { seconds: 1_000_000_000, nanoseconds: 5 };
     let set = SetAttributes {
@@ -136,8 +137,12 @@ async fn names(source: &Nfs3Source, dir: ObjectId, file: ObjectId) {
     assert_eq!(changed.attributes.modified, time);
     let denied = source.read(&user(1001), &file, 0, 10).await.unwrap_err();
     assert_eq!(denied, SourceError::Errno(libc::EACCES));
-    let seen =
-        source.lookup_attributes(&user(1001), &Place::Name(dir, "moved".into()), want).await.unwrap().object.unwrap();
+    let seen = source
+        .lookup_attributes(&user(1001), &LookupTarget::Name(dir, "moved".into()), want)
+        .await
+        .unwrap()
+        .object
+        .unwrap();
     assert!(seen.data.is_none() && !seen.access.unwrap().read);
     source.read(&user(1000), &file, 0, 10).await.unwrap();
     let cut = SetAttributes { size: Some(10), ..SetAttributes::default() };
@@ -167,10 +172,12 @@ async fn listing(source: &Nfs3Source, dir: ObjectId) {
     println!("{} entries in {pages} pages", listed.len());
     assert_eq!(listed.len(), 300 + 3);
     println!("a wrong cookie: {:?}", source.read_directory(&by, &dir, 12_345, 6, 4096).await.map(|page| page.eof));
-    let places: Vec<_> = listed.iter().map(|(name, _)| Place::Name(dir, name.clone().into())).collect();
+    let places: Vec<_> = listed.iter().map(|(name, _)| LookupTarget::Name(dir, name.clone().into())).collect();
     let (before, begun) = (source.counters().snapshot().round_trips, Instant::now());
-    let seen =
-        source.lookup_attributes_many(&by, &places, Want { access: true, read: 4096, open: false }).await.unwrap();
+    let seen = source
+        .lookup_attributes_many(&by, &places, LookupOptions { access: true, read: 4096, open: false })
+        .await
+        .unwrap();
     let calls = source.counters().snapshot().round_trips - before;
     println!("{} places in {calls} calls and {:?}", places.len(), begun.elapsed());
     for ((name, id), seen) in listed.iter().zip(seen) {

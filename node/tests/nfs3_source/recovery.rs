@@ -1,4 +1,4 @@
-//! What is lost on the way is not lost, and nothing is done twice.
+//! Recovery from lost calls and replies: no mutation is lost or applied twice.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use forebay_node::source::{
     NewObject, SetAttributes, SourceError,
     counters::Kind,
-    remote::{Health, Place, RemoteSource, Want},
+    remote::{Health, LookupOptions, LookupTarget, RemoteSource},
 };
 use forebay_proto::nfs3::{
     Create, GetAttr, Link, Mkdir, Procedure, Read, Remove, Rename, Rmdir, SetAttr, Status, Symlink, Write,
@@ -14,8 +14,8 @@ use forebay_proto::nfs3::{
 
 use crate::{Bench, connect, server::Server, until, up, user};
 
-/// Each change is run, its reply lost with all connections. Whether the server knows the call again or not, it is told
-/// as done, and was done once.
+/// Each mutation is executed, then its reply is lost with all connections. It must succeed and take effect once,
+/// whether or not the server has a duplicate request cache.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_whose_reply_is_lost_is_done_once_and_told_as_done() {
     for remembers in [true, false] {
@@ -26,7 +26,7 @@ async fn a_change_whose_reply_is_lost_is_done_once_and_told_as_done() {
             bench.server.forget_calls();
             bench.server.knobs.lock().lose_reply_of = Some(procedure);
         };
-        // The same call, the same transaction id.
+        // A retransmission has the same XID.
         let sent_twice = |procedure: u32| {
             let knobs = bench.server.knobs.lock();
             let xids: Vec<_> =
@@ -50,7 +50,7 @@ async fn a_change_whose_reply_is_lost_is_done_once_and_told_as_done() {
         sent_twice(Symlink::NUMBER);
         lose(Write::NUMBER);
         let written = source.write(&by, &made.object.id, 0, Bytes::from_static(b"abc"), false).await.unwrap();
-        // It may have been run twice: what was before is not known.
+        // The WRITE may have been executed twice, so the pre-operation change attribute is unknown.
         assert_eq!((written.count, written.changed.attributes.size, written.changed.before), (3, 3, None));
         sent_twice(Write::NUMBER);
         lose(SetAttr::NUMBER);
@@ -77,7 +77,7 @@ async fn a_change_whose_reply_is_lost_is_done_once_and_told_as_done() {
     }
 }
 
-/// What was refused because somebody else was first is not taken for our own doing.
+/// An error caused by another client's earlier mutation is not mistaken for the effect of our own first attempt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refusal_that_was_not_our_doing_is_told_as_one() {
     let bench = Bench::new().await;
@@ -98,6 +98,30 @@ async fn a_refusal_that_was_not_our_doing_is_told_as_one() {
     lose(Rename::NUMBER);
     let renamed = source.rename(&by, (&root, b"never there"), (&root, b"nor here")).await;
     assert_eq!(renamed.unwrap_err(), SourceError::Errno(libc::ENOENT));
+    // Objects of the same kind are no proof either, and neither is the absence of a name.
+    let symlink = NewObject::Symlink { target: Bytes::from_static(b"to") };
+    for (procedure, name, object) in
+        [(Mkdir::NUMBER, b"lock.d", NewObject::Directory), (Symlink::NUMBER, b"lock.s", symlink)]
+    {
+        source.make(&by, &root, name, &object, &none).await.unwrap();
+        lose(procedure);
+        assert_eq!(source.make(&by, &root, name, &object, &none).await.unwrap_err(), exist);
+    }
+    lose(Rename::NUMBER);
+    let renamed = source.rename(&by, (&root, b"never there"), (&root, b"taken")).await;
+    assert_eq!(renamed.unwrap_err(), SourceError::Errno(libc::ENOENT));
+    lose(Remove::NUMBER);
+    assert_eq!(source.remove(&by, &root, b"never there").await.unwrap_err(), SourceError::Errno(libc::ENOENT));
+}
+
+/// The server restarts between two pieces of one write, so a piece is lost whichever verifier is returned.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pieces_with_different_write_verifiers_are_rewritten_as_stable() {
+    let bench = Bench::with(|manners| (manners.write_max, manners.restarts_after_write) = (4096, true), |_| ()).await;
+    bench.server.tree.lock().put("file", b"");
+    let file = bench.find(bench.root().await, "file").await;
+    let written = bench.source.write(&user(0), &file, 0, vec![1; 16 << 10].into(), false).await.unwrap();
+    assert_eq!((written.count, written.stable), (16 << 10, true));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -112,13 +136,14 @@ async fn a_server_that_needs_time_is_given_it() {
     let xids: Vec<_> = bench.server.knobs.lock().arrived.iter().map(|call| call.xid).collect();
     assert_eq!(xids.len(), 4);
     assert!(xids.windows(2).all(|pair| pair[0] != pair[1]), "what was not run is another call: {xids:?}");
-    // With a look data is taken along if it is at hand.
+    // A lookup includes file data only if the server can return it at once.
     bench.server.knobs.lock().jukebox.insert(Read::NUMBER, 1000);
-    let want = Want { access: true, read: 10, open: false };
-    let seen = source.lookup_attributes(&by, &Place::Name(root, Bytes::from_static(b"file")), want).await.unwrap();
+    let want = LookupOptions { access: true, read: 10, open: false };
+    let seen =
+        source.lookup_attributes(&by, &LookupTarget::Name(root, Bytes::from_static(b"file")), want).await.unwrap();
     assert_eq!(seen.object.unwrap().data, None);
     assert_eq!(source.read(&by, &file, 0, 10).await.unwrap_err(), SourceError::Unavailable);
-    // A change waits for ever, beyond any deadline.
+    // A mutation is retried indefinitely, beyond any deadline.
     bench.server.knobs.lock().jukebox.insert(Remove::NUMBER, 9);
     let begun = Instant::now();
     source.remove(&by, &root, b"file").await.unwrap();
@@ -131,18 +156,24 @@ async fn a_source_that_stalls_is_given_up_in_time_then_at_once_and_comes_back() 
     let (source, by, root) = (bench.source.clone(), user(0), bench.root().await);
     bench.server.stall(true);
     let begun = Instant::now();
-    let place = Place::Object(root);
-    assert_eq!(source.lookup_attributes(&by, &place, Want::default()).await.unwrap_err(), SourceError::Unavailable);
+    let place = LookupTarget::Object(root);
+    assert_eq!(
+        source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap_err(),
+        SourceError::Unavailable
+    );
     let took = begun.elapsed();
     assert!(took >= Duration::from_millis(1900) && took < Duration::from_millis(3800), "{took:?}");
     until("it is known to be down", || source.health() == Health::Down).await;
     let begun = Instant::now();
-    // It is waited for once and not each time: clients go through what is cached, and each step asks.
+    // Only the first call waits for the timeout. Clients walking a cached tree would otherwise wait at every step.
     for _ in 0..20 {
-        assert_eq!(source.lookup_attributes(&by, &place, Want::default()).await.unwrap_err(), SourceError::Unavailable);
+        assert_eq!(
+            source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap_err(),
+            SourceError::Unavailable
+        );
     }
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
-    // A change waits.
+    // A mutation waits for the source.
     let changing = tokio::spawn({
         let (source, by) = (source.clone(), by.clone());
         async move { source.create(&by, &root, b"late", true, &SetAttributes::default()).await }
@@ -152,13 +183,13 @@ async fn a_source_that_stalls_is_given_up_in_time_then_at_once_and_comes_back() 
     bench.server.stall(false);
     assert!(changing.await.unwrap().unwrap().created);
     up(&source).await;
-    source.lookup_attributes(&by, &place, Want::default()).await.unwrap();
+    source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap();
     assert!(!source.counters().snapshot().kinds.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_source_that_is_down_at_the_start_is_found_when_it_comes() {
-    // A port that nobody has.
+    // An unused port.
     let address = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let source = connect(address.port(), |options| options.mount_port = None);
     assert_eq!(source.health(), Health::Down);
@@ -179,12 +210,12 @@ async fn a_root_that_turned_stale_is_mounted_again_and_a_refusal_is_told() {
     let (source, by) = (&bench.source, user(0));
     let old = bench.root().await;
     bench.server.cut();
-    source.lookup_attributes(&by, &Place::Object(old), Want::default()).await.unwrap().object.unwrap();
+    source.lookup_attributes(&by, &LookupTarget::Object(old), LookupOptions::default()).await.unwrap().object.unwrap();
     assert_eq!(bench.server.knobs.lock().mounts, 1);
     bench.server.tree.lock().generation = 2;
     let new = bench.root().await;
     assert!(new != old && bench.server.knobs.lock().mounts == 2);
-    // The path is gone: that is told, and found out again.
+    // The mount is refused: the error is returned, and a later call mounts again.
     bench.server.tree.lock().generation = 3;
     bench.server.knobs.lock().refuse_mount = Some(Status::Access);
     assert_eq!(source.root(&by).await.unwrap_err(), SourceError::Errno(libc::EACCES));
@@ -213,7 +244,12 @@ async fn a_change_that_is_lost_without_its_connection_is_sent_again() {
         async move { source.remove(&by, &root, b"file").await }
     });
     while !removing.is_finished() {
-        source.lookup_attributes(&by, &Place::Object(root), Want::default()).await.unwrap().object.unwrap();
+        source
+            .lookup_attributes(&by, &LookupTarget::Object(root), LookupOptions::default())
+            .await
+            .unwrap()
+            .object
+            .unwrap();
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     removing.await.unwrap().unwrap();
@@ -224,24 +260,24 @@ async fn a_change_that_is_lost_without_its_connection_is_sent_again() {
     assert_eq!(source.counters().snapshot().connections, 1);
 }
 
-/// Calls that were given up leave nothing behind.
+/// Cancelled calls release their slots.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_that_are_dropped_leave_their_slots() {
     let bench = Bench::with(|_| (), |options| (options.slots, options.connections) = (4, 1)).await;
     let (source, by, root) = (bench.source.clone(), user(0), bench.root().await);
     bench.server.stall(true);
     for _ in 0..20 {
-        let place = Place::Object(root);
-        let look = source.lookup_attributes(&by, &place, Want::default());
+        let place = LookupTarget::Object(root);
+        let look = source.lookup_attributes(&by, &place, LookupOptions::default());
         assert!(tokio::time::timeout(Duration::from_millis(20), look).await.is_err());
     }
     bench.server.stall(false);
     bench.server.forget_calls();
-    source.lookup_attributes(&by, &Place::Object(root), Want::default()).await.unwrap().object.unwrap();
+    source.lookup_attributes(&by, &LookupTarget::Object(root), LookupOptions::default()).await.unwrap().object.unwrap();
     assert!(bench.server.calls_of(GetAttr::NUMBER) >= 1);
 }
 
-/// A server takes longer for one WRITE than a call may take; nothing is lost on the way.
+/// One WRITE takes the server longer than the call timeout, although no message is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_write_does_not_undo_a_later_one() {
     let bench = Bench::with(|_| (), |options| options.call_timeout = Duration::from_secs(1)).await;

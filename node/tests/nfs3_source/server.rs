@@ -1,4 +1,4 @@
-//! A server of a [`Tree`] over TCP, NFS and MOUNT on one port, that loses, stalls and delays as it is told.
+//! Serves a [`Tree`] over TCP, with NFS and MOUNT on one port. Tests can make it lose, stall and delay calls.
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 
@@ -17,7 +17,7 @@ use tokio::{
 
 use crate::tree::Tree;
 
-/// A call as it arrived.
+/// A received call.
 #[derive(Clone, Debug)]
 pub struct Arrived {
     pub xid: u32,
@@ -32,15 +32,15 @@ pub struct Knobs {
     pub lose_reply_of: Option<u32>,
     /// The next call of this procedure is run, and its reply is not sent.
     pub swallow_reply_of: Option<u32>,
-    /// As many calls of a procedure are answered JUKEBOX.
+    /// The number of calls of each procedure that get NFS3ERR_JUKEBOX.
     pub jukebox: HashMap<u32, usize>,
-    /// Replies to transaction ids are kept, and given again.
+    /// Whether the server has a duplicate request cache, keyed by XID.
     pub remembers: bool,
-    /// MNT is refused with this.
+    /// The error with which MNT is refused.
     pub refuse_mount: Option<Status>,
     pub arrived: Vec<Arrived>,
     pub mounts: usize,
-    /// The next call of this procedure is run so much later.
+    /// Delays the execution of the next call of this procedure.
     pub slow: Option<(u32, std::time::Duration)>,
     kept: HashMap<u32, Bytes>,
 }
@@ -90,7 +90,7 @@ impl Server {
         Self { address, tree, knobs, stalled, cut, task }
     }
 
-    /// Nothing is answered while it is.
+    /// Stalls or resumes the server. A stalled server sends no replies.
     pub fn stall(&self, stalled: bool) {
         self.stalled.send_replace(stalled);
     }
@@ -140,7 +140,7 @@ async fn serve(
     }
 }
 
-/// The reply; `None` if it is to be lost with the connection, empty if it is to be lost alone.
+/// Returns the reply. `None` drops it and closes the connection; an empty reply drops only the reply.
 fn answer(record: Bytes, tree: &Mutex<Tree>, knobs: &Mutex<Knobs>) -> Option<Bytes> {
     let rpc::Call { header, mut arguments } = rpc::Call::decode(Reader::new(record)).unwrap();
     let (xid, procedure) = (header.xid, header.procedure);

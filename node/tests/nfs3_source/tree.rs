@@ -1,4 +1,4 @@
-//! A tree of files in memory, and what NFSv3 procedures do to it.
+//! An in-memory file tree that implements the NFSv3 procedures.
 
 use std::collections::BTreeMap;
 
@@ -36,12 +36,12 @@ pub struct Node {
     verifier: Option<[u8; 8]>,
 }
 
-/// What the server leaves out, and how little it takes.
+/// The server's transfer limits and optional features.
 #[derive(Clone, Copy, Debug)]
 pub struct Manners {
     pub read_max: u32,
     pub write_max: u32,
-    /// READ and WRITE do at most so much, whatever FSINFO says.
+    /// The actual byte limit of READ and WRITE, regardless of FSINFO.
     pub really: usize,
     pub post_attributes: bool,
     pub pre_attributes: bool,
@@ -49,11 +49,13 @@ pub struct Manners {
     pub exclusive: bool,
     /// Entries in one page.
     pub page: usize,
-    /// What is said to a WRITE, whatever it writes.
+    /// An error that every WRITE returns.
     pub refuses_writes: Option<Status>,
+    /// Each WRITE is answered with another verifier.
+    pub restarts_after_write: bool,
 }
 
-/// What happens between the procedure and the taking of the attributes that go with its reply.
+/// A hook that runs between a procedure and the reading of its post-operation attributes.
 pub type Meanwhile = Box<dyn FnMut(&mut Tree, u32) + Send>;
 
 pub struct Tree {
@@ -81,6 +83,7 @@ impl Tree {
             exclusive: true,
             page: 1000,
             refuses_writes: None,
+            restarts_after_write: false,
         };
         let mut tree = Self { nodes: BTreeMap::new(), generation: 1, manners, meanwhile: None, clock: 0, next: 1 };
         tree.add(Content::Directory(BTreeMap::new()), &Sattr { mode: Some(0o755), ..Sattr::default() });
@@ -187,14 +190,14 @@ impl Tree {
         Some(WccAttr { size: told.size, modified: told.modified, changed: told.changed })
     }
 
-    /// Another client's doing: a file's data.
+    /// Replaces a file's data, as another client would.
     pub fn overwrite(&mut self, id: u64, data: &[u8]) {
         let now = self.tick();
         let node = self.nodes.get_mut(&id).unwrap();
         (node.content, node.modified, node.changed) = (Content::File(data.to_vec()), now, now);
     }
 
-    /// Another client's doing: a new file in the root.
+    /// Creates a file in the root, as another client would.
     pub fn put(&mut self, name: &str, data: &[u8]) -> u64 {
         self.enter(1, name.as_bytes(), Content::File(data.to_vec()), &Sattr { mode: Some(0o644), ..Sattr::default() })
             .unwrap()
@@ -238,7 +241,7 @@ impl Tree {
         }
     }
 
-    /// A change of a directory with what was before and after it.
+    /// Mutates a directory and returns the result with its pre- and post-operation attributes.
     fn changing<T>(&mut self, dir: &FileHandle, change: impl FnOnce(&mut Self) -> Wanted<T>) -> (Wanted<T>, WccData) {
         let id = self.id(dir);
         let before = self.pre(id);
@@ -381,7 +384,9 @@ impl Tree {
                 });
                 let committed =
                     if args.stable == StableHow::Unstable { StableHow::Unstable } else { StableHow::FileSync };
-                let ok = |()| WriteOk { file, count: count as u32, committed, verifier: WRITE_VERIFIER };
+                let verifier =
+                    if self.manners.restarts_after_write { args.offset.to_be_bytes() } else { WRITE_VERIFIER };
+                let ok = |()| WriteOk { file, count: count as u32, committed, verifier };
                 Reply::Write(done.map(ok).map_err(|status| Failed { status, told: file }))
             }
             Call::Create(args) => Reply::Create(self.create(&args.place, Content::File(Vec::new()), &args.how)),

@@ -1,4 +1,4 @@
-//! Each method of the trait does what it says.
+//! Tests of each method of the source trait.
 
 use std::{os::unix::fs::PermissionsExt, time::Duration};
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use forebay_node::source::{
     Credentials, FileKind, NewObject, SeekWhat, SetAttributes, SetTime, SourceError, Time, XattrSet,
     counters::Kind,
-    remote::{OnBehalf, Place, Purpose, RemoteSource, Want},
+    remote::{LookupOptions, LookupTarget, Purpose, RemoteSource, RequestContext},
 };
 
 use crate::{Bench, common::Lab, user};
@@ -14,11 +14,11 @@ use crate::{Bench, common::Lab, user};
 const ENOENT: SourceError = SourceError::Errno(libc::ENOENT);
 const EEXIST: SourceError = SourceError::Errno(libc::EEXIST);
 
-fn name(dir: forebay_node::source::ObjectId, name: &str) -> Place {
-    Place::Name(dir, Bytes::copy_from_slice(name.as_bytes()))
+fn name(dir: forebay_node::source::ObjectId, name: &str) -> LookupTarget {
+    LookupTarget::Name(dir, Bytes::copy_from_slice(name.as_bytes()))
 }
 
-/// Bytes that tell where they are from.
+/// Test data in which the bytes depend on their offset.
 pub fn pattern(length: usize) -> Vec<u8> {
     (0..length as u32).flat_map(|number| number.wrapping_mul(2_654_435_761).to_be_bytes()).take(length).collect()
 }
@@ -29,7 +29,7 @@ async fn a_look_brings_directory_object_access_and_data_in_one_round_trip() {
     std::fs::write(bench.lab.path("file"), b"hello").unwrap();
     let (root, by) = (bench.root().await, user(0));
     let before = bench.source.counters().snapshot().round_trips;
-    let want = Want { access: true, read: 100, open: false };
+    let want = LookupOptions { access: true, read: 100, open: false };
     let seen = bench.source.lookup_attributes(&by, &name(root, "file"), want).await.unwrap();
     assert_eq!(bench.source.counters().snapshot().round_trips, before + 1);
     assert_eq!(seen.directory.unwrap().kind, FileKind::Directory);
@@ -38,12 +38,12 @@ async fn a_look_brings_directory_object_access_and_data_in_one_round_trip() {
     assert!(object.access.unwrap().read && object.access.unwrap().write);
     let data = object.data.unwrap();
     assert_eq!((&data.bytes[..], data.eof), (&b"hello"[..], true));
-    let again = bench.source.lookup_attributes(&by, &Place::Object(object.id), want).await.unwrap();
+    let again = bench.source.lookup_attributes(&by, &LookupTarget::Object(object.id), want).await.unwrap();
     assert_eq!(again.object.unwrap().data.unwrap().bytes, data.bytes);
     let none = bench.source.lookup_attributes(&by, &name(root, "none"), want).await.unwrap();
     assert_eq!((none.directory.is_some(), none.object.unwrap_err()), (true, ENOENT));
-    // READ of a directory fails, and spoils nothing.
-    let dir = bench.source.lookup_attributes(&by, &Place::Object(root), want).await.unwrap().object.unwrap();
+    // The piggybacked READ fails on a directory without affecting the other results.
+    let dir = bench.source.lookup_attributes(&by, &LookupTarget::Object(root), want).await.unwrap().object.unwrap();
     assert_eq!((dir.data, dir.access.unwrap().execute), (None, true));
     let up = bench.source.parent(&by, &root).await;
     assert!(up.is_ok(), "{up:?}");
@@ -51,7 +51,7 @@ async fn a_look_brings_directory_object_access_and_data_in_one_round_trip() {
     assert!(space.space_total > 0 && space.name_max == 255);
 }
 
-/// Others may remove a file that a client of ours has open.
+/// Another machine may remove a file that one of our clients has open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_that_is_kept_open_outlives_its_name() {
     let bench = Bench::new().await;
@@ -72,7 +72,7 @@ async fn a_file_that_is_kept_open_outlives_its_name() {
     assert_eq!(read.attributes.links, 0, "a node is told that it has no name");
     assert_eq!(bench.source.read(&by, &gone, 0, 10).await.unwrap_err(), SourceError::Stale);
     drop(open);
-    // It stays for a moment, for who opens it next.
+    // The file stays open at the source briefly, in case it is opened again.
     let begun = std::time::Instant::now();
     while bench.source.read(&by, &kept, 0, 10).await.is_ok() {
         assert!(begun.elapsed() < Duration::from_secs(20), "it is never closed");
@@ -167,7 +167,8 @@ async fn names_are_made_linked_moved_and_removed() {
         source.remove(&by, &dir, name).await.unwrap();
     }
     assert_eq!(source.remove(&by, &root, b"dir").await.unwrap_err(), ENOENT);
-    let gone = source.lookup_attributes(&by, &Place::Object(file.object.id), Want::default()).await.unwrap();
+    let gone =
+        source.lookup_attributes(&by, &LookupTarget::Object(file.object.id), LookupOptions::default()).await.unwrap();
     assert_eq!(gone.object.unwrap_err(), SourceError::Stale);
 }
 
@@ -282,7 +283,11 @@ async fn the_source_sees_the_user_and_judges() {
     let denied = source.read(&user(1001), &made.object.id, 0, 10).await.unwrap_err();
     assert_eq!(denied, SourceError::Errno(libc::EACCES));
     let seen = source
-        .lookup_attributes(&user(1001), &Place::Object(made.object.id), Want { access: true, read: 10, open: false })
+        .lookup_attributes(
+            &user(1001),
+            &LookupTarget::Object(made.object.id),
+            LookupOptions { access: true, read: 10, open: false },
+        )
         .await
         .unwrap();
     let object = seen.object.unwrap();
@@ -295,8 +300,10 @@ async fn the_source_sees_the_user_and_judges() {
         )
         .await
         .unwrap();
-    let member =
-        OnBehalf { user: Credentials { uid: 1001, gid: 1001, groups: [5, 2000].into() }, purpose: Purpose::Ahead };
+    let member = RequestContext {
+        user: Credentials { uid: 1001, gid: 1001, groups: [5, 2000].into() },
+        purpose: Purpose::Ahead,
+    };
     assert_eq!(source.read(&member, &made.object.id, 0, 10).await.unwrap().data.bytes, "secret");
     let refused = source.write(&member, &made.object.id, 0, Bytes::from_static(b"x"), false).await.unwrap_err();
     assert_eq!(refused, SourceError::Errno(libc::EACCES));
@@ -310,7 +317,7 @@ async fn a_read_reply_owns_about_as_much_memory_as_it_holds() {
     let file = bench.find(&by, root, "file").await;
     let read = bench.source.read(&by, &file, 0, 1 << 20).await.unwrap();
     assert_eq!(read.data.bytes.len(), 1 << 20);
-    // The only owner may take the allocation as it is: what it can hold is what it pins.
+    // A sole owner can take over the allocation, whose capacity is the memory that the reply pins.
     let mut owned = read.data.bytes.try_into_mut().unwrap();
     let spare = owned.try_reclaim(owned.len() + (8 << 10));
     assert!(!spare, "more than 8 KiB beside the data");

@@ -1,4 +1,4 @@
-//! A TCP proxy between a source and its client, which delays, cuts, stalls, slows, and counts what goes by.
+//! A TCP proxy between a source and its client that can delay, cut, stall, throttle and count traffic.
 
 use std::{
     net::SocketAddr,
@@ -28,18 +28,18 @@ struct Knobs {
     delay_us: AtomicU64,
     bytes_per_second: AtomicU64,
     refuse: AtomicBool,
-    /// Records until one is forwarded, its reply swallowed, and all connections cut.
+    /// Counts records down to the one that is forwarded, after which its reply is dropped and all connections are cut.
     fuse: AtomicI64,
-    /// As `fuse`, but the record does not arrive.
+    /// Like `fuse`, but the record is not forwarded.
     fuse_before: AtomicI64,
-    /// As `fuse`, for the next record with this operation.
+    /// Like `fuse`, for the next record with this operation.
     fuse_at: Mutex<Option<OpNumber>>,
     records: AtomicU64,
     most_reads: AtomicU64,
     accepted: AtomicU64,
 }
 
-/// Operations of a call's COMPOUND; none in what is no such call, or a large WRITE.
+/// The operations of a COMPOUND call. Empty for other records and for large WRITEs.
 fn operations(record: &[u8]) -> Vec<Op> {
     if record.len() > 64 << 10 {
         return Vec::new();
@@ -102,7 +102,7 @@ impl Proxy {
         self.knobs.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
     }
 
-    /// New connections are closed at once.
+    /// Sets whether new connections are closed at once.
     pub fn refuse(&self, refuse: bool) {
         self.knobs.refuse.store(refuse, Ordering::Relaxed);
     }
@@ -119,32 +119,32 @@ impl Proxy {
         std::mem::take(&mut *self.cut.lock()).cancel();
     }
 
-    /// The `nth` record from now (1: the next) arrives, its reply does not, and all connections are cut.
+    /// Forwards the `nth` record from now (1 is the next), drops its reply, and cuts all connections.
     pub fn cut_after(&self, nth: i64) {
         self.knobs.fuse.store(nth, Ordering::Relaxed);
     }
 
-    /// The same of the next call with this operation, whatever is sent in the background before it.
+    /// Like [`Proxy::cut_after`], for the next call with this operation, regardless of background calls before it.
     pub fn cut_after_next(&self, operation: OpNumber) {
         *self.knobs.fuse_at.lock() = Some(operation);
     }
 
-    /// The `nth` record from now does not arrive, and all connections are cut.
+    /// Drops the `nth` record from now and cuts all connections.
     pub fn cut_before(&self, nth: i64) {
         self.knobs.fuse_before.store(nth, Ordering::Relaxed);
     }
 
-    /// Calls that went by.
+    /// The number of calls seen.
     pub fn records(&self) -> u64 {
         self.knobs.records.load(Ordering::Relaxed)
     }
 
-    /// The most READs that one COMPOUND had.
+    /// The largest number of READs in one COMPOUND.
     pub fn most_reads(&self) -> u64 {
         self.knobs.most_reads.load(Ordering::Relaxed)
     }
 
-    /// Connections made.
+    /// The number of connections accepted.
     pub fn accepted(&self) -> u64 {
         self.knobs.accepted.load(Ordering::Relaxed)
     }

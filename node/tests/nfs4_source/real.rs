@@ -1,6 +1,6 @@
-//! Against a server that is not ours: `FOREBAY_TEST_NFS4=host:port:/path cargo test --test nfs4_source -- --ignored`.
+//! Tests against a third-party server: `FOREBAY_TEST_NFS4=host:port:/path cargo test --test nfs4_source -- --ignored`.
 //!
-//! The path must be writable for root. What one server has and another has not is printed, not judged.
+//! The path must be writable for root. Features that differ between servers are printed, not asserted.
 
 use std::{sync::Arc, time::Instant};
 
@@ -11,7 +11,7 @@ use forebay_node::{
         Credentials, FileKind, NewObject, SeekWhat, SetAttributes, SetTime, Time, XattrSet,
         counters::SourceCounters,
         nfs4::{Nfs4Options, Nfs4Source},
-        remote::{Place, RemoteSource, Want},
+        remote::{LookupOptions, LookupTarget, RemoteSource},
     },
 };
 
@@ -105,10 +105,12 @@ async fn all(source: &Nfs4Source) {
             break;
         }
     }
-    let places: Vec<_> = listed.iter().map(|(name, _)| Place::Name(dir, name.clone().into())).collect();
+    let places: Vec<_> = listed.iter().map(|(name, _)| LookupTarget::Name(dir, name.clone().into())).collect();
     let before = source.counters().snapshot().round_trips;
-    let seen =
-        source.lookup_attributes_many(&by, &places, Want { access: true, read: 4096, open: false }).await.unwrap();
+    let seen = source
+        .lookup_attributes_many(&by, &places, LookupOptions { access: true, read: 4096, open: false })
+        .await
+        .unwrap();
     println!("{} places in {} compounds", places.len(), source.counters().snapshot().round_trips - before);
     for ((name, id), seen) in listed.iter().zip(seen) {
         assert_eq!(seen.unwrap().object.unwrap().id, *id, "{name}");
@@ -132,12 +134,13 @@ async fn names(source: &Nfs4Source, dir: forebay_node::source::ObjectId, file: f
         (source.read_link(&by, &link.id).await.unwrap(), link.attributes.kind),
         (Bytes::from_static(b"a/b"), FileKind::Symlink)
     );
-    let want = Want { access: true, read: 100, open: false };
-    let seen = source.lookup_attributes(&by, &Place::Name(dir, "moved".into()), want).await.unwrap();
+    let want = LookupOptions { access: true, read: 100, open: false };
+    let seen = source.lookup_attributes(&by, &LookupTarget::Name(dir, "moved".into()), want).await.unwrap();
     println!("look: {seen:?}");
     let object = seen.object.unwrap();
     assert_eq!((object.id, object.data.unwrap().bytes.len(), object.attributes.links), (file, 100, 2));
-    let there = source.lookup_attributes(&by, &Place::Name(dir, "sub".into()), want).await.unwrap().object.unwrap();
+    let there =
+        source.lookup_attributes(&by, &LookupTarget::Name(dir, "sub".into()), want).await.unwrap().object.unwrap();
     assert_eq!(there.attributes.kind, FileKind::Directory);
     source.remove(&by, &dir, b"sub").await.unwrap();
     let time = Time { seconds: 1_000_000_000, nanoseconds: 5 };
@@ -174,7 +177,7 @@ async fn extras(source: &Nfs4Source, dir: forebay_node::source::ObjectId, file: 
     println!(
         "unknown name: {:?}",
         source
-            .lookup_attributes(&by, &Place::Name(dir, "none".into()), Want::default())
+            .lookup_attributes(&by, &LookupTarget::Name(dir, "none".into()), LookupOptions::default())
             .await
             .unwrap()
             .object
@@ -215,7 +218,7 @@ async fn a_real_server_takes_many_small_files_at_a_time() {
     client.close().await;
 }
 
-/// For a server that is killed and started again meanwhile, by hand: nothing fails, nothing is lost.
+/// Kill and restart the server manually during this test. No call may fail and no data may be lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a server, named by FOREBAY_TEST_NFS4, and somebody who restarts it within 25 seconds"]
 async fn a_real_server_restarts_under_load() {

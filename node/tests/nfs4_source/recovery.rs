@@ -1,4 +1,4 @@
-//! What is lost on the way is not lost, and nothing is done twice.
+//! Recovery from lost calls, replies and sessions: no mutation is lost or applied twice.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use forebay_node::source::{
     NewObject, SetAttributes, SourceError, XattrSet,
     counters::Kind,
-    remote::{Health, Place, RemoteSource, Want},
+    remote::{Health, LookupOptions, LookupTarget, RemoteSource},
 };
 use forebay_proto::nfs4::{OpNumber, Status};
 
@@ -16,7 +16,7 @@ use crate::{
     connect, until, up, user,
 };
 
-/// Each change, its reply lost with the connection, is told as done once.
+/// Each mutation loses its reply with the connection, and must succeed and take effect once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_whose_reply_is_lost_is_done_once_and_told_as_done() {
     let bench = Bench::new().await;
@@ -52,7 +52,7 @@ async fn a_change_whose_reply_is_lost_is_done_once_and_told_as_done() {
     assert!(snapshot.kind(Kind::Create).retries >= 3 && snapshot.kind(Kind::Remove).retries >= 9, "{snapshot:?}");
 }
 
-/// The reply is lost, and then the server's memory of it: what shows at the source that it was done is told as done.
+/// Both the reply and the server's reply cache are lost. A mutation succeeds if the source's state shows its effect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_whose_session_is_lost_too_is_told_as_what_it_came_to() {
     let mut bench = Bench::with(Lab::default().grace(Duration::from_millis(300)), |_| ()).await;
@@ -83,7 +83,7 @@ async fn a_change_whose_session_is_lost_too_is_told_as_what_it_came_to() {
                     .map(drop),
             }
         });
-        // It has arrived, its reply has not: now the server starts anew.
+        // Restart the server after the call has arrived and before its reply does.
         until("it arrived", || bench.proxy.accepted() > 0).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
         bench.restart().await;
@@ -136,7 +136,7 @@ async fn many_reads_and_writes_go_through_cuts_without_loss() {
     assert!(
         data.chunks(4096).enumerate().all(|(page, bytes)| bytes.iter().all(|byte| *byte == (page % 251) as u8 + 1))
     );
-    // No slot was lost on the way: as many calls at once as there are slots all end.
+    // No slot has leaked: as many concurrent calls as there are slots all complete.
     let all = (0..128).map(|_| bench.source.read(&by, &file, 0, 10));
     for read in futures_util::future::join_all(all).await {
         read.unwrap();
@@ -172,8 +172,8 @@ async fn a_source_that_stalls_is_unavailable_in_time_and_changes_wait_for_it() {
         async move { source.make(&by, &root, b"dir", &NewObject::Directory, &SetAttributes::default()).await }
     });
     let begun = Instant::now();
-    let place = Place::Object(root);
-    let looks = (0..200).map(|_| bench.source.lookup_attributes(&by, &place, Want::default()));
+    let place = LookupTarget::Object(root);
+    let looks = (0..200).map(|_| bench.source.lookup_attributes(&by, &place, LookupOptions::default()));
     for look in futures_util::future::join_all(looks).await {
         assert_eq!(look.unwrap_err(), SourceError::Unavailable);
     }
@@ -181,10 +181,10 @@ async fn a_source_that_stalls_is_unavailable_in_time_and_changes_wait_for_it() {
     assert!(took > Duration::from_millis(900) && took < Duration::from_millis(1900), "{took:?}");
     until("it is known to be down", || bench.source.health() == Health::Down).await;
     let begun = Instant::now();
-    // It is waited for once and not each time: clients go through what is cached, and each step asks.
+    // Only the first call waits for the timeout. Clients walking a cached tree would otherwise wait at every step.
     for _ in 0..20 {
         assert_eq!(
-            bench.source.lookup_attributes(&by, &place, Want::default()).await.unwrap_err(),
+            bench.source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap_err(),
             SourceError::Unavailable
         );
     }
@@ -195,8 +195,8 @@ async fn a_source_that_stalls_is_unavailable_in_time_and_changes_wait_for_it() {
     assert!(waiting.await.unwrap().unwrap().created);
     up(&bench.source).await;
     println!("back after {:?}", begun.elapsed());
-    // Every slot that was in doubt is in use again.
-    let all = (0..128).map(|_| bench.source.lookup_attributes(&by, &place, Want::default()));
+    // Every slot whose state was in doubt is usable again.
+    let all = (0..128).map(|_| bench.source.lookup_attributes(&by, &place, LookupOptions::default()));
     for look in futures_util::future::join_all(all).await {
         look.unwrap();
     }
@@ -207,13 +207,13 @@ async fn calls_that_are_given_up_leave_their_slots_usable() {
     let bench = Bench::with(Lab::default(), |options| (options.slots, options.connections) = (4, 1)).await;
     let (root, by) = (bench.root().await, user(0));
     bench.proxy.delay(Duration::from_millis(20));
-    let place = Place::Object(root);
+    let place = LookupTarget::Object(root);
     for _ in 0..20 {
-        let looks = (0..4).map(|_| bench.source.lookup_attributes(&by, &place, Want::default()));
+        let looks = (0..4).map(|_| bench.source.lookup_attributes(&by, &place, LookupOptions::default()));
         let given_up = tokio::time::timeout(Duration::from_millis(5), futures_util::future::join_all(looks)).await;
         assert!(given_up.is_err(), "the proxy delays longer than that");
     }
-    bench.source.lookup_attributes(&by, &place, Want::default()).await.unwrap();
+    bench.source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -224,12 +224,12 @@ async fn the_server_restarts_and_the_session_is_made_anew() {
     let file = bench.find(&by, root, "file").await;
     bench.restart().await;
     assert_eq!(bench.source.read(&by, &file, 0, 5).await.unwrap().data.bytes, "hello");
-    // During grace a creation waits; after it, it is done.
+    // A create waits for the end of the grace period and then succeeds.
     let made = bench.source.create(&by, &root, b"new", true, &SetAttributes::default()).await.unwrap();
     assert!(made.created);
 }
 
-/// A mandatory share reservation of another client refuses anonymous reads: LOCKED, and OPEN is refused as well.
+/// Another client's share reservation fails anonymous reads with NFS4ERR_LOCKED, and also denies OPEN.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_another_client_denies_is_busy_until_it_closes() {
     let bench = Bench::new().await;
@@ -256,7 +256,7 @@ async fn a_slow_line_is_shared_by_connections_and_loses_nothing() {
     for read in futures_util::future::join_all(reads).await {
         assert_eq!(read.unwrap().data.bytes, crate::methods::pattern(1 << 20));
     }
-    // Each connection has the whole rate, a second for a read: one after the other on one of them would take four.
+    // Each connection has the full rate, so a read takes 1 s. In sequence on one connection the reads would take 4 s.
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
 }
 
@@ -277,10 +277,10 @@ async fn changes_wait_while_the_source_is_away_and_are_done_when_it_is_back() {
         })
         .collect();
     until("it is known to be down", || bench.source.health() == Health::Down).await;
-    let place = Place::Object(root);
+    let place = LookupTarget::Object(root);
     let begun = Instant::now();
     assert_eq!(
-        bench.source.lookup_attributes(&by, &place, Want::default()).await.unwrap_err(),
+        bench.source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap_err(),
         SourceError::Unavailable
     );
     assert!(begun.elapsed() < Duration::from_secs(1));
@@ -295,7 +295,7 @@ async fn changes_wait_while_the_source_is_away_and_are_done_when_it_is_back() {
     assert_eq!(std::fs::read_dir(bench.lab.path("")).unwrap().count(), 50);
 }
 
-/// Grace is a minute here: what is read and written right after the restart goes through opens that were reclaimed.
+/// The grace period is a minute, so I/O right after the restart can only succeed through reclaimed opens.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn opens_that_are_kept_survive_the_servers_restart() {
     let mut bench = Bench::with(Lab::default(), |options| options.anonymous = false).await;
@@ -307,14 +307,14 @@ async fn opens_that_are_kept_survive_the_servers_restart() {
     let opened = bench.source.counters().snapshot().kind(Kind::Open).calls;
     assert_eq!(opened, 2, "one for reading, one for writing");
     bench.restart().await;
-    // Another client is still expected to reclaim: grace goes on, and who opens anew has to wait.
+    // The grace period continues because another client has yet to reclaim, so a new OPEN would have to wait.
     bench.source.write(&by, &file, 0, Bytes::from_static(b"C"), false).await.unwrap();
     assert_eq!(bench.source.read(&by, &file, 0, 5).await.unwrap().data.bytes, "Cello");
     assert_eq!(bench.source.counters().snapshot().kind(Kind::Open).calls, opened + 2, "each reclaimed once");
     bench.source.close().await;
 }
 
-/// As many changes as may be under way wait for a source that restarts.
+/// The maximum number of in-flight mutations wait for a source that restarts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changes_that_wait_do_not_keep_the_source_from_coming_back() {
     let count = 8192;
@@ -342,8 +342,8 @@ async fn changes_that_wait_do_not_keep_the_source_from_coming_back() {
     assert_eq!(done, count);
 }
 
-/// A balancer's one address, or a name with several: further connections may reach a server that has never heard of the session. They are of no
-/// use, and do no harm.
+/// Behind a load balancer or a name with several addresses, additional connections may reach a server that does not
+/// know the session. Such connections are useless but must be harmless.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_that_reach_another_server_spoil_nothing() {
     let (lab, stranger) = (Lab::default(), Lab::default());
@@ -351,18 +351,18 @@ async fn connections_that_reach_another_server_spoil_nothing() {
     std::fs::write(stranger.path("file"), b"wrong").unwrap();
     let (running, other) = (lab.start().await, stranger.start().await);
     let proxy = crate::Proxy::start(running.address).await;
-    // The first connection reaches one server, every other one that is made later the other.
+    // The first connection reaches one server, and all later ones reach the other.
     let source = connect(&proxy, |options| options.connections = 4);
     until("the first connection", || proxy.accepted() >= 1).await;
     proxy.retarget(other.address);
     up(&source).await;
-    let (by, want) = (user(0), Want { access: true, read: 100, open: false });
+    let (by, want) = (user(0), LookupOptions { access: true, read: 100, open: false });
     let root = source.root(&by).await.unwrap().id;
     let sessions = source.counters().snapshot().kind(Kind::Session).calls;
     let begun = Instant::now();
     let mut asked = 0;
     while begun.elapsed() < Duration::from_secs(3) {
-        let places: Vec<_> = (0..16).map(|_| Place::Name(root, Bytes::from_static(b"file"))).collect();
+        let places: Vec<_> = (0..16).map(|_| LookupTarget::Name(root, Bytes::from_static(b"file"))).collect();
         for seen in source.lookup_attributes_many(&by, &places, want).await.unwrap() {
             assert_eq!(seen.unwrap().object.unwrap().data.unwrap().bytes, "right");
             asked += 1;
@@ -371,4 +371,62 @@ async fn connections_that_reach_another_server_spoil_nothing() {
     let made = source.counters().snapshot().kind(Kind::Session).calls - sessions;
     println!("{asked} answers, {made} calls about sessions");
     assert!(asked > 500 && made < 40, "{asked} answers, {made} calls about sessions");
+}
+
+/// The source refuses a call, the reply is lost, and the source restarts. The retransmission is refused too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refusal_stays_a_refusal_after_the_session_is_lost() {
+    let mut bench = Bench::with(Lab::default().grace(Duration::from_millis(300)), |_| ()).await;
+    let root = bench.root().await;
+    std::fs::create_dir(bench.lab.path("lock.d")).unwrap();
+    std::os::unix::fs::symlink("to", bench.lab.path("lock.s")).unwrap();
+    let cases = [OpNumber::Create, OpNumber::Create, OpNumber::Rename, OpNumber::Remove];
+    for (case, operation) in cases.into_iter().enumerate() {
+        bench.proxy.refuse(true);
+        bench.proxy.cut_after_next(operation);
+        let (source, by, none) = (bench.source.clone(), user(0), SetAttributes::default());
+        let symlink = NewObject::Symlink { target: Bytes::from_static(b"to") };
+        let call = tokio::spawn(async move {
+            match case {
+                0 => source.make(&by, &root, b"lock.d", &NewObject::Directory, &none).await.map(drop),
+                1 => source.make(&by, &root, b"lock.s", &symlink, &none).await.map(drop),
+                2 => source.rename(&by, (&root, b"job"), (&root, b"lock.s")).await.map(drop),
+                _ => source.remove(&by, &root, b"job").await.map(drop),
+            }
+        });
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        bench.restart().await;
+        let expected = if operation == OpNumber::Create { libc::EEXIST } else { libc::ENOENT };
+        assert_eq!(call.await.unwrap(), Err(SourceError::Errno(expected)), "case {case}");
+        up(&bench.source).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_for_a_seek_is_closed_when_it_is_idle() {
+    let bench = Bench::new().await;
+    std::fs::write(bench.lab.path("file"), "data").unwrap();
+    let file = bench.find(&user(0), bench.root().await, "file").await;
+    bench.source.seek(&user(0), &file, 0, forebay_node::source::SeekWhat::Hole).await.unwrap();
+    bench.source.open_to_write(&user(0), &file).await.unwrap();
+    let server = &bench.running.as_ref().unwrap().server;
+    let export = server.namespace.tree().exports()[0].clone();
+    let opens = || server.files.opens_on(&server.namespace.indices(&export).into_iter().collect());
+    assert_eq!(opens(), 2);
+    until("both opens are closed", || opens() == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_permit_stops_mutations_but_not_reads() {
+    let bench = Bench::new().await;
+    std::fs::write(bench.lab.path("file"), "data").unwrap();
+    let file = bench.find(&user(0), bench.root().await, "file").await;
+    let lease = std::sync::Arc::new(forebay_vfs::mutation::MutationLease::default());
+    let calls = async {
+        assert_eq!(bench.source.read(&user(0), &file, 0, 4).await.unwrap().data.bytes, "data");
+        let written = bench.source.write(&user(0), &file, 0, Bytes::from_static(b"late"), true).await;
+        assert_eq!(written.err(), Some(SourceError::Unavailable));
+    };
+    lease.permit(lease.term() + 1).scope(calls).await;
+    assert_eq!(std::fs::read(bench.lab.path("file")).unwrap(), b"data");
 }

@@ -1,4 +1,4 @@
-//! Many places in few round trips.
+//! Vectored operations: many targets in few round trips.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use forebay_node::{
     source::{
         Credentials, SourceError,
         nfs4::Nfs4Options,
-        remote::{Place, RemoteSource, Want},
+        remote::{LookupOptions, LookupTarget, RemoteSource},
     },
 };
 
@@ -34,7 +34,7 @@ fn fill(bench: &Bench, count: usize) {
     }
 }
 
-/// The shortest of some tries: the machine may be busy.
+/// The shortest duration of several runs, since the machine may be busy.
 async fn shortest<F: Future<Output = ()>>(mut work: impl FnMut() -> F) -> Duration {
     let mut best = Duration::MAX;
     for _ in 0..20 {
@@ -70,15 +70,15 @@ async fn twenty_small_files_go_side_by_side_one_read_to_a_compound_in_about_one_
 
     let (root, by) = (bench.root().await, user(0));
     let set = bench.find(&by, root, "set").await;
-    let places: Vec<_> = (0..20).map(|number| Place::Name(set, format!("f{number}").into())).collect();
+    let places: Vec<_> = (0..20).map(|number| LookupTarget::Name(set, format!("f{number}").into())).collect();
     let before = bench.source.counters().snapshot().round_trips;
     let seen = bench
         .source
-        .lookup_attributes_many(&by, &places, Want { access: true, read: 4096, open: false })
+        .lookup_attributes_many(&by, &places, LookupOptions { access: true, read: 4096, open: false })
         .await
         .unwrap();
     assert_eq!(bench.source.counters().snapshot().round_trips - before, 20);
-    // Servers of Linux since 6.5 answer the first READ of a COMPOUND right, and the others with zeros.
+    // Linux servers since 6.5 return correct data for the first READ of a COMPOUND and zeros for the others.
     assert_eq!(bench.proxy.most_reads(), 1);
     for (number, seen) in seen.into_iter().enumerate() {
         let seen = seen.unwrap();
@@ -96,11 +96,11 @@ async fn places_that_fail_cost_only_themselves_and_order_holds() {
     let set = bench.find(&by, root, "set").await;
     let top = bench.find(&by, root, "top").await;
     let place = |number: usize| match number % 5 {
-        0 => Place::Name(set, format!("none{number}").into()),
-        1 => Place::Object(top),
-        2 => Place::Name(root, Bytes::from_static(b"set")),
-        3 => Place::Object(set),
-        _ => Place::Name(set, format!("f{number}").into()),
+        0 => LookupTarget::Name(set, format!("none{number}").into()),
+        1 => LookupTarget::Object(top),
+        2 => LookupTarget::Name(root, Bytes::from_static(b"set")),
+        3 => LookupTarget::Object(set),
+        _ => LookupTarget::Name(set, format!("f{number}").into()),
     };
     let places: Vec<_> = (0..100).map(place).collect();
     let small = |options: &mut Nfs4Options| {
@@ -112,8 +112,10 @@ async fn places_that_fail_cost_only_themselves_and_order_holds() {
     crate::up(&other).await;
     for source in [&bench.source, &other] {
         let before = source.counters().snapshot().round_trips;
-        let seen =
-            source.lookup_attributes_many(&by, &places, Want { access: true, read: 4096, open: false }).await.unwrap();
+        let seen = source
+            .lookup_attributes_many(&by, &places, LookupOptions { access: true, read: 4096, open: false })
+            .await
+            .unwrap();
         println!("{} compounds for 100 places, 60 of which end one", source.counters().snapshot().round_trips - before);
         for (number, seen) in seen.into_iter().enumerate() {
             let object = seen.unwrap().object;
@@ -131,10 +133,10 @@ async fn places_that_fail_cost_only_themselves_and_order_holds() {
 async fn a_thousand_missing_names_take_few_rounds() {
     let bench = Bench::new().await;
     let (root, by) = (bench.root().await, user(0));
-    let places: Vec<_> = (0..1000).map(|number| Place::Name(root, format!("none{number}").into())).collect();
+    let places: Vec<_> = (0..1000).map(|number| LookupTarget::Name(root, format!("none{number}").into())).collect();
     bench.proxy.delay(Duration::from_millis(1));
     let begun = Instant::now();
-    let seen = bench.source.lookup_attributes_many(&by, &places, Want::default()).await.unwrap();
+    let seen = bench.source.lookup_attributes_many(&by, &places, LookupOptions::default()).await.unwrap();
     println!("1000 missing names in {:?}", begun.elapsed());
     assert!(seen.into_iter().all(|seen| seen.unwrap().object.unwrap_err() == ENOENT));
 }

@@ -1,4 +1,4 @@
-//! What a peer that asks is told, and what it costs to change one's mind.
+//! Peer requests: their replies, concurrency and cancellation.
 
 use std::{
     sync::{
@@ -81,7 +81,7 @@ async fn whatever_is_provided_is_told() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_are_under_way_on_one_connection_and_more_wait() {
-    // Nobody is answered before a connection's worth of requests is there.
+    // No request is answered until the connection's maximum number are in flight.
     let barrier = Arc::new(Barrier::new(IN_FLIGHT_MAX));
     let provider = Provider::new(move |_, fetch| {
         let barrier = barrier.clone();
@@ -100,7 +100,7 @@ async fn many_are_under_way_on_one_connection_and_more_wait() {
     node.stop().await;
 }
 
-/// One that gives chunk 0 only when it is told to.
+/// A provider that withholds chunk 0 until it is notified.
 fn slow_with_the_first() -> (Arc<Provider>, Arc<Notify>) {
     let go = Arc::new(Notify::new());
     let told = go.clone();
@@ -165,14 +165,14 @@ async fn an_old_ring_is_told_the_new_one() {
     assert_eq!(ask(EPOCH.0).await, Ok(Fetched::Stale(RingEpoch(EPOCH.0 + 5))));
     assert_eq!(provider.begun(), begun, "nobody was asked");
     assert_eq!(asked.peer.epoch(), RingEpoch(EPOCH.0 + 5));
-    // Whoever knows of a newer ring than the node may ask it: contents are the same under every ring.
+    // A peer with a newer ring epoch than the node's is served, since chunk contents do not depend on the ring.
     for epoch in [EPOCH.0 + 5, EPOCH.0 + 6] {
         assert!(matches!(ask(epoch).await, Ok(Fetched::Data { .. })));
     }
     assert_eq!(node.stop().await.value("forebay_peer_served_total{outcome=\"stale\"}"), 1.0);
 }
 
-/// Counts itself while it lives.
+/// A guard that counts its live instances.
 struct Alive(Arc<AtomicUsize>);
 
 impl Alive {
@@ -206,7 +206,7 @@ async fn what_is_not_wanted_any_more_stops_at_the_other_end() {
     };
     let (node, asked) = pair(provider, PeerServerOptions::default()).await;
     let asked = Arc::new(asked);
-    // Eight fill what one connection may have under way, so the last two are not even begun.
+    // Eight requests fill the connection's in-flight limit, so the last two never start.
     let tasks: Vec<_> = (0..10)
         .map(|_| {
             let asked = asked.clone();
@@ -218,7 +218,7 @@ async fn what_is_not_wanted_any_more_stops_at_the_other_end() {
     node.counted.until("forebay_peer_served_total{outcome=\"cancelled\"}", |count| count == 10.0).await;
     assert_eq!(alive.load(Ordering::SeqCst), 0);
     asked.counted.until("forebay_peer_requests_total{outcome=\"cancelled\"}", |count| count == 10.0).await;
-    // A deadline takes back too, and no place is lost by any of it.
+    // A deadline also cancels a request, and no cancellation leaks a slot.
     let began = Instant::now();
     let late = join_all((0..200).map(|_| asked.peer.fetch(EPOCH, fetch(0, 0, 1), Duration::from_millis(200)))).await;
     assert!(late.iter().all(|told| *told == Err(PeerError::Deadline)), "{late:?}");
@@ -256,7 +256,7 @@ async fn a_node_that_ends_answers_what_it_began() {
     let go = Arc::new(Notify::new());
     let provider = {
         let go = go.clone();
-        // Made before: in an emulated machine that would use up the seconds that a node has to end.
+        // Generate the data first: under emulation that would use up the node's drain timeout.
         let bytes = content(&whole(0));
         Provider::new(move |_, _| {
             let (go, data) = (go.clone(), Provided::Data { bytes: bytes.clone(), eof: false });
@@ -271,7 +271,7 @@ async fn a_node_that_ends_answers_what_it_began() {
     let ending = async {
         until(|| provider.begun() == 8).await;
         node.drain();
-        // What was not begun is refused before what was begun is done.
+        // Queued requests are refused before the started ones complete.
         node.counted.until("forebay_peer_served_total{outcome=\"refused\"}", |count| count == 4.0).await;
         go.notify_waiters();
         node.stop().await

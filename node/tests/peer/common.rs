@@ -1,5 +1,4 @@
-//! A cluster of nodes in this process, a provider that does what a test says, and an end of a connection that speaks frames
-//! by hand.
+//! Test fixtures: in-process nodes, a scriptable chunk provider, and a raw connection that sends hand-built frames.
 
 use std::{
     net::SocketAddr,
@@ -38,10 +37,10 @@ pub const CLUSTER: ClusterId = ClusterId([0xfb; 16]);
 pub const SERVER: NodeId = NodeId(1);
 pub const CLIENT: NodeId = NodeId(2);
 pub const EPOCH: RingEpoch = RingEpoch(10);
-/// Longer than anything here takes, on a machine that has other things to do.
+/// Longer than any operation here takes, even on a busy machine.
 pub const LONG: Duration = Duration::from_secs(20);
 
-/// A cluster's nodes, as they prove it.
+/// A cluster's CA, which issues node identities.
 pub struct Cluster(ClusterAuthority);
 
 impl Cluster {
@@ -65,7 +64,7 @@ impl Cluster {
         self.node_trusting(node, self)
     }
 
-    /// One of ours that takes another cluster's authority for its own.
+    /// An identity with a certificate from this cluster that trusts the CA of `other`.
     pub fn node_trusting(&self, node: NodeId, other: &Self) -> PeerIdentity {
         let key = NodeKey::create().unwrap();
         let certificate = self.issue(node, &key);
@@ -79,7 +78,7 @@ pub fn open(node: NodeId) -> PeerIdentity {
 
 type Answering = dyn Fn(Caller, Fetch) -> BoxFuture<'static, Provided> + Send + Sync;
 
-/// Answers as a test wants, and counts.
+/// A chunk provider that responds as the test specifies and counts requests.
 pub struct Provider {
     pub epoch: AtomicU64,
     pub begun: AtomicUsize,
@@ -94,7 +93,7 @@ impl Provider {
         Arc::new(Self { epoch: AtomicU64::new(EPOCH.0), begun: AtomicUsize::new(0), answer })
     }
 
-    /// One that has every chunk.
+    /// A provider that has every chunk.
     pub fn full() -> Arc<Self> {
         Self::new(|_, fetch| std::future::ready(data(&fetch)))
     }
@@ -114,12 +113,12 @@ impl ChunkProvider for Provider {
     }
 }
 
-/// What every byte of a chunk is.
+/// The expected byte at `offset` of `chunk`.
 pub fn byte(chunk: u32, offset: usize) -> u8 {
     (chunk as usize * 31 + offset * 7 + offset / 256) as u8
 }
 
-/// What a full provider gives.
+/// The response of [`Provider::full`].
 pub fn data(fetch: &Fetch) -> Provided {
     Provided::Data { bytes: content(fetch), eof: fetch.chunk % 2 == 1 }
 }
@@ -156,7 +155,7 @@ impl Counted {
         Self { recorder, metrics }
     }
 
-    /// The value of a metric, as its line in the text begins.
+    /// The value of the metric whose line in the Prometheus text begins with `name`.
     pub fn value(&self, name: &str) -> f64 {
         let text = self.recorder.handle().render();
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -167,13 +166,13 @@ impl Counted {
         self.value(&format!("forebay_peer_refused_total{{reason=\"{reason}\"}}"))
     }
 
-    /// Waits until a metric has a value.
+    /// Waits until a metric satisfies `holds`.
     pub async fn until(&self, name: &str, holds: impl Fn(f64) -> bool) {
         until(|| holds(self.value(name))).await;
     }
 }
 
-/// Waits until something is so; fails if it does not come to be.
+/// Polls until `holds` is true, and fails on timeout.
 pub async fn until(holds: impl Fn() -> bool) {
     let waiting = async {
         while !holds() {
@@ -183,7 +182,7 @@ pub async fn until(holds: impl Fn() -> bool) {
     tokio::time::timeout(LONG, waiting).await.expect("it never came to be");
 }
 
-/// A node that serves.
+/// A running peer server.
 pub struct Node {
     pub address: SocketAddr,
     pub counted: Counted,
@@ -209,26 +208,26 @@ impl Node {
         Self { address, counted, drain, task: tokio::spawn(serving) }
     }
 
-    /// It is to end, and begins nothing more.
+    /// Starts the drain, after which the node starts no more requests.
     pub fn drain(&self) {
         self.drain.cancel();
     }
 
-    /// Drains it; everything it began has ended then.
+    /// Drains the node and waits until all its requests have completed.
     pub async fn stop(self) -> Counted {
         self.drain.cancel();
         tokio::time::timeout(LONG, self.task).await.expect("it ends").expect("and does not panic");
         self.counted
     }
 
-    /// As a crash does: whatever is under way is cut.
+    /// Simulates a crash, which aborts all requests in flight.
     pub async fn kill(self) {
         self.task.abort();
         assert!(self.task.await.unwrap_err().is_cancelled());
     }
 }
 
-/// A peer that is asked, with its metrics.
+/// The client side of a peer connection, with its metrics.
 pub struct Asked {
     pub peer: Peer,
     pub counted: Counted,
@@ -249,7 +248,7 @@ pub fn with_pauses(pauses: (Duration, Duration)) -> PeerOptions {
     PeerOptions { pauses, ..one_connection() }
 }
 
-/// A provider, a node that serves it, and a peer that asks the node, over TLS.
+/// Starts a node that serves `provider`, and a peer that connects to it over TLS.
 pub async fn pair(provider: Arc<Provider>, options: PeerServerOptions) -> (Node, Asked) {
     let cluster = Cluster::new();
     let node = Node::start(cluster.node(SERVER), provider, options).await;
@@ -257,7 +256,7 @@ pub async fn pair(provider: Arc<Provider>, options: PeerServerOptions) -> (Node,
     (node, asked)
 }
 
-/// An end of a connection without TLS that sends what it is told to.
+/// One end of a connection without TLS, which sends arbitrary frames.
 pub struct Raw {
     pub stream: TcpStream,
     pub input: BytesMut,
@@ -268,7 +267,7 @@ impl Raw {
         Self { stream, input: BytesMut::new() }
     }
 
-    /// Connects to a node as [`CLIENT`] and greets it.
+    /// Connects to a node as [`CLIENT`] and completes the greeting.
     pub async fn greeted(address: SocketAddr) -> Self {
         let mut raw = Self::new(TcpStream::connect(address).await.unwrap());
         raw.send(&frame(&Greeting::Hello(hello(CLIENT, SERVER)))).await;
@@ -276,7 +275,7 @@ impl Raw {
         raw
     }
 
-    /// Takes a connection as [`SERVER`] and greets whoever it is.
+    /// Accepts a connection as [`SERVER`] and completes the greeting.
     pub async fn accepted(listener: &TcpListener) -> Self {
         let mut raw = Self::new(listener.accept().await.unwrap().0);
         assert!(matches!(raw.head().await, Some(Greeting::Hello(_))));
@@ -296,7 +295,7 @@ impl Raw {
         self.send(&frame(&Reply { id, answer })).await;
     }
 
-    /// The next head; `None` if the other end has closed.
+    /// The next frame header, or `None` if the other end has closed.
     pub async fn head<T: Xdr>(&mut self) -> Option<T> {
         loop {
             if let Some(head) = take_head(&mut self.input).unwrap() {
@@ -323,7 +322,7 @@ impl Raw {
         Some((reply, payload))
     }
 
-    /// Waits until the other end closes, whatever it says before.
+    /// Waits until the other end closes, ignoring any data before that.
     pub async fn closed(&mut self) {
         let reading = async { while self.stream.read_buf(&mut self.input).await.unwrap_or(0) > 0 {} };
         tokio::time::timeout(LONG, reading).await.expect("it closes");

@@ -1,4 +1,4 @@
-//! Somebody between two nodes who changes, repeats and replays what they say.
+//! A man in the middle modifies, duplicates and replays the traffic between two nodes.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -11,10 +11,10 @@ use tokio::{
 
 use crate::common::{CLIENT, Cluster, EPOCH, LONG, Node, Provider, Raw, SERVER, ask, fetch, one_connection, until};
 
-/// What is done to bytes on their way to the node.
+/// Modifies bytes on their way to the node.
 type Tamper = Arc<Mutex<dyn FnMut(&mut Vec<u8>) + Send>>;
 
-/// Passes connections on to `to`; what goes there is kept, and changed.
+/// Proxies connections to `to`. The bytes sent there are recorded and tampered with.
 async fn between(to: SocketAddr, tamper: Tamper) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, seen) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(Vec::new())));
@@ -86,7 +86,7 @@ async fn what_is_changed_or_repeated_on_the_way_ends_the_connection() {
         assert!(matches!(asked.peer.fetch(EPOCH, fetch(0, 0, 10), LONG).await, Ok(Fetched::Data { .. })));
         *armed.lock() = true;
         let told = asked.peer.fetch(EPOCH, fetch(1, 0, 10), LONG).await;
-        // A request that went through before its double ended the connection may have been answered.
+        // The request may have been answered before its duplicate closed the connection.
         assert!(repeat || told == Err(PeerError::Lost), "{told:?}");
         node.counted.until("forebay_peer_refused_total{reason=\"protocol\"}", |count| count == 1.0).await;
         assert!(provider.begun() <= 2, "nothing was asked twice");

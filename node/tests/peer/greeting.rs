@@ -1,4 +1,4 @@
-//! Who gets in: nodes of this cluster, under their own names, that speak a version we speak.
+//! Peer admission: only nodes of this cluster, under their own ID and with a supported protocol version.
 
 use std::{
     net::SocketAddr,
@@ -21,7 +21,7 @@ use crate::common::{
     open, whole,
 };
 
-/// Asks a node as `identity`, and expects not to be let in, for a reason that the node counts.
+/// Connects as `identity`, and asserts that the node refuses the connection and counts it under `reason`.
 async fn is_refused(node: &Node, identity: PeerIdentity, reason: &str) {
     let before = node.counted.refused(reason);
     let asked = ask(identity, node.address, one_connection());
@@ -43,12 +43,12 @@ async fn strangers_are_refused_and_counted() {
     let provider = Provider::full();
     let node = Node::start(cluster.node(SERVER), provider.clone(), PeerServerOptions::default()).await;
 
-    // Its authority has our name, and is not ours: neither end takes the other. What the node notices first is that its own
-    // certificate is not taken.
+    // The foreign CA has the same name as ours, and neither end trusts the other. The node first notices that its own
+    // certificate is rejected.
     is_refused(&node, foreign.node(CLIENT), "certificate").await;
-    // It has no certificate, nor speaks TLS.
+    // A peer without a certificate or TLS.
     is_refused(&node, open(CLIENT), "certificate").await;
-    // A node of ours, under the name of another one.
+    // A node of this cluster that claims another node's ID.
     let mut other_name = cluster.node(CLIENT);
     other_name.node = NodeId(3);
     is_refused(&node, other_name, "node").await;
@@ -59,7 +59,7 @@ async fn strangers_are_refused_and_counted() {
     node.stop().await;
 }
 
-/// Chunks go as they are only if both ends are told so; who they are both prove all the same.
+/// Chunks are sent unencrypted only if both ends are configured for it. Both ends still authenticate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn chunks_go_in_the_clear_if_both_ends_want_it() {
     let (cluster, foreign) = (Cluster::new(), Cluster::new());
@@ -68,7 +68,7 @@ async fn chunks_go_in_the_clear_if_both_ends_want_it() {
         let node =
             Node::start(choose(cluster.node(SERVER), serves_clear), Provider::full(), PeerServerOptions::default());
         let node = node.await;
-        // What goes over the wire is looked at on its way.
+        // Record the traffic on the wire.
         let (wire, seen) = watched(node.address).await;
         let asked = ask(choose(cluster.node(CLIENT), asks_clear), wire, one_connection());
         let told = asked.peer.fetch(EPOCH, whole(3), LONG).await;
@@ -82,7 +82,7 @@ async fn chunks_go_in_the_clear_if_both_ends_want_it() {
     }
 }
 
-/// A way to an address, and all that came back on it.
+/// Starts a proxy to `to`. Returns its address and the recorded response bytes.
 async fn watched(to: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
     let (listener, seen) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::new(Mutex::new(Vec::new())));
     let (address, kept) = (listener.local_addr().unwrap(), seen.clone());
@@ -101,13 +101,13 @@ async fn watched(to: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
     (address, seen)
 }
 
-/// A client that takes any server's certificate shows its own, of another authority: the node itself must refuse it.
+/// The client accepts the node's certificate and presents one from another CA, so the node itself must refuse it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_foreign_certificate_is_refused_by_the_node_itself() {
     let (cluster, foreign) = (Cluster::new(), Cluster::new());
     let node = Node::start(cluster.node(SERVER), Provider::full(), PeerServerOptions::default()).await;
     let before = node.counted.refused("certificate");
-    // Trusts our authority, and has the foreign one's certificate.
+    // This identity trusts our CA and has a certificate from the foreign CA.
     let identity = foreign.node_trusting(CLIENT, &cluster);
     let asked = ask(identity, node.address, one_connection());
     let told = asked.peer.fetch(EPOCH, fetch(0, 0, 1), LONG).await;
@@ -169,7 +169,7 @@ async fn another_cluster_node_or_version_is_told_so() {
         raw.closed().await;
         assert_eq!(node.counted.refused(reason), 1.0);
     }
-    // A version that reaches further in both directions is one we can speak with.
+    // A peer whose version range extends beyond ours is compatible.
     let mut wider = hello(CLIENT, SERVER);
     wider.newest = 9;
     let mut raw = Raw::new(TcpStream::connect(node.address).await.unwrap());

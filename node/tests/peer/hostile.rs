@@ -1,4 +1,4 @@
-//! Peers that break the protocol: they are closed and counted, hold no memory, and harm nobody else.
+//! Peers that violate the protocol are disconnected and counted. They pin no memory and do not affect other peers.
 
 use std::{
     panic,
@@ -29,7 +29,7 @@ static PANICS: AtomicUsize = AtomicUsize::new(0);
 fn count_panics() {
     let before = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
-        // Another test that fails beside this one is no fault of the product's.
+        // A panic in test code comes from another failing test, not from the product.
         if info.location().is_none_or(|at| !at.file().contains("tests/")) {
             PANICS.fetch_add(1, Ordering::SeqCst);
         }
@@ -78,7 +78,7 @@ async fn what_the_protocol_does_not_allow_closes_the_connection() {
         node.counted.until("forebay_peer_connections{side=\"in\"}", |count| count == 0.0).await;
         assert_eq!(node.counted.value("forebay_peer_held_bytes"), 0.0, "{name}");
     }
-    // Taking back what was never asked for is no offence: the reply may just have been sent.
+    // Cancelling an unknown request is allowed, since its reply may just have been sent.
     let mut raw = Raw::greeted(node.address).await;
     raw.request(5, PeerOp::Cancel).await;
     raw.request(6, PeerOp::Ping).await;
@@ -103,7 +103,7 @@ async fn replies_that_nobody_asked_for_close_the_connection() {
         let answering = async {
             let mut raw = Raw::accepted(&listener).await;
             let request: Request = raw.head().await.unwrap();
-            // Wraps around to the id of a sign of life.
+            // In the unsolicited Pong case, the ID wraps around to that of a ping.
             raw.reply(request.id.wrapping_add(other), answer).await;
             raw.closed().await;
         };
@@ -152,7 +152,7 @@ impl Random {
         (self.0 % bound.max(1) as u64) as usize
     }
 
-    /// A few changes of the kind that break decoders.
+    /// Applies a few mutations of the kind that break decoders.
     fn mutate(&mut self, bytes: &mut Vec<u8>) {
         for _ in 0..=self.below(4) {
             let place = self.below(bytes.len());

@@ -1,4 +1,4 @@
-//! Nodes whose kernel encrypts. This machine's may have no TLS, so this program runs in a guest once more.
+//! Peer connections with kernel TLS. The host kernel may lack it, so this test binary runs again in a virtual machine.
 
 use std::{io::ErrorKind, time::Duration};
 
@@ -30,7 +30,7 @@ fn peers_keep_their_promises_where_the_kernel_encrypts() {
     assert!(outcome.status == 0 && outcome.output.contains("ok. 7 passed"), "{}", outcome.output);
 }
 
-/// Connections whose keys the kernel has taken so far.
+/// The number of connections handed to kernel TLS so far.
 fn taken() -> usize {
     let counts = std::fs::read_to_string("/proc/net/tls_stat").unwrap();
     counts.lines().find_map(|line| line.strip_prefix("TlsRxSw")).unwrap().trim().parse().unwrap()
@@ -60,7 +60,7 @@ async fn connected() -> (TcpStream, TcpStream) {
     (TcpStream::connect(listener.local_addr().unwrap()).await.unwrap(), listener.accept().await.unwrap().0)
 }
 
-/// As after so many records each way.
+/// A kernel TLS stream whose sequence numbers start at `records` in both directions.
 fn encrypted(tcp: TcpStream, records: u64) -> Stream {
     let way = || (records, ConnectionTrafficSecrets::Aes256Gcm { key: [1; 32].into(), iv: [2; 12].into() });
     prepare(&tcp).unwrap();

@@ -1,4 +1,4 @@
-//! Real processes at the other end: killed and frozen in the middle of what they send.
+//! Peers in real processes that are killed or frozen while they send.
 
 use std::{
     io::{BufRead, BufReader},
@@ -15,11 +15,11 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::{CLIENT, CLUSTER, Cluster, EPOCH, LONG, Node, Provider, SERVER, ask, content, data, until, whole};
 
-/// A chunk that the child looks for until it is killed: so there is always a request under way then.
+/// A chunk that the child never delivers, so that a request is always in flight when it is killed.
 const NEVER: u32 = 99;
 const DIRECTORY: &str = "FOREBAY_TEST_PEER_DIRECTORY";
 
-/// Not a test of its own: the process that is killed.
+/// Not a test: the entry point of the child process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn child_that_serves_until_it_is_killed() {
     let Some(directory) = std::env::var_os(DIRECTORY) else { return };
@@ -47,7 +47,7 @@ fn restore(directory: &Path) -> PeerIdentity {
     PeerIdentity::mutual(CLUSTER, SERVER, &read("authority"), &read("certificate"), &key).unwrap()
 }
 
-/// A process, ended with the test.
+/// A child process that is killed on drop.
 struct Process(Child);
 
 impl Drop for Process {
@@ -70,7 +70,7 @@ fn start(directory: &Path) -> (Process, SocketAddr) {
     (Process(child), address.expect("the child did not start"))
 }
 
-/// Asks without pause, and tells of anything that is not as it should be. Returns when the peer is down.
+/// Fetches continuously and checks every result. Returns when the peer is down.
 async fn ask_until_it_is_down(peer: &forebay_node::peer::Peer) -> (usize, usize) {
     let (mut whole_chunks, mut lost) = (0, 0);
     for chunk in 0.. {
@@ -111,7 +111,7 @@ async fn processes_that_are_killed_or_frozen_are_noticed() {
         let (chunks, lost) = told.iter().fold((0, 0), |sum, told| (sum.0 + told.0, sum.1 + told.1));
         println!("{signal:?}: {chunks} whole chunks, {lost} requests lost, noticed after {noticed:?}");
         assert!(chunks >= 20);
-        // A killed one's kernel says so; a frozen one's says nothing, and acknowledges what is sent.
+        // The kernel closes a killed process's connections. For a frozen process it continues to acknowledge data.
         let silence = options.ping_after + options.dead_after;
         let expected = if signal == Signal::KILL { Duration::ZERO } else { silence };
         assert!(noticed < expected + Duration::from_secs(3), "{noticed:?}");

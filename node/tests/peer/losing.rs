@@ -1,4 +1,4 @@
-//! Peers that die, vanish and come back.
+//! Peers that crash, become unreachable and return.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::common::{
     whole,
 };
 
-/// For everything that must be known at once, on a machine that may be busy.
+/// The bound for events that must be detected immediately, with a margin for a busy machine.
 const AT_ONCE: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,13 +62,13 @@ async fn half_a_chunk_is_no_chunk() {
     };
     let (told, ()) = tokio::join!(asked.peer.fetch(EPOCH, whole(0), LONG), dying);
     assert_eq!(told, Err(PeerError::Lost));
-    // What is behind a connection that is back is begun anew.
+    // After a reconnect, the transfer starts from the beginning.
     let whole_reply = async {
         let mut raw = Raw::accepted(&listener).await;
         let (id, wanted) = loop {
             match raw.head().await {
                 Some(Request { id, op: PeerOp::Fetch(wanted), .. }) => break (id, wanted),
-                // On a busy machine the other end may want a sign of life, or have given this connection up and made another.
+                // On a busy machine the other end may send a ping, or may have replaced this connection.
                 Some(Request { id, op: PeerOp::Ping, .. }) => raw.reply(id, Answer::Pong(EPOCH)).await,
                 Some(other) => panic!("no fetch but {other:?}"),
                 None => raw = Raw::accepted(&listener).await,
@@ -77,7 +77,7 @@ async fn half_a_chunk_is_no_chunk() {
         let length = PayloadLength::new(wanted.range.length()).unwrap();
         let head =
             frame(&forebay_proto::cluster::frame::Reply { id, answer: Answer::Data(Data { length, eof: true }) });
-        // In pieces that end anywhere.
+        // Send the reply in unaligned pieces.
         for piece in [&head[..], &content(&wanted)[..]].concat().chunks(9_973) {
             raw.send(piece).await;
         }
@@ -87,7 +87,7 @@ async fn half_a_chunk_is_no_chunk() {
         loop {
             until(|| asked.peer.is_up()).await;
             match asked.peer.fetch(EPOCH, whole(1), LONG).await {
-                // On a busy machine this connection may be given up too, and with it what was asked on it.
+                // On a busy machine this connection may also time out, which fails its requests.
                 Err(PeerError::Lost | PeerError::Down) => {}
                 told => return told,
             }
@@ -109,7 +109,7 @@ async fn a_node_that_gives_no_sign_of_life_is_given_up() {
         let asked: Request = raw.head().await.unwrap();
         let ping: Request = raw.head().await.unwrap();
         assert!(matches!((asked.op, ping.op), (PeerOp::Fetch(_), PeerOp::Ping)));
-        // Alive once, and never again.
+        // Answer one ping and no more.
         raw.reply(ping.id, Answer::Pong(EPOCH)).await;
         raw.closed().await;
     };
@@ -163,7 +163,7 @@ async fn closing_leaves_nothing_behind() {
     assert_eq!(told, Err(PeerError::Lost));
     node.counted.until("forebay_peer_connections{side=\"in\"}", |count| count == 0.0).await;
     node.counted.until("forebay_peer_held_bytes", |count| count == 0.0).await;
-    // Dropping one that nobody closed ends its connections as well.
+    // Dropping a peer without closing it also closes its connections.
     let cluster_node = Node::start(open(SERVER), waiting, PeerServerOptions::default()).await;
     let dropped = ask(open(CLIENT), cluster_node.address, one_connection());
     cluster_node.counted.until("forebay_peer_connections{side=\"in\"}", |count| count == 1.0).await;

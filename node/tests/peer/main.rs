@@ -1,4 +1,4 @@
-//! Two nodes and real sockets between them: what peers promise each other, and what becomes of those that break it.
+//! The peer protocol between two nodes over real sockets: its guarantees, and the handling of violations.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 mod asking;

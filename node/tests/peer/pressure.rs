@@ -1,4 +1,4 @@
-//! What a peer that does not take its replies costs, and what a node does that has too much to do.
+//! Backpressure: peers that do not read their replies, and overloaded nodes.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -25,7 +25,7 @@ async fn replies_that_are_not_taken_hold_little_memory() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     let begun = provider.begun();
     let held = node.counted.value("forebay_peer_held_bytes") / MIB;
-    // What the sockets' own buffers took is gone from here and makes room for a few more.
+    // Replies that fit into the socket buffers are released, which lets a few more requests start.
     println!("{begun} of {IN_FLIGHT_MAX} requests begun, {held:.2} MiB held while nothing is taken");
     assert!(begun < IN_FLIGHT_MAX / 2 && held < 5.0, "{begun} {held}");
     for _ in 0..IN_FLIGHT_MAX {
@@ -45,7 +45,7 @@ async fn whoever_never_takes_its_replies_is_cut_off() {
         raw.request(id, PeerOp::Fetch(whole(0))).await;
     }
     node.counted.until("forebay_peer_refused_total{reason=\"stalled\"}", |count| count == 1.0).await;
-    // Neither is one that stops in the middle of a frame waited for; one that asks for nothing is.
+    // A peer that stalls in the middle of a frame is also disconnected. An idle peer is not.
     let mut half = Raw::greeted(node.address).await;
     half.send(&[0, 0, 0]).await;
     let mut quiet = Raw::greeted(node.address).await;
@@ -64,7 +64,7 @@ async fn requests_and_cancels_without_end_are_not_read_without_end() {
     let node = Node::start(open(SERVER), provider.clone(), PeerServerOptions::default()).await;
     let mut raw = Raw::greeted(node.address).await;
     let mut id = 0;
-    // The sockets' own buffers take replies to a hundred thousand; then it must stop.
+    // The socket buffers absorb about 100,000 replies. After that the node must stop reading.
     loop {
         let mut bytes = Vec::new();
         for _ in 0..1_000 {
@@ -110,7 +110,7 @@ async fn a_node_with_too_much_to_do_says_so() {
         told = asked.peer.fetch(EPOCH, fetch(0, 0, 1 << 19), LONG) => panic!("{told:?}"),
         () = until(|| provider.begun() == 3) => {}
     }
-    // That was taken back: there is room for one more, and for no other beside it.
+    // That request was cancelled, which leaves capacity for exactly one more.
     node.counted.until("forebay_peer_held_bytes", |held| held == 2.0 * MIB).await;
     let refused = async {
         until(|| provider.begun() == 4).await;

@@ -1,4 +1,4 @@
-//! A chunk that its owner has to get first: one request, which tells how.
+//! Requests for a chunk that the stripe owner must first fetch. A single request also specifies how to fetch it.
 
 use std::{
     sync::Arc,
@@ -25,7 +25,7 @@ fn how() -> Opaque<{ forebay_proto::cluster::frame::HOW_MAX }> {
     Opaque::new(&b"like this"[..]).unwrap()
 }
 
-/// Takes the next request that is no sign of life.
+/// Returns the next request that is not a ping.
 async fn next(raw: &mut Raw) -> (u64, PeerOp) {
     loop {
         match raw.head().await.expect("a request") {
@@ -53,7 +53,7 @@ async fn who_says_that_it_comes_is_waited_for_and_who_says_nothing_is_not() {
         raw.reply(id, Answer::Coming).await;
         tokio::time::sleep(PATIENCE * 2).await;
         give(&mut raw, id, &fetch).await;
-        // The second is never answered, and taken back.
+        // The second request is never answered, so the peer cancels it.
         let (silent, _) = next(&mut raw).await;
         let (id, op) = next(&mut raw).await;
         assert_eq!((id, op), (silent, PeerOp::Cancel));
@@ -89,7 +89,7 @@ async fn a_node_of_version_1_is_asked_what_it_has() {
     asked.peer.close().await;
 }
 
-/// An owner that has nothing, and gets chunks when it may.
+/// A stripe owner with an empty cache, whose fills complete when it is notified.
 struct Getting(Notify);
 
 impl ChunkProvider for Getting {
@@ -130,4 +130,16 @@ async fn an_owner_says_at_once_that_it_gets_a_chunk() {
     }
     drop(raw);
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fills_from_a_slow_source_do_not_delay_other_requests() {
+    let node = Node::start(open(SERVER), Arc::new(Getting(Notify::new())), PeerServerOptions::default()).await;
+    let mut raw = Raw::greeted(node.address).await;
+    for id in 1..=32 {
+        let want = Want { fetch: whole(0), how: how(), call: 1, trace: Opaque::default() };
+        raw.request(id, PeerOp::Want(want)).await;
+        let (reply, _) = tokio::time::timeout(PATIENCE * 5, raw.replied()).await.unwrap().unwrap();
+        assert_eq!((reply.id, reply.answer), (id, Answer::Coming));
+    }
 }

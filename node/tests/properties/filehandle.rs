@@ -1,5 +1,5 @@
-//! What must hold for any bytes that a client calls a filehandle. Runs under `cargo test` and under libFuzzer
-//! (`proto/fuzz`), which includes this file.
+//! Properties that must hold for any bytes that a client presents as a filehandle. Runs under `cargo test` and under
+//! libFuzzer (`proto/fuzz`), which includes this file.
 
 use bytes::Bytes;
 use forebay_node::{
@@ -7,7 +7,8 @@ use forebay_node::{
     source::SourceHandle,
 };
 
-/// Bytes that were not made with the key are refused; what is made of them comes back, and not with any bit changed.
+/// Bytes that were not encoded with the key are rejected. A filehandle built from them round-trips, and is rejected
+/// with any bit flipped.
 pub fn filehandle(data: &[u8]) {
     let codec = HandleCodec::new(b"a fixed test key");
     if let Ok(parsed) = codec.decode(&Bytes::copy_from_slice(data)) {

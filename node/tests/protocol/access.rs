@@ -1,4 +1,4 @@
-//! Permissions: operations are done as the caller (§4 of the design), data also by what was opened (§18.16.3).
+//! Permissions: operations run as the caller, and access to data also depends on the open (§18.16.3).
 
 use std::os::unix::fs::{PermissionsExt, chown};
 
@@ -78,7 +78,7 @@ async fn another_users_call_with_ones_stateid_gets_what_that_user_may() {
     let running = lab.start().await;
     let session = running.client_as("owner", OWNER).await;
     let opened = value!(done(&session, at_then("data", [open("o", "private", BOTH, 0)])).await, Open).stateid;
-    // The same session, another user: as when a program of another user gets hold of a client's stateid.
+    // Another user on the same session, as if that user's program had obtained the client's stateid.
     let stranger = running.connection(OTHER).await;
     for (number, op) in (1..).zip([read(opened, 0, 1), write(opened, 0, "x"), setattr(opened, &size(0))]) {
         let ops: Vec<_> = std::iter::once(super::slots::sequence(session.id, 60, number, false))
@@ -122,7 +122,7 @@ async fn directories_are_searched_listed_and_changed_only_by_who_may() {
     chown(lab.path("private"), Some(OWNER), Some(OWNER)).unwrap();
     let running = lab.start().await;
     let other = running.client_as("other", OTHER).await;
-    // Mode; may look up, list, make.
+    // The mode, and whether another user may search and list the directory.
     for (mode, may_search, may_list) in
         [(0o700, false, false), (0o711, true, false), (0o744, false, true), (0o755, true, true)]
     {

@@ -106,7 +106,7 @@ async fn only_the_owner_changes_mode_and_times_and_only_root_gives_files_away() 
         (group(0), Status::Perm, Status::Perm),
         (group(NOBODY_IN_PARTICULAR), Status::Ok, Status::Perm),
         (time(7, 0), Status::Ok, Status::Perm),
-        // Whoever may write may say "now".
+        // Write permission suffices to set the times to the server's current time.
         (now, Status::Ok, Status::Ok),
         (size(1), Status::Ok, Status::Ok),
     ] {
@@ -171,7 +171,7 @@ async fn verify_and_nverify_compare_what_getattr_tells() {
     }
 }
 
-/// Every attribute that is said to be supported has a value, on every kind of object; and the change attribute changes.
+/// Every attribute reported as supported has a value for every object type, and the change attribute changes.
 #[tokio::test]
 async fn what_is_supported_is_told_and_change_changes() {
     let lab = Lab::default();
@@ -186,7 +186,7 @@ async fn what_is_supported_is_told_and_change_changes() {
         let told = value!(done(&session, at_then(path, [getattr(&[Attr::SupportedAttrs])])).await, GetAttr);
         let mut supported = Attributes::from_fattr(&told).unwrap().supported_attrs.unwrap();
         write_only.clone().for_each(|attr| supported.remove(attr));
-        // Not every file system keeps the time of creation.
+        // Not every file system records the creation time.
         supported.remove(Attr::TimeCreate);
         let ops = at_then(path, [Op::GetAttr(GetAttrArgs { attributes: supported })]);
         let told = value!(done(&session, ops).await, GetAttr);
@@ -209,7 +209,7 @@ async fn what_is_supported_is_told_and_change_changes() {
     }
 }
 
-/// RFC 8178: a client of minor version 1 has no words for what came with 2.
+/// RFC 8178: a client of minor version 1 does not know the attributes that version 2 added.
 #[tokio::test]
 async fn clients_of_minor_version_1_are_told_of_its_attributes_alone() {
     let lab = Lab::default();
@@ -228,7 +228,7 @@ async fn clients_of_minor_version_1_are_told_of_its_attributes_alone() {
     }
 }
 
-/// What Linux asks for again and again is encoded on a way of its own; a mask with anything else in it goes by the table.
+/// The attributes that Linux requests most often have a fast encoding path. Any other mask uses the table-driven one.
 #[tokio::test]
 async fn both_ways_of_telling_attributes_tell_the_same() {
     let often = Bitmap::OF_LINUX.union(&Bitmap::of(&[

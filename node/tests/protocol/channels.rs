@@ -1,4 +1,4 @@
-//! What a session's channel was agreed to carry: sizes, operations, and what a reply's cache holds (§2.10.6.4, §18.36).
+//! A session's negotiated channel limits: sizes, operation count and cached reply size (§2.10.6.4, §18.36).
 
 use forebay_node::client::Connection;
 use forebay_proto::{
@@ -39,7 +39,7 @@ pub fn create_session(clientid: ClientId, sequence: u32, fore: ChannelAttributes
     })
 }
 
-/// A session with a channel of the test's own; slot 0 has been used once.
+/// A session with channel attributes chosen by the test. Slot 0 has been used once.
 struct Narrow {
     connection: Connection,
     id: SessionId,
@@ -172,7 +172,8 @@ async fn a_reply_longer_than_agreed_ends_the_compound_where_it_would() {
     assert!(replies.len() > 4 && matches!(replies.last(), Some(OpReply::GetFh(Err(_)))), "{replies:?}");
 }
 
-/// What changes something must not be done if its result would not fit (§2.10.6.4): the client could not learn of it.
+/// A mutation must not be executed if its result would not fit in the reply (§2.10.6.4), since the client could not
+/// learn of it.
 #[tokio::test]
 async fn what_changes_something_is_not_done_if_its_reply_would_not_fit() {
     let lab = Lab::default();
@@ -189,14 +190,14 @@ async fn what_changes_something_is_not_done_if_its_reply_would_not_fit() {
         rename("file", "made"),
         setattr(forebay_proto::nfs4::Stateid::ANONYMOUS, &mode(0o777)),
     ] {
-        // Handles fill the reply until little is left.
+        // GETFH results fill the reply until little space is left.
         for fill in 1..12 {
             let mut ops = at_then("data", [Op::SaveFh(())]);
             ops.extend((0..fill).map(|_| getfh()));
             ops.push(last.clone());
             let (status, replies) = session.call(true, ops).await;
             if status == Status::Ok {
-                // It fitted: put things back, and fill more.
+                // The result fitted: undo the mutation and fill the reply further.
                 std::fs::remove_dir(lab.path("made")).or_else(|_| std::fs::remove_file(lab.path("made"))).ok();
                 std::fs::write(lab.path("file"), "").unwrap();
                 std::fs::set_permissions(lab.path(""), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();

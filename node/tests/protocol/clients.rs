@@ -1,4 +1,4 @@
-//! EXCHANGE_ID in all its cases, CREATE_SESSION's replay, what ends sessions and clients (§18.34 to §18.37, §18.50).
+//! All cases of EXCHANGE_ID, CREATE_SESSION replay, and destroying sessions and clients (§18.34 to §18.37, §18.50).
 
 use std::time::Duration;
 
@@ -58,41 +58,41 @@ fn destroy_clientid(clientid: ClientId) -> Op {
     Op::DestroyClientid(DestroyClientidArgs { clientid })
 }
 
-/// §18.35.4, by the RFC's numbers.
+/// The cases are numbered as in §18.35.4.
 #[tokio::test]
 async fn exchange_id_tells_new_known_restarted_and_foreign_clients_apart() {
     let lab = Lab::default();
     let running = lab.start().await;
     let (root, user) = (running.connection(0).await, running.connection(1000).await);
     let update = flags::UPD_CONFIRMED_REC_A;
-    // 1: new. 4: asked again before it is confirmed, and it is another id.
+    // Case 1: a new client. Case 4: a repeat before confirmation gets another client ID.
     let first = exchanged(&root, "c", 1, 0).await.unwrap();
     let second = exchanged(&root, "c", 1, 0).await.unwrap();
     assert_ne!(first.clientid, second.clientid);
     assert_eq!(second.flags & flags::CONFIRMED_R, 0);
     let gone = one(&root, create_session(first.clientid, first.sequence, channel())).await;
     assert_eq!(gone.status(), Status::StaleClientid, "the unconfirmed record was replaced");
-    // 7: an update of what is not confirmed.
+    // Case 7: an update of an unconfirmed record.
     assert_eq!(exchanged(&root, "c", 1, update).await, Err(Status::NoEnt));
     let session = session_of(&root, &second).await;
-    // 2: known.
+    // Case 2: a confirmed client.
     let known = exchanged(&root, "c", 1, 0).await.unwrap();
     assert_eq!((known.clientid, known.flags & flags::CONFIRMED_R), (second.clientid, flags::CONFIRMED_R));
-    // 3: somebody else's name, while its owner has a session.
+    // Case 3: another principal uses the client owner of a client that has a session.
     assert_eq!(exchanged(&user, "c", 1, 0).await, Err(Status::ClidInUse));
     assert_eq!(exchanged(&user, "c", 2, 0).await, Err(Status::ClidInUse));
-    // 6, 8, 9: updates.
+    // Cases 6, 8 and 9: updates.
     assert_eq!(exchanged(&root, "c", 1, update).await.unwrap().clientid, second.clientid);
     assert_eq!(exchanged(&root, "c", 2, update).await, Err(Status::NotSame));
     assert_eq!(exchanged(&user, "c", 1, update).await, Err(Status::Perm));
-    // 5: the client restarted. Its old self works until the new one is confirmed.
+    // Case 5: the client restarted. Its old session works until the new record is confirmed.
     let restarted = exchanged(&root, "c", 2, 0).await.unwrap();
     assert_eq!(restarted.flags & flags::CONFIRMED_R, 0);
     assert_eq!(one(&root, sequence(session.session, 0, 1, false)).await.status(), Status::Ok);
     let fresh = session_of(&root, &restarted).await;
     assert_eq!(one(&root, sequence(session.session, 0, 2, false)).await.status(), Status::BadSession);
     assert_eq!(one(&root, sequence(fresh.session, 0, 1, false)).await.status(), Status::Ok);
-    // 3 again: without sessions and state the name is free for another.
+    // Case 3 again: without sessions and state, another principal may take the client owner.
     assert_eq!(one(&root, destroy_session(fresh.session)).await.status(), Status::Ok);
     assert_ne!(exchanged(&user, "c", 1, 0).await.unwrap().clientid, restarted.clientid);
 }
@@ -222,7 +222,8 @@ async fn reclaim_complete_is_said_once_and_before_anything_is_opened() {
     assert_eq!(status(&session, at_then("data", [create("o", "f", READ)])).await, Status::Ok);
 }
 
-/// An earlier try has moved the client, though its answer was lost: then there is nothing left to move, and the client is as much here.
+/// An earlier attempt has migrated the client here, but its reply was lost. The retry finds nothing to migrate and must
+/// still succeed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_finds_a_client_moved_here_already_goes_on_with_it() {
     let running = Lab::default().start().await;
@@ -240,8 +241,8 @@ async fn whoever_finds_a_client_moved_here_already_goes_on_with_it() {
     }
 }
 
-/// The metadata store has given a client to this node, and the answer that told of it was lost with the leader: it goes
-/// on all the same.
+/// The metadata store has assigned a client to this node, but the reply was lost when the leader failed. The node must
+/// still serve the client.
 #[tokio::test]
 async fn a_client_that_only_the_plane_has_here_goes_on() {
     let running = Lab::default().start().await;
@@ -251,7 +252,7 @@ async fn a_client_that_only_the_plane_has_here_goes_on() {
     running.server.take_over(client).await.unwrap();
     let again = Session::again(&options, client, next).await.unwrap();
     assert_eq!(status(&again, at("/")).await, Status::Ok);
-    // One that the metadata store has forgotten is gone.
+    // A client that was removed from the metadata store is not adopted.
     running.server.supersede(client);
     assert!(running.server.free_client(client).await);
     running.server.take_over(client).await.unwrap();

@@ -1,4 +1,4 @@
-//! Where operations may stand, and what a COMPOUND says when they do not (§2.10.6, §16.2).
+//! The positions that operations may have in a COMPOUND, and the errors for others (§2.10.6, §16.2).
 
 use forebay_proto::{
     nfs4::{Op, OpReply, Status, ops::destroy_session::DestroySessionArgs},
@@ -24,7 +24,7 @@ async fn operations_stand_where_they_may() {
         (vec![create.clone(), root()], Status::NotOnlyOp),
         (vec![destroy.clone(), root()], Status::NotOnlyOp),
         (vec![sequence(session.id, 1, 1, false), sequence(session.id, 1, 2, false)], Status::SequencePos),
-        // §18.35.3: within a session it is an operation as any other.
+        // §18.35.3: after SEQUENCE, EXCHANGE_ID is an ordinary operation.
         (vec![sequence(session.id, 1, 2, false), exchange_id("b", 1, 0)], Status::Ok),
         (vec![sequence(session.id, 1, 3, false), root()], Status::Ok),
     ] {
@@ -61,7 +61,7 @@ async fn a_filehandle_is_needed_by_what_works_on_one() {
     assert_eq!(status(&session, at_then("data", [secinfo("nothing")])).await, Status::NoEnt);
 }
 
-/// The results of what ran come back, the last one with the COMPOUND's status; nothing after it is run.
+/// The reply has the results up to the failed operation, whose status is the COMPOUND's. Later ones are not executed.
 #[tokio::test]
 async fn a_compound_ends_with_the_first_operation_that_fails() {
     let lab = Lab::default();
@@ -79,7 +79,7 @@ async fn operations_that_are_not_served_say_so_and_those_that_do_not_exist_too()
     let running = Lab::default().start().await;
     let session = running.client("a").await;
     let mut slot_sequence = 0;
-    // Minor version, operation, what it comes to: number in the result and status.
+    // Minor version, operation number, and the expected operation number and status in the result.
     for (minor, number, expected) in [
         (2, 0, (10_044, Status::OpIllegal)),
         (2, 2, (10_044, Status::OpIllegal)),
@@ -87,7 +87,7 @@ async fn operations_that_are_not_served_say_so_and_those_that_do_not_exist_too()
         (2, u32::MAX, (10_044, Status::OpIllegal)),
         (1, 59, (10_044, Status::OpIllegal)),
         (1, 72, (10_044, Status::OpIllegal)),
-        // OPEN_CONFIRM, SETCLIENTID, RENEW, RELEASE_LOCKOWNER: of version 4.0 only (§18).
+        // OPEN_CONFIRM, SETCLIENTID, RENEW and RELEASE_LOCKOWNER exist only in NFSv4.0 (§18).
         (2, 20, (20, Status::NotSupp)),
         (2, 35, (35, Status::NotSupp)),
         (2, 30, (30, Status::NotSupp)),

@@ -114,7 +114,7 @@ async fn read_plus_tells_holes_and_sends_data() {
     assert_eq!((at, data, holes), (3 * MEGABYTE, 2 * MEGABYTE, MEGABYTE));
 }
 
-/// What READ_PLUS says is there, from `offset` on.
+/// Expands READ_PLUS contents into bytes, starting at `offset`.
 fn laid_out(contents: &[ReadPlusContent], offset: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
     for piece in contents {
@@ -133,7 +133,7 @@ fn laid_out(contents: &[ReadPlusContent], offset: u64) -> Vec<u8> {
     bytes
 }
 
-/// Linux takes an answer without data below the end of a file for an I/O error, and asks again for what a short one leaves out.
+/// Linux treats an empty reply before the end of file as an I/O error, and requests the rest of a short read again.
 #[tokio::test]
 async fn whatever_is_asked_for_below_the_end_comes_whole_in_data_and_holes() {
     use std::os::unix::fs::FileExt;
@@ -143,7 +143,7 @@ async fn whatever_is_asked_for_below_the_end_comes_whole_in_data_and_holes() {
         let file = std::fs::File::create(lab.path("file")).unwrap();
         let mut expected = vec![0; (MEGABYTE + random.below(2 * MEGABYTE)) as usize];
         file.set_len(expected.len() as u64).unwrap();
-        // Data, zeros that are written, and holes, none of which begin or end where pages do.
+        // Data, written zeros and holes, none of them page-aligned.
         for _ in 0..12 {
             let begin = random.below(expected.len() as u64) as usize;
             let end = expected.len().min(begin + 1 + random.below(300_000) as usize);
@@ -228,7 +228,7 @@ async fn copy_copies_ranges_within_the_server() {
         let replies = run(&session, copied((from, source), (to, target), count)).await;
         let found = match replies.last() {
             Some(OpReply::Copy(CopyReply::Ok(done))) => {
-                // A client that finds another verifier at COMMIT copies again, for ever.
+                // A client that gets a different verifier from COMMIT would repeat the copy indefinitely.
                 let commit = Op::Commit(CommitArgs { offset: 0, count: 0 });
                 let committed = value!(crate::common::done(&session, at_then("data/to", [commit])).await, Commit);
                 let unstable = done.response.committed == StableHow::Unstable;
@@ -291,4 +291,25 @@ async fn xattrs_are_set_listed_and_removed_as_asked() {
     assert_eq!(status(&session, at_file(listxattrs(10_000, 4096))).await, Status::BadCookie);
     done(&session, at_file(removexattr("one"))).await;
     assert_eq!(status(&session, at_file(getxattr("one"))).await, Status::NoXattr);
+}
+
+/// xfstests generic/525. A tmpfs allows files of 2^63 - 1 bytes.
+#[tokio::test]
+async fn last_bytes_of_the_largest_file_are_read_back() {
+    let lab = Lab::within("/dev/shm".as_ref(), vec![("/data", crate::common::trusting())]);
+    std::fs::write(lab.path("file"), "").unwrap();
+    let running = lab.start().await;
+    let session = running.client("a").await;
+    let end = i64::MAX.cast_unsigned();
+    for offset in [end - 9_000_000, end - 1_000_000, end - 5_000, end - 1] {
+        done(&session, at_then("data/file", [write(ANONYMOUS, offset, "x")])).await;
+        for count in [1, 4096, 1 << 20] {
+            let got = value!(done(&session, at_then("data/file", [read(ANONYMOUS, offset, count)])).await, Read);
+            assert_eq!(&got.data[..], b"x", "{count} bytes at 2^63 - {}", end + 1 - offset);
+        }
+    }
+    for offset in [end, end + 1, u64::MAX - 10, u64::MAX] {
+        let got = value!(done(&session, at_then("data/file", [read(ANONYMOUS, offset, 1 << 20)])).await, Read);
+        assert!(got.data.is_empty() && got.eof, "{offset}");
+    }
 }

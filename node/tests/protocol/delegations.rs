@@ -1,4 +1,4 @@
-//! What a client may do with a file without asking, until somebody else wants it (§10.4, §18.6, §20.1, §20.2).
+//! Delegations and their recall (§10.4, §18.6, §20.1, §20.2).
 
 use std::{
     io::Write as _,
@@ -51,7 +51,7 @@ fn lab(delegations: Delegations) -> Lab {
     if !module_path!().starts_with("cached") {
         return lab;
     }
-    // Where a cache believes nothing for any time, its clients may not either.
+    // A cache with an attribute timeout of zero grants no delegations.
     let window = Duration::from_secs(1);
     let policy = Policy { acregmin: window, acregmax: window, ..Policy::preset(Consistency::CloseToOpen) };
     lab.cached(CachedOptions { policy, ..CachedOptions::default() })
@@ -95,7 +95,7 @@ async fn a_client_that_never_pauses_is_asked_for_its_file() {
     let mut holder = Holder::of(session, Manner::Silent, None);
     holder.may_read("file").await;
     let other = running.client("b").await;
-    // On the server's own thread: whenever that looks, a whole call is there.
+    // This runs on the server's thread, so a complete call is waiting whenever the server polls the connection.
     let calling = async {
         let null = [0x8000_0028, u32::MAX, 0, 2, 100_003, 4, 0, 0, 0, 0, 0].map(u32::to_be_bytes);
         loop {
@@ -137,7 +137,7 @@ async fn who_does_not_want_one_gets_none_and_is_told_why() {
     holder.may_read("file").await;
 }
 
-/// Each way to change a file that others read, by one who has it not open.
+/// Covers each way in which a client can mutate a delegated file without opening it.
 #[tokio::test]
 async fn whoever_changes_a_file_waits_until_it_is_returned() {
     let lab = lab(Delegations::Read);
@@ -163,12 +163,12 @@ async fn whoever_changes_a_file_waits_until_it_is_returned() {
     ];
     std::fs::write(lab.path("new"), "").unwrap();
     for (number, (what, change)) in changes.into_iter().enumerate() {
-        // Of one that was asked for there is none for a while, so each has a file of its own.
+        // A recalled file has a cooldown before its next delegation, so each case uses its own file.
         let file = format!("file {number}");
         std::fs::write(lab.path(&file), "content").unwrap();
         let mut holder = Holder::at(running.options(&format!("holder {number}"), 0), Manner::Returns, None).await;
         let stateid = holder.may_read(&file).await;
-        // What it does itself it knows, and nobody is asked.
+        // The holder's own mutation causes no recall.
         done(&holder.session, at_then(&format!("data/{file}"), [setattr(Stateid::ANONYMOUS, &mode(0o644))])).await;
         assert_eq!(holder.was_asked(), [], "{what}");
         let begun = Instant::now();
@@ -186,7 +186,8 @@ fn cut() -> forebay_proto::nfs4::ops::open::CreateHow {
     forebay_proto::nfs4::ops::open::CreateHow::Unchecked(fattr(&size(0)))
 }
 
-/// §18.39: a listing, and every name that is there or is not, holds until another client changes one.
+/// §18.39: a directory delegation covers the listing and all positive and negative dentries until another client
+/// changes a name.
 #[tokio::test]
 async fn a_directory_may_be_kept_until_a_name_in_it_changes() {
     let lab = lab(Delegations::Read);
@@ -209,7 +210,7 @@ async fn a_directory_may_be_kept_until_a_name_in_it_changes() {
         ("remove", || at_then("data/dir", [remove("there")])),
     ];
     for (number, (what, change)) in changes.into_iter().enumerate() {
-        // Of one that was asked for there is none for a while.
+        // A recalled directory has a cooldown before its next delegation.
         done(&other, at_then("data", [make(directory.clone(), "dir")])).await;
         done(&other, at_then("data/dir", [create("o", "there", READ)])).await;
         done(&other, at_then("data", [create("o", "file", READ)])).await;
@@ -240,7 +241,7 @@ async fn after_it_was_asked_back_there_is_none_for_a_while() {
     assert_eq!(holder.look_at("file", READ).await, OpenDelegation::None);
 }
 
-/// What it has open by its delegation alone it opens before it returns that (§10.2.1).
+/// Before it returns a delegation, a client claims the opens that it made locally (§10.2.1).
 #[tokio::test]
 async fn what_was_opened_without_asking_is_claimed() {
     let lab = lab(Delegations::Read);
@@ -266,13 +267,13 @@ async fn what_was_opened_without_asking_is_claimed() {
     assert_eq!(status(&holder.session, [putfh(&file), claim]).await, Status::BadStateid, "it was returned");
 }
 
-/// Whether the server says that a client has lost some of what it had.
+/// The SEQUENCE flag that reports revoked recallable state, or 0.
 async fn flags(session: &Session) -> u32 {
     all_flags(session).await & RECALLABLE_STATE_REVOKED
 }
 
 async fn all_flags(session: &Session) -> u32 {
-    // On a slot that the session leaves alone: none of its calls is under way.
+    // Use the last slot, on which the session has no call in flight.
     let slot = session.fore.max_requests - 1;
     let Op::Sequence(args) = sequence(session.id, slot, 1, false) else { unreachable!() };
     for sequence in 1.. {
@@ -284,7 +285,8 @@ async fn all_flags(session: &Session) -> u32 {
     unreachable!()
 }
 
-/// §10.4.6, §18.46.3: it is taken away, the client sees that it has lost something, finds out what, and says that it knows.
+/// §10.4.6, §18.46.3: the delegation is revoked. The client sees the status flag, finds the revoked stateid and frees
+/// it.
 #[tokio::test]
 async fn a_client_that_keeps_it_loses_it() {
     for manner in [Manner::Silent, Manner::Keeps] {
@@ -305,12 +307,12 @@ async fn a_client_that_keeps_it_loses_it() {
         done(&other, at_then("data/unrelated", [setattr(Stateid::ANONYMOUS, &mode(0o600))])).await;
         assert!(begun.elapsed() < Duration::from_millis(500), "nobody else waits");
         if manner == Manner::Keeps {
-            // It lives.
+            // The client renews its lease.
             tokio::time::sleep(Duration::from_secs(2)).await;
             assert_eq!(flags(&holder.session).await, 0);
         }
         let took = changing.await.unwrap() - begun;
-        // Its answer is waited for for ten seconds.
+        // The callback timeout is 10 s.
         let most = if manner == Manner::Silent { 12 } else { 6 };
         assert!(took < Duration::from_secs(most), "{took:?}");
         assert_eq!(flags(&holder.session).await, RECALLABLE_STATE_REVOKED);
@@ -324,7 +326,8 @@ async fn a_client_that_keeps_it_loses_it() {
     }
 }
 
-/// A connection may be dead without a word. A client that calls meanwhile is asked for another one, and asked there.
+/// A connection may fail silently. The server then asks an active client for a new back channel, and sends the recall
+/// there.
 #[tokio::test]
 async fn a_client_is_asked_on_its_newest_connection() {
     let lab = lab(Delegations::Read).lease(Duration::from_secs(60));
@@ -358,7 +361,7 @@ async fn a_client_is_asked_on_its_newest_connection() {
     assert_eq!(all_flags(&holder.session).await, 0, "all is well");
 }
 
-/// Linux tells of changes only as long as it has not sent them.
+/// Linux reports changes in CB_GETATTR only while it has not yet flushed them.
 #[tokio::test]
 async fn what_a_client_sends_while_it_is_asked_others_see() {
     let lab = lab(Delegations::On);
@@ -400,7 +403,7 @@ async fn what_a_client_writes_without_asking_others_see() {
     assert_ne!(first.change, again.change, "it may have changed more");
     assert_eq!(told(done(&holder.session, look()).await).size, Some(7), "the holder knows better");
     holder.was_asked();
-    // Who wants to see its content has it sent first; and so has who lists the directory.
+    // Another client's OPEN makes the holder flush its data, as does a listing of the directory.
     let opened = value!(done(&other, at_then("data", [open("o", "file", READ, 0)])).await, Open);
     assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]));
     assert_eq!(told(done(&other, look()).await).size, Some(7));
@@ -411,7 +414,7 @@ async fn what_a_client_writes_without_asking_others_see() {
     assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]));
 }
 
-/// A holder that cannot say what it has is asked for the file itself (§10.4.3).
+/// If CB_GETATTR fails, the delegation is recalled (§10.4.3).
 #[tokio::test]
 async fn a_writer_that_does_not_tell_must_send() {
     let lab = lab(Delegations::On);
@@ -472,7 +475,47 @@ async fn what_is_changed_behind_a_client_that_writes_is_asked_back() {
     watching.abort();
 }
 
-/// A client that the server had told nothing yet when it was restarted goes on by what it had (§8.4.2.1).
+#[tokio::test]
+async fn holder_activity_does_not_hide_a_change_at_the_source() {
+    let lab = lab(Delegations::On).lease(Duration::from_secs(60));
+    let running = lab.start().await;
+    let watching = tokio::spawn(forebay_server::ops::recalls::watch(running.server.clone()));
+    let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
+    for is_changed in [false, true] {
+        for activity in ["write", "setattr", "rename", "link", "stays open"] {
+            let name = format!("{activity} {is_changed}");
+            let (path, other) = (format!("data/{name}"), format!("{name} 2"));
+            let made = value!(done(&holder.session, at_then("data", [create("o", &name, BOTH)])).await, Open);
+            let stateid = made.delegation.stateid().unwrap();
+            done(&holder.session, at_then(&path, [write(stateid, 0, "one")])).await;
+            if activity != "stays open" {
+                done(&holder.session, at_then(&path, [close(made.stateid)])).await;
+            }
+            tokio::time::sleep(Duration::from_millis(30)).await;
+            if is_changed {
+                std::fs::write(lab.path(&name), "two").unwrap();
+                tokio::time::sleep(Duration::from_millis(30)).await;
+            }
+            let operations = match activity {
+                "write" => at_then(&path, [write(stateid, 3, "more")]),
+                "setattr" => at_then(&path, [setattr(stateid, &mode(0o640))]),
+                "rename" => at_then("data", [Op::SaveFh(()), rename(&name, &other)]),
+                "link" => [at_then(&path, [Op::SaveFh(())]), at_then("data", [link(&other)])].concat(),
+                _ => at(&path),
+            };
+            done(&holder.session, operations).await;
+            if is_changed {
+                let asked = tokio::time::timeout(Duration::from_secs(12), holder.asked.recv()).await;
+                let is_recalled = matches!(&asked, Ok(Some(CallbackOp::Recall(args))) if args.stateid == stateid);
+                assert!(is_recalled, "{name}: {asked:?}");
+            }
+        }
+    }
+    assert_eq!(holder.was_asked(), [], "the holder's own changes are no reason for a recall");
+    watching.abort();
+}
+
+/// A client that has not yet noticed a server restart still relies on its delegations (§8.4.2.1).
 #[tokio::test]
 async fn until_all_are_back_nothing_is_changed_behind_them() {
     let lab = lab(Delegations::Read).grace(Duration::from_secs(30));
@@ -500,7 +543,7 @@ async fn until_all_are_back_nothing_is_changed_behind_them() {
     done(&other, change()).await;
 }
 
-/// NFSv3 opens nothing: its calls for data are asked about one by one.
+/// NFSv3 has no OPEN, so each of its I/O calls is checked for conflicting delegations.
 #[tokio::test]
 async fn who_opens_nothing_waits_too() {
     let lab = lab(Delegations::On);
@@ -519,7 +562,7 @@ async fn who_opens_nothing_waits_too() {
     assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]), "its holder may have more of it");
 }
 
-/// A client that died is found out once, not for each of its files.
+/// A dead client is detected once, not once for each of its files.
 #[tokio::test]
 async fn nobody_waits_for_a_client_whose_lease_is_over() {
     let lab = lab(Delegations::Read);
@@ -561,7 +604,8 @@ async fn what_a_client_writes_by_an_open_is_no_reason_to_ask_it() {
     watching.abort();
 }
 
-/// Else what a client has to return might wait behind its own calls, and so would all other programs there.
+/// Calls that wait for a recall must not use up a client's slots, or they would block its own DELEGRETURN and all other
+/// programs on that machine.
 #[tokio::test]
 async fn those_who_wait_leave_room_for_others() {
     let lab = lab(Delegations::Read);
@@ -587,7 +631,7 @@ async fn those_who_wait_leave_room_for_others() {
     }
 }
 
-/// Told that it has lost one, it would look which, for ever.
+/// If the server reported a revocation, the client would search indefinitely for a delegation that it does not have.
 #[tokio::test]
 async fn a_client_that_has_none_loses_none() {
     for manner in [Manner::Lacks, Manner::Drops] {
@@ -602,7 +646,7 @@ async fn a_client_that_has_none_loses_none() {
     }
 }
 
-/// It is returned with a handle that is no good any more, or never.
+/// The write delegation of a removed file is returned with a stale filehandle, or never.
 #[tokio::test]
 async fn none_to_write_is_kept_of_what_is_gone() {
     let lab = lab(Delegations::On);
@@ -619,11 +663,11 @@ async fn none_to_write_is_kept_of_what_is_gone() {
     assert!(matches!(asked, Ok(Some(CallbackOp::Recall(_)))), "{asked:?}");
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(running.server.files.delegations(), (0, 1));
-    // What it writes itself is no reason.
+    // The holder's own write causes no recall.
     done(&holder.session, at_then("data/stays", [write(Stateid::ANONYMOUS, 0, "more")])).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(holder.was_asked(), []);
-    // The export gives none any more.
+    // Disabling delegations on the export recalls the remaining one.
     let namespace = &running.server.namespace;
     let options = ExportOptions { delegations: Delegations::Off, ..trusting() };
     let tree = namespace.tree();
@@ -634,7 +678,7 @@ async fn none_to_write_is_kept_of_what_is_gone() {
     watching.abort();
 }
 
-/// What it has open by its delegation it was allowed to open, whatever the mode is now.
+/// An open made under a delegation was authorized at that time, regardless of the current mode.
 #[tokio::test]
 async fn a_claim_is_good_for_the_owner_of_a_file_without_permissions() {
     let lab = lab(Delegations::Read);
@@ -652,7 +696,7 @@ async fn a_claim_is_good_for_the_owner_of_a_file_without_permissions() {
     assert_eq!(status(&holder, at_then("data/file", [anew])).await, Status::Access);
 }
 
-/// RFC 9754 §4: an open that a client would only have to close again.
+/// RFC 9754 §4: the server omits an open stateid that the client would only have to close.
 #[tokio::test]
 async fn who_gets_a_delegation_may_do_without_the_open() {
     let lab = lab(Delegations::On);
@@ -667,7 +711,7 @@ async fn who_gets_a_delegation_may_do_without_the_open() {
     assert!(!running.server.files.has_state(holder.session.clientid), "there is nothing to close");
     let read_it = at_then("data/file", [read(given.stateid, 0, 100)]);
     assert_eq!(&value!(done(&holder.session, read_it).await, Read).data[..], b"content");
-    // One that has it open already, that denies, or that gets no delegation, has an open.
+    // An open stateid is still returned if the file is already open, with a deny mode, or without a delegation.
     let mut had = Vec::new();
     for (owner, access, deny) in [("p", READ, 0), ("p", in_place, 0), ("q", in_place, WRITE)] {
         let opened = value!(done(&holder.session, at_then("data", [open(owner, "file", access, deny)])).await, Open);
@@ -680,7 +724,7 @@ async fn who_gets_a_delegation_may_do_without_the_open() {
     let mode = at_then("data/file", [setattr(Stateid::ANONYMOUS, &mode(0o600))]);
     done(&other, mode).await;
     assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]), "it is a delegation like any");
-    // Made, written and done with: one call to open it.
+    // Creating and writing a file needs one OPEN and no CLOSE.
     let both = BOTH | share::WANT_OPEN_XOR_DELEGATION;
     let made = value!(done(&holder.session, at_then("data", [create("o", "new", both)])).await, Open);
     let OpenDelegation::Write(given) = &made.delegation else { panic!("{made:?}") };
@@ -689,7 +733,7 @@ async fn who_gets_a_delegation_may_do_without_the_open() {
     assert_eq!(std::fs::read(lab.path("new")).unwrap(), b"text");
 }
 
-/// RFC 9754 §5: what a client sets a file's times to it says when it returns the file.
+/// RFC 9754 §5: a holder of delegated timestamps reports them when it returns the delegation.
 #[tokio::test]
 async fn a_writer_may_keep_a_files_times() {
     let lab = lab(Delegations::On);
@@ -714,14 +758,14 @@ async fn a_writer_may_keep_a_files_times() {
     done(&holder.session, at_then("data/file", ops)).await;
     let kept = std::fs::metadata(lab.path("file")).unwrap();
     assert_eq!((kept.mtime(), kept.mtime_nsec()), (LONG_AGO.seconds, i64::from(LONG_AGO.nanoseconds)));
-    // Nobody but its owner may set a file's times as he likes.
+    // Only a file's owner may set arbitrary times, so other users get no delegated timestamps.
     std::fs::write(lab.path("of another"), "").unwrap();
     std::os::unix::fs::chown(lab.path("of another"), Some(1000), Some(1000)).unwrap();
     let opened = value!(done(&holder.session, at_then("data", [open("o", "of another", with_times, 0)])).await, Open);
     assert!(matches!(opened.delegation, OpenDelegation::Write(_)), "{opened:?}");
 }
 
-/// Else a client that has been given all that it may have would get no more, however long it has not used what it has.
+/// Otherwise a client at its delegation limit would get no new ones, however long its old ones have been unused.
 #[tokio::test]
 async fn who_has_too_many_is_asked_for_the_oldest() {
     let lab = lab(Delegations::Read);
@@ -742,7 +786,7 @@ async fn who_has_too_many_is_asked_for_the_oldest() {
         })
         .unwrap();
     let asked: Vec<Stateid> = files.of(full).make_room(client, now).iter().map(|held| held.stateid).collect();
-    // Of one part of the table, as its first byte says.
+    // The recalled delegations are from one shard of the table, which the stateid's first byte identifies.
     let together = given.iter().filter(|stateid| stateid.other[0] == asked[0].other[0]);
     let count = together.clone().count();
     assert!(asked.len() > 10 && count > 10 * asked.len(), "{} of {count}", asked.len());

@@ -1,4 +1,4 @@
-//! Clients that encrypt, and exports that want it (RFC 9289).
+//! RPC over TLS, and exports that require it (RFC 9289).
 
 use std::{sync::Arc, time::Duration};
 
@@ -61,7 +61,7 @@ async fn clients_encrypt_or_not_where_it_is_offered() {
     let session = encrypted(&running, "a", authority.client(None)).await.unwrap();
     reads_and_writes(&session, "encrypted").await;
     reads_and_writes(&running.client("b").await, "clear").await;
-    // Many at once, larger than what is encrypted at once.
+    // Many concurrent reads, each larger than the unit of encryption.
     let session = Arc::new(session);
     let reading = (0..20).map(|_| {
         let session = session.clone();
@@ -119,7 +119,7 @@ async fn exports_are_for_whom_they_say() {
     }
 }
 
-/// Sessions have numbers that can be guessed.
+/// Session IDs can be guessed.
 #[tokio::test]
 async fn a_session_is_used_by_whom_it_was_made_for() {
     let (lab, authority) = (Lab::default(), Authority::new());
@@ -157,13 +157,13 @@ async fn a_certificate_that_is_no_good_is_refused() {
     ] {
         let refused = encrypted(&running, "a", config).await;
         let error = refused.expect_err(why).to_string();
-        // A client hears of it with its first answer, or finds the connection closed.
+        // The client gets the TLS error with its first reply, or finds the connection closed.
         assert!(error.contains(why) || error.contains("closed by the server"), "{why}: {error}");
     }
     encrypted(&running, "a", authority.client(None)).await.unwrap();
 }
 
-/// Whatever comes in place of a handshake, its own connection is closed and nothing else.
+/// Invalid data in place of a TLS handshake closes only its own connection.
 #[tokio::test]
 async fn what_is_no_handshake_ends_its_connection() {
     let (lab, authority) = (Lab::default().stall(Duration::from_millis(400)), Authority::new());
@@ -183,7 +183,7 @@ async fn what_is_no_handshake_ends_its_connection() {
         let ended = tokio::time::timeout(Duration::from_secs(3), stream.read_to_end(&mut rest)).await;
         assert!(ended.is_ok(), "{:?} is waited for", said.first());
     }
-    // Nor may a call be in the way.
+    // A call between the TLS probe and the handshake also closes the connection.
     let mut stream = TcpStream::connect(running.address).await.unwrap();
     stream.write_all(&[&probe[..], &probe].concat()).await.unwrap();
     let ended = tokio::time::timeout(Duration::from_secs(3), stream.read_to_end(&mut Vec::new())).await;
@@ -199,7 +199,7 @@ async fn certificates_are_read_again_when_they_change() {
     let offered = encryption::begin(&running.server, &files).unwrap();
     let following = tokio::spawn(encryption::follow(offered, files.clone(), Duration::from_millis(20)));
     assert!(encrypted(&running, "a", authority.client(None)).await.is_err(), "it has another name");
-    // Half of it first, as if it were being copied.
+    // Leave the files incomplete at first, as during a copy.
     std::fs::write(&files.key, "").unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
     authority.files("localhost", false);
@@ -231,7 +231,7 @@ async fn files_that_do_not_belong_together_keep_nobody_out_who_does_not_encrypt(
     following.abort();
 }
 
-/// Linux's tlshd says which name was mounted, and refuses a certificate without it.
+/// Linux's tlshd sends the mounted host name, and rejects a certificate that lacks it.
 #[tokio::test]
 async fn names_that_clients_miss_in_the_certificate_are_known_until_it_has_them() {
     let (lab, authority) = (Lab::default(), Authority::new());

@@ -1,4 +1,4 @@
-//! EXCLUSIVE4 and EXCLUSIVE4_1: the same request again finds the file it made, another one does not (§18.16.3).
+//! EXCLUSIVE4 and EXCLUSIVE4_1: a retransmission finds the file that it created, and another request fails (§18.16.3).
 
 use std::time::{Duration, SystemTime};
 
@@ -64,7 +64,7 @@ async fn exclusive_create_sets_what_it_may_and_the_times_are_right() {
     let before = SystemTime::now();
     let opened = value!(done(&session, at_then("data", [with_attributes("f", *b"verifier")])).await, Open);
     assert!(opened.attributes_set.has(Attr::Mode), "{opened:?}");
-    // Of what is told as set for the verifier's sake a client asks to have it right: a call for each new file.
+    // A client resets the attributes that are reported as storing the verifier, which would cost a call per new file.
     assert!(!opened.attributes_set.has(Attr::TimeAccess) && !opened.attributes_set.has(Attr::TimeModify), "{opened:?}");
     let file = lab.path("f").metadata().unwrap();
     for (time, most) in [(file.accessed().unwrap(), 1000), (file.modified().unwrap(), 1)] {

@@ -13,8 +13,8 @@ use forebay_proto::nfs4::{
 
 use crate::common::{Lab, done, ops::*, status, trusting};
 
-/// Copies of the metadata store are in an export's root, under a name that clients neither see nor make; unless the
-/// clients are nodes.
+/// Backups of the metadata store are in an export's root, under a name that clients can neither see nor create, unless
+/// the export's clients are Forebay nodes.
 #[tokio::test]
 async fn the_nodes_own_name_is_hidden_in_a_root_alone() {
     let visible = ExportOptions { hides_copies: false, ..trusting() };
@@ -86,7 +86,7 @@ async fn a_read_only_export_refuses_every_change() {
     let granted = value!(done(&session, at_then("ro/file", [access(0x3f)])).await, Access).access;
     assert_eq!(granted & (bits::MODIFY | bits::EXTEND | bits::DELETE), 0);
     assert_eq!(status(&session, at_then("ro", [open("o", "file", READ, 0)])).await, Status::Ok);
-    // The pseudo file system is always so.
+    // The pseudo file system is always read-only.
     for op in [remove("ro"), make(CreateType::Directory, "new"), create("o", "new", BOTH), setattr(anonymous, &mode(0))]
     {
         assert_eq!(status(&session, at_then("", [op.clone()])).await, Status::Rofs, "{op:?}");
@@ -95,7 +95,7 @@ async fn a_read_only_export_refuses_every_change() {
     assert_eq!(std::fs::read_dir(lab.path("")).unwrap().count(), 1);
 }
 
-/// A client outside the export's networks does not see it, nor anything through a handle that another told it.
+/// A client outside the export's networks cannot see it, or access it with a filehandle from another client.
 #[tokio::test]
 async fn an_export_for_other_networks_is_not_there() {
     let seen = Lab::new(vec![("/data", ExportOptions { clients: vec!["127.0.0.0/8".parse().unwrap()], ..trusting() })]);
@@ -136,7 +136,7 @@ async fn squashing_decides_whose_files_are_made() {
             }
         }
     }
-    // Who is nobody cannot make devices, nor give files away.
+    // A squashed or unprivileged user can neither create devices nor give files away.
     let device = || make(CreateType::CharDevice(forebay_proto::nfs4::DeviceNumbers { major: 1, minor: 3 }), "null");
     assert_eq!(status(&root, at_then("root", [device()])).await, Status::Perm);
     assert_eq!(status(&user, at_then("none", [device()])).await, Status::Perm);
@@ -145,10 +145,10 @@ async fn squashing_decides_whose_files_are_made() {
     assert_eq!(status(&root, at_then("root/root", [away])).await, Status::Perm);
 }
 
-/// Of an OPEN and the removal of its export one sees the other: nothing is left open of what is not served.
+/// When an OPEN races with the removal of its export, no open state may remain for the removed export.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn nothing_is_left_open_of_an_export_that_went_meanwhile() {
-    // Through a cache that must ask, so that an OPEN takes a while.
+    // A strict cache must call the source, which makes an OPEN take a while.
     let strict = CachedOptions { policy: Policy::preset(Consistency::Strict), ..CachedOptions::default() };
     let lab = Lab::new(vec![("/goes", trusting()), ("/stays", trusting())]).cached(strict);
     (0..8).for_each(|number| std::fs::write(lab.path(&format!("file{number}")), "").unwrap());

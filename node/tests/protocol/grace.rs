@@ -1,4 +1,4 @@
-//! After a restart: who may reclaim, what waits meanwhile, and when it is over (§8.4.2, §18.51).
+//! The grace period after a restart: who may reclaim, which requests wait, and when it ends (§8.4.2, §18.51).
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use forebay_proto::nfs4::{FileHandle, LockType, Status};
 
 use crate::common::{Lab, Running, done, ops::*, status};
 
-/// A session that has not said RECLAIM_COMPLETE.
+/// A session that has not sent RECLAIM_COMPLETE.
 async fn returning(running: &Running, owner: &str, verifier: u8) -> Session {
     let options = running.options(owner, 0);
     let mut options = SessionOptions { reclaim_complete: false, ..options };
@@ -15,7 +15,7 @@ async fn returning(running: &Running, owner: &str, verifier: u8) -> Session {
     Session::open(&options).await.unwrap()
 }
 
-/// A client that made and opened a file; its session is gone, its handle is told.
+/// Creates and opens a file as a new client, drops the session, and returns the filehandle.
 async fn with_file(running: &Running, owner: &str, file: &str) -> FileHandle {
     let session = returning(running, owner, 1).await;
     done(&session, [reclaim_complete()]).await;

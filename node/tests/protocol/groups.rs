@@ -1,4 +1,4 @@
-//! Users in more groups than a call can carry.
+//! Users in more groups than an AUTH_SYS credential can carry.
 
 use std::{
     os::unix::fs::{PermissionsExt, chown},
@@ -21,9 +21,9 @@ const STRANGER: u32 = 7_002;
 const FIRST: u32 = 8_001;
 const LAST: u32 = 8_040;
 
-/// From now on this thread, and those that it starts, have these users and groups.
+/// Replaces the user and group databases for this thread and the threads that it starts.
 fn have_users(directory: &Path, users: &str, groups: &str) {
-    // SAFETY: of this thread alone; nothing here relies on it having its root and working directory in common with others.
+    // SAFETY: this affects only the calling thread, and nothing here relies on a shared root or working directory.
     assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNS | libc::CLONE_FS) }, 0, "these tests run as root");
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).unwrap();
     for (name, text) in [("passwd", users), ("group", groups)] {
@@ -59,7 +59,7 @@ async fn who_is_in_forty_groups_reads_what_only_the_last_may() {
         }
     }
     let running = lab.start().await;
-    // What a client sends of forty, and a group that the name service knows nothing of.
+    // The subset of the forty groups that a client sends, plus a group that the name service does not know.
     let sent: Vec<u32> = (FIRST..FIRST + 15).chain([LAST + 1]).collect();
     let (artist, stranger) = (in_groups(ARTIST, &sent), in_groups(STRANGER, &sent));
     let (four, strange) =
@@ -73,7 +73,7 @@ async fn who_is_in_forty_groups_reads_what_only_the_last_may() {
     ] {
         let verdict = |may: bool| if may { Status::Ok } else { Status::Access };
         let (export, name) = file.split_once('/').unwrap();
-        // Twice: the second time it is known what the user may.
+        // The second pass uses the cached permissions.
         for time in 0..2 {
             assert_eq!(
                 status(&four, at_then(export, [open("o", name, READ, 0)])).await,

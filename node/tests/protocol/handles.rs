@@ -1,4 +1,4 @@
-//! Filehandles: only what the server gave is one, for as long as the object is there (§4.2).
+//! Filehandles: only those that the server issued are valid, and only while their object exists (§4.2).
 
 use bytes::Bytes;
 use forebay_proto::nfs4::{Attr, Attributes, FileHandle, Status, attr::Principal};
@@ -62,7 +62,7 @@ async fn a_handle_outlives_renames_and_restarts_and_is_stale_when_its_file_is_go
     let replies = done(&session, [putfh(&handle), read(forebay_proto::nfs4::Stateid::ANONYMOUS, 0, 9)]).await;
     assert_eq!(&value!(replies, Read).data[..], b"same");
     done(&session, at_then("data/directory", [remove("moved")])).await;
-    // A new file may well get the old one's inode; it is another object still.
+    // A new file may reuse the inode number, but is still a different object.
     for number in 0..50 {
         std::fs::write(lab.path(&format!("new-{number}")), "new").unwrap();
     }
@@ -70,7 +70,7 @@ async fn a_handle_outlives_renames_and_restarts_and_is_stale_when_its_file_is_go
     assert_eq!(status(&session, [putfh(&handle), open_fh("o", READ, 0)]).await, Status::Stale);
 }
 
-/// Two exports of one directory: a handle does what its own export allows, however it is come by.
+/// Two exports of one directory: a filehandle permits what its own export allows, however it was obtained.
 #[tokio::test]
 async fn a_handle_stays_bound_to_the_export_it_came_from() {
     let squashed = ExportOptions { squash: Squash::All, anonymous_uid: 4000, anonymous_gid: 4001, ..trusting() };
@@ -93,7 +93,7 @@ async fn a_handle_stays_bound_to_the_export_it_came_from() {
         at_then("open", [putfh(&directory), create("o", "made", BOTH), getattr(&[Attr::Owner, Attr::OwnerGroup])]);
     let told = Attributes::from_fattr(&value!(done(&session, ops).await, GetAttr)).unwrap();
     assert_eq!((told.owner, told.owner_group), (Some(Principal::Id(4000)), Some(Principal::Id(4001))));
-    // Nothing is moved or linked from one into the other.
+    // RENAME and LINK between the two exports are refused.
     let save = [putfh(&private), forebay_proto::nfs4::Op::SaveFh(())];
     let into_open = save.into_iter().chain(at_then("open", [link("linked")]));
     assert_eq!(status(&session, into_open).await, Status::Xdev);
@@ -128,7 +128,7 @@ async fn an_export_may_have_all_its_handles_in_the_table() {
     let handle = value!(done(&session, at_then("data/file", [getfh()])).await, GetFh).handle;
     let proposals = running.server.namespace.handle_proposals();
     assert!(proposals >= 1);
-    // The root of an export, told by a listing of the pseudo directory above it.
+    // An export's root filehandle, as returned by READDIR of its parent in the pseudo file system.
     let page = readdir(0, [0; 8], 65_536, &[Attr::FileHandle]);
     let page = value!(done(&session, at_then("", [page])).await, ReadDir);
     for entry in &page.entries {
@@ -148,7 +148,8 @@ async fn an_export_may_have_all_its_handles_in_the_table() {
     assert_eq!(&value!(replies, Read).data[..], b"same");
 }
 
-/// Another node tells handles of an export that this one has not put in force yet: they are not called stale, which clients take for the last word.
+/// Another node may issue filehandles for an export that this node has not applied yet. They must not be reported as
+/// stale, which clients treat as final.
 #[tokio::test]
 async fn a_handle_of_an_export_that_is_about_to_be_served_is_to_be_asked_again() {
     let lab = Lab::default();

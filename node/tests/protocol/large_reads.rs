@@ -1,4 +1,4 @@
-//! READs whose data is not copied on its way: pages of a file, frozen chunks, several chunks. Clients get the same bytes as ever.
+//! Zero-copy READs from file pages, frozen chunks or several chunks return the same bytes as ordinary READs.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::common::{Lab, cache_of, done, ops::*};
 const MIB: usize = 1 << 20;
 const SIZE: usize = 5 * MIB + 200_001;
 
-/// Makes `file`, whose third and fourth MiB are zeros, and waits until it counts as one that does not change.
+/// Creates `file`, whose third and fourth MiB are zeros, and waits until its version is stable.
 pub async fn quiet_file(lab: &Lab) -> Vec<u8> {
     let mut content: Vec<u8> = (0..SIZE).map(|at| (at % 251) as u8).collect();
     content[2 * MIB..4 * MIB].fill(0);
@@ -19,7 +19,7 @@ pub async fn quiet_file(lab: &Lab) -> Vec<u8> {
     content
 }
 
-/// All at once, so that replies wait behind each other.
+/// Reads all ranges concurrently, so that the replies queue up.
 pub async fn reads_all_ranges(session: &Session, content: &[u8]) {
     let stateid = value!(done(session, at_then("data", [open("o", "file", READ, 0)])).await, Open).stateid;
     let offsets = [0, 1, MIB - 3, 2 * MIB, 2 * MIB + 4096, 4 * MIB - 4096, 5 * MIB, SIZE - 1, SIZE, usize::MAX];

@@ -1,4 +1,4 @@
-//! What becomes of a client that is silent for longer than its lease: nothing, until somebody wants what it holds (§8.3).
+//! A client whose lease has expired keeps its state until another client's request conflicts with it (§8.3).
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use forebay_proto::nfs4::{LockType, Op, Stateid, Status};
 use super::stateids::value_of_lock;
 use crate::common::{Lab, Running, done, ops::*, status};
 
-/// Leases of these tests: short, and silence is twice as long.
+/// A short client lease. `silence` waits twice as long.
 const LEASE: Duration = Duration::from_millis(300);
 
 async fn silence() {
@@ -39,13 +39,13 @@ async fn an_expired_client_keeps_all_until_somebody_conflicts() {
     let held = held(&lab).await;
     silence().await;
     held.running.server.tick().await;
-    // Others come and go without touching what it holds.
+    // Other clients make requests that do not conflict.
     let other = held.running.client("other").await;
     done(&other, at_then("data", [create("o", "elsewhere", BOTH)])).await;
     done(&other, at_then("data", [open("o", "file", READ, 0)])).await;
     assert_eq!(status(&held.holder, at_then("data/file", [read(held.lock, 0, 1)])).await, Status::Ok);
     assert_eq!(status(&held.holder, at_then("data/file", [write(held.open, 0, "x")])).await, Status::Ok);
-    // That renewed it: now it is not expired, and a conflict is one.
+    // Those calls renewed the holder's lease, so a conflicting request is denied.
     assert_eq!(status(&other, at_then("data", [open("o", "file", WRITE, 0)])).await, Status::ShareDenied);
 }
 

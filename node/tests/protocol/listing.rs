@@ -1,4 +1,4 @@
-//! READDIR (§18.23): cookies, limits, what changes meanwhile.
+//! READDIR (§18.23): cookies, limits and concurrent changes.
 
 use std::collections::HashSet;
 
@@ -7,7 +7,7 @@ use forebay_proto::nfs4::{Attr, Attributes, Status, Verifier};
 
 use crate::common::{Lab, done, ops::*, status, trusting};
 
-/// All names, in calls of `max` bytes; `between` is done between two calls.
+/// Lists all names in calls of `max` bytes, and runs `between` between calls.
 async fn list(session: &Session, max: u32, mut between: impl FnMut(usize)) -> Vec<String> {
     let (mut names, mut cookie, mut verifier) = (Vec::new(), 0, Verifier::default());
     for call in 0.. {
@@ -113,14 +113,14 @@ async fn the_pseudo_file_system_lists_what_a_client_may_see() {
     for entry in &listed.entries {
         let told = Attributes::from_fattr(&entry.attributes).unwrap();
         assert_eq!((told.kind, told.rdattr_error), (Some(forebay_proto::nfs4::FileType::Directory), Some(Status::Ok)));
-        // As a client sees it that stats the directory before it crosses into it.
+        // The value must match what a GETATTR of the export's root returns.
         let inside = at_then(std::str::from_utf8(&entry.name).unwrap(), [getattr(&[Attr::MountedOnFileId])]);
         let inside = Attributes::from_fattr(&value!(done(&session, inside).await, GetAttr)).unwrap();
         assert_eq!(told.mounted_on_fileid, inside.mounted_on_fileid);
     }
 }
 
-/// Exports come and go between two calls of one listing: what was there all the time is told once.
+/// Exports are added and removed between the calls of one listing. Each export that exists throughout is listed once.
 #[tokio::test]
 async fn a_listing_of_exports_goes_on_while_they_come_and_go() {
     let names = ["/a", "/b", "/c", "/d", "/e", "/f", "/g", "/h"];
@@ -137,7 +137,7 @@ async fn a_listing_of_exports_goes_on_while_they_come_and_go() {
     for (gone, kept) in [(0, 1..8), (7, 0..7), (3, 4..8)] {
         let (mut told, mut cookie, mut is_whole) = (Vec::new(), 0, true);
         loop {
-            // Room for one or two.
+            // Space for one or two entries.
             let list = at_then("", [readdir(cookie, [0; 8], 120, &[Attr::FileId])]);
             let listed = value!(done(&session, list).await, ReadDir);
             told.extend(listed.entries.iter().map(|entry| String::from_utf8_lossy(&entry.name).into_owned()));
@@ -156,7 +156,7 @@ async fn a_listing_of_exports_goes_on_while_they_come_and_go() {
         }
         namespace.replace(all.clone()).unwrap();
     }
-    // Handles and opens of what is gone.
+    // The filehandle and name of a removed export.
     let handle = value!(done(&session, at_then("b", [getfh()])).await, GetFh).handle;
     namespace.replace(all[2..].to_vec()).unwrap();
     assert_eq!(status(&session, [putfh(&handle), getattr(&[Attr::Size])]).await, Status::Stale);

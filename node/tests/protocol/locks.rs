@@ -31,7 +31,7 @@ fn file(op: forebay_proto::nfs4::Op) -> Vec<forebay_proto::nfs4::Op> {
     at_then("data/file", [op])
 }
 
-/// What is in the way of a lock of the whole file.
+/// The lock that conflicts with a write lock on the whole file, if any.
 async fn in_the_way(session: &Session, who: &str) -> Option<LockDenied> {
     match run(session, file(lockt(who, LockType::Write, 0, END))).await.pop() {
         Some(OpReply::LockT(LockReply::Ok(()))) => None,
@@ -84,7 +84,7 @@ async fn readers_share_and_a_writer_is_alone() {
     }
 }
 
-/// POSIX semantics: an unlock in the middle leaves two ends, and neighbours become one again.
+/// POSIX semantics: unlocking the middle of a range splits it, and adjacent ranges merge.
 #[tokio::test]
 async fn locks_split_and_merge() {
     let lab = Lab::default();

@@ -1,4 +1,4 @@
-//! Source handles that do not fit into ours: registered in few commands, once, before a client sees them.
+//! Long source filehandles enter the filehandle table once, in few Raft commands, before a client sees them.
 
 use forebay_proto::nfs4::{Attr, FileHandle, Status};
 
@@ -6,7 +6,7 @@ use crate::common::{Lab, Running, done, ops::*, status};
 
 const NAMES: usize = 10_000;
 
-/// Lists a directory with handles, a page after the other; returns the handles.
+/// Lists a directory page by page and returns the filehandles.
 async fn handles(running: &Running) -> Vec<FileHandle> {
     let session = running.client("lister").await;
     let (mut cookie, mut verifier, mut handles) = (0, [0; 8], Vec::new());

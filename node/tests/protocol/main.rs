@@ -1,5 +1,5 @@
-//! The protocol's rules, asked of a server in this process by a client that may break them. Each test is named by the
-//! rule that it proves; sections are RFC 8881's.
+//! NFS protocol rules, tested against an in-process server by a client that may violate them. Each test is named after
+//! its rule. Section numbers refer to RFC 8881.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 #[path = "../common/mod.rs"]

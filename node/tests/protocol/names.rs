@@ -1,4 +1,4 @@
-//! Names that are no names are refused by every operation that takes one, and no name leads out of an export (§14).
+//! Every operation that takes a name rejects invalid names, and no name leads out of an export (§14).
 
 use std::os::unix::ffi::OsStrExt;
 
@@ -19,7 +19,7 @@ fn open_bytes(file: &[u8], how: Option<CreateHow>) -> Op {
     Op::Open(args)
 }
 
-/// Every operation that takes a name, whether it makes one, and how it is told.
+/// Every operation that takes a name: its label, whether it creates the name, and its constructor.
 const OPERATIONS: &[(&str, bool, NameOp)] = &[
     ("LOOKUP", false, |file| lookup(file)),
     ("OPEN", false, |file| open_bytes(file, None)),
@@ -109,7 +109,7 @@ async fn names_that_are_not_utf8_are_names_like_others() {
     }
 }
 
-/// The server follows no symbolic link, whatever it points to: it gives clients the text.
+/// The server never follows a symbolic link. It returns the link's target to the client.
 #[tokio::test]
 async fn no_link_and_no_path_leads_out_of_the_export() {
     let lab = Lab::default();

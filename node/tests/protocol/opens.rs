@@ -4,7 +4,7 @@ use forebay_proto::nfs4::{Op, Stateid, Status, ops::create::CreateType, ops::ope
 
 use crate::common::{Lab, done, ops::*, run, status};
 
-/// Access and deny of two owners: they exclude each other where one wants what the other denies.
+/// Two open-owners conflict if one requests an access that the other denies.
 #[tokio::test]
 async fn shares_exclude_what_they_deny_within_a_client_and_between_clients() {
     let lab = Lab::default();
@@ -65,7 +65,7 @@ async fn an_owners_opens_of_one_file_are_one_state_that_grows_and_shrinks() {
         (downgrade(read_only, READ, 0), Status::OldStateid),
         (downgrade(both, 0, 0), Status::Inval),
         (downgrade(both, READ, 4), Status::Inval),
-        // Never opened so.
+        // The file was never opened with these modes.
         (downgrade(both, WRITE, 0), Status::Inval),
         (downgrade(both, READ, READ), Status::Inval),
         (write(both, 0, "y"), Status::Ok),

@@ -1,4 +1,4 @@
-//! SEQUENCE: of all calls with one session, slot and sequence, one runs (§2.10.6, §18.46).
+//! SEQUENCE: of all calls with the same session, slot and sequence ID, exactly one is executed (§2.10.6, §18.46).
 
 use bytes::Bytes;
 use forebay_node::client::{Connection, Session, compound_record};
@@ -10,7 +10,7 @@ pub fn sequence(session: SessionId, slot: u32, sequence: u32, cache_this: bool) 
     Op::Sequence(SequenceArgs { session, sequence, slot, highest_slot: slot, cache_this })
 }
 
-/// The whole reply record of a call that was sent as it is.
+/// Sends `ops` unmodified and returns the whole reply record.
 async fn bytes(connection: &Connection, xid: u32, ops: &[Op]) -> Bytes {
     connection.raw(compound_record(xid, connection.credential(), 2, ops)).await.unwrap()
 }
@@ -113,8 +113,8 @@ async fn another_request_under_a_used_sequence_is_a_false_retry() {
     assert_eq!(bytes(connection, 5, &one).await, reply, "the right one is still there");
 }
 
-/// Identical calls race over two connections. Whichever comes first removes the file; the others see its reply, or are
-/// told that it still runs.
+/// Identical calls race over two connections. The first removes the file; the others get its cached reply, or
+/// NFS4ERR_DELAY while it is running.
 #[tokio::test(flavor = "multi_thread")]
 async fn of_identical_calls_at_the_same_time_exactly_one_runs() {
     let lab = Lab::default();
@@ -130,12 +130,12 @@ async fn of_identical_calls_at_the_same_time_exactly_one_runs() {
             match answer.unwrap() {
                 (Status::Ok, _) => ran += 1,
                 (status, replies) => {
-                    // Of those that came in between only SEQUENCE was looked at.
+                    // A call that arrives during the execution stops at SEQUENCE.
                     assert_eq!((status, replies.len()), (Status::Delay, 1), "round {round}");
                 }
             }
         }
-        // Had it run twice, the second would have told NOENT.
+        // A second execution would have returned NFS4ERR_NOENT.
         assert!(ran >= 1 && !lab.path("victim").exists(), "round {round}");
         assert_eq!(status(&session.connection, &ops).await, Status::Ok, "and the reply is kept");
     }

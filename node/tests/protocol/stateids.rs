@@ -1,4 +1,4 @@
-//! Which stateid is good for what (§8.2, §18.38, §18.48).
+//! Validation of stateids (§8.2, §18.38, §18.48).
 
 use forebay_proto::nfs4::{LockType, Op, Stateid, Status};
 

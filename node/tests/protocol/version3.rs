@@ -1,4 +1,4 @@
-//! NFSv3 and MOUNT (RFC 1813), beside clients of NFSv4.
+//! NFSv3 and MOUNT (RFC 1813), including interaction with NFSv4 clients.
 
 use std::collections::BTreeMap;
 
@@ -113,7 +113,7 @@ async fn names_are_made_moved_and_removed_as_what_they_are() {
     let moved = RenameArgs { from: place(&root, "second"), to: place(&dir, "moved") };
     client.ask::<Rename>(moved).await.unwrap();
     assert_eq!(client.find(&root, "dir/moved").await, file);
-    // What is mounted has nothing above it; anything else has.
+    // `..` resolves to the parent directory, except in the mounted root, where it resolves to the root.
     assert_eq!(client.find(&root, "dir/..").await, root);
     assert_eq!(client.find(&root, "../.").await, root);
 
@@ -132,7 +132,7 @@ async fn names_are_made_moved_and_removed_as_what_they_are() {
     assert_eq!(status(client.ask::<GetAttr>(Opaque::new(vec![7; 64]).unwrap()).await), Status::BadHandle);
 }
 
-/// All of a listing, by calls of a certain size; each name with its number.
+/// Lists a directory in calls of `count` bytes, and returns each name with its file ID.
 async fn listed(client: &Client, directory: &FileHandle, count: u32) -> BTreeMap<Vec<u8>, u64> {
     let (mut names, mut cookie) = (BTreeMap::new(), 0);
     loop {
@@ -227,7 +227,7 @@ async fn clients_of_both_versions_see_each_others_changes() {
     assert_eq!(&value!(told, Read).data[..], b"from three");
     done(&four, at(ops::write(nfs4::Stateid::ANONYMOUS, 5, &b"four!"[..]))).await;
     assert_eq!(&read(&three, &file, 0, 100).await.data[..], b"from four!");
-    // An open that denies writing denies it to everybody.
+    // An NFSv4 open with DENY_WRITE also blocks NFSv3 writes.
     let denying = ops::at_then("/data", [ops::open("owner", "file", open::ACCESS_READ, 2)]);
     done(&four, denying).await;
     let (count, data) = (1, Opaque::new("x").unwrap());
@@ -314,4 +314,22 @@ async fn a_node_without_it_refuses_it() {
         let reply = forebay_proto::rpc::Reply::decode(forebay_proto::xdr::Reader::new(record)).unwrap();
         assert_eq!(reply.header, forebay_proto::rpc::ReplyHeader::Accepted(expected));
     }
+}
+
+/// `readdir` skips entries with the file ID 0.
+#[tokio::test]
+async fn entries_without_attributes_have_a_file_id() {
+    let lab = Lab::default();
+    std::fs::create_dir(lab.path("unsearchable")).unwrap();
+    std::fs::write(lab.path("unsearchable/name"), "").unwrap();
+    std::fs::set_permissions(lab.path("unsearchable"), std::os::unix::fs::PermissionsExt::from_mode(0o744)).unwrap();
+    let running = lab.start().await;
+    let client = Client::connect(running.address, credential(4002)).await;
+    let directory = client.find(&client.mount("/data").await, "unsearchable").await;
+    let (cookie, verifier, count) = (0, [0; 8], 4096);
+    let plain = client.ask::<ReadDir>(ReadDirArgs { directory: directory.clone(), cookie, verifier, count }).await;
+    let plus = ReadDirPlusArgs { directory, cookie, verifier, directory_count: count, max_count: count };
+    let plus = client.ask::<ReadDirPlus>(plus).await.unwrap().entries.0.into_iter().map(|entry| entry.fileid);
+    let ids: Vec<u64> = plain.unwrap().entries.0.into_iter().map(|entry| entry.fileid).chain(plus).collect();
+    assert!(ids.len() == 6 && !ids.contains(&0), "{ids:?}");
 }

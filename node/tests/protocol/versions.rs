@@ -1,4 +1,4 @@
-//! Callers of other programs, versions, procedures and flavours are told what would do (RFC 5531 §9, RFC 8881 §16.1).
+//! Calls with an unsupported program, version, procedure or flavour get the proper error (RFC 5531 §9, RFC 8881 §16.1).
 
 use forebay_proto::{
     nfs4::{PROC_COMPOUND, PROC_NULL, PROGRAM, Status, VERSION},

@@ -1,5 +1,4 @@
-//! Clients that keep files to themselves, as the nodes see them that they call: what each believes without asking, and
-//! what it has written there and nobody else knows yet.
+//! Simulated delegation holders, as their nodes see them: the values that each has cached, and its unflushed writes.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -17,7 +16,9 @@ use forebay_node::{
     source::{
         SetAttributes, SetTime, SourceError, Time,
         cached::{CachedFile, CachedSource},
-        keeping::{Clients, Keepers as _, Kept, Returned, TakenBack, Whereabouts},
+        delegation::{
+            ClientLocation, DelegationHost, DelegationRecord, DelegationRegistry as _, DelegationReturn, RecallStatus,
+        },
     },
 };
 use forebay_proto::cluster::FileKey;
@@ -28,17 +29,17 @@ use crate::{
     linear::{At, Op},
 };
 
-/// Longer than a client takes to return a file.
+/// Longer than a client takes to return a delegation.
 const MOMENT: Duration = Duration::from_millis(600);
 
-/// A file that a client keeps.
+/// A delegation that a client holds.
 #[derive(Default)]
 pub struct Held {
     pub number: u64,
-    /// `None` until it has asked what is in it.
+    /// The cached value; `None` until the client has read the file.
     pub value: Option<u64>,
     pub is_to_write: bool,
-    /// What it has done with it since the source had all: it counts once that is sent.
+    /// Local operations since the last flush. They enter the history when they are flushed.
     pub unsent: Vec<Op>,
     is_wanted: bool,
     is_sending: bool,
@@ -56,26 +57,26 @@ impl Held {
 
 #[derive(Default)]
 pub struct Believes {
-    /// `None`: it is on its way to another.
+    /// The home node; `None` during a failover.
     pub home: Option<NodeId>,
-    /// That node's, when it came there.
+    /// The process ID of the home node when the client arrived there.
     pub process: u64,
-    /// Its home does not have all that belongs to it yet.
+    /// Whether the home node is still adopting the client's delegations.
     pub is_coming: bool,
-    /// Files that it is to keep soon; whether somebody wanted them meanwhile.
+    /// Delegations being granted, and whether a conflicting request arrived meanwhile.
     pub asked: HashMap<FileKey, bool>,
     pub held: HashMap<FileKey, Held>,
 }
 
-/// A node as clients reach it.
+/// A node as its clients see it.
 #[derive(Clone)]
 pub struct Door {
     pub coherence: Arc<Coherence>,
     pub cached: Arc<CachedSource>,
     pub files: Vec<Arc<CachedFile>>,
-    /// Another for each process.
+    /// Identifies one start of the node.
     pub process: u64,
-    /// What it has not answered by then it never does.
+    /// Cancelled when the process dies. Requests that are unanswered by then never complete.
     pub is_gone: CancellationToken,
 }
 
@@ -115,19 +116,19 @@ impl Door {
     }
 }
 
-/// All clients, whatever their homes.
+/// All clients of all nodes.
 #[derive(Default)]
 pub struct Everybody {
     clients: Vec<Mutex<Believes>>,
-    /// What must be noticed: a client that says it has returned a file goes on believing it, or has not sent what it
-    /// wrote.
+    /// An injected fault that the checker must detect: a client returns a delegation but continues to use its cached
+    /// value, or does not flush its writes.
     pub lies: AtomicBool,
     pub doors: RwLock<BTreeMap<NodeId, Door>>,
     pub numbers: RwLock<HashMap<FileKey, u64>>,
-    /// Who changes a file at a node, of those who do not keep it.
+    /// Mutations in flight by clients that hold no delegation for the file, by node and file.
     pub changing: Mutex<Vec<(NodeId, FileKey)>>,
     pub histories: Mutex<Vec<Vec<Op>>>,
-    /// Things done without a word to anybody.
+    /// Counts of operations that clients served locally under a delegation.
     pub reads_alone: AtomicU64,
     pub writes_alone: AtomicU64,
 }
@@ -150,7 +151,8 @@ impl Everybody {
         self.histories.lock().unwrap()[file as usize].extend(ops);
     }
 
-    /// Notes what a client has done with a file alone: it counts, or may never have happened.
+    /// Adds a client's local operations on a file to the history. Without `is_sent`, its writes may never have
+    /// happened.
     pub fn is_over(&self, file: FileKey, held: &mut Held, is_sent: bool) {
         let number = self.numbers.read().unwrap()[&file];
         let ops = std::mem::take(&mut held.unsent).into_iter();
@@ -158,30 +160,31 @@ impl Everybody {
         self.note(number, ops.map(|op| Op { end: if is_sent { op.end } else { At::MAX }, ..op }));
     }
 
-    /// A client of this node returns a file, once what it has written there is sent: also if nobody waits for it any more.
-    async fn returns(self: &Arc<Self>, home: NodeId, client: u64, file: FileKey) -> TakenBack {
+    /// Makes a client of this node flush its writes and return a delegation. This completes even if the caller is
+    /// cancelled.
+    async fn returns(self: &Arc<Self>, home: NodeId, client: u64, file: FileKey) -> RecallStatus {
         let this = self.clone();
         let returning = tokio::spawn(async move { this.sends_and_returns(home, client, file).await });
-        returning.await.unwrap_or(TakenBack::Asked)
+        returning.await.unwrap_or(RecallStatus::Asked)
     }
 
-    async fn sends_and_returns(&self, home: NodeId, client: u64, file: FileKey) -> TakenBack {
-        let Some(door) = self.door(home) else { return TakenBack::NotHere };
+    async fn sends_and_returns(&self, home: NodeId, client: u64, file: FileKey) -> RecallStatus {
+        let Some(door) = self.door(home) else { return RecallStatus::NotHere };
         let value = {
             let mut client = self.client(client);
             if client.home != Some(home) || client.process != door.process {
-                return TakenBack::NotHere;
+                return RecallStatus::NotHere;
             }
             if client.is_coming {
-                return TakenBack::Asked;
+                return RecallStatus::Asked;
             }
             if let Some(is_wanted) = client.asked.get_mut(&file) {
                 *is_wanted = true;
             }
             let is_a_lie = self.lies.load(Ordering::Relaxed);
             match client.held.get_mut(&file) {
-                Some(_) if is_a_lie => return TakenBack::Returned,
-                Some(held) if held.is_sending => return TakenBack::Asked,
+                Some(_) if is_a_lie => return RecallStatus::Returned,
+                Some(held) if held.is_sending => return RecallStatus::Asked,
                 Some(held) => {
                     held.is_wanted = true;
                     match held.unsent.iter().rfind(|op| op.is_write) {
@@ -191,27 +194,28 @@ impl Everybody {
                         }
                         None => {
                             client.held.remove(&file);
-                            return TakenBack::Returned;
+                            return RecallStatus::Returned;
                         }
                     }
                 }
-                None => return TakenBack::Returned,
+                None => return RecallStatus::Returned,
             }
         };
         let number = self.numbers.read().unwrap()[&file];
         let is_sent = door.write(number, value).await.is_ok();
         let mut client = self.client(client);
-        let Some(held) = client.held.get_mut(&file) else { return TakenBack::Returned };
+        let Some(held) = client.held.get_mut(&file) else { return RecallStatus::Returned };
         held.is_sending = false;
         if !is_sent {
-            return TakenBack::Asked;
+            return RecallStatus::Asked;
         }
         self.is_over(file, held, true);
         client.held.remove(&file);
-        TakenBack::Returned
+        RecallStatus::Returned
     }
 
-    /// As a server does before it changes a file for one of its clients, or tells him of it: its others are asked.
+    /// Recalls conflicting delegations from a node's other clients, as a server does before it mutates or serves a
+    /// file.
     pub async fn make_way(
         self: &Arc<Self>,
         node: NodeId,
@@ -229,9 +233,9 @@ impl Everybody {
         for client in 0..self.clients.len() as u64 {
             while is_in_the_way(&client) && !door.is_gone.is_cancelled() {
                 let number = self.client(client).held.get(&file).map(|held| held.number);
-                if self.returns(node, client, file).await == TakenBack::Returned {
+                if self.returns(node, client, file).await == RecallStatus::Returned {
                     if let Some(number) = number {
-                        door.coherence.returned(Returned { file, client, number, is_revoked: false });
+                        door.coherence.returned(DelegationReturn { file, client, number, is_revoked: false });
                     }
                     break;
                 }
@@ -240,7 +244,7 @@ impl Everybody {
         }
     }
 
-    /// Until this is dropped somebody who does not keep a file changes it at a node.
+    /// Registers a mutation by a client without a delegation, until the guard is dropped.
     pub fn changes(&self, node: NodeId, file: FileKey) -> Changes<'_> {
         self.changing.lock().unwrap().push((node, file));
         Changes(self, (node, file))
@@ -257,39 +261,39 @@ impl Drop for Changes<'_> {
     }
 }
 
-/// Those of one node.
+/// The clients of one node.
 pub struct OfNode(pub NodeId, pub Arc<Everybody>);
 
 #[async_trait]
-impl Clients for OfNode {
-    async fn take_back(&self, kept: &Kept) -> TakenBack {
+impl DelegationHost for OfNode {
+    async fn take_back(&self, kept: &DelegationRecord) -> RecallStatus {
         let until = Instant::now() + MOMENT;
         loop {
             let taken = self.1.returns(self.0, kept.client, kept.file).await;
-            if taken != TakenBack::Asked || Instant::now() >= until {
+            if taken != RecallStatus::Asked || Instant::now() >= until {
                 return taken;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
-    fn sees_to(&self, kept: &Kept) -> TakenBack {
+    fn sees_to(&self, kept: &DelegationRecord) -> RecallStatus {
         let mut client = self.1.client(kept.client);
         if client.home != Some(self.0) || client.is_coming {
-            return TakenBack::NotHere;
+            return RecallStatus::NotHere;
         }
         if let Some(is_wanted) = client.asked.get_mut(&kept.file) {
             *is_wanted = true;
         }
-        // What a client writes others here have it return first.
+        // A write delegation is not removed here: other requests at this node recall it first.
         if !kept.is_to_write && !self.1.lies.load(Ordering::Relaxed) {
             client.held.remove(&kept.file);
         }
-        TakenBack::Returned
+        RecallStatus::Returned
     }
 
-    fn whereabouts(&self, client: u64) -> Whereabouts {
-        self.1.client(client).home.map_or(Whereabouts::Nowhere, Whereabouts::At)
+    fn whereabouts(&self, client: u64) -> ClientLocation {
+        self.1.client(client).home.map_or(ClientLocation::Nowhere, ClientLocation::At)
     }
 
     fn are_strays(&self) -> bool {

@@ -1,5 +1,5 @@
-//! Several nodes over one directory: a network that delays, loses and cuts, and a metadata store that gives leases and
-//! turns the ring.
+//! A simulated cluster over one directory: a network with delays, losses and partitions, and a metadata store that
+//! grants node leases and changes the ring.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -26,13 +26,13 @@ use forebay_node::{
     },
     source::{
         Credentials,
+        cached::ClusterSource,
         cached::{
-            CachedFile, CachedOptions, CachedSource, ChunkPeers, ChunkRequest, Consistency, FarChunk, Policy,
-            SharedChunks, Sharing,
+            CachedFile, CachedOptions, CachedSource, ChunkPeers, ChunkRequest, ChunkService, ClusterContext,
+            Consistency, PeerFetch, Policy,
         },
-        keeping::{Clients, Kept, TakenBack, Whereabouts},
+        delegation::{ClientLocation, DelegationHost, DelegationRecord, RecallStatus},
         local::{LocalOptions, LocalSource},
-        shared::SharedSource,
     },
 };
 use forebay_proto::cluster::{
@@ -43,10 +43,10 @@ use tokio::sync::watch;
 
 use crate::common::upstream::Upstream;
 
-/// For data, of each node: all that tests read fits in.
+/// Each node's RAM for data, enough for everything that the tests read.
 const RAM: u64 = 2 << 30;
 
-/// The export that all nodes have, and what it is called among them.
+/// The export that all nodes serve. `NAME` identifies it between nodes.
 pub const EXPORT: (&str, &str) = ("/x", "test://x");
 pub const NAME: &str = "/x test://x";
 
@@ -58,15 +58,19 @@ pub fn superuser() -> Credentials {
 #[derive(Default)]
 pub struct Net {
     answerers: Mutex<HashMap<(NodeId, Topic), Arc<dyn Answerer>>>,
-    chunks: Mutex<HashMap<NodeId, Arc<SharedChunks>>>,
-    /// Pairs between which nothing goes.
+    chunks: Mutex<HashMap<NodeId, Arc<ChunkService>>>,
+    /// Pairs of nodes that are partitioned from each other.
     cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
-    /// Messages take up to so many microseconds.
+    /// The maximum message delay, in microseconds.
     pub delay_us: AtomicU64,
-    /// Of a thousand messages so many are lost, on the way there or back.
+    /// The loss rate of requests and responses, per thousand.
     pub lost: AtomicU64,
-    /// What must be noticed: recalls are acknowledged and forgotten.
+    /// An injected fault that the checker must detect: invalidations are acknowledged but not applied.
     pub forgets_recalls: AtomicBool,
+    /// Reports of source versions are not delivered.
+    pub loses_reports: AtomicBool,
+    /// Replies to heartbeats are lost, so peer leases lapse at their holders while owners still issue grants.
+    pub loses_lease_renewals: AtomicBool,
     pub calls: AtomicU64,
     seed: AtomicU64,
 }
@@ -85,7 +89,7 @@ impl Net {
         (0..16).map(NodeId).for_each(|other| self.cut(node, other));
     }
 
-    /// A node does not answer on a topic, as if its release knew nothing of it.
+    /// Stops a node from answering on a topic, like an earlier release that lacks it.
     pub fn forgets(&self, node: NodeId, topic: Topic) {
         self.answerers.lock().unwrap().remove(&(node, topic));
     }
@@ -99,7 +103,7 @@ impl Net {
     }
 
     async fn travel(&self) -> bool {
-        // Most go at once: a sleep takes a millisecond at least, and histories should be long.
+        // Most messages are not delayed: a sleep takes at least a millisecond, and histories should be long.
         let delay = self.random(self.delay_us.load(Ordering::Relaxed));
         if delay > 100 && self.random(8) == 0 {
             tokio::time::sleep(Duration::from_micros(delay)).await;
@@ -124,16 +128,24 @@ impl Control for Wire {
             if !self.net.travel().await || self.net.is_cut(self.me, to) {
                 std::future::pending::<()>().await;
             }
+            if topic == Topic::Invalidation && self.net.loses_reports.load(Ordering::Relaxed) {
+                return Err(CallError::Unknown("lost".into()));
+            }
             let answerer = self.net.answerers.lock().unwrap().get(&(to, topic)).cloned();
             let answerer = answerer.ok_or_else(|| CallError::NotSent("nobody there".into()))?;
+            let is_heartbeat =
+                topic == Topic::Files && matches!(Message::decode(&message), Some(Message::Heartbeat { .. }));
             let is_recall = topic == Topic::Files && matches!(Message::decode(&message), Some(Message::Recall { .. }));
             if is_recall && self.net.forgets_recalls.load(Ordering::Relaxed) {
                 return Ok(forebay_node::ring::messages::Answer::Done.encode());
             }
-            // What arrived is acted upon, whoever stops waiting for it.
+            // A delivered request is processed even if its sender stops waiting.
             let from = self.me;
             let answering = tokio::spawn(async move { answerer.answer(from, message).await });
             let answer = answering.await.ok().flatten().expect("our own messages are understood");
+            if is_heartbeat && self.net.loses_lease_renewals.load(Ordering::Relaxed) {
+                return Err(CallError::Unknown("lost".into()));
+            }
             if !self.net.travel().await || self.net.is_cut(self.me, to) {
                 std::future::pending::<()>().await;
             }
@@ -143,7 +155,7 @@ impl Control for Wire {
     }
 }
 
-/// A node whose release has chunks or misses them, and is asked apart to get them.
+/// A node that emulates an earlier release: it reports a hit or a miss, and needs a separate request to fill a chunk.
 const OLD: NodeId = NodeId(3);
 
 impl Wire {
@@ -161,33 +173,33 @@ impl Wire {
 
 #[async_trait]
 impl ChunkPeers for Wire {
-    async fn fetch(&self, from: NodeId, epoch: u64, key: ChunkKey, _length: u64, _ahead: bool) -> FarChunk {
+    async fn fetch(&self, from: NodeId, epoch: u64, key: ChunkKey, _length: u64, _ahead: bool) -> PeerFetch {
         if self.net.is_cut(self.me, from) || !self.net.travel().await {
-            return FarChunk::Gone;
+            return PeerFetch::Gone;
         }
-        let Some(chunks) = self.net.chunks.lock().unwrap().get(&from).cloned() else { return FarChunk::Gone };
+        let Some(chunks) = self.net.chunks.lock().unwrap().get(&from).cloned() else { return PeerFetch::Gone };
         let (caller, fetch) = self.asked(epoch, key);
         match chunks.fetch(caller, fetch).await {
-            Provided::Data { bytes, .. } => FarChunk::Here(bytes),
-            _ => FarChunk::Miss,
+            Provided::Data { bytes, .. } => PeerFetch::Here(bytes),
+            _ => PeerFetch::Miss,
         }
     }
 
-    async fn want(&self, from: NodeId, epoch: u64, request: ChunkRequest) -> FarChunk {
+    async fn want(&self, from: NodeId, epoch: u64, request: ChunkRequest) -> PeerFetch {
         let ChunkRequest { key, length, ahead, how, patience } = request;
         if from == OLD {
             return tokio::time::timeout(patience, self.fetch(from, epoch, key, length, ahead)).await.unwrap();
         }
         if self.net.is_cut(self.me, from) || !self.net.travel().await {
-            return FarChunk::Gone;
+            return PeerFetch::Gone;
         }
-        let Some(chunks) = self.net.chunks.lock().unwrap().get(&from).cloned() else { return FarChunk::Gone };
+        let Some(chunks) = self.net.chunks.lock().unwrap().get(&from).cloned() else { return PeerFetch::Gone };
         let (caller, fetch) = self.asked(epoch, key);
         match chunks.want(caller, fetch, how, Box::new(|| {})).await {
-            Provided::Data { bytes, .. } => FarChunk::Here(bytes),
-            Provided::Stale(_) => FarChunk::Elsewhere,
+            Provided::Data { bytes, .. } => PeerFetch::Here(bytes),
+            Provided::Stale(_) => PeerFetch::Elsewhere,
             Provided::Miss => panic!("it knows how"),
-            _ => FarChunk::Gone,
+            _ => PeerFetch::Gone,
         }
     }
 
@@ -224,24 +236,24 @@ pub struct Cluster {
     clients: OfNode,
 }
 
-/// Who answers for a node's clients that keep files.
-pub type OfNode = Arc<dyn Fn(NodeId) -> Arc<dyn Clients> + Send + Sync>;
+/// Returns the host of a node's delegation holders.
+pub type OfNode = Arc<dyn Fn(NodeId) -> Arc<dyn DelegationHost> + Send + Sync>;
 
-/// Clients that keep nothing.
+/// A host whose clients hold no delegations.
 struct Nobody;
 
 #[async_trait]
-impl Clients for Nobody {
-    async fn take_back(&self, _kept: &Kept) -> TakenBack {
-        TakenBack::Returned
+impl DelegationHost for Nobody {
+    async fn take_back(&self, _kept: &DelegationRecord) -> RecallStatus {
+        RecallStatus::Returned
     }
 
-    fn sees_to(&self, _kept: &Kept) -> TakenBack {
-        TakenBack::NotHere
+    fn sees_to(&self, _kept: &DelegationRecord) -> RecallStatus {
+        RecallStatus::NotHere
     }
 
-    fn whereabouts(&self, _client: u64) -> Whereabouts {
-        Whereabouts::Gone
+    fn whereabouts(&self, _client: u64) -> ClientLocation {
+        ClientLocation::Gone
     }
 
     fn are_strays(&self) -> bool {
@@ -249,14 +261,14 @@ impl Clients for Nobody {
     }
 }
 
-/// The metadata store's own number in the network.
+/// The metadata store's node ID in the simulated network.
 pub const PLANE: NodeId = NodeId(0);
 
 struct MetadataStore {
     state: State,
     began: Instant,
     epochs: BTreeMap<NodeId, u32>,
-    /// Who wants to serve.
+    /// The nodes that have asked to serve.
     willing: BTreeSet<NodeId>,
 }
 
@@ -284,7 +296,7 @@ impl Cluster {
         Self::start_with(count, options, Arc::new(|_| Arc::new(Nobody))).await
     }
 
-    /// As [`Cluster::start`], with clients that may keep files.
+    /// Like [`Cluster::start`], with clients that may hold delegations.
     pub async fn start_with(count: u64, options: CachedOptions, clients: OfNode) -> Self {
         let home = tempfile::tempdir().unwrap();
         let local = LocalSource::open(home.path(), LocalOptions::default()).unwrap();
@@ -314,7 +326,7 @@ impl Cluster {
         cluster
     }
 
-    /// A process of a node begins, and wants to serve.
+    /// Starts a new process of a node, which asks to serve.
     pub async fn join(&mut self, id: NodeId, options: CachedOptions) {
         self.members.remove(&id);
         let (epoch, view) = {
@@ -335,16 +347,17 @@ impl Cluster {
         };
         let wire = Arc::new(Wire { me: id, net: self.net.clone() });
         let coherence = Coherence::new(id, epoch, wire.clone());
-        let source = SharedSource::new(self.upstream.clone(), coherence.clone(), EXPORT);
+        let source = ClusterSource::new(self.upstream.clone(), coherence.clone(), EXPORT);
         let cache = Cache::open(CacheOptions::ram(RAM)).unwrap();
-        let sharing = Sharing::new(source, wire);
+        let sharing = ClusterContext::new(source, wire);
         let cached = CachedSource::shared(EXPORT, sharing, cache.clone(), options, id.0 << 32 | u64::from(epoch));
-        let chunks = Arc::new(SharedChunks::new(cache));
+        let chunks = Arc::new(ChunkService::new(cache));
         chunks.add(&cached);
         coherence.attend_to((self.clients)(id));
         self.net.answerers.lock().unwrap().extend([
             ((id, Topic::Files), Arc::new(Answers(coherence.clone())) as Arc<dyn Answerer>),
             ((id, Topic::Kept), coherence.keeping()),
+            ((id, Topic::Invalidation), coherence.invalidation_handler()),
         ]);
         self.net.chunks.lock().unwrap().insert(id, chunks);
         let (view, views) = watch::channel(Some(Arc::new(view)));
@@ -363,7 +376,7 @@ impl Cluster {
         self.members.remove(&id);
     }
 
-    /// A node leaves the ring in good order, but goes on answering.
+    /// Removes a node from the ring gracefully. It continues to answer requests.
     pub fn leave(&self, id: NodeId) {
         let mut plane = self.plane.lock().unwrap();
         let epoch = plane.epochs[&id];
@@ -371,7 +384,7 @@ impl Cluster {
         plane.apply(Command::SetNodeState { node: id, epoch, state: NodeState::Draining });
     }
 
-    /// It tells its clients nothing any more, says so, and ends.
+    /// Stops a node and reports to the metadata store that it no longer serves clients.
     pub fn say_goodbye(&mut self, id: NodeId) {
         self.kill(id);
         let mut plane = self.plane.lock().unwrap();
@@ -427,7 +440,7 @@ impl Cluster {
         }));
     }
 
-    /// Waits until all that are in the ring go by the same one and act as owners.
+    /// Waits until all ring members use the same ring and act as file owners.
     pub async fn settled(&self) {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
@@ -450,7 +463,7 @@ impl Cluster {
         &self.members[&NodeId(id)]
     }
 
-    /// What a name in the root stands for, at each node.
+    /// Looks up a name in the root directory at each node.
     pub async fn looked_up(&self, name: &[u8]) -> Vec<(&Member, Arc<CachedFile>)> {
         let mut files = Vec::new();
         for member in self.members.values() {

@@ -1,6 +1,6 @@
-//! NFS servers in front of the nodes, and clients that read by layouts: from whichever node has the data, by the handle that they were given for it.
+//! NFS servers in front of the nodes, and pNFS clients that read from the nodes in their layouts.
 //!
-//! Layouts are kept while rings turn, so that reads go to nodes that have the data no more.
+//! The clients keep their layouts across ring changes, so some reads go to nodes that no longer own the data.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -33,14 +33,14 @@ use crate::{
     common::{credential, ops, random::Random, run, trusting},
 };
 
-/// Of so many reads one begins with a new layout.
+/// One read in `RENEWED` first requests a new layout.
 const RENEWED: u64 = 100;
-/// Of so many reads one goes to any node of the layout instead of the first.
+/// One read in `ELSEWHERE` goes to a random node of the layout instead of the first.
 const ELSEWHERE: u64 = 4;
-/// What a node that is cut off is waited for.
+/// The timeout for a call to a node, which may be partitioned.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Where nodes ask each other where clients reach them.
+/// Carries the requests with which nodes fetch each other's client addresses.
 #[derive(Default)]
 struct Asked(Mutex<HashMap<NodeId, Arc<Answerers>>>);
 
@@ -53,7 +53,7 @@ impl Control for Asked {
     }
 }
 
-/// The servers; they end with the value.
+/// The NFS servers, which stop on drop.
 pub struct Doors {
     addresses: Vec<SocketAddr>,
     drain: CancellationToken,
@@ -107,17 +107,17 @@ impl Doors {
     }
 }
 
-/// A client that reads by layouts.
+/// A pNFS client.
 pub struct Straight {
     session: Session,
-    /// For each file the nodes that have it, the first first.
+    /// The data servers of each file, in order of preference.
     layouts: HashMap<String, Vec<(SocketAddr, FileHandle)>>,
     connections: HashMap<SocketAddr, Connection>,
     random: Random,
 }
 
 impl Straight {
-    /// Eight bytes of a file, if the node that is asked can tell.
+    /// Reads eight bytes of a file. Returns `None` if the chosen node cannot serve them.
     pub async fn read(&mut self, file: &str, offset: u64) -> Option<Bytes> {
         if self.random.below(RENEWED) == 0 || !self.layouts.contains_key(file) {
             let told = tokio::time::timeout(PATIENCE, self.ask(file)).await.ok().flatten();

@@ -1,4 +1,4 @@
-//! Changes that nobody waits for any more, and those that wait for each other: neither may hold up others.
+//! Cancelled mutations, and mutations that wait for each other, must not block others.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -15,10 +15,10 @@ use forebay_node::source::{
 use crate::cluster::{Cluster, options, superuser};
 
 const FILES: u64 = 40;
-/// A hold that its owner has not been told the end of lasts ten seconds.
+/// Shorter than the 10 s after which an unreleased write intent expires.
 const SOON: Duration = Duration::from_secs(5);
 
-/// Wherever on their way changes are dropped, those after them go on, and so does a node that takes files over.
+/// A mutation that is cancelled at any stage blocks neither later mutations nor a node that takes over files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropped_changes_hold_nobody_up() {
     let mut cluster = Cluster::start(3, options(Consistency::Scratch)).await;
@@ -33,7 +33,7 @@ async fn dropped_changes_hold_nobody_up() {
             let found = member.cached.lookup(&by, &member.root, format!("file{file}").as_bytes()).await.unwrap();
             for step in 0..8 {
                 let write = member.cached.write(&by, &found, 0, Bytes::from_static(b"1111"), true);
-                // It may well end in time.
+                // The write may also complete before the timeout.
                 let _ = tokio::time::timeout(Duration::from_micros(step * 700), write).await;
             }
         }
@@ -52,7 +52,7 @@ async fn dropped_changes_hold_nobody_up() {
     }
 }
 
-/// Renames a file there and back until `until`; how long the longest rename took.
+/// Renames a file back and forth until `until`, and returns the duration of the slowest rename.
 async fn rename_for_long(cached: Arc<CachedSource>, dirs: [Arc<CachedFile>; 2], until: Instant) -> Duration {
     let (by, mut longest, mut from) = (superuser(), Duration::ZERO, 0);
     while Instant::now() < until {
@@ -61,14 +61,15 @@ async fn rename_for_long(cached: Arc<CachedSource>, dirs: [Arc<CachedFile>; 2], 
             assert_eq!(error, SourceError::Unavailable);
         }
         longest = longest.max(began.elapsed());
-        // Leases are to be renewed meanwhile.
+        // Let the lease renewals run.
         tokio::time::sleep(Duration::from_millis(10)).await;
         from = 1 - from;
     }
     longest
 }
 
-/// A rename takes hold of up to four things, at as many owners. When one of these dies others wait until nobody holds what was its.
+/// A rename registers up to four write intents at as many file owners. If one of them fails, the others wait until all
+/// its grants have expired.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn changes_of_several_things_do_not_wait_for_each_other_when_a_node_dies() {
     let mut cluster = Cluster::start(3, options(Consistency::Scratch)).await;
@@ -90,11 +91,11 @@ async fn changes_of_several_things_do_not_wait_for_each_other_when_a_node_dies()
         longest = longest.max(task.await.unwrap());
     }
     println!("the longest rename took {longest:?}");
-    // Its lease, and that of those who believed it. A change that waits for another which waits for it takes eight seconds.
+    // The bound covers the node lease and the peer leases. A deadlock between two mutations would take 8 s.
     assert!(longest < Duration::from_millis(7_500), "{longest:?}");
 }
 
-/// Writes a file until `until`; how long the longest WRITE took.
+/// Writes a file until `until`, and returns the duration of the slowest WRITE.
 async fn write_for_long(cached: Arc<CachedSource>, file: Arc<CachedFile>, until: Instant) -> Duration {
     let (by, mut longest) = (superuser(), Duration::ZERO);
     while Instant::now() < until {
@@ -108,7 +109,8 @@ async fn write_for_long(cached: Arc<CachedSource>, file: Arc<CachedFile>, until:
     longest
 }
 
-/// A process that is stopped takes connections and messages, and answers none. Who has asked it goes on once its files are another's.
+/// A frozen process accepts connections and messages but never answers. Requests to it proceed once its files have new
+/// owners.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_that_stands_still_is_not_waited_for_when_it_owns_nothing_any_more() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
@@ -127,11 +129,11 @@ async fn an_owner_that_stands_still_is_not_waited_for_when_it_owns_nothing_any_m
         longest = longest.max(task.await.unwrap());
     }
     println!("the longest WRITE took {longest:?}");
-    // Its lease, and that of those who believed it; an answer is waited for for eight seconds.
+    // The bound covers the node lease and the peer leases. The request timeout is 8 s.
     assert!(longest < Duration::from_millis(7_500), "{longest:?}");
 }
 
-/// What a node that goes in good order still believed is nobody's any more once it has said that it is gone.
+/// Once a node has announced its graceful shutdown, mutations do not wait for its grants.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_has_said_goodbye_is_not_waited_for() {
     let mut cluster = Cluster::start(3, options(Consistency::Scratch)).await;
@@ -155,7 +157,8 @@ async fn who_has_said_goodbye_is_not_waited_for() {
     }
 }
 
-/// A process that dies and is back within its lease was never lost. What it was changing is waited for no longer than if it had been.
+/// A node that restarts within its lease is never marked as failed. Its old write intents must not last longer than if
+/// it had been.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_process_was_changing_is_over_when_another_has_its_place() {
     let mut cluster = Cluster::start(3, options(Consistency::Scratch)).await;
@@ -186,7 +189,7 @@ async fn what_a_process_was_changing_is_over_when_another_has_its_place() {
     assert!(began.elapsed() < Duration::from_millis(7_500), "{:?}", began.elapsed());
 }
 
-/// The source has lost one WRITE of a file; those that came with it are answered.
+/// The source loses one WRITE of a file. Concurrent WRITEs to the same file are still acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_that_is_stuck_keeps_no_other_of_its_file() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;

@@ -1,4 +1,4 @@
-//! Faults of coherence that were found once, each by what it takes to meet it: answers that are overtaken by changes.
+//! Regression tests for coherence bugs, mostly replies that a mutation overtakes.
 
 use std::{
     collections::BTreeMap,
@@ -17,9 +17,9 @@ use forebay_node::{
     },
     source::{
         Credentials, DirectoryEntry, File, SetAttributes, SourceError,
+        cached::ClusterSource,
         cached::{CachedFile, CachedOptions, Consistency, OnPartition, Policy},
-        remote::{Place, Want},
-        shared::SharedSource,
+        remote::{LookupOptions, LookupTarget},
     },
 };
 
@@ -28,7 +28,7 @@ use crate::{
     common::upstream::attributes_of,
 };
 
-/// The root's owner, and two others.
+/// The file owner of the root, followed by the two other nodes.
 fn roles(cluster: &Cluster) -> [&Member; 3] {
     let key = cluster.node(1).root.cluster_key();
     let owner = (1..=3).find(|id| cluster.node(*id).coherence.route(key) == Route::Mine).unwrap();
@@ -59,7 +59,7 @@ async fn with_files(consistency: Consistency) -> Cluster {
     cluster
 }
 
-/// How long an answer of the source is on its way, and when meanwhile a change is made.
+/// The delay of the source's reply. `MEANWHILE` is the time at which a mutation overtakes it.
 const LATE: Duration = Duration::from_millis(600);
 const MEANWHILE: Duration = Duration::from_millis(150);
 
@@ -104,7 +104,7 @@ async fn a_name_that_a_rename_overtook_is_not_kept() {
     }
 }
 
-/// A file that all three nodes know, as each of them names it, by node; its owner and two others.
+/// Creates a file that all three nodes cache. Returns each node's entry, and the node IDs with the file owner first.
 async fn known_file(cluster: &Cluster) -> (BTreeMap<u64, Arc<CachedFile>>, [u64; 3]) {
     cluster.write_file("file", b"aaaaaaaa");
     let mut files = BTreeMap::new();
@@ -117,7 +117,7 @@ async fn known_file(cluster: &Cluster) -> (BTreeMap<u64, Arc<CachedFile>>, [u64;
     (files, [owner, owner % 3 + 1, (owner + 1) % 3 + 1])
 }
 
-/// The source says from now on that the file was changed last so many seconds ago, whatever happens to it.
+/// Freezes the attributes that the source reports for the file, with the ctime moved back by `seconds_ago`.
 fn freeze(cluster: &Cluster, file: &CachedFile, seconds_ago: i64) {
     let mut frozen = attributes_of(&cluster.upstream, &file.id());
     frozen.changed.seconds -= seconds_ago;
@@ -125,7 +125,7 @@ fn freeze(cluster: &Cluster, file: &CachedFile, seconds_ago: i64) {
     *cluster.upstream.frozen.lock().unwrap() = Some(frozen);
 }
 
-/// Other data of the same size and time of modification.
+/// Overwrites the file without changing its size or mtime.
 fn change_unseen(cluster: &Cluster, bytes: &[u8]) {
     let path = cluster.home.path().join("file");
     let modified = std::fs::metadata(&path).unwrap().modified().unwrap();
@@ -138,8 +138,8 @@ async fn read(cluster: &Cluster, files: &BTreeMap<u64, Arc<CachedFile>>, node: u
     cluster.node(node).cached.read(&superuser(), &files[&node], 0, 8).await.unwrap().0.to_vec()
 }
 
-/// Two changes are under way whose stamps are so old when the first of them comes to be; what each node reads before that, after, and when
-/// both are over.
+/// Runs two overlapping mutations on a file whose ctime is `seconds_ago` old. Checks what each node reads before both,
+/// after the first completes, and after both.
 async fn a_change_under_way(policy: Policy, seconds_ago: i64) {
     let cluster = Cluster::start(3, CachedOptions { policy, ..CachedOptions::default() }).await;
     let (files, [_, _, writer]) = known_file(&cluster).await;
@@ -183,7 +183,7 @@ async fn a_new_owner_does_not_go_on_with_what_it_knew_before() {
     let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
     let (files, [owner, one, other]) = known_file(&cluster).await;
     let (id, key) = (files[&1].id(), files[&1].cluster_key());
-    // Its clock is ahead: nothing of what follows ever looks settled.
+    // The source's clock is ahead, so no later version becomes stable.
     freeze(&cluster, &files[&1], -20);
     tokio::time::sleep(Duration::from_millis(3_300)).await;
     for node in [one, other] {
@@ -211,13 +211,16 @@ async fn nodes_that_have_an_export_from_different_sources_do_not_ask_each_other(
     let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
     let (files, [owner, one, _]) = known_file(&cluster).await;
     let (owner, one, id) = (cluster.node(owner), cluster.node(one), files[&1].id());
-    let look =
-        || Question::Look { user: superuser(), places: vec![(Place::Object(id), 1 << 60)], want: Want::default() };
+    let look = || Question::Look {
+        user: superuser(),
+        places: vec![(LookupTarget::Object(id), 1 << 60)],
+        want: LookupOptions::default(),
+    };
     let asked = one.coherence.question(owner.id, NAME, look()).await;
     assert!(matches!(asked, Ok(Answer::Seen(_))), "{asked:?}");
     let asked = one.coherence.question(owner.id, "/x test://y", look()).await;
     assert_eq!(asked, Ok(Answer::Failed(SourceError::Unavailable)));
-    let other = SharedSource::new(cluster.upstream.clone(), one.coherence.clone(), ("/x", "test://y"));
+    let other = ClusterSource::new(cluster.upstream.clone(), one.coherence.clone(), ("/x", "test://y"));
     assert_ne!(other.name(), NAME);
 }
 
@@ -225,11 +228,11 @@ async fn nodes_that_have_an_export_from_different_sources_do_not_ask_each_other(
 async fn what_another_may_not_read_is_read_by_who_may() {
     let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
     let (files, [_, one, other]) = known_file(&cluster).await;
-    // Of a chunk's owner and another node, whoever it is.
+    // Use the stripe owner and one other node.
     let key = files[&1].cluster_key();
     let data_owner = (1..=3).find(|id| cluster.node(*id).coherence.data_route(key, 0) == Route::Mine).unwrap();
     let peer = if data_owner == one { other } else { one };
-    // Old enough that all nodes call its data the same.
+    // Wait for a stable version, so that all nodes use the same version ID.
     tokio::time::sleep(Duration::from_millis(3_300)).await;
     for node in [data_owner, peer] {
         cluster.node(node).cached.attributes(&superuser(), &files[&node]).await.unwrap();
@@ -247,8 +250,8 @@ async fn what_another_may_not_read_is_read_by_who_may() {
     assert_eq!(&second.unwrap().0[..], b"aaaaaaaa");
 }
 
-/// Others take a node's files over, and believe what the source says of them, while a WRITE of its client is on its way. It is not answered before
-/// they have heard of it, though its hold was there when it began.
+/// While a node's WRITE is in flight, other nodes take over its files and cache their attributes. The WRITE must not be
+/// acknowledged until they know of it, although its write intent was valid when it began.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_that_outlasts_its_nodes_lease_is_answered_when_others_know_of_it() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
@@ -259,7 +262,7 @@ async fn a_write_that_outlasts_its_nodes_lease_is_answered_when_others_know_of_i
         |(member, file): &&(&Member, Arc<CachedFile>)| member.coherence.route(file.cluster_key()) == Route::Mine;
     let (owner, owners_file) = files.iter().find(is_owner).unwrap();
     let (writer, file) = files.iter().find(|file| !is_owner(file)).unwrap();
-    // One that is over already has left its hold.
+    // A completed write leaves its shared write intent in place.
     writer.cached.write(&by, file, 0, Bytes::from_static(b"first!"), true).await.unwrap();
     *cluster.upstream.made_late.lock().unwrap() = Some(Duration::from_secs(6));
     let write = {

@@ -1,4 +1,4 @@
-//! Each byte is fetched from the source once, whoever wants it.
+//! Each byte is fetched from the source once, whichever nodes read it.
 
 use std::sync::{
     Arc,
@@ -18,7 +18,7 @@ fn content(length: usize) -> Vec<u8> {
     (0..length).map(|at| (at as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes()[2]).collect()
 }
 
-/// All nodes read the file, several readers each, all at once.
+/// Reads the files at all nodes concurrently, with `readers` readers each.
 async fn read_everywhere(cluster: &Cluster, names: &[&str], length: usize, readers: usize) {
     finished(begin_reading(cluster, names, (length, readers), &Arc::default())).await;
 }
@@ -29,7 +29,7 @@ async fn finished(mut tasks: JoinSet<()>) {
     }
 }
 
-/// As [`read_everywhere`], with a count of the bytes that were read so far.
+/// Starts the readers of [`read_everywhere`], with a running count of the bytes read.
 fn begin_reading(
     cluster: &Cluster,
     names: &[&str],
@@ -62,7 +62,8 @@ fn begin_reading(
     tasks
 }
 
-/// Thirty readers at three nodes, while a node joins and another leaves in good order: it goes on answering until they are done.
+/// Thirty readers run at three nodes while one node joins and another leaves gracefully. The leaving node answers until
+/// they finish.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_byte_once_while_nodes_come_and_go() {
     const READERS: usize = 10;
@@ -136,4 +137,18 @@ async fn what_a_dead_node_had_is_read_from_the_source_without_delay() {
     assert!(took < std::time::Duration::from_secs(8), "{took:?}");
     cluster.settled().await;
     read_everywhere(&cluster, &["large"], length, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lapsed_peer_lease_does_not_bypass_cached_data() {
+    let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
+    let length = 6 * MIB;
+    cluster.write_file("large", &content(length));
+    cluster.net.loses_lease_renewals.store(true, Ordering::Relaxed);
+    while cluster.members.values().any(|member| member.coherence.moment().is_some()) {
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    tokio::time::sleep(std::time::Duration::from_millis(2_100)).await;
+    read_everywhere(&cluster, &["large"], length, 2).await;
+    assert_eq!(cluster.upstream.read_bytes.load(Ordering::Relaxed), length as u64);
 }

@@ -1,6 +1,6 @@
-//! Histories of many clients on nodes that join, leave, die and are cut off, checked for linearizability.
+//! Checks the histories of many clients for linearizability while nodes join, leave, fail and are partitioned.
 //!
-//! `FOREBAY_SHARED_SEED` names the run, `FOREBAY_SHARED_SECONDS` how long it takes; each run prints its seed.
+//! `FOREBAY_SHARED_SEED` sets the seed and `FOREBAY_SHARED_SECONDS` the duration. Each run prints its seed.
 
 use std::{
     collections::HashMap,
@@ -27,18 +27,19 @@ use crate::{
 };
 
 const FILES: u64 = 20;
-/// Of these so many are changed all the time; the others rest for seconds in between, until the source's clock hides nothing any more.
+/// The number of files that are mutated continuously. The others stay unchanged for seconds, so that their versions
+/// become stable.
 const BUSY: u64 = 8;
-/// Of so many changes that a resting file might get it gets one.
+/// A file that is not busy receives one in `RESTS` of the mutations drawn for it.
 const RESTS: u64 = 25;
 const CLIENTS: u64 = 24;
-/// Every second file's value is so far in that the file is large, as those are that clients have layouts of.
+/// Every second file has its value at this offset, which makes it large enough for pNFS layouts.
 const FAR: u64 = 4 << 20;
-/// Of so many clients one reads by layouts what it can.
+/// One client in `STRAIGHT` reads through pNFS where possible.
 const STRAIGHT: u64 = 4;
-/// Names to remove, one after the other.
+/// The number of names that are removed in sequence.
 const NAMES: u64 = 500;
-/// Recorded in one run, at least.
+/// The minimum number of operations in one run.
 const OPERATIONS: usize = 100_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -47,7 +48,7 @@ enum Register {
     Data(u64),
     /// The modification time that SETATTR gave a file.
     Attributes(u64),
-    /// Which file a name stands for.
+    /// The file that a name resolves to.
     Name(u64),
     /// Whether a name is there (0) or was removed (1).
     Gone(u64),
@@ -59,20 +60,20 @@ struct Client {
     node: NodeId,
     cached: Arc<CachedSource>,
     root: Arc<CachedFile>,
-    /// Files whose handles it has: data and attributes.
+    /// The files that the client has looked up, as pairs for the data and attribute registers.
     files: Vec<(Arc<CachedFile>, Arc<CachedFile>)>,
     began: Instant,
     values: Arc<AtomicU64>,
     removed: Arc<AtomicU64>,
     histories: Histories,
     random: Random,
-    /// It never waits for a change.
+    /// Whether the client only reads, and so never waits for a mutation.
     only_reads: bool,
-    /// How it reads large files, if by layouts.
+    /// The pNFS client for large files, if this client uses one.
     straight: Option<Straight>,
 }
 
-/// Where a file has its value.
+/// The offset of a file's value.
 fn place(number: u64) -> u64 {
     if number.is_multiple_of(2) { 0 } else { FAR }
 }
@@ -117,7 +118,7 @@ impl Client {
         let (value, begin) = (self.values.fetch_add(1, Ordering::Relaxed), self.now());
         let bytes = Bytes::copy_from_slice(&value.to_be_bytes());
         let written = self.cached.write(&superuser(), &self.files[number as usize].0, place(number), bytes, true).await;
-        // What was not done for want of an owner was not done at all; of anything else nobody knows.
+        // A write that failed for lack of a file owner was not executed. After any other error the outcome is unknown.
         match written {
             Err(SourceError::Unavailable) => self.note(Register::Data(number), begin, value, true, false),
             done => self.note(Register::Data(number), begin, value, true, done.map(drop).is_ok()),
@@ -164,7 +165,7 @@ impl Client {
         }
     }
 
-    /// A new file takes the name; its number is in its modification time.
+    /// Renames a new file onto the name. The file's mtime holds the register's value.
     async fn rename(&mut self, number: u64) {
         let by = superuser();
         let value = self.values.fetch_add(1, Ordering::Relaxed);
@@ -218,11 +219,11 @@ impl Client {
         };
         match found {
             Ok(file) => {
-                // Its number never changes, so whatever is known of it tells.
+                // The file's value never changes, so any cached attributes will do.
                 let end = self.now();
                 let told = match self.cached.attributes(&by, &file).await {
                     Ok(told) => told,
-                    // It has been replaced since.
+                    // The file has been replaced since the lookup.
                     Err(_) => return,
                 };
                 let value = told.modified.seconds as u64;
@@ -237,12 +238,12 @@ impl Client {
     }
 }
 
-/// What is done to the cluster meanwhile.
+/// Injects one random fault or membership change.
 async fn trouble(cluster: &Arc<tokio::sync::Mutex<Cluster>>, random: &mut Random, trace: Option<Instant>) {
     let id = NodeId(1 + random.below(3));
     let pause = Duration::from_millis(300 + random.below(2_500));
     let kind = random.below(6);
-    // Whatever else happens, changes may be under way at the source meanwhile.
+    // In half the cases, slow mutations are in flight at the source during the fault.
     let slow = if random.below(2) == 0 { 2 * pause.as_millis() as u64 } else { 0 };
     if let Some(began) = trace {
         println!("{:?}: trouble {kind} for {id:?}, {pause:?}, changes take {slow} ms", began.elapsed());
@@ -257,7 +258,7 @@ async fn trouble(cluster: &Arc<tokio::sync::Mutex<Cluster>>, random: &mut Random
             cluster.lock().await.serve(id);
         }
         1 => {
-            // From everybody, and from the metadata store: its lease ends, and its files move.
+            // Partition the node from all peers and the metadata store. Its lease expires and its files change owner.
             guard.net.cut_off(id);
             drop(guard);
             tokio::time::sleep(pause * 3).await;
@@ -271,7 +272,7 @@ async fn trouble(cluster: &Arc<tokio::sync::Mutex<Cluster>>, random: &mut Random
             cluster.lock().await.net.heal();
         }
         3 => {
-            // The metadata store alone does not hear of it.
+            // Partition the node from the metadata store only.
             guard.net.cut(id, crate::cluster::PLANE);
             drop(guard);
             tokio::time::sleep(pause * 2).await;
@@ -294,10 +295,10 @@ async fn trouble(cluster: &Arc<tokio::sync::Mutex<Cluster>>, random: &mut Random
 
 struct Outcome {
     operations: usize,
-    /// Reads by layouts among them.
+    /// The number of pNFS reads among the operations.
     straight: usize,
     fault: Option<String>,
-    /// What is wrong with what clients with layouts read, whatever others did.
+    /// A violation in the pNFS reads, regardless of other clients' reads.
     straight_fault: Option<String>,
 }
 
@@ -363,7 +364,7 @@ async fn run(seed: u64, (length, least): (Duration, usize), forget_recalls: bool
     let cluster = Arc::new(tokio::sync::Mutex::new(cluster));
     let trace = std::env::var_os("FOREBAY_SHARED_TRACE").map(|_| began);
     let recorded = || histories.lock().unwrap().values().map(Vec::len).sum::<usize>();
-    // A machine that is busy with other things takes longer.
+    // A busy machine needs longer to record enough operations.
     while began.elapsed() < length || (recorded() < least && began.elapsed() < 4 * length) {
         if with_trouble {
             trouble(&cluster, &mut random, trace).await;
@@ -388,7 +389,7 @@ async fn run(seed: u64, (length, least): (Duration, usize), forget_recalls: bool
     Outcome { operations, straight, fault, straight_fault }
 }
 
-/// Who did what with the values that a fault names: all writes, and of reads the first and last of each node.
+/// Prints the operations on the values that a violation names: all writes, and each node's first and last read.
 fn print_end(history: &[Op], fault: &str) {
     let is_named = |op: &&Op| fault.split(|c: char| !c.is_ascii_digit()).any(|word| word == op.value.to_string());
     let mut named: Vec<&Op> = history.iter().filter(is_named).collect();

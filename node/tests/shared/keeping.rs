@@ -1,7 +1,7 @@
-//! Clients that keep files to themselves while nodes die, leave, come anew and are cut off from each other: what they
-//! believe without asking is checked for linearizability beside what everybody else is told.
+//! Delegations while nodes fail, leave, restart and are partitioned. The holders' local operations are checked for
+//! linearizability together with those of all other clients.
 //!
-//! `FOREBAY_SHARED_SEED` names the run, `FOREBAY_SHARED_SECONDS` how long it takes.
+//! `FOREBAY_SHARED_SEED` sets the seed and `FOREBAY_SHARED_SECONDS` the duration.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -18,7 +18,7 @@ use forebay_node::{
     cluster::control::Topic,
     source::{
         cached::Consistency,
-        keeping::{Clients, Keepers as _, Kept, Returned},
+        delegation::{DelegationHost, DelegationRecord, DelegationRegistry as _, DelegationReturn},
     },
 };
 use forebay_proto::cluster::FileKey;
@@ -32,9 +32,9 @@ use crate::{
 };
 
 const NODES: u64 = 4;
-/// Enough that most are still kept when somebody changes them: afterwards nobody keeps them for longer than the run takes.
+/// Enough files that most are still delegated when they are mutated. The cooldown after a recall outlasts the run.
 const FILES: u64 = 300;
-/// One in so many is kept to write, and mostly by the same client.
+/// One file in `WRITTEN` gets write delegations, mostly to the same client.
 const WRITTEN: u64 = 3;
 const KEEPERS: u64 = 12;
 const WRITERS: u64 = 3;
@@ -59,7 +59,7 @@ impl World {
         self.everybody.note(file, [op((begin, end), value, is_write, node)]);
     }
 
-    /// Somebody writes a file that he does not keep.
+    /// Writes a file as a client without a delegation.
     async fn write(&self, random: &mut Random) {
         let node = NodeId(1 + random.below(NODES));
         let Some(door) = self.everybody.door(node) else { return };
@@ -75,7 +75,7 @@ impl World {
         tokio::time::sleep(Duration::from_millis(random.below(250))).await;
     }
 
-    /// A client reads a file, and has leave to keep it before if it gets that.
+    /// Reads a file as a client that first tries to obtain a delegation.
     async fn read(&self, client: u64, random: &mut Random) {
         let mut file = random.below(FILES);
         if file.is_multiple_of(WRITTEN) && random.below(20) > 0 {
@@ -83,7 +83,7 @@ impl World {
         }
         let home = self.everybody.client(client).home;
         let door = home.and_then(|home| Some((home, self.everybody.door(home)?)));
-        // Another process of the same node is another home.
+        // A restarted node counts as a different home node.
         let is_its = |(_, door): &(NodeId, Door)| self.everybody.client(client).process == door.process;
         let Some((node, door)) = door.filter(is_its).filter(|_| random.below(3_000) > 0) else {
             return self.move_on(client, random).await;
@@ -126,11 +126,11 @@ impl World {
             number.is_some() && !is_wanted
         };
         if let Some(number) = number.filter(|_| !is_kept) {
-            door.coherence.returned(Returned { file: key, client, number, is_revoked: false });
+            door.coherence.returned(DelegationReturn { file: key, client, number, is_revoked: false });
         }
     }
 
-    /// Whether a client knows a file without asking anybody; then it may write it, too.
+    /// Returns whether the client can serve the file locally under a delegation. If so, it may also write it.
     fn works_alone(&self, client: u64, file: u64, key: FileKey, random: &mut Random) -> bool {
         let (number, mut client) = (client, self.everybody.client(client));
         let Some(held) = client.held.get_mut(&key) else { return false };
@@ -150,7 +150,8 @@ impl World {
         true
     }
 
-    /// Its home is gone, or sends it away: it believes on until it has found another, and there what that has of it.
+    /// Moves a client whose home node has failed or drained. It uses its delegations until it reaches another node, and
+    /// then keeps those that the node confirms.
     async fn move_on(&self, client: u64, random: &mut Random) {
         self.everybody.client(client).home = None;
         let until = Instant::now() + Duration::from_millis(random.below(1_500));
@@ -172,12 +173,12 @@ impl World {
         let claimed = door.coherence.claim(client).await;
         let mut client = self.everybody.client(client);
         client.is_coming = false;
-        let listed: HashMap<FileKey, &Kept> = claimed.kept.iter().map(|kept| (kept.file, kept)).collect();
+        let listed: HashMap<FileKey, &DelegationRecord> = claimed.kept.iter().map(|kept| (kept.file, kept)).collect();
         let Believes { held, .. } = &mut *client;
         held.retain(|file, held| {
             let is_its = match listed.get(file) {
                 Some(kept) => !kept.is_revoked && kept.number == held.number,
-                // Its node takes it that there are no others, and so does it.
+                // The client follows its node's assumption about delegations that are not listed.
                 None => claimed.is_whole,
             };
             if !is_its {
@@ -208,7 +209,8 @@ async fn trouble(world: &World, cluster: &mut Cluster, random: &mut Random) {
             cluster.net.heal();
         }
         kind => {
-            // Sometimes two at once, which may have known alone what a client keeps; sometimes back before anybody has noticed.
+            // Sometimes kill two nodes, which may be the only replicas of a delegation record. Sometimes they restart
+            // before the failure is detected.
             let killed = if kind == 2 { vec![id, NodeId(1 + id.0 % NODES)] } else { vec![id] };
             for id in &killed {
                 if let Some(door) = world.everybody.doors.write().unwrap().remove(id) {
@@ -242,7 +244,7 @@ struct Outcome {
 async fn start(nodes: u64, lies: bool) -> (Arc<Everybody>, Cluster) {
     let everybody = Everybody::new(KEEPERS, lies);
     let all = everybody.clone();
-    let of_node = Arc::new(move |node| Arc::new(OfNode(node, all.clone())) as Arc<dyn Clients>);
+    let of_node = Arc::new(move |node| Arc::new(OfNode(node, all.clone())) as Arc<dyn DelegationHost>);
     (everybody, Cluster::start_with(nodes, options(Consistency::Scratch), of_node).await)
 }
 
@@ -298,7 +300,7 @@ async fn run(seed: u64, length: Duration, lies: bool) -> Outcome {
     }
     let everybody = &world.everybody;
     for client in 0..KEEPERS {
-        // Nobody was told anything else of what it has written, unless it has lost the file on its way.
+        // Unflushed writes count as done, unless the client is in a failover and may have lost the delegation.
         let mut client = everybody.client(client);
         let has_home = client.home.is_some();
         client.held.iter_mut().for_each(|(file, held)| everybody.is_over(*file, held, has_home));
@@ -341,7 +343,7 @@ async fn a_client_that_believes_on_is_noticed() {
     assert!(outcome.fault.is_some(), "{} writes", outcome.writes);
 }
 
-/// What a client saw of a file before it got it is what it goes on with, unless somebody changed the file in between.
+/// A client keeps the data that it cached before it got a delegation, unless the file was mutated in between.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn whoever_is_to_keep_a_file_hears_whether_it_was_changed_a_moment_before() {
     const FILES: u64 = 24;
@@ -367,7 +369,7 @@ async fn whoever_is_to_keep_a_file_hears_whether_it_was_changed_a_moment_before(
             other.write(file, 7).await.unwrap();
             assert!(keep(file).await > seen_at, "file {file}");
         } else {
-            // An owner that has just begun does not know, nor does one that mistakes another's change for this one's.
+            // A new file owner may report a recent mutation conservatively, as may one that confuses two files. Retry.
             while keep(file).await > seen_at {
                 seen_at = Instant::now();
             }
@@ -377,11 +379,11 @@ async fn whoever_is_to_keep_a_file_hears_whether_it_was_changed_a_moment_before(
     assert!(owners.len() > 4, "{owners:?}");
 }
 
-/// A node goes back to a release that would change files without asking who keeps them.
+/// A node is rolled back to a release that would mutate files without recalling delegations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn beside_a_node_that_would_not_ask_nobody_keeps_anything() {
     const OLD: NodeId = NodeId(3);
-    // So many that it is not to know of all files.
+    // Enough nodes that the old one is not a registry replica of every file.
     let (everybody, cluster) = start(5, false).await;
     let home = &cluster.node(1).coherence;
     let client = || everybody.client(0);

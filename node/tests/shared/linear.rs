@@ -1,26 +1,27 @@
-//! Whether a history of one register is linearizable, where no value is written twice.
+//! A linearizability checker for the history of one register, in which no value is written twice.
 //!
-//! For each value take the operations that wrote or read it. From the first end among them to the last beginning the register must have had it
-//! (a forward zone, if these are in that order); otherwise it must have had it at some moment between them (a backward zone). A history
-//! is linearizable if and only if forward zones do not overlap, no backward zone lies within a forward one, and no read ended before
-//! its write began (P. B. Gibbons, E. Korach: Testing shared memories, 1997).
+//! For each value, take the earliest end and the latest start of the operations that wrote or read it. If the end comes
+//! first, the register held the value throughout that interval (a forward zone). Otherwise it held the value at some
+//! point in the interval (a backward zone). A history is linearizable if and only if forward zones do not overlap, no
+//! backward zone lies within a forward one, and no read ended before its write began (P. B. Gibbons, E. Korach: Testing
+//! shared memories, 1997).
 
 use std::collections::HashMap;
 
-/// When something happened, in nanoseconds since the beginning.
+/// A time, in nanoseconds since the start of the run.
 pub type At = u64;
 
 /// One operation on the register.
 #[derive(Clone, Copy, Debug)]
 pub struct Op {
     pub begin: At,
-    /// `At::MAX`: it may have happened, or may yet.
+    /// `At::MAX` if the outcome is unknown: the operation may have taken effect, or may do so later.
     pub end: At,
     pub value: u64,
     pub is_write: bool,
-    /// Whose client it was: says nothing about what is right.
+    /// The client's node. The checker ignores it.
     pub node: u64,
-    /// Nor does this: the client read by a layout, from whichever node has the data.
+    /// Whether this was a pNFS read. The checker ignores it.
     pub is_straight: bool,
 }
 
@@ -31,7 +32,8 @@ struct Zone {
     last_begin: At,
 }
 
-/// What is wrong with a history, if anything. A value that was there at first is written by an operation before all others.
+/// Describes a violation in the history, if there is one. The initial value must appear as a write before all other
+/// operations.
 pub fn fault(history: &[Op]) -> Option<String> {
     let mut writes: HashMap<u64, Op> = HashMap::new();
     for op in history.iter().filter(|op| op.is_write) {
@@ -47,7 +49,7 @@ pub fn fault(history: &[Op]) -> Option<String> {
             return Some(format!("{} was read before it was written", op.value));
         }
         if op.is_write && op.end == At::MAX && !is_seen.contains(&op.value) {
-            // It need not have happened.
+            // A write with an unknown outcome that was never read need not have happened.
             continue;
         }
         let zone = zones.entry(op.value).or_insert(Zone { value: op.value, first_end: At::MAX, last_begin: 0 });
@@ -79,22 +81,22 @@ pub fn fault(history: &[Op]) -> Option<String> {
 fn what_is_linearizable_passes_and_what_is_not_does_not() {
     let op = |begin, end, value, is_write| Op { begin, end, value, is_write, node: 0, is_straight: false };
     let first = op(0, 1, 0, true);
-    // One after the other.
+    // Sequential operations.
     assert_eq!(fault(&[first, op(2, 3, 1, true), op(4, 5, 1, false)]), None);
-    // Read while it is written: before or after.
+    // A read during a write may return the old or the new value.
     assert_eq!(fault(&[first, op(2, 9, 1, true), op(3, 4, 0, false), op(5, 6, 1, false)]), None);
-    // New, then old.
+    // The new value, then the old one.
     assert!(fault(&[first, op(2, 9, 1, true), op(3, 4, 1, false), op(5, 6, 0, false)]).is_some());
-    // Old after the answer.
+    // The old value after the write was acknowledged.
     assert!(fault(&[first, op(2, 3, 1, true), op(4, 5, 0, false)]).is_some());
-    // Never written; read before it was.
+    // A value that was never written, and one that was read before its write.
     assert!(fault(&[first, op(2, 3, 7, false)]).is_some());
     assert!(fault(&[first, op(2, 3, 1, false), op(4, 5, 1, true)]).is_some());
-    // Two at the same time in either order, but in one of them.
+    // Concurrent writes may take effect in either order, but all reads must agree on it.
     let both = [first, op(2, 9, 1, true), op(2, 9, 2, true)];
     assert_eq!(fault(&[&both[..], &[op(10, 11, 1, false), op(12, 13, 1, false)]].concat()), None);
     assert!(fault(&[&both[..], &[op(10, 11, 1, false), op(12, 13, 2, false)]].concat()).is_some());
-    // What may have happened may be seen, and need not.
+    // A write with an unknown outcome may or may not become visible.
     assert_eq!(fault(&[first, op(2, At::MAX, 1, true), op(4, 5, 0, false)]), None);
     assert_eq!(fault(&[first, op(2, At::MAX, 1, true), op(4, 5, 0, false), op(6, 7, 1, false)]), None);
     assert!(fault(&[first, op(2, At::MAX, 1, true), op(4, 5, 1, false), op(6, 7, 0, false)]).is_some());

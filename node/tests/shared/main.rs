@@ -1,5 +1,5 @@
-//! One source behind the caches of several nodes, in one process: what owners know is asked of owners, each byte is fetched once, and
-//! whatever happens to nodes and to the network between them nobody is told what was before a change that was answered.
+//! The caches of several nodes in one process, over one source. Requests go to file owners, each byte is fetched once,
+//! and no node or network failure makes a node serve state from before an acknowledged mutation.
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
 #[path = "../common/mod.rs"]
@@ -16,5 +16,6 @@ mod fetching;
 mod histories;
 mod keeping;
 mod linear;
+mod outside_writers;
 mod telling;
 mod turning;

@@ -1,4 +1,4 @@
-//! What one node changes, another tells.
+//! A mutation at one node is visible at the others.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,7 @@ use futures_util::StreamExt as _;
 
 use crate::cluster::{Cluster, Member, options, superuser};
 
-/// Whatever each node knew, after an answered change every node tells the state after it.
+/// After a mutation is acknowledged, every node serves the new state, whatever it had cached.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_an_answered_change_every_node_tells_it() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
@@ -82,7 +82,7 @@ async fn after_an_answered_change_every_node_tells_it() {
     }
 }
 
-/// What an owner granted is told without asking anybody, until it is taken back.
+/// A grant holder serves the file without any request until the grant is invalidated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_granted_costs_no_further_question() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
@@ -113,8 +113,8 @@ async fn what_was_granted_costs_no_further_question() {
     assert!(known.count() <= 1, "only the owner may know");
 }
 
-/// Owners believe for longer and longer what does not change. So do those whom they tell it: else they would ask about it each time, until the
-/// owner asks the source.
+/// The file owner's attribute timeout grows while a file is unchanged. Grant holders must inherit it, or they would
+/// query the file owner on every access until it revalidates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_an_owner_has_believed_for_long_others_believe_too() {
     let first = Duration::from_millis(200);
@@ -130,7 +130,7 @@ async fn what_an_owner_has_believed_for_long_others_believe_too() {
         owner.cached.attributes(&by, file).await.unwrap();
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // It is three seconds and more now, and has just begun to be or is nearly over.
+    // The timeout is now at least 3 s, and may have just begun or be about to expire.
     for (member, file) in files.iter().filter(|(member, file)| !is_owner(member, file)) {
         let mut asked = 0;
         for _ in 0..60 {
@@ -142,7 +142,7 @@ async fn what_an_owner_has_believed_for_long_others_believe_too() {
     }
 }
 
-/// A client's WRITEs of a file come many at a time: the owner hears of them together, and when they are answered all nodes tell them.
+/// Concurrent WRITEs to a file share a write intent. Once they are acknowledged, all nodes serve them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_that_come_together_are_held_together() {
     const WRITES: u64 = 16;
@@ -157,7 +157,7 @@ async fn writes_that_come_together_are_held_together() {
         for written in futures_util::future::join_all(writes).await {
             assert_eq!(written.unwrap().count, 1);
         }
-        // Two messages for each would be twice as many, without recalls and heartbeats.
+        // Two messages per write would be twice this bound, not counting invalidations and heartbeats.
         let asked = cluster.net.calls.load(Ordering::Relaxed) - before;
         assert!(asked < WRITES, "{asked} messages between nodes");
         for node in 1..=3 {
@@ -169,7 +169,7 @@ async fn writes_that_come_together_are_held_together() {
     }
 }
 
-/// Who waits for each WRITE before the next: the owner hears of them once, and every node tells each as soon as it is answered.
+/// Sequential WRITEs share one write intent, and every node serves each write as soon as it is acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_that_follow_each_other_are_held_once() {
     const WRITES: u64 = 200;
@@ -178,14 +178,14 @@ async fn writes_that_follow_each_other_are_held_once() {
     cluster.write_file("file", b"00000000");
     let files = cluster.looked_up(b"file").await;
     for (writer, file) in &files {
-        // The hold of the one before is released: a change by others would make this one ask again.
+        // Wait until the previous writer releases its write intent. Its mutation would force this writer to revalidate.
         tokio::time::sleep(Duration::from_millis(400)).await;
         let before = cluster.net.calls.load(Ordering::Relaxed);
         let began = Instant::now();
         for number in 0..WRITES {
             let (text, began) = (Bytes::from(format!("{number:08}")), Instant::now());
             writer.cached.write(&by, file, 0, text.clone(), true).await.unwrap();
-            // A client's GETATTR comes in the same call.
+            // A client sends GETATTR in the same COMPOUND.
             let told = writer.cached.attributes_since(file, began).unwrap();
             assert_eq!(told.size, 8);
             assert_eq!(writer.cached.attributes_since(file, Instant::now()), None, "a later call asks");
@@ -197,11 +197,11 @@ async fn writes_that_follow_each_other_are_held_once() {
             }
         }
         let asked = cluster.net.calls.load(Ordering::Relaxed) - before;
-        // Heartbeats come with time; two messages for each write would be 400.
+        // Allow for heartbeats. Two messages per write would be 400.
         let beats = 10 * (1 + began.elapsed().as_secs());
         assert!(asked < WRITES / 4 + beats, "{asked} messages between nodes in {:?}", began.elapsed());
     }
-    // Once nobody writes, nodes believe their owner again.
+    // After the writes stop, nodes obtain grants again.
     tokio::time::sleep(Duration::from_millis(400)).await;
     for (reader, file) in &files {
         reader.cached.attributes(&by, file).await.unwrap();
@@ -209,7 +209,7 @@ async fn writes_that_follow_each_other_are_held_once() {
     }
 }
 
-/// All names that a node tells, with when each object was modified.
+/// Lists the root at a node, and returns each name with its mtime.
 async fn list(member: &Member) -> BTreeMap<Bytes, i64> {
     let (mut told, mut cookie, by) = (BTreeMap::new(), 0, superuser());
     loop {
@@ -227,7 +227,7 @@ async fn list(member: &Member) -> BTreeMap<Bytes, i64> {
     }
 }
 
-/// Listings: names and what is told of their objects are as after every answered change.
+/// Names and attributes in listings reflect every acknowledged mutation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listings_are_as_after_every_answered_change() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
@@ -253,7 +253,8 @@ async fn listings_are_as_after_every_answered_change() {
     }
 }
 
-/// A directory that is listed again and again is told from memory by every node, whoever owns its files, and told anew after a change.
+/// Every node serves a frequently listed directory from RAM, whichever nodes own its files, and refreshes it after a
+/// mutation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_directory_that_is_listed_often_costs_the_source_nothing() {
     const FILES: usize = 3000;
@@ -261,7 +262,7 @@ async fn a_large_directory_that_is_listed_often_costs_the_source_nothing() {
     for number in 0..FILES {
         cluster.write_file(&format!("file{number:04}"), b"x");
     }
-    // Only of files that nobody has changed lately is anything believed for longer than a moment.
+    // Recently modified files are cached only briefly, so wait for stable versions.
     tokio::time::sleep(Duration::from_millis(2500)).await;
     for node in 1..=3 {
         for _ in 0..3 {
@@ -283,7 +284,7 @@ async fn a_large_directory_that_is_listed_often_costs_the_source_nothing() {
     }
 }
 
-/// A node that can ask neither the others nor the source tells what it knows only where its export says so.
+/// A node that reaches neither its peers nor the source serves cached data only if the export allows it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_cut_off_tells_what_it_knows_only_if_it_is_to() {
     for (on_partition, serves) in [(OnPartition::Refuse, false), (OnPartition::Serve, true)] {
@@ -295,7 +296,7 @@ async fn a_node_that_is_cut_off_tells_what_it_knows_only_if_it_is_to() {
         let file = member.cached.lookup(&by, &member.root, b"file").await.unwrap();
         member.cached.read(&by, &file, 0, 8).await.unwrap();
         cluster.net.cut_off(member.id);
-        // Until its own lease, and whatever others let it believe, is over.
+        // Wait until the node lease and all peer leases have expired.
         tokio::time::sleep(Duration::from_secs(4)).await;
         cluster.upstream.down.store(true, Ordering::Relaxed);
         let read = member.cached.read(&by, &file, 0, 8).await.map(|(bytes, _)| bytes);
@@ -307,7 +308,8 @@ async fn a_node_that_is_cut_off_tells_what_it_knows_only_if_it_is_to() {
     }
 }
 
-/// What a LOOKUP needs is asked for once, whoever owns directory and files, and however many names are asked for at the same time.
+/// The state that a LOOKUP needs is fetched once, whichever nodes own the directory and its files, and however many
+/// lookups run concurrently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn names_that_were_asked_for_together_are_told_from_memory_afterwards() {
     const FILES: usize = 300;
@@ -316,7 +318,7 @@ async fn names_that_were_asked_for_together_are_told_from_memory_afterwards() {
     for number in 0..FILES {
         cluster.write_file(&format!("file{number}"), b"x");
     }
-    // The source's clock must have moved on, or names may change unseen.
+    // Wait until the directory's version is stable; before that, names could change undetected.
     tokio::time::sleep(Duration::from_millis(2500)).await;
     for node in 1..=3 {
         let member = cluster.node(node);

@@ -1,4 +1,5 @@
-//! Questions to owners, while nodes do not agree on who that is: two that take each other for a file's owner must not wait for each other.
+//! Requests to file owners during a ring change. Two nodes that each consider the other the file owner must not
+//! deadlock.
 
 use std::time::{Duration, Instant};
 
@@ -11,13 +12,13 @@ use forebay_node::{
     },
     source::{
         cached::Consistency,
-        remote::{Place, Want},
+        remote::{LookupOptions, LookupTarget},
     },
 };
 
 use crate::cluster::{Cluster, NAME, options, superuser};
 
-/// Long before a question is given up.
+/// Well below the request timeout.
 const SOON: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -32,8 +33,8 @@ async fn who_is_not_the_owner_asks_nobody_and_a_question_ends_with_its_ring() {
         _ => 1,
     };
     let look = || {
-        let places = vec![(Place::Object(file.id()), u64::MAX)];
-        Question::Look { user: superuser(), places, want: Want::default() }
+        let places = vec![(LookupTarget::Object(file.id()), u64::MAX)];
+        Question::Look { user: superuser(), places, want: LookupOptions::default() }
     };
     for asked in 1..=3 {
         let asker = &cluster.node(asked % 3 + 1).coherence;

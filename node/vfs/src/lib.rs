@@ -1,14 +1,17 @@
-//! What files are, to everybody who serves, caches or fetches them: handles, attributes, credentials, errors.
+//! The file system interfaces shared by the server, the cache and the sources: handles, attributes, credentials,
+//! errors, and the traits between those layers. This crate does no I/O.
 //!
-//! Owns: the vocabulary, and what a source on the network can be asked. Never does: stateids, caching policy, input or
-//! output. Invariant: a [`SourceHandle`] names the same object for as long as that object exists, through renames and
-//! restarts.
+//! A [`SourceHandle`] identifies the same object for as long as that object exists, across renames and restarts.
 
-pub mod keeping;
+mod compat;
+pub mod delegation;
+pub mod mutation;
 pub mod remote;
 pub mod status;
 mod types;
 pub mod units;
 pub mod volume;
 
+#[doc(hidden)]
+pub use compat::keeping;
 pub use types::*;

@@ -1,14 +1,13 @@
-//! What a source on the network can be asked: the seam between the cache and the protocol that reaches its source.
+//! The interface between the cache and the protocol client of a remote source.
 //!
-//! Owns: the trait and the shapes of its answers. Never does: caching, policy, deciding who may.
-//!
-//! Rules for whoever implements it:
-//! * Calls are made with the user's own AUTH_SYS credentials; the source judges permissions.
-//! * What only asks gives up with [`SourceError::Unavailable`] after a deadline. What changes something waits until its
-//!   outcome is known, through reconnects and restarts of the source, since its caller may not repeat it.
-//! * Attributes that come with data were taken *before* the data was read, never after: data may be newer than the
-//!   version it is kept under, but never older.
-//! * Payloads in answers are allocations of their own (or nearly so): the cache keeps them and counts their length.
+//! Rules for implementations:
+//! * Requests carry the user's own AUTH_SYS credentials, and the source checks permissions.
+//! * A read-only request fails with [`SourceError::Unavailable`] after a deadline. A mutation waits until its outcome
+//!   is known, across reconnects and restarts of the source, because its caller cannot safely repeat it.
+//! * Attributes that come with data were taken *before* the data was read. Data may therefore be newer than the version
+//!   that it is cached under, but never older.
+//! * A payload in a reply does not share a much larger allocation, because the cache retains it and accounts only for
+//!   its length.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -17,88 +16,89 @@ use bytes::Bytes;
 use forebay_proto::cluster::{FileKey, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// The names of release 0.1.0.
-pub use self::{AttributeSource as Word, OwnerGrant as OwnersWord};
 use super::{
     AccessMask, Credentials, FileAttributes, NewObject, ObjectId, SeekWhat, SetAttributes, SourceError,
     SpaceAttributes, XattrSet,
 };
+#[doc(hidden)]
+pub use crate::compat::remote::*;
 
-/// Why a call is made: what nobody waits for is the first to be given up.
+/// The priority of a request. Speculative requests are shed first.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub enum Purpose {
     /// A client waits for it.
     Client,
-    /// Somebody may want it soon: read-ahead, warm-up.
+    /// Speculative: read-ahead, prefetch or warming.
     Ahead,
 }
 
-/// For whom a call is made.
+/// The user and the priority of a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct OnBehalf {
+pub struct RequestContext {
     /// The user the source sees.
     pub user: Credentials,
     pub purpose: Purpose,
 }
 
-/// An object, or a name that may stand for one.
+/// What a lookup addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Place {
+pub enum LookupTarget {
     /// By handle.
     Object(ObjectId),
     /// By name in a directory. One component, never `.` or `..`.
     Name(ObjectId, Bytes),
 }
 
-/// What to bring along in the same round trip.
+/// What a lookup also fetches in the same round trip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Want {
+pub struct LookupOptions {
     /// What the user may do (ACCESS).
     pub access: bool,
     /// Bytes from the beginning of a regular file, 0 for none.
     pub read: u32,
-    /// As fresh as an OPEN needs it: whoever answers out of what it knows must not if that is older.
+    /// The lookup is for an OPEN, so a cache in between must apply close-to-open revalidation.
     pub open: bool,
 }
 
-/// What was seen at a [`Place`].
+/// The result of looking up a [`LookupTarget`].
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct LookupResult {
     /// The directory's attributes from before the name was looked up, if it was looked up by name.
     pub directory: Option<FileAttributes>,
     pub directory_from: AttributeSource,
-    /// The object, or why there is none.
-    pub object: Result<SeenObject, SourceError>,
+    /// The object, or the lookup's error.
+    pub object: Result<ObjectInfo, SourceError>,
 }
 
-/// An object with what came along.
+/// An object's identity and attributes, with what [`LookupOptions`] requested.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SeenObject {
+pub struct ObjectInfo {
     pub id: ObjectId,
     pub attributes: FileAttributes,
-    /// What the user may do, if it was asked for.
+    /// The user's permissions, if requested.
     pub access: Option<AccessMask>,
-    /// Data from its beginning, if it was asked for and could be read.
+    /// The start of the file, if it was requested and readable.
     pub data: Option<Data>,
     pub attributes_from: AttributeSource,
 }
 
-/// Who told attributes, and so how far they may be believed.
+/// Where attributes came from, which determines whether they can be cached.
 #[derive(Clone, Debug, Default)]
 pub enum AttributeSource {
-    /// The source itself, in answer to this question.
+    /// The source, in reply to this request.
     #[default]
     Source,
-    /// The source itself, while another node may be changing the object: servers stamp a change before they have made
-    /// it, so the data may still be that of before.
+    /// The source, while another node may be mutating the object. Servers update timestamps before they write, so the
+    /// data may be older than the attributes.
     Tentative,
-    /// The node that owns the object in a cluster, which lets this one believe them.
+    /// The file owner in a cluster, with a grant to cache them.
     Owner(Arc<dyn OwnerGrant>),
-    /// A node that does not own the object, or they are older than the question: only that it exists and its kind hold.
+    /// Another node without a grant, or a reply older than the request. Only the object's existence and type are
+    /// reliable.
     Unverified,
 }
 
-/// Answers are compared by what they say, not by who gave them.
+/// Replies compare by their content, not by their origin.
 impl PartialEq for AttributeSource {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -107,17 +107,17 @@ impl PartialEq for AttributeSource {
 
 impl Eq for AttributeSource {}
 
-/// An owner's leave to believe an object's attributes until it takes them back.
+/// The file owner's permission to cache an object's attributes until it invalidates them.
 pub trait OwnerGrant: fmt::Debug + Send + Sync {
-    /// What its data or names are cached under.
+    /// The version under which the object's data or directory entries are cached.
     fn content(&self) -> u64;
     /// No later version has the same attributes.
     fn is_stable(&self) -> bool;
-    /// For how long the owner has known it.
+    /// The age of the attributes at the owner.
     fn age(&self) -> Duration;
-    /// Numbers the grants of one object; later questions have higher numbers.
+    /// Increases with each request for the same object.
     fn number(&self) -> u64;
-    /// The attributes are cached now, under the number, and may be believed from this moment on.
+    /// Activates the grant, once the attributes are in the cache under its number.
     fn accept(&self);
 
     /// The name that [`OwnerGrant::accept`] had in release 0.1.0.
@@ -149,37 +149,37 @@ pub struct DataRead {
     pub data: Data,
 }
 
-/// What a change of one object did.
+/// The weak cache consistency data of a mutation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Changed {
-    /// The change attribute just before, where the source tells it.
+pub struct WccData {
+    /// The pre-operation change attribute, if the source reports it.
     pub before: Option<u64>,
-    /// Attributes just after.
+    /// The post-operation attributes.
     pub attributes: FileAttributes,
 }
 
-/// What WRITE did.
+/// The result of a WRITE.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Written {
-    /// Bytes taken, at least one.
+    /// The number of bytes written, at least one.
     pub count: u32,
-    /// They are on stable storage.
+    /// The data is on stable storage.
     pub stable: bool,
-    /// Another value than before: what was not committed may be lost.
+    /// The write verifier. If it changes, uncommitted data may be lost.
     pub verifier: u64,
-    pub changed: Changed,
+    pub changed: WccData,
 }
 
-/// What COMMIT said.
+/// The result of a COMMIT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
     /// As in [`Written`].
     pub verifier: u64,
-    /// Attributes just after.
+    /// The post-operation attributes.
     pub attributes: FileAttributes,
 }
 
-/// What a change of names did to a directory (`change_info4`).
+/// The effect of a namespace mutation on a directory (`change_info4`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirectoryChange {
     /// Nothing else changed the directory between the two.
@@ -188,17 +188,16 @@ pub struct DirectoryChange {
     pub before: u64,
     /// The change attribute after.
     pub after: u64,
-    /// All attributes after, if they came along.
+    /// The post-operation attributes, if the reply had them.
     pub attributes: Option<FileAttributes>,
 }
 
-/// An object that was made, or was there already.
+/// The result of a creation, which may have found an existing object.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Made {
-    pub object: SeenObject,
-    /// This call made it.
+pub struct CreateResult {
+    pub object: ObjectInfo,
+    /// This request created the object.
     pub created: bool,
-    /// What it did to the directory.
     pub directory: DirectoryChange,
 }
 
@@ -207,14 +206,14 @@ pub struct Made {
 pub struct Page {
     /// The directory's attributes from before it was read.
     pub directory: FileAttributes,
-    /// To be sent with the cookie of the last entry to read on.
+    /// The cookie verifier for the next page.
     pub verifier: u64,
     /// Entries in the source's order, without `.` and `..`.
     pub entries: Vec<PageEntry>,
-    /// Nothing follows.
+    /// This is the last page.
     pub eof: bool,
     pub directory_from: AttributeSource,
-    /// The source told the entries' attributes, and was asked for them since this question.
+    /// The entries' attributes were fetched from the source after this request began.
     pub fresh: bool,
 }
 
@@ -223,17 +222,17 @@ pub struct PageEntry {
     /// Resume position.
     pub cookie: u64,
     pub name: Bytes,
-    /// The object, or why it cannot be told.
-    pub object: Result<SeenObject, SourceError>,
+    /// The object, or the error for this entry.
+    pub object: Result<ObjectInfo, SourceError>,
 }
 
-/// Keeps a file open at its source, until it is dropped.
-pub trait KeepsOpen: fmt::Debug + Send + Sync {
-    /// Whether the source still has it open: it may have lost it in an outage.
+/// An open at the source, which is closed when this is dropped.
+pub trait OpenPin: fmt::Debug + Send + Sync {
+    /// Whether the open is still valid. The source may have lost it in an outage.
     fn holds(&self) -> bool;
 }
 
-/// How a source does.
+/// Whether a source is responding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
     Up,
@@ -241,35 +240,71 @@ pub enum Health {
     Down,
 }
 
+/// How far away and how busy a source is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SourceLoad {
+    /// The round-trip time when the source is idle; zero if it is unknown.
+    pub round_trip: Duration,
+    /// The source has slowed down, so it must get no speculative requests.
+    pub is_congested: bool,
+}
+
+impl SourceLoad {
+    pub fn new(round_trip: Duration, is_congested: bool) -> Self {
+        Self { round_trip, is_congested }
+    }
+}
+
 /// A source on the network. See the module for the rules.
 #[async_trait]
 pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
-    /// How it does, without asking it.
+    /// The last known health. Sends no request.
     fn health(&self) -> Health;
 
-    /// Whether it knows extended attributes, as far as is known.
+    /// The load that recent calls have shown. Sends no request.
+    fn load(&self) -> SourceLoad {
+        SourceLoad::default()
+    }
+
+    /// The sustained rate of its budget in bytes per second, if it has one.
+    fn sustained_rate(&self) -> Option<f64> {
+        None
+    }
+
+    /// Whether the source is known to support extended attributes.
     fn has_xattrs(&self) -> bool {
         false
     }
 
     /// The directory that the source's URL names.
-    async fn root(&self, by: &OnBehalf) -> Result<SeenObject, SourceError>;
+    async fn root(&self, by: &RequestContext) -> Result<ObjectInfo, SourceError>;
 
-    /// The object at a place with its attributes (LOOKUP if it is a name, then GETATTR), in one round trip.
-    async fn lookup_attributes(&self, by: &OnBehalf, place: &Place, want: Want) -> Result<Seen, SourceError>;
+    /// Fetches an object's attributes in one round trip: LOOKUP if the target is a name, then GETATTR.
+    async fn lookup_attributes(
+        &self,
+        by: &RequestContext,
+        place: &LookupTarget,
+        want: LookupOptions,
+    ) -> Result<LookupResult, SourceError>;
 
-    /// As [`RemoteSource::lookup_attributes`] for many places, in as few round trips as the source's limits allow;
-    /// answers in the places' order.
+    /// As [`RemoteSource::lookup_attributes`] for many targets, in as few round trips as the source's limits allow. The
+    /// results are in the order of the targets.
     async fn lookup_attributes_many(
         &self,
-        by: &OnBehalf,
-        places: &[Place],
-        want: Want,
-    ) -> Result<Vec<Result<Seen, SourceError>>, SourceError>;
+        by: &RequestContext,
+        places: &[LookupTarget],
+        want: LookupOptions,
+    ) -> Result<Vec<Result<LookupResult, SourceError>>, SourceError>;
 
     /// The name that [`RemoteSource::lookup_attributes`] had in release 0.1.0.
     #[deprecated(note = "use `lookup_attributes`")]
-    async fn look(&self, by: &OnBehalf, place: &Place, want: Want) -> Result<Seen, SourceError> {
+    async fn look(
+        &self,
+        by: &RequestContext,
+        place: &LookupTarget,
+        want: LookupOptions,
+    ) -> Result<LookupResult, SourceError> {
         self.lookup_attributes(by, place, want).await
     }
 
@@ -277,34 +312,52 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     #[deprecated(note = "use `lookup_attributes_many`")]
     async fn look_many(
         &self,
-        by: &OnBehalf,
-        places: &[Place],
-        want: Want,
-    ) -> Result<Vec<Result<Seen, SourceError>>, SourceError> {
+        by: &RequestContext,
+        places: &[LookupTarget],
+        want: LookupOptions,
+    ) -> Result<Vec<Result<LookupResult, SourceError>>, SourceError> {
         self.lookup_attributes_many(by, places, want).await
     }
 
-    /// The directory above a directory.
-    async fn parent(&self, by: &OnBehalf, dir: &ObjectId) -> Result<SeenObject, SourceError>;
+    /// The parent of a directory.
+    async fn parent(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo, SourceError>;
 
-    /// Data: as many bytes as asked for unless the file ends, however small the source's own limit is.
-    async fn read(&self, by: &OnBehalf, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead, SourceError>;
+    /// Reads `count` bytes, or up to the end of the file, whatever the source's maximum read size is.
+    async fn read(
+        &self,
+        by: &RequestContext,
+        file: &ObjectId,
+        offset: u64,
+        count: u32,
+    ) -> Result<DataRead, SourceError>;
 
-    /// Keeps a regular file open: it can be read and written until what comes back is dropped, also when it has lost
-    /// its last name. `None` where the source has no such thing.
-    async fn keep_open(&self, _by: &OnBehalf, _file: &ObjectId) -> Result<Option<Box<dyn KeepsOpen>>, SourceError> {
+    /// As [`RemoteSource::read`], for data that will be cached. It has no deadline while the source is alive, since
+    /// abandoning a slow READ wastes the reply and adds a second request to the source's queue.
+    async fn fetch(
+        &self,
+        by: &RequestContext,
+        file: &ObjectId,
+        offset: u64,
+        count: u32,
+    ) -> Result<DataRead, SourceError> {
+        self.read(by, file, offset, count).await
+    }
+
+    /// Opens a regular file at the source, so that it stays usable after its last link is removed. `None` if the
+    /// protocol has no opens.
+    async fn keep_open(&self, _by: &RequestContext, _file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>, SourceError> {
         Ok(None)
     }
 
-    /// Why a file cannot be opened for writing: that its file system is read-only ACCESS does not tell.
-    async fn open_to_write(&self, _by: &OnBehalf, _file: &ObjectId) -> Result<(), SourceError> {
+    /// Finds the error for a refused open for writing. ACCESS does not distinguish a read-only file system.
+    async fn open_to_write(&self, _by: &RequestContext, _file: &ObjectId) -> Result<(), SourceError> {
         Err(SourceError::Errno(libc::EACCES))
     }
 
-    /// Writes, at least one byte; `stable` puts them on stable storage before it answers.
+    /// Writes at least one byte, to stable storage if `stable`.
     async fn write(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         offset: u64,
         data: Bytes,
@@ -312,59 +365,86 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     ) -> Result<Written, SourceError>;
 
     /// Puts what was written on stable storage.
-    async fn commit(&self, by: &OnBehalf, file: &ObjectId) -> Result<Committed, SourceError>;
+    async fn commit(&self, by: &RequestContext, file: &ObjectId) -> Result<Committed, SourceError>;
 
-    async fn set_attributes(&self, by: &OnBehalf, file: &ObjectId, set: &SetAttributes)
-    -> Result<Changed, SourceError>;
+    async fn set_attributes(
+        &self,
+        by: &RequestContext,
+        file: &ObjectId,
+        set: &SetAttributes,
+    ) -> Result<WccData, SourceError>;
 
-    /// Makes a regular file. The name is taken: `EEXIST` if `exclusive`, else what is there, unchanged, of any kind.
+    /// Creates a regular file. If the name exists, the result is `EEXIST` with `exclusive`, and otherwise the existing
+    /// object of any type, unchanged.
     async fn create(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         exclusive: bool,
         set: &SetAttributes,
-    ) -> Result<Made, SourceError>;
+    ) -> Result<CreateResult, SourceError>;
 
-    /// Makes anything else; `EEXIST` if the name is taken.
+    /// Creates an object other than a regular file. `EEXIST` if the name exists.
     async fn make(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         object: &NewObject,
         set: &SetAttributes,
-    ) -> Result<Made, SourceError>;
+    ) -> Result<CreateResult, SourceError>;
 
-    /// Gives an object another name.
+    /// Creates a hard link.
     async fn link(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         dir: &ObjectId,
         name: &[u8],
     ) -> Result<DirectoryChange, SourceError>;
 
     /// Removes a name (of a directory: if it is empty).
-    async fn remove(&self, by: &OnBehalf, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange, SourceError>;
+    async fn remove(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange, SourceError>;
 
-    /// Moves a name; tells what it did to the directory it was in, and to the one it is in now.
+    /// Renames, and returns the changes of the old and the new directory.
     async fn rename(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         from: (&ObjectId, &[u8]),
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange), SourceError>;
 
-    /// What a symbolic link says.
-    async fn read_link(&self, by: &OnBehalf, link: &ObjectId) -> Result<Bytes, SourceError>;
+    /// As [`RemoteSource::remove`], where the caller has just seen that the name exists. This saves the lookup without
+    /// which `ENOENT` for a retransmission could not be attributed to the first transmission.
+    async fn remove_existing(
+        &self,
+        by: &RequestContext,
+        dir: &ObjectId,
+        name: &[u8],
+    ) -> Result<DirectoryChange, SourceError> {
+        self.remove(by, dir, name).await
+    }
 
-    /// Entries after `cookie` (0: from the beginning, with verifier 0), with attributes, about `bytes` of them on the
-    /// wire. `BadCookie` if the source no longer takes cookie or verifier.
+    /// As [`RemoteSource::rename`], where the caller has just seen that the old name resolves to `object`.
+    async fn rename_existing(
+        &self,
+        by: &RequestContext,
+        _object: &ObjectId,
+        from: (&ObjectId, &[u8]),
+        to: (&ObjectId, &[u8]),
+    ) -> Result<(DirectoryChange, DirectoryChange), SourceError> {
+        self.rename(by, from, to).await
+    }
+
+    /// The target of a symbolic link.
+    async fn read_link(&self, by: &RequestContext, link: &ObjectId) -> Result<Bytes, SourceError>;
+
+    /// Reads about `bytes` of entries with attributes, after `cookie`. The first page has cookie 0 and verifier 0.
+    /// `BadCookie` if the source rejects either.
     async fn read_directory(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         cookie: u64,
         verifier: u64,
@@ -372,12 +452,17 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     ) -> Result<Page, SourceError>;
 
     /// Space of the file system an object is on.
-    async fn space(&self, by: &OnBehalf, object: &ObjectId) -> Result<SpaceAttributes, SourceError>;
+    async fn space(&self, by: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes, SourceError>;
 
-    /// Where data or a hole begins, `None` beyond the end. `ENOTSUP` where the source does not know.
+    /// Bytes that may still be written to a file before a quota is exceeded. `None`: the source does not say.
+    async fn quota_available(&self, _by: &RequestContext, _file: &ObjectId) -> Result<Option<u64>, SourceError> {
+        Ok(Some(u64::MAX))
+    }
+
+    /// The offset of the next data or hole, or `None` beyond the end. `ENOTSUP` if the source lacks SEEK.
     async fn seek(
         &self,
-        _by: &OnBehalf,
+        _by: &RequestContext,
         _file: &ObjectId,
         _offset: u64,
         _what: SeekWhat,
@@ -388,52 +473,53 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     /// Reserves (`punch` false) or frees space.
     async fn allocate(
         &self,
-        _by: &OnBehalf,
+        _by: &RequestContext,
         _file: &ObjectId,
         _offset: u64,
         _length: u64,
         _punch: bool,
-    ) -> Result<Changed, SourceError> {
+    ) -> Result<WccData, SourceError> {
         Err(SourceError::UNSUPPORTED)
     }
 
     /// The value of an extended attribute (RFC 8276: without its `user.`).
-    async fn xattr_get(&self, _by: &OnBehalf, _file: &ObjectId, _name: &[u8]) -> Result<Bytes, SourceError> {
+    async fn xattr_get(&self, _by: &RequestContext, _file: &ObjectId, _name: &[u8]) -> Result<Bytes, SourceError> {
         Err(SourceError::UNSUPPORTED)
     }
 
     /// Names of extended attributes.
-    async fn xattr_list(&self, _by: &OnBehalf, _file: &ObjectId) -> Result<Vec<Bytes>, SourceError> {
+    async fn xattr_list(&self, _by: &RequestContext, _file: &ObjectId) -> Result<Vec<Bytes>, SourceError> {
         Err(SourceError::UNSUPPORTED)
     }
 
     /// Sets an extended attribute.
     async fn xattr_set(
         &self,
-        _by: &OnBehalf,
+        _by: &RequestContext,
         _file: &ObjectId,
         _name: &[u8],
         _value: &Bytes,
         _how: XattrSet,
-    ) -> Result<Changed, SourceError> {
+    ) -> Result<WccData, SourceError> {
         Err(SourceError::UNSUPPORTED)
     }
 
     /// Removes an extended attribute.
-    async fn xattr_remove(&self, _by: &OnBehalf, _file: &ObjectId, _name: &[u8]) -> Result<Changed, SourceError> {
+    async fn xattr_remove(&self, _by: &RequestContext, _file: &ObjectId, _name: &[u8]) -> Result<WccData, SourceError> {
         Err(SourceError::UNSUPPORTED)
     }
 
-    /// The nodes that have, or will fetch, the data at `offset`: its owner first, then whoever comes after it. Empty where no other node shares the source.
+    /// The nodes that cache the data at `offset`: its stripe owner, then the successors on the ring. Empty outside a
+    /// cluster.
     fn data_holders(&self, _file: &ObjectId, _offset: u64) -> Vec<NodeId> {
         Vec::new()
     }
 
-    /// What all nodes that share the source call an object; `None` where no other does.
+    /// The cluster-wide key of an object. `None` outside a cluster.
     fn shared_key(&self, _object: &ObjectId) -> Option<FileKey> {
         None
     }
 
-    /// Gives back what the source keeps for us. Nothing is asked of it afterwards.
+    /// Releases this node's state at the source. No request follows.
     async fn close(&self) {}
 }

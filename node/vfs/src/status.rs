@@ -1,4 +1,4 @@
-//! A source's refusals in NFS's words (RFC 8881 §15.1).
+//! Conversion between source errors and NFS status codes (RFC 8881 §15.1).
 
 use forebay_proto::nfs4::Status;
 
@@ -17,7 +17,7 @@ impl From<SourceError> for Status {
     }
 }
 
-/// What NFS and the system have a word each for.
+/// Status codes that correspond to one `errno` each.
 const SAME: [(Status, i32); 21] = [
     (Status::Perm, libc::EPERM),
     (Status::NoEnt, libc::ENOENT),
@@ -39,11 +39,11 @@ const SAME: [(Status, i32); 21] = [
     (Status::NotSupp, libc::EOPNOTSUPP),
     (Status::NoXattr, libc::ENODATA),
     (Status::Xattr2Big, libc::E2BIG),
-    // A mount point or a program that runs: as if somebody had it open.
+    // A mount point or a running program is reported as an open file.
     (Status::FileOpen, libc::EBUSY),
 ];
 
-/// The system's word for a refusal, if it has one.
+/// The `errno` that corresponds to a status, if there is one.
 pub fn errno(status: Status) -> Option<i32> {
     SAME.iter().find(|(same, _)| *same == status).map(|(_, errno)| *errno)
 }
@@ -59,7 +59,7 @@ fn from_errno(errno: i32) -> Status {
         libc::ENOSYS => Status::NotSupp,
         libc::ERANGE => Status::Xattr2Big,
         libc::ETXTBSY => Status::FileOpen,
-        // We are short of something that comes back: the client tries again.
+        // A temporary shortage: the client retries.
         libc::EAGAIN | libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::EINTR => Status::Delay,
         _ => {
             tracing::warn!(errno, "the source failed; clients see NFS4ERR_IO");

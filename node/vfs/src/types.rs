@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 /// Longest handle any source may give (EFS and Linux both stop at 128 bytes).
 pub const SOURCE_HANDLE_MAX: usize = 128;
 
-/// What a source calls an object. Opaque bytes, stable for the life of the object.
+/// A source's filehandle: opaque bytes that are stable for the life of the object.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SourceHandle {
     len: u8,
@@ -54,15 +54,14 @@ impl fmt::Debug for SourceHandle {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SourceFsid(pub u64);
 
-/// The user on whose behalf something is asked, after squashing. The source enforces permissions as this user and
-/// nobody else.
+/// The user of a request, after squashing. The source checks permissions for this user.
 #[derive(Clone, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
 pub struct Credentials {
     /// User id.
     pub uid: u32,
     /// Primary group id.
     pub gid: u32,
-    /// Supplementary groups: 16 at most where the client tells them.
+    /// Supplementary groups: at most 16 if they come from an AUTH_SYS credential.
     pub groups: Arc<[u32]>,
 }
 
@@ -78,8 +77,7 @@ pub enum FileKind {
     CharDevice,
 }
 
-/// Seconds and nanoseconds since 1970. Packed, since what is known of a file has four of them, and millions of files
-/// are known.
+/// Seconds and nanoseconds since 1970. Packed, because each of millions of cached files has four.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, PartialOrd, Ord, Serialize, Deserialize)]
 #[repr(Rust, packed(4))]
 pub struct Time {
@@ -89,7 +87,7 @@ pub struct Time {
     pub nanoseconds: u32,
 }
 
-/// What `stat` tells, and the change attribute.
+/// The fields of `stat`, and the change attribute.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileAttributes {
     /// Which file system of the source.
@@ -123,7 +121,7 @@ pub struct FileAttributes {
     pub change: u64,
 }
 
-/// What `statvfs` tells of a file system.
+/// The fields of `statvfs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpaceAttributes {
     /// All bytes.
@@ -165,7 +163,7 @@ impl SetAttributes {
     }
 }
 
-/// What to make when it is not a regular file.
+/// A new object other than a regular file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NewObject {
     Directory,
@@ -176,7 +174,7 @@ pub enum NewObject {
     CharDevice { major: u32, minor: u32 },
 }
 
-/// Permission bits of the ACCESS check: the same three questions `access(2)` asks.
+/// The permissions that ACCESS checks, as in `access(2)`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AccessMask {
     /// May read data or list.
@@ -187,7 +185,7 @@ pub struct AccessMask {
     pub execute: bool,
 }
 
-/// A directory entry with what LOOKUP would have told.
+/// A directory entry, optionally with its object.
 #[derive(Clone, Debug)]
 pub struct DirectoryEntry<F> {
     /// Resume position: the next entries are those after this cookie. Never 0, 1 or 2.
@@ -198,25 +196,21 @@ pub struct DirectoryEntry<F> {
     pub fileid: u64,
     /// Kind as the directory has it; `None` where the file system does not keep it there.
     pub kind: Option<FileKind>,
-    /// The object, if objects were asked for: what it is, or the error to report for this entry.
+    /// The object or this entry's error, if objects were requested.
     pub file: Option<Result<EntryObject<F>, SourceError>>,
 }
 
-/// What a listing says of an object.
+/// The object of a directory entry.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "most entries are told, and a box for each would cost more")]
 pub enum EntryObject<F> {
     /// It was looked up, as LOOKUP does.
     Open(F),
-    /// It was asked for its handle and attributes without being opened; never a mount point.
-    Told {
-        id: ObjectId,
-        /// What `stat` tells of it.
-        attributes: FileAttributes,
-    },
+    /// Only the handle and attributes, obtained without opening the object. Never a mount point.
+    Told { id: ObjectId, attributes: FileAttributes },
 }
 
-/// What names an object for ever: which file system, and its handle there.
+/// The permanent identity of an object: its file system and its handle.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct ObjectId {
     /// Which file system of the source.
@@ -224,7 +218,7 @@ pub struct ObjectId {
     pub handle: SourceHandle,
 }
 
-/// What a read did.
+/// The result of a non-blocking read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadOutcome {
     /// `bytes` were appended to the buffer; `eof` if the file ended there or before.
@@ -234,7 +228,7 @@ pub enum ReadOutcome {
         /// The read reached the end of the file.
         eof: bool,
     },
-    /// Not all of it is in memory: nothing was appended, ask again where blocking is allowed.
+    /// Part of the range is not in memory. Nothing was appended; the caller repeats the read where it may block.
     WouldBlock,
 }
 
@@ -265,7 +259,7 @@ pub enum XattrSet {
     Replace,
 }
 
-/// Why a source refused. `errno` names are the ones POSIX gives.
+/// An error of a source. `errno` values are those of POSIX.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum SourceError {
     /// The handle names nothing any more.
@@ -277,19 +271,19 @@ pub enum SourceError {
     /// The object is on a file system that has no stable handles or one too long for the wire.
     #[error("no stable handle")]
     NoHandle,
-    /// The source cannot be reached, or does not answer in time. Asking again later is right.
+    /// The source is unreachable or too slow. The caller may retry.
     #[error("source unavailable")]
     Unavailable,
-    /// A listing cannot be read on from there.
+    /// The directory cookie or its verifier is no longer valid.
     #[error("cookie no longer valid")]
     BadCookie,
-    /// The system's answer.
+    /// Any other error.
     #[error("errno {0}")]
     Errno(i32),
 }
 
 impl SourceError {
-    /// The source does not know how to.
+    /// The source does not support the operation.
     pub const UNSUPPORTED: Self = Self::Errno(libc::EOPNOTSUPP);
 }
 

@@ -1,24 +1,30 @@
-//! What a server serves: a volume with objects, whatever is behind it.
+//! The interface through which the server reaches the files of an export, whether local or cached.
 //!
-//! Owns: the two traits and the shapes of their answers. Never does: NFS, deciding who may see an export.
-//!
-//! Rules for whoever implements them:
-//! * What is done is done as the user given. READ and WRITE are not judged again: whoever calls them has.
-//! * A method that ends in `_now` answers without waiting, or not at all; the one beside it may wait and always
-//!   answers.
-//! * An object is only ever given to the volume that it came from; another's is [`SourceError::BadHandle`].
+//! Rules for implementations:
+//! * Operations run with the given user's credentials. The caller has already authorised READ and WRITE.
+//! * A method whose name ends in `_now` never waits, and returns `None` if it would have to. Its async counterpart
+//!   always returns a result.
+//! * An object of another volume is refused with [`SourceError::BadHandle`].
 
-use std::{any::Any, fmt, ops::ControlFlow, sync::Arc, time::Instant};
+use std::{
+    any::Any,
+    fmt,
+    ops::ControlFlow,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_pages::Piped;
 use forebay_proto::cluster::{FileKey, NodeId};
 
+#[doc(hidden)]
+pub use crate::compat::volume::*;
 use crate::{
     AccessMask, Advice, Credentials, DirectoryEntry, FileAttributes, FileKind, NewObject, ObjectId, SeekWhat,
     SetAttributes, SourceError, SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
-    remote::{DirectoryChange, KeepsOpen},
+    remote::{DirectoryChange, OpenPin},
 };
 
 type Result<T> = std::result::Result<T, SourceError>;
@@ -36,7 +42,7 @@ pub trait Object: Any + fmt::Debug + Send + Sync {
         self.id().handle
     }
 
-    /// The handle without a copy: each call on an open file wants it.
+    /// Borrows the handle, which every operation on an open file needs.
     fn handle_bytes(&self) -> &[u8];
 
     /// What kind of object it is; never changes.
@@ -45,48 +51,48 @@ pub trait Object: Any + fmt::Debug + Send + Sync {
     /// It is the volume's root.
     fn is_root(&self) -> bool;
 
-    /// Whether a name can stand for it, as far as is known without asking.
+    /// `false` if the object is known to have no links left.
     fn has_names(&self) -> bool {
         true
     }
 
-    /// All data of a file this small came along when it was opened.
+    /// Whether the file is small enough that an OPEN fetches all its data.
     fn is_small(&self) -> bool {
         false
     }
 }
 
-/// What takes entries of a directory, and breaks when one does not fit.
+/// Receives directory entries, and breaks when one does not fit.
 pub type EntrySink<'a> = &'a mut (dyn FnMut(DirectoryEntry<Arc<dyn Object>>) -> ControlFlow<()> + Send);
 
-/// Whether an object is open, and nothing keeps it working yet once its last name is gone.
+/// Whether an object is open and has no [`OpenPin`] yet, so that it needs one before its last link is removed.
 pub type NeedsKeeping<'a> = &'a (dyn Fn(&dyn Object) -> bool + Send + Sync);
 
-/// A file that lost its name, and what keeps it working for those who have it open.
+/// An unlinked file, and the pin that keeps it usable for clients that have it open.
 #[derive(Debug)]
-pub struct KeptOpen {
+pub struct PinnedFile {
     pub file: Arc<dyn Object>,
-    pub keeper: Box<dyn KeepsOpen>,
+    pub keeper: Box<dyn OpenPin>,
 }
 
-/// What making a regular file did.
+/// The result of creating a regular file.
 #[derive(Debug)]
 pub struct Created {
     pub file: Arc<dyn Object>,
-    /// This call made it; else it was there.
+    /// This request created the file.
     pub is_new: bool,
     pub directory: DirectoryChange,
 }
 
-/// What moving a name did.
+/// The result of a rename.
 #[derive(Debug)]
 pub struct Renamed {
-    /// To the directory that the name was in.
+    /// The change of the old directory.
     pub from: DirectoryChange,
-    /// To the directory that it is in now.
+    /// The change of the new directory.
     pub to: DirectoryChange,
-    /// The file that had the new name, if it is to be kept.
-    pub replaced: Option<KeptOpen>,
+    /// The replaced file, if it had to be pinned.
+    pub replaced: Option<PinnedFile>,
 }
 
 /// A name in a directory.
@@ -96,19 +102,19 @@ pub struct NameIn<'a> {
     pub name: &'a Bytes,
 }
 
-/// A place in a file.
+/// A position in a file.
 #[derive(Clone, Copy, Debug)]
 pub struct FileAt<'a> {
     pub file: &'a Arc<dyn Object>,
-    /// Byte.
+    /// In bytes.
     pub offset: u64,
 }
 
-/// How much one call lists.
+/// The size limits of one READDIR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListLimits {
     pub entries: usize,
-    /// Bytes on the wire, about.
+    /// The approximate size of the reply.
     pub bytes: usize,
 }
 
@@ -118,31 +124,31 @@ impl From<(usize, usize)> for ListLimits {
     }
 }
 
-/// What WRITE or a copy did.
+/// The result of a WRITE or COPY.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteDone {
-    /// Bytes taken.
+    /// The number of bytes written.
     pub count: u64,
-    /// They are on stable storage.
+    /// The data is on stable storage.
     pub stable: bool,
-    /// Another value than before: what was not committed may be lost. A volume on this machine's disks leaves that to
-    /// the server's own verifier.
+    /// The write verifier. If it changes, uncommitted data may be lost. A local volume relies on the server's own
+    /// verifier instead.
     pub verifier: u64,
 }
 
-/// Objects under one root.
+/// The file tree of one export.
 #[async_trait]
 pub trait Volume: Any + fmt::Debug + Send + Sync {
-    /// Its files are on this machine's disks: the server's own write verifier tells of lost writes, and a change is on
-    /// disk only after [`Volume::sync`].
+    /// Whether the files are on this machine. The server's own write verifier then applies, and a mutation is durable
+    /// only after [`Volume::sync`].
     fn is_local(&self) -> bool {
         false
     }
 
-    /// Whether it knows extended attributes, as far as is known.
+    /// Whether the volume is known to support extended attributes.
     fn has_xattrs(&self) -> bool;
 
-    /// What a slow timer does, where blocking is allowed.
+    /// Periodic maintenance. May block.
     fn sweep(&self) {}
 
     fn root_now(&self) -> Option<Arc<dyn Object>>;
@@ -157,37 +163,74 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
 
     fn attributes_now(&self, object: &dyn Object) -> Option<Result<FileAttributes>>;
 
-    /// Attributes, as fresh as the volume's policy wants them.
+    /// The attributes, revalidated as the cache policy requires.
     async fn attributes(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes>;
 
-    /// Attributes that were asked for since then, if they are known, by whatever question or change. Whoever called at that time may be told
-    /// them, though a later caller may not.
+    /// Cached attributes that any request fetched after `began`. They are valid for a call that began then, even if
+    /// they have expired for later calls.
     fn attributes_since(&self, _object: &dyn Object, _began: Instant) -> Option<Result<FileAttributes>> {
         None
     }
 
-    /// In a cluster: attributes that were asked for within the longest time for which any are believed. Other nodes may have changed the object since.
+    /// In a cluster, cached attributes within the maximum attribute timeout. Other nodes may have changed the object
+    /// since.
     fn attributes_lately(&self, _object: &dyn Object) -> Option<Result<FileAttributes>> {
         None
+    }
+
+    /// For each object, the result of a GETATTR at the source. It is background work, and may be refused.
+    async fn probe(&self, user: &Credentials, objects: &[ObjectId]) -> Result<Vec<Result<()>>> {
+        let mut results = Vec::with_capacity(objects.len());
+        for object in objects {
+            let attributes =
+                async { self.attributes(user, &self.resolve(user, object.fsid, &object.handle).await?).await };
+            results.push(attributes.await.map(drop));
+        }
+        Ok(results)
+    }
+
+    /// The longest that a change of a regular file at the source may go unnoticed.
+    fn attribute_timeout(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// The last attributes that the source returned, however old, unless a mutation has made them uncertain.
+    fn last_attributes(&self, object: &dyn Object) -> Option<FileAttributes> {
+        self.attributes_now(object)?.ok()
+    }
+
+    /// Attributes from the source itself, whatever is cached.
+    async fn attributes_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
+        self.attributes(user, object).await
+    }
+
+    /// Whether a mutation since the previous call has found that the object was changed at the source.
+    fn take_out_of_band_change(&self, _object: &dyn Object) -> bool {
+        false
+    }
+
+    /// Bytes that may still be written to a file before a quota is exceeded. `None`: the source does not say.
+    async fn quota_available(&self, _user: &Credentials, _file: &Arc<dyn Object>) -> Result<Option<u64>> {
+        Ok(Some(u64::MAX))
     }
 
     /// Space of an object's file system.
     async fn space(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<SpaceAttributes>;
 
-    /// What the user may do with an object.
+    /// The user's permissions on an object.
     fn access_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessMask>>;
 
-    /// The same, with the object's attributes if that spares a second look.
-    fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<Looked>> {
-        Some(self.access_now(user, object)?.map(|may| Looked { may, attributes: None }))
+    /// The user's permissions, with the attributes if they come at no extra cost.
+    fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessAndAttributes>> {
+        Some(self.access_now(user, object)?.map(|may| AccessAndAttributes { may, attributes: None }))
     }
 
-    /// As [`Volume::attributes_since`]: what the user may do with an object.
+    /// As [`Volume::attributes_since`], for the user's permissions.
     fn access_since(&self, _user: &Credentials, _object: &dyn Object, _began: Instant) -> Option<Result<AccessMask>> {
         None
     }
 
-    /// What the user may do with an object.
+    /// The user's permissions on an object.
     async fn access(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask>;
 
     /// A name in a directory.
@@ -206,8 +249,7 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         None
     }
 
-    /// A name that is about to be opened, and the directory's change attribute: here consistency between close and open
-    /// is made.
+    /// Looks up a name for an OPEN, with close-to-open revalidation. Also returns the directory's change attribute.
     async fn lookup_to_open(
         &self,
         user: &Credentials,
@@ -215,18 +257,40 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         name: &[u8],
     ) -> Result<(Arc<dyn Object>, u64)>;
 
-    /// An object itself is about to be opened.
+    /// Close-to-open revalidation for an OPEN by filehandle.
     async fn refresh_to_open(&self, _user: &Credentials, _object: &Arc<dyn Object>) -> Result<()> {
         Ok(())
     }
 
-    /// The directory above; `None` at the root.
+    /// As [`Volume::lookup_to_open`], but never from stale attributes: an append at a stale size overwrites data.
+    async fn lookup_to_write(
+        &self,
+        user: &Credentials,
+        dir: &Arc<dyn Object>,
+        name: &[u8],
+    ) -> Result<(Arc<dyn Object>, u64)> {
+        self.lookup_to_open(user, dir, name).await
+    }
+
+    /// As [`Volume::refresh_to_open`], but never from stale attributes.
+    async fn refresh_to_write(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<()> {
+        self.refresh_to_open(user, object).await
+    }
+
+    /// Makes the attributes as fresh as an open needs them, for a client that may be opening the file but has no OPEN
+    /// operation. Nothing is prefetched.
+    async fn revalidate_for_stateless_open(&self, _user: &Credentials, _file: &Arc<dyn Object>) -> Result<()> {
+        Ok(())
+    }
+
+    /// The parent directory, or `None` at the root.
     async fn parent(&self, user: &Credentials, dir: &Arc<dyn Object>) -> Result<Option<Arc<dyn Object>>>;
 
     /// Data, and whether the file ends with it.
     fn read_now(&self, file: &dyn Object, offset: u64, count: usize) -> Option<Result<(Bytes, bool)>>;
 
-    /// Data as the kernel's own pages, and whether the file ends with it. `None`: [`Volume::read`] answers; with `no_zeros` also where there may be nothing else.
+    /// Data as page references for a zero-copy send, and whether the file ends with it. With `None` the caller uses
+    /// [`Volume::read`]. With `no_zeros` the result is also `None` if the range may be all zeros.
     async fn read_pages(
         &self,
         _file: &Arc<dyn Object>,
@@ -246,7 +310,7 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         count: usize,
     ) -> Result<(Bytes, bool)>;
 
-    /// Writes; `stable` puts it on stable storage before it answers.
+    /// Writes, to stable storage if `stable`.
     async fn write(
         &self,
         user: &Credentials,
@@ -259,13 +323,13 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     /// Puts what was written on stable storage; the verifier as in [`WriteDone`].
     async fn commit(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<u64>;
 
-    /// Puts changed names and attributes on stable storage. Where files are not local that is done before a change is
-    /// answered.
+    /// Puts the metadata of objects on stable storage. A remote source does that before it replies to a mutation.
     async fn sync(&self, _objects: Vec<Arc<dyn Object>>) -> Result<()> {
         Ok(())
     }
 
-    /// Sets attributes. `by_open`: the user has the file open for writing, so its mode is not asked about its size.
+    /// Sets attributes. With `by_open` the user has the file open for writing, and may truncate it whatever its mode
+    /// is.
     async fn set_attributes(
         &self,
         user: &Credentials,
@@ -274,7 +338,8 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         by_open: bool,
     ) -> Result<()>;
 
-    /// Makes a regular file. The name is taken: `EEXIST` if `exclusive`, else what is there. `set` has the mode.
+    /// Creates a regular file with the mode in `set`. If the name exists, the result is `EEXIST` with `exclusive`, and
+    /// otherwise the existing object.
     async fn create(
         &self,
         user: &Credentials,
@@ -284,7 +349,7 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         set: &SetAttributes,
     ) -> Result<Created>;
 
-    /// Makes anything else. `set` has the mode.
+    /// Creates an object other than a regular file, with the mode in `set`.
     async fn make(
         &self,
         user: &Credentials,
@@ -294,7 +359,7 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         set: &SetAttributes,
     ) -> Result<(Arc<dyn Object>, DirectoryChange)>;
 
-    /// Gives an object another name.
+    /// Creates a hard link.
     async fn link(
         &self,
         user: &Credentials,
@@ -308,9 +373,8 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         user: &Credentials,
         what: NameIn<'_>,
         needs: NeedsKeeping<'_>,
-    ) -> Result<(DirectoryChange, Option<KeptOpen>)>;
+    ) -> Result<(DirectoryChange, Option<PinnedFile>)>;
 
-    /// Moves a name.
     async fn rename(
         &self,
         user: &Credentials,
@@ -319,15 +383,16 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         needs: NeedsKeeping<'_>,
     ) -> Result<Renamed>;
 
-    /// Keeps a file working without its names, where others may take them. `None`: it does anyway, or cannot be kept.
-    async fn keep_open(&self, _user: &Credentials, _file: &Arc<dyn Object>) -> Option<Box<dyn KeepsOpen>> {
+    /// Pins an open file, so that it stays usable if another machine unlinks it. `None` if that is unnecessary or
+    /// impossible.
+    async fn keep_open(&self, _user: &Credentials, _file: &Arc<dyn Object>) -> Option<Box<dyn OpenPin>> {
         None
     }
 
-    /// A client has opened a file to read it.
+    /// Records a read access for the file's atime.
     fn tell_access(&self, _user: &Credentials, _file: &Arc<dyn Object>) {}
 
-    /// Why a user who may not write a file may not, if the volume can say more than that it is so.
+    /// Finds the error for a refused open for writing, where the volume has a more precise one than `EACCES`.
     async fn open_to_write(&self, _user: &Credentials, _file: &Arc<dyn Object>) -> Result<()> {
         Err(SourceError::Errno(libc::EACCES))
     }
@@ -335,7 +400,8 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     /// Where a symbolic link points.
     async fn read_link(&self, user: &Credentials, link: &Arc<dyn Object>) -> Result<Bytes>;
 
-    /// Entries after `cookie` into `sink`; `true` if the end was reached. Without `want_objects` only names are told.
+    /// Passes the entries after `cookie` to `sink`, and returns whether it reached the end. Without `want_objects` the
+    /// entries have names only.
     async fn read_directory(
         &self,
         user: &Credentials,
@@ -355,22 +421,22 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     /// Copies between files of this volume; may copy less than all.
     async fn copy(&self, user: &Credentials, from: FileAt<'_>, to: FileAt<'_>, length: u64) -> Result<WriteDone>;
 
-    /// The nodes whose memory a file's data at `offset` is in, or will be: its owner first. Empty where there is none but this one.
+    /// The nodes that cache the data at `offset`, its stripe owner first. Empty outside a cluster.
     fn data_holders(&self, _file: &dyn Object, _offset: u64) -> Vec<NodeId> {
         Vec::new()
     }
 
-    /// What all nodes call an object that they share. `None`: none of them hears of what another does to it.
+    /// The cluster-wide key of an object. `None` if the nodes do not keep it coherent.
     fn shared_key(&self, _object: &dyn Object) -> Option<FileKey> {
         None
     }
 
-    /// The same of an object that a listing told of.
+    /// As [`Volume::shared_key`], for an entry of a listing.
     fn shared_key_of(&self, _object: &ObjectId) -> Option<FileKey> {
         None
     }
 
-    /// A hint; whether it was taken.
+    /// Passes on an IO_ADVISE hint, and returns whether the volume uses it.
     fn advise(&self, _file: &dyn Object, _offset: u64, _length: u64, _advice: Advice) -> bool {
         false
     }
@@ -395,22 +461,22 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     async fn xattr_remove(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8]) -> Result<DirectoryChange>;
 }
 
-/// An object as what its volume made of it; [`SourceError::BadHandle`] if another made it.
+/// Downcasts an object to its volume's type. [`SourceError::BadHandle`] if it belongs to another volume.
 pub fn own<T: Object>(object: &dyn Object) -> Result<&T> {
     let object: &dyn Any = object;
     object.downcast_ref().ok_or(SourceError::BadHandle)
 }
 
-/// As [`own`], to be kept.
+/// As [`own`], for a shared reference.
 pub fn own_shared<T: Object>(object: &Arc<dyn Object>) -> Result<Arc<T>> {
     let object: Arc<dyn Any + Send + Sync> = object.clone();
     object.downcast().map_err(|_| SourceError::BadHandle)
 }
 
-/// What one look at an object has shown.
+/// The result of [`Volume::look_now`].
 #[derive(Clone, Debug)]
-pub struct Looked {
-    /// What the user may do with it.
+pub struct AccessAndAttributes {
+    /// The user's permissions.
     pub may: AccessMask,
     pub attributes: Option<FileAttributes>,
 }

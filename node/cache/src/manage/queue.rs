@@ -1,7 +1,6 @@
-//! What is to be fetched next, and what goes together.
+//! The job queue for warming. It batches small files of similar size, and splits large files into chunks.
 //!
-//! Owns: putting small files of like size into one call, and large ones after each other. Never does: fetch.
-//! Invariant: no call brings more than [`BATCH_FILES`] files or about [`BATCH_BYTES`].
+//! Invariant: a batch has at most [`BATCH_FILES`] files and about [`BATCH_BYTES`].
 
 use std::{
     collections::VecDeque,
@@ -16,13 +15,13 @@ use crate::CHUNK;
 use crate::CachedFile;
 use crate::policy::SMALL;
 
-/// Files that come in one call, and their bytes: about one COMPOUND of a source that grants 1 MiB.
+/// The limits of one batch: about one COMPOUND at a source that allows replies of 1 MiB.
 const BATCH_FILES: usize = 128;
 const BATCH_BYTES: u64 = 1 << 20;
-/// Files of one batch are of like size, since a source must be told how much to send of each.
+/// Size classes. The files of a batch have similar sizes, because one read size applies to all of them.
 const CLASSES: [u64; 4] = [4 << 10, 16 << 10, 64 << 10, SMALL];
 
-/// A file fetched chunk by chunk.
+/// A file that is fetched chunk by chunk.
 pub(super) struct Large {
     pub(super) found: TreeEntry,
     pub(super) file: Arc<CachedFile>,
@@ -35,13 +34,13 @@ pub(super) struct Large {
 }
 
 pub(super) enum Job {
-    /// Small files that come together.
+    /// Small files to fetch in one request.
     Batch(Vec<TreeEntry>),
-    /// A file about to be fetched chunk by chunk, and how often it was begun.
+    /// A file to start fetching chunk by chunk, and the number of the attempt.
     Open(Box<TreeEntry>, u32),
-    /// A chunk, and those after it.
+    /// The chunk at this index. Dequeuing it queues the next one.
     Chunk(Arc<Large>, u64),
-    /// Files that are there and to be pinned.
+    /// Cached files to pin.
     Pin(Vec<TreeEntry>),
 }
 
@@ -67,7 +66,7 @@ impl Queue {
         }
     }
 
-    /// What is left goes as it is.
+    /// Queues the incomplete batches.
     pub(super) fn flush(&mut self) {
         let left = self.bins.iter_mut().map(std::mem::take).filter(|bin| !bin.is_empty());
         self.ready.extend(left.map(Job::Batch));

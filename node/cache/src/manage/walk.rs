@@ -1,9 +1,7 @@
-//! Walks a tree by its directories' listings.
+//! Tree traversal by READDIR. It follows no symbolic links and retains no files.
 //!
-//! Owns: which directory is listed next. Never does: follow links, keep files.
-//!
-//! Breadth comes first as long as few directories wait. Once many do, the deepest are listed before any directory is
-//! read on: so what waits is bounded by one page for each level, however wide and large directories are.
+//! The walk is breadth-first while few directories are queued, and depth-first once many are. Beyond that threshold the
+//! queue grows by at most one page for each level, however large the directories are.
 
 use std::{
     collections::VecDeque,
@@ -19,41 +17,41 @@ use parking_lot::Mutex;
 use super::{CachedSource, Target};
 use crate::resolved::ResolvedPage;
 
-/// Directories listed at once: enough to hide a source's round trip, few beside what clients ask.
+/// Concurrent READDIRs: enough to hide the source's latency, and few compared with the load from clients.
 const LISTINGS: usize = 8;
-/// Directories that wait, from which on depth comes first. About 300 bytes each.
+/// The queue length at which the walk becomes depth-first. An element takes about 300 bytes.
 const WAITING_MAX: usize = 16_384;
-/// Levels below the top. A path that a Linux client can name has fewer (PATH_MAX is 4,096 bytes).
+/// The maximum depth. Any path that a Linux client can name is shallower (PATH_MAX is 4,096 bytes).
 const DEPTH_MAX: u32 = 2048;
-/// Time between two questions of which the first was not answered.
+/// The delay before a retry when the source is unavailable.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// A file or another object that was found.
+/// An object other than a directory that the walk has found.
 #[derive(Clone, Debug)]
 pub(super) struct TreeEntry {
     pub id: ObjectId,
     pub key: u128,
     pub attributes: FileAttributes,
-    /// Below the top.
+    /// The path relative to the top of the walk.
     pub path: Bytes,
 }
 
-/// What a walk came upon.
+/// One result of a walk.
 pub(super) enum Step {
     /// Some entries of a directory.
     Page {
-        /// Its key; `None` if the top is a file.
+        /// The directory's key; `None` if the top is a file.
         dir: Option<u128>,
         path: Bytes,
         entries: Vec<TreeEntry>,
-        /// Nothing follows in this directory.
+        /// This is the directory's last page.
         complete: bool,
     },
-    /// A directory, or an entry of one.
+    /// A directory could not be listed, or one of its entries has an error.
     Failed { path: Bytes, error: SourceError },
 }
 
-/// How long a source that does not answer is waited for.
+/// The retry timeout for an unavailable source.
 #[derive(Debug)]
 pub(super) struct Patience {
     limit: Duration,
@@ -61,7 +59,7 @@ pub(super) struct Patience {
 }
 
 impl Patience {
-    /// Gives up if nothing was answered for `limit`.
+    /// Gives up once the source has not replied for `limit`.
     pub fn new(limit: Duration) -> Self {
         Self { limit, answered: Mutex::new(Instant::now()) }
     }
@@ -70,7 +68,7 @@ impl Patience {
         *self.answered.lock() = Instant::now();
     }
 
-    /// Waits before the question is asked again; `false`: give up.
+    /// Waits before a retry. Returns `false` if the caller should give up.
     pub async fn wait(&self) -> bool {
         if self.answered.lock().elapsed() >= self.limit {
             return false;
@@ -88,7 +86,7 @@ struct Listing {
     cookie: u64,
 }
 
-/// Directories that wait to be listed.
+/// The queue of directories to list.
 #[derive(Debug, Default)]
 struct Waiting(VecDeque<Listing>);
 
@@ -97,7 +95,7 @@ impl Waiting {
         if self.0.len() < WAITING_MAX { self.0.pop_front() } else { self.0.pop_back() }
     }
 
-    /// A page was read: the rest of its directory, and the directories in it.
+    /// Queues the rest of a directory and the subdirectories found in its latest page.
     fn put(&mut self, rest: Option<Listing>, below: Vec<Listing>) {
         if let Some(rest) = rest {
             self.0.push_front(rest);
@@ -106,23 +104,23 @@ impl Waiting {
     }
 }
 
-/// A listing, and what came of it.
+/// A READDIR and its result.
 type ListedPage = (Listing, Result<ResolvedPage, SourceError>);
 
-/// A walk. Dropped, it ends.
+/// A walk in progress. Dropping it cancels the walk.
 pub(super) struct Walk {
     source: Arc<CachedSource>,
     user: Credentials,
     ask: bool,
     patience: Arc<Patience>,
-    /// What was found without a listing.
+    /// Steps that can be returned without another READDIR.
     ready: VecDeque<Step>,
     waiting: Waiting,
     running: FuturesUnordered<BoxFuture<'static, ListedPage>>,
 }
 
 impl Walk {
-    /// With `ask` the source is asked for every listing, else only for those the policy does not let us believe.
+    /// With `ask`, every page is fetched again. Otherwise valid cached pages are used.
     pub fn new(target: &Target, ask: bool, patience: Arc<Patience>) -> Self {
         let (source, user) = (target.source.clone(), target.user.clone());
         let (mut ready, mut waiting) = (VecDeque::new(), Waiting::default());
@@ -137,7 +135,7 @@ impl Walk {
         Self { source, user, ask, patience, ready, waiting, running: FuturesUnordered::new() }
     }
 
-    /// What comes next; `None` at the end. May be dropped and called again.
+    /// The next step; `None` at the end. Cancel-safe.
     pub async fn next(&mut self) -> Option<Step> {
         loop {
             if let Some(step) = self.ready.pop_front() {
@@ -159,7 +157,7 @@ impl Walk {
 
     fn sort(&mut self, mut listing: Listing, page: &ResolvedPage) {
         listing.cookie = page.page.last;
-        let dir = Some(self.source.key_of(&listing.dir));
+        let dir = Some(self.source.attributes.key_of(&listing.dir));
         let mut entries = Vec::with_capacity(page.len());
         let mut below = Vec::new();
         for entry in page.entries() {
@@ -188,7 +186,7 @@ impl Walk {
     }
 }
 
-/// One page, asked for again as long as patience lasts.
+/// Lists one page, and retries until the timeout while the source is unavailable.
 async fn list(
     source: Arc<CachedSource>,
     user: Credentials,
@@ -203,7 +201,7 @@ async fn list(
             None => source.resolve(&user, id.fsid, &id.handle).await,
         };
         let page = match dir {
-            Ok(dir) => source.page_to_walk(&user, &dir, listing.cookie, ask).await,
+            Ok(dir) => source.directories.page_to_walk(&user, &dir, listing.cookie, ask).await,
             Err(error) => Err(error),
         };
         match page {
@@ -237,8 +235,8 @@ mod tests {
 
     const PAGE: u64 = 1000;
 
-    /// Lists a tree whose directories on level n have `fanout[n]` directories; how many were listed to their end, and
-    /// how many waited at most.
+    /// Walks a tree in which each directory on level n has `fanout[n]` subdirectories. Returns the number of
+    /// directories listed completely, and the peak length of the queue.
     fn walk(fanout: &[u64]) -> (u64, usize) {
         let dir = ObjectId { fsid: SourceFsid(1), handle: SourceHandle::new(b"d").unwrap() };
         let mut waiting = Waiting::default();

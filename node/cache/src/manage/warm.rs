@@ -1,11 +1,9 @@
-//! Fetches files beforehand.
+//! Warming: fetches files into the cache before clients read them. Cached data is skipped, and a throttled source only
+//! slows the work down.
 //!
-//! Owns: what is fetched together, and how much at once. Never does: fetch what is there, give up because the source
-//! lets us ask only slowly.
-//!
-//! Small files come many to a call with their attributes; large ones chunk by chunk, so that many calls are under way
-//! for one file as for many. The source is asked as for a client: what is warmed is waited for, by an operator. Each
-//! listing is asked for anew, so that what changed at the source is seen whatever the policy would believe.
+//! Small files are fetched in batches with their attributes. Large files are fetched chunk by chunk, so that one file
+//! gets as much parallelism as many. Requests have client priority, because an operator is waiting. Every directory is
+//! listed again, so that out-of-band changes are seen regardless of the policy.
 
 use std::{
     sync::{
@@ -17,63 +15,63 @@ use std::{
 
 use forebay_vfs::{
     FileKind, SourceError,
-    remote::{Place, Seen, SeenObject, Want},
+    remote::{LookupOptions, LookupResult, LookupTarget, ObjectInfo},
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::sync::Semaphore;
 
 use super::{
     Target,
+    progress::Progress,
     queue::{Job, Large, Queue},
-    tally::Tally,
     walk::{Patience, Step, TreeEntry, Walk},
 };
 use crate::CHUNK;
 use crate::CachedFile;
 use crate::data::WarmChunk;
-use crate::file::Asked;
+use crate::file::RequestStamp;
 use crate::for_client;
 use crate::manage::is_vanished;
 use crate::manage::reason;
 use crate::policy::is_stable;
 use crate::wall;
 
-/// Calls under way if nothing else is said.
+/// The default number of requests in flight.
 pub const PARALLEL: usize = 16;
-/// Calls under way at most.
+/// The maximum number of requests in flight.
 pub const PARALLEL_MAX: usize = 256;
-/// Calls that wait; while there are more no directory is read on.
+/// The number of queued jobs at which the walk pauses.
 const WAITING_MAX: usize = 256;
-/// Files kept back until the source's clock has moved on.
+/// The maximum number of recently modified files that are deferred until their versions are stable.
 const YOUNG_MAX: usize = 10_000;
-/// The longest that it is waited for: where clocks differ more nothing is gained.
+/// How long to wait for a version to become stable. If the clocks differ by more, waiting longer does not help.
 const YOUNG_WAIT: Duration = Duration::from_millis(2100);
-/// A source that has not answered anything for this long is not asked on.
+/// Warming stops once the source has not replied for this long.
 const GIVE_UP: Duration = Duration::from_secs(60);
-/// Times that a file is begun anew because it changed.
+/// The maximum number of attempts for a file that keeps changing.
 const ATTEMPTS: u32 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WarmOptions {
-    /// Calls under way at once.
+    /// The number of requests in flight.
     pub parallel: usize,
     pub pin: bool,
 }
 
-/// What the jobs of one warming share.
+/// The state that the jobs of one warm command share.
 struct Warmer<'a> {
     target: &'a Target,
-    tally: &'a Tally,
+    tally: &'a Progress,
     pin: bool,
     patience: Arc<Patience>,
-    /// Chunks fetched or waiting for room in the cache.
+    /// Limits the chunks that are in flight or waiting to be cached.
     room: Arc<Semaphore>,
     gave_up: AtomicBool,
 }
 
 impl Target {
-    /// Fetches what is meant and not here.
-    pub async fn warm(&self, options: &WarmOptions, tally: &Tally) {
+    /// Fetches the selected files that are not cached.
+    pub async fn warm(&self, options: &WarmOptions, tally: &Progress) {
         let parallel = options.parallel.clamp(1, PARALLEL_MAX);
         let warmer = Warmer {
             target: self,
@@ -123,12 +121,12 @@ impl Target {
 }
 
 impl Warmer<'_> {
-    /// Where each file of a step goes.
+    /// Counts the files of a step and queues those that need work.
     fn sort(&self, step: Step, queue: &mut Queue) {
         let mut present = Vec::new();
         for found in self.target.meant(step, self.tally) {
             if self.target.top.kind() != FileKind::Directory {
-                // Nobody listed it just now: it is asked about whatever is known.
+                // No fresh listing covered this file, so it is looked up regardless of the cache.
                 queue.ready.push_back(Job::Open(Box::new(found), 1));
             } else if self.target.source.is_present(&found) {
                 self.done(&found, true);
@@ -144,7 +142,7 @@ impl Warmer<'_> {
         }
     }
 
-    /// Does a job; what it leads to.
+    /// Runs a job and returns its follow-up jobs.
     async fn run(&self, job: Job) -> Vec<Job> {
         match job {
             Job::Batch(files) => self.batch(files).await,
@@ -160,7 +158,7 @@ impl Warmer<'_> {
         }
     }
 
-    /// A small file that is done with, or one of which all was here.
+    /// Counts a small file that was fetched, or any file that was already cached.
     fn done(&self, found: &TreeEntry, present: bool) {
         let bytes = found.attributes.size;
         self.tally.update(|totals| {
@@ -175,7 +173,7 @@ impl Warmer<'_> {
         });
     }
 
-    /// A file that came to nothing.
+    /// Counts a file that failed or was deleted.
     fn failed(&self, found: &TreeEntry, error: SourceError) {
         self.tally.update(|totals| totals.done_files += 1);
         if is_vanished(error) {
@@ -185,7 +183,7 @@ impl Warmer<'_> {
         }
     }
 
-    /// The source did not answer: whether to ask again.
+    /// Waits after the source was unavailable, and returns whether to retry.
     async fn again(&self) -> bool {
         let again = self.patience.wait().await;
         if !again {
@@ -197,15 +195,17 @@ impl Warmer<'_> {
     async fn batch(&self, files: Vec<TreeEntry>) -> Vec<Job> {
         let source = &self.target.source;
         let by = for_client(&self.target.user);
-        let places: Vec<Place> = files.iter().map(|found| Place::Object(found.id)).collect();
+        let places: Vec<LookupTarget> = files.iter().map(|found| LookupTarget::Object(found.id)).collect();
         let largest = files.iter().map(|found| found.attributes.size).max().unwrap_or(0);
-        let want = Want { access: true, read: u32::try_from(largest).unwrap_or(u32::MAX), open: false };
+        // A file owner would take a batch with ACCESS for a prefetch, and drop it under load.
+        let access = source.context.cluster.is_none();
+        let want = LookupOptions { access, read: u32::try_from(largest).unwrap_or(u32::MAX), open: false };
         for found in &files {
             self.pin(found).await;
         }
         let (seen, asked) = loop {
-            let asked = source.asking();
-            match source.remote.lookup_attributes_many(&by, &places, want).await {
+            let asked = source.attributes.stamp_request();
+            match source.context.remote.lookup_attributes_many(&by, &places, want).await {
                 Ok(seen) => break (seen, asked),
                 Err(SourceError::Unavailable) if self.again().await => {}
                 Err(SourceError::Unavailable) => return Vec::new(),
@@ -224,8 +224,13 @@ impl Warmer<'_> {
         open
     }
 
-    /// Keeps a small file that came; `Some` if it has to be fetched by itself.
-    async fn take(&self, mut found: TreeEntry, seen: Result<Seen, SourceError>, asked: Asked) -> Option<Job> {
+    /// Caches a small file from a batch. Returns a job if it must be fetched separately.
+    async fn take(
+        &self,
+        mut found: TreeEntry,
+        seen: Result<LookupResult, SourceError>,
+        asked: RequestStamp,
+    ) -> Option<Job> {
         let object = match seen.and_then(|seen| seen.object) {
             Ok(object) => object,
             Err(SourceError::Unavailable) => return Some(Job::Open(Box::new(found), 1)),
@@ -246,22 +251,22 @@ impl Warmer<'_> {
         None
     }
 
-    /// Waits while the cache has no room for it.
-    async fn keep(&self, object: &SeenObject, asked: Asked) -> Arc<CachedFile> {
-        let file = self.target.source.admit_seen(&self.target.user, object, None, asked).await;
-        // Whoever reads it first is served from the cache, as far as anybody counts.
+    /// Caches an object and its piggybacked data. Waits while the cache has no room.
+    async fn keep(&self, object: &ObjectInfo, asked: RequestStamp) -> Arc<CachedFile> {
+        let file = self.target.source.data.admit_seen(&self.target.user, object, None, asked).await;
+        // The first read of a warmed file counts as a cache hit.
         file.state().take_unread(0);
         file
     }
 
-    /// Asks about a file that is fetched chunk by chunk.
+    /// Looks up a file that is to be fetched chunk by chunk, and returns its next job.
     async fn open(&self, mut found: TreeEntry, attempt: u32) -> Option<Job> {
         let source = &self.target.source;
         self.pin(&found).await;
         let (object, asked) = loop {
-            let asked = source.asking();
-            let want = Want { access: true, read: 0, open: false };
-            match source.lookup_attributes(&self.target.user, Place::Object(found.id), want).await {
+            let asked = source.attributes.stamp_request();
+            let want = LookupOptions { access: true, read: 0, open: false };
+            match source.attributes.lookup_attributes(&self.target.user, LookupTarget::Object(found.id), want).await {
                 Ok(object) => break (object, asked),
                 Err(SourceError::Unavailable) if self.again().await => {}
                 Err(SourceError::Unavailable) => return None,
@@ -277,7 +282,7 @@ impl Warmer<'_> {
             return None;
         }
         if attempt == 1 && !is_stable(&object.attributes, wall()) {
-            // Kept now, it would be let go as soon as the source's clock has moved on.
+            // Data of a tentative version would be dropped as soon as the version becomes stable.
             tokio::time::sleep(YOUNG_WAIT).await;
             return Some(Job::Open(Box::new(found), 2));
         }
@@ -300,10 +305,10 @@ impl Warmer<'_> {
 
     async fn chunk(&self, large: Arc<Large>, index: u64) -> Option<Job> {
         while !large.failed.load(Ordering::Relaxed) {
-            // Never closed; an error would be nobody left to wait for.
+            // The semaphore is never closed.
             let held = self.room.clone().acquire_owned().await.ok()?;
             let (source, user) = (&self.target.source, &self.target.user);
-            match source.warm_chunk(user, &large.file, index, held).await {
+            match source.data.warm_chunk(user, &large.file, index, held).await {
                 Ok(chunk) => {
                     self.patience.answered();
                     self.count(&large, chunk);
@@ -338,7 +343,7 @@ impl Warmer<'_> {
         });
     }
 
-    /// The last chunk of a file is here. What was fetched before it changed is of no use.
+    /// Finishes a file after its last chunk. If the file has changed meanwhile, it is fetched again.
     async fn close(&self, large: &Large) -> Option<Job> {
         let same = large.file.state().content() == large.content;
         if !same && large.attempt < ATTEMPTS {
@@ -359,22 +364,22 @@ impl Warmer<'_> {
         None
     }
 
-    /// Has what will come of a file pinned. Whether it was is seen in the end.
+    /// Pins a file before its data is fetched. [`Warmer::pinned`] checks the result afterwards.
     async fn pin(&self, found: &TreeEntry) {
         if self.pin {
-            let _ = self.target.source.cache.pin_file(found.key, true).await;
+            let _ = self.target.source.data.cache.pin_file(found.key, true).await;
         }
     }
 
-    /// Whether all of a file is pinned; one of which a part does not fit is not pinned at all.
+    /// Confirms that all of a file is pinned. A file that does not fit completely is unpinned and reported.
     async fn pinned(&self, found: &TreeEntry) {
         if !self.pin {
             return;
         }
-        match self.target.source.cache.pin_file(found.key, true).await {
+        match self.target.source.data.cache.pin_file(found.key, true).await {
             Ok(()) => self.tally.update(|totals| totals.pinned_files += 1),
             Err(error) => {
-                let _ = self.target.source.cache.pin_file(found.key, false).await;
+                let _ = self.target.source.data.cache.pin_file(found.key, false).await;
                 self.tally.fail(self.target.shown(&found.path), error.to_string());
             }
         }

@@ -1,10 +1,7 @@
-//! A connection to a peer that stands: requests out, replies in.
+//! The client side of an established chunk connection: sends requests and matches replies to them.
 //!
-//! Owns: the requests under way on it, the payload that is arriving. Never does: connect.
-//!
-//! Invariants: memory is set aside only for what was asked for and is still wanted; a reply that nobody asked for, or
-//! that is of another length than was asked for, ends the connection; so does silence after a sign of life was asked
-//! for.
+//! Payload memory is allocated only for requests that a caller still waits for. An unsolicited reply, a reply of the
+//! wrong length or an unanswered ping closes the connection.
 
 use std::{
     collections::HashMap,
@@ -25,19 +22,20 @@ use super::{
 };
 use crate::chunks::buffers;
 
-/// What a sign of life is called; requests count from 1 and never get there.
+/// The request ID of pings. Other IDs count up from 1 and never reach it.
 const PING: u64 = u64::MAX;
-/// A connection on which nothing is awaited is checked so much less often.
+/// An idle connection waits this many times longer before it is pinged.
 const IDLE_FACTOR: u32 = 10;
-/// How often in the time until a ping a connection is checked.
+/// Liveness checks per `ping_after` interval.
 const CHECKS: u32 = 2;
-/// It is checked, and the peer's gauges are set, at least this often.
+/// Longest interval between liveness checks, which also update the peer's gauges.
 const CHECK_MAX: Duration = Duration::from_secs(1);
 
-/// After so many another connection takes over: keys that a kernel has, here or there, are never changed. A whole chunk takes 64 records.
+/// Requests after which a connection is replaced, because kernel TLS at either end never updates its keys. A whole
+/// chunk takes 64 TLS records.
 const REQUESTS_MAX: u64 = forebay_ktls::RECORDS_MAX / 256;
 
-/// Why a connection is given up.
+/// Why a connection was closed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AskingError {
     #[error("{0}")]
@@ -55,7 +53,7 @@ pub(super) enum AskingError {
 }
 
 impl AskingError {
-    /// The reason that the metric counts; `None` for what networks and restarts do.
+    /// The reason to count in the refusal metric; `None` for ordinary network failures and restarts.
     pub(super) fn refusal(&self) -> Option<Refused> {
         match self {
             Self::Io(error) => (error.kind() == io::ErrorKind::InvalidData).then_some(Refused::Protocol),
@@ -66,15 +64,15 @@ impl AskingError {
     }
 }
 
-/// A request whose reply is awaited.
+/// A request in flight.
 struct Awaited {
-    /// `None` if nobody waits any more.
+    /// The reply channel; `None` once the request is cancelled.
     told: Option<ReplySender>,
     wanted: usize,
     since: Instant,
-    /// Who is told that the peer asks the source; nobody once he is.
+    /// Notifies the caller that the peer is filling the chunk from the source; `None` once used.
     coming: Option<oneshot::Sender<()>>,
-    /// What the peer has at once tells how quick it is.
+    /// Whether the latency is sampled. A fill from the source says nothing about the peer's speed.
     is_measured: bool,
     _slot: OwnedSemaphorePermit,
 }
@@ -90,7 +88,7 @@ pub(super) struct Asking {
     shared: Arc<PeerShared>,
     link: Arc<Link>,
     wire: Wire,
-    /// Of the protocol, as agreed on.
+    /// The negotiated protocol version.
     version: u32,
     awaited: HashMap<u64, Awaited>,
     arriving: Option<Arriving>,
@@ -118,18 +116,19 @@ impl Asking {
         }
     }
 
-    /// It takes no more requests.
+    /// Whether the connection has reached [`REQUESTS_MAX`] and accepts no more requests.
     pub(super) fn is_worn(&self) -> bool {
         self.requests >= REQUESTS_MAX
     }
 
-    /// Nobody waits for a reply.
+    /// Whether no caller is waiting for a reply.
     pub(super) fn is_idle(&self) -> bool {
         let is_given_up = |awaited: &Awaited| awaited.told.as_ref().is_none_or(ReplySender::is_closed);
         self.arriving.is_none() && self.awaited.values().all(is_given_up)
     }
 
-    /// Until `is_done`, the connection is lost, or the peer is closed. Now and then calls `tell`.
+    /// Drives the connection until `is_done` holds, the connection is lost, or the peer is closed. Calls `tell` after
+    /// each liveness check.
     pub(super) async fn run(&mut self, is_done: fn(&Self) -> bool, tell: impl Fn()) -> Result<(), AskingError> {
         let every = (self.shared.options.ping_after / CHECKS).clamp(Duration::from_millis(1), CHECK_MAX);
         let mut checks = tokio::time::interval(every);
@@ -157,7 +156,7 @@ impl Asking {
         }
     }
 
-    /// Sends what callers left.
+    /// Sends the queued requests and cancellations.
     fn send(&mut self) {
         let (unsent, unwanted) = self.link.take();
         for Unsent { id, epoch, wanted: WantedPart { fetch, how }, told, slot, since } in unsent {
@@ -165,7 +164,7 @@ impl Asking {
                 continue;
             }
             if self.awaited.is_empty() && self.arriving.is_none() {
-                // The silence until now says nothing about the peer.
+                // The connection was idle, so the time since the last reply says nothing about the peer.
                 self.heard = Instant::now();
             }
             let (op, coming) = match how {
@@ -180,7 +179,8 @@ impl Asking {
         for id in unwanted {
             let Some(awaited) = self.awaited.get_mut(&id) else { continue };
             awaited.told = None;
-            // It would have taken longer than this: a peer that is always given up on is a slow one.
+            // Record the elapsed time as a lower bound, so that a peer whose requests are always cancelled counts as
+            // slow.
             if awaited.is_measured {
                 self.shared.latency.record(awaited.since.elapsed());
             }
@@ -195,7 +195,7 @@ impl Asking {
         }
     }
 
-    /// Takes the replies that have arrived.
+    /// Processes the replies in the input buffer.
     fn replies(&mut self) -> Result<(), AskingError> {
         loop {
             if let Some(mut arriving) = self.arriving.take() {
@@ -214,14 +214,14 @@ impl Asking {
                 let awaited = self.awaited.get_mut(&id).ok_or(AskingError::NotAsked(id))?;
                 let coming = awaited.coming.take().ok_or(AskingError::NotAsked(id))?;
                 awaited.is_measured = false;
-                // Whoever has stopped waiting need not know.
+                // The caller may have stopped waiting.
                 let _ = coming.send(());
                 continue;
             }
             let awaited = self.awaited.remove(&id).ok_or(AskingError::NotAsked(id))?;
             let told = match answer {
                 Answer::Data(Data { length, eof }) => {
-                    // Fewer only where the file ends.
+                    // A short reply is valid only at the end of the file.
                     if length.bytes() > awaited.wanted || (length.bytes() < awaited.wanted && !eof) {
                         return Err(AskingError::WrongLength(length.bytes(), awaited.wanted));
                     }
@@ -238,12 +238,12 @@ impl Asking {
                     self.shared.saw(epoch);
                     Ok(Fetched::Stale(epoch))
                 }
-                // Nobody waits for it, unless the other end gave up on its own.
+                // A caller sees this only if the peer cancelled the request itself.
                 Answer::Cancelled => Err(PeerError::Lost),
                 Answer::Pong(_) | Answer::Coming => return Err(AskingError::NotAsked(id)),
             };
             if let Some(waits) = awaited.told {
-                // Whoever has stopped waiting need not know.
+                // The caller may have stopped waiting.
                 let _ = waits.send(told);
             }
         }
@@ -258,7 +258,7 @@ impl Asking {
                 self.shared.latency.record(took);
             }
             self.shared.metrics.fetch.record(took);
-            // As above.
+            // The caller may have stopped waiting.
             let _ = told.send(Ok(Fetched::Data { bytes, eof }));
         }
     }
@@ -273,11 +273,12 @@ impl Asking {
         }
     }
 
-    /// Asks for a sign of life, or gives up waiting for one. Anything that comes is one.
+    /// Pings a quiet peer, and fails if a pinged peer stays silent for `dead_after`. Any received data resets the
+    /// timer.
     fn check_peer(&mut self) -> Result<(), AskingError> {
         let options = &self.shared.options;
         if std::mem::replace(&mut self.checked, Instant::now()).elapsed() > options.ping_after * 2 {
-            // We were not run ourselves: what came meanwhile is not read yet, and its lateness is not the peer's.
+            // This task was itself delayed and may have unread input. Do not count that time against the peer.
             self.heard = self.checked;
         }
         if let Some(pinged) = self.pinged {

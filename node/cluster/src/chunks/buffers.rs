@@ -1,26 +1,26 @@
-//! Memory for whole chunks, used again: a megabyte that the system has just given must be cleared page by page first,
-//! which costs more than what is then put into it.
+//! A pool of chunk-sized buffers. The kernel must zero each page of a fresh 1 MiB allocation, which costs more than
+//! filling it.
 //!
-//! Owns: buffers that nobody uses. Invariants: a buffer that is handed out is empty; at most [`KEPT_MAX`] are kept.
+//! Buffers are handed out empty. The pool holds at most [`KEPT_MAX`].
 
 use bytes::Bytes;
 use forebay_proto::cluster::frame::PAYLOAD_MAX;
 use parking_lot::Mutex;
 
-/// Bytes of a chunk. What is shorter comes from the allocator: memory would be wasted on it as long as it is cached.
+/// The size of pooled buffers. Shorter data uses the allocator, so that it wastes no memory while it is cached.
 const CHUNK_BYTES: usize = PAYLOAD_MAX as usize;
-/// Buffers kept: what is evicted is mostly used again at once, for what pushed it out.
+/// The pool's capacity. A small pool suffices: an evicted chunk's buffer is usually reused at once by the next fill.
 const KEPT_MAX: usize = 16;
 
 static KEPT: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
-/// An empty buffer for so many bytes.
+/// Returns an empty buffer with capacity for `length` bytes.
 pub fn take(length: usize) -> Vec<u8> {
     let kept = if length == CHUNK_BYTES { KEPT.lock().pop() } else { None };
     kept.unwrap_or_else(|| Vec::with_capacity(length))
 }
 
-/// What is in the buffer; the memory comes back when the last who has a part of it lets go.
+/// Converts a buffer to `Bytes`. A chunk-sized buffer returns to the pool when its last slice is dropped.
 pub fn freeze(buffer: Vec<u8>) -> Bytes {
     if buffer.capacity() == CHUNK_BYTES { Bytes::from_owner(Lent(buffer)) } else { buffer.into() }
 }
@@ -58,7 +58,7 @@ mod tests {
         drop(bytes);
         assert_eq!(&part[..], b"te");
         drop(part);
-        // Other tests may use buffers too: all that are kept are looked through.
+        // Other tests may use the pool too, so search all of it.
         let all: Vec<Vec<u8>> = (0..KEPT_MAX).map(|_| take(CHUNK_BYTES)).collect();
         assert!(all.iter().any(|buffer| buffer.as_ptr() == place));
         assert!(all.iter().all(|buffer| buffer.is_empty() && buffer.capacity() == CHUNK_BYTES));

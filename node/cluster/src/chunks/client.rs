@@ -1,12 +1,12 @@
-//! A peer that is asked.
+//! The chunk client for one peer: a small connection pool with liveness and latency tracking.
 //!
-//! Owns: a few connections to one node, which of them a request takes, whether the node is there, how long it takes.
-//! Never does: decide whom to ask, ask a second one.
+//! The caller chooses the peer and decides whether to hedge.
 //!
 //! Invariants:
-//! * A request ends within its deadline; one that nobody waits for any more is taken back at the other end too.
-//! * While no connection stands and the last try failed, requests fail at once.
-//! * At most [`IN_FLIGHT_MAX`] requests are under way on a connection; further ones wait.
+//!
+//! * A request ends within its deadline. An abandoned request is cancelled at the peer too.
+//! * Requests fail immediately while no connection is up and the last attempt to connect has failed.
+//! * At most [`IN_FLIGHT_MAX`] requests are in flight on a connection; further ones wait.
 
 use std::{
     future::Future,
@@ -39,17 +39,17 @@ use super::{
 };
 use crate::identity::PeerIdentity;
 
-/// Connections to one node at most: one core encrypts about a gigabyte a second, and a node has more than one.
+/// Maximum connections to one peer. Several are useful because one core encrypts only about 1 GB/s.
 pub const CONNECTIONS_MAX: usize = 4;
-/// The share of requests that must be done before somebody else is asked too.
+/// The latency quantile after which a read is hedged.
 const HEDGE_SHARE: f64 = 0.95;
-/// Never sooner: the difference would not be noticed, and the source pays.
+/// Minimum hedge delay. Hedging sooner would load the source for no noticeable gain.
 const HEDGE_MIN: Duration = Duration::from_millis(1);
-/// Nor later: a peer that takes so long is not what a cache is for.
+/// Maximum hedge delay. A peer that is slower than this is not useful as a cache.
 const HEDGE_MAX: Duration = Duration::from_secs(1);
 
-/// One node, to be asked for chunks. Needs a runtime around it, where its connections live until [`Peer::close`] or the
-/// last reference goes.
+/// A client that fetches chunks from one node. Requires a Tokio runtime, on which its connections run until
+/// [`Peer::close`] or drop.
 pub struct Peer {
     shared: Arc<PeerShared>,
     links: Vec<Arc<Link>>,
@@ -57,7 +57,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Begins to connect to `node` at `address`, and goes on whenever a connection is lost.
+    /// Starts connecting to `node` at `address`, and reconnects whenever a connection is lost.
     pub fn new(
         identity: PeerIdentity,
         node: NodeId,
@@ -91,37 +91,39 @@ impl Peer {
         self.shared.address
     }
 
-    /// Whether a request would be sent now.
+    /// Whether at least one connection is up.
     pub fn is_up(&self) -> bool {
         self.links.iter().any(|link| link.is_up())
     }
 
-    /// How long it takes.
+    /// The latency distribution of recent requests.
     pub fn latency(&self) -> &Latency {
         &self.shared.latency
     }
 
-    /// The newest ring that it, or a request to it, spoke of.
+    /// The highest ring epoch seen in messages to or from this peer.
     pub fn epoch(&self) -> RingEpoch {
         self.shared.epoch()
     }
 
-    /// How long a caller should wait before it asks somebody else too: what most requests took of late. `None` while
-    /// too little is known.
+    /// How long a caller should wait before hedging: the 95th percentile of recent latencies, clamped. `None` while
+    /// there are too few samples.
     pub fn hedge_after(&self) -> Option<Duration> {
         self.shared.latency.quantile(HEDGE_SHARE).map(|time| time.clamp(HEDGE_MIN, HEDGE_MAX))
     }
 
-    /// Asks for part of a chunk by the ring of `epoch`. Dropping the future takes the request back.
+    /// Requests part of a chunk under ring epoch `epoch`. Dropping the future cancels the request.
     ///
     /// # Errors
-    /// It is not there, went away, or takes longer than `deadline`.
+    /// The peer is down, the connection is lost, or `deadline` passes.
     pub async fn fetch(&self, epoch: RingEpoch, fetch: Fetch, deadline: Duration) -> Result<Fetched, PeerError> {
         self.counted(timeout(deadline, self.ask(epoch, WantedPart { fetch, how: None }))).await
     }
 
-    /// As [`Peer::fetch`]; what the peer does not have it gets as `how` tells. It is given `patience` to have it or to
-    /// say that it will come, and `deadline` in all. [`Fetched::Miss`]: its release cannot do so, or it was not told how.
+    /// Like [`Peer::fetch`], but on a miss the peer fills the chunk from the source as `how` describes.
+    ///
+    /// The first timeout is for the reply or the notice that a fill has started; `deadline` is for the whole request.
+    /// Returns [`Fetched::Miss`] on a miss if `how` is `None` or the peer's release cannot fill on request.
     ///
     /// # Errors
     /// As [`Peer::fetch`].
@@ -139,7 +141,7 @@ impl Peer {
         let patient = async {
             let mut asking = pin!(self.ask(epoch, WantedPart { fetch, how }));
             let comes = pin!(async {
-                // A peer that was not told how does not say so.
+                // The sender is dropped if the request went out without `how`; no notice will arrive then.
                 if comes.await.is_err() {
                     std::future::pending().await
                 }
@@ -185,9 +187,9 @@ impl Peer {
             let link = link.ok_or(PeerError::Down)?;
             let slot = link.slot().await;
             let (told, replied) = oneshot::channel();
-            // It may have gone down while we waited; then another may do.
+            // The link may have gone down during the wait for a slot; try another.
             let Some(id) = link.request(epoch, &mut wanted, told, slot) else { continue };
-            // Whatever ends this, the deadline or whoever drops us, takes the request back.
+            // The guard cancels the request if this future is dropped, as it is at the deadline.
             let mut request = Wanted::new(link, id);
             let result = replied.await;
             request.done();
@@ -195,7 +197,7 @@ impl Peer {
         }
     }
 
-    /// Ends all connections and waits until they are gone. What is under way is lost, and what comes fails.
+    /// Closes all connections and waits for their tasks. Requests in flight and later requests fail.
     pub async fn close(&self) {
         self.shared.closed.cancel();
         let tasks = std::mem::take(&mut *self.tasks.lock());

@@ -1,6 +1,4 @@
-//! Keeps a connection to a peer standing.
-//!
-//! Owns: the tries to connect. Never does: read or write (see [`super::asking`]).
+//! Connects to a peer and reconnects with exponential backoff. [`super::asking`] drives the established connection.
 
 use std::{
     sync::Arc,
@@ -16,13 +14,13 @@ use super::{
     shared::PeerShared,
 };
 
-/// A connection that stood this long was a good one: after it, tries begin with the shortest pause.
+/// A connection that lasted this long resets the backoff.
 const GOOD: Duration = Duration::from_secs(5);
 
-/// Connects, and again whenever the connection is lost, until the peer is closed. `all` are the peer's links.
+/// Keeps `link` connected until the peer is closed. `all` holds every link to the peer, for its gauges.
 pub(super) async fn keep(shared: Arc<PeerShared>, link: Arc<Link>, all: Vec<Arc<Link>>) {
     let tell = || shared.gauges.tell(all.iter().any(|link| link.is_up()), &shared.latency);
-    // However this ends, nobody waits for it.
+    // Fail the queued requests however this task ends.
     let _down = DownWhenDropped(&link);
     let (shortest, longest) = shared.options.pauses;
     let mut pause = shortest;
@@ -43,7 +41,8 @@ pub(super) async fn keep(shared: Arc<PeerShared>, link: Arc<Link>, all: Vec<Arc<
                 let ended = asking.run(Asking::is_worn, tell).await;
                 shared.metrics.connections_out.decrement(1.0);
                 if ended.is_ok() && asking.is_worn() {
-                    // The link stays up: requests wait for the next connection, replies still come on this one.
+                    // The link stays up: new requests wait for the next connection while the old one receives its last
+                    // replies.
                     while worn.try_join_next().is_some() {}
                     worn.spawn(hear_out(shared.clone(), asking));
                     pause = shortest;
@@ -55,7 +54,8 @@ pub(super) async fn keep(shared: Arc<PeerShared>, link: Arc<Link>, all: Vec<Arc<
                     lost(&shared, &error);
                 }
                 tell();
-                // It may be back already, as after a restart; a connection that never works is not tried in a hurry.
+                // Reconnect at once, since the peer may already have restarted. Back off if the connection was
+                // short-lived.
                 if since.elapsed() > GOOD {
                     pause = shortest;
                     continue;
@@ -113,7 +113,7 @@ fn lost(shared: &PeerShared, error: &asking::AskingError) {
     }
 }
 
-/// Half to all of `pause`: many nodes must not come back at once.
+/// A random duration between half and all of `pause`, so that nodes do not reconnect simultaneously.
 fn jittered(pause: Duration) -> Duration {
     let share = (uuid::Uuid::new_v4().as_u128() % 512) as u32;
     pause / 2 + pause * share / 1024

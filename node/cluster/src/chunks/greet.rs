@@ -1,7 +1,7 @@
-//! The beginning of a connection: TLS, then who is there.
+//! The handshake of a chunk connection, for both sides: TLS, then an exchange of `Hello` frames.
 //!
-//! Owns: the handshake at either end and why it fails. Never does: retry.
-//! Invariant: when it succeeds, cluster, node and version are settled, and the other end has proved them.
+//! After a successful handshake the peer's cluster and node ID are verified and the protocol version is negotiated.
+//! Retrying is up to the caller.
 
 use std::{io, time::Duration};
 
@@ -18,12 +18,12 @@ use super::{
 };
 use crate::identity::{PeerIdentity, Protection};
 
-/// How long a handshake may take: two round trips and two signatures, on a machine that is busy.
+/// Handshake timeout. Allows for two round trips and two signatures on a busy machine.
 pub(super) const HANDSHAKE: Duration = Duration::from_secs(5);
-/// How long TCP may take to connect. A node in the same network answers within milliseconds or not at all.
+/// TCP connect timeout. A node in the same network responds within milliseconds or not at all.
 pub(super) const CONNECT: Duration = Duration::from_secs(2);
 
-/// Why a connection came to nothing.
+/// Why a connection could not be established.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum GreetError {
     #[error("{0}")]
@@ -47,13 +47,13 @@ pub(super) enum GreetError {
 }
 
 impl GreetError {
-    /// The reason that the metric counts; `None` for what networks and restarts do.
+    /// The reason to count in the refusal metric; `None` for ordinary network failures and restarts.
     pub(super) fn refusal(&self) -> Option<Refused> {
         match self {
             Self::Io(_) | Self::Closed | Self::Refused(_) => None,
             Self::Silent => Some(Refused::Stalled),
             Self::Tls(error) if names_another(error) => Some(Refused::Node),
-            // A peer that goes away while TLS begins is no forger.
+            // A disconnect during the TLS handshake is not a certificate failure.
             Self::Tls(error) => (error.kind() == io::ErrorKind::InvalidData).then_some(Refused::Certificate),
             Self::Frame(_) => Some(Refused::Protocol),
             Self::OtherCluster => Some(Refused::Cluster),
@@ -72,15 +72,15 @@ impl GreetError {
     }
 }
 
-/// A connection that stands, and who is at its other end.
+/// An established connection and the peer's `Hello`.
 pub(super) struct Greeted {
     pub(super) wire: Wire,
     pub(super) hello: Hello,
-    /// Of the protocol: the newest that both speak.
+    /// The highest protocol version that both sides support.
     pub(super) version: u32,
 }
 
-/// Connects to `node` at `stream`'s other end.
+/// Performs the client side of the handshake, expecting `node` at the other end.
 pub(super) async fn connect(
     identity: &PeerIdentity,
     node: NodeId,
@@ -110,7 +110,7 @@ pub(super) async fn connect(
     timeout(HANDSHAKE, greeted).await.unwrap_or(Err(GreetError::Silent))
 }
 
-/// Answers whoever connected.
+/// Performs the server side of the handshake.
 pub(super) async fn accept(
     identity: &PeerIdentity,
     epoch: RingEpoch,
@@ -150,7 +150,7 @@ fn hello(identity: &PeerIdentity, to: NodeId, epoch: RingEpoch) -> Hello {
     Hello { magic: Magic, oldest: OLDEST, newest: NEWEST, cluster, from, to, epoch }
 }
 
-/// What the other end says first.
+/// Reads the peer's greeting.
 async fn greeting(wire: &mut Wire) -> Result<Hello, GreetError> {
     loop {
         match take_head(&mut wire.input)? {
@@ -164,12 +164,12 @@ async fn greeting(wire: &mut Wire) -> Result<Hello, GreetError> {
     }
 }
 
-/// With TLS 1.3 a client learns only when it reads that its certificate was not taken.
+/// Classifies a read error. With TLS 1.3 a client learns only on its first read that its certificate was rejected.
 fn broken(error: io::Error) -> GreetError {
     if error.kind() == io::ErrorKind::InvalidData { GreetError::Tls(error) } else { GreetError::Io(error) }
 }
 
-/// Whether the other end has a certificate of this cluster, but not of the node that is wanted.
+/// Whether the peer has a certificate from this cluster's CA, but for a different node than expected.
 fn names_another(error: &io::Error) -> bool {
     use rustls::{CertificateError, Error};
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());

@@ -1,28 +1,29 @@
-//! How long a peer takes, so that a caller knows when to ask somebody else too.
+//! Tracks a peer's latency, from which callers derive the hedge delay.
 //!
-//! Owns: a distribution of times in which old ones count less and less. Never does: read a clock. Invariant: recording
-//! is a few relaxed atomic operations; a reader sees a distribution that is at most a little blurred.
+//! The histogram decays, so old samples lose weight. Recording takes a few relaxed atomic operations, and concurrent
+//! readers may see slightly inconsistent counts.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
 
-/// Buckets: each is 2^(1/4) wide, from 16 µs to 16 s. Finer would not help with so few samples.
+/// Number of buckets. Their bounds grow by a factor of 2^(1/4), from 16 µs to about 14 s. There are too few samples for
+/// a finer resolution.
 const BUCKETS: usize = 80;
-/// The upper end of the first bucket.
+/// Upper bound of the first bucket.
 const FIRST_US: f64 = 16.0;
-/// When this many are counted all are halved: what was longer ago than about as many requests hardly counts.
+/// Sample count at which all buckets are halved. Samples much older than this many requests have little weight.
 const KEPT: u32 = 512;
-/// Fewer samples than this tell nothing.
+/// Minimum number of samples for a quantile.
 const ENOUGH: u32 = 16;
 
-/// Recent times.
+/// A decaying histogram and a moving average of latencies.
 #[derive(Debug)]
 pub struct Latency {
     buckets: [AtomicU32; BUCKETS],
     count: AtomicU32,
-    /// Exponentially weighted mean in microseconds; 0 before the first.
+    /// Exponentially weighted mean in microseconds; 0 before the first sample.
     mean_us: AtomicU32,
 }
 
@@ -38,7 +39,7 @@ impl Latency {
         let us = u32::try_from(time.as_micros()).unwrap_or(u32::MAX).max(1);
         self.buckets[bucket(us)].fetch_add(1, Ordering::Relaxed);
         let mean = self.mean_us.load(Ordering::Relaxed);
-        // An eighth of the difference, as TCP does for round trips. Two at once may lose one: it is a mean.
+        // A gain of 1/8, as in TCP's RTT estimate. A concurrent update may be lost, which is harmless for a mean.
         let next = if mean == 0 { us } else { mean - mean / 8 + us / 8 };
         self.mean_us.store(next.max(1), Ordering::Relaxed);
         if self.count.fetch_add(1, Ordering::Relaxed) + 1 >= KEPT {
@@ -56,14 +57,13 @@ impl Latency {
         self.count.store(left, Ordering::Relaxed);
     }
 
-    /// The mean of late, if anything was recorded.
+    /// The moving average; `None` before the first sample.
     pub fn mean(&self) -> Option<Duration> {
         let us = self.mean_us.load(Ordering::Relaxed);
         (us > 0).then(|| Duration::from_micros(u64::from(us)))
     }
 
-    /// A time that the given share of requests did not exceed, rounded up to a bucket's end; `None` while too little is
-    /// known.
+    /// The latency at quantile `share`, rounded up to a bucket's upper bound; `None` while there are too few samples.
     pub fn quantile(&self, share: f64) -> Option<Duration> {
         let counts = self.buckets.each_ref().map(|bucket| bucket.load(Ordering::Relaxed));
         let total: u32 = counts.iter().sum();

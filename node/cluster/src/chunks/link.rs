@@ -1,7 +1,6 @@
-//! One connection to a peer that is asked: kept up, and handed requests by whoever has some.
+//! The queue between callers and the task that drives one connection to a peer. It performs no I/O.
 //!
-//! Owns: whether it stands, the requests that wait to be sent. Never does: connect, read or write.
-//! Invariant: once it is down no request is left in it: each was answered, lost, or told that the peer is down.
+//! A link that is down holds no requests: queued ones fail with [`PeerError::Down`].
 
 use std::{
     sync::{
@@ -20,10 +19,10 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::shared::{Fetched, PeerError};
 
-/// Whether a connection stands.
+/// The state of a link's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LinkState {
-    /// Not known yet; requests wait for the first try.
+    /// The first attempt to connect is in progress; requests wait for it.
     Unknown,
     Up,
     Down,
@@ -32,10 +31,10 @@ pub(super) enum LinkState {
 /// Where the reply to a request goes.
 pub(super) type ReplySender = oneshot::Sender<Result<Fetched, PeerError>>;
 
-/// What is asked for.
+/// The requested part of a chunk.
 pub(super) struct WantedPart {
     pub(super) fetch: Fetch,
-    /// How a peer that does not have it gets it, and who is told that it does so.
+    /// How the peer fills the chunk on a miss, and the channel that signals the start of the fill.
     pub(super) how: Option<(Want, oneshot::Sender<()>)>,
 }
 
@@ -49,7 +48,7 @@ pub(super) struct Unsent {
     pub(super) since: Instant,
 }
 
-/// What callers leave for the connection's task. Both lists are as long as there are slots at most.
+/// Requests and cancellations queued for the connection's task. The number of slots bounds both lists.
 struct Inbox {
     state: LinkState,
     unsent: Vec<Unsent>,
@@ -78,17 +77,18 @@ impl Link {
         self.inbox.lock().state != LinkState::Down
     }
 
-    /// How many more requests it would take without waiting. What is not known to stand comes last.
+    /// A score for choosing a link: its free slots plus one if it is up, otherwise 0.
     pub(super) fn free(&self) -> usize {
         if self.is_up() { self.slots.available_permits() + 1 } else { 0 }
     }
 
-    /// Waits for a place among the requests.
+    /// Waits for a free request slot.
     pub(super) async fn slot(&self) -> OwnedSemaphorePermit {
         self.slots.clone().acquire_owned().await.expect("it is never closed")
     }
 
-    /// Leaves a request to be sent, and takes what is wanted; what it is called, or `None` if the connection is down.
+    /// Takes the request out of `wanted`, queues it and returns its ID. Returns `None` and leaves `wanted` in place if
+    /// the link is down.
     pub(super) fn request(
         &self,
         epoch: RingEpoch,
@@ -108,12 +108,12 @@ impl Link {
         Some(id)
     }
 
-    /// Waits until callers have left something, or had since this returned last.
+    /// Waits until a request or cancellation has been queued since the previous call returned.
     pub(super) async fn left(&self) {
         self.left.notified().await;
     }
 
-    /// What callers have left.
+    /// Takes the queued requests and the IDs of the requests to cancel.
     pub(super) fn take(&self) -> (Vec<Unsent>, Vec<u64>) {
         let mut inbox = self.inbox.lock();
         (std::mem::take(&mut inbox.unsent), std::mem::take(&mut inbox.unwanted))
@@ -127,13 +127,13 @@ impl Link {
             if state == LinkState::Down { std::mem::take(&mut inbox.unsent) } else { Vec::new() }
         };
         for request in unsent {
-            // Whoever has stopped waiting need not know.
+            // The caller may have stopped waiting.
             let _ = request.told.send(Err(PeerError::Down));
         }
     }
 }
 
-/// Takes a request back when it is dropped before it is done.
+/// A guard that cancels its request on drop, unless `done` was called.
 pub(super) struct Wanted<'a> {
     link: &'a Link,
     id: Option<u64>,
@@ -153,7 +153,7 @@ impl Drop for Wanted<'_> {
     fn drop(&mut self) {
         let Some(id) = self.id else { return };
         let mut inbox = self.link.inbox.lock();
-        // What was not sent yet needs no more than to be forgotten.
+        // An unsent request only has to be removed from the queue.
         let before = inbox.unsent.len();
         inbox.unsent.retain(|request| request.id != id);
         if inbox.unsent.len() == before && inbox.state == LinkState::Up {

@@ -1,6 +1,4 @@
-//! Metrics of the peer path, as handles.
-//!
-//! Owns: every `forebay_peer_*` metric. Never does: decide anything, name a metric where chunks go by.
+//! The `forebay_peer_*` metrics. Handles are registered up front, so the data path looks up no metric by name.
 
 use std::fmt::Write as _;
 
@@ -10,24 +8,24 @@ use metrics::{Counter, Gauge, counter, gauge};
 
 use super::latency::Latency;
 
-/// Why a connection was closed or never came to be. One is counted each time.
+/// Why a connection was rejected or closed. Each failure is counted under one reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
-    /// TLS failed: another authority, none, or something that does not speak TLS.
+    /// TLS failed: the certificate is missing or from another CA, or the peer does not speak TLS.
     Certificate,
-    /// Another cluster's.
+    /// The peer belongs to another cluster.
     Cluster,
-    /// Not the node that it says, or not the one that is wanted.
+    /// The peer is not the node it claims to be, or not the expected one.
     Node,
-    /// No version of the protocol that both speak.
+    /// The two sides have no protocol version in common.
     Version,
-    /// Frames that are none, or that the protocol does not allow.
+    /// A malformed frame or a protocol violation.
     Protocol,
-    /// It stopped in the middle, or did not take what it asked for.
+    /// The peer stalled in a handshake or frame, stopped reading replies, or did not respond to a ping.
     Stalled,
-    /// There were too many.
+    /// The limit on handshakes or connections was reached.
     Busy,
-    /// The other end does not know the cluster's token, or replays another's proof.
+    /// The peer does not know the join token, or replayed an HMAC from another connection.
     Token,
 }
 
@@ -43,7 +41,7 @@ impl Refused {
         Self::Token,
     ];
 
-    /// As the metric's label says it.
+    /// The value of the `reason` label.
     pub fn name(self) -> &'static str {
         match self {
             Self::Certificate => "certificate",
@@ -58,7 +56,7 @@ impl Refused {
     }
 }
 
-/// How requests end; the label `outcome`.
+/// Request counters, one for each value of the `outcome` label.
 #[derive(Debug)]
 pub struct Outcomes {
     pub data: Counter,
@@ -131,14 +129,14 @@ impl PeerMetrics {
         }
     }
 
-    /// The histogram of fetches in Prometheus' text format.
+    /// Appends the fetch latency histogram in the Prometheus text format.
     pub fn render(&self, out: &mut String) {
         let _ = writeln!(out, "# TYPE forebay_peer_fetch_seconds histogram");
         self.fetch.render(out, "forebay_peer_fetch_seconds", "side=\"out\"");
     }
 }
 
-/// What is told of one peer.
+/// The gauges of one peer.
 #[derive(Debug)]
 pub(super) struct PeerGauges {
     up: Gauge,

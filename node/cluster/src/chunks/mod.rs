@@ -1,10 +1,8 @@
-//! How nodes give each other chunks.
+//! Chunk transfer between nodes: connections, peer authentication and metrics.
 //!
-//! Owns: connections between nodes for chunks, who is at their other end, what they cost. Never does: decide whom to
-//! ask (the ring does), keep chunks, know files.
-//!
-//! One end is a [`server`], which asks a [`ChunkProvider`] for what it is asked for; the other is a [`Peer`], with a
-//! few connections to one node. Frames are `forebay_proto::cluster::frame`'s.
+//! The [`server`] serves requests from a [`ChunkProvider`]. The client is a [`Peer`], which has a few connections to
+//! one node. The frames are defined in `forebay_proto::cluster::frame`. Callers choose the peer from the ring and do
+//! the caching.
 
 mod asking;
 pub mod buffers;

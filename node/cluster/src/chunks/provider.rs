@@ -1,4 +1,4 @@
-//! Where a node's chunks come from when a peer asks, and what the connections of all peers share.
+//! The interface through which the chunk server obtains chunks, and the state that its connections share.
 
 use std::{
     sync::{
@@ -21,55 +21,57 @@ use crate::identity::PeerIdentity;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// The node; it has proved that it is.
+    /// The authenticated node that sent the request.
     pub node: NodeId,
-    /// The ring by which it asks; not older than [`ChunkProvider::epoch`] was.
+    /// The caller's ring epoch. It was at least [`ChunkProvider::epoch`] when the request started.
     pub epoch: RingEpoch,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Provided {
-    /// The bytes: as many as were asked for, or fewer if the file ends with them. Sent from the memory that they are
-    /// in.
+    /// The requested bytes, or fewer at the end of the file. They are sent without copying.
     Data {
-        /// From the range's first byte on.
+        /// The data, starting at the first byte of the requested range.
         bytes: Bytes,
-        /// The file ends with them.
+        /// Whether the data reaches the end of the file.
         eof: bool,
     },
     Miss,
     Busy,
     Refused(Refusal),
-    /// Another node owns the chunk, by a ring that the caller has not seen.
+    /// Another node owns the chunk in this ring epoch, which the caller has not seen.
     Stale(RingEpoch),
 }
 
-/// Where a node's chunks come from when a peer asks.
+/// Supplies the chunks that peers request.
 pub trait ChunkProvider: Send + Sync + 'static {
-    /// The ring now. Callers with an older one are told this.
+    /// The current ring epoch. A request with an older epoch receives `Stale` with this value.
     fn epoch(&self) -> RingEpoch;
 
-    /// The chunk. Dropped when the caller does not want it any more, so what others wait for too MUST NOT depend on it.
-    /// The connection waits while it is polled: it MUST NOT block.
+    /// Returns the requested part of a chunk.
+    ///
+    /// The future is dropped if the caller cancels, so work shared with other requests MUST NOT depend on it. The
+    /// connection's task polls it, so it MUST NOT block.
     fn fetch(&self, caller: Caller, fetch: Fetch) -> BoxFuture<'_, Provided>;
 
-    /// As [`ChunkProvider::fetch`]; what is not here is fetched as `how` tells. `coming` is called when that begins.
+    /// Like [`ChunkProvider::fetch`], but fills a miss from the source as `how` describes. Calls `coming` when the fill
+    /// starts.
     fn want(&self, caller: Caller, fetch: Fetch, _how: Bytes, _coming: Coming) -> BoxFuture<'_, Provided> {
         self.fetch(caller, fetch)
     }
 }
 
-/// Tells a caller that its chunk will come, though not at once.
+/// Notifies the requesting node that its chunk is being filled from the source.
 pub type Coming = Box<dyn FnOnce() + Send>;
 
-/// What a server may use. The defaults are for a node with a few gigabytes of memory.
+/// Limits of the chunk server. The defaults suit a node with a few gigabytes of memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerServerOptions {
-    /// Bytes that may be fetched or wait to be sent for one connection; beyond them its requests wait.
+    /// Bytes that one connection may have in running fetches and unsent replies. Further requests wait.
     pub connection_bytes: usize,
     /// The same limit for all connections together; beyond it requests are answered with `Busy`.
     pub all_bytes: usize,
-    /// A peer that takes nothing of what it asked for, or stops in the middle of a frame, for this long is cut off.
+    /// A peer is disconnected if it reads no reply data, or pauses in the middle of a frame, for this long.
     pub stall: Duration,
 }
 
@@ -90,7 +92,7 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Replaces what a connection holds.
+    /// Updates the total after one connection's usage changed from `before` to `now` bytes.
     pub(super) fn hold(&self, before: usize, now: usize) {
         if now > before {
             self.held.fetch_add(now - before, Ordering::Relaxed);

@@ -1,8 +1,7 @@
-//! Answers other nodes: accepts their connections, asks a provider for what they want.
+//! The chunk server: accepts connections from peers and serves their requests from a [`ChunkProvider`].
 //!
-//! Owns: the listener's loop, what all connections may hold together. Never does: know where chunks come from.
-//! Invariants: connections, requests in flight and bytes held are bounded; when told to end, everything that was begun
-//! is answered or cut off, and no task is left.
+//! Connections, requests in flight and buffered bytes are bounded. On shutdown every started request is completed or
+//! aborted, and no task remains.
 
 use std::{
     sync::{Arc, atomic::AtomicUsize},
@@ -24,12 +23,13 @@ use super::{
 };
 use crate::{identity::PeerIdentity, listen::Accepting};
 
-/// Handshakes at once: each takes signatures, and strangers can begin them.
+/// Maximum concurrent handshakes. They cost signatures, and unauthenticated hosts can start them.
 const HANDSHAKES_MAX: usize = 256;
-/// Four connections from each of five hundred nodes, and some for those that come back before they are missed.
+/// Allows four connections from each of 500 nodes, plus some for peers that reconnect before their old connection is
+/// found dead.
 const ACCEPTING: Accepting = Accepting { whose: "peers", connections_max: 2_048, drain: Duration::from_secs(5) };
 
-/// Serves peers until `drain` is cancelled, then until what they asked is answered, for a few seconds at most.
+/// Serves peers until `drain` is cancelled, then waits a few seconds at most for requests in flight.
 pub async fn serve(
     identity: PeerIdentity,
     provider: Arc<dyn ChunkProvider>,
@@ -55,7 +55,7 @@ pub async fn serve(
     ACCEPTING.run(listener, drain.clone(), begin).await;
 }
 
-/// Why a connection ended, but for its peer going.
+/// Why a connection ended, other than by the peer closing it.
 #[derive(Debug, thiserror::Error)]
 enum ServeError {
     #[error("{0}")]

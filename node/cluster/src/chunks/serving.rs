@@ -1,12 +1,12 @@
-//! One connection of a peer that asks.
-//!
-//! Owns: its requests, from arrival to the last byte of the reply. Never does: anything for another connection.
+//! The server side of one chunk connection: handles each request from its arrival to the last byte of its reply.
 //!
 //! Invariants:
-//! * Every request gets one reply, whatever becomes of it.
-//! * While fetches under way and replies not taken are [`super::server::PeerServerOptions::connection_bytes`] or more,
-//!   none is begun; while replies not taken are half of that, or many, nothing is read.
-//! * What a reader waits for goes before what might be read, and that before what only moves house.
+//!
+//! * Every request gets exactly one final reply, even if it is cancelled or refused.
+//! * No fetch starts while running fetches and unsent replies amount to
+//!   [`super::server::PeerServerOptions::connection_bytes`] or more. No request is read while unsent replies amount to
+//!   half of that, or to [`FRAMES_MAX`] frames.
+//! * Requests start in order of priority: client reads, then read-ahead, then background transfers.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -41,12 +41,12 @@ use super::{
     stream::{Step, Wire},
 };
 
-/// Frames that may wait to be sent: as many as there may be requests, and signs of life between them.
+/// Maximum frames queued for sending: one for each request in flight, and as many again for ping replies.
 const FRAMES_MAX: usize = IN_FLIGHT_MAX * 2;
-/// How often in a stall's time a connection looks whether its peer still moves.
+/// Progress checks per stall timeout.
 const WATCHES: u32 = 4;
 
-/// Why a connection is given up.
+/// Why a connection was closed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ServingError {
     #[error("{0}")]
@@ -62,10 +62,10 @@ pub(super) enum ServingError {
 }
 
 impl ServingError {
-    /// The reason that the metric counts; `None` for what networks and restarts do.
+    /// The reason to count in the refusal metric; `None` for ordinary network failures and restarts.
     pub(super) fn refusal(&self) -> Option<Refused> {
         match self {
-            // TLS tells by this kind that what came was not encrypted by the peer: changed or replayed on the way.
+            // TLS reports `InvalidData` for a record that fails authentication: it was modified or replayed in transit.
             Self::Io(error) => (error.kind() == io::ErrorKind::InvalidData).then_some(Refused::Protocol),
             Self::Frame(_) | Self::TooMany | Self::Twice(_) => Some(Refused::Protocol),
             Self::Stalled => Some(Refused::Stalled),
@@ -73,26 +73,26 @@ impl ServingError {
     }
 }
 
-/// What became of a fetch: its request, the bytes that were set aside for it, and the outcome unless it was cancelled.
+/// A finished fetch: its request ID, the bytes reserved for it, and its result (`None` if cancelled).
 struct Done {
     id: u64,
     reserved: usize,
     provided: Option<Provided>,
 }
 
-/// How to get a chunk, and for which call.
+/// How to fill a chunk from the source, and the trace context of the client call that needs it.
 struct How {
     told: Bytes,
     call: u64,
     trace: Bytes,
 }
 
-/// A request that was not begun.
+/// A request that has not started.
 struct Waiting {
     id: u64,
     epoch: RingEpoch,
     fetch: Fetch,
-    /// How to get what is not here.
+    /// How to fill the chunk on a miss.
     how: Option<How>,
 }
 
@@ -100,15 +100,15 @@ pub(super) struct Serving<'a> {
     shared: &'a Shared,
     peer: NodeId,
     wire: Wire,
-    /// By priority.
+    /// One queue for each priority.
     waiting: [VecDeque<Waiting>; 3],
     running: FuturesUnordered<BoxFuture<'a, Done>>,
     running_bytes: usize,
-    /// Requests whose chunks are being got: their callers are told once.
+    /// IDs of requests whose fill from the source has started. Each results in one `Coming` notice.
     coming: (mpsc::UnboundedSender<u64>, mpsc::UnboundedReceiver<u64>),
-    /// What is not answered; those that run can be stopped.
-    in_flight: HashMap<u64, Option<AbortHandle>>,
-    /// What the shared sum contains of this connection.
+    /// Unanswered requests. Those that run have an abort handle and their part of `running_bytes`.
+    in_flight: HashMap<u64, Option<(AbortHandle, usize)>>,
+    /// This connection's share of `Shared::held`.
     held: usize,
     moved: Instant,
     draining: bool,
@@ -131,7 +131,8 @@ impl<'a> Serving<'a> {
         }
     }
 
-    /// Answers until the peer goes or misbehaves, or until `drain` is cancelled and everything is answered.
+    /// Serves requests until the peer disconnects or violates the protocol, or until `drain` is cancelled and all
+    /// replies are sent.
     pub(super) async fn run(mut self, drain: &CancellationToken) -> Result<(), ServingError> {
         let every = self.shared.options.stall / WATCHES;
         let mut watch = tokio::time::interval_at(tokio::time::Instant::now() + every, every);
@@ -162,7 +163,7 @@ impl<'a> Serving<'a> {
         self.wire.output_bytes() < self.shared.options.connection_bytes / 2 && self.wire.output_frames() < FRAMES_MAX
     }
 
-    /// Takes what has arrived, as long as the peer takes replies.
+    /// Parses the buffered requests, pausing while too many replies are unsent.
     fn requests(&mut self) -> Result<(), ServingError> {
         while !self.draining && self.takes_replies() {
             let Some(request) = take_head::<Request>(&mut self.wire.input)? else { return Ok(()) };
@@ -196,17 +197,18 @@ impl<'a> Serving<'a> {
 
     fn cancel(&mut self, id: u64) {
         match self.in_flight.get(&id) {
-            Some(Some(running)) => running.abort(),
+            Some(Some((running, _))) => running.abort(),
             Some(None) => {
                 self.waiting.iter_mut().for_each(|waiting| waiting.retain(|request| request.id != id));
                 self.answer(id, None);
             }
-            // Its reply is on the way.
+            // The reply is already queued or sent.
             None => {}
         }
     }
 
-    /// Begins what there is room for. What needs no waiting is answered at once.
+    /// Starts waiting requests up to the connection's byte limit. A fetch that is ready on its first poll is answered
+    /// at once.
     async fn begin(&mut self) {
         loop {
             let held = self.running_bytes + self.wire.output_bytes();
@@ -239,7 +241,7 @@ impl<'a> Serving<'a> {
             Some(How { told, call, trace }) => {
                 let coming = self.coming.0.clone();
                 let tell = move || {
-                    // A connection that has ended needs to tell nobody.
+                    // The connection may have closed.
                     let _ = coming.send(id);
                 };
                 let getting = provider.want(caller, fetch, told, Box::new(tell));
@@ -253,21 +255,27 @@ impl<'a> Serving<'a> {
         match poll_fn(|context| Poll::Ready(Pin::new(&mut running).poll(context))).await {
             Poll::Ready(done) => self.finish(done),
             Poll::Pending => {
-                self.in_flight.insert(id, Some(handle));
+                self.in_flight.insert(id, Some((handle, reserved)));
                 self.running.push(running);
             }
         }
     }
 
-    /// The caller is told that the source is asked, unless the answer has overtaken this.
+    /// Notifies the caller that the chunk is being filled from the source, unless the reply has been sent. The
+    /// request's reservation is released, so that cache hits do not wait behind a slow source. The provider bounds its
+    /// own fills.
     fn comes(&mut self, id: u64) {
-        if self.in_flight.contains_key(&id) {
+        if let Some(Some((_, reserved))) = self.in_flight.get_mut(&id) {
+            self.running_bytes -= std::mem::take(reserved);
             self.wire.push(frame(&Reply { id, answer: Answer::Coming }));
         }
     }
 
     fn finish(&mut self, done: Done) {
-        self.running_bytes -= done.reserved;
+        self.running_bytes -= match self.in_flight.get(&done.id) {
+            Some(Some((_, reserved))) => *reserved,
+            _ => done.reserved,
+        };
         let provided = match done.provided {
             Some(Provided::Data { bytes, eof })
                 if bytes.len() > done.reserved || (bytes.len() < done.reserved && !eof) =>
@@ -280,7 +288,7 @@ impl<'a> Serving<'a> {
         self.answer(done.id, provided);
     }
 
-    /// The reply to a request; `None`: it was cancelled.
+    /// Queues the reply to a request. `None` means that it was cancelled.
     fn answer(&mut self, id: u64, provided: Option<Provided>) {
         let served = &self.shared.metrics.served;
         let (counter, answer) = match provided {
@@ -304,13 +312,13 @@ impl<'a> Serving<'a> {
     fn reply(&mut self, id: u64, answer: Answer) {
         self.in_flight.remove(&id);
         if self.wire.is_sent() {
-            // However long the fetch took, the peer has only now something to take.
+            // Restart the stall timer: until now the peer had nothing to read.
             self.moved = Instant::now();
         }
         self.wire.push(frame(&Reply { id, answer }));
     }
 
-    /// The node ends: what was not begun will not be.
+    /// Starts draining, and refuses the requests that have not started.
     fn refuse_waiting(&mut self) {
         self.draining = true;
         let waiting: Vec<_> = self.waiting.iter_mut().flat_map(std::mem::take).collect();
@@ -320,7 +328,7 @@ impl<'a> Serving<'a> {
     }
 
     fn watch(&mut self) -> Result<(), ServingError> {
-        // What is read and not taken while nothing is to be sent is the beginning of a frame.
+        // If there is nothing to send, unparsed input can only be an incomplete frame.
         let half_done = !self.wire.is_sent() || !self.wire.input.is_empty();
         if half_done && self.moved.elapsed() > self.shared.options.stall {
             return Err(ServingError::Stalled);

@@ -1,4 +1,4 @@
-//! How a peer is asked, what it says, and what the connections to it share.
+//! Options, results and shared state of the chunk client.
 
 use std::{
     net::SocketAddr,
@@ -19,17 +19,16 @@ use super::{
 };
 use crate::identity::PeerIdentity;
 
-/// How a peer is spoken to.
+/// Connection options for a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerOptions {
     /// Connections, 1 to [`super::client::CONNECTIONS_MAX`].
     pub connections: usize,
-    /// A connection on which a reply is awaited and nothing has come for this long is asked for a sign of life; ten
-    /// times this if nothing is awaited.
+    /// A connection with requests in flight is pinged after this much silence; an idle one after ten times as much.
     pub ping_after: Duration,
-    /// If that does not come within this, the connection is given up.
+    /// A connection is closed if it stays silent for this long after a ping.
     pub dead_after: Duration,
-    /// Between tries to connect, at first and at most; each is shortened by up to half at random.
+    /// Initial and maximum reconnect backoff. Jitter shortens each delay by up to half.
     pub pauses: (Duration, Duration),
 }
 
@@ -44,32 +43,32 @@ impl Default for PeerOptions {
     }
 }
 
-/// What a peer said.
+/// A peer's reply to a chunk request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fetched {
-    /// The bytes; fewer than asked for only at the file's end.
+    /// The requested bytes, or fewer at the end of the file.
     Data {
-        /// From the range's first byte on, in memory of their own.
+        /// The data, starting at the first byte of the requested range, in its own allocation.
         bytes: Bytes,
-        /// The file ends with them.
+        /// Whether the data reaches the end of the file.
         eof: bool,
     },
     Miss,
-    /// The ring by which it was asked is old; this is the present one.
+    /// The request's ring epoch is out of date. Holds the peer's current epoch.
     Stale(RingEpoch),
-    /// The peer has too much to do.
+    /// The peer is overloaded.
     Busy,
-    /// The peer will never answer this request.
+    /// The peer refuses to serve this request.
     Refused(Refusal),
 }
 
-/// Why a peer said nothing.
+/// Why a request to a peer got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
-    /// It is not there, and was not a moment ago: nothing was sent.
+    /// No connection is up and the last attempt failed. Nothing was sent.
     #[error("the peer is down")]
     Down,
-    /// The connection broke while the request was under way.
+    /// The connection broke while the request was in flight.
     #[error("the connection to the peer was lost")]
     Lost,
     #[error("the peer did not answer in time")]
@@ -85,7 +84,7 @@ pub(super) struct PeerShared {
     pub(super) metrics: Arc<PeerMetrics>,
     pub(super) gauges: PeerGauges,
     pub(super) latency: Latency,
-    /// The newest ring that this end or the other spoke of.
+    /// The highest ring epoch seen in messages to or from the peer.
     pub(super) epoch: AtomicU64,
     pub(super) closed: CancellationToken,
 }

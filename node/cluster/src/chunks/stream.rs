@@ -1,8 +1,7 @@
-//! Bytes between two peers: TCP, with TLS or without, what was read and what is to be sent.
+//! The byte stream of a chunk connection: a TCP socket, with or without TLS, and its input and output buffers.
 //!
-//! Owns: a socket and its two buffers. Never does: know what the bytes mean.
-//! Invariants: a chunk that is sent goes out from the memory it is in; one that is received is read into the memory it
-//! stays in. rustls copies on its way, in pieces of its own; the kernel's TLS does not.
+//! A chunk is sent from the memory that holds it and received directly into its final buffer. rustls makes its own
+//! copies in between; kernel TLS does not.
 
 use std::{
     collections::VecDeque,
@@ -26,21 +25,21 @@ use tokio_rustls::TlsStream;
 
 use crate::identity::{CLEAR, PeerIdentity};
 
-/// What is read at once when no payload is expected: heads are a few dozen bytes, and what of a payload comes along has
-/// to be copied once more.
+/// Read size when no payload is expected. Frame headers are a few dozen bytes, and any payload read with them costs an
+/// extra copy.
 const HEADS_BYTES: usize = 8 << 10;
-/// Slices given to one `writev`.
+/// Maximum slices in one `writev`.
 const SLICES_MAX: usize = 64;
-/// What TLS reads from the socket at once; by itself it would read 4 KiB at a time.
+/// Read buffer under rustls, which on its own reads 4 KiB at a time.
 const TLS_READ_BYTES: usize = 128 << 10;
-/// What TLS takes to encrypt before it has to be sent.
+/// Limit on the data that rustls buffers for sending.
 const TLS_WRITE_BYTES: usize = 256 << 10;
-/// How long a peer is waited for that was told that there is nothing more for it.
+/// How long to wait for the peer to close after this side has shut down writing.
 const FINISH: Duration = Duration::from_secs(1);
-/// A peer whose machine is gone is noticed by the kernel too, where nobody asks it anything.
+/// TCP keepalive time. It lets the kernel detect a dead peer on the server side, which sends no pings.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// A connection's bytes.
+/// The transport of a connection: plain TCP, rustls or kernel TLS.
 pub(super) enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<BufReader<TcpStream>>>),
@@ -60,10 +59,11 @@ impl Stream {
         Self::Tls(Box::new(stream))
     }
 
-    /// Without TLS, if that is what both ends have agreed on; else with the kernel's, if it has one.
+    /// Selects the transport for after the handshake: plain TCP if both sides negotiated it, otherwise kernel TLS if it
+    /// is available, otherwise rustls.
     ///
     /// # Errors
-    /// The peer has said something already that nobody asked for, or the kernel refuses the keys.
+    /// The peer sent unexpected data after its greeting, or the kernel rejects the keys.
     fn settled(self, identity: &PeerIdentity) -> io::Result<Self> {
         let Self::Tls(stream) = self else { return Ok(self) };
         let (buffered, agreed) = stream.get_ref();
@@ -93,7 +93,7 @@ impl Stream {
         forebay_ktls::Stream::begin(tcp, &secrets).map(Self::Kernel)
     }
 
-    /// What the peer proved itself with, until the greeting is over.
+    /// The peer's certificate chain. Only reliable during the handshake: `settled` may discard it.
     pub(super) fn certificates(&self) -> Option<&[CertificateDer<'static>]> {
         match self {
             Self::Plain(_) | Self::Kernel(_) => None,
@@ -106,7 +106,7 @@ fn apart((buffered, session): (BufReader<TcpStream>, impl Into<Connection>)) -> 
     (buffered.into_inner(), session.into())
 }
 
-/// Sets what every connection between peers wants.
+/// Enables `TCP_NODELAY` and keepalive.
 pub(super) fn tune(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 5);
@@ -167,27 +167,27 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// What a [`Wire`] did.
+/// The result of [`Wire::step`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Sent,
-    /// So many bytes came: into the payload if there was one to be read into, else into `input`.
+    /// `bytes` were received: into the payload if `payload` is set, otherwise into `input`.
     Received {
         bytes: usize,
         payload: bool,
     },
-    /// The peer sends no more.
+    /// The peer closed its side.
     End,
 }
 
-/// A connection with what was read and what is to be sent.
+/// A stream with an input buffer and an output queue.
 pub(super) struct Wire {
     stream: Stream,
-    /// What was read and not yet taken.
+    /// Received bytes that have not been parsed.
     pub(super) input: BytesMut,
     output: VecDeque<Bytes>,
     output_bytes: usize,
-    /// TLS has something that the socket did not take yet.
+    /// rustls may hold data that has not been written to the socket.
     unflushed: bool,
 }
 
@@ -200,15 +200,15 @@ impl Wire {
         &self.stream
     }
 
-    /// As it is after the greeting, of which all is sent and read.
+    /// Switches to the final transport. Both greetings must have been sent and read completely.
     ///
     /// # Errors
-    /// The peer has said something already that nobody asked for.
+    /// The peer sent unexpected data after its greeting, or the kernel rejects the keys.
     pub(super) fn settled(self, identity: &PeerIdentity) -> io::Result<Self> {
         Ok(Self { stream: self.stream.settled(identity)?, ..self })
     }
 
-    /// Something more to be sent, after all before it.
+    /// Appends to the output queue.
     pub(super) fn push(&mut self, bytes: Bytes) {
         if !bytes.is_empty() {
             self.output_bytes += bytes.len();
@@ -216,23 +216,23 @@ impl Wire {
         }
     }
 
-    /// Bytes that are to be sent.
+    /// The number of bytes in the output queue.
     pub(super) fn output_bytes(&self) -> usize {
         self.output_bytes
     }
 
-    /// Pieces that are to be sent.
+    /// The number of buffers in the output queue.
     pub(super) fn output_frames(&self) -> usize {
         self.output.len()
     }
 
-    /// Whether everything is with the kernel.
+    /// Whether all output has been passed to the kernel.
     pub(super) fn is_sent(&self) -> bool {
         self.output.is_empty() && !self.unflushed
     }
 
-    /// Waits until something was sent or, if `receive`, came. Where what comes belongs is `payload`, while that is not
-    /// complete. Nothing is lost if it is not waited for to the end.
+    /// Waits until data was sent or, if `receive` is set, received. Data is read into `payload` while that is
+    /// incomplete. Cancel safe.
     pub(super) async fn step(&mut self, receive: bool, mut payload: Option<&mut Payload>) -> io::Result<Step> {
         poll_fn(|context| {
             if let Poll::Ready(sent) = self.poll_send(context) {
@@ -248,7 +248,7 @@ impl Wire {
         .await
     }
 
-    /// Sends what there is until nothing more is taken. Ready if anything was.
+    /// Writes queued output until the stream would block. Ready if there was any progress.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut any = false;
         while !self.output.is_empty() {
@@ -287,7 +287,7 @@ impl Wire {
         }
     }
 
-    /// One read; the bytes, and whether they went to the payload.
+    /// Reads once. Returns the byte count, and whether the bytes went into the payload.
     fn poll_receive(
         &mut self,
         context: &mut Context<'_>,
@@ -303,7 +303,7 @@ impl Wire {
         pin!(self.stream.read_buf(&mut room)).poll(context).map(|read| read.map(|count| (count, false)))
     }
 
-    /// Sends everything, for a connection that ends.
+    /// Sends all queued output without reading.
     pub(super) async fn send_all(&mut self) -> io::Result<()> {
         while !self.is_sent() {
             self.step(false, None).await?;
@@ -311,8 +311,8 @@ impl Wire {
         Ok(())
     }
 
-    /// Ends in a way that loses nothing of what was sent: a socket closed with bytes in it that nobody has read resets
-    /// the connection, and the peer may not have taken all of ours by then.
+    /// Shuts down writing and discards input until the peer closes. Closing a socket with unread input would reset the
+    /// connection, and the peer could lose replies that it has not read yet.
     pub(super) async fn finish(&mut self) {
         let ending = async {
             if self.stream.shutdown().await.is_err() {
@@ -322,7 +322,7 @@ impl Wire {
                 self.input.clear();
             }
         };
-        // If it takes longer than this it has had its time.
+        // On timeout the socket is closed regardless.
         let _ = tokio::time::timeout(FINISH, ending).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Attributes of a node (RFC 8881 §5): which are served, and their values.
+//! File attributes (RFC 8881 §5): which are supported, and their values.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use forebay_vfs::{FileAttributes, FileKind, ObjectId, SetAttributes, SetTime, Sp
 
 use super::{Caller, FileNode, Namespace, Node, names::NAME_MAX, tree::PseudoDirectory};
 
-/// What GETATTR can tell.
+/// The attributes that GETATTR can return.
 pub const READABLE: Bitmap = Bitmap::of(&[
     Attr::SupportedAttrs,
     Attr::Type,
@@ -69,36 +69,36 @@ pub const READABLE: Bitmap = Bitmap::of(&[
     Attr::OpenArguments,
 ]);
 
-/// What SETATTR can set and nobody can read.
+/// The write-only attributes.
 const WRITE_ONLY: Bitmap =
     Bitmap::of(&[Attr::TimeAccessSet, Attr::TimeModifySet, Attr::ModeSetMasked, Attr::ModeUmask]);
 
-/// What a client sets that has the file's times along with a delegation.
+/// The delegated timestamps, which the holder of a delegation sets.
 pub const DELEGATED: Bitmap = Bitmap::of(&[Attr::TimeDelegAccess, Attr::TimeDelegModify]);
 
-/// What minor version 1 does not know.
+/// The attributes that NFSv4.1 lacks.
 const OF_MINOR_2: Bitmap =
     Bitmap::of(&[Attr::ChangeAttrType, Attr::ModeUmask, Attr::XattrSupport, Attr::OpenArguments])
         .union_const(DELEGATED);
 
-/// What SETATTR can set.
+/// The attributes that SETATTR can set.
 pub const WRITABLE: Bitmap =
     Bitmap::of(&[Attr::Size, Attr::Mode, Attr::Owner, Attr::OwnerGroup]).union_const(WRITE_ONLY);
 
-/// What there is only where clients get layouts.
+/// The attributes that are supported only where pNFS is enabled.
 const OF_LAYOUTS: Bitmap = Bitmap::of(&[Attr::FsLayoutTypes, Attr::MdsThreshold]);
 
-/// Smaller files stay on the connection that they were opened on.
+/// Smaller files get no layout and are read through the home node.
 pub const SMALLEST_LAYOUT: u64 = 4 << 20;
 
 /// `supported_attrs`.
 pub const SUPPORTED: Bitmap = READABLE.union_const(WRITE_ONLY).union_const(DELEGATED).without_const(OF_LAYOUTS);
 
-/// What EXCLUSIVE4_1 can set: the times hold its verifier, so they cannot.
+/// The attributes that EXCLUSIVE4_1 can set. The timestamps are excluded because they store the verifier.
 const EXCLUSIVE: Bitmap =
     Bitmap::of(&[Attr::Size, Attr::Mode, Attr::Owner, Attr::OwnerGroup, Attr::ModeSetMasked, Attr::ModeUmask]);
 
-/// Attributes that only a `statvfs` can tell.
+/// The attributes that need a `statvfs`.
 const SPACE: Bitmap = Bitmap::of(&[
     Attr::FilesAvail,
     Attr::FilesFree,
@@ -109,18 +109,18 @@ const SPACE: Bitmap = Bitmap::of(&[
     Attr::MaxName,
 ]);
 
-/// What READDIR knows from the directory alone.
+/// The attributes that READDIR can return without examining the entries.
 pub const FROM_DIRECTORY: Bitmap = Bitmap::of(&[Attr::RdattrError]);
 
 /// RFC 7862 §12.2.3: `NFS4_CHANGE_TYPE_IS_UNDEFINED`.
 const CHANGE_IS_UNDEFINED: u32 = 4;
 
-/// What GETATTR can tell a client of a minor version.
+/// The attributes that GETATTR can return in a minor version.
 pub fn readable(minor_version: u32) -> Bitmap {
     if minor_version == 1 { READABLE.without_const(OF_MINOR_2) } else { READABLE }
 }
 
-/// Takes from what is told as supported what a client of that version has no words for.
+/// Removes attributes that the client's minor version lacks from the bitmaps of supported attributes.
 pub fn in_words_of(minor_version: u32, told: &mut Attributes) {
     if minor_version == 1 {
         for supported in [&mut told.supported_attrs, &mut told.suppattr_exclcreat] {
@@ -145,7 +145,7 @@ pub async fn of_node(
     with_space(namespace, file, &told, mask, lease_seconds, caller).await
 }
 
-/// As [`of_file`], and what the file system tells if that is asked for.
+/// Like [`of_file`], but first fetches the file system's space attributes if `mask` needs them.
 pub(crate) async fn with_space(
     namespace: &Namespace,
     file: &FileNode,
@@ -173,14 +173,15 @@ pub fn of_pseudo(
     Ok(attributes)
 }
 
-/// What can be told of an export whose source cannot be reached: what its directory is, under an id that the caller puts in, without a handle.
+/// Placeholder attributes, without a filehandle, for an export whose source is unreachable. They are those of the
+/// pseudo directory that contains it, and the caller sets the file ID.
 pub fn mounted_on(namespace: &Namespace, directory: &PseudoDirectory, mask: &Bitmap, lease_seconds: u32) -> Attributes {
     let mut attributes = common(mask, lease_seconds);
     pseudo(namespace, directory, &mut attributes);
     attributes
 }
 
-/// The attributes of an object that `mask` asks for, out of what its source told.
+/// The attributes of an object that `mask` asks for, built from the source's attributes.
 pub fn of_file(
     namespace: &Namespace,
     file: &FileNode,
@@ -194,7 +195,7 @@ pub fn of_file(
     }
     told_by_source(namespace, file.fsid, told, &mut attributes);
     if !mask.has(KNOWS_REMOVED) {
-        // Linux takes an object without links for stale, also one that it has open.
+        // Linux treats an object with a link count of 0 as stale, even if it has it open.
         attributes.num_links = Some(told.links.max(1));
     }
     if file.file.is_root() {
@@ -203,7 +204,7 @@ pub fn of_file(
     let is_asked = !mask.intersection(&OF_LAYOUTS).is_empty() || mask.has(Attr::SupportedAttrs);
     if is_asked && file.export.options.gives_layouts() && namespace.gives_layouts() {
         attributes.fs_layout_types = List::new(vec![flex_files::LAYOUT_TYPE]);
-        // Linux asks with each OPEN, and spares itself two questions for each smaller file. Nothing is written so.
+        // Linux requests this with each OPEN, and then saves two calls per smaller file. Layouts are never for writing.
         attributes.mds_threshold =
             List::new(vec![MdsThreshold::new(flex_files::LAYOUT_TYPE, SMALLEST_LAYOUT, u64::MAX)]);
         if let Some(supported) = &mut attributes.supported_attrs {
@@ -217,12 +218,12 @@ pub fn of_file(
     Ok(attributes)
 }
 
-/// Whether `mask` asks for what only a question about the file system tells.
+/// Whether `mask` includes space attributes of the file system.
 pub fn wants_space(mask: &Bitmap) -> bool {
     !mask.intersection(&SPACE).is_empty()
 }
 
-/// The attributes of an object on the file system with index `fsid` that a listing told of.
+/// The attributes of a directory entry on the file system with index `fsid`.
 pub fn of_told(
     namespace: &Namespace,
     (fsid, id): (u32, &ObjectId),
@@ -250,7 +251,7 @@ fn set_space(space: Option<SpaceAttributes>, attributes: &mut Attributes) {
     attributes.max_name = Some(space.name_max);
 }
 
-/// What OPEN understands, in the numbers of RFC 9754 §4.
+/// The OPEN arguments that are supported, numbered as in RFC 9754 §4.
 fn open_arguments() -> OpenArguments {
     let set = |numbers: &[u32]| {
         let mut set = Bitmap::EMPTY;
@@ -260,15 +261,15 @@ fn open_arguments() -> OpenArguments {
     OpenArguments {
         access: set(&[1, 2, 3]),
         deny: set(&[0, 1, 2, 3]),
-        // A delegation of any kind, none, none any more; one with the file's times, one in place of the open.
+        // ANY_DELEG, NO_DELEG, CANCEL, DELEG_TIMESTAMPS and OPEN_XOR_DELEGATION.
         want: set(&[3, 4, 5, 20, 21]),
-        // All but those of delegations from before the client was restarted.
+        // All claims except those for delegations from before a client restart.
         claim: set(&[0, 1, 2, 4, 5]),
         create: set(&[0, 1, 2, 3]),
     }
 }
 
-/// What is the same for every object.
+/// The attributes that are the same for every object.
 fn common(mask: &Bitmap, lease_seconds: u32) -> Attributes {
     let mut attributes =
         Attributes { rdattr_error: Some(Status::Ok), unique_handles: Some(true), ..Attributes::default() };
@@ -316,7 +317,7 @@ fn common(mask: &Bitmap, lease_seconds: u32) -> Attributes {
 }
 
 fn pseudo(namespace: &Namespace, directory: &PseudoDirectory, attributes: &mut Attributes) {
-    // It has no times that all nodes would agree on; its change attribute, by which clients judge, is made from what is in it.
+    // Nodes could not agree on timestamps. Clients rely on the change attribute, which is a hash of the entries.
     let never = NfsTime { seconds: 0, nanoseconds: 0 };
     attributes.kind = Some(FileType::Directory);
     attributes.change = Some(directory.change);
@@ -372,7 +373,8 @@ fn nfs_time(time: Time) -> NfsTime {
     NfsTime { seconds: time.seconds, nanoseconds: time.nanoseconds }
 }
 
-/// What SETATTR, CREATE or OPEN ask to set, judged; `current_mode` counts only where bits of it are to stay (RFC 8881 §5.6, §18.30.3).
+/// Validates the attributes that SETATTR, CREATE or OPEN is to set (RFC 8881 §5.6, §18.30.3). `current_mode` is used
+/// only for `mode_set_masked`.
 pub fn to_set(wanted: &Attributes, current_mode: u32) -> Result<SetAttributes, Status> {
     let mask = wanted.mask();
     if !mask.is_subset_of(&SUPPORTED) {
@@ -405,14 +407,14 @@ pub fn to_set(wanted: &Attributes, current_mode: u32) -> Result<SetAttributes, S
     })
 }
 
-/// Which bits of `wanted` a successful change has set.
+/// The attributes of `wanted` that a successful operation has set.
 pub fn set_mask(wanted: &Attributes) -> Bitmap {
     wanted.mask().intersection(&WRITABLE)
 }
 
 fn id(principal: &Principal) -> Result<u32, Status> {
     match principal {
-        // chown(2) takes all ones for "leave it".
+        // To chown(2), all ones means "leave unchanged".
         Principal::Id(id) if *id != u32::MAX => Ok(*id),
         _ => Err(Status::BadOwner),
     }

@@ -1,4 +1,4 @@
-//! An export: a source under a name, who may use it, and as whom.
+//! Exports: a named source with its access rules and user mapping.
 
 use std::{
     net::IpAddr,
@@ -15,32 +15,32 @@ use ipnet::IpNet;
 use super::security::Security;
 use crate::encryption::Shown;
 
-/// "nobody" everywhere.
+/// The conventional ID of `nobody`.
 pub const ANONYMOUS: u32 = 65_534;
 
-/// Where copies of the metadata store are in an export's root, and what clients never see there.
+/// The directory in an export's root that holds backups of the metadata store. It is hidden from clients.
 pub const HIDDEN_DIRECTORY: &[u8] = b".forebay";
 
-/// Whose identity is taken away.
+/// Which users are mapped to the anonymous user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Squash {
-    /// root's: uid 0 and gid 0 become anonymous.
+    /// uid 0 and gid 0 become anonymous.
     #[default]
     Root,
-    /// Nobody's: clients are trusted with root.
+    /// No user is mapped: clients are trusted with root.
     None,
-    /// Everybody's.
+    /// All users become anonymous.
     All,
 }
 
-/// What clients may be given of files, to do without asking.
+/// Which delegations clients may get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum Delegations {
     #[default]
     Off,
-    /// To open and read them.
+    /// Read delegations only.
     Read,
-    /// To write them too.
+    /// Read and write delegations.
     On,
 }
 
@@ -60,34 +60,34 @@ impl std::str::FromStr for Delegations {
 /// What an export allows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExportOptions {
-    /// Refuse all changes with ROFS.
+    /// Refuse all mutations with ROFS.
     pub read_only: bool,
-    /// Answer a change of names or attributes only once it is on disk, as RFC 8881 §18 wants it.
+    /// Acknowledge a mutation of names or attributes only once it is on disk, as RFC 8881 §18 requires.
     pub sync: bool,
-    /// Whose identity is taken away.
+    /// Which users are mapped to the anonymous user.
     pub squash: Squash,
     pub anonymous_uid: u32,
     pub anonymous_gid: u32,
-    /// Users have the groups that this machine's name service tells, not those that clients send.
+    /// Take users' groups from this machine's name service, not from the call.
     pub looks_up_groups: bool,
-    /// Handles are keys into the metadata store's table even where the source's would fit.
+    /// Use the filehandle table even for source handles that could be embedded.
     pub table_handles: bool,
-    /// Copies of the metadata store may be written to its source, unless it is read only.
+    /// Backups of the metadata store may be written to the source, unless the export is read-only.
     pub backup: bool,
-    /// Copies in its root are hidden from clients. Not where the clients are nodes, whose copies they are.
+    /// Hide the backup directory from clients. Off if the clients are Forebay nodes that write their backups there.
     pub hides_copies: bool,
     /// NFSv3 clients may use it.
     pub nfs3: bool,
-    /// Clients may read its files straight from the nodes that have them.
+    /// Clients may get pNFS layouts and read directly from the stripe owners.
     pub pnfs: bool,
     pub delegations: Delegations,
-    /// How callers prove who they are.
+    /// The accepted security flavours.
     pub security: Security,
-    /// Clients that see the export; none means all.
+    /// The networks whose clients may use the export. Empty means all.
     pub clients: Vec<IpNet>,
-    /// Only those that encrypt see it.
+    /// Only TLS clients may use the export.
     pub encrypted: bool,
-    /// Only those with one of these names in their certificate see it, `*.farm.example` too; none means all.
+    /// The client certificate must have one of these names, which may be like `*.farm.example`. Empty means any client.
     pub certificates: Vec<String>,
 }
 
@@ -114,34 +114,34 @@ impl Default for ExportOptions {
     }
 }
 
-/// Why a client does not see an export.
+/// Why a client may not use an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeptOut {
     /// It is in none of the export's networks.
     Network,
-    /// It does not encrypt.
+    /// It does not use TLS.
     Clear,
-    /// It has shown no certificate with one of the export's names.
+    /// It presented no certificate with one of the export's names.
     Certificate,
 }
 
 impl ExportOptions {
-    /// Whether clients may read it straight from the nodes that have it, which is over NFSv3.
+    /// Whether clients may get layouts. Data servers speak NFSv3, so this needs AUTH_SYS.
     pub fn gives_layouts(&self) -> bool {
         self.pnfs && self.security.trusts()
     }
 
-    /// Whether it is served over NFSv3, whose callers prove nothing.
+    /// Whether the export is served over NFSv3, which needs AUTH_SYS.
     pub fn serves_nfs3(&self) -> bool {
         self.nfs3 && self.security.trusts()
     }
 
-    /// Whether only clients that encrypt see the export.
+    /// Whether the export requires TLS.
     pub fn wants_tls(&self) -> bool {
         self.encrypted || !self.certificates.is_empty()
     }
 
-    /// Why a client does not see the export, if it does not. `shown`: see [`Caller::shown`].
+    /// Returns why a client may not use the export, or `None` if it may. For `shown`, see [`Caller::shown`].
     pub fn keeps_out(&self, address: IpAddr, shown: Option<&Shown>) -> Option<KeptOut> {
         let is_named = |shown: &Shown| self.certificates.iter().any(|name| shown.is_called(name));
         if !self.admits(address) {
@@ -161,19 +161,19 @@ impl ExportOptions {
     }
 }
 
-/// Who calls, before any export has its say.
+/// The identity of a caller, before an export's squashing is applied.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// Where the call comes from.
+    /// The client's address.
     pub address: IpAddr,
     pub credential: rpc::Credential,
-    /// The groups that the name service tells; `None`: no export wants them, or it knows none.
+    /// The user's groups from the name service. `None` if no export uses them or the lookup found none.
     pub groups: Option<Arc<[u32]>>,
-    /// What it has shown on an encrypted connection; `None`: it speaks in the clear.
+    /// The client's TLS identity, or `None` on an unencrypted connection.
     pub shown: Option<Shown>,
 }
 
-/// An export of this process, whatever its options are at the moment: one that was removed and added again is another.
+/// Identifies an export within this process across option changes. An export that is added again gets a new ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ExportId(u64);
 
@@ -183,11 +183,18 @@ pub struct Export {
     id: ExportId,
     /// `/name`, as in the pseudo file system.
     pub name: String,
-    /// The source's URL: what fsid indices are remembered by.
+    /// The source's URL, which is part of the key under which fsid indices are stored.
     pub url: String,
     pub options: ExportOptions,
     /// Where the files are.
     pub volume: Arc<dyn Volume>,
+}
+
+impl ExportId {
+    /// Never 0.
+    pub(crate) fn number(self) -> u64 {
+        self.0
+    }
 }
 
 impl Export {
@@ -206,23 +213,23 @@ impl Export {
         self.id
     }
 
-    /// Whether a caller sees the export at all.
+    /// Whether a caller may use the export at all.
     pub fn is_for(&self, caller: &Caller) -> bool {
         self.options.keeps_out(caller.address, caller.shown.as_ref()).is_none()
     }
 
-    /// Whether it is for clients at an address.
+    /// Whether the export's networks include an address.
     pub fn admits(&self, address: IpAddr) -> bool {
         self.options.admits(address)
     }
 
-    /// The user that operations are done as.
+    /// The credentials with which the caller's operations run.
     pub fn credentials(&self, caller: &Caller) -> Credentials {
         let options = &self.options;
         let anonymous =
             || Credentials { uid: options.anonymous_uid, gid: options.anonymous_gid, groups: Arc::from([]) };
         let Some((uid, gid, told)) = caller.credential.user() else { return anonymous() };
-        // The primary group stays the client's, so that `newgrp` there does what it should.
+        // The primary group is always the client's, so that `newgrp` works there.
         let known = caller.groups.as_ref().filter(|_| options.looks_up_groups);
         match options.squash {
             Squash::All => anonymous(),
@@ -243,7 +250,7 @@ impl Export {
         }
     }
 
-    /// ROFS if changes are refused.
+    /// Fails with ROFS if the export is read-only.
     pub fn writable(&self) -> Result<(), Status> {
         if self.options.read_only { Err(Status::Rofs) } else { Ok(()) }
     }

@@ -1,6 +1,6 @@
-//! Filehandles (design §2): what a client holds, at most 64 bytes, with a keyed MAC.
+//! Filehandles as clients see them: at most 64 bytes, with a keyed MAC.
 //!
-//! Layout: version, kind, fsid index (4 bytes), what the kind says, MAC (8 bytes, SipHash-2-4).
+//! Layout: version, kind, fsid index (4 bytes), a payload that depends on the kind, MAC (8 bytes, SipHash-2-4).
 
 use bytes::Bytes;
 use forebay_meta::state::HandleKey;
@@ -8,7 +8,7 @@ use forebay_proto::nfs4::{FileHandle, Status};
 use forebay_vfs::SourceHandle;
 use siphasher::sip::SipHasher24;
 
-/// Longest handle we give: NFSv3 data servers could not carry more.
+/// Maximum length of a filehandle, which is the limit of NFSv3 and thus of pNFS data servers.
 pub const WIRE_MAX: usize = 64;
 const VERSION: u8 = 1;
 const HEADER: usize = 6;
@@ -17,15 +17,15 @@ const KIND_PSEUDO: u8 = 0;
 const KIND_INLINE: u8 = 1;
 const KIND_TABLE: u8 = 2;
 
-/// Set in a kind: the handle is a leave to read, for whoever has it, until it is too old.
+/// Flag in the kind: the handle is a pNFS read capability, which lets any bearer read the file until it expires.
 const TO_READ: u8 = 0x10;
-/// Bytes of a leave's age.
+/// Size of a read capability's timestamp.
 const AGE: usize = 2;
 
 /// Longest source handle that fits into ours.
 pub const INLINE_MAX: usize = WIRE_MAX - HEADER - MAC;
 
-/// What a handle says.
+/// The decoded content of a filehandle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Parsed {
     /// A directory of the pseudo file system, by its id.
@@ -48,7 +48,7 @@ impl WireHandle {
         &self.bytes[..self.length]
     }
 
-    /// `None` if there is no room.
+    /// Appends `parts`. Returns `None` if they do not fit.
     fn put(&mut self, parts: &[&[u8]]) -> Option<()> {
         for part in parts {
             let end = self.length + part.len();
@@ -59,7 +59,7 @@ impl WireHandle {
     }
 }
 
-/// Makes and checks handles.
+/// Encodes and verifies filehandles.
 #[derive(Debug)]
 pub struct HandleCodec {
     hasher: SipHasher24,
@@ -76,7 +76,7 @@ impl HandleCodec {
         FileHandle::new(Bytes::copy_from_slice(self.wire(parsed)?.as_bytes()))
     }
 
-    /// The same without an allocation.
+    /// Like [`HandleCodec::encode`], without an allocation.
     pub fn wire(&self, parsed: &Parsed) -> Option<WireHandle> {
         let mut wire = WireHandle { length: 0, bytes: [0; WIRE_MAX] };
         match parsed {
@@ -87,7 +87,7 @@ impl HandleCodec {
         self.sign(wire)
     }
 
-    /// The same of [`Parsed::Inline`], without a copy of the source's handle: a listing has thousands.
+    /// Encodes a [`Parsed::Inline`] without copying the source's handle. A listing has thousands of them.
     pub fn inline(&self, fsid: u32, handle: &SourceHandle) -> Option<WireHandle> {
         let mut wire = WireHandle { length: 0, bytes: [0; WIRE_MAX] };
         wire.put(&[&[VERSION, KIND_INLINE], &fsid.to_be_bytes(), handle.as_bytes()])?;
@@ -100,7 +100,7 @@ impl HandleCodec {
         Some(wire)
     }
 
-    /// The same object's handle to read it with, made at `age`. `None` if there is no room.
+    /// Encodes a read capability for the object, issued in period `age`. Returns `None` if it does not fit.
     pub fn to_read(&self, parsed: &Parsed, age: u16) -> Option<FileHandle> {
         let plain = self.wire(parsed)?;
         let (header, rest) = plain.as_bytes()[..plain.length - MAC].split_at(HEADER);
@@ -110,7 +110,7 @@ impl HandleCodec {
         FileHandle::new(Bytes::copy_from_slice(wire.as_bytes()))
     }
 
-    /// What a handle to read with says, and its age; `None` if it is none, or not of this key.
+    /// Decodes a read capability and its period of issue. Returns `None` for any other handle or a wrong MAC.
     pub fn decode_to_read(&self, handle: &Bytes) -> Option<(Parsed, u16)> {
         let (kind, fsid, rest) = self.genuine(handle)?;
         let (age, rest) = rest.split_first_chunk::<AGE>()?;
@@ -118,12 +118,12 @@ impl HandleCodec {
         Some((parsed(kind, fsid, rest)?, u16::from_be_bytes(*age)))
     }
 
-    /// BADHANDLE for anything this key did not make.
+    /// Fails with BADHANDLE for anything that was not encoded with this key.
     pub fn decode(&self, handle: &Bytes) -> Result<Parsed, Status> {
         self.genuine(handle).and_then(|(kind, fsid, rest)| parsed(kind, fsid, rest)).ok_or(Status::BadHandle)
     }
 
-    /// Kind, file system and the rest of a handle that this key made.
+    /// Verifies the MAC, and returns the kind, the fsid index and the payload.
     fn genuine<'a>(&self, handle: &'a Bytes) -> Option<(u8, u32, &'a [u8])> {
         let (body, mac) = handle.split_at_checked(handle.len().checked_sub(MAC)?)?;
         let (header, rest) = body.split_at_checked(HEADER)?;

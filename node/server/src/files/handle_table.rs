@@ -1,13 +1,14 @@
-//! Source handles that do not fit into ours: the wire carries a key, the metadata store knows the handle.
+//! The filehandle table, for source handles that are too long to embed. Clients get a key, and the metadata store maps
+//! it to the source's handle.
 //!
-//! Owns: the way from a source handle to its key, what was told and is not in the metadata store yet, and what was
-//! looked up lately. Invariant: a key is in the metadata store before a client can see it, so every node can resolve
-//! what any node told, for ever.
+//! Invariant: a key is in the metadata store before a client sees it, so every node can resolve any node's filehandles
+//! for as long as the file exists.
 
 use std::{
     collections::HashMap,
     hash::Hasher as _,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    time::Duration,
 };
 
 use forebay_meta::{
@@ -20,27 +21,33 @@ use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use siphasher::sip128::{Hasher128, SipHasher24};
 
-/// Handles remembered with their keys: the working set of a busy node, at about 200 bytes each.
-const KNOWN_MAX: usize = 32_768;
-/// Handles told and not in the metadata store: the listings of all calls under way. More wait for the metadata store.
-const PENDING_MAX: usize = 65_536;
+use super::handle_candidates::Candidates;
 
-/// Handles by key.
+/// Capacity of the cache of rows: the working set of a busy node, at about 200 bytes each.
+const KNOWN_MAX: usize = 32_768;
+/// Maximum number of handles awaiting registration, enough for all listings in progress. Further ones get DELAY.
+const PENDING_MAX: usize = 65_536;
+/// How long a reply waits for the registration of its handles, including the wait behind other replies.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Maps keys to source handles.
 #[derive(Debug)]
 pub struct HandleTable {
     plane: MetadataStore,
     hasher: SipHasher24,
     known: Cache<HandleKey, SourceHandle>,
     pending: Mutex<HashMap<HandleKey, SourceHandle>>,
-    /// Whether anything is pending or on its way; most replies have nothing to wait for.
+    /// Whether any handle is pending or being registered. Most replies have nothing to wait for.
     dirty: AtomicBool,
-    /// One flush at a time: who waits for it finds what it told in the metadata store, or still pending.
+    /// Serializes flushes, so that a waiter finds its handles either registered or still pending.
     flush: tokio::sync::Mutex<()>,
     proposals: AtomicU64,
+    /// Rows whose files are probably gone.
+    pub(super) candidates: Candidates,
 }
 
 impl HandleTable {
-    /// With the cluster's key, so that all nodes make the same keys.
+    /// Creates the table with the cluster's key, so that all nodes derive the same handle keys.
     pub fn new(plane: MetadataStore, key: &[u8; 16]) -> Self {
         Self {
             plane,
@@ -50,10 +57,12 @@ impl HandleTable {
             dirty: AtomicBool::new(false),
             flush: tokio::sync::Mutex::default(),
             proposals: AtomicU64::new(0),
+            candidates: Candidates::default(),
         }
     }
 
-    /// The key of a handle on the file system with index `fsid`. Before the client sees it, [`HandleTable::registered`] must have been waited for.
+    /// Returns the key of a handle on the file system with index `fsid`, and queues it for registration if it is new.
+    /// The caller must await [`HandleTable::registered`] before a client sees the key.
     pub fn tell(&self, fsid: u32, handle: &SourceHandle) -> Result<HandleKey, Status> {
         let key = self.key(fsid, handle);
         if self.known.get(&key).is_some() {
@@ -72,16 +81,25 @@ impl HandleTable {
         Ok(key)
     }
 
-    /// Whether something was told that the metadata store does not know.
+    /// Whether any handle awaits registration in the metadata store.
     pub fn has_pending(&self) -> bool {
         self.dirty.load(Ordering::Acquire)
     }
 
-    /// Waits until everything told so far is in the metadata store.
+    /// Whether this handle was passed to [`HandleTable::tell`] and is not in the metadata store yet.
+    pub(crate) fn is_pending(&self, fsid: u32, handle: &SourceHandle) -> bool {
+        self.has_pending() && self.pending.lock().contains_key(&self.key(fsid, handle))
+    }
+
+    /// Waits until all pending handles are in the metadata store. Fails with DELAY if that has no quorum.
     pub async fn registered(&self) -> Result<(), Status> {
         if !self.has_pending() {
             return Ok(());
         }
+        tokio::time::timeout(REGISTER_TIMEOUT, self.flush_pending()).await.unwrap_or(Err(Status::Delay))
+    }
+
+    async fn flush_pending(&self) -> Result<(), Status> {
         let _one = self.flush.lock().await;
         let told: Vec<_> = self.pending.lock().iter().map(|(key, handle)| (*key, *handle)).collect();
         for part in told.chunks(HANDLES_MAX) {
@@ -97,7 +115,7 @@ impl HandleTable {
         Ok(())
     }
 
-    /// Commands that it took so far to register handles.
+    /// The number of Raft proposals made so far to register handles.
     pub fn proposals(&self) -> u64 {
         self.proposals.load(Ordering::Relaxed)
     }
@@ -131,7 +149,7 @@ impl HandleTable {
         Ok(handle)
     }
 
-    /// A disk that fails for a moment must not make a handle stale for ever.
+    /// Reads a row. A read error becomes DELAY, because clients treat STALE as permanent.
     fn row(&self, key: &HandleKey) -> Result<Option<Vec<u8>>, Status> {
         self.plane.row(Table::Handles, key).map_err(|error| {
             tracing::error!(%error, "the handle table cannot be read; the client is told to try again");
@@ -139,7 +157,12 @@ impl HandleTable {
         })
     }
 
-    fn key(&self, fsid: u32, handle: &SourceHandle) -> HandleKey {
+    /// Clears the cache of rows, after some have been removed.
+    pub(super) fn clear_cache(&self) {
+        self.known.clear();
+    }
+
+    pub(super) fn key(&self, fsid: u32, handle: &SourceHandle) -> HandleKey {
         let mut hasher = self.hasher;
         hasher.write(&fsid.to_be_bytes());
         hasher.write(handle.as_bytes());
@@ -187,7 +210,7 @@ mod tests {
             let table = table.clone();
             tokio::spawn(async move {
                 for number in 0..40 {
-                    // Half of them are others' as well.
+                    // Half of the handles are shared with other tasks.
                     let told = handle(if number % 2 == 0 { number } else { task << 16 | number });
                     let key = table.tell(1, &told).unwrap();
                     table.registered().await.unwrap();

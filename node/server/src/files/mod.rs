@@ -1,11 +1,12 @@
-//! Files as a client sees them: one name space over all exports, handles, attributes, permission.
+//! Files as clients see them: the pseudo file system over all exports, filehandles, attributes and squashing.
 //!
-//! Owns: the pseudo file system, filehandles and their MAC, fsid indices, squashing. Never does: NFS state, sockets.
-//! Invariants: a handle that was not made here is BADHANDLE; nothing outside an export can be reached.
+//! Invariants: a filehandle that this cluster did not issue gets BADHANDLE, and nothing outside an export is reachable.
 
 pub mod attributes;
 pub mod export;
 pub mod handle;
+mod handle_candidates;
+pub mod handle_collector;
 mod handle_table;
 pub mod key;
 pub mod names;

@@ -1,11 +1,11 @@
-//! Names clients send (RFC 8881 §14): what may be a name in a directory.
+//! Validation of the file names that clients send (RFC 8881 §14).
 
 use forebay_proto::nfs4::Status;
 
 /// Longest name of any Linux file system.
 pub const NAME_MAX: usize = 255;
 
-/// Judges a name. Any bytes are a name but those that end one: old trees have names in the encoding of their day.
+/// Validates a name. UTF-8 is not required, because old directory trees have names in legacy encodings.
 pub fn judge(name: &[u8]) -> Result<&[u8], Status> {
     match name {
         [] => Err(Status::Inval),

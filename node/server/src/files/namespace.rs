@@ -1,8 +1,8 @@
-//! One name space: a pseudo file system whose leaves are the exports' roots (RFC 8881 §7.3).
+//! The namespace: a pseudo file system whose leaves are the exports' roots (RFC 8881 §7.3), and the resolution of
+//! filehandles in it.
 //!
-//! Owns: which tree of names is in force, and what handles mean in it. Never does: decide what is served.
-//! Invariants: who looks takes a whole version and keeps it for as long as it looks; no lock is held meanwhile. A handle is resolved in the
-//! version that is in force, so options hold from the next call on.
+//! Readers take an immutable snapshot of the tree and hold no lock while they use it. A filehandle is always resolved
+//! in the current tree, so changed export options apply from the next call on.
 
 use std::sync::{
     Arc,
@@ -28,10 +28,10 @@ use super::{
     tree::{Child, PseudoDirectory, Tree, directory_id},
 };
 
-/// What a filehandle stands for.
+/// What a filehandle resolves to.
 #[derive(Clone, Debug)]
 pub enum Node {
-    /// A directory of the pseudo file system, as it is at this moment.
+    /// A snapshot of a directory of the pseudo file system.
     Pseudo(Arc<PseudoDirectory>),
     /// An object of an export.
     File(FileNode),
@@ -53,11 +53,11 @@ impl FsidIndex {
 /// All exports under one root.
 #[derive(Debug)]
 pub struct Namespace {
-    /// The version that is in force. Held only to take it or to put another in its place.
+    /// The current tree. The lock is held only briefly, mostly to clone or replace the pointer.
     tree: RwLock<Arc<Tree>>,
     codec: HandleCodec,
-    table: HandleTable,
-    plane: MetadataStore,
+    pub(super) table: HandleTable,
+    pub(super) plane: MetadataStore,
     fsids: RwLock<FsidIndex>,
     fsid_major: u64,
     gives_layouts: AtomicBool,
@@ -65,7 +65,7 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// The name space of `exports`. File systems seen before get the indices they had.
+    /// Builds the namespace of `exports`. Known file systems keep their indices.
     pub fn new(exports: Vec<Export>, plane: MetadataStore, identity: &Identity) -> Result<Self, NamespaceError> {
         let tree = Tree::new(exports.into_iter().map(Arc::new).collect())?;
         let looks_up_groups = AtomicBool::new(tree.looks_up_groups());
@@ -83,11 +83,12 @@ impl Namespace {
         Ok(namespace)
     }
 
-    /// Serves these exports from now on, and others no longer: handles of those are stale. Returns the indices of file systems that are not
-    /// served any more.
+    /// Replaces the set of exports. Filehandles of removed exports become stale. Returns the indices of the file
+    /// systems that are no longer served.
     ///
     /// # Errors
-    /// They make no tree; nothing is changed.
+    ///
+    /// The exports' names overlap. Nothing is changed.
     pub fn replace(&self, exports: Vec<Arc<Export>>) -> Result<Vec<u32>, NamespaceError> {
         let tree = Arc::new(Tree::new(exports)?);
         let before = self.tree();
@@ -123,7 +124,7 @@ impl Namespace {
         self.fsid_major
     }
 
-    /// From now on clients are told that there are layouts.
+    /// Advertises pNFS layouts to clients from now on.
     pub fn give_layouts(&self) {
         self.gives_layouts.store(true, Ordering::Relaxed);
     }
@@ -132,22 +133,22 @@ impl Namespace {
         self.gives_layouts.load(Ordering::Relaxed)
     }
 
-    /// Whether users of any export have the groups that the name service tells.
+    /// Whether any export takes users' groups from the name service.
     pub fn looks_up_groups(&self) -> bool {
         self.looks_up_groups.load(Ordering::Relaxed)
     }
 
-    /// The names there are at this moment.
+    /// A snapshot of the current tree.
     pub fn tree(&self) -> Arc<Tree> {
         self.tree.read().clone()
     }
 
-    /// Whether an export is served still. Whoever made state for one of its files asks afterwards.
+    /// Whether an export is still served. Check this after creating state for one of its files.
     pub fn serves(&self, export: &Export) -> bool {
         self.tree.read().export(export.id()).is_some()
     }
 
-    /// What PUTROOTFH means, if the caller may know: an export at the root is for its clients only.
+    /// The target of PUTROOTFH. If an export is at the root, callers that may not use it get ACCESS.
     pub async fn root(&self, caller: &Caller) -> Result<Node, Status> {
         let tree = self.tree();
         match tree.root_export() {
@@ -166,12 +167,12 @@ impl Namespace {
         self.node(export, root).await.map(Node::File)
     }
 
-    /// An object with the index of its file system, if that has one.
+    /// Wraps an object as a node, if its file system already has an index.
     pub fn known_node(&self, export: &Arc<Export>, file: Arc<dyn Object>) -> Option<FileNode> {
         Some(FileNode { fsid: self.known_index(export, file.fsid())?, export: export.clone(), file })
     }
 
-    /// An object with the index of its file system, which is assigned at first sight.
+    /// Wraps an object as a node, and assigns its file system an index if it has none.
     pub async fn node(&self, export: &Arc<Export>, file: Arc<dyn Object>) -> Result<FileNode, Status> {
         let fsid = match self.known_index(export, file.fsid()) {
             Some(index) => index,
@@ -192,7 +193,7 @@ impl Namespace {
         mine.map(|(_, index)| *index).collect()
     }
 
-    /// The index of an export's file system, which is assigned at first sight.
+    /// The index of an export's file system, which is assigned on first use.
     pub async fn index_of(&self, export: &Export, fsid: SourceFsid) -> Result<u32, Status> {
         match self.known_index(export, fsid) {
             Some(index) => Ok(index),
@@ -216,7 +217,7 @@ impl Namespace {
         }
     }
 
-    /// The wire handle of a node. It may be told once [`Namespace::handles_registered`] was waited for.
+    /// The filehandle of a node. Await [`Namespace::handles_registered`] before sending it to a client.
     pub fn handle(&self, node: &Node) -> Result<FileHandle, Status> {
         let parsed = match node {
             Node::Pseudo(directory) => Parsed::Pseudo(directory.id),
@@ -225,12 +226,12 @@ impl Namespace {
         self.codec.encode(&parsed).ok_or(Status::ServerFault)
     }
 
-    /// The wire handle of an object on the file system with index `fsid`; to be told as [`Namespace::handle`] says.
+    /// Like [`Namespace::handle`], for an object on the file system with index `fsid`.
     pub fn file_handle(&self, fsid: u32, handle: &SourceHandle) -> Result<FileHandle, Status> {
         self.codec.encode(&self.parsed(fsid, handle)?).ok_or(Status::ServerFault)
     }
 
-    /// The same without an allocation.
+    /// Like [`Namespace::file_handle`], without an allocation.
     pub fn wire_handle(&self, fsid: u32, handle: &SourceHandle) -> Result<WireHandle, Status> {
         let wire = match self.is_tabled(fsid, handle) {
             true => self.codec.wire(&Parsed::Table(fsid, self.table.tell(fsid, handle)?)),
@@ -239,16 +240,17 @@ impl Namespace {
         wire.ok_or(Status::ServerFault)
     }
 
-    /// The handle that a client reads an object with at other nodes, without being judged there again; to be told as [`Namespace::handle`] says.
+    /// Like [`Namespace::handle`], but returns a read capability, which data servers accept without a permission check.
     ///
     /// # Errors
-    /// LAYOUTUNAVAILABLE: there is no room in one.
+    ///
+    /// LAYOUTUNAVAILABLE: the capability does not fit into a filehandle.
     pub fn handle_to_read(&self, node: &FileNode) -> Result<FileHandle, Status> {
         let parsed = self.parsed(node.fsid, &node.file.handle())?;
         self.codec.to_read(&parsed, self.age()).ok_or(Status::LayoutUnavailable)
     }
 
-    /// What such a handle stands for. `None`: it is another kind of handle.
+    /// Resolves a read capability. Returns `None` if the handle is of another kind.
     pub async fn resolve_to_read(&self, handle: &Bytes, caller: &Caller) -> Option<Result<FileNode, Status>> {
         let (parsed, age) = self.codec.decode_to_read(handle)?;
         if self.age().wrapping_sub(age) > 1 {
@@ -261,7 +263,7 @@ impl Namespace {
         }
     }
 
-    /// Counts the nineteen hours of the cluster's clock: a leave to read is good in two of them.
+    /// The cluster's clock in periods of about 19 hours. A read capability is valid in its own period and the next.
     fn age(&self) -> u16 {
         self.plane.read(|state| (state.now_ms >> 26) as u16)
     }
@@ -274,7 +276,7 @@ impl Namespace {
         })
     }
 
-    fn is_tabled(&self, fsid: u32, handle: &SourceHandle) -> bool {
+    pub(super) fn is_tabled(&self, fsid: u32, handle: &SourceHandle) -> bool {
         if handle.as_bytes().len() > INLINE_MAX {
             return true;
         }
@@ -287,29 +289,44 @@ impl Namespace {
         export.and_then(|id| tree.export(id)).is_some_and(|export| export.options.table_handles)
     }
 
-    /// Whether handles were told that the metadata store does not know yet.
+    /// Whether any handle awaits registration in the metadata store.
     pub fn has_unregistered_handles(&self) -> bool {
         self.table.has_pending()
     }
 
-    /// Commands that it took so far to make handles known to the metadata store.
+    /// Whether a handle that was encoded for a reply must be registered before the reply is sent.
+    pub(crate) fn is_handle_pending(&self, fsid: u32, handle: &SourceHandle) -> bool {
+        self.table.is_pending(fsid, handle)
+    }
+
+    /// Like [`Namespace::is_handle_pending`], for a node.
+    pub(crate) fn is_node_pending(&self, node: &Node) -> bool {
+        matches!(node, Node::File(node) if self.table.has_pending() && self.is_handle_pending(node.fsid, &node.file.handle()))
+    }
+
+    /// Waits until clients may see the node's handle. Other pending handles do not delay the caller.
+    pub(crate) async fn node_registered(&self, node: &Node) -> Result<(), Status> {
+        if self.is_node_pending(node) { self.handles_registered().await } else { Ok(()) }
+    }
+
+    /// The number of Raft proposals made so far to register handles.
     pub fn handle_proposals(&self) -> u64 {
         self.table.proposals()
     }
 
-    /// Waits until the metadata store knows the handles told so far: afterwards clients may see them.
+    /// Waits until all handles encoded so far are in the metadata store, after which clients may see them.
     pub async fn handles_registered(&self) -> Result<(), Status> {
         if self.table.has_pending() { Box::pin(self.table.registered()).await } else { Ok(()) }
     }
 
     fn pseudo(&self, id: u64) -> Result<Node, Status> {
-        // Where an export is at the root there is nothing above it.
+        // There is no pseudo file system if an export is at the root.
         let tree = self.tree();
         let directory = tree.directory(id).filter(|_| tree.root_export().is_none());
         directory.cloned().map(Node::Pseudo).ok_or(Status::Stale)
     }
 
-    /// As [`Namespace::resolve`], if that is known.
+    /// Like [`Namespace::resolve`], but returns `None` if it would have to wait.
     pub fn resolve_now(&self, handle: &Bytes, caller: &Caller) -> Option<Result<Node, Status>> {
         let (index, handle) = match self.codec.decode(handle) {
             Ok(Parsed::Inline(index, handle)) => (index, handle),
@@ -325,7 +342,7 @@ impl Namespace {
         Some(file.map(|file| Node::File(FileNode { export, fsid: index, file })).map_err(Status::from))
     }
 
-    /// What a wire handle stands for, if the caller may know.
+    /// Resolves a filehandle, if the caller may use its export.
     pub async fn resolve(&self, handle: &Bytes, caller: &Caller) -> Result<Node, Status> {
         self.resolve_parsed(self.codec.decode(handle)?, caller).await
     }
@@ -342,24 +359,28 @@ impl Namespace {
                     }
                     found => found?,
                 };
-                self.resolve_file(index, handle, caller).await
+                let resolved = self.resolve_file(index, handle, caller).await;
+                if matches!(resolved, Err(Status::Stale)) {
+                    self.table.candidates.add(index, key);
+                }
+                resolved
             }
         }
     }
 
-    /// Another node may have told a handle that this one's replica has not heard of yet: before it is called stale the
-    /// metadata store is asked. Whoever comes here has a handle of this cluster's making.
+    /// Updates this replica before a handle is declared stale, since another node may have just issued it. Only handles
+    /// with a valid MAC get this far.
     async fn catch_up(&self) -> Result<(), Status> {
         self.plane.catch_up().await.map_err(|_| Status::Delay)
     }
 
-    /// Which export's file system has this index, as far as this node has heard.
-    fn known(&self, index: u32) -> Option<(Arc<Export>, SourceFsid)> {
+    /// Maps an fsid index to its export and file system, using only this node's cache.
+    pub(super) fn known(&self, index: u32) -> Option<(Arc<Export>, SourceFsid)> {
         let (id, fsid) = *self.fsids.read().by_index.get(&index)?;
         Some((self.tree.read().export(id)?.clone(), fsid))
     }
 
-    /// Which export's file system has this index.
+    /// Maps an fsid index to its export and file system.
     async fn of_index(&self, index: u32) -> Result<(Arc<Export>, SourceFsid), Status> {
         match self.known(index) {
             Some(found) => Ok(found),
@@ -383,7 +404,7 @@ impl Namespace {
                 self.fsids.write().learn(index, (export.id(), fsid));
                 Ok((export.clone(), fsid))
             }
-            // Another node serves it already, and this one is about to.
+            // The export exists in the cluster, and this node is about to serve it.
             None if is_served => Err(Status::Delay),
             None => Err(Status::Stale),
         }
@@ -398,7 +419,7 @@ impl Namespace {
         find_file(export, (index, fsid), &handle, &user).await.map(Node::File)
     }
 
-    /// The object that a client had before it came here, by its source's handle.
+    /// Resolves a source handle from the state of a client that is being adopted.
     pub async fn file_of_client(
         &self,
         index: u32,
@@ -409,7 +430,7 @@ impl Namespace {
         find_file(export, (index, fsid), handle, user).await
     }
 
-    /// As [`Namespace::lookup`], if that is known.
+    /// Like [`Namespace::lookup`], but returns `None` if it would have to wait.
     pub fn lookup_now(&self, node: &Node, name: &[u8], caller: &Caller) -> Option<Result<Node, Status>> {
         let Node::File(node) = node else { return None };
         let file = match node.lookup_now(caller, name)? {
@@ -419,7 +440,7 @@ impl Namespace {
         Some(Ok(Node::File(self.known_node(&node.export, file)?)))
     }
 
-    /// A name in a directory.
+    /// Looks up a name in a directory.
     pub async fn lookup(&self, node: &Node, name: &[u8], caller: &Caller) -> Result<Node, Status> {
         match node {
             Node::Pseudo(directory) => {
@@ -439,7 +460,7 @@ impl Namespace {
         }
     }
 
-    /// The directory above; NOENT at the root.
+    /// Returns the parent directory, or NOENT at the root.
     pub async fn parent(&self, node: &Node, caller: &Caller) -> Result<Node, Status> {
         match node {
             Node::Pseudo(directory) => {
@@ -467,12 +488,12 @@ impl Namespace {
     }
 }
 
-/// What file systems are remembered by.
+/// The key under which a source's file systems are stored in the metadata store.
 fn source_name(name: &str, url: &str) -> String {
     format!("{name} {url}")
 }
 
-/// An object by its source's handle.
+/// Resolves a source handle to an object.
 async fn find_file(
     export: Arc<Export>,
     (index, fsid): (u32, SourceFsid),

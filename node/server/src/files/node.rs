@@ -1,20 +1,18 @@
-//! An object of an export, and what can be done with it.
+//! An object of an export, and the operations on it.
 //!
-//! Owns: as whom it is done, what the nodes keep for themselves, and NFS's words for what went wrong. Never does: judge opens, locks, shares; know what is
-//! behind the export. Invariant: what a volume answers from memory is answered without waiting.
+//! This layer maps the caller to credentials, hides the backup directory and converts errors to NFS statuses. It does
+//! not check opens, locks or share reservations. Methods ending in `_now` answer from memory and return `None` if they
+//! would have to wait.
 
 use std::{ops::ControlFlow, sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use forebay_proto::{
-    limits::PAYLOAD_MAX,
-    nfs4::{ChangeInfo, Status},
-};
+use forebay_proto::nfs4::{ChangeInfo, Status};
 use forebay_vfs::{
     AccessMask, Advice, Credentials, DirectoryEntry, FileAttributes, FileKind, NewObject, SeekWhat, SetAttributes,
     SourceError, SpaceAttributes, XattrSet,
-    remote::{DirectoryChange, KeepsOpen},
-    volume::{EntrySink, FileAt, KeptOpen, ListLimits, NameIn, Object, Volume, WriteDone},
+    remote::{DirectoryChange, OpenPin},
+    volume::{EntrySink, FileAt, ListLimits, NameIn, Object, PinnedFile, Volume, WriteDone},
 };
 
 use super::{Caller, Export, HIDDEN_DIRECTORY, key::FileKey};
@@ -28,24 +26,24 @@ pub struct FileNode {
     pub file: Arc<dyn Object>,
 }
 
-/// An object that a name stands for, and its directory's change attribute.
+/// The object that a name resolves to, and its directory's change attribute.
 type Found = (Arc<dyn Object>, u64);
 
-/// What keeps a file that lost its name working for those who have it open.
-pub type KeptFile = Option<(FileKey, Box<dyn KeepsOpen>)>;
+/// A pin that keeps an unlinked file usable for those who have it open.
+pub type KeptFile = Option<(FileKey, Box<dyn OpenPin>)>;
 
 impl FileNode {
-    /// What state knows the object by.
+    /// The object's key in the NFS state tables.
     pub fn key(&self) -> FileKey {
         self.key_of(&*self.file)
     }
 
-    /// What state knows another object of the same file system by.
+    /// The key of another object on the same file system.
     fn key_of(&self, file: &dyn Object) -> FileKey {
         FileKey::of(self.fsid, file.handle_bytes())
     }
 
-    /// The user that operations on this object are done as.
+    /// The credentials with which the caller's operations on this object run.
     pub fn credentials(&self, caller: &Caller) -> Credentials {
         self.export.credentials(caller)
     }
@@ -54,27 +52,27 @@ impl FileNode {
         self.file.kind()
     }
 
-    /// What it is an object of.
+    /// The volume that contains the object.
     pub fn volume(&self) -> &dyn Volume {
         &*self.export.volume
     }
 
-    /// Whether a name is the nodes' own: copies of the metadata store, in an export's root. Clients neither see nor make it.
+    /// Whether a name is the backup directory in an export's root, which clients can neither see nor create.
     fn is_ours(&self, name: &[u8]) -> bool {
         name == HIDDEN_DIRECTORY && self.export.options.hides_copies && self.file.is_root()
     }
 
-    /// ACCESS for a name that a client may not give.
+    /// Fails with ACCESS for a name that clients may not create.
     fn may_be_named(&self, name: &[u8]) -> Result<(), Status> {
         if self.is_ours(name) { Err(Status::Access) } else { Ok(()) }
     }
 
-    /// Attributes, if they can be told without waiting.
+    /// Returns the attributes if that needs no waiting.
     pub fn attributes_now(&self) -> Option<Result<FileAttributes, SourceError>> {
         self.volume().attributes_now(&*self.file)
     }
 
-    /// Attributes, as fresh as the export's policy wants them.
+    /// Returns attributes that are as fresh as the export's policy requires.
     pub async fn attributes(&self, caller: &Caller) -> Result<FileAttributes, Status> {
         match self.attributes_now() {
             Some(told) => Ok(told?),
@@ -82,13 +80,13 @@ impl FileNode {
         }
     }
 
-    /// Attributes for a call that began then, if they can be told without waiting.
+    /// Like [`FileNode::attributes_now`], but also accepts attributes that were requested since the call `began`.
     pub fn attributes_known(&self, began: Instant) -> Option<Result<FileAttributes, SourceError>> {
         let (volume, file) = (self.volume(), &*self.file);
         volume.attributes_now(file).or_else(|| volume.attributes_since(file, began))
     }
 
-    /// As [`FileNode::attributes`], for a call that began then: what was asked for on its account already will do.
+    /// Like [`FileNode::attributes`], but also accepts attributes that were requested since the call `began`.
     pub async fn attributes_in_call(&self, caller: &Caller, began: Instant) -> Result<FileAttributes, Status> {
         match self.attributes_known(began) {
             Some(told) => Ok(told?),
@@ -96,17 +94,17 @@ impl FileNode {
         }
     }
 
-    /// Space of its file system.
+    /// Returns the space attributes of the object's file system.
     pub async fn space(&self, caller: &Caller) -> Result<SpaceAttributes, Status> {
         Ok(self.volume().space(&self.credentials(caller), &self.file).await?)
     }
 
-    /// What the caller may do with it, if that can be told without waiting.
+    /// Returns the caller's access rights if that needs no waiting.
     pub fn access_now(&self, caller: &Caller) -> Option<Result<AccessMask, SourceError>> {
         self.volume().access_now(&self.credentials(caller), &*self.file)
     }
 
-    /// What the caller may do with it.
+    /// Returns the caller's access rights.
     pub async fn access(&self, caller: &Caller) -> Result<AccessMask, Status> {
         let user = self.credentials(caller);
         match self.volume().access_now(&user, &*self.file) {
@@ -115,7 +113,7 @@ impl FileNode {
         }
     }
 
-    /// As [`FileNode::access`], for a call that began then: what was asked for on its account already will do.
+    /// Like [`FileNode::access`], but also accepts rights that were requested since the call `began`.
     pub async fn access_in_call(&self, caller: &Caller, began: Instant) -> Result<AccessMask, Status> {
         match self.volume().access_since(&self.credentials(caller), &*self.file, began) {
             Some(mask) => Ok(mask?),
@@ -123,7 +121,7 @@ impl FileNode {
         }
     }
 
-    /// A name in this directory, if that can be told without waiting.
+    /// Looks up a name in this directory if that needs no waiting.
     pub fn lookup_now(&self, caller: &Caller, name: &[u8]) -> Option<Result<Arc<dyn Object>, SourceError>> {
         if self.is_ours(name) {
             return Some(Err(SourceError::Errno(libc::ENOENT)));
@@ -131,7 +129,7 @@ impl FileNode {
         self.volume().lookup_now(&self.credentials(caller), &*self.file, name)
     }
 
-    /// A name in this directory.
+    /// Looks up a name in this directory.
     pub async fn lookup(&self, caller: &Caller, name: &[u8]) -> Result<Arc<dyn Object>, SourceError> {
         match self.lookup_now(caller, name) {
             Some(found) => found,
@@ -139,12 +137,12 @@ impl FileNode {
         }
     }
 
-    /// As [`FileNode::lookup_to_open`], if it can be told without waiting.
+    /// Like [`FileNode::lookup_to_open`], if that needs no waiting.
     pub fn lookup_to_open_now(&self, user: &Credentials, name: &[u8]) -> Option<Result<Found, SourceError>> {
         if self.is_ours(name) { None } else { self.volume().lookup_to_open_now(user, &*self.file, name) }
     }
 
-    /// A name in this directory that is about to be opened, and the directory's change attribute.
+    /// Looks up a name that is about to be opened. Also returns the directory's change attribute.
     pub async fn lookup_to_open(&self, caller: &Caller, name: &[u8]) -> Result<Found, SourceError> {
         if self.is_ours(name) {
             return Err(SourceError::Errno(libc::ENOENT));
@@ -152,25 +150,43 @@ impl FileNode {
         self.volume().lookup_to_open(&self.credentials(caller), &self.file, name).await
     }
 
-    /// The object itself is about to be opened.
+    /// Revalidates the object as the policy requires before it is opened by filehandle.
     pub async fn refresh_to_open(&self, caller: &Caller) -> Result<(), Status> {
         Ok(self.volume().refresh_to_open(&self.credentials(caller), &self.file).await?)
     }
 
-    /// The directory above; `None` at the export's root.
+    /// As [`FileNode::lookup_to_open`], for writing.
+    pub(crate) async fn lookup_to_write(&self, caller: &Caller, name: &[u8]) -> Result<Found, SourceError> {
+        if self.is_ours(name) {
+            return Err(SourceError::Errno(libc::ENOENT));
+        }
+        self.volume().lookup_to_write(&self.credentials(caller), &self.file, name).await
+    }
+
+    /// Whether the caller owns the object, and may therefore use it whatever its mode is now.
+    ///
+    /// A source's owner that cannot be mapped appears as `nobody`, so that ID proves nothing. The source still checks
+    /// what it is asked, but nothing checks a read from the cache.
+    pub(crate) fn is_owner(&self, uid: u32, attributes: &FileAttributes) -> bool {
+        const NOBODY: u32 = 65_534;
+        attributes.uid == uid && (uid != NOBODY || self.volume().is_local())
+    }
+
+    /// Returns the parent directory, or `None` at the export's root.
     pub async fn parent(&self, caller: &Caller) -> Result<Option<Arc<dyn Object>>, Status> {
         Ok(self.volume().parent(&self.credentials(caller), &self.file).await?)
     }
 
-    /// As [`FileNode::read`], if it can be told without waiting. Permission MUST have been checked.
+    /// Like [`FileNode::read`], if that needs no waiting. Permission MUST have been checked.
     pub fn read_now(&self, offset: u64, count: usize) -> Option<Result<(Bytes, bool), SourceError>> {
-        if offset > i64::MAX.cast_unsigned() - u64::from(PAYLOAD_MAX) {
+        // No file has a byte there. Volumes clamp a range that only ends beyond it.
+        if offset >= i64::MAX.cast_unsigned() {
             return Some(Ok((Bytes::new(), true)));
         }
         self.volume().read_now(&*self.file, offset, count)
     }
 
-    /// Data, and whether the file ends with it. Permission MUST have been checked.
+    /// Returns data, and whether it reaches the end of the file. Permission MUST have been checked.
     pub async fn read(&self, caller: &Caller, offset: u64, count: usize) -> Result<(Bytes, bool), Status> {
         match self.read_now(offset, count) {
             Some(read) => Ok(read?),
@@ -183,22 +199,24 @@ impl FileNode {
         Ok(self.volume().write(&self.credentials(caller), &self.file, offset, data, stable).await?)
     }
 
-    /// Puts data on stable storage; what the volume's verifier adds to ours.
+    /// Commits data to stable storage. Returns the volume's part of the write verifier.
     pub async fn commit(&self, caller: &Caller) -> Result<u64, Status> {
         Ok(self.volume().commit(&self.credentials(caller), &self.file).await?)
     }
 
-    /// Whether names and attributes that were changed still have to be put on disk.
+    /// Whether mutations of names and attributes need an explicit sync before the reply.
     pub fn must_sync(&self) -> bool {
         self.export.options.sync && self.volume().is_local()
     }
 
-    /// Sets attributes. `by_open`: the caller has it open for writing, so its mode is not asked about its size.
+    /// Sets attributes. With `by_open` the caller has the file open for writing, so the mode does not restrict
+    /// resizing.
     pub async fn set_attributes(&self, caller: &Caller, set: &SetAttributes, by_open: bool) -> Result<(), Status> {
         Ok(self.volume().set_attributes(&self.credentials(caller), &self.file, set, by_open).await?)
     }
 
-    /// A regular file; `true` if this call made it. If the name is taken: EXIST if `exclusive`, else what is there.
+    /// Creates a regular file. The flag in the result says whether it is new. If the name exists, this fails with EXIST
+    /// if `exclusive`, and otherwise returns the existing object.
     pub async fn create(
         &self,
         caller: &Caller,
@@ -211,7 +229,7 @@ impl FileNode {
         Ok((made.file, made.is_new, change_info(&made.directory)))
     }
 
-    /// Anything but a regular file.
+    /// Creates any object other than a regular file.
     pub async fn make(
         &self,
         caller: &Caller,
@@ -224,13 +242,13 @@ impl FileNode {
         Ok((file, change_info(&change)))
     }
 
-    /// Another name, in this directory, for `target`.
+    /// Creates a hard link to `target` in this directory.
     pub async fn link(&self, caller: &Caller, target: &Arc<dyn Object>, name: &[u8]) -> Result<ChangeInfo, Status> {
         self.may_be_named(name)?;
         Ok(change_info(&self.volume().link(&self.credentials(caller), target, &self.file, name).await?))
     }
 
-    /// Removes a name. What it stood for stays usable through what comes back, if it `needs` to be kept for those who have it open.
+    /// Removes a name. If `needs` says so, the result has a pin that keeps the file usable for those who have it open.
     pub async fn remove(
         &self,
         caller: &Caller,
@@ -245,7 +263,8 @@ impl FileNode {
         Ok((change_info(&change), self.kept(kept)))
     }
 
-    /// Moves a name of this directory to another; the change of both. What was replaced stays usable as with [`FileNode::remove`].
+    /// Renames an entry of this directory into `target`, and returns the change info of both directories. A replaced
+    /// file is pinned as in [`FileNode::remove`].
     pub async fn rename(
         &self,
         caller: &Caller,
@@ -264,11 +283,11 @@ impl FileNode {
         Ok((change_info(&renamed.from), change_info(&renamed.to), target.kept(renamed.replaced)))
     }
 
-    fn kept(&self, kept: Option<KeptOpen>) -> KeptFile {
+    fn kept(&self, kept: Option<PinnedFile>) -> KeptFile {
         kept.map(|kept| (self.key_of(&*kept.file), kept.keeper))
     }
 
-    /// Why the caller may not write, if the volume can say more than that it is so.
+    /// The status for a caller without write permission: ROFS if the volume is read-only, otherwise ACCESS.
     pub async fn why_not_written(&self, caller: &Caller) -> Status {
         match self.volume().open_to_write(&self.credentials(caller), &self.file).await {
             Err(SourceError::Errno(libc::EROFS)) => Status::Rofs,
@@ -281,7 +300,7 @@ impl FileNode {
         Ok(self.volume().read_link(&self.credentials(caller), &self.file).await?)
     }
 
-    /// Entries after `cookie` into `sink`; `true` if the end was reached.
+    /// Passes the entries after `cookie` to `sink`. Returns whether the end was reached.
     pub async fn read_directory(
         &self,
         caller: &Caller,
@@ -293,7 +312,7 @@ impl FileNode {
         let mut without_ours = |entry: DirectoryEntry<Arc<dyn Object>>| {
             if self.is_ours(&entry.name) { ControlFlow::Continue(()) } else { sink(entry) }
         };
-        // Entries are large, and each sink on the way copies them.
+        // Filter only in the root, because entries are large and each sink copies them.
         let sink: EntrySink<'_> = if self.file.is_root() { &mut without_ours } else { sink };
         let user = self.credentials(caller);
         Ok(self.volume().read_directory(&user, &self.file, cookie, limits, want_objects, sink).await?)
@@ -325,7 +344,7 @@ impl FileNode {
         Ok(self.volume().copy(&target.credentials(caller), self.at(offset), target.at(at), length).await?)
     }
 
-    /// A hint; whether it was taken.
+    /// Passes an I/O hint to the volume. Returns whether it was accepted.
     pub fn advise(&self, offset: u64, length: u64, advice: Advice) -> bool {
         self.volume().advise(&*self.file, offset, length, advice)
     }

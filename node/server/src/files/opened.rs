@@ -1,11 +1,11 @@
-//! A small file that a client has opened: it may be closed before its source has to hear of it.
+//! A recent open of a small file, which may be closed before the file has to be pinned at the source.
 
 use forebay_vfs::Credentials;
 use tokio::time::Instant;
 
 use super::FileNode;
 
-/// A small file that was opened, when, and for whom.
+/// A small file that was opened, with the time and the user.
 #[derive(Debug)]
 pub struct Opened {
     pub(crate) at: Instant,

@@ -1,19 +1,19 @@
-//! How callers prove who they are, and what of it an export takes (`sec=` of exports(5)).
+//! RPC security flavours, and which of them an export accepts (`sec=` in exports(5)).
 
 use std::str::FromStr;
 
 use forebay_proto::rpc::{Credential, GssService};
 
-/// The weakest first.
+/// A security flavour, ordered from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Flavor {
-    /// Not at all: they say so.
+    /// AUTH_SYS or AUTH_NONE: no authentication.
     Sys,
-    /// By Kerberos.
+    /// Kerberos authentication.
     Krb5,
-    /// As well, and nobody can change what is said.
+    /// Kerberos with integrity protection.
     Krb5i,
-    /// Nor read it.
+    /// Kerberos with integrity protection and encryption.
     Krb5p,
 }
 
@@ -29,7 +29,7 @@ impl Flavor {
         }
     }
 
-    /// What is done with arguments and results; `None`: it is no Kerberos.
+    /// The RPCSEC_GSS service, or `None` if the flavour is not Kerberos.
     pub fn service(self) -> Option<GssService> {
         match self {
             Self::Sys => None,
@@ -51,7 +51,7 @@ impl Flavor {
     }
 }
 
-/// What an export takes. First what clients are to use if they have no wish of their own.
+/// The flavours that an export accepts, in order of preference.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Security(Vec<Flavor>);
 
@@ -62,7 +62,7 @@ impl Default for Security {
 }
 
 impl Security {
-    /// All there is, as where only names of exports are.
+    /// All flavours, as accepted by the pseudo file system.
     pub fn any() -> Self {
         Self(Flavor::ALL.to_vec())
     }
@@ -75,7 +75,7 @@ impl Security {
         self.0.contains(&Flavor::of(credential))
     }
 
-    /// Whether those may use it who only say who they are.
+    /// Whether unauthenticated callers (AUTH_SYS) are accepted.
     pub fn trusts(&self) -> bool {
         self.0.contains(&Flavor::Sys)
     }
@@ -84,7 +84,7 @@ impl Security {
 impl FromStr for Security {
     type Err = String;
 
-    /// As `krb5p:krb5i`.
+    /// Parses a list such as `krb5p:krb5i`.
     fn from_str(text: &str) -> Result<Self, String> {
         let mut flavors = Vec::new();
         for name in text.split(':') {

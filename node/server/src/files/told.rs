@@ -1,8 +1,7 @@
-//! What Linux asks of each object again and again, encoded from what the object's source told: GETATTR and READDIR
-//! spend most of their time on it.
+//! A fast encoder for the attributes that Linux requests all the time ([`OFTEN`]), on which GETATTR and READDIR spend
+//! most of their time.
 //!
-//! Owns: the values of [`OFTEN`]. Never does: know other attributes ([`super::attributes`] does). Invariant: the bytes
-//! are those that [`super::attributes`] would make.
+//! Invariant: the output equals that of the general encoder in [`super::attributes`].
 
 use bytes::{BufMut, Bytes, BytesMut};
 use forebay_proto::{
@@ -21,29 +20,29 @@ use super::{
     handle::WireHandle,
 };
 
-/// All that can be told here.
+/// The attributes that the fast encoder supports.
 const OFTEN: Bitmap =
     Bitmap::OF_LINUX.union_const(Bitmap::of(&[Attr::FileHandle, Attr::RdattrError, Attr::TimeCreate, KNOWS_REMOVED]));
 
-/// Bytes of all values but the handle, and of the longest handle.
+/// Maximum size of the encoded values, including the longest filehandle.
 const VALUES_BYTES: usize = 192 + FILEHANDLE_MAX;
 
-/// Memory that the values of some 200 entries of a listing share.
+/// Size of the buffer that about 200 entries of a listing share.
 const ROOM: usize = 32 << 10;
 
-/// Whether nothing else is asked for.
+/// Whether the fast encoder supports all attributes in `mask`.
 pub fn is_all(mask: &Bitmap) -> bool {
     mask.is_subset_of(&OFTEN)
 }
 
-/// As [`super::attributes::of_file`], of one object.
+/// Like [`super::attributes::of_file`], using the fast encoder.
 pub fn of_file(namespace: &Namespace, file: &FileNode, told: &FileAttributes, mask: &Bitmap) -> Result<Fattr, Status> {
     let mut room = [0_u8; VALUES_BYTES];
     let (mask, bytes) = encode(&mut room, namespace, &Values::of_file(namespace, file, told, mask)?, mask);
     fattr(mask, Bytes::copy_from_slice(bytes))
 }
 
-/// Tells what a client asks of one object after the other, whatever it is.
+/// Encodes the same attributes for many objects, with the fast encoder if the mask allows.
 #[derive(Debug)]
 pub struct Telling<'a> {
     namespace: &'a Namespace,
@@ -55,7 +54,7 @@ pub struct Telling<'a> {
 }
 
 impl<'a> Telling<'a> {
-    /// `space`: of the file system, if that is asked for.
+    /// `space` has the file system's space attributes, if `mask` needs them.
     pub fn new(namespace: &'a Namespace, mask: Bitmap, space: Option<SpaceAttributes>, lease_seconds: u32) -> Self {
         Self { namespace, mask, is_all: is_all(&mask), space, lease_seconds, room: BytesMut::new() }
     }
@@ -84,7 +83,7 @@ impl<'a> Telling<'a> {
         if self.room.capacity() < VALUES_BYTES {
             self.room = BytesMut::with_capacity(ROOM);
         }
-        // Word by word a buffer that may grow is slow.
+        // Encode on the stack, because appending word by word to a growable buffer is slow.
         let mut room = [0; VALUES_BYTES];
         let (mask, bytes) = encode(&mut room, self.namespace, values, &self.mask);
         self.room.extend_from_slice(bytes);
@@ -92,7 +91,7 @@ impl<'a> Telling<'a> {
     }
 }
 
-/// What is told of an object.
+/// The values to encode for one object.
 struct Values<'a> {
     fsid: u32,
     told: &'a FileAttributes,
@@ -109,7 +108,7 @@ impl<'a> Values<'a> {
         mask: &Bitmap,
     ) -> Result<Self, Status> {
         let handle = mask.has(Attr::FileHandle).then(|| namespace.wire_handle(file.fsid, &file.file.handle()));
-        // Linux takes an object without links for stale, also one that it has open.
+        // Linux treats an object with a link count of 0 as stale, even if it has it open.
         let links = if mask.has(KNOWS_REMOVED) { told.links } else { told.links.max(1) };
         let mounted_on = if file.file.is_root() { namespace.mounted_on(&file.export) } else { told.mounted_on_fileid };
         Ok(Self { fsid: file.fsid, told, handle: handle.transpose()?, links, mounted_on })
@@ -120,7 +119,7 @@ fn fattr(mask: Bitmap, values: Bytes) -> Result<Fattr, Status> {
     Ok(Fattr { mask, values: Opaque::new(values).ok_or(Status::ServerFault)? })
 }
 
-/// Which of the values that `mask` asks for there are, and those in the order of their numbers. `zeros` is where they go.
+/// Encodes the available attributes of `mask` in numerical order into the zeroed buffer. Returns their mask and bytes.
 fn encode<'a>(
     zeros: &'a mut [u8; VALUES_BYTES],
     namespace: &Namespace,
@@ -244,7 +243,7 @@ mod tests {
                 created: (next() % 2 == 0).then_some(accessed),
                 change: next(),
             };
-            // Some are too long for a wire handle, and have a key.
+            // Some handles are too long to embed and use the filehandle table.
             let handle = SourceHandle::new(&vec![next() as u8; 1 + next() as usize % 60]).unwrap();
             let (id, fsid) = (ObjectId { fsid: told.fsid, handle }, next() as u32);
             let mut mask = Bitmap::EMPTY;

@@ -1,8 +1,7 @@
-//! The tree of names whose leaves are the exports: one version of it, which never changes.
+//! An immutable snapshot of the pseudo file system, whose leaves are the exports.
 //!
-//! Owns: which names there are, directories' ids, cookies and change attributes. Never does: handles, files of exports.
-//! Invariants: a directory's id, and the cookie of a name, are made from the name alone, so they are the same in every version and on every
-//! node; a directory's change attribute is made from what its clients can see, so it moves when that does.
+//! Invariants: directory IDs and cookies depend only on names, so they are equal in every snapshot and on every node. A
+//! directory's change attribute is a hash of what its clients can see.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,12 +11,12 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Export, export::ExportId};
 
-/// Cookies of READDIR below this mean something else (RFC 8881 §18.23.3).
+/// Lower READDIR cookies are reserved (RFC 8881 §18.23.3).
 const COOKIE_MIN: u64 = 3;
 /// Clients show cookies as signed offsets.
 const COOKIE_MAX: u64 = i64::MAX.cast_unsigned();
 
-/// Why exports do not make a name space.
+/// Why a set of exports does not form a namespace.
 #[derive(Debug, thiserror::Error)]
 pub enum NamespaceError {
     /// Names collide.
@@ -29,24 +28,24 @@ pub enum NamespaceError {
 #[derive(Debug, PartialEq, Eq)]
 pub struct PseudoDirectory {
     pub id: u64,
-    /// The directory above; the root has none.
+    /// The parent directory. The root has none.
     pub parent: Option<u64>,
     pub change: u64,
-    /// Names in it, in the order of their cookies.
+    /// The entries, ordered by cookie.
     pub children: Vec<PseudoEntry>,
 }
 
 /// A name in a pseudo directory.
 #[derive(Debug, PartialEq, Eq)]
 pub struct PseudoEntry {
-    /// Where READDIR goes on after it.
+    /// The cookie at which READDIR resumes after this entry.
     pub cookie: u64,
     pub name: Bytes,
-    /// What it stands for.
+    /// What the name resolves to.
     pub child: Child,
 }
 
-/// What a name in the pseudo file system stands for.
+/// What a name in the pseudo file system resolves to.
 #[derive(Clone, Debug)]
 pub enum Child {
     /// Another directory, by its id.
@@ -76,7 +75,7 @@ pub struct Tree {
     table_exports: bool,
 }
 
-/// A directory while its names are gathered.
+/// A directory under construction.
 #[derive(Default)]
 struct Draft {
     parent: Option<u64>,
@@ -84,10 +83,11 @@ struct Draft {
 }
 
 impl Tree {
-    /// The tree of `exports`.
+    /// Builds the tree of `exports`.
     ///
     /// # Errors
-    /// They make none.
+    ///
+    /// Two exports have the same name, or one is inside another.
     pub fn new(exports: Vec<Arc<Export>>) -> Result<Self, NamespaceError> {
         let drafts = gather(&exports)?;
         let directories: HashMap<u64, _> =
@@ -102,7 +102,7 @@ impl Tree {
         &self.exports
     }
 
-    /// An export as it is now.
+    /// Finds an export by ID.
     pub fn export(&self, id: ExportId) -> Option<&Arc<Export>> {
         self.by_id.get(&id)
     }
@@ -119,7 +119,7 @@ impl Tree {
         self.exports.first().filter(|export| export.name == "/")
     }
 
-    /// The directory that an export's name is in; none is above one at the root.
+    /// The pseudo directory that contains an export, or `None` for an export at the root.
     pub fn above(&self, export: &Export) -> Option<&Arc<PseudoDirectory>> {
         let (above, last) = export.name.rsplit_once('/')?;
         if last.is_empty() { None } else { self.directory(directory_id(if above.is_empty() { "/" } else { above })) }
@@ -130,7 +130,7 @@ impl Tree {
         self.table_exports
     }
 
-    /// Whether users of any export have the groups that the name service tells.
+    /// Whether any export takes users' groups from the name service.
     pub fn looks_up_groups(&self) -> bool {
         self.exports.iter().any(|export| export.options.looks_up_groups)
     }
@@ -195,12 +195,12 @@ impl Draft {
             seen.extend_from_slice(&name);
             seen.push(b'/');
             if let Child::Export(export) = &child {
-                // Who may see it is part of what is seen.
+                // The export's networks decide who sees the entry, so they affect the change attribute.
                 export.options.clients.iter().for_each(|net| seen.extend_from_slice(format!("{net}/").as_bytes()));
             }
             let mut cookie = COOKIE_MIN + xxh3_64(&name) % (COOKIE_MAX - COOKIE_MIN);
             while cookies.contains_key(&cookie) {
-                // Two names in 2⁶³ places: whichever comes first by name keeps its own.
+                // Resolve a hash collision among the 2⁶³ cookies: the name that sorts first keeps its cookie.
                 cookie = COOKIE_MIN + (cookie + 1 - COOKIE_MIN) % (COOKIE_MAX - COOKIE_MIN);
             }
             cookies.insert(cookie, (name, child));
@@ -260,7 +260,7 @@ mod tests {
         }
     }
 
-    /// A listing that goes on in another version neither skips a name that was there all the time nor tells it twice.
+    /// A listing that resumes in another snapshot neither skips nor repeats a name that existed throughout.
     #[test]
     fn ids_and_cookies_stay_and_change_attributes_move() {
         let place = place();

@@ -1,7 +1,7 @@
-//! COMPOUND (RFC 8881 §2.10.6, §16.2): which operations may stand where, sizes, and the reply.
+//! Executes a COMPOUND (RFC 8881 §2.10.6, §16.2): the order of operations, size limits and the reply.
 //!
-//! Invariants: operations run in order and stop at the first that fails; every operation that ran has its result in
-//! the reply; no reply is longer than the session agreed to.
+//! Invariants: operations run in order and stop at the first failure. Every operation that ran has its result in the
+//! reply. No reply exceeds the session's negotiated size.
 
 use std::sync::Arc;
 
@@ -25,6 +25,7 @@ use super::{
     sequence::{self, Begun, CallShape, SlotGuard},
 };
 use crate::{
+    connection_load::Admission,
     encryption::is_same,
     files::Caller,
     load::Results,
@@ -34,12 +35,12 @@ use crate::{
     state::clients::ClientShared,
 };
 
-/// Bytes of arguments that tell one request from another; hashing a whole WRITE would cost more than it tells.
+/// Bytes of arguments that are hashed to detect a false retry. Hashing a whole WRITE would cost too much.
 const DIGEST_BYTES: usize = 512;
 
-/// Answers a record.
+/// Handles one RPC record.
 pub async fn answer(server: &Arc<Server>, relay: &Relay, record: bytes::Bytes) -> Outcome {
-    // Of several nodes another may have to see it as it is.
+    // In a cluster the record may have to be relayed unchanged.
     let whole = server.shared_locks().map(|_| record.clone());
     let length = record.len();
     let call = match Call::decode(Reader::new(record)) {
@@ -53,23 +54,23 @@ pub async fn answer(server: &Arc<Server>, relay: &Relay, record: bytes::Bytes) -
     if call.header.program == relay::PROGRAM && whole.is_some() {
         return relay.greet(server, call);
     }
-    // Only nodes vouch for others.
+    // Only a relaying node may vouch for a user.
     if matches!(call.header.credential, Credential::Vouched(_)) && !relay.is_relayed() {
         return Outcome::Reply(ReplyHeader::AuthError(AuthStatus::BAD_CREDENTIAL).alone(call.header.xid));
     }
     run(server, relay, Arrived { call, whole, length }).await
 }
 
-/// A call that has come.
+/// A received call.
 pub struct Arrived {
     pub call: Call,
-    /// The record that it came in, if that can be sent on.
+    /// The call's record, if it can be relayed as it is.
     pub whole: Option<bytes::Bytes>,
-    /// Its bytes.
+    /// The size of the record.
     pub length: usize,
 }
 
-/// Answers a call.
+/// Handles a decoded call.
 pub async fn run(server: &Arc<Server>, relay: &Relay, arrived: Arrived) -> Outcome {
     let header = &arrived.call.header;
     let refuse = |status| Outcome::Reply(ReplyHeader::Accepted(status).alone(header.xid));
@@ -77,11 +78,11 @@ pub async fn run(server: &Arc<Server>, relay: &Relay, arrived: Arrived) -> Outco
         let may_begin = !relay.is_encrypted() && !relay.has_begun();
         return match server.encryption().filter(|_| may_begin).and_then(|offered| offered.config()) {
             Some(config) => Outcome::Encrypt(rpc::begin_tls(header.xid), config),
-            // Without the verifier it is no offer.
+            // A reply without the STARTTLS verifier declines TLS.
             None => refuse(AcceptStatus::Success),
         };
     }
-    // Linux asks for an export's handle in the clear, however it mounts; with that alone nothing can be read.
+    // Linux sends MOUNT unencrypted even for a TLS mount. The filehandle alone gives no access to data.
     let is_mount = header.program == forebay_proto::nfs3::mount::PROGRAM;
     if header.procedure != PROC_NULL
         && !is_mount
@@ -92,7 +93,9 @@ pub async fn run(server: &Arc<Server>, relay: &Relay, arrived: Arrived) -> Outco
         return Outcome::Reply(ReplyHeader::AuthError(AuthStatus::TOO_WEAK).alone(header.xid));
     }
     if server.serves_nfs3() && nfs3::is_meant(header) {
-        return Outcome::Reply(Box::pin(nfs3::answer(server, relay.sender(), arrived.call)).await);
+        let connection = Some((&relay.load, arrived.length));
+        let reply = Box::pin(nfs3::answer_on(server, relay.sender(), connection, arrived.call)).await;
+        return reply.map_or(Outcome::Close, Outcome::Reply);
     }
     if header.program != PROGRAM {
         return refuse(AcceptStatus::ProgramUnavailable);
@@ -115,7 +118,8 @@ pub async fn run(server: &Arc<Server>, relay: &Relay, arrived: Arrived) -> Outco
     }
 }
 
-/// Whether the session or client that a call begins with is that of who sends it. Where nobody encrypts all look alike.
+/// Whether the sender's TLS identity matches the session or client in the call's first operation. Always true if TLS is
+/// not configured.
 fn is_his_own(server: &Server, caller: &Caller, operations: &[u8]) -> bool {
     if server.encryption().is_none() {
         return true;
@@ -128,7 +132,7 @@ fn is_his_own(server: &Server, caller: &Caller, operations: &[u8]) -> bool {
     }
 }
 
-/// The reply as it grows.
+/// A COMPOUND reply under construction.
 struct Answer {
     writer: Writer,
     head: Mark,
@@ -165,7 +169,7 @@ impl Answer {
 async fn compound(server: &Arc<Server>, relay: &Relay, arrived: Arrived) -> Outcome {
     let Arrived { call, whole, length } = arrived;
     let xid = call.header.xid;
-    // Of several nodes another may have to see a call that was unwrapped here, too.
+    // In a cluster a call that was unwrapped from RPCSEC_GSS here may also have to be relayed.
     let unwrapped = (whole.is_none() && server.shared_locks().is_some()).then(|| call.arguments.rest());
     let mut reader = call.arguments;
     let Ok(header) = CompoundHeader::decode(&mut reader) else {
@@ -182,7 +186,7 @@ async fn compound(server: &Arc<Server>, relay: &Relay, arrived: Arrived) -> Outc
         return Outcome::Reply(answer.finish());
     }
     relay.begins();
-    // Before it is looked whose call it is: that may change while somebody waits.
+    // Look up the groups before routing, because the client's home node may change during the wait.
     let groups = server.groups_of(&call.header.credential).await;
     if (whole.is_some() || unwrapped.is_some()) && !relay.is_here(server, reader.rest_slice()) {
         let whole = whole.unwrap_or_else(|| call.header.record(&unwrapped.unwrap_or_default()));
@@ -197,12 +201,13 @@ async fn compound(server: &Arc<Server>, relay: &Relay, arrived: Arrived) -> Outc
     let shape = CallShape { length, operations: header.operations };
     let mut cx = Context::new(server, &caller, header.minor_version);
     cx.callbacks = relay.callbacks();
+    cx.admission = Some(Admission::new(&relay.load, length));
     let watch = Stopwatch::started(cx.began);
     let results = Results::default();
     Run { cx, relay, reader, answer, is_his_own, slot: None, shape, index: 0, watch, results, piped: None }.run().await
 }
 
-/// One COMPOUND on its way.
+/// A COMPOUND in progress.
 struct Run<'a> {
     cx: Context<'a>,
     relay: &'a Relay,
@@ -212,21 +217,21 @@ struct Run<'a> {
     is_his_own: bool,
     slot: Option<SlotGuard>,
     shape: CallShape,
-    /// Operations so far.
+    /// The number of operations started.
     index: u32,
     watch: Stopwatch,
     results: Results,
-    /// What the reply ends with.
+    /// Piped data that ends the reply.
     piped: Option<Piped>,
 }
 
-/// How far a COMPOUND came without waiting.
+/// How far a COMPOUND got without waiting.
 enum Step {
     /// To its end, or to the first operation that failed.
     Ended,
-    /// It was answered before: the whole reply of that time.
+    /// The call is a retransmission, and this is the cached reply.
     Replayed(Encoded),
-    /// To this operation.
+    /// To this operation, which has to wait.
     Waits(Box<Op>),
 }
 
@@ -236,13 +241,16 @@ impl Run<'_> {
             match self.advance() {
                 Step::Ended => break,
                 Step::Replayed(reply) => return Outcome::Reply(reply),
-                // In a box of its own: with what waiting operations need every call's state would be large.
+                // Boxed, because the state of waiting operations would make every call's future large.
                 Step::Waits(op) => match Box::pin(self.wait(*op)).await {
                     Ok(reply) if self.judge(&reply) => {}
                     Ok(_) => break,
                     Err(replayed) => return Outcome::Reply(replayed),
                 },
             }
+        }
+        if let Ok(node) = self.cx.file() {
+            self.relay.load.record_use(&node.export);
         }
         let encoded = self.answer.finish();
         if let Some(slot) = self.slot.take() {
@@ -269,7 +277,8 @@ impl Run<'_> {
                 let status = if of_client { Status::StaleClientid } else { Status::BadSession };
                 return self.end(&OpReply::failed(number, status));
             }
-            // Looked at where they are: arguments and results are large, and moving them costs more than most operations.
+            // Arguments and results are used by reference. They are large, and moving them costs more than most
+            // operations.
             let read = Op::decode_arguments(number, &mut self.reader);
             let goes_on = match &read {
                 Err(_) => return self.end(&OpReply::failed(number, Status::BadXdr)),
@@ -292,13 +301,13 @@ impl Run<'_> {
         Step::Ended
     }
 
-    /// An operation that could not be run.
+    /// Ends the COMPOUND with an operation that could not be run.
     fn end(&mut self, reply: &OpReply) -> Step {
         self.add(reply);
         Step::Ended
     }
 
-    /// An operation that [`Run::advance`] came to. `Err` is the whole reply of the first time.
+    /// Runs an operation at which [`Run::advance`] stopped. `Err` is the cached reply to a retransmission.
     async fn wait(&mut self, op: Op) -> Result<OpReply, Encoded> {
         match op {
             Op::Sequence(args) => {
@@ -315,7 +324,7 @@ impl Run<'_> {
         }
     }
 
-    /// Adds an operation's result; whether the next one is to run.
+    /// Appends an operation's result. Returns whether the next operation is to run.
     fn add(&mut self, reply: &OpReply) -> bool {
         let number = reply.number();
         let status = self.fit(reply);
@@ -333,7 +342,7 @@ impl Run<'_> {
         true
     }
 
-    /// Gives the last result its data, which was read to fit.
+    /// Attaches the out-of-line data to the last result. The read was sized to fit the reply.
     fn fill(&mut self, apart: Apart) {
         let read_bytes = &self.cx.server.metrics.read_bytes;
         match apart {
@@ -359,19 +368,19 @@ impl Run<'_> {
         }
     }
 
-    /// The next operation's number; `Err`: it cannot be run, and is answered under this number.
+    /// Reads the next operation number. `Err` has the number and status to reply with if it cannot be run.
     fn number(&mut self) -> Result<OpNumber, (u32, Status)> {
         let Ok(number) = self.reader.u32() else { return Err((OP_ILLEGAL, Status::BadXdr)) };
         let last = if self.cx.minor_version == 1 { LAST_MINOR_1 } else { LAST_MINOR_2 };
         if number < 3 || number > last {
             return Err((OP_ILLEGAL, Status::OpIllegal));
         }
-        // An operation with a number but no use here: its arguments need not be read, nothing comes after it.
+        // A valid but unsupported operation ends the COMPOUND, so its arguments need not be decoded.
         OpNumber::from_number(number)
             .ok_or_else(|| (number, if self.slot.is_some() { Status::NotSupp } else { Status::OpNotInSession }))
     }
 
-    /// RFC 8881 §2.10.6.3 and §18.35 to §18.50: what may stand where.
+    /// Checks that an operation is allowed at this position (RFC 8881 §2.10.6.3 and §18.35 to §18.50).
     fn judge_position(&self, number: OpNumber, first: bool) -> Result<(), Status> {
         let alone = self.shape.operations == 1;
         match number {
@@ -395,13 +404,15 @@ impl Run<'_> {
         }
     }
 
-    /// Whether an operation may be done to the current filehandle by one who has proved no more of himself (RFC 8881 §2.6.3.1). What has led there says
-    /// so before, see [`Run::has_led`]; but a SAVEFH may stand between.
+    /// Fails with WRONGSEC if the current filehandle's export does not accept the call's flavour (RFC 8881 §2.6.3.1).
+    /// Normally the operation that set the filehandle fails first (see [`Run::has_led`]), but a SAVEFH may come
+    /// between.
     fn judge_proof(&self, op: &Op) -> Result<(), Status> {
         if self.cx.is_too_weak && !is_free(op) { Err(Status::WrongSec) } else { Ok(()) }
     }
 
-    /// Adds an operation's result, or WRONGSEC if it has led into an export that wants more proof; whether the next one is to run.
+    /// Appends an operation's result, or WRONGSEC if it entered an export that does not accept the call's flavour.
+    /// Returns whether the next operation is to run.
     fn judge(&mut self, reply: &OpReply) -> bool {
         match OpNumber::from_number(reply.number()).filter(|number| self.cx.is_too_weak && self.has_led(*number)) {
             Some(number) if reply.status() == Status::Ok => self.add(&OpReply::failed(number, Status::WrongSec)),
@@ -409,8 +420,8 @@ impl Run<'_> {
         }
     }
 
-    /// Whether an operation is to answer for where it has led. One that puts a filehandle leaves that to the next where that one is to say so, or is
-    /// done by anybody.
+    /// Whether WRONGSEC is reported on this operation. One that puts a filehandle does not report it if the next
+    /// operation does so itself or is allowed with any flavour.
     fn has_led(&self, number: OpNumber) -> bool {
         if !puts(number) {
             return matches!(number, OpNumber::Lookup | OpNumber::LookupP);
@@ -419,13 +430,14 @@ impl Run<'_> {
         next.is_some_and(|op| !is_free(&op) && !matches!(op, Op::Lookup(_) | Op::LookupP(()) | Op::Open(_)))
     }
 
-    /// Of what follows SEQUENCE, not of SEQUENCE itself: a client that sends a call again may name another highest slot.
+    /// Hashes what follows SEQUENCE. SEQUENCE itself is excluded, because a retransmission may have another highest
+    /// slot.
     fn digest(&self) -> u64 {
         let rest = self.reader.rest_slice();
         xxh3_64(&rest[..rest.len().min(DIGEST_BYTES)]) ^ rest.len() as u64 | 1
     }
 
-    /// `None`: it has to wait. `Err` is the whole reply of the first time.
+    /// Runs SEQUENCE, or returns `None` if it has to wait. `Err` is the cached reply to a retransmission.
     fn sequence_now(&mut self, args: &SequenceArgs) -> Option<Result<OpReply, Encoded>> {
         let now = self.cx.server.at(self.cx.began);
         let begun = sequence::begin_now(self.cx.server, args, self.shape, self.digest(), now)?;
@@ -451,7 +463,7 @@ impl Run<'_> {
         }
     }
 
-    /// `None`: it may run, and has to wait.
+    /// Runs an operation, or returns `None` if it has to wait.
     fn execute_now(&mut self, op: &Op) -> Option<OpReply> {
         let (limit, too_big) = self.limit();
         self.cx.room = limit.saturating_sub(self.answer.writer.len());
@@ -471,7 +483,7 @@ impl Run<'_> {
         }
     }
 
-    /// Adds a result, or says that it does not fit; the status that is told.
+    /// Appends a result, or an error if it does not fit. Returns the status that was appended.
     fn fit(&mut self, reply: &OpReply) -> Status {
         let (limit, too_big) = self.limit();
         let mark = self.answer.writer.mark();
@@ -479,7 +491,7 @@ impl Run<'_> {
         if self.answer.writer.len() <= limit {
             return self.answer.status;
         }
-        // Also a failure: DENIED names the holder, in up to a kilobyte.
+        // Even a failure can be too large: DENIED names the lock's owner in up to a kilobyte.
         self.answer.writer.truncate(mark);
         self.answer.results -= 1;
         let refused = match OpNumber::from_number(reply.number()) {
@@ -491,7 +503,8 @@ impl Run<'_> {
     }
 }
 
-/// Whether an operation tells nothing of the current filehandle but how to use it, or what is the server's. Linux asks for the lease by its machine's name.
+/// Whether an operation is allowed with any security flavour, because it reveals nothing about the current object. The
+/// lease time is included because Linux requests it with its machine credential.
 fn is_free(op: &Op) -> bool {
     match op {
         Op::SaveFh(()) | Op::SecInfo(_) | Op::SecInfoNoName(_) => true,
@@ -500,7 +513,7 @@ fn is_free(op: &Op) -> bool {
     }
 }
 
-/// Whether an operation puts another filehandle in the current one's place, whatever that is.
+/// Whether an operation replaces the current filehandle without using it.
 fn puts(number: OpNumber) -> bool {
     matches!(number, OpNumber::PutFh | OpNumber::PutRootFh | OpNumber::PutPubFh | OpNumber::RestoreFh)
 }
@@ -509,7 +522,7 @@ fn operation_name(number: u32) -> String {
     OpNumber::from_number(number).map_or_else(|| format!("operation {number}"), |known| known.name().to_owned())
 }
 
-/// A kept reply under the transaction id of the call that asks for it again.
+/// Returns a cached reply with the XID of the retransmission.
 fn with_xid(reply: &Encoded, current: &Writer) -> Encoded {
     reply.with_prefix(&current.prefix::<4>())
 }

@@ -1,8 +1,8 @@
-//! One connection: bytes in, calls run, bytes out.
+//! Serves one client connection: reads records, runs calls and sends replies.
 //!
-//! Owns: its socket and buffers. Never does: anything for another connection.
-//! Invariants: at most [`CALLS_IN_FLIGHT_MAX`] calls run and about [`REPLY_BYTES_MAX`] bytes of replies wait; beyond
-//! that nothing is read. A peer that stops in the middle of a record, or stops taking replies, is cut off.
+//! Invariants: at most [`CALLS_IN_FLIGHT_MAX`] calls run and about [`REPLY_BYTES_MAX`] bytes of replies are queued. At
+//! either limit the connection stops reading. A peer that stalls within a record, or stops reading replies, is
+//! disconnected.
 
 use std::{
     future::{Future, poll_fn},
@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::{READ_BYTES, outcome::Outcome, output::Output, relay::Relay, secured, stream::Stream};
 use crate::{
     encryption::Shown,
-    load::{ALL_CALLS, ALL_REPLY_BYTES, Waits},
+    load::{ALL_REPLY_BYTES, CALL_BYTES_MAX, CALLS_IN_FLIGHT_CROWDED, CALLS_IN_FLIGHT_MAX, Waits, is_crowded},
     server::Server,
     state::{
         callbacks::Callbacks,
@@ -35,43 +35,36 @@ use crate::{
     },
 };
 
-/// Calls of one connection that wait for something at once: a session's slots, so that calls that wait for a source that
-/// does not answer leave room for others. Calls that need not wait are not counted.
-const CALLS_IN_FLIGHT_MAX: usize = 128;
-/// Each may come back with a megabyte, whether or not the peer takes replies: while more than this many wait on all
-/// connections together, one connection may only have [`CALLS_IN_FLIGHT_CROWDED`].
-const ALL_CALLS_IN_FLIGHT_MAX: usize = 2048;
-const CALLS_IN_FLIGHT_CROWDED: usize = 16;
-/// Replies that wait to be sent: two full READs ahead of the one being sent.
+/// Limit on queued reply bytes: two full READs in addition to the one being sent.
 const REPLY_BYTES_MAX: usize = 3 << 20;
-/// Replies that wait on all connections together; beyond it a connection may only have one at a time.
+/// Limit on queued reply bytes over all connections. Beyond it each connection may queue only one reply.
 const ALL_REPLY_BYTES_MAX: usize = 512 << 20;
-/// Records of calls under way on one connection: enough for WRITEs in every slot of a fast client.
-const CALL_BYTES_MAX: usize = 16 << 20;
-/// A connection on which more arrives as soon as it is answered lets others have their turn after so long.
+/// A connection that always has input yields to other tasks after this time.
 const TURN: Duration = Duration::from_micros(200);
-/// For how long a connection waits for more without sleeping.
+/// How long a connection busy-polls for the next call.
 const AWAKE: Duration = Duration::from_micros(50);
-/// Replies go out together, but wait no longer than this for those of the calls behind them.
+/// Replies are batched, but wait at most this long for those of later calls.
 const TOGETHER: Duration = Duration::from_micros(400);
-/// Calls that take less than this are not worth a packet of their own.
+/// Half a batch of replies is sent early only if its calls took at least this long.
 const HALF_MIN: Duration = Duration::from_micros(30);
-/// How often in a stall's time a connection looks whether its peer still moves.
+/// Number of stall checks per stall timeout.
 const WATCHES: u32 = 4;
-/// A record has this many stalls' time to arrive, however steadily it drips: a megabyte at 15 kbit/s.
+/// A record must arrive within this many stall timeouts, even if it makes progress: a megabyte at 15 kbit/s.
 const RECORD_STALLS: u32 = 10;
 
-/// `msg_type` of an answer (RFC 5531 §9), behind its transaction id.
+/// The `msg_type` of a reply (RFC 5531 §9), which follows the XID.
 const REPLY: [u8; 4] = [0, 0, 0, 1];
 
-/// A call under way; when it is done, its outcome and the bytes its record took.
+/// A call in progress. It resolves to its outcome and the size of its record.
 type Running<'a> = Pin<Box<dyn Future<Output = (Outcome, usize)> + Send + 'a>>;
 
-/// Serves a connection until its peer goes, misbehaves, or `drain` is cancelled and all calls are answered.
+/// Serves a connection until the peer closes it or misbehaves, or until `drain` is cancelled and all calls are
+/// answered.
 pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::SocketAddr, drain: CancellationToken) {
     server.metrics.connections.increment(1.0);
     let (callbacks, calls) = Callbacks::new();
     let relay = Relay::new(peer.ip(), callbacks.clone());
+    relay.load.term.get_or_init(|| server.mutations.lease.term());
     let mut connection = Connection {
         server: &server,
         relay: &relay,
@@ -103,23 +96,23 @@ pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::Socke
     let Connection { running, stream, .. } = connection;
     drop(stream);
     server.metrics.connections.decrement(1.0);
-    // Calls that had begun are finished and their replies kept: the client will ask for them on another connection, and
-    // an operation must not be done twice.
+    // Finish the running calls so that their replies are cached. The client will retransmit them on another connection,
+    // and they must not be executed twice.
     running.for_each(|_| std::future::ready(())).await;
 }
 
 struct Connection<'a> {
     server: &'a Arc<Server>,
     relay: &'a Relay,
-    /// Whose sessions are used on it, and whether it stays.
+    /// The client that uses the connection, and its migration state.
     client: Option<(Arc<ClientShared>, watch::Receiver<Stay>)>,
-    /// Answers to our own calls go there.
+    /// Receives the replies to callbacks.
     callbacks: Arc<Callbacks>,
-    /// Our own calls that are to be sent.
+    /// Callbacks waiting to be sent.
     calls: mpsc::Receiver<Encoded>,
     peer: std::net::SocketAddr,
     stream: Stream,
-    /// TLS begins when all before it is sent.
+    /// The configuration for a TLS handshake that starts once all earlier output is sent.
     encrypts: Option<Arc<ServerConfig>>,
     input: BytesMut,
     records: RecordReader,
@@ -127,13 +120,13 @@ struct Connection<'a> {
     running_bytes: usize,
     output: Output,
     moved: Instant,
-    /// When the record that is arriving began to.
+    /// When the first bytes of the current record arrived.
     record_began: Instant,
-    /// Since when there was always something to read.
+    /// Since when the socket has had input without a break.
     turn: Option<Instant>,
-    /// Its client's last call came within [`AWAKE`] of the answers before it.
+    /// The client's last call arrived within [`AWAKE`] of the previous replies.
     is_quick: bool,
-    /// The calls that are here came soon after the last answers, and nothing was done in between: client and node wait for each other.
+    /// The buffered calls arrived soon after the last replies, with idle time between: client and node are in lockstep.
     takes_turns: bool,
     eof: bool,
     told_version: bool,
@@ -145,7 +138,7 @@ impl Connection<'_> {
         let mut watch = tokio::time::interval_at(tokio::time::Instant::now() + every, every);
         let mut draining = false;
         loop {
-            // Sending makes room for calls that are here already: no event of the socket would tell of them.
+            // Sending makes room for calls that are already buffered, which no socket event would announce.
             loop {
                 let waiting = self.calls().await?;
                 self.send()?;
@@ -170,9 +163,9 @@ impl Connection<'_> {
                 self.turn = None;
             }
             let may_read = !draining && !self.eof && stay == Stay::Here && self.has_room();
-            // Of a record that has come in part only the watch below may tell that it never ends.
+            // Do not busy-poll within a record, since only the timer below detects a stall.
             let is_between_calls = idle && may_read && !self.half_read();
-            // Only below does a client that never pauses hear of our own calls, and of the end.
+            // Callbacks and a drain are handled only below, so they must interrupt the busy-polling.
             let has_news = || !self.calls.is_empty() || drain.is_cancelled();
             if is_between_calls && self.is_quick && !has_news() && self.more_comes().await? {
                 continue;
@@ -199,8 +192,8 @@ impl Connection<'_> {
         }
     }
 
-    /// Waits for a moment without sleeping, since this client's next call comes soon: for a processor to sleep and to be woken takes longer than most
-    /// calls do. Others have their turn meanwhile.
+    /// Busy-polls briefly for the next call, yielding to other tasks. Putting a CPU to sleep and waking it takes longer
+    /// than most calls. Returns whether input arrived.
     async fn more_comes(&mut self) -> io::Result<bool> {
         let began = Instant::now();
         while began.elapsed() < AWAKE {
@@ -215,7 +208,7 @@ impl Connection<'_> {
         Ok(false)
     }
 
-    /// Whether calls of whoever uses the connection are run here.
+    /// The migration state of the client that uses the connection.
     fn stay(&mut self) -> Stay {
         let known = self.client.as_ref().map(|(client, _)| client.id);
         if let Some(client) = self.relay.client(known) {
@@ -225,12 +218,12 @@ impl Connection<'_> {
         self.client.as_ref().map_or(Stay::Here, |(client, _)| client.stay())
     }
 
-    /// Whether the beginning of a record is here and its end is not.
+    /// Whether a record has been received only in part.
     fn half_read(&self) -> bool {
         !self.input.is_empty() || self.records.in_record() || self.stream.is_half_read()
     }
 
-    /// What comes next is TLS: a client sends nothing before it has read that.
+    /// Starts TLS. The client must send nothing more until it has read the reply to its AUTH_TLS probe.
     fn encrypt(&mut self, config: Arc<ServerConfig>) -> io::Result<()> {
         if !self.input.is_empty() || !self.running.is_empty() || self.stream.is_encrypted() {
             return Err(invalid("calls in the way of TLS"));
@@ -239,7 +232,7 @@ impl Connection<'_> {
         self.stream.encrypt(config)
     }
 
-    /// Both ends have agreed on keys, or one does not trust the other.
+    /// Records a completed TLS handshake, or logs a failed one.
     fn agreed(&mut self, read: &io::Result<usize>) {
         if self.stream.is_agreed() {
             self.relay.encrypts(Shown::of(self.stream.certificates()));
@@ -257,13 +250,14 @@ impl Connection<'_> {
         }
         let crowded = ALL_REPLY_BYTES.load(Ordering::Relaxed) > ALL_REPLY_BYTES_MAX;
         let bytes_max = if crowded { 1 } else { REPLY_BYTES_MAX };
-        let many = ALL_CALLS.load(Ordering::Relaxed) > ALL_CALLS_IN_FLIGHT_MAX;
-        let calls_max = if many { CALLS_IN_FLIGHT_CROWDED } else { CALLS_IN_FLIGHT_MAX };
+        // Mutations have small replies, and those for a hung source never end.
+        let crowded_max = CALLS_IN_FLIGHT_CROWDED + self.relay.load.mutations();
+        let calls_max = if is_crowded() { crowded_max.min(CALLS_IN_FLIGHT_MAX) } else { CALLS_IN_FLIGHT_MAX };
         let calls = self.running.len() < calls_max && self.running_bytes < CALL_BYTES_MAX;
         calls && self.output.len() < bytes_max
     }
 
-    /// Reads what is there, once: a fast sender must not keep us from answering.
+    /// Reads from the socket once, so that a fast sender cannot starve the replies.
     fn receive(&mut self) -> io::Result<()> {
         if !self.half_read() {
             self.record_began = Instant::now();
@@ -283,7 +277,7 @@ impl Connection<'_> {
                 self.hand_over()?;
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.turn = None,
-            // It may have much more to say that is no call.
+            // Only TLS control data arrived, and much more of it may follow.
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {
                 self.turn.get_or_insert_with(Instant::now);
                 self.hand_over()?;
@@ -293,7 +287,8 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// Something was read, so the connection is read again before it waits: only now may the kernel take its keys.
+    /// Passes the TLS keys to the kernel if possible. This is safe only after a successful read, because the socket is
+    /// then read again before the task waits.
     fn hand_over(&mut self) -> io::Result<()> {
         if self.stream.hand_over()? {
             self.relay.kernel_encrypts();
@@ -302,11 +297,11 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// Runs the calls that are there; whether some may be left for want of room. One that needs not wait is answered
-    /// on the spot, without a task of its own.
+    /// Runs the buffered calls, and returns whether some may remain because of the limits. A call that need not wait is
+    /// answered inline.
     async fn calls(&mut self) -> io::Result<bool> {
         let (mut arrived, mut due) = (None, TOGETHER);
-        // With half of its answers a client makes new calls while the other half is run.
+        // Send the first half of the replies early, so that the client makes new calls while the second half runs.
         let mut half = std::mem::take(&mut self.takes_turns).then_some(self.input.len() / 2);
         while self.has_room() && self.stay() == Stay::Here {
             let Some(record) = self.records.next_record(&mut self.input).map_err(invalid)? else { return Ok(false) };
@@ -341,7 +336,7 @@ impl Connection<'_> {
                 }
             }
         }
-        // Of one whose client leaves nothing more is begun.
+        // No more calls are started for a client that is migrating.
         Ok(self.stay() == Stay::Here)
     }
 
@@ -398,7 +393,7 @@ impl Connection<'_> {
         if half_read && self.has_room() && self.record_began.elapsed() > stall * RECORD_STALLS {
             return Err(invalid("peer takes too long over a record"));
         }
-        // Hundreds of clients with sixteen connections each are mostly silent: they need no buffer then.
+        // Free the buffers of an idle connection. Hundreds of clients may have sixteen each, mostly idle.
         if self.input.is_empty() {
             self.input = BytesMut::new();
             self.stream.rest();
@@ -407,7 +402,7 @@ impl Connection<'_> {
     }
 }
 
-/// Waits until a client is to leave, or not after all.
+/// Waits until the client's migration state changes.
 async fn changed(client: &mut Option<(Arc<ClientShared>, watch::Receiver<Stay>)>) {
     let Some((_, stays)) = client else { return std::future::pending().await };
     if stays.changed().await.is_err() {

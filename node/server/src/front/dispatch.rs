@@ -1,14 +1,18 @@
-//! Which operation runs what: one row each.
+//! Dispatches each operation to its handler.
 
-use std::time::Instant;
+use std::{pin::pin, time::Instant};
 
 use forebay_proto::nfs4::{Op, OpReply, Status, ops::open::OpenHow};
 
-use crate::ops::{self, Context};
+use crate::ops::{
+    self, Context, admission,
+    holder::{self, PreOp},
+};
 
-/// What is asked all the time and mostly known: the answer without a future, whose state would cost more than most answers.
-/// `None`: nothing was changed, and [`run`] answers.
+/// The fast path: answers frequent operations from memory without a future, which would cost more than most of them do.
+/// `None` means that nothing was changed and [`run`] must be called.
 pub fn now(cx: &mut Context<'_>, op: &Op) -> Option<OpReply> {
+    ops::recalls::install_unresolved(cx);
     if !matches!(op, Op::Access(_) | Op::GetAttr(_) | Op::GetFh(())) {
         cx.looked = None;
     }
@@ -29,21 +33,37 @@ pub fn now(cx: &mut Context<'_>, op: &Op) -> Option<OpReply> {
 }
 
 pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
+    ops::recalls::install_unresolved(cx);
     cx.looked = None;
     let is_change = changes(&op);
-    if is_change && !cx.server.may_change() {
-        return OpReply::failed(op.number(), Status::Delay);
+    if (is_change || uses_source(&op))
+        && let Err(status) = admission::admit(cx, is_change || matches!(op, Op::Commit(_))).await
+    {
+        return OpReply::failed(op.number(), status);
     }
-    // These come with all attributes that they touch, where those are remembered; others may touch more.
+    let _in_flight = match is_change {
+        false => None,
+        true => match admission::begin_mutation(cx).await {
+            Ok(in_flight) => in_flight,
+            Err(status) => return OpReply::failed(op.number(), status),
+        },
+    };
+    // These operations leave all attributes that they affect in the cache. After others, earlier attributes may be
+    // stale.
     let tells_all = !is_change || matches!(op, Op::Write(_) | Op::Open(_));
-    let is_open = matches!(op, Op::Open(_));
-    if is_change {
-        ops::recalls::note_change(cx);
-    }
-    let reply = run_op(cx, op).await;
-    if is_change || is_open {
-        ops::recalls::note_change(cx);
-    }
+    let _by_holder = match cx.file() {
+        Ok(node) if is_change => holder::begin(cx, node, PreOp::InReply).await,
+        _ => None,
+    };
+    let permit = is_change.then(|| admission::permit(cx));
+    let reply = {
+        let running = pin!(run_op(cx, op));
+        match permit {
+            Some(permit) => permit.scope(running).await,
+            None => running.await,
+        }
+    };
+    ops::recalls::check_space(cx, reply.status());
     if !tells_all {
         cx.began = Instant::now();
     }
@@ -97,7 +117,7 @@ async fn sessions_and_later(cx: &mut Context<'_>, op: Op) -> OpReply {
         Op::ReclaimComplete(args) => OpReply::ReclaimComplete(ops::session::reclaim_complete(cx, &args).await),
         Op::DelegReturn(args) => OpReply::DelegReturn(ops::delegations::give_back(cx, &args)),
         Op::GetDirDelegation(_) => OpReply::GetDirDelegation(ops::delegations::of_directory(cx).await),
-        // Nothing is kept for a client that has begun anew.
+        // Delegations do not survive a client restart.
         Op::DelegPurge(_) => OpReply::DelegPurge(Err(Status::NotSupp)),
         Op::FreeStateid(args) => OpReply::FreeStateid(ops::stateids::free(cx, &args)),
         Op::TestStateid(args) => OpReply::TestStateid(ops::stateids::test(cx, &args)),
@@ -112,19 +132,19 @@ async fn sessions_and_later(cx: &mut Context<'_>, op: Op) -> OpReply {
         Op::ListXattrs(args) => OpReply::ListXattrs(ops::xattr::list(cx, &args).await),
         Op::RemoveXattr(args) => OpReply::RemoveXattr(ops::xattr::remove(cx, &args).await),
         layouts if cx.server.devices().is_some() => with_layouts(cx, layouts).await,
-        // SEQUENCE is the frame's own; anywhere but first it is out of place. Named attributes and SSV are not served.
+        // SEQUENCE is valid only as the first operation. Named attributes and SSV are not supported.
         other => not_served(&other),
     }
 }
 
-/// Where clients reach the cluster's nodes.
+/// Dispatches the pNFS operations, if pNFS is enabled.
 async fn with_layouts(cx: &mut Context<'_>, op: Op) -> OpReply {
     match op {
         Op::LayoutGet(args) => OpReply::LayoutGet(ops::layouts::get(cx, &args).await),
         Op::GetDeviceInfo(args) => OpReply::GetDeviceInfo(ops::layouts::device_info(cx, &args)),
         Op::LayoutReturn(args) => OpReply::LayoutReturn(ops::layouts::give_back(cx, &args)),
         Op::LayoutError(args) => OpReply::LayoutError(ops::layouts::error(cx, &args)),
-        // What a client has read elsewhere is counted there.
+        // Data servers count their reads themselves.
         Op::LayoutStats(_) => OpReply::LayoutStats(Ok(())),
         other => not_served(&other),
     }
@@ -135,7 +155,26 @@ fn not_served(op: &Op) -> OpReply {
     OpReply::failed(op.number(), status)
 }
 
-/// Whether an operation may change files.
+/// Whether an operation other than a mutation may wait for a source. Operations that release state are never refused.
+fn uses_source(op: &Op) -> bool {
+    matches!(
+        op,
+        Op::Access(_)
+            | Op::Commit(_)
+            | Op::GetAttr(_)
+            | Op::GetXattr(_)
+            | Op::ListXattrs(_)
+            | Op::Lookup(_)
+            | Op::Open(_)
+            | Op::Read(_)
+            | Op::ReadDir(_)
+            | Op::ReadLink(())
+            | Op::ReadPlus(_)
+            | Op::Seek(_)
+    )
+}
+
+/// Whether an operation may be a mutation.
 fn changes(op: &Op) -> bool {
     match op {
         Op::Write(_) | Op::SetAttr(_) | Op::Create(_) | Op::Remove(_) | Op::Rename(_) | Op::Link(_) => true,
@@ -145,8 +184,8 @@ fn changes(op: &Op) -> bool {
     }
 }
 
-/// Bytes that the result of an operation takes at most, where it is known before it runs; the rest is checked after.
-/// An operation that changes something must not run if its result would not fit.
+/// The space that an operation's result needs, as far as it is known in advance. The rest is checked afterwards. An
+/// operation with side effects must not run if its result would not fit.
 pub fn result_bound(op: &Op) -> usize {
     match op {
         // Status and number, two change_infos, a stateid, three bitmap words, a DENIED owner.

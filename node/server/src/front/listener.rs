@@ -11,11 +11,11 @@ use tokio_util::sync::CancellationToken;
 use super::connection;
 use crate::server::Server;
 
-/// Each silent connection costs a few hundred bytes and a descriptor; a node that drains exits within ten seconds.
+/// An idle connection costs a few hundred bytes and a descriptor. A draining node exits within ten seconds.
 const ACCEPTING: Accepting = Accepting { whose: "clients", connections_max: 16_384, drain: Duration::from_secs(8) };
-/// A balancer forgets silent flows after 350 s; a dead client is noticed after about two minutes.
+/// A load balancer drops idle flows after 350 s. With this setting a dead client is detected in about two minutes.
 const KEEPALIVE: Duration = Duration::from_secs(60);
-/// Sent bytes that nobody acknowledges for this long mean that the client is gone.
+/// The connection is closed if sent data stays unacknowledged for this long.
 const USER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Serves connections until `drain` is cancelled, then until their calls are answered, for a few seconds at most.

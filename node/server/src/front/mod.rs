@@ -1,8 +1,7 @@
-//! Bytes to COMPOUND to bytes: listener, connections, the rules of COMPOUND, dispatch.
+//! The network front end: listener, connections, relaying, COMPOUND processing and dispatch.
 //!
-//! Owns: sockets and the order of things. Never does: what an operation means.
-//! Invariants: a connection has a bounded number of calls in flight and bytes in memory; whatever a peer sends, the
-//! worst that happens is that its own connection is closed.
+//! Invariants: each connection has a bounded number of calls in flight and bytes in memory. Whatever a peer sends, the
+//! worst result is that its own connection is closed.
 
 pub mod compound;
 pub mod connection;
@@ -16,5 +15,5 @@ mod secured;
 mod sequence;
 mod stream;
 
-/// What is read at once when nothing larger is known to come.
+/// The size of a socket read, unless a larger record is expected.
 const READ_BYTES: usize = 64 << 10;

@@ -1,4 +1,4 @@
-//! What a record that came on a connection comes to.
+//! The result of handling an RPC record.
 
 use std::sync::Arc;
 
@@ -6,16 +6,16 @@ use forebay_pages::Piped;
 use forebay_proto::xdr::Encoded;
 use rustls::ServerConfig;
 
-/// What becomes of a record.
+/// What the connection does after handling a record.
 #[derive(Debug)]
 pub enum Outcome {
     Reply(Encoded),
-    /// A reply, and the data that it ends with, which is yet to be padded.
+    /// A reply and the unpadded data that ends it.
     Piped(Encoded, Piped),
-    /// After this answer TLS begins.
+    /// Send this reply, then start TLS.
     Encrypt(Encoded, Arc<ServerConfig>),
-    /// It is no call; nothing can be answered, and the stream is not to be trusted.
+    /// Close the connection without a reply, for example because the record is not a call.
     Close,
-    /// A caller of another version: refuse, and say so once in the log.
+    /// Refuse an unsupported protocol version, and log it once per connection.
     WrongVersion(Encoded, u32),
 }

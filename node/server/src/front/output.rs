@@ -1,6 +1,6 @@
-//! What a connection has yet to send.
+//! A connection's output queue.
 //!
-//! Owns: replies from when they are made until the socket has them. Invariant: they go out whole, in the order in which they came.
+//! Invariant: replies are sent whole and in the order in which they were queued.
 
 use std::{
     collections::VecDeque,
@@ -15,26 +15,26 @@ use forebay_proto::{rpc::marker, xdr::Encoded};
 use super::stream::Stream;
 use crate::load::ALL_REPLY_BYTES;
 
-/// Slices given to one `writev`.
+/// Maximum number of slices per `writev`.
 const SLICES_MAX: usize = 64;
-/// Pieces of replies up to this long are copied together: a slice of its own costs more.
+/// Segments up to this size are copied into one buffer, which is cheaper than a separate slice.
 const COPY_MAX: usize = 1024;
 
-/// Replies on their way out. Short pieces are copied behind each other, long ones are sent from where they are.
+/// Queued replies. Short segments are copied together, and long ones are sent without a copy.
 #[derive(Debug, Default)]
 pub(super) struct Output {
-    /// All short pieces that are left, in order.
+    /// The unsent short segments, in order.
     short: BytesMut,
     pieces: VecDeque<Piece>,
-    /// Bytes of all of them.
+    /// The total number of queued bytes.
     bytes: usize,
-    /// Bytes that [`ALL_REPLY_BYTES`] knows of.
+    /// The bytes that are accounted for in [`ALL_REPLY_BYTES`].
     told: usize,
 }
 
 #[derive(Debug)]
 enum Piece {
-    /// So many bytes of the short ones.
+    /// This many bytes of the buffer `short`.
     Short(usize),
     Long(Bytes),
     Piped(Piped),
@@ -53,7 +53,7 @@ impl Output {
         self.begin(reply, 0);
     }
 
-    /// A reply that ends with these bytes, and their padding.
+    /// Queues a reply that ends with piped data and its padding.
     pub(super) fn push_piped(&mut self, reply: Encoded, piped: Piped) {
         let padding = piped.len().wrapping_neg() & 3;
         self.begin(reply, piped.len() + padding);
@@ -61,7 +61,7 @@ impl Output {
         self.push_short(&[0; 3][..padding]);
     }
 
-    /// Gives a stream what it takes at once; how much.
+    /// Writes as much as the stream accepts without blocking. Returns the number of bytes.
     pub(super) fn send(&mut self, stream: &mut Stream) -> io::Result<usize> {
         if let Some(Piece::Piped(piped)) = self.pieces.front_mut() {
             let count = stream.try_write_piped(piped)?;
@@ -78,7 +78,7 @@ impl Output {
         Ok(count)
     }
 
-    /// A record of which `rest` bytes are yet to be added.
+    /// Queues a record to which `rest` more bytes will be added.
     fn begin(&mut self, reply: Encoded, rest: usize) {
         self.bytes += 4 + reply.len() + rest;
         self.push_short(&marker(reply.len() + rest));
@@ -142,7 +142,7 @@ impl Output {
         }
     }
 
-    /// What could be sent was: makes known how much waits.
+    /// Updates the global count of queued bytes after sending.
     pub(super) fn tell(&mut self) {
         if self.bytes != self.told {
             ALL_REPLY_BYTES.fetch_add(self.bytes.wrapping_sub(self.told), Ordering::Relaxed);

@@ -1,12 +1,13 @@
-//! Calls that reached this node and belong to another: sent on to it as they are, and its replies sent back. That node's callbacks go the other way.
+//! Relays calls unchanged to their client's home node, and replies and callbacks back. Routing looks only at the first
+//! operation.
 //!
-//! Owns: for one client's connection, its links to other nodes, and who is at its other end. Never does: look into calls, but for the first operation.
+//! A link is a connection to the other node's NFS port on behalf of one client connection. Before the first call, the
+//! relaying node proves its membership with an HMAC over a fresh challenge, and names the client. An export's rules for
+//! the client's address therefore apply through any node.
 //!
-//! A link is a connection to the other node's NFS port. Before the first call its node proves that it is of this cluster, by a code over a number that
-//! the other end has just made up, and says for whom it speaks; what an export grants to a client's address it grants through any node.
-//!
-//! Invariants: what came over a link is never sent on: either it is run there or refused, and the sender looks again. A call whose link breaks is sent
-//! again under its slot and sequence, so it is not done twice while its home lives.
+//! Invariants: a relayed call is never relayed again. It is either run or refused, and then the sender routes it anew.
+//! If a link breaks, the call is resent with the same slot and sequence ID, so it runs at most once while its home node
+//! lives.
 
 use std::{
     collections::HashMap,
@@ -43,6 +44,7 @@ use super::{
     route::{Place, Subject, place},
 };
 use crate::{
+    connection_load::ConnectionLoad,
     encryption::{Links, Shown, named},
     files::Caller,
     nfs3::Sender,
@@ -50,54 +52,54 @@ use crate::{
     state::{callbacks::Callbacks, clients::ClientShared},
 };
 
-/// The program that nodes speak before they relay: of the numbers that anybody may use (RFC 5531 §8.3).
+/// The RPC program of the relay handshake, from the user-defined range (RFC 5531 §8.3).
 pub const PROGRAM: u32 = 0x2f62_7901;
 const VERSION: u32 = 1;
-/// Asks for a number to prove oneself over.
+/// Requests a random challenge.
 const CHALLENGE: u32 = 1;
-/// Says for whom this connection's calls are from now on, with the proof.
+/// Names the client whose calls follow on this link, with the HMAC.
 const SPEAK_FOR: u32 = 2;
-/// TLS begins, by the nodes' own certificates.
+/// Starts TLS with the nodes' own certificates.
 const ENCRYPT: u32 = 3;
-/// As [`SPEAK_FOR`], for a client whose connection is encrypted: a line for its address, and one for each name in its certificate.
+/// Like [`SPEAK_FOR`], for a TLS client. It has one line for the address and one for each name in the certificate.
 const SPEAK_FOR_ENCRYPTED: u32 = 4;
-/// Callbacks that are made on this connection reach the client. A node that does not say so drops them.
+/// Announces that callbacks on this link reach the client. A node that does not send it drops them.
 const PASS_CALLBACKS: u32 = 5;
-/// What the code is of, besides the number and the address.
+/// The domain separator that precedes the challenge and the address in the HMAC input.
 const PURPOSE: &[u8] = b"forebay relay 1\0";
 const PURPOSE_ENCRYPTED: &[u8] = b"forebay relay encrypted 1\0";
 const CHALLENGE_BYTES: usize = 16;
 const PROOF_BYTES: usize = 32;
-/// Longest address as text, and with as many names as count.
+/// Maximum length of an address as text, alone and with the certificate's names.
 const ADDRESS_MAX: usize = 64;
 const NAMES_MAX: usize = 32 << 10;
-/// A node of the same network answers sooner, or is gone.
+/// Timeout for establishing a link. A live node on the same network responds sooner.
 const CONNECT: Duration = Duration::from_secs(1);
-/// How long a call waits for a home to be found: longer than a dead node's lease, and an election.
+/// How long a call waits for a home node: longer than a failed node's lease plus an election.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Between two tries.
+/// The retry delay.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How often it is looked whether a node that does not answer still counts as there.
+/// How often a relayed call checks that its target is still the home node.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// Callbacks under way on a link: one for each session, and those that were given up.
+/// Maximum number of callbacks in flight on a link: one per session, plus those that the sender has abandoned.
 const CALLBACKS_MAX: usize = 16;
 
-/// For how long after a connection was made calls may come that were sent on another before.
+/// For this long after a connection was made, its calls may be retransmissions from an earlier one.
 const SENT_AGAIN: Duration = Duration::from_secs(60);
 
-/// What becomes of a call.
+/// The result of routing a call.
 #[derive(Debug)]
 pub enum Settled {
     /// It is run here.
     Here,
     /// Another node has answered it, or refused it.
     Answered(Encoded),
-    /// Nobody answers it in time.
+    /// No node answered in time.
     Nobody,
 }
 
-/// Whose calls come on a connection.
+/// The client behind a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Client {
     address: IpAddr,
@@ -105,7 +107,7 @@ struct Client {
     shown: Option<Shown>,
 }
 
-/// One connection's other end, and its links to other nodes.
+/// The identity of a connection's peer, and the connection's relay links to other nodes.
 #[derive(Debug)]
 pub struct Relay {
     peer: IpAddr,
@@ -113,20 +115,21 @@ pub struct Relay {
     since: Instant,
     speaks_for: OnceLock<Client>,
     challenge: Mutex<Option<[u8; CHALLENGE_BYTES]>>,
-    /// By address, and whether they are encrypted.
+    /// The links, by address and by whether they use TLS.
     links: tokio::sync::Mutex<HashMap<(SocketAddr, bool), Arc<Connection>>>,
     client: Mutex<Option<Arc<ClientShared>>>,
     clientid: AtomicU64,
-    /// A call has come: encryption begins before that or not at all.
+    /// A COMPOUND has arrived, so TLS can no longer be started.
     has_begun: AtomicBool,
     kernel_has_keys: AtomicBool,
     callbacks: Arc<Callbacks>,
     /// See [`PASS_CALLBACKS`].
     passes_callbacks: AtomicBool,
+    pub(crate) load: ConnectionLoad,
 }
 
 impl Relay {
-    /// Of a connection from `peer`, on which it is called like this.
+    /// Creates the state for a connection from `peer`, with that connection's callback channel.
     pub fn new(peer: IpAddr, callbacks: Arc<Callbacks>) -> Self {
         Self {
             peer,
@@ -141,10 +144,11 @@ impl Relay {
             kernel_has_keys: AtomicBool::new(false),
             callbacks,
             passes_callbacks: AtomicBool::new(false),
+            load: ConnectionLoad::default(),
         }
     }
 
-    /// How the client is called, if it can be.
+    /// The connection's callback channel, if it reaches the client.
     pub fn callbacks(&self) -> Option<&Arc<Callbacks>> {
         (!self.is_relayed() || self.passes_callbacks.load(Ordering::Relaxed)).then_some(&self.callbacks)
     }
@@ -154,19 +158,19 @@ impl Relay {
         self.speaks_for.get().cloned().unwrap_or_else(itself)
     }
 
-    /// Who calls. `groups`: see [`Caller::groups`].
+    /// The identity of a caller. For `groups`, see [`Caller::groups`].
     pub fn caller(&self, credential: Credential, groups: Option<Arc<[u32]>>) -> Caller {
         let Client { address, shown } = self.at_the_end();
         Caller { address, credential, groups, shown }
     }
 
-    /// Who sends calls that have no session.
+    /// The sender of calls without a session.
     pub fn sender(&self) -> Sender {
         let Client { address, shown } = self.at_the_end();
         Sender { address, shown, is_new: self.since.elapsed() < SENT_AGAIN }
     }
 
-    /// This connection is encrypted now, and its other end has shown this.
+    /// Records the peer's TLS identity after the handshake.
     pub fn encrypts(&self, shown: Shown) {
         let _ = self.shown.set(shown);
     }
@@ -176,12 +180,12 @@ impl Relay {
         self.kernel_has_keys.store(true, Ordering::Relaxed);
     }
 
-    /// Whether this connection's socket is given replies as they are.
+    /// Whether replies go to the socket unchanged: the connection is unencrypted or uses kernel TLS.
     pub(super) fn takes_pages(&self) -> bool {
         self.shown.get().is_none() || self.kernel_has_keys.load(Ordering::Relaxed)
     }
 
-    /// A call is run, or sent on.
+    /// Records that a COMPOUND has arrived.
     pub fn begins(&self) {
         self.has_begun.store(true, Ordering::Relaxed);
     }
@@ -195,19 +199,19 @@ impl Relay {
         self.speaks_for.get().map_or(self.shown.get().is_some(), |client| client.shown.is_some())
     }
 
-    /// Whether another node speaks here.
+    /// Whether the peer is a node that relays a client's calls.
     pub fn is_relayed(&self) -> bool {
         self.speaks_for.get().is_some()
     }
 
-    /// A client has used a session on this connection.
+    /// Records that a client has used a session on this connection.
     pub fn used_by(&self, client: &Arc<ClientShared>) {
         if self.clientid.swap(client.id.0, Ordering::Relaxed) != client.id.0 {
             *self.client.lock() = Some(client.clone());
         }
     }
 
-    /// The client that used it last, if that is another than `known`.
+    /// The client that last used the connection, unless that is `known`.
     pub fn client(&self, known: Option<ClientId>) -> Option<Arc<ClientShared>> {
         if known.map_or(u64::MAX, |known| known.0) == self.clientid.load(Ordering::Relaxed) {
             return None;
@@ -215,7 +219,7 @@ impl Relay {
         self.client.lock().clone()
     }
 
-    /// Finds out whose a COMPOUND is, and has it answered there. `operations` is what follows its header.
+    /// Finds the home node for a COMPOUND and relays it there if necessary. `operations` is what follows its header.
     pub async fn settle(&self, server: &Arc<Server>, record: &Bytes, operations: &Bytes) -> Settled {
         let mut name = Vec::new();
         let Some(subject) = self.subject(operations, &mut name) else { return Settled::Here };
@@ -223,7 +227,7 @@ impl Relay {
         loop {
             match place(server, subject) {
                 Place::Here if is_current || is_known(server, subject) => return Settled::Here,
-                // Nobody's, as far as this node has heard.
+                // This replica knows no home node, but it may be lagging.
                 Place::Here => is_current = server.plane.catch_up().await.is_ok() || began.elapsed() > PATIENCE,
                 Place::There(..) if self.is_relayed() => return Settled::Answered(refusal(record)),
                 Place::There(node, address) => match self.ask(server, subject, (node, address), record).await {
@@ -231,7 +235,7 @@ impl Relay {
                     None => tokio::time::sleep(PAUSE).await,
                 },
                 Place::Vacant(client) => match server.take_over(client).await {
-                    // It is to reclaim, and is told so.
+                    // The client was not adopted and has to reclaim, which the reply from this node tells it.
                     Ok(()) if matches!(place(server, subject), Place::Vacant(_)) => return Settled::Here,
                     Ok(()) => {}
                     Err(_) => tokio::time::sleep(PAUSE).await,
@@ -243,14 +247,14 @@ impl Relay {
         }
     }
 
-    /// Whether a call is run here, as this node knows already. `operations` is what follows its header.
+    /// Whether a call is known to belong here, without waiting. `operations` is what follows its header.
     pub fn is_here(&self, server: &Server, operations: &[u8]) -> bool {
         let mut name = Vec::new();
         let subject = self.subject(operations, &mut name);
         subject.is_none_or(|subject| place(server, subject) == Place::Here && is_known(server, subject))
     }
 
-    /// Whose a call is, by the names that clients have here.
+    /// Returns the routing key of a call. A client owner gets its TLS suffix.
     fn subject<'a>(&self, operations: &'a [u8], name: &'a mut Vec<u8>) -> Option<Subject<'a>> {
         match Subject::read(operations)? {
             Subject::Owner(told) => {
@@ -261,7 +265,7 @@ impl Relay {
         }
     }
 
-    /// Sends the call on; `None`: there is no answer, and it is to be looked again whose it is.
+    /// Relays the call. Returns `None` if there is no reply and the call has to be routed again.
     async fn ask(
         &self,
         server: &Arc<Server>,
@@ -270,7 +274,8 @@ impl Relay {
         record: &Bytes,
     ) -> Option<Encoded> {
         let client = self.at_the_end();
-        // Of who has proved himself nobody between nodes is to hear or say anything.
+        // Calls that Kerberos has authenticated need a TLS link too, so that they cannot be read or forged between
+        // nodes.
         let is_vouched = is_vouched(record);
         let links = server.links().filter(|_| client.shown.is_some() || is_vouched);
         let key = (address, links.is_some());
@@ -296,7 +301,7 @@ impl Relay {
                 Some(reply.into())
             }
             Some(_) => {
-                // It knows better whose the call is, and soon this node does.
+                // The other node has a newer view of the client's home node.
                 let _ = server.plane.catch_up().await;
                 None
             }
@@ -328,7 +333,7 @@ impl Relay {
         Some(link)
     }
 
-    /// Answers a node that wants to relay.
+    /// Handles a call of the relay handshake.
     pub fn greet(&self, server: &Server, call: Call) -> Outcome {
         let success = ReplyHeader::Accepted(AcceptStatus::Success);
         if let (VERSION, ENCRYPT, Some(links)) = (call.header.version, call.header.procedure, server.links()) {
@@ -359,7 +364,7 @@ impl Relay {
                 let proved =
                     |challenge: [u8; CHALLENGE_BYTES]| proved(server, &challenge, &mut arguments, is_encrypted);
                 let told = self.challenge.lock().take().and_then(proved);
-                // Once: whoever has it stays who it is.
+                // A link's client can be set only once.
                 match told.map(|client| self.speaks_for.set(client)) {
                     Some(Ok(())) => answer(ReplyHeader::Accepted(AcceptStatus::Success), &[]),
                     _ => {
@@ -378,7 +383,7 @@ impl Relay {
     }
 }
 
-/// Whether this node itself has what the call is about, so that nobody needs to be asked about it.
+/// Whether the call's session or client is in this node's tables, so that the metadata store need not be consulted.
 fn is_known(server: &Server, subject: Subject<'_>) -> bool {
     match subject {
         Subject::Session(session) => server.sessions.find(&session).is_ok(),
@@ -396,7 +401,7 @@ fn message(challenge: &[u8], told: &[u8], is_encrypted: bool) -> Vec<u8> {
     [if is_encrypted { PURPOSE_ENCRYPTED } else { PURPOSE }, challenge, told].concat()
 }
 
-/// For whom the other end speaks, if it proves that it may.
+/// Verifies the HMAC and returns the client that the peer speaks for.
 fn proved(server: &Server, challenge: &[u8], arguments: &mut Reader, is_encrypted: bool) -> Option<Client> {
     let told = arguments.opaque(if is_encrypted { NAMES_MAX } else { ADDRESS_MAX }).ok()?;
     let proof: [u8; PROOF_BYTES] = arguments.array().ok()?;
@@ -406,7 +411,7 @@ fn proved(server: &Server, challenge: &[u8], arguments: &mut Reader, is_encrypte
     Some(Client { address, shown: is_encrypted.then(|| Shown::new(lines)) })
 }
 
-/// Connects to a node's NFS port, and says for whom. `within`: the connection is encrypted by these.
+/// Connects to a node's NFS port and performs the relay handshake, over TLS if `within` is given.
 async fn introduce(
     server: &Server,
     (node, address): (NodeId, SocketAddr),
@@ -435,12 +440,12 @@ async fn introduce(
     };
     let procedure = if is_encrypted { SPEAK_FOR_ENCRYPTED } else { SPEAK_FOR };
     accepted(call(procedure, &speak).await.ok()?)?;
-    // A node of an earlier release refuses it, and makes none.
+    // A node of an earlier release refuses this, and sends no callbacks.
     call(PASS_CALLBACKS, &|_| {}).await.ok()?;
     Some(link)
 }
 
-/// Takes a home's callbacks to its client, and the answers back, as long as the link lasts.
+/// Forwards the home node's callbacks to the client, and the replies back, as long as the link lasts.
 async fn pass_callbacks(mut calls: mpsc::Receiver<Bytes>, link: Weak<Connection>, client: Arc<Callbacks>) {
     let (link, client) = (&link, &client);
     let pass = |call| async move {
@@ -458,7 +463,7 @@ fn header(xid: u32, procedure: u32) -> CallHeader {
     CallHeader { xid, program: PROGRAM, version: VERSION, procedure, credential: Credential::None }
 }
 
-/// A connection whose both ends have shown that they are nodes of this cluster. One of a release that knows none gets no calls of clients that encrypt.
+/// Opens a link with mutual TLS. A node of a release without this gets no calls from TLS clients.
 async fn encrypted(links: &Links, node: NodeId, address: SocketAddr) -> io::Result<Connection> {
     let mut tcp = TcpStream::connect(address).await?;
     tcp.set_nodelay(true)?;
@@ -474,7 +479,7 @@ fn accepted(reply: Bytes) -> Option<Reader> {
     (reply.header == ReplyHeader::Accepted(AcceptStatus::Success)).then_some(reply.results)
 }
 
-/// Whether a call is of one who has proved who he is: where a credential's flavour stands (RFC 5531 §9).
+/// Whether a record's credential flavour (RFC 5531 §9) says that a node has authenticated the user.
 fn is_vouched(record: &Bytes) -> bool {
     record.get(24..28) == Some(&AuthFlavor::VOUCHED.0.to_be_bytes())
 }
@@ -484,13 +489,13 @@ fn is_denied(reply: &Bytes) -> bool {
     matches!(header, Ok(ReplyHeader::AuthError(_)))
 }
 
-/// Tells the node that sent a call on that it is not this one's.
+/// The reply that tells a relaying node that this node is not the call's home node.
 fn refusal(record: &Bytes) -> Encoded {
     let xid = record.first_chunk::<4>().map_or(0, |xid| u32::from_be_bytes(*xid));
     ReplyHeader::Accepted(AcceptStatus::SystemError).alone(xid)
 }
 
-/// Whether the other node says that the call is not its own: see [`refusal`]. What else it says is for the client.
+/// Whether a reply is a [`refusal`] or malformed. Any other reply is for the client.
 fn is_refused(reply: &Bytes) -> bool {
     let header = Reply::decode(Reader::new(reply.clone())).map(|reply| reply.header);
     header.is_err() || header == Ok(ReplyHeader::Accepted(AcceptStatus::SystemError))

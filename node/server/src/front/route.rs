@@ -1,7 +1,7 @@
-//! Where a COMPOUND belongs: to this node, or to another that has the client's sessions.
+//! Decides from its first operation whether a COMPOUND belongs to this node or to another.
 //!
-//! Owns: the judgement, by the first operation alone. Never does: send anything. Invariant: a session whose home lives is never called unknown by another
-//! node, for then Linux begins a new one, and with several connections over several nodes it never stops doing so.
+//! Invariant: no node reports a session as unknown while its home node lives. Linux would create a new session, and
+//! with connections to several nodes it would never stop doing so.
 
 use std::net::SocketAddr;
 
@@ -13,29 +13,29 @@ use forebay_proto::nfs4::{ClientId, OpNumber, SessionId};
 
 use crate::server::Server;
 
-/// Where it belongs.
+/// Where a call is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// Here, or nowhere: then this node says so.
+    /// At this node, which also reports the error if the call belongs nowhere.
     Here,
-    /// To another node, which serves at this address.
+    /// At another node, which serves at this address.
     There(NodeId, SocketAddr),
-    /// Nowhere yet: the client's home is gone, and this node may take it over.
+    /// The client's home node is gone, and this node may adopt it.
     Vacant(ClientId),
 }
 
-/// The first operation's beginning, as far as it tells whose it is.
+/// The routing key in a COMPOUND's first operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject<'a> {
     Session(SessionId),
-    /// A client's, by its id.
+    /// A client ID.
     Client(ClientId),
-    /// A client's, by the name it gives itself.
+    /// A client owner.
     Owner(&'a [u8]),
 }
 
 impl<'a> Subject<'a> {
-    /// Of what follows a COMPOUND's header; `None`: anybody may answer it.
+    /// Parses what follows a COMPOUND's header. Returns `None` if any node may run the call.
     pub fn read(operations: &'a [u8]) -> Option<Self> {
         let (number, arguments) = operations.split_first_chunk::<4>()?;
         match OpNumber::from_number(u32::from_be_bytes(*number))? {
@@ -55,7 +55,7 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// Where it belongs, by this node's replica of the metadata store.
+/// Routes a call using this node's replica of the metadata store.
 pub fn place(server: &Server, subject: Subject<'_>) -> Place {
     if let Subject::Session(session) = subject {
         let epoch = epoch_of(session);
@@ -77,7 +77,7 @@ pub fn place(server: &Server, subject: Subject<'_>) -> Place {
                 successor(server, state, client.0).unwrap_or(Place::Vacant(client))
             }
             (_, Some(record)) if state.lives(record.home) => at(server, state, record.home),
-            // It introduced itself to the node whose epoch is in its id, and has no session yet.
+            // An unconfirmed client belongs to the node whose boot epoch is in its client ID.
             (Subject::Client(client), None) => by_epoch_in(server, state, (client.0 >> 32) as u32),
             (Subject::Owner(owner), _) => {
                 successor(server, state, xxhash_rust::xxh3::xxh3_64(owner)).unwrap_or(Place::Here)
@@ -87,7 +87,7 @@ pub fn place(server: &Server, subject: Subject<'_>) -> Place {
     })
 }
 
-/// The process that gave a session its id.
+/// The boot epoch of the process that created a session.
 fn epoch_of(session: SessionId) -> u32 {
     u32::from_be_bytes(*session.0.first_chunk().expect("four of sixteen bytes"))
 }
@@ -113,7 +113,8 @@ fn address(node: &NodeRecord) -> Option<SocketAddr> {
     node.description.nfs.parse().ok()
 }
 
-/// Of a node that is about to go, another one that serves, the same for the same client; `None` if this one stays, or is alone.
+/// If this node is draining, picks another serving node, always the same for one client. Returns `None` if this node is
+/// not draining or is alone.
 fn successor(server: &Server, state: &State, client: u64) -> Option<Place> {
     if !server.leaves() {
         return None;

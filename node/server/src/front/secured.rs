@@ -1,7 +1,6 @@
-//! Clients that prove by RPCSEC_GSS who calls (RFC 2203): their calls are judged and unwrapped where they come in, and answers wrapped where they go out.
+//! RPCSEC_GSS (RFC 2203): verifies and unwraps calls, and wraps replies, at the node that has the client's connection.
 //!
-//! Owns: what of a record is proved, and by whom. Never does: run a call. Whoever does, here or at another node, sees a plain one with a [`Vouched`]
-//! credential.
+//! The code that runs the call, here or at the home node, sees a plain call with a [`Vouched`] credential.
 
 use std::{
     net::IpAddr,
@@ -33,18 +32,18 @@ use crate::{
     users::{Known, Who},
 };
 
-/// Bytes of a call before its credential's body, and of a plain answer before its status.
+/// The offsets of the credential's body in a call, and of the status in a reply without a verifier.
 const BEFORE_CREDENTIAL: usize = 32;
 const BEFORE_STATUS: usize = 20;
-/// `SUCCESS` among `accept_stat`.
+/// The `accept_stat` value `SUCCESS`.
 const SUCCESS: u32 = 0;
 /// `GSS_S_FAILURE` (RFC 2744 §3.9.1).
 const FAILURE: u32 = 13 << 16;
-/// How long a call waits for the name service to say who its user is, and how often it is looked.
+/// How long a call waits for the name service to resolve its user, and the polling interval.
 const PATIENCE: Duration = Duration::from_secs(20);
 const LOOK: Duration = Duration::from_millis(250);
 
-/// Answers a record, whoever sends it. In a box from the start: it is large, and every step before that would copy it.
+/// Handles a record of any flavour. The future is boxed at once, because it is large and each caller would copy it.
 pub fn answer<'a>(server: &'a Arc<Server>, relay: &'a Relay, record: Bytes) -> BoxFuture<'a, Outcome> {
     match server.kerberos() {
         Some(kerberos) if is_meant(&record) && !relay.is_relayed() => {
@@ -54,7 +53,7 @@ pub fn answer<'a>(server: &'a Arc<Server>, relay: &'a Relay, record: Bytes) -> B
     }
 }
 
-/// Whether a call is NFSv4's and has such a credential.
+/// Whether a record is an NFSv4 call with an RPCSEC_GSS credential.
 fn is_meant(record: &[u8]) -> bool {
     let word = |at: usize| record.get(at..at + 4).and_then(|word| Some(u32::from_be_bytes(*word.first_chunk()?)));
     word(24) == Some(AuthFlavor::RPCSEC_GSS.0) && (word(12), word(16)) == (Some(PROGRAM), Some(VERSION))
@@ -72,7 +71,7 @@ async fn unwrapped(server: &Arc<Server>, relay: &Relay, kerberos: &Kerberos, rec
         GssProcedure::Init if call.header.procedure == PROC_NULL => {
             return Outcome::Reply(begin(server, kerberos, call, address).await);
         }
-        // Kerberos needs one token, so none is waited for.
+        // Kerberos needs only one token, so there is never a context to continue.
         GssProcedure::Init | GssProcedure::ContinueInit => return refuse(AuthStatus::GSS_CREDENTIAL),
         GssProcedure::Data | GssProcedure::Destroy => {}
     }
@@ -86,7 +85,7 @@ async fn unwrapped(server: &Arc<Server>, relay: &Relay, kerberos: &Kerberos, rec
         return refuse(AuthStatus::GSS_CONTEXT);
     }
     let Some(service) = credential.service() else { return refuse(AuthStatus::BAD_CREDENTIAL) };
-    // Dropped, as RFC 2203 §5.3.3.1 wants it; and as a session's call may not be dropped in silence (RFC 8881 §2.9.2), with its connection.
+    // RFC 2203 §5.3.3.1 requires dropping the call, and RFC 8881 §2.9.2 then requires closing the connection.
     if !peer.is_new(credential.sequence) {
         return Outcome::Close;
     }
@@ -110,13 +109,13 @@ async fn unwrapped(server: &Arc<Server>, relay: &Relay, kerberos: &Kerberos, rec
             let wrapped = frame.wrap(&peer, reply).await;
             wrapped.map_or(Outcome::Close, |reply| Outcome::WrongVersion(reply, version))
         }
-        // It could not be wrapped, so none is made for such a call.
+        // Piped data cannot be wrapped, so such a call never produces it.
         Outcome::Piped(..) => Outcome::Close,
         other => other,
     }
 }
 
-/// Whether the header is signed, which ends with a credential's body of this length.
+/// Verifies the header's MIC. The header ends with a credential body of length `body`.
 fn has_signed(peer: &Peer, record: &Bytes, body: usize) -> bool {
     let end = BEFORE_CREDENTIAL + body.next_multiple_of(4);
     let mut verifier = Reader::new(record.slice(end..));
@@ -124,7 +123,7 @@ fn has_signed(peer: &Peer, record: &Bytes, body: usize) -> bool {
     is_gss && verifier.opaque(AUTH_BODY_MAX).is_ok_and(|signature| peer.has_signed(&record[..end], &signature))
 }
 
-/// Makes a context.
+/// Handles RPCSEC_GSS_INIT.
 async fn begin(server: &Server, kerberos: &Kerberos, call: Call, address: IpAddr) -> Encoded {
     let (xid, mut arguments) = (call.header.xid, call.arguments);
     let Ok(token) = Opaque::<GSS_TOKEN_MAX>::decode(&mut arguments) else {
@@ -157,7 +156,7 @@ async fn begin(server: &Server, kerberos: &Kerberos, call: Call, address: IpAddr
     writer.finish()
 }
 
-/// An answer up to its status, with the proof that it is the server's, if there are keys to prove it with.
+/// Encodes a reply up to its status, with the server's MIC as the verifier if there is a context.
 fn head(xid: u32, proof: Option<&[u8]>) -> Writer {
     let mut writer = Writer::with_capacity(256);
     writer.u32(xid);
@@ -168,7 +167,7 @@ fn head(xid: u32, proof: Option<&[u8]>) -> Writer {
     writer
 }
 
-/// Who that is on this machine; nobody's is `None`.
+/// Resolves a principal's local user. `None` means anonymous.
 async fn user(server: &Server, who: Option<&Who>) -> Result<Option<GssUser>, ()> {
     let Some(who) = who else { return Ok(None) };
     let began = Instant::now();
@@ -183,34 +182,34 @@ async fn user(server: &Server, who: Option<&Who>) -> Result<Option<GssUser>, ()>
                 return Ok(Some(GssUser { uid: user.uid, gid: user.gid, groups }));
             }
             Known::Nobody => return Ok(None),
-            // As nobody he would make files that are not his.
+            // Falling back to the anonymous user would create files with the wrong owner.
             Known::Unsaid if began.elapsed() > PATIENCE => return Err(()),
             Known::Unsaid => tokio::time::sleep(LOOK).await,
         }
     }
 }
 
-/// What belongs to one call.
+/// The RPCSEC_GSS state of one call.
 struct Frame {
     xid: u32,
-    /// The sequence number, signed.
+    /// The MIC of the sequence number.
     proof: Bytes,
     service: GssService,
     sequence: u32,
 }
 
 impl Frame {
-    /// An answer without results.
+    /// A reply without results.
     fn plain(&self, status: AcceptStatus) -> Encoded {
         self.headed(ReplyHeader::Accepted(status).alone(self.xid))
     }
 
-    /// A plain answer with the proof in its head.
+    /// Replaces the verifier of a plain reply with the MIC.
     fn headed(&self, reply: Encoded) -> Encoded {
         reply.behind(head(self.xid, Some(&self.proof)).finish(), BEFORE_STATUS)
     }
 
-    /// The arguments, if they are what the client has sent.
+    /// Verifies or decrypts the arguments.
     async fn unwrap(&self, peer: &Peer, wrapped: Bytes) -> Result<Bytes, GssError> {
         let garbage = |_: XdrError| GssError::Refused { major: FAILURE, minor: 0, text: "garbage".into() };
         let mut reader = Reader::new(wrapped);
@@ -229,7 +228,7 @@ impl Frame {
             }
         };
         let mut reader = Reader::new(message);
-        // The same one as in the header, or somebody has put arguments of another call here.
+        // A sequence number that differs from the header's means that the arguments belong to another call.
         if reader.u32().map_err(garbage)? == self.sequence {
             Ok(reader.rest())
         } else {
@@ -237,10 +236,11 @@ impl Frame {
         }
     }
 
-    /// The answer as the client wants it.
+    /// Protects a reply according to the call's service.
     ///
     /// # Errors
-    /// The library cannot.
+    ///
+    /// The GSS library fails.
     async fn wrap(&self, peer: &Peer, reply: Encoded) -> Result<Encoded, GssError> {
         let start: Bytes =
             reply.segments().first().map(|first| first.slice(..first.len().min(BEFORE_STATUS + 4))).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! SEQUENCE as the frame of a COMPOUND (RFC 8881 §2.10.6, §18.46): size limits, slot, replay.
+//! SEQUENCE (RFC 8881 §2.10.6, §18.46): size limits, slots and replays.
 
 use std::sync::Arc;
 
@@ -19,10 +19,10 @@ use crate::{
     },
 };
 
-/// A SEQUENCE's reply alone with the frames around it: below this nothing can be cached.
+/// The size of a reply with only a SEQUENCE result. A smaller reply cache can hold nothing.
 const SMALLEST_REPLY: u32 = 24 + 12 + 8 + 36;
 
-/// What the frame knows of a call before it runs.
+/// The properties of a call that are checked against the session's limits.
 #[derive(Clone, Copy, Debug)]
 pub struct CallShape {
     /// Bytes of the record.
@@ -30,7 +30,7 @@ pub struct CallShape {
     pub operations: u32,
 }
 
-/// A slot taken. Dropped without [`SlotGuard::finish`] (a cancelled call), the slot is free again without a reply.
+/// A slot in use. If dropped without [`SlotGuard::finish`], as on cancellation, it frees the slot with no cached reply.
 #[derive(Debug)]
 pub struct SlotGuard {
     pub session: Arc<Session>,
@@ -40,12 +40,12 @@ pub struct SlotGuard {
 }
 
 impl SlotGuard {
-    /// Whether the reply is to be kept.
+    /// Whether the client asked for the reply to be cached.
     pub fn caches(&self) -> bool {
         self.cache
     }
 
-    /// The call is done.
+    /// Frees the slot, and caches the reply if requested.
     pub fn finish(mut self, reply: &Encoded) {
         self.finished = true;
         self.session.finish(self.slot, self.cache.then_some(reply));
@@ -60,16 +60,18 @@ impl Drop for SlotGuard {
     }
 }
 
-/// What SEQUENCE comes to.
+/// The result of SEQUENCE.
 pub enum Begun {
-    /// Go on with this result and slot.
+    /// A new call, with its SEQUENCE result and slot.
     New(SequenceOk, SlotGuard),
-    /// The whole reply of the first time.
+    /// A retransmission, with the cached reply.
     Replay(Encoded),
 }
 
-/// Judges and takes the slot. `digest` is of what follows SEQUENCE; never 0. Of a client that is about to go on at another node it waits until that is
-/// settled: Linux pauses for three seconds before it connects again if it was told nothing on a connection.
+/// Validates SEQUENCE and takes the slot. `digest` is a non-zero hash of what follows it.
+///
+/// If the client is migrating, this waits for the outcome. Linux pauses for three seconds before it reconnects if it
+/// got no reply on a connection.
 pub async fn begin(server: &Server, args: &SequenceArgs, shape: CallShape, digest: u64) -> Result<Begun, Status> {
     loop {
         if let Some(begun) = begin_now(server, args, shape, digest, server.now()) {
@@ -82,7 +84,7 @@ pub async fn begin(server: &Server, args: &SequenceArgs, shape: CallShape, diges
     }
 }
 
-/// As [`begin`], unless the client is about to go on at another node.
+/// Like [`begin`], but returns `None` if the client is migrating.
 pub fn begin_now(
     server: &Server,
     args: &SequenceArgs,
@@ -101,7 +103,7 @@ pub fn begin_now(
         Err(status) => return Some(Err(status)),
     };
     client.renew(now);
-    // Looked at after the slot was taken: whoever has the client leave looks at the slots after it has said so.
+    // Check again after taking the slot, because a migration first sets the state and then checks the slots.
     (matches!(begun, Begun::Replay(_)) || client.stay() == Stay::Here).then_some(Ok(begun))
 }
 

@@ -1,7 +1,7 @@
-//! A client's connection as bytes: in the clear, or within TLS (RFC 9289).
+//! A client connection as a byte stream, unencrypted or with TLS (RFC 9289) in user space or the kernel.
 //!
-//! Owns: the socket, the keys until the kernel has them, what is encrypted and not sent yet. Never does: decide who must encrypt.
-//! Invariant: keys are not changed while a connection lives, since Linux waits for ever behind a KeyUpdate: one that has sent enough is closed.
+//! Invariant: a connection never updates its keys, because Linux hangs after a KeyUpdate. It is closed instead once it
+//! has reached the record limit.
 
 use std::{
     io::{self, IoSlice},
@@ -22,13 +22,13 @@ use tokio::{io::Interest, net::TcpStream};
 use super::READ_BYTES;
 use crate::kernel_tls::{self, Kernel, RECORDS_MAX};
 
-/// Encrypted at once.
+/// Maximum number of bytes encrypted in one step.
 const SEND_BYTES: usize = 256 << 10;
 const SLICES: usize = 64;
-/// What one record holds, and what it adds (RFC 8446 §5.2).
+/// The payload and the overhead of a TLS record (RFC 8446 §5.2).
 const RECORD_BYTES: usize = 16 << 10;
 const RECORD_OVERHEAD: usize = 22;
-/// A handshake's certificates fit.
+/// The initial buffer for a handshake message, enough for typical certificates.
 const HANDSHAKE_BYTES: usize = 4 << 10;
 
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl Stream {
         Self { tcp, tls: None, kernel: None }
     }
 
-    /// What comes next is TLS.
+    /// Starts the TLS handshake.
     pub(super) fn encrypt(&mut self, config: Arc<ServerConfig>) -> io::Result<()> {
         let stays = !config.enable_secret_extraction;
         let session = UnbufferedServerConnection::new(config).map_err(io::Error::other)?;
@@ -54,14 +54,15 @@ impl Stream {
         Ok(())
     }
 
-    /// Has the kernel encrypt from now on, if it can and nothing is half read or waits to be sent; whether it does. What was read may not have been all
-    /// that is there: the socket does not tell of the rest, so whoever calls this reads on.
+    /// Switches to kernel TLS if that is possible and no partial input or unsent output is buffered. Returns whether it
+    /// did. The caller must then read again, because the socket does not signal data that is already pending.
     ///
     /// # Errors
-    /// The kernel has refused the keys, and nobody else has them any more.
+    ///
+    /// The kernel refused the keys, which are lost by then.
     pub(super) fn hand_over(&mut self) -> io::Result<bool> {
         let Some(tls) = self.tls.as_mut().filter(|tls| tls.may_leave()) else { return Ok(false) };
-        // Of one that the other end has closed already the kernel wants to know nothing.
+        // This fails, for example, if the peer has already closed the connection.
         tls.stays = kernel_tls::prepare(&self.tcp).is_err();
         let Some(tls) = self.tls.take_if(|tls| !tls.stays) else { return Ok(false) };
         let (secrets, _) = tls.session.dangerous_into_kernel_connection().map_err(io::Error::other)?;
@@ -73,17 +74,17 @@ impl Stream {
         self.tls.is_some() || self.kernel.is_some()
     }
 
-    /// Both ends have agreed on keys.
+    /// Whether no TLS handshake is in progress.
     pub(super) fn is_agreed(&self) -> bool {
         self.tls.as_ref().is_none_or(|tls| !tls.session.is_handshaking())
     }
 
-    /// What the client has shown of itself; forgotten when the kernel has the keys.
+    /// The client's certificate chain. It is empty after the switch to kernel TLS.
     pub(super) fn certificates(&self) -> &[CertificateDer<'static>] {
         self.tls.as_ref().and_then(|tls| tls.session.peer_certificates()).unwrap_or_default()
     }
 
-    /// Its keys are used up, or soon will be.
+    /// Whether the keys have reached their record limit.
     pub(super) fn is_worn(&self) -> bool {
         let records = self.kernel.as_ref().map(Kernel::records).or(self.tls.as_ref().map(|tls| tls.records));
         records.is_some_and(|records| records > RECORDS_MAX)
@@ -97,7 +98,8 @@ impl Stream {
         self.tcp.writable().await
     }
 
-    /// All that is there, once, behind what `into` holds; 0: nothing will come any more. `Interrupted`: what came was for TLS alone.
+    /// Reads once and appends to `into`. Returns 0 at the end of the stream, and `Interrupted` if TLS yielded no
+    /// payload.
     pub(super) fn try_read_buf(&mut self, into: &mut BytesMut) -> io::Result<usize> {
         if let Some(kernel) = &mut self.kernel {
             return kernel.try_read_buf(&self.tcp, into);
@@ -108,7 +110,7 @@ impl Stream {
             return Ok(0);
         }
         let opened = tls.open(into);
-        // Also what it says of a client that it does not trust.
+        // Flush even after an error, so that a rejected client gets the alert.
         let flushed = tls.flush(&self.tcp);
         match (opened?, flushed) {
             (_, Err(error)) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
@@ -117,7 +119,7 @@ impl Stream {
         }
     }
 
-    /// How much of it is on its way; the rest is to be given again. `more_follows`: at once.
+    /// Returns how many bytes were accepted. `more_follows` means that the caller will write again at once.
     pub(super) fn try_write_vectored(&mut self, slices: &[IoSlice<'_>], more_follows: bool) -> io::Result<usize> {
         if let Some(kernel) = &mut self.kernel {
             return kernel.try_write_vectored(&self.tcp, slices);
@@ -133,7 +135,7 @@ impl Stream {
         }
     }
 
-    /// How much of it is on its way; the rest stays in it.
+    /// Returns how many bytes were sent. The rest stays in `piped`.
     pub(super) fn try_write_piped(&mut self, piped: &mut Piped) -> io::Result<usize> {
         if self.tls.is_some() {
             return Err(io::Error::other("pages of a file would go past TLS"));
@@ -142,17 +144,17 @@ impl Stream {
         self.kernel.as_mut().map_or(Ok(count), |kernel| kernel.moved(&self.tcp, count))
     }
 
-    /// Bytes that were taken and wait to be sent.
+    /// The number of encrypted bytes that wait to be sent.
     pub(super) fn behind(&self) -> usize {
         self.tls.as_ref().map_or(0, |tls| tls.end - tls.sent)
     }
 
-    /// Whether a part of something has come: of a handshake, or of a record of TLS.
+    /// Whether a handshake or a TLS record is incomplete.
     pub(super) fn is_half_read(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.session.is_handshaking() || !tls.arrived.is_empty())
     }
 
-    /// Sends what waits, as far as it goes.
+    /// Sends as much of the encrypted output as the socket accepts.
     pub(super) fn catch_up(&mut self) -> io::Result<()> {
         match &mut self.tls {
             Some(tls) => tls.flush(&self.tcp).or_else(|error| match error.kind() {
@@ -163,7 +165,7 @@ impl Stream {
         }
     }
 
-    /// Gives back memory that a silent connection does not need.
+    /// Frees the buffers of an idle connection.
     pub(super) fn rest(&mut self) {
         if let Some(tls) = self.tls.as_mut().filter(|tls| tls.sent == tls.end && tls.arrived.is_empty()) {
             (tls.arrived, tls.leaving, tls.sent, tls.end) = (BytesMut::new(), Vec::new(), 0, 0);
@@ -173,17 +175,17 @@ impl Stream {
 
 struct Tls {
     session: UnbufferedServerConnection,
-    /// Records as they came, the last one perhaps in part.
+    /// Received records, of which the last may be incomplete.
     arrived: BytesMut,
-    /// Records that leave: from `sent` to `end`.
+    /// Outgoing records. The bytes from `sent` to `end` are unsent.
     leaving: Vec<u8>,
     sent: usize,
     end: usize,
-    /// So many were sent and received.
+    /// The number of records sent and received.
     records: u64,
-    /// The client has said that it sends no more.
+    /// The client has sent `close_notify`.
     is_over: bool,
-    /// The kernel is not to have the keys.
+    /// The connection does not switch to kernel TLS.
     stays: bool,
 }
 
@@ -194,14 +196,14 @@ impl std::fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Bytes that were read from the socket cannot be given back to it.
+    /// Whether the kernel can take over now. Buffered input prevents it, since it cannot be put back into the socket.
     fn may_leave(&self) -> bool {
         let is_between = !self.session.is_handshaking() && self.arrived.is_empty() && self.sent == self.end;
         let suite = self.session.negotiated_cipher_suite();
         !self.stays && !self.is_over && is_between && suite.is_some_and(kernel_tls::takes)
     }
 
-    /// Decrypts whole records and answers what is of the handshake; how many bytes that gave.
+    /// Decrypts complete records and advances the handshake. Returns the number of plaintext bytes.
     fn open(&mut self, into: &mut BytesMut) -> io::Result<usize> {
         let before = into.len();
         loop {
@@ -230,7 +232,7 @@ impl Tls {
                         Err(error) => return Err(io::Error::other(error)),
                     };
                 }
-                // Whoever calls this sends it.
+                // The caller flushes the output.
                 Ok(ConnectionState::TransmitTlsData(data)) => data.done(),
                 Ok(ConnectionState::PeerClosed | ConnectionState::Closed) => (self.is_over, goes_on) = (true, false),
                 Ok(_) => goes_on = false,
@@ -247,7 +249,7 @@ impl Tls {
         }
     }
 
-    /// The alert that tells the other end what is wrong.
+    /// Queues the alert that tells the peer what went wrong.
     fn say_why(&mut self) {
         let status = self.session.process_tls_records(&mut []);
         if let Ok(ConnectionState::EncodeTlsData(mut data)) = status.state {
@@ -256,7 +258,7 @@ impl Tls {
         }
     }
 
-    /// Encrypts as much as is sent at once.
+    /// Encrypts up to [`SEND_BYTES`]. Returns the number of bytes consumed.
     fn seal(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let bytes = slices.iter().map(|slice| slice.len()).sum::<usize>().min(SEND_BYTES);
         let room = self.end + bytes + (bytes / RECORD_BYTES + SLICES) * RECORD_OVERHEAD;
@@ -273,7 +275,7 @@ impl Tls {
             *records += plain.len().div_ceil(RECORD_BYTES) as u64;
             io::Result::Ok(())
         };
-        // Small pieces share a record: each costs both ends more than copying what is in it.
+        // Small slices share a record, since a record costs both ends more than the copy.
         let (mut taken, mut together) = (0, Vec::with_capacity(RECORD_BYTES.min(bytes)));
         for slice in slices.iter().take(SLICES) {
             let mut part = &slice[..slice.len().min(SEND_BYTES - taken)];

@@ -1,7 +1,7 @@
-//! Contexts at other nodes. A client makes one over a connection of its own, which a balancer may lead to another node than its calls; and calls on
-//! several connections may go to several nodes.
+//! Shares GSS contexts between nodes.
 //!
-//! Owns: asking for them and giving them. Keys go over the connections of the metadata store, which nodes encrypt as all that they say there.
+//! A client creates a context over a separate connection, which the load balancer may send to another node than its
+//! calls. The keys travel over the cluster's encrypted control connections.
 
 use std::{
     sync::{Arc, Weak},
@@ -20,27 +20,27 @@ use serde::{Deserialize, Serialize};
 use super::{Handle, Kerberos};
 use crate::users::Who;
 
-/// How long another node may take; then the client makes a new context.
+/// Timeout of a request to another node. After it the client has to create a new context.
 const ASK: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Question {
-    /// The context of this name.
+    /// Requests the context with this handle.
     Context(Handle),
 }
 
-/// All that a context is.
+/// A context in the form in which nodes exchange it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Exported {
     pub context: Vec<u8>,
     pub principal: String,
-    /// What the node that made it calls the principal.
+    /// The principal's local user name at the node that created the context.
     pub local: Option<String>,
-    /// That it lasts yet.
+    /// The remaining lifetime.
     pub seconds: u64,
 }
 
-/// The other nodes.
+/// Fetches contexts from other nodes.
 pub struct Others {
     plane: MetadataStore,
     control: Arc<dyn Control>,
@@ -59,7 +59,7 @@ impl Others {
         Self { plane: node.plane.clone(), control: node.control.clone(), epoch: node.epoch }
     }
 
-    /// The context, if the node that made it is there and has it.
+    /// Fetches a context from the node that created it, if that node is alive and still has it.
     pub async fn ask(&self, handle: Handle) -> Option<Exported> {
         let epoch = u32::from_be_bytes(*handle.first_chunk()?);
         let of_epoch = |state: &forebay_meta::State| {
@@ -71,7 +71,7 @@ impl Others {
         }
         let maker = match self.plane.read(of_epoch) {
             Some(maker) => maker,
-            // One that has only just begun: whoever is told that nobody knows his context tries but twice.
+            // The node may have just started. Catch up, because a client whose context is unknown tries only twice.
             None => {
                 self.plane.catch_up().await.ok()?;
                 self.plane.read(of_epoch)?
@@ -82,7 +82,7 @@ impl Others {
     }
 }
 
-/// Answers other nodes.
+/// The handler for [`Topic::Kerberos`].
 struct Answers(Weak<Kerberos>);
 
 #[async_trait]

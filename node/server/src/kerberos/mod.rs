@@ -1,9 +1,7 @@
-//! Clients who prove who they are by Kerberos: their contexts, at this node and at others.
+//! Kerberos authentication of clients: the keytab, and the GSS contexts of this node and others.
 //!
-//! Owns: the keytab's keys, which contexts there are, and whose they are. Never does: know what is said within a context, or what its user may.
-//!
-//! Invariants: nothing here holds up a connection's task: what reads files, or works on much, has a thread of its own meanwhile. A context that is not
-//! known is no error: a client makes another one by itself.
+//! Invariants: file access and work on large messages run on blocking threads, never on a connection's task. An unknown
+//! context is not an error, since the client creates a new one by itself.
 
 mod elsewhere;
 mod table;
@@ -33,28 +31,28 @@ use self::{
 pub use self::{table::Handle, window::WINDOW};
 use crate::users::Who;
 
-/// The service whose keys are used, as RFC 5661 §2.2.1.1.1.1 has it.
+/// The service name of the keys (RFC 5661 §2.2.1.1.1.1).
 const SERVICE: &str = "nfs";
-/// Hundreds of machines with dozens of users each. A context takes five kilobytes.
+/// Maximum number of contexts, at five kilobytes each: enough for hundreds of machines with dozens of users.
 const CONTEXTS_MAX: usize = 32 << 10;
-/// Of clients at one address, which may be that of many.
+/// Maximum number of contexts per address, which many clients may share.
 const CONTEXTS_PER_ADDRESS_MAX: usize = 8 << 10;
-/// Contexts that are being made at once; others wait.
+/// Maximum number of contexts being established concurrently.
 const MAKING_MAX: usize = 32;
-/// Whatever a ticket says: then the user proves it again.
+/// Maximum lifetime of a context, whatever its ticket says.
 const LASTS_MAX: Duration = Duration::from_secs(7 * 86_400);
-/// Messages from this size on are worked on beside the connections' tasks: the library takes ten milliseconds for a megabyte.
+/// Messages from this size on are processed on a blocking thread. The library takes 10 ms per megabyte.
 const LARGE: usize = 16 << 10;
 
-/// A context, and whose it is.
+/// A GSS context and its user.
 #[derive(Debug)]
 pub struct Peer {
     context: Context,
-    /// The same context for other nodes, and for large messages: those are worked on side by side.
+    /// The exported context, for other nodes and for processing large messages in parallel.
     exported: Bytes,
-    /// As `ann@FARM.EXAMPLE`.
+    /// For example `ann@FARM.EXAMPLE`.
     pub principal: Opaque<OPAQUE_LIMIT>,
-    /// Who that is on this machine.
+    /// The local user that the principal maps to.
     pub local: Option<Who>,
     window: Mutex<Window>,
     ends: Instant,
@@ -63,35 +61,37 @@ pub struct Peer {
 impl Peer {
     fn new(exported: Bytes, principal: String, local: Option<String>, lasts: Duration) -> Result<Self, GssError> {
         let context = Context::import(&exported)?;
-        // Longer than any that a realm gives.
+        // The limit exceeds the length of any real principal.
         let principal = Opaque::new(principal).unwrap_or_default();
         let local = local.map(|name| Who::Name(name.into()));
         let ends = Instant::now() + lasts.min(LASTS_MAX);
         Ok(Self { context, exported, principal, local, window: Mutex::default(), ends })
     }
 
-    /// Whether a call with this number has not come yet.
+    /// Records a sequence number in the replay window. Returns whether it is new.
     pub fn is_new(&self, sequence: u32) -> bool {
         self.window.lock().take(sequence)
     }
 
-    /// Whether it has signed what is short.
+    /// Verifies the MIC of a short message.
     pub fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
         self.context.verify(message, signature).is_ok()
     }
 
-    /// Signs what is short.
+    /// Computes the MIC of a short message.
     ///
     /// # Errors
-    /// The library cannot.
+    ///
+    /// The GSS library fails.
     pub fn sign(&self, message: &[u8]) -> Result<Bytes, GssError> {
         self.context.sign(message)
     }
 
-    /// Works on a message of any length.
+    /// Runs `work` on a message, on a blocking thread if the message is large.
     ///
     /// # Errors
-    /// It is not what it should be.
+    ///
+    /// `work` fails, for example on an invalid message, or the context cannot be imported.
     pub async fn work<T: Send + 'static>(
         &self,
         message: Bytes,
@@ -105,7 +105,7 @@ impl Peer {
     }
 }
 
-/// Runs what takes its time beside the connections' tasks.
+/// Runs slow work on a blocking thread.
 async fn off<T: Send + 'static>(work: impl FnOnce() -> Result<T, GssError> + Send + 'static) -> Result<T, GssError> {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|_| Err(GssError::Missing("it has failed".into())))
 }
@@ -122,10 +122,11 @@ pub struct Kerberos {
 }
 
 impl Kerberos {
-    /// With the keys of a keytab, for the process of this epoch.
+    /// Loads a keytab. `epoch` is the process's boot epoch.
     ///
     /// # Errors
-    /// The library is missing, or the keytab has no key of `nfs`.
+    ///
+    /// The GSS library is missing, or the keytab has no key for `nfs`.
     pub fn new(keytab: &Path, epoch: u32) -> Result<Self, GssError> {
         Ok(Self {
             acceptor: Arc::new(Acceptor::new(keytab, SERVICE)?),
@@ -137,15 +138,16 @@ impl Kerberos {
         })
     }
 
-    /// From now on clients may use a context at any node, whichever has made it.
+    /// Lets clients use a context at any node, whichever node created it.
     pub fn share(self: &Arc<Self>, node: &ThisNode) {
         let _ = self.others.set(Others::begin(node, self));
     }
 
-    /// Makes a context out of a client's first token; its name, and the answer.
+    /// Creates a context from a client's initial token. Returns its handle, the context and the reply token.
     ///
     /// # Errors
-    /// The token is no ticket for one of the keys.
+    ///
+    /// The token is not a valid ticket for any of the keys.
     pub async fn accept(&self, address: IpAddr, token: Bytes) -> Result<(Handle, Arc<Peer>, Bytes), GssError> {
         let _making = self.making.acquire().await;
         let acceptor = self.acceptor.clone();
@@ -160,7 +162,7 @@ impl Kerberos {
         Ok((handle, self.add(handle, address, peer), token))
     }
 
-    /// The context that a client calls so, whichever node has made it.
+    /// Finds a context by its handle, at this node or at the one that created it.
     pub async fn find(&self, handle: &[u8], address: IpAddr) -> Option<Arc<Peer>> {
         let handle: Handle = handle.try_into().ok()?;
         if let Some(peer) = self.known(&handle) {
@@ -185,7 +187,7 @@ impl Kerberos {
         peer
     }
 
-    /// The client does not need it any more.
+    /// Removes a context that the client has destroyed.
     pub fn forget(&self, handle: &[u8]) {
         let Ok(handle) = handle.try_into() else { return };
         let mut peers = self.peers.write();

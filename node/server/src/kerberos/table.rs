@@ -1,6 +1,6 @@
-//! What is known by handles that clients were given, within limits.
+//! A bounded table of GSS contexts by handle.
 //!
-//! Invariants: neither all clients together nor those at one address have more than their share; what was used last stays longest.
+//! It has a total limit and a limit per client address, and evicts the least recently used entries.
 
 use std::{
     net::IpAddr,
@@ -13,17 +13,17 @@ use std::{
 
 use ahash::HashMap;
 
-/// A name that a client has for its context: the epoch of the process that made it, and what nobody guesses.
+/// A context handle: the boot epoch of the creating process, followed by random bytes.
 pub type Handle = [u8; 16];
 
-/// Of those that there may be, one in so many goes when there is no room: then the next ones need not look for the oldest again.
+/// At a limit, one in this many entries is evicted, which amortizes the search for the oldest.
 const SHARE_THAT_GOES: usize = 16;
 
 #[derive(Debug)]
 struct Entry<T> {
     address: IpAddr,
     ends: Instant,
-    /// Counts uses of the whole table.
+    /// The value of the table's use counter at the last use.
     used: AtomicU64,
     value: Arc<T>,
 }
@@ -33,7 +33,7 @@ pub struct Table<T> {
     entries: HashMap<Handle, Entry<T>>,
     at: HashMap<IpAddr, usize>,
     uses: AtomicU64,
-    /// In all, and for clients at one address.
+    /// The total limit and the limit per address.
     limits: (usize, usize),
 }
 
@@ -57,7 +57,7 @@ impl<T> Table<T> {
         Some(&entry.value)
     }
 
-    /// Adds one, unless it is there; what is there now.
+    /// Inserts an entry unless the handle has an unexpired one. Returns the entry that is in the table.
     pub fn add(&mut self, handle: Handle, (address, ends): (IpAddr, Instant), value: Arc<T>, now: Instant) -> Arc<T> {
         if let Some(known) = self.find(&handle, now) {
             return known.clone();
@@ -86,7 +86,7 @@ impl<T> Table<T> {
         }
     }
 
-    /// Those whose time is over go, and so many of those that were used least recently.
+    /// Evicts the expired entries among those `concerned`, then the least recently used until `count` are gone.
     fn make_room(&mut self, count: usize, concerned: impl Fn(&Entry<T>) -> bool, now: Instant) {
         let all = self.entries.iter().filter(|(_, entry)| concerned(entry));
         let use_of = |entry: &Entry<T>| if entry.ends > now { entry.used.load(Ordering::Relaxed) } else { 0 };
@@ -143,7 +143,7 @@ mod tests {
         assert!(table.find(&handle(3), now).is_some() && table.find(&handle(3), later).is_none());
         table.add(handle(50), (address, ends(50)), Arc::new(50), later);
         assert_eq!(table.len(), 23);
-        // It is there, and stays what it was.
+        // An existing entry is not replaced.
         assert_eq!(*table.add(handle(50), (address, ends(50)), Arc::new(51), later), 50);
         table.remove(&handle(50));
         table.remove(&handle(50));

@@ -1,18 +1,18 @@
-//! Which calls of a context have come already (RFC 2203 §5.3.3.1).
+//! The replay window of a context (RFC 2203 §5.3.3.1).
 
-/// Calls of one user that may be under way at once: more than all slots of a session, since they overtake each other on several connections.
+/// The size of the window. It exceeds a session's slots, because calls overtake each other on several connections.
 pub const WINDOW: u32 = 1024;
 
 /// The last [`WINDOW`] sequence numbers.
 #[derive(Debug, Default)]
 pub struct Window {
     highest: u32,
-    /// Of each number, by its remainder.
+    /// One bit per sequence number, modulo the window size.
     seen: [u64; WINDOW as usize / 64],
 }
 
 impl Window {
-    /// Whether this number comes for the first time. One that is too old to tell has come.
+    /// Records a number and returns whether it is new. A number below the window counts as seen.
     pub fn take(&mut self, number: u32) -> bool {
         if number > self.highest {
             if number - self.highest >= WINDOW {
@@ -61,7 +61,7 @@ mod tests {
         assert!(window.take(5000) && window.take(5000 - WINDOW + 1) && !window.take(5000 - WINDOW));
     }
 
-    /// Against a set of all numbers that there were.
+    /// Compares the window with a set of all numbers seen.
     #[test]
     fn whatever_the_order_nothing_comes_twice() {
         let mut random = 0x9e37_79b9_7f4a_7c15_u64;

@@ -21,20 +21,24 @@ use forebay_proto::{
 use forebay_vfs::FileKind;
 
 use super::{
-    object::{attributes_of, enter, failed, handle, wcc},
+    object::{attributes_of, enter_as, failed, handle, wcc},
     words,
 };
 use crate::{
     files::{Node, names},
-    ops::{self, Context},
+    ops::{self, Context, admission},
 };
 
-/// As [`enter`], for a change.
+/// Makes the handle's object the current one, and admits a mutation of its export.
 async fn enter_to_change(cx: &mut Context<'_>, handle: &FileHandle) -> Result<Node, Status> {
-    if cx.server.may_change() { enter(cx, handle).await } else { Err(Status::Delay) }
+    let node = enter_as(cx, handle, true).await?;
+    if cx.mutation.is_none() {
+        cx.mutation = admission::begin_mutation(cx).await?;
+    }
+    Ok(node)
 }
 
-/// Attributes that are told from now on were asked for after the change.
+/// Ensures that attributes in the reply were requested after the mutation.
 fn changed(cx: &mut Context<'_>) {
     cx.began = Instant::now();
 }
@@ -51,7 +55,7 @@ async fn set(cx: &Context<'_>, node: &Node, args: &SetAttrArgs) -> Result<(), St
     if let Some(guard) = args.guard
         && attributes_of(cx, node).await?.changed != guard
     {
-        // The same number in both versions' words.
+        // NFSv4 lacks this status, so it is passed through by number.
         return Err(Status::Unknown(forebay_proto::nfs3::Status::NotSync.number()));
     }
     let wanted =
@@ -93,7 +97,7 @@ async fn put(cx: &Context<'_>, args: &WriteArgs) -> Result<four::write::WriteOk,
 }
 
 pub async fn commit(cx: &mut Context<'_>, args: &CommitArgs) -> Outcome<CommitOk, WccData> {
-    let node = enter(cx, &args.file).await.map_err(|status| failed(status, WccData::default()))?;
+    let node = enter_as(cx, &args.file, true).await.map_err(|status| failed(status, WccData::default()))?;
     let committed = ops::commit::run(cx, &four::commit::CommitArgs { offset: args.offset, count: args.count }).await;
     let file = wcc(cx, &node).await;
     committed.map(|verifier| CommitOk { file, verifier }).map_err(|status| failed(status, file))
@@ -116,13 +120,13 @@ pub async fn create(cx: &mut Context<'_>, args: &CreateArgs) -> Outcome<Created,
     told(cx, &directory, made.map(|_| ())).await
 }
 
-/// What was made is the current object.
+/// Builds the reply to a creation. The new object must be the current one.
 async fn told(cx: &mut Context<'_>, directory: &Node, made: Result<(), Status>) -> Outcome<Created, WccData> {
     changed(cx);
     let change = wcc(cx, directory).await;
     made.map_err(|status| failed(status, change))?;
     let node = cx.current().map_err(|status| failed(status, change))?;
-    // Without one of them the client looks the name up.
+    // If either is missing, the client sends a LOOKUP.
     let (file, attributes) = (handle(cx, node).await.ok(), attributes_of(cx, node).await.ok());
     Ok(Created { file, attributes, directory: change })
 }
@@ -169,7 +173,7 @@ pub async fn remove(cx: &mut Context<'_>, args: &DirOpArgs, directories: bool) -
     removed.map(|()| change).map_err(|status| failed(status, change))
 }
 
-/// Whether a name stands for a directory, or not for one. One that stands for nothing is left to whoever removes it.
+/// Checks that a name resolves to a directory if and only if `directories`. A failed lookup is left to the removal.
 async fn is_kind(cx: &Context<'_>, directory: &Node, name: &[u8], directories: bool) -> Result<(), Status> {
     let Node::File(directory) = directory else { return Ok(()) };
     let name = names::judge(name)?;

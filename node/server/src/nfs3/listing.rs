@@ -1,6 +1,6 @@
 //! READDIR and READDIRPLUS (RFC 1813 §3.3.16, §3.3.17).
 //!
-//! Owns: `.` and `..`, which NFSv4 does not list, and their cookies: 1 and 2, which no source's entry has.
+//! This module adds `.` and `..`, which NFSv4 does not list. Their cookies are 1 and 2, which no source's entry has.
 
 use std::ops::ControlFlow;
 
@@ -20,22 +20,24 @@ use crate::{
     ops::{self, Context},
 };
 
-/// Cookies stay valid whatever changes.
+/// Constant, because cookies stay valid across changes.
 const VERIFIER: [u8; 8] = [0; 8];
 /// Bytes of a reply around its entries: header, status, attributes of the directory, verifier, end.
 const FRAME: usize = 160;
-/// Entries of one reply at most: bounds the time one call takes.
+/// Maximum number of entries per reply, which bounds the duration of a call.
 const ENTRIES_MAX: usize = 8192;
+/// The file ID of an entry whose attributes are unavailable. `readdir` would skip an entry with the ID 0.
+const UNKNOWN_FILEID: u64 = 1;
 const DOTS: [&[u8]; 2] = [b".", b".."];
 
-/// What is asked of each entry of a listing with attributes.
+/// The attributes that READDIRPLUS needs for each entry.
 const OF_ENTRY: Bitmap = words::FATTR.union_const(Bitmap::of(&[Attr::FileHandle, Attr::RdattrError]));
 
 fn name_bytes(name: &[u8]) -> usize {
     4 + name.len().next_multiple_of(4)
 }
 
-/// Where the source's entries begin, and room for them beside `.` and `..`.
+/// Returns the cookie for the source's entries, and the space left for them after `.` and `..`.
 fn begin(cx: &Context<'_>, (cookie, verifier): (u64, [u8; 8]), count: u32, dot: usize) -> Result<(u64, usize), Status> {
     if cookie != 0 && verifier != VERIFIER {
         return Err(Status::BadCookie);
@@ -46,14 +48,14 @@ fn begin(cx: &Context<'_>, (cookie, verifier): (u64, [u8; 8]), count: u32, dot: 
     Ok((if cookie <= DOTS.len() as u64 { 0 } else { cookie }, room))
 }
 
-/// `.` and `..` as far as they are still to be listed: number, cookie, name.
+/// Returns those of `.` and `..` that come after `cookie`, as file ID, cookie and name.
 async fn dots(cx: &Context<'_>, node: &Node, cookie: u64) -> Result<Vec<(u64, u64, Filename)>, Status> {
     if cookie >= DOTS.len() as u64 {
         return Ok(Vec::new());
     }
     let own = attributes_of(cx, node).await?.fileid;
     let above = match node {
-        // A file server would be asked each time, for a number that hardly anybody reads.
+        // Only for local volumes. A file server would get a request each time, for a number that is hardly used.
         Node::File(file) if file.volume().is_local() => match file.parent(cx.caller).await {
             Ok(Some(above)) => {
                 let above = FileNode { export: file.export.clone(), fsid: file.fsid, file: above };
@@ -87,7 +89,11 @@ async fn names(cx: &Context<'_>, node: &Node, args: &ReadDirArgs) -> Result<(Vec
         let listed = with_attributes(cx, cookie, room).await?;
         let entry = |entry: four::Entry| {
             let told = Attributes::from_fattr(&entry.attributes).unwrap_or_default();
-            Entry { fileid: told.fileid.unwrap_or_default(), name: entry.name, cookie: entry.cookie }
+            Entry {
+                fileid: told.fileid.unwrap_or_default().max(UNKNOWN_FILEID),
+                name: entry.name,
+                cookie: entry.cookie,
+            }
         };
         entries.extend(listed.entries.into_iter().map(entry));
         return Ok((entries, listed.eof));
@@ -97,7 +103,7 @@ async fn names(cx: &Context<'_>, node: &Node, args: &ReadDirArgs) -> Result<(Vec
         let Some(name) = Opaque::new(entry.name) else { return ControlFlow::Continue(()) };
         let Some(left) = room.checked_sub(size(&name)) else { return ControlFlow::Break(()) };
         room = left;
-        entries.push(Entry { fileid: entry.fileid, name, cookie: entry.cookie });
+        entries.push(Entry { fileid: entry.fileid.max(UNKNOWN_FILEID), name, cookie: entry.cookie });
         ControlFlow::Continue(())
     };
     let eof = directory.read_directory(cx.caller, cookie, limits, false, &mut sink).await?;
@@ -107,7 +113,7 @@ async fn names(cx: &Context<'_>, node: &Node, args: &ReadDirArgs) -> Result<(Vec
     Ok((entries, eof))
 }
 
-/// An entry of NFSv4's listing is never shorter than one of this version's.
+/// Runs the NFSv4 READDIR. Its entries are never shorter than those of NFSv3, so the result fits.
 async fn with_attributes(cx: &Context<'_>, cookie: u64, room: usize) -> Result<four::ReadDirOk, Status> {
     let max_count = room as u32;
     let args =
@@ -124,7 +130,7 @@ pub async fn read_dir_plus(cx: &mut Context<'_>, args: &ReadDirPlusArgs) -> Outc
 }
 
 async fn entries(cx: &Context<'_>, node: &Node, args: &ReadDirPlusArgs) -> Result<(Vec<EntryPlus>, bool), Status> {
-    // As above, and two flags for what is not told of them.
+    // As in `names`, plus two flags for the absent attributes and filehandle.
     let dot = 4 + 8 + name_bytes(b"..") + 8 + 4 + 4;
     let (cookie, room) = begin(cx, (args.cookie, args.verifier), args.max_count, dot)?;
     let dots = dots(cx, node, args.cookie).await?;
@@ -141,8 +147,10 @@ async fn entries(cx: &Context<'_>, node: &Node, args: &ReadDirPlusArgs) -> Resul
 fn entry(listed: four::Entry) -> EntryPlus {
     let four::Entry { cookie, name, attributes } = listed;
     let told = Attributes::from_fattr(&attributes).ok().filter(|told| told.rdattr_error == Some(Status::Ok));
-    let Some(mut told) = told else { return EntryPlus { fileid: 0, name, cookie, attributes: None, file: None } };
+    let Some(mut told) = told else {
+        return EntryPlus { fileid: UNKNOWN_FILEID, name, cookie, attributes: None, file: None };
+    };
     let file = told.filehandle.take().and_then(|handle| Opaque::new(handle.into_bytes()));
     let attributes = words::fattr(&told);
-    EntryPlus { fileid: attributes.fileid, name, cookie, attributes: Some(attributes), file }
+    EntryPlus { fileid: attributes.fileid.max(UNKNOWN_FILEID), name, cookie, attributes: Some(attributes), file }
 }

@@ -1,9 +1,7 @@
-//! NFSv3 for clients, and MOUNT (RFC 1813): the operations of NFSv4 in that version's words.
+//! NFSv3 and MOUNT (RFC 1813), implemented by converting calls to the NFSv4 operations in [`crate::ops`].
 //!
-//! Owns: arguments and results of the procedures. Never does: what an operation means ([`crate::ops`] does); locks. NLM is
-//! absent: clients keep their locks to themselves (`nolock`).
-//! Invariants: any node answers any call; a change that is sent again, to this node or another, does not fail for having
-//! been done.
+//! NLM is not supported, so clients lock locally (`nolock`). Invariants: any node answers any call. A retransmitted
+//! mutation does not fail because it was already executed, whichever node receives it.
 
 mod changing;
 mod listing;
@@ -14,6 +12,7 @@ mod words;
 
 use std::{
     net::IpAddr,
+    pin::pin,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -29,19 +28,20 @@ use forebay_telemetry::{metrics::Stopwatch, trace};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::{
+    connection_load::{Admission, ConnectionLoad},
     encryption::Shown,
     files::Caller,
-    ops::{Context, WithoutSession},
+    ops::{Context, WithoutSession, admission},
     server::Server,
     state::replies::CallId,
 };
 
-/// For how long a call waits that would be told to come back later: Linux does so after five seconds, under another transaction id, by which nobody
-/// knows a change that was made already. It sends a call again after a minute.
+/// How long a call is retried internally before the client gets JUKEBOX. Linux retries that after five seconds with a
+/// new XID, so an executed mutation would not be recognized. It retransmits after a minute.
 const PATIENCE: Duration = Duration::from_secs(25);
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What a reply has beside a payload, at most.
+/// Maximum size of a reply without its payload.
 const AROUND: usize = 512;
 
 /// Where a call comes from.
@@ -50,7 +50,7 @@ pub struct Sender {
     pub address: IpAddr,
     /// See [`Caller::shown`].
     pub shown: Option<Shown>,
-    /// Its connection was made a moment ago: what had no answer on the one before is sent again.
+    /// The connection is recent, so the call may be a retransmission from an earlier one.
     pub is_new: bool,
 }
 
@@ -60,12 +60,28 @@ pub fn is_meant(header: &CallHeader) -> bool {
     program == (nfs3::PROGRAM, nfs3::VERSION) || header.program == nfs3::mount::PROGRAM
 }
 
-/// Answers a call.
+/// Handles a call.
 pub async fn answer(server: &Arc<Server>, sender: Sender, call: rpc::Call) -> Encoded {
+    let xid = call.header.xid;
+    let reply = answer_on(server, sender, None, call).await;
+    reply.unwrap_or_else(|| ReplyHeader::Accepted(AcceptStatus::SystemError).alone(xid))
+}
+
+/// A call's connection, and the size of its record.
+type Origin<'a> = Option<(&'a ConnectionLoad, usize)>;
+
+/// Like [`answer`]. `None` means that the connection must be closed, because the call is a mutation and the node lease
+/// has lapsed since the connection was accepted. The client has retried elsewhere or will retransmit.
+pub(crate) async fn answer_on(
+    server: &Arc<Server>,
+    sender: Sender,
+    origin: Origin<'_>,
+    call: rpc::Call,
+) -> Option<Encoded> {
     let rpc::Call { header, mut arguments } = call;
-    let refuse = |status| ReplyHeader::Accepted(status).alone(header.xid);
+    let refuse = |status| Some(ReplyHeader::Accepted(status).alone(header.xid));
     if let Credential::Other(AuthFlavor(_), _) = header.credential {
-        return ReplyHeader::AuthError(AuthStatus::TOO_WEAK).alone(header.xid);
+        return Some(ReplyHeader::AuthError(AuthStatus::TOO_WEAK).alone(header.xid));
     }
     if header.program == nfs3::mount::PROGRAM && header.version != nfs3::mount::VERSION {
         return refuse(AcceptStatus::ProgramMismatch { low: nfs3::mount::VERSION, high: nfs3::mount::VERSION });
@@ -80,16 +96,16 @@ pub async fn answer(server: &Arc<Server>, sender: Sender, call: rpc::Call) -> En
     let groups = server.groups_of(&header.credential).await;
     let (address, xid) = (sender.address, header.xid);
     let caller = Caller { address, credential: header.credential, groups, shown: sender.shown };
-    let Some(rest) = rest else { return run(server, &caller, xid, None, work).await };
+    let Some(rest) = rest else { return run(context(server, &caller, origin, None), xid, work).await };
     let call = CallId { address, xid, digest: xxh3_64(&rest) ^ u64::from(header.procedure) };
-    // Another node may see another address of the same client.
+    // Identify the client by its machine name, because another node may see another address for it.
     let mut whole = Xxh3::new();
     if let Credential::Sys(sys) = &caller.credential {
         whole.update(&sys.machine_name);
     }
     whole.update(&xid.to_le_bytes());
     let sent = WithoutSession { call: whole.digest(), may_repeat: sender.is_new };
-    server.replies.once(call, run(server, &caller, xid, Some(sent), work)).await
+    server.replies.try_once(call, run(context(server, &caller, origin, Some(sent)), xid, work)).await
 }
 
 /// A call of either program.
@@ -105,35 +121,48 @@ fn read(header: &CallHeader, arguments: &mut Reader) -> Result<Option<Work>, Xdr
     Call::decode(header.procedure, arguments).transpose().map(|call| call.map(Work::Files))
 }
 
-/// Whether a call fails when it is done the second time, or undoes what others did in between.
+/// Whether a call is non-idempotent: a second execution would fail, or undo what others did in between.
 fn changes_names(header: &CallHeader) -> bool {
     // SETATTR; CREATE, MKDIR, SYMLINK, MKNOD, REMOVE, RMDIR, RENAME, LINK.
     header.program == nfs3::PROGRAM && matches!(header.procedure, 2 | 8..=15)
 }
 
-async fn run(server: &Arc<Server>, caller: &Caller, xid: u32, sent: Option<WithoutSession>, work: Work) -> Encoded {
+fn context<'a>(
+    server: &'a Arc<Server>,
+    caller: &'a Caller,
+    origin: Origin<'a>,
+    sent: Option<WithoutSession>,
+) -> Context<'a> {
     let mut cx = Context::new(server, caller, 1);
     cx.without_session = sent;
     cx.room = RECORD_MAX as usize - AROUND;
+    if let Some((load, bytes)) = origin {
+        cx.term = load.term.get().copied().unwrap_or(cx.term);
+        cx.admission = Some(Admission::new(load, bytes));
+    }
+    cx
+}
+
+async fn run(mut cx: Context<'_>, xid: u32, work: Work) -> Option<Encoded> {
     let mut writer = Writer::new();
     ReplyHeader::Accepted(AcceptStatus::Success).encode(xid, &mut writer);
     match work {
         Work::Mounts(call) => mount::run(&mut cx, call).await.encode(&mut writer),
         Work::Files(call) => {
             let (mut watch, operation) = (Stopwatch::started(cx.began), operation(&call));
-            let (reply, status) = patiently(&mut cx, &call).await;
+            let (reply, status) = patiently(&mut cx, &call).await?;
             let took = watch.lap();
             if let Some(operation) = operation {
-                server.metrics.operation(operation as u32, status, took, || cx.asker());
+                cx.server.metrics.operation(operation as u32, status, took, || cx.asker());
                 trace::ended(took, status != Status::Ok, || (operation.name().to_owned(), Vec::new()));
             }
             reply.encode(&mut writer);
         }
     }
-    writer.finish()
+    Some(writer.finish())
 }
 
-/// What a procedure is counted as: the operation that does the same.
+/// The NFSv4 operation under which a procedure is counted.
 fn operation(call: &Call) -> Option<OpNumber> {
     Some(match call {
         Call::Null(()) => return None,
@@ -153,22 +182,46 @@ fn operation(call: &Call) -> Option<OpNumber> {
     })
 }
 
-/// As [`procedure`], until it says something else than that it is to be asked again, or the client would rather know.
-async fn patiently(cx: &mut Context<'_>, call: &Call) -> (Reply, Status) {
+/// Runs [`procedure`], and retries it after DELAY for up to [`PATIENCE`]. `None` means close the connection.
+async fn patiently(cx: &mut Context<'_>, call: &Call) -> Option<(Reply, Status)> {
     let began = cx.began;
+    let is_mutation = matches!(
+        operation(call),
+        Some(
+            OpNumber::SetAttr
+                | OpNumber::Write
+                | OpNumber::Create
+                | OpNumber::Remove
+                | OpNumber::Rename
+                | OpNumber::Link
+        )
+    );
     loop {
-        let (reply, status) = procedure(cx, call).await;
-        if status != Status::Delay || began.elapsed() > PATIENCE {
-            return (reply, status);
+        let permit = is_mutation.then(|| admission::permit(cx));
+        let (reply, status) = {
+            let running = pin!(procedure(cx, call));
+            match permit {
+                Some(permit) => permit.scope(running).await,
+                None => running.await,
+            }
+        };
+        cx.mutation = None;
+        crate::ops::recalls::check_space(cx, status);
+        if is_mutation && status == Status::Delay && cx.term != cx.server.mutations.lease.term() {
+            return None;
+        }
+        let is_refused = cx.admission.as_ref().is_some_and(|admission| admission.is_refused);
+        if status != Status::Delay || is_refused || began.elapsed() > PATIENCE {
+            return Some((reply, status));
         }
         tokio::time::sleep(PAUSE).await;
         cx.began = Instant::now();
     }
 }
 
-/// Runs a procedure; its reply, and how it ended.
+/// Runs a procedure, and returns its reply and status.
 async fn procedure(cx: &mut Context<'_>, call: &Call) -> (Reply, Status) {
-    /// Of one procedure: its results as a reply, and their status. The numbers are the same in both versions.
+    /// Wraps a procedure's results as a reply with its status. Both versions number the statuses alike.
     macro_rules! told {
         ($name:ident, $results:expr) => {{
             let results = $results;

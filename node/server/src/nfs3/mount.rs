@@ -1,4 +1,6 @@
-//! MOUNT (RFC 1813 §5): from an export's path to the handle that a client begins with.
+//! MOUNT (RFC 1813 §5): resolves an export's path to its root filehandle.
+
+use std::time::Instant;
 
 use forebay_proto::{
     nfs3::{
@@ -11,7 +13,10 @@ use forebay_proto::{
 };
 use forebay_vfs::FileKind;
 
-use super::object::{failed, handle, may_be_used};
+use super::{
+    PATIENCE, PAUSE,
+    object::{failed, handle, may_be_used},
+};
 use crate::{
     files::Node,
     ops::{self, Context},
@@ -21,7 +26,7 @@ pub async fn run(cx: &mut Context<'_>, call: Call) -> Reply {
     match call {
         Call::Null(()) => Reply::Null(()),
         Call::Mnt(path) => Reply::Mnt(mount(cx, &path).await),
-        // Who has mounted what is nobody's business here: a client that is gone never says so.
+        // Mounts are not tracked, since a client that crashes never unmounts.
         Call::Dump(()) => Reply::Dump(Chain::default()),
         Call::Umnt(_) => Reply::Umnt(()),
         Call::UmntAll(()) => Reply::UmntAll(()),
@@ -31,7 +36,7 @@ pub async fn run(cx: &mut Context<'_>, call: Call) -> Reply {
 
 async fn mount(cx: &mut Context<'_>, path: &DirPath) -> Outcome<MountOk, ()> {
     let (client, shown) = (cx.caller.address, String::from_utf8_lossy(path).into_owned());
-    let found = find(cx, path).await;
+    let found = find_with_retries(cx, path).await;
     match &found {
         Ok(_) => {
             tracing::info!(%client, path = %shown, "mounts with NFSv3; its locks are its own: mount with `nolock`")
@@ -43,10 +48,23 @@ async fn mount(cx: &mut Context<'_>, path: &DirPath) -> Outcome<MountOk, ()> {
     Ok(MountOk { root, flavors })
 }
 
-/// Symbolic links on the way to what is mounted, as Linux has it.
+/// Retries [`find`] on DELAY, for which MOUNT has no status. After [`PATIENCE`] the result is an I/O error.
+async fn find_with_retries(cx: &mut Context<'_>, path: &[u8]) -> Result<FileHandle, Status> {
+    let began = cx.began;
+    loop {
+        match find(cx, path).await {
+            Err(Status::Delay) if began.elapsed() > PATIENCE => return Err(Status::Io),
+            Err(Status::Delay) => tokio::time::sleep(PAUSE).await,
+            found => return found,
+        }
+        cx.began = Instant::now();
+    }
+}
+
+/// Maximum number of symbolic links in a mount path, as in Linux.
 const LINKS_MAX: usize = 40;
 
-/// What a path leads to. Links are followed, as servers do that have them before their eyes: one that begins at the root begins at that of the exports.
+/// Resolves a mount path. Symbolic links are followed, and absolute ones start at the root of the namespace.
 async fn find(cx: &mut Context<'_>, path: &[u8]) -> Result<FileHandle, Status> {
     let root = cx.server.namespace.root(cx.caller).await?;
     cx.set_current(root.clone());
@@ -56,7 +74,7 @@ async fn find(cx: &mut Context<'_>, path: &[u8]) -> Result<FileHandle, Status> {
         let directory = cx.current()?.clone();
         match &name[..] {
             b".." => {
-                // Above the first is nothing.
+                // `..` at the root stays at the root.
                 if let Err(status) = ops::lookup::parent(cx).await
                     && status != Status::NoEnt
                 {
@@ -84,13 +102,13 @@ async fn find(cx: &mut Context<'_>, path: &[u8]) -> Result<FileHandle, Status> {
     }
 }
 
-/// The parts of a path are the next to be looked up: the last of `left` is the first.
+/// Pushes the components of a path onto the stack `left`, so that the first is popped next.
 fn put_before(left: &mut Vec<Vec<u8>>, path: &[u8]) {
     let parts = path.split(|byte| *byte == b'/').filter(|part| !part.is_empty() && *part != b".");
     left.extend(parts.rev().map(<[u8]>::to_vec));
 }
 
-/// What this client may mount, and who else may.
+/// Lists the exports that this client may mount, each with its allowed networks.
 fn exports(cx: &Context<'_>) -> Vec<ExportNode> {
     let tree = cx.server.namespace.tree();
     let mine = tree.exports().iter().filter(|export| export.options.serves_nfs3() && export.is_for(cx.caller));

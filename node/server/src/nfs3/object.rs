@@ -1,4 +1,4 @@
-//! What the procedures share: objects by their handles, and what is told of them beside a result.
+//! Helpers for all procedures: filehandle resolution and post-operation attributes.
 
 use forebay_proto::{
     nfs3::{Failed, Fattr, FileHandle, WccData},
@@ -9,18 +9,24 @@ use forebay_proto::{
 use super::words;
 use crate::{
     files::{Node, attributes},
-    ops::{Context, ahead},
+    ops::{Context, admission, ahead},
 };
 
 /// The object of a handle, which becomes the current one.
 pub async fn enter(cx: &mut Context<'_>, handle: &FileHandle) -> Result<Node, Status> {
+    enter_as(cx, handle, false).await
+}
+
+/// As [`enter`]. `is_mutation`: the call waits through an outage of the source.
+pub async fn enter_as(cx: &mut Context<'_>, handle: &FileHandle, is_mutation: bool) -> Result<Node, Status> {
     let node = cx.server.namespace.resolve(handle.as_bytes(), cx.caller).await?;
     may_be_used(&node)?;
     cx.set_current(node.clone());
+    admission::admit(cx, is_mutation).await?;
     Ok(node)
 }
 
-/// ACCES for an export that is not served in this version.
+/// Fails with ACCES for an export that is not served over NFSv3.
 pub fn may_be_used(node: &Node) -> Result<(), Status> {
     match node {
         Node::File(node) if !node.export.options.serves_nfs3() => Err(Status::Access),
@@ -28,14 +34,14 @@ pub fn may_be_used(node: &Node) -> Result<(), Status> {
     }
 }
 
-/// The handle of an object, as soon as clients may see it.
+/// Returns an object's filehandle, after waiting for its registration if necessary.
 pub async fn handle(cx: &Context<'_>, node: &Node) -> Result<FileHandle, Status> {
     let handle = cx.server.namespace.handle(node)?;
-    cx.server.namespace.handles_registered().await?;
+    cx.server.namespace.node_registered(node).await?;
     Opaque::new(handle.into_bytes()).ok_or(Status::ServerFault)
 }
 
-/// Attributes, as fresh as the export's policy wants them.
+/// Returns attributes that are as fresh as the export's policy requires.
 pub async fn attributes_of(cx: &Context<'_>, node: &Node) -> Result<Fattr, Status> {
     let (namespace, lease) = (&cx.server.namespace, cx.server.lease_seconds());
     let told = match node {
@@ -48,7 +54,7 @@ pub async fn attributes_of(cx: &Context<'_>, node: &Node) -> Result<Fattr, Statu
     Ok(words::fattr(&told))
 }
 
-/// Attributes beside a result that did not change them: only if they can be told without waiting.
+/// Returns optional post-operation attributes, if that needs no waiting.
 pub fn known_of(cx: &Context<'_>, node: &Node) -> Option<Fattr> {
     let (namespace, lease) = (&cx.server.namespace, cx.server.lease_seconds());
     let told = match node {
@@ -61,12 +67,12 @@ pub fn known_of(cx: &Context<'_>, node: &Node) -> Option<Fattr> {
     told.ok().as_ref().map(words::fattr)
 }
 
-/// What a change left. What was before is not told: nobody can say that nothing else happened in between.
+/// Returns the WCC data after a mutation. It has no pre-operation attributes, because atomicity cannot be guaranteed.
 pub async fn wcc(cx: &Context<'_>, node: &Node) -> WccData {
     WccData { before: None, after: attributes_of(cx, node).await.ok() }
 }
 
-/// A result that is not what was asked for.
+/// Builds a failed result.
 pub fn failed<F>(status: Status, told: F) -> Failed<F> {
     Failed { status: words::status(status), told }
 }

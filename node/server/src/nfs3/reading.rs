@@ -11,6 +11,7 @@ use forebay_proto::{
     nfs4::{Attr, Attributes, Bitmap, Stateid, Status, ops as four},
     xdr::Opaque,
 };
+use forebay_vfs::FileKind;
 
 use super::object::{attributes_of, enter, failed, handle, known_of, may_be_used};
 use crate::{
@@ -20,17 +21,47 @@ use crate::{
 
 /// FSINFO: links, symbolic links, the same PATHCONF everywhere, times can be set (RFC 1813 §3.3.19).
 const PROPERTIES: u32 = 0x01 | 0x02 | 0x08 | 0x10;
-/// What listings are asked for at once.
+/// The preferred size of a READDIR.
 const DIRECTORY_PREFERRED: u32 = 64 << 10;
-/// What reads and writes are best a multiple of: a page.
+/// The preferred multiple for read and write sizes: a page.
 const MULTIPLE: u32 = 4096;
 
 pub async fn getattr(cx: &mut Context<'_>, file: &FileHandle) -> Outcome<Fattr, ()> {
     let told = match enter(cx, file).await {
-        Ok(node) => attributes_of(cx, &node).await,
+        Ok(node) => match revalidate(cx, &node).await {
+            Ok(()) => attributes_of(cx, &node).await,
+            Err(status) => Err(status),
+        },
         Err(status) => Err(status),
     };
     told.map_err(|status| failed(status, ()))
+}
+
+/// NFSv3 has no OPEN. A client opens a file with GETATTR, ACCESS or LOOKUP, so close-to-open consistency depends on the
+/// attributes in those replies.
+async fn revalidate(cx: &Context<'_>, node: &Node) -> Result<(), Status> {
+    match node {
+        Node::File(node) if node.kind() == FileKind::Regular && !node.volume().is_local() => {
+            Ok(node.volume().revalidate_for_stateless_open(&cx.credentials(node), &node.file).await?)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// LOOKUP of an ordinary name; the object becomes the current one.
+async fn lookup_to_open(cx: &mut Context<'_>, args: &four::lookup::LookupArgs) -> Result<(), Status> {
+    let directory = cx.current()?.clone();
+    ops::lookup::run(cx, args).await?;
+    match revalidate(cx, cx.current()?).await {
+        Ok(()) if !matches!(cx.current()?, Node::File(found) if !found.file.has_names()) => Ok(()),
+        // The file was replaced at the source. Revalidation has dropped its dentry.
+        Ok(()) | Err(Status::Stale) => {
+            cx.set_current(directory);
+            ops::lookup::run(cx, args).await?;
+            revalidate(cx, cx.current()?).await
+        }
+        Err(status) => Err(status),
+    }
 }
 
 pub async fn lookup(cx: &mut Context<'_>, args: &DirOpArgs) -> Outcome<LookupOk, Option<Fattr>> {
@@ -47,10 +78,10 @@ async fn find(
 ) -> Result<(FileHandle, Option<Fattr>), Status> {
     match &**name {
         b"." => {}
-        // What is mounted has nothing above it.
+        // The root of a mount is its own parent.
         b".." if is_mounted(cx.current()?) => {}
         b".." => ops::lookup::parent(cx).await?,
-        _ => ops::lookup::run(cx, &four::lookup::LookupArgs { name: name.clone() }).await?,
+        _ => lookup_to_open(cx, &four::lookup::LookupArgs { name: name.clone() }).await?,
     }
     let found = cx.current()?;
     may_be_used(found)?;
@@ -66,7 +97,8 @@ fn is_mounted(node: &Node) -> bool {
 
 pub async fn access(cx: &mut Context<'_>, args: &AccessArgs) -> Outcome<AccessOk, Option<Fattr>> {
     let node = enter(cx, &args.file).await.map_err(|status| failed(status, None))?;
-    // The bits are the same; what a client of this version cannot mean is not granted.
+    revalidate(cx, &node).await.map_err(|status| failed(status, None))?;
+    // Both versions use the same bits. Mask out those that NFSv3 lacks.
     let access = args.access & 0x3f;
     let may = ops::access::run(cx, &four::access::AccessArgs { access }).await;
     let attributes = known_of(cx, &node);
@@ -82,12 +114,12 @@ pub async fn read_link(cx: &mut Context<'_>, link: &FileHandle) -> Outcome<ReadL
     Ok(ReadLinkOk { attributes, target: read.target })
 }
 
-/// READ by a client that another node has sent here: its handle is its leave.
+/// Serves a READ as a pNFS data server. The filehandle is a read capability, so no permission is checked.
 async fn read_straight(cx: &Context<'_>, node: FileNode, args: &ReadArgs) -> Result<ReadOk, Status> {
     if !node.export.options.security.trusts() {
         return Err(Status::Access);
     }
-    // The source is asked as the file's owner, who the client says it is; it may be root.
+    // The layout told the client to read as the file's owner, who may be root, so do not squash.
     let options = ExportOptions { squash: Squash::None, ..node.export.options.clone() };
     let node = FileNode { export: Arc::new(node.export.with_options(options)), ..node };
     ops::ahead::sent(cx, &node).await?;
@@ -115,7 +147,7 @@ pub async fn read(cx: &mut Context<'_>, args: &ReadArgs) -> Outcome<ReadOk, Opti
     Ok(ReadOk { attributes, count: data.len() as u32, eof, data })
 }
 
-/// What `mask` asks for of the file system.
+/// Returns the file system attributes in `mask`.
 async fn of_file_system(cx: &Context<'_>, node: &Node, mask: Bitmap) -> Result<Attributes, Status> {
     attributes::of_node(&cx.server.namespace, node, &mask, cx.server.lease_seconds(), cx.caller).await
 }

@@ -1,6 +1,4 @@
-//! What NFSv4 says in NFSv3's words: statuses, attributes, times.
-//!
-//! Never does: look at files.
+//! Converts statuses, attributes and times between NFSv4 and NFSv3.
 
 use forebay_proto::{
     nfs3::{self, FileType, NfsTime, Sattr, SetTime},
@@ -12,10 +10,10 @@ use forebay_proto::{
 
 use crate::files::export::ANONYMOUS;
 
-/// What `fattr3` tells.
+/// The NFSv4 attributes needed for a `fattr3`.
 pub const FATTR: Bitmap = Bitmap::OF_LINUX;
 
-/// The status that a client of this version understands.
+/// Converts a status to NFSv3.
 pub fn status(status: nfs4::Status) -> nfs3::Status {
     use nfs4::Status as Four;
     match status {
@@ -28,7 +26,7 @@ pub fn status(status: nfs4::Status) -> nfs3::Status {
         Four::Symlink | Four::WrongType | Four::BadOwner | Four::BadName | Four::BadChar | Four::AttrNotSupp => {
             nfs3::Status::Inval
         }
-        // Below these the numbers are the same.
+        // The remaining statuses have the same numbers in both versions, if NFSv3 has them.
         other => match nfs3::Status::from(other.number()) {
             nfs3::Status::Unknown(_) => nfs3::Status::ServerFault,
             known => known,
@@ -36,7 +34,7 @@ pub fn status(status: nfs4::Status) -> nfs3::Status {
     }
 }
 
-/// Attributes as they are told.
+/// Converts attributes to NFSv3.
 pub fn fattr(told: &Attributes) -> nfs3::Fattr {
     let kind = match told.kind {
         Some(nfs4::FileType::Directory) => FileType::Directory,
@@ -61,7 +59,7 @@ pub fn fattr(told: &Attributes) -> nfs3::Fattr {
         size: told.size.unwrap_or_default(),
         used: told.space_used.unwrap_or_default(),
         device: nfs3::DeviceNumbers { major: device.major, minor: device.minor },
-        // One number for what are two in NFSv4.
+        // NFSv3 has one number where NFSv4 has two.
         fsid: told.fsid.as_ref().map_or(0, |fsid| fsid.major.wrapping_add(fsid.minor)),
         fileid: told.fileid.unwrap_or_default(),
         accessed: time(told.time_access),
@@ -70,7 +68,7 @@ pub fn fattr(told: &Attributes) -> nfs3::Fattr {
     }
 }
 
-/// Seconds are 32 bits without a sign here: what is before 1970 or after 2106 is told as the nearest.
+/// Converts a time to NFSv3's unsigned 32-bit seconds, clamping it to the range from 1970 to 2106.
 pub fn time(time: Option<nfs4::NfsTime>) -> NfsTime {
     let Some(time) = time else { return NfsTime::default() };
     match u32::try_from(time.seconds) {
@@ -80,7 +78,7 @@ pub fn time(time: Option<nfs4::NfsTime>) -> NfsTime {
     }
 }
 
-/// What is to be set, as the operations know it.
+/// Converts a `sattr3` to NFSv4 attributes.
 pub fn to_set(wanted: &Sattr) -> nfs4::Fattr {
     let time = |set: SetTime| match set {
         SetTime::Leave => None,
@@ -90,7 +88,7 @@ pub fn to_set(wanted: &Sattr) -> nfs4::Fattr {
         }
     };
     let wanted = Attributes {
-        // Some send the type along.
+        // Some clients include the file type bits.
         mode: wanted.mode.map(|mode| mode & 0o7777),
         owner: wanted.uid.map(Principal::Id),
         owner_group: wanted.gid.map(Principal::Id),

@@ -32,7 +32,7 @@ pub async fn run(cx: &Context<'_>, args: &AccessArgs) -> Result<AccessOk, Status
     }
 }
 
-/// Which of the bits that are asked about the client's version has.
+/// Returns those of the requested bits that the client's minor version has.
 fn known(cx: &Context<'_>, args: &AccessArgs) -> Result<u32, Status> {
     if args.access & !(EVERY | XATTR) != 0 {
         return Err(Status::Inval);

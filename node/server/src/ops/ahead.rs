@@ -1,8 +1,7 @@
-//! What clients write without asking: whoever else is told of such a file is told of that too, or has it sent first
-//! (RFC 8881 §10.4.3).
+//! Makes the dirty data of a write delegation visible to other clients (RFC 8881 §10.4.3).
 //!
-//! Owns: what a holder's changes look like to others, and waiting for them. Never does: ask for delegations back
-//! ([`super::recalls`] does).
+//! GETATTR gets the holder's attributes with CB_GETATTR if the holder is a client of this node. Any other access waits
+//! until the delegation has been recalled ([`super::recalls`]) and its data flushed.
 
 use std::{sync::Arc, time::Instant};
 
@@ -14,7 +13,8 @@ use forebay_proto::{
     },
 };
 use forebay_vfs::{
-    Credentials, FileAttributes, FileKind, ObjectId, SourceError, Time, keeping::Keepers, volume::Looked,
+    Credentials, FileAttributes, FileKind, ObjectId, SourceError, Time, delegation::DelegationRegistry,
+    volume::AccessAndAttributes,
 };
 
 use super::{
@@ -30,10 +30,10 @@ use crate::{
     },
 };
 
-/// Of a change that only the holder has: far from what the source will tell of it.
+/// The step for synthesized change attributes, large so that they differ from the source's later values.
 const STRIDE: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Whether a client of this node may have changes of a file that nobody else knows.
+/// Whether another client of this node has a write delegation of the file.
 pub fn is_written_here(cx: &Context<'_>, file: FileKey) -> bool {
     writer_here(cx, file).is_some()
 }
@@ -43,16 +43,17 @@ fn writer_here(cx: &Context<'_>, file: FileKey) -> Option<Delegated> {
     if files.are_written_ahead() { files.of(file).written_by_another(file, caller(cx)) } else { None }
 }
 
-/// The same of any client, as far as this node knows that without asking.
+/// Whether another client of any node has a write delegation of the file, according to this node's records.
 pub fn is_written(cx: &Context<'_>, node: &FileNode) -> bool {
-    let is_written = |(keepers, file): (&Arc<dyn Keepers>, cluster::FileKey)| keepers.is_written(file, by(cx));
+    let is_written =
+        |(keepers, file): (&Arc<dyn DelegationRegistry>, cluster::FileKey)| keepers.is_written(file, by(cx));
     is_written_here(cx, node.key()) || elsewhere(cx, node).is_some_and(is_written)
 }
 
-/// Who knows whether a client of another node writes a file, and what he calls it; `None`: none does.
-fn elsewhere<'a>(cx: &Context<'a>, node: &FileNode) -> Option<(&'a Arc<dyn Keepers>, cluster::FileKey)> {
+/// Returns the registry and the file's key in it, or `None` if no client of another node can have a write delegation.
+fn elsewhere<'a>(cx: &Context<'a>, node: &FileNode) -> Option<(&'a Arc<dyn DelegationRegistry>, cluster::FileKey)> {
     let keepers = cx.server.keepers().filter(|keepers| keepers.are_written() && node.kind() == FileKind::Regular)?;
-    // While a client of this node has a delegation of it, whichever, none of another's writes it.
+    // Any registered delegation at this node excludes a write delegation at another.
     let key = node.key();
     let is_here = cx.server.files.are_delegated() && cx.server.files.of(key).is_known_of(key);
     if is_here { None } else { Some((keepers, node.volume().shared_key(&*node.file)?)) }
@@ -62,8 +63,7 @@ fn by(cx: &Context<'_>) -> Option<u64> {
     caller(cx).map(|client| client.0)
 }
 
-/// Before anybody is told of a file: what clients of other nodes have written there is at the source. What that has told
-/// since the moment returned is right.
+/// Flushes the file's write delegations at other nodes. Attributes requested since the returned time are current.
 pub async fn sent(cx: &Context<'_>, node: &FileNode) -> Result<Instant, Status> {
     match elsewhere(cx, node) {
         Some((keepers, file)) => match are_sent(cx, keepers, vec![file]).await {
@@ -74,8 +74,8 @@ pub async fn sent(cx: &Context<'_>, node: &FileNode) -> Result<Instant, Status> 
     }
 }
 
-/// As [`Keepers::sent`], which goes on by itself if the caller is to move.
-async fn are_sent(cx: &Context<'_>, keepers: &Arc<dyn Keepers>, files: Vec<cluster::FileKey>) -> bool {
+/// Like [`DelegationRegistry::sent`], but continues in the background and returns `false` if the caller is migrating.
+async fn are_sent(cx: &Context<'_>, keepers: &Arc<dyn DelegationRegistry>, files: Vec<cluster::FileKey>) -> bool {
     let (keepers, by) = (keepers.clone(), by(cx));
     let mut sent = Box::pin(async move { keepers.sent(&files, by).await });
     tokio::select! {
@@ -88,34 +88,32 @@ async fn are_sent(cx: &Context<'_>, keepers: &Arc<dyn Keepers>, files: Vec<clust
     }
 }
 
-/// What a user may do with a file, if that is known; with its attributes if they came along, and no client may have newer ones.
+/// Returns the user's cached access rights. The attributes are included unless a client may have newer ones.
 pub(super) fn look_now(
     cx: &Context<'_>,
     node: &FileNode,
     user: &Credentials,
-) -> Option<Result<Box<Looked>, SourceError>> {
-    // Before the look: its client may send all and return the file right after it.
+) -> Option<Result<Box<AccessAndAttributes>, SourceError>> {
+    // Check first, because the holder may flush and return its delegation right after the cache is read.
     let may_be_written = cx.server.files.are_written_ahead() || elsewhere(cx, node).is_some();
     let looked = node.volume().look_now(user, &*node.file)?;
-    Some(
-        looked.map(|Looked { may, attributes }| {
-            Box::new(Looked { may, attributes: attributes.filter(|_| !may_be_written) })
-        }),
-    )
+    Some(looked.map(|AccessAndAttributes { may, attributes }| {
+        Box::new(AccessAndAttributes { may, attributes: attributes.filter(|_| !may_be_written) })
+    }))
 }
 
-/// Attributes of a file, if they are known.
+/// Returns a file's attributes if that needs no waiting.
 pub fn attributes_known(cx: &Context<'_>, node: &FileNode) -> Option<Result<FileAttributes, SourceError>> {
     match elsewhere(cx, node) {
         _ if is_written_here(cx, node.key()) => None,
         Some((keepers, file)) if keepers.is_written(file, by(cx)) => None,
-        // What the source has just said may lack something.
+        // Require valid cached attributes. Those just fetched from the source may lack a holder's dirty data.
         Some(_) => node.attributes_now(),
         None => node.attributes_known(cx.began),
     }
 }
 
-/// Attributes of a file, as whoever writes it has them.
+/// Returns a file's attributes, including the changes of a write delegation's holder.
 pub async fn attributes(cx: &Context<'_>, node: &FileNode) -> Result<FileAttributes, Status> {
     match writer_here(cx, node.key()) {
         Some(holder) => as_holder_has_them(cx, node, holder).await,
@@ -123,19 +121,20 @@ pub async fn attributes(cx: &Context<'_>, node: &FileNode) -> Result<FileAttribu
     }
 }
 
-/// The keys of files in a listing that may be another than their sources say; empty where nobody writes by himself.
+/// The files of a listing that may have dirty data at other nodes' clients. Empty if write delegations are not in use.
 #[derive(Default)]
 pub struct Listed(Vec<cluster::FileKey>);
 
 impl Listed {
-    /// One of them, unless clients of other nodes write none anyway.
+    /// Adds a regular file, if write delegations are in use in the cluster.
     pub fn add(&mut self, cx: &Context<'_>, directory: &FileNode, id: &ObjectId, kind: FileKind) {
         if kind == FileKind::Regular && cx.server.keepers().is_some_and(|keepers| keepers.are_written()) {
             self.0.extend(directory.volume().shared_key_of(id));
         }
     }
 
-    /// Has clients send what they have written there. Whether there was any, so that all is to be listed again.
+    /// Flushes the files' write delegations. Returns whether there were any, in which case the listing must be
+    /// repeated.
     pub async fn are_sent(self, cx: &Context<'_>) -> Result<bool, Status> {
         let Some(keepers) = cx.server.keepers().filter(|_| !self.0.is_empty()) else { return Ok(false) };
         let written = keepers.were_written(&self.0, by(cx)).await;
@@ -147,7 +146,7 @@ impl Listed {
     }
 }
 
-/// Somebody reads a file, or writes it: what others have written is sent first.
+/// Flushes other clients' write delegations before a read or write.
 pub async fn wait_for_writers(cx: &Context<'_>, node: &FileNode, need: Need) -> Result<(), Status> {
     if is_written_here(cx, node.key()) {
         make_way(cx, &[node.key()], need).await?;
@@ -155,7 +154,7 @@ pub async fn wait_for_writers(cx: &Context<'_>, node: &FileNode, need: Need) -> 
     sent(cx, node).await.map(drop)
 }
 
-/// What a holder says of its file (RFC 8881 §10.4.3); `None`: nothing.
+/// Sends CB_GETATTR to the holder (RFC 8881 §10.4.3). Returns `None` if there is no usable reply.
 async fn ask(cx: &Context<'_>, node: &FileNode, holder: &Delegated) -> Result<Option<Held>, Status> {
     let Some(session) = cx.server.sessions.to_call(holder.client) else { return Ok(None) };
     let attributes = Bitmap::of(&[Attr::Change, Attr::Size]);
@@ -172,7 +171,7 @@ async fn ask(cx: &Context<'_>, node: &FileNode, holder: &Delegated) -> Result<Op
     }))
 }
 
-/// A file as its holder has it.
+/// A file's attributes according to the holder of its write delegation.
 struct Held {
     change: u64,
     size: u64,
@@ -180,14 +179,15 @@ struct Held {
     modified: Option<Time>,
 }
 
-/// Attributes for somebody else while a holder may have changes that only it knows: it is asked, and if it says nothing, for the delegation.
+/// Returns the attributes of a file that another client has a write delegation of. If CB_GETATTR fails, the delegation
+/// is recalled.
 async fn as_holder_has_them(cx: &Context<'_>, node: &FileNode, holder: Delegated) -> Result<FileAttributes, Status> {
     let Some(Held { change, size, accessed, modified }) = ask(cx, node, &holder).await? else {
-        // It may take the file to another node meanwhile.
+        // This also covers a holder that migrates to another node meanwhile.
         wait_for_writers(cx, node, Need::Look).await?;
         return node.attributes(cx.caller).await;
     };
-    // Only now: Linux does not tell of changes that it has sent.
+    // Fetch these after CB_GETATTR, because Linux does not report changes that it has already flushed.
     let told = node.attributes(cx.caller).await?;
     let accessed = accessed.unwrap_or(told.accessed);
     if change == holder.change {
@@ -199,7 +199,7 @@ async fn as_holder_has_them(cx: &Context<'_>, node: &FileNode, holder: Delegated
     Ok(FileAttributes { change, size, accessed, modified: modified.unwrap_or(now), changed: now, ..told })
 }
 
-/// A time that a client told, if it is one.
+/// Converts a client's timestamp, if it is valid.
 fn time(told: NfsTime) -> Option<Time> {
     let NfsTime { seconds, nanoseconds } = told;
     (nanoseconds < 1_000_000_000).then_some(Time { seconds, nanoseconds })

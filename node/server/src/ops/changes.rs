@@ -1,13 +1,12 @@
-//! A change of a file, or of names, begins once nobody else goes on believing what was before (RFC 8881 §10.4.5).
-//!
-//! Owns: what is to be asked back before which change, and that nobody is given it meanwhile. Never does: ask for it
-//! ([`super::recalls`] does), make the change.
+//! Recalls conflicting delegations ([`super::recalls`]) before a mutation of a file or of names, and blocks new ones
+//! until it ends (RFC 8881 §10.4.5).
 
 use forebay_proto::nfs4::{ClientId, Stateid, Status};
 use forebay_vfs::FileKind;
 
 use super::{
     Context, ahead,
+    holder::{self, HolderMutation, PreOp},
     recalls::{caller, make_way},
 };
 use crate::{
@@ -16,12 +15,13 @@ use crate::{
     state::{FileKey, files::Need},
 };
 
-/// A change of a file that is made without an open, or of a directory: until it is over nobody gets a delegation.
+/// Guard for a mutation of a directory, or of a file without an open. No delegation is granted until it is dropped.
 #[derive(Debug)]
 pub struct Change<'a> {
     server: &'a Server,
     file: FileKey,
     by: Option<ClientId>,
+    by_holder: Option<HolderMutation<'a>>,
 }
 
 impl Drop for Change<'_> {
@@ -30,31 +30,32 @@ impl Drop for Change<'_> {
     }
 }
 
-/// Whether somebody may have, or get, a delegation of an export's file; also just after it was told to give none.
+/// Whether the export's files may have or get delegations. Some may remain just after they were disabled.
 fn may_be_delegated(cx: &Context<'_>, export: &Export) -> bool {
     cx.server.files.are_delegated() || cx.server.delegates(export) != Delegations::Off
 }
 
-/// Such a change begins, once nobody else has a delegation of the file.
+/// Begins a mutation, and waits until no other client has a delegation of the object.
 pub async fn change<'a>(cx: &Context<'a>, node: &FileNode) -> Result<Option<Change<'a>>, Status> {
     if !matches!(node.kind(), FileKind::Regular | FileKind::Directory) || !may_be_delegated(cx, &node.export) {
         return Ok(None);
     }
-    // Whoever had one before the server was restarted goes on by it until he has heard of that.
+    // Clients keep using delegations from before a server restart until they notice it.
     let is_alone = cx.server.keepers().is_none();
     if is_alone && cx.server.in_grace() && cx.server.delegates(&node.export) != Delegations::Off {
-        // Not every operation may say GRACE.
+        // GRACE is not a valid status for every operation.
         return Err(Status::Delay);
     }
     let (file, by) = (node.key(), caller(cx));
     cx.server.files.of(file).begin_change(file, by);
-    let change = Change { server: cx.server, file, by };
+    let mut change = Change { server: cx.server, file, by, by_holder: None };
     make_way(cx, &[file], Need::Change).await?;
     ahead::sent(cx, node).await?;
+    change.by_holder = holder::begin(cx, node, PreOp::Separate).await;
     Ok(Some(change))
 }
 
-/// As [`change`], if a stateid is no open's: beside an open to write nobody else has a delegation.
+/// Like [`change`], but only for a special stateid. An open for writing already excludes other clients' delegations.
 pub async fn change_without_open<'a>(
     cx: &Context<'a>,
     node: &FileNode,
@@ -66,7 +67,7 @@ pub async fn change_without_open<'a>(
     }
 }
 
-/// As [`change`], of a directory that gets a name, unless that is there.
+/// Like [`change`], for a directory that gets a new name. Nothing is recalled if the name exists.
 pub async fn new_name<'a>(cx: &Context<'a>, directory: &FileNode, name: &[u8]) -> Result<Option<Change<'a>>, Status> {
     let key = directory.key();
     let is_held = cx.server.files.are_delegated() && cx.server.files.of(key).is_delegated_to_another(key, caller(cx));
@@ -76,7 +77,7 @@ pub async fn new_name<'a>(cx: &Context<'a>, directory: &FileNode, name: &[u8]) -
     change(cx, directory).await
 }
 
-/// As [`change`], of what a name stands for.
+/// Like [`change`], for the object that a name resolves to.
 pub async fn change_name<'a>(
     cx: &Context<'a>,
     directory: &FileNode,
@@ -87,12 +88,13 @@ pub async fn change_name<'a>(
     }
     match directory.lookup(cx.caller, name).await {
         Ok(file) => change(cx, &FileNode { file, ..directory.clone() }).await,
-        // Whoever makes the change finds out what is wrong.
+        // The mutation itself will report the error.
         Err(_) => Ok(None),
     }
 }
 
-/// In a cluster: nobody keeps a file at any node, and nobody gets it for a while; somebody is about to lock it. `false`: it is to be asked again.
+/// In a cluster, recalls a file's delegations at all nodes and starts a cooldown, before a lock or a share reservation.
+/// Returns `false` if the client has to retry.
 pub async fn clear_elsewhere(cx: &Context<'_>, node: &FileNode) -> bool {
     let Some(keepers) = cx.server.keepers().filter(|_| may_be_delegated(cx, &node.export)) else { return true };
     match node.volume().shared_key(&*node.file) {

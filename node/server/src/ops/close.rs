@@ -1,4 +1,4 @@
-//! CLOSE (RFC 8881 §18.2): the stateid that comes back is the one that is never valid.
+//! CLOSE (RFC 8881 §18.2). It returns the invalid special stateid.
 
 use forebay_proto::nfs4::{Stateid, Status, ops::close::CloseArgs};
 
@@ -13,7 +13,7 @@ pub(crate) fn now(cx: &mut Context<'_>, args: &CloseArgs) -> Now<Stateid> {
     let closed = {
         let mut files = cx.server.files.of(key);
         if cx.server.shared_locks().is_some() {
-            // What the whole cluster knows of it is taken back first.
+            // Locks and share reservations must first be released in the metadata store, which `run` does.
             let (_, deny, lockers) = files.of_open(key, client.id, &stateid).ok()?;
             if deny != 0 || !lockers.is_empty() {
                 return None;
@@ -46,13 +46,13 @@ pub async fn run(cx: &mut Context<'_>, args: &CloseArgs) -> Result<Stateid, Stat
             shared.unreserve(key, client, &owner).await?;
         }
         if cx.client()?.taken_over && cx.server.files.of(key).is_last_open(key, client, &stateid) {
-            // Locks and denials of its former home, which this node's table does not have.
+            // Release the locks and share reservations from the former home node, which this node's table lacks.
             shared.release_all(key, client).await?;
         }
     }
     let kept = cx.server.files.of(key).close(key, client, &stateid)?;
     if kept.is_some() {
-        // The last open of a file without names: its blocks are freed now.
+        // The last close of an unlinked file frees its blocks, which may block.
         let freed = tokio::task::spawn_blocking(move || drop(kept)).await;
         freed.map_err(|_| Status::ServerFault)?;
     }

@@ -3,16 +3,17 @@
 use forebay_proto::nfs4::{Status, Verifier, ops::commit::CommitArgs};
 
 use super::{Context, regular};
+use crate::files::FileNode;
 
 pub async fn run(cx: &Context<'_>, args: &CommitArgs) -> Result<Verifier, Status> {
     let node = regular(cx.file()?)?.clone();
     args.offset.checked_add(u64::from(args.count)).ok_or(Status::Inval)?;
     node.export.writable()?;
-    let verifier = cx.server.write_verifier();
+    let verifier = local_verifier(cx, &node);
     match node.commit(cx.caller).await {
         Ok(sources) => Ok(mixed(verifier, sources)),
         Err(error) => {
-            // A failed write-back is reported once; whoever has unstable data must send it again.
+            // A failed write-back is reported only once, so all clients must resend their unstable data.
             if node.volume().is_local() {
                 cx.server.lost_writes();
             }
@@ -21,7 +22,15 @@ pub async fn run(cx: &Context<'_>, args: &CommitArgs) -> Result<Verifier, Status
     }
 }
 
-/// One verifier of ours and the source's: it changes when either does.
+/// This node's part of a file's write verifier.
+///
+/// A cached export writes through, so only its source can lose data. Without a part of its own, a node can also commit
+/// what a client wrote through another node.
+pub(super) fn local_verifier(cx: &Context<'_>, node: &FileNode) -> Verifier {
+    if node.volume().is_local() { cx.server.write_verifier() } else { Verifier::default() }
+}
+
+/// Combines this node's verifier with the source's. The result changes when either does.
 pub(super) fn mixed(ours: Verifier, source: u64) -> Verifier {
     (u64::from_be_bytes(ours) ^ source).to_be_bytes()
 }

@@ -1,4 +1,4 @@
-//! What the operations of one COMPOUND share: filehandles, stateids, who calls (RFC 8881 §16.2.3).
+//! The state that the operations of one COMPOUND share: filehandles, stateids and the caller (RFC 8881 §16.2.3).
 
 use std::{sync::Arc, time::Instant};
 
@@ -8,34 +8,36 @@ use forebay_proto::{
     nfs4::{Stateid, Status},
     rpc::{self, AuthFlavor},
 };
-use forebay_vfs::{Credentials, volume::Looked};
+use forebay_vfs::{Credentials, volume::AccessAndAttributes};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::directory_of;
 use crate::{
+    connection_load::Admission,
     files::{Caller, FileNode, Node, Squash},
     server::Server,
     slowest::Asker,
     state::{
         callbacks::Callbacks,
         clients::{ClientPrincipal, ClientShared},
+        mutations::InFlight,
         sessions::Session,
     },
 };
 
-/// Bytes of a result around its payload, at most.
+/// Maximum size of a result without its payload.
 pub(crate) const AROUND: usize = 64;
 
-/// A call of a client that has no session, and may have sent it to another node before.
+/// Identifies an NFSv3 call, which the client may have sent to another node before.
 #[derive(Clone, Copy, Debug)]
 pub struct WithoutSession {
-    /// Stands for the client and the call together: nothing but the same call sent again has the same.
+    /// A hash of the client and the XID, which only a retransmission shares.
     pub call: u64,
-    /// It came soon after its connection was made. What is sent again does.
+    /// The call arrived soon after its connection was made, as retransmissions do.
     pub may_repeat: bool,
 }
 
-/// A READ's data that is not in its result.
+/// READ data that is carried outside the result, to avoid a copy.
 #[derive(Debug)]
 pub(crate) enum Apart {
     Pieces(Vec<Bytes>),
@@ -55,22 +57,28 @@ pub struct Context<'a> {
     pub slot: u32,
     /// This operation is the last.
     pub last: bool,
-    /// What was asked of a source since then is new enough for this call.
+    /// Anything requested from a source since this time is fresh enough for this call.
     pub(crate) began: Instant,
     /// Bytes the reply may still grow by.
     pub room: usize,
-    /// How the client can be called on the connection that this came on, if it can be.
+    /// The callback channel of the call's connection, if it reaches the client.
     pub callbacks: Option<&'a Arc<Callbacks>>,
-    /// Of a call that is no COMPOUND.
+    /// Set for non-idempotent NFSv3 calls.
     pub without_session: Option<WithoutSession>,
-    /// The export of the current filehandle wants more proof of who calls.
+    /// The current filehandle's export does not accept the call's security flavour.
     pub is_too_weak: bool,
-    /// This operation's result ends a reply that goes to a socket as it is, and once.
+    /// This operation's result ends a reply that is neither cached nor wrapped, so its data may be piped.
     pub(crate) may_pipe: bool,
-    /// Belongs to the result that was made last.
+    /// The out-of-line data of the latest result.
     pub(crate) apart: Option<Apart>,
-    /// Of the current filehandle, by this call, which has since done nothing but tell of it.
-    pub(crate) looked: Option<Box<Looked>>,
+    /// The current object's rights and attributes, reused while only ACCESS, GETATTR and GETFH follow.
+    pub(crate) looked: Option<Box<AccessAndAttributes>>,
+    /// The term of the node's lease in which the call arrived.
+    pub(crate) term: u64,
+    /// `None` for a call that did not come from a connection.
+    pub(crate) admission: Option<Admission<'a>>,
+    /// The registration of an NFSv3 procedure that mutates.
+    pub(crate) mutation: Option<InFlight<'a>>,
     current: Option<Node>,
     current_stateid: Option<Stateid>,
     saved: Option<(Node, Option<Stateid>)>,
@@ -95,6 +103,9 @@ impl<'a> Context<'a> {
             may_pipe: false,
             apart: None,
             looked: None,
+            term: server.mutations.lease.term(),
+            admission: None,
+            mutation: None,
             current,
             current_stateid,
             saved,
@@ -126,7 +137,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Another current filehandle; the current stateid goes with the old one.
+    /// Sets the current filehandle and clears the current stateid.
     pub fn set_current(&mut self, node: Node) {
         self.is_too_weak = self.is_too_weak_for(&node);
         self.current = Some(node);
@@ -137,7 +148,7 @@ impl<'a> Context<'a> {
         matches!(node, Node::File(node) if !node.export.options.security.takes(&self.caller.credential))
     }
 
-    /// No current filehandle any more.
+    /// Clears the current filehandle and stateid.
     pub fn clear_current(&mut self) {
         self.is_too_weak = false;
         self.current = None;
@@ -162,12 +173,12 @@ impl<'a> Context<'a> {
         Ok(())
     }
 
-    /// The stateid that later operations mean by the current one.
+    /// Sets the current stateid.
     pub fn set_stateid(&mut self, stateid: Stateid) {
         self.current_stateid = Some(stateid);
     }
 
-    /// What a stateid stands for: the current one is filled in, the invalid one refused.
+    /// Substitutes the current stateid for its special value, and rejects the invalid one.
     pub fn stateid(&self, stateid: &Stateid) -> Result<Stateid, Status> {
         match *stateid {
             Stateid::CURRENT => self.current_stateid.filter(|s| *s != Stateid::INVALID).ok_or(Status::BadStateid),
@@ -176,7 +187,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// A stateid that must be an open's or a lock's.
+    /// Like [`Context::stateid`], but also rejects the anonymous and READ bypass stateids.
     pub fn real_stateid(&self, stateid: &Stateid) -> Result<Stateid, Status> {
         match self.stateid(stateid)? {
             Stateid::ANONYMOUS | Stateid::READ_BYPASS => Err(Status::BadStateid),
@@ -184,7 +195,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// A stateid that the client brings from a home that is gone: from now on this node knows it. Any other is left to whoever looks it up.
+    /// Imports a stateid that an adopted client has from its former home node. Does nothing for other clients.
     pub fn take_in(&self, node: &FileNode, stateid: &Stateid) -> Result<(), Status> {
         let client = self.client()?;
         if client.taken_over {
@@ -208,11 +219,11 @@ impl<'a> Context<'a> {
         self.session().map(|session| &session.client)
     }
 
-    /// Who calls, as client records know it.
+    /// The caller's principal, as stored in client records.
     pub fn principal(&self) -> ClientPrincipal {
         match &self.caller.credential {
             rpc::Credential::Sys(sys) => ClientPrincipal { flavor: AuthFlavor::SYS.0, uid: sys.uid },
-            // Whatever user a name stands for: a machine's is nobody's.
+            // Use the principal's name, not its user, because machine principals map to no user.
             rpc::Credential::Vouched(vouched) => {
                 let name = xxh3_64(&vouched.principal) as u32;
                 ClientPrincipal { flavor: AuthFlavor::RPCSEC_GSS.0, uid: name }
@@ -221,7 +232,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Whose call this is, and about which export, as operators are told.
+    /// The caller and the export, for the list of slow operations.
     pub fn asker(&self) -> Asker {
         let host = match &self.caller.credential {
             rpc::Credential::Sys(sys) => String::from_utf8_lossy(&sys.machine_name).into_owned(),
@@ -232,7 +243,7 @@ impl<'a> Context<'a> {
         Asker { address: self.caller.address.to_canonical(), host, export }
     }
 
-    /// The user that operations on `node` are done as.
+    /// The credentials with which operations on `node` run.
     pub fn credentials(&self, node: &FileNode) -> Credentials {
         node.export.credentials(self.caller)
     }
@@ -247,7 +258,7 @@ impl<'a> Context<'a> {
         }
     }
 
-    /// Bytes of payload that still fit the reply, less what stands around them.
+    /// The number of payload bytes that still fit into the reply.
     pub fn payload_room(&self) -> u32 {
         u32::try_from(self.room.saturating_sub(AROUND)).unwrap_or(u32::MAX)
     }

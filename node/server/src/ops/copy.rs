@@ -9,17 +9,22 @@ use forebay_proto::{
 };
 use forebay_vfs::volume::WriteDone;
 
-use super::{Context, authorize, changes, commit::mixed, regular};
+use super::{
+    Context, authorize, changes,
+    commit::{local_verifier, mixed},
+    regular,
+};
 use crate::files::Node;
 
-/// Bytes of one COPY at most: the client asks again for the rest, and no call runs for minutes.
+/// Maximum size of one COPY, so that no call runs for minutes. The client requests the rest.
 const COPY_MAX: u64 = 256 << 20;
 
 pub async fn run(cx: &Context<'_>, args: &CopyArgs) -> CopyReply {
     match copy(cx, args).await {
         Ok(written) => {
             let count = written.count;
-            let verifier = mixed(cx.server.write_verifier(), written.verifier);
+            let local = cx.file().map(|target| local_verifier(cx, target)).unwrap_or_default();
+            let verifier = mixed(local, written.verifier);
             let committed = if written.stable { StableHow::FileSync } else { StableHow::Unstable };
             let response = WriteResponse { callback_id: List::default(), count, committed, verifier };
             let requirements = CopyRequirements { consecutive: true, synchronous: true };

@@ -4,7 +4,7 @@ use forebay_proto::nfs4::{
     Attributes, OpNumber, Status,
     ops::create::{CreateArgs, CreateOk, CreateType},
 };
-use forebay_vfs::NewObject;
+use forebay_vfs::{NewObject, SetTime};
 
 use super::{
     Context, changes,
@@ -20,14 +20,18 @@ pub async fn run(cx: &mut Context<'_>, args: &CreateArgs) -> Result<CreateOk, St
     let wanted = Attributes::from_fattr(&args.attributes)?;
     let mut set = attributes::to_set(&wanted, 0)?;
     set.mode.get_or_insert(if matches!(object, NewObject::Directory) { 0o755 } else { 0o644 });
-    let call = Unrepeatable::begin(cx, OpNumber::Create, &[(&directory, name)]);
+    let mut call = Unrepeatable::new(cx, OpNumber::Create, &[(&directory, name)]);
     let _change = changes::change(cx, &directory).await?;
-    let (file, change) = match directory.make(cx.caller, name, &object, &set).await {
-        Err(Status::Exist) if call.was_done(cx).await => {
-            (directory.lookup(cx.caller, name).await?, change_before(cx, &directory).await?)
+    if set.accessed.is_none() {
+        set.accessed = call.begin_creation().map(SetTime::To);
+    }
+    let made = match directory.make(cx.caller, name, &object, &set).await {
+        Err(Status::Exist) if call.has_created(cx, &directory, name).await => {
+            Ok((directory.lookup(cx.caller, name).await?, change_before(cx, &directory).await?))
         }
-        made => made?,
+        made => made,
     };
+    let (file, change) = call.finish_creation(cx, made)?;
     durable(cx, [&directory]).await?;
     let node = cx.server.namespace.node(&directory.export, file).await?;
     cx.set_current(Node::File(node));

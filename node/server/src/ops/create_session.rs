@@ -1,6 +1,9 @@
 //! CREATE_SESSION (RFC 8881 §18.36).
 
-use std::sync::Arc;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use forebay_meta::{Command, Reply, state::ClientRecord};
 use forebay_proto::nfs4::{
@@ -13,6 +16,9 @@ use crate::state::{
     clients::SessionRequest,
     sessions::{Session, negotiate},
 };
+
+/// How long a restarted client waits for the calls that its earlier incarnation left running.
+const REPLACED_WAIT: Duration = Duration::from_secs(8);
 
 pub async fn run(cx: &Context<'_>, args: &CreateSessionArgs) -> Result<CreateSessionOk, Status> {
     let known = create_session::PERSIST | create_session::CONN_BACK_CHAN | create_session::CONN_RDMA;
@@ -35,12 +41,12 @@ pub async fn run(cx: &Context<'_>, args: &CreateSessionArgs) -> Result<CreateSes
         return Err(Status::StaleClientid);
     }
     if let Some((mut record, known)) = record {
-        // Until it says that it has reclaimed all it wants, others wait for it, at all nodes.
+        // Keep the reclaim deadline: all nodes wait for this client until it sends RECLAIM_COMPLETE.
         let earlier = |known: &&ClientRecord| known.verifier == record.verifier && known.principal == record.principal;
         record.reclaim_until_ms = server.plane.read(|state| {
             state.clients.of_owner(&record.owner.0).filter(earlier).and_then(|known| known.reclaim_until_ms)
         });
-        // On disk before the client is told: after a crash in between it may reclaim.
+        // Persist the record before the reply, so that the client may reclaim after a crash.
         let recorded = server.plane.propose(Command::RecordClientAfter { record, known }).await.map_err(|error| {
             tracing::error!(%error, "a client cannot be recorded; it is told to try again");
             Status::Delay
@@ -63,14 +69,14 @@ pub async fn run(cx: &Context<'_>, args: &CreateSessionArgs) -> Result<CreateSes
         back,
     };
     let added = {
-        // Both tables at once: a client that is freed in between would leave its session behind.
+        // Update both tables under one lock. A client that is freed in between would leave its session behind.
         let mut clients = server.clients.lock();
         let added = clients.add_session(&reply, args.clientid, server.now());
         if let Ok(added) = &added {
             let client = added.client.clone();
             let wants_calls = reply.flags & create_session::CONN_BACK_CHAN != 0;
             let session = Session::new(reply.session, client, fore, args.callback_program, wants_calls);
-            // Without one that can be had it is called as it is usual.
+            // If no offered flavour is supported, callbacks use the default credential.
             session.call_as(&args.callback_security);
             if let Some(callbacks) = cx.callbacks.filter(|_| wants_calls) {
                 session.back.bind(callbacks, cx.minor_version);
@@ -82,13 +88,19 @@ pub async fn run(cx: &Context<'_>, args: &CreateSessionArgs) -> Result<CreateSes
     let replaced = match added {
         Ok(added) => added.replaced,
         Err(status) => {
-            // If it went while it was put on record nobody would take it off again.
+            // If the client was removed while it was being recorded, nothing else would remove the record.
             let is_elsewhere = server.is_still_here(&client).await == Err(Status::Delay);
             return Err(if is_elsewhere { Status::Delay } else { status });
         }
     };
     if let Some(replaced) = replaced {
+        let sessions = server.sessions.of_client(replaced);
         server.free_client(replaced).await;
+        // A mutation of the earlier incarnation must not overtake one of the new incarnation.
+        let began = Instant::now();
+        while sessions.iter().any(|session| session.busy(None)) && began.elapsed() < REPLACED_WAIT {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
     }
     Ok(reply)
 }

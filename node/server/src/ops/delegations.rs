@@ -1,7 +1,6 @@
-//! Delegations: given at OPEN, returned by DELEGRETURN (RFC 8881 §10.4, §18.6).
+//! Grants delegations at OPEN, with their space limits, and handles DELEGRETURN (RFC 8881 §10.4, §18.6).
 //!
-//! Owns: when a client gets one, and how much it may keep to itself. Never does: ask for them back ([`super::recalls`] does), remember them
-//! ([`crate::state::files`] does).
+//! [`super::recalls`] recalls delegations, and [`crate::state::files`] stores them.
 
 use forebay_proto::nfs4::{
     Ace, Attributes, Bitmap, ClientId, LimitedOpaque, Stateid, Status,
@@ -26,32 +25,52 @@ use crate::{
     },
 };
 
-/// What a client may have of a file that it has closed and not sent yet, at most and at least.
+/// The bounds of a write delegation's space limit: the dirty data that a client may keep after closing the file.
 const AHEAD_MAX: u64 = 64 << 20;
 const AHEAD_MIN: u64 = 256 << 10;
-/// The part of what is free and not promised yet: so there is some for thousands of files.
+/// Each write delegation gets this fraction of the unpromised free space, which leaves some for thousands of files.
 const PART: u64 = 4096;
 
-/// What a client may keep to itself of one more file; `None`: it would not fit.
+/// The space limit of one more write delegation. With 0 the client flushes on close, and so sees EDQUOT. `None`: the
+/// file system is too full for a write delegation.
 async fn ahead(cx: &Context<'_>, node: &FileNode) -> Option<u64> {
-    let (rooms, now) = (&cx.server.rooms, cx.server.now());
-    let free = match rooms.free(node.fsid, now) {
-        Some(free) => free,
-        None => {
-            let free = node.space(cx.caller).await.ok()?.space_available;
-            rooms.learn(node.fsid, free, now);
-            free
-        }
-    };
-    // Other nodes promise some of it too.
+    let (free, quota) = futures_util::future::join(free_space(cx, node), quota_available(cx, node)).await;
+    // The other nodes promise the same free space, so divide it among them.
     let nodes = cx.server.plane.read(|state| state.nodes.ring().members.len()).max(1) as u64;
-    let left = (free / nodes).saturating_sub(cx.server.files.promised());
-    Some((left / PART).min(AHEAD_MAX)).filter(|ahead| *ahead >= AHEAD_MIN)
+    let limit = |available: u64| {
+        let left = (available / nodes).saturating_sub(cx.server.files.promised());
+        Some((left / PART).min(AHEAD_MAX)).filter(|ahead| *ahead >= AHEAD_MIN)
+    };
+    Some(limit(free?)?.min(limit(quota).unwrap_or(0)))
+}
+
+async fn free_space(cx: &Context<'_>, node: &FileNode) -> Option<u64> {
+    let (rooms, now) = (&cx.server.rooms, cx.server.now());
+    if let Some(free) = rooms.free(node.fsid, now) {
+        return Some(free);
+    }
+    let free = node.space(cx.caller).await.ok()?.space_available;
+    rooms.learn(node.fsid, free, now);
+    Some(free)
+}
+
+/// What the file's quotas are known to allow: 0 if the source does not say.
+async fn quota_available(cx: &Context<'_>, node: &FileNode) -> u64 {
+    let (quotas, now) = (&cx.server.quotas, cx.server.now());
+    let attributes = node.attributes_known(cx.began).and_then(Result::ok);
+    let Some(attributes) = attributes.filter(|_| !quotas.is_exhausted(node.fsid, cx.uid(node), now)) else { return 0 };
+    let key = (node.fsid, attributes.uid, attributes.gid);
+    if let Some(available) = quotas.available(key, now) {
+        return available;
+    }
+    let available = node.volume().quota_available(&cx.credentials(node), &node.file).await.ok().flatten().unwrap_or(0);
+    quotas.set_available(key, available, now);
+    available
 }
 
 impl Server {
-    /// What clients may have of an export's files. In a cluster another node may change them: there none is given that the others do not know of, nor
-    /// to clients that a failover would have forget what they had.
+    /// The delegations that an export's clients may get. A cluster grants none without the delegation registry, or if a
+    /// failover would make clients reclaim their state.
     pub(crate) fn delegates(&self, export: &Export) -> Delegations {
         let is_remembered = self.shared_locks().is_none() || self.keepers().is_some() && self.carries_on();
         let most = if is_remembered { Delegations::On } else { Delegations::Off };
@@ -59,7 +78,7 @@ impl Server {
     }
 }
 
-/// What a client would like.
+/// Returns the kind of delegation to try for an OPEN, or the reply that refuses one.
 fn wanted(cx: &Context<'_>, args: &OpenArgs, node: &FileNode) -> Result<DelegationKind, OpenDelegation> {
     let refused = |why| Err(OpenDelegation::NoneExtended(why));
     let may = cx.server.delegates(&node.export);
@@ -67,7 +86,7 @@ fn wanted(cx: &Context<'_>, args: &OpenArgs, node: &FileNode) -> Result<Delegati
         && args.share_access & open::ACCESS_WRITE != 0
         && cx.client().is_ok_and(|client| client.ahead.data);
     match args.share_access & open::WANT_DELEG_MASK {
-        // It reclaims an open, and says what it had beside it: nothing, one to read, one to write.
+        // A reclaim states the delegation that the client had: 0 for none, 1 for read, 2 for write.
         _ if args.claim == OpenClaim::Previous(0) => Err(OpenDelegation::None),
         open::WANT_NO_DELEG => refused(NoDelegation::NotWanted),
         open::WANT_CANCEL => refused(NoDelegation::Cancelled),
@@ -75,18 +94,18 @@ fn wanted(cx: &Context<'_>, args: &OpenArgs, node: &FileNode) -> Result<Delegati
         _ if may == Delegations::Off => refused(NoDelegation::Resource(false)),
         open::WANT_READ_DELEG => Ok(DelegationKind::Read),
         _ if may_write => Ok(DelegationKind::Write),
-        // Who is about to change the file is soon in his own way.
+        // A client that is about to write would soon conflict with its own read delegation.
         0 if args.share_access & open::ACCESS_WRITE != 0 => Err(OpenDelegation::None),
         open::WANT_WRITE_DELEG => refused(NoDelegation::WriteDelegationNotSupported),
         _ => Ok(DelegationKind::Read),
     }
 }
 
-/// Whether it takes a question to tell what an OPEN comes with.
+/// Whether deciding on a delegation needs a request to the source or to other nodes.
 pub fn must_ask(cx: &Context<'_>, args: &OpenArgs, node: &FileNode) -> bool {
     match wanted(cx, args, node) {
         Ok(DelegationKind::Write) => true,
-        // Other nodes.
+        // The delegation must be registered at other nodes.
         Ok(DelegationKind::Read) => {
             cx.server.keepers().is_some() && cx.session().is_ok_and(|session| session.back.is_up())
         }
@@ -94,17 +113,17 @@ pub fn must_ask(cx: &Context<'_>, args: &OpenArgs, node: &FileNode) -> bool {
     }
 }
 
-/// What a client that has opened a file gets beside it, if that takes no question.
+/// Offers a delegation with an OPEN, if that needs no request.
 pub fn offer_now(cx: &Context<'_>, args: &OpenArgs, node: &FileNode, user: &Credentials) -> OpenDelegation {
     match wanted(cx, args, node) {
-        // Others would have to know first.
+        // In a cluster the delegation would have to be registered first.
         Ok(_) if cx.server.keepers().is_some() => told(args, NoDelegation::Resource(false)),
         Ok(kind) => delegate(cx, args, node, (kind, user), 0),
         Err(none) => none,
     }
 }
 
-/// As [`offer_now`], of any kind.
+/// Like [`offer_now`], but may wait for the source and the registry.
 pub async fn offer(cx: &mut Context<'_>, args: &OpenArgs, node: &FileNode, user: &Credentials) -> OpenDelegation {
     let kind = match wanted(cx, args, node) {
         Ok(kind) => kind,
@@ -119,8 +138,9 @@ pub async fn offer(cx: &mut Context<'_>, args: &OpenArgs, node: &FileNode, user:
     }
 }
 
-/// In a cluster a client gets a delegation once those know of it who change the file too. It will go on believing what
-/// the rest of the call tells it. `false`: it is withdrawn.
+/// In a cluster, registers a delegation before the client gets it. Returns `false` if it was withdrawn instead.
+///
+/// This advances `cx.began`, because the client will cache the attributes from the rest of the call.
 async fn is_told(cx: &mut Context<'_>, node: &FileNode, stateid: &Stateid) -> bool {
     let (Some(keepers), Ok(client)) = (cx.server.keepers(), cx.client()) else { return true };
     let (server, key) = (cx.server, node.key());
@@ -134,7 +154,7 @@ async fn is_told(cx: &mut Context<'_>, node: &FileNode, stateid: &Stateid) -> bo
     unchanged_since.is_some()
 }
 
-/// A delegation that nobody knows of is withdrawn, also if the call ends before others have answered.
+/// Guard that withdraws a delegation unless it was registered, also if the call is cancelled.
 struct Untold<'a> {
     server: &'a Server,
     key: FileKey,
@@ -153,7 +173,7 @@ impl Drop for Untold<'_> {
     }
 }
 
-/// A client that said what it wants is told why it has not got it (RFC 8881 §18.16.3).
+/// Refuses a delegation. A client that stated a preference gets the reason (RFC 8881 §18.16.3).
 fn told(args: &OpenArgs, why: NoDelegation) -> OpenDelegation {
     if args.share_access & open::WANT_DELEG_MASK == 0 {
         OpenDelegation::None
@@ -171,23 +191,29 @@ fn delegate(
 ) -> OpenDelegation {
     let is_reclaimed = matches!(args.claim, OpenClaim::Previous(_));
     let told_now = node.attributes_known(cx.began).and_then(Result::ok);
-    // Only its owner may set a file's times as he likes.
+    // Only a file's owner may set arbitrary timestamps.
     let keeps_times = kind == DelegationKind::Write
         && args.share_access & open::WANT_DELEG_TIMESTAMPS != 0
         && cx.client().is_ok_and(|client| client.ahead.times)
         && told_now.as_ref().is_some_and(|told| told.uid == user.uid);
     let given = match told_now {
         Some(told) if is_reclaimed || !cx.server.in_grace() => {
-            give(cx, node, (kind, user), (ahead, keeps_times), told.change)
+            let given = give(cx, node, (kind, user), (ahead, keeps_times), told.change);
+            given.inspect(|stateid| {
+                let key = node.key();
+                if let Some(watch) = cx.server.files.of(key).write_watch(key, stateid) {
+                    watch.check(&told);
+                }
+            })
         }
-        // While others reclaim nobody knows who has the file.
+        // The attributes are not cached, or other clients may still reclaim the file.
         _ => Err(NoDelegation::Resource(false)),
     };
     let stateid = match given {
         Ok(stateid) => stateid,
         Err(why) => return told(args, why),
     };
-    // Whom ACCESS need not be asked about: nobody.
+    // An empty ACE: the client must send ACCESS for every user.
     let (recall, permissions) = (false, Ace { kind: 0, flag: 0, access_mask: 0, who: LimitedOpaque::default() });
     match kind {
         DelegationKind::Read => OpenDelegation::Read(ReadDelegation { stateid, recall, permissions }),
@@ -199,7 +225,7 @@ fn delegate(
     }
 }
 
-/// Gives the calling client a delegation of an object that it knows by this change attribute.
+/// Grants the calling client a delegation of an object whose change attribute is `change`.
 fn give(
     cx: &Context<'_>,
     node: &FileNode,
@@ -207,7 +233,7 @@ fn give(
     (ahead, keeps_times): (u64, bool),
     change: u64,
 ) -> Result<Stateid, NoDelegation> {
-    // Without a way to ask for it back there can be none.
+    // A delegation needs a back channel for its recall.
     let session = cx.session().ok().filter(|session| session.back.is_up()).ok_or(NoDelegation::Resource(false))?;
     let key = node.key();
     let (client, user, node) = (session.client.id, user.clone(), node.clone());
@@ -218,7 +244,7 @@ fn give(
     }
     let stateid = given?;
     if !cx.server.has_client(&session.client) {
-        // It went while the call ran, and all that it had before this.
+        // The client was freed while the call ran, so nothing else would release this delegation.
         cx.server.files.release_client(session.client.id);
         return Err(NoDelegation::Resource(false));
     }
@@ -226,9 +252,10 @@ fn give(
     Ok(stateid)
 }
 
-/// GET_DIR_DELEGATION (RFC 8881 §18.39): until it is asked back nobody else changes a name in the directory. What changes is not told.
+/// GET_DIR_DELEGATION (RFC 8881 §18.39). The delegation is recalled before another client changes a name in the
+/// directory. Notifications are not supported.
 pub async fn of_directory(cx: &mut Context<'_>) -> Result<GetDirDelegationOk, Status> {
-    // Linux asks for none any more once it has heard that there is no such thing.
+    // After NOTSUPP, Linux stops requesting directory delegations.
     let Node::File(node) = cx.directory()?.clone() else { return Err(Status::NotSupp) };
     let node = &node;
     if cx.server.delegates(&node.export) == Delegations::Off {
@@ -244,14 +271,14 @@ pub async fn of_directory(cx: &mut Context<'_>) -> Result<GetDirDelegationOk, St
         return Ok(GetDirDelegationOk::Unavailable(false));
     }
     let [notifications, child_attributes, directory_attributes] = [Bitmap::EMPTY; 3];
-    // That of listings, which never changes.
+    // The READDIR cookie verifier, which is constant.
     let verifier = [0; 8];
     let given = DirDelegation { verifier, stateid, notifications, child_attributes, directory_attributes };
     Ok(GetDirDelegationOk::Granted(given))
 }
 
-/// A client that has got a delegation does without the open that it came with, if it said so: it need not close it (RFC 9754 §4). The stateid that it goes
-/// on with; `None`: with both.
+/// Implements OPEN_XOR_DELEGATION (RFC 9754 §4): drops the open, which saves the client a CLOSE. Returns the
+/// delegation's stateid, or `None` if the client keeps both.
 pub fn in_place_of_open(
     cx: &Context<'_>,
     args: &OpenArgs,
@@ -266,20 +293,21 @@ pub fn in_place_of_open(
     }
     let is_wanted = args.share_access & open::WANT_OPEN_XOR_DELEGATION != 0 && args.share_deny == 0;
     let is_first = opened.seqid == 1 && matches!(args.claim, OpenClaim::Null(_) | OpenClaim::FileHandle);
-    // What a file server has is kept open there for those who have it open, lest others remove it. Of a small file everything is here.
+    // The open is needed to pin a remote file at its source against removal. A small file is cached whole instead.
     let is_kept = !node.volume().is_local() && !node.file.is_small();
     if !is_wanted || !is_first || is_kept {
         return None;
     }
     let key = node.key();
     let mut files = cx.server.files.of(key);
-    // A file without names stays for as long as somebody has it open.
+    // The open is also needed if it pins an unlinked file.
     let is_closed = !files.keeps(key) && files.close(key, cx.client().ok()?.id, opened).is_ok();
     cx.server.metrics.delegations.spared.increment(is_closed.into());
     is_closed.then_some(stateid)
 }
 
-/// What a client says that a file's times are, as if it set them: only the holder of a delegation that has them may (RFC 9754 §5).
+/// Converts delegated timestamps to ordinary ones to set. Only the holder of a delegation that includes the timestamps
+/// may send them (RFC 9754 §5).
 pub fn with_times(cx: &Context<'_>, key: FileKey, wanted: Attributes, stateid: &Stateid) -> Result<Attributes, Status> {
     let (accessed, modified) = (wanted.time_deleg_access, wanted.time_deleg_modify);
     if accessed.or(modified).is_none() {
@@ -300,7 +328,7 @@ pub fn with_times(cx: &Context<'_>, key: FileKey, wanted: Attributes, stateid: &
     })
 }
 
-/// Whether a client may open a file on the ground of a delegation that it has, or had.
+/// Validates the delegation stateid in an OPEN claim.
 pub fn judge_claim(cx: &Context<'_>, stateid: &Stateid) -> Result<(), Status> {
     cx.server.files.of_stateid(stateid)?.test(cx.client()?.id, stateid)
 }

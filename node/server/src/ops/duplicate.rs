@@ -1,73 +1,172 @@
-//! Calls that must not be done twice, for clients whose home was lost before it answered them.
+//! Non-idempotent calls that a client retries after its node failed or abandoned them.
 //!
-//! Never does: judge calls of clients that were here all along; their session knows.
+//! The retry fails with EXIST or NOENT if the first attempt succeeded, but also if another client was faster. So the
+//! record of an attempt includes its *evidence*, and a retry succeeds only if the source shows the same:
+//!
+//! | Call | Evidence |
+//! |---|---|
+//! | CREATE | the random atime that the attempt gave the object |
+//! | LINK, RENAME | the object that the new name was to resolve to |
+//! | REMOVE | none remains; the attempt is recorded only if the name existed |
+//!
+//! The record of a refused attempt is withdrawn before the client gets the reply.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::SystemTime};
 
 use forebay_proto::nfs4::{ChangeInfo, ClientId, OpNumber, Status};
-use xxhash_rust::xxh3::Xxh3;
+use forebay_vfs::{Time, mutation::creation_mark};
+use xxhash_rust::xxh3::xxh3_128;
 
-use super::Context;
-use crate::{files::FileNode, shared::duplicates::Duplicates};
+use super::{Context, admission};
+use crate::{
+    files::{FileNode, key::FileKey},
+    shared::duplicates::{Duplicates, Record},
+};
 
-/// What stands for all clients without a session: their calls are told apart by themselves.
+/// The client ID for all NFSv3 clients. Their calls differ by machine name and transaction ID.
 const WITHOUT_SESSION: ClientId = ClientId(u64::MAX);
 
-/// Such a call, from before it is done until it is over.
+/// What a successful attempt leaves at the source.
+#[derive(Clone, Copy, Debug)]
+pub enum Evidence {
+    Mark(Time),
+    Object(FileKey),
+    Absence,
+}
+
+/// One non-idempotent call. It does nothing on a node that is not in a cluster.
 pub struct Unrepeatable {
-    /// Who remembers it for this node; `None` where there is no other.
     duplicates: Option<Arc<Duplicates>>,
     client: ClientId,
-    /// Of what it does.
-    digest: u64,
+    /// A hash of the operation and its names.
+    call: u128,
+    /// The digest under which this attempt is recorded.
+    digest: Option<u64>,
+    record: Option<Record>,
 }
 
 impl Unrepeatable {
-    /// It changes these names.
-    pub fn begin(cx: &Context<'_>, operation: OpNumber, names: &[(&FileNode, &[u8])]) -> Self {
-        let mut digest = Xxh3::new();
-        digest.update(&(operation as u32).to_le_bytes());
+    /// A call that changes these names.
+    pub fn new(cx: &Context<'_>, operation: OpNumber, names: &[(&FileNode, &[u8])]) -> Self {
+        let mut call = (operation as u32).to_le_bytes().to_vec();
         for (directory, name) in names {
-            digest.update(&directory.key().0.to_le_bytes());
-            digest.update(name);
+            call.extend([&directory.key().0.to_le_bytes()[..], name].concat());
         }
-        if let Some(sent) = cx.without_session {
-            digest.update(&sent.call.to_le_bytes());
-        }
+        call.extend(cx.without_session.map_or(0, |sent| sent.call).to_le_bytes());
         let client = cx.client().map_or(WITHOUT_SESSION, |client| client.id);
-        let (duplicates, digest) = (cx.server.duplicates().cloned(), digest.digest());
-        if let Some(duplicates) = &duplicates {
-            duplicates.begins(client, digest);
-        }
-        Self { duplicates, client, digest }
+        Self { duplicates: cx.server.duplicates().cloned(), client, call: xxh3_128(&call), digest: None, record: None }
     }
 
-    /// Whether a node that is gone had begun it already. Asked once it has failed as it would the second time.
-    pub async fn was_done(&self, cx: &Context<'_>) -> bool {
-        let Some(duplicates) = &self.duplicates else { return false };
-        let may_repeat = match cx.without_session {
+    /// Records an attempt to create an object, and returns the atime to create it with.
+    pub fn begin_creation(&mut self) -> Option<Time> {
+        self.duplicates.as_ref()?;
+        let mark = creation_mark(SystemTime::now(), uuid::Uuid::new_v4().as_u64_pair().1);
+        self.begin(Evidence::Mark(mark));
+        Some(mark)
+    }
+
+    /// Records an attempt.
+    pub fn begin(&mut self, evidence: Evidence) {
+        let Some(duplicates) = &self.duplicates else { return };
+        let digest = self.digest_with(evidence);
+        (self.digest, self.record) = (Some(digest), duplicates.record(self.client, digest));
+    }
+
+    /// The object that a name resolves to, if evidence is collected at all.
+    pub async fn resolve(&self, cx: &Context<'_>, directory: &FileNode, name: &[u8]) -> Option<FileNode> {
+        self.duplicates.as_ref()?;
+        let file = directory.lookup(cx.caller, name).await.ok()?;
+        Some(FileNode { file, ..directory.clone() })
+    }
+
+    /// Whether an earlier attempt has created the object that the name resolves to.
+    pub async fn has_created(&self, cx: &Context<'_>, directory: &FileNode, name: &[u8]) -> bool {
+        let Some(object) = self.retried_target(cx, directory, name).await else { return false };
+        let Ok(attributes) = object.attributes(cx.caller).await else { return false };
+        self.was_done(cx, Evidence::Mark(attributes.accessed)).await
+    }
+
+    /// Whether an earlier attempt has given this name to the object that it resolves to.
+    pub async fn has_named(&self, cx: &Context<'_>, directory: &FileNode, name: &[u8]) -> bool {
+        let Some(object) = self.retried_target(cx, directory, name).await else { return false };
+        self.was_done(cx, Evidence::Object(object.key())).await
+    }
+
+    async fn retried_target(&self, cx: &Context<'_>, directory: &FileNode, name: &[u8]) -> Option<FileNode> {
+        let may_be_retry = self.has_moved(cx) || self.duplicates.as_ref()?.has_abandoned(self.client);
+        if may_be_retry { self.resolve(cx, directory, name).await } else { None }
+    }
+
+    fn has_moved(&self, cx: &Context<'_>) -> bool {
+        match cx.without_session {
             Some(sent) => sent.may_repeat,
             None => cx.client().is_ok_and(|client| client.may_repeat(cx.server.now())),
-        };
-        let was_done = may_repeat && duplicates.had_begun(self.client, self.digest).await;
+        }
+    }
+
+    /// Whether an earlier attempt with this evidence is on record.
+    pub async fn was_done(&self, cx: &Context<'_>, evidence: Evidence) -> bool {
+        let Some(duplicates) = &self.duplicates else { return false };
+        let (client, digest) = (self.client, self.digest_with(evidence));
+        // An NFSv3 record includes the transaction ID, so it matches only retransmissions of one call.
+        let was_done = duplicates.take_abandoned(client, digest)
+            || self.has_moved(cx)
+                && duplicates.had_begun(client, digest).await
+                && (client == WITHOUT_SESSION || duplicates.use_once(client, digest));
         if was_done {
             cx.server.metrics.repeated.increment(1);
-            let client = cx.caller.address;
-            tracing::info!(%client, "what this client asks for its former node has done");
+            tracing::info!(client = %cx.caller.address, "a retried call had succeeded at its first attempt");
         }
         was_done
+    }
+
+    /// Passes on the result of LINK, REMOVE or RENAME. A refused attempt's record is withdrawn.
+    pub async fn finish<T>(mut self, cx: &Context<'_>, result: Result<T, Status>) -> Result<T, Status> {
+        if result.as_ref().is_err_and(|status| *status != Status::Delay)
+            && let (Some(duplicates), Some(record)) = (&self.duplicates, self.record.take())
+            && duplicates.withdraw(record).await
+        {
+            self.digest = None;
+        }
+        self.finish_creation(cx, result)
+    }
+
+    /// Passes on the result of a creation. A refused attempt's record matches no object, so it can stay.
+    pub fn finish_creation<T>(self, cx: &Context<'_>, result: Result<T, Status>) -> Result<T, Status> {
+        let (Some(duplicates), Some(digest)) = (&self.duplicates, self.digest) else { return result };
+        match result {
+            Err(Status::Delay) if !admission::permit(cx).is_valid() => duplicates.record_abandoned(self.client, digest),
+            // This was the retry of any earlier attempt, whose record must not excuse a later call.
+            Ok(_) if self.client != WITHOUT_SESSION => {
+                duplicates.take_abandoned(self.client, digest);
+                if self.has_moved(cx) {
+                    duplicates.use_once(self.client, digest);
+                }
+            }
+            _ => {}
+        }
+        result
+    }
+
+    fn digest_with(&self, evidence: Evidence) -> u64 {
+        let evidence = match evidence {
+            Evidence::Mark(time) => u128::from(time.seconds.cast_unsigned()) << 32 | u128::from(time.nanoseconds),
+            Evidence::Object(key) => key.0,
+            Evidence::Absence => 0,
+        };
+        xxh3_128(&[self.call.to_le_bytes(), evidence.to_le_bytes()].concat()) as u64
     }
 }
 
 impl Drop for Unrepeatable {
     fn drop(&mut self) {
-        if let Some(duplicates) = &self.duplicates {
-            duplicates.ends(self.client, self.digest);
+        if let (Some(duplicates), Some(digest)) = (&self.duplicates, self.digest) {
+            duplicates.ends(self.client, digest);
         }
     }
 }
 
-/// What a change that is over did to a directory, as far as it is known.
+/// Synthesizes a directory's change info for a mutation that an earlier attempt executed.
 pub async fn change_before(cx: &Context<'_>, directory: &FileNode) -> Result<ChangeInfo, Status> {
     let after = directory.attributes(cx.caller).await?.change;
     Ok(ChangeInfo { atomic: false, before: after, after })

@@ -16,25 +16,25 @@ use crate::{
 };
 
 pub async fn run(cx: &Context<'_>, args: &ExchangeIdArgs) -> Result<ExchangeIdOk, Status> {
-    // Nobody is fenced, since nothing is copied between servers: the flag is taken and not given back.
+    // Server-to-server copy is not supported, so the flag for fencing is accepted but not returned.
     if args.flags & !exchange_id::ARGUMENT_MASK != 0 {
         return Err(Status::Inval);
     }
     match &args.state_protect {
         StateProtectArgs::None => {}
-        // Both need RPCSEC_GSS, which is not served.
+        // State protection is not supported.
         StateProtectArgs::MachineCredential(_) | StateProtectArgs::Ssv(_) => return Err(Status::Inval),
     }
     let server = cx.server;
     let shown = cx.caller.shown.as_ref();
     let owner = &LimitedOpaque::new(named(&args.owner.owner, shown)).ok_or(Status::Inval)?;
     let verifier = args.owner.verifier;
-    // In this order: who is confirmed was on record before.
+    // Read in this order, because a client is recorded before it is confirmed.
     let here = server.clients.lock().confirmed(owner);
     let on_record = server.on_record(owner).await?;
     let known = on_record.as_ref().map(|record| record.clientid);
     if let Some(here) = here.filter(|here| Some(here.0) != known) {
-        // It went on at another node since.
+        // The client has since registered anew at another node.
         server.supersede(here);
     }
     let was_here = |then: Home| then.node == server.home().node && then.epoch < server.home().epoch;
@@ -42,7 +42,7 @@ pub async fn run(cx: &Context<'_>, args: &ExchangeIdArgs) -> Result<ExchangeIdOk
         !was_here(record.home) && server.plane.read(|state| state.is_vacant(record.home)) && record.verifier == verifier
     };
     if let Some(record) = on_record.as_ref().filter(homeless) {
-        // It reclaims at whatever node it comes to.
+        // The client may reclaim at whichever node it reaches.
         server.open_reclaim(record.home).await?;
     }
     let had_state = |record: &ClientRecord| {
@@ -61,7 +61,7 @@ pub async fn run(cx: &Context<'_>, args: &ExchangeIdArgs) -> Result<ExchangeIdOk
     let confirmed = if exchanged.confirmed { exchange_id::CONFIRMED_R } else { 0 };
     let scope = LimitedOpaque::new(server.identity.cluster.clone()).ok_or(Status::ServerFault)?;
     let major_id = LimitedOpaque::new(named(&scope, shown)).ok_or(Status::ServerFault)?;
-    // By layouts Linux 6.12 reads in the clear, however it has mounted.
+    // Linux 6.12 reads from data servers unencrypted even on a TLS mount.
     let gives_layouts = server.devices().is_some() && shown.is_none();
     Ok(ExchangeIdOk {
         clientid: exchanged.clientid,
@@ -82,15 +82,18 @@ fn implementation() -> List<ImplementationId, 1> {
     List::new(one).unwrap_or_default()
 }
 
-/// A client's program and its version: the first two words of what it says.
+/// The client's software and version: the first two words of its implementation name.
 fn software(client: &[ImplementationId]) -> String {
     let name = client.first().map(|client| String::from_utf8_lossy(&client.name)).unwrap_or_default();
     let words: Vec<&str> = name.split_whitespace().take(2).collect();
     words.join(" ").chars().take(64).collect()
 }
 
-/// Linux before 6.7 answers the loss of a delegation to write with thousands of calls a second; before 6.18, and the updates of 6.12 and 6.17 of that time, it
-/// let anybody set a file's times who could write it. One that does not say what it is may be such.
+/// Decides whether a client's software may get write delegations and delegated timestamps.
+///
+/// Linux before 6.7 reacts to a revoked write delegation with thousands of calls per second. Before 6.18, 6.17.9 and
+/// 6.12.59 it let any user who could write a file set its timestamps. A client that does not identify itself gets
+/// neither.
 fn may_keep(client: &[ImplementationId]) -> Ahead {
     let [client] = client else { return Ahead::default() };
     let name = String::from_utf8_lossy(&client.name);

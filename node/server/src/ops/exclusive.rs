@@ -1,7 +1,7 @@
-//! Exclusive create (RFC 8881 §18.16.3): a client whose answer was lost finds the file that it made, and nobody takes another's for his own.
+//! Exclusive create (RFC 8881 §18.16.3): a retransmission recognizes the file that it created, and no other.
 //!
-//! Owns: the mark that tells so. It is on disk in the file's times, so that it outlives this process, and in their smallest digits, so that they are right all
-//! the same: a client need not set them. Never does: look at files.
+//! The mark is stored in the file's timestamps, so it survives a restart. It uses only their lowest digits, so the
+//! times stay nearly correct even if the client does not set them.
 
 use forebay_proto::nfs4::Verifier;
 use forebay_vfs::{SetAttributes, SetTime, Time};
@@ -9,33 +9,34 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 const SECOND: u32 = 1_000_000_000;
 const MILLISECOND: u32 = 1_000_000;
-/// By this much, in seconds, a source's clock may be another.
+/// The tolerated offset of the source's clock, in seconds.
 const NEAR: u64 = 1;
 
-/// What a new file's times end with.
+/// The low digits of a new file's timestamps, derived from the verifier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
     verifier: Verifier,
-    /// Nanoseconds of the second in which it was last read.
+    /// The atime's nanoseconds within the second.
     accessed: u32,
-    /// Nanoseconds of the millisecond in which it was last changed.
+    /// The mtime's nanoseconds within the millisecond.
     modified: u32,
 }
 
 impl Mark {
-    /// `by`: the client. Linux' verifiers are a clock and a process, which machines that began alike may share.
+    /// `by` identifies the client. Linux builds verifiers from a clock and a process ID, which two machines can share.
     pub fn new(verifier: Verifier, by: u64) -> Self {
         let digest = xxh3_64_with_seed(&verifier, by);
         let [low, high] = [digest as u32, (digest >> 32) as u32];
         Self { verifier, accessed: low % SECOND, modified: high % MILLISECOND }
     }
 
-    /// The times of a file that is made now: the last ones before that with this mark.
+    /// Returns the latest atime and mtime up to `now` that carry this mark.
     pub fn times(self, now: Time) -> (Time, Time) {
         (ending(now, self.accessed, SECOND), ending(now, self.modified, MILLISECOND))
     }
 
-    /// The times where only whole seconds are kept, or the clock is another: its client is to set them right after.
+    /// The fallback for a source with coarse timestamps or another clock: the verifier as whole seconds. The client
+    /// must set the real times afterwards.
     pub fn plain(self) -> (Time, Time) {
         let [a, b, c, d, e, f, g, h] = self.verifier;
         let seconds = |bytes| i64::from(u32::from_be_bytes(bytes) & 0x7fff_ffff);
@@ -43,14 +44,14 @@ impl Mark {
         (time([a, b, c, d]), time([e, f, g, h]))
     }
 
-    /// Whether a file was made with it.
+    /// Whether a file's atime and mtime carry this mark, in either form.
     pub fn is_on(self, told @ (accessed, modified): (Time, Time)) -> bool {
         let ends = (accessed.nanoseconds, modified.nanoseconds % MILLISECOND);
         ends == (self.accessed, self.modified) || told == self.plain()
     }
 }
 
-/// The last time up to now whose nanoseconds within each `step` are these.
+/// Returns the latest time up to `now` whose nanoseconds modulo `step` equal `digits`.
 fn ending(now: Time, digits: u32, step: u32) -> Time {
     let nanoseconds = now.nanoseconds - now.nanoseconds % step + digits;
     if nanoseconds <= now.nanoseconds {
@@ -62,7 +63,7 @@ fn ending(now: Time, digits: u32, step: u32) -> Time {
     }
 }
 
-/// Whether a new file has the times that it was to have, and they are right by the clock of whoever keeps it: `changed` is that clock's.
+/// Whether the source stored the wanted times exactly, and they are close to its own clock, which `changed` shows.
 pub fn are_right(told: (Time, Time), changed: Time, wanted: (Time, Time)) -> bool {
     told == wanted && changed.seconds.abs_diff(wanted.1.seconds) <= NEAR
 }

@@ -5,7 +5,7 @@ use forebay_proto::nfs4::{Attr, Bitmap, Fattr, Status, ops::getattr::GetAttrArgs
 use super::{Context, Now, ahead};
 use crate::files::{Node, attributes, told};
 
-/// Attributes that can only be set are an error to ask for; unknown ones are left out of the reply.
+/// Rejects write-only attributes, and masks out unsupported ones.
 fn judge(cx: &Context<'_>, args: &GetAttrArgs) -> Result<Bitmap, Status> {
     const WRITE_ONLY: Bitmap = Bitmap::of(&[Attr::TimeAccessSet, Attr::TimeModifySet]);
     if !args.attributes.intersection(&WRITE_ONLY).is_empty() {
@@ -20,20 +20,20 @@ pub(crate) fn now(cx: &Context<'_>, args: &GetAttrArgs) -> Now<Fattr> {
         Err(status) => return Some(Err(status)),
     };
     let told = tell_now(cx, &mask)?;
-    let may_be_told = !mask.has(Attr::FileHandle) || !cx.server.namespace.has_unregistered_handles();
-    may_be_told.then_some(told)
+    let is_pending = mask.has(Attr::FileHandle) && cx.server.namespace.is_node_pending(cx.current().ok()?);
+    (!is_pending).then_some(told)
 }
 
 pub async fn run(cx: &Context<'_>, args: &GetAttrArgs) -> Result<Fattr, Status> {
     let mask = judge(cx, args)?;
     let told = tell(cx, &mask).await?;
     if mask.has(Attr::FileHandle) {
-        cx.server.namespace.handles_registered().await?;
+        cx.server.namespace.node_registered(cx.current()?).await?;
     }
     Ok(told)
 }
 
-/// What a client asks for all the time, if it is known.
+/// The fast path, for frequently requested attributes that are cached.
 fn tell_now(cx: &Context<'_>, mask: &Bitmap) -> Now<Fattr> {
     let Ok(Node::File(file)) = cx.current() else { return None };
     if !told::is_all(mask) {

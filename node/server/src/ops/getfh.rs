@@ -6,11 +6,12 @@ use super::{Context, Now};
 
 pub(crate) fn now(cx: &Context<'_>) -> Now<GetFhOk> {
     let handle = cx.current().and_then(|node| cx.server.namespace.handle(node));
-    (!cx.server.namespace.has_unregistered_handles()).then(|| handle.map(|handle| GetFhOk { handle }))
+    let is_pending = cx.current().is_ok_and(|node| cx.server.namespace.is_node_pending(node));
+    (!is_pending).then(|| handle.map(|handle| GetFhOk { handle }))
 }
 
 pub async fn run(cx: &Context<'_>) -> Result<GetFhOk, Status> {
     let handle = cx.server.namespace.handle(cx.current()?)?;
-    cx.server.namespace.handles_registered().await?;
+    cx.server.namespace.node_registered(cx.current()?).await?;
     Ok(GetFhOk { handle })
 }

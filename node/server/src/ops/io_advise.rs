@@ -1,4 +1,4 @@
-//! IO_ADVISE (RFC 7862 §15.5): what the source takes of the hints is told back.
+//! IO_ADVISE (RFC 7862 §15.5). The reply lists the hints that the volume accepted.
 
 use forebay_proto::nfs4::{
     Bitmap, Status, open,

@@ -1,6 +1,6 @@
-//! Files that lose their last name, here or behind us, while they are open: they work on until the last CLOSE.
+//! Pins open files, so that they stay usable until the last CLOSE even if they lose their last name.
 //!
-//! Owns: when a file server's file is kept open at its source for our clients.
+//! A file of a file server is pinned by holding it open at the source, which also covers out-of-band removal.
 
 use std::{
     sync::{Arc, Weak},
@@ -16,29 +16,28 @@ use crate::{
     state::FileKey,
 };
 
-/// Most files are closed by then, and all of a small one came along with its OPEN: it costs the source no open of its own.
+/// Delay before a small file is pinned. Most are closed by then, and their data came with the OPEN.
 const SMALL_AFTER: Duration = Duration::from_millis(250);
-/// And so much later, so that those opened meanwhile are looked at with it: waking up for each costs more than they do.
+/// An extra delay that batches small files, since a wakeup for each would cost more than the work.
 const TOGETHER: Duration = Duration::from_millis(50);
-/// Small files that wait for that; more are not kept.
+/// Maximum number of small files waiting to be pinned. Further ones are not pinned.
 const WAITING_MAX: usize = 64 << 10;
 
-/// Whether somebody has the file open, and nothing keeps it yet.
+/// Whether the file is open and not pinned yet.
 pub fn needs_keeping(server: &Server, key: FileKey) -> bool {
     let files = server.files.of(key);
     files.is_open(key) && !files.is_kept(key)
 }
 
-/// Hands what keeps a file to its opens, if there are any. After the name is gone; other names may remain, and then it
-/// does no harm.
+/// Attaches a pin to a file's opens, if it has any. This is harmless if the file still has names.
 pub fn finish(server: &Server, kept: KeptFile) {
     if let Some((key, kept)) = kept {
-        // What is not kept is let go here, without the table's lock.
+        // An unneeded pin is dropped here, after the table's lock is released.
         let _not_kept = server.files.of(key).keep(key, kept);
     }
 }
 
-/// A client has opened a file. One that a file server has is kept open there, since others may remove or replace it.
+/// Pins a newly opened file at its file server, where others may remove or replace it.
 pub fn opened(server: &Arc<Server>, node: &FileNode, user: Credentials, reads: bool) {
     if node.volume().is_local() {
         return;
@@ -49,7 +48,7 @@ pub fn opened(server: &Arc<Server>, node: &FileNode, user: Credentials, reads: b
             tokio::spawn(keep_small(Arc::downgrade(server), receiver));
             sender
         });
-        // With so many at once one that is removed as well gets a hidden name.
+        // If the queue is full, a file that is removed through this node is still silly-renamed.
         let _ = waiting.try_send(Opened { at: Instant::now(), node: node.clone(), user, reads });
         return;
     }
@@ -79,7 +78,7 @@ async fn keep(server: &Weak<Server>, node: &FileNode, user: &Credentials) {
     }
     let kept = node.volume().keep_open(user, &node.file).await;
     if let (Some(server), Some(kept)) = (server.upgrade(), kept) {
-        // Whoever removed it meanwhile has kept it himself.
+        // A concurrent removal may have pinned the file already.
         if needs_keeping(&server, key) {
             finish(&server, Some((key, kept)));
         }

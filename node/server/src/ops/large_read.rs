@@ -1,6 +1,6 @@
-//! READ and READ_PLUS of data that is not put in one piece first: pages of a local file, or several chunks.
+//! READ and READ_PLUS without assembling the data in one buffer: from a local file's pages, or from several chunks.
 //!
-//! Owns: when data goes so. Invariant: a result whose data is [`Context::apart`] ends with an empty opaque, which whoever encodes it fills.
+//! Invariant: a result whose data is in [`Context::apart`] ends with an empty opaque, which the encoder fills.
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -30,7 +30,8 @@ pub(crate) async fn read_plus(cx: &mut Context<'_>, args: &ReadArgs) -> Result<R
     if cx.apart.is_some() { read_plus::as_data(args, read) } else { read_plus::told(args, read) }
 }
 
-/// As [`read::data`], but empty if it is apart. `tells_holes`: what may be zeros alone is not.
+/// Like [`read::data`], but the bytes are empty if the data is in `cx.apart`. With `tells_holes`, data that may be all
+/// zeros is returned inline.
 async fn data(cx: &mut Context<'_>, args: &ReadArgs, tells_holes: bool) -> Result<(Bytes, bool), Status> {
     let node = regular(cx.file()?)?;
     authorize(cx, node, &args.stateid, open::ACCESS_READ).await?;

@@ -1,6 +1,7 @@
-//! Layouts: clients read large files straight from the nodes that have them (RFC 8881 §18.40, §18.43, §18.44; RFC 8435).
+//! pNFS flexfiles layouts, with which clients read large files directly from the stripe owners (RFC 8881 §18.40,
+//! §18.43, §18.44; RFC 8435).
 //!
-//! Owns: which nodes a client is sent to. Never does: remember who has which layout: a client that has any is asked to return all.
+//! Individual layouts are not tracked. A recall asks a client to return all of its layouts.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -11,8 +12,8 @@ use forebay_proto::{
         Bitmap, Stateid, Status,
         callback::{CallbackOp, CbLayoutRecallArgs, LayoutRecallWhat},
         flex_files::{
-            DataServer, DeviceVersion, FlexDevice, FlexLayout, IOMODE_ANY, IOMODE_READ, IOMODE_RW, IoErrors,
-            LAYOUT_TYPE, Mirror, NetAddress,
+            DataServer, DeviceError, DeviceVersion, FlexDevice, FlexLayout, IOMODE_ANY, IOMODE_READ, IOMODE_RW,
+            IoErrors, LAYOUT_TYPE, Mirror, NetAddress,
         },
         open,
         ops::{
@@ -25,6 +26,7 @@ use forebay_proto::{
     rpc::Credential,
     xdr::{List, Opaque, Reader, Xdr},
 };
+use forebay_vfs::Credentials;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Context, authorize, by_permission, regular};
@@ -34,13 +36,14 @@ use crate::{
     state::{clients::ClientShared, sessions::Session},
 };
 
-/// Smaller files stay on the connection that they were opened on.
+/// Smaller files get no layout and are read through the home node.
 pub(super) const SMALLEST: u64 = attributes::SMALLEST_LAYOUT;
-/// The same for all: of several segments Linux keeps one figure for each device, the first that it was told. Among equals it reads from the first.
+/// Equal for all mirrors, because Linux keeps only the first value that it got for each device. Among equal mirrors it
+/// reads from the first.
 const EFFICIENCY: u32 = 1;
-/// Between two tries.
+/// The retry interval of layout recalls.
 const AGAIN: Duration = Duration::from_millis(500);
-/// Where the epoch of an open's stateid stands, and no epoch is so high.
+/// The prefix of a layout stateid. No other stateid begins with these bytes.
 const OF_LAYOUT: [u8; 4] = [0xff; 4];
 
 /// The stateid of all of a client's layouts of a file.
@@ -61,13 +64,13 @@ pub async fn get(cx: &Context<'_>, args: &LayoutGetArgs) -> LayoutGetReply {
 
 async fn layout(cx: &Context<'_>, args: &LayoutGetArgs) -> Result<LayoutGetOk, Status> {
     let node = regular(cx.file()?)?;
-    // By it they read over plain NFSv3.
+    // Data servers are read over unencrypted NFSv3 with AUTH_SYS.
     let is_plain = cx.caller.shown.is_none() && !matches!(cx.caller.credential, Credential::Vouched(_));
     let may_have = node.export.options.gives_layouts() && is_plain;
     let devices = cx.server.devices().filter(|_| may_have).ok_or(Status::LayoutUnavailable)?;
     match (args.layout_type, args.iomode) {
         (LAYOUT_TYPE, IOMODE_READ) => {}
-        // Changes go through the node that judges them.
+        // Writes must go through the home node.
         (LAYOUT_TYPE, IOMODE_RW) => return Err(Status::LayoutUnavailable),
         (LAYOUT_TYPE, _) => return Err(Status::BadIomode),
         _ => return Err(Status::UnknownLayoutType),
@@ -78,14 +81,19 @@ async fn layout(cx: &Context<'_>, args: &LayoutGetArgs) -> Result<LayoutGetOk, S
         authorize(cx, node, &args.stateid, open::ACCESS_READ).await?;
     }
     let told = node.attributes(cx.caller).await?;
-    if told.size < SMALLEST {
+    if told.size < SMALLEST || cx.client()?.is_layout_refused(node.key(), cx.server.now()) {
+        return Err(Status::LayoutUnavailable);
+    }
+    // Data servers read as the file's owner, whom the source may squash or refuse.
+    let owner = Credentials { uid: told.uid, gid: told.gid, groups: Arc::from([]) };
+    if !node.volume().access(&owner, &node.file).await?.read {
         return Err(Status::LayoutUnavailable);
     }
     let holders = node.volume().data_holders(&*node.file, args.offset);
     let reached = holders.into_iter().filter_map(|holder| devices.device(holder));
     let (handle, stateid) = (cx.server.namespace.handle_to_read(node)?, stateid(cx, cx.client()?, node));
-    cx.server.namespace.handles_registered().await?;
-    // As its owner, since a source judges by what it is told, and the client sends no other groups there.
+    cx.server.namespace.node_registered(cx.current()?).await?;
+    // The client reads as the file's owner, because it sends no supplementary groups to a data server.
     let digits = |id: u32| Opaque::new(id.to_string()).ok_or(Status::ServerFault);
     let (user, group) = (digits(told.uid)?, digits(told.gid)?);
     let mirror = |device| {
@@ -107,14 +115,14 @@ async fn layout(cx: &Context<'_>, args: &LayoutGetArgs) -> Result<LayoutGetOk, S
     Ok(LayoutGetOk { return_on_close: false, stateid, layouts: List::new(vec![layout]).ok_or(Status::ServerFault)? })
 }
 
-/// Where a node is.
+/// GETDEVICEINFO: returns a node's address.
 pub fn device_info(cx: &Context<'_>, args: &GetDeviceInfoArgs) -> GetDeviceInfoReply {
     if args.layout_type != LAYOUT_TYPE {
         return GetDeviceInfoReply::Err(Status::UnknownLayoutType);
     }
     let address = cx.server.devices().and_then(|devices| devices.address(&args.device));
     let Some(body) = address.and_then(device) else { return GetDeviceInfoReply::Err(Status::NoEnt) };
-    // Type and length stand before it.
+    // The layout type and the length precede the body.
     let size = u32::try_from(body.len() + 8).unwrap_or(u32::MAX);
     if args.max_count != 0 && args.max_count < size {
         return GetDeviceInfoReply::TooSmall(size);
@@ -127,31 +135,39 @@ fn device(at: SocketAddr) -> Option<forebay_proto::nfs4::Blob> {
     let (netid, port) = (if at.is_ipv4() { "tcp" } else { "tcp6" }, at.port());
     let address = Opaque::new(format!("{}.{}.{}", at.ip(), port >> 8, port & 0xff))?;
     let addresses = List::new(vec![NetAddress { netid: Opaque::new(netid)?, address }])?;
-    // A device that spoke NFSv4.1 would be taken for one more connection to the server that the client has mounted.
+    // The client would take an NFSv4.1 data server for another connection to the server that it has mounted.
     let version =
         DeviceVersion { version: 3, minor_version: 0, read_size: IO_MAX, write_size: IO_MAX, tightly_coupled: false };
     Opaque::new(FlexDevice { addresses, versions: List::new(vec![version])? }.to_bytes())
 }
 
-/// A client gives layouts back, and tells of what went wrong with them.
+/// LAYOUTRETURN, which may include error reports.
 pub fn give_back(cx: &Context<'_>, args: &LayoutReturnArgs) -> Result<LayoutReturnOk, Status> {
     if args.layout_type != LAYOUT_TYPE {
         return Err(Status::UnknownLayoutType);
     }
     if let LayoutReturnWhat::File(file) = &args.what {
         let errors = List::<IoErrors, 64>::decode(&mut Reader::new(file.body.as_bytes().clone()));
-        errors.iter().flat_map(|errors| errors.iter()).for_each(|error| failed(cx, error.errors.len()));
+        errors.iter().flat_map(|errors| errors.iter()).for_each(|error| failed(cx, &error.errors));
     }
     Ok(LayoutReturnOk { stateid: None })
 }
 
-/// A client could not read from a node.
+/// LAYOUTERROR: the client failed to read from a data server.
 pub fn error(cx: &Context<'_>, args: &LayoutErrorArgs) -> Result<(), Status> {
-    failed(cx, args.errors.len());
+    failed(cx, &args.errors);
     Ok(())
 }
 
-fn failed(cx: &Context<'_>, count: usize) {
+fn failed(cx: &Context<'_>, errors: &[DeviceError]) {
+    // An unreachable data server is replaced when the ring changes. Any other error would recur, and Linux would
+    // request layouts for ever instead of reading through this node.
+    if errors.iter().any(|error| error.status != Status::Nxio)
+        && let (Ok(client), Ok(node)) = (cx.client(), cx.file())
+    {
+        client.layout_failed(node.key(), cx.server.now());
+    }
+    let count = errors.len();
     if count > 0 {
         cx.server.metrics.layout_errors.increment(count as u64);
         let client = cx.caller.address;
@@ -159,18 +175,18 @@ fn failed(cx: &Context<'_>, count: usize) {
     }
 }
 
-/// Asks clients for all their layouts whenever other nodes have the data: one that is gone would keep them waiting.
+/// Recalls all layouts after each ring change, since clients would otherwise wait for data servers that are gone.
 pub async fn recall_as_the_ring_turns(server: Arc<Server>) {
     let Some(mut turns) = server.devices().map(|devices| devices.turns()) else { return };
     loop {
         match tokio::time::timeout(AGAIN, turns.changed()).await {
             Ok(Ok(())) => server.clients.lock().recall_layouts(),
             Ok(Err(_)) => return,
-            // Some had no session yet, or were not done.
+            // Retry the clients that had no session yet or were busy.
             Err(_) => {}
         }
         let clients = server.clients.lock().asked_for_layouts(server.now());
-        // One that is silent keeps nobody else waiting.
+        // One task per client, so that an unresponsive one delays no other.
         for (client, tries) in clients {
             let session = server.sessions.to_call(client.id);
             tokio::spawn(recall(client, session, tries));
@@ -186,7 +202,7 @@ async fn recall(client: Arc<ClientShared>, session: Option<Arc<Session>>, tries:
         None => None,
     };
     client.recall_again(match told {
-        // The second is what Linux says, whatever it had. It is asked once more, for a layout that was on its way to it.
+        // Linux replies NOMATCHING_LAYOUT whatever it had. Recall once more, in case a layout was in flight.
         Some(Status::Ok | Status::NoMatchingLayout) => u32::from(tries > 1),
         _ => tries - 1,
     });

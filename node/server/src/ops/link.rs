@@ -5,7 +5,7 @@ use forebay_vfs::FileKind;
 
 use super::{
     Context, changes,
-    duplicate::{Unrepeatable, change_before},
+    duplicate::{Evidence, Unrepeatable, change_before},
     durable,
 };
 use crate::files::{Node, names};
@@ -20,12 +20,14 @@ pub async fn run(cx: &Context<'_>, args: &LinkArgs) -> Result<ChangeInfo, Status
     if node.export.id() != directory.export.id() || node.fsid != directory.fsid {
         return Err(Status::Xdev);
     }
-    let call = Unrepeatable::begin(cx, OpNumber::Link, &[(directory, name)]);
+    let mut call = Unrepeatable::new(cx, OpNumber::Link, &[(directory, name), (node, b"")]);
     let _changes = (changes::change(cx, directory).await?, changes::change(cx, node).await?);
-    let change = match directory.link(cx.caller, &node.file, name).await {
-        Err(Status::Exist) if call.was_done(cx).await => change_before(cx, directory).await?,
-        linked => linked?,
+    call.begin(Evidence::Object(node.key()));
+    let linked = match directory.link(cx.caller, &node.file, name).await {
+        Err(Status::Exist) if call.has_named(cx, directory, name).await => change_before(cx, directory).await,
+        linked => linked,
     };
+    let change = call.finish(cx, linked).await?;
     durable(cx, [directory]).await?;
     Ok(change)
 }

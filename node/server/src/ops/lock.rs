@@ -27,7 +27,7 @@ pub async fn run(cx: &mut Context<'_>, args: &LockArgs) -> LockReply<Stateid> {
         }
         Err(Refused::Held(held)) => {
             if args.kind.waits() {
-                // That he cannot be told is no reason to refuse him otherwise.
+                // The client gets DENIED even if it cannot be notified later.
                 let _ = wait(cx, args);
             }
             LockReply::Denied(denied(&held))
@@ -36,7 +36,7 @@ pub async fn run(cx: &mut Context<'_>, args: &LockArgs) -> LockReply<Stateid> {
     }
 }
 
-/// Has the client told when the lock is free, if it can be called.
+/// Registers the client for CB_NOTIFY_LOCK, if it has a back channel.
 fn wait(cx: &Context<'_>, args: &LockArgs) -> Result<(), Status> {
     let session = cx.session()?.clone();
     if !session.back.is_up() {
@@ -57,7 +57,7 @@ fn wait(cx: &Context<'_>, args: &LockArgs) -> Result<(), Status> {
     Ok(())
 }
 
-/// Why there is no lock.
+/// Why a lock is not granted.
 enum Refused {
     Held(Held),
     Status(Status),
@@ -69,7 +69,7 @@ impl From<Status> for Refused {
     }
 }
 
-/// What DENIED says of the lock in the way.
+/// Describes a conflicting lock for a DENIED reply.
 pub fn denied(held: &Held) -> LockDenied {
     let owner = StateOwner {
         clientid: held.owner.client,
@@ -93,8 +93,8 @@ async fn lock(cx: &mut Context<'_>, args: &LockArgs) -> Result<Stateid, Refused>
     let owner = shared.as_ref().map(|(_, owner)| owner.clone());
     let locked = lock_here(cx, args, key, range, owner.as_deref()).await;
     if let (Err(_), Some((locks, owner))) = (&locked, shared) {
-        // What the metadata store gave is given back, unless some of it was this owner's before; then, or if the
-        // metadata store does not hear it now, closing the file or the client's end tells it.
+        // Release the range in the metadata store, unless this owner already held part of it. In that case, or if the
+        // release fails, CLOSE or the client's removal releases it.
         let had_some = cx.server.files.of(key).holds_any_of(key, &owner, range);
         if !had_some {
             let _ = locks.unlock(key, &owner, range).await;
@@ -103,7 +103,7 @@ async fn lock(cx: &mut Context<'_>, args: &LockArgs) -> Result<Stateid, Refused>
     locked
 }
 
-/// In a cluster: takes the lock from the metadata store, for whom it turns out to be.
+/// In a cluster, acquires the lock in the metadata store and returns its lock-owner.
 async fn lock_for_all(
     cx: &Context<'_>,
     args: &LockArgs,
@@ -134,7 +134,8 @@ async fn lock_for_all(
                     cx.server.files.of(key).doubt(key, &owner);
                 }
                 if status == Status::BadStateid && cx.server.is_on_record(client).await == Ok(false) {
-                    // Forgotten by all, it would be refused for ever: it is to begin anew, as it finds out when it asks again.
+                    // A client without a record would be refused forever. Drop it, so that its retry makes it register
+                    // anew.
                     cx.server.supersede(client);
                     return Err(Status::Delay.into());
                 }
@@ -151,8 +152,8 @@ async fn lock_for_all(
     Err(Status::Delay.into())
 }
 
-/// Takes the lock in this node's table. `given`: the owner to whom the metadata store has given it; what the table
-/// still says of others is over then.
+/// Acquires the lock in this node's table. `given` is the lock-owner to which the metadata store granted it, in which
+/// case conflicting local entries are obsolete.
 async fn lock_here(
     cx: &Context<'_>,
     args: &LockArgs,

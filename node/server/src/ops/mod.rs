@@ -1,9 +1,9 @@
-//! What each operation does: one file an operation, named by the RFC's word.
+//! The NFSv4 operations, mostly one file each, and the helpers that they share.
 //!
-//! Owns: the context of a COMPOUND and what several operations share. Never does: the order of operations, slots,
-//! sizes; those are `front::compound`'s.
+//! The order of operations, slots and size limits are handled in `front::compound`.
 
 pub mod access;
+pub(crate) mod admission;
 pub mod ahead;
 pub mod allocate;
 pub mod changes;
@@ -19,6 +19,7 @@ pub mod exchange_id;
 mod exclusive;
 pub mod getattr;
 pub mod getfh;
+pub(crate) mod holder;
 pub mod io_advise;
 mod kept;
 pub(crate) mod large_read;
@@ -60,26 +61,26 @@ use crate::{
     state::files::Need,
 };
 
-/// What an operation comes to if it need not wait. `None`: nothing was changed, and its `run` answers.
+/// The result of an operation's fast path. `None` means that nothing was changed and its `run` must be called.
 pub(crate) type Now<T> = Option<Result<T, Status>>;
 
-/// The time of day.
+/// The wall-clock time.
 pub(crate) fn wall() -> Time {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     Time { seconds: now.as_secs().cast_signed(), nanoseconds: now.subsec_nanos() }
 }
 
-/// Tries to get an open or a lock past clients whose leases are over: each try frees one.
+/// Maximum number of attempts at an open or lock. Each attempt can free one conflicting client whose lease expired.
 const EXPIRY_TRIES: usize = 64;
 
-/// Puts changed names and attributes on disk, unless the export leaves that to the kernel. Data is COMMIT's.
+/// Syncs mutated names and attributes to disk, if the export requires it. Data is synced by COMMIT.
 pub(crate) async fn durable<const N: usize>(cx: &Context<'_>, changed: [&FileNode; N]) -> Result<(), Status> {
-    // All of one export: names are not moved between exports.
+    // All nodes belong to one export, since names cannot move between exports.
     let Some(first) = changed.first().filter(|node| node.must_sync()) else { return Ok(()) };
     match first.volume().sync(changed.map(|node| node.file.clone()).into()).await {
         Ok(()) => Ok(()),
         Err(error) => {
-            // It may have been a failed write-back of a client's data, and the kernel tells it once.
+            // The error may be a failed write-back of a client's data, which the kernel reports only once.
             cx.server.lost_writes();
             Err(error.into())
         }
@@ -105,7 +106,7 @@ pub(crate) fn directory_of(node: &Node) -> Result<&Node, Status> {
     }
 }
 
-/// As [`authorize`], if an open settles it.
+/// Like [`authorize`], but returns `None` unless the stateid alone decides.
 pub(crate) fn authorize_now(cx: &Context<'_>, node: &FileNode, stateid: &Stateid, access: u32) -> Now<()> {
     match cx.stateid(stateid) {
         Ok(Stateid::ANONYMOUS | Stateid::READ_BYPASS) => None,
@@ -115,7 +116,7 @@ pub(crate) fn authorize_now(cx: &Context<'_>, node: &FileNode, stateid: &Stateid
     }
 }
 
-/// What an open says; `None`: the file's permissions decide.
+/// Authorizes by a stateid. Returns `None` if the file's permissions have to decide.
 fn by_open(cx: &Context<'_>, node: &FileNode, stateid: &Stateid, access: u32) -> Result<Option<()>, Status> {
     cx.take_in(node, stateid)?;
     let key = node.key();
@@ -124,18 +125,18 @@ fn by_open(cx: &Context<'_>, node: &FileNode, stateid: &Stateid, access: u32) ->
     if !covered && access == share::ACCESS_WRITE {
         return Err(Status::OpenMode);
     }
-    // A client may read to fill a page that it was only allowed to write: then the permissions decide.
+    // A client may read to fill a page of a file that it opened only for writing. The permissions decide then.
     Ok((covered && granted.uid == cx.uid(node)).then_some(()))
 }
 
-/// Whether data may be read or written: by an open, or without one by the file's permissions (RFC 8881 §8.2.5, §9.1.2).
+/// Authorizes a read or write by its stateid, or else by the file's permissions (RFC 8881 §8.2.5, §9.1.2).
 pub(crate) async fn authorize(cx: &Context<'_>, node: &FileNode, stateid: &Stateid, access: u32) -> Result<(), Status> {
     let stateid = cx.stateid(stateid)?;
     let key = node.key();
     if stateid == Stateid::ANONYMOUS || stateid == Stateid::READ_BYPASS {
         let bypass = stateid == Stateid::READ_BYPASS && access == share::ACCESS_READ;
         loop {
-            // Bound first, so that the table is not locked while a holder is judged: expiring one locks it again.
+            // A separate statement, so that the table is unlocked before `conflict`, which may lock it again.
             let holder = cx.server.files.of(key).denied(key, access);
             let elsewhere = || cx.server.shared_locks()?.denies(key, forebay_proto::nfs4::ClientId(0), &[], access);
             let holder = holder.or_else(elsewhere);
@@ -145,19 +146,24 @@ pub(crate) async fn authorize(cx: &Context<'_>, node: &FileNode, stateid: &State
             }
         }
         by_permission(cx, node, access).await?;
-        // Who changes it says so himself.
+        // A writer recalls delegations itself, when it begins its mutation.
         return if access == share::ACCESS_READ { ahead::wait_for_writers(cx, node, Need::Look).await } else { Ok(()) };
     }
     if by_open(cx, node, &stateid, access)?.is_none() {
         by_permission(cx, node, access).await?;
     }
-    // Beside an open nobody writes to himself, but at another node, or where he was when he began.
+    // An open excludes local write delegations, but not those at other nodes or those that a client migrated with.
     ahead::wait_for_writers(cx, node, if access == share::ACCESS_READ { Need::Look } else { Need::Change }).await
 }
 
 pub(crate) async fn by_permission(cx: &Context<'_>, node: &FileNode, access: u32) -> Result<(), Status> {
     let may = node.access(cx.caller).await?;
     let wanted = if access == share::ACCESS_READ { may.read || may.execute } else { may.write };
-    // The owner's own descriptor may be older than the mode it has now.
-    if wanted || node.attributes(cx.caller).await?.uid == cx.uid(node) { Ok(()) } else { Err(Status::Access) }
+    if wanted {
+        return Ok(());
+    }
+    // The owner's own descriptor may be older than the mode it has now. The source checks each write itself.
+    let (uid, attributes) = (cx.uid(node), node.attributes(cx.caller).await?);
+    let is_owner = if access == share::ACCESS_READ { node.is_owner(uid, &attributes) } else { attributes.uid == uid };
+    if is_owner { Ok(()) } else { Err(Status::Access) }
 }

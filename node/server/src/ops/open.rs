@@ -6,7 +6,7 @@ use forebay_proto::nfs4::{
     Attr, Attributes, Bitmap, ChangeInfo, Fattr, Stateid, Status, open,
     ops::open::{CreateHow, OpenArgs, OpenClaim, OpenDelegation, OpenHow, OpenOk},
 };
-use forebay_vfs::{AccessMask, Credentials, SetAttributes};
+use forebay_vfs::{AccessMask, Credentials, SetAttributes, SetTime, Time};
 
 use super::{
     Context, EXPIRY_TRIES, Now, ahead, authorize, changes, delegations, durable,
@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-/// A file found or made, and what that changed.
+/// The file that an OPEN found or created.
 pub(super) struct Found {
     pub(super) node: FileNode,
     /// The directory that got a new name.
@@ -35,7 +35,7 @@ pub(super) struct Found {
     pub(super) truncate: bool,
 }
 
-/// A file that is there, by its name, that nobody denies: everything else is left to [`run`], also to say why not.
+/// The fast path, for a conflict-free open of an existing file by name. All else, including errors, is left to [`run`].
 pub(crate) fn now(cx: &mut Context<'_>, args: &OpenArgs) -> Now<OpenOk> {
     let (OpenClaim::Null(name), OpenHow::NoCreate) = (&args.claim, &args.how) else { return None };
     let (access, client) = judge(cx, args).ok()?;
@@ -63,13 +63,13 @@ pub(crate) fn now(cx: &mut Context<'_>, args: &OpenArgs) -> Now<OpenOk> {
         }
     }
     let stateid = open_here(cx, key, &request).ok()?;
-    // Else all that the client or the export had goes, and this with it.
+    // The client or the export was removed concurrently, and its state is being freed.
     if !cx.server.has_client(&client) || !cx.server.namespace.serves(&node.export) {
         return None;
     }
     let change = ChangeInfo { atomic: false, before: change, after: change };
     let delegation = delegations::offer_now(cx, args, &node, &user);
-    // A client goes on believing what it is told with a delegation: that must have been so after it was given.
+    // Reuse these attributes only without a delegation. With one, the client must get attributes from after the grant.
     if matches!(delegation, OpenDelegation::None | OpenDelegation::NoneExtended(_)) {
         cx.looked = Some(looked);
     }
@@ -89,17 +89,18 @@ pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status>
     }
     let credentials = cx.credentials(node);
     if !found.created {
-        // Who reclaims, or tells what it opened by a delegation, had the file open already, maybe with a mode that did not bind its owner then.
+        // With a reclaim or a delegation claim the file was already open, and its owner may have changed the mode
+        // since.
         let had_it =
             reclaim || matches!(args.claim, OpenClaim::DelegateCurrent(_) | OpenClaim::DelegateCurrentFileHandle(_));
-        if !had_it || node.attributes(cx.caller).await?.uid != credentials.uid {
+        if !had_it || !node.is_owner(credentials.uid, &node.attributes(cx.caller).await?) {
             permit(cx, node, access).await?;
         }
     }
     let writes = access & open::ACCESS_WRITE != 0;
     let mut _change = None;
     if found.truncate && !writes {
-        // Cutting the file is a write that the open itself does not ask for.
+        // Truncation is a write, which the open's access mode does not cover.
         authorize(cx, node, &Stateid::ANONYMOUS, open::ACCESS_WRITE).await?;
         _change = changes::change(cx, node).await?;
     }
@@ -111,7 +112,7 @@ pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status>
     if found.truncate {
         let truncate = SetAttributes { size: Some(0), ..SetAttributes::default() };
         if let Err(error) = node.set_attributes(cx.caller, &truncate, writes).await {
-            // Only what this OPEN opened is taken back: an open the owner had before stays.
+            // Undo only a new open. One that the open-owner already had stays.
             let key = found.node.key();
             if stateid.seqid == 1 {
                 cx.server.files.of(key).close(key, client.id, &stateid)?;
@@ -123,7 +124,7 @@ pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status>
     opened(cx, &args, found, (stateid, delegation), credentials)
 }
 
-/// What is asked for, and who asks; an error if it makes no sense, or must wait for others to reclaim what they had.
+/// Validates the share bits and applies the grace period. Returns the access bits and the client.
 fn judge(cx: &Context<'_>, args: &OpenArgs) -> Result<(ShareBits, Arc<ClientShared>), Status> {
     const KNOWN: u32 = open::ACCESS_BOTH
         | open::WANT_DELEG_MASK
@@ -146,7 +147,7 @@ fn request(args: &OpenArgs, client: &ClientShared, node: &FileNode, user: &Crede
     OpenRequest { client: client.id, owner, access, deny: args.share_deny, uid: user.uid, fsid: node.fsid }
 }
 
-/// The file is open: it is the current one, and stays usable whatever becomes of its names.
+/// Completes an OPEN: pins the file, sets the current filehandle and stateid, and builds the result.
 fn opened(
     cx: &mut Context<'_>,
     args: &OpenArgs,
@@ -184,7 +185,7 @@ async fn reserve(cx: &Context<'_>, node: &FileNode, request: OpenRequest) -> Res
         match result {
             Ok(stateid) => {
                 cx.server.is_still_here(cx.client()?).await?;
-                // Its export went meanwhile, and so did everybody's opens of it.
+                // The export was removed meanwhile, so release this open like all its others.
                 if !cx.server.namespace.serves(&node.export) {
                     let freed = cx.server.files.release_file_systems(&[node.fsid].into());
                     cx.server.give_up_freed(&freed).await;
@@ -196,7 +197,7 @@ async fn reserve(cx: &Context<'_>, node: &FileNode, request: OpenRequest) -> Res
             Err(Conflict::Delegated) => {
                 recalls::make_way(cx, &[key], Need::of_open(request.access, request.deny)).await?;
             }
-            // Who denied it may have closed the file at another node, and this one has not heard of it yet.
+            // The share reservation may have been released at another node, and this replica may be lagging.
             Err(Conflict::Held(..)) if !is_current => {
                 cx.server.plane.catch_up().await.map_err(|_| Status::Delay)?;
                 is_current = true;
@@ -209,7 +210,7 @@ async fn reserve(cx: &Context<'_>, node: &FileNode, request: OpenRequest) -> Res
 
 fn open_here(cx: &Context<'_>, key: FileKey, request: &OpenRequest) -> Result<Stateid, Conflict> {
     let mut files = cx.server.files.of(key);
-    // Under the table's lock: who denies and asks this node afterwards finds the open.
+    // Checked under the table's lock, so that a concurrent share reservation either is seen here or finds this open.
     let shared = cx.server.shared_locks();
     let denied = shared.and_then(|shared| shared.denies(key, request.client, &request.owner, request.access));
     match denied {
@@ -218,7 +219,8 @@ fn open_here(cx: &Context<'_>, key: FileKey, request: &OpenRequest) -> Result<St
     }
 }
 
-/// In a cluster: an open that denies something, by what it asks for or by what its owner has already, is made known to all first.
+/// In a cluster, registers the share reservation if the open has a deny mode, new or existing. Returns the previous
+/// bits for a rollback.
 async fn reserve_for_all(
     cx: &Context<'_>,
     shared: &SharedLocks,
@@ -250,8 +252,8 @@ async fn reserve_for_all(
     }
 }
 
-/// Whether what is to be read and what is to be written may be. As with open(2), but that a program that may only be run may be
-/// read: the client must load it.
+/// Whether the requested read and write access are permitted. Unlike with open(2), execute permission allows reading,
+/// because the client must load the program.
 fn permits(may: AccessMask, access: ShareBits) -> (bool, bool) {
     let read = access & open::ACCESS_READ == 0 || may.read || (may.execute && access == open::ACCESS_READ);
     (read, access & open::ACCESS_WRITE == 0 || may.write)
@@ -266,12 +268,13 @@ async fn permit(cx: &Context<'_>, node: &FileNode, access: ShareBits) -> Result<
 }
 
 async fn find(cx: &Context<'_>, args: &OpenArgs) -> Result<Found, Status> {
+    let writes = args.share_access & open::ACCESS_WRITE != 0;
     match &args.claim {
         OpenClaim::Null(name) => {
             let name = names::judge(name)?;
             match &args.how {
-                OpenHow::NoCreate => by_name(cx, name).await,
-                OpenHow::Create(how) => create(cx, name, how).await,
+                OpenHow::NoCreate => by_name(cx, name, writes).await,
+                OpenHow::Create(how) => create(cx, name, how, None).await,
             }
         }
         OpenClaim::FileHandle | OpenClaim::Previous(_) => {
@@ -279,23 +282,27 @@ async fn find(cx: &Context<'_>, args: &OpenArgs) -> Result<Found, Status> {
                 return Err(Status::Inval);
             }
             let node = regular(cx.file()?)?.clone();
-            node.refresh_to_open(cx.caller).await?;
-            // The client went by a name that stands for another file now, or for none: it looks the name up again.
+            if writes && args.claim == OpenClaim::FileHandle {
+                node.volume().refresh_to_write(&cx.credentials(&node), &node.file).await?;
+            } else {
+                node.refresh_to_open(cx.caller).await?;
+            }
+            // The client used a name that no longer resolves to this file. STALE makes it look the name up again.
             if args.claim == OpenClaim::FileHandle && !node.file.has_names() {
                 return Err(Status::Stale);
             }
             Ok(unchanged(node, ChangeInfo::default()))
         }
-        // It is asked for its delegation, and tells what it opened by it.
+        // During a recall, the client registers the opens that it made locally under the delegation.
         OpenClaim::DelegateCurrent(claim) => {
             delegations::judge_claim(cx, &claim.stateid)?;
-            by_name(cx, names::judge(&claim.name)?).await
+            by_name(cx, names::judge(&claim.name)?, false).await
         }
         OpenClaim::DelegateCurrentFileHandle(stateid) => {
             delegations::judge_claim(cx, stateid)?;
             Ok(unchanged(regular(cx.file()?)?.clone(), ChangeInfo::default()))
         }
-        // None outlives the client that had it.
+        // Delegations do not survive a client restart.
         OpenClaim::DelegatePrevious(_) | OpenClaim::DelegatePreviousFileHandle => Err(Status::ReclaimBad),
     }
 }
@@ -304,12 +311,15 @@ fn unchanged(node: FileNode, change: ChangeInfo) -> Found {
     Found { node, changed: None, created: false, change, attributes_set: Bitmap::EMPTY, truncate: false }
 }
 
-pub(super) async fn by_name(cx: &Context<'_>, name: &[u8]) -> Result<Found, Status> {
+pub(super) async fn by_name(cx: &Context<'_>, name: &[u8], writes: bool) -> Result<Found, Status> {
     let directory = cx.directory()?;
     let namespace = &cx.server.namespace;
     let (found, now) = match directory {
         Node::File(directory) => {
-            let found = directory.lookup_to_open(cx.caller, name).await;
+            let found = match writes {
+                true => directory.lookup_to_write(cx.caller, name).await,
+                false => directory.lookup_to_open(cx.caller, name).await,
+            };
             let (file, now) = found?;
             (Node::File(namespace.node(&directory.export, file).await?), now)
         }
@@ -320,7 +330,12 @@ pub(super) async fn by_name(cx: &Context<'_>, name: &[u8]) -> Result<Found, Stat
     Ok(unchanged(node, ChangeInfo { atomic: false, before: now, after: now }))
 }
 
-pub(super) async fn create(cx: &Context<'_>, name: &[u8], how: &CreateHow) -> Result<Found, Status> {
+pub(super) async fn create(
+    cx: &Context<'_>,
+    name: &[u8],
+    how: &CreateHow,
+    atime: Option<Time>,
+) -> Result<Found, Status> {
     let directory = cx.directory_to_change()?;
     let (fattr, verifier) = match how {
         CreateHow::Unchecked(fattr) | CreateHow::Guarded(fattr) => (fattr.clone(), None),
@@ -341,12 +356,13 @@ pub(super) async fn create(cx: &Context<'_>, name: &[u8], how: &CreateHow) -> Re
         set = with_times(set, times);
     }
     set.mode.get_or_insert(0o600);
+    set.accessed = set.accessed.or(atime.map(SetTime::To));
     let guarded = matches!(how, CreateHow::Guarded(_));
     let begun = changes::new_name(cx, directory, name).await?;
     let made = directory.create(cx.caller, name, guarded, &set).await?;
     let (file, created, change) = made;
     if created && begun.is_none() && cx.server.files.are_delegated() {
-        // The name was there a moment ago.
+        // The name existed a moment ago, so the directory's delegations were not recalled.
         recalls::make_way(cx, &[directory.key()], Need::Change).await?;
     }
     let node = cx.server.namespace.node(&directory.export, file).await?;
@@ -355,7 +371,7 @@ pub(super) async fn create(cx: &Context<'_>, name: &[u8], how: &CreateHow) -> Re
         if let Some((mark, times)) = marked {
             let told = node.attributes_in_call(cx.caller, cx.began).await?;
             if !exclusive::are_right((told.accessed, told.modified), told.changed, times) {
-                // The client sees that the times hold its verifier, and sets them right after.
+                // Report that the times store the verifier, so that the client sets them afterwards.
                 node.set_attributes(cx.caller, &with_times(SetAttributes::default(), mark.plain()), true).await?;
                 attributes_set.insert(Attr::TimeAccess);
                 attributes_set.insert(Attr::TimeModify);
@@ -372,12 +388,12 @@ pub(super) async fn create(cx: &Context<'_>, name: &[u8], how: &CreateHow) -> Re
         }
         Some((mark, _)) => {
             let told = node.attributes(cx.caller).await?;
-            // The same request again, its reply lost: the file this very client made (RFC 8881 §18.16.3).
+            // Succeed only for a retransmission that finds the file which this client created (RFC 8881 §18.16.3).
             if !mark.is_on((told.accessed, told.modified)) || told.size != set.size.unwrap_or(0) {
                 return Err(Status::Exist);
             }
-            // Times can look like a verifier: of a stranger's file the permissions decide.
-            let created = told.uid == cx.uid(&node);
+            // Timestamps can match by chance, so permissions are still checked for another user's file.
+            let created = node.is_owner(cx.uid(&node), &told);
             Ok(Found { node, changed: Some(directory.clone()), created, change, attributes_set, truncate: false })
         }
     }

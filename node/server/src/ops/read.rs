@@ -14,7 +14,7 @@ use forebay_telemetry::trace;
 use super::{Context, Now, authorize, authorize_now, layouts, regular};
 use crate::{files::FileNode, load::Results};
 
-/// Reading a local file copies it, and copying this much takes longer than handing the copy to another thread.
+/// From this size on, copying a local file's data takes longer than handing the read to another thread.
 pub(super) const SPREAD: u32 = 128 << 10;
 
 pub(crate) fn now(cx: &Context<'_>, args: &ReadArgs) -> Now<ReadOk> {
@@ -30,7 +30,7 @@ pub(super) fn told((data, eof): (Bytes, bool)) -> Result<ReadOk, Status> {
     Ok(ReadOk { eof, data })
 }
 
-/// As [`data`], if it is known and little enough to be told at once.
+/// Like [`data`], if the data is cached and small enough to be returned inline.
 pub(super) fn data_now(cx: &Context<'_>, args: &ReadArgs) -> Now<(Bytes, bool)> {
     let node = cx.file().and_then(regular).ok()?;
     if args.offset >= layouts::SMALLEST
@@ -50,20 +50,20 @@ pub(super) fn data_now(cx: &Context<'_>, args: &ReadArgs) -> Now<(Bytes, bool)> 
     }
 }
 
-/// A short read is always allowed: the reply must fit what the session agreed to.
+/// The number of bytes to read. A short read is always allowed, and the reply must fit the session's limit.
 pub(super) fn count(cx: &Context<'_>, args: &ReadArgs) -> u32 {
     args.count.min(PAYLOAD_MAX).min(cx.payload_room())
 }
 
-/// What a client may read there, and whether the file ends with it. Nothing only beyond the end, or if nothing was asked for: clients take
-/// an empty answer below the end for an I/O error.
+/// Authorizes a read, and returns the data and the EOF flag. The data is empty only at the end of the file or for a
+/// count of 0, because clients treat any other empty reply as an I/O error.
 pub(super) async fn data(cx: &Context<'_>, args: &ReadArgs) -> Result<(Bytes, bool), Status> {
     let node = regular(cx.file()?)?;
     authorize(cx, node, &args.stateid, open::ACCESS_READ).await?;
     permitted(cx, node, args).await
 }
 
-/// As [`data`], for a client that may read the file.
+/// Like [`data`], for a read that is already authorized.
 pub(crate) async fn permitted(cx: &Context<'_>, node: &FileNode, args: &ReadArgs) -> Result<(Bytes, bool), Status> {
     let count = count(cx, args);
     if count > IO_MAX {
@@ -73,19 +73,19 @@ pub(crate) async fn permitted(cx: &Context<'_>, node: &FileNode, args: &ReadArgs
     if count < SPREAD || !node.volume().is_local() {
         return node.read(cx.caller, args.offset, count as usize).await;
     }
-    // The connection's task goes on sending what was read before, on another core.
+    // Read in another task, so that the connection's task keeps sending earlier replies.
     let (node, caller, offset) = (node.clone(), cx.caller.clone(), args.offset);
     let reading = async move { node.read(&caller, offset, count as usize).await };
     let reading = tokio::spawn(trace::carry(reading));
     reading.await.map_err(|_| Status::ServerFault)?
 }
 
-/// Bytes from there to the end of a cache's chunk.
+/// The number of bytes from `offset` to the end of its chunk.
 pub(super) fn to_boundary(offset: u64) -> usize {
     (u64::from(IO_MAX) - offset % u64::from(IO_MAX)) as usize
 }
 
-/// Data chunk by chunk, each piece in the memory that it was in.
+/// Reads chunk by chunk, without copying the pieces together.
 pub(super) async fn in_pieces(
     cx: &Context<'_>,
     node: &FileNode,

@@ -1,7 +1,7 @@
-//! READ_PLUS (RFC 7862 §15.10): what READ answers, but zeros are told, not sent.
+//! READ_PLUS (RFC 7862 §15.10): like READ, but a result of all zeros is sent as a hole.
 //!
-//! Never does: ask a source where its holes are; what was read says it. Invariant: the contents are one piece that begins at the
-//! offset, so that clients need not move data about, and it is as long as READ's.
+//! Holes are detected in the data, without asking the source. Invariant: the result is one segment that begins at the
+//! offset, so clients need not move data, and it is as long as READ's would be.
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -44,7 +44,8 @@ pub(super) fn as_data(args: &ReadArgs, (data, eof): (Bytes, bool)) -> Result<Rea
     Ok(ReadPlusOk { eof, contents: List::new(vec![ReadPlusContent::Data(data)]).ok_or(Status::ServerFault)? })
 }
 
-/// Whether it is worth telling as a hole. A client has room for what it asked for: fewer bytes than a hole takes on the wire must stay data.
+/// Whether data is worth sending as a hole. Very short data must stay data, because the client's buffer may be too
+/// small for an encoded hole.
 fn is_hole(data: &[u8]) -> bool {
     data.len() >= PAGE && is_zeros(data)
 }

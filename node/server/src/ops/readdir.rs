@@ -11,7 +11,7 @@ use forebay_proto::{
     },
 };
 use forebay_vfs::{
-    DirectoryEntry, EntryObject, SourceError, SourceFsid,
+    DirectoryEntry, EntryObject, SourceError, SourceFsid, SourceHandle,
     volume::{ListLimits, Object},
 };
 
@@ -26,20 +26,20 @@ use crate::{
     state::files::Need,
 };
 
-/// Cookies are the source's own and stay valid over changes, so the verifier never changes either. Zero, since clients exist that
-/// never send another.
+/// Cookies are the source's and stay valid across changes, so the verifier is constant. It is zero because some clients
+/// never send another value.
 const VERIFIER: Verifier = [0; 8];
 
 /// Bytes of a reply around its entries: verifier, end of list, eof.
 const FRAME: usize = 16;
 
-/// Entries of one reply at most: bounds the time one call takes.
+/// Maximum number of entries per reply, which bounds the duration of a call.
 const ENTRIES_MAX: usize = 8192;
 
-/// A listing with more is likely to fill its reply, and gets the memory for that at once.
+/// A listing with more entries is likely to fill its reply, so the memory for that is reserved at once.
 const ENTRIES_FEW: usize = 32;
 
-/// File systems first seen in one listing; if there are more, their entries say DELAY.
+/// Maximum number of new file systems in one listing. The entries of further ones get DELAY.
 const UNKNOWN_MAX: usize = 256;
 
 pub async fn run(cx: &Context<'_>, args: &ReadDirArgs) -> Result<ReadDirOk, Status> {
@@ -60,13 +60,13 @@ pub async fn run(cx: &Context<'_>, args: &ReadDirArgs) -> Result<ReadDirOk, Stat
         room: room.checked_sub(FRAME).ok_or(Status::TooSmall)?,
         entries: Vec::new(),
         failed: None,
+        has_pending_handle: false,
     };
     let end = match cx.directory()? {
         Node::Pseudo(directory) => listing.pseudo(directory, args.cookie).await,
         Node::File(node) => listing.source(node, args.cookie).await?,
     };
-    // Whatever was told, before the client sees it.
-    if listing.mask.has(Attr::FileHandle) {
+    if listing.has_pending_handle {
         cx.server.namespace.handles_registered().await?;
     }
     if let Some(status) = listing.failed {
@@ -84,6 +84,8 @@ struct Listing<'a, 'b> {
     room: usize,
     entries: Vec<Entry>,
     failed: Option<Status>,
+    /// An entry has a handle that is not in the metadata store yet.
+    has_pending_handle: bool,
 }
 
 impl Listing<'_, '_> {
@@ -100,6 +102,14 @@ impl Listing<'_, '_> {
         }
         self.entries.push(Entry { cookie, name, attributes });
         ControlFlow::Continue(())
+    }
+
+    /// Records whether the reply must wait for the registration of an entry's handle.
+    fn check_handle(&mut self, fsid: u32, handle: impl FnOnce() -> SourceHandle) {
+        let namespace = &self.cx.server.namespace;
+        if !self.has_pending_handle && self.mask.has(Attr::FileHandle) && namespace.has_unregistered_handles() {
+            self.has_pending_handle = namespace.is_handle_pending(fsid, &handle());
+        }
     }
 
     async fn pseudo(&mut self, directory: &PseudoDirectory, cookie: u64) -> bool {
@@ -127,14 +137,19 @@ impl Listing<'_, '_> {
         true
     }
 
-    /// An export's root among pseudo directories. One whose source cannot be reached must not spoil the listing of the
-    /// others: it is told as what it is mounted on.
-    async fn export(&self, export: &Arc<Export>, directory: &PseudoDirectory) -> Result<Attributes, Status> {
+    /// Returns the attributes of an export's root in a pseudo directory. If its source is unreachable they are those of
+    /// the mount point, so that the other exports can still be listed.
+    async fn export(&mut self, export: &Arc<Export>, directory: &PseudoDirectory) -> Result<Attributes, Status> {
         let (server, caller) = (self.cx.server, self.cx.caller);
         let told = match server.namespace.export_root(export, caller).await {
-            // Who has not proved enough of himself learns that it is there, and how to enter once he tries.
+            // A caller with the wrong flavour sees the entry, and gets WRONGSEC when it tries to enter.
             _ if !export.options.security.takes(&caller.credential) => Err(Status::WrongSec),
-            Ok(node) => attributes::of_node(&server.namespace, &node, &self.mask, server.lease_seconds(), caller).await,
+            Ok(node) => {
+                let root =
+                    attributes::of_node(&server.namespace, &node, &self.mask, server.lease_seconds(), caller).await;
+                self.has_pending_handle |= self.mask.has(Attr::FileHandle) && server.namespace.is_node_pending(&node);
+                root
+            }
             Err(status) => Err(status),
         };
         match told {
@@ -152,13 +167,13 @@ impl Listing<'_, '_> {
         let cx = self.cx;
         let (namespace, caller) = (&cx.server.namespace, cx.caller);
         let want_files = !self.mask.is_subset_of(&attributes::FROM_DIRECTORY);
-        // Of a listing, all is on one file system but what is mounted in it, and that is rare.
+        // Use the directory's space attributes for all entries. Mount points within a listing are rare.
         let space = if attributes::wants_space(&self.mask) { Some(node.space(caller).await?) } else { None };
         let (room, mask) = (self.room, self.mask);
         let mut telling = told::Telling::new(namespace, mask, space, self.cx.server.lease_seconds());
         for first in [true, false] {
             let (mut unknown, mut written, mut listed) = (Vec::new(), Vec::new(), ahead::Listed::default());
-            // Nearly all are on one file system.
+            // Cache the last index, since nearly all entries are on one file system.
             let mut last = None;
             let mut index = |fsid: SourceFsid| match last {
                 Some((known, index)) if known == fsid => Ok(index),
@@ -176,7 +191,7 @@ impl Listing<'_, '_> {
             };
             let mut sink = |entry: DirectoryEntry<Arc<dyn Object>>| match entry.file {
                 None => self.push(entry.cookie, entry.name, plain(&mask)),
-                // It was removed while we listed: as if it had never been there.
+                // The entry was removed during the listing, so skip it.
                 Some(Err(SourceError::Stale | SourceError::Errno(libc::ENOENT))) => ControlFlow::Continue(()),
                 Some(Err(error)) => self.told(entry.cookie, entry.name, Err(error.into())),
                 Some(Ok(EntryObject::Open(file))) => {
@@ -184,33 +199,39 @@ impl Listing<'_, '_> {
                     let told = found
                         .inspect(|fsid| judge(*fsid, file.handle_bytes()))
                         .map(|fsid| FileNode { fsid, export: node.export.clone(), file })
-                        .and_then(|found| telling.of_file(&found, &found.attributes_now().ok_or(Status::Delay)??));
+                        .and_then(|found| {
+                            let entry = telling.of_file(&found, &found.attributes_now().ok_or(Status::Delay)??);
+                            self.check_handle(found.fsid, || found.file.handle());
+                            entry
+                        });
                     self.told(entry.cookie, entry.name, told)
                 }
                 Some(Ok(EntryObject::Told { ref id, attributes: ref told })) => {
                     if first {
                         listed.add(cx, node, id, told.kind);
                     }
-                    let told = index(id.fsid)
-                        .inspect(|fsid| judge(*fsid, id.handle.as_bytes()))
-                        .and_then(|fsid| telling.of_told(fsid, id, told));
+                    let told = index(id.fsid).inspect(|fsid| judge(*fsid, id.handle.as_bytes())).and_then(|fsid| {
+                        let entry = telling.of_told(fsid, id, told);
+                        self.check_handle(fsid, || id.handle);
+                        entry
+                    });
                     self.told(entry.cookie, entry.name, told)
                 }
             };
             let limits = ListLimits { entries: ENTRIES_MAX, bytes: room };
             let end = node.read_directory(caller, cookie, limits, want_files, &mut sink).await?;
-            // What is told of a file is not right while a client has changes of it that it has not sent. Those here first: they may move.
+            // Attributes are wrong while a client has dirty data. Recall local holders first, since they may migrate.
             if !written.is_empty() {
                 recalls::make_way(cx, &written, Need::Look).await?;
             }
             let were_written = listed.are_sent(cx).await?;
             if unknown.is_empty() && written.is_empty() && !were_written || !first {
-                if !end && mask.has(Attr::FileHandle) && namespace.has_unregistered_handles() {
+                if !end && self.has_pending_handle {
                     self.tell_on(node).await;
                 }
                 return Ok(end);
             }
-            // File systems seen for the first time: once they have their indices, all is listed again.
+            // Assign indices to the new file systems, then list again.
             for fsid in unknown {
                 namespace.index_of(&node.export, fsid).await?;
             }
@@ -220,8 +241,8 @@ impl Listing<'_, '_> {
         Err(Status::Delay)
     }
 
-    /// Tells the metadata store's table of what the next calls will list, so that a long listing is registered in a few
-    /// commands. What goes wrong here is found again when it is listed.
+    /// Queues the handles of the following pages for registration, so that a long listing needs few Raft proposals.
+    /// Errors are ignored, since they recur when those pages are listed.
     async fn tell_on(&self, node: &FileNode) {
         let (namespace, Some(last)) = (&self.cx.server.namespace, self.entries.last()) else { return };
         let mut sink = |entry: DirectoryEntry<Arc<dyn Object>>| {
@@ -260,7 +281,7 @@ impl Listing<'_, '_> {
     }
 }
 
-/// The index of a file system that an entry is on; one without is asked for, and the listing is done again.
+/// Returns the index of an entry's file system. One without an index is added to `unknown` for the second pass.
 fn known(
     namespace: &Namespace,
     node: &FileNode,

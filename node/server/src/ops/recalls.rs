@@ -1,10 +1,10 @@
-//! Delegations are asked back before anybody else changes a file, or sees it while its holder may have changed it (RFC 8881 §10.4.5, §20.1, §20.2).
+//! Recalls delegations before another client mutates a file, or reads one that the holder may have written (RFC 8881
+//! §10.4.5, §20.1, §20.2). Revokes those that are not returned in time.
 //!
-//! Owns: who is asked, and how long he may take. Never does: give any ([`super::delegations`] does).
-//! Invariants: a change begins once nobody else believes the state before it; a holder that is silent keeps nobody waiting but those who want its files.
+//! Invariants: a mutation begins only when no other client has a delegation of the file. An unresponsive holder delays
+//! only the calls for its own files.
 
 use std::{
-    hash::{DefaultHasher, Hash, Hasher},
     pin::pin,
     sync::{Arc, Weak},
     time::{Duration, Instant},
@@ -17,7 +17,7 @@ use forebay_proto::nfs4::{
 };
 use forebay_vfs::{
     FileAttributes, SourceError,
-    keeping::{Clients, Kept, TakenBack, Whereabouts},
+    delegation::{ClientLocation, DelegationHost, DelegationRecord, RecallStatus},
 };
 use futures_util::StreamExt;
 
@@ -33,44 +33,47 @@ use crate::{
     },
 };
 
-/// A holder that does not even say that it has heard loses its delegation after such a part of a lease, 15 s by default; one that has, after a lease.
+/// A holder that does not answer a recall loses its delegation after this fraction of a lease. A holder that answers,
+/// or that may have buffered writes, has the whole lease.
 const SILENT_PART: u32 = 4;
-/// Between two tries to tell a holder.
+/// The retry interval of CB_RECALL.
 const AGAIN: Duration = Duration::from_millis(500);
-/// Whoever wants the file is told to come back later after so long: his client waits for each answer no more than a minute.
+/// The pause between attempts to resolve the files of adopted write delegations.
+const RESOLVE_AGAIN: Duration = Duration::from_millis(200);
+/// How long a call waits for a recall before it gets DELAY. Clients wait at most a minute for a reply.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// Another node that wants the file asks again after so long.
+/// How long a peer's recall request waits for the return before the peer has to ask again.
 const MOMENT: Duration = Duration::from_millis(600);
-/// So long a call of a client that is to move goes on waiting for others.
+/// How long a migrating client's call keeps waiting for other clients.
 const BEFORE_MOVE: Duration = Duration::from_millis(400);
-/// Each delegated file's source is asked about it at least so often, as far as the export's policy wants that at all.
+/// Each tick checks one in `PARTS` delegated files. The source is asked only if the export's policy requires it.
 const LOOK: Duration = Duration::from_secs(1);
 const PARTS: usize = 4;
-/// Questions under way on that account.
+/// Maximum number of concurrent checks.
 const LOOKS_MAX: usize = 32;
 
-/// Why a delegation is asked back.
+/// Why a delegation is recalled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Why {
-    /// Somebody waits for the file.
+    /// A call is waiting for the file.
     Wanted,
-    /// It is not what its holder knows, or is not delegated any more.
+    /// The file changed at the source, or the delegation is no longer allowed.
     Changed,
-    /// There is no such file any more.
+    /// The file or its export no longer exists.
     Gone,
-    /// There are too many.
+    /// The limit on delegations is reached.
     Old,
 }
 
-/// A client is to have room for another delegation: the oldest are asked back.
+/// Recalls the oldest delegations to make room for a client's new one.
 pub fn make_room(server: &Arc<Server>, client: ClientId, file: FileKey) {
     let oldest = server.files.of(file).make_room(client, server.now());
     oldest.into_iter().for_each(|holder| ask_back(server, holder, Why::Old));
 }
 
-/// Waits until nobody else has a delegation of these files that is in the way.
+/// Recalls other clients' conflicting delegations of these files, and waits until they are gone.
 pub async fn make_way(cx: &Context<'_>, files: &[FileKey], need: Need) -> Result<(), Status> {
-    // Of the whole call, which may want several files one after another.
+    // The deadline is for the whole call, which may need several files in turn.
     let (server, until) = (cx.server, tokio::time::Instant::from_std(cx.began) + PATIENCE);
     let (by, mut waits) = (caller(cx), None);
     let mut must_move = pin!(holds_up_move(cx));
@@ -93,10 +96,11 @@ pub async fn make_way(cx: &Context<'_>, files: &[FileKey], need: Need) -> Result
     }
 }
 
-/// Waits until this call keeps its client from moving. Whom the call waits for may in turn wait for that client.
+/// Resolves when this call is blocking its client's migration. The client that it waits for may in turn be waiting for
+/// that migration.
 pub(super) async fn holds_up_move(cx: &Context<'_>) {
     let Ok(client) = cx.client() else { return std::future::pending().await };
-    // Never closed: the client has the sender.
+    // Cannot fail: the client owns the sender.
     let _ = client.stays().wait_for(|stay| *stay != Stay::Here).await;
     tokio::time::sleep(BEFORE_MOVE).await;
 }
@@ -105,34 +109,40 @@ pub(super) fn caller(cx: &Context<'_>) -> Option<ClientId> {
     cx.client().ok().map(|client| client.id)
 }
 
-/// This node's clients, as nodes see them that change files.
+/// Gives the delegation registry access to this node's clients.
 #[derive(Debug)]
 pub struct Holders(pub Weak<Server>);
 
 impl Holders {
-    /// The server, if this client is one of its own.
+    /// Returns the server, if this node is the client's home node.
     fn with(&self, client: ClientId) -> Option<Arc<Server>> {
         self.0.upgrade().filter(|server| has(server, client))
     }
 }
 
-/// Whether a client is here, with all that it has.
+/// Whether a client is at this node, and not still being adopted.
 fn has(server: &Server, client: ClientId) -> bool {
     !server.is_coming(client) && server.clients.lock().shared(client).is_some()
 }
 
-/// What it means that a client has no delegation: who has just gone on its way took them along.
-fn returned_by(server: &Server, client: ClientId) -> TakenBack {
-    if has(server, client) { TakenBack::Returned } else { TakenBack::NotHere }
+/// The status for a client without a delegation here. If it has just migrated, it took its delegations along.
+fn returned_by(server: &Server, client: ClientId) -> RecallStatus {
+    if has(server, client) { RecallStatus::Returned } else { RecallStatus::NotHere }
 }
 
 #[async_trait]
-impl Clients for Holders {
-    async fn take_back(&self, kept: &Kept) -> TakenBack {
+impl DelegationHost for Holders {
+    async fn take_back(&self, kept: &DelegationRecord) -> RecallStatus {
         let client = ClientId(kept.client);
-        let Some(server) = self.with(client) else { return TakenBack::NotHere };
-        let Some(key) = delegations::file_of(kept) else { return TakenBack::Returned };
+        let Some(server) = self.with(client) else { return RecallStatus::NotHere };
+        let Some(key) = delegations::file_of(kept) else { return RecallStatus::Returned };
         let until = tokio::time::Instant::now() + MOMENT;
+        while server.files.unresolved.contains(key) {
+            if tokio::time::Instant::now() >= until {
+                return RecallStatus::Asked;
+            }
+            tokio::time::sleep(RESOLVE_AGAIN).await;
+        }
         loop {
             let mut returned = pin!(server.files.returned.notified());
             returned.as_mut().enable();
@@ -140,31 +150,39 @@ impl Clients for Holders {
             let Some(asked) = asked else { return returned_by(&server, client) };
             asked.into_iter().for_each(|holder| ask_back(&server, holder, Why::Wanted));
             if tokio::time::timeout_at(until, returned).await.is_err() {
-                return TakenBack::Asked;
+                return RecallStatus::Asked;
             }
         }
     }
 
-    fn sees_to(&self, kept: &Kept) -> TakenBack {
+    fn sees_to(&self, kept: &DelegationRecord) -> RecallStatus {
         let client = ClientId(kept.client);
-        let Some(server) = self.with(client) else { return TakenBack::NotHere };
-        let Some(key) = delegations::file_of(kept) else { return TakenBack::Returned };
-        // One that has just come may have brought what others here are changing. What it writes they have had sent first.
+        let Some(server) = self.with(client) else { return RecallStatus::NotHere };
+        let Some(key) = delegations::file_of(kept) else { return RecallStatus::Returned };
+        if server.files.unresolved.contains(key) {
+            return RecallStatus::Asked;
+        }
+        // A newly adopted client may have a read delegation of a file that others here are mutating. A write delegation
+        // would have been flushed first.
         if kept.is_to_write || !server.files.of(key).is_changed_by_another(key, client) {
             return returned_by(&server, client);
         }
         let asked = server.files.of(key).ask_back(key, None, Need::Change, server.now());
         asked.into_iter().flatten().for_each(|holder| ask_back(&server, holder, Why::Wanted));
-        TakenBack::Asked
+        RecallStatus::Asked
     }
 
-    fn whereabouts(&self, client: u64) -> Whereabouts {
-        let Some(server) = self.0.upgrade() else { return Whereabouts::Nowhere };
+    fn whereabouts(&self, client: u64) -> ClientLocation {
+        let Some(server) = self.0.upgrade() else { return ClientLocation::Nowhere };
         server.plane.read(|state| match state.clients.client(client) {
-            None => Whereabouts::Gone,
-            Some(record) if state.is_vacant(record.home) => Whereabouts::Nowhere,
-            Some(record) => Whereabouts::At(record.home.node),
+            None => ClientLocation::Gone,
+            Some(record) if state.is_vacant(record.home) => ClientLocation::Nowhere,
+            Some(record) => ClientLocation::At(record.home.node),
         })
+    }
+
+    fn lease_ms(&self) -> u64 {
+        self.0.upgrade().map_or(0, |server| server.lease_ms())
     }
 
     fn are_strays(&self) -> bool {
@@ -175,22 +193,23 @@ impl Clients for Holders {
     }
 }
 
-/// A file's handle, as soon as clients may see it.
+/// Returns a file's handle, after waiting for its registration if necessary.
 pub(super) async fn handle(server: &Server, node: FileNode) -> Result<FileHandle, Status> {
-    let handle = server.namespace.handle(&Node::File(node))?;
-    server.namespace.handles_registered().await?;
+    let node = Node::File(node);
+    let handle = server.namespace.handle(&node)?;
+    server.namespace.node_registered(&node).await?;
     Ok(handle)
 }
 
-/// Asks a holder for its delegation, until it returns it or has had its time. Of a file that is gone it cannot return it: there it is enough
-/// that it has heard.
+/// Recalls a delegation in the background until it is returned or revoked. A client cannot return the delegation of a
+/// removed file, so acknowledging the recall is enough then.
 fn ask_back(server: &Arc<Server>, holder: Delegated, why: Why) {
     let server = server.clone();
     server.metrics.delegations.recalled.increment(1);
     tokio::spawn(async move {
-        let Delegated { client, stateid, node, .. } = holder;
+        let Delegated { client, stateid, node, ahead: promised, .. } = holder;
         if why == Why::Wanted && server.expire_if_over(client).await {
-            // Nor does anybody wait for its other files.
+            // The client has expired, which also freed its other delegations.
             return;
         }
         let (key, began, mut has_heard, mut lacks_it) = (node.key(), Instant::now(), false, false);
@@ -198,7 +217,7 @@ fn ask_back(server: &Arc<Server>, holder: Delegated, why: Why) {
         let handle = handle(&server, node).await.unwrap_or_default();
         while server.files.of(key).is_delegated(key, client, &stateid) {
             let lease = Duration::from_millis(server.lease_ms());
-            // Once more at the end: what it sent may not have counted.
+            // Send the recall once more at the end, in case the client's return was not accepted.
             if (!has_heard || began.elapsed() >= lease)
                 && let Some(session) = server.sessions.to_call(client)
             {
@@ -207,17 +226,18 @@ fn ask_back(server: &Arc<Server>, holder: Delegated, why: Why) {
                 has_heard |= said == Some(Status::Ok);
                 lacks_it = matches!(said, Some(Status::BadStateid | Status::BadHandle));
             }
-            // Through a node of an earlier release nobody can be called, which is not the holder's fault.
+            // A relay of an earlier release passes no callbacks, which is not the holder's fault.
             if !has_heard && server.sessions.to_call(client).is_none() {
                 let waits = server.sessions.of_client(client).iter().any(|session| session.busy(None));
                 is_moving |= server.clients.lock().shared(client).is_some_and(|holder| holder.miss(since, waits));
             }
-            let patience = if has_heard || is_moving { lease } else { lease / SILENT_PART };
+            let patience = if has_heard || is_moving || promised > 0 { lease } else { lease / SILENT_PART };
             let is_over = began.elapsed() >= patience;
-            // It may say that it has none since it has not read yet that it was given one. Later it is true: it had returned it with the handle of a
-            // file that was gone. Told that it has lost one, it would look which, for ever.
+            // A client may deny having a delegation whose grant it has not processed yet. If it still does at the
+            // deadline, it has returned it with a stale filehandle. Do not revoke then, or it would search for the lost
+            // delegation forever.
             if has_heard && why == Why::Gone || lacks_it && is_over {
-                // Whoever waits for it is told all the same.
+                // Notify the registry and the waiters as for a normal return.
                 if let Ok(held) = server.files.of(key).return_delegation(client, &stateid, server.now()) {
                     delegations::returned(server.keepers(), &held, false);
                 }
@@ -245,35 +265,61 @@ fn revoke(server: &Server, key: FileKey, (client, stateid): &(ClientId, Stateid)
     server.files.returned.notify_waiters();
 }
 
-/// What tells one state of a delegated file from another. The change attribute of one that was just written may move once more without a change.
-fn version(told: &FileAttributes, kind: DelegationKind) -> u64 {
-    if kind == DelegationKind::Read {
-        return told.change;
-    }
-    let mut hasher = DefaultHasher::new();
-    (told.changed.seconds, told.changed.nanoseconds, told.size).hash(&mut hasher);
-    hasher.finish()
+/// Compares attributes that were requested in `pause` with the delegation's baseline. They prove nothing if the holder
+/// has begun a mutation since.
+pub(super) fn is_unchanged(server: &Server, held: &Delegated, pause: Option<u64>, attributes: &FileAttributes) -> bool {
+    let key = held.node.key();
+    let mut files = server.files.of(key);
+    let watch = files.write_watch(key, &held.stateid).filter(|watch| pause.is_some() && watch.pause() == pause);
+    watch.is_none_or(|watch| watch.check(attributes))
 }
 
-/// Before and after the caller changes the current file. If it has a delegation to write it, that is nothing to ask it back for.
-pub(crate) fn note_change(cx: &Context<'_>) {
-    let files = &cx.server.files;
-    let (true, Ok(node)) = (files.are_written_ahead(), cx.file()) else { return };
-    let key = node.key();
-    let holder = files.of(key).written_by_another(key, None);
-    if let Some(holder) = holder.filter(|holder| Some(holder.client) == caller(cx)) {
-        let change = node.attributes_known(cx.began).and_then(Result::ok).map(|told| version(&told, holder.kind));
-        files.of(key).note_sent(key, &holder.stateid, change);
+/// Recalls all delegations of a file that changed without their holders' knowledge.
+pub(super) fn recall_changed(server: &Arc<Server>, file: FileKey) {
+    let recalled = server.files.of(file).ask_back(file, None, Need::Change, server.now());
+    recalled.into_iter().flatten().for_each(|holder| ask_back(server, holder, Why::Changed));
+}
+
+/// After EDQUOT or ENOSPC, recalls the caller's write delegations that promise space on the current file system.
+pub(crate) fn check_space(cx: &Context<'_>, status: Status) {
+    let (Status::Dquot | Status::NoSpc, Ok(node)) = (status, cx.file()) else { return };
+    let (server, uid) = (cx.server, cx.uid(node));
+    if server.quotas.set_exhausted(node.fsid, uid, server.now()) {
+        let is_affected = |held: &Delegated| held.ahead > 0 && held.node.fsid == node.fsid && held.user.uid == uid;
+        let affected = server.files.delegated(0, 1).into_iter().filter(is_affected);
+        affected.for_each(|held| recall_changed(server, held.node.key()));
     }
 }
 
-/// Asks sources about delegated files, as often as the exports' policies want it: nobody else does while clients believe what they have.
+/// Revalidates delegated files as often as the exports' policies require. Nothing else would, since their holders send
+/// no calls.
 pub async fn watch(server: Arc<Server>) {
+    tokio::join!(revalidate_delegated(&server), resolve_adopted(&server));
+}
+
+async fn resolve_adopted(server: &Server) {
+    loop {
+        tokio::time::sleep(RESOLVE_AGAIN).await;
+        let Some(registry) = server.keepers().filter(|_| !server.files.unresolved.is_empty()) else { continue };
+        for client in delegations::retry_unresolved(&**registry, &server.namespace, &server.files).await {
+            server.clients.lock().shared(client).into_iter().for_each(|client| client.may_lack_delegations());
+        }
+    }
+}
+
+/// Installs an unresolved delegation of the current file, whose stateid the next operation may use.
+pub(crate) fn install_unresolved(cx: &Context<'_>) {
+    if let Ok(node) = cx.file() {
+        delegations::install_unresolved(&cx.server.files, node);
+    }
+}
+
+async fn revalidate_delegated(server: &Arc<Server>) {
     let mut ticks = tokio::time::interval(LOOK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for part in 0.. {
         ticks.tick().await;
-        let looks = server.files.delegated(part, PARTS).into_iter().map(|holder| look(&server, holder));
+        let looks = server.files.delegated(part, PARTS).into_iter().map(|holder| look(server, holder));
         futures_util::stream::iter(looks).buffer_unordered(LOOKS_MAX).for_each(|()| std::future::ready(())).await;
     }
 }
@@ -282,7 +328,16 @@ async fn look(server: &Arc<Server>, holder: Delegated) {
     let Delegated { user, stateid, node, kind, .. } = &holder;
     let exports = server.namespace.tree();
     let export = exports.exports().iter().find(|export| export.id() == node.export.id());
-    // No node believes a file that a client writes: each look would be a call to the source.
+    let key = node.key();
+    let pause = server.files.of(key).write_watch(key, stateid).and_then(|watch| watch.pause());
+    let timeout = node.volume().attribute_timeout();
+    if server.files.of(key).write_watch(key, stateid).is_some_and(|watch| watch.is_overdue(server.now(), timeout)) {
+        return recall_changed(server, key);
+    }
+    if *kind == DelegationKind::Write && pause.is_none() {
+        return;
+    }
+    // No node holds a grant for a file that a client writes, so each check would be a call to the source.
     let lately = || node.volume().attributes_lately(&*node.file).filter(|_| *kind == DelegationKind::Write);
     let told = match node.attributes_now().or_else(lately) {
         Some(told) => told,
@@ -292,16 +347,16 @@ async fn look(server: &Arc<Server>, holder: Delegated) {
         Ok(told) => export.is_none() || told.links == 0,
         Err(error) => export.is_none() || *error == SourceError::Stale,
     };
-    let key = node.key();
     let is_good = match told {
         _ if is_gone => false,
-        Ok(told) => server.files.of(key).is_as_known(key, stateid, version(&told, *kind)),
-        // Its holder could not send what it has written, and would lose the file.
+        Ok(told) if *kind == DelegationKind::Read => server.files.of(key).is_as_known(key, stateid, told.change),
+        Ok(told) => is_unchanged(server, &holder, pause, &told),
+        // On an error keep a write delegation, since its holder could not flush and would lose its data.
         Err(_) => *kind == DelegationKind::Write,
     };
     let least = if *kind == DelegationKind::Write { Delegations::On } else { Delegations::Read };
     if is_good && export.is_some_and(|export| server.delegates(export) >= least) {
-        // Clients return what they do not use, so this one is read.
+        // Clients return unused delegations, so this file counts as being read.
         node.volume().tell_access(user, &node.file);
         return;
     }

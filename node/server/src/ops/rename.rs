@@ -8,10 +8,10 @@ use forebay_proto::nfs4::{
 
 use super::{
     Context, changes, directory_of,
-    duplicate::{Unrepeatable, change_before},
+    duplicate::{Evidence, Unrepeatable, change_before},
     durable, kept,
 };
-use crate::files::{Node, names};
+use crate::files::{Node, handle_collector::Unlinking, names};
 
 pub async fn run(cx: &Context<'_>, args: &RenameArgs) -> Result<RenameOk, Status> {
     let old = names::judge(&args.old_name)?;
@@ -22,19 +22,23 @@ pub async fn run(cx: &Context<'_>, args: &RenameArgs) -> Result<RenameOk, Status
         return Err(Status::Xdev);
     }
     let (old, new) = (Bytes::copy_from_slice(old), Bytes::copy_from_slice(new));
-    let call = Unrepeatable::begin(cx, OpNumber::Rename, &[(source, &old), (target, &new)]);
+    let mut call = Unrepeatable::new(cx, OpNumber::Rename, &[(source, &old), (target, &new)]);
     let _directories = (changes::change(cx, source).await?, changes::change(cx, target).await?);
     let _files = (changes::change_name(cx, source, &old).await?, changes::change_name(cx, target, &new).await?);
     let needs = |key| kept::needs_keeping(cx.server, key);
-    let (source_change, target_change, kept) = match source.rename(cx.caller, &old, target, &new, needs).await {
-        Err(Status::NoEnt) if call.was_done(cx).await => {
-            (change_before(cx, source).await?, change_before(cx, target).await?, None)
+    if let Some(object) = call.resolve(cx, source, &old).await {
+        call.begin(Evidence::Object(object.key()));
+    }
+    let replacing = Unlinking::begin(&cx.server.namespace, cx.caller, target, &new).await;
+    let renamed = match source.rename(cx.caller, &old, target, &new, needs).await {
+        Err(Status::NoEnt) if call.has_named(cx, target, &new).await => {
+            Ok((change_before(cx, source).await?, change_before(cx, target).await?, None))
         }
-        renamed => renamed.map_err(|status| match status {
-            Status::NotDir | Status::IsDir => Status::Exist,
-            other => other,
-        })?,
+        Err(Status::NotDir | Status::IsDir) => Err(Status::Exist),
+        renamed => renamed,
     };
+    let (source_change, target_change, kept) = call.finish(cx, renamed).await?;
+    replacing.done(&cx.server.namespace);
     kept::finish(cx.server, kept);
     durable(cx, [source, target]).await?;
     Ok(RenameOk { source: source_change, target: target_change })

@@ -1,4 +1,5 @@
-//! SECINFO (RFC 8881 §18.29) and SECINFO_NO_NAME (§18.45): how callers are to prove who they are. AUTH_NONE goes with AUTH_SYS, as the anonymous.
+//! SECINFO (RFC 8881 §18.29) and SECINFO_NO_NAME (§18.45). Wherever AUTH_SYS is accepted, so is AUTH_NONE, as the
+//! anonymous user.
 
 use forebay_proto::{
     nfs4::{
@@ -15,7 +16,7 @@ use crate::files::{
     security::{Flavor, Security},
 };
 
-/// Kerberos among mechanisms (RFC 1964 §1), as GSS libraries and Linux have it: without ASN.1's tag and length.
+/// The OID of Kerberos (RFC 1964 §1), without the ASN.1 tag and length, as GSS libraries and Linux expect it.
 const KERBEROS: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x12, 0x01, 0x02, 0x02];
 
 pub async fn run(cx: &mut Context<'_>, args: &SecInfoArgs) -> Result<SecInfoOk, Status> {

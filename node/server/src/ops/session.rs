@@ -1,5 +1,5 @@
-//! What else concerns sessions and clients: BIND_CONN_TO_SESSION, BACKCHANNEL_CTL, DESTROY_SESSION, DESTROY_CLIENTID,
-//! RECLAIM_COMPLETE (RFC 8881 §18.34, §18.33, §18.37, §18.50, §18.51).
+//! The other session and client operations: BIND_CONN_TO_SESSION, BACKCHANNEL_CTL, DESTROY_SESSION, DESTROY_CLIENTID
+//! and RECLAIM_COMPLETE (RFC 8881 §18.34, §18.33, §18.37, §18.50, §18.51).
 
 use std::sync::atomic::Ordering;
 
@@ -16,7 +16,8 @@ use forebay_proto::nfs4::{
 
 use super::Context;
 
-/// BIND_CONN_TO_SESSION. A connection needs no binding for calls (SP4_NONE); for callbacks it is granted as asked, unless a node holds it that passes none on.
+/// BIND_CONN_TO_SESSION. The fore channel needs no binding (SP4_NONE). The back channel is bound as requested, unless
+/// the connection is relayed by a node that passes no callbacks.
 pub fn bind(cx: &Context<'_>, args: &BindConnArgs) -> Result<BindConnOk, Status> {
     let session = cx.server.sessions.find(&args.session)?;
     session.client.renew(cx.server.now());
@@ -49,7 +50,7 @@ pub fn destroy(cx: &Context<'_>, args: &DestroySessionArgs) -> Result<(), Status
     }
     let session = cx.server.sessions.find(&args.session)?;
     cx.server.clients.lock().may_end(session.client.id, cx.principal())?;
-    // Calls that still run would answer into a session that is no more.
+    // Running calls would reply into a destroyed session.
     if session.busy(own.then_some(cx.slot)) {
         return Err(Status::Delay);
     }
@@ -77,13 +78,13 @@ pub async fn destroy_client(cx: &Context<'_>, args: &DestroyClientidArgs) -> Res
 pub async fn reclaim_complete(cx: &Context<'_>, args: &ReclaimCompleteArgs) -> Result<(), Status> {
     let client = cx.client()?;
     if args.one_fs {
-        // About a file system that moved here; none does.
+        // This concerns file system migration, which is not supported.
         return cx.current().map(drop);
     }
     if client.reclaim_complete() {
         return Err(Status::CompleteAlready);
     }
-    // First the metadata store, or what is not reclaimed would stay reserved.
+    // Update the metadata store first, or unreclaimed locks would stay reserved.
     cx.server.give_up_unreclaimed(client.id).await?;
     if !client.complete_reclaim() {
         return Err(Status::CompleteAlready);

@@ -21,7 +21,7 @@ async fn set(cx: &Context<'_>, args: &SetAttrArgs) -> Result<Bitmap, Status> {
     let wanted = Attributes::from_fattr(&args.attributes)?;
     let asked = wanted.mask();
     let wanted = delegations::with_times(cx, node.key(), wanted, &args.stateid)?;
-    // RFC 8275 §4.2: only what is being made has a umask.
+    // RFC 8275 §4.2: a umask is valid only on creation.
     if wanted.mode_umask.is_some() {
         return Err(Status::Inval);
     }
@@ -33,9 +33,9 @@ async fn set(cx: &Context<'_>, args: &SetAttrArgs) -> Result<Bitmap, Status> {
         authorize(cx, node, &args.stateid, open::ACCESS_WRITE).await?;
     }
     let _change = changes::change(cx, node).await?;
-    // Its mode may have changed since the open that allows it, and is not asked again.
+    // Resizing was authorized above. The mode may have changed since the open, and is not checked again.
     match node.set_attributes(cx.caller, &set, sized).await {
-        // The file has another owner meanwhile: its times are those of the last write.
+        // The file's owner has changed, so it keeps the timestamps of the last write.
         Err(Status::Perm | Status::Access) if asked.is_subset_of(&attributes::DELEGATED) => return Ok(Bitmap::EMPTY),
         set => set?,
     }

@@ -21,7 +21,7 @@ pub fn free(cx: &Context<'_>, args: &FreeStateidArgs) -> Result<(), Status> {
         client.has_freed_delegation();
         return Ok(());
     }
-    // What a former home gave and nobody has used here costs nothing.
+    // A former home node's stateid that was never used here has no state to free.
     if client.taken_over && table.is_unseen(&stateid) { Ok(()) } else { table.free(client.id, &stateid) }
 }
 

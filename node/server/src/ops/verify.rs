@@ -1,4 +1,4 @@
-//! VERIFY (RFC 8881 §18.31) and NVERIFY (§18.15): compares as the wire does, byte by byte.
+//! VERIFY (RFC 8881 §18.31) and NVERIFY (§18.15), which compare the encoded attributes byte by byte.
 
 use forebay_proto::nfs4::{Attr, Attributes, Status, ops::verify::VerifyArgs};
 
@@ -18,12 +18,12 @@ pub async fn run(cx: &Context<'_>, args: &VerifyArgs) -> Result<bool, Status> {
     Ok(getattr::tell(cx, &mask).await? == args.attributes)
 }
 
-/// VERIFY: goes on if they are the same.
+/// VERIFY: succeeds if the attributes are equal.
 pub async fn verify(cx: &Context<'_>, args: &VerifyArgs) -> Result<(), Status> {
     if run(cx, args).await? { Ok(()) } else { Err(Status::NotSame) }
 }
 
-/// NVERIFY: goes on if they are not.
+/// NVERIFY: succeeds if the attributes differ.
 pub async fn nverify(cx: &Context<'_>, args: &VerifyArgs) -> Result<(), Status> {
     if run(cx, args).await? { Err(Status::Same) } else { Ok(()) }
 }

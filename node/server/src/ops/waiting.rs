@@ -1,6 +1,7 @@
-//! Who waits for a lock is told when it is free (CB_NOTIFY_LOCK, RFC 8881 §20.11). Linux asks again by itself after up to half a minute.
+//! Notifies blocked lock requests when the lock becomes free (CB_NOTIFY_LOCK, RFC 8881 §20.11). Without it, Linux polls
+//! at intervals of up to half a minute.
 //!
-//! Owns: the list of those who wait. Never does: keep a lock for them: whoever asks first has it.
+//! The lock is not reserved for a waiter. The first request gets it.
 
 use std::{
     sync::{Arc, Weak},
@@ -15,11 +16,11 @@ use tokio::{sync::mpsc, time::Instant};
 
 use crate::{server::Server, state::waiting::Waiter};
 
-/// How often it is looked whether a lock is free, while somebody waits. In a cluster another node may have freed it.
+/// The polling interval for awaited locks. Polling is needed because another node may release them.
 const LOOK: Duration = Duration::from_millis(25);
-/// Who has not asked again by then waits no more.
+/// A waiter that has not repeated its request by then is dropped.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(90);
-/// Locks waited for at once; who waits for more asks again by himself.
+/// Maximum number of waiters. Further ones rely on their own polling.
 const WAITING_MAX: usize = 4096;
 
 fn is_free(waiter: &Waiter, server: &Server) -> bool {
@@ -32,11 +33,11 @@ async fn notify(waiter: Waiter) {
     let owner = forebay_proto::nfs4::LimitedOpaque::new(waiter.owner.owner).unwrap_or_default();
     let owner = StateOwner { clientid: waiter.owner.client, owner };
     let notify = CallbackOp::NotifyLock(CbNotifyLockArgs { handle: waiter.handle, owner });
-    // Not reached, it asks again by itself.
+    // If the callback fails, the client polls by itself.
     let _ = waiter.session.ask(notify).await;
 }
 
-/// Remembers that somebody was refused a lock that he waits for.
+/// Registers a waiter whose blocking lock request was denied.
 pub fn wait(server: &Arc<Server>, waiter: Waiter) {
     let waiting = server.waiting.get_or_init(|| {
         let (sender, receiver) = mpsc::channel(WAITING_MAX);

@@ -5,13 +5,17 @@ use forebay_proto::nfs4::{
     ops::write::{WriteArgs, WriteOk},
 };
 
-use super::{Context, authorize, changes, commit::mixed, regular};
+use super::{
+    Context, authorize, changes,
+    commit::{local_verifier, mixed},
+    regular,
+};
 
 pub async fn run(cx: &Context<'_>, args: WriteArgs) -> Result<WriteOk, Status> {
     let node = regular(cx.file()?)?;
     node.export.writable()?;
     authorize(cx, node, &args.stateid, open::ACCESS_WRITE).await?;
-    let verifier = cx.server.write_verifier();
+    let verifier = local_verifier(cx, node);
     let end = args.offset.checked_add(args.data.len() as u64).ok_or(Status::Inval)?;
     if end > i64::MAX.cast_unsigned() {
         return Err(Status::Fbig);
@@ -23,7 +27,7 @@ pub async fn run(cx: &Context<'_>, args: WriteArgs) -> Result<WriteOk, Status> {
     let stable = args.stable != StableHow::Unstable;
     let data = args.data.as_bytes().clone();
     let written = node.write(cx.caller, args.offset, data, stable).await;
-    // The error of a stable write may be of an earlier write-back, and is told once.
+    // A stable write may report the error of an earlier write-back, which the kernel reports only once.
     let written = written.inspect_err(|_| {
         if stable && node.volume().is_local() {
             cx.server.lost_writes();

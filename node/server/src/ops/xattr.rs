@@ -18,7 +18,7 @@ use forebay_vfs::XattrSet;
 use super::{Context, changes, durable};
 use crate::files::{FileNode, Node};
 
-/// Names longer than any Linux xattr name without its `user.`.
+/// Maximum length of a Linux xattr name without the prefix `user.`.
 const XATTR_NAME_MAX: usize = 255 - 5;
 
 fn judge_name(name: &[u8]) -> Result<&[u8], Status> {
@@ -62,7 +62,7 @@ pub async fn set(cx: &Context<'_>, args: &SetXattrArgs) -> Result<ChangeInfo, St
     let _change = changes::change(cx, node).await?;
     let set = node.xattr_set(cx.caller, name, args.value.as_bytes(), how).await;
     let change = set.map_err(|error| match Status::from(error) {
-        // A file system that has no room left for names and values of one inode says ENOSPC.
+        // ENOSPC here means that the inode has no space left for extended attributes.
         Status::NoSpc => Status::Xattr2Big,
         status => status,
     })?;
@@ -80,7 +80,7 @@ pub async fn remove(cx: &Context<'_>, args: &RemoveXattrArgs) -> Result<ChangeIn
     Ok(change)
 }
 
-/// LISTXATTRS: the cookie is how many names were told before.
+/// LISTXATTRS. The cookie is the number of names already returned.
 pub async fn list(cx: &Context<'_>, args: &ListXattrsArgs) -> Result<ListXattrsOk, Status> {
     let names = match cx.current()? {
         Node::Pseudo(_) => Vec::new(),
@@ -91,7 +91,7 @@ pub async fn list(cx: &Context<'_>, args: &ListXattrsArgs) -> Result<ListXattrsO
         }
     };
     let told = usize::try_from(args.cookie).ok().filter(|told| *told <= names.len()).ok_or(Status::BadCookie)?;
-    // Cookie, count and eof stand around the names.
+    // The cookie, the count and the EOF flag take 16 bytes.
     let mut room = (args.max_count.min(cx.payload_room()) as usize).checked_sub(16).ok_or(Status::TooSmall)?;
     let mut fits = Vec::new();
     for name in &names[told..] {

@@ -8,7 +8,8 @@ use super::Server;
 use crate::users::{Known, Who};
 
 impl Server {
-    /// What the name service tells of them, if an export goes by that and it knows the user. Who is known to this node does not wait.
+    /// Returns the user's groups from the name service, if any export uses them and the user exists. A cached user
+    /// causes no wait.
     pub(crate) async fn groups_of(&self, credential: &Credential) -> Option<Arc<[u32]>> {
         let Credential::Sys(sys) = credential else { return None };
         if sys.groups.len() == AUTH_SYS_GROUPS_MAX {

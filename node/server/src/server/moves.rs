@@ -1,6 +1,4 @@
-//! Clients that go from node to node: taken over when their home is gone, or sent away by it.
-//!
-//! Owns: what is done with them, and in which order. Never does: choose where one goes.
+//! Client migration: adopting the clients of a failed or draining node, and releasing this node's own.
 
 use std::time::Duration;
 
@@ -16,10 +14,10 @@ use crate::{
     state::clients::{Ahead, Stay},
 };
 
-/// Between looks whether a client has been taken over.
+/// The polling interval while another call adopts the client.
 const SOON: Duration = Duration::from_millis(5);
 
-/// A client that is being taken over, until this goes.
+/// Marks a client as being adopted until dropped.
 struct Coming<'a> {
     server: &'a Server,
     client: ClientId,
@@ -32,29 +30,28 @@ impl Drop for Coming<'_> {
 }
 
 impl Server {
-    /// A client whose record another node has replaced: nothing of it is left here. The metadata store has let go of
-    /// what it held.
+    /// Drops all local state of a client whose record another node has replaced. The metadata store has already
+    /// released its locks.
     pub fn supersede(&self, client: ClientId) {
         self.clients.lock().remove(client);
         self.sessions.remove_client(client);
         self.files.release_client(client);
     }
 
-    /// As [`Server::supersede`], for one that the metadata store has given to another node while it was connected here:
-    /// it is to ask there.
+    /// Like [`Server::supersede`], for a client that has migrated. Its connections here are closed.
     fn let_go(&self, client: ClientId) {
         let shared = self.clients.lock().shared(client).cloned();
-        // First, so that a call which finds it gone knows why.
+        // Set this first, so that a call which finds the client gone knows why.
         if let Some(shared) = shared {
             shared.set_stay(Stay::Gone);
         }
         self.supersede(client);
     }
 
-    /// Lets go of clients that another node has taken over: this one was thought dead, and may have slept.
+    /// Drops the clients that other nodes have adopted, for example while this node was stalled and declared failed.
     pub fn let_go_of_moved(&self) {
         let (mut moved, home) = (self.clients.lock().ids(), self.home());
-        // Of some the metadata store was to forget, and did not hear it in time.
+        // Include the clients whose records could not be removed in time.
         moved.extend(self.unfreed.lock().iter());
         self.plane.read(|state| {
             moved.retain(|client| state.clients.client(client.0).is_some_and(|record| record.home != home));
@@ -66,17 +63,19 @@ impl Server {
         }
     }
 
-    /// Whether the metadata store has given this node a client of which its tables know nothing. So it is when the
-    /// leader is lost between a client's move and the answer that tells of it.
+    /// Whether the metadata store assigns a client to this node that is not in its tables. That happens if the leader
+    /// fails between committing a migration and replying.
     pub fn was_given(&self, unknown: &ClientRecord) -> bool {
         unknown.home == self.home() && !self.unfreed.lock().contains(&ClientId(unknown.clientid))
     }
 
-    /// Takes over a client whose home is gone, so that it goes on with what it had there. One write to the metadata
-    /// store, which fences the former home. Does nothing if there is no such client, or it is to reclaim.
+    /// Adopts an orphaned client with its state. This takes one write to the metadata store, which fences the former
+    /// home node. Does nothing if there is no such client or it has to reclaim.
     ///
     /// # Errors
-    /// The metadata store does not answer, or another node was faster: look again where the client is.
+    ///
+    /// The metadata store is unavailable. After any result the caller must route the call again, since another node may
+    /// have been faster.
     pub async fn take_over(&self, client: ClientId) -> Result<(), MetadataError> {
         if self.options.failover == Failover::Reclaim {
             return Ok(());
@@ -87,18 +86,22 @@ impl Server {
         let record = self.plane.read(|state| {
             let may_come = |record: &&ClientRecord| state.is_vacant(record.home) || self.was_given(record);
             let record = state.clients.client(client.0).filter(may_come);
-            // What is still to be reclaimed cannot be gone on with.
+            // A client with locks still to reclaim cannot be adopted.
             record.filter(|_| state.locks.inherits(client.0).is_none()).cloned()
         });
         let Some(record) = record else { return Ok(()) };
         if !self.coming.lock().insert(client) {
-            // Another of its calls has it brought.
+            // Another call of this client is already adopting it.
             while self.is_coming(client) {
                 tokio::time::sleep(SOON).await;
             }
             return Ok(());
         }
         let _coming = Coming { server: self, client };
+        if let Some(fencing) = self.fencing.get() {
+            // The former home may be back before this client's first mutation.
+            fencing.observe();
+        }
         if self.bring(client, &record).await? {
             tracing::info!(client = client.0, from = record.home.node.0, "a client goes on here");
             self.metrics.taken_over.increment(1);
@@ -111,10 +114,10 @@ impl Server {
         if record.home != self.home() {
             let command = Command::MoveClient { clientid: client.0, from: record.home, to: self.home() };
             let moved = self.plane.propose(command).await?;
-            // From here on this node's replica says so too.
+            // Make this node's replica show the move.
             let caught_up = self.plane.catch_up().await;
             if moved != Reply::Done {
-                // Another node was faster, or an earlier try of this one of which it never heard.
+                // Another node was faster, or an earlier attempt by this node succeeded without a reply.
                 caught_up?;
                 let now = self.plane.read(|state| state.clients.client(client.0).map(|record| record.home));
                 if now != Some(self.home()) {
@@ -134,18 +137,18 @@ impl Server {
         Ok(is_here)
     }
 
-    /// Whether a client is being taken over at this moment.
+    /// Whether a client is being adopted at this moment.
     pub fn is_coming(&self, client: ClientId) -> bool {
         self.coming.lock().contains(&client)
     }
 
-    /// Has a client go on at another node: what runs is finished, the metadata store is told that any node may take it,
-    /// and its connections are closed. `false`: it stays, since the metadata store does not answer or a call does not
-    /// end in time.
+    /// Migrates a client away: finishes its running calls, marks it in the metadata store as free for adoption, and
+    /// closes its connections. Returns `false` if it stays, because the store is unavailable or a call did not end in
+    /// time.
     pub async fn release(&self, client: ClientId, within: Duration) -> bool {
         let Some(shared) = self.clients.lock().shared(client).cloned() else { return true };
         if !self.may_change() {
-            // The metadata store would not answer either, and the client's calls would wait for it.
+            // Without a node lease the proposal would hang, and block the client's calls meanwhile.
             return false;
         }
         shared.set_stay(Stay::Leaving);
@@ -156,7 +159,7 @@ impl Server {
         };
         let released = Command::MoveClient { clientid: client.0, from: self.home(), to: Home::NONE };
         let is_quiet = tokio::time::timeout(within, quiet).await.is_ok();
-        // Once it is sent it is waited for: what is committed after all would move a client whose calls have begun again.
+        // The proposal has no timeout here. A late commit would move a client whose calls have resumed.
         let is_released = is_quiet && self.plane.propose(released).await.is_ok();
         if is_released {
             self.let_go(client);

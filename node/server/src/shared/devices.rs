@@ -1,6 +1,6 @@
-//! Where clients reach the nodes that have a file's data (pNFS devices, RFC 8435 §5.1).
+//! The addresses at which clients reach the nodes as data servers (pNFS devices, RFC 8435 §5.1).
 //!
-//! Owns: what each node says of its own address, and when layouts point to the wrong nodes. Never does: choose whom to read from.
+//! Each node reports its own address. This module also signals the ring changes that make layouts obsolete.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -24,22 +24,22 @@ use futures_util::{StreamExt as _, stream};
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-/// How often it is looked whether the ring has turned.
+/// The polling interval for ring changes.
 const LOOK: Duration = Duration::from_millis(250);
-/// All nodes are looked at every so many times: of hundreds there is much to look at, and mostly nothing new.
+/// Without a ring change, the node table is scanned only once in this many polls, since it may have hundreds of nodes.
 const ALL_EVERY: u32 = 20;
-/// How long another node may take to say where it is.
+/// Timeout of an address request.
 const ASK: Duration = Duration::from_secs(1);
-/// So many are asked at once.
+/// Maximum number of concurrent address requests.
 const ASKED_AT_ONCE: usize = 16;
 
-/// A node as it was started: one that starts anew is another device, so that clients which gave the first one up try it.
+/// A node ID and boot epoch. A restarted node is a new device, so that clients which gave up on the old one try it.
 type Start = (NodeId, u32);
 
-/// What the nodes of the cluster say of themselves.
+/// The data server addresses of the cluster's nodes.
 pub struct Devices {
     me: Start,
-    /// Where clients reach this node; `None`: they do not.
+    /// The address at which clients reach this node, if they can.
     own: Option<SocketAddr>,
     plane: MetadataStore,
     control: Arc<dyn Control>,
@@ -54,7 +54,7 @@ impl std::fmt::Debug for Devices {
 }
 
 impl Devices {
-    /// Of this node, which clients reach at `own`. It answers others, and asks them, from now on.
+    /// Starts exchanging addresses with the other nodes. Clients reach this node at `own`.
     pub fn begin(node: &ThisNode, own: Option<SocketAddr>) -> Arc<Self> {
         let me = (node.me, node.epoch);
         let devices = Arc::new(Self {
@@ -70,12 +70,12 @@ impl Devices {
         devices
     }
 
-    /// Changes whenever other nodes have the data than before.
+    /// Subscribes to ring changes.
     pub fn turns(&self) -> watch::Receiver<u64> {
         self.turns.subscribe()
     }
 
-    /// A node as clients know it, if they reach it and it serves.
+    /// Returns a node's device ID, if it is serving and clients can reach it.
     pub fn device(&self, node: NodeId) -> Option<DeviceId> {
         let epoch = self.plane.read(|state| {
             let record = state.nodes.node(node).filter(|record| record.state == NodeState::Serving);
@@ -88,7 +88,7 @@ impl Devices {
         Some(device)
     }
 
-    /// Where a device is; `None` if there is none such any more.
+    /// Returns a device's address, or `None` if the device no longer exists.
     pub fn address(&self, device: &DeviceId) -> Option<SocketAddr> {
         let (node, rest) = device.split_first_chunk::<8>()?;
         let (epoch, _) = rest.split_first_chunk::<4>()?;
@@ -96,7 +96,7 @@ impl Devices {
         self.known.read().get(&start).copied().flatten()
     }
 
-    /// Asks nodes that have come; whether all that are there are known.
+    /// Fetches the addresses of new nodes. Returns whether all serving nodes have responded.
     async fn look(&self) -> bool {
         let (ring, nodes): (u64, HashSet<Start>) = self.plane.read(|state| {
             let serving = state.nodes.iter().filter(|(_, record)| record.state == NodeState::Serving);
@@ -128,7 +128,7 @@ async fn follow(devices: Weak<Devices>) {
     for round in 0_u32.. {
         let Some(now) = devices.upgrade() else { return };
         let ring = now.plane.read(|state| state.nodes.ring().epoch);
-        // A node that starts anew within its lease turns no ring.
+        // A node that restarts within its lease causes no ring change.
         if seen != Some(ring) || round.is_multiple_of(ALL_EVERY) {
             seen = now.look().await.then_some(ring);
         }

@@ -1,11 +1,12 @@
-//! A duplicate request cache that outlives its node.
+//! A duplicate request cache that survives the failure of its node.
 //!
-//! While a client's home lives, its sessions see to it that nothing is done twice (RFC 8881 §2.10.6). Who goes on at another node after the home was lost
-//! sends again whatever had no answer, and a REMOVE that was done finds nothing the second time. So a home tells one other node of each such call as it
-//! begins, and whoever takes the client over asks for it before it calls the second time a failure. Once the client must have its answer the other node
-//! forgets it again: what is asked for later is meant, as by a script that takes a directory for a lock.
+//! While a client's home node lives, sessions give exactly-once semantics (RFC 8881 §2.10.6). After a failover the
+//! client resends its unanswered calls, and a REMOVE that was executed would fail with NOENT. The home node therefore
+//! records each non-idempotent call at one other node, the witness, without delaying the call. The adopting node looks
+//! for that record before it reports a failure. Replies are not stored.
 //!
-//! Owns: what other nodes have begun. Never does: keep replies, or hold up a call that is told of. Lost with both nodes at once.
+//! The record is removed once the client must have received its reply, since a later identical call is a new one, as
+//! from a script that uses a directory as a lock. Records are lost if both nodes fail together.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -30,39 +31,50 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
-/// Calls that are remembered: those of some minutes, in two megabytes.
+/// Maximum number of records: a few minutes of calls, in two megabytes.
 const CALLS_MAX: usize = 1 << 16;
-/// For how long: clients come back within half a minute, and may be told to wait.
+/// Lifetime of a record. Clients reconnect within half a minute, and may then get DELAY.
 const KEPT: Duration = Duration::from_secs(180);
-/// So long after a call was over its client has the answer.
+/// This long after a call ended, its client is assumed to have the reply.
 const ANSWERED: Duration = Duration::from_secs(5);
-/// How often others are told to forget, and of how many calls at a time.
+/// The interval and the batch size for removing records at the witness.
 const FORGET_EVERY: Duration = Duration::from_secs(1);
 const FORGOTTEN_AT_ONCE: usize = 1024;
-/// How long another node may take.
+/// Timeout of a request to another node.
 const ASK: Duration = Duration::from_secs(1);
-/// Calls that are being told of at a time. Beyond it the other node is in trouble, and none is held up for it.
+/// Maximum number of records in flight. Beyond it the witness is overloaded, and calls proceed without a record.
 const TOLD_AT_ONCE: usize = 512;
 
-/// A call: whose, and a digest of what it does.
+/// No process has this epoch.
+const NO_EPOCH: u32 = 0;
+
+/// A record that was sent to a witness.
+#[derive(Debug)]
+pub(crate) struct Record {
+    witness: NodeId,
+    call: Call,
+    sent: tokio::task::JoinHandle<()>,
+}
+
+/// A client ID and the digest of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct Call {
     client: u64,
     digest: u64,
 }
 
-/// Of a call, and the epoch of the process that sends it.
+/// A peer message. Each includes the sender's boot epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Message {
-    /// The sender begins it.
+    /// Records that the sender begins a call.
     Begins(Call, u32),
-    /// Whether another process than the sender has said so.
+    /// Asks whether a process other than the sender has recorded the call.
     HasBegun(Call, u32),
-    /// The sender's client knows how they ended.
+    /// Removes the records of calls whose results the client knows.
     Answered(Vec<Call>, u32),
 }
 
-/// What others have begun, oldest first.
+/// Recorded calls, oldest first, each with the boot epoch of its process.
 #[derive(Debug, Default)]
 struct Begun(VecDeque<(Call, u32, Instant)>);
 
@@ -77,7 +89,7 @@ impl Begun {
     fn forget(&mut self, calls: &[Call], by: u32) {
         let mut often = HashMap::<Call, usize>::new();
         calls.iter().for_each(|call| *often.entry(*call).or_default() += 1);
-        // The oldest first: the same may have begun again since.
+        // Remove the oldest records first, since the same call may have begun again.
         self.0.retain(|(call, begun_by, _)| match often.get_mut(call).filter(|left| *begun_by == by && **left > 0) {
             Some(left) => {
                 *left -= 1;
@@ -87,21 +99,25 @@ impl Begun {
         });
     }
 
-    /// Whether any but `asker` has begun it: that one has just told of its own try.
+    /// Whether a process other than `asker`, which has just recorded its own attempt, has begun the call.
     fn has(&self, call: Call, asker: u32, now: Instant) -> bool {
         let of_late = self.0.iter().rev().take_while(|(.., at)| now.duration_since(*at) <= KEPT);
         of_late.into_iter().any(|(begun, by, _)| *begun == call && *by != asker)
     }
 }
 
-/// Tells another node what this one begins, and remembers what others do.
+/// Records this node's non-idempotent calls at its witness, and stores the records of other nodes.
 pub struct Duplicates {
     me: NodeId,
     epoch: u32,
     plane: MetadataStore,
     control: Arc<dyn Control>,
     begun: Mutex<Begun>,
-    /// Calls of this node that are over, oldest first.
+    /// This node's calls whose outcome is unknown.
+    abandoned: Mutex<Begun>,
+    /// Other nodes' records that have turned a retry into a success here.
+    used: Mutex<Begun>,
+    /// This node's finished calls, oldest first.
     over: Mutex<VecDeque<(Call, Instant)>>,
     telling: Arc<Semaphore>,
 }
@@ -113,7 +129,7 @@ impl std::fmt::Debug for Duplicates {
 }
 
 impl Duplicates {
-    /// Of this node, which remembers for others from now on.
+    /// Creates this node's cache and registers the handler for peers' records.
     pub fn begin(node: &ThisNode) -> Arc<Self> {
         let duplicates = Arc::new(Self {
             me: node.me,
@@ -121,6 +137,8 @@ impl Duplicates {
             plane: node.plane.clone(),
             control: node.control.clone(),
             begun: Mutex::default(),
+            abandoned: Mutex::default(),
+            used: Mutex::default(),
             over: Mutex::default(),
             telling: Arc::new(Semaphore::new(TOLD_AT_ONCE)),
         });
@@ -129,20 +147,58 @@ impl Duplicates {
         duplicates
     }
 
-    /// A call begins that must not be done twice. Another node is told in the background.
+    /// Records at the witness, in the background, that a non-idempotent call begins.
     pub fn begins(&self, client: ClientId, digest: u64) {
-        let Some(witness) = self.witness() else { return };
-        let Ok(permit) = self.telling.clone().try_acquire_owned() else { return };
-        let message = encode(&Message::Begins(Call { client: client.0, digest }, self.epoch));
-        let control = self.control.clone();
-        tokio::spawn(async move {
-            // Who does not hear it cannot tell of it: then the client is told what the source says.
+        self.record(client, digest);
+    }
+
+    /// As [`Duplicates::begins`]. `None`: there is no witness, or it is overloaded.
+    pub(crate) fn record(&self, client: ClientId, digest: u64) -> Option<Record> {
+        let (witness, permit) = (self.witness()?, self.telling.clone().try_acquire_owned().ok()?);
+        let call = Call { client: client.0, digest };
+        let (message, control) = (encode(&Message::Begins(call, self.epoch)), self.control.clone());
+        let sent = tokio::spawn(async move {
+            // Without the record, a retry gets the source's error.
             let _ = control.call(witness, Topic::Duplicates, message, ASK).await;
             drop(permit);
         });
+        Some(Record { witness, call, sent })
     }
 
-    /// A call that began is over, and its answer about to be sent.
+    /// Removes the record of a call that the source has refused. `false`: the witness did not confirm it.
+    pub(crate) async fn withdraw(&self, Record { witness, call, sent }: Record) -> bool {
+        let _ = sent.await;
+        let message = encode(&Message::Answered(vec![call], self.epoch));
+        self.control.call(witness, Topic::Duplicates, message, ASK).await.is_ok()
+    }
+
+    /// Records a call that this node abandoned when its lease ended. The client may retry it here.
+    pub(crate) fn record_abandoned(&self, client: ClientId, digest: u64) {
+        self.abandoned.lock().add(Call { client: client.0, digest }, NO_EPOCH, Instant::now());
+    }
+
+    /// Whether this node has abandoned a call of the client that may still be retried.
+    pub(crate) fn has_abandoned(&self, client: ClientId) -> bool {
+        self.abandoned.lock().0.iter().any(|(call, _, at)| call.client == client.0 && at.elapsed() <= KEPT)
+    }
+
+    /// Uses up the record of an abandoned call. `false`: there is none.
+    pub(crate) fn take_abandoned(&self, client: ClientId, digest: u64) -> bool {
+        let (call, mut abandoned) = (Call { client: client.0, digest }, self.abandoned.lock());
+        let is_recorded = abandoned.has(call, self.epoch, Instant::now());
+        abandoned.forget(&[call], NO_EPOCH);
+        is_recorded
+    }
+
+    /// Marks another node's record as used: one execution explains one retry. `false`: it was used before.
+    pub(crate) fn use_once(&self, client: ClientId, digest: u64) -> bool {
+        let (call, mut used, now) = (Call { client: client.0, digest }, self.used.lock(), Instant::now());
+        let is_first = !used.has(call, self.epoch, now);
+        used.add(call, NO_EPOCH, now);
+        is_first
+    }
+
+    /// Notes that a recorded call has finished and its reply is about to be sent.
     pub fn ends(&self, client: ClientId, digest: u64) {
         let mut over = self.over.lock();
         if over.len() < CALLS_MAX {
@@ -150,20 +206,20 @@ impl Duplicates {
         }
     }
 
-    /// Calls whose clients have had their answers for a while.
+    /// Removes and returns a batch of calls whose clients must have received their replies.
     fn answered(&self, now: Instant) -> Vec<Call> {
         let mut over = self.over.lock();
         let count = over.iter().take_while(|(_, at)| now.duration_since(*at) > ANSWERED).count();
         over.drain(..count.min(FORGOTTEN_AT_ONCE)).map(|(call, _)| call).collect()
     }
 
-    /// Whether a node that is gone had begun the call.
+    /// Whether another process has recorded the call, at this node or any other.
     pub async fn had_begun(&self, client: ClientId, digest: u64) -> bool {
         let call = Call { client: client.0, digest };
         if self.begun.lock().has(call, self.epoch, Instant::now()) {
             return true;
         }
-        // The one that was told is not known here: the ring may have turned since.
+        // Ask all nodes, because the membership may have changed since the witness was chosen.
         let message = encode(&Message::HasBegun(call, self.epoch));
         let others = self.plane.read(|state| others(state, self.me));
         let ask = |node| self.control.call(node, Topic::Duplicates, message.clone(), ASK);
@@ -176,7 +232,7 @@ impl Duplicates {
         false
     }
 
-    /// The next node that serves, so that each remembers for one other.
+    /// The witness is the next serving node by ID, so that each node is the witness of one other.
     fn witness(&self) -> Option<NodeId> {
         self.plane.read(|state| {
             let serving = state.nodes.iter().filter(|(id, node)| *id != self.me && node.state == NodeState::Serving);
@@ -185,7 +241,7 @@ impl Duplicates {
     }
 }
 
-/// Has the other node forget what need not be remembered, while this one is there.
+/// Periodically removes the records of answered calls at the witness.
 async fn let_forget(duplicates: Weak<Duplicates>) {
     loop {
         tokio::time::sleep(FORGET_EVERY).await;
@@ -195,7 +251,7 @@ async fn let_forget(duplicates: Weak<Duplicates>) {
             let (is_last, Some(witness)) = (calls.len() < FORGOTTEN_AT_ONCE, duplicates.witness()) else { break };
             if !calls.is_empty() {
                 let message = encode(&Message::Answered(calls, duplicates.epoch));
-                // One that does not hear it forgets by itself, later.
+                // If this is lost, the records expire later.
                 let _ = duplicates.control.call(witness, Topic::Duplicates, message, ASK).await;
             }
             if is_last {

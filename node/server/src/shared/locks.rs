@@ -1,14 +1,11 @@
-//! Byte-range locks and share reservations of the whole cluster.
+//! Cluster-wide byte-range locks and share reservations. Stateids stay in each node's own tables.
 //!
-//! Owns: asking the metadata store, and other nodes, before this node's own tables take a lock or an open that excludes
-//! others. Never does: keep stateids (the node's tables do). A node on its own has no such thing: its own tables know
-//! all.
+//! Byte-range locks are granted by the metadata store, which orders them all. Opens without a deny mode are not stored
+//! there. Each is checked, under its table's lock, against the share reservations in this node's replica.
 //!
-//! Why nobody gets past: ranges are the metadata store's, so there is one order of all locks. Opens that deny nothing
-//! are not told to the metadata store; each is judged, under its table's lock, by the denials in this node's replica.
-//! An open that denies something is in the metadata store first; then every other node is asked whether it has an open
-//! that is denied, and looks into its table only when its replica has the denial: what it opened before it finds, and
-//! what it opens afterwards meets the denial.
+//! An open with a deny mode is first committed to the metadata store. Then every other node is asked for conflicting
+//! opens, and searches its table only once its replica has the reservation. It thus finds all earlier opens, and all
+//! later ones see the reservation.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,29 +28,29 @@ use crate::state::{
     locks::{Held, LockOwner, Range},
 };
 
-/// How long another node may take: it may have to catch up with the metadata store.
+/// Timeout of a request to another node, which may have to catch up with the metadata store.
 const ASK: Duration = Duration::from_secs(3);
-/// What nodes ask each other.
+/// A peer request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Question {
-    /// Whether this client's lease is over; if so it is freed.
+    /// Frees this client if its lease has expired.
     Expire { clientid: u64 },
-    /// Whether somebody else has the file open in a way that this denies.
+    /// Asks whether another open-owner has an open that conflicts with this share reservation.
     Opens { file: u128, clientid: u64, owner: Vec<u8>, access: u8, deny: u8 },
 }
 
-/// Why there is no lock, or no open.
+/// Why a lock or an open is refused.
 #[derive(Clone, Debug)]
 pub enum Refusal {
-    /// Somebody's lock.
+    /// A conflicting lock.
     Held(Held),
-    /// Somebody's open.
+    /// A conflicting open of this client.
     Shared(ClientId),
-    /// Ask again.
+    /// Another failure, such as DELAY.
     Status(Status),
 }
 
-/// The cluster's locks as one of its nodes uses them.
+/// One node's access to the cluster-wide locks.
 pub struct SharedLocks {
     pub(crate) plane: MetadataStore,
     pub(crate) me: NodeId,
@@ -67,7 +64,7 @@ impl std::fmt::Debug for SharedLocks {
     }
 }
 
-/// What the metadata store calls a file: the same on every node, since file systems' indices are the metadata store's.
+/// A file's key in the metadata store. It is the same on every node, because the store assigns the fsid indices.
 fn key(file: TableKey) -> FileKey {
     FileKey::of_digest(file.0)
 }
@@ -88,7 +85,7 @@ fn held(held: &state::ByteRangeLock) -> Held {
 impl SharedLocks {
     async fn propose(&self, locking: Locking) -> Result<Reply, Refusal> {
         let clientid = locking.clientid();
-        // All of these may be said twice: who asks again after DELAY does no harm.
+        // These commands are idempotent, so a retry after DELAY is harmless.
         let proposed = self.plane.propose(Command::AtHome { home: self.home, locking }).await;
         let reply = proposed.map_err(|error| {
             tracing::warn!(%error, "the plane does not answer; the client is told to ask again");
@@ -96,18 +93,19 @@ impl SharedLocks {
         })?;
         let is_known = |state: &forebay_meta::State| state.clients.is_recorded(clientid);
         match reply {
-            // Its sessions are elsewhere, and soon it hears that.
+            // The client has another home node, which it will soon be routed to.
             Reply::Absent if self.plane.read(is_known) => Err(Refusal::Status(Status::Delay)),
-            // It has just been forgotten.
+            // The client has just been removed.
             Reply::Absent => Err(Refusal::Status(Status::BadStateid)),
             reply => Ok(reply),
         }
     }
 
-    /// Takes a range.
+    /// Acquires a byte-range lock.
     ///
     /// # Errors
-    /// Somebody else has it. DELAY: the metadata store does not answer, and may have given it all the same.
+    ///
+    /// A conflict, or DELAY if the metadata store did not respond. The lock may then have been granted all the same.
     pub async fn lock(
         &self,
         file: TableKey,
@@ -122,23 +120,25 @@ impl SharedLocks {
         }
     }
 
-    /// Gives a range up.
+    /// Unlocks a range.
     ///
     /// # Errors
-    /// The metadata store does not answer.
+    ///
+    /// The metadata store is unavailable.
     pub async fn unlock(&self, file: TableKey, of: &LockOwner, range: Range) -> Result<(), Status> {
         self.release(Locking::Unlock(key(file), owner(of), range)).await
     }
 
-    /// Gives all of an owner's ranges up.
+    /// Releases all of a lock-owner's ranges of a file.
     ///
     /// # Errors
-    /// The metadata store does not answer.
+    ///
+    /// The metadata store is unavailable.
     pub async fn release_owner(&self, file: TableKey, of: &LockOwner) -> Result<(), Status> {
         self.release(Locking::ReleaseOwner(key(file), owner(of))).await
     }
 
-    /// Whether another client has locked or denied anything of a file, as far as this node has heard.
+    /// Whether another client has a lock or a share reservation on a file, according to this node's replica.
     pub fn is_locked_by_another(&self, file: TableKey, client: ClientId) -> bool {
         self.plane.read(|state| {
             let Some(locks) = state.locks.file(key(file)) else { return false };
@@ -147,7 +147,7 @@ impl SharedLocks {
         })
     }
 
-    /// Names of a client's owners that have ranges of a file locked.
+    /// The names of a client's lock-owners that have locks on a file.
     pub fn owners(&self, file: TableKey, client: ClientId) -> Vec<Bytes> {
         self.plane.read(|state| {
             let ranges = state.locks.file(key(file)).into_iter().flat_map(state::FileLocks::ranges);
@@ -156,10 +156,11 @@ impl SharedLocks {
         })
     }
 
-    /// Gives up all that a client has locked or denied of a file.
+    /// Releases all of a client's locks and share reservations on a file.
     ///
     /// # Errors
-    /// The metadata store does not answer.
+    ///
+    /// The metadata store is unavailable.
     pub async fn release_all(&self, file: TableKey, client: ClientId) -> Result<(), Status> {
         let denying: Vec<Bytes> = self.plane.read(|state| {
             let shares = state.locks.file(key(file)).into_iter().flat_map(state::FileLocks::shares);
@@ -177,16 +178,17 @@ impl SharedLocks {
 
     async fn release(&self, locking: Locking) -> Result<(), Status> {
         match self.propose(locking).await {
-            // Who is forgotten has nothing left to give up.
+            // A removed client has nothing left to release.
             Ok(_) | Err(Refusal::Status(Status::BadStateid)) => Ok(()),
             Err(_) => Err(Status::Delay),
         }
     }
 
-    /// What is in the way of a range, as of now.
+    /// Returns a conflicting lock, with a linearizable read.
     ///
     /// # Errors
-    /// The metadata store does not answer.
+    ///
+    /// The metadata store is unavailable.
     pub async fn test(
         &self,
         file: TableKey,
@@ -199,23 +201,25 @@ impl SharedLocks {
         self.plane.read_linearizable(look).await.map_err(|_| Status::Delay)
     }
 
-    /// Whether nothing is in the way of a range, as far as this node has heard.
+    /// Whether no lock conflicts with a range, according to this node's replica.
     pub fn is_free(&self, file: TableKey, of: &LockOwner, range: Range, write: bool) -> bool {
         let wanted = lock(of, range, write);
         self.plane.read(|state| state.locks.conflict(key(file), &wanted).is_none())
     }
 
-    /// Somebody whose denial, in this node's replica, forbids an open of this owner. Called under the table's lock.
+    /// Returns a client whose share reservation in this node's replica forbids this open. Call it under the table's
+    /// lock.
     pub fn denies(&self, file: TableKey, client: ClientId, name: &[u8], access: ShareBits) -> Option<ClientId> {
         let share = share(client, name, ShareMode { access, deny: 0 });
         self.plane.read(|state| state.locks.share_conflict(key(file), &share).map(|by| ClientId(by.owner.clientid)))
     }
 
-    /// An open that denies something: it is told to the metadata store, and nobody has an open that it denies. If it
-    /// fails, [`SharedLocks::restore`] what was.
+    /// Commits a share reservation, and checks that no other node has a conflicting open. After a failure the caller
+    /// must call [`SharedLocks::restore`].
     ///
     /// # Errors
-    /// Somebody has, or not all can be asked.
+    ///
+    /// There is a conflict, or the metadata store or a node did not respond.
     pub async fn reserve(
         &self,
         file: TableKey,
@@ -231,11 +235,11 @@ impl SharedLocks {
         self.ask_all(file, &wanted).await
     }
 
-    /// What the owner's open denied before goes on being denied, and no more: after a [`SharedLocks::reserve`] that failed, or for an open that
-    /// is to deny less.
+    /// Reduces a share reservation to these bits, after a failed [`SharedLocks::reserve`] or for OPEN_DOWNGRADE.
     ///
     /// # Errors
-    /// The metadata store does not answer.
+    ///
+    /// The metadata store is unavailable.
     pub async fn restore(
         &self,
         file: TableKey,
@@ -245,14 +249,15 @@ impl SharedLocks {
         if deny == 0 {
             return self.unreserve(file, client, name).await;
         }
-        // Fewer bits than before exclude nobody new: nobody needs to be asked.
+        // Fewer bits cannot cause a new conflict, so other nodes need not be asked.
         self.release(Locking::Share(key(file), share(client, name, ShareMode { access, deny }))).await
     }
 
-    /// Gives up what an open denied.
+    /// Releases an open's share reservation.
     ///
     /// # Errors
-    /// The metadata store does not answer.
+    ///
+    /// The metadata store is unavailable.
     pub async fn unreserve(&self, file: TableKey, client: ClientId, name: &[u8]) -> Result<(), Status> {
         let owner = StateOwner { clientid: client.0, name: state::Bytes(name.to_vec()) };
         self.release(Locking::Unshare(key(file), owner)).await
@@ -270,7 +275,7 @@ impl SharedLocks {
         let asked = others.into_iter().map(|node| self.ask(node, &question));
         for answer in futures_util::future::join_all(asked).await {
             match answer {
-                // Nobody there.
+                // 0 means no conflicting open.
                 Some(0) => {}
                 Some(holder) => return Err(Refusal::Shared(ClientId(holder))),
                 None => return Err(Refusal::Status(Status::Delay)),

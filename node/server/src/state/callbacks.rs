@@ -1,8 +1,8 @@
-//! Calls of this server to its clients, over connections that they have made (RFC 8881 §2.10.3).
+//! Callbacks to clients over connections that they have opened (RFC 8881 §2.10.3).
 //!
-//! Owns: transaction ids and who waits for which answer; one slot of a session's back channel. Never does: sockets: records go out and come in
-//! through whoever serves the connection.
-//! Invariant: one call of a session is under way at a time; its sequence is used again only if the client may not have seen it.
+//! This module matches replies to XIDs and manages one back channel slot per session. The connection's task does the
+//! socket I/O. Invariants: a session has one callback in flight at a time, and a sequence ID is reused only if the
+//! client may not have seen it.
 
 use std::{
     collections::HashMap,
@@ -26,18 +26,18 @@ use forebay_proto::{
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Calls that wait to be sent on one connection.
+/// Capacity of a connection's queue of outgoing callbacks.
 const QUEUE: usize = 64;
-/// A client that says nothing for so long is not called on this connection again.
+/// Timeout of a callback. After it the connection is no longer used as the back channel.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// After so long it is asked for a better connection, should it call meanwhile.
+/// After this long without a reply, the client's next SEQUENCE asks it to bind another connection.
 const SILENCE: Duration = Duration::from_secs(1);
-/// A client that changes its session is done soon.
+/// The retry delay after DELAY, which a client returns briefly while it changes its session.
 const LATER: Duration = Duration::from_millis(100);
-/// How often one thing is said.
+/// Maximum number of attempts per callback.
 const TRIES: usize = 20;
 
-/// A connection's other direction.
+/// The callback direction of a connection.
 #[derive(Debug)]
 pub struct Callbacks {
     outgoing: mpsc::Sender<Encoded>,
@@ -46,35 +46,35 @@ pub struct Callbacks {
 }
 
 impl Callbacks {
-    /// Of a connection that sends what comes out of the receiver.
+    /// Creates the channel. The connection must send the records that come out of the receiver.
     pub fn new() -> (Arc<Self>, mpsc::Receiver<Encoded>) {
         let (outgoing, queued) = mpsc::channel(QUEUE);
         (Arc::new(Self { outgoing, waiting: Mutex::default(), next_xid: AtomicU32::new(1) }), queued)
     }
 
-    /// Whether the connection still stands.
+    /// Whether the connection is still open.
     pub fn is_open(&self) -> bool {
         !self.outgoing.is_closed()
     }
 
-    /// An answer has arrived. `false` if nothing was ever asked here: then it is no answer.
+    /// Delivers a reply. Returns `false` if its XID was never used on this connection.
     pub fn answered(&self, record: Bytes) -> bool {
         let Some(xid) = record.first_chunk::<4>().map(|xid| u32::from_be_bytes(*xid)) else { return false };
         if let Some(waiting) = self.waiting.lock().remove(&xid) {
-            // Whoever asked may have given up.
+            // The caller may have timed out.
             let _ = waiting.send(record);
         }
         (1..self.next_xid.load(Ordering::Relaxed)).contains(&xid)
     }
 
-    /// Makes another node's call under a transaction id of this connection; the answer, under the id that the call had.
+    /// Forwards another node's callback with an XID of this connection. The reply gets the original XID back.
     pub(crate) async fn pass_on(&self, call: Bytes) -> Option<Encoded> {
         let theirs = *call.first_chunk::<4>()?;
         let answer = self.call(|xid| Encoded::from(call).with_prefix(&xid.to_be_bytes())).await?;
         Some(Encoded::from(answer).with_prefix(&theirs))
     }
 
-    /// Makes a call and waits for its answer.
+    /// Sends a callback and waits for its reply.
     async fn call(&self, build: impl FnOnce(u32) -> Encoded) -> Option<Bytes> {
         let xid = self.next_xid.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
@@ -88,7 +88,7 @@ impl Callbacks {
     }
 }
 
-/// Somebody waits for this answer, until he has it or goes away.
+/// Guard that unregisters an awaited XID on drop.
 struct Waiting<'a> {
     callbacks: &'a Callbacks,
     xid: u32,
@@ -100,38 +100,38 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Where a session's client is called.
+/// A session's back channel.
 #[derive(Debug, Default)]
 pub struct BackChannel {
     path: watch::Sender<Option<(Arc<Callbacks>, u32)>>,
-    /// Its client offers a connection to a node that passes no callbacks on.
+    /// The client offered its back channel to a relaying node that passes no callbacks.
     is_elsewhere: AtomicBool,
-    /// Its client has not answered yet what it was asked a while ago: the connection may be dead, and nobody has heard of it.
+    /// A callback has been unanswered for a while, so the connection may be dead.
     is_silent: AtomicBool,
-    /// `csa_sequenceid` of the last call that the client has taken.
+    /// The `csa_sequenceid` of the last callback that the client accepted.
     sequence: tokio::sync::Mutex<u32>,
 }
 
-/// What a client said to CB_SEQUENCE.
+/// The client's response to CB_SEQUENCE.
 #[derive(Debug, PartialEq, Eq)]
 enum Heard {
-    /// It ran the call, which came to this; with the result of what it was asked.
+    /// The client ran the call. This has the overall status and the operation's result.
     Ran(Status, Option<CallbackReply>),
-    /// It has not looked at it: it is about to change its session.
+    /// The client returned DELAY because it is changing its session.
     Later,
-    /// A call of this sequence, of which no answer was heard, had reached it.
+    /// The client had already received this sequence ID, in a call whose reply was lost.
     Used,
 }
 
 impl BackChannel {
-    /// From now on over this connection, in this minor version.
+    /// Binds the back channel to a connection, with this minor version.
     pub fn bind(&self, to: &Arc<Callbacks>, minor_version: u32) {
         self.is_elsewhere.store(false, Ordering::Relaxed);
         self.is_silent.store(false, Ordering::Relaxed);
         self.path.send_replace(Some((to.clone(), minor_version)));
     }
 
-    /// The client offered a connection on which this node cannot call.
+    /// Records that the client offered a connection on which this node cannot send callbacks.
     pub fn offered_elsewhere(&self) {
         self.is_elsewhere.store(true, Ordering::Relaxed);
     }
@@ -140,31 +140,31 @@ impl BackChannel {
         self.path.borrow().clone().filter(|(path, _)| path.is_open())
     }
 
-    /// Whether the connection that it was called on is closed, and it has offered no other.
+    /// Whether the bound connection is closed and the client has bound no other.
     pub(crate) fn is_closed(&self) -> bool {
         self.path.borrow().as_ref().is_some_and(|(path, _)| !path.is_open())
     }
 
-    /// Whether the client can be called.
+    /// Whether callbacks can be sent.
     pub fn is_up(&self) -> bool {
         self.path().is_some()
     }
 
-    /// Whether it would help if the client offered a connection.
+    /// Whether the client should be asked to bind a connection.
     pub fn is_wanting(&self) -> bool {
         let is_doubtful = || self.is_silent.load(Ordering::Relaxed) || !self.is_up();
         !self.is_elsewhere.load(Ordering::Relaxed) && is_doubtful()
     }
 
-    /// Waits until the client has offered another connection than this one.
+    /// Waits until the client binds a connection other than `than`.
     async fn offered_another(&self, than: &Arc<Callbacks>) {
         let is_another =
             |now: &Option<(Arc<Callbacks>, u32)>| now.as_ref().is_some_and(|(now, _)| !Arc::ptr_eq(now, than));
-        // Never closed: the sender is our own.
+        // Cannot fail: `self` owns the sender.
         let _ = self.path.subscribe().wait_for(is_another).await;
     }
 
-    /// Makes a call, which its client may be silent to. `None`: another connection was offered meanwhile.
+    /// Sends a callback. Returns `None` if the client binds another connection first, and `Some(None)` without a reply.
     async fn call(&self, path: &Arc<Callbacks>, build: impl FnOnce(u32) -> Encoded) -> Option<Option<Bytes>> {
         let mut answer = pin!(path.call(build));
         let answer = tokio::select! {
@@ -182,7 +182,8 @@ impl BackChannel {
         answer
     }
 
-    /// Asks the client of `session`, by its callback program, one thing; how that went and what it said. `None`: it has not heard it.
+    /// Sends one operation to the callback program of `session`. Returns the status and the result, or `None` if the
+    /// client may not have received it.
     pub async fn ask(
         &self,
         session: SessionId,
@@ -203,7 +204,7 @@ impl BackChannel {
             });
             let ops = [first, op.clone()];
             let build = |xid| encode(xid, (program, credential), minor_version, &ops);
-            // Whether it was heard on the former connection is not known: the next call has the same sequence.
+            // The client may or may not have received it on the former connection, so reuse the sequence ID.
             let Some(answer) = self.call(&path, build).await else { continue };
             match answer.and_then(heard) {
                 Some(Heard::Ran(status, reply)) => {
@@ -213,8 +214,8 @@ impl BackChannel {
                 Some(Heard::Used) => *last = sequence,
                 Some(Heard::Later) => tokio::time::sleep(LATER).await,
                 None => {
-                    // The client is told to bind another connection, unless it has just done so. Whether it has seen this sequence is not known:
-                    // the next call has the same.
+                    // Unbind the connection, unless it was just replaced, so that the client is asked to bind another.
+                    // The next callback reuses the sequence ID, since the client may not have seen it.
                     self.path.send_if_modified(|now| now.take_if(|(now, _)| Arc::ptr_eq(now, &path)).is_some());
                     return None;
                 }
@@ -224,7 +225,7 @@ impl BackChannel {
     }
 }
 
-/// As whom a client is called that has not said whom it takes: Linux takes nobody else.
+/// The callback credential for a client that specified none that is supported. Linux accepts only this one.
 pub fn usual_caller() -> Credential {
     let machine_name = Opaque::new("forebay").unwrap_or_default();
     Credential::Sys(AuthSys { stamp: 0, machine_name, uid: 0, gid: 0, groups: List::default() })
@@ -240,7 +241,7 @@ fn encode(xid: u32, (program, credential): (u32, &Credential), minor_version: u3
     writer.finish()
 }
 
-/// `None` if this is no answer, or one that this connection is of no use after.
+/// Decodes a callback reply. Returns `None` if it is malformed or makes the connection unusable.
 fn heard(record: Bytes) -> Option<Heard> {
     let mut reply = Reply::decode(Reader::new(record)).ok()?;
     let ReplyHeader::Accepted(AcceptStatus::Success) = reply.header else { return None };
@@ -286,7 +287,8 @@ mod tests {
         assert_eq!(callbacks.call(|xid| encode(xid, (7, &usual_caller()), 1, &[])).await, None);
     }
 
-    /// A client that answers each call as `answers` say; what sequences it was called with.
+    /// Runs three callbacks against a client that responds as in `answers`. Returns the sequence IDs that the client
+    /// saw, and which callbacks succeeded.
     async fn sequences(answers: &[(Status, bool)]) -> (Vec<u32>, Vec<bool>) {
         let (callbacks, mut queued) = Callbacks::new();
         let back = BackChannel::default();
@@ -349,7 +351,7 @@ mod tests {
         // While the client changes its session.
         let later = (Status::Delay, true);
         assert_eq!(sequences(&[ok, later, later, ok, ok]).await, (vec![1, 2, 2, 2, 3], vec![true; 3]));
-        // Lost on the way there, and on the way back.
+        // First a lost call, then a lost reply.
         let lost = (Status::Ok, false);
         assert_eq!(sequences(&[lost, ok, ok]).await, (vec![1, 1, 2], vec![false, true, true]));
         let used = (Status::RetryUncachedRep, true);

@@ -1,9 +1,9 @@
-//! Client records: EXCHANGE_ID and CREATE_SESSION's half that concerns the client (RFC 8881 §18.35, §18.36).
+//! The client table: EXCHANGE_ID, and the client's part of CREATE_SESSION (RFC 8881 §18.35, §18.36).
 //!
-//! Invariants: at most one confirmed and one unconfirmed record per client owner; a clientid is never given twice.
+//! Invariants: each client owner has at most one confirmed and one unconfirmed record. A client ID is never reused.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, VecDeque},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
@@ -19,172 +19,195 @@ use forebay_proto::{
     },
     rpc::AuthFlavor,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Now;
+use super::{FileKey, Now};
 use crate::encryption::mark_of;
 
-/// Most clients at once; each confirmed one costs about a kilobyte and one line of the journal.
+/// Maximum number of clients. Each confirmed one costs about a kilobyte and a record in the metadata store.
 const CLIENTS_MAX: usize = 100_000;
 
-/// Sessions of one client; Linux makes one, however many connections it has.
+/// Maximum number of sessions per client. Linux creates one, however many connections it has.
 const SESSIONS_PER_CLIENT_MAX: usize = 64;
 
-/// A client whose calls have all come through other nodes for this long has no connection to this one.
+/// A client whose calls were all relayed for this long counts as having no direct connection.
 const RELAYED_MS: u64 = 10_000;
-/// For how long a client whose home was lost may send calls again that had no answer there: it may be told to wait in between.
+/// How long after a failover a client's calls may be retransmissions. It may get DELAY in between.
 const REPEATS_MS: u64 = 60_000;
 
-/// How often a client is asked for its layouts: it may just be making a session, or be busy with what it is to return.
+/// Maximum number of attempts at a layout recall. The client may be creating a session or using the layouts.
 const RECALLS: u32 = 10;
 
-/// So long after it came from a lost home a client is left to itself: Linux waits with everything while it makes a session, also for what it is asked meanwhile, which
-/// waits for the session.
+/// Delay before the first layout recall after an adoption. Linux blocks callbacks while it creates a session, and a
+/// blocked callback can in turn block the session.
 const SETTLED_MS: u64 = 5_000;
 
-/// Who a client says it is: what must be equal for one caller to touch another's record.
+/// A client's principal. A caller must have the same one to modify the client's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientPrincipal {
     /// RPC flavour.
     pub flavor: u32,
-    /// uid of AUTH_SYS, 0 without.
+    /// The uid for AUTH_SYS, a hash of the principal's name for Kerberos, otherwise 0.
     pub uid: u32,
 }
 
 impl ClientPrincipal {
-    /// As it is on record.
+    /// The encoding in a client record.
     fn to_bytes(self) -> [u8; 8] {
         (u64::from(self.flavor) << 32 | u64::from(self.uid)).to_be_bytes()
     }
 
-    /// Of a record; `None` if it is of another kind.
+    /// Decodes the principal of a client record. Returns `None` if it has another format.
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let both = u64::from_be_bytes(bytes.try_into().ok()?);
         Some(Self { flavor: (both >> 32) as u32, uid: both as u32 })
     }
 }
 
-/// Whether a client's calls are run here.
+/// A client's migration state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stay {
     Here,
-    /// It is about to go on elsewhere: what runs is finished, and nothing more begun.
+    /// The client is migrating. Running calls finish, and no new ones start.
     Leaving,
-    /// It does, and its connections are closed.
+    /// The client has migrated, and its connections are closed.
     Gone,
 }
 
-/// What a client may keep to itself of a file that nobody else has.
+/// What a client's software may safely cache under a write delegation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ahead {
-    /// What it writes.
+    /// Dirty data, which any write delegation implies.
     pub data: bool,
-    /// The file's times.
+    /// Delegated timestamps.
     pub times: bool,
 }
 
-/// What operations of a session need of its client without looking it up.
+/// The client state that a session's operations use without locking the client table.
 #[derive(Debug)]
 pub struct ClientShared {
     pub id: ClientId,
     renewed: AtomicU64,
-    /// When it last called on a connection of its own to this node, and when through another one.
+    /// The times of its last direct call and its last relayed call.
     called: [AtomicU64; 2],
     reclaim_complete: AtomicBool,
-    /// May reclaim: it was on record when this process began.
+    /// The client had a record from before the grace period, so it may reclaim.
     pub may_reclaim: bool,
-    /// Came from a home that is gone, with stateids of that.
+    /// The client was adopted, and may have stateids from its former home node.
     pub taken_over: bool,
-    /// When it came, if that home was lost: what it had not answered is sent again.
+    /// When the client was adopted, if its former home node failed. It will resend its unanswered calls.
     lost_its_home: Option<Now>,
     layouts: Layouts,
-    /// Delegations that were taken away from it, and that it has not freed.
+    /// The number of revoked delegations that the client has not freed.
     revoked: AtomicU32,
-    /// It may have had others at a former home, of which nobody knows: it is to look once.
+    /// Delegations from its former home node may have been lost, so it must be told once to test them.
     may_lack_some: AtomicBool,
-    /// It is to be asked for a delegation, and cannot be called from here.
+    /// A recall is pending, but no callback from this node can reach the client.
     is_missed: AtomicBool,
     pub ahead: Ahead,
-    /// What it shows on its connections; see [`mark_of`].
+    /// Its TLS identity. See [`mark_of`].
     pub mark: Option<Box<[u8]>>,
-    /// Of its name, which it keeps when it or this node begins anew.
+    /// A hash of its client owner, which survives restarts of the client and of this node.
     pub digest: u64,
     stay: watch::Sender<Stay>,
-    /// Whether that is [`Stay::Here`]: each call asks.
+    /// Whether `stay` is [`Stay::Here`], cached because every call checks it.
     is_here: AtomicBool,
 }
 
-/// What a client has been told of other nodes that it may read from.
+/// A client's pNFS state.
 #[derive(Debug, Default)]
 struct Layouts {
-    /// Layouts so far; 0: it has none.
+    /// The number of layouts granted so far.
     given: AtomicU32,
-    /// How often it is still to be asked for all of them.
+    /// The remaining attempts to recall all its layouts.
     recalls: AtomicU32,
-    /// Not before then.
+    /// No recall is sent before this time.
     not_before: Now,
-    /// READs here of what other nodes may have.
+    /// READs at this node for which the client could have used a layout.
     read_here: AtomicU64,
+    /// Files that the client failed to read from a data server, and when. The oldest first.
+    failed: Mutex<VecDeque<(FileKey, Now)>>,
 }
 
+/// How long a client gets no layout for a file after a data server failed to read it.
+const LAYOUT_BACKOFF_MS: u64 = 300_000;
+/// Such files that are tracked for each client.
+const LAYOUT_FAILURES_MAX: usize = 1_024;
+
 impl ClientShared {
-    /// It gets a layout: the `seqid` of their stateid.
+    /// Counts a new layout, and returns the `seqid` of its stateid.
     pub fn next_layout(&self) -> u32 {
         self.layouts.given.fetch_add(1, Ordering::Relaxed).wrapping_add(1)
     }
 
-    /// It has read here what a layout would have sent it to another node for.
+    /// Records that a data server failed to read a file for this client.
+    pub(crate) fn layout_failed(&self, file: FileKey, now: Now) {
+        let mut failed = self.layouts.failed.lock();
+        failed.retain(|(other, at)| *other != file && now.since(*at) < LAYOUT_BACKOFF_MS);
+        if failed.len() >= LAYOUT_FAILURES_MAX {
+            failed.pop_front();
+        }
+        failed.push_back((file, now));
+    }
+
+    /// Whether the client must read the file through this node after such a failure.
+    pub(crate) fn is_layout_refused(&self, file: FileKey, now: Now) -> bool {
+        self.layouts.failed.lock().iter().any(|(other, at)| *other == file && now.since(*at) < LAYOUT_BACKOFF_MS)
+    }
+
+    /// Counts a READ at this node for which the client could have used a layout.
     pub fn reads_here(&self) {
         self.layouts.read_here.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// It is to be asked for its layouts, if it has any.
+    /// Schedules a recall of the client's layouts, if it has any.
     fn recall_layouts(&self) {
         if self.layouts.given.load(Ordering::Relaxed) > 0 {
             self.layouts.recalls.store(RECALLS, Ordering::Relaxed);
         }
     }
 
-    /// It has not heard that it is to return its layouts, and may be asked so many times more.
+    /// Schedules up to `tries` more attempts at a layout recall.
     pub fn recall_again(&self, tries: u32) {
         self.layouts.recalls.fetch_max(tries, Ordering::Relaxed);
     }
 
-    /// How often it may be asked from now on, if it is to be. Whoever is told so asks it: nobody else is until then.
+    /// Takes the remaining attempts if a layout recall is due. Only the caller that gets them sends the recall.
     fn take_recalls(&self, now: Now) -> Option<u32> {
         let is_time = now >= self.layouts.not_before;
         is_time.then(|| self.layouts.recalls.swap(0, Ordering::Relaxed)).filter(|tries| *tries > 0)
     }
 
-    /// A delegation was taken away from it.
+    /// Counts a revoked delegation.
     pub fn loses_delegation(&self) {
         self.revoked.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// It has freed one that was taken away.
+    /// Records that the client has freed a revoked delegation.
     pub fn has_freed_delegation(&self) {
         self.revoked.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Nobody knows all delegations that it has.
+    /// Records that some of the client's delegations may have been lost.
     pub fn may_lack_delegations(&self) {
         self.may_lack_some.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it is to look which of its delegations it has lost.
+    /// Whether the client must be told to test its delegations. A possible loss in a failover is reported only once.
     pub fn has_lost_delegations(&self) -> bool {
         let may_lack_some = || self.may_lack_some.load(Ordering::Relaxed);
         self.revoked.load(Ordering::Relaxed) > 0 || may_lack_some() && self.may_lack_some.swap(false, Ordering::Relaxed)
     }
 
-    /// The lease begins anew.
+    /// Renews the lease.
     pub fn renew(&self, now: Now) {
         self.renewed.store(now.0, Ordering::Relaxed);
     }
 
-    /// It has called, directly or through another node.
+    /// Records a direct or relayed call.
     pub fn called(&self, now: Now, relayed: bool) {
         self.called[usize::from(relayed)].store(now.0, Ordering::Relaxed);
     }
@@ -193,7 +216,8 @@ impl ClientShared {
         [0, 1].map(|way| Now(self.called[way].load(Ordering::Relaxed)))
     }
 
-    /// It is to be called, and cannot be. If it has called through another node since then, or `waits` for such a call, it is to move there; whether that is so.
+    /// Records that a callback cannot reach the client. It is marked for migration if a call was relayed after `since`,
+    /// or if it `waits` for a relayed call. Returns whether it was marked.
     pub(crate) fn miss(&self, since: Now, waits: bool) -> bool {
         let [directly, through] = self.last_calls();
         let is_relayed = through > since || waits && through > directly;
@@ -201,18 +225,18 @@ impl ClientShared {
         is_relayed
     }
 
-    /// Whether it uses this node, and has reached it only through others for a while.
+    /// Whether the client is active and all its recent calls were relayed.
     fn is_only_relayed(&self, now: Now) -> bool {
         let [directly, through] = self.last_calls();
         through.0 != 0 && now.since(through) < RELAYED_MS && now.since(directly) > RELAYED_MS
     }
 
-    /// When the lease began.
+    /// When the lease was last renewed.
     pub fn renewed(&self) -> Now {
         Now(self.renewed.load(Ordering::Relaxed))
     }
 
-    /// Whether its calls may be ones that a home which was lost has done already.
+    /// Whether its calls may be retransmissions that its failed home node has already executed.
     pub fn may_repeat(&self, now: Now) -> bool {
         self.lost_its_home.is_some_and(|came| now.since(came) < REPEATS_MS)
     }
@@ -222,17 +246,17 @@ impl ClientShared {
         self.reclaim_complete.load(Ordering::Acquire)
     }
 
-    /// Whether its calls are run here.
+    /// The client's migration state.
     pub fn stay(&self) -> Stay {
         if self.is_here.load(Ordering::Acquire) { Stay::Here } else { *self.stay.borrow() }
     }
 
-    /// Tells whenever that changes.
+    /// Subscribes to the migration state.
     pub fn stays(&self) -> watch::Receiver<Stay> {
         self.stay.subscribe()
     }
 
-    /// Whether it goes on elsewhere; where that is not settled yet, once it is.
+    /// Whether the client has migrated. Waits for the outcome of a migration in progress.
     pub async fn has_left(&self) -> bool {
         match self.stay() {
             Stay::Here => false,
@@ -240,7 +264,7 @@ impl ClientShared {
         }
     }
 
-    /// It was to leave, and does not, unless it has left all the same.
+    /// Cancels a migration, unless it has completed.
     pub fn stays_after_all(&self) {
         self.stay.send_if_modified(|stay| {
             let was_leaving = *stay == Stay::Leaving;
@@ -259,7 +283,7 @@ impl ClientShared {
         });
     }
 
-    /// RECLAIM_COMPLETE; `false` if it had been seen.
+    /// Records RECLAIM_COMPLETE. Returns `false` if it was already recorded.
     pub fn complete_reclaim(&self) -> bool {
         !self.reclaim_complete.swap(true, Ordering::AcqRel)
     }
@@ -269,11 +293,11 @@ impl ClientShared {
 struct Client {
     shared: Arc<ClientShared>,
     owner: Bytes,
-    /// What it says that it is, as `Linux 6.12.9`; empty if it says nothing.
+    /// The client's implementation, such as `Linux 6.12.9`. Empty if it reported none.
     software: String,
     verifier: Verifier,
     principal: ClientPrincipal,
-    /// What was on record of its owner when it introduced itself.
+    /// The client ID that its owner had in the metadata store at EXCHANGE_ID.
     known: Option<u64>,
     confirmed: bool,
     sequence: u32,
@@ -282,13 +306,13 @@ struct Client {
 }
 
 impl Client {
-    /// It was taken over, and has no session here yet: how many it has made elsewhere since it was recorded nobody knows but itself.
+    /// Whether the client was adopted and has created no session here. Its CREATE_SESSION sequence ID is then unknown.
     fn is_new_here(&self) -> bool {
         self.confirmed && self.replay.is_none()
     }
 }
 
-/// What EXCHANGE_ID says back.
+/// The result of EXCHANGE_ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Exchanged {
     pub clientid: ClientId,
@@ -296,16 +320,16 @@ pub struct Exchanged {
     pub sequence: u32,
     /// Whether the id is confirmed already.
     pub confirmed: bool,
-    /// A client that is no more: its sessions and state must be freed.
+    /// A client that was removed. Its sessions and state must be freed.
     pub removed: Option<ClientId>,
 }
 
-/// What CREATE_SESSION's arguments come to.
+/// The classification of a CREATE_SESSION.
 #[derive(Debug)]
 pub enum SessionRequest {
-    /// The same request again: the same reply.
+    /// A retransmission, with the cached reply.
     Replay(CreateSessionOk),
-    /// A new session; the record to keep if this confirms the client, and the clientid that it takes the place of.
+    /// A new session. If it confirms the client, this has the record to store and the client ID that it replaces.
     New(Option<(ClientRecord, Option<u64>)>),
 }
 
@@ -314,7 +338,7 @@ pub enum SessionRequest {
 pub struct SessionAdded {
     /// The client, for the session to renew.
     pub client: Arc<ClientShared>,
-    /// The client's former self, which this one replaces: its sessions and state must be freed.
+    /// The earlier incarnation that this client replaces. Its sessions and state must be freed.
     pub replaced: Option<ClientId>,
 }
 
@@ -329,13 +353,12 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// No clients; ids carry `epoch`, which no earlier process had.
+    /// Creates an empty table. Client IDs contain the boot epoch `epoch`.
     pub fn new(epoch: u32) -> Self {
         Self { epoch, next: 0, clients: HashMap::new(), confirmed: HashMap::new(), unconfirmed: HashMap::new() }
     }
 
-    /// EXCHANGE_ID, all cases of RFC 8881 §18.35.4. `has_state` tells whether a client holds opens or locks,
-    /// `may_reclaim` whether this owner is on record from before this process.
+    /// Handles all cases of EXCHANGE_ID (RFC 8881 §18.35.4). `has_state` returns whether a client has opens or locks.
     pub fn exchange_id(
         &mut self,
         request: ExchangeRequest<'_>,
@@ -370,7 +393,7 @@ impl Clients {
                 self.drop_unconfirmed(request.owner);
                 return Ok(reply);
             }
-            // The client restarted: its old self stays until CREATE_SESSION confirms the new one.
+            // The client restarted. Its earlier incarnation stays until CREATE_SESSION confirms the new one.
             Some(_) => {}
         }
         if let Some(id) = removed {
@@ -386,7 +409,7 @@ impl Clients {
         }
         let id = ClientId(u64::from(self.epoch) << 32 | u64::from(self.next));
         self.next = self.next.checked_add(1).ok_or(Status::ServerFault)?;
-        // The key is copied: the request's bytes would keep the whole record it came in alive.
+        // Copy the key, because a slice would keep the request's whole record in memory.
         let owner = Bytes::copy_from_slice(request.owner);
         let shared = ClientShared {
             id,
@@ -424,12 +447,12 @@ impl Clients {
         Ok(reply)
     }
 
-    /// A client whose home is gone goes on here, with its clientid and all that it had. `false`: its record makes no sense, or it is here already.
+    /// Adopts a client under its existing client ID. Returns `false` if its record is invalid or it is already here.
     pub fn take_over(&mut self, record: &ClientRecord, now: Now) -> bool {
         self.take_over_with(record, Ahead::default(), now)
     }
 
-    /// As [`Clients::take_over`], of one that may keep so much to itself.
+    /// Like [`Clients::take_over`], with the client's capabilities for write delegations.
     pub fn take_over_with(&mut self, record: &ClientRecord, ahead: Ahead, now: Now) -> bool {
         let id = ClientId(record.clientid);
         let Some(principal) = ClientPrincipal::from_bytes(&record.principal.0) else { return false };
@@ -441,18 +464,18 @@ impl Clients {
             id,
             renewed: AtomicU64::new(now.0),
             called: Default::default(),
-            // It had a session, and goes on where it was.
+            // An adopted client has nothing to reclaim.
             reclaim_complete: AtomicBool::new(true),
             may_reclaim: false,
             taken_over: true,
-            // One that went in good order had answered everything.
+            // After a graceful migration no call is unanswered.
             lost_its_home: (record.home != Home::NONE).then_some(now),
-            // Its former home may have given it some, of nodes that are gone.
+            // It may have layouts from its former home node that point to failed nodes.
             layouts: Layouts {
                 given: AtomicU32::new(1),
                 recalls: AtomicU32::new(RECALLS),
                 not_before: Now(now.0.saturating_add(SETTLED_MS)),
-                read_here: AtomicU64::new(0),
+                ..Layouts::default()
             },
             revoked: AtomicU32::new(0),
             may_lack_some: AtomicBool::new(false),
@@ -480,18 +503,18 @@ impl Clients {
         true
     }
 
-    /// What operations need of a client.
+    /// Returns a client's shared state.
     pub fn shared(&self, id: ClientId) -> Option<&Arc<ClientShared>> {
         self.clients.get(&id).map(|client| &client.shared)
     }
 
-    /// Those that were [missed](ClientShared::miss) since this was asked last.
+    /// Returns and clears the clients that were [marked for migration](ClientShared::miss).
     pub(crate) fn take_missed(&self) -> Vec<ClientId> {
         let all = self.clients.values().map(|client| &client.shared);
         all.filter(|client| client.is_missed.swap(false, Ordering::Relaxed)).map(|client| client.id).collect()
     }
 
-    /// One that reaches this node only through others.
+    /// Returns a client whose recent calls were all relayed.
     pub fn only_relayed(&self, now: Now) -> Option<ClientId> {
         self.clients
             .values()
@@ -499,18 +522,18 @@ impl Clients {
             .map(|client| client.shared.id)
     }
 
-    /// All are to be asked for their layouts.
+    /// Schedules a layout recall for all clients.
     pub fn recall_layouts(&self) {
         self.clients.values().for_each(|client| client.shared.recall_layouts());
     }
 
-    /// Those that are to be asked for their layouts now, and how often they may be.
+    /// Takes the clients whose layout recall is due, each with its remaining attempts.
     pub fn asked_for_layouts(&self, now: Now) -> Vec<(Arc<ClientShared>, u32)> {
         let all = self.clients.values().map(|client| &client.shared);
         all.filter_map(|client| Some((client.clone(), client.take_recalls(now)?))).collect()
     }
 
-    /// Clients that read large files here and have never asked for a layout, with how often they did.
+    /// Returns the clients that read large files here without ever getting a layout, each with its number of READs.
     pub fn without_layouts(&self) -> Vec<(String, u64)> {
         let read = |client: &Client| {
             let layouts = &client.shared.layouts;
@@ -532,7 +555,7 @@ impl Clients {
         }
     }
 
-    /// Judges CREATE_SESSION without changing anything (RFC 8881 §18.36.4, phases 1 to 3).
+    /// Validates CREATE_SESSION without changing anything (RFC 8881 §18.36.4, phases 1 to 3).
     pub fn judge_session(
         &self,
         request: &CreateSessionArgs,
@@ -570,8 +593,8 @@ impl Clients {
         Ok(SessionRequest::New(Some((record, client.known))))
     }
 
-    /// The session was made: confirms the client and keeps the reply for a replay. Call after
-    /// [`Clients::judge_session`] said `New`; another thread may have been faster, so it is judged once more.
+    /// Adds a session, confirms the client and caches the reply. Call it after [`Clients::judge_session`] returned
+    /// `New`. The sequence ID is checked again, because another thread may have been faster.
     pub fn add_session(
         &mut self,
         reply: &CreateSessionOk,
@@ -600,7 +623,7 @@ impl Clients {
         Ok(SessionAdded { client: shared, replaced })
     }
 
-    /// DESTROY_CLIENTID's judgement; the caller frees nothing unless this is `Ok`.
+    /// Removes a client for DESTROY_CLIENTID, unless it is busy. The caller frees the rest only after `Ok`.
     pub fn destroy(&mut self, id: ClientId, has_state: bool) -> Result<(), Status> {
         let client = self.clients.get(&id).ok_or(Status::StaleClientid)?;
         if has_state || !client.sessions.is_empty() {
@@ -610,8 +633,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Whether a caller may end a client, or a session of it. One that has proved who it is is ended by nobody else, though numbers of sessions can be
-    /// guessed.
+    /// Checks that a caller may destroy a client or its session. Session IDs are guessable, so a client that Kerberos
+    /// authenticated can be destroyed only by the same principal.
     pub fn may_end(&self, id: ClientId, caller: ClientPrincipal) -> Result<(), Status> {
         let is_proved = |client: &&Client| client.principal.flavor == AuthFlavor::RPCSEC_GSS.0;
         match self.clients.get(&id).filter(is_proved) {
@@ -620,7 +643,7 @@ impl Clients {
         }
     }
 
-    /// The session is gone.
+    /// Removes a session from its client's list.
     pub fn forget_session(&mut self, id: ClientId, session: SessionId) {
         if let Some(client) = self.clients.get_mut(&id) {
             client.sessions.retain(|known| *known != session);
@@ -640,7 +663,7 @@ impl Clients {
         self.clients.get(&id).map(|client| &client.owner)
     }
 
-    /// Forgets a client; the caller frees its sessions and state.
+    /// Removes a client. The caller frees its sessions and state.
     pub fn remove(&mut self, id: ClientId) -> bool {
         let Some(client) = self.clients.remove(&id) else { return false };
         for index in [&mut self.confirmed, &mut self.unconfirmed] {
@@ -651,7 +674,7 @@ impl Clients {
         true
     }
 
-    /// Forgets clients that never made a session and whose lease is over: they hold nothing.
+    /// Removes unconfirmed clients whose lease has expired. They have no state.
     pub fn drop_stale_unconfirmed(&mut self, lease_ms: u64, now: Now) {
         let stale = |client: &Client| !client.confirmed && now.since(client.shared.renewed()) > lease_ms;
         let unconfirmed = &mut self.unconfirmed;
@@ -675,13 +698,13 @@ impl Clients {
         self.clients.get(&id).is_none_or(|client| now.since(client.shared.renewed()) > lease_ms)
     }
 
-    /// Known clients: confirmed, unconfirmed.
+    /// The numbers of confirmed and of unconfirmed clients.
     pub fn counts(&self) -> (usize, usize) {
         (self.confirmed.len(), self.unconfirmed.len())
     }
 }
 
-/// EXCHANGE_ID, as far as the table cares.
+/// The parts of EXCHANGE_ID that the client table needs.
 #[derive(Clone, Copy, Debug)]
 pub struct ExchangeRequest<'a> {
     /// `co_ownerid`.
@@ -691,11 +714,11 @@ pub struct ExchangeRequest<'a> {
     pub principal: ClientPrincipal,
     /// `eia_flags`.
     pub flags: u32,
-    /// On record from before this process, with this verifier.
+    /// The owner has a record with this verifier from before the grace period.
     pub may_reclaim: bool,
-    /// The clientid that this owner has on record.
+    /// The client ID in this owner's record.
     pub known: Option<u64>,
-    /// What it says that it is.
+    /// The client's implementation name and version.
     pub software: &'a str,
     pub ahead: Ahead,
 }

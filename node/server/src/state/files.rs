@@ -1,9 +1,10 @@
-//! Opens and locks by file: share reservations, stateids, byte ranges (RFC 8881 §9).
+//! Opens and locks by file: share reservations, stateids and byte ranges (RFC 8881 §9).
 //!
-//! Owns: one [`FileTable`] per shard; [`Files`] picks the shard by file, so calls on different files do not meet.
-//! Invariants: every stateid is in the shard its first byte names; a file without opens or locks has no entry.
+//! [`Files`] is sharded by file into [`FileTable`]s, so calls on different files rarely contend. Invariants: a
+//! stateid's first byte names its shard, and a file without opens has no entry.
 
 mod delegations;
+mod unresolved;
 
 use std::{
     collections::HashSet,
@@ -13,7 +14,7 @@ use std::{
 use ahash::HashMap;
 use bytes::Bytes;
 use forebay_proto::nfs4::{ClientId, Stateid, Status, open, ops::open::NoDelegation};
-use forebay_vfs::remote::KeepsOpen;
+use forebay_vfs::remote::OpenPin;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
@@ -25,18 +26,18 @@ use super::{
     locks::{Held, LockOwner, Range, Ranges},
 };
 
-/// Shards: enough that a busy machine's cores seldom meet; the stateid's first byte holds the number.
+/// Number of shards, enough for little contention on a busy machine. A stateid's first byte has the shard number.
 const SHARDS: usize = 64;
-/// Beside it: the stateid is a lock's. Its last bytes tell whose, so that another node finds what the metadata store
-/// has of it.
+/// Flag in a stateid's first byte for lock stateids. Their last bytes are a hash of the lock-owner, by which another
+/// node finds its locks in the metadata store.
 const OF_LOCK: u8 = 0x80;
-/// Who opened a file elsewhere is not known here: each call is judged by the file's permissions.
+/// The uid of an open from a former home node. It matches no user, so each call is checked against the permissions.
 const NOBODY: u32 = u32::MAX;
 
 /// Access or deny bits: 1 read, 2 write.
 pub type ShareBits = u32;
 
-/// What an open may do, and what others may not meanwhile.
+/// The access and deny bits of an open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShareMode {
     pub access: ShareBits,
@@ -55,9 +56,9 @@ struct Open {
     deny: ShareBits,
     /// Bit `access * 4 + deny` for each OPEN since the last downgrade: what OPEN_DOWNGRADE may go back to.
     history: u16,
-    /// Who opened it: calls of the same user need no further permission check, as with a descriptor.
+    /// The user who opened the file. As with a file descriptor, that user's calls need no further permission check.
     uid: u32,
-    /// For a lock whose open the client has not shown here yet: a stateid that it was never given.
+    /// A placeholder for the open of an imported lock, until the client uses the real open stateid here.
     is_made_up: bool,
 }
 
@@ -69,7 +70,7 @@ struct LockState {
     open: Other,
 }
 
-/// Of one file so many are remembered; clients that go take the rest along.
+/// Maximum number of in-doubt lock-owners per file. The locks of further ones are released with their clients.
 const DOUBTFUL_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]
@@ -79,23 +80,23 @@ struct FileState {
     opens: Vec<Open>,
     locks: Vec<LockState>,
     ranges: Ranges,
-    /// Owners to whom the cluster may have given ranges though this table does not say so.
+    /// Lock-owners whose requests are in doubt: the metadata store may have granted locks that this table lacks.
     doubtful: Vec<Arc<LockOwner>>,
-    kept: Option<Box<dyn KeepsOpen>>,
+    kept: Option<Box<dyn OpenPin>>,
 }
 
-/// Why a share or a lock cannot be had.
+/// Why an open or a lock is refused.
 #[derive(Debug)]
 pub enum Conflict {
-    /// A client that holds something in the way; if its lease is over, expire it and try again.
+    /// A client has conflicting state. If its lease has expired, free it and retry.
     Held(ClientId, Denied),
     /// Another client has a delegation that must be returned first.
     Delegated,
-    /// Nothing can be done about it.
+    /// An error to return to the client.
     Status(Status),
 }
 
-/// What is in the way.
+/// The kind of conflicting state.
 #[derive(Debug, Clone)]
 pub enum Denied {
     Share,
@@ -118,11 +119,11 @@ pub struct Granted {
     pub uid: u32,
 }
 
-/// An OPEN, as far as state cares.
+/// The parts of an OPEN that the state table needs.
 #[derive(Clone, Debug)]
 pub struct OpenRequest {
     pub client: ClientId,
-    /// The client's name for the opener.
+    /// The open-owner.
     pub owner: Bytes,
     /// 1 read, 2 write, 3 both.
     pub access: ShareBits,
@@ -134,15 +135,15 @@ pub struct OpenRequest {
     pub fsid: u32,
 }
 
-/// What somebody had of a file whose export is not served any more.
+/// The state that was freed for a file of a removed export.
 #[derive(Debug)]
 pub struct Freed {
     pub file: FileKey,
     /// How many opens there were.
     pub opens: usize,
-    /// Whose opens denied something.
+    /// The open-owners that had share reservations.
     pub denials: Vec<(ClientId, Bytes)>,
-    /// Who had ranges locked.
+    /// The lock-owners that may have had locks.
     pub owners: Vec<Arc<LockOwner>>,
 }
 
@@ -151,19 +152,25 @@ pub struct Freed {
 pub struct Files {
     shards: Box<[Mutex<FileTable>]>,
     delegated: Arc<Tally>,
-    /// Tells whoever waits for delegations that one is gone.
+    pub(crate) unresolved: unresolved::UnresolvedDelegations,
+    /// Notified when a delegation is returned or revoked.
     pub returned: Notify,
 }
 
 impl Files {
-    /// No opens; stateids carry `epoch`, which no earlier process had.
+    /// Creates empty tables. Stateids contain the boot epoch `epoch`.
     pub fn new(epoch: u32) -> Self {
         let delegated = Arc::new(Tally::default());
         let table = |shard| {
             let delegations = Delegations::new(delegated.clone());
             Mutex::new(FileTable { delegations, ..FileTable::new(shard as u8, epoch) })
         };
-        Self { shards: (0..SHARDS).map(table).collect(), delegated, returned: Notify::new() }
+        Self {
+            shards: (0..SHARDS).map(table).collect(),
+            delegated,
+            unresolved: Default::default(),
+            returned: Notify::new(),
+        }
     }
 
     /// The shard of a file.
@@ -182,35 +189,36 @@ impl Files {
         self.delegated.all.load(Ordering::Acquire) > 0
     }
 
-    /// Whether any client may have changes that nobody else knows.
+    /// Whether any client has a write delegation.
     pub fn are_written_ahead(&self) -> bool {
         self.delegated.to_write.load(Ordering::Acquire) > 0
     }
 
-    /// Delegations of some files, for whoever asks the source about them: all in `parts` calls.
+    /// Returns the delegations to revalidate in one of `parts` groups of shards.
     pub fn delegated(&self, part: usize, parts: usize) -> Vec<Delegated> {
         self.shards.iter().skip(part % parts).step_by(parts).flat_map(|shard| shard.lock().to_watch()).collect()
     }
 
-    /// Bytes that clients may keep to themselves.
+    /// The sum of the space limits of all write delegations.
     pub fn promised(&self) -> u64 {
         self.delegated.ahead.load(Ordering::Acquire)
     }
 
-    /// Delegations held, to read and to write, for metrics.
+    /// The numbers of read and of write delegations, for metrics.
     pub fn delegations(&self) -> (usize, usize) {
         let Tally { all, to_write, .. } = &*self.delegated;
         let to_write = to_write.load(Ordering::Acquire);
         (all.load(Ordering::Acquire).saturating_sub(to_write), to_write)
     }
 
-    /// Whether a client holds anything.
+    /// Whether a client has any open, and thus possibly locks. Delegations do not count.
     pub fn has_state(&self, client: ClientId) -> bool {
         self.shards.iter().any(|shard| shard.lock().has_state(client))
     }
 
     /// Frees everything a client holds.
     pub fn release_client(&self, client: ClientId) {
+        self.unresolved.release_client(client);
         for shard in &self.shards {
             let kept = shard.lock().release_client(client);
             drop(kept);
@@ -218,7 +226,7 @@ impl Files {
         self.returned.notify_waiters();
     }
 
-    /// Frees everything on these file systems; what it was.
+    /// Frees all opens and locks on these file systems, and returns what was freed.
     pub fn release_file_systems(&self, fsids: &HashSet<u32>) -> Vec<Freed> {
         let mut all = Vec::new();
         for shard in &self.shards {
@@ -262,7 +270,7 @@ impl FileTable {
         Self { shard, epoch, next: 1, files, stateids, delegations: Delegations::default() }
     }
 
-    /// `other` of a new stateid: shard, epoch, and a number never used before.
+    /// Returns the `other` field of a new stateid: shard, boot epoch and a unique number.
     fn fresh(&mut self) -> Other {
         let mut other = [0; 12];
         other[0] = self.shard;
@@ -272,12 +280,12 @@ impl FileTable {
         other
     }
 
-    /// `other` of a new lock stateid: shard, epoch, a number, and whose it is.
+    /// Returns the `other` field of a new lock stateid: shard, boot epoch, a number and the lock-owner's hash.
     fn fresh_lock(&mut self, owner: &[u8]) -> Other {
         loop {
             let mut other = self.fresh();
             other[0] |= OF_LOCK;
-            // The number's last three bytes: what is in use still is passed over.
+            // Only three bytes of the number fit, so skip values that are still in use.
             other.copy_within(9.., 5);
             other[8..].copy_from_slice(&tag(owner));
             if !self.stateids.contains_key(&other) {
@@ -286,9 +294,9 @@ impl FileTable {
         }
     }
 
-    /// Takes in a stateid that a former home gave to a client which goes on here: the file is open by it, as far as its
-    /// permissions allow. Of a lock's `owners` has the names that the metadata store knows. Whether it was not known
-    /// yet.
+    /// Imports an adopted client's stateid from its former home node, and returns whether it was new. The resulting
+    /// open allows whatever the file's permissions do. For a lock, `owners` returns the client's lock-owners in the
+    /// metadata store.
     pub fn take_in(
         &mut self,
         (file, fsid): (FileKey, u32),
@@ -297,7 +305,7 @@ impl FileTable {
         owners: impl FnOnce() -> Vec<Bytes>,
     ) -> bool {
         if is_delegation(&stateid.other) {
-            // All that the client still has came with it.
+            // Delegations were imported when the client was adopted.
             return false;
         }
         if self.stateids.contains_key(&stateid.other) {
@@ -325,7 +333,7 @@ impl FileTable {
             let known = state.opens.iter().find(|open| open.client == client).map(|open| open.other);
             let open = known.unwrap_or(phantom);
             if known.is_none() {
-                // The client has the file open by a stateid that it has not shown yet.
+                // The client has not used its open stateid here yet, so create a placeholder.
                 state.opens.push(opened(phantom, 1, true));
                 self.stateids.insert(phantom, file);
             }
@@ -338,7 +346,7 @@ impl FileTable {
         true
     }
 
-    /// Calls for data carry no seqid; the first that has one tells it.
+    /// Sets the seqid of an imported stateid from the first call that has one. READ and WRITE send 0.
     fn learn_seqid(&mut self, file: FileKey, stateid: &Stateid) {
         let Some(state) = self.files.get_mut(&file) else { return };
         let open = state.opens.iter_mut().filter(|open| open.other == stateid.other).map(|open| &mut open.seqid);
@@ -346,13 +354,13 @@ impl FileTable {
         open.chain(lock).filter(|seqid| **seqid == 0).for_each(|seqid| *seqid = stateid.seqid);
     }
 
-    /// Whether this is the last that a client has open of a file, but for what it opened elsewhere and has not shown.
+    /// Whether this is the client's last open of a file, not counting placeholders.
     pub fn is_last_open(&self, file: FileKey, client: ClientId, stateid: &Stateid) -> bool {
         let opens = self.files.get(&file).map_or(&[][..], |state| &state.opens);
         !opens.iter().any(|open| open.client == client && open.other != stateid.other && !open.is_made_up)
     }
 
-    /// OPEN: a new open, or more of one the owner has (RFC 8881 §9.7).
+    /// OPEN: creates an open, or upgrades the open-owner's existing one (RFC 8881 §9.7).
     pub fn open(&mut self, file: FileKey, request: OpenRequest) -> Result<Stateid, Conflict> {
         let fresh = self.fresh();
         let state = self.files.entry(file).or_default();
@@ -385,14 +393,14 @@ impl FileTable {
         Ok(Stateid { seqid: 1, other: fresh })
     }
 
-    /// What the owner's open of a file has: access and deny bits.
+    /// The access and deny bits of an open-owner's open of a file.
     pub fn open_bits(&self, file: FileKey, client: ClientId, owner: &[u8]) -> (ShareBits, ShareBits) {
         let opens = self.files.get(&file).map_or(&[][..], |state| &state.opens);
         let mine = opens.iter().find(|open| open.client == client && open.owner == owner);
         mine.map_or((0, 0), |open| (open.access, open.deny))
     }
 
-    /// Somebody else whose open excludes one with these bits.
+    /// Returns a client with an open by another open-owner that conflicts with these bits.
     pub fn opened_against(
         &self,
         file: FileKey,
@@ -405,7 +413,7 @@ impl FileTable {
         others.find(|open| access & open.deny != 0 || deny & open.access != 0).map(|open| open.client)
     }
 
-    /// An owner asked the cluster for a range, and it is not known what came of it.
+    /// Records that the outcome of a lock-owner's request to the metadata store is unknown.
     pub fn doubt(&mut self, file: FileKey, owner: &Arc<LockOwner>) {
         let Some(state) = self.files.get_mut(&file) else { return };
         if state.doubtful.len() < DOUBTFUL_MAX && !state.doubtful.contains(owner) {
@@ -413,7 +421,7 @@ impl FileTable {
         }
     }
 
-    /// Whose open a stateid names, what it denies, and whose locks go with it: who has any through it, or may have though nobody knows.
+    /// Returns an open's owner, its deny bits, and the lock-owners to release with it, including those in doubt.
     pub fn of_open(
         &self,
         file: FileKey,
@@ -430,7 +438,7 @@ impl FileTable {
         Ok((open.owner.clone(), open.deny, lockers))
     }
 
-    /// Whose lock stateid this is, if its open may lock so; `None` for unlocking.
+    /// Returns the lock-owner of a lock stateid. Unless `write` is `None`, the open must allow that kind of lock.
     pub fn lock_owner(
         &self,
         file: FileKey,
@@ -449,14 +457,14 @@ impl FileTable {
         Ok(lock.owner.clone())
     }
 
-    /// CLOSE: the open and its locks are gone. What was kept for the last open is given back: letting go of a file can
-    /// take the disk's time, which nobody should wait for with this table locked.
+    /// CLOSE: removes the open and its locks. After the last open it returns the file's pin. Dropping that may wait for
+    /// the disk, so the caller must unlock the table first.
     pub fn close(
         &mut self,
         file: FileKey,
         client: ClientId,
         stateid: &Stateid,
-    ) -> Result<Option<Box<dyn KeepsOpen>>, Status> {
+    ) -> Result<Option<Box<dyn OpenPin>>, Status> {
         let state = self.files.get_mut(&file).ok_or(Status::BadStateid)?;
         let place = state.opens.iter().position(|open| open.other == stateid.other && open.client == client);
         let place = place.ok_or(Status::BadStateid)?;
@@ -487,7 +495,7 @@ impl FileTable {
         Ok(self.tidy(file))
     }
 
-    /// OPEN_DOWNGRADE: only to what some OPENs together had (RFC 8881 §18.18.3).
+    /// OPEN_DOWNGRADE. The new bits must be the union of some earlier OPENs (RFC 8881 §18.18.3).
     pub fn downgrade(
         &mut self,
         file: FileKey,
@@ -535,7 +543,7 @@ impl FileTable {
         open.map(|open| Granted { access: open.access, uid: open.uid }).ok_or(Status::BadStateid)
     }
 
-    /// Somebody whose deny mode forbids what a call without an open wants to do.
+    /// Returns a client whose deny mode forbids this access without an open.
     pub fn denied(&self, file: FileKey, access: ShareBits) -> Option<ClientId> {
         let state = self.files.get(&file)?;
         state.opens.iter().find(|open| open.deny & access != 0).map(|open| open.client)
@@ -597,19 +605,19 @@ impl FileTable {
         Ok(Stateid { seqid: lock.seqid, other: lock.other })
     }
 
-    /// The cluster has given a range to an owner: what this table still says of others is over.
+    /// Removes local locks that conflict with one that the metadata store has granted, since they are obsolete.
     pub fn give_way(&mut self, file: FileKey, owner: &LockOwner, range: Range, write: bool) {
         if let Some(state) = self.files.get_mut(&file) {
             state.ranges.give_way(owner, range, write);
         }
     }
 
-    /// Whether an owner holds any of a range, as far as this table says.
+    /// Whether a lock-owner holds any part of a range, according to this table.
     pub fn holds_any_of(&self, file: FileKey, owner: &LockOwner, range: Range) -> bool {
         self.files.get(&file).is_some_and(|state| state.ranges.holds_any_of(owner, range))
     }
 
-    /// Whether an open may lock so.
+    /// Checks that an open stateid is valid and allows this kind of lock.
     pub fn check_lock_open(&self, file: FileKey, client: ClientId, open: &Stateid, write: bool) -> Result<(), Status> {
         let state = self.files.get(&file).ok_or(Status::BadStateid)?;
         let known = state.opens.iter().find(|known| known.other == open.other && known.client == client);
@@ -618,7 +626,7 @@ impl FileTable {
         if known.access & lock_access(write) == 0 { Err(Status::OpenMode) } else { Ok(()) }
     }
 
-    /// LOCKT: what is in the way of a lock, if anything.
+    /// LOCKT: returns a conflicting lock, if any.
     pub fn test_lock(&self, file: FileKey, owner: &LockOwner, range: Range, write: bool) -> Option<Held> {
         self.files.get(&file)?.ranges.conflict(owner, range, write)
     }
@@ -637,7 +645,7 @@ impl FileTable {
         Ok(Stateid { seqid: lock.seqid, other: lock.other })
     }
 
-    /// FREE_STATEID: only a lock stateid without locks can go (RFC 8881 §18.38.3).
+    /// FREE_STATEID. Only a lock stateid without locks can be freed (RFC 8881 §18.38.3).
     pub fn free(&mut self, client: ClientId, stateid: &Stateid) -> Result<(), Status> {
         let file = *self.stateids.get(&stateid.other).ok_or(Status::BadStateid)?;
         if is_delegation(&stateid.other) {
@@ -657,7 +665,7 @@ impl FileTable {
         Ok(())
     }
 
-    /// Whether a stateid may be a former home's, of what the client has not used here.
+    /// Whether a stateid may be from a former home node and not imported yet.
     pub fn is_unseen(&self, stateid: &Stateid) -> bool {
         !is_delegation(&stateid.other) && !self.stateids.contains_key(&stateid.other)
     }
@@ -670,24 +678,23 @@ impl FileTable {
         self.granted(file, client, stateid).map(|_| ())
     }
 
-    /// Whether somebody has the file open.
+    /// Whether any client has the file open.
     pub fn is_open(&self, file: FileKey) -> bool {
         self.files.get(&file).is_some_and(|state| !state.opens.is_empty())
     }
 
-    /// Whether an open file works on whatever becomes of its names.
+    /// Whether an open file has an effective pin, so that it stays usable without a name.
     pub fn is_kept(&self, file: FileKey) -> bool {
         self.files.get(&file).is_some_and(|state| state.kept.as_ref().is_some_and(|kept| kept.holds()))
     }
 
-    /// Whether anything is kept for those who have a file open: letting go of it can take the disk's time.
+    /// Whether the file has a pin, effective or not. Dropping a pin may wait for the disk.
     pub fn keeps(&self, file: FileKey) -> bool {
         self.files.get(&file).is_some_and(|state| state.kept.is_some())
     }
 
-    /// A file lost a name: if somebody has it open, `kept` goes on working until the last CLOSE. What is not (or no
-    /// longer) kept is given back.
-    pub fn keep(&mut self, file: FileKey, kept: Box<dyn KeepsOpen>) -> Option<Box<dyn KeepsOpen>> {
+    /// Stores a pin until the file's last CLOSE. Returns the pin that it replaces, or `kept` if the file is not open.
+    pub fn keep(&mut self, file: FileKey, kept: Box<dyn OpenPin>) -> Option<Box<dyn OpenPin>> {
         match self.files.get_mut(&file) {
             Some(state) => state.kept.replace(kept),
             None => Some(kept),
@@ -698,7 +705,7 @@ impl FileTable {
         self.files.values().any(|state| state.opens.iter().any(|open| open.client == client))
     }
 
-    fn release_client(&mut self, client: ClientId) -> Vec<Box<dyn KeepsOpen>> {
+    fn release_client(&mut self, client: ClientId) -> Vec<Box<dyn OpenPin>> {
         let mut kept = Vec::new();
         for delegation in self.delegations.release_client(client) {
             self.stateids.remove(&delegation);
@@ -718,7 +725,7 @@ impl FileTable {
         kept
     }
 
-    fn release_file_systems(&mut self, fsids: &HashSet<u32>) -> (Vec<Freed>, Vec<Box<dyn KeepsOpen>>) {
+    fn release_file_systems(&mut self, fsids: &HashSet<u32>) -> (Vec<Freed>, Vec<Box<dyn OpenPin>>) {
         let (mut freed, mut kept) = (Vec::new(), Vec::new());
         for (file, state) in self.files.extract_if(|_, state| fsids.contains(&state.fsid)) {
             let opened = state.opens.iter().map(|open| open.other);
@@ -742,8 +749,8 @@ impl FileTable {
         self.files.values().map(count).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
     }
 
-    /// A file without opens needs no entry (locks cannot be without an open).
-    fn tidy(&mut self, file: FileKey) -> Option<Box<dyn KeepsOpen>> {
+    /// Removes the entry of a file without opens, which has no locks either, and returns its pin.
+    fn tidy(&mut self, file: FileKey) -> Option<Box<dyn OpenPin>> {
         let empty = self.files.get(&file).is_some_and(|state| state.opens.is_empty());
         empty.then(|| self.files.remove(&file))?.and_then(|state| state.kept)
     }
@@ -760,11 +767,11 @@ fn lock_access(write: bool) -> ShareBits {
     if write { open::ACCESS_WRITE } else { open::ACCESS_READ }
 }
 
-/// RFC 8881 §8.2.2: 0 stands for the latest; older and newer ones are told apart.
+/// Checks a seqid (RFC 8881 §8.2.2). 0 means the current one, and older and newer ones get different errors.
 fn check_seqid(given: u32, current: u32) -> Result<(), Status> {
     match given {
         0 => Ok(()),
-        // Of a stateid that came from elsewhere, and whose seqid no call has told yet.
+        // The stateid was imported, and its seqid is not known yet.
         _ if current == 0 => Ok(()),
         given if given == current => Ok(()),
         given if given < current => Err(Status::OldStateid),
@@ -772,7 +779,7 @@ fn check_seqid(given: u32, current: u32) -> Result<(), Status> {
     }
 }
 
-/// What a lock's stateid tells of its owner.
+/// The hash of a lock-owner in its lock stateids.
 fn tag(owner: &[u8]) -> [u8; 4] {
     xxh3_64(owner).to_be_bytes()[4..].try_into().expect("four of eight bytes")
 }

@@ -1,6 +1,6 @@
-//! Byte ranges of one file: who holds what.
+//! The byte-range locks of one file.
 //!
-//! Invariant: no write range overlaps another owner's range.
+//! Invariant: no write lock overlaps another lock-owner's lock.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use forebay_meta::state::Pieces;
 pub use forebay_meta::state::Range;
 use forebay_proto::nfs4::ClientId;
 
-/// Whom a lock belongs to.
+/// A lock-owner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LockOwner {
     pub client: ClientId,
@@ -25,14 +25,14 @@ pub struct Held {
     pub owner: Arc<LockOwner>,
 }
 
-/// All locks of one file. Few owners have any; a list of them is as fast as anything.
+/// All locks of one file, in a list by lock-owner, since there are few.
 #[derive(Clone, Debug, Default)]
 pub struct Ranges {
     held: Vec<(Arc<LockOwner>, Pieces)>,
 }
 
 impl Ranges {
-    /// A lock of somebody else that excludes this one.
+    /// Returns a conflicting lock of another lock-owner.
     pub fn conflict(&self, owner: &LockOwner, range: Range, write: bool) -> Option<Held> {
         self.held.iter().filter(|(other, _)| **other != *owner).find_map(|(other, pieces)| {
             let (first, piece) = pieces.in_the_way(range, write)?;
@@ -40,7 +40,7 @@ impl Ranges {
         })
     }
 
-    /// Takes a lock; the caller has asked [`Ranges::conflict`].
+    /// Adds a lock. The caller must have checked [`Ranges::conflict`].
     pub fn lock(&mut self, owner: &Arc<LockOwner>, range: Range, write: bool) {
         let place = self.held.iter().position(|(other, _)| other == owner).unwrap_or_else(|| {
             self.held.push((owner.clone(), Pieces::default()));
@@ -49,7 +49,7 @@ impl Ranges {
         self.held[place].1.set(range, Some(write));
     }
 
-    /// Gives up a range, splitting locks that reach beyond it.
+    /// Unlocks a range, splitting locks that reach beyond it.
     pub fn unlock(&mut self, owner: &LockOwner, range: Range) {
         self.held.retain_mut(|(other, pieces)| {
             if **other == *owner {
@@ -59,7 +59,7 @@ impl Ranges {
         });
     }
 
-    /// Releases what others are still said to hold that excludes this.
+    /// Unlocks the range for all other lock-owners that conflict with it.
     pub fn give_way(&mut self, owner: &LockOwner, range: Range, write: bool) {
         while let Some(held) = self.conflict(owner, range, write) {
             self.unlock(&held.owner, range);
@@ -71,7 +71,7 @@ impl Ranges {
         self.held.iter().any(|(other, pieces)| **other == *owner && pieces.in_the_way(range, true).is_some())
     }
 
-    /// Gives up everything of one owner.
+    /// Releases all locks of one lock-owner.
     pub fn release(&mut self, owner: &LockOwner) {
         self.held.retain(|(other, _)| **other != *owner);
     }
@@ -81,7 +81,7 @@ impl Ranges {
         self.held.iter().any(|(other, _)| **other == *owner)
     }
 
-    /// Gives up everything of one client.
+    /// Releases all locks of one client.
     pub fn release_client(&mut self, client: ClientId) {
         self.held.retain(|(owner, _)| owner.client != client);
     }

@@ -1,21 +1,24 @@
-//! What the protocol remembers: clients, sessions, opens, locks, and who may reclaim.
+//! This node's NFS state: clients, sessions, opens, locks, delegations and the grace period.
 //!
-//! Owns: all NFS state of this node. Never does: I/O, waiting, reading a clock: `now` is an argument.
-//! Invariants: a stateid names one owner's state on one file; no two conflicting locks or shares are ever held.
+//! The tables of clients, files and recovery do no I/O and take the time as `now`. Invariants: a stateid names one
+//! owner's state on one file, and no two conflicting locks or share reservations are ever held.
 
 pub mod callbacks;
 pub mod clients;
+pub(crate) mod fair_share;
 pub mod files;
 pub mod locks;
+pub(crate) mod mutations;
 pub mod recovery;
 pub mod replies;
 pub mod rooms;
 pub mod sessions;
 pub(crate) mod waiting;
+pub(crate) mod write_watch;
 
 pub use crate::files::key::FileKey;
 
-/// Milliseconds since this process began: leases are durations, and wall clocks jump.
+/// Milliseconds since this process started. Leases use this clock because wall clocks can jump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Now(pub u64);
 

@@ -6,7 +6,7 @@ use forebay_proto::nfs4::Status;
 
 use super::{Now, clients::ClientShared};
 
-/// Who is still expected.
+/// The state of the grace period.
 #[derive(Debug)]
 pub struct Recovery {
     ends: Option<Now>,
@@ -14,7 +14,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Grace for `expected` until `ends`; none if nobody is expected.
+    /// Starts a grace period for the client owners `expected` until `ends`, unless there are none.
     pub fn new(expected: impl IntoIterator<Item = Vec<u8>>, ends: Now) -> Self {
         let expected: HashSet<_> = expected.into_iter().collect();
         Self { ends: (!expected.is_empty()).then_some(ends), expected }
@@ -25,13 +25,13 @@ impl Recovery {
         self.ends.is_some()
     }
 
-    /// `owner` has reclaimed all it wants; `true` if that ends the grace period.
+    /// Records that `owner` has finished reclaiming. Returns whether that ends the grace period.
     pub fn done(&mut self, owner: &[u8]) -> bool {
         self.expected.remove(owner);
         self.ends.is_some() && self.expected.is_empty() && self.end()
     }
 
-    /// Time passes; `true` if that ends the grace period.
+    /// Ends the grace period if its time is up, and returns whether it did.
     pub fn tick(&mut self, now: Now) -> bool {
         self.ends.is_some_and(|ends| now >= ends) && self.end()
     }
@@ -53,7 +53,7 @@ impl Recovery {
     }
 }
 
-/// Judges an OPEN or LOCK of `client`: reclaims only in grace, others only after.
+/// Applies the grace rules to an OPEN or LOCK: reclaims are allowed only during grace, and other requests only after.
 pub fn judge(client: &ClientShared, reclaim: bool, in_grace: bool) -> Result<(), Status> {
     match (reclaim, in_grace) {
         (true, _) if client.reclaim_complete() => Err(Status::NoGrace),
@@ -61,7 +61,7 @@ pub fn judge(client: &ClientShared, reclaim: bool, in_grace: bool) -> Result<(),
         (true, true) if !client.may_reclaim => Err(Status::ReclaimBad),
         (true, true) => Ok(()),
         (false, true) => Err(Status::Grace),
-        // RFC 8881 §18.51.3: a client says that it reclaims nothing (more) before it opens anything new.
+        // RFC 8881 §18.51.3: a client must send RECLAIM_COMPLETE before it opens anything new.
         (false, false) if !client.reclaim_complete() => Err(Status::Grace),
         (false, false) => Ok(()),
     }

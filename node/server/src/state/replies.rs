@@ -1,7 +1,5 @@
-//! Replies of calls without a session that must not be done twice: an NFSv3 client whose connection broke sends again
-//! what had no answer.
-//!
-//! Owns: the replies of the last minutes. Never does: know what a call means; know what other nodes have done.
+//! This node's duplicate request cache for non-idempotent NFSv3 calls, which a client retransmits after its connection
+//! breaks.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -15,17 +13,17 @@ use forebay_proto::xdr::Encoded;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-/// Replies that are kept: some hundred bytes each.
+/// Maximum number of cached replies, at a few hundred bytes each.
 const REPLIES_MAX: usize = 16 << 10;
-/// For how long: clients send again within a minute, and may find no way here for another.
+/// Lifetime of a cached reply. Clients retransmit within a minute, and may need another to reconnect.
 const KEPT: Duration = Duration::from_secs(180);
 
-/// A call as whoever sends it again does: from the same address, with the same transaction id and arguments.
+/// Identifies a call across retransmissions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CallId {
     pub address: IpAddr,
     pub xid: u32,
-    /// Of its procedure and arguments.
+    /// A hash of the procedure and the arguments.
     pub digest: u64,
 }
 
@@ -53,15 +51,21 @@ impl Kept {
     }
 }
 
-/// Of all connections.
+/// The duplicate request cache, shared by all connections.
 #[derive(Debug, Default)]
 pub struct Replies(Mutex<Kept>);
 
 impl Replies {
-    /// The reply to a call: `run` makes it, unless it runs already or has run.
+    /// Returns the reply to a call. `run` produces it, unless the call is already running or cached.
     pub async fn once(&self, call: CallId, run: impl Future<Output = Encoded>) -> Encoded {
         let reply = self.0.lock().of(call, Instant::now());
         reply.get_or_init(|| run).await.clone()
+    }
+
+    /// As [`Replies::once`], for a call that may end without a reply. Its retransmission is then run again.
+    pub(crate) async fn try_once(&self, call: CallId, run: impl Future<Output = Option<Encoded>>) -> Option<Encoded> {
+        let reply = self.0.lock().of(call, Instant::now());
+        reply.get_or_try_init(|| async { run.await.ok_or(()) }).await.ok().cloned()
     }
 }
 

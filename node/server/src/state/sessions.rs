@@ -1,6 +1,6 @@
-//! Sessions: slot tables and the reply cache, exactly once (RFC 8881 §2.10.6).
+//! Sessions: slot tables and the reply cache for exactly-once semantics (RFC 8881 §2.10.6).
 //!
-//! Invariant: of all calls with one (session, slot, sequence), one runs; the others get its reply or are told why not.
+//! Invariant: of all calls with the same session, slot and sequence ID, one runs. The others get its reply or an error.
 
 use std::sync::{
     Arc,
@@ -28,23 +28,24 @@ use super::{
     Now,
     callbacks::{BackChannel, Callbacks, usual_caller},
     clients::ClientShared,
+    fair_share::Pool,
 };
 
-/// What a server grants at most on a fore channel.
+/// The server's limits for a fore channel.
 #[derive(Clone, Copy, Debug)]
 pub struct ChannelLimits {
     /// Longest request and response record.
     pub record: u32,
-    /// Longest reply kept for a replay: bounds memory at slots × this.
+    /// Maximum size of a cached reply. A session's cache holds at most one per slot.
     pub cached: u32,
     /// Operations in a COMPOUND.
     pub operations: u32,
     pub slots: u32,
 }
 
-/// Below this a channel cannot carry even the calls that a session needs to live.
+/// A channel with a smaller maximum size cannot carry even the calls that maintain a session.
 const CHANNEL_MIN: u32 = 128;
-/// The smallest callback that would be of use: CB_SEQUENCE and one operation.
+/// The smallest useful callback: CB_SEQUENCE and one operation.
 const BACK_OPERATIONS_MIN: u32 = 2;
 
 #[derive(Debug, Default)]
@@ -60,23 +61,26 @@ struct Slot {
 pub struct Session {
     pub id: SessionId,
     pub client: Arc<ClientShared>,
-    /// What was agreed for calls.
+    /// The negotiated attributes of the fore channel.
     pub fore: ChannelAttributes,
     slots: Box<[Mutex<Slot>]>,
     highest_used: AtomicU32,
-    /// Calls that wait for what other clients have.
+    /// The slots of calls that wait for a source.
+    pub(crate) slot_pool: Arc<Pool>,
+    /// The number of calls that wait for other clients' delegations.
     waiting: AtomicU32,
     /// Program to call back, which BACKCHANNEL_CTL may change.
     pub callback_program: AtomicU32,
-    /// As whom.
+    /// The credential for callbacks.
     caller: Mutex<Credential>,
-    /// Where its client is called.
+    /// The back channel.
     pub back: BackChannel,
-    /// The client wanted to be called, and was told last that it cannot be, at this time.
+    /// Set if the client requested a back channel. It has the time at which the client was last told that the path is
+    /// down.
     wants_calls: Option<AtomicU64>,
 }
 
-/// A call that waits for what another client has.
+/// Counts a call that waits for another client, until dropped.
 #[derive(Debug)]
 pub struct Waiting<'a>(&'a AtomicU32);
 
@@ -86,22 +90,22 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// A client that cannot be called is told so no more often: it may have no better connection to offer.
+/// Minimum interval between reports that the callback path is down. The client may have no better connection.
 const TELL_PATH_MS: u64 = 30_000;
-/// One that calls after its connection was closed has a better one.
+/// The same interval if the back channel's connection is closed. A client that still calls must have another.
 const TELL_CLOSED_MS: u64 = 2_000;
 
-/// What SEQUENCE's arguments come to.
+/// The classification of a SEQUENCE.
 #[derive(Debug)]
 pub enum Sequenced {
-    /// Run it, then hand the reply to [`Session::finish`].
+    /// A new call. Run it, then pass the reply to [`Session::finish`].
     New,
-    /// The reply of the first time.
+    /// A retransmission, with the cached reply.
     Replay(Encoded),
 }
 
 impl Session {
-    /// A session of `client`; its slots are as many as `fore` says.
+    /// Creates a session with as many slots as `fore` specifies.
     pub fn new(
         id: SessionId,
         client: Arc<ClientShared>,
@@ -114,10 +118,22 @@ impl Session {
         let wants_calls = wants_calls.then(AtomicU64::default);
         let (highest_used, waiting, back) = (AtomicU32::new(0), AtomicU32::new(0), BackChannel::default());
         let caller = Mutex::new(usual_caller());
-        Self { id, client, fore, slots, highest_used, waiting, callback_program, caller, back, wants_calls }
+        Self {
+            id,
+            client,
+            fore,
+            slots,
+            highest_used,
+            slot_pool: Arc::default(),
+            waiting,
+            callback_program,
+            caller,
+            back,
+            wants_calls,
+        }
     }
 
-    /// Its client is called as whom it says: the first that needs no RPCSEC_GSS. `false`: there is none.
+    /// Sets the callback credential to the first offered one that is not RPCSEC_GSS. Returns `false` if there is none.
     pub fn call_as(&self, security: &[CallbackSecurity]) -> bool {
         let caller = security.iter().find_map(|security| match security {
             CallbackSecurity::None => Some(Credential::None),
@@ -127,18 +143,18 @@ impl Session {
         caller.map(|caller| *self.caller.lock() = caller).is_some()
     }
 
-    /// Its client is called on this connection from now on, and told at once when that fails too.
+    /// Binds the back channel to a connection. If that fails too, the client is told without delay.
     pub(crate) fn bind(&self, to: &Arc<Callbacks>, minor_version: u32) {
         self.back.bind(to, minor_version);
         self.wants_calls.iter().for_each(|told| told.store(0, Ordering::Relaxed));
     }
 
-    /// Asks its client one thing, and returns how that went; `None`: it may not have heard.
+    /// Sends a callback and returns its status, or `None` if the client may not have received it.
     pub async fn ask(&self, op: CallbackOp) -> Option<Status> {
         self.call(op).await.map(|(status, _)| status)
     }
 
-    /// Asks its client one thing; what it said.
+    /// Sends a callback and returns the operation's result.
     pub async fn question(&self, op: CallbackOp) -> Option<CallbackReply> {
         self.call(op).await.and_then(|(_, reply)| reply)
     }
@@ -148,7 +164,7 @@ impl Session {
         self.back.ask(self.id, (program, &caller), op).await
     }
 
-    /// `sr_status_flags`: whether the client has lost delegations, and is to bind a connection on which it can be called.
+    /// The `sr_status_flags`: whether delegations were revoked, and whether the client should bind a back channel.
     pub fn status_flags(&self, now: Now) -> u32 {
         let lost = if self.client.has_lost_delegations() { sequence_status::RECALLABLE_STATE_REVOKED } else { 0 };
         let Some(told) = self.wants_calls.as_ref().filter(|_| self.back.is_wanting()) else { return lost };
@@ -161,8 +177,8 @@ impl Session {
         lost | sequence_status::CB_PATH_DOWN_SESSION
     }
 
-    /// A call begins to wait for another client. `None`: half of the slots do already, and the rest is for calls that need not wait; among them are
-    /// those that others wait for.
+    /// Counts a call that waits for another client. Returns `None` if half of the slots are waiting already. The rest
+    /// is reserved for other calls, including those that other clients wait for.
     pub fn wait_for_others(&self) -> Option<Waiting<'_>> {
         let before = self.waiting.fetch_add(1, Ordering::Relaxed);
         let waiting = Waiting(&self.waiting);
@@ -173,7 +189,7 @@ impl Session {
         self.fore.max_requests - 1
     }
 
-    /// SEQUENCE. `digest` tells one request from another, so that a reused slot is not answered with a stranger's reply.
+    /// SEQUENCE. `digest` identifies the request, so that a false retry does not get another request's reply.
     pub fn sequence(&self, request: &SequenceArgs, digest: u64) -> Result<Sequenced, Status> {
         let slot = self.slots.get(request.slot as usize).ok_or(Status::BadSlot)?;
         if request.highest_slot > self.highest_slot() {
@@ -195,7 +211,7 @@ impl Session {
         }
     }
 
-    /// The call on `slot` is done; `reply` is kept if the client asked for it.
+    /// Frees a slot, and caches `reply` if given.
     pub fn finish(&self, slot: u32, reply: Option<&Encoded>) {
         if let Some(slot) = self.slots.get(slot as usize) {
             let mut slot = slot.lock();
@@ -204,7 +220,7 @@ impl Session {
         }
     }
 
-    /// Whether any call is running, but for the one on slot `except`.
+    /// Whether any call is running, other than the one on slot `except`.
     pub fn busy(&self, except: Option<u32>) -> bool {
         let used = self.highest_used.load(Ordering::Relaxed) as usize + 1;
         let mut others = self.slots.iter().take(used).enumerate().filter(|(index, _)| Some(*index as u32) != except);
@@ -212,7 +228,7 @@ impl Session {
     }
 }
 
-/// What is granted of what CREATE_SESSION asks for.
+/// Negotiates the attributes of the fore and back channels for CREATE_SESSION.
 pub fn negotiate(
     request: &CreateSessionArgs,
     limits: ChannelLimits,
@@ -265,7 +281,7 @@ impl Sessions {
         self.sessions.read().values().filter(|session| session.client.id == client).cloned().collect()
     }
 
-    /// A session on which a client can be called now.
+    /// Returns a session of the client whose back channel is up.
     pub fn to_call(&self, client: ClientId) -> Option<Arc<Session>> {
         self.of_client(client).into_iter().find(|session| session.back.is_up())
     }
@@ -278,7 +294,7 @@ impl Sessions {
         self.sessions.read().len()
     }
 
-    /// Whether there is none.
+    /// Whether there are no sessions.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

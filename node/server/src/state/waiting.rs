@@ -1,4 +1,4 @@
-//! Somebody who waits for a lock.
+//! Blocked lock requests.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::{
     sessions::Session,
 };
 
-/// Somebody who waits for a lock.
+/// A lock-owner that waits for a lock.
 #[derive(Debug)]
 pub struct Waiter {
     pub session: Arc<Session>,
@@ -22,7 +22,7 @@ pub struct Waiter {
 }
 
 impl Waiter {
-    /// Whether he waits for the same lock.
+    /// Whether both are the same lock-owner waiting for the same lock.
     pub fn is_same(&self, other: &Self) -> bool {
         let what = |waiter: &Self| (waiter.key, waiter.range, waiter.write);
         what(self) == what(other) && self.owner == other.owner

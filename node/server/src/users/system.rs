@@ -1,4 +1,4 @@
-//! The C library's name service (`nsswitch.conf`). It may block for as long as it likes.
+//! The C library's name service (`nsswitch.conf`). It may block indefinitely.
 
 use std::{
     ffi::{CStr, CString},
@@ -7,9 +7,9 @@ use std::{
 
 use super::{NameService, User, Who};
 
-/// What Linux's own server takes of a user.
+/// Maximum number of groups per user, as in the Linux NFS server.
 const GROUPS_MAX: usize = 8 << 10;
-/// A user's line: name, home, shell.
+/// Maximum size of a passwd entry: name, home directory and shell.
 const LINE_MAX: usize = 1 << 20;
 
 pub struct System;
@@ -47,7 +47,7 @@ impl NameService for System {
                 }
                 libc::EINTR => {}
                 libc::ERANGE if length < LINE_MAX => line.resize(length * 2, 0),
-                // Also a service that is not there, as SSSD while it restarts: that says nothing of the user.
+                // This includes an unavailable service, such as SSSD during a restart. The user may still exist.
                 error => return Err(io::Error::from_raw_os_error(error)),
             }
         }
@@ -63,7 +63,7 @@ fn groups(name: &CStr, gid: u32) -> io::Result<Vec<u32>> {
         let count = usize::try_from(count).unwrap_or(0);
         if fits {
             groups.truncate(count);
-            // Always in one order: what a user may is remembered by them.
+            // Sort the groups, because they are part of the key of cached access rights.
             groups.sort_unstable();
             groups.dedup();
             return Ok(groups);

@@ -1,18 +1,16 @@
-//! ACCESS: what the caller may do with an object.
+//! ACCESS: computes the caller's permissions on an object.
 //!
-//! Owns: the two ways to know it. Never does: change anything.
+//! The general path calls `faccessat2` with the caller's identity, so that ACLs, capabilities and file system specifics
+//! apply. Switching identity costs ten times as much as the check, and the kernel checks one set of bits per call. The
+//! fast path therefore decides from the mode, owner and group in a fresh `statx`. It applies on file systems that use
+//! only the kernel's generic check (ext4, xfs, tmpfs, f2fs), if the object has no ACL or the caller is root.
 //!
-//! The kernel knows: asked as the caller, so that ACLs, capabilities and anything special of a file system count. But
-//! becoming the caller costs ten times what the question costs, and the kernel answers about one set of bits at a time.
-//! So on the file systems that use nothing but the kernel's generic check (ext4, xfs, tmpfs, f2fs), an object that is
-//! known to have no ACL is decided here, from the mode, owner and group that `statx` tells now. For root, whom no ACL
-//! binds, any object is. Invariant: both ways give the same answer (a
-//! test compares them); that an object has no ACL is believed only for the `ctime` it was asked at, and only once that
-//! `ctime` cannot be given to another change.
+//! Both paths give the same result, and a test compares them. The absence of an ACL is cached for one `ctime`, and only
+//! once no further change can get that `ctime`.
 
 use std::sync::atomic::Ordering;
 
-use forebay_vfs::{AccessMask, Credentials, FileKind, SourceError, Time, volume::Looked};
+use forebay_vfs::{AccessMask, Credentials, FileKind, SourceError, Time, volume::AccessAndAttributes};
 use rustix::{
     fs::{StatVfsMountFlags, Statx, StatxAttributes},
     io::Errno,
@@ -26,25 +24,26 @@ use super::{
 
 /// Proof that names may be looked up in a directory: the thread acts as the caller, or the caller's right was checked.
 pub(super) enum SearchRight {
-    /// The kernel checks each walk, for as long as the identity lives.
+    /// The kernel checks each lookup for as long as the identity is held.
     AsCaller(#[expect(dead_code, reason = "held, never read")] Identity),
-    /// Checked, and walks are done as root.
+    /// The permission was already checked, and lookups run as root.
     Checked,
 }
 
 impl LocalSource {
-    /// What the caller may do, ACLs included. One question if everything is allowed, else one for each bit.
+    /// The caller's access mask, including ACLs. The general path takes one check if everything is allowed, and
+    /// otherwise one more per bit.
     pub fn access(&self, cred: &Credentials, file: &LocalFile) -> Result<AccessMask, SourceError> {
         Self::judge(cred, file, plain_permissions(cred, file)?.as_ref())
     }
 
-    /// The same, and a file's attributes if they have decided it.
-    pub(super) fn look(&self, cred: &Credentials, file: &LocalFile) -> Result<Looked, SourceError> {
+    /// Like `access`, and also returns a regular file's attributes if the fast path has read them.
+    pub(super) fn look(&self, cred: &Credentials, file: &LocalFile) -> Result<AccessAndAttributes, SourceError> {
         let stat = plain_permissions(cred, file)?;
         let may = Self::judge(cred, file, stat.as_ref())?;
-        // Of directories, and of what has no name left, there is more to know.
+        // Directories and unlinked files need the additional checks of `attributes`.
         let stat = stat.as_ref().filter(|stat| file.kind() == FileKind::Regular && stat.stx_nlink > 0);
-        Ok(Looked { may, attributes: stat.map(|stat| self.attributes_by(file, stat)) })
+        Ok(AccessAndAttributes { may, attributes: stat.map(|stat| self.attributes_by(file, stat)) })
     }
 
     fn judge(cred: &Credentials, file: &LocalFile, plain: Option<&Statx>) -> Result<AccessMask, SourceError> {
@@ -75,9 +74,9 @@ impl LocalSource {
         })
     }
 
-    /// The right to look names up in `dir`. The kernel may still refuse each walk if it is to check them.
+    /// Obtains search permission on `dir`. With `AsCaller`, the kernel may still refuse each lookup.
     pub(super) fn search_right(&self, cred: &Credentials, dir: &LocalFile) -> Result<SearchRight, SourceError> {
-        // Nothing that could be asked would keep root out.
+        // No mode or ACL can deny root a search.
         if cred.uid == 0 && cred.gid != u32::MAX && dir.mount.is_uniform && dir.kind() == FileKind::Directory {
             return Ok(SearchRight::Checked);
         }
@@ -101,7 +100,7 @@ impl LocalSource {
     }
 }
 
-/// One bit, as the identity the thread has.
+/// Checks one permission bit with the thread's current identity.
 fn allowed(file: &LocalFile, mode: libc::c_int) -> Result<bool, SourceError> {
     match sys::effective_access(file.as_fd(), mode) {
         Ok(()) => Ok(true),
@@ -110,8 +109,8 @@ fn allowed(file: &LocalFile, mode: libc::c_int) -> Result<bool, SourceError> {
     }
 }
 
-/// For sandboxes that hide `faccessat2`: the mode bits. An ACL is not read: where there is one only the owner gets
-/// anything, which may be too little but never too much.
+/// Fallback to the mode bits, for sandboxes that block `faccessat2`. ACLs are not evaluated: if there is one, only the
+/// owner gets any access, which may grant too little but never too much.
 fn emulate(cred: &Credentials, file: &LocalFile) -> Result<AccessMask, SourceError> {
     let stat = sys::stat(file.as_fd())?;
     if cred.uid == 0 {
@@ -125,7 +124,7 @@ fn emulate(cred: &Credentials, file: &LocalFile) -> Result<AccessMask, SourceErr
     Ok(from_mode(cred, &stat))
 }
 
-/// What the mode gives a caller. Root may do all, but for running what nobody may run.
+/// The access that the mode bits give the caller. Root may do everything except execute a file without execute bits.
 pub(super) fn from_mode(cred: &Credentials, stat: &Statx) -> AccessMask {
     let mode = u32::from(stat.stx_mode);
     if cred.uid == 0 {
@@ -142,9 +141,9 @@ pub(super) fn from_mode(cred: &Credentials, stat: &Statx) -> AccessMask {
     AccessMask { read: bits & 4 != 0, write: bits & 2 != 0, execute: bits & 1 != 0 }
 }
 
-/// The object's attributes if they alone decide what this caller may do.
+/// Returns the object's `statx` if mode, owner and group alone determine this caller's access.
 pub(super) fn plain_permissions(cred: &Credentials, file: &LocalFile) -> Result<Option<Statx>, SourceError> {
-    // -1 is nobody's user or group: only the kernel's refusal is right for it.
+    // -1 is not a valid user or group ID: leave it to the kernel to refuse.
     if !file.mount.is_uniform || cred.uid == u32::MAX || cred.gid == u32::MAX {
         return Ok(None);
     }
@@ -162,7 +161,7 @@ pub(super) fn plain_permissions(cred: &Credentials, file: &LocalFile) -> Result<
     }
     let path = ProcPath::new(file.as_fd());
     let acl = rustix::fs::getxattr_query(path.as_c_str(), c"system.posix_acl_access");
-    // A change between the two questions must not be taken for the state before it.
+    // Do not cache the result if the object changed between `statx` and `getxattr`.
     let is_same = sys::stat(file.as_fd())?.stx_ctime;
     if !matches!(acl, Err(Errno::NODATA | Errno::OPNOTSUPP))
         || (is_same.tv_sec, is_same.tv_nsec) != (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec)

@@ -1,12 +1,11 @@
-//! Whether a directory's names are changed by this node alone.
+//! Detects whether a directory mutation was atomic, that is, not concurrent with any other change of the directory.
 //!
-//! Owns: watches of directories in which names are made and removed through here, and what they are to tell of that. Never does: change names.
-//! Invariant: a client that was told that nothing but its own change has happened in a directory sees another change attribute there as soon as that proves
-//! wrong.
+//! A client that receives an atomic `change_info4` (RFC 8881 §3.3.10) keeps its cached entries of the directory, which
+//! saves a lookup before it creates the next file. Other processes may change the directory at the same time, so this
+//! module watches it with inotify and matches the events against the node's own mutations.
 //!
-//! A client that hears so goes on believing all else that it knows of the directory, and asks nothing before it makes the next file (`change_info4`, RFC 8881
-//! §3.3.10). Others on this machine may change the directory at the same moment. The kernel tells of their changes as of ours; but it may do so just
-//! after their effect was seen. Then the directory is touched.
+//! The event for an out-of-band change can arrive just after its effect became visible. If a mutation was reported as
+//! atomic by then, the directory is touched, so that the client sees a new change attribute.
 
 use std::{
     collections::HashMap,
@@ -26,12 +25,12 @@ use rustix::{
 
 use super::{LocalFile, LocalSource, sys::ProcPath, watches::take_events};
 
-/// Directories that are watched at once; each is kept open.
+/// Maximum number of watched directories. Each holds a descriptor.
 const DIRECTORIES_MAX: usize = 1024;
 const EVENTS: WatchFlags =
     WatchFlags::CREATE.union(WatchFlags::DELETE).union(WatchFlags::MOVED_FROM).union(WatchFlags::MOVED_TO);
 
-/// What a change does to a name.
+/// The effect of a mutation on a directory entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Name<'a> {
     Made(&'a [u8]),
@@ -39,7 +38,7 @@ pub(super) enum Name<'a> {
 }
 
 impl<'a> Name<'a> {
-    /// Whether it is there now, and the name itself.
+    /// Whether the name was created, and the name.
     fn parts(self) -> (bool, &'a [u8]) {
         match self {
             Self::Made(name) => (true, name),
@@ -51,13 +50,13 @@ impl<'a> Name<'a> {
 #[derive(Debug)]
 struct Directory {
     file: Arc<LocalFile>,
-    /// Changes of ours that the kernel has not told of yet, as [`Name::parts`] has them.
+    /// Own mutations whose events have not arrived yet, in the form of [`Name::parts`].
     expected: Vec<(bool, Box<[u8]>)>,
-    /// Changes that have begun here, and those of others.
+    /// Number of own mutations started plus out-of-band changes seen.
     changes: u64,
-    /// Of ours, those under way.
+    /// Own mutations in flight.
     running: u32,
-    /// Somebody believes that all was ours.
+    /// A mutation was reported as atomic, and no out-of-band change has been seen since.
     is_believed: bool,
 }
 
@@ -72,15 +71,15 @@ struct Queue {
 #[derive(Debug, Default)]
 pub(super) struct Alone {
     queue: Mutex<Option<Queue>>,
-    /// Whether there is a queue: most sources are only read.
+    /// Whether `queue` exists. It saves the lock for sources that are only read.
     is_there: AtomicBool,
 }
 
-/// A change of names that is under way.
+/// A directory mutation in flight.
 #[derive(Debug)]
 pub(super) struct Claim {
     number: i32,
-    /// [`Directory::changes`] as it began.
+    /// [`Directory::changes`] at the start of the mutation.
     changes: u64,
     was_alone: bool,
 }
@@ -91,7 +90,7 @@ impl Queue {
         Ok(Self { fd, numbers: HashMap::new(), directories: HashMap::new(), is_used: true })
     }
 
-    /// Takes note of all changes up to now; the directories of which somebody believes too much.
+    /// Processes all pending events. Returns the directories that must be touched.
     fn catch_up(&mut self) -> Vec<Arc<LocalFile>> {
         let mut wrong = Vec::new();
         let (numbers, directories) = (&mut self.numbers, &mut self.directories);
@@ -101,7 +100,7 @@ impl Queue {
             };
             let Some(directory) = directories.get_mut(&event.wd()) else { return };
             if event.events().contains(ReadFlags::IGNORED) {
-                // It was removed.
+                // The directory was removed.
                 numbers.remove(&directory.file.key);
                 directories.remove(&event.wd());
                 return;
@@ -117,13 +116,13 @@ impl Queue {
 }
 
 impl Directory {
-    /// Whether a change of ours was still expected.
+    /// Removes `name` from the expected events. Returns whether it was there.
     fn takes(&mut self, name: Name<'_>) -> bool {
         let found = self.expected.iter().position(|(is_made, expected)| (*is_made, &**expected) == name.parts());
         found.map(|at| self.expected.swap_remove(at)).is_some()
     }
 
-    /// The directory, if somebody believes that nobody else changes it.
+    /// Records an out-of-band change. Returns the directory if it must be touched.
     fn changed_by_another(&mut self) -> Option<Arc<LocalFile>> {
         self.changes += 1;
         std::mem::take(&mut self.is_believed).then(|| self.file.clone())
@@ -131,7 +130,7 @@ impl Directory {
 }
 
 impl LocalSource {
-    /// A name in a directory is about to be changed. `None`: nobody can tell whether that will be all.
+    /// Registers a mutation before it starts. `None`: the directory cannot be watched, so atomicity is unknown.
     pub(super) fn begin_alone(&self, dir: &Arc<LocalFile>, name: Name<'_>) -> Option<Claim> {
         if !dir.mount.tells_changes || dir.kind() != FileKind::Directory {
             return None;
@@ -151,7 +150,7 @@ impl LocalSource {
         claim
     }
 
-    /// It is over; whether nothing else has happened to the directory's names since. `is_done`: it was changed.
+    /// Completes a mutation and returns whether it was atomic. `is_done`: the mutation changed the name.
     pub(super) fn end_alone(&self, claim: Claim, name: Name<'_>, is_done: bool) -> bool {
         let (is_alone, wrong) = {
             let mut queue = self.alone.queue.lock();
@@ -163,7 +162,7 @@ impl LocalSource {
         is_alone
     }
 
-    /// What others have changed in directories is taken note of, before anybody is told of one.
+    /// Processes pending events. Call this before returning a directory's attributes.
     pub(super) fn hear_of_others(&self) {
         if self.alone.is_there.load(Ordering::Acquire) {
             let wrong = self.alone.queue.lock().as_mut().map(Queue::catch_up);
@@ -171,7 +170,7 @@ impl LocalSource {
         }
     }
 
-    /// Lets go of watches that nobody has needed since the last time.
+    /// Drops the watches if they have not been used since the previous sweep.
     pub(super) fn sweep_alone(&self) {
         self.hear_of_others();
         let done = {
@@ -184,15 +183,15 @@ impl LocalSource {
             self.alone.is_there.store(queue.is_some(), Ordering::Release);
             done
         };
-        // What came in between was not heard of.
+        // Process the events that arrived since the check above.
         self.correct(done.map(|mut queue| queue.catch_up()).unwrap_or_default());
     }
 
-    /// Whoever believes that nothing else has happened there sees that it has.
+    /// Touches the directories, so that clients see a new change attribute and revalidate.
     fn correct(&self, directories: Vec<Arc<LocalFile>>) {
         let root = Credentials { uid: 0, gid: 0, groups: Arc::from([]) };
         for directory in directories {
-            // Setting a time sets `ctime` too; that of the last access stays what it is.
+            // Setting `atime` to its current value updates only `ctime`.
             let touched = self.attributes_as_heard(&directory).and_then(|told| {
                 let set = SetAttributes { accessed: Some(SetTime::To(told.accessed)), ..SetAttributes::default() };
                 self.set_attributes(&root, &directory, &set, true)
@@ -228,15 +227,15 @@ impl Queue {
     }
 
     fn end(&mut self, claim: &Claim, name: Name<'_>, is_done: bool, wrong: &mut Vec<Arc<LocalFile>>) -> bool {
-        // It may have been removed meanwhile.
+        // The directory may have been removed in the meantime.
         let Some(directory) = self.directories.get_mut(&claim.number) else { return false };
         directory.running -= 1;
         let is_expected = directory.takes(name);
         if !is_done && !is_expected {
-            // Another has done the same, and was taken for us.
+            // Another process made the same change, and its event was mistaken for ours.
             wrong.extend(directory.changed_by_another());
         }
-        // The kernel has told of it, unless it could not.
+        // Our own event has arrived by now, unless events were lost.
         let is_alone = is_done && !is_expected && claim.was_alone && directory.changes == claim.changes;
         directory.is_believed |= is_alone;
         is_alone

@@ -1,7 +1,7 @@
-//! GETATTR: what `stat` and `statvfs` tell, and the change attribute.
+//! GETATTR: converts `statx` and `statvfs` results, and computes the change attribute.
 //!
-//! Owns: turning them into the source's vocabulary; remembering changes where clocks are coarse. Never does: permission
-//! checks, since NFS wants attributes of an open object readable by all. Invariant: one system call for attributes.
+//! Reading an object's attributes takes one `statx`. There is no permission check, because NFS lets any holder of a
+//! filehandle read attributes.
 
 use forebay_vfs::{FileAttributes, FileKind, SourceError, SourceFsid, SpaceAttributes, Time};
 use rustix::{fs::Statx, io::Errno};
@@ -14,7 +14,7 @@ use super::{
 };
 
 impl LocalSource {
-    /// What `stat` tells. `Stale` if unlinked and not pinned.
+    /// The object's attributes. `Stale` if it is unlinked and not pinned.
     pub fn attributes(&self, file: &LocalFile) -> Result<FileAttributes, SourceError> {
         if file.kind() == FileKind::Directory {
             self.hear_of_others();
@@ -35,7 +35,7 @@ impl LocalSource {
         told
     }
 
-    /// What a `statx` of the object `key` on `mount` tells.
+    /// Converts the `statx` result of the object `key` on `mount`.
     pub(super) fn told_by(&self, stat: &Statx, fsid: SourceFsid, key: u128, mount: &Mount) -> FileAttributes {
         let changed = changed_at(stat);
         let has_birth = stat.stx_mask & rustix::fs::StatxFlags::BTIME.bits() != 0;
@@ -64,7 +64,7 @@ impl LocalSource {
         }
     }
 
-    /// `statx`, or `Stale` if the object has no name left and nobody has it open.
+    /// `statx`, or `Stale` if the object is unlinked and not pinned.
     pub(super) fn live_stat(&self, file: &LocalFile) -> Result<Statx, SourceError> {
         let stat = sys::stat(file.as_fd())?;
         if stat.stx_nlink == 0 && !self.shared.is_pinned(file.key) {
@@ -79,7 +79,7 @@ impl LocalSource {
         if file.mount.id == stat.stx_mnt_id { file.mount.mounted_on } else { stat.stx_ino }
     }
 
-    /// Called after each change of an object: where the clock is coarse, `ctime` alone may not show it.
+    /// Must be called after each mutation of an object, because a coarse `ctime` may not reflect it.
     pub(super) fn record_change(&self, file: &LocalFile) {
         if has_fine_clock(file.kind(), &file.mount) {
             return;
@@ -109,7 +109,7 @@ pub(super) fn changed_at(stat: &Statx) -> Time {
     Time { seconds: stat.stx_ctime.tv_sec, nanoseconds: stat.stx_ctime.tv_nsec }
 }
 
-/// `ctime` alone tells every change of such an object.
+/// Whether every change of such an object yields a new `ctime`.
 fn has_fine_clock(kind: FileKind, mount: &Mount) -> bool {
     if kind == FileKind::Directory { mount.has_fine_directories } else { mount.has_fine_clock }
 }

@@ -1,4 +1,4 @@
-//! Buffers for READ: from a small pool per thread, since a fresh megabyte costs page faults each time.
+//! A per-thread pool of READ buffers, which avoids the page faults of a fresh 1 MiB allocation.
 
 use std::cell::RefCell;
 
@@ -35,7 +35,7 @@ pub fn take(capacity: usize) -> BytesMut {
     })
 }
 
-/// Hands out the whole slab; what stays behind is an empty view of the same memory, by which it is reclaimed.
+/// Hands out the whole slab, and leaves an empty view of the same memory in the pool to reclaim it later.
 fn hand_out(slab: &mut BytesMut) -> BytesMut {
     let mut whole = std::mem::take(slab);
     whole.clear();

@@ -1,27 +1,26 @@
-//! The change attribute: a number that differs after every change of an object.
+//! Derives the change attribute, which must differ after every change of an object, from `ctime`.
 //!
-//! Owns: how `ctime` becomes that number. Never does: system calls on files.
+//! **Fine clock.** Since Linux 6.13, ext4, xfs, btrfs and tmpfs have multigrain timestamps: if `ctime` was read since
+//! it was last set, the next change gets a fresh nanosecond timestamp. Any two observed states then differ in `ctime`,
+//! and the change attribute is `ctime` in nanoseconds. Directories on tmpfs do not follow this rule and are treated as
+//! coarse. Offsets are consecutive, so `ctime + offset` grows from state to state even if ticks are short.
 //!
-//! **Fine clock.** Since Linux 6.13 ext4, xfs, btrfs and tmpfs have multigrain timestamps: if anybody has asked for
-//! `ctime` since it was last set, the next change gets a fresh nanosecond time. Two states that two readers saw thus
-//! have two ctimes, and the number is `ctime` in nanoseconds. (Directories of tmpfs do not keep to that, and count as
-//! coarse: draws follow each other, so `ctime + offset` grows from state to state even where ticks are short.)
+//! **Coarse clock.** Elsewhere `ctime` advances every 1 to 10 ms (1 to 2 s on some file systems), so a second change
+//! within a tick does not alter it. The change attribute is then `ctime + offset`. The offset is at most half a
+//! millisecond, so values of different ticks never collide.
 //!
-//! **Coarse clock.** Elsewhere `ctime` is taken from a clock that ticks every 1 to 10 ms (or every second or two where
-//! the file system keeps no more), so a second change within a tick leaves it as it was. There the number is
-//! `ctime + offset`, with `offset` below half a millisecond so that numbers of different ticks never meet:
-//! * Every change made here draws a new offset from one counter and keeps it in a bounded table with the tick: all
-//!   states within one tick differ, and the number then stays as long as the entry does.
-//! * Without an entry and once the tick is over, no further state can have this `ctime`: the offset is `SETTLED`, which
-//!   the counter never gives. So an entry that was evicted, or lost by a restart, turns into a number that no earlier
-//!   state had. The price is one needless revalidation, of objects changed shortly before only.
-//! * Without an entry while the tick lasts, the next state could have the same `ctime`: each question draws a new
-//!   offset. This also covers changes by others on this machine.
-//! * The counter starts at a random place, so a restart within a tick repeats an earlier number only by a chance of
-//!   one in half a million.
+//! - Each mutation through this source takes a new offset from a counter and stores it with the tick in a bounded
+//!   table. All states within a tick differ, and the value is stable while the entry exists.
+//! - If there is no entry and the tick is over, no further state can have this `ctime`. The offset is `SETTLED`, which
+//!   the counter never yields, so eviction or a restart produces a value that no earlier state had. This costs one
+//!   needless revalidation of recently changed objects.
+//! - If there is no entry and the tick is not over, each query takes a new offset, because the next state could have
+//!   the same `ctime`. This also covers out-of-band changes.
+//! - The counter starts at a random value, so a restart within a tick repeats a value with a probability of 1 in
+//!   500,000.
 //!
-//! What remains on a coarse clock: a change by another process of this machine in the same tick as, and after, one made
-//! here is seen only when the object changes again.
+//! Limitation: with a coarse clock, an out-of-band change that follows one of our mutations in the same tick is
+//! detected only when the object changes again.
 
 use std::{
     hash::{BuildHasher, RandomState},
@@ -31,15 +30,15 @@ use std::{
 use forebay_vfs::Time;
 use quick_cache::sync::Cache;
 
-/// Offsets are below this: half of the shortest tick (1 ms), so that clock slewing cannot make ticks meet.
+/// Upper bound of offsets: half of the shortest tick (1 ms), so that clock slewing cannot make ticks overlap.
 const OFFSETS: u32 = 500_000;
 /// The offset of an object that cannot change within its tick any more; the counter stays below it.
 const SETTLED: u64 = OFFSETS as u64;
-/// Objects changed lately that are remembered: 64 Ki entries are 3 MiB, filled only on coarse clocks.
+/// Capacity of the table of recently changed objects: 3 MiB, used only with coarse clocks.
 const TABLE_ENTRIES: usize = 65_536;
-/// How long a tick may still be the present one: the longest tick (10 ms at HZ=100) and one in flight.
+/// How long a tick may still be current: the longest tick (10 ms at HZ=100), plus one as a margin.
 const TICK_NANOSECONDS: u64 = 20_000_000;
-/// The same where `ctime` has whole seconds: two seconds (FAT) and one in flight.
+/// The same for timestamps in whole seconds: 2 s (FAT), plus a margin.
 const SECONDS_TICK_NANOSECONDS: u64 = 2_100_000_000;
 
 /// Change attributes on coarse clocks.
@@ -58,7 +57,7 @@ impl CoarseChanges {
         self.counter.fetch_add(1, Ordering::Relaxed) % OFFSETS
     }
 
-    /// The object was changed here, and its `ctime` is now `changed`.
+    /// Records a mutation through this source that left the object's `ctime` at `changed`.
     pub(super) fn record(&self, object: u128, changed: Time) {
         self.entries.insert(object, (nanoseconds(changed), self.draw()));
     }
@@ -76,7 +75,7 @@ impl CoarseChanges {
     }
 }
 
-/// No change from now on can get this `ctime`, whatever the clock.
+/// Whether no future change can get this `ctime`, even with a coarse clock.
 pub(super) fn is_settled(changed: Time, now: Time) -> bool {
     let window = if changed.nanoseconds == 0 { SECONDS_TICK_NANOSECONDS } else { TICK_NANOSECONDS };
     nanoseconds(now).abs_diff(nanoseconds(changed)) > window
@@ -87,7 +86,7 @@ pub(super) fn nanoseconds(time: Time) -> u64 {
     time.seconds.cast_unsigned().wrapping_mul(1_000_000_000).wrapping_add(u64::from(time.nanoseconds))
 }
 
-/// The clock that stamps files where stamps are coarse.
+/// Reads the clock that the kernel uses for coarse file timestamps.
 pub(super) fn coarse_now() -> Time {
     let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `now` is writable and outlives the call.

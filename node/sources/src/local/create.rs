@@ -1,7 +1,7 @@
-//! OPEN for creation and CREATE: new objects.
+//! OPEN with create, and CREATE.
 //!
-//! Owns: making them with exactly the mode asked for, and taking back what could not be finished. Never does: follow a
-//! symbolic link that is in the way, open anything that was there before. Invariant: the caller owns what it makes.
+//! A new object belongs to the caller and gets exactly the requested mode. It is removed again if its attributes cannot
+//! be set. An existing object of the same name is never opened for I/O, and a symbolic link is never followed.
 
 use std::{
     ffi::CString,
@@ -23,12 +23,13 @@ use super::{
     sys::{self, Name, ProcPath},
 };
 
-/// Tries when others create and remove the same name meanwhile.
+/// Maximum attempts while other processes keep creating and removing the same name.
 const RACES_MAX: usize = 16;
 
 impl LocalSource {
-    /// A regular file; `true` if this call made it. If the name is taken: `EEXIST` if `exclusive`, else what is there,
-    /// of any kind, with neither `mode` nor `rest` applied: the front maps directories, links and others.
+    /// Creates a regular file, and returns `true` with it if this call created it. If the name exists, fails with
+    /// `EEXIST` if `exclusive`. Otherwise returns the existing object of any kind without applying `mode` or `rest`;
+    /// the NFS server maps other kinds to errors.
     pub fn create(
         &self,
         cred: &Credentials,
@@ -66,7 +67,7 @@ impl LocalSource {
         Err(Errno::AGAIN.into())
     }
 
-    /// The object of a new file's descriptor, which is kept: who creates a file most often writes it.
+    /// Registers a new file and caches its descriptor, because a write usually follows.
     fn admit_created(&self, fd: OwnedFd) -> Result<Arc<LocalFile>, SourceError> {
         let link = ProcPath::new(fd.as_fd());
         let flags = OFlags::PATH | OFlags::CLOEXEC;
@@ -77,8 +78,9 @@ impl LocalSource {
         Ok(file)
     }
 
-    /// Makes what is not a regular file. `mode` is exact (no umask), a directory's sgid is inherited; not for symbolic
-    /// links. `rest.mode` and `rest.size` are ignored. `EPERM` for devices unless the caller is root.
+    /// Creates an object other than a regular file. `mode` is masked only by `rest.umask`, a directory's sgid bit is
+    /// inherited, and symbolic links have no mode. `rest.mode` and `rest.size` are ignored. `EPERM` for devices unless
+    /// the caller is root.
     pub fn make(
         &self,
         cred: &Credentials,
@@ -100,7 +102,7 @@ impl LocalSource {
         self.record_change(dir);
         let file = self.lookup(cred, dir, name)?;
         let is_link = matches!(object, NewObject::Symlink { .. });
-        // mkdir takes neither suid nor sgid.
+        // mkdir ignores the suid and sgid bits.
         let is_cut = matches!(object, NewObject::Directory) && mode & 0o6000 != 0;
         let mode =
             if !is_link && (is_cut || !is_exact) { Some(mode & !umask | (mode_of(&file)? & 0o2000)) } else { None };
@@ -123,7 +125,7 @@ impl LocalSource {
         if result.is_err()
             && let Ok(_as_caller) = Identity::assume(cred)
         {
-            // Only if the name is still ours to take back.
+            // Remove the name only if it still refers to the new object.
             if sys::name_to_handle(dir.as_fd(), name.as_c_str()).is_ok_and(|(handle, _)| handle == *file.handle()) {
                 let flags = if require_directory(file).is_ok() { AtFlags::REMOVEDIR } else { AtFlags::empty() };
                 let _gone = rustix::fs::unlinkat(dir.as_fd(), name.as_c_str(), flags);
@@ -148,7 +150,7 @@ fn create_file(
     Ok((fd, umask.is_exact()))
 }
 
-/// Makes one object, as the identity the thread has.
+/// Creates one object with the thread's current identity.
 fn make_object(dir: &LocalFile, name: &Name, object: &NewObject, mode: u32) -> Result<(), SourceError> {
     let mode = Mode::from_raw_mode(mode & 0o7777);
     let (dir, name) = (dir.as_fd(), name.as_c_str());

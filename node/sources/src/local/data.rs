@@ -1,9 +1,8 @@
-//! READ, WRITE, COMMIT.
+//! READ, WRITE and COMMIT.
 //!
-//! Owns: data descriptors (opened by root, one for reading and one for reading and writing an object, cached) and the
-//! loops around them. Never does: ask whether the caller may read or write: whoever calls these methods MUST have,
-//! since an open file is used after its mode has changed. Invariant: bytes appended to a buffer are bytes the kernel
-//! wrote.
+//! Data descriptors are opened as root and cached, one read-only and one read-write per object. These methods do not
+//! check permissions, because an open file stays usable after its mode has changed. The caller MUST check them. Only
+//! bytes that the kernel has initialised are appended to a buffer.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -24,19 +23,20 @@ use super::{
     sys::ProcPath,
 };
 
-/// Writing this much takes longer than handing it to a thread that may block, while the connection takes the next call
-/// in: whoever calls [`LocalSource::write`] with as much MUST do so.
+/// A call of [`LocalSource::write`] with at least this many bytes MUST run on a blocking thread. The write takes longer
+/// than the thread switch, and the connection can receive the next call in the meantime.
 pub(super) const SPREAD: usize = 128 << 10;
-/// A file that changed less long ago does so again, and pages on their way would show half of it.
+/// A file that changed more recently is not read by zero-copy: it is likely to change again, and pages in flight would
+/// show a partial write.
 const QUIET_NS: u64 = 1_000_000_000;
-/// So many bytes are looked at to see that a range is more than zeros.
+/// Number of bytes sampled to establish that a range is not all zeros.
 const GLANCE: usize = 512;
 
 impl LocalSource {
     /// Appends up to `len` bytes at `offset` to `buf`, fewer only at the end of the file.
     ///
-    /// Does NOT check permission: whoever calls this MUST have checked that the client may read. With `nowait` it never
-    /// waits for a disk: if not all is in memory (or the file system cannot tell) it says `WouldBlock`.
+    /// Does NOT check permission: the caller MUST have checked that the client may read. With `nowait`, returns
+    /// `WouldBlock` instead of waiting for the disk, and also if the file system does not support non-blocking reads.
     pub fn read(
         &self,
         file: &LocalFile,
@@ -94,14 +94,15 @@ impl LocalSource {
         }
     }
 
-    /// How many bytes a file has from `offset` on, if they are better sent as pages than copied.
+    /// The number of bytes from `offset` to the end of the file, if a zero-copy read is worthwhile.
     pub(super) fn worth_pages(&self, file: &LocalFile, offset: u64) -> Option<usize> {
         let stat = self.live_stat(file).ok()?;
         let is_quiet = nanoseconds(coarse_now()).abs_diff(nanoseconds(changed_at(&stat))) > QUIET_NS;
         usize::try_from(stat.stx_size.checked_sub(offset)?).ok().filter(|length| is_quiet && *length >= WORTH)
     }
 
-    /// Just so many bytes as the kernel's own pages; with `no_zeros` only if they begin with something else. Waits for the disk, and does NOT check permission.
+    /// Splices exactly `count` bytes from the page cache. With `no_zeros`, returns `None` if they begin with zeros.
+    /// Waits for the disk, and does NOT check permission.
     pub(super) fn read_pages(&self, file: &LocalFile, offset: u64, count: usize, no_zeros: bool) -> Option<Piped> {
         let data = self.reader(file).ok()?;
         let piped = Piped::of_file(data.as_fd(), offset, count).filter(|piped| piped.len() == count)?;
@@ -113,7 +114,7 @@ impl LocalSource {
         Some(piped)
     }
 
-    /// Size and links by the data descriptor. `Stale` as for attributes.
+    /// Reads size and link count through the data descriptor. `Stale` if the file is unlinked and not pinned.
     fn live_stat_of(&self, file: &LocalFile, data: &DataFile) -> Result<rustix::fs::Statx, SourceError> {
         let mask = rustix::fs::StatxFlags::SIZE | rustix::fs::StatxFlags::NLINK;
         let stat = rustix::fs::statx(data.as_fd(), c"", rustix::fs::AtFlags::EMPTY_PATH, mask)?;
@@ -124,11 +125,11 @@ impl LocalSource {
         Ok(stat)
     }
 
-    /// Writes at `offset`, with the caller's identity so that quota counts and suid and sgid are cleared. May write
-    /// less than all (disk full, quota): at least one byte unless `data` is empty.
+    /// Writes at `offset` with the caller's identity, so that quotas apply and suid and sgid are cleared. The write may
+    /// be short (disk full, quota), but writes at least one byte unless `data` is empty. With `stable`, the data is on
+    /// disk on return.
     ///
-    /// Does NOT check permission: whoever calls this MUST have checked that the client may write. `stable`: what was
-    /// written is on disk when it returns.
+    /// Does NOT check permission: the caller MUST have checked that the client may write.
     pub fn write(
         &self,
         cred: &Credentials,
@@ -150,10 +151,10 @@ impl LocalSource {
         result
     }
 
-    /// Puts written data (of a directory: its entries) on disk.
+    /// Flushes a file's data, or a directory's entries, to disk.
     ///
-    /// An error, also one of an earlier write-back, may be reported to one caller only: on `Err` the front MUST change
-    /// its write verifier, so that all clients write again what they have not committed.
+    /// An error, including that of an earlier write-back, may be reported to only one caller. On `Err` the NFS server
+    /// MUST therefore change its write verifier, so that all clients resend their uncommitted data.
     pub fn commit(&self, file: &LocalFile) -> Result<(), SourceError> {
         if file.kind() == FileKind::Directory {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -172,8 +173,8 @@ impl LocalSource {
         }
     }
 
-    /// As [`LocalSource::commit`], with owner, mode and times, which `fdatasync` may leave behind. Of links, fifos, sockets
-    /// and devices the kernel lets nobody ask for it.
+    /// Like [`LocalSource::commit`], but also flushes owner, mode and times, which `fdatasync` may skip. Does nothing
+    /// for symbolic links, FIFOs, sockets and devices, which cannot be synced.
     pub fn commit_all(&self, file: &LocalFile) -> Result<(), SourceError> {
         match file.kind() {
             FileKind::Directory => self.commit(file),
@@ -212,7 +213,7 @@ impl LocalSource {
     }
 }
 
-/// The loop of a write, as the identity the thread has.
+/// The write loop. It runs with the thread's current identity.
 fn write_all(target: &DataFile, offset: u64, data: &[u8], stable: bool) -> Result<usize, SourceError> {
     let mut written = 0;
     let mut flags = if stable { libc::RWF_DSYNC } else { 0 };

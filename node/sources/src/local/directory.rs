@@ -1,10 +1,8 @@
-//! READDIR: listing a directory in steps, while it changes.
+//! READDIR: lists a directory in steps, while it may change.
 //!
-//! Owns: cookies, and a few open directories to go on from. Never does: remember entries between calls (`known_handles.rs` and
-//! `kept_listings.rs` do).
-//! Invariant: a cookie is the kernel's own position (`d_off`) plus [`COOKIE_OFFSET`], so it means the same for ever, to
-//! any descriptor, after a restart; ext4, xfs, btrfs and (since 6.6) tmpfs keep it stable over changes. An open
-//! directory that is already where a listing goes on only saves the kernel the way there.
+//! A cookie is the kernel's position (`d_off`) plus [`COOKIE_OFFSET`], so it is valid for any descriptor and across
+//! restarts. ext4, xfs, btrfs and (since Linux 6.6) tmpfs keep positions stable across changes. A few descriptors stay
+//! open between calls, only to save the seek. Entries are cached in `known_handles.rs` and `kept_listings.rs`.
 
 use std::{
     collections::VecDeque,
@@ -32,11 +30,11 @@ use super::{
     sys::{self, Name, ProcPath},
 };
 
-/// NFS keeps the cookies 0, 1 and 2 to itself.
+/// NFS reserves the cookies 0, 1 and 2.
 pub(super) const COOKIE_OFFSET: u64 = 3;
-/// Directories kept open between calls: as many listings at a time go on without searching.
+/// Directory descriptors that stay open between calls, so that as many listings can resume without a seek.
 const STREAMS_MAX: usize = 64;
-/// Entries looked up under one identity. More than one reply holds would be looked up in vain.
+/// Entries looked up per identity switch. Lookups beyond what fits into one reply would be wasted.
 const BATCH: usize = 128;
 /// What one `getdents` returns at most: about 1,000 short names.
 const BUFFER: usize = 32 << 10;
@@ -49,9 +47,9 @@ pub(super) struct Streams(Mutex<VecDeque<Stream>>);
 struct Stream {
     key: u128,
     fd: OwnedFd,
-    /// Where to go on.
+    /// The position at which the listing resumes.
     position: u64,
-    /// The descriptor is elsewhere.
+    /// The descriptor's offset differs from `position`.
     needs_seek: bool,
 }
 
@@ -86,7 +84,7 @@ impl Streams {
     }
 }
 
-/// What the directory itself has of an entry.
+/// An entry as `getdents` returns it.
 pub(super) struct RawEntry {
     pub(super) position: u64,
     pub(super) name: Bytes,
@@ -94,7 +92,7 @@ pub(super) struct RawEntry {
     pub(super) kind: Option<FileKind>,
 }
 
-/// Where entries are that were read together.
+/// The location of a batch of entries in its directory.
 #[derive(Clone, Copy)]
 pub(super) struct Span {
     /// The position before the first.
@@ -103,14 +101,14 @@ pub(super) struct Span {
     pub(super) is_end: bool,
 }
 
-/// What was found out about an entry by its name; `None` if it has to be opened.
+/// The handle and attributes of an entry, obtained by name; `None` if the entry has to be opened.
 pub(super) type Told = Result<Option<EntryObject<Found>>, SourceError>;
 
 impl LocalSource {
-    /// Entries after `cookie` (0: from the start) into `sink`, at most `max_entries`, as the caller. With `want_files`
-    /// each is looked up; else only what the directory holds is told. `sink` breaks when an entry did not fit: that
-    /// entry is not taken. `Ok(true)`: the end was reached and everything was taken. `EINVAL` for a cookie that the
-    /// file system never gave, where it can tell.
+    /// Passes at most `max_entries` entries after `cookie` (0: from the start) to `sink`, as the caller. With
+    /// `want_files`, each entry is also looked up. `sink` breaks if an entry does not fit, and that entry is not
+    /// consumed. Returns `true` if all entries up to the end were consumed. `EINVAL` for a cookie that is detectably
+    /// invalid.
     pub fn read_directory(
         &self,
         cred: &Credentials,
@@ -168,7 +166,7 @@ impl LocalSource {
         Ok(is_end)
     }
 
-    /// A descriptor that is where the listing goes on or needs a seek, if the caller may read the directory.
+    /// Checks that the caller may read the directory, and returns a cached or new descriptor for `position`.
     fn open_stream(&self, cred: &Credentials, dir: &LocalFile, position: u64) -> Result<Stream, SourceError> {
         let path = ProcPath::new(dir.as_fd());
         // A new listing starts on a new descriptor: some file systems decide at open which entries one shows.
@@ -184,7 +182,7 @@ impl LocalSource {
         Ok(Stream { key: dir.key, fd, position, needs_seek: position != 0 })
     }
 
-    /// Gives a batch to `sink`; what was not taken stays in `batch`.
+    /// Passes a batch to `sink`. Entries that were not consumed stay in `batch`.
     fn send(
         &self,
         cred: &Credentials,
@@ -204,13 +202,13 @@ impl LocalSource {
                 Some(Err(SourceError::Errno(libc::EMFILE))) => opened(self.lookup(cred, dir, &entry.name)),
                 Some(Err(error)) => Some(Err(error)),
                 Some(Ok(EntryObject::Told { id, attributes })) => Some(Ok(EntryObject::Told { id, attributes })),
-                // Its name may be another file's by now.
+                // The name may refer to another file by now.
                 Some(Ok(EntryObject::Open(found))) => match self.admit_found(found) {
                     Err(SourceError::Stale) => opened(self.lookup(cred, dir, &entry.name)),
                     admitted => opened(admitted),
                 },
             };
-            // Removed since the directory was read: then it is not an entry.
+            // Skip an entry that was removed since the directory was read.
             let is_gone = matches!(file, Some(Err(SourceError::Errno(libc::ENOENT))));
             if !is_gone {
                 let (name, fileid, kind) = (entry.name.clone(), entry.fileid, entry.kind);
@@ -226,7 +224,7 @@ impl LocalSource {
         Ok(sent)
     }
 
-    /// Looks a batch up under one right.
+    /// Looks up a batch of entries with one search permission check.
     fn find_batch(
         &self,
         cred: &Credentials,
@@ -236,7 +234,7 @@ impl LocalSource {
     ) -> Result<Vec<Result<EntryObject<Found>, SourceError>>, SourceError> {
         let right = match self.search_right(cred, dir) {
             Ok(right) => right,
-            // Who may list but not search learns the names, and this for each of them.
+            // A caller with read but no search permission gets the names, and this error for each entry.
             Err(error) => return Ok(batch.iter().map(|_| Err(error)).collect()),
         };
         let open = |entry: &RawEntry| {
@@ -248,7 +246,7 @@ impl LocalSource {
         let begin = batch.first().map_or(0, |entry| entry.position);
         let known = self.known_handles.find(dir.key, begin, before);
         let handle = |place, inode| known.as_ref().and_then(|known| known.handle(place, inode));
-        // Before anything is told: its watches have seen all changes since.
+        // Fetch the previous batch before reading attributes, so that its watches cover all later changes.
         let last = self.kept_listings.last(dir.key, span.begin);
         let mut told: Vec<Told> = batch
             .iter()
@@ -271,9 +269,10 @@ impl LocalSource {
         Ok(found.collect())
     }
 
-    /// Handle and attributes of an entry by its name: two system calls and no descriptor, where opening it takes five;
-    /// one if its handle is `known`. They are of one object only if the directory did not change in between, which the
-    /// caller MUST see to. `None` for what has to be opened: another file system's root.
+    /// Gets an entry's handle and attributes by name. This takes two system calls (one if the handle is `known`)
+    /// instead of five for opening it. The results describe the same object only if the directory did not change in
+    /// between, which the caller MUST verify. `None` if the entry has to be opened, such as the root of another file
+    /// system.
     pub(super) fn told(&self, _right: &SearchRight, dir: &LocalFile, name: &[u8], known: Option<SourceHandle>) -> Told {
         let name = Name::parse(name)?;
         let stat = sys::stat_name(dir.as_fd(), name.as_c_str())?;
@@ -290,7 +289,7 @@ impl LocalSource {
     }
 }
 
-/// When the directory last changed, if a further change is sure to give another time; `None` if it may not.
+/// The directory's `ctime`, if any further change is certain to alter it.
 pub(super) fn quiet_since(dir: &LocalFile) -> Result<Option<Time>, SourceError> {
     if !dir.mount.is_uniform {
         return Ok(None);
@@ -298,19 +297,19 @@ pub(super) fn quiet_since(dir: &LocalFile) -> Result<Option<Time>, SourceError> 
     Ok(quiet_time(dir, &sys::stat(dir.as_fd())?))
 }
 
-/// The same, out of what `stat` told of a directory on a uniform mount.
+/// Like `quiet_since`, from the `statx` result of a directory on a uniform mount.
 pub(super) fn quiet_time(dir: &LocalFile, stat: &Statx) -> Option<Time> {
     let changed = changed_at(stat);
     (dir.mount.has_fine_directories || is_settled(changed, coarse_now())).then_some(changed)
 }
 
-/// What `sink` took: how many, and the position after the last.
+/// The number of entries that `sink` consumed, and the position after the last.
 struct Sent {
     count: usize,
     last: Option<u64>,
 }
 
-/// Reads entries until there are `max`, or what one system call gave is used up; `true` at the directory's end.
+/// Reads up to `max` entries, or until the `getdents` buffer is used up. Returns `true` at the end of the directory.
 fn next_batch<Fd: AsFd>(
     entries: &mut RawDir<'_, Fd>,
     max: usize,

@@ -1,8 +1,8 @@
-//! LINK, REMOVE, RENAME, READLINK: names of objects that exist.
+//! LINK, REMOVE, RENAME and READLINK.
 //!
-//! Owns: changing directory entries as the caller, and letting go of objects that lost their last name. Never does:
-//! remove or replace what the kernel would not let the caller. Invariant: what is returned about the object that was
-//! removed or replaced is what the name meant just before; who races another remover may be told of the other's object.
+//! Entries are changed with the caller's identity, and cached descriptors are closed when an object loses its last
+//! link. The removed or replaced object is identified by a lookup just before the mutation, so a racing process can
+//! make that result inaccurate.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ impl LocalSource {
         Ok(Bytes::from(target.into_bytes()))
     }
 
-    /// Another name for `file`. `EISDIR` for directories, `EXDEV` across file systems.
+    /// Creates a hard link to `file`. `EISDIR` for directories, `EXDEV` across file systems.
     pub fn link(&self, cred: &Credentials, file: &LocalFile, dir: &LocalFile, name: &[u8]) -> Result<(), SourceError> {
         require_directory(dir)?;
         let name = Name::parse(name)?;
@@ -44,7 +44,7 @@ impl LocalSource {
         Ok(())
     }
 
-    /// Removes a file's name or an empty directory; returns which object it was. Pin first what must go on working.
+    /// Unlinks a file or an empty directory and returns its ID. Pin an object first if it must stay usable.
     pub fn remove(&self, cred: &Credentials, dir: &LocalFile, name: &[u8]) -> Result<ObjectId, SourceError> {
         let file = self.lookup(cred, dir, name)?;
         let name = Name::parse(name)?;
@@ -91,7 +91,7 @@ impl LocalSource {
         Ok(replaced.map(|file| file.id()))
     }
 
-    /// A name of the object is gone; if it was the last, so is the object once nobody has it open.
+    /// Closes the cached descriptors of an object that has lost its last link, unless it is pinned.
     fn after_unlink(&self, file: &Arc<LocalFile>) {
         if sys::stat(file.as_fd()).is_ok_and(|stat| stat.stx_nlink == 0) {
             self.shared.forget(file.key);

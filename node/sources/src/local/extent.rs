@@ -1,7 +1,6 @@
-//! SEEK, ALLOCATE, DEALLOCATE, COPY, IO_ADVISE.
+//! SEEK, ALLOCATE, DEALLOCATE, COPY and IO_ADVISE.
 //!
-//! Owns: ranges of a file's storage. Never does: ask whether the caller may read or write: whoever calls these methods
-//! MUST have. Invariant: ranges end at or below 2^63 - 1.
+//! These methods do not check read or write permission: the caller MUST have. Ranges end at or below 2^63 - 1.
 
 use forebay_vfs::{Advice, Credentials, SeekWhat, SourceError};
 use rustix::{
@@ -11,11 +10,11 @@ use rustix::{
 
 use super::{Identity, LocalFile, LocalSource, file::DataFile, sys};
 
-/// Most that one call copies: about a second of a slow disk.
+/// Maximum bytes per COPY: about one second on a slow disk.
 const COPY_MAX: u64 = 256 << 20;
-/// Most that one system call copies.
+/// Maximum bytes per `copy_file_range` call.
 const COPY_STEP: usize = 64 << 20;
-/// The buffer where the kernel does not copy.
+/// Buffer size for copying in user space.
 const COPY_BUFFER: usize = 1 << 20;
 
 impl LocalSource {
@@ -95,7 +94,7 @@ impl LocalSource {
         result
     }
 
-    /// Tells the page cache how data will be used. A hint that the file system does not take is not an error.
+    /// Passes an access hint to the page cache. A hint that the file system rejects is not an error.
     pub fn advise(&self, file: &LocalFile, offset: u64, len: u64, advice: Advice) -> Result<(), SourceError> {
         let data = self.reader(file)?;
         let advice = match advice {
@@ -141,7 +140,7 @@ fn copy_all(from: &DataFile, from_offset: u64, to: &DataFile, to_offset: u64, le
     Ok(copied)
 }
 
-/// Where the kernel does not copy: between some file systems, or the same one on older kernels.
+/// Copies in user space, for file systems and kernels on which `copy_file_range` fails.
 fn copy_by_hand(
     from: &DataFile,
     from_offset: u64,

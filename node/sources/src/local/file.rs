@@ -1,12 +1,13 @@
-//! Objects that are open, and how many.
+//! [`LocalFile`], the bounded caches of `O_PATH` and data descriptors, and the table of pinned objects.
 //!
-//! Owns: [`LocalFile`], the bounded caches of `O_PATH` and data descriptors, the table of pinned objects.
-//! Never does: path walks, permissions. Invariants: descriptors in the caches are at most what the options say (objects
-//! in use keep theirs); a pinned object is found by its handle even when no name is left; an error of writing back data
-//! is not lost when the descriptor that would report it is closed.
+//! Invariants:
 //!
-//! One object may for a short time have two [`LocalFile`]s (evicted and looked up again while in use): everything that
-//! is shared between them is kept here by key, not in them.
+//! - The caches hold at most the configured number of descriptors. Objects in use keep theirs.
+//! - A pinned object can be found by handle even after its last link is removed.
+//! - A write-back error is not lost when the descriptor that would report it is closed.
+//!
+//! An object that is evicted and looked up again while in use briefly has two [`LocalFile`]s. State that both need is
+//! therefore stored in tables, by key.
 
 use std::{
     collections::HashMap,
@@ -28,10 +29,10 @@ use super::{mounts::Mount, sys};
 
 /// Shards of the pin table: more than worker threads of a large machine.
 const PIN_SHARDS: usize = 64;
-/// Files whose failed write-back is remembered; beyond this some error is reported for another file as well.
+/// Maximum number of recorded write-back errors. Beyond this, an arbitrary earlier one is dropped.
 const FAILURES_MAX: usize = 4096;
-/// The disk begins to take a file of which so much was written without a COMMIT. Smaller ones may be gone before they
-/// cost it anything.
+/// Uncommitted bytes after which write-back of a file is started early. Smaller files may be deleted before they cause
+/// any disk I/O.
 const STREAM: u64 = 8 << 20;
 
 /// An object of a local source. It keeps the object (not its names) alive in the kernel.
@@ -81,7 +82,7 @@ impl LocalFile {
         &self.handle
     }
 
-    /// Both, as one value.
+    /// The fsid and the handle.
     pub fn id(&self) -> ObjectId {
         ObjectId { fsid: self.fsid, handle: self.handle }
     }
@@ -96,14 +97,14 @@ impl LocalFile {
         self.is_root
     }
 
-    /// While an object is pinned (somebody has it open) it goes on working after its last name is removed. Counted.
+    /// Pins the object, so that it stays usable after its last link is removed. Pins are reference-counted.
     pub fn pin(self: &Arc<Self>) {
         if let Some(shared) = self.shared.upgrade() {
             shared.pins(self.key).lock().entry(self.key).or_insert_with(|| (0, Arc::clone(self))).0 += 1;
         }
     }
 
-    /// Undoes one [`LocalFile::pin`]. After the last one an object without names is let go, and its space is free.
+    /// Undoes one [`LocalFile::pin`]. The last unpin of an unlinked object closes it, which frees its space.
     pub fn unpin(&self) {
         let Some(shared) = self.shared.upgrade() else {
             return;
@@ -139,7 +140,7 @@ impl fmt::Debug for LocalFile {
     }
 }
 
-/// A short name for an object. Equal keys are compared in full before they are believed.
+/// The cache key of an object. A lookup by key also compares the full fsid and handle.
 pub(super) fn key_of(fsid: SourceFsid, handle: &SourceHandle) -> u128 {
     xxh3_128_with_seed(handle.as_bytes(), fsid.0)
 }
@@ -148,9 +149,9 @@ pub(super) fn key_of(fsid: SourceFsid, handle: &SourceHandle) -> u128 {
 pub(super) struct DataFile {
     fd: OwnedFd,
     key: u128,
-    /// Has written what was not yet put on disk.
+    /// There is written data that has not been flushed.
     dirty: AtomicBool,
-    /// Bytes written since the kernel was last told to begin putting them on disk.
+    /// Bytes written since write-back was last started.
     unsent: AtomicU64,
     shared: Weak<Shared>,
 }
@@ -164,8 +165,8 @@ impl DataFile {
         self.dirty.store(true, Ordering::Relaxed);
     }
 
-    /// So many bytes were written, and may wait. `may_block`: the disk is told to begin with a long stream, which its
-    /// client's COMMIT will ask for anyway.
+    /// Records an unstable write. With `may_block`, starts write-back of a long stream, which the client's COMMIT would
+    /// require anyway.
     pub(super) fn wrote(&self, bytes: usize, may_block: bool) {
         self.mark_dirty();
         let unsent = self.unsent.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
@@ -175,9 +176,9 @@ impl DataFile {
         }
     }
 
-    /// Puts written data on disk.
+    /// Flushes written data to disk.
     pub(super) fn sync(&self) -> Result<(), Errno> {
-        // Cleared before, so that a write meanwhile marks it again.
+        // Clear the flag first, so that a concurrent write sets it again.
         self.dirty.store(false, Ordering::Relaxed);
         self.unsent.store(0, Ordering::Relaxed);
         rustix::fs::fdatasync(&self.fd).inspect_err(|_| self.mark_dirty())
@@ -186,7 +187,8 @@ impl DataFile {
 
 impl Drop for DataFile {
     fn drop(&mut self) {
-        // The kernel reports an error of write-back to descriptors that were open then: ask before this one is closed.
+        // The kernel reports a write-back error only to descriptors that were open at the time, so flush before
+        // closing.
         if self.dirty.load(Ordering::Relaxed)
             && let Err(errno) = rustix::fs::fdatasync(&self.fd)
             && let Some(shared) = self.shared.upgrade()
@@ -196,7 +198,7 @@ impl Drop for DataFile {
     }
 }
 
-/// Pinned objects by key, and how often.
+/// Pinned objects and their pin counts, by key.
 type Pins = HashMap<u128, (usize, Arc<LocalFile>)>;
 
 /// What all objects of one source share.
@@ -229,7 +231,7 @@ impl Shared {
         self.pins(key).lock().contains_key(&key)
     }
 
-    /// The open object of that name, if there is one.
+    /// The cached or pinned object with this handle.
     pub(super) fn find(&self, fsid: SourceFsid, handle: &SourceHandle) -> Option<Arc<LocalFile>> {
         let key = key_of(fsid, handle);
         let file = match self.files.get(&key) {
@@ -247,7 +249,7 @@ impl Shared {
         self.files.insert(file.key, Arc::clone(file));
     }
 
-    /// Closes what the caches hold of an object, unless it is pinned.
+    /// Closes an object's cached descriptors, unless it is pinned.
     pub(super) fn forget(&self, key: u128) {
         if self.is_pinned(key) {
             return;
@@ -278,15 +280,15 @@ impl Shared {
         file
     }
 
-    /// Closes the descriptor for writing of an object nobody has open: it would make programs on this machine fail with
-    /// "text file busy". One with data that is not on disk waits for its commit, or for the next sweep.
+    /// Closes the write descriptor of an unpinned object, because it would make local execution fail with `ETXTBSY`. A
+    /// descriptor with unflushed data stays open until the commit or the next sweep.
     pub(super) fn release_unpinned_writer(&self, key: u128) {
         if !self.is_pinned(key) {
             self.data.remove_if(&(key, true), |file| !file.dirty.load(Ordering::Relaxed));
         }
     }
 
-    /// Closes all descriptors for writing of objects nobody has open, data put on disk first.
+    /// Flushes and closes the write descriptors of all unpinned objects.
     pub(super) fn sweep_writers(&self) {
         let keys: Vec<u128> =
             self.data.iter().filter(|((_, writable), _)| *writable).map(|((key, _), _)| key).collect();
@@ -295,7 +297,7 @@ impl Shared {
         }
     }
 
-    /// Closes all descriptors nobody uses, when the process has run out of them.
+    /// Closes all idle descriptors. Called when the process has run out of them.
     pub(super) fn close_idle(&self) {
         self.data.clear();
         self.files.clear();
@@ -313,7 +315,7 @@ impl Shared {
         self.failure_count.store(failures.len(), Ordering::Release);
     }
 
-    /// An error of write-back that no descriptor reports any more.
+    /// Takes a write-back error that was recorded when a descriptor was closed.
     pub(super) fn take_failure(&self, key: u128) -> Option<Errno> {
         if self.failure_count.load(Ordering::Acquire) == 0 {
             return None;

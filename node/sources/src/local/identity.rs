@@ -1,14 +1,13 @@
-//! Whose permissions count: the calling thread's file system user, group and groups.
+//! Switches the calling thread's file system user, group, supplementary groups and umask.
 //!
-//! Owns: `setfsuid`, `setfsgid` and `setgroups` of threads, and the umask of threads that create files.
-//! Never does: change another thread (raw system calls; glibc's wrappers would change all).
-//! Invariants: a thread has at most one identity at a time (a second would end the first one's early, so it is
-//! refused); after the guard is dropped the thread is root again, or the process ends. If the kernel did not take the
-//! identity over, the operation fails with `EPERM`. With a file system user other than 0 the kernel takes
-//! `CAP_CHOWN`, `CAP_DAC_*`, `CAP_FOWNER`, `CAP_FSETID`, `CAP_MKNOD` and `CAP_LINUX_IMMUTABLE` away by itself.
+//! Raw system calls are used, because glibc's wrappers would change all threads. A thread has at most one identity at a
+//! time: a second is refused, since dropping it would end the first early. When the guard is dropped, the thread is
+//! root again or the process aborts. If the kernel refuses the switch, the operation fails with `EPERM`. For a file
+//! system user other than 0, the kernel itself drops `CAP_CHOWN`, `CAP_DAC_*`, `CAP_FOWNER`, `CAP_FSETID`, `CAP_MKNOD`
+//! and `CAP_LINUX_IMMUTABLE`.
 //!
-//! Supplementary groups stay set after the guard is dropped and are compared by the next one: with user 0 they decide
-//! nothing, and most callers in a row are the same.
+//! Supplementary groups stay set after the guard is dropped. They have no effect for user 0, and the next caller
+//! usually has the same ones.
 
 use std::{
     cell::{Cell, RefCell},
@@ -22,7 +21,7 @@ use rustix::{
     thread::{CapabilitiesSecureBits, CapabilitySet},
 };
 
-/// Not a user or group: `setfsuid` of it changes nothing and tells the present one.
+/// An invalid ID: `setfsuid` and `setfsgid` change nothing for it, and return the current ID.
 const NOBODY_CHANGES: u32 = u32::MAX;
 
 thread_local! {
@@ -34,7 +33,7 @@ thread_local! {
     static OWN_UMASK: Cell<Option<bool>> = const { Cell::new(None) };
 }
 
-/// While this lives, the thread acts on files as the caller. Not `Send`: it is about this thread.
+/// A guard under which the thread accesses files as the caller. It is not `Send`, because the identity is per thread.
 #[must_use = "the identity ends when this is dropped"]
 #[derive(Debug)]
 pub struct Identity {
@@ -43,7 +42,7 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Becomes `cred`. `EPERM` if the thread already acts as somebody or the kernel refuses.
+    /// Switches to `cred`. `EPERM` if the thread already has an identity or the kernel refuses.
     pub fn assume(cred: &Credentials) -> Result<Self, SourceError> {
         if ACTIVE.get() {
             return Err(Errno::PERM.into());
@@ -52,7 +51,7 @@ impl Identity {
         if cred.uid == 0 && cred.gid == 0 {
             return Ok(Self { switched: false, of_this_thread: PhantomData });
         }
-        // From here on the guard exists, so that each way out makes the thread root again.
+        // Create the guard first, so that every return path restores root.
         ACTIVE.set(true);
         let guard = Self { switched: true, of_this_thread: PhantomData };
         set_fsgid(cred.gid);
@@ -72,8 +71,8 @@ impl Drop for Identity {
         set_fsuid(0);
         set_fsgid(0);
         if set_fsuid(NOBODY_CHANGES) != 0 || set_fsgid(NOBODY_CHANGES) != 0 {
-            // The kernel cannot refuse this to a thread whose real user is 0. If it does, nothing this thread would
-            // do next can be trusted to be done by the right user.
+            // The kernel cannot refuse this if the real user is 0. If it does, later operations could run as the wrong
+            // user.
             std::process::abort();
         }
         ACTIVE.set(false);
@@ -117,7 +116,7 @@ fn set_fsgid(gid: u32) -> u32 {
     unsafe { libc::syscall(libc::SYS_setfsgid, gid) as u32 }
 }
 
-/// While this lives, files this thread creates get the mode asked for but for this umask, which the kernel passes over where an ACL is inherited.
+/// A guard that sets the thread's umask. The kernel ignores the umask where a default ACL is inherited.
 #[derive(Debug)]
 pub(super) struct Umask {
     before: Option<u32>,
@@ -164,7 +163,7 @@ pub fn drop_resource_capability() -> Result<(), SourceError> {
     Ok(rustix::thread::set_capabilities(None, sets)?)
 }
 
-/// Why this process could not act as its callers, as a sentence; `None` if it can.
+/// Explains why this process cannot act as other users; `None` if it can.
 pub(super) fn missing_privilege() -> Option<&'static str> {
     if !rustix::process::geteuid().is_root() {
         return Some("the source acts on files as each caller, which only root may; run as root");

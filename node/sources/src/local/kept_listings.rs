@@ -1,8 +1,7 @@
-//! Entries of a directory with their attributes, from one listing to the next.
+//! A bounded cache of directory entries with their attributes.
 //!
-//! Owns: what was told, in bounded memory, and for how long it may be told again. Never does: ask the kernel. Invariants: a
-//! batch is found only while the directory is as it was; what it holds of an entry was told by the kernel within
-//! [`AGE_MAX`], after its watch was made.
+//! A batch is valid only while the directory is unchanged. Its attributes were read from the kernel within [`AGE_MAX`],
+//! and after the entry's watch was created.
 
 use std::{
     sync::Arc,
@@ -15,25 +14,25 @@ use quick_cache::{Weighter, sync::Cache};
 
 use super::watches::Watch;
 
-/// Memory of each export: some 40,000 entries.
+/// Memory limit per export: about 40,000 entries.
 const BYTES_MAX: u64 = 16 << 20;
-/// What a usual batch takes.
+/// Size of a typical batch.
 const BATCH_BYTES: usize = 32 << 10;
-/// Writes through `mmap` and Linux' native asynchronous I/O change files without an event.
+/// Maximum age of cached attributes. Writes through `mmap` or Linux native AIO raise no inotify event.
 pub(super) const AGE_MAX: Duration = Duration::from_secs(1);
 
-/// By directory, and the position after which the batch begins.
+/// Batches by directory and the position after which the batch begins.
 #[derive(Debug)]
 pub(super) struct KeptListings(Cache<(u128, u64), Arc<Batch>, Weight>);
 
 /// Entries that were listed together.
 #[derive(Debug)]
 pub(super) struct Batch {
-    /// When the directory had last changed.
+    /// The directory's `ctime`.
     pub(super) changed: Time,
-    /// Of which the watches are.
+    /// The inotify queue epoch of the entries' watches.
     pub(super) epoch: u64,
-    /// Before the first entry was asked for.
+    /// Taken before the first entry's attributes were read.
     pub(super) asked: Instant,
     /// The directory ends here.
     pub(super) is_end: bool,
@@ -48,7 +47,7 @@ pub(super) struct Entry {
     pub(super) kind: Option<FileKind>,
     pub(super) handle: SourceHandle,
     pub(super) attributes: FileAttributes,
-    /// None: to be asked for each time.
+    /// `None`: the attributes must be read for every listing.
     pub(super) watch: Option<Watch>,
 }
 
@@ -67,13 +66,13 @@ impl KeptListings {
         Self(Cache::with_weighter(BYTES_MAX as usize / BATCH_BYTES, BYTES_MAX, Weight))
     }
 
-    /// The batch after `position`, if it may still be told.
+    /// The batch after `position`, if it is still valid.
     pub(super) fn find(&self, directory: u128, position: u64, changed: Time, epoch: u64) -> Option<Arc<Batch>> {
         self.last(directory, position)
             .filter(|batch| batch.changed == changed && batch.epoch == epoch && batch.asked.elapsed() < AGE_MAX)
     }
 
-    /// The one that was kept last, whatever became of it.
+    /// The batch most recently stored for `position`, valid or not.
     pub(super) fn last(&self, directory: u128, position: u64) -> Option<Arc<Batch>> {
         self.0.get(&(directory, position))
     }

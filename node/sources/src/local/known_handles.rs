@@ -1,27 +1,26 @@
-//! Handles of a directory's entries, from one listing to the next.
+//! A bounded cache of the handles of directory entries.
 //!
-//! Owns: what was asked of the kernel, in bounded memory. Never does: ask it. Invariant: a handle is told only while the
-//! directory is as it was when the kernel told it; a name then means the object that it meant, so its inode has not been
-//! another's since.
+//! A handle is valid only while the directory is unchanged. The name then still refers to the same object, so its inode
+//! number cannot have been reused.
 
 use std::sync::Arc;
 
 use forebay_vfs::{SourceHandle, Time};
 use quick_cache::{Weighter, sync::Cache};
 
-/// Memory of each export: some 400,000 entries of ext4 or XFS.
+/// Memory limit per export: about 400,000 entries of ext4 or XFS.
 const BYTES_MAX: u64 = 16 << 20;
-/// What a usual batch takes.
+/// Size of a typical batch.
 const BATCH_BYTES: usize = 4 << 10;
 
-/// By directory, and where in it the batch begins.
+/// Batches by directory and start position.
 #[derive(Debug)]
 pub(super) struct KnownHandles(Cache<(u128, u64), Arc<Batch>, Weight>);
 
 /// Entries that were listed together.
 #[derive(Debug)]
 pub(super) struct Batch {
-    /// When the directory had last changed.
+    /// The directory's `ctime`.
     changed: Time,
     /// Inode number, and where its handle ends in `handles`.
     entries: Vec<(u64, u32)>,
@@ -42,13 +41,13 @@ impl KnownHandles {
         Self(Cache::with_weighter(BYTES_MAX as usize / BATCH_BYTES, BYTES_MAX, Weight))
     }
 
-    /// Those of the batch that begins at `position`, if the directory has not changed since.
+    /// The batch that begins at `position`, if the directory is unchanged.
     pub(super) fn find(&self, directory: u128, position: u64, changed: Time) -> Option<Arc<Batch>> {
         self.0.get(&(directory, position)).filter(|batch| batch.changed == changed)
     }
 
-    /// `entries`: inode number, and the handle if it was told. `changed` MUST be a time that a further change of the
-    /// directory cannot give.
+    /// Stores a batch of inode numbers and their handles, where known. `changed` MUST be a `ctime` that no further
+    /// change of the directory can get.
     pub(super) fn keep<'a>(
         &self,
         directory: u128,
@@ -70,7 +69,7 @@ impl Batch {
         self.entries.len()
     }
 
-    /// The handle of the entry at this place, if it is of that inode.
+    /// The handle of the entry at index `place`, if its inode number matches.
     pub(super) fn handle(&self, place: usize, inode: u64) -> Option<SourceHandle> {
         let &(known, end) = self.entries.get(place)?;
         let begin = place.checked_sub(1).map_or(0, |before| self.entries[before].1);

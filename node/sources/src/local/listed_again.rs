@@ -1,7 +1,7 @@
-//! READDIR of a directory that was listed a moment ago: out of memory, as far as the kernel tells of no change.
+//! Serves repeated READDIRs from memory, and uses inotify watches to detect changed entries.
 //!
-//! Owns: which entries are worth a watch, and telling them again. Never does: tell what may have changed: that is asked
-//! for. Invariant: what is told was so after the call began, but for what [`AGE_MAX`] is there for.
+//! The attributes of an entry that may have changed are read again. The result reflects every change that completed
+//! before the call, except those that raise no event (see [`AGE_MAX`]).
 
 use std::{ops::ControlFlow, sync::Arc, time::Instant};
 
@@ -18,15 +18,15 @@ use super::{
     watches::{Queue, Watch},
 };
 
-/// With `relatime` a read moves a time of last access that is this old.
+/// With `relatime`, a read updates an `atime` that is at least this old.
 const ACCESS_SECONDS: i64 = 24 * 60 * 60;
 
-/// How far a listing has come.
+/// The progress of a listing that is served from the cache.
 pub(super) struct Progress {
-    /// Where it goes on.
+    /// The position at which the listing resumes.
     pub(super) position: u64,
     pub(super) taken: usize,
-    /// Whether the directory's end was reached, if no entry is to be added.
+    /// `Some` if the call is complete, with whether the end of the directory was reached.
     pub(super) over: Option<bool>,
 }
 
@@ -37,7 +37,7 @@ pub(super) struct Watched {
 }
 
 impl LocalSource {
-    /// Tells entries after `position` as long as they are known.
+    /// Passes cached entries after `position` to `sink`, until there is no valid batch.
     pub(super) fn tell_again(
         &self,
         cred: &Credentials,
@@ -75,7 +75,8 @@ impl LocalSource {
         Ok(progress)
     }
 
-    /// Attributes of the entries that may have changed, by their place; `None` if the batch is no longer what is there.
+    /// Reads the attributes of entries that may have changed, and returns them by index. `None` if the batch is
+    /// outdated.
     fn ask_anew(
         &self,
         dir: &LocalFile,
@@ -96,8 +97,8 @@ impl LocalSource {
         Ok(is_same.then_some(anew))
     }
 
-    /// Watches what is listed again and again, and asks once more for what was not watched when it was `told`. `last` was kept
-    /// before that. `None` if that was not lately.
+    /// Adds watches to a batch that is listed repeatedly, and refreshes `told` for each newly watched entry. `last`
+    /// must have been fetched before `told` was read. `None` if `last` is outdated or not recent.
     pub(super) fn watch_batch(
         &self,
         right: &SearchRight,
@@ -131,7 +132,7 @@ impl LocalSource {
         Some(Watched { epoch, watches })
     }
 
-    /// Keeps a batch that was told as it is there. One without watches only says when it was listed.
+    /// Caches a batch. Without watches, only the time of the listing is recorded.
     pub(super) fn keep_batch<'a>(
         &self,
         dir: &LocalFile,
@@ -167,7 +168,7 @@ impl Entry {
     }
 }
 
-/// Whether the next read of the file moves its time of last access.
+/// Whether the next read of the file updates its `atime`.
 fn reads_show(file: &FileAttributes, flags: StatVfsMountFlags, now: Time) -> bool {
     let (accessed, modified, changed) = (file.accessed, file.modified, file.changed);
     let is_old = now.seconds.saturating_sub(accessed.seconds) >= ACCESS_SECONDS - AGE_MAX.as_secs().cast_signed();
@@ -175,8 +176,8 @@ fn reads_show(file: &FileAttributes, flags: StatVfsMountFlags, now: Time) -> boo
         && (!flags.contains(StatVfsMountFlags::RELATIME) || accessed <= modified || accessed <= changed || is_old)
 }
 
-/// A file that changed just now does so again. Of directories a watch would see what is done to each file in them; of
-/// links that are read and of devices none sees all.
+/// Whether to watch an entry. A recently changed file is likely to change again. A watch on a directory would fire for
+/// every file in it, and a watch misses accesses to symbolic links and devices.
 fn is_worth_a_watch(file: &FileAttributes, access: bool, now: Time) -> bool {
     let has_events = match file.kind {
         FileKind::Regular => true,

@@ -1,7 +1,7 @@
-//! LOOKUP and LOOKUPP: one step down, one step up.
+//! LOOKUP and LOOKUPP.
 //!
-//! Owns: path walks. Never does: more than one component, symbolic links. Invariants: permissions are the caller's;
-//! nothing above the export's root is ever returned.
+//! A lookup resolves one component with the caller's permissions. It never follows a symbolic link, and never returns a
+//! directory above the export's root.
 
 use std::{
     os::fd::{AsFd, OwnedFd},
@@ -22,16 +22,16 @@ const DEPTH_MAX: usize = 4096;
 /// How objects are opened when walking.
 pub(super) const WALK: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// How often a name is looked up that is another file's each time. Beside somebody who does nothing but replace it more than half of the looks are in
-/// vain; each takes microseconds, and a name that is really gone ends it at once.
+/// Maximum attempts to look up a name that keeps being replaced. Against a process that only replaces it, more than
+/// half of the attempts fail. Each takes microseconds, and a missing name ends the loop at once.
 const LOOKS_MAX: usize = 1_000;
 
-/// A name that is removed while it is looked up is a name that is not there.
+/// Maps `Stale` to `ENOENT`, for a name that was removed during its lookup.
 fn gone(error: SourceError) -> SourceError {
     if error == SourceError::Stale { Errno::NOENT.into() } else { error }
 }
 
-/// What the caller's own permissions found.
+/// The result of the part of a lookup that runs with the caller's permissions.
 pub(super) enum Found {
     /// It is open already.
     Known(Arc<LocalFile>),
@@ -46,7 +46,7 @@ impl LocalSource {
         require_directory(dir)?;
         let name = Name::parse(name)?;
         let mut looked = Err(SourceError::Stale);
-        // What the name stood for may be gone by now because the name was given to another file: it never was without one.
+        // A stale result may mean that the name was atomically replaced. It then never ceased to exist, so retry.
         for _ in 0..LOOKS_MAX {
             let found = self.retry_open(|| self.find_name(&self.search_right(cred, dir)?, dir, &name))?;
             looked = self.admit_found(found);
@@ -60,7 +60,7 @@ impl LocalSource {
     /// The part of a lookup that needs the caller's right: one system call for an object that is already open.
     pub(super) fn find_name(&self, _right: &SearchRight, dir: &LocalFile, name: &Name) -> Result<Found, SourceError> {
         let (handle, mount) = sys::name_to_handle(dir.as_fd(), name.as_c_str())?;
-        // Where a file system's handles say all.
+        // A handle identifies a cached object only on a mount without subvolumes.
         let uniform = |mount: &Mount| mount.is_uniform.then_some(mount.fsid);
         let fsid = if mount == dir.mount.id {
             uniform(&dir.mount)
@@ -81,7 +81,7 @@ impl LocalSource {
         }
     }
 
-    /// Makes an object known whose mount may be new.
+    /// Registers an opened object, and rescans the mount table if its mount is unknown.
     pub(super) fn admit_open(&self, path: OwnedFd) -> Result<Arc<LocalFile>, SourceError> {
         let (handle, id) = sys::name_to_handle(path.as_fd(), c"")?;
         let mount = match self.mounts.by_id(id) {
@@ -111,8 +111,8 @@ impl LocalSource {
         self.admit_open(parent).map(Some)
     }
 
-    /// Climbs from a directory until the export's root is met; `Stale` if the machine's root is met first. As root,
-    /// since it asks where the directory is and not what the caller may do.
+    /// Walks up from a directory to the export's root; `Stale` if it reaches the system's root instead. Runs as root,
+    /// because it checks the location and not the caller's permissions.
     fn require_below_root(&self, dir: &OwnedFd) -> Result<(), SourceError> {
         let stat = sys::stat(dir)?;
         let mut here = (sys::device(&stat), stat.stx_ino);

@@ -1,24 +1,24 @@
-//! The local directory source (`file:///path`): objects of a directory tree, found again by kernel file handle.
+//! The local directory source (`file:///path`), which addresses objects by kernel file handle.
 //!
-//! Owns: everything between a [`SourceHandle`] and the kernel, for one export. Never does: NFS, stateids, waiting for
-//! anything but the kernel: every method is synchronous, and may be called from any thread at any time.
+//! [`LocalSource`] maps a [`SourceHandle`] to system calls for one export. It knows nothing of NFS or stateids. Its
+//! methods are synchronous and thread-safe.
 //!
 //! Invariants:
-//! * **As the caller.** What POSIX checks a permission for is done with the caller's identity ([`Identity`]). The
-//!   exceptions are named where they are: opening by handle and `stat` of an open object (NFS wants both so), data
-//!   descriptors, which root opens after the front has checked ([`LocalSource::read`], [`LocalSource::write`]), and
-//!   the right to search a directory where mode, owner and group alone decide it (`access.rs`).
-//! * **One component at a time.** Names are one path component; symbolic links are never followed; `..` only through
-//!   [`LocalSource::parent`], which proves that the result is below the export's root.
-//! * **Handles.** `[handle_type][f_handle]` as the kernel gives them, with the fsid of their file system. They name the
-//!   same object through renames, remounts and restarts. A handle is believed only if the kernel gives the same bytes
-//!   back. (Like every NFS server without subtree checks: who holds a handle of an object that was moved out of the
-//!   export may go on using that object, and what is below it, but not climb from it.)
-//! * **No lock is held across a system call** that may wait, but for scans of the mount table, which only wait for each
-//!   other.
 //!
-//! Limits: on kernels before 6.6 tmpfs numbers directory entries by position, so there (only) a listing of a tmpfs
-//! directory that changes meanwhile may miss or repeat an entry.
+//! - **Caller's identity.** Operations that POSIX checks a permission for run as the caller ([`Identity`]). The
+//!   exceptions are opening by handle and `stat` of an open object (as NFS requires), data descriptors, which root
+//!   opens after the NFS server has checked access ([`LocalSource::read`], [`LocalSource::write`]), and search
+//!   permission where mode, owner and group alone decide it (`access.rs`).
+//! - **One component at a time.** A name is one path component, and symbolic links are never followed. `..` is reached
+//!   only through [`LocalSource::parent`], which verifies that the result is within the export.
+//! - **Handles.** A handle is the kernel's `[handle_type][f_handle]`, paired with an fsid. It survives renames,
+//!   remounts and restarts, and is accepted only if the kernel returns the same bytes for the object. As with any NFS
+//!   server without subtree checking, a handle of an object that was moved out of the export still gives access to it
+//!   and its descendants, but not to its parent.
+//! - **No lock is held across a blocking system call**, except during mount table scans, which block only each other.
+//!
+//! Limitation: before Linux 6.6, tmpfs numbers directory entries by position, so a listing of a tmpfs directory that
+//! changes concurrently may miss or repeat an entry.
 
 mod access;
 mod alone;
@@ -37,6 +37,7 @@ mod known_handles;
 mod listed_again;
 mod lookup;
 mod mounts;
+mod quota;
 mod set_attributes;
 mod sys;
 #[cfg(test)]
@@ -84,7 +85,7 @@ const OPEN_FILES_DEFAULT: u64 = 1 << 20;
 /// How a [`LocalSource`] is opened.
 #[derive(Clone, Debug, Default)]
 pub struct LocalOptions {
-    /// Most descriptors the source keeps open for objects nobody is using. `None`: half of `RLIMIT_NOFILE`.
+    /// Maximum number of cached idle descriptors. `None`: half of `RLIMIT_NOFILE`.
     pub max_open_files: Option<usize>,
     /// Do not rely on multigrain timestamps even where the kernel's version says they are there.
     pub assume_coarse_clock: bool,
@@ -111,9 +112,8 @@ pub struct LocalSource {
     watches: Watches,
     alone: Alone,
     root: Arc<LocalFile>,
-    /// `st_dev` and inode number of the root, to know it when climbing.
+    /// `st_dev` and inode number of the root, to recognise it when walking up.
     root_identity: (u64, u64),
-    /// Data that was read so far.
     read_bytes: AtomicU64,
 }
 
@@ -185,8 +185,8 @@ impl LocalSource {
         Arc::clone(&self.root)
     }
 
-    /// The object a handle names: `Stale` if it is gone, `BadHandle` if the bytes were never a handle. No permission is
-    /// asked: NFS checks when the object is used.
+    /// Resolves a handle: `Stale` if the object is gone, `BadHandle` if the handle is malformed. Permissions are
+    /// checked only when the object is used.
     pub fn resolve(&self, fsid: SourceFsid, handle: &SourceHandle) -> Result<Arc<LocalFile>, SourceError> {
         if let Some(file) = self.known(fsid, handle) {
             return Ok(file);
@@ -217,7 +217,7 @@ impl LocalSource {
         handle: &SourceHandle,
     ) -> Result<Arc<LocalFile>, SourceError> {
         let path = self.retry_open(|| sys::open_by_handle(mount.fd.as_fd(), handle))?;
-        // Some file systems ignore what they do not need: only bytes that the kernel itself would give are a handle.
+        // Some file systems ignore parts of a handle. Accept only the exact bytes that the kernel returns.
         let (canonical, _) = sys::name_to_handle(path.as_fd(), c"")?;
         if canonical != *handle {
             return Err(SourceError::BadHandle);
@@ -226,7 +226,7 @@ impl LocalSource {
         if file.fsid() == fsid { Ok(file) } else { Err(SourceError::Stale) }
     }
 
-    /// Makes an open object known. `Stale` if it has no name left and nobody has it open.
+    /// Adds an opened object to the cache. `Stale` if it is unlinked and not already cached or pinned.
     fn admit(&self, path: OwnedFd, mount: Arc<Mount>, handle: SourceHandle) -> Result<Arc<LocalFile>, SourceError> {
         let stat = sys::stat(&path)?;
         let id = ObjectId { fsid: mount.fsid_of(path.as_fd(), &stat)?, handle };
@@ -242,9 +242,10 @@ impl LocalSource {
         Ok(file)
     }
 
-    /// Drops cached descriptors of objects that were deleted by others on this machine, so that their space is freed,
-    /// and closes what is open for writing without need (waits for the disk if clients wrote and never committed).
-    /// For a slow timer (every 10 s) where blocking is allowed. Returns how many deleted objects were dropped.
+    /// Closes cached descriptors of objects that were deleted out of band, which frees their space, and closes idle
+    /// write descriptors. Returns the number of deleted objects.
+    ///
+    /// Call this periodically (every 10 s) on a blocking thread: it flushes data that clients never committed.
     pub fn release_deleted(&self) -> usize {
         self.streams.clear();
         self.watches.sweep();
@@ -257,7 +258,7 @@ impl LocalSource {
         deleted.map(|file| self.shared.forget(file.key)).count()
     }
 
-    /// Does `open`, and once again with the caches emptied if the process is out of descriptors.
+    /// Runs `open`. If the process is out of descriptors, empties the caches and retries once.
     fn retry_open<T>(&self, open: impl Fn() -> Result<T, SourceError>) -> Result<T, SourceError> {
         match open() {
             Err(SourceError::Errno(libc::EMFILE)) => {
@@ -286,7 +287,7 @@ fn open_root(root: &Path) -> Result<OwnedFd, String> {
     })
 }
 
-/// Proves that the root's handle can be opened, as every client's will have to be.
+/// Verifies that the root can be opened by handle, as all client requests require.
 fn check_handle(mounts: &Mounts, root: std::os::fd::BorrowedFd<'_>, handle: &SourceHandle) -> Result<(), String> {
     let id = sys::stat(root).map_err(|errno| format!("stat failed with {errno}; check the file system"))?.stx_mnt_id;
     let mount =

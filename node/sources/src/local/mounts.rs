@@ -1,11 +1,11 @@
 //! The file systems of an export: its own and those mounted below it.
 //!
-//! Owns: one open descriptor per file system (what `open_by_handle_at` needs), its stable [`SourceFsid`], which inode a
-//! mount covers. Never does: look up files. Invariants: an entry keeps its mount from going away, so a mount id in the
-//! table is never reused for another; one fsid never names two file systems at a time.
+//! An entry holds a descriptor for `open_by_handle_at`, a stable [`SourceFsid`], and the inode number that the mount
+//! covers. The descriptor keeps the mount alive, so a mount ID in the table is never reused. An fsid identifies at most
+//! one file system at a time.
 //!
-//! A file system that was crossed into is busy (`umount` says so) until the source is closed, as with any NFS server;
-//! after `umount -l` the next scan lets go of it.
+//! As with any NFS server, these file systems are busy for `umount` until the source is closed. After `umount -l`, the
+//! next scan releases the mount.
 
 use std::{
     ffi::{CStr, CString, OsStr},
@@ -45,20 +45,20 @@ const F2FS: u64 = 0xF2F5_2010;
 /// Longest `/proc/self/mountinfo` read: 100,000 mounts of ordinary length.
 const MOUNTINFO_MAX: u64 = 32 << 20;
 
-/// For so many nanoseconds it is believed what may be done on a mount: whoever writes hears it from the kernel.
+/// Nanoseconds for which mount flags are cached. The kernel still enforces the current flags on writes.
 const FLAGS_NS: u64 = 100_000_000;
-/// Nanoseconds that are told apart there; below them is room for flags.
+/// Resolution in nanoseconds of the timestamp in `Mount::flags`. The bits below it hold the flags.
 const FLAGS_TICK: u64 = 1 << 16;
 
 /// One mounted file system.
 #[derive(Debug)]
 pub(super) struct Mount {
-    /// As `statx` and `name_to_handle_at` tell it.
+    /// The mount ID that `statx` and `name_to_handle_at` return.
     pub(super) id: u64,
     /// Any object on it, opened for reading.
     pub(super) fd: OwnedFd,
     pub(super) fsid: SourceFsid,
-    /// What `statfs` says, before two alike were told apart.
+    /// The fsid from `statfs`, before duplicates are disambiguated.
     pub(super) raw_fsid: u64,
     /// `st_dev` of its root.
     pub(super) device: u64,
@@ -66,29 +66,29 @@ pub(super) struct Mount {
     pub(super) mounted_on: u64,
     /// All objects of one mount have one fsid: no subvolumes.
     pub(super) is_uniform: bool,
-    /// `ctime` of what is not a directory differs after every change that anybody could have told apart.
+    /// Any two observed states of a non-directory differ in `ctime`.
     pub(super) has_fine_clock: bool,
     /// The same of directories.
     pub(super) has_fine_directories: bool,
     /// Reads never wait for a disk.
     pub(super) is_memory: bool,
-    /// Nobody changes it but through this kernel, which tells of that.
+    /// All changes go through this kernel, so inotify reports them.
     pub(super) tells_changes: bool,
-    /// When [`Mount::flags`] asked the kernel last, and what it said in the low bits.
+    /// The time at which [`Mount::flags`] last queried the kernel, with the result in the low bits.
     flags: AtomicU64,
 }
 
 #[derive(Debug)]
 pub(super) struct Mounts {
-    /// The first is the export's own and stays.
+    /// The first entry is the export's own file system and is never removed.
     list: RwLock<Vec<Arc<Mount>>>,
-    /// Held while scanning, by nobody who serves from the table.
+    /// The open `mountinfo`. Its lock serialises scans and is not needed to read `list`.
     scanner: Mutex<File>,
     fine_clocks: bool,
 }
 
 impl Mounts {
-    /// With the export's own file system. `fine_clocks`: the kernel has multigrain timestamps.
+    /// Creates the table and runs the first scan. `fine_clocks`: the kernel has multigrain timestamps.
     pub(super) fn new(root: BorrowedFd<'_>, fine_clocks: bool) -> Result<Self, Errno> {
         let (_, id) = sys::name_to_handle(root, c"").map_err(|_| Errno::OPNOTSUPP)?;
         let stat = sys::stat(root)?;
@@ -105,12 +105,12 @@ impl Mounts {
         self.list.read().iter().find(|mount| mount.id == id).cloned()
     }
 
-    /// By fsid of the root.
+    /// Finds a mount by the fsid of its root.
     pub(super) fn by_fsid(&self, fsid: SourceFsid) -> Option<Arc<Mount>> {
         self.list.read().iter().find(|mount| mount.fsid == fsid).cloned()
     }
 
-    /// Those whose objects may have an fsid that no mount has.
+    /// Mounts that may contain subvolumes, whose fsids are not in the table.
     pub(super) fn with_subvolumes(&self) -> Vec<Arc<Mount>> {
         self.list.read().iter().filter(|mount| !mount.is_uniform).cloned().collect()
     }
@@ -128,8 +128,8 @@ impl Mounts {
         ready != 0
     }
 
-    /// Reads the mount table and takes in what is mounted below `root` now. Mounts that cannot be served (no handles,
-    /// covered by another, gone meanwhile) are left out: looking them up says so.
+    /// Updates the table from the mounts that are now below `root`. Mounts that cannot be served (no handles, covered
+    /// by another, already gone) are skipped, and a lookup of them fails.
     pub(super) fn scan(&self, root: BorrowedFd<'_>) {
         let mut scanner = self.scanner.lock();
         let mut text = Vec::new();
@@ -168,8 +168,8 @@ impl Mounts {
         let mounted_on = covered_inode(root, relative, resolve).unwrap_or(stat.stx_ino);
         Mount::new(id, fd, &stat, mounted_on, self.fine_clocks, |raw, device| {
             let taken = others.iter().any(|other| other.raw_fsid == raw && other.device != device);
-            // Two copies of one image, or a file system without an identity: where it is mounted tells it apart, which
-            // is as stable as the administrator's mount table.
+            // Disambiguate a duplicate fsid (two copies of one image) or a missing one by the mount point. That is as
+            // stable as the administrator's mount table.
             if raw == 0 || taken { raw ^ xxh3_64(relative.to_bytes()) } else { raw }
         })
     }
@@ -198,8 +198,8 @@ impl Mount {
             mounted_on,
             is_uniform: matches!(magic, EXT | XFS | TMPFS | F2FS),
             has_fine_clock: fine_clocks && matches!(magic, EXT | XFS | TMPFS | BTRFS),
-            // tmpfs stamps a directory with the time it gave the object that was linked or removed, which is coarse if
-            // nobody asked for that object's (seen with Linux 6.18); btrfs has not been proven either way.
+            // tmpfs stamps a directory with the time of the object that was linked or removed, which is coarse if that
+            // object's time was never read (observed on Linux 6.18). btrfs is unverified.
             has_fine_directories: fine_clocks && matches!(magic, EXT | XFS),
             is_memory: magic == TMPFS,
             tells_changes: matches!(magic, EXT | XFS | TMPFS | BTRFS | F2FS),
@@ -208,7 +208,7 @@ impl Mount {
         })
     }
 
-    /// Whether it can be written to, and programs on it run.
+    /// The mount's `RDONLY` and `NOEXEC` flags, cached for `FLAGS_NS`.
     pub(super) fn flags(&self) -> Result<StatVfsMountFlags, Errno> {
         let (now, known) = (nanoseconds(coarse_now()), self.flags.load(Ordering::Relaxed));
         if now.wrapping_sub(known & !(FLAGS_TICK - 1)) < FLAGS_NS {
@@ -225,7 +225,7 @@ impl Mount {
             return Ok(self.fsid);
         }
         let raw = raw_fsid(fd)?;
-        // Subvolumes differ from their root in `raw`; keep that difference if the root had to be told apart.
+        // A subvolume differs from its root in `raw`. Preserve that difference if the root's fsid was disambiguated.
         Ok(SourceFsid(self.fsid.0 ^ self.raw_fsid ^ raw))
     }
 }
@@ -269,7 +269,7 @@ fn covered_inode(root: BorrowedFd<'_>, relative: &CStr, resolve: ResolveFlags) -
 /// What is needed of one line of `mountinfo`.
 struct MountLine {
     id: u64,
-    /// Where, from the export's root.
+    /// The mount point, relative to the export's root.
     relative: CString,
 }
 
@@ -280,7 +280,7 @@ impl MountLine {
         let id = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
         let point = unescape(fields.nth(3)?);
         let kind = fields.skip_while(|field| *field != b"-").nth(1)?;
-        // Opening an autofs mount point would start what it waits for.
+        // Opening an autofs mount point would trigger the mount.
         if kind == b"autofs" {
             return None;
         }

@@ -1,9 +1,8 @@
-//! SETATTR: size, mode, owner, group, times.
+//! SETATTR: sets size, mode, owner, group and times, as the caller.
 //!
-//! Owns: the order, and which steps need what. Never does: change an object as anybody but the caller.
-//! Invariant: what can be refused is refused before data is cut: permission and the writable descriptor first, then the
-//! owner (most often refused), then the size, then the mode (a change of owner or size clears suid), then the times
-//! (a change of size sets them).
+//! The order ensures that a refusal comes before any truncation: permission checks and the write descriptor first, then
+//! the owner (most often refused), the size, the mode (changing owner or size clears suid), and last the times
+//! (changing the size sets them).
 
 use std::sync::Arc;
 
@@ -16,8 +15,8 @@ use rustix::{
 use super::{Identity, LocalFile, LocalSource, file::DataFile, sys, sys::ProcPath};
 
 impl LocalSource {
-    /// Sets what is `Some`, as the caller. `override_owner_write`: the caller MUST hold an open for write of the
-    /// file; then the mode is not asked about a change of size.
+    /// Sets the attributes that are `Some`, as the caller. `override_owner_write` skips the permission check for a size
+    /// change, and the caller MUST then have the file open for writing.
     pub fn set_attributes(
         &self,
         cred: &Credentials,
@@ -40,7 +39,7 @@ impl LocalSource {
         result
     }
 
-    /// All that can be refused before anything is changed.
+    /// Runs all checks that are possible before anything is changed.
     fn check(
         &self,
         cred: &Credentials,
@@ -82,7 +81,7 @@ impl LocalSource {
     }
 }
 
-/// What the kernel will be asked for.
+/// Validated arguments for the system calls.
 struct Checked {
     owner: Option<Uid>,
     group: Option<Gid>,
@@ -90,7 +89,7 @@ struct Checked {
     times: Option<Timestamps>,
 }
 
-/// The changes, as the identity the thread has.
+/// Applies the changes with the thread's current identity.
 fn apply(file: &LocalFile, set: &SetAttributes, checked: &Checked) -> Result<(), SourceError> {
     if checked.owner.is_some() || checked.group.is_some() {
         rustix::fs::chownat(file.as_fd(), c"", checked.owner, checked.group, AtFlags::EMPTY_PATH)?;
@@ -119,7 +118,7 @@ fn set_times(file: &LocalFile, times: &Timestamps) -> Result<(), SourceError> {
     let is_now = |time: &Timespec| time.tv_nsec == UTIME_NOW;
     let is_left = |time: &Timespec| time.tv_nsec == UTIME_OMIT;
     let both = [times.last_access, times.last_modification];
-    // Who may write may set times to now, but the kernel grants that to others than the owner for both times only.
+    // Write permission suffices to set times to now, but the kernel allows a non-owner only to set both.
     if result == Err(Errno::PERM) && both.iter().all(|time| is_now(time) || is_left(time)) {
         let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
         let times = Timestamps { last_access: now, last_modification: now };
@@ -144,7 +143,7 @@ fn timestamps(set: &SetAttributes) -> Result<Option<Timestamps>, SourceError> {
     Ok(Some(Timestamps { last_access: one(set.accessed)?, last_modification: one(set.modified)? }))
 }
 
-/// The kernel takes -1 for "leave it": nobody can own a file as that.
+/// Rejects -1, which `chown` interprets as "unchanged".
 fn valid_id(id: u32) -> Result<u32, SourceError> {
     if id == u32::MAX { Err(Errno::INVAL.into()) } else { Ok(id) }
 }

@@ -1,7 +1,7 @@
-//! System calls that rustix does not have, and the paths and names they take.
+//! System calls that rustix lacks, and the handles, names and `/proc/self/fd/N` paths that they take.
 //!
-//! Owns: kernel file handles as bytes (`[handle_type][f_handle…]`), parsed names, `/proc/self/fd/N` paths.
-//! Never does: identity, caching. Invariant: a [`Name`] is one path component, so no call here can leave its directory.
+//! A kernel file handle is encoded as `[handle_type][f_handle…]`. A [`Name`] is one path component, so no call here can
+//! leave its directory.
 
 use std::{
     ffi::{CStr, c_int},
@@ -166,7 +166,7 @@ pub(super) fn kind_of_mode(mode: u32) -> FileKind {
     kind_of_type(FileType::from_raw_mode(mode)).unwrap_or(FileKind::Regular)
 }
 
-/// The kind of a directory entry, if the file system told.
+/// The kind of a directory entry, if the file system reports it.
 pub(super) fn kind_of_type(kind: FileType) -> Option<FileKind> {
     Some(match kind {
         FileType::RegularFile => FileKind::Regular,
@@ -188,7 +188,7 @@ pub(super) fn effective_access(fd: BorrowedFd<'_>, mode: c_int) -> Result<(), Er
     if result < 0 { Err(last_errno()) } else { Ok(()) }
 }
 
-/// `preadv2` into memory that need not be initialized; the first `n` bytes are on return.
+/// `preadv2` into possibly uninitialised memory. Returns the number of bytes that are now initialised.
 pub(super) fn read_at(
     fd: BorrowedFd<'_>,
     buf: &mut [MaybeUninit<u8>],
@@ -209,7 +209,7 @@ pub(super) fn read_at(
     }
 }
 
-/// Tells the kernel to begin putting on disk what was written; errors are told by the `fdatasync` that comes later.
+/// Starts write-back without waiting for it. The later `fdatasync` reports any error.
 pub(super) fn begin_write_back(fd: &OwnedFd) {
     // SAFETY: it takes no memory of ours.
     let _ = unsafe { libc::sync_file_range(fd.as_raw_fd(), 0, 0, libc::SYNC_FILE_RANGE_WRITE) };

@@ -1,4 +1,4 @@
-//! A local directory as a volume: what may wait for a disk is done on a blocking thread, the rest at once.
+//! A local directory as a volume. Operations that may wait for the disk run on a blocking thread, others inline.
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -8,10 +8,10 @@ use forebay_pages::Piped;
 use forebay_vfs::{
     AccessMask, Advice, Credentials, DirectoryEntry, EntryObject, FileAttributes, FileKind, NewObject, ObjectId,
     ReadOutcome, SeekWhat, SetAttributes, SourceError, SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
-    remote::{DirectoryChange, KeepsOpen},
+    remote::{DirectoryChange, OpenPin},
     volume::{
-        Created, EntrySink, FileAt, KeptOpen, ListLimits, Looked, NameIn, NeedsKeeping, Object, Renamed, Volume,
-        WriteDone, own, own_shared,
+        AccessAndAttributes, Created, EntrySink, FileAt, ListLimits, NameIn, NeedsKeeping, Object, PinnedFile, Renamed,
+        Volume, WriteDone, own, own_shared,
     },
 };
 
@@ -45,7 +45,7 @@ impl Object for LocalFile {
     }
 }
 
-/// A directory of this machine. Clones are the same one.
+/// A local directory. Clones share one source.
 #[derive(Clone, Debug)]
 pub struct LocalVolume(pub Arc<LocalSource>);
 
@@ -60,7 +60,7 @@ impl Pinned {
     }
 }
 
-impl KeepsOpen for Pinned {
+impl OpenPin for Pinned {
     fn holds(&self) -> bool {
         true
     }
@@ -79,7 +79,7 @@ impl LocalVolume {
         Ok((found, self.0.attributes(dir)?.change))
     }
 
-    /// Work that may wait for a disk, where nobody else waits with it.
+    /// Runs work that may wait for the disk on a blocking thread.
     async fn on_disk<T: Send + 'static>(
         &self,
         file: &Arc<dyn Object>,
@@ -92,10 +92,10 @@ impl LocalVolume {
         })
     }
 
-    /// Pins what a name stands for, before the name goes: somebody may open the file until the very moment.
-    fn pin_name(source: &LocalSource, user: &Credentials, dir: &LocalFile, name: &[u8]) -> Option<KeptOpen> {
+    /// Pins the file that a name resolves to before it is unlinked, because a client may open it until the last moment.
+    fn pin_name(source: &LocalSource, user: &Credentials, dir: &LocalFile, name: &[u8]) -> Option<PinnedFile> {
         let file = source.lookup(user, dir, name).ok().filter(|file| file.kind() == FileKind::Regular)?;
-        Some(KeptOpen { file: file.clone(), keeper: Box::new(Pinned::new(file)) })
+        Some(PinnedFile { file: file.clone(), keeper: Box::new(Pinned::new(file)) })
     }
 }
 
@@ -137,6 +137,10 @@ impl Volume for LocalVolume {
         self.0.attributes(own(&**object)?)
     }
 
+    async fn quota_available(&self, _user: &Credentials, file: &Arc<dyn Object>) -> Result<Option<u64>> {
+        self.0.quota_available(own(&**file)?)
+    }
+
     async fn space(&self, _user: &Credentials, object: &Arc<dyn Object>) -> Result<SpaceAttributes> {
         self.0.space(own(&**object)?)
     }
@@ -145,7 +149,7 @@ impl Volume for LocalVolume {
         Some(own(object).and_then(|file| self.0.access(user, file)))
     }
 
-    fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<Looked>> {
+    fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessAndAttributes>> {
         Some(own(object).and_then(|file| self.0.look(user, file)))
     }
 
@@ -267,7 +271,7 @@ impl Volume for LocalVolume {
         if set.size.is_none() {
             return self.0.set_attributes(user, own(&**object)?, set, by_open);
         }
-        // Cutting a large file frees many blocks; the rest is quick.
+        // Truncating a large file frees many blocks and can be slow.
         let (user, set) = (user.clone(), set.clone());
         self.on_disk(object, move |source, file| source.set_attributes(&user, file, &set, by_open)).await
     }
@@ -317,7 +321,7 @@ impl Volume for LocalVolume {
         user: &Credentials,
         what: NameIn<'_>,
         _needs: NeedsKeeping<'_>,
-    ) -> Result<(DirectoryChange, Option<KeptOpen>)> {
+    ) -> Result<(DirectoryChange, Option<PinnedFile>)> {
         let (user, name) = (user.clone(), what.name.clone());
         // Freeing a large file's blocks can take seconds.
         let remove = move |source: &LocalSource, dir: &Arc<LocalFile>| {
@@ -428,7 +432,7 @@ fn any_entry(entry: DirectoryEntry<Arc<LocalFile>>) -> DirectoryEntry<Arc<dyn Ob
     DirectoryEntry { cookie: entry.cookie, name: entry.name, fileid: entry.fileid, kind: entry.kind, file }
 }
 
-/// Makes a change and tells an object's change attribute before and after.
+/// Runs a mutation and returns the object's change attribute before and after it.
 fn with_change<T>(
     source: &LocalSource,
     file: &LocalFile,
@@ -436,12 +440,13 @@ fn with_change<T>(
 ) -> Result<(T, DirectoryChange)> {
     let before = source.attributes_as_heard(file)?.change;
     let done = change()?;
-    // The change is made: that its effect cannot be read must not turn it into a failure.
+    // The mutation has succeeded, so a failure to read attributes must not fail the call.
     let after = source.attributes_as_heard(file).map_or(before.wrapping_add(1), |told| told.change);
     Ok((done, DirectoryChange { atomic: false, before, after, attributes: None }))
 }
 
-/// As [`with_change`], of a name; atomic if others have changed none in this directory meanwhile. `is_done` tells whether there was anything to change.
+/// Like [`with_change`], for a directory entry. The change is atomic if no other name in the directory changed
+/// concurrently. `is_done` returns whether the mutation changed anything.
 pub(super) fn with_name<T>(
     source: &LocalSource,
     (dir, name): (&Arc<LocalFile>, Name<'_>),

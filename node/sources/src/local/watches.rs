@@ -1,11 +1,10 @@
-//! Files whose next change the kernel tells of.
+//! The inotify queue of an export, which detects changes to files whose attributes are cached for READDIR.
 //!
-//! Owns: one inotify queue of an export, and which watches in it have seen a change. Never does: know what is believed because
-//! of them. Invariant: a watch that [`Queue::catch_up`] leaves quiet has seen no change that was finished before: the
-//! kernel queues the event before the system call that made the change returns, whichever name or handle it came by.
+//! A watch that is still quiet after [`Queue::catch_up`] has seen no change that completed before that call. The kernel
+//! queues the event before the modifying system call returns, whichever name or handle it used.
 //!
-//! A watch sees one event and is gone (`IN_ONESHOT`): only the first change of a listed file costs its writer anything. A
-//! mark on the whole file system would cost every write there.
+//! Watches are one-shot (`IN_ONESHOT`), so only the first change of a listed file costs its writer anything. A mark on
+//! the whole file system would slow every write.
 
 use std::{
     ffi::CStr,
@@ -26,24 +25,24 @@ use rustix::{
 
 use super::sys::ProcPath;
 
-/// Files that the process watches at most. The kernel keeps the inode of each in memory, about 1 KiB.
+/// Maximum number of watches in the process. Each pins an inode of about 1 KiB in kernel memory.
 const WATCHES_MAX: usize = 65_536;
-/// Watches that one queue ever makes; each takes two bits. The next sweep replaces one that has made them all.
+/// Maximum number of watches over a queue's lifetime, at two bits each. The next sweep replaces an exhausted queue.
 const NUMBERS: usize = 1 << 20;
-/// Events that one system call takes, at 16 bytes each.
+/// Buffer size for reading events, which take 16 bytes each.
 const BUFFER: usize = 4 << 10;
 
-/// Watches of all exports.
+/// Number of live watches of all exports.
 static TAKEN: AtomicUsize = AtomicUsize::new(0);
-/// Epochs of all queues, so that none has another's.
+/// The next epoch. Epochs are unique across all queues.
 static EPOCHS: AtomicU64 = AtomicU64::new(1);
-/// All programs of root share the kernel's limit: three quarters of it are theirs.
+/// The watch limit. All of root's processes share the kernel's limit, so this process uses at most a quarter.
 static ALLOWED: LazyLock<usize> = LazyLock::new(|| {
     let limit = read_to_string("/proc/sys/fs/inotify/max_user_watches").ok().and_then(|text| text.trim().parse().ok());
     limit.map_or(0, |limit: usize| (limit / 4).min(WATCHES_MAX))
 });
 
-/// The queue of an export, while somebody lists the same again and again.
+/// The queue of an export. It exists only while directories are listed repeatedly.
 #[derive(Debug, Default)]
 pub(super) struct Watches(RwLock<Option<Arc<Queue>>>);
 
@@ -51,20 +50,20 @@ pub(super) struct Watches(RwLock<Option<Arc<Queue>>>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Watch {
     number: u32,
-    /// It sees reads as well.
+    /// The watch also fires on reads.
     pub(super) access: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Queue {
     fd: OwnedFd,
-    /// Held from taking events to having noted them: who finds the queue empty must know what was in it.
+    /// Held from reading events until they are recorded, so that a thread that finds the queue empty sees their effect.
     reading: Mutex<()>,
-    /// Another one after events were lost: watches of an earlier one say nothing.
+    /// Changes when events are lost, which invalidates all earlier watches.
     epoch: AtomicU64,
     made: Box<[AtomicU64]>,
     changed: Box<[AtomicU64]>,
-    /// Watches that the kernel has.
+    /// Number of watches that have not fired yet.
     alive: AtomicUsize,
     is_full: AtomicBool,
     is_used: AtomicBool,
@@ -75,7 +74,7 @@ impl Watches {
         self.0.read().clone()
     }
 
-    /// The queue, made if there is none; `None` if the kernel gives none.
+    /// Returns the queue, and creates it if necessary. `None` if the kernel refuses.
     pub(super) fn queue_or_new(&self) -> Option<Arc<Queue>> {
         if let Some(queue) = self.queue() {
             return Some(queue);
@@ -84,8 +83,7 @@ impl Watches {
         Some(self.0.write().get_or_insert(new).clone())
     }
 
-    /// Lets go of a queue that nobody has asked since the last time, or that has no room. Waits for the kernel some
-    /// milliseconds.
+    /// Drops the queue if it is full or was not used since the previous sweep. May block for some milliseconds.
     pub(super) fn sweep(&self) {
         let is_done =
             |queue: &Arc<Queue>| !queue.is_used.swap(false, Ordering::Relaxed) || queue.is_full.load(Ordering::Relaxed);
@@ -112,7 +110,7 @@ impl Queue {
         })
     }
 
-    /// Takes note of all changes up to now. Watches count only if they were made in the epoch that this returns.
+    /// Processes all pending events and returns the current epoch. Only watches of that epoch are valid.
     pub(super) fn catch_up(&self) -> u64 {
         self.is_used.store(true, Ordering::Relaxed);
         let _reading = self.reading.lock();
@@ -120,7 +118,7 @@ impl Queue {
             Some(event) => self.note(event.wd()),
             None => {
                 self.epoch.store(EPOCHS.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
-                // Nobody knows which watches are left: another queue begins anew.
+                // It is unknown which watches remain, so have the next sweep replace the queue.
                 self.is_full.store(true, Ordering::Relaxed);
             }
         });
@@ -136,17 +134,17 @@ impl Queue {
         }
     }
 
-    /// Nothing has happened to what is watched, as of the last [`Queue::catch_up`].
+    /// Whether the watch had not fired at the last [`Queue::catch_up`].
     pub(super) fn is_quiet(&self, watch: Watch) -> bool {
         let bit = 1 << (watch.number % 64);
         self.changed.get(watch.number as usize / 64).is_some_and(|word| word.load(Ordering::Relaxed) & bit == 0)
     }
 
-    /// Watches what `name` stands for now, not following a symbolic link; `access`: for reads as well. `None` if there
-    /// is no room, or the kernel does not want to.
+    /// Watches the object that `name` resolves to, without following a symbolic link. With `access`, reads fire the
+    /// watch too. `None` if the limit is reached or the kernel refuses.
     pub(super) fn watch(&self, dir: BorrowedFd<'_>, name: &CStr, access: bool) -> Option<Watch> {
         if TAKEN.load(Ordering::Relaxed) >= *ALLOWED {
-            // Some are of directories that nobody lists any more.
+            // Have the next sweep release the watches, since some are for directories that are no longer listed.
             self.is_full.store(true, Ordering::Relaxed);
         }
         if self.is_full.load(Ordering::Relaxed) {
@@ -160,7 +158,7 @@ impl Queue {
         let flags = events | WatchFlags::ONESHOT | WatchFlags::DONT_FOLLOW;
         let number =
             inotify::add_watch(self.fd.as_fd(), path, flags).ok().and_then(|number| u32::try_from(number).ok())?;
-        // One that is there already is given again.
+        // The kernel returns the existing number for an object that is already watched.
         match set(&self.made, number) {
             Some(true) => {}
             Some(false) => {
@@ -182,7 +180,7 @@ impl Drop for Queue {
     }
 }
 
-/// Takes all events up to now out of an inotify queue; `None`: some were lost.
+/// Drains an inotify queue. `take` receives `None` if events were lost.
 pub(super) fn take_events(queue: &OwnedFd, mut take: impl FnMut(Option<&inotify::Event<'_>>)) {
     let mut buffer = [MaybeUninit::uninit(); BUFFER];
     let mut events = inotify::Reader::new(queue, &mut buffer);
@@ -201,7 +199,7 @@ pub(super) fn take_events(queue: &OwnedFd, mut take: impl FnMut(Option<&inotify:
     }
 }
 
-/// Sets a bit and tells what it was; `None` if there is no such bit.
+/// Sets a bit and returns its previous value; `None` if it is out of range.
 fn set(bits: &[AtomicU64], number: u32) -> Option<bool> {
     let bit = 1 << (number % 64);
     Some(bits.get(number as usize / 64)?.fetch_or(bit, Ordering::Relaxed) & bit != 0)

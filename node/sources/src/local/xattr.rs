@@ -1,7 +1,7 @@
-//! GETXATTR, SETXATTR, REMOVEXATTR, LISTXATTRS (RFC 8276).
+//! GETXATTR, SETXATTR, REMOVEXATTR and LISTXATTRS (RFC 8276), run as the caller.
 //!
-//! Owns: the `user.` prefix, which callers neither give nor see. Never does: touch another namespace.
-//! Invariant: as the caller; the kernel's own limits (names of 255 bytes, values and lists of 64 KiB) hold.
+//! Only the `user.` namespace is accessible, and callers neither pass nor see the prefix. The kernel's limits apply:
+//! 255 bytes for a name, 64 KiB for a value or list.
 
 use bytes::Bytes;
 use forebay_vfs::{AccessMask, Credentials, SourceError, XattrSet};
@@ -63,7 +63,7 @@ impl LocalSource {
         Ok(result?)
     }
 
-    /// The names in the user namespace, without `user.`. Asks for permission to read, as for the values.
+    /// Lists the names in the user namespace, without `user.`. Requires read permission, like the values.
     pub fn xattr_list(&self, cred: &Credentials, file: &LocalFile) -> Result<Vec<Bytes>, SourceError> {
         self.require_access(cred, file, AccessMask { read: true, ..AccessMask::default() })?;
         let path = ProcPath::new(file.as_fd());
@@ -85,7 +85,7 @@ fn full_name(name: &[u8]) -> Result<Vec<u8>, SourceError> {
     Ok([PREFIX, name].concat())
 }
 
-/// Most values are small: tries on the stack's worth of memory, then with all the kernel may give.
+/// Reads into a small buffer first, because most values are small, and retries with the maximum size.
 fn read_growing(read: impl Fn(&mut [u8]) -> Result<usize, Errno>) -> Result<Bytes, SourceError> {
     let mut buffer = vec![0; 512];
     let len = match read(&mut buffer) {

@@ -1,13 +1,12 @@
-//! Attributes of a source in our words, and ours in the source's.
+//! Converts attributes between NFSv3 and the VFS types.
 //!
-//! Owns: what stands in for attributes that NFSv3 does not have. Never does: asking.
-//! Invariant: the change attribute is made of `ctime` alone, wherever it comes from, so that those before and after a
-//! change can be compared with those told at other times.
+//! NFSv3 has no change attribute. It is always derived from `ctime` alone, so that values from WCC data and from full
+//! attributes are comparable.
 
 use forebay_proto::nfs3::{Fattr, FileType, NfsTime, Sattr, SetTime as WireSetTime, WccData, access};
 use forebay_vfs::{AccessMask, FileAttributes, FileKind, SetAttributes, SetTime, SourceError, SourceFsid, Time};
 
-/// What is asked of ACCESS.
+/// The bits requested in every ACCESS.
 pub(super) const ALL_ACCESS: u32 =
     access::READ | access::LOOKUP | access::MODIFY | access::EXTEND | access::DELETE | access::EXECUTE;
 
@@ -16,7 +15,7 @@ pub(super) fn change(changed: NfsTime) -> u64 {
     u64::from(changed.seconds) * 1_000_000_000 + u64::from(changed.nanoseconds)
 }
 
-/// The change attribute just before a change, where the source tells it.
+/// The pre-operation change attribute, if the source returned one.
 pub(super) fn before(wcc: &WccData) -> Option<u64> {
     wcc.before.map(|attributes| change(attributes.changed))
 }
@@ -42,7 +41,7 @@ pub(super) fn object(told: &Fattr) -> FileAttributes {
     }
 }
 
-/// The three questions of `access(2)` from what ACCESS granted.
+/// Converts the result of ACCESS to the three bits of `access(2)`.
 pub(super) fn access_mask(kind: FileKind, granted: u32) -> AccessMask {
     let execute = if kind == FileKind::Directory { access::LOOKUP } else { access::EXECUTE };
     AccessMask {
@@ -52,10 +51,10 @@ pub(super) fn access_mask(kind: FileKind, granted: u32) -> AccessMask {
     }
 }
 
-/// What is to be set, as it goes over the wire.
+/// Converts attributes to `sattr3`.
 ///
 /// # Errors
-/// `EINVAL` for times before 1970 or after 2106, which NFSv3 cannot say.
+/// `EINVAL` for times before 1970 or after 2106, which NFSv3 cannot represent.
 pub(super) fn to_set(set: &SetAttributes) -> Result<Sattr, SourceError> {
     Ok(Sattr {
         mode: set.masked_mode(),

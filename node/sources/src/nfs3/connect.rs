@@ -1,8 +1,7 @@
-//! Keeps a source connected: ports, MOUNT, connections (RFC 1813 §5, RFC 1833 §3).
+//! Background tasks that keep an NFSv3 source connected and mounted (RFC 1813 §5, RFC 1833 §3).
 //!
-//! Owns: the background tasks that run for as long as the source is wanted. Never does: calls of users.
-//! Invariants: the name is resolved anew at each connection; MNT is asked again only when the root's handle turned stale
-//! or MNT was refused.
+//! All NFS connections go to one address, and the host name is resolved again once all are lost. MNT is repeated only
+//! if it failed or the root handle became stale.
 
 use std::{
     io,
@@ -31,28 +30,30 @@ use super::{
     errors::source_error,
     look::filehandle,
 };
-use crate::counters::Kind;
-use crate::resolve;
-use crate::rpc::link::Link;
-use crate::rpc::pause::PAUSE_MAX;
-use crate::rpc::pause::PAUSE_MIN;
-use crate::rpc::pause::jittered;
-use crate::rpc::secure::{self, Wanted};
+use crate::{
+    counters::Kind,
+    resolve,
+    rpc::{
+        link::Link,
+        pause::{PAUSE_MAX, PAUSE_MIN, jittered},
+        secure::{self, Wanted},
+    },
+};
 
-/// NFS where nobody says otherwise.
+/// Default NFS port.
 const NFS_PORT: u16 = 2049;
-/// MOUNT where nobody says otherwise: what Linux uses.
+/// Default MOUNT port, as on Linux.
 const MOUNT_PORT: u16 = 20_048;
-/// How long one address may take to accept.
+/// Connect timeout per address.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
-/// How long the port mapper may take: it is often behind a filter that swallows what comes.
+/// Timeout for the port mapper, which is often behind a firewall that drops packets.
 const PORTMAP_LIMIT: Duration = Duration::from_secs(2);
-/// A source that is down is asked this often whether it still is.
+/// Interval between probes of a source that is down.
 const PROBE: Duration = Duration::from_millis(500);
-/// AUTH_NONE and AUTH_SYS among the flavours that MNT tells.
+/// The authentication flavours AUTH_NONE and AUTH_SYS, as MNT lists them.
 const FLAVORS: [u32; 2] = [0, 1];
 
-/// Why there is no answer.
+/// Why connecting or mounting failed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectError {
     #[error("{0}")]
@@ -79,7 +80,7 @@ pub(super) fn start(engine: &Arc<Engine>) -> Vec<JoinHandle<()>> {
     tasks
 }
 
-/// Sleeps, unless all is over.
+/// Sleeps for `pause`, or until the source is closed.
 async fn rest(engine: &Engine, pause: Duration) {
     tokio::select! {
         () = sleep(pause) => {}
@@ -87,7 +88,7 @@ async fn rest(engine: &Engine, pause: Duration) {
     }
 }
 
-/// Keeps one of the connections standing.
+/// Maintains the connection at index `place`, and reconnects with backoff.
 async fn keep_link(engine: Arc<Engine>, place: usize) {
     let (mut pause, mut told) = (PAUSE_MIN, String::new());
     while !engine.closed.is_cancelled() {
@@ -95,17 +96,18 @@ async fn keep_link(engine: Arc<Engine>, place: usize) {
             dialled = dial_nfs(&engine) => dialled,
             () = engine.closed.cancelled() => return,
         };
-        let mut useful = false;
+        let (mut useful, mut is_redundant) = (false, false);
         match dialled {
             Ok(link) => {
                 engine.install(place, &link);
+                is_redundant = engine.links().first().is_some_and(|first| first.peer.ip() != link.peer.ip());
                 engine.counters.connected();
                 let begun = Instant::now();
                 link.closed.cancelled().await;
                 engine.counters.disconnected();
                 useful = link.has_answered() || begun.elapsed() > PAUSE_MAX;
             }
-            // MOUNT may answer all the same, and then nothing else would say why the source cannot be used.
+            // MOUNT may still succeed, and then no other message would explain why the source is unusable.
             Err(error) if place == 0 && engine.options.encrypts.is_some() && error.to_string() != told => {
                 tracing::warn!(source = %engine.options.host, %error, "no encrypted connection to the source; trying again");
                 told = error.to_string();
@@ -116,8 +118,8 @@ async fn keep_link(engine: Arc<Engine>, place: usize) {
             pause = PAUSE_MIN;
             continue;
         }
-        // It was not to be had, or taken and closed without a word.
-        if !engine.links().iter().any(|link| link.has_answered()) {
+        // The connection failed, or was closed before any reply.
+        if !is_redundant && !engine.links().iter().any(|link| link.has_answered()) {
             engine.set_down(true);
         }
         rest(&engine, jittered(pause)).await;
@@ -125,21 +127,26 @@ async fn keep_link(engine: Arc<Engine>, place: usize) {
     }
 }
 
+/// Connects to the address that the other connections use, or resolves the name if there is none.
 async fn dial_nfs(engine: &Engine) -> Result<Arc<Link>, ConnectError> {
+    let nfs = wanted(engine, (nfs3::PROGRAM, nfs3::VERSION), CONNECT_LIMIT);
+    if let Some(address) = engine.links().first().map(|link| link.peer) {
+        return Ok(connect(engine, address, &nfs).await?);
+    }
     let port = match engine.options.port {
         Some(port) => port,
         None => port_of(engine, nfs3::PROGRAM, nfs3::VERSION).await.unwrap_or(NFS_PORT),
     };
-    dial(engine, port, wanted(engine, (nfs3::PROGRAM, nfs3::VERSION), CONNECT_LIMIT)).await
+    dial(engine, port, nfs).await
 }
 
-/// How a program is spoken to. The port mapper tells everybody where the others are.
+/// The connection parameters for an RPC program. The port mapper is always queried without TLS.
 fn wanted(engine: &Engine, program: (u32, u32), limit: Duration) -> Wanted<'_> {
     let encrypts = engine.options.encrypts.as_ref().filter(|_| program.0 != portmap::PROGRAM);
     Wanted { program, encrypts, host: &engine.options.host, limit }
 }
 
-/// A connection to the first address that takes one.
+/// Connects to the first address that accepts.
 async fn dial(engine: &Engine, port: u16, wanted: Wanted<'_>) -> Result<Arc<Link>, ConnectError> {
     let before = engine.links().first().map(|link| SocketAddr::new(link.peer.ip(), port));
     let mut failed = None;
@@ -156,7 +163,7 @@ async fn connect(engine: &Engine, address: SocketAddr, wanted: &Wanted<'_>) -> i
     let reserved = engine.options.reserved_port && wanted.program.0 != portmap::PROGRAM;
     let stream = async || resolve::connect(address, reserved, wanted.limit).await;
     match secure::begin(stream().await?, wanted, engine.callbacks.clone()).await {
-        // Linux's mountd knows no TLS. It tells which handle the path has; what that is good for is asked within TLS.
+        // Linux's mountd has no TLS. It only returns the root handle, and every use of that handle is encrypted.
         Err(error) if error.kind() == io::ErrorKind::Unsupported && wanted.program.0 == mount::PROGRAM => {
             Link::start(stream().await?, engine.callbacks.clone())
         }
@@ -184,7 +191,7 @@ async fn once<P: Procedure>(
     Ok(decode::<P>(record?)?)
 }
 
-/// What the port mapper says, if it says anything.
+/// Queries the port mapper. `None` if it is unreachable or the program is not registered.
 async fn port_of(engine: &Engine, program: u32, version: u32) -> Option<u16> {
     let mapping = Mapping { program, version, protocol: portmap::TCP, port: 0 };
     match once::<GetPort>(engine, portmap::PORT, PORTMAP_LIMIT, &mapping).await {
@@ -196,7 +203,7 @@ async fn port_of(engine: &Engine, program: u32, version: u32) -> Option<u16> {
     }
 }
 
-/// Where MOUNT may answer, the likeliest first.
+/// Candidate MOUNT ports, the most likely first.
 async fn mount_ports(engine: &Engine) -> Vec<u16> {
     if let Some(port) = engine.options.mount_port {
         return vec![port];
@@ -248,7 +255,7 @@ async fn keep_mounted(engine: Arc<Engine>) {
             Err(error) => error,
         };
         match error {
-            // It answers: whoever asks for the root is told why there is none.
+            // The server is reachable, so callers that need the root get its error.
             ConnectError::Refused(status) => {
                 engine.root.send_replace(Some(Err(source_error(status))));
                 engine.set_down(false);
@@ -257,7 +264,7 @@ async fn keep_mounted(engine: Arc<Engine>) {
             _ => {}
         }
         let error = error.to_string();
-        // Once for each new reason, not each try.
+        // Log each distinct error once, not on every attempt.
         if error != told {
             tracing::warn!(source = %engine.options.host, path = %engine.options.path, %error, "not mounted; trying again");
             told = error;
@@ -267,7 +274,7 @@ async fn keep_mounted(engine: Arc<Engine>) {
     }
 }
 
-/// From the path to the root's handle and what the server takes.
+/// Mounts the export path, and fetches the server's limits.
 async fn mount(engine: &Engine, number: u64) -> Result<Root, ConnectError> {
     let path = path(engine)?;
     let mut failed = ConnectError::Closed;
@@ -281,7 +288,7 @@ async fn mount(engine: &Engine, number: u64) -> Result<Root, ConnectError> {
             }
             Err(error) => {
                 tracing::debug!(%error, port, "no MOUNT there");
-                // A refusal says more than that there is nobody elsewhere.
+                // A refusal is more informative than a failure to connect to another port.
                 if !matches!(failed, ConnectError::Refused(_)) {
                     failed = error;
                 }
@@ -307,7 +314,7 @@ async fn facts(engine: &Engine, root: &SourceHandle) -> Result<Facts, SourceErro
         futures_util::future::join(engine.call::<FsInfo>(&request, &root), engine.call::<PathConf>(&request, &root))
             .await;
     let mut facts = Facts::default();
-    // A server that does not tell takes what any takes.
+    // The defaults stay if the server does not report its limits.
     if let Ok(info) = info?.reply {
         let size = |most: u32| most.clamp(512, IO_MAX);
         (facts.read_max, facts.write_max) = (size(info.read_max), size(info.write_max));
@@ -329,13 +336,13 @@ pub(super) async fn unmount(engine: &Engine) {
     }
 }
 
-/// Asks a source that is down whether it is up again.
+/// Probes a source that is down until it responds.
 async fn probe(engine: Arc<Engine>) {
     while !engine.closed.is_cancelled() {
         rest(&engine, PROBE).await;
         if engine.is_down() && !engine.links().is_empty() {
             let request = Request::machine(&engine);
-            // Its reply says all there is to say.
+            // The engine marks the source as up on any reply.
             let _ = timeout(engine.options.call_timeout, engine.call::<Null>(&request, &())).await;
         }
     }

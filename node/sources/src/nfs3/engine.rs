@@ -1,9 +1,7 @@
-//! Makes calls: a connection, the reply, and again when that is what it takes.
+//! Runs NFSv3 calls: picks a connection, waits for the reply, retransmits, and tracks whether the source is down.
 //!
-//! Owns: transaction ids, sending again through lost connections, whether the source is known to be down. Never does:
-//! making connections, what procedures mean.
-//! Invariants: a call whose reply was lost is sent again with the same transaction id, so that a server's duplicate
-//! request cache can know it; no two calls of a source have the same one while either is under way.
+//! A retransmission keeps its XID, so that the server's duplicate request cache can recognise it. XIDs are unique among
+//! a source's calls in flight.
 
 use std::{
     future::Future,
@@ -16,13 +14,14 @@ use std::{
 
 use bytes::Bytes;
 use forebay_proto::{
-    nfs3::{Answer, Procedure, Status, call_record},
+    nfs3::{Answer, PROGRAM, Procedure, Status, VERSION, call_record},
     rpc::{self, AcceptStatus, Credential, Reply},
     xdr::{Reader, Xdr, XdrError},
 };
 use forebay_vfs::{
     SourceError, SourceHandle,
-    remote::{OnBehalf, Purpose},
+    mutation::Permit,
+    remote::{Purpose, RequestContext},
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -32,62 +31,62 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{Nfs3Options, steady::Known};
-use crate::counters::Kind;
-use crate::counters::SourceCounters;
-use crate::rpc::credential;
-use crate::rpc::link::Callback;
-use crate::rpc::link::Link;
-use crate::rpc::patience::Outage;
-use crate::rpc::patience::asking;
-use crate::rpc::pause::Backoff;
+use crate::{
+    counters::{Kind, SourceCounters},
+    rpc::{
+        credential,
+        link::{Callback, Link},
+        patience::{Outage, asking, fetching, guarded},
+        pause::Backoff,
+    },
+};
 
-/// Calls at once, waiting ones included. Far more than slots: this only bounds memory.
+/// Maximum concurrent calls, including queued ones. It is far above the slot count and only bounds memory.
 const CALLS_MAX: usize = 8192;
-/// A server may lose a call without closing the connection; after so many times what a call may take it is sent again.
+/// A call is retransmitted after this many call timeouts, because a server may drop it without closing the connection.
 const LOST_AFTER: u32 = 6;
-/// What a small call and its reply take on the wire, for sharing out connections.
+/// Estimated size of a small call and its reply, for balancing load across connections.
 const SMALL: usize = 512;
 
-/// For whom and for what a call is made.
+/// The credentials and scheduling properties of a call.
 #[derive(Debug)]
 pub(super) struct Request {
     pub kind: Kind,
     pub credential: Credential,
-    /// Nobody waits for it.
+    /// The call is read-ahead: no client waits for it.
     pub ahead: bool,
-    /// Bytes of payload, there and back.
+    /// Payload bytes in both directions.
     pub payload: usize,
-    /// JUKEBOX is waited out.
+    /// Whether to retry on NFS3ERR_JUKEBOX.
     pub patient: bool,
 }
 
 impl Request {
-    /// A call of a user.
-    pub fn new(engine: &Engine, kind: Kind, by: &OnBehalf) -> Self {
+    /// A call with a user's credentials.
+    pub fn new(engine: &Engine, kind: Kind, by: &RequestContext) -> Self {
         let credential = credential::credential(&engine.options.machine_name, &by.user);
         Self { kind, credential, ahead: by.purpose == Purpose::Ahead, payload: 0, patient: true }
     }
 
-    /// A call of nobody in particular.
+    /// A call with the machine's credentials.
     pub fn machine(engine: &Engine) -> Self {
         let credential = credential::machine_credential(&engine.options.machine_name);
         Self { kind: Kind::Session, credential, ahead: false, payload: 0, patient: true }
     }
 }
 
-/// What a procedure gave.
+/// The reply to a procedure call.
 #[derive(Debug)]
 pub(super) struct Told<T> {
     pub reply: T,
-    /// The call was sent more than once and may have been run before: "already done" may be our own doing.
+    /// The call was retransmitted and may have run twice, so an error such as EXIST may be caused by its first run.
     pub resent: bool,
-    /// Length of the record they came in.
+    /// Length of the RPC record that contained the reply.
     record: usize,
 }
 
 impl<T> Told<T> {
-    /// `bytes` of this record as an allocation of about their own length: the record's memory goes along only if little
-    /// else was in it.
+    /// Copies `bytes` out of the record if they are only a small part of it, so that they do not keep it allocated.
     pub fn own(&self, bytes: Bytes) -> Bytes {
         if bytes.len() + bytes.len() / 8 + 4096 < self.record { Bytes::copy_from_slice(&bytes) } else { bytes }
     }
@@ -97,47 +96,46 @@ impl<T> Told<T> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Root {
     pub handle: SourceHandle,
-    /// Which MNT gave it.
+    /// Sequence number of the MNT attempt that returned the handle.
     pub number: u64,
     /// FSINFO and PATHCONF.
     pub facts: Facts,
 }
 
-/// What the server takes.
+/// The server's limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Facts {
-    /// Bytes of one READ.
+    /// Maximum bytes per READ.
     pub read_max: u32,
-    /// Bytes of one WRITE.
+    /// Maximum bytes per WRITE.
     pub write_max: u32,
-    /// Bytes of a name.
+    /// Maximum length of a name in bytes.
     pub name_max: u32,
 }
 
 impl Default for Facts {
-    /// What any server takes.
+    /// Conservative limits for a server that reports none.
     fn default() -> Self {
         Self { read_max: 32 << 10, write_max: 32 << 10, name_max: 255 }
     }
 }
 
-/// Everything tasks and calls share.
+/// State shared by background tasks and calls.
 #[derive(Debug)]
 pub(super) struct Engine {
     pub options: Nfs3Options,
-    /// Counted into.
     pub counters: Arc<SourceCounters>,
-    /// Attributes that were told last.
+    /// The most recent attributes received for each object.
     pub known: Known,
     /// The export, or why MOUNT refused it; `None` while that is not known.
     pub root: watch::Sender<Option<Result<Root, SourceError>>>,
-    /// Nothing is to be done any more.
+    /// Cancelled when the source is closed.
     pub closed: CancellationToken,
-    /// READDIRPLUS was refused once and for all.
+    /// The server does not support READDIRPLUS.
     pub no_plus: AtomicBool,
-    /// Where MOUNT answered last; 0: nowhere yet.
+    /// The port on which MOUNT last succeeded, or 0.
     pub mount_port: AtomicU32,
-    /// Where connections bring what the server calls: it has nothing to call, and nobody listens.
+    /// The callback channel that connections require. NFSv3 has no callbacks, so it has no receiver.
     pub callbacks: mpsc::Sender<Callback>,
     links: Mutex<Vec<Option<Arc<Link>>>>,
     arrived: watch::Sender<()>,
@@ -146,7 +144,7 @@ pub(super) struct Engine {
     ahead: Semaphore,
     calls: Semaphore,
     outage: Outage,
-    /// Changes under way.
+    /// Mutations in flight.
     changing: AtomicUsize,
 }
 
@@ -169,21 +167,21 @@ impl Engine {
             arrived: watch::Sender::new(()),
             next_xid: AtomicU32::new(uuid::Uuid::new_v4().as_u128() as u32),
             slots: Semaphore::new(slots),
-            // A client's call always finds a quarter that nobody uses ahead of need.
+            // Read-ahead leaves a quarter of the slots for client requests.
             ahead: Semaphore::new((slots * 3 / 4).max(1)),
             calls: Semaphore::new(CALLS_MAX),
-            // Not reached yet is down.
+            // The source counts as down until it first responds.
             outage: Outage::new(),
             changing: AtomicUsize::new(0),
         })
     }
 
-    /// Whether the source is known not to answer.
+    /// Whether the source is known to be unreachable.
     pub fn is_down(&self) -> bool {
         self.outage.is_on()
     }
 
-    /// Nothing will be asked any more.
+    /// Shuts the engine down and closes its connections.
     pub fn end(&self) {
         self.closed.cancel();
         self.links.lock().iter().flatten().for_each(|link| link.closed.cancel());
@@ -191,7 +189,7 @@ impl Engine {
         self.counters.set_up(false);
     }
 
-    /// Notes whether the source answers.
+    /// Records whether the source is unreachable, and logs transitions.
     pub fn set_down(&self, down: bool) {
         if self.closed.is_cancelled() {
             return;
@@ -207,17 +205,17 @@ impl Engine {
         self.counters.set_up(!down);
     }
 
-    /// What the server takes, waited for until it is known.
+    /// The server's limits. Waits for the mount if necessary.
     pub async fn facts(&self) -> Result<Facts, SourceError> {
         Ok(match self.mounted().await {
             Ok(root) => root.facts,
-            // Handles may be known from earlier: MOUNT's refusal is none of them.
+            // Handles from an earlier mount may still be valid although MOUNT now refuses.
             Err(SourceError::Unavailable) => return Err(SourceError::Unavailable),
             Err(_) => Facts::default(),
         })
     }
 
-    /// The export as it is mounted, waited for.
+    /// Waits until the export is mounted or MOUNT has refused.
     pub async fn mounted(&self) -> Result<Root, SourceError> {
         let mut watching = self.root.subscribe();
         let found = async { watching.wait_for(Option::is_some).await.ok().and_then(|found| *found) };
@@ -228,7 +226,7 @@ impl Engine {
         }
     }
 
-    /// The root's handle names nothing any more: it is asked for anew.
+    /// Triggers a new MNT because the root handle from mount `number` is stale.
     pub fn stale_root(&self, number: u64) {
         self.root.send_if_modified(|now| {
             let same = matches!(now, Some(Ok(root)) if root.number == number);
@@ -239,23 +237,29 @@ impl Engine {
         });
     }
 
-    /// Puts a connection in its place.
+    /// Adds a connection, or closes it if the others lead to another address. The heads of a scale-out filer share a
+    /// name, but a COMMIT at one head does not commit a WRITE at another.
     pub fn install(&self, place: usize, link: &Arc<Link>) {
-        if let Some(slot) = self.links.lock().get_mut(place) {
+        let mut links = self.links.lock();
+        if links.iter().flatten().any(|other| !other.closed.is_cancelled() && other.peer.ip() != link.peer.ip()) {
+            return link.closed.cancel();
+        }
+        if let Some(slot) = links.get_mut(place) {
             *slot = Some(link.clone());
         }
+        drop(links);
         if self.closed.is_cancelled() {
             link.closed.cancel();
         }
         self.arrived.send_replace(());
     }
 
-    /// Connections that stand.
+    /// The open connections.
     pub fn links(&self) -> Vec<Arc<Link>> {
         self.links.lock().iter().flatten().filter(|link| !link.closed.is_cancelled()).cloned().collect()
     }
 
-    /// The connection with the least under way, waited for if there is none.
+    /// The least loaded connection. Waits if there is none.
     async fn link(&self) -> Result<Arc<Link>, SourceError> {
         let mut arrived = self.arrived.subscribe();
         loop {
@@ -272,14 +276,26 @@ impl Engine {
         }
     }
 
-    /// Something that only asks: it is given up after the time a call may take, and soon if the source is down.
+    /// Runs a read-only request. It fails after the call timeout, or sooner if the source is down.
     pub async fn asking<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
         asking(work, &self.outage, self.options.call_timeout, || self.drop_silent()).await
     }
 
-    /// Closes connections that have said nothing for as long as a call may take.
+    /// Runs a READ whose data will be cached. It is abandoned only if the source is down.
+    pub async fn fetching<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
+        let limit = self.options.call_timeout;
+        let check_links = || {
+            self.drop_silent();
+            for link in self.links() {
+                link.probe(limit / 4, (PROGRAM, VERSION), Some(self.next_xid.fetch_add(1, Ordering::Relaxed)));
+            }
+        };
+        fetching(work, &self.outage, limit, check_links).await
+    }
+
+    /// Closes connections that have been unresponsive for the call timeout.
     fn drop_silent(&self) {
-        // A change that a slow server is running must not be sent to it again over another connection.
+        // Wait longer during a mutation: a slow server must not receive it again over another connection.
         let patience = if self.changing.load(Ordering::Relaxed) > 0 { LOST_AFTER } else { 1 };
         for link in self.links() {
             let silent = link.silent_for() + Duration::from_millis(100);
@@ -297,7 +313,7 @@ impl Engine {
         self.set_down(true);
     }
 
-    /// Runs a procedure of the NFS program, through whatever comes in between.
+    /// Runs an NFS procedure, with retransmission and retries.
     pub async fn call<P: Procedure>(
         &self,
         request: &Request,
@@ -305,7 +321,16 @@ impl Engine {
     ) -> Result<Told<P::Reply>, SourceError> {
         let _counted = self.calls.try_acquire().map_err(|_| SourceError::Unavailable)?;
         let begun = Instant::now();
-        let told = self.attempts::<P>(request, arguments, begun).await;
+        let permit = Permit::current().filter(|_| request.kind.is_change());
+        if permit.as_ref().is_some_and(|permit| !permit.is_valid()) {
+            return Err(SourceError::Unavailable);
+        }
+        let told = guarded(permit.as_ref(), self.attempts::<P>(request, arguments, begun)).await.unwrap_or_else(|| {
+            // NFSv3 has no session to destroy. A reset at least discards what has not left this machine.
+            tracing::warn!(source = %self.options.host, "the node's lease ended during a mutation; resetting connections");
+            self.links().iter().for_each(|link| link.closed.cancel());
+            Err(SourceError::Unavailable)
+        });
         let failed = told.as_ref().map_or(true, |told| told.reply.status() != Status::Ok);
         self.counters.ended(request.kind, begun.elapsed(), failed);
         told
@@ -326,13 +351,13 @@ impl Engine {
             if reply.status() != Status::Jukebox || !request.patient {
                 return Ok(Told { reply, resent, record: length });
             }
-            // It was not run: what is sent next is another call.
+            // The server did not execute the call, so the retry gets a new XID.
             self.counters.retried(request.kind);
             pause.wait().await;
         }
     }
 
-    /// One transaction id, until there is a reply; and whether it was sent more than once.
+    /// Sends a call under one XID until there is a reply. Also returns whether the call was retransmitted.
     async fn attempt<P: Procedure>(
         &self,
         request: &Request,
@@ -348,7 +373,8 @@ impl Engine {
         loop {
             let link = self.link().await?;
             let build = |xid| call_record::<P>(xid, &request.credential, arguments);
-            let Ok(reply) = link.send_as(xid, SMALL + request.payload, build).await else { continue };
+            let permit = Permit::current().filter(|_| request.kind.is_change());
+            let Ok(reply) = link.send_as(xid, permit, SMALL + request.payload, build).await else { continue };
             let sent = Instant::now();
             self.counters.sent(request.kind, queued.take().map_or(Duration::ZERO, |since| sent - since));
             sends += 1;
@@ -364,9 +390,9 @@ impl Engine {
         }
     }
 
-    /// Waits for the reply of a change. A server that is slow must not be told the same again over another connection, where it
-    /// may not know the call for the one it is running: only after a long time, or when the connection is gone, is it sent
-    /// again. (A peer that is dead is found by the connection's own keep-alive.)
+    /// Waits for a reply. `None` means retransmit, which happens only after `LOST_AFTER` timeouts or when the
+    /// connection is lost: on another connection, a slow server may not recognise a call that it is still executing.
+    /// TCP keep-alive detects a dead peer.
     async fn reply(&self, mut reply: tokio::sync::oneshot::Receiver<Bytes>) -> Option<Bytes> {
         for _ in 0..LOST_AFTER {
             if let Ok(record) = timeout(self.options.call_timeout, &mut reply).await {
@@ -377,7 +403,7 @@ impl Engine {
     }
 }
 
-/// A change under way.
+/// A guard that counts a mutation in flight.
 struct Changing<'a>(&'a AtomicUsize);
 
 impl<'a> Changing<'a> {
@@ -399,13 +425,13 @@ pub(super) enum DecodeError {
     /// The call was not run.
     #[error("the call was refused: {0:?}")]
     Refused(rpc::ReplyHeader),
-    /// Not what the RFC draws.
+    /// The reply is malformed.
     #[error("the reply makes no sense: {0}")]
     Xdr(#[from] XdrError),
 }
 
 impl DecodeError {
-    /// What it means to whoever asked.
+    /// Logs the error and converts it for the caller.
     fn judged(self, procedure: &'static str) -> SourceError {
         tracing::warn!(error = %self, procedure, "the source gave no result");
         match self {
@@ -425,5 +451,28 @@ pub(super) fn decode<P: Procedure>(record: Bytes) -> Result<P::Reply, DecodeErro
             Ok(results)
         }
         refused => Err(DecodeError::Refused(refused)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn all_connections_lead_to_one_address() {
+        let engine = Engine::new(Nfs3Options::new("filer", "/"), Arc::new(SourceCounters::new("filer")));
+        let mut far_ends = Vec::new();
+        let mut connect = |place: usize, address: &str| {
+            let (near, far) = tokio::io::duplex(64);
+            far_ends.push(far);
+            let (reader, writer) = tokio::io::split(near);
+            engine.install(place, &Link::within(address.parse().unwrap(), reader, writer, engine.callbacks.clone()));
+            engine.links().iter().map(|link| link.peer.ip().to_string()).collect::<Vec<_>>()
+        };
+        connect(0, "192.0.2.1:2049");
+        assert_eq!(connect(1, "192.0.2.2:2049"), ["192.0.2.1"]);
+        assert_eq!(connect(1, "192.0.2.1:2049"), ["192.0.2.1"; 2]);
+        engine.links().iter().for_each(|link| link.closed.cancel());
+        assert_eq!(connect(2, "192.0.2.2:2049"), ["192.0.2.2"], "the source may move once all connections are lost");
     }
 }

@@ -1,18 +1,15 @@
-//! NFSv3 status codes in a source's words.
-//!
-//! Owns: what NFSv4 says otherwise. Never does: retries.
+//! Maps NFSv3 status codes to source errors.
 
 use forebay_proto::nfs3::Status;
 use forebay_vfs::SourceError;
 
 use crate::nfs4;
 
-/// What a refusal means to whoever asked.
 pub(super) fn source_error(status: Status) -> SourceError {
     match status {
         Status::NoDev => SourceError::Errno(libc::ENXIO),
         Status::ServerFault => SourceError::Errno(libc::EIO),
-        // NFSv4 has kept the other numbers.
+        // The other codes have the same numbers in NFSv4.
         status => nfs4::errors::source_error(status.number().into()),
     }
 }

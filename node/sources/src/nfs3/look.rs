@@ -1,7 +1,6 @@
-//! What is at a place: LOOKUP, then ACCESS and READ side by side.
+//! Lookups by handle or name: LOOKUP, then ACCESS and READ concurrently.
 //!
-//! Owns: which calls it takes, and what is told when some of them fail. Never does: listing.
-//! Invariant: a directory's attributes are from before the name was looked up; see `steady`.
+//! The directory attributes that are returned predate the lookup of the name; see `steady`.
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -10,7 +9,7 @@ use forebay_proto::{
 };
 use forebay_vfs::{
     AccessMask, FileAttributes, FileKind, ObjectId, SourceError, SourceFsid, SourceHandle, SpaceAttributes,
-    remote::{AttributeSource, DataRead, OnBehalf, Place, Seen, SeenObject, Want},
+    remote::{AttributeSource, DataRead, LookupOptions, LookupResult, LookupTarget, ObjectInfo, RequestContext},
 };
 use futures_util::{StreamExt, future::join, stream::FuturesOrdered};
 
@@ -22,10 +21,10 @@ use super::{
 };
 use crate::counters::Kind;
 
-/// Places of one call that are looked at together: far more than slots, so that these are always in use.
+/// Targets of a batch that are looked up concurrently. It is far above the slot count, to keep all slots busy.
 const TOGETHER: usize = 1024;
 
-/// A handle as it goes over the wire: one that NFSv3 cannot have given is none.
+/// Encodes a handle. `BadHandle` if it is too long for NFSv3.
 pub(super) fn filehandle(handle: &SourceHandle) -> Result<FileHandle, SourceError> {
     FileHandle::new(Bytes::copy_from_slice(handle.as_bytes())).ok_or(SourceError::BadHandle)
 }
@@ -35,7 +34,7 @@ pub(super) fn handle(handle: &FileHandle) -> Result<SourceHandle, SourceError> {
     SourceHandle::new(handle).filter(|handle| !handle.as_bytes().is_empty()).ok_or(SourceError::Errno(libc::EIO))
 }
 
-/// A name as it goes over the wire; ENAMETOOLONG for what no server takes.
+/// Encodes a name. `ENAMETOOLONG` if it exceeds the protocol type's limit.
 pub(super) fn filename(name: &[u8]) -> Result<Filename, SourceError> {
     Opaque::new(Bytes::copy_from_slice(name)).ok_or(SourceError::Errno(libc::ENAMETOOLONG))
 }
@@ -44,17 +43,17 @@ pub(super) fn at(directory: &ObjectId, name: &[u8]) -> Result<DirOpArgs, SourceE
     Ok(DirOpArgs { directory: filehandle(&directory.handle)?, name: filename(name)? })
 }
 
-/// What LOOKUP found: a handle, and attributes if they came along.
+/// The result of LOOKUP: a handle, and attributes if the reply had them.
 type Found = (SourceHandle, Option<Fattr>);
 
 impl Nfs3Source {
-    /// The source told these attributes: they are remembered, and told in our words.
+    /// Records attributes received from the source, and converts them.
     pub(super) fn told(&self, handle: &SourceHandle, told: &Fattr) -> FileAttributes {
         self.engine.known.note(handle, told);
         attributes::object(told)
     }
 
-    pub(super) async fn getattr(&self, by: &OnBehalf, handle: &SourceHandle) -> Result<Fattr, SourceError> {
+    pub(super) async fn getattr(&self, by: &RequestContext, handle: &SourceHandle) -> Result<Fattr, SourceError> {
         let request = Request::new(&self.engine, Kind::GetAttr, by);
         let told = self.engine.call::<GetAttr>(&request, &filehandle(handle)?).await?;
         let told = told.reply.map_err(|failed| source_error(failed.status))?;
@@ -62,10 +61,10 @@ impl Nfs3Source {
         Ok(told)
     }
 
-    /// Attributes that came along, or else asked for.
+    /// Converts the attributes of a reply, or sends GETATTR if it had none.
     pub(super) async fn or_getattr(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         handle: &SourceHandle,
         told: Option<Fattr>,
     ) -> Result<FileAttributes, SourceError> {
@@ -75,10 +74,10 @@ impl Nfs3Source {
         }
     }
 
-    /// LOOKUP: what the directory was before, and what has the name.
+    /// Sends LOOKUP. Returns the directory's attributes from before the lookup, and the result for the name.
     async fn lookup(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
     ) -> Result<(FileAttributes, Result<Found, SourceError>), SourceError> {
@@ -111,8 +110,8 @@ impl Nfs3Source {
         }
     }
 
-    /// ACCESS: attributes if they came along, and what was granted.
-    async fn access(&self, by: &OnBehalf, handle: &SourceHandle) -> Result<(Option<Fattr>, u32), SourceError> {
+    /// Sends ACCESS. Returns the attributes, if the reply had them, and the granted bits.
+    async fn access(&self, by: &RequestContext, handle: &SourceHandle) -> Result<(Option<Fattr>, u32), SourceError> {
         let request = Request::new(&self.engine, Kind::Access, by);
         let arguments = AccessArgs { file: filehandle(handle)?, access: attributes::ALL_ACCESS };
         let told = self.engine.call::<nfs3::Access>(&request, &arguments).await?;
@@ -123,16 +122,21 @@ impl Nfs3Source {
         Ok((ok.attributes, ok.access))
     }
 
-    pub(super) async fn look_at(&self, by: &OnBehalf, place: &Place, want: Want) -> Result<Seen, SourceError> {
+    pub(super) async fn look_at(
+        &self,
+        by: &RequestContext,
+        place: &LookupTarget,
+        want: LookupOptions,
+    ) -> Result<LookupResult, SourceError> {
         match place {
-            Place::Object(id) => {
+            LookupTarget::Object(id) => {
                 let object = self.object_by_handle(by, id, want).await;
                 match object {
                     Err(SourceError::Unavailable) => Err(SourceError::Unavailable),
-                    object => Ok(Seen { directory: None, directory_from: AttributeSource::Source, object }),
+                    object => Ok(LookupResult { directory: None, directory_from: AttributeSource::Source, object }),
                 }
             }
-            Place::Name(dir, name) => {
+            LookupTarget::Name(dir, name) => {
                 let (directory, found) = self.lookup(by, dir, name).await?;
                 let object = match found {
                     Ok(found) => self.object_found(by, found, want).await,
@@ -141,13 +145,18 @@ impl Nfs3Source {
                 if object == Err(SourceError::Unavailable) {
                     return Err(SourceError::Unavailable);
                 }
-                Ok(Seen { directory: Some(directory), directory_from: AttributeSource::Source, object })
+                Ok(LookupResult { directory: Some(directory), directory_from: AttributeSource::Source, object })
             }
         }
     }
 
-    /// What a handle names. What it was when it was last told says whether READ may go along at once.
-    async fn object_by_handle(&self, by: &OnBehalf, id: &ObjectId, want: Want) -> Result<SeenObject, SourceError> {
+    /// Looks up an object by handle. READ is sent concurrently if the object is already known to be a regular file.
+    async fn object_by_handle(
+        &self,
+        by: &RequestContext,
+        id: &ObjectId,
+        want: LookupOptions,
+    ) -> Result<ObjectInfo, SourceError> {
         let regular = |told: &Fattr| told.kind == nfs3::FileType::Regular;
         let remembered = self.engine.known.of(&id.handle).filter(regular).is_some();
         let early = if remembered { want.read } else { 0 };
@@ -170,8 +179,13 @@ impl Nfs3Source {
         self.put_together(id.handle, attributes::object(&told), granted, read)
     }
 
-    /// What LOOKUP found, with what else is wanted.
-    async fn object_found(&self, by: &OnBehalf, (handle, told): Found, want: Want) -> Result<SeenObject, SourceError> {
+    /// Completes a LOOKUP result with the access mask and data, as requested.
+    async fn object_found(
+        &self,
+        by: &RequestContext,
+        (handle, told): Found,
+        want: LookupOptions,
+    ) -> Result<ObjectInfo, SourceError> {
         let attributes = self.or_getattr(by, &handle, told).await?;
         let read = if attributes.kind == FileKind::Regular { want.read } else { 0 };
         let access = async { if want.access { self.access(by, &handle).await.map(Some) } else { Ok(None) } };
@@ -179,26 +193,26 @@ impl Nfs3Source {
         let granted = match granted {
             Ok(granted) => granted.map(|(_, granted)| granted),
             Err(SourceError::Unavailable) => return Err(SourceError::Unavailable),
-            // The object was seen; what may be done with it is not known.
+            // The lookup succeeded, and only the access mask is unknown.
             Err(_) => None,
         };
         self.put_together(handle, attributes, granted, read)
     }
 
-    /// The attributes that came with data are the ones to tell, since they are as old as it at least.
+    /// Assembles the result. Attributes that belong to the data take precedence, because they are not newer than it.
     fn put_together(
         &self,
         handle: SourceHandle,
         told: FileAttributes,
         granted: Option<u32>,
         read: Option<DataRead>,
-    ) -> Result<SeenObject, SourceError> {
+    ) -> Result<ObjectInfo, SourceError> {
         let (attributes, data) = match read {
             Some(read) => (read.attributes, Some(read.data)),
             None => (told, None),
         };
         let access: Option<AccessMask> = granted.map(|granted| attributes::access_mask(attributes.kind, granted));
-        Ok(SeenObject {
+        Ok(ObjectInfo {
             id: ObjectId { fsid: attributes.fsid, handle },
             attributes,
             access,
@@ -207,8 +221,8 @@ impl Nfs3Source {
         })
     }
 
-    /// The first bytes of a file, if they can be had without waiting for a tape.
-    async fn first_bytes(&self, by: &OnBehalf, handle: &SourceHandle, wanted: u32) -> Option<DataRead> {
+    /// Reads the start of a file. `None` on any error, including JUKEBOX, which is not retried.
+    async fn first_bytes(&self, by: &RequestContext, handle: &SourceHandle, wanted: u32) -> Option<DataRead> {
         if wanted == 0 {
             return None;
         }
@@ -218,10 +232,10 @@ impl Nfs3Source {
 
     pub(super) async fn look_at_many(
         &self,
-        by: &OnBehalf,
-        places: &[Place],
-        want: Want,
-    ) -> Result<Vec<Result<Seen, SourceError>>, SourceError> {
+        by: &RequestContext,
+        places: &[LookupTarget],
+        want: LookupOptions,
+    ) -> Result<Vec<Result<LookupResult, SourceError>>, SourceError> {
         self.know_directories(by, places).await;
         let mut seen = Vec::with_capacity(places.len());
         for some in places.chunks(TOGETHER) {
@@ -231,11 +245,11 @@ impl Nfs3Source {
         Ok(seen)
     }
 
-    /// One GETATTR for each directory that nothing is known of, not one for each of its names.
-    async fn know_directories(&self, by: &OnBehalf, places: &[Place]) {
+    /// Sends one GETATTR per unknown directory, to avoid one for each of its names.
+    async fn know_directories(&self, by: &RequestContext, places: &[LookupTarget]) {
         let mut unknown: Vec<SourceHandle> = Vec::new();
         for place in places {
-            if let Place::Name(dir, _) = place
+            if let LookupTarget::Name(dir, _) = place
                 && unknown.last() != Some(&dir.handle)
                 && self.engine.known.of(&dir.handle).is_none()
                 && !unknown.contains(&dir.handle)
@@ -243,18 +257,18 @@ impl Nfs3Source {
                 unknown.push(dir.handle);
             }
         }
-        // Those that fail are asked again, and told, by each of their names.
+        // Ignore errors: each name's lookup repeats the GETATTR and reports the error.
         let asking: FuturesOrdered<_> = unknown.iter().map(|handle| self.getattr(by, handle)).collect();
         asking.collect::<Vec<_>>().await;
     }
 
     /// The directory that MOUNT gave, mounted again if its handle has turned stale.
-    pub(super) async fn root_object(&self, by: &OnBehalf) -> Result<SeenObject, SourceError> {
+    pub(super) async fn root_object(&self, by: &RequestContext) -> Result<ObjectInfo, SourceError> {
         let mut again = true;
         loop {
             let root = self.engine.mounted().await?;
             let id = ObjectId { fsid: SourceFsid(0), handle: root.handle };
-            match self.object_by_handle(by, &id, Want { access: true, read: 0, open: false }).await {
+            match self.object_by_handle(by, &id, LookupOptions { access: true, read: 0, open: false }).await {
                 Err(SourceError::Stale | SourceError::BadHandle) if std::mem::take(&mut again) => {
                     self.engine.stale_root(root.number);
                 }
@@ -263,19 +277,23 @@ impl Nfs3Source {
         }
     }
 
-    pub(super) async fn parent_of(&self, by: &OnBehalf, dir: &ObjectId) -> Result<SeenObject, SourceError> {
+    pub(super) async fn parent_of(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo, SourceError> {
         let (_, found) = self.lookup(by, dir, b"..").await?;
-        self.object_found(by, found?, Want { access: true, read: 0, open: false }).await
+        self.object_found(by, found?, LookupOptions { access: true, read: 0, open: false }).await
     }
 
-    pub(super) async fn link_text(&self, by: &OnBehalf, link: &ObjectId) -> Result<Bytes, SourceError> {
+    pub(super) async fn link_text(&self, by: &RequestContext, link: &ObjectId) -> Result<Bytes, SourceError> {
         let request = Request::new(&self.engine, Kind::ReadLink, by);
         let told = self.engine.call::<ReadLink>(&request, &filehandle(&link.handle)?).await?;
         let ok = told.reply.map_err(|failed| source_error(failed.status))?;
         Ok(Bytes::copy_from_slice(&ok.target))
     }
 
-    pub(super) async fn space_of(&self, by: &OnBehalf, object: &ObjectId) -> Result<SpaceAttributes, SourceError> {
+    pub(super) async fn space_of(
+        &self,
+        by: &RequestContext,
+        object: &ObjectId,
+    ) -> Result<SpaceAttributes, SourceError> {
         let name_max = self.engine.facts().await?.name_max;
         let request = Request::new(&self.engine, Kind::Space, by);
         let told = self.engine.call::<FsStat>(&request, &filehandle(&object.handle)?).await?;

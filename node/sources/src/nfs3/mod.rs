@@ -1,10 +1,9 @@
-//! A source behind NFSv3: `nfs3://host[:port]/path` (RFC 1813).
+//! The NFSv3 source: `nfs3://host[:port]/path` (RFC 1813).
 //!
-//! Owns: connections, MOUNT, and what RFC 1813 leaves to a client: transaction ids, sending again, judging what became of
-//! a call whose reply was lost. Never does: caching of data or attributes for others; deciding who may; locks.
-//! Invariants: it exists whether the source can be reached or not; each call is made with its user's credentials; the
-//! change attribute of an object is its `ctime` in nanoseconds, since that is what NFSv3 tells both before and after a
-//! change.
+//! This is an NFSv3 client with MOUNT, retransmission, and recovery of the outcome of calls whose reply was lost. It
+//! has no locking and serves nothing from a cache. The source can be created while the server is unreachable. Each call
+//! carries its user's credentials. The change attribute is `ctime` in nanoseconds, which NFSv3 reports both before and
+//! after a mutation.
 
 mod attributes;
 mod connect;
@@ -28,36 +27,36 @@ use tokio::time::timeout;
 use self::engine::Engine;
 use super::counters::SourceCounters;
 
-/// How long going away may take.
+/// Timeout for each step of closing the source.
 const CLOSE_LIMIT: Duration = Duration::from_secs(3);
 
-/// How a source is reached.
+/// Connection options of an NFSv3 source.
 #[derive(Clone, Debug)]
 pub struct Nfs3Options {
     /// Name or address.
     pub host: String,
-    /// NFS. `None`: the port mapper's word, or else 2049.
+    /// NFS port. `None`: query the port mapper, and fall back to 2049.
     pub port: Option<u16>,
-    /// MOUNT. `None`: the port mapper's word, or else the NFS port itself, or else 20048.
+    /// MOUNT port. `None`: query the port mapper, and fall back to the NFS port, then to 20048.
     pub mount_port: Option<u16>,
-    /// The directory to stand for the source's root, `/` first, as the server's exports name it.
+    /// Absolute path of the source's root, as the server exports it.
     pub path: String,
     /// TCP connections, 1 to 16.
     pub connections: usize,
-    /// Calls under way at once, 1 to 1024.
+    /// Maximum calls in flight, 1 to 1024.
     pub slots: usize,
-    /// How long a call that only asks may take, and how long a connection may be silent.
+    /// Timeout for read-only calls and for unresponsive connections.
     pub call_timeout: Duration,
     /// Connect from a port below 1024 if the process may.
     pub reserved_port: bool,
-    /// What AUTH_SYS tells of this machine.
+    /// The machine name in AUTH_SYS credentials.
     pub machine_name: String,
-    /// By what all is encrypted (RFC 9289), MOUNT too if the source can; it is to show that it is `host`.
+    /// TLS configuration (RFC 9289), also used for MOUNT if supported. The server's certificate must match `host`.
     pub encrypts: Option<Arc<ClientConfig>>,
 }
 
 impl Nfs3Options {
-    /// Four connections, 128 calls at once, ten seconds, ports as found.
+    /// Defaults: four connections, 128 slots, a 10 s timeout, and ports from the port mapper.
     pub fn new(host: impl Into<String>, path: impl Into<String>) -> Self {
         Self {
             host: host.into(),
@@ -74,7 +73,7 @@ impl Nfs3Options {
     }
 }
 
-/// A source behind NFSv3.
+/// An NFSv3 file server as a source.
 #[derive(Debug)]
 pub struct Nfs3Source {
     engine: Arc<Engine>,
@@ -82,7 +81,7 @@ pub struct Nfs3Source {
 }
 
 impl Nfs3Source {
-    /// Begins to connect, in the background and for ever. Must be called in a tokio runtime.
+    /// Starts connecting in the background, and reconnects until closed. Must be called in a tokio runtime.
     pub fn connect(options: Nfs3Options, counters: Arc<SourceCounters>) -> Arc<Self> {
         let engine = Engine::new(options, counters);
         let tasks = connect::start(&engine);
@@ -93,9 +92,9 @@ impl Nfs3Source {
         &self.engine.counters
     }
 
-    /// Tells the server that we go, and stops.
+    /// Unmounts and stops the background tasks.
     async fn go_away(&self) {
-        // A source that is down must not hold up who leaves; what MOUNT remembers is of no consequence.
+        // An unreachable source must not delay shutdown. A leftover entry in its mount list is harmless.
         let _ = timeout(CLOSE_LIMIT, connect::unmount(&self.engine)).await;
         self.engine.end();
         let tasks = std::mem::take(&mut *self.tasks.lock());

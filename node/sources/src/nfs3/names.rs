@@ -1,8 +1,7 @@
-//! New objects: CREATE, MKDIR, SYMLINK, MKNOD. What moves, links and removes names is in `remove`.
+//! CREATE, MKDIR, SYMLINK and MKNOD. The other directory mutations are in `remove`.
 //!
-//! Owns: telling a name that was taken from one that we had taken ourselves before. Never does: such guesses for a call
-//! that was sent once.
-//! Invariant: what was sent more than once is told as done only where the source shows that it is.
+//! A retransmitted call can fail with EXIST because its first transmission succeeded. It is reported as successful only
+//! if the object at the source proves that.
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -13,8 +12,8 @@ use forebay_proto::{
     xdr::Opaque,
 };
 use forebay_vfs::{
-    FileAttributes, FileKind, NewObject, ObjectId, SetAttributes, SetTime, SourceError, SourceHandle, Time,
-    remote::{AttributeSource, DirectoryChange, Made, OnBehalf, Place, SeenObject, Want},
+    FileAttributes, FileKind, NewObject, ObjectId, SetAttributes, SourceError, SourceHandle, Time,
+    remote::{AttributeSource, CreateResult, DirectoryChange, LookupOptions, LookupTarget, ObjectInfo, RequestContext},
 };
 
 use super::{
@@ -23,32 +22,26 @@ use super::{
     errors::source_error,
     look,
 };
-use crate::counters::Kind;
+use crate::{counters::Kind, rpc::mark::marked};
 
-/// Permissions where none are given: NFSv3 leaves them to the client, and some servers make files that nobody may open.
+/// Default mode. NFSv3 leaves the mode to the client, and some servers otherwise create inaccessible files.
 const FILE_MODE: u32 = 0o644;
 const DIRECTORY_MODE: u32 = 0o755;
 
 impl Nfs3Source {
     pub(super) async fn create_file(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         exclusive: bool,
         set: &SetAttributes,
-    ) -> Result<Made, SourceError> {
+    ) -> Result<CreateResult, SourceError> {
         if exclusive && let Some(made) = self.create_exclusive(by, dir, name, set).await? {
             return Ok(made);
         }
-        // The access time takes the place of a verifier: nobody else gives a file this one.
-        let mark = if set.accessed.is_none() { Some(mark()) } else { None };
-        let wanted = SetAttributes {
-            accessed: set.accessed.or(mark.map(SetTime::To)),
-            mode: set.masked_mode().or(Some(FILE_MODE)),
-            umask: None,
-            ..set.clone()
-        };
+        let (wanted, mark) = marked(set);
+        let wanted = SetAttributes { mode: set.masked_mode().or(Some(FILE_MODE)), umask: None, ..wanted };
         let arguments =
             CreateArgs { place: look::at(dir, name)?, how: CreateHow::Guarded(attributes::to_set(&wanted)?) };
         let told = self.engine.call::<Create>(&self.making(by, Kind::Create), &arguments).await?;
@@ -59,7 +52,11 @@ impl Nfs3Source {
                 let made = self.found(by, dir, name, false).await?;
                 let object = &made.object.attributes;
                 let ours = object.kind == FileKind::Regular && mark == Some(object.accessed);
-                if ours || !exclusive { Ok(Made { created: ours, ..made }) } else { Err(source_error(Status::Exist)) }
+                if ours || !exclusive {
+                    Ok(CreateResult { created: ours, ..made })
+                } else {
+                    Err(source_error(Status::Exist))
+                }
             }
             Err(failed) => {
                 let taken = matches!(failed.status, Status::Exist | Status::IsDir);
@@ -71,15 +68,15 @@ impl Nfs3Source {
         }
     }
 
-    /// EXCLUSIVE: repeated with its verifier, whoever it is repeated to, it finds the file that it made. `None` if the
-    /// server has no such thing. Servers keep the verifier in the times, so these are set with the other attributes.
+    /// Creates a file with EXCLUSIVE, whose verifier makes retransmission safe. `None` if the server does not support
+    /// it. Servers store the verifier in the timestamps, so these are set afterwards with the other attributes.
     async fn create_exclusive(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         set: &SetAttributes,
-    ) -> Result<Option<Made>, SourceError> {
+    ) -> Result<Option<CreateResult>, SourceError> {
         let mut wanted = attributes::to_set(set)?;
         wanted.mode = wanted.mode.or(Some(FILE_MODE));
         for time in [&mut wanted.accessed, &mut wanted.modified] {
@@ -103,13 +100,14 @@ impl Nfs3Source {
 
     pub(super) async fn make_object(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         object: &NewObject,
         set: &SetAttributes,
-    ) -> Result<Made, SourceError> {
-        let (place, mut attributes) = (look::at(dir, name)?, attributes::to_set(set)?);
+    ) -> Result<CreateResult, SourceError> {
+        let (set, mark) = marked(set);
+        let (place, mut attributes) = (look::at(dir, name)?, attributes::to_set(&set)?);
         let request = self.making(by, Kind::Make);
         let told: Told<Outcome<Created, WccData>> = match object {
             NewObject::Directory => {
@@ -128,80 +126,73 @@ impl Nfs3Source {
         };
         match told.reply {
             Ok(created) => self.made(by, dir, name, created).await,
-            Err(failed) if failed.status == Status::Exist && told.resent => {
-                self.made_before(by, dir, name, object).await
-            }
+            Err(failed) if failed.status == Status::Exist && told.resent => self.made_before(by, dir, name, mark).await,
             Err(failed) => Err(source_error(failed.status)),
         }
     }
 
-    /// It was sent twice and the name is taken: by us, if what is there is what we wanted to make.
+    /// A retransmitted creation found the name taken. It has succeeded only if the object has its mark.
     async fn made_before(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
-        object: &NewObject,
-    ) -> Result<Made, SourceError> {
+        mark: Option<Time>,
+    ) -> Result<CreateResult, SourceError> {
         let made = self.found(by, dir, name, true).await?;
-        let FileAttributes { kind, device, .. } = made.object.attributes;
-        let ours = match object {
-            NewObject::Directory => kind == FileKind::Directory,
-            NewObject::Symlink { target } => {
-                kind == FileKind::Symlink && self.link_text(by, &made.object.id).await? == *target
-            }
-            NewObject::Fifo => kind == FileKind::Fifo,
-            NewObject::Socket => kind == FileKind::Socket,
-            NewObject::BlockDevice { major, minor } => kind == FileKind::BlockDevice && device == (*major, *minor),
-            NewObject::CharDevice { major, minor } => kind == FileKind::CharDevice && device == (*major, *minor),
-        };
-        if ours { Ok(made) } else { Err(source_error(Status::Exist)) }
+        if mark == Some(made.object.attributes.accessed) { Ok(made) } else { Err(source_error(Status::Exist)) }
     }
 
-    /// A request that changes something: somebody waits for it, whatever else is said.
-    pub(super) fn making(&self, by: &OnBehalf, kind: Kind) -> Request {
+    /// A request for a mutation, which is never scheduled as read-ahead.
+    pub(super) fn making(&self, by: &RequestContext, kind: Kind) -> Request {
         Request { ahead: false, ..Request::new(&self.engine, kind, by) }
     }
 
-    /// What was made, as its reply tells; looked up where the reply does not say what it is.
-    async fn made(&self, by: &OnBehalf, dir: &ObjectId, name: &[u8], told: Created) -> Result<Made, SourceError> {
+    /// Builds the result of a creation from its reply, with a lookup if the reply has no handle.
+    async fn made(
+        &self,
+        by: &RequestContext,
+        dir: &ObjectId,
+        name: &[u8],
+        told: Created,
+    ) -> Result<CreateResult, SourceError> {
         let directory = self.change_of(by, dir, &told.directory).await?;
         let Some(file) = told.file else {
-            return Ok(Made { directory, ..self.found(by, dir, name, true).await? });
+            return Ok(CreateResult { directory, ..self.found(by, dir, name, true).await? });
         };
         let handle: SourceHandle = look::handle(&file)?;
         let attributes = self.or_getattr(by, &handle, told.attributes).await?;
         let id = ObjectId { fsid: attributes.fsid, handle };
-        Ok(Made {
-            object: SeenObject { id, attributes, access: None, data: None, attributes_from: AttributeSource::Source },
+        Ok(CreateResult {
+            object: ObjectInfo { id, attributes, access: None, data: None, attributes_from: AttributeSource::Source },
             created: true,
             directory,
         })
     }
 
-    /// What has the name; what that did to the directory is not known, so what it is now is told.
+    /// Builds a creation result by looking up the name. The directory change is reported as unknown.
     pub(super) async fn found(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         created: bool,
-    ) -> Result<Made, SourceError> {
-        let place = Place::Name(*dir, Bytes::copy_from_slice(name));
-        let seen = self.look_at(by, &place, Want::default()).await?;
-        Ok(Made { object: seen.object?, created, directory: unknown(seen.directory) })
+    ) -> Result<CreateResult, SourceError> {
+        let place = LookupTarget::Name(*dir, Bytes::copy_from_slice(name));
+        let seen = self.look_at(by, &place, LookupOptions::default()).await?;
+        Ok(CreateResult { object: seen.object?, created, directory: unknown(seen.directory) })
     }
 
-    /// What a change did to a directory.
+    /// Converts a directory's WCC data.
     pub(super) async fn change_of(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         wcc: &WccData,
     ) -> Result<DirectoryChange, SourceError> {
         let attributes = self.or_getattr(by, &dir.handle, wcc.after).await?;
         match (attributes::before(wcc), wcc.after) {
-            // With a clock too coarse to tell the two apart, another's change could not be told from none either.
+            // Equal values mean a coarse clock, which could also hide a concurrent change.
             (Some(before), Some(_)) if before != attributes.change => {
                 let after = attributes.change;
                 Ok(DirectoryChange { atomic: true, before, after, attributes: Some(attributes) })
@@ -211,20 +202,13 @@ impl Nfs3Source {
     }
 }
 
-/// A change that we know of, but not what it was: whoever keeps the directory must not connect before and after.
+/// A non-atomic change with an unknown prior state: a cache must not carry the directory's entries across it.
 pub(super) fn unknown(attributes: Option<FileAttributes>) -> DirectoryChange {
     let after = attributes.as_ref().map_or(0, |attributes| attributes.change);
     DirectoryChange { atomic: false, before: after, after, attributes }
 }
 
-/// Now, with nanoseconds that nobody else chooses.
-fn mark() -> Time {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    let seconds = i64::try_from(now.as_secs()).unwrap_or(0);
-    Time { seconds, nanoseconds: (uuid::Uuid::new_v4().as_u128() % 1_000_000_000) as u32 }
-}
-
-/// What MKNOD makes; what it does not make is never asked of it.
+/// The MKNOD arguments. Callers never pass a directory or symbolic link.
 fn node(object: &NewObject, attributes: Sattr) -> MknodData {
     let device = |major: u32, minor: u32| DeviceData { attributes, numbers: DeviceNumbers { major, minor } };
     match object {

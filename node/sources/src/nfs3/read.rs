@@ -1,13 +1,12 @@
-//! READ.
+//! READ: splits a request to the server's maximum size, and joins the results.
 //!
-//! Owns: cutting to what the server takes, and putting together what it gave. Never does: telling attributes from after
-//! the data; see `steady`.
+//! The attributes that are returned are never newer than the data; see `steady`.
 
 use bytes::{Bytes, BytesMut};
 use forebay_proto::nfs3::{Fattr, Read, ReadArgs};
 use forebay_vfs::{
     ObjectId, SourceError, SourceHandle,
-    remote::{Data, DataRead, OnBehalf},
+    remote::{Data, DataRead, RequestContext},
 };
 use futures_util::{StreamExt, stream::FuturesOrdered};
 
@@ -21,24 +20,24 @@ use super::{
 use crate::counters::Kind;
 use crate::rpc::pieces::pieces;
 
-/// What is read at once, and how.
+/// The parameters of one read.
 #[derive(Clone, Copy, Debug)]
 struct Range<'a> {
     handle: &'a SourceHandle,
     offset: u64,
     count: u32,
-    /// JUKEBOX is waited out.
+    /// Whether to retry on NFS3ERR_JUKEBOX.
     patient: bool,
-    /// What the file was before.
+    /// The file's attributes before the read.
     before: Fattr,
 }
 
-/// Some data, and whether the file was all the time what it was before.
+/// Data that was read, and whether the attributes stayed unchanged throughout (`steady`).
 #[derive(Debug)]
 struct Piece {
     bytes: Bytes,
     eof: bool,
-    /// The last attributes that came along.
+    /// The attributes in the last reply.
     after: Option<Fattr>,
     steady: bool,
 }
@@ -46,7 +45,7 @@ struct Piece {
 impl Nfs3Source {
     pub(super) async fn read_data(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         offset: u64,
         count: u32,
@@ -54,10 +53,10 @@ impl Nfs3Source {
         self.read_steady(by, &file.handle, offset, count, true).await
     }
 
-    /// Reads, again if need be, until the attributes are those of the data or from before it.
+    /// Reads, and retries if necessary, until the attributes are known not to be newer than the data.
     pub(super) async fn read_steady(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         handle: &SourceHandle,
         offset: u64,
         count: u32,
@@ -80,8 +79,8 @@ impl Nfs3Source {
         }
     }
 
-    /// All of a range, in pieces side by side.
-    async fn read_range(&self, by: &OnBehalf, range: Range<'_>, most: u32) -> Result<Piece, SourceError> {
+    /// Reads a range in concurrent pieces.
+    async fn read_range(&self, by: &RequestContext, range: Range<'_>, most: u32) -> Result<Piece, SourceError> {
         if range.count <= most {
             return self.read_piece(by, range).await;
         }
@@ -108,8 +107,8 @@ impl Nfs3Source {
         Ok(Piece { bytes: bytes.freeze(), eof, after, steady })
     }
 
-    /// As many bytes as asked for, unless the file ends, however little the server gives at a time.
-    async fn read_piece(&self, by: &OnBehalf, range: Range<'_>) -> Result<Piece, SourceError> {
+    /// Reads one piece, and continues after short reads until it is complete or the file ends.
+    async fn read_piece(&self, by: &RequestContext, range: Range<'_>) -> Result<Piece, SourceError> {
         let mut piece = self.read_once(by, range).await?;
         let mut all = BytesMut::new();
         while !piece.eof && piece.bytes.len() < range.count as usize {
@@ -120,19 +119,19 @@ impl Nfs3Source {
             let offset = range.offset.saturating_add(have.into());
             let more = self.read_once(by, Range { offset, count: range.count - have, ..range }).await?;
             if more.bytes.is_empty() && !more.eof {
-                // No byte and not the end: asked again for ever it would say the same.
+                // An empty reply without EOF would make this loop endless.
                 return Err(SourceError::Errno(libc::EIO));
             }
             all.extend_from_slice(&more.bytes);
             let steady = piece.steady && more.steady;
-            // A copy only while there is more to come.
+            // The data stays in `all` until the piece is complete.
             let bytes = if more.eof || all.len() >= range.count as usize { all.split().freeze() } else { Bytes::new() };
             piece = Piece { bytes, steady, ..more };
         }
         Ok(piece)
     }
 
-    async fn read_once(&self, by: &OnBehalf, range: Range<'_>) -> Result<Piece, SourceError> {
+    async fn read_once(&self, by: &RequestContext, range: Range<'_>) -> Result<Piece, SourceError> {
         let Range { handle, offset, count, patient, before } = range;
         let payload = count as usize;
         let request = Request { payload, patient, ..Request::new(&self.engine, Kind::Read, by) };

@@ -1,7 +1,6 @@
-//! READDIRPLUS, or READDIR and LOOKUPs where the server has no such thing.
+//! Reads one directory page with READDIRPLUS, or with READDIR and LOOKUPs if the server lacks it.
 //!
-//! Owns: one page of a directory. Never does: reading on by itself, unless a page had nothing but `.` and `..`.
-//! Invariant: the directory's attributes are from before the listing.
+//! A page with only `.` and `..` is skipped. The directory attributes that are returned predate the listing.
 
 use std::sync::atomic::Ordering;
 
@@ -14,7 +13,7 @@ use forebay_proto::{
 };
 use forebay_vfs::{
     ObjectId, SourceError,
-    remote::{AttributeSource, OnBehalf, Page, PageEntry, Place, SeenObject, Want},
+    remote::{AttributeSource, LookupOptions, LookupTarget, ObjectInfo, Page, PageEntry, Purpose, RequestContext},
 };
 
 use super::{Nfs3Source, attributes, engine::Request, errors::source_error, look, steady::same};
@@ -22,6 +21,9 @@ use crate::counters::Kind;
 
 /// Below this not even one entry with all its attributes is sure to fit.
 const LEAST: u32 = 2048;
+
+/// The most entries without attributes that a speculative listing looks up. A few are normal, such as mount points.
+const SPECULATIVE_LOOKUPS_MAX: usize = 8;
 
 /// Where to read on.
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +36,7 @@ struct Position {
 impl Nfs3Source {
     pub(super) async fn page(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         cookie: u64,
         verifier: u64,
@@ -59,7 +61,7 @@ impl Nfs3Source {
             if let Some(after) = &ok.directory {
                 self.engine.known.note(&dir.handle, after);
             }
-            // Remembered attributes may be of long ago: they are told only if the source says the same now.
+            // Cached attributes may be old, so they are returned only if this reply confirms them.
             let unchanged = ok.directory.is_some_and(|after| same(&after, &before));
             if !unchanged && first.is_none() && remembered.is_some() {
                 first = Some(match ok.directory {
@@ -72,7 +74,7 @@ impl Nfs3Source {
             let verifier = u64::from_be_bytes(ok.verifier);
             let entries = self.told_entries(by, dir, ok.entries.0).await?;
             if entries.is_empty() && !ok.eof {
-                // Nothing but `.` and `..`, or nothing at all: the caller would have no cookie to read on from.
+                // The page has no real entry, so the caller would have no cookie to resume from.
                 let next = last.filter(|next| *next != at.cookie).ok_or(SourceError::Errno(libc::EIO))?;
                 (at.cookie, at.verifier, first) = (next, verifier, Some(before));
                 continue;
@@ -91,7 +93,7 @@ impl Nfs3Source {
 
     async fn entries(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         at: Position,
     ) -> Result<Outcome<ReadDirPlusOk, Option<Fattr>>, SourceError> {
@@ -104,7 +106,7 @@ impl Nfs3Source {
                 directory: directory.clone(),
                 cookie,
                 verifier,
-                // A hint for names and cookies alone, which are the smaller part of what is asked for.
+                // `dircount` limits only names and cookies, so `max_count` is the effective limit.
                 directory_count: at.bytes,
                 max_count: at.bytes,
             };
@@ -133,10 +135,10 @@ impl Nfs3Source {
         }))
     }
 
-    /// Entries in our words; those that came without handle or attributes are looked up, all together.
+    /// Converts entries. Those without a handle or attributes are looked up in one batch.
     async fn told_entries(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         entries: Vec<EntryPlus>,
     ) -> Result<Vec<PageEntry>, SourceError> {
@@ -148,7 +150,7 @@ impl Nfs3Source {
             let object = match (&entry.file, &entry.attributes) {
                 (Some(file), Some(attributes)) => look::handle(file).map(|handle| {
                     let attributes = self.told(&handle, attributes);
-                    SeenObject {
+                    ObjectInfo {
                         id: ObjectId { fsid: attributes.fsid, handle },
                         attributes,
                         access: None,
@@ -157,7 +159,7 @@ impl Nfs3Source {
                     }
                 }),
                 _ => {
-                    missing.push((told.len(), Place::Name(*dir, name.clone())));
+                    missing.push((told.len(), LookupTarget::Name(*dir, name.clone())));
                     Err(SourceError::Unavailable)
                 }
             };
@@ -166,12 +168,16 @@ impl Nfs3Source {
         if missing.is_empty() {
             return Ok(told);
         }
+        // A prefetch is not worth a call for each entry.
+        if by.purpose == Purpose::Ahead && missing.len() > SPECULATIVE_LOOKUPS_MAX {
+            return Err(SourceError::Unavailable);
+        }
         let (indices, places): (Vec<_>, Vec<_>) = missing.into_iter().unzip();
-        let seen = self.look_at_many(by, &places, Want::default()).await?;
+        let seen = self.look_at_many(by, &places, LookupOptions::default()).await?;
         for (index, seen) in indices.into_iter().zip(seen) {
             told[index].object = seen.and_then(|seen| seen.object);
         }
-        // What was removed since the listing is no entry any more.
+        // Drop entries that were removed since the listing.
         told.retain(|entry| entry.object != Err(SourceError::Errno(libc::ENOENT)));
         Ok(told)
     }

@@ -10,7 +10,11 @@ remote_source!(Nfs3Source {
         if self.engine.is_down() { Health::Down } else { Health::Up }
     }
 
-    async fn open_to_write(&self, by: &OnBehalf, file: &ObjectId) -> Result<(), SourceError> {
+    async fn quota_available(&self, _by: &RequestContext, _file: &ObjectId) -> Result<Option<u64>, SourceError> {
+        Ok(None)
+    }
+
+    async fn open_to_write(&self, by: &RequestContext, file: &ObjectId) -> Result<(), SourceError> {
         self.write_nothing(by, file).await
     }
 });

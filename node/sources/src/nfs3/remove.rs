@@ -1,12 +1,12 @@
-//! Names that come, go and move: LINK, REMOVE, RMDIR, RENAME.
+//! LINK, REMOVE, RMDIR and RENAME.
 //!
-//! Owns: the choice between REMOVE and RMDIR; telling a refusal from what we had done ourselves before. Never does: such
-//! guesses for a call that was sent once.
+//! If a retransmitted call fails, this module checks whether its first transmission succeeded. The error of a call that
+//! was sent only once is returned unchanged.
 
 use forebay_proto::nfs3::{Link, LinkArgs, Procedure, Remove, Rename, RenameArgs, Rmdir, Status};
 use forebay_vfs::{
     FileKind, ObjectId, SourceError,
-    remote::{DirectoryChange, OnBehalf},
+    remote::{DirectoryChange, RequestContext},
 };
 
 use super::{Nfs3Source, errors::source_error, look, names::unknown};
@@ -15,7 +15,7 @@ use crate::counters::Kind;
 impl Nfs3Source {
     pub(super) async fn link_name(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         dir: &ObjectId,
         name: &[u8],
@@ -40,21 +40,22 @@ impl Nfs3Source {
         }
     }
 
-    /// REMOVE, or RMDIR where the name is a directory's: most names are not, so that is found out by trying.
+    /// Sends REMOVE first, because most names are files, and RMDIR if the name turns out to be a directory.
     pub(super) async fn remove_name(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
+        existed: bool,
     ) -> Result<DirectoryChange, SourceError> {
-        match self.remove_by::<Remove>(by, dir, name).await? {
+        match self.remove_by::<Remove>(by, dir, name, existed).await? {
             Ok(change) => Ok(change),
-            Err(Status::IsDir) => self.remove_by::<Rmdir>(by, dir, name).await?.map_err(source_error),
-            // What unlink(2) says of directories on one system or another.
+            Err(Status::IsDir) => self.remove_by::<Rmdir>(by, dir, name, existed).await?.map_err(source_error),
+            // Errors that unlink(2) returns for a directory on various systems.
             Err(status @ (Status::Perm | Status::Inval | Status::NotSupp | Status::Access))
                 if self.is_directory(by, dir, name).await? =>
             {
-                self.remove_by::<Rmdir>(by, dir, name).await?.map_err(|other| match other {
+                self.remove_by::<Rmdir>(by, dir, name, existed).await?.map_err(|other| match other {
                     Status::NotDir => source_error(status),
                     other => source_error(other),
                 })
@@ -63,7 +64,7 @@ impl Nfs3Source {
         }
     }
 
-    async fn is_directory(&self, by: &OnBehalf, dir: &ObjectId, name: &[u8]) -> Result<bool, SourceError> {
+    async fn is_directory(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<bool, SourceError> {
         match self.found(by, dir, name, false).await {
             Ok(found) => Ok(found.object.attributes.kind == FileKind::Directory),
             Err(SourceError::Unavailable) => Err(SourceError::Unavailable),
@@ -73,9 +74,10 @@ impl Nfs3Source {
 
     async fn remove_by<P>(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
+        existed: bool,
     ) -> Result<Result<DirectoryChange, Status>, SourceError>
     where
         P: Procedure<Arguments = <Remove as Procedure>::Arguments, Reply = <Remove as Procedure>::Reply>,
@@ -83,8 +85,8 @@ impl Nfs3Source {
         let told = self.engine.call::<P>(&self.making(by, Kind::Remove), &look::at(dir, name)?).await?;
         match told.reply {
             Ok(wcc) => self.change_of(by, dir, &wcc).await.map(Ok),
-            // It is gone, and it was there when the call was sent first, or was removed by somebody else: done.
-            Err(failed) if failed.status == Status::NoEnt && told.resent => {
+            // The name existed just before the first transmission.
+            Err(failed) if failed.status == Status::NoEnt && told.resent && existed => {
                 Ok(Ok(unknown(Some(self.or_getattr(by, &dir.handle, None).await?))))
             }
             Err(failed) => Ok(Err(failed.status)),
@@ -93,7 +95,8 @@ impl Nfs3Source {
 
     pub(super) async fn rename_name(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
+        object: Option<&ObjectId>,
         from: (&ObjectId, &[u8]),
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange), SourceError> {
@@ -105,8 +108,12 @@ impl Nfs3Source {
                 Ok((source, self.change_of(by, to.0, &wcc.to).await?))
             }
             Err(failed) if failed.status == Status::NoEnt && told.resent => {
-                // The old name is gone; if the new one is there, it was us.
-                let target = self.found(by, to.0, to.1, true).await?.directory;
+                // The first transmission succeeded only if the new name resolves to the object that was to be moved.
+                let found = self.found(by, to.0, to.1, true).await?;
+                if object != Some(&found.object.id) {
+                    return Err(source_error(Status::NoEnt));
+                }
+                let target = found.directory;
                 let source = unknown(Some(self.or_getattr(by, &from.0.handle, None).await?));
                 Ok((source, target))
             }

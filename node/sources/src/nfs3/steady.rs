@@ -1,25 +1,21 @@
-//! Attributes from before an answer, in a protocol that sends them from after it.
+//! Obtains attributes that are not newer than a result, although NFSv3 returns post-operation attributes.
 //!
-//! NFSv3's answers carry attributes that were taken after the data was read or the name was looked up. If they are the
-//! ones that were known before the call was sent, nothing changed in between and they are those of the data. If not,
-//! the call is made again, now with something known; and after a few times the older attributes are told, which say of
-//! data at worst that it is older than it is.
+//! If the post-operation attributes equal those known before the call, the object did not change, and they describe the
+//! result. Otherwise the call is repeated. After [`TRIES`] replies the earlier attributes are returned, which at worst
+//! make the data appear older than it is.
 //!
-//! Owns: which attributes may be told, and whether to ask again; attributes that were told last of objects. Never does:
-//! asking; answering for the source with what it remembers.
-//! Invariants: what is told was told by the source in the same call or is what the source still says after it; a
-//! judgement ends after [`TRIES`] answers with attributes.
+//! Cached attributes alone are never returned: they were either received during the same request or confirmed by it.
 
 use forebay_proto::nfs3::{Fattr, NfsTime};
 use forebay_vfs::SourceHandle;
 use quick_cache::sync::Cache;
 
-/// Answers with attributes after which the older ones are told.
+/// Number of replies after which the earlier attributes are returned.
 const TRIES: u32 = 3;
-/// Objects whose attributes are remembered: those in use; one that is forgotten costs a GETATTR.
+/// Capacity of the attribute cache. A miss costs one GETATTR.
 const REMEMBERED: usize = 8192;
 
-/// What tells one version of an object from another. Size and `mtime` help where the server's clock is coarse.
+/// The attributes that identify a version. Size and `mtime` help if the server's clock is coarse.
 fn version(told: &Fattr) -> (NfsTime, NfsTime, u64) {
     (told.changed, told.modified, told.size)
 }
@@ -29,7 +25,7 @@ pub(super) fn same(one: &Fattr, other: &Fattr) -> bool {
     version(one) == version(other)
 }
 
-/// Attributes that the source told last.
+/// The most recent attributes received for each object.
 #[derive(Debug)]
 pub(super) struct Known(Cache<SourceHandle, Fattr>);
 
@@ -40,12 +36,12 @@ impl Default for Known {
 }
 
 impl Known {
-    /// The source has just told these.
+    /// Records attributes that were just received.
     pub fn note(&self, handle: &SourceHandle, told: &Fattr) {
         self.0.insert(*handle, *told);
     }
 
-    /// What it told last.
+    /// The most recent attributes of an object.
     pub fn of(&self, handle: &SourceHandle) -> Option<Fattr> {
         self.0.get(handle)
     }
@@ -54,29 +50,29 @@ impl Known {
 #[derive(Debug)]
 pub(super) struct Steady {
     before: Option<Fattr>,
-    /// `before` was told in this call, not remembered from an earlier one.
+    /// `before` was received during this request, not taken from the cache.
     fresh: bool,
     tries: u32,
 }
 
 impl Steady {
-    /// Begins with what is remembered, if anything.
+    /// Starts from the cached attributes, if any.
     pub fn new(remembered: Option<Fattr>) -> Self {
         Self { before: remembered, fresh: false, tries: 0 }
     }
 
-    /// What was known before the call that is to be made; `None` if it must be asked for, and given to [`Steady::told`].
+    /// The attributes from before the next call. If `None`, fetch them and pass them to [`Steady::told`].
     pub fn before(&self) -> Option<Fattr> {
         self.before
     }
 
-    /// The source has told these, and the call is yet to be made.
+    /// Records attributes that were received before the next call.
     pub fn told(&mut self, told: Fattr) {
         (self.before, self.fresh) = (Some(told), true);
     }
 
-    /// Judges an answer by the attributes that came with it, `steady` if all of them are [`same`] as those before: what
-    /// may be told with it, or `None` if the call is to be made again.
+    /// Evaluates a reply's post-operation attributes. `steady`: all of them are the [`same`] as those before. Returns
+    /// the attributes to report with the result, or `None` if the call must be repeated.
     pub fn judge(&mut self, after: Option<Fattr>, steady: bool) -> Option<Fattr> {
         self.tries += 1;
         match after {
@@ -120,7 +116,7 @@ mod tests {
         }
     }
 
-    /// Answers, as a server whose object has these versions gives them, one after the other.
+    /// Simulates replies with the versions in `after`. Returns the reported version and the number of calls.
     fn run(remembered: Option<u32>, asked: u32, after: &[Option<u32>]) -> (u32, usize) {
         let mut steady = Steady::new(remembered.map(at));
         for (place, after) in after.iter().enumerate() {
@@ -151,7 +147,7 @@ mod tests {
 
     #[test]
     fn what_is_only_remembered_is_never_told() {
-        // No attributes come with the answer: those remembered may be of long ago.
+        // The replies have no attributes, and the cached ones may be old.
         assert_eq!(run(Some(1), 7, &[None, None]), (7, 2));
         assert_eq!(run(None, 7, &[None]), (7, 1));
     }

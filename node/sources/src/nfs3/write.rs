@@ -1,26 +1,23 @@
-//! WRITE, COMMIT and SETATTR.
+//! WRITE, COMMIT and SETATTR. A large write is split to the server's maximum size.
 //!
-//! Owns: cutting to what the server takes, and what is told of the pieces together. Never does: telling as written what
-//! comes after a gap.
-//! Invariants: attributes that are told are from after the last byte that is told; what was before a change is told only
-//! if the change was sent once, since a server may have run it twice.
+//! The reported count covers only the contiguous prefix that was written, and the attributes are from after its last
+//! byte. Pre-operation attributes are dropped after a retransmission, because the server may have run the call twice.
 
 use bytes::Bytes;
 use forebay_proto::{
-    nfs3::{Commit, CommitArgs, Fattr, Sattr, SetAttr, SetAttrArgs, StableHow, WccData, Write, WriteArgs},
+    nfs3::{self, Commit, CommitArgs, Fattr, Sattr, SetAttr, SetAttrArgs, StableHow, Write, WriteArgs},
     xdr::Opaque,
 };
 use forebay_vfs::{
     ObjectId, SetAttributes, SourceError,
-    remote::{Changed, Committed, OnBehalf, Written},
+    remote::{Committed, RequestContext, WccData, Written},
 };
 use futures_util::{StreamExt, stream::FuturesOrdered};
 
 use super::{Nfs3Source, attributes, engine::Request, errors::source_error, look::filehandle};
-use crate::counters::Kind;
-use crate::rpc::pieces::pieces;
+use crate::{counters::Kind, rpc::pieces::pieces};
 
-/// Bytes of one call at most: a caller that gives more gets a part written.
+/// Maximum bytes per call. A larger request results in a short write.
 const WRITE_MAX: u32 = 1 << 30;
 
 /// What one or several WRITEs did.
@@ -29,22 +26,24 @@ struct Piece {
     count: u32,
     stable: bool,
     verifier: u64,
+    /// The pieces had different verifiers, so no single COMMIT proves that all of them are stable.
+    is_mixed: bool,
     before: Option<u64>,
     after: Option<Fattr>,
 }
 
 impl Piece {
-    /// One after another. Two verifiers mean that the first may be lost: its verifier is told, which no COMMIT will give
-    /// any more.
+    /// Combines two consecutive pieces.
     fn and(self, next: Self) -> Self {
-        Self { count: self.count + next.count, stable: self.stable && next.stable, after: next.after, ..self }
+        let is_mixed = self.is_mixed || next.is_mixed || self.verifier != next.verifier;
+        Self { count: self.count + next.count, stable: self.stable && next.stable, is_mixed, after: next.after, ..self }
     }
 }
 
 impl Nfs3Source {
     pub(super) async fn write_data(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         offset: u64,
         data: Bytes,
@@ -53,7 +52,7 @@ impl Nfs3Source {
         let most = self.engine.facts().await?.write_max;
         let count = u32::try_from(data.len()).unwrap_or(WRITE_MAX).min(WRITE_MAX);
         let parts: Vec<_> = pieces(count, most).collect();
-        // The last one follows the others: its attributes are those after all of them.
+        // The last piece is sent after the others, so that its attributes reflect all of them.
         let Some((last, others)) = parts.split_last() else { return Err(SourceError::Errno(libc::EINVAL)) };
         let write = |(at, size): (u32, u32)| {
             let part = data.slice(at as usize..(at + size) as usize);
@@ -63,12 +62,12 @@ impl Nfs3Source {
         let (mut written, mut failed, mut place): (Option<Piece>, _, _) = (None, None, 0);
         while let Some(piece) = writing.next().await {
             match piece {
-                // Whatever comes after a gap is written, but not told.
+                // Pieces after a gap may be written, but are not counted.
                 Ok(piece) if failed.is_none() => {
                     if piece.count < others[place].1 {
                         failed = Some(SourceError::Errno(libc::EIO));
                     }
-                    // With others beside it, what was before is not before all of them.
+                    // A concurrent piece's pre-operation attributes need not predate the other pieces.
                     written = Some(written.map_or(Piece { before: None, ..piece }, |sum| sum.and(piece)));
                 }
                 Ok(_) => {}
@@ -83,22 +82,26 @@ impl Nfs3Source {
             }
         }
         let Some(written) = written else { return Err(failed.unwrap_or(SourceError::Errno(libc::EIO))) };
-        // A later piece that failed may have been written all the same, after these attributes were taken.
+        if written.is_mixed && !written.stable && !stable {
+            let rewritten = Box::pin(self.write_data(by, file, offset, data.clone(), true)).await?;
+            return Ok(Written { changed: WccData { before: None, ..rewritten.changed }, ..rewritten });
+        }
+        // A later piece that failed may still have been written after these attributes were taken.
         let after = written.after.filter(|_| failed.is_none());
         let attributes = self.or_getattr(by, &file.handle, after).await?;
         let Piece { count, stable, verifier, before, .. } = written;
-        Ok(Written { count, stable, verifier, changed: Changed { before, attributes } })
+        Ok(Written { count, stable, verifier, changed: WccData { before, attributes } })
     }
 
-    /// NFSv3 has no OPEN: a WRITE of nothing changes nothing and is refused as any other.
-    pub(super) async fn write_nothing(&self, by: &OnBehalf, file: &ObjectId) -> Result<(), SourceError> {
+    /// Checks write permission with an empty WRITE, because NFSv3 has no OPEN.
+    pub(super) async fn write_nothing(&self, by: &RequestContext, file: &ObjectId) -> Result<(), SourceError> {
         self.write_once(by, file, 0, Bytes::new(), false).await.map(drop)
     }
 
-    /// All of one piece, unless the server stops in between.
+    /// Writes one piece, and continues after short writes until it is complete or an error occurs.
     async fn write_piece(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         offset: u64,
         data: Bytes,
@@ -124,7 +127,7 @@ impl Nfs3Source {
 
     async fn write_once(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         offset: u64,
         data: Bytes,
@@ -153,12 +156,13 @@ impl Nfs3Source {
             count,
             stable: ok.committed == StableHow::FileSync,
             verifier: u64::from_be_bytes(ok.verifier),
+            is_mixed: false,
             before: attributes::before(&ok.file).filter(|_| !told.resent),
             after: ok.file.after,
         })
     }
 
-    pub(super) async fn commit_data(&self, by: &OnBehalf, file: &ObjectId) -> Result<Committed, SourceError> {
+    pub(super) async fn commit_data(&self, by: &RequestContext, file: &ObjectId) -> Result<Committed, SourceError> {
         let request = Request { ahead: false, ..Request::new(&self.engine, Kind::Commit, by) };
         let arguments = CommitArgs { file: filehandle(&file.handle)?, offset: 0, count: 0 };
         let told = self.engine.call::<Commit>(&request, &arguments).await?;
@@ -169,22 +173,22 @@ impl Nfs3Source {
 
     pub(super) async fn set_attributes_of(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         set: &SetAttributes,
-    ) -> Result<Changed, SourceError> {
+    ) -> Result<WccData, SourceError> {
         let (wcc, resent) = self.setattr(by, file, attributes::to_set(set)?).await?;
         let attributes = self.or_getattr(by, &file.handle, wcc.after).await?;
-        Ok(Changed { before: attributes::before(&wcc).filter(|_| !resent), attributes })
+        Ok(WccData { before: attributes::before(&wcc).filter(|_| !resent), attributes })
     }
 
     /// SETATTR, and whether it was sent more than once.
     pub(super) async fn setattr(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         set: Sattr,
-    ) -> Result<(WccData, bool), SourceError> {
+    ) -> Result<(nfs3::WccData, bool), SourceError> {
         let request = Request { ahead: false, ..Request::new(&self.engine, Kind::SetAttr, by) };
         let arguments = SetAttrArgs { file: filehandle(&file.handle)?, attributes: set, guard: None };
         let told = self.engine.call::<SetAttr>(&request, &arguments).await?;

@@ -1,7 +1,6 @@
-//! Keeps a session: another when one is lost, its connections, its lease, what the server's flags ask for.
+//! Background tasks of a session: they reconnect, renew the lease, handle status flags, and replace a lost session.
 //!
-//! Owns: the tasks that run as long as a session does. Never does: say how a session is made.
-//! Invariant: when it returns, its tasks have ended, unless the source is closed.
+//! The tasks of a session end before the next is created, but are not awaited when the source is closed.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -19,12 +18,12 @@ use super::{
 };
 use crate::counters::Kind;
 
-/// A flag of the server that stays up is looked at this often.
+/// Minimum interval between reactions to SEQUENCE status flags.
 const FLAG_PAUSE: Duration = Duration::from_secs(5);
 
 /// Makes sessions until the source is closed.
 pub(super) async fn keep(engine: Arc<Engine>) {
-    let mut client = Client { verifier: engine.options.verifier, minor_version: None, id: None, sequence: 0 };
+    let mut client = Client::new(engine.options.verifier);
     let (mut pause, mut told) = (PAUSE_MIN, String::new());
     while !engine.closed.is_cancelled() {
         let made = tokio::select! {
@@ -41,7 +40,7 @@ pub(super) async fn keep(engine: Arc<Engine>) {
             }
             Err(error) => {
                 let error = error.to_string();
-                // Once for each new reason, not each try.
+                // Log each distinct error once, not on every attempt.
                 if error != told {
                     tracing::warn!(source = %engine.options.host, %error, "the source cannot be used; trying again");
                     told = error;
@@ -57,7 +56,7 @@ pub(super) async fn keep(engine: Arc<Engine>) {
     }
 }
 
-/// Looks after a session until it is lost.
+/// Runs a session's maintenance tasks until it is lost.
 pub(super) async fn attend(engine: &Arc<Engine>, session: &Arc<Session>) {
     let keepers: Vec<_> = (0..engine.options.connections.clamp(1, 16))
         .map(|place| tokio::spawn(keep_link(engine.clone(), session.clone(), place)))
@@ -65,6 +64,7 @@ pub(super) async fn attend(engine: &Arc<Engine>, session: &Arc<Session>) {
     tokio::select! {
         () = renew(engine, session) => {}
         () = heed_flags(engine, session) => {}
+        () = engine.opens.close_idle(engine) => {}
         () = session.dead.cancelled() => {}
         () = engine.closed.cancelled() => {}
     }
@@ -76,7 +76,7 @@ pub(super) async fn attend(engine: &Arc<Engine>, session: &Arc<Session>) {
     }
 }
 
-/// Keeps one of a session's connections standing.
+/// Maintains the session's connection at index `place`, and reconnects with backoff.
 async fn keep_link(engine: Arc<Engine>, session: Arc<Session>, place: usize) {
     let mut pause = PAUSE_MIN;
     let mut standing = session.links().into_iter().next().filter(|_| place == 0);
@@ -99,7 +99,7 @@ async fn keep_link(engine: Arc<Engine>, session: Arc<Session>, place: usize) {
             pause = if link.has_answered() { PAUSE_MIN } else { pause };
             continue;
         }
-        // It was not to be had, or taken and closed without a word.
+        // The connection failed, or was closed before any reply.
         if !session.links().iter().any(|link| link.has_answered()) && !session.dead.is_cancelled() {
             engine.set_down(true);
         }
@@ -111,7 +111,7 @@ async fn keep_link(engine: Arc<Engine>, session: Arc<Session>, place: usize) {
     }
 }
 
-/// Makes a connection and puts it in its place, once.
+/// Makes one attempt to connect and to install the connection at index `place`.
 async fn dial_into(engine: &Arc<Engine>, session: &Arc<Session>, place: usize) -> Option<Arc<Link>> {
     let peer = session.links().first().map(|link| link.peer);
     let dialled = tokio::select! {
@@ -127,7 +127,7 @@ async fn dial_into(engine: &Arc<Engine>, session: &Arc<Session>, place: usize) -
                 if let Err(error) = same {
                     tracing::debug!(%error, place, "a further connection to the source");
                 } else if session.links().is_empty() {
-                    // What the name stands for has moved.
+                    // The host name now resolves to a different server.
                     engine.lost(session);
                 } else {
                     tracing::debug!(peer = %link.peer, "another server behind the source's name: not for this session");
@@ -153,7 +153,7 @@ async fn renew(engine: &Arc<Engine>, session: &Arc<Session>) {
     let third = Duration::from_secs(u64::from(session.facts.lock().lease)) / 3;
     let period = third.max(Duration::from_millis(300));
     loop {
-        // A source that is down is asked more often, so that it is known to be up again.
+        // Probe a source that is down more often, to detect its recovery.
         let wait = if engine.is_down() { Duration::from_millis(500) } else { period.saturating_sub(engine.idle_for()) };
         sleep(wait.max(Duration::from_millis(50))).await;
         if engine.idle_for() < period && !engine.is_down() {
@@ -167,7 +167,7 @@ async fn renew(engine: &Arc<Engine>, session: &Arc<Session>) {
     }
 }
 
-/// Does what SEQUENCE's status flags ask for.
+/// Handles the status flags of SEQUENCE replies.
 async fn heed_flags(engine: &Arc<Engine>, session: &Arc<Session>) {
     use sequence_status as flag;
     loop {

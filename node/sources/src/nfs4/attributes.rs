@@ -1,6 +1,6 @@
-//! Attributes of a source in our words, and ours in the source's.
+//! Converts attributes between NFSv4 and the VFS types.
 //!
-//! Owns: what stands in for attributes that a source does not have. Never does: guessing type, change, size or identity.
+//! Missing optional attributes get defaults. A missing type, change attribute, size or fsid is an error.
 
 use forebay_proto::nfs4::{
     Attr, Attributes, Bitmap, DeviceNumbers, Fattr, FileType, Fsid, NfsTime, Status,
@@ -10,7 +10,7 @@ use forebay_vfs::{FileAttributes, FileKind, SetAttributes, SetTime, SourceFsid, 
 
 use super::identity::{Identities, Table};
 
-/// 64 bits of a file system's 128: a hash, since servers put what tells them apart in either half.
+/// Hashes a 128-bit fsid to 64 bits, because servers distinguish file systems in either half.
 pub(super) fn fsid(fsid: Fsid) -> SourceFsid {
     let mut bytes = [0; 16];
     bytes[..8].copy_from_slice(&fsid.major.to_be_bytes());
@@ -23,9 +23,9 @@ pub(super) async fn object(identities: &Identities, fattr: &Fattr) -> Result<Fil
     told(identities, &Attributes::from_fattr(fattr)?).await
 }
 
-/// Attributes of an object from those that were told.
+/// Converts decoded attributes.
 pub(super) async fn told(identities: &Identities, told: &Attributes) -> Result<FileAttributes, Status> {
-    // Without these there is nothing to cache by; every server must have them (RFC 8881 §5.6).
+    // Caching depends on these, and they are REQUIRED attributes (RFC 8881 §5.6).
     let required = (told.kind, told.change, told.size, told.fsid);
     let (Some(kind), Some(change), Some(size), Some(fs)) = required else { return Err(Status::ServerFault) };
     let uid = identities.number(Table::Users, told.owner.as_ref()).await;
@@ -69,7 +69,7 @@ pub(super) fn space(fattr: &Fattr) -> Result<SpaceAttributes, Status> {
     })
 }
 
-/// What is to be set, as it goes over the wire.
+/// Converts attributes for SETATTR.
 pub(super) fn to_set(set: &SetAttributes) -> Attributes {
     Attributes {
         size: set.size,
@@ -82,7 +82,7 @@ pub(super) fn to_set(set: &SetAttributes) -> Attributes {
     }
 }
 
-/// The same of an object that is being made: a server that knows what a umask is judges itself whether it counts.
+/// Converts attributes for a creation. If the server supports `mode_umask`, it decides whether the umask applies.
 pub(super) fn to_make(set: &SetAttributes, exclusive: &Bitmap) -> Attributes {
     match (set.mode, set.umask) {
         (Some(mode), Some(umask)) if exclusive.has(Attr::ModeUmask) => {

@@ -1,4 +1,4 @@
-//! The slots of the back channel (RFC 8881 §2.10.6.1): a callback that is repeated gets the answer it got the first time.
+//! The slot table of the back channel (RFC 8881 §2.10.6.1). A retransmitted callback gets the cached reply.
 
 use forebay_proto::{
     nfs4::{
@@ -26,7 +26,7 @@ pub(super) struct BackChannel {
     slots: Mutex<Vec<Slot>>,
 }
 
-/// What CB_SEQUENCE says to do.
+/// The outcome of CB_SEQUENCE: execute, replay the cached reply, or fail.
 pub(super) enum Sequenced {
     Run(CbSequenceOk),
     Again(Encoded),
@@ -34,7 +34,7 @@ pub(super) enum Sequenced {
 }
 
 impl BackChannel {
-    /// A new session: its slots begin anew.
+    /// Resets the slots for a new session.
     pub fn reset(&self) {
         *self.slots.lock() = vec![Slot::default(); SLOTS as usize];
     }

@@ -1,7 +1,7 @@
-//! The back channel: what the server asks of us (RFC 8881 §20).
+//! Handles the server's callbacks (RFC 8881 §20).
 //!
-//! Owns: the back channel's slots and the answers. Never does: keeping delegations; one that is recalled is given back.
-//! Invariant: a callback that is repeated gets the answer it got the first time.
+//! This client does not use delegations, and returns a recalled one at once. A retransmitted callback gets the cached
+//! reply.
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -24,7 +24,7 @@ use super::{
 };
 use crate::counters::Kind;
 
-/// Operations of one callback that are looked at.
+/// Maximum number of operations processed per callback.
 const OPERATIONS_MAX: u32 = 32;
 
 /// Answers callbacks until the source is closed.
@@ -45,7 +45,7 @@ pub(super) async fn serve(engine: std::sync::Arc<Engine>, mut callbacks: mpsc::R
     }
 }
 
-/// Gives a delegation back in the background: nothing of ours depends on it.
+/// Returns a delegation in the background. No local state depends on it.
 pub(super) fn give_back(
     engine: &std::sync::Arc<Engine>,
     handle: forebay_proto::nfs4::FileHandle,
@@ -61,7 +61,7 @@ pub(super) fn give_back(
     });
 }
 
-/// The answer to a call record, unless it is none.
+/// The reply to a callback record, or `None` if the record is not a valid RPC call.
 fn answer(engine: &Engine, record: Bytes, recalled: &mut Vec<CbRecallArgs>) -> Option<Encoded> {
     let call = Call::decode(Reader::new(record)).ok()?;
     let header = call.header;
@@ -90,7 +90,7 @@ fn compound(engine: &Engine, xid: u32, mut reader: Reader, recalled: &mut Vec<Cb
     let (mut replies, mut slot, mut status) = (Vec::new(), None, Status::Ok);
     for place in 0..header.operations.min(OPERATIONS_MAX) {
         let (reply, result) = match CallbackOp::decode(&mut reader) {
-            // Numbers nobody gave, and those whose arguments make no sense, look alike from here.
+            // Unknown operations and undecodable arguments are indistinguishable here.
             Err(_) => (CallbackReply::Illegal(Err(Status::OpIllegal)), Status::OpIllegal),
             Ok(CallbackOp::Sequence(args)) if place == 0 => match engine.back.sequence(&args) {
                 Sequenced::Again(first) => return Some(first.with_prefix(&xid.to_be_bytes())),
@@ -128,7 +128,7 @@ fn run(engine: &Engine, op: CallbackOp, recalled: &mut Vec<CbRecallArgs>) -> (Ca
             recalled.push(recall);
             (CallbackReply::Recall(Ok(())), Status::Ok)
         }
-        // Nothing recallable is kept: that is below any number the server may name.
+        // No recallable objects are held, which satisfies any limit.
         CallbackOp::RecallAny(_) => (CallbackReply::RecallAny(Ok(())), Status::Ok),
         CallbackOp::RecallSlot(args) => {
             if let Some(session) = engine.session.borrow().as_ref() {

@@ -1,26 +1,27 @@
-//! Keeps a source connected: sessions, connections, leases, recovery (RFC 8881 §2.10.13, §8.4).
+//! Establishes the client ID and session, and recovers after a server restart (RFC 8881 §2.10.13, §8.4).
 //!
-//! Owns: the background task that makes sessions for as long as the source is wanted. Never does: calls of users.
-//! Invariants: a client id is confirmed and opens are reclaimed before anybody else may use a session; the name is
-//! resolved anew at each connection.
+//! The client ID is confirmed and opens are reclaimed before other calls may use a session. The host name is resolved
+//! again for each connection.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use forebay_proto::{
     limits::{IO_MAX, OPERATIONS_MAX},
     nfs4::{
-        Attr, Attributes, Bitmap, ClientId, LimitedOpaque, Op, OpReply, PROGRAM, Status, VERSION, Verifier,
+        Attr, Attributes, Bitmap, ClientId, LimitedOpaque, Op, OpReply, PROGRAM, SessionId, Status, VERSION, Verifier,
         create_session as flags,
         ops::{
             backchannel_ctl::CallbackSecurity,
+            bind_conn_to_session::{BindConnArgs, ChannelFromClient},
             create_session::{ChannelAttributes, CreateSessionArgs, CreateSessionOk},
+            destroy_session::DestroySessionArgs,
             exchange_id::{ClientOwner, ExchangeIdArgs, ExchangeIdOk, StateProtectArgs},
             reclaim_complete::ReclaimCompleteArgs,
         },
     },
     xdr::List,
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     back_channel,
@@ -30,18 +31,20 @@ use super::{
     session::{Facts, Origin, Session},
     wire::{self, take},
 };
-use crate::counters::Kind;
-use crate::resolve;
-pub(super) use crate::rpc::pause::PAUSE_MAX;
-pub(super) use crate::rpc::pause::PAUSE_MIN;
-pub(super) use crate::rpc::pause::jittered;
-use crate::rpc::secure::{self, Wanted};
+pub(super) use crate::rpc::pause::{PAUSE_MAX, PAUSE_MIN, jittered};
+use crate::{
+    counters::Kind,
+    resolve,
+    rpc::secure::{self, Wanted},
+};
 
 /// Room in a record around the largest payload.
 const FRAME: u32 = 8 << 10;
-/// Replies that the server keeps: those of changes, attributes included.
+/// Maximum size of a reply in the server's reply cache: a mutation's result with attributes.
 const CACHED: u32 = 4 << 10;
-/// How long one address may take to accept.
+/// How long a new session waits for calls of the old one that the source is still executing.
+const DESTROY_LIMIT: Duration = Duration::from_secs(5);
+/// Connect timeout per address.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
 
 /// What is known of our client record at the source.
@@ -52,9 +55,17 @@ pub(super) struct Client {
     pub(super) id: Option<ClientId>,
     /// `csa_sequence` of the next CREATE_SESSION.
     pub(super) sequence: u32,
+    /// The last session that was created.
+    session: Option<SessionId>,
 }
 
-/// A connection to the first address that takes one.
+impl Client {
+    pub(super) fn new(verifier: Verifier) -> Self {
+        Self { verifier, minor_version: None, id: None, sequence: 0, session: None }
+    }
+}
+
+/// Connects to the first address that accepts.
 pub(super) async fn dial(engine: &Engine, before: Option<SocketAddr>) -> Result<Arc<Link>, ConnectError> {
     let options = &engine.options;
     let (program, host, encrypts) = ((PROGRAM, VERSION), options.host.as_str(), options.encrypts.as_ref());
@@ -73,7 +84,7 @@ pub(super) async fn dial(engine: &Engine, before: Option<SocketAddr>) -> Result<
     Err(failed.unwrap_or_else(|| io::ErrorKind::NotFound.into()).into())
 }
 
-/// An operation outside of a session on one of its connections, when all else is done; its result changes nothing.
+/// Sends one operation without SEQUENCE during shutdown. An error is only logged.
 pub(super) async fn last_word(engine: &Engine, session: &Session, op: Op) {
     if let Some(link) = session.links().first()
         && let Err(error) = one(engine, link, session.minor_version, op).await
@@ -82,7 +93,7 @@ pub(super) async fn last_word(engine: &Engine, session: &Session, op: Op) {
     }
 }
 
-/// From a name to a session that may be used.
+/// Connects and creates a session that is ready for use.
 pub(super) async fn establish(engine: &Arc<Engine>, client: &mut Client) -> Result<Arc<Session>, ConnectError> {
     let link = dial(engine, None).await?;
     let limit = engine.options.call_timeout.max(Duration::from_secs(5)) * 3;
@@ -110,10 +121,14 @@ async fn establish_on(
         client.sequence = exchanged.sequence;
     }
     client.id = Some(exchanged.clientid);
+    if let Some(old) = client.session.filter(|_| known) {
+        destroy_old_session(engine, link, client.minor_version.unwrap_or(1), old).await?;
+    }
     engine.back.reset();
     let clientid = exchanged.clientid;
     let mut created = create_session(engine, client, link, clientid).await?;
-    // A server may grant more than was asked for; nothing here is made for that.
+    client.session = Some(created.session);
+    // A server may grant more than was requested, which this client is not sized for.
     created.fore.max_request_size = created.fore.max_request_size.min(IO_MAX + FRAME);
     created.fore.max_response_size = created.fore.max_response_size.min(IO_MAX + FRAME);
     created.fore.max_operations = created.fore.max_operations.min(engine.options.operations);
@@ -133,9 +148,8 @@ async fn establish_on(
     session.prove(link.peer);
     session.install(0, link);
     if let Err(error) = prepare(engine, &session, known).await {
-        // Or the server keeps one more for each try.
-        let destroy =
-            Op::DestroySession(forebay_proto::nfs4::ops::destroy_session::DestroySessionArgs { session: session.id });
+        // Otherwise each failed attempt would leak a session at the server.
+        let destroy = Op::DestroySession(DestroySessionArgs { session: session.id });
         let _ = one(engine, link, minor_version, destroy).await;
         session.kill();
         return Err(error);
@@ -151,6 +165,33 @@ async fn establish_on(
         "session with the source"
     );
     Ok(session)
+}
+
+/// Destroys the previous session, so that its calls cannot be executed after their retransmissions in the new one.
+async fn destroy_old_session(
+    engine: &Engine,
+    link: &Link,
+    minor_version: u32,
+    session: SessionId,
+) -> Result<(), ConnectError> {
+    let destroy = async {
+        let bind = BindConnArgs { session, direction: ChannelFromClient::Fore, use_rdma: false };
+        one(engine, link, minor_version, Op::BindConnToSession(bind)).await?;
+        let began = Instant::now();
+        loop {
+            match one(engine, link, minor_version, Op::DestroySession(DestroySessionArgs { session })).await {
+                // The source is still executing a call of that session.
+                Err(ConnectError::Status { status: Status::Delay, .. }) if began.elapsed() < DESTROY_LIMIT => {
+                    sleep(PAUSE_MIN).await;
+                }
+                done => return done,
+            }
+        }
+    };
+    match destroy.await {
+        Ok(_) | Err(ConnectError::Status { .. }) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 async fn exchange_id(engine: &Engine, client: &mut Client, link: &Link) -> Result<Origin, ConnectError> {
@@ -170,7 +211,7 @@ async fn exchange_id(engine: &Engine, client: &mut Client, link: &Link) -> Resul
                 return Ok(Origin { sent, told });
             }
             Err(ConnectError::Status { status: Status::MinorVersMismatch, operation }) => {
-                // It may have been replaced by another server since.
+                // The server may have been replaced, so negotiate the minor version again.
                 client.minor_version = None;
                 failed = ConnectError::Status { status: Status::MinorVersMismatch, operation };
             }
@@ -180,7 +221,7 @@ async fn exchange_id(engine: &Engine, client: &mut Client, link: &Link) -> Resul
     Err(failed)
 }
 
-async fn exchange(
+pub(super) async fn exchange(
     engine: &Engine,
     link: &Link,
     minor_version: u32,
@@ -205,7 +246,7 @@ pub(super) async fn is_same_server(engine: &Engine, session: &Session, link: &Li
     Ok(is_same)
 }
 
-async fn create_session(
+pub(super) async fn create_session(
     engine: &Engine,
     client: &mut Client,
     link: &Link,
@@ -244,7 +285,7 @@ async fn create_session(
         Ok(OpReply::CreateSession(Ok(created))) => Ok(created),
         Ok(_) => Err(ConnectError::Status { operation: "CREATE_SESSION", status: Status::ServerFault }),
         Err(ConnectError::Status { status: Status::SeqMisordered, operation }) => {
-            // We and the server disagree about the past: another verifier begins a new one.
+            // Client and server disagree on the sequence ID. A new verifier starts a new client record.
             client.verifier = uuid::Uuid::new_v4().as_u64_pair().0.to_be_bytes();
             Err(ConnectError::Status { status: Status::SeqMisordered, operation })
         }
@@ -252,7 +293,7 @@ async fn create_session(
     }
 }
 
-/// What must be done before others may use the session: reclaim, tell that it is done, ask what the server can.
+/// Prepares a new session: reclaims opens, sends RECLAIM_COMPLETE, and fetches the server's limits.
 async fn prepare(engine: &Arc<Engine>, session: &Arc<Session>, known: bool) -> Result<(), ConnectError> {
     if !known {
         engine.opens.reclaim(engine, session).await;
@@ -264,7 +305,7 @@ async fn prepare(engine: &Arc<Engine>, session: &Arc<Session>, known: bool) -> R
     take!(results, PutRootFh).map_err(source_error)?;
     let told = take!(results, GetAttr).and_then(|fattr| Attributes::from_fattr(&fattr)).map_err(source_error)?;
     note_facts(session, &told);
-    // The path may not be there yet, or not for root: that is for its users to find out.
+    // The path may not exist yet, or be inaccessible to root. User requests will report that.
     if let Some(told) = export_facts(engine, session).await {
         note_facts(session, &told);
         if told.fh_expire_type.is_some_and(|kind| kind != 0) {

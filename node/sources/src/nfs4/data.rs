@@ -1,7 +1,7 @@
-//! Data of files: READ, SETATTR, SEEK, ALLOCATE, DEALLOCATE. WRITE and COMMIT are in `write`.
+//! READ, SETATTR, SEEK, ALLOCATE and DEALLOCATE. WRITE and COMMIT are in `write`.
 //!
-//! Owns: cutting to what the server takes, putting together what it gave, stateids where the anonymous one does not do.
-//! Invariant: attributes that come with data are from before every byte of it.
+//! Reads are split to the server's maximum size. A file is opened if the anonymous stateid is not accepted. The
+//! attributes that are returned with data predate all of that data.
 
 use bytes::BytesMut;
 use forebay_proto::nfs4::{
@@ -13,7 +13,7 @@ use forebay_proto::nfs4::{
 };
 use forebay_vfs::{
     FileAttributes, ObjectId, SeekWhat, SetAttributes, SourceError,
-    remote::{Changed, Data, DataRead, OnBehalf},
+    remote::{Data, DataRead, RequestContext, WccData},
 };
 use futures_util::{StreamExt, stream::FuturesOrdered};
 
@@ -27,15 +27,15 @@ use super::{
 use crate::counters::Kind;
 pub(super) use crate::rpc::pieces::pieces;
 
-/// A file is opened, and opened again, at most so often for one call.
+/// Maximum number of times that one call opens or reopens a file.
 pub(super) const OPEN_TRIES: usize = 3;
 
 impl Nfs4Source {
-    pub(super) fn key(by: &OnBehalf, file: &ObjectId, access: u32) -> Key {
+    pub(super) fn key(by: &RequestContext, file: &ObjectId, access: u32) -> Key {
         Key { file: *file, user: by.user.clone(), access }
     }
 
-    /// What to begin with: a kept open, or none where that may do.
+    /// The stateid to try first: that of a cached open, or the anonymous stateid if the options allow it.
     pub(super) async fn first_stateid(&self, key: &Key) -> Result<Stateid, Failure> {
         if self.engine.options.anonymous {
             return Ok(self.engine.opens.stateid(key));
@@ -43,7 +43,7 @@ impl Nfs4Source {
         self.kept_stateid(key).await
     }
 
-    /// A kept open, made if there is none.
+    /// The stateid of a cached open. Opens the file if there is none.
     async fn kept_stateid(&self, key: &Key) -> Result<Stateid, Failure> {
         match self.engine.opens.stateid(key) {
             Stateid::ANONYMOUS => self.engine.opens.open(&self.engine, key, Stateid::ANONYMOUS).await,
@@ -51,7 +51,7 @@ impl Nfs4Source {
         }
     }
 
-    /// Another stateid if `failure` says that this one does not do; else the failure.
+    /// Opens the file and returns a new stateid if `failure` is a stateid error. Otherwise returns the failure.
     pub(super) async fn other_stateid(&self, key: &Key, used: Stateid, failure: Failure) -> Result<Stateid, Failure> {
         match failure {
             Failure::Status(status) if refuses_stateid(status) => self.engine.opens.open(&self.engine, key, used).await,
@@ -61,7 +61,7 @@ impl Nfs4Source {
 
     pub(super) async fn read_data(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         offset: u64,
         count: u32,
@@ -85,8 +85,7 @@ impl Nfs4Source {
             }
         }
         drop(reading);
-        // A piece that saw another version may have been read before the first one's attributes were taken: read now,
-        // it cannot be.
+        // A piece with another change attribute may predate the first piece's attributes, so read it again.
         let change = read[0].attributes.change;
         for (place, piece) in read.iter_mut().enumerate() {
             if piece.attributes.change != change {
@@ -98,8 +97,15 @@ impl Nfs4Source {
     }
 
     /// As many bytes as asked for, unless the file ends.
-    async fn read_piece(&self, by: &OnBehalf, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead, Failure> {
+    async fn read_piece(
+        &self,
+        by: &RequestContext,
+        file: &ObjectId,
+        offset: u64,
+        count: u32,
+    ) -> Result<DataRead, Failure> {
         let key = Self::key(by, file, open::ACCESS_READ);
+        let _busy = self.engine.opens.busy(*file);
         let mut stateid = self.first_stateid(&key).await?;
         let mut tries = 0;
         let mut so_far: Option<(FileAttributes, BytesMut)> = None;
@@ -121,7 +127,7 @@ impl Nfs4Source {
                         }
                     }
                     if read.data.bytes.is_empty() {
-                        // No byte and not the end: asked again for ever it would say the same.
+                        // An empty reply without EOF would make this loop endless.
                         return Err(Status::ServerFault.into());
                     }
                 }
@@ -136,7 +142,7 @@ impl Nfs4Source {
 
     async fn read_once(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         stateid: Stateid,
         offset: u64,
@@ -158,10 +164,10 @@ impl Nfs4Source {
 
     pub(super) async fn set_attributes_of(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         set: &SetAttributes,
-    ) -> Result<Changed, SourceError> {
+    ) -> Result<WccData, SourceError> {
         let wanted = attributes::to_set(set).to_fattr(&Attributes::NAMED);
         let key = Self::key(by, file, open::ACCESS_WRITE);
         let sized = set.size.is_some();
@@ -179,7 +185,7 @@ impl Nfs4Source {
             match results.next() {
                 Some(OpReply::SetAttr(reply)) if reply.status == Status::Ok => {
                     let attributes = self.attributes_after(&mut results, by, file).await?;
-                    return Ok(Changed { before, attributes });
+                    return Ok(WccData { before, attributes });
                 }
                 Some(OpReply::SetAttr(reply)) if sized => {
                     stateid = self.other_stateid(&key, stateid, reply.status.into()).await?;
@@ -191,11 +197,11 @@ impl Nfs4Source {
         Err(SourceError::Errno(libc::EIO))
     }
 
-    /// Attributes after a change that went well: along with it, or else asked for.
+    /// The attributes after a successful mutation: from the same COMPOUND, or else from a separate GETATTR.
     pub(super) async fn attributes_after(
         &self,
         results: &mut Results,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
     ) -> Result<FileAttributes, SourceError> {
         match take!(results, GetAttr) {
@@ -204,7 +210,8 @@ impl Nfs4Source {
         }
     }
 
-    /// Whether the session speaks minor version 2 and the source has not said that it lacks this on the file's file system.
+    /// Fails unless the session uses minor version 2 and the operation is not known to be unsupported on this file
+    /// system.
     pub(super) async fn has(&self, file: &ObjectId, what: Optional) -> Result<(), SourceError> {
         if self.unsupported.has(file.fsid, what) || self.engine.current().await?.minor_version < 2 {
             return Err(SourceError::UNSUPPORTED);
@@ -212,7 +219,7 @@ impl Nfs4Source {
         Ok(())
     }
 
-    /// Remembers what the source lacks.
+    /// Converts an error, and records the operation as unsupported if the status means that.
     pub(super) fn lacks(&self, file: &ObjectId, what: Optional, status: Status) -> SourceError {
         if matches!(status, Status::NotSupp | Status::OpIllegal) {
             self.unsupported.insert(file.fsid, what);
@@ -223,14 +230,14 @@ impl Nfs4Source {
 
     pub(super) async fn seek_in(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         offset: u64,
         what: SeekWhat,
     ) -> Result<Option<u64>, SourceError> {
         self.has(file, Optional::Seek).await?;
         let key = Self::key(by, file, open::ACCESS_READ);
-        // Ganesha 4.3 takes the anonymous stateid here and tells a hole at 0 whatever there is.
+        // With the anonymous stateid, Ganesha 4.3 always reports a hole at offset 0.
         let mut stateid = self.kept_stateid(&key).await?;
         let content = if what == SeekWhat::Data { SeekContent::Data } else { SeekContent::Hole };
         for _ in 0..OPEN_TRIES {
@@ -239,7 +246,8 @@ impl Nfs4Source {
             let mut results = self.engine.call(Request::asking(&self.engine, Kind::Seek, by, ops)).await?;
             take!(results, PutFh).map_err(source_error)?;
             match take!(results, Seek) {
-                // RFC 7862 §15.11.3: no data follows is told by sr_eof, and a hole that is the file's end by both.
+                // RFC 7862 §15.11.3: `sr_eof` means that no data follows. For a hole, the offset is then the end of the
+                // file.
                 Ok(ok) if ok.eof && what == SeekWhat::Data => return Ok(None),
                 Ok(ok) => return Ok(Some(ok.offset)),
                 Err(Status::Nxio) => return Ok(None),
@@ -254,11 +262,11 @@ impl Nfs4Source {
 
     pub(super) async fn allocate_in(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         range: (u64, u64),
         punch: bool,
-    ) -> Result<Changed, SourceError> {
+    ) -> Result<WccData, SourceError> {
         let optional = if punch { Optional::Deallocate } else { Optional::Allocate };
         self.has(file, optional).await?;
         let key = Self::key(by, file, open::ACCESS_WRITE);
@@ -274,7 +282,7 @@ impl Nfs4Source {
             match results.next().map_or(Status::ServerFault, |reply| reply.status()) {
                 Status::Ok => {
                     let attributes = self.attributes_after(&mut results, by, file).await?;
-                    return Ok(Changed { before, attributes });
+                    return Ok(WccData { before, attributes });
                 }
                 status if refuses_stateid(status) => {
                     stateid = self.other_stateid(&key, stateid, status.into()).await?;
@@ -291,7 +299,7 @@ pub(super) fn change_in(fattr: &forebay_proto::nfs4::Fattr) -> Option<u64> {
     Attributes::from_fattr(fattr).ok().and_then(|told| told.change)
 }
 
-/// Pieces in their order, up to the first that is short.
+/// Concatenates pieces up to and including the first short one.
 fn join(read: Vec<DataRead>, parts: &[(u32, u32)]) -> DataRead {
     let total = read.iter().map(|piece| piece.data.bytes.len()).sum();
     let attributes = read[0].attributes.clone();

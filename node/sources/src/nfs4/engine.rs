@@ -1,9 +1,8 @@
-//! Runs COMPOUNDs: a slot, a connection, the reply, and again when that is what it takes.
+//! Runs COMPOUNDs: takes a slot and a connection, waits for the reply, retransmits across lost connections and
+//! sessions, and tracks whether the source is down.
 //!
-//! Owns: sending again through lost connections and sessions; exactly once where the server's reply cache can give it;
-//! whether the source is known to be down. Never does: making sessions, what operations mean.
-//! Invariants: a call that was sent goes on the same slot with the same sequence until its outcome is known or the
-//! session is gone; a future that is dropped leaves no slot in doubt.
+//! A call is retransmitted with the same slot and sequence ID until its outcome is known or the session is lost, so the
+//! server's reply cache gives exactly-once semantics. Dropping a future never leaves a slot's sequence ID in doubt.
 
 use std::{
     future::Future,
@@ -18,7 +17,7 @@ use std::{
 use forebay_client::compound_record;
 use forebay_proto::{
     nfs4::{
-        Op, OpReply, Status,
+        Op, OpReply, PROGRAM, Status, VERSION,
         ops::{
             bind_conn_to_session::{BindConnArgs, ChannelFromClient},
             sequence::SequenceOk,
@@ -29,7 +28,8 @@ use forebay_proto::{
 };
 use forebay_vfs::{
     SourceError,
-    remote::{OnBehalf, Purpose},
+    mutation::Permit,
+    remote::{Purpose, RequestContext},
 };
 use tokio::{
     sync::{Notify, Semaphore, mpsc, watch},
@@ -51,14 +51,14 @@ use super::{
 pub(super) use crate::rpc::pause::Backoff;
 use crate::{
     counters::{Kind, SourceCounters},
-    rpc::patience::{Outage, asking},
+    rpc::patience::{Outage, asking, fetching, guarded},
 };
 
-/// Calls at once, waiting ones included. Far more than slots: this only bounds memory.
+/// Maximum concurrent calls, including queued ones. It is far above the slot count and only bounds memory.
 const CALLS_MAX: usize = 8192;
-/// A COMPOUND had more operations than the server takes, and fewer will do from now on.
+/// The COMPOUND had more operations than the server accepts. The limit has been lowered for later calls.
 pub(super) const TOO_MANY: SourceError = SourceError::Errno(libc::EMSGSIZE);
-/// What a small call and its reply take on the wire, for sharing out connections.
+/// Estimated size of a small call and its reply, for balancing load across connections.
 const SMALL: usize = 1024;
 
 /// A COMPOUND to run.
@@ -66,32 +66,32 @@ const SMALL: usize = 1024;
 pub(super) struct Request {
     pub kind: Kind,
     pub credential: Credential,
-    /// Nobody waits for it.
+    /// The call is read-ahead: no client waits for it.
     pub ahead: bool,
     /// Operations after SEQUENCE.
     pub ops: Vec<Op>,
-    /// It changes something: the server keeps its reply for a repetition.
+    /// The call is a mutation, so the server must cache its reply (`sa_cachethis`).
     pub changes: bool,
-    /// While one of so many first operations is refused with DELAY or GRACE, all are sent again.
+    /// The whole COMPOUND is retried if one of the first `essential` operations fails with DELAY or GRACE.
     pub essential: usize,
-    /// Bytes of payload, there and back.
+    /// Payload bytes in both directions.
     pub payload: usize,
 }
 
 impl Request {
-    /// A call that only asks: all its operations are essential.
-    pub fn asking(engine: &Engine, kind: Kind, by: &OnBehalf, ops: Vec<Op>) -> Self {
+    /// A read-only call. All its operations are essential.
+    pub fn asking(engine: &Engine, kind: Kind, by: &RequestContext, ops: Vec<Op>) -> Self {
         let essential = ops.len();
         let (credential, ahead) = (engine.credential(by), by.purpose == Purpose::Ahead);
         Self { kind, credential, ahead, ops, changes: false, essential, payload: 0 }
     }
 
-    /// A call that changes something by its operation at `place`.
-    pub fn changing(engine: &Engine, kind: Kind, by: &OnBehalf, ops: Vec<Op>, place: usize) -> Self {
+    /// A mutation whose modifying operation is at index `place`.
+    pub fn changing(engine: &Engine, kind: Kind, by: &RequestContext, ops: Vec<Op>, place: usize) -> Self {
         Self { changes: true, ahead: false, essential: place + 1, ..Self::asking(engine, kind, by, ops) }
     }
 
-    /// A call of whoever owns session and lease.
+    /// A call with the machine's credentials, which own the session and lease.
     pub fn machine(engine: &Engine, kind: Kind, ops: Vec<Op>) -> Self {
         let (credential, essential) = (engine.machine(), ops.len());
         Self { kind, credential, ahead: false, ops, changes: false, essential, payload: 0 }
@@ -115,41 +115,40 @@ pub(super) enum ConnectError {
     Source(#[from] SourceError),
 }
 
-/// What one attempt came to.
+/// The outcome of one attempt.
 enum Attempt {
-    /// Results, SEQUENCE's left out.
+    /// The results after SEQUENCE, and the length of the RPC record.
     Done(Vec<OpReply>, usize),
-    /// The session is gone; what was sent may have been run.
+    /// The session is lost. `unknown`: the server may have executed the call.
     Lost { unknown: bool },
-    /// To be sent anew; it may have been run.
+    /// The call must be sent as a new request. The server may have executed it.
     Anew,
-    /// It cannot be done.
+    /// The call failed and is not retried.
     Failed(SourceError),
 }
 
-/// Everything tasks and calls share.
+/// State shared by background tasks and calls.
 #[derive(Debug)]
 pub(super) struct Engine {
     pub options: Nfs4Options,
-    /// Counted into.
     pub counters: Arc<SourceCounters>,
     /// Opens that are kept for reading and writing.
     pub opens: Opens,
     /// Names of owners and groups.
     pub identities: Identities,
-    /// Answers to the server's calls.
+    /// Slot table and reply cache for callbacks.
     pub back: BackChannel,
     /// The session, while there is one.
     pub session: watch::Sender<Option<Arc<Session>>>,
-    /// Nothing is to be done any more.
+    /// Cancelled when the source is closed.
     pub closed: CancellationToken,
-    /// Where connections bring the server's calls.
+    /// Connections deliver the server's callbacks here.
     pub callbacks: mpsc::Sender<Callback>,
-    /// Operations that the server has shown to take, over all sessions.
+    /// The limit on operations per COMPOUND that was learned from the server's errors. It outlives sessions.
     pub operations_cap: Arc<AtomicUsize>,
-    /// Flags of SEQUENCE that ask for something.
+    /// SEQUENCE status flags that have not been handled yet.
     pub flags: AtomicU64,
-    /// Rung when flags were set.
+    /// Notified when `flags` is set.
     pub flagged: Notify,
     outage: Outage,
     calls: Semaphore,
@@ -172,7 +171,7 @@ impl Engine {
             operations_cap: Arc::new(AtomicUsize::new(usize::MAX)),
             flags: AtomicU64::new(0),
             flagged: Notify::new(),
-            // Not reached yet is down.
+            // The source counts as down until it first responds.
             outage: Outage::new(),
             calls: Semaphore::new(CALLS_MAX),
             renewed_ms: AtomicU64::new(0),
@@ -181,28 +180,28 @@ impl Engine {
     }
 
     /// AUTH_SYS of a caller.
-    pub fn credential(&self, by: &OnBehalf) -> Credential {
+    pub fn credential(&self, by: &RequestContext) -> Credential {
         wire::credential(&self.options.machine_name, &by.user)
     }
 
-    /// AUTH_SYS of whoever owns session and lease.
+    /// The machine's AUTH_SYS credentials, which own the session and lease.
     pub fn machine(&self) -> Credential {
         wire::machine_credential(&self.options.machine_name)
     }
 
-    /// Whether the source is known not to answer.
+    /// Whether the source is known to be unreachable.
     pub fn is_down(&self) -> bool {
         self.outage.is_on()
     }
 
-    /// Nothing will be asked any more.
+    /// Shuts the engine down.
     pub fn end(&self) {
         self.closed.cancel();
         self.outage.set(true);
         self.counters.set_up(false);
     }
 
-    /// Notes whether the source answers.
+    /// Records whether the source is unreachable, and logs transitions.
     pub fn set_down(&self, down: bool) {
         if self.outage.set(down) {
             let source = &self.options.host;
@@ -215,7 +214,7 @@ impl Engine {
         self.counters.set_up(!down);
     }
 
-    /// The session as it is now, waited for if there is none.
+    /// The current session. Waits if there is none.
     pub async fn current(&self) -> Result<Arc<Session>, SourceError> {
         let mut watching = self.session.subscribe();
         let found = async { watching.wait_for(|session| session.is_some()).await.ok().and_then(|found| found.clone()) };
@@ -226,7 +225,7 @@ impl Engine {
         }
     }
 
-    /// The session is gone: another one is made.
+    /// Marks a session as lost, so that the background task creates a new one.
     pub fn lost(&self, session: &Arc<Session>) {
         session.kill();
         self.session.send_if_modified(|now| {
@@ -244,15 +243,29 @@ impl Engine {
         self.started.elapsed().saturating_sub(renewed)
     }
 
-    /// Something that only asks: it is given up after the time a call may take, and soon if the source is down.
+    /// Runs a read-only request. It fails after the call timeout, or sooner if the source is down.
     pub async fn asking<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
         asking(work, &self.outage, self.options.call_timeout, || self.drop_silent()).await
     }
 
-    /// Closes connections that have said nothing for as long as a call may take.
-    fn drop_silent(&self) {
+    /// Runs a READ whose data will be cached. It is abandoned only if the source is down.
+    pub async fn fetching<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
+        let limit = self.options.call_timeout;
+        let check_links = || {
+            self.drop_silent();
+            self.links().iter().for_each(|link| link.probe(limit / 4, (PROGRAM, VERSION), None));
+        };
+        fetching(work, &self.outage, limit, check_links).await
+    }
+
+    fn links(&self) -> Vec<Arc<Link>> {
         let session = self.session.borrow().clone();
-        let links = session.map(|session| session.links()).unwrap_or_default();
+        session.map(|session| session.links()).unwrap_or_default()
+    }
+
+    /// Closes connections that have been unresponsive for the call timeout.
+    fn drop_silent(&self) {
+        let links = self.links();
         for link in
             links.iter().filter(|link| link.silent_for() + Duration::from_millis(100) >= self.options.call_timeout)
         {
@@ -266,7 +279,7 @@ impl Engine {
         self.set_down(true);
     }
 
-    /// Runs a COMPOUND, through whatever comes in between.
+    /// Runs a COMPOUND, and retries it across lost connections and sessions.
     pub async fn call(&self, request: Request) -> Result<Results, SourceError> {
         self.run(None, request).await
     }
@@ -277,7 +290,7 @@ impl Engine {
     }
 
     async fn run(&self, only: Option<&Arc<Session>>, request: Request) -> Result<Results, SourceError> {
-        // What makes or keeps the session must find room even when all that waits for it does not.
+        // Session maintenance bypasses the limit, which the calls that wait for the session may have exhausted.
         let _counted = match only {
             Some(_) => None,
             None => Some(self.calls.try_acquire().map_err(|_| SourceError::Unavailable)?),
@@ -296,15 +309,23 @@ impl Engine {
         begun: Instant,
     ) -> Result<Results, SourceError> {
         let (mut resent, mut pause, mut first) = (false, Backoff::default(), true);
+        let permit = Permit::current().filter(|_| request.changes);
         loop {
             if !std::mem::take(&mut first) {
                 self.counters.retried(request.kind);
             }
             let session = match only {
                 Some(session) => session.clone(),
-                None => self.current().await?,
+                None => match guarded(permit.as_ref(), self.current()).await {
+                    Some(session) => session?,
+                    None => return self.abandon(resent).await,
+                },
             };
-            match self.attempt(&session, request, resent, begun).await {
+            let Some(attempt) = guarded(permit.as_ref(), self.attempt(&session, request, resent, begun)).await else {
+                self.lost(&session);
+                return self.abandon(true).await;
+            };
+            match attempt {
                 Attempt::Done(replies, record) => {
                     let results = Results::new(replies, resent, record);
                     let late = (0..request.essential).any(|place| results.status_at(place).is_some_and(is_later));
@@ -326,7 +347,17 @@ impl Engine {
         }
     }
 
-    /// One slot, until the server has told what it did with it.
+    /// Ends a mutation whose permit has expired. One that was sent fails only once there is a new session: the old one
+    /// is destroyed by then, so the source rejects a copy that is still in the network.
+    async fn abandon(&self, was_sent: bool) -> Result<Results, SourceError> {
+        if was_sent {
+            tracing::warn!(source = %self.options.host, "the node's lease ended during a mutation; resetting the session");
+            self.current().await?;
+        }
+        Err(SourceError::Unavailable)
+    }
+
+    /// Sends the call on one slot, and retransmits it until its outcome is known or the session is lost.
     async fn attempt(&self, session: &Arc<Session>, request: &Request, resent: bool, begun: Instant) -> Attempt {
         let Ok(mut ticket) = session.ticket(request.ahead).await else { return Attempt::Lost { unknown: false } };
         let mut ops = Vec::with_capacity(request.ops.len() + 1);
@@ -338,7 +369,8 @@ impl Engine {
         loop {
             let Ok(link) = session.link().await else { return Attempt::Lost { unknown } };
             let build = |xid| compound_record(xid, &request.credential, session.minor_version, &ops);
-            let Ok(reply) = link.send(SMALL + request.payload, build).await else { continue };
+            let permit = Permit::current().filter(|_| request.changes);
+            let Ok(reply) = link.send_with(permit, SMALL + request.payload, build).await else { continue };
             let sent = Instant::now();
             self.counters.sent(request.kind, queued.take().map_or(Duration::ZERO, |since| sent - since));
             ticket.sent(reply);
@@ -349,7 +381,7 @@ impl Engine {
             };
             let Some(record) = record else {
                 unknown = true;
-                // The same slot and sequence over another connection: run once, whichever arrives.
+                // Retransmit with the same slot and sequence ID, so that the server executes the call at most once.
                 self.counters.retried(request.kind);
                 continue;
             };
@@ -391,7 +423,7 @@ impl Engine {
         }
     }
 
-    /// Waits for a reply; a connection that says nothing at all for as long as a call may take is given up.
+    /// Waits for a reply. Closes the connection if it receives nothing at all for the call timeout.
     async fn reply(&self, ticket: &mut Ticket, link: &Link) -> Option<bytes::Bytes> {
         loop {
             match timeout(self.options.call_timeout, ticket.reply()).await {
@@ -402,7 +434,7 @@ impl Engine {
         }
     }
 
-    /// The lease was renewed; flags that want something are kept for the keeper.
+    /// Processes a SEQUENCE result: records the lease renewal, and passes status flags to the background task.
     fn note(&self, session: &Session, told: &SequenceOk) {
         session.set_target(told.target_highest_slot);
         let flags = told.status_flags;
@@ -437,7 +469,7 @@ pub(super) async fn one(engine: &Engine, link: &Link, minor_version: u32, op: Op
     }
 }
 
-/// BIND_CONN_TO_SESSION; whether the connection may be used. That the session is gone is noted.
+/// Sends BIND_CONN_TO_SESSION and returns whether the connection may be used. Also detects a lost session.
 pub(super) async fn bind(engine: &Engine, session: &Arc<Session>, link: &Link, back: bool) -> bool {
     let direction = if back { ChannelFromClient::ForeOrBoth } else { ChannelFromClient::Fore };
     let op = Op::BindConnToSession(BindConnArgs { session: session.id, direction, use_rdma: false });

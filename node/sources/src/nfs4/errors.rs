@@ -1,11 +1,9 @@
-//! NFS status codes in a source's words.
-//!
-//! Owns: what the system has no word of its own for. Never does: retries.
+//! Maps NFSv4 status codes to source errors.
 
 use forebay_proto::nfs4::Status;
 use forebay_vfs::{SourceError, status::errno};
 
-/// Why something inside did not go well: what the server said of an operation, or why it could not be asked.
+/// An internal error: either an operation's NFS status, or a failure to run the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
     /// An operation's status.
@@ -34,7 +32,7 @@ impl From<Failure> for SourceError {
     }
 }
 
-/// Whether the server wants the same again later.
+/// Whether the status means that the call should be retried later.
 pub(super) fn is_later(status: Status) -> bool {
     matches!(status, Status::Delay | Status::Grace | Status::LayoutTryLater)
 }
@@ -54,14 +52,13 @@ pub(super) fn refuses_stateid(status: Status) -> bool {
     )
 }
 
-/// What a refusal means to whoever asked.
 pub(crate) fn source_error(status: Status) -> SourceError {
     let errno = match status {
         Status::Stale | Status::FhExpired => return SourceError::Stale,
         Status::BadHandle | Status::NoFileHandle => return SourceError::BadHandle,
         Status::BadCookie | Status::NotSame => return SourceError::BadCookie,
         Status::Delay | Status::Grace => return SourceError::Unavailable,
-        // To be told to come again would leave clients waiting for ever.
+        // A retryable error would make clients wait forever.
         Status::Moved => {
             static TOLD: std::sync::Once = std::sync::Once::new();
             TOLD.call_once(|| {

@@ -1,7 +1,6 @@
-//! Owners and groups that a source tells by name.
+//! Maps `name@domain` owners and groups to numeric IDs through this system's user and group databases.
 //!
-//! Owns: the way from `name@domain` to a number, through this system's own tables, and what was found. Never does: asking
-//! twice while it remembers; blocking a worker.
+//! Results are cached, and lookups run on a blocking thread.
 
 use std::{
     collections::HashMap,
@@ -12,9 +11,9 @@ use std::{
 use forebay_proto::nfs4::attr::Principal;
 use parking_lot::Mutex;
 
-/// Whoever has no number here.
+/// The ID for names that are unknown on this system.
 const NOBODY: u32 = 65_534;
-/// Names remembered; beyond that all are forgotten, and asked for again as they come.
+/// Capacity of the cache, which is cleared when it is full.
 const NAMES_MAX: usize = 4096;
 
 /// Which table a name is looked for in.
@@ -27,7 +26,7 @@ pub(super) enum Table {
 /// A name in a table, and its number.
 type Known = HashMap<(Table, Vec<u8>), Number>;
 
-/// A name that is not known may become so.
+/// How long a failed lookup is cached.
 const UNKNOWN_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy)]
@@ -36,14 +35,14 @@ enum Number {
     NotFound { asked: Instant },
 }
 
-/// Names that were found, or not.
+/// The cache of lookups, including failed ones.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Identities {
     known: Arc<Mutex<Known>>,
 }
 
 impl Identities {
-    /// The number of an owner or group; nobody if none was told.
+    /// The numeric ID of an owner or group. `NOBODY` if it is absent or unknown.
     pub async fn number(&self, table: Table, principal: Option<&Principal>) -> u32 {
         let name = match principal {
             None => return NOBODY,
@@ -57,7 +56,7 @@ impl Identities {
             _ => {}
         }
         let (name, asked) = (key.1.clone(), key.0);
-        // The table may be a directory service's, and slow.
+        // The lookup may go to a slow directory service.
         let found = tokio::task::spawn_blocking(move || ask(asked, &name)).await.unwrap_or_default();
         let number = found.map_or_else(|| Number::NotFound { asked: Instant::now() }, Number::Found);
         let mut known = self.known.lock();

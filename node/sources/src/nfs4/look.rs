@@ -1,12 +1,11 @@
-//! What is at a place: LOOKUP, attributes, access and first data in one COMPOUND.
+//! Looks up one object: LOOKUP, attributes, access mask and initial data in one COMPOUND. Batches are in `look_many`.
 //!
-//! Owns: the shape of those COMPOUNDs and of their results. Never does: several places at once; see `look_many`.
-//! Invariant: READ comes last, so that its failure spoils nothing else.
+//! READ comes last, so that its failure does not affect the other results.
 
 use forebay_proto::nfs4::{Attr, Bitmap, Op, OpReply, Stateid, Status, ops::readlink::ReadLinkOk};
 use forebay_vfs::{
     FileAttributes, ObjectId, SourceError, SourceHandle, SpaceAttributes,
-    remote::{AttributeSource, Data, OnBehalf, Place, Seen, SeenObject, Want},
+    remote::{AttributeSource, Data, LookupOptions, LookupResult, LookupTarget, ObjectInfo, RequestContext},
 };
 
 use super::{
@@ -28,7 +27,7 @@ const SPACE: Bitmap = Bitmap::of(&[
     Attr::SpaceTotal,
 ]);
 
-/// Appends what is asked of the current filehandle.
+/// Appends the operations that query the current filehandle.
 pub(super) fn ask_of_current(ops: &mut Vec<Op>, named: bool, access: bool, read: u32) {
     if named {
         ops.push(wire::getfh());
@@ -47,14 +46,14 @@ impl Nfs4Source {
         attributes::object(&self.engine.identities, fattr).await
     }
 
-    /// Takes what [`ask_of_current`] asked for: the object, and the status of what failed after its attributes.
+    /// Consumes the results of [`ask_of_current`]. Returns the object, and the status of a failed ACCESS or READ.
     pub(super) async fn object_from(
         &self,
         results: &mut Results,
         known: Option<&SourceHandle>,
         access: bool,
         read: u32,
-    ) -> Result<(SeenObject, Option<Status>), Status> {
+    ) -> Result<(ObjectInfo, Option<Status>), Status> {
         let handle = match known {
             Some(handle) => *handle,
             None => wire::handle(&take!(results, GetFh)?.handle)?,
@@ -63,7 +62,7 @@ impl Nfs4Source {
         let attributes = self.attributes_of(&told).await?;
         let id = ObjectId { fsid: attributes.fsid, handle };
         let mut seen =
-            SeenObject { id, attributes, access: None, data: None, attributes_from: AttributeSource::Source };
+            ObjectInfo { id, attributes, access: None, data: None, attributes_from: AttributeSource::Source };
         if access {
             match take!(results, Access) {
                 Ok(granted) => seen.access = Some(wire::access_mask(seen.attributes.kind, granted.access)),
@@ -83,10 +82,15 @@ impl Nfs4Source {
         Ok((seen, None))
     }
 
-    pub(super) async fn look_at(&self, by: &OnBehalf, place: &Place, want: Want) -> Result<Seen, SourceError> {
+    pub(super) async fn look_at(
+        &self,
+        by: &RequestContext,
+        place: &LookupTarget,
+        want: LookupOptions,
+    ) -> Result<LookupResult, SourceError> {
         let read = self.first_bytes(want.read).await?;
         match place {
-            Place::Object(id) => {
+            LookupTarget::Object(id) => {
                 let mut ops = vec![wire::putfh(&id.handle)];
                 ask_of_current(&mut ops, false, want.access, read);
                 let mut results = self.engine.call(self.looking(by, ops, read)).await?;
@@ -94,13 +98,13 @@ impl Nfs4Source {
                     Ok(()) => self.object_from(&mut results, Some(&id.handle), want.access, read).await,
                     Err(status) => Err(status),
                 };
-                Ok(Seen {
+                Ok(LookupResult {
                     directory: None,
                     directory_from: AttributeSource::Source,
                     object: object.map(|(seen, _)| seen).map_err(source_error),
                 })
             }
-            Place::Name(dir, name) => {
+            LookupTarget::Name(dir, name) => {
                 let mut ops = vec![wire::putfh(&dir.handle), wire::getattr(wire::OBJECT), wire::lookup(name)?];
                 ask_of_current(&mut ops, true, want.access, read);
                 let mut results = self.engine.call(self.looking(by, ops, read)).await?;
@@ -111,7 +115,7 @@ impl Nfs4Source {
                     Ok(()) => self.object_from(&mut results, None, want.access, read).await,
                     Err(status) => Err(status),
                 };
-                Ok(Seen {
+                Ok(LookupResult {
                     directory,
                     directory_from: AttributeSource::Source,
                     object: object.map(|(seen, _)| seen).map_err(source_error),
@@ -120,8 +124,8 @@ impl Nfs4Source {
         }
     }
 
-    fn looking(&self, by: &OnBehalf, ops: Vec<Op>, read: u32) -> Request {
-        // A READ that must wait is not waited for.
+    fn looking(&self, by: &RequestContext, ops: Vec<Op>, read: u32) -> Request {
+        // The piggybacked READ is not retried on DELAY or GRACE.
         let essential = ops.len() - usize::from(read > 0);
         Request { essential, payload: read as usize, ..Request::asking(&self.engine, Kind::Look, by, ops) }
     }
@@ -132,7 +136,11 @@ impl Nfs4Source {
     }
 
     /// The object a handle names, with its attributes.
-    pub(super) async fn attributes_by_handle(&self, by: &OnBehalf, id: &ObjectId) -> Result<FileAttributes, Failure> {
+    pub(super) async fn attributes_by_handle(
+        &self,
+        by: &RequestContext,
+        id: &ObjectId,
+    ) -> Result<FileAttributes, Failure> {
         let ops = vec![wire::putfh(&id.handle), wire::getattr(wire::OBJECT)];
         let mut results = self.engine.call(Request::asking(&self.engine, Kind::GetAttr, by, ops)).await?;
         take!(results, PutFh)?;
@@ -141,11 +149,11 @@ impl Nfs4Source {
     }
 
     /// The directory that the source's path names, from the server's root on.
-    pub(super) async fn root_object(&self, by: &OnBehalf) -> Result<SeenObject, SourceError> {
+    pub(super) async fn root_object(&self, by: &RequestContext) -> Result<ObjectInfo, SourceError> {
         let room = self.engine.current().await?.operations().saturating_sub(4).max(1);
         let parts = components(&self.engine.options.path);
         let mut here: Option<SourceHandle> = None;
-        // As many names at a time as the server takes; without any name once, for the root itself.
+        // Look up as many components per COMPOUND as fit. An empty path takes one step, for the root itself.
         let mut steps: Vec<&[&str]> = parts.chunks(room).collect();
         if steps.is_empty() {
             steps.push(&[]);
@@ -172,7 +180,7 @@ impl Nfs4Source {
         found.ok_or(SourceError::NoHandle)
     }
 
-    pub(super) async fn parent_of(&self, by: &OnBehalf, dir: &ObjectId) -> Result<SeenObject, SourceError> {
+    pub(super) async fn parent_of(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo, SourceError> {
         let mut ops = vec![wire::putfh(&dir.handle), Op::LookupP(())];
         ask_of_current(&mut ops, true, true, 0);
         let mut results = self.engine.call(Request::asking(&self.engine, Kind::Lookup, by, ops)).await?;
@@ -182,7 +190,7 @@ impl Nfs4Source {
         Ok(seen)
     }
 
-    pub(super) async fn link_text(&self, by: &OnBehalf, link: &ObjectId) -> Result<bytes::Bytes, SourceError> {
+    pub(super) async fn link_text(&self, by: &RequestContext, link: &ObjectId) -> Result<bytes::Bytes, SourceError> {
         let ops = vec![wire::putfh(&link.handle), Op::ReadLink(())];
         let mut results = self.engine.call(Request::asking(&self.engine, Kind::ReadLink, by, ops)).await?;
         take!(results, PutFh).map_err(source_error)?;
@@ -190,7 +198,11 @@ impl Nfs4Source {
         Ok(bytes::Bytes::copy_from_slice(&target))
     }
 
-    pub(super) async fn space_of(&self, by: &OnBehalf, object: &ObjectId) -> Result<SpaceAttributes, SourceError> {
+    pub(super) async fn space_of(
+        &self,
+        by: &RequestContext,
+        object: &ObjectId,
+    ) -> Result<SpaceAttributes, SourceError> {
         let ops = vec![wire::putfh(&object.handle), wire::getattr(SPACE)];
         let mut results = self.engine.call(Request::asking(&self.engine, Kind::Space, by, ops)).await?;
         take!(results, PutFh).map_err(source_error)?;

@@ -1,16 +1,14 @@
-//! Many places in few COMPOUNDs.
+//! Packs many lookups into few COMPOUNDs, within the session's limits on operations and bytes.
 //!
-//! Owns: packing by the operations and bytes that the session grants, and what is left when a place ends a COMPOUND.
-//! Never does: losing a place, or changing their order.
-//! Invariants: a batch never needs more than was granted; each COMPOUND settles at least its first place, or is one that
-//! is sent again because the server wants it so.
+//! If a lookup fails and ends its COMPOUND, the remaining targets are queued again. Every target gets a result, in the
+//! caller's order. Each COMPOUND resolves at least its first target, unless the server requires a retry.
 
 use std::collections::VecDeque;
 
 use forebay_proto::nfs4::{Op, Status};
 use forebay_vfs::{
     FileAttributes, SOURCE_HANDLE_MAX, SourceError,
-    remote::{AttributeSource, OnBehalf, Place, Seen, Want},
+    remote::{AttributeSource, LookupOptions, LookupResult, LookupTarget, RequestContext},
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
 
@@ -24,11 +22,12 @@ use super::{
 };
 use crate::counters::Kind;
 
-/// READs in one COMPOUND. Linux's server, since about 6.5, fills only the first: the others have the right length, and zeros or other memory in
-/// it. So small files go side by side, each on a slot of its own. For the same reason nothing long may stand before a READ.
+/// Maximum READs per COMPOUND. Since about Linux 6.5, knfsd fills in only the first: the others have the right length
+/// but contain zeros or unrelated memory. Small files are therefore read concurrently on separate slots. For the same
+/// reason, no long result may precede a READ.
 const READS: usize = 1;
 
-/// What a COMPOUND may take, SEQUENCE aside.
+/// The resources available to, or needed by, a COMPOUND, excluding SEQUENCE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Grant {
     pub operations: usize,
@@ -51,7 +50,7 @@ impl Grant {
         }
     }
 
-    /// Takes `need` away, if it is there.
+    /// Subtracts `need` if it fits, and returns whether it did.
     pub fn take(&mut self, need: Self) -> bool {
         let left = (
             self.operations.checked_sub(need.operations),
@@ -66,46 +65,47 @@ impl Grant {
     }
 }
 
-/// One place in a batch: how its COMPOUND comes to it.
+/// One target in a batch, and how the COMPOUND sets its filehandle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Step {
-    /// Place of the place in the caller's list.
+    /// Index of the target in the caller's list.
     index: usize,
-    /// It begins a run of names in one directory: PUTFH, the directory's attributes, SAVEFH if others follow.
+    /// The target starts a run of names in one directory: PUTFH and the directory's GETATTR.
     enters: bool,
-    /// It comes back to the directory of the run by RESTOREFH.
+    /// The target returns to the run's directory with RESTOREFH.
     returns: bool,
-    /// Others of the run follow.
+    /// More names of the run follow, so SAVEFH is needed.
     saves: bool,
 }
 
-/// What a place needs at most.
-fn need(place: &Place, first: bool, want: Want) -> Grant {
+/// Upper bound of the resources that a target needs.
+fn need(place: &LookupTarget, first: bool, want: LookupOptions) -> Grant {
     let asked = 2 + usize::from(want.access) + usize::from(want.read > 0);
     let (reads, writes) = (usize::from(want.read > 0), 0);
     let reply = 2 * 8 + wire::ATTRIBUTES_ROOM + SOURCE_HANDLE_MAX + 16 + 24 + want.read as usize;
     match place {
-        Place::Object(_) => Grant { operations: asked, request: SOURCE_HANDLE_MAX + 96, reply, reads, writes },
-        Place::Name(_, name) if first => Grant {
+        LookupTarget::Object(_) => Grant { operations: asked, request: SOURCE_HANDLE_MAX + 96, reply, reads, writes },
+        LookupTarget::Name(_, name) if first => Grant {
             operations: asked + 4,
             request: SOURCE_HANDLE_MAX + 128 + name.len(),
             reply: reply + wire::ATTRIBUTES_ROOM + 40,
             reads,
             writes,
         },
-        Place::Name(_, name) => {
+        LookupTarget::Name(_, name) => {
             Grant { operations: asked + 2, request: 96 + name.len(), reply: reply + 16, reads, writes }
         }
     }
 }
 
-/// Takes places off the front of `queue` until no more fit. The first always fits: the smallest grant holds one place.
-fn pack(queue: &mut VecDeque<usize>, places: &[Place], want: Want, grant: Grant) -> Vec<Step> {
+/// Takes targets from the front of `queue` while they fit. The first is always taken: any session can hold one.
+fn pack(queue: &mut VecDeque<usize>, places: &[LookupTarget], want: LookupOptions, grant: Grant) -> Vec<Step> {
     let mut left = grant;
     let mut steps: Vec<Step> = Vec::new();
     while let Some(&index) = queue.front() {
         let before = steps.last().map(|step| &places[step.index]);
-        let follows = matches!((before, &places[index]), (Some(Place::Name(a, _)), Place::Name(b, _)) if a == b);
+        let follows =
+            matches!((before, &places[index]), (Some(LookupTarget::Name(a, _)), LookupTarget::Name(b, _)) if a == b);
         let fits = left.take(need(&places[index], !follows, want));
         if !fits && !steps.is_empty() {
             break;
@@ -123,15 +123,15 @@ fn pack(queue: &mut VecDeque<usize>, places: &[Place], want: Want, grant: Grant)
 }
 
 /// The operations of a batch.
-fn operations(steps: &[Step], places: &[Place], want: Want) -> Result<Vec<Op>, SourceError> {
+fn operations(steps: &[Step], places: &[LookupTarget], want: LookupOptions) -> Result<Vec<Op>, SourceError> {
     let mut ops = Vec::new();
     for step in steps {
         match &places[step.index] {
-            Place::Object(id) => {
+            LookupTarget::Object(id) => {
                 ops.push(wire::putfh(&id.handle));
                 ask_of_current(&mut ops, false, want.access, want.read);
             }
-            Place::Name(dir, name) => {
+            LookupTarget::Name(dir, name) => {
                 if step.enters {
                     ops.extend([wire::putfh(&dir.handle), wire::getattr(wire::OBJECT)]);
                     ops.extend(step.saves.then_some(Op::SaveFh(())));
@@ -145,18 +145,18 @@ fn operations(steps: &[Step], places: &[Place], want: Want) -> Result<Vec<Op>, S
     Ok(ops)
 }
 
-/// What became of one place of a batch.
+/// The outcome for one target of a batch.
 #[expect(clippy::large_enum_variant, reason = "nearly every place has an answer")]
 enum Settled {
-    /// Its answer; `true` if the COMPOUND went on after it.
-    Answer(Result<Seen, SourceError>, bool),
-    /// The server wants it asked again.
+    /// The result, and whether the COMPOUND continued after this target.
+    Answer(Result<LookupResult, SourceError>, bool),
+    /// The target must be retried later.
     Later,
 }
 
-/// What became of a batch: answers, and places to be asked again.
+/// The outcome of a batch: results, and targets to retry.
 struct Batch {
-    answers: Vec<(usize, Result<Seen, SourceError>)>,
+    answers: Vec<(usize, Result<LookupResult, SourceError>)>,
     rest: Vec<usize>,
     later: bool,
 }
@@ -164,14 +164,14 @@ struct Batch {
 impl Nfs4Source {
     pub(super) async fn look_at_many(
         &self,
-        by: &OnBehalf,
-        places: &[Place],
-        want: Want,
-    ) -> Result<Vec<Result<Seen, SourceError>>, SourceError> {
+        by: &RequestContext,
+        places: &[LookupTarget],
+        want: LookupOptions,
+    ) -> Result<Vec<Result<LookupResult, SourceError>>, SourceError> {
         let session = self.engine.current().await?;
-        let want = Want { read: want.read.min(session.read_max()), ..want };
+        let want = LookupOptions { read: want.read.min(session.read_max()), ..want };
         let parallel = session.side_by_side(want.read > 0);
-        let mut answers: Vec<Option<Result<Seen, SourceError>>> = (0..places.len()).map(|_| None).collect();
+        let mut answers: Vec<Option<Result<LookupResult, SourceError>>> = (0..places.len()).map(|_| None).collect();
         let mut queues = VecDeque::from([(0..places.len()).collect::<VecDeque<_>>()]);
         let mut running = FuturesUnordered::new();
         let mut pause = Backoff::default();
@@ -195,8 +195,7 @@ impl Nfs4Source {
             if batch.later {
                 pause.wait().await;
             }
-            // One that failed is often followed by others that do: halves go on side by side, so that many failures
-            // take few rounds.
+            // Failures tend to cluster. Retry the two halves concurrently, so that many failures take few round trips.
             let (first, second) = batch.rest.split_at(batch.rest.len() / 2);
             queues.extend(
                 [second, first].into_iter().filter(|half| !half.is_empty()).map(|half| half.iter().copied().collect()),
@@ -205,11 +204,17 @@ impl Nfs4Source {
         Ok(answers.into_iter().map(|answer| answer.unwrap_or(Err(SourceError::Unavailable))).collect())
     }
 
-    async fn batch(&self, by: &OnBehalf, places: &[Place], want: Want, steps: Vec<Step>) -> Result<Batch, SourceError> {
+    async fn batch(
+        &self,
+        by: &RequestContext,
+        places: &[LookupTarget],
+        want: LookupOptions,
+        steps: Vec<Step>,
+    ) -> Result<Batch, SourceError> {
         let mut batch = Batch { answers: Vec::with_capacity(steps.len()), rest: Vec::new(), later: false };
         let ops = match operations(&steps, places, want) {
             Ok(ops) => ops,
-            // A name that no server takes: the others are asked by themselves.
+            // The name cannot be encoded. A larger batch is split until that name is alone.
             Err(error) if steps.len() == 1 => {
                 batch.answers.push((steps[0].index, Err(error)));
                 return Ok(batch);
@@ -249,26 +254,26 @@ impl Nfs4Source {
         Ok(batch)
     }
 
-    /// Takes one place's results.
+    /// Consumes one target's results.
     async fn settle(
         &self,
         results: &mut Results,
         step: &Step,
-        place: &Place,
-        want: Want,
+        place: &LookupTarget,
+        want: LookupOptions,
         directory: &mut Option<FileAttributes>,
     ) -> Settled {
         let failed =
             |status| if is_later(status) { Settled::Later } else { Settled::Answer(Err(source_error(status)), false) };
         let known = match place {
-            Place::Object(id) => {
+            LookupTarget::Object(id) => {
                 *directory = None;
                 match take!(results, PutFh) {
                     Ok(()) => Some(&id.handle),
                     Err(status) => return self.settled(None, Err(status)),
                 }
             }
-            Place::Name(..) => {
+            LookupTarget::Name(..) => {
                 match self.come_to(results, step, directory).await {
                     Ok(()) => {}
                     Err(status) => return failed(status),
@@ -286,22 +291,26 @@ impl Nfs4Source {
     fn settled(
         &self,
         directory: Option<FileAttributes>,
-        object: Result<(forebay_vfs::remote::SeenObject, Option<Status>), Status>,
+        object: Result<(forebay_vfs::remote::ObjectInfo, Option<Status>), Status>,
     ) -> Settled {
         match object {
             Ok((seen, stopped)) => Settled::Answer(
-                Ok(Seen { directory, directory_from: AttributeSource::Source, object: Ok(seen) }),
+                Ok(LookupResult { directory, directory_from: AttributeSource::Source, object: Ok(seen) }),
                 stopped.is_none(),
             ),
             Err(status) if is_later(status) => Settled::Later,
             Err(status) => Settled::Answer(
-                Ok(Seen { directory, directory_from: AttributeSource::Source, object: Err(source_error(status)) }),
+                Ok(LookupResult {
+                    directory,
+                    directory_from: AttributeSource::Source,
+                    object: Err(source_error(status)),
+                }),
                 false,
             ),
         }
     }
 
-    /// Takes the results of coming to a name's directory.
+    /// Consumes the results of the operations that select a name's directory.
     async fn come_to(
         &self,
         results: &mut Results,
@@ -334,8 +343,8 @@ mod tests {
         ObjectId { fsid: SourceFsid(1), handle: SourceHandle::new(&[number; 20]).unwrap() }
     }
 
-    fn name(number: u8, name: &str) -> Place {
-        Place::Name(dir(number), Bytes::copy_from_slice(name.as_bytes()))
+    fn name(number: u8, name: &str) -> LookupTarget {
+        LookupTarget::Name(dir(number), Bytes::copy_from_slice(name.as_bytes()))
     }
 
     #[test]
@@ -350,11 +359,11 @@ mod tests {
         for round in 0..500 {
             let places: Vec<_> = (0..random(60))
                 .map(|_| match random(3) {
-                    0 => Place::Object(dir(random(3) as u8)),
+                    0 => LookupTarget::Object(dir(random(3) as u8)),
                     number => name(number as u8, "a name"),
                 })
                 .collect();
-            let want = Want { access: random(2) == 0, read: random(3) as u32 * 4096, open: false };
+            let want = LookupOptions { access: random(2) == 0, read: random(3) as u32 * 4096, open: false };
             let grant = Grant {
                 operations: 8 + random(250) as usize,
                 request: 1024 + random(60_000) as usize,
@@ -379,7 +388,7 @@ mod tests {
     #[test]
     fn names_of_one_directory_share_its_handle() {
         let places: Vec<_> = (0..20).map(|number| name(1, &format!("f{number}"))).collect();
-        let want = Want { access: true, read: 0, open: false };
+        let want = LookupOptions { access: true, read: 0, open: false };
         let grant = Grant { operations: 255, request: 1 << 20, reply: 1 << 20, reads: READS, writes: 0 };
         let mut queue: VecDeque<_> = (0..20).collect();
         let steps = pack(&mut queue, &places, want, grant);

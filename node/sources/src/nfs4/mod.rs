@@ -1,9 +1,8 @@
-//! A source behind NFSv4.1 or 4.2: `nfs://host[:port]/path`.
+//! The NFSv4.1 and NFSv4.2 source: `nfs://host[:port]/path`.
 //!
-//! Owns: one session with the source over several connections, and what RFC 8881 asks of a client. Never does: caching
-//! of data or attributes; deciding who may.
-//! Invariants: it exists whether the source can be reached or not; each call is made with its user's credentials, those
-//! of session and lease always with the same; what changes something is run once as far as the protocol can tell.
+//! This is an RFC 8881 client with one session over several connections. It caches neither data nor attributes. The
+//! source can be created while the server is unreachable. Each call carries its user's credentials, except that session
+//! and lease operations always use the machine's. Mutations run exactly once as far as the protocol allows.
 
 mod attend;
 mod attributes;
@@ -13,6 +12,7 @@ mod connect;
 mod data;
 mod engine;
 pub(crate) mod errors;
+pub mod fence;
 mod identity;
 mod look;
 mod look_many;
@@ -20,6 +20,7 @@ mod names;
 mod open_table;
 mod opens;
 pub(crate) mod paths;
+mod quota;
 mod readdir;
 mod remote;
 mod session;
@@ -47,19 +48,19 @@ use tokio::{sync::mpsc, time::timeout};
 use self::engine::Engine;
 use super::{counters::SourceCounters, rpc::link};
 
-/// Calls of the server that wait to be answered.
+/// Capacity of the callback queue.
 const CALLBACKS: usize = 64;
-/// How long going away may take.
+/// Timeout for each step of closing the source.
 const CLOSE_LIMIT: Duration = Duration::from_secs(3);
 
-/// How a source is reached.
+/// Connection options of an NFSv4 source.
 #[derive(Clone, Debug)]
 pub struct Nfs4Options {
     /// Name or address.
     pub host: String,
     /// 2049 as a rule.
     pub port: u16,
-    /// The directory to stand for the source's root, `/` first.
+    /// Absolute path of the source's root on the server.
     pub path: String,
     /// TCP connections, 1 to 16.
     pub connections: usize,
@@ -71,24 +72,24 @@ pub struct Nfs4Options {
     pub io_max: u32,
     /// Minor versions in the order they are tried.
     pub minor_versions: Vec<u32>,
-    /// `co_ownerid`: one string, one client, for ever.
+    /// `co_ownerid`: identifies this client permanently.
     pub owner: String,
-    /// `co_verifier`: another value is another start of the same client.
+    /// `co_verifier`: a new value signals a restart of the client.
     pub verifier: Verifier,
-    /// How long a call that only asks may take, and how long a connection may be silent.
+    /// Timeout for read-only calls and for unresponsive connections.
     pub call_timeout: Duration,
-    /// Read and write without an open where the source allows it. Where it does not, files are opened all the same.
+    /// Try I/O with the anonymous stateid first. Files are still opened if the source refuses it.
     pub anonymous: bool,
     /// Connect from a port below 1024 if the process may.
     pub reserved_port: bool,
-    /// What AUTH_SYS tells of this machine.
+    /// The machine name in AUTH_SYS credentials.
     pub machine_name: String,
-    /// By what all is encrypted (RFC 9289); the source is to show that it is `host`.
+    /// TLS configuration (RFC 9289). The server's certificate must match `host`.
     pub encrypts: Option<Arc<ClientConfig>>,
 }
 
 impl Nfs4Options {
-    /// Four connections, 128 slots, minor version 2 or else 1, ten seconds.
+    /// Defaults: four connections, 128 slots, minor version 2 or else 1, and a 10 s timeout.
     pub fn new(host: impl Into<String>, port: u16, path: impl Into<String>, owner: impl Into<String>) -> Self {
         Self {
             host: host.into(),
@@ -115,7 +116,7 @@ pub(crate) fn components(path: &str) -> Vec<&str> {
     path.split('/').filter(|part| !part.is_empty()).collect()
 }
 
-/// A source behind NFSv4.1 or 4.2.
+/// An NFSv4.1 or NFSv4.2 file server as a source.
 #[derive(Debug)]
 pub struct Nfs4Source {
     engine: Arc<Engine>,
@@ -123,20 +124,21 @@ pub struct Nfs4Source {
     tasks: Mutex<Vec<tokio::task::JoinHandle<()>>>,
 }
 
-/// What the source has said it does not have, for each of its file systems.
+/// Optional features that the source has reported as unsupported, per file system.
 #[derive(Debug, Default)]
 struct Unsupported(Mutex<HashSet<(SourceFsid, Optional)>>);
 
-/// File systems remembered: sources with more are asked again now and then.
+/// Capacity of `Unsupported`, which is cleared when it is full.
 const UNSUPPORTED_MAX: usize = 1024;
 
-/// What a source may be without.
+/// Optional features of a source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Optional {
     Seek,
     Allocate,
     Deallocate,
     Xattr,
+    Quota,
 }
 
 impl Unsupported {
@@ -154,7 +156,7 @@ impl Unsupported {
 }
 
 impl Nfs4Source {
-    /// Begins to connect, in the background and for ever. Must be called in a tokio runtime.
+    /// Starts connecting in the background, and reconnects until closed. Must be called in a tokio runtime.
     pub fn connect(options: Nfs4Options, counters: Arc<SourceCounters>) -> Arc<Self> {
         let (callbacks, called) = mpsc::channel(CALLBACKS);
         let engine = Engine::new(options, counters, callbacks);
@@ -167,7 +169,7 @@ impl Nfs4Source {
         &self.engine.counters
     }
 
-    /// Something that only asks, given up in time.
+    /// Runs a read-only request with the call timeout.
     pub(crate) async fn within_deadline<T>(
         &self,
         work: impl Future<Output = Result<T, SourceError>>,
@@ -175,12 +177,11 @@ impl Nfs4Source {
         self.engine.asking(work).await
     }
 
-    /// Whether it answers.
     fn is_healthy(&self) -> Health {
         if self.engine.is_down() { Health::Down } else { Health::Up }
     }
 
-    /// Gives back what the server keeps for us, and stops.
+    /// Releases the opens, session and client ID at the server, and stops the background tasks.
     async fn go_away(&self) {
         let session = self.engine.session.borrow().clone();
         let leaving = async {
@@ -191,7 +192,7 @@ impl Nfs4Source {
             let destroy = Op::DestroyClientid(DestroyClientidArgs { clientid: session.clientid });
             connect::last_word(&self.engine, &session, destroy).await;
         };
-        // A source that is down must not hold up who leaves; its lease ends by itself.
+        // An unreachable source must not delay shutdown. The lease expires by itself.
         let _ = timeout(CLOSE_LIMIT, leaving).await;
         self.stop();
         let tasks = std::mem::take(&mut *self.tasks.lock());

@@ -1,8 +1,7 @@
-//! Changes of names: OPEN that creates, CREATE, LINK, REMOVE, RENAME.
+//! Directory mutations: OPEN with create, CREATE, LINK, REMOVE and RENAME.
 //!
-//! Owns: telling a change that was refused from one that we had made ourselves before. Never does: such guesses for a
-//! call that was sent once.
-//! Invariant: what was sent more than once is told as done only where the source shows that it is.
+//! A call that was sent again without the protection of the reply cache can fail because its first transmission
+//! succeeded. It is reported as successful only if the state of the source proves that.
 
 use forebay_proto::{
     nfs4::{
@@ -22,7 +21,7 @@ use forebay_proto::{
 };
 use forebay_vfs::{
     FileAttributes, FileKind, NewObject, ObjectId, SetAttributes, SetTime, SourceError, Time,
-    remote::{AttributeSource, DirectoryChange, Made, OnBehalf, Place, SeenObject, Want},
+    remote::{AttributeSource, CreateResult, DirectoryChange, LookupOptions, LookupTarget, ObjectInfo, RequestContext},
 };
 
 use super::{
@@ -32,7 +31,7 @@ use super::{
     opens,
     wire::{self, Results, take},
 };
-use crate::counters::Kind;
+use crate::{counters::Kind, rpc::mark::marked};
 
 /// How a regular file is made.
 struct Creation {
@@ -46,16 +45,16 @@ struct Creation {
 impl Nfs4Source {
     pub(super) async fn create_file(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         exclusive: bool,
         set: &SetAttributes,
-    ) -> Result<Made, SourceError> {
+    ) -> Result<CreateResult, SourceError> {
         let session = self.engine.current().await?;
         let creation = creation(&session.facts.lock().exclusive, set, exclusive);
         let (after, mark) = (creation.after.is_some(), creation.mark);
-        // With what the client may do, and the directory's own attributes, if there is room for four more.
+        // Also fetch the access mask and the directory's attributes, if four more operations fit.
         let whole = session.has_room(10);
         let ops = creating(by, dir, name, creation, whole)?;
         let place = ops.iter().position(|op| matches!(op, Op::Open(_))).unwrap_or(0);
@@ -81,16 +80,16 @@ impl Nfs4Source {
     #[expect(clippy::too_many_arguments, reason = "the parts of one reply")]
     async fn created(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         opened: OpenOk,
         after: bool,
         whole: bool,
         mut results: Results,
-    ) -> Result<Made, SourceError> {
+    ) -> Result<CreateResult, SourceError> {
         let Ok(handle) = take!(results, GetFh).and_then(|ok| wire::handle(&ok.handle)) else {
-            // It is there, and nothing more is known: looking at it tells.
+            // The file was created, but its handle is unknown, so look it up.
             return self.found(by, dir, name, true).await;
         };
         opens::return_delegation(&self.engine, &handle, &opened);
@@ -113,37 +112,43 @@ impl Nfs4Source {
         }
         let attributes = match told {
             Some(attributes) => attributes,
-            None => return Ok(Made { directory, ..self.found(by, dir, name, true).await? }),
+            None => return Ok(CreateResult { directory, ..self.found(by, dir, name, true).await? }),
         };
         let id = ObjectId { fsid: attributes.fsid, handle };
         let access = granted.map(|granted| wire::access_mask(attributes.kind, granted.access));
-        Ok(Made {
-            object: SeenObject { id, attributes, access, data: None, attributes_from: AttributeSource::Source },
+        Ok(CreateResult {
+            object: ObjectInfo { id, attributes, access, data: None, attributes_from: AttributeSource::Source },
             created: true,
             directory,
         })
     }
 
-    /// OPEN was sent twice and the name is taken: by us, if the file bears our mark.
+    /// A retransmitted OPEN found the name taken. It created the file only if the file has its mark.
     async fn created_before(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         mark: Option<Time>,
         exclusive: bool,
-    ) -> Result<Made, SourceError> {
+    ) -> Result<CreateResult, SourceError> {
         let made = self.found(by, dir, name, false).await?;
         let ours = made.object.attributes.kind == FileKind::Regular && mark == Some(made.object.attributes.accessed);
-        if ours || !exclusive { Ok(Made { created: ours, ..made }) } else { Err(source_error(Status::Exist)) }
+        if ours || !exclusive { Ok(CreateResult { created: ours, ..made }) } else { Err(source_error(Status::Exist)) }
     }
 
-    /// What has the name already; what that did to the directory is not known, so what it is now is told.
-    async fn found(&self, by: &OnBehalf, dir: &ObjectId, name: &[u8], created: bool) -> Result<Made, SourceError> {
-        let place = Place::Name(*dir, bytes::Bytes::copy_from_slice(name));
-        let seen = self.look_at(by, &place, Want::default()).await?;
+    /// Builds a creation result by looking up the name. The directory change is reported as unknown.
+    async fn found(
+        &self,
+        by: &RequestContext,
+        dir: &ObjectId,
+        name: &[u8],
+        created: bool,
+    ) -> Result<CreateResult, SourceError> {
+        let place = LookupTarget::Name(*dir, bytes::Bytes::copy_from_slice(name));
+        let seen = self.look_at(by, &place, LookupOptions::default()).await?;
         let directory = unknown(seen.directory);
-        Ok(Made { object: seen.object?, created, directory })
+        Ok(CreateResult { object: seen.object?, created, directory })
     }
 
     async fn directory_after(&self, results: &mut Results) -> Option<FileAttributes> {
@@ -153,16 +158,17 @@ impl Nfs4Source {
 
     pub(super) async fn make_object(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         object: &NewObject,
         set: &SetAttributes,
-    ) -> Result<Made, SourceError> {
+    ) -> Result<CreateResult, SourceError> {
         let session = self.engine.current().await?;
         let whole = session.has_room(8);
         let exclusive = session.facts.lock().exclusive;
-        let attributes = attributes::to_make(set, &exclusive).to_fattr(&Attributes::NAMED);
+        let (set, mark) = marked(set);
+        let attributes = attributes::to_make(&set, &exclusive).to_fattr(&Attributes::NAMED);
         let create = Op::Create(CreateArgs { kind: create_type(object)?, name: wire::component(name)?, attributes });
         let mut ops = vec![wire::putfh(&dir.handle)];
         ops.extend(whole.then_some(Op::SaveFh(())));
@@ -179,45 +185,34 @@ impl Nfs4Source {
         }
         let made = match take!(results, Create) {
             Ok(made) => made,
-            Err(Status::Exist) if results.resent => return self.made_before(by, dir, name, object).await,
+            Err(Status::Exist) if results.resent => return self.made_before(by, dir, name, mark).await,
             Err(status) => return Err(source_error(status)),
         };
         let Ok((seen, _)) = self.object_from(&mut results, None, whole, 0).await else {
-            return Ok(Made { directory: change(made.change), ..self.found(by, dir, name, true).await? });
+            return Ok(CreateResult { directory: change(made.change), ..self.found(by, dir, name, true).await? });
         };
         let mut directory = change(made.change);
         if whole && take!(results, RestoreFh).is_ok() {
             directory.attributes = self.directory_after(&mut results).await;
         }
-        Ok(Made { object: seen, created: true, directory })
+        Ok(CreateResult { object: seen, created: true, directory })
     }
 
-    /// CREATE was sent twice and the name is taken: by us, if what is there is what we wanted to make.
+    /// A retransmitted creation found the name taken. It has succeeded only if the object has its mark.
     async fn made_before(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
-        object: &NewObject,
-    ) -> Result<Made, SourceError> {
+        mark: Option<Time>,
+    ) -> Result<CreateResult, SourceError> {
         let made = self.found(by, dir, name, true).await?;
-        let kind = made.object.attributes.kind;
-        let ours = match object {
-            NewObject::Directory => kind == FileKind::Directory,
-            NewObject::Symlink { target } => {
-                kind == FileKind::Symlink && self.link_text(by, &made.object.id).await? == *target
-            }
-            NewObject::Fifo => kind == FileKind::Fifo,
-            NewObject::Socket => kind == FileKind::Socket,
-            NewObject::BlockDevice { .. } => kind == FileKind::BlockDevice,
-            NewObject::CharDevice { .. } => kind == FileKind::CharDevice,
-        };
-        if ours { Ok(made) } else { Err(source_error(Status::Exist)) }
+        if mark == Some(made.object.attributes.accessed) { Ok(made) } else { Err(source_error(Status::Exist)) }
     }
 
     pub(super) async fn link_name(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         dir: &ObjectId,
         name: &[u8],
@@ -241,9 +236,10 @@ impl Nfs4Source {
 
     pub(super) async fn remove_name(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
+        existed: bool,
     ) -> Result<DirectoryChange, SourceError> {
         let remove = Op::Remove(RemoveArgs { name: wire::component(name)? });
         let ops = vec![wire::putfh(&dir.handle), remove, wire::getattr(wire::OBJECT)];
@@ -251,14 +247,17 @@ impl Nfs4Source {
         take!(results, PutFh).map_err(source_error)?;
         match take!(results, Remove) {
             Ok(info) => Ok(DirectoryChange { attributes: self.directory_after(&mut results).await, ..change(info) }),
-            Err(Status::NoEnt) if results.resent => Ok(unknown(Some(self.attributes_by_handle(by, dir).await?))),
+            Err(Status::NoEnt) if results.resent && existed => {
+                Ok(unknown(Some(self.attributes_by_handle(by, dir).await?)))
+            }
             Err(status) => Err(source_error(status)),
         }
     }
 
     pub(super) async fn rename_name(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
+        object: Option<&ObjectId>,
         from: (&ObjectId, &[u8]),
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange), SourceError> {
@@ -285,8 +284,12 @@ impl Nfs4Source {
                 Ok((DirectoryChange { attributes: after, ..change(ok.source) }, target))
             }
             Err(Status::NoEnt) if results.resent => {
-                // The old name is gone; if the new one is there, it was us.
-                let target = self.found(by, to.0, to.1, true).await?.directory;
+                // The first transmission succeeded only if the new name resolves to the object that was to be moved.
+                let found = self.found(by, to.0, to.1, true).await?;
+                if object != Some(&found.object.id) {
+                    return Err(source_error(Status::NoEnt));
+                }
+                let target = found.directory;
                 Ok((unknown(Some(self.attributes_by_handle(by, from.0).await?)), target))
             }
             Err(status) => Err(source_error(status)),
@@ -294,13 +297,13 @@ impl Nfs4Source {
     }
 }
 
-/// EXCLUSIVE4_1 where the source can: a creation that is repeated in another session finds its own file. Since servers
-/// keep its verifier in the times, which are set right afterwards, the access time takes over as the mark of the file.
+/// Chooses the create mode. EXCLUSIVE4_1 is preferred, because a retry in another session recognises its own file.
+/// Servers store the verifier in the timestamps, which are set right afterwards, so `atime` then serves as the mark.
 fn creation(exclusive: &Bitmap, set: &SetAttributes, must_be_new: bool) -> Creation {
-    let mark = if set.accessed.is_none() { Some(mark()) } else { None };
-    let marked = SetAttributes { accessed: set.accessed.or(mark.map(SetTime::To)), ..set.clone() };
+    let (marked, mark) = marked(set);
     let wanted = attributes::to_make(&marked, exclusive);
-    // Whoever brings both times knows his file by them. A verifier would take their place, and the source a second sync to set them.
+    // If the caller sets both times, they identify the file. A verifier would displace them, and setting them
+    // afterwards would cost the source a second sync.
     let has_times = matches!((set.accessed, set.modified), (Some(SetTime::To(_)), Some(SetTime::To(_))));
     if !exclusive.has(Attr::Mode) || has_times && !must_be_new {
         return Creation { how: CreateHow::Guarded(wanted.to_fattr(&Attributes::NAMED)), after: None, mark };
@@ -314,15 +317,8 @@ fn creation(exclusive: &Bitmap, set: &SetAttributes, must_be_new: bool) -> Creat
     Creation { how, after, mark }
 }
 
-/// Now, with nanoseconds that nobody else chooses.
-fn mark() -> Time {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    let seconds = i64::try_from(now.as_secs()).unwrap_or(0);
-    Time { seconds, nanoseconds: (uuid::Uuid::new_v4().as_u128() % 1_000_000_000) as u32 }
-}
-
 fn creating(
-    by: &OnBehalf,
+    by: &RequestContext,
     dir: &ObjectId,
     name: &[u8],
     creation: Creation,
@@ -334,7 +330,7 @@ fn creating(
         seqid: 0,
         share_access: open::ACCESS_WRITE | open::WANT_NO_DELEG,
         share_deny: 0,
-        // Not one of the kept opens: closing this one must close none of those.
+        // Use an open-owner distinct from those of the cached opens, so that this CLOSE does not end one of them.
         owner: opens::owner(&by.user, open::ACCESS_BOTH),
         how: OpenHow::Create(creation.how),
         claim: OpenClaim::Null(wire::component(name)?),
@@ -369,7 +365,7 @@ fn change(info: ChangeInfo) -> DirectoryChange {
     DirectoryChange { atomic: info.atomic, before: info.before, after: info.after, attributes: None }
 }
 
-/// A change that we know of, but not what it was: whoever keeps the directory must not connect before and after.
+/// A non-atomic change with an unknown prior state: a cache must not carry the directory's entries across it.
 fn unknown(attributes: Option<FileAttributes>) -> DirectoryChange {
     let after = attributes.as_ref().map_or(0, |attributes| attributes.change);
     DirectoryChange { atomic: false, before: after, after, attributes }

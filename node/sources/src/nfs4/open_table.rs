@@ -1,17 +1,17 @@
-//! Which files are open at the source, and with what stateid.
+//! The table of files that are open at the source, and their stateids. `opens` sends the OPENs and CLOSEs.
 //!
-//! Owns: at most [`OPENS_MAX`] opens that nobody holds, and those that somebody does. Never does: open or close.
+//! An open is either held, because a client has the file open, or cached for I/O. At most [`OPENS_MAX`] are cached.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet, hash_map::Entry};
 
 use forebay_proto::nfs4::Stateid;
 use forebay_vfs::{Credentials, ObjectId, SourceHandle};
 use parking_lot::Mutex;
 
-/// Opens kept at once that nobody holds.
+/// Maximum number of cached opens that no client holds.
 const OPENS_MAX: usize = 1024;
 
-/// What is opened, by whom, for what.
+/// Identifies an open by file, user and access mode.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Key {
     pub file: ObjectId,
@@ -20,30 +20,34 @@ pub(super) struct Key {
     pub access: u32,
 }
 
-/// An open that nobody holds.
+/// A cached open that no client holds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Kept {
     pub(super) stateid: Stateid,
     pub(super) used: u64,
 }
 
-/// A file that somebody keeps open.
+/// An open that clients hold.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Holding {
     pub(super) holders: u32,
-    /// Nothing while it is being opened, or when the source has lost it.
+    /// `None` while the OPEN is in flight, or after the source has lost the state.
     pub(super) stateid: Option<Stateid>,
 }
 
-/// Stateids as the source gave them: CLOSE names the very one, so that it closes none that came after.
+/// Stateids are stored with their seqid, so that a CLOSE cannot close a later open of the same file.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     pub(super) kept: HashMap<Key, Kept>,
     pub(super) held: HashMap<Key, Holding>,
-    /// What is still to be closed: the source may not be there.
+    /// Opens that still have to be closed. They accumulate while the source is unreachable.
     pub(super) owed: Vec<(SourceHandle, Stateid)>,
     pub(super) closing: usize,
     pub(super) clock: u64,
+    /// `clock` at the last sweep for idle opens.
+    swept: u64,
+    /// The number of READs and WRITEs in progress for each file.
+    busy: HashMap<ObjectId, u32>,
 }
 
 impl Table {
@@ -68,7 +72,7 @@ pub(super) struct Opens {
 }
 
 impl Opens {
-    /// What to read or write with: a kept open's stateid, else the anonymous one.
+    /// The stateid for I/O: that of a held or cached open, or else the anonymous stateid.
     pub fn stateid(&self, key: &Key) -> Stateid {
         let mut table = self.table.lock();
         if let Some(stateid) = table.held.get(key).and_then(|holding| holding.stateid) {
@@ -85,7 +89,7 @@ impl Opens {
         })
     }
 
-    /// One holds it less; what is to be closed.
+    /// Releases one hold. After the last, returns the stateid to close.
     pub(super) fn let_go(&self, key: &Key) -> Option<Stateid> {
         let mut table = self.table.lock();
         let holding = table.held.get_mut(key)?;
@@ -96,7 +100,7 @@ impl Opens {
         table.held.remove(key)?.stateid
     }
 
-    /// Remembers an open; of those that nobody holds the one that had not been used for longest has to go when there is no room.
+    /// Records an open. If the cache is full, evicts the least recently used open and returns it to be closed.
     pub(super) fn keep(&self, key: Key, stateid: Stateid) -> Option<(Key, Stateid)> {
         let mut table = self.table.lock();
         if let Some(holding) = table.held.get_mut(&key) {
@@ -114,6 +118,25 @@ impl Opens {
         gone
     }
 
+    /// Keeps a file's opens from being idle until the result is dropped.
+    pub(super) fn busy(&self, file: ObjectId) -> Busy<'_> {
+        *self.table.lock().busy.entry(file).or_default() += 1;
+        Busy { opens: self, file }
+    }
+
+    /// Removes the unheld opens that have not been used since the previous call, and returns them to be closed. A file
+    /// that a client has open keeps all its opens: after a `chmod`, the source may refuse a new one.
+    pub(super) fn take_idle(&self) -> Vec<(Key, Stateid)> {
+        let Table { kept, held, busy, clock, swept, .. } = &mut *self.table.lock();
+        let previous = std::mem::replace(swept, *clock);
+        if kept.values().all(|open| open.used > previous) {
+            return Vec::new();
+        }
+        let in_use: HashSet<_> = held.keys().map(|key| &key.file).chain(busy.keys()).collect();
+        let idle = kept.extract_if(|key, open| open.used <= previous && !in_use.contains(&key.file));
+        idle.map(|(key, open)| (key, open.stateid)).collect()
+    }
+
     pub(super) fn all(&self) -> Vec<(Key, Stateid)> {
         let table = self.table.lock();
         let held = table.held.iter().filter_map(|(key, holding)| Some((key.clone(), holding.stateid?)));
@@ -125,7 +148,7 @@ impl Opens {
         self.all().len()
     }
 
-    /// The next to be closed, for one of those who are at it; the last time there is nothing.
+    /// The next open for a closing task to close. `None` also deregisters the task, which must then exit.
     pub(super) fn next_owed(&self) -> Option<(SourceHandle, Stateid)> {
         let mut table = self.table.lock();
         let next = table.owed.pop();
@@ -134,12 +157,29 @@ impl Opens {
     }
 }
 
-/// Seqid zero is "the newest" (RFC 8881 §8.2.2): no race with whoever opens the same again.
+/// A request in progress.
+pub(super) struct Busy<'a> {
+    opens: &'a Opens,
+    file: ObjectId,
+}
+
+impl Drop for Busy<'_> {
+    fn drop(&mut self) {
+        if let Entry::Occupied(mut requests) = self.opens.table.lock().busy.entry(self.file) {
+            *requests.get_mut() -= 1;
+            if *requests.get() == 0 {
+                requests.remove();
+            }
+        }
+    }
+}
+
+/// Sets the seqid to zero, which means "most recent" (RFC 8881 §8.2.2) and avoids races with concurrent OPENs.
 pub(super) fn current(stateid: Stateid) -> Stateid {
     Stateid { seqid: 0, ..stateid }
 }
 
-/// Of two OPENs that were under way together the answers come in any order.
+/// Picks the newer stateid, because replies to concurrent OPENs can arrive in any order.
 fn newer(known: Option<Stateid>, told: Stateid) -> Stateid {
     known.filter(|known| known.other == told.other && known.seqid > told.seqid).unwrap_or(told)
 }
@@ -167,6 +207,19 @@ mod tests {
         assert_eq!(opens.keep(key(5000), stateid(7)), Some((key(1), stateid(1))));
         assert_eq!(opens.stateid(&key(1)), Stateid::ANONYMOUS);
         assert_eq!(opens.len(), OPENS_MAX);
+    }
+
+    #[test]
+    fn open_is_not_idle_during_a_request_or_while_a_client_has_the_file_open() {
+        let opens = Opens::default();
+        let for_writing = |number| Key { access: open::ACCESS_WRITE, ..key(number) };
+        (0..3).for_each(|number| drop(opens.keep(for_writing(number), Stateid { seqid: 0, other: [1; 12] })));
+        opens.table.lock().held.insert(key(0), Holding { holders: 1, stateid: None });
+        let request = opens.busy(key(1).file);
+        let idle = || opens.take_idle().into_iter().map(|(key, _)| key).collect::<Vec<_>>();
+        assert_eq!((idle(), idle()), (vec![], vec![for_writing(2)]));
+        drop(request);
+        assert_eq!(idle(), [for_writing(1)]);
     }
 
     #[test]

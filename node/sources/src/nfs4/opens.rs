@@ -1,10 +1,9 @@
-//! Opens that are kept because a source does not let everybody read or write without one (RFC 8881 §8.2.3, §18.16), or because a client has
-//! the file open: then it works on at the source whatever becomes of its names.
+//! Opens files at the source, and reclaims and closes those opens.
 //!
-//! Owns: the stateids of those opens, at most [`HELD_MAX`] that somebody holds, and their end. Never does: share
-//! reservations: nothing is denied to others.
-//! Invariants: an open belongs to one file, user and kind of access, so that closing one closes no other; what is held is closed by whoever
-//! held it last.
+//! A file is opened if the source refuses I/O with the anonymous stateid (RFC 8881 §8.2.3, §18.16), or to keep it
+//! usable after an unlink while a client has it open. Each open belongs to one file, user and access mode, so closing
+//! one never affects another. At most [`HELD_MAX`] opens are held, and the last holder closes each. No open has a deny
+//! mode.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,7 +23,7 @@ use forebay_proto::{
 };
 use forebay_vfs::{
     Credentials, SourceError, SourceHandle,
-    remote::{KeepsOpen, OnBehalf, Purpose},
+    remote::{OpenPin, Purpose, RequestContext},
 };
 use futures_util::StreamExt;
 
@@ -38,23 +37,25 @@ use super::{
 };
 use crate::counters::Kind;
 
-/// Files held open at once.
+/// Maximum number of opens that clients hold.
 const HELD_MAX: usize = 64 << 10;
-/// How long a file stays open after it was held: many programs open the same one after another.
+/// How long a file stays open after its release, because programs often reopen the same file.
 const LINGER: Duration = Duration::from_secs(3);
-/// Opens claimed again at once after a restart of the server.
+/// An open that no client holds is closed after one to two of these periods without use.
+const IDLE_SWEEP: Duration = Duration::from_secs(3);
+/// Maximum concurrent reclaims after a server restart.
 const RECLAIMS: usize = 32;
-/// CLOSEs under way at once.
+/// Maximum concurrent CLOSEs.
 const CLOSERS: usize = 8;
 
-/// Keeps a file open at the source until it is dropped, and a little longer.
+/// Keeps a file open at the source until `LINGER` after it is dropped.
 #[derive(Debug)]
 pub(super) struct Held {
     engine: Arc<Engine>,
     key: Key,
 }
 
-impl KeepsOpen for Held {
+impl OpenPin for Held {
     fn holds(&self) -> bool {
         self.engine.opens.table.lock().held.get(&self.key).is_some_and(|holding| holding.stateid.is_some())
     }
@@ -62,7 +63,7 @@ impl KeepsOpen for Held {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        // Outside of a runtime nothing will be asked any more.
+        // Without a runtime, no further call can be sent.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let (engine, key) = (self.engine.clone(), self.key.clone());
         runtime.spawn(async move {
@@ -78,7 +79,7 @@ impl Drop for Held {
 }
 
 impl Opens {
-    /// Opens the file, since `refused` did not do; what is kept for it already is used if it is another.
+    /// Opens the file after the stateid `refused` was rejected. A different stateid in the table is reused instead.
     pub async fn open(&self, engine: &Arc<Engine>, key: &Key, refused: Stateid) -> Result<Stateid, Failure> {
         {
             let mut table = self.table.lock();
@@ -87,7 +88,7 @@ impl Opens {
                 _ => table.forget(key),
             }
         }
-        let by = OnBehalf { user: key.user.clone(), purpose: Purpose::Client };
+        let by = RequestContext { user: key.user.clone(), purpose: Purpose::Client };
         let ops = vec![wire::putfh(&key.file.handle), open_file(key, OpenClaim::FileHandle)];
         let mut results = engine.call(Request::changing(engine, Kind::Open, &by, ops, 1)).await?;
         take!(results, PutFh)?;
@@ -99,7 +100,7 @@ impl Opens {
         Ok(current(opened.stateid))
     }
 
-    /// Opens a file for somebody who holds it; `None` if too many are held.
+    /// Opens a file and holds it open. `None` if too many opens are held.
     pub async fn hold(&self, engine: &Arc<Engine>, key: Key) -> Result<Option<Held>, Failure> {
         {
             let mut table = self.table.lock();
@@ -112,7 +113,7 @@ impl Opens {
             holding.stateid = holding.stateid.or(before);
         }
         let held = Held { engine: engine.clone(), key };
-        // Whoever asks may give up: what is opened then is known all the same, and closed when it is let go.
+        // Run in a task, so that the open is recorded and later closed even if the caller is cancelled.
         let opening = tokio::spawn(async move {
             held.engine.opens.open(&held.engine, &held.key, Stateid::ANONYMOUS).await?;
             Ok(Some(held))
@@ -120,7 +121,8 @@ impl Opens {
         opening.await.unwrap_or(Err(Failure::from(SourceError::Unavailable)))
     }
 
-    /// After a restart of the server: what was open is claimed again. What is refused is opened anew if somebody holds it, else forgotten.
+    /// Reclaims all opens after a server restart. An open that cannot be reclaimed is opened again if it is held, and
+    /// otherwise dropped.
     pub async fn reclaim(&self, engine: &Arc<Engine>, session: &Arc<Session>) {
         let all = futures_util::stream::iter(self.all());
         all.for_each_concurrent(RECLAIMS, |(key, before)| self.reclaim_one(engine, session, key, before)).await;
@@ -128,12 +130,12 @@ impl Opens {
     }
 
     async fn reclaim_one(&self, engine: &Arc<Engine>, session: &Arc<Session>, key: Key, before: Stateid) {
-        let by = OnBehalf { user: key.user.clone(), purpose: Purpose::Client };
+        let by = RequestContext { user: key.user.clone(), purpose: Purpose::Client };
         let ops = vec![wire::putfh(&key.file.handle), open_file(&key, OpenClaim::Previous(0))];
         let request = Request { essential: 0, ..Request::changing(engine, Kind::Open, &by, ops, 1) };
         let reclaimed = match engine.call_in(session, request).await {
             Ok(mut results) => take!(results, PutFh).and_then(|()| take!(results, Open)),
-            // The session is gone again: the next one reclaims.
+            // The session was lost again. The next one reclaims.
             Err(_) => return,
         };
         let mut table = self.table.lock();
@@ -152,7 +154,7 @@ impl Opens {
         }
     }
 
-    /// What is held, and the source has lost: in the background, before others replace or remove it there.
+    /// Reopens held files whose state the source has lost, in the background, before they can be replaced or removed.
     fn open_again(&self, engine: &Arc<Engine>) {
         let lost: Vec<Key> = {
             let table = self.table.lock();
@@ -165,12 +167,12 @@ impl Opens {
         let engine = engine.clone();
         tokio::spawn(async move {
             let all = futures_util::stream::iter(lost);
-            // Holding them once more sees to it that they are closed, too.
+            // A temporary hold ensures that the new opens are eventually closed.
             all.for_each_concurrent(RECLAIMS, |key| async { drop(engine.opens.hold(&engine, key).await) }).await;
         });
     }
 
-    /// The server has revoked something: what it was is asked for, acknowledged and forgotten.
+    /// Finds revoked opens with TEST_STATEID, frees them, and reopens those that are held.
     pub async fn free_revoked(&self, engine: &Arc<Engine>, session: &Arc<Session>) {
         for some in self.all().chunks(TEST_STATEIDS_MAX.min(64)) {
             let stateids = List::new(some.iter().map(|(_, stateid)| current(*stateid)).collect()).unwrap_or_default();
@@ -189,6 +191,16 @@ impl Opens {
         self.open_again(engine);
     }
 
+    /// Closes idle opens that no client holds, since an open keeps a removed file's space allocated. Never returns.
+    pub async fn close_idle(&self, engine: &Arc<Engine>) {
+        loop {
+            tokio::time::sleep(IDLE_SWEEP).await;
+            for (key, stateid) in self.take_idle() {
+                close(engine, &key.file.handle, stateid);
+            }
+        }
+    }
+
     pub async fn close_all(&self, engine: &Arc<Engine>) {
         let all = self.all().into_iter().map(|(key, stateid)| (key.file.handle, stateid));
         let all: Vec<_> = all.chain(std::mem::take(&mut self.table.lock().owed)).collect();
@@ -202,8 +214,8 @@ fn closing(file: &SourceHandle, stateid: Stateid) -> Vec<Op> {
     vec![wire::putfh(file), Op::Close(CloseArgs { seqid: 0, stateid })]
 }
 
-/// Closes an open in the background: nobody waits for it. While the source is away it stays owed, or files that are removed later would keep their
-/// space there.
+/// Closes an open in the background. The CLOSE stays queued while the source is unreachable, because a leaked open
+/// would keep the space of a removed file allocated.
 pub(super) fn close(engine: &Arc<Engine>, file: &SourceHandle, stateid: Stateid) {
     {
         let mut table = engine.opens.table.lock();
@@ -218,7 +230,7 @@ pub(super) fn close(engine: &Arc<Engine>, file: &SourceHandle, stateid: Stateid)
         while let Some((file, stateid)) = engine.opens.next_owed() {
             let request = Request::machine(&engine, Kind::Close, closing(&file, stateid));
             match engine.call(request).await {
-                // More calls wait than may.
+                // The call limit is reached, so retry later.
                 Err(SourceError::Unavailable) if !engine.closed.is_cancelled() => {
                     engine.opens.table.lock().owed.push((file, stateid));
                     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -230,7 +242,7 @@ pub(super) fn close(engine: &Arc<Engine>, file: &SourceHandle, stateid: Stateid)
     });
 }
 
-/// We never ask for one; a server may grant one all the same.
+/// Returns a delegation that the server granted although none was wanted.
 pub(super) fn return_delegation(engine: &Arc<Engine>, file: &SourceHandle, opened: &OpenOk) {
     if let Some(stateid) = opened.delegation.stateid() {
         callback::give_back(engine, wire::filehandle(file), stateid);
@@ -239,7 +251,7 @@ pub(super) fn return_delegation(engine: &Arc<Engine>, file: &SourceHandle, opene
 
 /// OPEN without creation.
 fn open_file(key: &Key, claim: OpenClaim) -> Op {
-    // During reclaim the "want" bits mean nothing, and some servers mind them.
+    // The "want" bits have no meaning in a reclaim, and some servers reject them.
     let want = if claim == OpenClaim::FileHandle { open::WANT_NO_DELEG } else { 0 };
     Op::Open(OpenArgs {
         seqid: 0,
@@ -251,15 +263,15 @@ fn open_file(key: &Key, claim: OpenClaim) -> Op {
     })
 }
 
-/// An open-owner for each user and kind of access; the server adds the file.
+/// One open-owner per user and access mode. The server keys an open by owner and file.
 pub(super) fn owner(user: &Credentials, access: u32) -> StateOwner {
     let groups: Vec<u8> = user.groups.iter().flat_map(|group| group.to_be_bytes()).collect();
     let text = format!("{}.{}.{:x}.{access}", user.uid, user.gid, xxhash_rust::xxh3::xxh3_64(&groups));
-    // RFC 8881 §18.16.3: the server goes by the session's client, whatever is written here.
+    // RFC 8881 §18.16.3: the server ignores this client ID and uses the session's.
     StateOwner { clientid: ClientId(0), owner: Opaque::new(Bytes::from(text)).unwrap_or_default() }
 }
 
-/// The stateid of a CLOSE that failed although its OPEN did not: it is closed by itself.
+/// Closes an open separately if the CLOSE in its COMPOUND failed or did not run.
 pub(super) fn close_left_open(engine: &Arc<Engine>, file: &SourceHandle, opened: &OpenOk, closed: Option<OpReply>) {
     if closed.is_none_or(|reply| reply.status() != Status::Ok) {
         close(engine, file, opened.stateid);

@@ -1,8 +1,7 @@
-//! Many small reads, writes and looks by path in few COMPOUNDs.
+//! Packs many small reads, writes and GETATTRs by path into few COMPOUNDs.
 //!
-//! Owns: packing of whole paths, and what does not fit a COMPOUND or needs an open: that goes by itself. Never does:
-//! giving up items behind one that failed.
-//! Invariants: answers are in the items' order; an item that is sent again does the same again.
+//! An item that does not fit into a COMPOUND, or needs an open, runs separately. A failed item does not affect the
+//! others, and results are in the order of the items. Items are idempotent, so they are safe to send again.
 
 use std::collections::VecDeque;
 
@@ -16,7 +15,7 @@ use forebay_proto::nfs4::{
 };
 use forebay_vfs::{
     FileAttributes, ObjectId, SOURCE_HANDLE_MAX, SourceError, SourceHandle,
-    remote::{Data, OnBehalf},
+    remote::{Data, RequestContext},
 };
 use futures_util::{StreamExt, stream::FuturesUnordered};
 
@@ -30,16 +29,15 @@ use super::{
 };
 use crate::counters::Kind;
 
-/// What is to be done at a path.
+/// The operation to run on a path.
 #[derive(Clone, Debug)]
 pub(crate) enum Action {
-    /// Bytes.
     Read {
         offset: u64,
         count: u32,
     },
     Attributes,
-    /// Bytes to a file, which is made with this mode if it is not there.
+    /// With `create`, a missing file is created with that mode.
     Write {
         offset: u64,
         data: Bytes,
@@ -48,17 +46,17 @@ pub(crate) enum Action {
     },
 }
 
-/// One thing to do.
+/// A path and the operation to run on it.
 #[derive(Clone, Debug)]
 pub(crate) struct Item {
-    /// The directory, part by part.
+    /// The components of the parent directory's path.
     pub parent: Vec<Bytes>,
-    /// The name in it; `None` for the root itself.
+    /// The last component; `None` for the root itself.
     pub name: Option<Bytes>,
     pub action: Action,
 }
 
-/// What came of it.
+/// The result of an item.
 #[derive(Clone, Debug)]
 pub(crate) enum Outcome {
     Data(Data),
@@ -66,7 +64,7 @@ pub(crate) enum Outcome {
     Written { count: u32, stable: bool },
 }
 
-/// Bytes of a path that keep a WRITE behind it in the first page of a request.
+/// Maximum encoded path length that keeps the following WRITE within the first page of a request.
 const NEAR: usize = 2048;
 
 type Answer = Result<Outcome, SourceError>;
@@ -75,30 +73,30 @@ type Answer = Result<Outcome, SourceError>;
 #[derive(Clone, Copy, Debug)]
 struct Step {
     index: usize,
-    /// It walks to its directory; else it comes back there by RESTOREFH.
+    /// The item looks up its directory from the root. Otherwise it returns there with RESTOREFH.
     enters: bool,
-    /// Others of the same directory follow.
+    /// More items in the same directory follow, so SAVEFH is needed.
     saves: bool,
 }
 
-/// What became of a COMPOUND.
+/// The outcome of a COMPOUND.
 #[derive(Default)]
 struct Batch {
     answers: Vec<(usize, Answer)>,
-    /// To be done by themselves.
+    /// Items that must run separately.
     alone: Vec<usize>,
     rest: Vec<usize>,
     later: bool,
 }
 
-/// What became of one item.
+/// The outcome for one item.
 enum Settled {
     Answer(Answer),
     Alone,
     Later,
 }
 
-/// What an item needs at most.
+/// Upper bound of the resources that an item needs.
 fn need(item: &Item, enters: bool) -> Grant {
     let name = item.name.as_ref().map_or(0, Bytes::len);
     let (operations, request, reply) = match &item.action {
@@ -149,7 +147,12 @@ fn pack(queue: &mut VecDeque<usize>, items: &[Item], grant: Grant) -> Vec<Step> 
     steps
 }
 
-fn operations(root: &SourceHandle, by: &OnBehalf, steps: &[Step], items: &[Item]) -> Result<Vec<Op>, SourceError> {
+fn operations(
+    root: &SourceHandle,
+    by: &RequestContext,
+    steps: &[Step],
+    items: &[Item],
+) -> Result<Vec<Op>, SourceError> {
     let mut ops = Vec::new();
     for step in steps {
         let item = &items[step.index];
@@ -167,8 +170,8 @@ fn operations(root: &SourceHandle, by: &OnBehalf, steps: &[Step], items: &[Item]
     Ok(ops)
 }
 
-/// Appends what is to be done in the item's directory.
-fn act(ops: &mut Vec<Op>, by: &OnBehalf, item: &Item) -> Result<(), SourceError> {
+/// Appends the item's operations. The current filehandle must be its directory.
+fn act(ops: &mut Vec<Op>, by: &RequestContext, item: &Item) -> Result<(), SourceError> {
     let (create, name) = (matches!(item.action, Action::Write { create: Some(_), .. }), item.name.as_ref());
     if let Some(name) = name.filter(|_| !create) {
         ops.push(wire::lookup(name)?);
@@ -197,10 +200,10 @@ fn act(ops: &mut Vec<Op>, by: &OnBehalf, item: &Item) -> Result<(), SourceError>
 }
 
 impl Nfs4Source {
-    /// Does all items; answers in their order.
+    /// Runs all items and returns their results in order.
     pub(crate) async fn run_items(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         root: &ObjectId,
         items: &[Item],
     ) -> Result<Vec<Answer>, SourceError> {
@@ -208,10 +211,10 @@ impl Nfs4Source {
         let reads = items.iter().any(|item| matches!(item.action, Action::Read { .. }));
         let parallel = session.side_by_side(reads);
         let mut answers: Vec<Option<Answer>> = (0..items.len()).map(|_| None).collect();
-        // Items of one directory side by side, whatever the caller's order.
+        // Group the items by directory.
         let mut order: Vec<usize> = (0..items.len()).collect();
         order.sort_by(|a, b| items[*a].parent.cmp(&items[*b].parent));
-        // Where only one WRITE may be in a COMPOUND, it may not stand far from its beginning either.
+        // A server that allows only one WRITE per COMPOUND also needs it near the start of the request.
         let far = |index: &usize| {
             grant_is_low(&session) && need(&items[*index], true).writes > 0 && path_length(&items[*index]) > NEAR
         };
@@ -224,7 +227,7 @@ impl Nfs4Source {
                 && let Some(queue) = queues.front_mut()
             {
                 let steps = pack(queue, items, Grant::of(&session));
-                // Not even one fits: it is too large for a COMPOUND.
+                // If not even the first item fits, it is too large for a COMPOUND.
                 alone.extend(if steps.is_empty() { queue.pop_front() } else { None });
                 if queue.is_empty() {
                     queues.pop_front();
@@ -256,7 +259,7 @@ impl Nfs4Source {
 
     async fn batch_of_items(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         root: &SourceHandle,
         items: &[Item],
         steps: Vec<Step>,
@@ -316,7 +319,7 @@ impl Nfs4Source {
     async fn settle_item(
         &self,
         results: &mut Results,
-        by: &OnBehalf,
+        by: &RequestContext,
         root: &SourceHandle,
         step: &Step,
         item: &Item,
@@ -374,7 +377,7 @@ impl Nfs4Source {
     }
 
     /// Finds the object at an item's path, however deep.
-    async fn id_of(&self, by: &OnBehalf, root: &SourceHandle, item: &Item) -> Result<ObjectId, Failure> {
+    async fn id_of(&self, by: &RequestContext, root: &SourceHandle, item: &Item) -> Result<ObjectId, Failure> {
         let room = self.engine.current().await?.operations().saturating_sub(3).max(1);
         let parts: Vec<&Bytes> = item.parent.iter().chain(item.name.as_ref()).collect();
         let mut steps: Vec<&[&Bytes]> = parts.chunks(room).collect();
@@ -402,8 +405,8 @@ impl Nfs4Source {
         found.ok_or(Failure::Status(Status::ServerFault))
     }
 
-    /// An item by itself: too large, or refused without an open.
-    async fn item_alone(&self, by: &OnBehalf, root: &ObjectId, item: &Item) -> Answer {
+    /// Runs an item separately, because it is too large, was cut short, or needs an open.
+    async fn item_alone(&self, by: &RequestContext, root: &ObjectId, item: &Item) -> Answer {
         let id = match (self.id_of(by, &root.handle, item).await, &item.action) {
             (Ok(id), _) => id,
             (Err(Failure::Status(Status::NoEnt)), Action::Write { create: Some(mode), .. }) => {
@@ -428,7 +431,7 @@ impl Nfs4Source {
         }
     }
 
-    async fn make_empty(&self, by: &OnBehalf, root: &ObjectId, item: &Item) -> Result<ObjectId, SourceError> {
+    async fn make_empty(&self, by: &RequestContext, root: &ObjectId, item: &Item) -> Result<ObjectId, SourceError> {
         let Action::Write { create: Some(mode), .. } = item.action else {
             return Err(SourceError::Errno(libc::EINVAL));
         };

@@ -1,6 +1,4 @@
-//! READDIR with what LOOKUP would have told of each entry.
-//!
-//! Owns: one page of a directory. Never does: reading on by itself.
+//! Reads one directory page with READDIR, including each entry's handle and attributes.
 
 use bytes::Bytes;
 use forebay_proto::nfs4::{
@@ -9,7 +7,7 @@ use forebay_proto::nfs4::{
 };
 use forebay_vfs::{
     ObjectId, SourceError,
-    remote::{AttributeSource, OnBehalf, Page, PageEntry, SeenObject},
+    remote::{AttributeSource, ObjectInfo, Page, PageEntry, RequestContext},
 };
 
 use super::{
@@ -26,7 +24,7 @@ const LEAST: u32 = 2048;
 impl Nfs4Source {
     pub(super) async fn page(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         dir: &ObjectId,
         cookie: u64,
         verifier: u64,
@@ -38,7 +36,7 @@ impl Nfs4Source {
             let args = ReadDirArgs {
                 cookie,
                 verifier: verifier.to_be_bytes(),
-                // A hint for names and cookies alone, which are the smaller part of what is asked for.
+                // `dircount` limits only names and cookies, so `max_count` is the effective limit.
                 directory_count: wanted,
                 max_count: wanted,
                 attributes: wire::ENTRY,
@@ -78,7 +76,7 @@ impl Nfs4Source {
         PageEntry { cookie: entry.cookie, name: Bytes::copy_from_slice(&entry.name), object }
     }
 
-    async fn entry_object(&self, entry: &Entry) -> Result<SeenObject, Status> {
+    async fn entry_object(&self, entry: &Entry) -> Result<ObjectInfo, Status> {
         let told = Attributes::from_fattr(&entry.attributes)?;
         if let Some(status) = told.rdattr_error.filter(|status| *status != Status::Ok) {
             return Err(status);
@@ -86,6 +84,6 @@ impl Nfs4Source {
         let handle = wire::handle(told.filehandle.as_ref().ok_or(Status::ServerFault)?)?;
         let attributes = attributes::told(&self.engine.identities, &told).await?;
         let id = ObjectId { fsid: attributes.fsid, handle };
-        Ok(SeenObject { id, attributes, access: None, data: None, attributes_from: AttributeSource::Source })
+        Ok(ObjectInfo { id, attributes, access: None, data: None, attributes_from: AttributeSource::Source })
     }
 }

@@ -3,7 +3,7 @@
 use forebay_proto::nfs4::{Stateid, open};
 use forebay_vfs::{
     SeekWhat, XattrSet,
-    remote::{Health, KeepsOpen},
+    remote::{Health, OpenPin},
 };
 
 use super::Nfs4Source;
@@ -19,21 +19,25 @@ remote_source!(Nfs4Source {
         session.is_some_and(|session| session.facts.lock().xattrs)
     }
 
-    async fn keep_open(&self, by: &OnBehalf, file: &ObjectId) -> Result<Option<Box<dyn KeepsOpen>>, SourceError> {
+    async fn keep_open(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>, SourceError> {
         let key = Self::key(by, file, open::ACCESS_READ);
         let held = self.engine.asking(async { Ok(self.engine.opens.hold(&self.engine, key).await?) }).await?;
-        Ok(held.map(|held| Box::new(held) as Box<dyn KeepsOpen>))
+        Ok(held.map(|held| Box::new(held) as Box<dyn OpenPin>))
     }
 
-    async fn open_to_write(&self, by: &OnBehalf, file: &ObjectId) -> Result<(), SourceError> {
+    async fn open_to_write(&self, by: &RequestContext, file: &ObjectId) -> Result<(), SourceError> {
         let key = Self::key(by, file, open::ACCESS_WRITE);
         let opening = async { Ok(self.engine.opens.open(&self.engine, &key, Stateid::ANONYMOUS).await?) };
         self.engine.asking(opening).await.map(drop)
     }
 
+    async fn quota_available(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<u64>, SourceError> {
+        self.engine.asking(self.quota_of(by, file)).await
+    }
+
     async fn seek(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         offset: u64,
         what: SeekWhat,
@@ -43,35 +47,35 @@ remote_source!(Nfs4Source {
 
     async fn allocate(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         offset: u64,
         length: u64,
         punch: bool,
-    ) -> Result<Changed, SourceError> {
+    ) -> Result<WccData, SourceError> {
         self.allocate_in(by, file, (offset, length), punch).await
     }
 
-    async fn xattr_get(&self, by: &OnBehalf, file: &ObjectId, name: &[u8]) -> Result<Bytes, SourceError> {
+    async fn xattr_get(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<Bytes, SourceError> {
         self.engine.asking(self.xattr_value(by, file, name)).await
     }
 
-    async fn xattr_list(&self, by: &OnBehalf, file: &ObjectId) -> Result<Vec<Bytes>, SourceError> {
+    async fn xattr_list(&self, by: &RequestContext, file: &ObjectId) -> Result<Vec<Bytes>, SourceError> {
         self.engine.asking(self.xattr_names(by, file)).await
     }
 
     async fn xattr_set(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         name: &[u8],
         value: &Bytes,
         how: XattrSet,
-    ) -> Result<Changed, SourceError> {
+    ) -> Result<WccData, SourceError> {
         self.xattr_put(by, file, name, value, how).await
     }
 
-    async fn xattr_remove(&self, by: &OnBehalf, file: &ObjectId, name: &[u8]) -> Result<Changed, SourceError> {
+    async fn xattr_remove(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<WccData, SourceError> {
         self.xattr_delete(by, file, name).await
     }
 });

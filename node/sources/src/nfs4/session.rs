@@ -1,8 +1,6 @@
-//! One session with a source: its slots, its connections, what the server granted.
+//! One session with a source: its slots, connections and negotiated limits.
 //!
-//! Owns: who may send next, and on which connection. Never does: making sessions, judging results of operations.
-//! Invariants: a slot whose call was given up is not used until the server has told what became of it; a session that
-//! is dead stays dead.
+//! The slot of an abandoned call is not reused until its sequence ID is known again. A dead session stays dead.
 
 use std::{
     net::SocketAddr,
@@ -39,15 +37,15 @@ use super::{
 const REQUEST_FRAME: u32 = 1024;
 /// Room for everything in a reply around its payload.
 const REPLY_FRAME: u32 = 2048;
-/// Operations that any server takes: what Linux needs.
+/// Lower bound of the operation limit. Any server accepts this many, because the Linux client needs them.
 const OPERATIONS_LEAST: usize = 7;
-/// What READ and WRITE pieces are multiples of.
+/// READ and WRITE sizes are multiples of this.
 const PAGE: u32 = 4096;
 
-/// What the server said of itself and of the file system that the source's path names.
+/// Attributes of the server and of the file system at the source's path.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Facts {
-    /// Seconds.
+    /// `lease_time` in seconds.
     pub lease: u32,
     /// `maxread`.
     pub max_read: u32,
@@ -59,23 +57,24 @@ pub(super) struct Facts {
     pub xattrs: bool,
 }
 
-/// By what a further connection is known to lead to the same server (RFC 8881 §2.10.5).
+/// The session's EXCHANGE_ID, which is repeated to verify that a new connection reaches the same server (RFC 8881
+/// §2.10.5).
 #[derive(Clone, Debug)]
 pub(super) struct Origin {
     pub sent: ExchangeIdArgs,
-    /// As it was answered.
+    /// The server's reply.
     pub told: ExchangeIdOk,
 }
 
 impl Origin {
-    /// Whether who answers the same question so knows the same sessions.
+    /// Whether a server that gave this reply to the same EXCHANGE_ID shares the session.
     pub fn is_same_server(&self, told: &ExchangeIdOk) -> bool {
         let who = |told: &ExchangeIdOk| (told.clientid, told.server_owner.clone(), told.server_scope.clone());
         who(told) == who(&self.told)
     }
 }
 
-/// The session is of no more use.
+/// The session is lost or closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Dead;
 
@@ -85,21 +84,21 @@ pub(super) struct Session {
     pub clientid: ClientId,
     /// 1 or 2.
     pub minor_version: u32,
-    /// What was granted for calls.
+    /// The negotiated fore channel attributes.
     pub fore: ChannelAttributes,
-    /// How our client made itself known, and what the server said of itself.
+    /// The EXCHANGE_ID request and reply.
     pub origin: Origin,
-    /// Addresses at which that server has answered, and none that does not know it.
+    /// Addresses that are verified to reach the session's server.
     proven: Mutex<Vec<SocketAddr>>,
     /// Set before the session is used by others.
     pub facts: Mutex<Facts>,
-    /// Operations that the server has shown to take, whatever it granted.
+    /// The learned limit on operations per COMPOUND, which may be lower than the negotiated one.
     cap: Arc<AtomicUsize>,
     /// Cancelled when the session is lost or closed.
     pub dead: CancellationToken,
     slots: Mutex<Slots>,
     free: Semaphore,
-    /// What nobody waits for may hold no more than these.
+    /// Limits read-ahead to half of the slots.
     ahead: Arc<Semaphore>,
     links: Mutex<Vec<Option<Arc<Link>>>>,
     linked: Notify,
@@ -141,22 +140,23 @@ impl Session {
         granted.min(self.cap.load(Ordering::Relaxed))
     }
 
-    /// The server refused a COMPOUND of so many operations, SEQUENCE aside: fewer from now on. Whether that can help.
+    /// Lowers the operation limit after the server rejected a COMPOUND with `refused` operations, excluding SEQUENCE.
+    /// Returns whether a smaller COMPOUND can help.
     pub fn lower_operations(&self, refused: usize) -> bool {
         let less = refused * 3 / 4;
         self.cap.fetch_min(less.max(OPERATIONS_LEAST), Ordering::Relaxed);
         refused > OPERATIONS_LEAST
     }
 
-    /// Whether a change of `operations` operations may carry attributes that it could do without: they must fit what
-    /// the server keeps of a reply.
+    /// Whether a mutation may be extended to `operations` operations with optional attributes. The reply must also fit
+    /// into the server's reply cache.
     pub fn has_room(&self, operations: usize) -> bool {
         self.operations() >= operations && self.fore.max_response_size_cached >= 2048
     }
 
-    /// WRITEs in one COMPOUND. Linux 6.1's server stores the wrong bytes for each after the first: it takes their data to
-    /// begin where a page does. It grants 50 operations, later ones 200; a server that grants all that we ask for is taken
-    /// at its word.
+    /// Maximum WRITEs per COMPOUND. knfsd in Linux 6.1 stores wrong bytes for every WRITE after the first, because it
+    /// assumes that the data starts on a page boundary. It grants 50 operations, and later versions 200, so only a
+    /// server that grants `OPERATIONS_MAX` is trusted with more.
     pub fn writes(&self) -> usize {
         if self.fore.max_operations >= OPERATIONS_MAX { usize::MAX } else { 1 }
     }
@@ -186,13 +186,14 @@ impl Session {
         self.slots.lock().len()
     }
 
-    /// COMPOUNDs of one batch that may be under way together: of small ones with one READ each so many that a batch takes one round trip.
+    /// Maximum concurrent COMPOUNDs of one batch. Reads get more, because each needs a COMPOUND of its own and a batch
+    /// should take one round trip.
     pub fn side_by_side(&self, reads: bool) -> usize {
         let most = if reads { 64 } else { 16 };
         (self.slot_count() / 2).clamp(1, most)
     }
 
-    /// Puts a connection in its place; the session's end closes it.
+    /// Installs a connection at index `place`. It is closed when the session ends.
     pub fn install(&self, place: usize, link: &Arc<Link>) {
         if let Some(entry) = self.links.lock().get_mut(place) {
             *entry = Some(link.clone());
@@ -203,17 +204,17 @@ impl Session {
         self.linked.notify_waiters();
     }
 
-    /// Connections that stand.
+    /// The open connections.
     pub fn links(&self) -> Vec<Arc<Link>> {
         self.links.lock().iter().flatten().filter(|link| !link.closed.is_cancelled()).cloned().collect()
     }
 
-    /// The connection with the fewest bytes under way, waited for if there is none.
+    /// The connection with the fewest bytes in flight. Waits if there is none.
     pub async fn link(&self) -> Result<Arc<Link>, Dead> {
         loop {
             let linked = self.linked.notified();
             tokio::pin!(linked);
-            // Registered before looking: a connection made in between is not missed.
+            // Register before checking, so that a connection made in between is not missed.
             linked.as_mut().enable();
             if self.dead.is_cancelled() {
                 return Err(Dead);
@@ -228,30 +229,30 @@ impl Session {
         }
     }
 
-    /// Whether connections to an address need no further proof.
+    /// Whether this address is verified to reach the session's server.
     pub fn is_proven(&self, address: SocketAddr) -> bool {
         self.proven.lock().contains(&address)
     }
 
-    /// The server has answered there.
+    /// Records that this address reaches the session's server.
     pub fn prove(&self, address: SocketAddr) {
         self.proven.lock().push(address);
     }
 
-    /// A connection leads to a server that does not know the session: it is closed. Whether others still lead to one that does.
+    /// Closes a connection whose server does not know the session. Returns whether another working connection remains.
     pub fn disown(&self, link: &Link) -> bool {
         link.closed.cancel();
         self.proven.lock().retain(|address| *address != link.peer);
         self.links().iter().any(|other| other.has_answered())
     }
 
-    /// Ends it: connections are closed, whoever waits is told.
+    /// Ends the session: closes its connections and wakes all waiting calls.
     pub fn kill(&self) {
         self.dead.cancel();
         self.links.lock().iter().flatten().for_each(|link| link.closed.cancel());
     }
 
-    /// A slot for one call.
+    /// Acquires a slot for one call.
     pub async fn ticket(self: &Arc<Self>, ahead: bool) -> Result<Ticket, Dead> {
         let taking = async {
             let ahead = if ahead { self.ahead.clone().acquire_owned().await.ok() } else { None };
@@ -283,13 +284,13 @@ impl Session {
         self.permits(change);
     }
 
-    /// The server would like no slot above this one to be used.
+    /// Applies the server's target for the highest slot ID.
     pub fn set_target(&self, highest: u32) {
         let change = self.slots.lock().set_target(highest);
         self.permits(change);
     }
 
-    /// SEQUENCE of a slot.
+    /// Builds the SEQUENCE operation for a slot.
     pub fn sequence(&self, taken: Taken, cache_this: bool) -> Op {
         let highest_slot = self.slots.lock().highest_busy().max(taken.slot);
         Op::Sequence(SequenceArgs {
@@ -302,31 +303,31 @@ impl Session {
     }
 }
 
-/// Rounded down to whole pages, if there is one.
+/// Rounds down to whole pages, unless `bytes` is less than one page.
 fn paged(bytes: u32) -> u32 {
     if bytes >= PAGE { bytes - bytes % PAGE } else { bytes.max(1) }
 }
 
-/// A slot in the hands of one call. Dropped before its reply came, the slot stays taken until the server has said what
-/// it did with it.
+/// A slot that one call holds. If the ticket is dropped before the reply, the slot stays busy until its sequence ID is
+/// known again.
 #[derive(Debug)]
 pub(super) struct Ticket {
     session: Arc<Session>,
     /// Slot and sequence.
     pub taken: Taken,
-    /// The reply to what was sent last, if anything was.
+    /// `None` until the call is sent, then the receiver of the pending reply, if any.
     sent: Option<Option<oneshot::Receiver<Bytes>>>,
     done: bool,
     _ahead: Option<tokio::sync::OwnedSemaphorePermit>,
 }
 
 impl Ticket {
-    /// Something was sent; its reply comes here.
+    /// Records that the call was sent, and where its reply will arrive.
     pub fn sent(&mut self, reply: oneshot::Receiver<Bytes>) {
         self.sent = Some(Some(reply));
     }
 
-    /// Waits for the reply; `None` if the connection ended. May be given up and called again.
+    /// Waits for the reply; `None` if the connection was closed. Cancel-safe.
     pub async fn reply(&mut self) -> Option<Bytes> {
         let receiver = self.sent.as_mut()?;
         let reply = receiver.as_mut()?.await.ok();
@@ -334,7 +335,7 @@ impl Ticket {
         reply
     }
 
-    /// The server told what it did: `advanced` if the sequence is used up.
+    /// Releases the slot. `advanced`: the server has consumed the sequence ID.
     pub fn done(mut self, advanced: bool) {
         self.done = true;
         self.session.release(self.taken, advanced);
@@ -358,12 +359,12 @@ impl Drop for Ticket {
     }
 }
 
-/// How long a reply that nobody waits for any more may take before the slot is asked about.
+/// How long to wait for the reply to an abandoned call before probing its slot.
 const SETTLE_AFTER: Duration = Duration::from_secs(5);
 
-/// Finds out what became of a call that was given up: its late reply tells, or SEQUENCE alone on the same slot with the
-/// same sequence, which the server takes for a repetition or for the call itself, and either way uses up (RFC 8881
-/// §2.10.6.1.3).
+/// Recovers the slot of an abandoned call. If no late reply arrives, sends a lone SEQUENCE with the same slot and
+/// sequence ID. The server treats it as a retry or as a new request, and either way the sequence ID is then consumed
+/// (RFC 8881 §2.10.6.1.3).
 async fn settle(session: Arc<Session>, taken: Taken, waiting: Option<oneshot::Receiver<Bytes>>) {
     if let Some(waiting) = waiting {
         let late = tokio::select! {

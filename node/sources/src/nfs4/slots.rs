@@ -1,8 +1,7 @@
-//! A session's slots (RFC 8881 §2.10.6): which are free, and what each used last.
+//! A session's slot table (RFC 8881 §2.10.6). It never waits: the caller's semaphore limits concurrency.
 //!
-//! Owns: sequences and the count of permits that waiting calls take. Never does: waiting.
-//! Invariants: a slot carries one call at a time; its sequence moves only when the server is known to have moved it;
-//! permits given out and slots in use never exceed the slots there are.
+//! A slot carries one call at a time. Its sequence ID advances only when the server is known to have consumed it.
+//! Available permits plus busy slots never exceed the number of slots.
 
 #[derive(Clone, Copy, Debug)]
 struct Slot {
@@ -20,21 +19,21 @@ pub(super) struct Taken {
     pub sequence: u32,
 }
 
-/// The table. Permits are counted by the caller's semaphore: `usable` of them to begin with.
+/// The slot table. The caller's semaphore must start with one permit per slot.
 #[derive(Debug)]
 pub(super) struct Slots {
     slots: Vec<Slot>,
     usable: usize,
-    /// Permits that are to be swallowed when slots come back.
+    /// Permits to withhold as slots are released, after the server lowered its target.
     debt: usize,
 }
 
-/// What is to be done to the semaphore.
+/// The adjustment that the caller must make to its semaphore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Permits {
     Keep,
     Add(usize),
-    /// Take away as many of these as are free, and tell [`Slots::swallowed`] how many were.
+    /// Remove up to this many free permits, and report the number to [`Slots::swallowed`].
     Forget(usize),
 }
 
@@ -45,7 +44,7 @@ impl Slots {
         Self { slots: vec![Slot { sequence: 0, busy: false }; count], usable: count, debt: 0 }
     }
 
-    /// Takes the lowest free slot, for whoever holds a permit.
+    /// Takes the lowest free slot. The caller must hold a permit.
     pub fn take(&mut self) -> Option<Taken> {
         let place = self.slots.iter().position(|slot| !slot.busy)?;
         let slot = &mut self.slots[place];
@@ -53,7 +52,7 @@ impl Slots {
         Some(Taken { slot: place as u32, sequence: slot.sequence.wrapping_add(1) })
     }
 
-    /// Gives a slot back; `advanced` if the server has used up its sequence.
+    /// Releases a slot. `advanced`: the server has consumed its sequence ID.
     pub fn release(&mut self, taken: Taken, advanced: bool) -> Permits {
         if let Some(slot) = self.slots.get_mut(taken.slot as usize) {
             slot.busy = false;
@@ -68,7 +67,7 @@ impl Slots {
         Permits::Add(1)
     }
 
-    /// The server would like no slot above `highest` to be used.
+    /// Applies the server's target for the highest slot ID.
     pub fn set_target(&mut self, highest: u32) -> Permits {
         let usable = (highest as usize).saturating_add(1).min(self.slots.len());
         let before = std::mem::replace(&mut self.usable, usable);
@@ -81,7 +80,7 @@ impl Slots {
         if more > paid { Permits::Add(more - paid) } else { Permits::Keep }
     }
 
-    /// Of `wanted` permits, `got` were free and are gone; the rest goes when slots come back.
+    /// Records that `got` of `wanted` permits were removed. The rest are withheld as slots are released.
     pub fn swallowed(&mut self, wanted: usize, got: usize) {
         self.debt += wanted.saturating_sub(got);
     }
@@ -113,7 +112,7 @@ mod tests {
         assert_eq!(slots.take().unwrap(), Taken { slot: 0, sequence: 2 });
     }
 
-    /// Whatever the server asks for and calls do, who holds a permit finds a slot.
+    /// A holder of a permit always finds a free slot, for any sequence of targets and calls.
     #[test]
     fn permits_and_slots_stay_in_step() {
         let seed = 0x0051_0751_u64;

@@ -1,14 +1,13 @@
-//! Many small files in one round trip.
+//! Vectored NFSv4 client: reads, writes and gets attributes of many small files by path in few round trips.
 //!
-//! Owns: the public face of reading, writing and looking by path, many at a time. Never does: caching.
-//! Invariants: answers are in the order of what was asked; one item's failure is its own.
+//! Nothing is cached. Results are in request order, and each item fails independently.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_vfs::{
     Credentials, FileAttributes, ObjectId, SourceError,
-    remote::{Data, Health, OnBehalf, Purpose, RemoteSource},
+    remote::{Data, Health, Purpose, RemoteSource, RequestContext},
 };
 
 use crate::counters::SourceCounters;
@@ -19,13 +18,13 @@ use crate::nfs4::paths::Action;
 use crate::nfs4::paths::Item;
 use crate::nfs4::paths::Outcome;
 
-/// How long a server may take until it is used for the first time.
+/// Timeout for the initial connection.
 const CONNECT_LIMIT: Duration = Duration::from_secs(15);
 
-/// What to read. The file ends where it ends: fewer bytes than asked for come with `eof`.
+/// A read request. A result is shorter than `count` only at the end of the file, and then has `eof` set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadAt {
-    /// From the exported directory on, parts separated by slashes.
+    /// Slash-separated path, relative to the exported directory.
     pub path: String,
     /// First byte.
     pub offset: u64,
@@ -35,29 +34,29 @@ pub struct ReadAt {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteAt {
-    /// From the exported directory on, parts separated by slashes.
+    /// Slash-separated path, relative to the exported directory.
     pub path: String,
     /// First byte.
     pub offset: u64,
     pub data: Bytes,
-    /// Make the file with this mode if it is not there.
+    /// Create a missing file with this mode.
     pub create: Option<u32>,
-    /// On stable storage before the answer.
+    /// Write to stable storage before replying.
     pub sync: bool,
 }
 
-/// What became of a [`WriteAt`].
+/// The result of a [`WriteAt`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WroteAt {
-    /// All bytes that were given.
+    /// Bytes written, which is all of the data.
     pub count: u32,
-    /// They are on stable storage.
+    /// The data is on stable storage.
     pub stable: bool,
 }
 
-/// A client that takes as few round trips as the server's limits allow. Writes and looks are packed into COMPOUNDs, and what does not fit is
-/// split. Each read has a COMPOUND of its own, since Linux's server answers only one to a COMPOUND right; all of them are under way at once, so
-/// 20 files of 4 KiB are read in one round trip.
+/// A client that uses as few round trips as the server's limits allow. Writes and GETATTRs are packed into COMPOUNDs.
+/// Each read has a COMPOUND of its own, because knfsd handles only one READ per COMPOUND correctly. The reads run
+/// concurrently, so 20 files of 4 KiB take one round trip.
 ///
 /// ```no_run
 /// use bytes::Bytes;
@@ -93,27 +92,28 @@ pub struct WroteAt {
 pub struct VectorClient {
     source: Arc<Nfs4Source>,
     root: ObjectId,
-    by: OnBehalf,
+    by: RequestContext,
 }
 
 impl VectorClient {
     /// Connects to an exported directory as a user.
     ///
     /// # Errors
-    /// [`SourceError::Unavailable`] if the server does not answer in 15 seconds; what the server says of the path.
+    /// [`SourceError::Unavailable`] if the server does not respond within 15 seconds, or the server's error for the
+    /// path.
     pub async fn connect(host: &str, port: u16, export: &str, user: Credentials) -> Result<Self, SourceError> {
         let owner = format!("forebay vector client {}", uuid::Uuid::new_v4());
         Self::with(Nfs4Options { connections: 2, ..Nfs4Options::new(host, port, export, owner) }, user).await
     }
 
-    /// As [`VectorClient::connect`] with everything said.
+    /// Like [`VectorClient::connect`], with explicit options.
     ///
     /// # Errors
-    /// As there.
+    /// As [`VectorClient::connect`].
     pub async fn with(options: Nfs4Options, user: Credentials) -> Result<Self, SourceError> {
         let counters = SourceCounters::new(format!("nfs://{}:{}{}", options.host, options.port, options.path));
         let source = Nfs4Source::connect(options, Arc::new(counters));
-        let by = OnBehalf { user, purpose: Purpose::Client };
+        let by = RequestContext { user, purpose: Purpose::Client };
         let reaching = async {
             while source.health() == Health::Down {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -129,10 +129,10 @@ impl VectorClient {
         self.source.counters()
     }
 
-    /// Reads many places.
+    /// Reads many ranges.
     ///
     /// # Errors
-    /// Of the whole, only when the server does not answer; each place has its own.
+    /// The call as a whole fails only if the server does not respond. Each item has its own result.
     pub async fn readv(&self, reads: &[ReadAt]) -> Result<Vec<Result<Data, SourceError>>, SourceError> {
         let items = reads.iter().map(|read| item(&read.path, Action::Read { offset: read.offset, count: read.count }));
         let done = self.asking(&items.collect::<Vec<_>>()).await?;
@@ -165,8 +165,8 @@ impl VectorClient {
             .collect())
     }
 
-    /// Writes many places. Waits for a server that does not answer, for as long as that takes. Two writes of one call to
-    /// the same bytes happen in any order.
+    /// Writes many ranges, and waits indefinitely for an unresponsive server. Overlapping writes in one call are
+    /// applied in unspecified order.
     ///
     /// # Errors
     /// As [`VectorClient::readv`].
@@ -194,7 +194,7 @@ impl VectorClient {
         self.source.within_deadline(self.source.run_items(&self.by, &self.root, items)).await
     }
 
-    /// Gives back what the server keeps for this client.
+    /// Releases this client's state at the server.
     pub async fn close(&self) {
         self.source.close().await;
     }

@@ -1,6 +1,4 @@
-//! What a reply means to the slot it came on.
-//!
-//! Owns: the table of what SEQUENCE may say. Never does: acting on it.
+//! Classifies a reply by its SEQUENCE result. The engine acts on the classification.
 
 use bytes::Bytes;
 use forebay_proto::nfs4::{OpReply, Status, ops::sequence::SequenceOk};
@@ -8,27 +6,27 @@ use forebay_vfs::SourceError;
 
 use super::wire::{self, DecodeError};
 
-/// What a reply means to the slot it came on.
+/// What a reply means for its slot and session.
 pub(super) enum Verdict {
-    /// Results, SEQUENCE's apart.
+    /// The result of SEQUENCE, and those of the other operations.
     Done { sequence: SequenceOk, replies: Vec<OpReply> },
-    /// The same again on the same slot, later.
+    /// Retry later with the same slot and sequence ID.
     Repeat,
-    /// The connection is to be bound first.
+    /// The connection must be bound to the session first.
     Bind,
-    /// The sequence is used up, the results are not to be had.
+    /// The sequence ID is consumed, but the results are unavailable.
     Used,
-    /// More operations than the server takes.
+    /// The COMPOUND has more operations than the server accepts.
     TooMany,
     /// The server at the other end of this connection does not know the session, and has run nothing.
     Unknown,
     /// The session is gone.
     Lost,
-    /// It cannot be done.
+    /// The call failed and is not retried.
     Failed(SourceError),
 }
 
-/// Judges a reply record; `unknown` if it may have been run before.
+/// Classifies a reply record. `unknown`: an earlier transmission may have been executed.
 pub(super) fn judge(record: Bytes, unknown: bool) -> Verdict {
     let (status, mut replies) = match wire::decode(record) {
         Ok(decoded) => decoded,
@@ -67,7 +65,7 @@ fn sequence_failed(status: Status, unknown: bool) -> Verdict {
             tracing::debug!(status = status.name(), unknown, "the session is gone");
             Verdict::Lost
         }
-        // Some servers grant more operations than they take.
+        // Some servers grant more operations than they accept.
         Status::Resource | Status::TooManyOps => Verdict::TooMany,
         other => {
             tracing::warn!(status = other.name(), "the source refused SEQUENCE");
@@ -76,7 +74,7 @@ fn sequence_failed(status: Status, unknown: bool) -> Verdict {
     }
 }
 
-/// Whether the reply says that the server kept no reply to repeat.
+/// Whether the server reports that it did not cache the original reply.
 fn not_kept(replies: &[OpReply]) -> bool {
     replies.iter().take(2).any(|reply| reply.status() == Status::RetryUncachedRep)
 }

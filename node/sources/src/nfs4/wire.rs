@@ -1,6 +1,4 @@
-//! Operations in few words, and what is taken out of replies.
-//!
-//! Owns: how this client fills in arguments. Never does: sending.
+//! Helpers that build NFSv4 operations and decode their results.
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -20,16 +18,16 @@ use forebay_vfs::{AccessMask, FileKind, SourceError, SourceHandle};
 
 pub(super) use crate::rpc::credential::{credential, machine_credential, machine_sys};
 
-/// What is asked of every object.
+/// The attributes requested for every object.
 pub(super) const OBJECT: Bitmap = Bitmap::OF_LINUX.union_const(Bitmap::of(&[Attr::TimeCreate, KNOWS_REMOVED]));
 
-/// What is asked of every entry of a directory.
+/// The attributes requested for every directory entry.
 pub(super) const ENTRY: Bitmap = OBJECT.union_const(Bitmap::of(&[Attr::RdattrError, Attr::FileHandle]));
 
-/// What is asked before a change, for its `before`.
+/// The attribute requested before a mutation.
 pub(super) const CHANGE: Bitmap = Bitmap::of(&[Attr::Change]);
 
-/// Attributes of one object on the wire, names of owner and group of usual length included.
+/// Estimated encoded size of one object's attributes, with owner and group names of typical length.
 pub(super) const ATTRIBUTES_ROOM: usize = 384;
 
 const ALL_ACCESS: u32 =
@@ -55,7 +53,7 @@ pub(super) fn all_access() -> Op {
     Op::Access(AccessArgs { access: ALL_ACCESS })
 }
 
-/// A name as it goes over the wire; ENAMETOOLONG for what no server takes.
+/// Encodes a name. `ENAMETOOLONG` if it exceeds the protocol type's limit.
 pub(super) fn component(name: &[u8]) -> Result<Component, SourceError> {
     Component::new(Bytes::copy_from_slice(name)).ok_or(SourceError::Errno(libc::ENAMETOOLONG))
 }
@@ -78,7 +76,7 @@ pub(super) fn setattr(stateid: Stateid, attributes: Fattr) -> Op {
     Op::SetAttr(SetAttrArgs { stateid, attributes })
 }
 
-/// The three questions of `access(2)` from what ACCESS granted.
+/// Converts the result of ACCESS to the three bits of `access(2)`.
 pub(super) fn access_mask(kind: FileKind, granted: u32) -> AccessMask {
     let execute = if kind == FileKind::Directory { access::LOOKUP } else { access::EXECUTE };
     AccessMask {
@@ -106,7 +104,7 @@ pub(super) fn decode(record: Bytes) -> Result<(Status, Vec<OpReply>), DecodeErro
     }
 }
 
-/// What SEQUENCE at the front of a record's COMPOUND gave.
+/// The result of the SEQUENCE that starts a record's COMPOUND.
 pub(super) fn sequence_result(record: Bytes) -> Option<Result<SequenceOk, Status>> {
     let (status, replies) = decode(record).ok()?;
     match replies.into_iter().next() {
@@ -121,7 +119,7 @@ pub(super) enum DecodeError {
     /// The call was not run.
     #[error("the call was refused: {}", why(.0))]
     Refused(rpc::ReplyHeader),
-    /// Not what the RFC draws.
+    /// The reply is malformed.
     #[error("the reply makes no sense: {0}")]
     Xdr(#[from] XdrError),
 }
@@ -135,13 +133,13 @@ fn why(told: &rpc::ReplyHeader) -> String {
     }
 }
 
-/// Results of operations, one after the other.
+/// A cursor over the results of a COMPOUND.
 #[derive(Debug)]
 pub(super) struct Results {
     replies: std::vec::IntoIter<OpReply>,
-    /// The call was sent more than once and may have been run before: "already done" may be our own doing.
+    /// The call may have run twice, so an error such as EXIST may be caused by its first run.
     pub resent: bool,
-    /// Length of the record they came in.
+    /// Length of the RPC record that contained the results.
     pub record: usize,
 }
 
@@ -156,18 +154,17 @@ impl Results {
         self.replies.next()
     }
 
-    /// Status of what failed, if anything did.
+    /// The status of the failed operation, if any.
     pub fn failed(&self) -> Option<Status> {
         self.replies.as_slice().last().map(OpReply::status).filter(|status| *status != Status::Ok)
     }
 
-    /// Status of the result at `place` from here; `None` if it did not run.
+    /// The status of the result `place` positions after the cursor; `None` if that operation did not run.
     pub fn status_at(&self, place: usize) -> Option<Status> {
         self.replies.as_slice().get(place).map(OpReply::status)
     }
 
-    /// `bytes` of this record as an allocation of about their own length: the record's memory goes along only if little
-    /// else was in it.
+    /// Copies `bytes` out of the record if they are only a small part of it, so that they do not keep it allocated.
     pub fn own(&self, bytes: Bytes) -> Bytes {
         if bytes.len() + bytes.len() / 8 + 4096 < self.record { Bytes::copy_from_slice(&bytes) } else { bytes }
     }
@@ -178,7 +175,7 @@ macro_rules! take {
     ($results:expr, $kind:ident) => {
         match $results.next() {
             Some(forebay_proto::nfs4::OpReply::$kind(result)) => result,
-            // Another operation's result, or none at all although nothing failed: the server is wrong.
+            // A successful result of another operation, or a missing result, is a server fault.
             Some(other) if other.status() != forebay_proto::nfs4::Status::Ok => Err(other.status()),
             _ => Err(forebay_proto::nfs4::Status::ServerFault),
         }

@@ -1,14 +1,13 @@
-//! WRITE and COMMIT.
+//! WRITE and COMMIT. A large write is split to the server's maximum size.
 //!
-//! Owns: cutting to what the server takes, and what is told of the pieces together. Never does: telling as written what
-//! comes after a gap.
-//! Invariant: attributes that are told are from after the last byte that is told.
+//! The reported count covers only the contiguous prefix that was written, and the attributes are from after its last
+//! byte.
 
 use bytes::Bytes;
 use forebay_proto::nfs4::{Op, StableHow, Stateid, Status, open, ops::commit::CommitArgs};
 use forebay_vfs::{
     FileAttributes, ObjectId, SourceError,
-    remote::{Changed, Committed, OnBehalf, Written},
+    remote::{Committed, RequestContext, WccData, Written},
 };
 use futures_util::{StreamExt, stream::FuturesOrdered};
 
@@ -27,6 +26,8 @@ struct PieceWritten {
     count: u32,
     stable: bool,
     verifier: u64,
+    /// The pieces had different verifiers, so no single COMMIT proves that all of them are stable.
+    is_mixed: bool,
     before: Option<u64>,
     attributes: Option<FileAttributes>,
 }
@@ -34,18 +35,18 @@ struct PieceWritten {
 impl Nfs4Source {
     pub(super) async fn write_data(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         offset: u64,
         data: Bytes,
         stable: bool,
     ) -> Result<Written, SourceError> {
         let most = self.engine.current().await?.write_max();
-        // A caller that gives more than any call may carry gets a part written, which the trait allows.
+        // A request above 1 GiB results in a short write, which the trait allows.
         let count = u32::try_from(data.len()).unwrap_or(1 << 30).min(1 << 30);
         let parts: Vec<_> = pieces(count, most).collect();
         let part = |(at, size): (u32, u32)| data.slice(at as usize..(at + size) as usize);
-        // The last one follows the others: its attributes are those after all of them.
+        // The last piece is sent after the others, so that its attributes reflect all of them.
         let Some((last, others)) = parts.split_last() else { return Err(SourceError::Errno(libc::EINVAL)) };
         let mut writing: FuturesOrdered<_> = others
             .iter()
@@ -57,7 +58,7 @@ impl Nfs4Source {
         let mut failed = None;
         let mut whole = true;
         while let Some(piece) = writing.next().await {
-            // Whatever comes after a gap is written, but not told.
+            // Pieces after a gap may be written, but are not counted.
             match piece {
                 Ok(piece) if whole => {
                     whole = piece.count == others[0].1;
@@ -84,6 +85,10 @@ impl Nfs4Source {
             written = written.map(|sum| PieceWritten { before: None, attributes: None, ..sum });
         }
         match (written, failed) {
+            (Some(written), _) if written.is_mixed && !written.stable && !stable => {
+                let rewritten = Box::pin(self.write_data(by, file, offset, data.clone(), true)).await?;
+                Ok(Written { changed: WccData { before: None, ..rewritten.changed }, ..rewritten })
+            }
             (Some(written), _) => self.told_written(by, file, written).await,
             (None, failed) => Err(failed.map_or(SourceError::Errno(libc::EIO), SourceError::from)),
         }
@@ -91,28 +96,29 @@ impl Nfs4Source {
 
     async fn told_written(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         written: PieceWritten,
     ) -> Result<Written, SourceError> {
-        let PieceWritten { count, stable, verifier, before, attributes } = written;
+        let PieceWritten { count, stable, verifier, before, attributes, .. } = written;
         let attributes = match attributes {
             Some(attributes) => attributes,
             None => self.attributes_by_handle(by, file).await?,
         };
-        Ok(Written { count, stable, verifier, changed: Changed { before, attributes } })
+        Ok(Written { count, stable, verifier, changed: WccData { before, attributes } })
     }
 
-    /// All of one piece, unless the server stops in between.
+    /// Writes one piece, and continues after short writes until it is complete or an error occurs.
     async fn write_piece(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         offset: u64,
         data: Bytes,
         stable: bool,
     ) -> Result<PieceWritten, Failure> {
         let key = Self::key(by, file, open::ACCESS_WRITE);
+        let _busy = self.engine.opens.busy(*file);
         let mut stateid = self.first_stateid(&key).await?;
         let mut tries = 0;
         let mut sum: Option<PieceWritten> = None;
@@ -121,7 +127,7 @@ impl Nfs4Source {
             let rest = data.slice(done as usize..);
             match self.write_once(by, file, stateid, offset.saturating_add(done.into()), rest, stable).await {
                 Ok(piece) => {
-                    // Between two calls others may write: what was before the first says nothing about them.
+                    // Drop the pre-operation attribute, because other writers may have intervened between two calls.
                     let total = sum
                         .take()
                         .map_or_else(|| copy_of(&piece), |sum| PieceWritten { before: None, ..add(sum, &piece) });
@@ -147,7 +153,7 @@ impl Nfs4Source {
 
     async fn write_once(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         stateid: Stateid,
         offset: u64,
@@ -177,10 +183,17 @@ impl Nfs4Source {
         };
         let before = before.filter(|_| !results.resent);
         let verifier = u64::from_be_bytes(ok.verifier);
-        Ok(PieceWritten { count, stable: ok.committed == StableHow::FileSync, verifier, before, attributes })
+        Ok(PieceWritten {
+            count,
+            stable: ok.committed == StableHow::FileSync,
+            verifier,
+            is_mixed: false,
+            before,
+            attributes,
+        })
     }
 
-    pub(super) async fn commit_data(&self, by: &OnBehalf, file: &ObjectId) -> Result<Committed, SourceError> {
+    pub(super) async fn commit_data(&self, by: &RequestContext, file: &ObjectId) -> Result<Committed, SourceError> {
         let commit = Op::Commit(CommitArgs { offset: 0, count: 0 });
         let ops = vec![wire::putfh(&file.handle), commit, wire::getattr(wire::OBJECT)];
         let mut results = self.engine.call(Request::changing(&self.engine, Kind::Commit, by, ops, 1)).await?;
@@ -199,13 +212,13 @@ fn no_attributes(piece: &PieceWritten) -> PieceWritten {
     PieceWritten { attributes: None, ..*piece }
 }
 
-/// One piece after another. Two verifiers mean that the first may be lost: its verifier is told, which no COMMIT will
-/// give any more.
+/// Combines two consecutive pieces.
 fn add(sum: PieceWritten, piece: &PieceWritten) -> PieceWritten {
     PieceWritten {
         count: sum.count + piece.count,
         stable: sum.stable && piece.stable,
         verifier: sum.verifier,
+        is_mixed: sum.is_mixed || piece.is_mixed || sum.verifier != piece.verifier,
         before: sum.before,
         attributes: piece.attributes.clone(),
     }

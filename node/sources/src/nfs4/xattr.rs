@@ -1,6 +1,4 @@
-//! Extended attributes (RFC 8276).
-//!
-//! Owns: asking for them where the source has them. Never does: the `user.` prefix, which the protocol leaves out.
+//! Extended attributes (RFC 8276). Names have no `user.` prefix, as in the protocol.
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -17,7 +15,7 @@ use forebay_proto::{
 };
 use forebay_vfs::{
     ObjectId, SourceError, XattrSet,
-    remote::{Changed, OnBehalf},
+    remote::{RequestContext, WccData},
 };
 
 use super::{
@@ -28,11 +26,16 @@ use super::{
 };
 use crate::counters::Kind;
 
-/// Names of one object at most: what Linux lists at most, in the shortest names there are.
+/// Maximum names per object: as many of the shortest names as fit into Linux's 64 KiB list.
 const NAMES_MAX: usize = 32_768;
 
 impl Nfs4Source {
-    pub(super) async fn xattr_value(&self, by: &OnBehalf, file: &ObjectId, name: &[u8]) -> Result<Bytes, SourceError> {
+    pub(super) async fn xattr_value(
+        &self,
+        by: &RequestContext,
+        file: &ObjectId,
+        name: &[u8],
+    ) -> Result<Bytes, SourceError> {
         self.has(file, Optional::Xattr).await?;
         let ops = vec![wire::putfh(&file.handle), Op::GetXattr(GetXattrArgs { name: wire::component(name)? })];
         let mut results = self.engine.call(Request::asking(&self.engine, Kind::Xattr, by, ops)).await?;
@@ -43,7 +46,7 @@ impl Nfs4Source {
         }
     }
 
-    pub(super) async fn xattr_names(&self, by: &OnBehalf, file: &ObjectId) -> Result<Vec<Bytes>, SourceError> {
+    pub(super) async fn xattr_names(&self, by: &RequestContext, file: &ObjectId) -> Result<Vec<Bytes>, SourceError> {
         self.has(file, Optional::Xattr).await?;
         let room = u32::try_from(self.engine.current().await?.reply_room()).unwrap_or(u32::MAX);
         let max_count = room.saturating_sub(512).min(64 << 10);
@@ -69,12 +72,12 @@ impl Nfs4Source {
 
     pub(super) async fn xattr_put(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         name: &[u8],
         value: &Bytes,
         how: XattrSet,
-    ) -> Result<Changed, SourceError> {
+    ) -> Result<WccData, SourceError> {
         self.has(file, Optional::Xattr).await?;
         let option = match how {
             XattrSet::Either => SetXattrOption::Either,
@@ -95,15 +98,15 @@ impl Nfs4Source {
             Err(status) => return Err(self.lacks(file, Optional::Xattr, status)),
         };
         let attributes = self.attributes_after(&mut results, by, file).await?;
-        Ok(Changed { before, attributes })
+        Ok(WccData { before, attributes })
     }
 
     pub(super) async fn xattr_delete(
         &self,
-        by: &OnBehalf,
+        by: &RequestContext,
         file: &ObjectId,
         name: &[u8],
-    ) -> Result<Changed, SourceError> {
+    ) -> Result<WccData, SourceError> {
         self.has(file, Optional::Xattr).await?;
         let remove = Op::RemoveXattr(RemoveXattrArgs { name: wire::component(name)? });
         let ops = vec![wire::putfh(&file.handle), remove, wire::getattr(wire::OBJECT)];
@@ -115,6 +118,6 @@ impl Nfs4Source {
             Err(status) => return Err(self.lacks(file, Optional::Xattr, status)),
         };
         let attributes = self.attributes_after(&mut results, by, file).await?;
-        Ok(Changed { before, attributes })
+        Ok(WccData { before, attributes })
     }
 }

@@ -1,6 +1,4 @@
-//! AUTH_SYS (RFC 5531 appendix A) of those for whom a source is asked.
-//!
-//! Owns: what it says. Never does: deciding who may.
+//! AUTH_SYS credentials (RFC 5531 appendix A) for calls to a source.
 
 use std::sync::Once;
 
@@ -12,7 +10,7 @@ use forebay_proto::{
 };
 use forebay_vfs::Credentials;
 
-/// AUTH_SYS of a user. Of more groups than it carries those go that a Linux client of the source would send: the lowest.
+/// A user's AUTH_SYS credentials. If there are too many groups, the lowest are sent, as a Linux client does.
 pub(crate) fn credential(machine: &str, user: &Credentials) -> Credential {
     let fits = user.groups.len() <= AUTH_SYS_GROUPS_MAX;
     if !fits {
@@ -26,7 +24,7 @@ pub(crate) fn credential(machine: &str, user: &Credentials) -> Credential {
             );
         });
     }
-    // The primary one is told anyway.
+    // The primary group has its own field.
     let told = user.groups.iter().copied().filter(|group| fits || *group != user.gid);
     let groups = told.take(AUTH_SYS_GROUPS_MAX).collect();
     Credential::Sys(AuthSys {
@@ -38,7 +36,7 @@ pub(crate) fn credential(machine: &str, user: &Credentials) -> Credential {
     })
 }
 
-/// AUTH_SYS of whoever owns session and lease.
+/// The machine's AUTH_SYS credentials, which own the session and lease.
 pub(crate) fn machine_credential(machine: &str) -> Credential {
     Credential::Sys(machine_sys(machine))
 }

@@ -1,8 +1,7 @@
-//! One TCP connection to a source: calls out, replies in, calls back in.
+//! One RPC connection to a source: record marking, XIDs, a reader task and a writer task.
 //!
-//! Owns: record marking, transaction ids, the two tasks that read and write. Never does: slots, retries, meaning.
-//! Invariants: a record is written whole or the connection is closed; a reply of some size owns its buffer, no longer
-//! than the record; when the connection ends, whoever waits is told at once.
+//! A record is written completely or the connection is closed. Each reply has its own buffer of the record's size. When
+//! the connection closes, all pending calls fail at once. Slots and retries are up to the caller.
 
 use std::{
     collections::HashMap,
@@ -16,7 +15,12 @@ use std::{
 };
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use forebay_proto::{rpc::marker, xdr::Encoded};
+use forebay_proto::{
+    nfs4::PROC_NULL,
+    rpc::{CallHeader, Credential, marker},
+    xdr::{Encoded, Writer},
+};
+use forebay_vfs::mutation::Permit;
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -25,31 +29,34 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Longest record taken: a full READ and its frame, with room for servers that send more.
+/// Maximum record size: a full READ reply, with a margin for servers that send more.
 const REPLY_MAX: usize = 8 << 20;
-/// Fragments of one record: some servers send a few, none sends many.
+/// Maximum fragments per record. Real servers send at most a few.
 const FRAGMENTS_MAX: u32 = 64;
-/// Records that wait to be written: more than a session has slots.
+/// Capacity of the send queue. It exceeds a session's slot count.
 const QUEUE: usize = 160;
-/// Small replies are read several at a time.
+/// Size of the read buffer, which can take several small replies at once.
 const BUFFER: usize = 16 << 10;
-/// Pieces up to this size go out together.
+/// Segments up to this size are coalesced into one write.
 const GATHER: usize = 16 << 10;
 
-/// A call that the server makes, and where its answer goes.
+/// A callback from the server.
 #[derive(Debug)]
 pub(crate) struct Callback {
     pub record: Bytes,
-    /// The connection it came on.
+    /// The connection on which it arrived, and on which to reply.
     pub link: Arc<Link>,
 }
 
-/// Who waits for a reply.
+/// A call that awaits its reply.
 #[derive(Debug)]
 struct Waiting {
     reply: oneshot::Sender<Bytes>,
     weight: usize,
 }
+
+/// A record to be written, and the permit of the mutation that it belongs to.
+type Outgoing = (Encoded, Option<Permit>);
 
 /// The connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,15 +67,17 @@ pub(crate) struct Closed;
 pub(crate) struct Link {
     /// The other end.
     pub peer: SocketAddr,
-    /// Cancelled when the connection is of no more use.
+    /// Cancelled when the connection is closed.
     pub closed: CancellationToken,
-    queue: mpsc::Sender<Encoded>,
+    queue: mpsc::Sender<Outgoing>,
     waiting: Mutex<Option<HashMap<u32, Waiting>>>,
     next_xid: AtomicU32,
     load: AtomicUsize,
     started: Instant,
     heard_ms: AtomicU64,
     answered: AtomicBool,
+    /// A NULL call was sent and nothing has been received since.
+    is_probed: AtomicBool,
 }
 
 impl Link {
@@ -79,7 +88,7 @@ impl Link {
         Ok(Self::within(peer, reader, writer, callbacks))
     }
 
-    /// The same on whatever carries bytes both ways.
+    /// Like `start`, on any byte stream.
     pub fn within(
         peer: SocketAddr,
         reader: impl AsyncRead + Send + Unpin + 'static,
@@ -97,27 +106,39 @@ impl Link {
             started: Instant::now(),
             heard_ms: AtomicU64::new(0),
             answered: AtomicBool::new(false),
+            is_probed: AtomicBool::new(false),
         });
         tokio::spawn(write_all(queued, writer, link.closed.clone()));
         tokio::spawn(read_all(link.clone(), reader, callbacks));
         link
     }
 
-    /// Sends what `build` makes with a fresh transaction id; `weight` is what it and its reply take on the wire.
-    /// Given up before it returns, nothing was sent.
+    /// Sends the record that `build` encodes for a new XID. `weight` is the estimated size of call and reply. If the
+    /// future is dropped before it completes, nothing was sent.
     pub async fn send(
         &self,
         weight: usize,
         build: impl FnOnce(u32) -> Encoded,
     ) -> Result<oneshot::Receiver<Bytes>, Closed> {
-        self.send_as(self.next_xid.fetch_add(1, Ordering::Relaxed), weight, build).await
+        self.send_with(None, weight, build).await
     }
 
-    /// As [`Link::send`] with a transaction id that the caller has chosen, other than those of all other calls under way
-    /// here.
+    /// As [`Link::send`]. The connection is reset if `permit` expires before the call is written.
+    pub async fn send_with(
+        &self,
+        permit: Option<Permit>,
+        weight: usize,
+        build: impl FnOnce(u32) -> Encoded,
+    ) -> Result<oneshot::Receiver<Bytes>, Closed> {
+        self.send_as(self.next_xid.fetch_add(1, Ordering::Relaxed), permit, weight, build).await
+    }
+
+    /// As [`Link::send_with`], with a transaction ID that the caller has chosen. No other call in flight on this
+    /// connection may have it.
     pub async fn send_as(
         &self,
         xid: u32,
+        permit: Option<Permit>,
         weight: usize,
         build: impl FnOnce(u32) -> Encoded,
     ) -> Result<oneshot::Receiver<Bytes>, Closed> {
@@ -129,10 +150,10 @@ impl Link {
         match self.waiting.lock().as_mut() {
             Some(waiting) => {
                 if waiting.is_empty() {
-                    // Silence counts from when something was asked.
+                    // Measure silence from the first outstanding call.
                     self.hear();
                 }
-                // One that is sent again on the same connection: only the last one is waited for.
+                // A retransmission on the same connection replaces the earlier waiter.
                 if let Some(before) = waiting.insert(xid, Waiting { reply, weight }) {
                     self.load.fetch_sub(before.weight, Ordering::Relaxed);
                 }
@@ -140,21 +161,33 @@ impl Link {
             None => return Err(Closed),
         }
         self.load.fetch_add(weight, Ordering::Relaxed);
-        place.send(build(xid));
+        place.send((build(xid), permit));
         Ok(receiver)
     }
 
-    /// Sends an answer to a callback; it is lost if too much waits to be sent, and the server asks again.
-    pub fn answer(&self, record: Encoded) {
-        let _ = self.queue.try_send(record);
+    /// Sends a NULL call if the connection has been silent for `silence`. Its reply shows that the source is only slow.
+    /// `xid` is for a caller that chooses the transaction IDs on this connection.
+    pub fn probe(&self, silence: Duration, (program, version): (u32, u32), xid: Option<u32>) {
+        if self.silent_for() < silence || self.is_probed.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let xid = xid.unwrap_or_else(|| self.next_xid.fetch_add(1, Ordering::Relaxed));
+        let mut writer = Writer::new();
+        CallHeader { xid, program, version, procedure: PROC_NULL, credential: Credential::None }.encode(&mut writer);
+        let _ = self.queue.try_send((writer.finish(), None));
     }
 
-    /// Bytes of calls and replies under way.
+    /// Sends the reply to a callback. It is dropped if the queue is full, and the server then retries.
+    pub fn answer(&self, record: Encoded) {
+        let _ = self.queue.try_send((record, None));
+    }
+
+    /// Estimated bytes of calls and replies in flight.
     pub fn load(&self) -> usize {
         self.load.load(Ordering::Relaxed)
     }
 
-    /// How long the server has said nothing although it was asked.
+    /// How long nothing has been received while calls were outstanding.
     pub fn silent_for(&self) -> Duration {
         if self.waiting.lock().as_ref().is_none_or(HashMap::is_empty) {
             return Duration::ZERO;
@@ -163,7 +196,7 @@ impl Link {
         self.started.elapsed().saturating_sub(heard)
     }
 
-    /// Whether anything ever came over it.
+    /// Whether any data has been received on this connection.
     pub fn has_answered(&self) -> bool {
         self.answered.load(Ordering::Relaxed)
     }
@@ -185,7 +218,7 @@ impl Link {
                 }
             }
             (Some(_), Some(0)) => {
-                // One that finds no room is asked again by a server that gets no answer.
+                // Drop the callback if the queue is full. The server will retry it.
                 let _ = callbacks.try_send(Callback { record, link: self.clone() });
             }
             _ => self.closed.cancel(),
@@ -194,7 +227,7 @@ impl Link {
 }
 
 async fn write_all(
-    mut queued: mpsc::Receiver<Encoded>,
+    mut queued: mpsc::Receiver<Outgoing>,
     mut writer: impl AsyncWrite + Unpin,
     closed: CancellationToken,
 ) {
@@ -202,7 +235,10 @@ async fn write_all(
         let mut records = Vec::new();
         let mut small = BytesMut::new();
         while queued.recv_many(&mut records, 32).await > 0 {
-            for record in records.drain(..) {
+            for (record, permit) in records.drain(..) {
+                if permit.is_some_and(|permit| !permit.is_valid()) {
+                    return Err(io::ErrorKind::ConnectionAborted.into());
+                }
                 small.extend_from_slice(&marker(record.len()));
                 for segment in record.segments() {
                     if segment.len() <= GATHER {
@@ -221,8 +257,9 @@ async fn write_all(
         io::Result::Ok(())
     };
     tokio::select! {
-        _ = writing => {}
+        biased;
         () = closed.cancelled() => {}
+        _ = writing => {}
     }
     closed.cancel();
 }
@@ -257,7 +294,7 @@ impl<R: AsyncRead + Unpin> Records<R> {
             if body.len() + length > REPLY_MAX {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "the record is too long"));
             }
-            // Exactly as long as the record: slices of it are kept for long.
+            // Allocate no more than the record needs, because slices of it are cached for a long time.
             body.reserve(length);
             let end = body.len() + length;
             let here = length.min(self.buffer.len());
@@ -293,6 +330,7 @@ impl<R: AsyncRead + Unpin> Records<R> {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         self.link.answered.store(true, Ordering::Relaxed);
+        self.link.is_probed.store(false, Ordering::Relaxed);
         self.link.hear();
         Ok(())
     }

@@ -1,9 +1,8 @@
-//! What the sources on a network have in common: connections, credentials, pauses, pieces.
-//!
-//! Owns: what does not depend on the protocol's version. Never does: knowing what a call means.
+//! RPC support shared by the NFSv3 and NFSv4 sources: connections, credentials, timeouts, backoff and I/O splitting.
 
 pub(crate) mod credential;
 pub(crate) mod link;
+pub(crate) mod mark;
 pub(crate) mod patience;
 pub(crate) mod pause;
 pub(crate) mod pieces;

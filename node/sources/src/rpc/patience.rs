@@ -1,34 +1,35 @@
-//! How long a question waits for its answer.
-//!
-//! Owns: since when a source has been down, giving up. Never does: knowing what is asked, judging whether a source is down.
+//! Timeouts for calls to a source, and the outage state that shortens them.
 
 use std::{future::Future, time::Duration};
 
-use forebay_vfs::SourceError;
+use forebay_vfs::{SourceError, mutation::Permit};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},
 };
 
-/// How long a source may be down before who only asks is told so: longer than it takes to connect anew.
+/// Read-only calls fail once the source has been down this long. It is longer than a reconnect takes.
 const DOWN_PATIENCE: Duration = Duration::from_millis(800);
+
+/// The longest that a fetch waits for a source that is alive.
+const FETCH_MAX: Duration = Duration::from_secs(600);
 
 /// Whether a source is down, and since when.
 #[derive(Debug)]
 pub(crate) struct Outage(watch::Sender<Option<Instant>>);
 
 impl Outage {
-    /// Of a source that was not reached yet.
+    /// Starts in the down state, because the source has not been reached yet.
     pub fn new() -> Self {
         Self(watch::Sender::new(Some(Instant::now())))
     }
 
-    /// Whether the source is known not to answer.
+    /// Whether the source is down.
     pub fn is_on(&self) -> bool {
         self.0.borrow().is_some()
     }
 
-    /// Notes whether the source is down; `true` if that is news.
+    /// Records whether the source is down. Returns `true` if the state changed.
     pub fn set(&self, down: bool) -> bool {
         self.0.send_if_modified(|since| {
             let is_news = since.is_some() != down;
@@ -39,8 +40,8 @@ impl Outage {
         })
     }
 
-    /// Returns when the source has been down for `patience`: at once if it has been already, or everything that is asked while it is away, of which
-    /// much can be told without it, would take as long again.
+    /// Completes when the current outage has lasted for the given time. That counts from the start of the outage, so
+    /// that later requests, many of which the cache can serve, do not each wait again.
     async fn lasts(&self, patience: Duration) {
         let mut watching = self.0.subscribe();
         loop {
@@ -54,7 +55,8 @@ impl Outage {
     }
 }
 
-/// Something that only asks: it is given up after `limit`, and then `silent` is called; or earlier, if the source is down.
+/// Runs a read-only request. It fails early if the source is down. Otherwise it fails after `limit`, and calls
+/// `silent`.
 pub(crate) async fn asking<T>(
     work: impl Future<Output = Result<T, SourceError>>,
     outage: &Outage,
@@ -72,11 +74,42 @@ pub(crate) async fn asking<T>(
     }
 }
 
+/// Runs `work` while the permit, if there is one, is valid. `None`: it expired.
+pub(crate) async fn guarded<T>(permit: Option<&Permit>, work: impl Future<Output = T>) -> Option<T> {
+    match permit {
+        Some(permit) => permit.guard(work).await,
+        None => Some(work.await),
+    }
+}
+
+/// Runs a fetch until it completes or the source is down. `check_links` is called twice per `call_timeout`, and detects
+/// the outage of a source that has become silent.
+pub(crate) async fn fetching<T>(
+    work: impl Future<Output = Result<T, SourceError>>,
+    outage: &Outage,
+    call_timeout: Duration,
+    check_links: impl Fn(),
+) -> Result<T, SourceError> {
+    let watchdog = async {
+        let deadline = Instant::now() + FETCH_MAX;
+        while Instant::now() < deadline {
+            sleep(call_timeout / 2).await;
+            check_links();
+        }
+    };
+    tokio::select! {
+        biased;
+        done = work => done,
+        () = outage.lasts(DOWN_PATIENCE.min(call_timeout)) => Err(SourceError::Unavailable),
+        () = watchdog => Err(SourceError::Unavailable),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// How long it takes until whoever asks a source that says nothing is told so.
+    /// The time until a request to an unresponsive source fails.
     async fn given_up(outage: &Outage, limit: Duration) -> Duration {
         let began = Instant::now();
         let work = std::future::pending::<Result<(), SourceError>>();

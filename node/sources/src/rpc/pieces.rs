@@ -1,8 +1,7 @@
-//! Cutting what is longer than one call may carry.
-//!
-//! Owns: where it is cut. Never does: sending.
+//! Splits I/O that exceeds the maximum size of one call.
 
-/// Cuts `count` bytes into as few equal pieces of at most `most` as there must be, whole pages where that can be.
+/// Splits `count` bytes into the fewest pieces of at most `most` bytes, as (offset, length). The pieces are of about
+/// equal size, and whole pages where possible.
 pub(crate) fn pieces(count: u32, most: u32) -> impl Iterator<Item = (u32, u32)> {
     let number = count.div_ceil(most.max(1)).max(1);
     let even = count.div_ceil(number);

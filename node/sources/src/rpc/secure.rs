@@ -1,6 +1,4 @@
-//! Connections to sources that are to be encrypted (RFC 9289).
-//!
-//! Owns: whether one is. Never does: speak in the clear where TLS is wanted.
+//! RPC-with-TLS for connections to sources (RFC 9289). There is no fallback to plaintext in this module.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -10,19 +8,19 @@ use tokio::{net::TcpStream, sync::mpsc, time::timeout};
 
 use super::link::{Callback, Link};
 
-/// What is wanted of a connection.
+/// Connection parameters.
 pub(crate) struct Wanted<'a> {
-    /// Program and version that are spoken on it.
+    /// The RPC program and version.
     pub program: (u32, u32),
-    /// What the source's certificate is judged by; `None`: nothing is encrypted.
+    /// TLS configuration, which verifies the source's certificate. `None`: no TLS.
     pub encrypts: Option<&'a Arc<ClientConfig>>,
-    /// Whose certificate it must be.
+    /// The name that the certificate must match.
     pub host: &'a str,
-    /// How long it may take to agree.
+    /// Timeout for the TLS handshake.
     pub limit: Duration,
 }
 
-/// Uses a connection that stands as it is, or within TLS.
+/// Starts a link on a connected stream, after a TLS handshake if one is required.
 pub(crate) async fn begin(
     stream: TcpStream,
     wanted: &Wanted<'_>,

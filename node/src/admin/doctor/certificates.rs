@@ -1,6 +1,6 @@
-//! Judges what clients encrypt by: certificates that are over, or soon will be, and those that nobody believes.
+//! Findings about TLS for clients: expired, expiring or unusable certificates, wrong names, and a missing client CA.
 //!
-//! Owns: the thresholds and the sentences. Never does: read files or the clock.
+//! The functions are pure: they read neither files nor the clock.
 
 use std::time::Duration;
 
@@ -10,23 +10,24 @@ use super::{Finding, Severity, say};
 use crate::encryption::{Examined, Life};
 
 const DAY: u64 = 86_400;
-/// Certificates for years are renewed by people, who want to know a month before, and cannot wait in the last week.
+/// Warning thresholds for long-lived certificates, which are renewed manually.
 const SOON: u64 = 30 * DAY;
 const URGENT: u64 = 7 * DAY;
-/// Shorter ones are renewed by programs, most often when a third is left.
+/// Thresholds for short-lived certificates, as divisors of the validity period. Automated renewal usually happens when
+/// a third is left.
 const SOON_PART: u64 = 3;
 const URGENT_PART: u64 = 12;
 
-/// What there is to say of certificates.
+/// The state of the node's TLS configuration.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CertificateSample {
-    /// Since 1970.
+    /// Time since the Unix epoch.
     pub now: Duration,
-    /// `None`: nobody can encrypt.
+    /// `None`: TLS is not configured.
     pub examined: Option<Examined>,
-    /// Some authority is believed when a client shows a certificate.
+    /// A CA for client certificates is configured.
     pub believes_clients: bool,
-    /// Exports that want clients to encrypt, and those of them that want a certificate.
+    /// Exports that require TLS but no client certificate. Those that require one are in `by_certificate`.
     pub encrypted: Vec<String>,
     pub by_certificate: Vec<String>,
 }
@@ -136,7 +137,7 @@ mod tests {
             (6 * 24, 365, Some((Severity::Warning, "in 6 days"))),
             (30, 365, Some((Severity::Warning, "in 30 hours"))),
             (-1, 365, Some((Severity::Critical, "has expired on 2027-01-15"))),
-            // Renewed each day by a program.
+            // A certificate that is renewed daily.
             (9, 1, None),
             (7, 1, Some((Severity::Info, "in 7 hours"))),
             (1, 1, Some((Severity::Warning, "in 1 hours"))),

@@ -1,9 +1,7 @@
-//! Judges two samples: what bounds the node between them.
+//! Finds bottlenecks by comparing two samples. The functions are pure.
 //!
-//! Owns: the thresholds and the sentences. Never does: read anything; it is a function of its arguments.
-//!
-//! A part is suspected only while work waits for it (by Little's law, time spent waiting over time passed is how many waited on
-//! average), so an idle node has no findings however slow its source is.
+//! A component is reported only while work waits for it, so an idle node has no findings however slow its source is. By
+//! Little's law, total waiting time divided by elapsed time is the average number of waiting requests.
 
 use super::{
     Figures, Finding, Severity, certificates,
@@ -11,52 +9,52 @@ use super::{
     say,
 };
 
-/// Calls waiting on a source on average below which it holds nobody up.
+/// Average number of outstanding calls below which a source is not a bottleneck.
 const WAITING_MIN: f64 = 0.5;
-/// Fewer messages between two samples say nothing about a source.
+/// Minimum RPCs between two samples for a meaningful result.
 const CALLS_MIN: f64 = 10.0;
-/// Seconds that a file server of the same network needs at most; billed cloud file systems take 1 to 3 ms.
+/// Highest normal round-trip time to a file server on the same network. Cloud file systems take 1 to 3 ms.
 const RTT_HIGH_S: f64 = 0.01;
-/// Seconds of queueing below which slots are not short, whatever the round trip is.
+/// Queueing time below which slots are never reported as scarce.
 const QUEUE_HIGH_S: f64 = 0.001;
-/// Queueing of this many round trips: with more slots those calls would be answered already.
+/// Queueing time, in round trips, above which more slots would help.
 const QUEUE_ROUND_TRIPS: f64 = 2.0;
-/// Hours ahead at which an operator can still do something about a balance.
+/// Warn this many hours before a balance is empty, so that an operator can react.
 const EMPTY_SOON_HOURS: f64 = 24.0;
-/// Insertions waiting for the device on average: below, single bursts are being absorbed as they should.
+/// Average number of insertions waiting for the device, below which the queue is only absorbing bursts.
 const INSERTS_WAITING: f64 = 0.5;
-/// Share of the write queue that counts as full; one chunk more would wait.
+/// Fill level at which the write queue counts as full.
 const QUEUE_FULL: f64 = 0.95;
-/// Chunks asked for between two samples from which on a ratio means something.
+/// Minimum chunk lookups between two samples for a meaningful hit ratio.
 const CHUNKS_MIN: u64 = 100;
-/// A cache that fits has nearly all its hits; below half most readers wait for the next tier.
+/// Hit ratio below which most reads wait for the next tier.
 const HIT_RATIO_LOW: f64 = 0.5;
-/// Evictions per chunk asked for, above which chunks go because of those that come. A cold cache that fills evicts nothing.
+/// Evictions per chunk lookup above which the cache is thrashing. A cold cache that is filling evicts nothing.
 const EVICTIONS_HIGH: f64 = 0.1;
-/// The working set is told as a multiple up to here; beyond, hits are too few to say.
+/// Largest working set estimate, as a multiple of the cache. Beyond it, hits are too rare for an estimate.
 const MULTIPLE_MAX: f64 = 10.0;
-/// Share of all cores; the rest is what the kernel's network threads need.
+/// Fraction of all cores that counts as saturated. The kernel's network threads need the rest.
 const CPU_HIGH: f64 = 0.85;
-/// Share of the memory limit from which on the kernel may kill the process.
+/// Fraction of the memory limit at which the process risks an OOM kill.
 const MEMORY_HIGH: f64 = 0.95;
-/// Share of a link's speed: headers take the rest.
+/// Fraction of a link's speed that counts as saturated. Headers take the rest.
 const LINK_HIGH: f64 = 0.85;
-/// GETATTR, LOOKUP and ACCESS a second that are no trifle.
+/// Rate of GETATTR, LOOKUP and ACCESS operations per second that counts as high.
 const METADATA_HIGH: f64 = 1000.0;
-/// So many of them for each READ: clients revalidate more than they read.
+/// Metadata operations per READ above which clients mostly revalidate.
 const METADATA_PER_READ: f64 = 10.0;
-/// Names answered here that show that a storm stays in this node.
+/// Name cache hit ratio above which a metadata storm does not reach the source.
 const NAME_HITS_HIGH: f64 = 0.9;
-/// Seconds a call waits inside the node that clients notice beside a network's.
+/// Queueing time inside the node that is noticeable next to network latency.
 const CALL_QUEUE_HIGH_S: f64 = 0.005;
-/// Failures that are no accident of one client's.
+/// Minimum layout errors to report. Fewer may be an isolated problem of one client.
 const LAYOUT_ERRORS_MIN: u64 = 3;
-/// READs of one client far into files.
+/// Minimum READs at large offsets by one client without layouts to report.
 const READS_HERE_MIN: u64 = 50;
-/// Calls between the samples from which on their mean wait means something.
+/// Minimum client calls between two samples for a meaningful mean queueing time.
 const CALLS_IN_MIN: u64 = 100;
 
-/// What bounds the node, the worst first; empty if nothing does.
+/// Returns the node's findings, most severe first.
 pub fn diagnose(before: &Sample, after: &Sample) -> Vec<Finding> {
     let seconds = (after.at_s - before.at_s).max(0.001);
     let mut found = Vec::new();
@@ -84,7 +82,7 @@ pub fn diagnose(before: &Sample, after: &Sample) -> Vec<Finding> {
     found
 }
 
-/// What the node did meanwhile.
+/// Computes the node's activity between two samples.
 pub fn figures(before: &Sample, after: &Sample) -> Figures {
     let seconds = (after.at_s - before.at_s).max(0.001);
     let rate = |then: u64, now: u64| now.saturating_sub(then) as f64 / seconds;
@@ -153,13 +151,13 @@ fn source(then: &SourceSample, now: &SourceSample, seconds: f64, found: &mut Vec
             millis(queue)
         );
         let advice = "The source or the way to it is slow. Ask it less: warm what will be wanted (`forebay warm`), believe \
-                      longer (acregmin, acdirmin, policy=scratch), or put the node nearer to it.";
+                      longer (acregmin, acdirmin, policy=read-mostly), or put the node nearer to it.";
         say(found, Severity::Warning, "source-latency", why, advice);
     }
 }
 
 fn budget(then: &SourceSample, now: &SourceSample, seconds: f64, found: &mut Vec<Finding>) {
-    let advice = "Ask less of the source: longer windows (acregmin, acdirmin) or policy=scratch, a cache that holds what is \
+    let advice = "Ask less of the source: longer windows (acregmin, acdirmin) or policy=read-mostly, a cache that holds what is \
                   read; or give it more: provisioned or elastic throughput, and `budget=` to match.";
     let url = &now.url;
     let delayed = now.delayed.saturating_sub(then.delayed);
@@ -220,7 +218,7 @@ fn store(then: &CacheSample, now: &CacheSample, seconds: f64, found: &mut Vec<Fi
     }
 }
 
-/// Chunks found in RAM, on NVMe, and nowhere.
+/// RAM hits, NVMe hits and misses between two samples.
 fn asked(then: &CacheSample, now: &CacheSample) -> (u64, u64, u64) {
     let since = |of: fn(&CacheSample) -> u64| of(now).saturating_sub(of(then));
     (since(|cache| cache.ram_hits), since(|cache| cache.nvme_hits), since(|cache| cache.misses))
@@ -272,7 +270,7 @@ fn working_set(then: &CacheSample, now: &CacheSample, found: &mut Vec<Finding>) 
     }
 }
 
-/// How much larger than the cache what is read must be: of chunks read evenly the share that fits is found.
+/// Estimates the working set as a multiple of the cache. With uniform access, the hit ratio is the fraction that fits.
 fn larger(hits: f64) -> String {
     let multiple = 1.0 / hits.max(0.001);
     if multiple > MULTIPLE_MAX {
@@ -340,7 +338,7 @@ fn clients(before: &Sample, after: &Sample, seconds: f64, found: &mut Vec<Findin
             1 => " and another client".into(),
             more => format!(" and {more} others"),
         };
-        // Whatever a client calls itself is text.
+        // The client chooses its name, so escape it.
         let first = first.escape_debug();
         let why =
             format!("{first}{others}: large files are read through this node, and not from the nodes that have them");
@@ -370,8 +368,7 @@ fn clients(before: &Sample, after: &Sample, seconds: f64, found: &mut Vec<Findin
         let ratio = hits / (hits + misses);
         why += &format!("; {} of the names were known here", percent(ratio));
         if ratio < NAME_HITS_HIGH && after.sources.iter().any(|source| !source.scratch) {
-            advice +=
-                " Here: policy=scratch for exports whose files do not change, so that names are not asked for again.";
+            advice += " Here: policy=read-mostly for exports whose files do not change, so that names are not asked for again.";
         }
     }
     say(found, Severity::Warning, "metadata", why, &advice);
@@ -406,7 +403,7 @@ fn percent(share: f64) -> String {
     format!("{:.0} %", share * 100.0)
 }
 
-/// Bytes in words.
+/// Formats a byte count with a binary unit.
 pub fn bytes(count: f64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let power = (count.max(1.0).log2() / 10.0).floor().clamp(0.0, 4.0);

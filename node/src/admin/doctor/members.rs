@@ -1,13 +1,12 @@
-//! Judges a cluster by who is there: findings of all its nodes, and of those that tell nothing.
-//!
-//! Owns: the sentences about nodes that are silent or lost, and about who leads. Never does: ask; it is a function of its arguments.
+//! Merges the findings of all nodes, and adds those about unresponsive or failed nodes and a missing leader. The
+//! functions are pure.
 
 use std::collections::BTreeMap;
 
 use super::{ClusterDiagnosis, Diagnosis, Finding, Found, NodeFigures, Severity};
 use crate::admin::cluster::{Member, Members};
 
-/// All findings, the worst first. `members` is `None` for a node on its own.
+/// All findings, most severe first. `members` is `None` for a standalone node.
 pub fn gather(members: Option<&Members>, told: BTreeMap<u64, Result<Diagnosis, String>>) -> ClusterDiagnosis {
     let silent = told.iter().filter_map(|(node, told)| Some((*node, told.as_ref().err()?.clone()))).collect();
     let mut findings = members.map_or_else(Vec::new, |members| of_members(members, &silent));
@@ -21,14 +20,14 @@ pub fn gather(members: Option<&Members>, told: BTreeMap<u64, Result<Diagnosis, S
     ClusterDiagnosis { findings, nodes }
 }
 
-/// The worst first, the same things together, then by node.
+/// Sorts by descending severity, then by kind, then by node.
 pub fn sort(findings: &mut [Found]) {
     findings.sort_by_cached_key(|Found { node, finding }| {
         (std::cmp::Reverse(finding.severity), finding.what.clone(), *node)
     });
 }
 
-/// What is wrong with who is there. `silent`: nodes that were asked and told nothing, and why.
+/// Findings about membership. `silent` maps each node that did not respond to its error.
 pub fn of_members(members: &Members, silent: &BTreeMap<u64, String>) -> Vec<Found> {
     let mut found = Vec::new();
     let mut say = |node, severity, what: &str, why: String, advice: &str| {

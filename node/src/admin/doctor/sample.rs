@@ -1,7 +1,6 @@
-//! Everything the doctor looks at, at one moment, as plain numbers.
+//! A snapshot of the numbers that the doctor evaluates, read from the node's metrics and from the kernel.
 //!
-//! Owns: reading it, from the node's own metrics and from what the kernel tells of the process. Never does: judge. What
-//! cannot be read is zero or absent, and then nothing is found there.
+//! A value that cannot be read is zero or absent, and produces no finding.
 
 use std::{
     path::Path,
@@ -15,7 +14,7 @@ use forebay_store::QUEUE_BYTES;
 use super::certificates::CertificateSample;
 use crate::{admin::AdminState, encryption::examine, source::network::NetworkSource};
 
-/// A source. Sums are since the node's start.
+/// One source. Totals are since the node's start.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct SourceSample {
     pub export: String,
@@ -35,7 +34,7 @@ pub struct SourceSample {
     pub stale: u64,
     pub name_hits: u64,
     pub name_misses: u64,
-    /// The export believes for long (`policy=scratch`).
+    /// The export has `policy=read-mostly`.
     pub scratch: bool,
 }
 
@@ -56,7 +55,7 @@ pub struct CacheSample {
     pub insert_wait_s: f64,
 }
 
-/// What clients ask.
+/// Totals of client requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct NfsSample {
     pub operations: u64,
@@ -67,33 +66,33 @@ pub struct NfsSample {
     pub calls: u64,
     pub queue_s: f64,
     pub sent_bytes: u64,
-    /// What clients could not read from nodes that they were sent to.
+    /// pNFS reads that clients reported as failed.
     pub layout_errors: u64,
-    /// Calls of users with as many groups as a call can carry.
+    /// Calls whose AUTH_SYS group list is full.
     pub full_groups: u64,
-    /// Tickets of clients that were no good.
+    /// Kerberos tickets that were rejected.
     pub refused_tickets: u64,
 }
 
-/// What the kernel tells of the process.
+/// The process's resource usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct ProcessSample {
     /// Seconds of CPU used.
     pub cpu_s: f64,
-    /// Cores it may use, its control group's quota included.
+    /// Available cores, taking the cgroup quota into account.
     pub cores: f64,
-    /// Bytes of memory it has.
+    /// Resident memory in bytes.
     pub resident_bytes: u64,
-    /// Bytes it may have: its control group's limit, or the machine's memory; 0 if unknown.
+    /// The lower of the cgroup limit and the machine's memory, in bytes; `u64::MAX` if neither is known.
     pub memory_limit: u64,
 }
 
 /// A network interface.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct LinkSample {
-    /// As `ip link` calls it.
+    /// The interface name, as in `ip link`.
     pub name: String,
-    /// Bytes a second, each way.
+    /// Link speed in bytes per second, in each direction.
     pub speed: f64,
     pub received_bytes: u64,
     pub sent_bytes: u64,
@@ -101,22 +100,22 @@ pub struct LinkSample {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Sample {
-    /// Seconds since any fixed moment.
+    /// Monotonic seconds since an arbitrary origin.
     pub at_s: f64,
     pub sources: Vec<SourceSample>,
     pub cache: Option<CacheSample>,
     pub nfs: NfsSample,
     pub process: ProcessSample,
     pub links: Vec<LinkSample>,
-    /// Clients that read large files here without ever having asked which node has them, and how often.
+    /// Clients that read large files without ever having requested a layout, and their READ counts.
     pub without_layouts: Vec<(String, u64)>,
-    /// Exports whose users have the groups that clients send.
+    /// Exports that use the group lists that clients send.
     pub groups_sent: Vec<String>,
     pub certificates: CertificateSample,
 }
 
 impl Sample {
-    /// As it is now.
+    /// Takes a sample.
     pub fn take(state: &AdminState) -> Self {
         let (network, tree) = (&state.network, state.server.namespace.tree());
         let cache = network.cache().map(|cache| cache.stats());
@@ -154,7 +153,7 @@ fn groups_sent(tree: &Tree) -> Vec<String> {
     tree.exports().iter().filter(|one| goes_by_clients(&one.options)).map(|one| one.name.clone()).collect()
 }
 
-/// What there is to say of the node's certificates, in front of these exports.
+/// Samples the node's TLS configuration for these exports.
 fn certificate_sample<'a>(
     state: &AdminState,
     exports: impl Iterator<Item = (&'a String, &'a ExportOptions)>,
@@ -170,7 +169,7 @@ fn certificate_sample<'a>(
     sample
 }
 
-/// The same of a node that begins to serve what it was told to.
+/// Samples the TLS configuration for the exports that are configured at startup.
 pub fn certificates_at_start(state: &AdminState) -> CertificateSample {
     certificate_sample(state, state.configured.iter().map(|export| (&export.name, &export.options)))
 }
@@ -237,7 +236,7 @@ fn process_sample(process: &Path, group: &Path) -> ProcessSample {
     let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
     let status = read(&process.join("status"));
     let machine = kilobytes(&read(Path::new("/proc/meminfo")), "MemTotal:");
-    // The group's own directory where control groups are version 2, else nothing is known.
+    // Only cgroup v2 is supported. Otherwise no cgroup limit is found.
     let own = read(&process.join("cgroup"));
     let own = own.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
     let limit = read(&group.join(own).join("memory.max")).trim().parse::<u64>().ok();
@@ -257,19 +256,19 @@ fn kilobytes(text: &str, name: &str) -> u64 {
 
 /// User and system time out of `/proc/self/stat` (fields 14 and 15, in clock ticks).
 fn cpu_seconds(stat: &str) -> f64 {
-    // The second field is a name and may have anything in it.
+    // The second field is the process name, which may contain any character.
     let after_name = stat.rsplit(')').next().unwrap_or_default();
     let fields = after_name.split_whitespace().skip(11).take(2);
     let ticks: u64 = fields.filter_map(|field| field.parse::<u64>().ok()).sum();
     ticks as f64 / rustix::param::clock_ticks_per_second() as f64
 }
 
-/// Interfaces that say how fast they are.
+/// The interfaces that report a link speed.
 fn links(class: &Path) -> Vec<LinkSample> {
     let number = |path: &Path| std::fs::read_to_string(path).ok()?.trim().parse::<i64>().ok();
     let link = |entry: std::fs::DirEntry| {
         let path = entry.path();
-        // Megabits a second; -1 or an error where nobody knows.
+        // Megabits per second; -1 or an error if unknown.
         let speed = number(&path.join("speed")).filter(|speed| *speed > 0)?;
         let bytes = |which: &str| number(&path.join("statistics").join(which)).map_or(0, i64::unsigned_abs);
         let name = entry.file_name().to_string_lossy().into_owned();

@@ -1,7 +1,7 @@
-//! What happened: the differences between what a node sees now and what it saw a second ago.
+//! Derives events by comparing consecutive snapshots of the node's state, and logs the most recent ones.
 //!
-//! Owns: what counts as an event, its sentence, and the latest of them. Never does: look or keep time; a function of what it was given.
-//! Invariant: the first look at anything is no event, so a node that starts does not tell of what was there before.
+//! The functions are pure. The first observation of anything is not an event, so a starting node does not report
+//! earlier history.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,55 +10,53 @@ use forebay_meta::state::NodeState;
 use super::view::EventView;
 use crate::admin::doctor::Severity;
 
-/// Events that are remembered.
+/// Capacity of the event log.
 const EVENTS: usize = 100;
-/// Files taken back a second from which on it is a storm: each is a question more for its next reader.
+/// Grant invalidations per second at which a storm begins. Each costs the file's next reader a request.
 const STORM: f64 = 500.0;
-/// And from which on it is over.
+/// The rate below which the storm is over.
 const CALM: f64 = 50.0;
-/// Clients of a node that went come one after the other; when none has come for so many looks they are told of together.
+/// Samples without growth after which adopted clients are reported. They arrive one by one, but make one event.
 const SETTLED: u32 = 3;
 
-/// What a node sees at a moment.
+/// A snapshot of the state from which events are derived.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scene {
-    /// The cluster's nodes: where in its life each is, and the epoch of its latest start.
+    /// The cluster's nodes, each with its membership state and boot epoch.
     pub nodes: BTreeMap<u64, (NodeState, u32)>,
-    /// Those who said lately that they go.
+    /// Nodes that recently announced a graceful departure.
     pub departed: Vec<u64>,
-    /// Who led last.
+    /// The last known leader.
     pub leader: Option<u64>,
-    /// The ring's epoch, and how many own files.
+    /// The ring epoch and the number of ring members.
     pub ring: (u64, usize),
-    /// Whether the source of an export answers; those that never have are not in it.
+    /// Whether each export's source is reachable. Sources that have never responded are omitted.
     pub sources: BTreeMap<String, bool>,
-    /// The cache's store failed.
+    /// The NVMe store has failed.
     pub store_failed: bool,
-    /// Owners take files back by the hundred.
+    /// An invalidation storm is in progress.
     pub is_stormy: bool,
-    /// Clients that went on here after their node had gone, so far.
+    /// Total clients adopted from other nodes.
     pub taken_over: u64,
 }
 
-/// Something that happened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// How bad it is.
     pub severity: Severity,
-    /// What it is, in a word.
+    /// A stable identifier for the kind of event.
     pub what: &'static str,
-    /// The same as a sentence.
+    /// A description for operators.
     pub text: String,
-    /// It happened to this node, not to the cluster: others do not see it.
+    /// The event concerns only this node, so other nodes do not observe it.
     pub is_own: bool,
 }
 
-/// Whether owners take back so many files that it is a storm; `was`: it was one a moment ago.
+/// Whether the invalidation rate amounts to a storm, with hysteresis. `was`: the previous result.
 pub fn is_stormy(was: bool, recalls_per_second: f64) -> bool {
     recalls_per_second >= if was { CALM } else { STORM }
 }
 
-/// A count that is told once it has stopped growing.
+/// A debounced counter, whose value is reported once it has stopped growing.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Settling {
     latest: u64,
@@ -73,7 +71,7 @@ impl Settling {
         self.record(now)
     }
 
-    /// Takes the count as it is now; what is to be told of it.
+    /// Records the current count, and returns the last settled one.
     pub fn record(&mut self, now: u64) -> u64 {
         self.looks = if now == self.latest { self.looks.saturating_add(1) } else { 0 };
         self.latest = now;
@@ -84,7 +82,7 @@ impl Settling {
     }
 }
 
-/// What happened between two looks.
+/// The events between two snapshots.
 pub fn changes(before: &Scene, after: &Scene) -> Vec<Event> {
     let mut events = Vec::new();
     let mut say = |severity, what, text, is_own| events.push(Event { severity, what, text, is_own });
@@ -145,7 +143,8 @@ fn counted(count: u64, one: &str, many: &str) -> String {
     if count == 1 { format!("1 {one}") } else { format!("{count} {many}") }
 }
 
-/// What became of a node; `said_so`: if it is gone, it said that it goes. It may have drained and gone between two looks.
+/// The event for a node's change of state. `said_so`: the node announced its departure, which identifies a drain that
+/// completed between two snapshots.
 fn fate(
     before: Option<&(NodeState, u32)>,
     after: &(NodeState, u32),
@@ -158,7 +157,7 @@ fn fate(
         (Joining | Serving, Lost) if !said_so => Some((Severity::Warning, "node-lost", "is lost")),
         (Joining | Serving | Draining, Lost) => Some((Severity::Info, "node-left", "has left")),
         (Joining | Serving, Draining) => Some((Severity::Info, "node-drains", "drains")),
-        // Its first process has an epoch as well, which it gets just after it has joined.
+        // A new node has epoch 0 until just after it joins. That first change is not a restart.
         (Joining | Serving | Draining, Joining | Serving) if *epoch != 0 && *epoch != after.1 => {
             Some((Severity::Info, "node-restarted", "was started again"))
         }
@@ -166,12 +165,12 @@ fn fate(
     }
 }
 
-/// The latest events, with their moments.
+/// The most recent events with their times.
 #[derive(Debug, Default)]
 pub struct Log(VecDeque<(u64, Event)>);
 
 impl Log {
-    /// Something happened.
+    /// Appends an event, and drops the oldest if the log is full.
     pub fn note(&mut self, at_ms: u64, event: Event) {
         if self.0.len() == EVENTS {
             self.0.pop_front();
@@ -179,7 +178,7 @@ impl Log {
         self.0.push_back((at_ms, event));
     }
 
-    /// The latest first, as node `me` tells them.
+    /// The events, newest first, as node `me` reports them.
     pub fn told(&self, now_ms: u64, me: u64) -> Vec<EventView> {
         let view = |(at_ms, event): &(u64, Event)| EventView {
             age_ms: now_ms.saturating_sub(*at_ms),
@@ -299,7 +298,7 @@ mod tests {
         before.nodes.insert(2, (NodeState::Lost, 5));
         let whats: Vec<_> = changes(&before, &scene()).into_iter().map(|event| event.what).collect();
         assert_eq!(whats, ["node-back", "store-back", "recall-storm-over"]);
-        // The first start of a node that has just joined is no other event.
+        // The first start of a node that has just joined is not a separate event.
         before = Scene { nodes: [(4, (NodeState::Joining, 0))].into(), ..Scene::default() };
         let after = Scene { nodes: [(4, (NodeState::Serving, 9))].into(), ..Scene::default() };
         assert_eq!(changes(&before, &after), []);

@@ -1,6 +1,6 @@
-//! Reads what a node does now: from its own counters, by their handles.
+//! Reads this node's counters for the live view.
 //!
-//! Owns: which number is where. Never does: keep or judge any; render text. It is done once a second on every node, so it must cost next to nothing.
+//! This runs every second on every node, so it reads the counters directly and renders no text.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::{
     source::{Source, network::NetworkSource},
 };
 
-/// What clients were served of each export since it came.
+/// Bytes served per export since it was added.
 pub fn exports(admin: &AdminState) -> BTreeMap<String, Tiers<u64>> {
     let served = |volume: &dyn Volume| match Source::of(volume) {
         Some(Source::Cached(source)) => source.counters().served(),
@@ -29,12 +29,12 @@ pub fn exports(admin: &AdminState) -> BTreeMap<String, Tiers<u64>> {
     tree.exports().iter().map(|export| (export.name.clone(), served(&*export.volume))).collect()
 }
 
-/// The node's cache; without one, nothing.
+/// The cache's statistics; zeros if there is no cache.
 pub fn cache(admin: &AdminState) -> Stats {
     admin.network.cache().map(|cache| cache.stats()).unwrap_or_default()
 }
 
-/// What was counted so far; `served` is known already.
+/// The current totals. The caller has already computed `served`.
 pub fn sums(admin: &AdminState, cache: &Stats, served: Tiers<u64>) -> Sums {
     let metrics = &admin.server.metrics;
     Sums {
@@ -52,14 +52,14 @@ pub fn sums(admin: &AdminState, cache: &Stats, served: Tiers<u64>) -> Sums {
     }
 }
 
-/// How things are; `before`: how they were a second ago, `taken_over`: clients of other nodes that are here now.
+/// The current snapshot. `before` is the previous one, and `taken_over` the number of adopted clients.
 pub fn scene(admin: &AdminState, cache: &Stats, recorder: &Recorder, before: Option<&Scene>, taken_over: u64) -> Scene {
     let (lately, seconds) = recorder.lately();
     let was_up = |export: &str| before.is_some_and(|before| before.sources.contains_key(export));
     let sources = admin.network.sources();
     let answering = sources.iter().map(|source| (source.export.clone(), source.counters.is_up()));
     let mut scene = Scene {
-        // One that has never answered is not one that stopped.
+        // A source that has never responded must not be reported as having failed.
         sources: answering.filter(|(export, is_up)| *is_up || was_up(export)).collect(),
         store_failed: cache.degraded,
         is_stormy: is_stormy(before.is_some_and(|before| before.is_stormy), lately.recalls as f64 / seconds),
@@ -67,7 +67,7 @@ pub fn scene(admin: &AdminState, cache: &Stats, recorder: &Recorder, before: Opt
         ..Scene::default()
     };
     if let Some(cluster) = &admin.cluster {
-        // Between two leaders there is none; that is no event of its own.
+        // Keep the previous leader during an election, which is not an event in itself.
         scene.leader = cluster.plane.group().status().leader.or_else(|| before.and_then(|before| before.leader));
         if let Some(view) = &*cluster.view.borrow() {
             scene.nodes = view.nodes.iter().map(|(node, record)| (node.0, (record.state, record.epoch))).collect();
@@ -78,7 +78,7 @@ pub fn scene(admin: &AdminState, cache: &Stats, recorder: &Recorder, before: Opt
     scene
 }
 
-/// What the node does now.
+/// The node's current activity.
 pub fn node(admin: &AdminState, recorder: &Recorder) -> NodeView {
     let server = &admin.server;
     let (lately, seconds) = recorder.lately();
@@ -124,7 +124,7 @@ pub fn node(admin: &AdminState, recorder: &Recorder) -> NodeView {
     }
 }
 
-/// File servers, as node `me` finds them.
+/// The remote sources as node `me` sees them.
 pub fn sources(admin: &AdminState, me: u64) -> Vec<SourceView> {
     let view = |source: &NetworkSource| {
         let (outlook, _) = source.metered.outlook();

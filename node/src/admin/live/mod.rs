@@ -1,9 +1,10 @@
-//! What the cluster does now, whichever node is asked: `GET /v1/live`, and the page at `/` that shows it.
+//! The live view of the cluster, available from any node: `GET /v1/live`, and the page at `/` that shows it.
 //!
-//! Owns: a sample a second of this node, asking the others for theirs, the page. Never does: change anything; judge by itself ([`whole`] does).
-//! Invariants: however many look, all nodes are asked at most once in [`FRESH`]; what a node keeps for it has a fixed size.
+//! Each node samples itself once per second into fixed-size buffers. The responding node queries its peers at most once
+//! per [`FRESH`], however many viewers there are.
 //!
-//! [`recorder`], [`events`], [`slowest`] and [`whole`] are pure, [`look`] reads this node, [`view`] is the form of the answer.
+//! [`recorder`], [`events`] and [`whole`] are pure, [`look`] reads this node's counters, and [`view`] defines the
+//! response.
 
 pub mod events;
 mod look;
@@ -38,22 +39,23 @@ use super::{
     AdminState,
     cluster::Members,
     others::{self, Answered, Question},
+    waits::{RecentWaits, Waits, WithWaits},
 };
 
-/// Between two samples.
+/// The sampling interval.
 const TICK: Duration = Duration::from_secs(1);
-/// An answer serves everybody who asks within this time: a little less than pages wait between two questions.
+/// How long a response is cached: slightly less than the page's polling interval.
 const FRESH: Duration = Duration::from_millis(700);
-/// Another node answers within this time, or is shown without figures.
+/// Timeout for a peer's response. A slower peer is shown without metrics.
 const WITHIN: Duration = Duration::from_millis(900);
 
-/// What a node tells of itself, and what it knows of the others.
+/// The state behind the live view.
 #[derive(Debug)]
 pub struct Live {
     pub(super) admin: AdminState,
     began: Instant,
     kept: Mutex<Kept>,
-    /// The latest answer, and when it was made. Who holds the lock makes the next one for all who wait.
+    /// The cached response and its time. The lock coalesces concurrent requests.
     latest: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
 }
 
@@ -61,20 +63,21 @@ pub struct Live {
 struct Kept {
     recorder: Recorder,
     exports: Exports,
+    waits: RecentWaits,
     scene: Option<Scene>,
     log: Log,
     taken_over: Settling,
-    /// Each node's share of a ring, and the ring's epoch.
+    /// A ring epoch, and each node's share of that ring.
     shares: (u64, BTreeMap<u64, f64>),
 }
 
 impl Live {
-    /// Of this node. It has seen nothing before [`Live::watch`].
+    /// Creates the state. It has no samples until [`Live::watch`] runs.
     pub fn new(admin: AdminState) -> Arc<Self> {
         Arc::new(Self { admin, began: Instant::now(), kept: Mutex::default(), latest: tokio::sync::Mutex::default() })
     }
 
-    /// Looks once a second, for ever.
+    /// Takes a sample every second. Never returns.
     pub async fn watch(&self) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -96,6 +99,7 @@ impl Live {
         let kept = &mut *self.kept.lock();
         let served = kept.exports.record(now_ms, exports);
         kept.recorder.record(now_ms, look::sums(&self.admin, &cache, served));
+        kept.waits.record(now_ms, || Waits::of(&self.admin.network));
         let taken_over = kept.taken_over.record(metrics.taken_over.sum());
         let scene = look::scene(&self.admin, &cache, &kept.recorder, kept.scene.as_ref(), taken_over);
         if let Some(before) = &kept.scene {
@@ -108,7 +112,7 @@ impl Live {
         self.admin.server.home().node.0
     }
 
-    /// What this node tells of itself. `into_ms`: how long ago a step of the history ended.
+    /// This node's report. `into_ms`: the time since the last history step boundary.
     pub fn told(&self, into_ms: u64) -> Told {
         let (me, now_ms) = (self.me(), self.now_ms());
         let mut slowest = self.admin.server.metrics.slowest.all();
@@ -126,23 +130,45 @@ impl Live {
         }
     }
 
-    /// What all nodes tell.
-    async fn whole(&self) -> Whole {
-        // Before anybody is asked: who is lost meanwhile is still one that should have answered.
+    /// The waits of this node's clients in the last ten minutes.
+    pub(super) fn waits(&self) -> Waits {
+        self.kept.lock().waits.in_window(Waits::of(&self.admin.network))
+    }
+
+    /// Collects and merges the reports of all nodes.
+    async fn whole(&self) -> WithWaits<Whole> {
+        // Read the membership first: a node that fails during the request was still expected to respond.
         let members = self.admin.cluster.as_deref().map(Members::of);
         let into_ms = self.now_ms() % STEP_MS;
         let mine = self.told(into_ms);
-        let mut told = match &self.admin.cluster {
-            Some(cluster) => others::ask_all::<Told>(cluster, Question::Live { into_ms }, WITHIN).await,
+        let reports = match &self.admin.cluster {
+            Some(cluster) => others::ask_all::<WithWaits<Told>>(cluster, Question::Live { into_ms }, WITHIN).await,
             None => Answered::new(),
         };
+        let mut waits = self.waits();
+        let mut split = |report: WithWaits<Told>| {
+            waits.add(report.waits);
+            report.rest
+        };
+        let mut told: Answered<Told> =
+            reports.into_iter().map(|(node, report)| (node, report.map(&mut split))).collect();
+        let own_sources = mine.sources.clone();
         told.insert(self.me(), Ok(mine));
         let mut whole = whole::whole(self.me(), members.as_ref(), &self.shares(), told);
+        // Every node reports all of a cluster-wide budget, so the sum over the nodes is wrong for it.
+        for source in
+            self.admin.network.sources().iter().filter(|source| matches!(source.limiting_budget(), Some((.., true))))
+        {
+            let own = own_sources.iter().find(|own| own.export == source.export);
+            if let (Some(own), Some(sum)) = (own, whole.sources.iter_mut().find(|sum| sum.export == source.export)) {
+                sum.budget = own.budget;
+            }
+        }
         whole.takes_token = self.admin.access.takes_token();
-        whole
+        WithWaits { rest: whole, waits }
     }
 
-    /// Each node's share of the ring. It is counted anew when the ring turns.
+    /// Each node's share of the ring, cached per ring epoch.
     fn shares(&self) -> BTreeMap<u64, f64> {
         let Some(ring) = self.admin.network.coherence().and_then(|coherence| coherence.ring()) else {
             return BTreeMap::new();

@@ -1,7 +1,6 @@
-//! The live page: one document with everything in it, and rules by which a browser runs nothing else.
+//! The live page: one self-contained document, which fetches its data from `/v1/live`.
 //!
-//! Owns: putting its parts together. Never does: put data into it; the page asks `/v1/live` for that, as anybody may.
-//! Invariant: a browser takes no script, style or picture from anywhere, and gives no other page this one to frame.
+//! Its Content Security Policy forbids external scripts, styles and images, and framing by other pages.
 
 use axum::{
     http::header,
@@ -20,7 +19,7 @@ const SCRIPT: &str = concat!(
 );
 
 pub(super) async fn answer() -> Response {
-    // Only what carries this number is run or applied, and nobody can know it beforehand.
+    // The browser accepts only scripts and styles that carry this unpredictable nonce.
     let nonce = uuid::Uuid::new_v4().simple().to_string();
     let policy = format!(
         "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
@@ -47,10 +46,10 @@ mod tests {
         let page = document("abc");
         assert!(!page.contains("{nonce}") && !page.contains("{style}") && !page.contains("{script}"));
         assert_eq!(page.matches("nonce=\"abc\"").count(), 2, "a style and a script");
-        // Names of markup languages are no addresses that anybody asks.
+        // The SVG namespace URI is never fetched.
         let elsewhere = page.replace("http://www.w3.org/2000/svg", "");
         assert!(!elsewhere.contains("http://") && !elsewhere.contains("https://") && !elsewhere.contains("url("));
-        // What the policy would refuse.
+        // Constructs that the policy would block.
         for refused in [" style=\"", " onclick", "innerHTML", "eval("] {
             assert!(!page.contains(refused), "{refused}");
         }

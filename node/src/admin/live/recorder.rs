@@ -1,7 +1,7 @@
-//! What a node did in the last ten minutes, out of a sample a second.
+//! Computes rates and a ten-minute history from one sample per second.
 //!
-//! Owns: the samples, and what follows from them. Never does: read a clock or a counter; it is a function of what it was given.
-//! Invariant: it takes the same memory however long the node runs, for each export at most [`MINUTES`] rows.
+//! The module is pure: it reads neither clocks nor counters. Its memory is bounded, with at most [`MINUTES`] rows per
+//! export.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,28 +13,28 @@ use super::view::{ExportView, History};
 /// A step of the history.
 pub const STEP_MS: u64 = 5_000;
 const STEPS: u64 = WINDOW_MS / STEP_MS;
-/// A step is told once all nodes have a sample from beyond its end: else its last bar would grow afterwards.
+/// A step is reported only once all nodes have a sample after its end. Otherwise the last bar would grow later.
 const LAG_MS: u64 = 1_500;
-/// Rates are over so long: over one second they jump about, over ten they come late.
+/// The window for rates. One second is too noisy, and ten seconds lag too much.
 const LATELY_MS: u64 = 3_000;
-/// The window, the step that has begun, and some more since no clock ticks evenly.
+/// Capacity: the window, the current step, and a margin for irregular ticks.
 const SAMPLES: usize = 620;
-/// Rows for each export: the window, and the minute that has begun.
+/// Rows per export: the window and the current minute.
 const MINUTES: usize = 11;
 const MINUTE_MS: u64 = 60_000;
 
-/// What was counted from the node's start to some moment.
+/// Totals since the node's start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sums {
-    /// Bytes.
+    /// Bytes served, by tier.
     pub served: Tiers<u64>,
     pub read: u64,
-    /// Of it, what clients came here for of their own accord.
+    /// The part of `read` that clients read directly through pNFS.
     pub straight: u64,
     pub written: u64,
     pub operations: u64,
     pub relayed: u64,
-    /// Files that their owners took back.
+    /// Grants that file owners invalidated.
     pub recalls: u64,
     pub ram_hits: u64,
     pub nvme_hits: u64,
@@ -71,7 +71,7 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// So much was counted until `at_ms`, of any clock that does not go back.
+    /// Records the totals at the monotonic time `at_ms`.
     pub fn record(&mut self, at_ms: u64, sums: Sums) {
         if self.samples.back().is_some_and(|(last, _)| *last >= at_ms) {
             return;
@@ -82,7 +82,7 @@ impl Recorder {
         self.samples.push_back((at_ms, sums));
     }
 
-    /// What came to be in the `within_ms` before the last sample, and in how many seconds.
+    /// The growth of the totals in the `within_ms` before the last sample, and the seconds covered.
     fn within(&self, within_ms: u64) -> (Sums, f64) {
         let (Some((first, _)), Some((last, now))) = (self.samples.front(), self.samples.back()) else {
             return (Sums::default(), 1.0);
@@ -91,17 +91,17 @@ impl Recorder {
         (now.since(self.at(from)), ((last - from) as f64 / 1000.0).max(0.001))
     }
 
-    /// What was counted lately, and in how many seconds: for rates.
+    /// The growth of the totals over the rate window, and the seconds covered.
     pub fn lately(&self) -> (Sums, f64) {
         self.within(LATELY_MS)
     }
 
-    /// What was counted in the whole window.
+    /// The growth of the totals over the whole window.
     pub fn in_window(&self) -> Sums {
         self.within(WINDOW_MS).0
     }
 
-    /// What was counted until a moment. Between two samples it grew evenly; before the first, and after the last, it did not grow.
+    /// The totals at `at_ms`, interpolated linearly between samples and constant outside them.
     fn at(&self, at_ms: u64) -> Sums {
         let place = self.samples.partition_point(|(at, _)| *at <= at_ms);
         let before = place.checked_sub(1).and_then(|place| self.samples.get(place));
@@ -115,7 +115,8 @@ impl Recorder {
         }
     }
 
-    /// What was served in steps. `into_ms`: how long ago one ended; so steps of several nodes are the same, whatever their clocks say.
+    /// The serving rate per step. `into_ms` is the time since the last step boundary, which aligns the steps of all
+    /// nodes regardless of their clocks.
     pub fn history(&self, now_ms: u64, into_ms: u64) -> History {
         let into_ms = into_ms % STEP_MS;
         let age_ms = if into_ms < LAG_MS { into_ms + STEP_MS } else { into_ms };
@@ -133,22 +134,22 @@ impl Recorder {
     }
 }
 
-/// What clients read of each export, and of all.
+/// Bytes served per export and in total.
 #[derive(Debug, Default)]
 pub struct Exports {
-    /// As it was last told, by export.
+    /// The most recent totals, by export.
     last: BTreeMap<String, Tiers<u64>>,
-    /// The same, a row a minute.
+    /// One snapshot of `last` per minute.
     minutes: VecDeque<(u64, BTreeMap<String, Tiers<u64>>)>,
     total: Tiers<u64>,
 }
 
 impl Exports {
-    /// The exports that there are now, and what clients were served of each since it came. Returns what they were served of all that there ever were.
+    /// Records the totals of the current exports. Returns the total of all exports, including removed ones.
     pub fn record(&mut self, at_ms: u64, now: BTreeMap<String, Tiers<u64>>) -> Tiers<u64> {
         for (name, served) in &now {
             let before = self.last.get(name).copied().unwrap_or_default();
-            // One that went and came again begins anew.
+            // An export that was removed and added again restarts from zero.
             let before = if before.total() > served.total() { Tiers::default() } else { before };
             self.total = self.total.plus(served.zip(before).map(|(now, before)| now.saturating_sub(before)));
         }
@@ -162,7 +163,7 @@ impl Exports {
         self.total
     }
 
-    /// What they were served of each in about the whole window, in order of their names.
+    /// Bytes served per export over about the whole window, ordered by name.
     pub fn in_window(&self) -> Vec<ExportView> {
         let Some((_, oldest)) = self.minutes.front() else { return Vec::new() };
         let view = |(name, served): (&String, &Tiers<u64>)| {
@@ -184,7 +185,7 @@ mod tests {
         Tiers { ram, source, ..Tiers::default() }
     }
 
-    /// A node that serves `rate` bytes a second from memory, sampled at these moments.
+    /// A node that serves `rate` bytes per second from RAM, sampled at these times.
     fn steady(rate: u64, at_ms: impl IntoIterator<Item = u64>) -> Recorder {
         let mut recorder = Recorder::default();
         for at in at_ms {
@@ -196,7 +197,7 @@ mod tests {
 
     #[test]
     fn steps_are_even_however_unevenly_samples_came() {
-        // A second each, some late, one missing, and five seconds of sleep.
+        // One sample per second, with some late, some missing, and a gap of five seconds.
         let ticks = (0..700_u64).filter(|second| second % 97 != 0 && !(600..605).contains(second));
         let recorder = steady(1_000_000, ticks.map(|second| second * 1000 + second * 37 % 400));
         for into in [0, 1_499, 1_500, 4_999] {
@@ -244,7 +245,7 @@ mod tests {
         let seen = exports.in_window();
         assert_eq!((seen[0].served, seen[1].served), (served(900, 100), served(0, 10)));
         assert_eq!(seen[0].served.hit_ratio(), Some(0.9));
-        // Removed, and added again: it counts from nothing.
+        // An export that is removed and added again counts from zero.
         assert_eq!(exports.record(31 * 60_000, all(&[("/b", 0, 30)])), served(2700, 330));
         assert_eq!(exports.record(32 * 60_000, all(&[("/a", 5, 0), ("/b", 0, 30)])), served(2705, 330));
         assert_eq!(exports.in_window().len(), 2);

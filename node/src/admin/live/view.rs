@@ -1,7 +1,8 @@
-//! What the live page and `forebay top` show, as `GET /v1/live` answers it.
+//! The response of `GET /v1/live`, which the live page and `forebay top` show, and the reports that nodes exchange for
+//! it.
 //!
-//! Owns: the form of the answer, and of what nodes tell each other for it. Never does: read or judge anything.
-//! Moments are told as how long ago they were, so clocks of nodes and of browsers need not agree. A field that an older node does not tell is empty.
+//! Times are ages, so the clocks of nodes and browsers need not agree. A field that an earlier release does not send
+//! gets its default value.
 
 pub use forebay_cache::tiers::Tiers;
 pub use forebay_server::slowest::SlowView;
@@ -9,41 +10,40 @@ use serde::{Deserialize, Serialize};
 
 use crate::admin::doctor::{Found, Severity};
 
-/// A node's memory or store for data.
+/// One cache tier of a node: RAM or NVMe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StoreView {
-    /// Bytes in it.
+    /// Bytes in use.
     pub used: u64,
-    /// Bytes that it may have; 0: there is none.
+    /// Capacity in bytes; 0 if the tier is absent.
     pub capacity: u64,
-    /// Chunks found there in the last ten minutes.
+    /// Chunk hits in the last ten minutes.
     pub hits: u64,
 }
 
-/// What became of delegations since the node began.
+/// Delegation totals since the node's start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DelegationView {
-    /// How often a client got one.
+    /// Delegations granted.
     pub given: u64,
-    /// Somebody else wanted the file.
+    /// Delegations recalled because of a conflicting access.
     pub recalled: u64,
-    /// Taken away from clients that did not answer.
+    /// Delegations revoked from unresponsive clients.
     pub revoked: u64,
-    /// Calls that clients are known not to have sent.
+    /// Calls that delegations are known to have saved.
     pub spared: u64,
 }
 
-/// What a node does now. Rates are over the last seconds.
+/// A node's current activity. Rates cover the last few seconds.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeView {
     /// The program's version.
     pub version: String,
-    /// "serving", "draining" or "cut off": without a lease, so that it changes nothing.
+    /// "serving", "draining" or "cut off". A node that is cut off has no node lease and sends no mutations.
     pub state: String,
-    /// Since its start.
     pub uptime_seconds: u64,
     pub connections: u64,
     /// Clients whose sessions are here.
@@ -51,17 +51,16 @@ pub struct NodeView {
     pub opens: u64,
     /// Byte-range locks.
     pub locks: u64,
-    /// Files that clients may work on without asking.
+    /// Delegations that clients currently hold.
     pub delegated: u64,
-    /// How that came about.
     pub delegations: DelegationView,
     /// NFS operations a second.
     pub operations: f64,
-    /// Calls a second that were sent on to another node.
+    /// Calls per second that were relayed to another node.
     pub relayed: f64,
     /// Bytes a second that clients read.
     pub read: u64,
-    /// Of it, what clients read straight from this node since it has the data, whichever node they have mounted.
+    /// The part of `read` that clients read directly from this node through pNFS.
     pub straight: u64,
     /// Bytes a second that clients wrote.
     pub written: u64,
@@ -69,31 +68,31 @@ pub struct NodeView {
     pub ram: StoreView,
     /// Cached data on NVMe.
     pub nvme: StoreView,
-    /// Chunks found in neither, in the last ten minutes.
+    /// Chunk misses in the last ten minutes.
     pub misses: u64,
-    /// The store failed: data is cached in memory alone.
+    /// The NVMe store has failed, so data is cached only in RAM.
     pub store_failed: bool,
-    /// Cores that it uses.
+    /// Cores in use.
     pub cores_used: f64,
-    /// Cores that it may use.
+    /// Cores available.
     pub cores: f64,
-    /// Bytes of memory that the process has.
+    /// Resident memory in bytes.
     pub resident_bytes: u64,
 }
 
-/// Bytes a second in steps, the oldest first.
+/// Bytes per second in fixed steps, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct History {
-    /// How long a step is.
+    /// The length of a step.
     pub step_ms: u64,
-    /// How long ago the last one ended.
+    /// Time since the end of the last step.
     pub age_ms: u64,
-    /// For each step and place.
+    /// One value per step for each tier.
     pub served: Tiers<Vec<u64>>,
 }
 
-/// What clients read of an export.
+/// Bytes served from an export.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ExportView {
@@ -103,19 +102,19 @@ pub struct ExportView {
     pub served: Tiers<u64>,
 }
 
-/// How a source's budget stands. Each node has its own; these are all nodes' together.
+/// The state of a source's budget, for one node or summed over all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BudgetView {
-    /// Metered bytes a second that are used, over about ten minutes.
+    /// Metered bytes per second, averaged over about ten minutes.
     pub used: f64,
-    /// Metered bytes a second that may be used for ever; `None`: there is no limit.
+    /// Sustainable rate in metered bytes per second; `None` if there is no limit.
     pub baseline: Option<f64>,
     /// Bytes left to burst with, if there is such a balance.
     pub balance: Option<f64>,
     /// How the balance changes, bytes a second; negative while it drains.
     pub slope: f64,
-    /// Until the first node's balance is empty; `None`: none drains.
+    /// Hours until the first node's balance is empty; `None` if no balance is draining.
     pub hours_to_empty: Option<f64>,
 }
 
@@ -125,40 +124,39 @@ pub struct BudgetView {
 pub struct SourceView {
     pub export: String,
     pub url: String,
-    /// Nodes that it does not answer.
+    /// Nodes that cannot reach it.
     pub silent_to: Vec<u64>,
     pub budget: BudgetView,
 }
 
-/// Something that happened.
+/// An entry of the event log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventView {
-    /// How long ago.
+    /// Time since the event.
     pub age_ms: u64,
-    /// How bad it is.
     pub severity: Severity,
-    /// What it is, in a word that does not change.
+    /// A stable identifier for the kind of event.
     pub what: String,
-    /// The same as a sentence.
+    /// A description for operators.
     pub text: String,
-    /// Nodes that it happened to; empty: it is about the whole cluster.
+    /// The affected nodes; empty if the event concerns the whole cluster.
     #[serde(default)]
     pub nodes: Vec<u64>,
 }
 
-/// All that a node tells of itself.
+/// One node's report about itself.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Told {
     pub now: NodeView,
-    /// Bytes a second by where they come from.
+    /// Bytes per second by tier.
     pub served: Tiers<u64>,
-    /// The same over time.
+    /// The history of `served`.
     pub history: History,
     pub exports: Vec<ExportView>,
     pub sources: Vec<SourceView>,
     pub slowest: Vec<SlowView>,
-    /// What it saw happen.
+    /// The events that the node observed.
     pub events: Vec<EventView>,
 }
 
@@ -166,17 +164,17 @@ pub struct Told {
 #[serde(default)]
 pub struct ClusterView {
     pub name: String,
-    /// Who leads, if somebody does.
+    /// The Raft leader, if there is one.
     pub leader: Option<u64>,
     /// The ring's epoch.
     pub ring: u64,
 }
 
-/// A node, as the one that was asked knows it.
+/// A node as the responding node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeRow {
-    /// Its number.
+    /// The node ID.
     pub node: u64,
     /// "joining", "serving", "draining" or "lost".
     pub state: String,
@@ -188,35 +186,35 @@ pub struct NodeRow {
     pub address: String,
     /// The share of all files that it owns, 0 to 1.
     pub share: f64,
-    /// What it tells of itself.
+    /// The node's own report.
     pub now: Option<NodeView>,
-    /// Why it tells nothing.
+    /// Why there is no report.
     pub silence: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Whole {
-    /// The node that answers.
+    /// The responding node.
     pub me: u64,
-    /// `None`: it is on its own.
+    /// `None` for a standalone node.
     pub cluster: Option<ClusterView>,
-    /// Whether a token lets one act from a page.
+    /// Whether an admin token is configured, which enables actions from the page.
     pub takes_token: bool,
-    /// All nodes, in order of their numbers.
+    /// All nodes, ordered by ID.
     pub nodes: Vec<NodeRow>,
-    /// Bytes a second that clients of all are served now. Those of other nodes and of sources are whole chunks.
+    /// Bytes per second that all nodes serve. The peer and source tiers count whole chunks.
     pub served: Tiers<u64>,
-    /// The same over time.
+    /// The history of `served`.
     pub history: History,
-    /// What is served, by name.
+    /// The exports, ordered by name.
     pub exports: Vec<ExportView>,
     /// File servers.
     pub sources: Vec<SourceView>,
     /// The slowest operations of the last ten minutes, the slowest first.
     pub slowest: Vec<SlowView>,
-    /// What happened, the latest first.
+    /// Events, newest first.
     pub events: Vec<EventView>,
-    /// What is wrong, the worst first.
+    /// Current problems, most severe first.
     pub troubles: Vec<Found>,
 }

@@ -1,7 +1,6 @@
-//! Makes one picture of what nodes tell: sums, lists without repetitions, and what is wrong.
+//! Merges the nodes' reports into one view: sums, deduplicated lists, and problems.
 //!
-//! Owns: how things add up. Never does: ask, or read a clock; it is a function of its arguments.
-//! Invariant: a node that tells nothing is in the picture all the same, with why.
+//! The functions are pure. A node that does not respond is still listed, with the error.
 
 use std::collections::BTreeMap;
 
@@ -15,16 +14,16 @@ use crate::admin::{
     others::Answered,
 };
 
-/// Events that are shown.
+/// Maximum number of events shown.
 const EVENTS: usize = 100;
-/// Two nodes that see the same within this time saw one thing.
+/// Identical events within this time are merged.
 const SAME_MS: u64 = 10_000;
-/// A node that has just started is still connecting to its sources.
+/// Uptime below which a node may still be connecting to its sources.
 const YOUNG_S: u64 = 10;
-/// Hours ahead at which an operator can still do something about a balance.
+/// Warn this many hours before a balance is empty, so that an operator can react.
 const EMPTY_SOON_HOURS: f64 = 24.0;
 
-/// The whole cluster, or a node on its own (`members` is `None`), as node `me` shows it.
+/// Builds node `me`'s view of the cluster, or of a standalone node if `members` is `None`.
 pub fn whole(me: u64, members: Option<&Members>, shares: &BTreeMap<u64, f64>, told: Answered<Told>) -> Whole {
     let silent: BTreeMap<u64, String> =
         told.iter().filter_map(|(node, told)| Some((*node, told.as_ref().err()?.clone()))).collect();
@@ -32,7 +31,7 @@ pub fn whole(me: u64, members: Option<&Members>, shares: &BTreeMap<u64, f64>, to
     for row in &mut nodes {
         match told.get(&row.node) {
             Some(Ok(told)) => row.now = Some(told.now.clone()),
-            // One that joins answers once it is there.
+            // A joining node is not expected to respond yet.
             Some(Err(why)) if row.state != "joining" => row.silence = Some(why.clone()),
             _ => {}
         }
@@ -78,7 +77,7 @@ fn rows(me: u64, members: Option<&Members>, shares: &BTreeMap<u64, f64>) -> Vec<
     members.nodes.iter().map(row).collect()
 }
 
-/// Steps of the same length are added; others are another version's.
+/// Adds a history. One with different steps comes from another release and is ignored.
 fn add(sum: History, other: &History) -> History {
     if sum.step_ms == 0 {
         return other.clone();
@@ -126,7 +125,7 @@ fn sources(told: &[Told]) -> Vec<SourceView> {
         sum.budget.slope = one.slope + other.slope;
         sum.budget.baseline = both(one.baseline, other.baseline);
         sum.budget.balance = both(one.balance, other.balance);
-        // Each node has a part of its own, and waits when that is spent.
+        // Each node has its own part of the budget, and is throttled when that is spent.
         sum.budget.hours_to_empty = one.hours_to_empty.into_iter().chain(other.hours_to_empty).reduce(f64::min);
     }
     all.into_values().collect()
@@ -138,7 +137,7 @@ fn slowest(told: &[Told]) -> Vec<SlowView> {
     all.into_iter().take(ROWS).cloned().collect()
 }
 
-/// The latest first. What several nodes saw is one event; what happened to several of them has all their numbers.
+/// Merges events, newest first. Duplicates become one event that lists all affected nodes.
 fn events(told: &[Told]) -> Vec<EventView> {
     let mut all: Vec<&EventView> = told.iter().flat_map(|told| &told.events).collect();
     all.sort_by_key(|event| event.age_ms);
@@ -160,7 +159,7 @@ fn events(told: &[Told]) -> Vec<EventView> {
     kept
 }
 
-/// What nodes say is wrong with them, and with their sources.
+/// The problems that nodes report about themselves and their sources.
 fn troubles_of(nodes: &[NodeRow], sources: &[SourceView]) -> Vec<Found> {
     let mut found = Vec::new();
     let mut say = |node, severity, what: &str, why: String| {
@@ -210,9 +209,9 @@ mod tests {
         EventView { age_ms, severity: Severity::Info, what: "x".into(), text: text.into(), nodes: nodes.into() }
     }
 
-    /// What a node tells that serves 100 bytes a second.
+    /// The report of a node that serves 100 bytes per second.
     fn told(node: u64) -> Told {
-        // Half of what it fetched was for the other's readers.
+        // Half of what it fetched from the source was for its peer.
         let served = Tiers { ram: 80, peer: 10, source: 10, passed: 5, ..Tiers::default() };
         let budget = BudgetView {
             used: 2.0,

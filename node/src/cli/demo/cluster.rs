@@ -1,4 +1,4 @@
-//! The demo with several nodes: a source, nodes that form a cluster, one address that spreads clients over them.
+//! The cluster demo: a source, several nodes, and a load balancer.
 
 use std::{
     net::SocketAddr,
@@ -12,11 +12,11 @@ use tokio::net::{TcpListener, TcpStream};
 use super::{Arguments, LOOPBACK, driver::Driver, nodes::Process};
 use crate::admin::Status;
 
-/// Clients, over all nodes.
+/// Total number of clients.
 const CLIENTS: usize = 30;
-/// How long nodes may take to find together and to be sure of what is theirs.
+/// Timeout for the ring to reach the expected size.
 const TOGETHER: Duration = Duration::from_secs(30);
-/// Owners that have just begun wait for those that owned before them.
+/// Time allowed for the handoff after a ring change.
 const SETTLED: Duration = Duration::from_secs(4);
 
 pub(super) async fn show(arguments: &Arguments, tree: &Path, place: &Path) -> anyhow::Result<()> {
@@ -56,7 +56,7 @@ fn start_nodes(arguments: &Arguments, place: &Path, wire: SocketAddr) -> anyhow:
     let token = place.join("token");
     std::fs::write(&token, uuid::Uuid::new_v4().to_string())?;
     let at = |node: usize, port: u16| SocketAddr::from(([127, 0, 1, 1 + node as u8], port));
-    // Ports that are free now, the same for each node on an address of its own.
+    // All nodes use the same free ports, each on its own loopback address.
     let (control, peer) = (super::nodes::free_port()?, super::nodes::free_port()?);
     let seeds: Vec<String> = (0..arguments.nodes).map(|node| at(node, control).to_string()).collect();
     let ram = (u64::from(arguments.megabytes) << 20) + super::ROOM;
@@ -88,7 +88,7 @@ fn start_nodes(arguments: &Arguments, place: &Path, wire: SocketAddr) -> anyhow:
     Ok(nodes)
 }
 
-/// Until all nodes own files, and nobody who owned them before is believed any more.
+/// Waits until every node sees a ring of `members` nodes, and then for the handoff.
 fn wait_for_ring(nodes: &[Process], members: usize) -> anyhow::Result<()> {
     let begun = Instant::now();
     let there = |node: &Process| {
@@ -104,7 +104,7 @@ fn wait_for_ring(nodes: &[Process], members: usize) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One address for all nodes, as a network load balancer has: each connection goes to the next node.
+/// Starts a round-robin TCP load balancer, and returns its address.
 async fn balance(listen: SocketAddr, nodes: Vec<SocketAddr>) -> anyhow::Result<SocketAddr> {
     let listener = TcpListener::bind(listen).await.context("an address for the balancer")?;
     let address = listener.local_addr()?;
@@ -115,7 +115,7 @@ async fn balance(listen: SocketAddr, nodes: Vec<SocketAddr>) -> anyhow::Result<S
             tokio::spawn(async move {
                 let Ok(mut far) = TcpStream::connect(node).await else { return };
                 let _ = (near.set_nodelay(true), far.set_nodelay(true));
-                // Whichever end goes first ends it.
+                // An error on either side just ends the connection.
                 let _ = tokio::io::copy_bidirectional(&mut near, &mut far).await;
             });
         }
@@ -123,7 +123,7 @@ async fn balance(listen: SocketAddr, nodes: Vec<SocketAddr>) -> anyhow::Result<S
     Ok(address)
 }
 
-/// All clients read the whole file at once; what that took, and from whom.
+/// Has all clients read the whole file concurrently, and prints the time and the bytes per tier.
 async fn pass(
     what: &str,
     nodes: &[Process],

@@ -1,4 +1,4 @@
-//! What the demo's client does: writes, reads and lists, and looks at every byte.
+//! The demo's NFS client. It writes, reads and lists, and verifies every byte.
 
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
@@ -23,12 +23,12 @@ use forebay_proto::{
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-/// Calls under way at once.
+/// Calls in flight.
 const DEPTH: usize = 16;
 /// Bytes of a small file.
 pub(super) const SMALL_FILE: usize = 4096;
 
-/// Bytes that tell where they belong: a wrong block cannot pass for a right one.
+/// Generates position-dependent data, so that a misplaced block is detected.
 pub(super) fn pattern(seed: u64, length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];
     for (place, word) in bytes.chunks_exact_mut(8).zip(0..) {
@@ -51,7 +51,7 @@ pub(super) struct Opened {
     stateid: Stateid,
 }
 
-/// A session with the server that is shown.
+/// A session with the demo's server.
 pub(super) struct Driver {
     session: Session,
     chunk: u32,
@@ -62,13 +62,13 @@ impl Driver {
         Self::connect_as(server, "forebay-demo").await
     }
 
-    /// One of several clients.
+    /// Connects with a distinct client owner.
     pub(super) async fn connect_as(server: std::net::SocketAddr, owner: &str) -> anyhow::Result<Self> {
         let session = Session::open(&SessionOptions::new(server, owner, 0, 0)).await?;
         Ok(Self { session, chunk: IO_MAX })
     }
 
-    /// Says good-bye.
+    /// Closes the session.
     pub(super) async fn leave(self) -> anyhow::Result<()> {
         Ok(self.session.close().await?)
     }
@@ -109,7 +109,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Writes it in order, 1 MiB a call, and commits.
+    /// Writes the file sequentially, 1 MiB per call, and commits it.
     pub(super) async fn write(&self, file: &Opened, chunks: u64) -> anyhow::Result<()> {
         let calls = stream::iter(0..chunks).map(|chunk| async move {
             let data = Opaque::new(pattern(chunk, self.chunk as usize)).context("a chunk fits a call")?;
@@ -134,7 +134,7 @@ impl Driver {
         }
     }
 
-    /// Reads it in order.
+    /// Reads the file sequentially and verifies it.
     pub(super) async fn read(&self, file: &Opened, chunks: u64) -> anyhow::Result<()> {
         let calls = stream::iter(0..chunks).map(|chunk| async move {
             let data = self.read_at(file, chunk * u64::from(self.chunk), self.chunk).await?;
@@ -144,7 +144,7 @@ impl Driver {
         calls.buffer_unordered(DEPTH).try_collect().await
     }
 
-    /// Lists a directory of so many entries.
+    /// Lists a directory and checks the number of entries.
     pub(super) async fn list(&self, directory: &FileHandle, expected: u32) -> anyhow::Result<()> {
         let (mut cookie, mut verifier, mut found) = (0, [0; 8], 0);
         loop {
@@ -169,13 +169,16 @@ impl Driver {
 
     /// Opens, reads and closes each small file.
     pub(super) async fn read_small(&self, directory: &FileHandle, files: u32) -> anyhow::Result<()> {
-        let calls = stream::iter(0..files).map(|number| async move {
-            let file = self.open(directory, format!("file-{number:05}").as_bytes(), false).await?;
-            let data = self.read_at(&file, 0, SMALL_FILE as u32).await?;
-            ensure!(is_pattern(&data, u64::from(number), 0), "file {number} holds wrong bytes");
-            self.close(&file).await
-        });
+        let calls = stream::iter(0..files).map(|number| self.read_small_file(directory, number));
         calls.buffer_unordered(DEPTH).try_collect().await
+    }
+
+    /// Opens, reads, verifies and closes one small file.
+    pub(super) async fn read_small_file(&self, directory: &FileHandle, number: u32) -> anyhow::Result<()> {
+        let file = self.open(directory, format!("file-{number:05}").as_bytes(), false).await?;
+        let data = self.read_at(&file, 0, SMALL_FILE as u32).await?;
+        ensure!(is_pattern(&data, u64::from(number), 0), "file {number} holds wrong bytes");
+        self.close(&file).await
     }
 }
 

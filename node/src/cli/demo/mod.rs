@@ -1,8 +1,9 @@
-//! `forebay demo`: a file server, a cache in front of it, and a client, over real TCP.
+//! `forebay demo`: runs a file server, a cache in front of it, and a client, over real TCP.
 //!
-//! Owns: the order of what is shown. Never does: simulate; what is printed was measured, and every byte was looked at.
+//! All printed numbers are measured, and all data is verified.
 
 mod cluster;
+mod distance;
 mod driver;
 mod nodes;
 mod wire;
@@ -31,11 +32,11 @@ Examples:
   forebay demo --nodes 3
   forebay demo --keep        (goes on serving, for a mount of your own)";
 
-/// A source's clock must have moved on before what it says of its files can be told from later changes.
+/// Wait for the source's clock to advance, so that the sample files have stable versions.
 const SETTLE: Duration = Duration::from_millis(2200);
-/// Any port of this machine.
+/// Loopback, with any free port.
 const LOOPBACK: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-/// Memory of the cache beyond the large file.
+/// RAM cache in addition to the size of the large file.
 const ROOM: u64 = 128 << 20;
 
 /// Arguments.
@@ -105,7 +106,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
 }
 
 async fn show(arguments: &Arguments, tree: &Path, place: &Path) -> anyhow::Result<()> {
-    let (_source, wire) = start_source(arguments, tree, place).await?;
+    let (source, wire) = start_source(arguments, tree, place).await?;
     let store = place.join("cache");
     let start = || {
         let ram = (u64::from(arguments.megabytes) << 20) + ROOM;
@@ -125,12 +126,13 @@ async fn show(arguments: &Arguments, tree: &Path, place: &Path) -> anyhow::Resul
     println!("  {:<22} {} serves nfs://{wire}/demo", "cache", cache.nfs);
     pass("cold: nothing is here yet", &cache, arguments).await?;
     pass("warm: the same again", &cache, arguments).await?;
-    // What was read last is on its way to the disk.
+    // Let the most recently read data reach the disk.
     tokio::time::sleep(Duration::from_secs(1)).await;
     drop(cache);
     let cache = start()?;
     pass("restarted: the cache was killed with -9 and started again", &cache, arguments).await?;
     write_through(&cache, tree, arguments).await?;
+    distance::show(source.nfs, place).await?;
     println!("\nFrom any Linux host that reaches a cache served with --listen 0.0.0.0:2049:");
     println!("  mount -t nfs -o vers=4.2,hard HOST:/demo /mnt");
     if arguments.keep {
@@ -141,7 +143,7 @@ async fn show(arguments: &Arguments, tree: &Path, place: &Path) -> anyhow::Resul
     Ok(())
 }
 
-/// The file server, behind a wire that is as slow as one between machines; where the wire begins.
+/// Starts the file server behind an emulated link. Returns its process and the link's address.
 async fn start_source(arguments: &Arguments, tree: &Path, place: &Path) -> anyhow::Result<(Process, SocketAddr)> {
     let export = format!("/demo=file://{},no_root_squash", tree.display().to_string().replace(',', "%2C"));
     let source = Process::start(LOOPBACK, &place.join("source"), &["--export".into(), export])?;
@@ -154,7 +156,7 @@ async fn start_source(arguments: &Arguments, tree: &Path, place: &Path) -> anyho
     Ok((source, wire))
 }
 
-/// Reads everything once, and says how fast and where it came from.
+/// Reads everything once, and prints the rates and the tiers that served the data.
 async fn pass(what: &str, cache: &Process, arguments: &Arguments) -> anyhow::Result<()> {
     println!("\n{what}");
     let driver = Driver::connect(cache.nfs).await?;
@@ -169,7 +171,7 @@ async fn pass(what: &str, cache: &Process, arguments: &Arguments) -> anyhow::Res
     driver.leave().await
 }
 
-/// Writes a file through the cache, and looks at it at the source.
+/// Writes a file through the cache, and verifies it at the source.
 async fn write_through(cache: &Process, tree: &Path, arguments: &Arguments) -> anyhow::Result<()> {
     println!("\nwritten through: what the client was told is committed is at the source");
     let driver = Driver::connect(cache.nfs).await?;
@@ -201,19 +203,19 @@ async fn rate(
     Ok(())
 }
 
-/// Where the bytes came from, in shares.
+/// Formats each tier's share of the bytes, and the number of source calls.
 fn came_from(before: Served, after: Served) -> String {
     let tiers =
         [("RAM", after.ram - before.ram), ("NVMe", after.nvme - before.nvme), ("source", after.source - before.source)];
     let all: f64 = tiers.iter().map(|(_, bytes)| bytes).sum();
-    // Where no data was read there are no shares.
+    // Omit tiers that served nothing, which also avoids a division by zero.
     let shares = tiers.iter().filter(|(_, bytes)| *bytes > 0.0);
     let mut parts: Vec<_> = shares.map(|(tier, bytes)| format!("{:.0} % {tier}", bytes / all * 100.0)).collect();
     parts.push(format!("{:.0} source calls", after.calls - before.calls));
     parts.join(", ")
 }
 
-/// Runs one step of the preparation and says how long it took.
+/// Runs one preparation step and prints its duration.
 fn step(what: &str, work: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Result<()> {
     let begun = Instant::now();
     let done = work()?;
@@ -228,6 +230,7 @@ fn make_tree(tree: &Path, arguments: &Arguments) -> anyhow::Result<String> {
     for number in 0..arguments.files {
         std::fs::write(small.join(format!("file-{number:05}")), pattern(u64::from(number), SMALL_FILE))?;
     }
+    distance::make_files(tree)?;
     let mut large = std::fs::File::create(tree.join("large"))?;
     for chunk in 0..u64::from(arguments.megabytes) {
         large.write_all(&pattern(chunk, 1 << 20))?;

@@ -1,4 +1,4 @@
-//! The demo's processes: a file server and a cache, each a `forebay serve` of its own.
+//! The demo's child processes. The file server and each cache node are a `forebay serve`.
 
 use std::{
     net::{SocketAddr, TcpListener},
@@ -10,30 +10,28 @@ use std::{
 
 use anyhow::Context as _;
 
-/// How long a node may take until it serves.
+/// Timeout for a node to start serving.
 const START_MAX: Duration = Duration::from_secs(20);
 
-/// A node in a process of its own; it ends with this value, as if its power were cut.
+/// A node in a child process. Dropping this value kills it with SIGKILL.
 pub(super) struct Process {
     /// Where it serves NFS.
     pub nfs: SocketAddr,
-    /// Where it tells of itself.
+    /// Its admin address.
     pub admin: SocketAddr,
     child: Child,
     log: PathBuf,
 }
 
-/// Bytes that clients were served, by where they came from.
+/// Bytes served to clients, by tier.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Served {
-    /// Out of memory.
     pub ram: f64,
-    /// Off the disk.
     pub nvme: f64,
     pub source: f64,
     /// From other nodes of the cluster.
     pub peer: f64,
-    /// Calls that the source was asked.
+    /// Calls to the source.
     pub calls: f64,
 }
 
@@ -84,7 +82,7 @@ impl Process {
         asked.is_ok_and(|reply| reply.status_code == 200)
     }
 
-    /// What it served so far.
+    /// Reads the node's totals from its metrics.
     pub(super) fn served(&self) -> anyhow::Result<Served> {
         let reply = minreq::get(format!("http://{}/metrics", self.admin)).with_timeout(5).send()?;
         let text = reply.as_str()?;
@@ -106,12 +104,12 @@ impl Drop for Process {
     }
 }
 
-/// A port that nobody listened on, on any address, a moment ago.
+/// A port that was just free on all addresses.
 pub(super) fn free_port() -> anyhow::Result<u16> {
     Ok(free(SocketAddr::from(([0, 0, 0, 0], 0)))?.port())
 }
 
-/// A port that nobody listened on a moment ago.
+/// A socket address with a port that was just free.
 fn free(address: SocketAddr) -> anyhow::Result<SocketAddr> {
     let listener = TcpListener::bind(SocketAddr::new(address.ip(), 0)).context("a free port")?;
     Ok(listener.local_addr()?)

@@ -1,4 +1,4 @@
-//! A wire between two ends of one machine: as slow as one between machines.
+//! An emulated network link: a TCP proxy that adds latency and limits the rate.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -9,21 +9,21 @@ use tokio::{
     time::Instant,
 };
 
-/// Pieces on their way in one direction.
+/// Maximum pieces in flight per direction.
 const ON_THE_WAY: usize = 256;
-/// Bytes of a piece at most.
+/// Maximum bytes per piece.
 const PIECE: usize = 64 << 10;
 
-/// How slow it is, each way.
+/// The link's properties in each direction.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slowness {
-    /// How long a byte is on its way.
+    /// One-way latency.
     pub delay: Duration,
-    /// Bytes a second of each connection.
+    /// Bytes per second for each connection.
     pub rate: u64,
 }
 
-/// Forwards connections to `to` for as long as the runtime lives. Where to connect instead.
+/// Proxies connections to `to` until the runtime ends. Returns the proxy's address.
 pub(super) async fn start(to: SocketAddr, slowness: Slowness) -> std::io::Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?;

@@ -1,7 +1,7 @@
-//! `forebay top`: the live page's figures in a terminal.
+//! `forebay top`: the live view in a terminal.
 //!
-//! Owns: asking once a second, keys, and the terminal, which is as it was when this ends: after an error, a signal or a panic too. Never does: put
-//! figures into words ([`text`] does) or lay them out ([`screen`] does).
+//! This module polls once per second and handles keys. It restores the terminal on exit, including after an error,
+//! signal or panic. [`text`] formats the data and [`screen`] lays it out.
 
 mod screen;
 mod text;
@@ -37,11 +37,11 @@ Examples:
 Any node tells of its whole cluster. The same figures are on its live page: http://ADDR:PORT/
 Exit status: 0 ended by a key or a signal, or --once printed figures; 1 no node answers, 2 wrong arguments.";
 
-/// Between two questions.
+/// The polling interval.
 const EVERY: Duration = Duration::from_secs(1);
-/// A node that waits for others answers within a second.
+/// Request timeout. A node responds within a second, even if its peers do not.
 const PATIENCE_S: u64 = 3;
-/// How soon a key or an answer is noticed.
+/// Maximum delay until a key press or response is noticed.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Arguments.
@@ -56,14 +56,14 @@ pub struct Arguments {
     once: bool,
 }
 
-/// Shows the cluster until told to stop.
+/// Shows the cluster until the user quits.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     if arguments.once {
         print!("{}", text::plain(&ask(arguments.admin)?));
         return Ok(());
     }
     anyhow::ensure!(std::io::stdout().is_terminal(), "this is no terminal; `forebay top --once` prints plain text");
-    // Before the screen is taken: who has mistyped the address reads so where it stays.
+    // Fetch before switching screens, so that the error for a wrong address stays visible.
     let first = ask(arguments.admin)?;
     let is_over = watch_signals()?;
     let news = follow(arguments.admin);
@@ -74,7 +74,7 @@ fn ask(admin: SocketAddr) -> anyhow::Result<Whole> {
     serde_json::from_str(&fetch(admin, "/v1/live", PATIENCE_S)?).context("the answer is not a node's")
 }
 
-/// Asks again and again, until nobody listens any more.
+/// Polls in a thread until the receiver is dropped.
 fn follow(admin: SocketAddr) -> Receiver<anyhow::Result<Whole>> {
     let (told, news) = mpsc::sync_channel(1);
     std::thread::spawn(move || {
@@ -89,7 +89,7 @@ fn follow(admin: SocketAddr) -> Receiver<anyhow::Result<Whole>> {
     news
 }
 
-/// Becomes true once the process is told to end: by default a signal would end it with the terminal as it is.
+/// Returns a flag that termination signals set. Their default action would leave the terminal in raw mode.
 fn watch_signals() -> anyhow::Result<Arc<AtomicBool>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let is_over = Arc::new(AtomicBool::new(false));
@@ -111,7 +111,7 @@ fn watch_signals() -> anyhow::Result<Arc<AtomicBool>> {
     Ok(is_over)
 }
 
-/// The terminal, as long as it is ours.
+/// A guard that restores the terminal on drop.
 struct Screen(DefaultTerminal);
 
 impl Drop for Screen {
@@ -142,7 +142,7 @@ impl Screen {
     }
 }
 
-/// What a key does; `false`: it ends the program.
+/// Handles a key press. Returns `false` to quit.
 fn press(state: &mut State, key: KeyCode, with: KeyModifiers) -> bool {
     match key {
         KeyCode::Char('q') | KeyCode::Esc => return false,

@@ -1,6 +1,4 @@
-//! Lays the figures out on a screen of any size; 80 by 24 has all of it, one list at a time.
-//!
-//! Owns: what is where, and what was chosen. Never does: ask, or read keys.
+//! The layout of `forebay top` for any terminal size. 80 by 24 shows everything, with one list at a time.
 
 use std::time::Instant;
 
@@ -18,11 +16,11 @@ use crate::admin::live::view::History;
 use crate::admin::live::view::Whole;
 use forebay_cache::tiers::Tiers;
 
-/// A screen of at least this size has all lists at once.
+/// Minimum size for showing all lists at once.
 const LARGE: (u16, u16) = (150, 40);
-/// Columns from which on nodes are shown with all that is known of them.
+/// Minimum width for showing all node columns.
 const WIDE: u16 = 140;
-/// Lowest chart that shows anything.
+/// Minimum height of the chart.
 const CHART_MIN: u16 = 4;
 const CHART_MAX: u16 = 12;
 const BLOCKS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
@@ -38,10 +36,10 @@ pub enum Pane {
 }
 
 impl Pane {
-    /// By their keys.
+    /// All panes, in the order of their number keys.
     pub const ALL: [Self; 4] = [Self::Slowest, Self::Events, Self::Sources, Self::Exports];
 
-    /// The one so many further on.
+    /// The pane `by` positions later, wrapping around.
     pub fn next(self, by: usize) -> Self {
         Self::ALL[(self as usize + by) % Self::ALL.len()]
     }
@@ -70,21 +68,21 @@ pub struct State {
     whole: Whole,
     told: Instant,
     failed: Option<String>,
-    /// The list that is shown where there is room for one.
+    /// The selected list, which is the only one shown on a small screen.
     pub pane: Pane,
-    /// Its rows above the screen.
+    /// Rows of that list that are scrolled out of view.
     pub scroll: u16,
-    /// Answers are not taken.
+    /// New responses are ignored.
     pub is_paused: bool,
 }
 
 impl State {
-    /// With the first answer.
+    /// Creates the state from the first response.
     pub fn new(whole: Whole) -> Self {
         Self { whole, told: Instant::now(), failed: None, pane: Pane::Slowest, scroll: 0, is_paused: false }
     }
 
-    /// Another answer, or why there is none: then the last one stays.
+    /// Records a response or an error. After an error, the previous data stays visible.
     pub fn take(&mut self, answer: anyhow::Result<Whole>) {
         if self.is_paused {
             return;
@@ -121,7 +119,7 @@ pub fn draw(frame: &mut Frame<'_>, state: &mut State) {
     if let (Some(first), 1..) = (troubles.first_mut(), more) {
         first.push_span(format!("  (and {more} more)"));
     }
-    // A third for nodes at most: of many the first are shown, and how many there are.
+    // Nodes get at most a third of the height. The rest are summarised as a count.
     let nodes_height = (nodes.len() as u16).min((area.height / 3).max(4));
     let chart_height = (area.height / 4).clamp(CHART_MIN, CHART_MAX);
     let [head, above, chart, legend, _, lists, keys] = Layout::vertical([
@@ -167,7 +165,7 @@ fn draw_list(frame: &mut Frame<'_>, area: Rect, pane: Pane, state: &mut State) {
     }
     let room = usize::from(area.height.saturating_sub(1));
     if pane == state.pane {
-        // The head of the table stays, and the last row is the last that goes.
+        // Keep the table's header, and stop scrolling once the last row is visible.
         let most = lines.len().saturating_sub(room.max(1));
         state.scroll = state.scroll.min(u16::try_from(most).unwrap_or(u16::MAX));
         lines.drain(1..1 + usize::from(state.scroll));
@@ -176,7 +174,7 @@ fn draw_list(frame: &mut Frame<'_>, area: Rect, pane: Pane, state: &mut State) {
     frame.render_widget(Paragraph::new(all), area);
 }
 
-/// What was served over time: a column for each step, or for some of them, with a colour for each tier.
+/// Draws the history as a stacked bar chart, with one colour per tier.
 fn draw_chart(buffer: &mut Buffer, area: Rect, history: &History) {
     if area.is_empty() {
         return;
@@ -194,7 +192,7 @@ fn draw_chart(buffer: &mut Buffer, area: Rect, history: &History) {
     buffer.set_stringn(area.x, area.y, label, usize::from(area.width), ratatui::style::Style::new().dim());
 }
 
-/// The history in so many columns, the latest last.
+/// Resamples the history to `width` columns, oldest first.
 fn fit(history: &History, width: usize) -> Vec<Tiers<u64>> {
     let steps = history.served.ram.len();
     let column = |number: usize| {
@@ -211,7 +209,7 @@ fn fit(history: &History, width: usize) -> Vec<Tiers<u64>> {
     (0..width).map(column).collect()
 }
 
-/// A column from the bottom up: blocks of an eighth, each in the colour of the tier that has most of it.
+/// The cells of a column from the bottom up, in eighths of a cell. Each has the colour of the tier at its middle.
 fn stack(column: Tiers<u64>, most: u64, height: u16) -> impl Iterator<Item = (char, Color)> {
     let eighths = |bytes: u64| (bytes as f64 * f64::from(height) * 8.0 / most as f64).round() as u64;
     let mut below = 0;

@@ -1,7 +1,5 @@
-//! The figures in words, in aligned rows.
-//!
-//! Owns: what stands in which column. Never does: know how large the screen is, but for whether it is wide. The same rows are on the screen and, without
-//! colours, in `--once`.
+//! Formats the live view as aligned rows, for the screen and, without colours, for `--once`. The only dependence on the
+//! terminal's size is `is_wide`.
 
 use forebay_cache::tiers::Tiers;
 use forebay_server::slowest::SlowView;
@@ -43,7 +41,7 @@ impl Table {
     }
 }
 
-/// Bytes, in three digits.
+/// Formats a byte count with three significant digits.
 fn bytes(count: f64) -> String {
     let (mut value, mut units) = (count, ["B", "KiB", "MiB", "GiB", "TiB", "PiB"].into_iter());
     while value >= 999.5 && units.len() > 1 {
@@ -59,12 +57,12 @@ fn rate(bytes_a_second: u64) -> String {
     if bytes_a_second == 0 { "0".into() } else { format!("{}/s", bytes(bytes_a_second as f64)) }
 }
 
-/// What stands above the chart.
+/// The label above the chart.
 pub fn most(bytes_a_second: u64) -> String {
     format!("{} at most in ten minutes", rate(bytes_a_second))
 }
 
-/// A number of things.
+/// Formats a count, with `k` or `M` if it is large.
 fn count(count: f64) -> String {
     match count {
         ..1e4 => format!("{count:.0}"),
@@ -104,7 +102,7 @@ pub fn title(whole: &Whole) -> String {
     format!("forebay  {name}  {serving} nodes serve  {leader}  ring {ring}  told by node {me}")
 }
 
-/// What is wrong, the worst first.
+/// Current problems, most severe first.
 pub fn troubles(whole: &Whole) -> Vec<Line<'static>> {
     let bad = whole.troubles.iter().map(|found| &found.finding).filter(|finding| finding.severity != Severity::Info);
     let bad: Vec<_> = bad.map(|finding| Line::from(finding.why.clone()).style(colour(finding.severity))).collect();
@@ -139,7 +137,7 @@ pub fn sums(whole: &Whole, is_wide: bool) -> Line<'static> {
     spans.collect::<Vec<_>>().into()
 }
 
-/// What each tier gives now.
+/// The chart's legend, with each tier's current rate.
 pub fn legend(whole: &Whole) -> Line<'static> {
     let told =
         whole.served.named().into_iter().zip(COLOURS).filter(|((name, value), _)| *name != "local" || *value > 0);
@@ -244,7 +242,7 @@ pub fn sources(whole: &Whole) -> Vec<Line<'static>> {
     Table { head, rows: whole.sources.iter().map(row).collect() }.lines()
 }
 
-/// What is served of which export.
+/// Bytes served per export.
 pub fn exports(whole: &Whole) -> Vec<Line<'static>> {
     let row = |export: &ExportView| {
         let served = export.served.named().map(|(_, value)| bytes(value as f64));
@@ -259,7 +257,7 @@ pub fn exports(whole: &Whole) -> Vec<Line<'static>> {
     Table { head, rows: whole.exports.iter().map(row).collect() }.lines()
 }
 
-/// All of it, for scripts and pipes.
+/// The whole view as plain text, for scripts and pipes.
 pub fn plain(whole: &Whole) -> String {
     let sections = [
         ("nodes", nodes(whole, true)),
@@ -286,7 +284,7 @@ pub mod tests {
         live::view::{ClusterView, History},
     };
 
-    /// Three nodes, one of which does not answer.
+    /// A cluster of three nodes, one of them unresponsive.
     pub fn farm() -> Whole {
         let served = Tiers { ram: 900 << 20, nvme: 80 << 20, peer: 10 << 20, source: 10 << 20, ..Tiers::default() };
         let now = NodeView {

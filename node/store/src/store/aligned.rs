@@ -1,6 +1,6 @@
-//! Memory that O_DIRECT takes: aligned to a block, a whole number of blocks long.
+//! Buffers for O_DIRECT: block-aligned, and a whole number of blocks long.
 //!
-//! Owns: the allocation. Never does: I/O. Invariant: every byte below `len` is initialized.
+//! Invariant: every byte below `len` is initialized.
 
 use std::{
     alloc::{Layout, alloc, alloc_zeroed, dealloc, handle_alloc_error},
@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 
 use super::layout::BLOCK;
 
-/// Blocks of the buffers that are kept for reuse: those of a record of 1 MiB, which is what nearly all reads are of.
+/// Size of pooled buffers in blocks: that of the record of a 1 MiB chunk, which nearly all reads fetch.
 const POOLED_BLOCKS: usize = 257;
-/// Buffers kept: as many as are read at once on a busy device. Fresh memory costs a page fault for every block, and that
-/// is more than the device takes for it.
+/// The pool's capacity: about the number of concurrent reads on a busy device. Fresh memory costs a page fault for each
+/// block, which takes longer than reading it.
 const POOL_MAX: usize = 16;
 
 static POOL: Mutex<Vec<Pooled>> = Mutex::new(Vec::new());
@@ -31,13 +31,13 @@ pub struct AlignedBuffer {
     len: usize,
 }
 
-// SAFETY: the buffer owns its memory alone, as a `Box<[u8]>` does.
+// SAFETY: the buffer is the sole owner of its memory, like a `Box<[u8]>`.
 unsafe impl Send for AlignedBuffer {}
 // SAFETY: shared access only reads.
 unsafe impl Sync for AlignedBuffer {}
 
 impl AlignedBuffer {
-    /// `blocks` blocks of zeros, at least one.
+    /// Allocates `blocks` zeroed blocks, at least one.
     pub fn zeroed(blocks: usize) -> Self {
         let layout = Self::layout(blocks);
         // SAFETY: the layout is not of size zero.
@@ -46,14 +46,14 @@ impl AlignedBuffer {
         Self { pointer, layout, len: layout.size() }
     }
 
-    /// `blocks` blocks that `fill` writes: it gets the uninitialized memory and says how many bytes from its beginning
-    /// it initialized.
+    /// Allocates `blocks` blocks and passes the uninitialized memory to `fill`, which returns how many leading bytes it
+    /// initialized.
     ///
     /// # Errors
-    /// Those of `fill`.
+    /// Any error from `fill`.
     ///
     /// # Safety
-    /// `fill` must have initialized as many bytes as it says, no more than the memory has.
+    /// `fill` must initialize as many leading bytes as it returns, and must not return more than the slice's length.
     pub unsafe fn filled_by<E>(
         blocks: usize,
         fill: impl FnOnce(&mut [MaybeUninit<u8>]) -> Result<usize, E>,
@@ -66,7 +66,7 @@ impl AlignedBuffer {
         Ok(buffer)
     }
 
-    /// Of length 0.
+    /// Allocates a buffer with `len` 0.
     fn uninitialized(blocks: usize) -> Self {
         let layout = Self::layout(blocks);
         // SAFETY: the layout is not of size zero.

@@ -1,8 +1,7 @@
-//! What the store is kept on: blocks that are read, written and synced.
+//! The block device abstraction under the store, and its implementation for a file or block device.
 //!
-//! Owns: the trait and its implementation over a file or block device. Never does: know what is in the blocks.
-//! Contract: offsets and lengths are whole blocks; a write that returned is read back by every later read of the process;
-//! what was written before a `sync` that returned survives a power cut.
+//! Offsets and lengths are whole blocks. A completed write is visible to every later read in this process. Data written
+//! before a successful `sync` survives a power cut.
 
 use std::{
     fs::File,
@@ -16,30 +15,30 @@ use rustix::io::Errno;
 
 use super::{aligned::AlignedBuffer, layout::BLOCK};
 
-/// See the module for the contract.
+/// Block storage. The module documentation states the contract.
 pub trait Device: Send + Sync + std::fmt::Debug {
-    /// Reads `blocks` blocks.
+    /// Reads `blocks` blocks, starting at `block`.
     ///
     /// # Errors
-    /// The system's; `UnexpectedEof` beyond the end.
+    /// An I/O error, or `UnexpectedEof` for a read past the end.
     fn read(&self, block: u64, blocks: usize) -> io::Result<AlignedBuffer>;
 
-    /// Writes whole blocks.
+    /// Writes whole blocks, starting at `block`.
     ///
     /// # Errors
-    /// The system's; how much was written is unknown then.
+    /// An I/O error. An unknown part of the data may have been written.
     fn write(&self, block: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Puts what was written on stable storage.
+    /// Flushes all completed writes to stable storage.
     ///
     /// # Errors
-    /// The system's; nothing can be said of what was written since the last one then.
+    /// An I/O error. The state of everything written since the last sync is then unknown.
     fn sync(&self) -> io::Result<()>;
 
-    /// Whether it is still where it was opened.
+    /// Checks that the path still refers to this device.
     ///
     /// # Errors
-    /// It is not: it would be lost at a restart.
+    /// The file was removed or replaced, so its content would be lost at a restart.
     fn check(&self) -> io::Result<()>;
 }
 
@@ -52,10 +51,10 @@ pub struct FileDevice {
 }
 
 impl FileDevice {
-    /// A file opened for reading and writing at `path`.
+    /// Wraps `file`, which was opened at `path` for reading and writing.
     ///
     /// # Errors
-    /// Those of `fstat`.
+    /// `fstat` fails.
     pub fn new(file: File, path: &Path) -> io::Result<Self> {
         let metadata = file.metadata()?;
         Ok(Self { file, path: path.to_path_buf(), identity: (metadata.dev(), metadata.ino()) })
@@ -80,7 +79,7 @@ fn read_full(file: &File, memory: &mut [MaybeUninit<u8>], offset: u64) -> io::Re
 impl Device for FileDevice {
     fn read(&self, block: u64, blocks: usize) -> io::Result<AlignedBuffer> {
         let offset = block * BLOCK as u64;
-        // SAFETY: `read_full` returns how many bytes from the beginning the system filled.
+        // SAFETY: `read_full` returns the number of leading bytes that the kernel filled.
         unsafe { AlignedBuffer::filled_by(blocks, |memory| read_full(&self.file, memory, offset)) }
     }
 

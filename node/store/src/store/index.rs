@@ -1,11 +1,10 @@
-//! Where chunks are on the device.
+//! The in-memory index from chunk keys to locations on the device, with usage totals.
 //!
-//! Owns: the map from keys to places, and the sums of what is in it. Never does: I/O, clocks.
-//! Invariants: [`Usage`] is the sum over the entries; chunks of a file are sorted by index.
+//! [`Usage`] always equals the sum over the entries, and the chunks of a file are sorted by index.
 //!
-//! Ten million entries must be affordable, so chunks of a file share one entry (16 bytes a chunk), a file of one chunk has
-//! it in the entry itself (45 bytes with the table's own), and the table is cut into shards so that growing one stalls
-//! nobody for long.
+//! The layout is sized for ten million entries. The chunks of a file version share one table entry (16 bytes per
+//! chunk), and a single chunk is stored inline (45 bytes including the table's overhead). The table is sharded, so that
+//! a resize causes only a short pause.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -22,25 +21,25 @@ const LENGTH_MASK: u32 = (1 << LENGTH_BITS) - 1;
 const PINNED: u32 = 1 << 24;
 const HIT: u32 = 1 << 25;
 
-/// Where a chunk is, and how it is kept.
+/// A chunk's location, length, flags and expiry time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Chunk {
     index: u32,
     /// First block of its record, on the device.
     pub block: u32,
     length_and_flags: u32,
-    /// Seconds since 1970 from which on it is a miss, 0 for never.
+    /// Expiry time in Unix seconds, or 0 for never.
     pub expires: u32,
 }
 
 impl Chunk {
-    /// A chunk that was not hit yet.
+    /// Creates an entry with the hit flag clear.
     pub fn new(index: u32, block: u32, length: u32, pinned: bool, expires: u32) -> Self {
         let flags = if pinned { PINNED } else { 0 };
         Self { index, block, length_and_flags: (length & LENGTH_MASK) | flags, expires }
     }
 
-    /// Which chunk of the file.
+    /// The chunk's position in the file.
     pub fn index(&self) -> u32 {
         self.index
     }
@@ -60,23 +59,24 @@ impl Chunk {
         u64::from(self.blocks()) * BLOCK as u64
     }
 
-    /// It is not evicted.
+    /// Whether the chunk is exempt from eviction.
     pub fn pinned(&self) -> bool {
         self.length_and_flags & PINNED != 0
     }
 
-    /// It was read since it was written.
+    /// Whether the chunk has been read since it was written.
     pub fn hit(&self) -> bool {
         self.length_and_flags & HIT != 0
     }
 
-    /// It expired by `now`, seconds since 1970.
+    /// Whether the chunk has expired at `now`, in Unix seconds.
     pub fn expired(&self, now: u64) -> bool {
         self.expires != 0 && u64::from(self.expires) <= now
     }
 }
 
-/// One version of a file. With `many`, `chunk.block` is where its chunks are in the shard's lists.
+/// One version of a file. If `many` is set, `chunk.block` is an index into `Shard::lists`; otherwise `chunk` is the
+/// only chunk.
 #[derive(Clone, Copy, Debug)]
 struct FileEntry {
     file: [u32; 4],
@@ -142,7 +142,7 @@ pub struct Usage {
     pub exports: Vec<ExportUsage>,
 }
 
-/// The map. See the module.
+/// The sharded map from chunk keys to [`Chunk`] entries.
 #[derive(Debug)]
 pub struct Index {
     shards: Vec<Shard>,
@@ -171,7 +171,7 @@ impl Index {
         if let Some(slot) = self.usage.exports.iter().position(|known| known.export == export) {
             return slot as u16;
         }
-        // Nobody has this many exports; those beyond are counted together in the last slot.
+        // Exports beyond this unrealistic number share the last slot.
         if self.usage.exports.len() > usize::from(u16::MAX) {
             return u16::MAX;
         }
@@ -192,7 +192,7 @@ impl Index {
         }
     }
 
-    /// The chunk, and the export it counts for.
+    /// Looks up a chunk.
     pub fn find(&self, key: &ChunkKey) -> Option<Chunk> {
         let (hash, at) = self.hash(key.file);
         let shard = &self.shards[at];
@@ -202,7 +202,7 @@ impl Index {
         chunks.binary_search_by_key(&key.index, |chunk| chunk.index).ok().map(|at| chunks[at])
     }
 
-    /// Changes a chunk in place: its hit and pinned flags.
+    /// Updates a chunk's hit or pinned flag in place.
     fn change(&mut self, key: &ChunkKey, change: impl FnOnce(&mut Chunk)) {
         let (hash, at) = self.hash(key.file);
         let shard = &mut self.shards[at];
@@ -239,7 +239,7 @@ impl Index {
         *sum = if pinned { *sum + changed } else { sum.saturating_sub(changed) };
     }
 
-    /// Adds a chunk, in place of one with the same key.
+    /// Inserts a chunk, and returns the entry that it replaces.
     pub fn insert(&mut self, key: &ChunkKey, export: u64, chunk: Chunk) -> Option<Chunk> {
         let old = self.remove(key);
         let export = self.export_slot(export);
@@ -276,7 +276,7 @@ impl Index {
         old
     }
 
-    /// Takes a chunk out.
+    /// Removes a chunk and returns its entry.
     pub fn remove(&mut self, key: &ChunkKey) -> Option<Chunk> {
         let (hash, at) = self.hash(key.file);
         let shard = &mut self.shards[at];
@@ -320,7 +320,7 @@ impl Index {
         found
     }
 
-    /// Whether a file has chunks that count for an export.
+    /// Whether `file` has chunks that are charged to `export`.
     pub fn is_of(&self, file: u128, export: u64) -> bool {
         let (hash, at) = self.hash(file);
         let words = file_words(file);
@@ -328,7 +328,7 @@ impl Index {
         self.shards[at].files.iter_hash(hash).any(|entry| entry.file == words && of(entry) == Some(export))
     }
 
-    /// All chunks. Takes as long as there are many: for damage and tests.
+    /// Iterates over all chunks. This is a full scan, meant for corruption handling and tests.
     pub fn all(&self) -> impl Iterator<Item = (ChunkKey, Chunk)> + '_ {
         self.shards.iter().flat_map(|shard| {
             shard.files.iter().flat_map(move |entry| {
@@ -338,7 +338,7 @@ impl Index {
         })
     }
 
-    /// Bytes of memory the tables take.
+    /// Memory used by the tables, in bytes.
     pub fn memory(&self) -> usize {
         let lists = |shard: &Shard| -> usize {
             let chunks: usize = shard.lists.iter().map(|list| list.capacity() * size_of::<Chunk>()).sum();

@@ -1,9 +1,7 @@
-//! Putting chunks in and taking them out.
+//! Inserts, replaces, removes and pins chunks: updates the in-memory state and queues jobs for the writer.
 //!
-//! Owns: what happens in memory when a chunk is inserted, replaced, removed or pinned, and what the writer is asked for it.
-//! Never does: I/O; it waits only for room in the queue, and never with the lock.
-//! Invariant: a job is queued under the same hold of the lock as what it stands for changes, so jobs are in the order of the
-//! changes.
+//! This module performs no I/O, and never waits with the lock held. A job is queued in the same critical section as the
+//! change that it records, so the log has the changes in order.
 
 use std::collections::HashMap;
 
@@ -17,7 +15,7 @@ use super::{
 };
 use crate::key::{ChunkKey, Placement, Removed};
 
-/// Forgets a pending chunk if its insertion is dropped while it waits for room.
+/// A guard that removes a pending chunk if its insertion is cancelled while it waits for queue space.
 struct Waiting<'a> {
     store: &'a Store,
     key: ChunkKey,
@@ -29,17 +27,17 @@ impl Drop for Waiting<'_> {
         let mut core = self.store.core.lock();
         if core.has_ticket(&self.key, self.ticket) {
             core.take_pending(&self.key);
-            // An earlier insertion of the key may be half written, and nothing would name it any more.
+            // An earlier insertion of the key may be on its way to the device, untracked from now on.
             core.forget_later(self.key);
         }
     }
 }
 
 impl Store {
-    /// Keeps a chunk in RAM and hands it to the writer; waits while the queue is full.
+    /// Inserts a chunk into RAM and queues it for the writer. Waits while the queue is full.
     ///
     /// # Errors
-    /// It was kept, but not pinned.
+    /// The pin limit is reached. The chunk is cached, but not pinned.
     pub async fn insert(&self, key: ChunkKey, bytes: Bytes, placement: Placement) -> Result<(), PinLimit> {
         let blocks = chunk_blocks(u32::try_from(bytes.len()).unwrap_or(u32::MAX >> 8));
         let (waiting, pinned) = {
@@ -68,7 +66,7 @@ impl Store {
         pinned
     }
 
-    /// Makes a chunk pending.
+    /// Adds a chunk to `pending`. Returns its ticket, and an error if it should be pinned but exceeds the limit.
     fn register(
         &self,
         core: &mut Core,
@@ -95,7 +93,7 @@ impl Store {
         (ticket, outcome)
     }
 
-    /// The chunk's content changed: RAM has the new one, and a restart will not bring the old one back.
+    /// Stores new content for a chunk in RAM, and durably removes the old content from the device.
     pub async fn replace_in_ram(&self, key: ChunkKey, bytes: Bytes, placement: Placement) {
         if self.replaced_at_once(key, &bytes, placement) {
             return;
@@ -103,11 +101,11 @@ impl Store {
         let room = self.room(2).await;
         let (done, settled) = oneshot::channel();
         self.replace_with_tombstone(key, bytes, placement, room, done);
-        // An error is a store that failed meanwhile: it starts empty when it comes back.
+        // An error means that the store has failed. It is then reopened empty, so the old content is gone too.
         settled.await.ok();
     }
 
-    /// Nothing has to be forgotten on the device, or can be.
+    /// Replaces the chunk in RAM and returns `true` if no tombstone is needed, or none can be written.
     fn replaced_at_once(&self, key: ChunkKey, bytes: &Bytes, placement: Placement) -> bool {
         let core = self.core.lock();
         if core.needs_tombstone(&key) && core.health == Health::Healthy {
@@ -138,7 +136,7 @@ impl Store {
         self.metrics.evicted_ram.increment(self.ram.settle(pushed_out));
     }
 
-    /// Takes a key out of everything in memory but RAM; how long its data was.
+    /// Removes a key from `pending` and the index, but not from the RAM tier. Returns the length of its data.
     fn forget_key(&self, core: &mut Core, key: &ChunkKey) -> Option<u64> {
         let pending = core.take_pending(key).map(|pending| pending.bytes.len() as u64);
         let indexed = core.index.remove(key).map(|chunk| u64::from(chunk.length()));
@@ -148,7 +146,7 @@ impl Store {
         pending.or(indexed)
     }
 
-    /// Removes a chunk. After a [`Store::flush`] a restart does not bring it back.
+    /// Removes a chunk. The removal is durable after the next [`Store::flush`].
     pub async fn remove(&self, key: &ChunkKey) -> Removed {
         let room = self.room(2).await;
         let mut core = self.core.lock();
@@ -168,7 +166,7 @@ impl Store {
         in_ram.or(on_device).map_or(Removed::default(), |bytes| Removed { chunks: 1, bytes })
     }
 
-    /// Removes all versions of a file, as [`Store::remove`] does a chunk. It is not pinned any more.
+    /// Removes all chunks of all versions of a file, like [`Store::remove`], and unpins the file.
     pub async fn remove_file(&self, file: u128) -> Removed {
         let room = self.room(2).await;
         let mut core = self.core.lock();
@@ -190,10 +188,10 @@ impl Store {
         Removed { chunks: chunks.len() as u64, bytes: chunks.values().sum() }
     }
 
-    /// Pins a file's chunks, those here and those to come, or unpins them.
+    /// Pins or unpins a file's present and future chunks.
     ///
     /// # Errors
-    /// Those here are too many; nothing was changed.
+    /// The file's chunks on the device would exceed the pin limit. Nothing is changed.
     pub async fn pin_file(&self, file: u128, pinned: bool) -> Result<(), PinLimit> {
         let room = self.room(2).await;
         let mut core = self.core.lock();
@@ -222,7 +220,8 @@ impl Store {
         Ok(())
     }
 
-    /// Chunks on their way are bounded by the queue, so they may exceed the limit by as much.
+    /// Pins or unpins a file's pending chunks without checking the limit. The size of the write queue bounds the
+    /// excess.
     fn pin_pending(core: &mut Core, file: u128, pinned: bool) {
         let mut change = 0;
         for (_, pending) in core.pending.iter_mut().filter(|(key, _)| key.file == file) {

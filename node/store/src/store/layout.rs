@@ -1,26 +1,26 @@
-//! Bytes of the store: superblock, segment header and footer, record header, summary entry. See `docs/cache-format.md`.
+//! The on-disk format: superblock, checkpoint, segment header and footer, record header and summary entry. See
+//! `docs/cache-format.md`.
 //!
-//! Owns: encoding and decoding, as pure functions over bytes. Never does: I/O, allocation by what bytes say.
-//! Invariants: numbers are little endian; every structure ends with the hash of what is before it; decoding never panics;
-//! a decoded length is within its bounds.
+//! Integers are little endian, and every structure is covered by a hash. Decoding never panics, checks every length
+//! against its bound, and never sizes an allocation by a value from the input.
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::super::key::{CHUNK_MAX, ChunkKey};
 
-/// Everything on the device is a whole number of these.
+/// The block size. All device I/O is in whole blocks.
 pub const BLOCK: usize = 4096;
-/// What this binary writes, and the newest it reads.
+/// The format version that this binary reads and writes.
 pub const FORMAT_VERSION: u32 = 1;
 /// Blocks before the first segment.
 pub const FIRST_SEGMENT_BLOCK: u64 = 16;
-/// Blocks at the beginning of a segment: its header twice.
+/// Blocks at the start of a segment, which hold two copies of its header.
 pub const SEGMENT_HEADER_BLOCKS: u32 = 2;
 /// Bytes before a record's payload.
 pub const RECORD_HEADER: usize = 128;
 /// Bytes of a summary entry.
 pub const SUMMARY_ENTRY: usize = 64;
-/// Keys that fit one list of tombstones: it is one block, written twice.
+/// Maximum keys in one tombstone list, which must fit in one block.
 pub const TOMBSTONES_MAX: usize = (BLOCK - RECORD_HEADER) / KEY_BYTES;
 
 const KEY_BYTES: usize = 28;
@@ -30,21 +30,21 @@ const FOOTER_MAGIC: u64 = u64::from_le_bytes(*b"FBFOOTR\n");
 const CHECKPOINT_MAGIC: u64 = u64::from_le_bytes(*b"FBCHKPT\n");
 const RECORD_MAGIC: u64 = u64::from_le_bytes(*b"FBRECRD\n");
 
-/// Why bytes are not what they should be.
+/// Why a structure cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// Another magic number.
+    /// The magic number, store UUID or segment tag does not match.
     #[error("not a structure of a Forebay cache")]
     Foreign,
     /// Written by a newer binary.
     #[error("format version {0}")]
     Version(u32),
-    /// A hash or bound does not hold.
+    /// A hash does not match, or a value is out of bounds.
     #[error("damaged")]
     Damaged,
 }
 
-/// Reads numbers off the front.
+/// A cursor that reads little-endian integers.
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {
@@ -87,15 +87,15 @@ fn push_hash(out: &mut Vec<u8>) {
     out.extend_from_slice(&hash.to_le_bytes());
 }
 
-/// The beginning of a store.
+/// The store's identity and geometry, at the start of the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Superblock {
-    /// Names this store; in everything below, so that what an earlier store left is not taken for ours.
+    /// Identifies this store. Other structures repeat it, so that remains of an earlier store are not accepted.
     pub uuid: u128,
     pub segment_blocks: u32,
     /// Number of segments.
     pub segments: u32,
-    /// Seconds since 1970 when it was made.
+    /// Creation time in Unix seconds.
     pub created: u64,
 }
 
@@ -117,7 +117,7 @@ impl Superblock {
     }
 
     /// # Errors
-    /// The version is judged before the hash, which a newer format may have elsewhere.
+    /// See [`DecodeError`]. The version is checked before the hash, which a newer format may store elsewhere.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut fields = Fields(bytes);
         if fields.u64()? != SUPERBLOCK_MAGIC {
@@ -149,23 +149,24 @@ impl Superblock {
         FIRST_SEGMENT_BLOCK + u64::from(slot) * u64::from(self.segment_blocks)
     }
 
-    /// The segment a block is in.
+    /// The slot of the segment that contains `block`.
     pub fn slot_of(&self, block: u32) -> Option<u32> {
         let slot = u64::from(block).checked_sub(FIRST_SEGMENT_BLOCK)? / u64::from(self.segment_blocks);
         u32::try_from(slot).ok().filter(|slot| *slot < self.segments)
     }
 }
 
-/// The beginning of a segment, in each of its first two blocks.
+/// The header of a segment, stored in each of its first two blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentHeader {
-    /// Place in the order of segments, from 1.
+    /// The segment's position in the log, from 1.
     pub sequence: u64,
     /// Sequence number of its first record.
     pub first_record: u64,
-    /// What its records carry. Unlike the sequence number it is never used again, not even by a store that lost its end.
+    /// Repeated in each of the segment's records. Unlike the sequence number it is never reused, even if the log loses
+    /// its tail.
     pub tag: u64,
-    /// Its records are to be ignored.
+    /// Whether the segment has been reclaimed, so that its records must be ignored.
     pub free: bool,
 }
 
@@ -186,12 +187,12 @@ impl SegmentHeader {
     }
 
     /// # Errors
-    /// `Foreign` for zeros and for a segment of another store, `Damaged` for what should be one.
+    /// `Foreign` for a blank block or a header of another store; `Damaged` for anything else that is invalid.
     pub fn decode(bytes: &[u8], uuid: u128) -> Result<Self, DecodeError> {
         let mut fields = Fields(bytes);
         let magic = fields.u64()?;
         if magic != SEGMENT_MAGIC {
-            // Zeros are a segment that was never written; anything else may have been one.
+            // Zeros mean that the segment was never written. Anything else may be a corrupt header.
             let blank = bytes.iter().take(Self::HASHED).all(|byte| *byte == 0);
             return Err(if blank { DecodeError::Foreign } else { DecodeError::Damaged });
         }
@@ -203,8 +204,8 @@ impl SegmentHeader {
     }
 }
 
-/// How far the log is known to be on stable storage, in the block after the superblocks and the one after that in turn: a
-/// log that ends earlier has lost its end.
+/// Records how much of the log is on stable storage: a log that ends earlier has lost its tail. It is written
+/// alternately to the two blocks after the superblocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Checkpoint {
     /// Sequence number of the last record.
@@ -227,7 +228,7 @@ impl Checkpoint {
     }
 
     /// # Errors
-    /// Not a checkpoint of that store.
+    /// The bytes are not a valid checkpoint of this store.
     pub fn decode(bytes: &[u8], uuid: u128) -> Result<Self, DecodeError> {
         let mut fields = Fields(bytes);
         if fields.u64()? != CHECKPOINT_MAGIC {
@@ -241,14 +242,14 @@ impl Checkpoint {
     }
 }
 
-/// The last block of a sealed segment: where its summary is.
+/// The last block of a sealed segment, which locates its summary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Footer {
-    /// That of the segment's header.
+    /// The tag from the segment's header.
     pub tag: u64,
     /// Block of the summary within the segment.
     pub summary_block: u32,
-    /// Number of its entries.
+    /// Number of summary entries.
     pub entries: u32,
     /// Hash of the entries.
     pub summary_hash: u64,
@@ -271,7 +272,7 @@ impl Footer {
     }
 
     /// # Errors
-    /// Not the footer of that segment, or its summary would not lie within `segment_blocks`.
+    /// The bytes are not a valid footer of this segment, or the summary would not lie within `segment_blocks`.
     pub fn decode(bytes: &[u8], uuid: u128, tag: u64, segment_blocks: u32) -> Result<Self, DecodeError> {
         let mut fields = Fields(bytes);
         if fields.u64()? != FOOTER_MAGIC {
@@ -287,26 +288,26 @@ impl Footer {
     }
 }
 
-/// Blocks of a summary of `entries`.
+/// The size in blocks of a summary with this many entries.
 pub fn summary_blocks(entries: usize) -> u32 {
     u32::try_from((entries * SUMMARY_ENTRY).div_ceil(BLOCK)).unwrap_or(u32::MAX)
 }
 
-/// What a record says.
+/// The type of a log record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum RecordKind {
     /// The content of a chunk.
     Chunk = 1,
-    /// A chunk is gone.
+    /// Removes a chunk.
     Tombstone = 2,
-    /// All chunks of a file, of any version, are gone.
+    /// Removes all chunks of all versions of a file.
     FileTombstone = 3,
-    /// A file's chunks are pinned.
+    /// Pins a file.
     Pin = 4,
-    /// They are not any more.
+    /// Unpins a file.
     Unpin = 5,
-    /// The chunks whose keys are the payload are gone.
+    /// Removes the chunks whose keys form the payload.
     TombstoneList = 6,
 }
 
@@ -324,25 +325,25 @@ impl RecordKind {
     }
 }
 
-/// A record without its payload: what its header and its summary entry both tell.
+/// A record's metadata, stored both in its header and in its summary entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Record {
     pub kind: RecordKind,
-    /// The chunk is pinned.
+    /// Whether the chunk is pinned.
     pub pinned: bool,
-    /// Order of all records of the store, from 1, without gaps.
+    /// The record's position in the log, from 1, without gaps.
     pub sequence: u64,
-    /// What it says it of; only `file` where it is of a file.
+    /// The chunk concerned. Records about a whole file use only `file`.
     pub key: ChunkKey,
     /// Bytes of payload.
     pub length: u32,
-    /// The export it counts for.
+    /// The export to which the chunk is charged.
     pub export: u64,
-    /// Seconds since 1970 from which on it is a miss, 0 for never.
+    /// Expiry time in Unix seconds, or 0 for never.
     pub expires: u32,
 }
 
-/// A chunk of nothing, to be filled in.
+/// An empty chunk record, for use with struct update syntax.
 pub const CHUNK_RECORD_DEFAULTS: Record = Record {
     kind: RecordKind::Chunk,
     pinned: false,
@@ -354,7 +355,8 @@ pub const CHUNK_RECORD_DEFAULTS: Record = Record {
 };
 
 impl Record {
-    /// Blocks it takes. All but chunks are written twice, for they must not be lost to a flipped bit.
+    /// The record's size in blocks. Records other than chunks are written twice, so that a flipped bit cannot lose
+    /// them.
     pub fn blocks(&self) -> u32 {
         if self.kind == RecordKind::Chunk { chunk_blocks(self.length) } else { 2 }
     }
@@ -368,7 +370,7 @@ impl Record {
         if self.length as usize <= bound { Ok(self) } else { Err(DecodeError::Damaged) }
     }
 
-    /// The 128 bytes before the payload; `copy` for the second of two.
+    /// Encodes the 128-byte record header. `copy` marks the second copy of a duplicated record.
     pub fn encode(&self, uuid: u128, tag: u64, payload_hash: u64, copy: bool) -> [u8; RECORD_HEADER] {
         let mut out = Vec::with_capacity(RECORD_HEADER);
         out.extend_from_slice(&RECORD_MAGIC.to_le_bytes());
@@ -388,10 +390,10 @@ impl Record {
         *out.first_chunk().expect("128 bytes were pushed")
     }
 
-    /// What is before a payload.
+    /// Decodes a record header.
     ///
     /// # Errors
-    /// Not a record of that segment of that store.
+    /// The bytes are not a valid record header of this store and segment.
     pub fn decode(bytes: &[u8], uuid: u128, tag: u64) -> Result<RecordHeader, DecodeError> {
         let mut fields = Fields(bytes);
         if fields.u64()? != RECORD_MAGIC {
@@ -411,12 +413,12 @@ impl Record {
     }
 }
 
-/// What is before a payload.
+/// A decoded record header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RecordHeader {
     pub record: Record,
     pub payload_hash: u64,
-    /// It is the second of two.
+    /// Whether this is the second copy of a duplicated record.
     pub copy: bool,
 }
 
@@ -425,16 +427,16 @@ pub fn chunk_blocks(length: u32) -> u32 {
     u32::try_from((RECORD_HEADER + length as usize).div_ceil(BLOCK)).expect("24 bits of length")
 }
 
-/// A record and where it is within its segment.
+/// A summary entry: a record and its position in its segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Placed {
-    /// Its first block, counted from the segment's.
+    /// The record's first block, relative to the start of the segment.
     pub block: u32,
     pub record: Record,
 }
 
 impl Placed {
-    /// Appends 64 bytes.
+    /// Appends the 64-byte summary entry.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let record = &self.record;
         out.extend_from_slice(&self.block.to_le_bytes());
@@ -450,7 +452,7 @@ impl Placed {
     }
 
     /// # Errors
-    /// A bound does not hold.
+    /// The entry is truncated, or a field is out of bounds.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut fields = Fields(bytes);
         let block = fields.u32()?;
@@ -465,10 +467,10 @@ impl Placed {
     }
 }
 
-/// The entries of a summary whose footer is known.
+/// Decodes the summary that `footer` describes.
 ///
 /// # Errors
-/// The hash does not hold, or an entry is not within its bounds.
+/// The hash does not match, or an entry is invalid.
 pub fn decode_summary(bytes: &[u8], footer: &Footer) -> Result<Vec<Placed>, DecodeError> {
     let bytes = bytes.get(..footer.entries as usize * SUMMARY_ENTRY).ok_or(DecodeError::Damaged)?;
     if xxh3_64(bytes) != footer.summary_hash {
@@ -477,7 +479,7 @@ pub fn decode_summary(bytes: &[u8], footer: &Footer) -> Result<Vec<Placed>, Deco
     bytes.chunks_exact(SUMMARY_ENTRY).map(Placed::decode).collect()
 }
 
-/// The payload of a list of tombstones.
+/// Encodes the payload of a tombstone list.
 pub fn encode_keys(keys: &[ChunkKey]) -> Vec<u8> {
     let mut out = Vec::with_capacity(keys.len() * KEY_BYTES);
     for key in keys {
@@ -488,7 +490,7 @@ pub fn encode_keys(keys: &[ChunkKey]) -> Vec<u8> {
     out
 }
 
-/// The keys of a list of tombstones.
+/// Decodes the payload of a tombstone list.
 ///
 /// # Errors
 /// The bytes are not a whole number of keys.

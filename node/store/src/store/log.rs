@@ -1,12 +1,12 @@
-//! The log: records appended to segments, in batches of a few megabytes.
-//!
-//! Owns: which segments are sealed, free and open, sequence numbers, and the batch that is being filled. Never does: decide
-//! what is worth keeping (that is [`super::reclaim`]).
+//! The append-only log: writes records to segments in batches of a few megabytes, and tracks which segments are open,
+//! sealed and free. [`super::reclaim`] decides which chunks survive a segment's reuse.
 //!
 //! Invariants:
-//! * Segments are reused in the order they were sealed, so whatever a tombstone buries is gone before the tombstone is.
-//! * A segment is on stable storage before the next one is opened, and marked free there before its chunks leave the index.
-//! * A record is indexed only after it was written.
+//!
+//! * Segments are reused in the order in which they were sealed, so a tombstone outlives the records that it removes.
+//! * A segment is on stable storage before the next one is opened. A reclaimed segment is durably marked free before
+//!   its chunks leave the index.
+//! * A record is indexed only after it has been written.
 
 use std::{collections::VecDeque, io, sync::Arc};
 
@@ -25,12 +25,12 @@ use super::{
 };
 use crate::key::CHUNK_MAX;
 
-/// Blocks after which a batch is written: large writes are what devices do best, and more would only add delay.
+/// Batch size in blocks. Devices are fastest with large writes, and a larger batch would only add latency.
 const BATCH_BLOCKS: usize = 1024;
-/// Segments kept free, so that a crash in the middle of reclaiming finds one.
+/// Segments kept free, so that one is still available after a crash during reclamation.
 pub const FREE_TARGET: usize = 2;
 
-/// A segment that is not written to any more.
+/// A segment that is no longer written to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sealed {
     pub slot: u32,
@@ -38,7 +38,7 @@ pub struct Sealed {
     pub sequence: u64,
     /// Sequence number of its first record.
     pub first_record: u64,
-    /// What its records carry.
+    /// The tag that its records repeat.
     pub tag: u64,
 }
 
@@ -49,7 +49,7 @@ impl Sealed {
     }
 }
 
-/// The segment that is written to.
+/// The segment that is being written.
 #[derive(Debug)]
 struct Open {
     sealed: Sealed,
@@ -57,23 +57,23 @@ struct Open {
     entries: Vec<Placed>,
 }
 
-/// What is done once a record is written.
+/// The bookkeeping to do once a record is written.
 pub enum Commit {
     New {
         ticket: u64,
         _room: OwnedSemaphorePermit,
     },
-    /// A chunk that was copied from this block of the device.
+    /// A chunk that reclamation copied from device block `from`.
     Copied {
         from: u32,
     },
-    /// Anything else.
+    /// A single tombstone, or a pin or unpin record.
     Control {
         _room: Option<OwnedSemaphorePermit>,
         done: Option<oneshot::Sender<()>>,
         unsettled: usize,
     },
-    /// A list of this many tombstones nobody waits for.
+    /// A tombstone list with this many keys. No caller waits for it.
     Forgotten(usize),
 }
 
@@ -85,29 +85,30 @@ struct Batch {
     entries: Vec<(Placed, Commit)>,
 }
 
-/// See the module.
+/// The state of the log. Only the writer thread uses it.
 pub struct Log {
     pub medium: Arc<Medium>,
     open: Option<Open>,
     /// Oldest first.
     pub sealed: VecDeque<Sealed>,
-    /// In the order of their use.
+    /// Free slots, in the order in which they will be used.
     pub free: VecDeque<u32>,
     pub next_record: u64,
     pub next_segment: u64,
-    /// Random: two runs do not tag segments alike.
+    /// A random base for segment tags, so that tags differ between runs.
     session: u64,
     batch: Batch,
-    /// To be told once everything is on stable storage.
+    /// Waiters to notify after the next sync.
     pub waiting: Vec<oneshot::Sender<()>>,
-    /// Tombstones written since the last sync that nobody waits for.
+    /// The part of `Core::unsettled` that has been written since the last sync.
     forgotten: usize,
-    /// The last record the checkpoint names, and how often it was written.
+    /// The record number in the last checkpoint. `turn` selects which of the two checkpoint blocks is written.
     checkpoint: u64,
     turn: u64,
 }
 
-/// Bytes that may be pinned: of the segments that are not kept free, what chunks of 1 MiB surely fit into.
+/// The limit on pinned bytes: [`super::PINNED_PERCENT`] of the space that 1 MiB chunks are sure to fit in, excluding
+/// the reserved segments.
 pub fn pin_limit(superblock: &Superblock) -> u64 {
     let segments = u64::from(superblock.segments.saturating_sub(FREE_TARGET as u32 + 2));
     let left_over = chunk_blocks(1 << 20).min(superblock.segment_blocks / 4);
@@ -115,13 +116,13 @@ pub fn pin_limit(superblock: &Superblock) -> u64 {
     segments * blocks * BLOCK as u64 / 100 * super::PINNED_PERCENT
 }
 
-/// Whether a record of so many blocks fits a segment at all.
+/// Whether a record of `blocks` blocks fits in an empty segment.
 pub fn fits(superblock: &Superblock, blocks: u32) -> bool {
     SEGMENT_HEADER_BLOCKS + blocks + summary_blocks(1) < superblock.segment_blocks
 }
 
 impl Log {
-    /// A log whose segments are known. No segment is open.
+    /// Creates the log from recovered state, with no open segment. `next` holds the next record and segment numbers.
     pub fn new(
         medium: Arc<Medium>,
         sealed: VecDeque<Sealed>,
@@ -155,28 +156,28 @@ impl Log {
         })
     }
 
-    /// Blocks of records the open segment still takes, about.
+    /// Approximately how many blocks of records still fit in the open segment.
     pub fn room(&self) -> u32 {
         let segment = self.medium.superblock.segment_blocks;
         self.open.as_ref().map_or(0, |open| {
             let left = segment.saturating_sub(open.next_block + summary_blocks(open.entries.len()) + 2);
-            // A summary takes a 64th of what it sums up, at most.
+            // Allow for the summary, which needs at most 1/64 of the size of its records.
             left - left / 32
         })
     }
 
-    /// Entries of the open segment, with its slot.
+    /// The open segment and its entries.
     pub fn open_entries(&self) -> Option<(Sealed, &[Placed])> {
         self.open.as_ref().map(|open| (open.sealed, open.entries.as_slice()))
     }
 
-    /// Appends a record, whose sequence number is given here.
+    /// Assigns the next sequence number to a record and appends it to the batch.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn append(&mut self, store: &Store, record: Record, payload: &[u8], commit: Commit) -> io::Result<()> {
         let blocks = record.blocks();
-        // What is reclaimed for a new segment may fill it again, if it was all pinned; not all of the store can be.
+        // Pinned chunks copied by reclamation can fill a new segment. The pin limit ensures that not every one does.
         let mut rolls = self.medium.superblock.segments;
         while !self.has_room(blocks) {
             rolls = rolls.checked_sub(1).ok_or_else(|| io::Error::other("no segment has room for a record"))?;
@@ -210,10 +211,10 @@ impl Log {
         Ok(())
     }
 
-    /// Writes the batch and indexes what is in it.
+    /// Writes the batch and indexes its records.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn write_batch(&mut self, store: &Store) -> io::Result<()> {
         let (Some(open), true) = (self.open.as_ref(), self.batch.used > 0) else { return Ok(()) };
         let slot = open.sealed.slot;
@@ -240,15 +241,15 @@ impl Log {
         Ok(())
     }
 
-    /// Puts everything on stable storage and tells those who wait for it.
+    /// Writes the batch, syncs the device, updates the checkpoint and notifies the waiters.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn settle(&mut self, store: &Store) -> io::Result<()> {
         self.write_batch(store)?;
         self.medium.device.sync()?;
         if self.checkpoint + 1 < self.next_record {
-            // Not synced itself: after a power cut it may say less, never more.
+            // The checkpoint itself is not synced: after a power cut it may lag, but it is never ahead of the log.
             self.turn += 1;
             self.checkpoint = self.next_record - 1;
             self.medium.write_checkpoint(self.checkpoint, self.turn)?;
@@ -263,15 +264,15 @@ impl Log {
         Ok(())
     }
 
-    /// Something waits for [`Log::settle`].
+    /// Whether a waiter or a tombstone needs [`Log::settle`].
     pub fn unsettled(&self) -> bool {
         !self.waiting.is_empty() || self.forgotten > 0
     }
 
-    /// Writes the summary of the open segment, and everything to stable storage.
+    /// Writes the summary of the open segment and syncs the device.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn seal(&mut self, store: &Store) -> io::Result<()> {
         self.write_batch(store)?;
         if let Some(open) = self.open.take() {
@@ -282,12 +283,12 @@ impl Log {
         self.settle(store)
     }
 
-    /// Seals the open segment, opens the next and reclaims another for later.
+    /// Seals the open segment, opens the next one, and reclaims segments to refill the free list.
     fn roll(&mut self, store: &Store) -> io::Result<()> {
         self.seal(store)?;
         let slot = match self.free.pop_front() {
             Some(slot) => slot,
-            // Two crashes in the middle of reclaiming: nothing can be copied, there is nowhere to.
+            // After two crashes during reclamation no segment is free to copy into, so evict the oldest one entirely.
             None => {
                 self.discard_oldest(store)?;
                 self.free.pop_front().ok_or_else(|| io::Error::other("the store has no segments"))?

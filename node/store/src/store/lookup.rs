@@ -1,7 +1,7 @@
-//! Finding and reading chunks.
+//! Looks up, reads and verifies chunks, and drops corrupt ones.
 //!
-//! Owns: the way from a key to checked bytes, and what follows when they do not check. Never does: hold the lock while the
-//! device reads. Invariant: a chunk enters RAM under the same hold of the lock under which its place was seen unchanged.
+//! The lock is not held during a device read. The chunk enters RAM only in a critical section that finds its location
+//! unchanged.
 
 use std::sync::Arc;
 
@@ -13,14 +13,14 @@ use super::{
 };
 use crate::key::{ChunkKey, Present, Tier};
 
-/// Where a read looks next.
+/// The result of looking up a key in `pending` and the index.
 enum Lookup {
     Missing,
     InMemory(Bytes),
     OnDevice(Arc<Medium>, index::Chunk),
 }
 
-/// [`Store::read`] has to be called.
+/// The chunk is on the device and must be read with [`Store::read`].
 #[derive(Debug, Clone, Copy)]
 pub struct OnDevice;
 
@@ -34,7 +34,7 @@ impl Store {
         }
         let (Some(chunk), Some(medium)) = (core.index.find(key), core.medium.clone()) else { return Lookup::Missing };
         if chunk.expired(now) {
-            // Its record expires with it: no tombstone.
+            // The record holds the expiry time too, so no tombstone is needed.
             core.index.remove(key);
             self.metrics.evicted_ttl.increment(1);
             return Lookup::Missing;
@@ -43,7 +43,7 @@ impl Store {
         Lookup::OnDevice(medium, chunk)
     }
 
-    /// A chunk that waits to be written, or what [`Store::read`] has to be called for.
+    /// Returns the chunk if it is waiting to be written, `Ok(None)` on a miss, or `Err` if it needs [`Store::read`].
     pub fn in_memory(&self, key: &ChunkKey) -> Result<Option<Bytes>, OnDevice> {
         match self.look_up(key) {
             Lookup::Missing => Ok(None),
@@ -52,9 +52,9 @@ impl Store {
         }
     }
 
-    /// Reads and checks a chunk, and keeps it in RAM. Blocks for the device.
+    /// Reads and verifies a chunk, and promotes it to RAM. Blocks on device I/O.
     pub fn read(&self, key: &ChunkKey) -> Option<(Bytes, Tier)> {
-        // A chunk that was moved while it was read is looked up again; it cannot be moved often.
+        // Retry if the chunk was moved during the read. That cannot happen often in a row.
         for _ in 0..4 {
             let (medium, chunk) = match self.look_up(key) {
                 Lookup::Missing => return None,
@@ -90,14 +90,14 @@ impl Store {
         None
     }
 
-    /// What does not read back is never tried again, not even after a restart.
+    /// Removes a corrupt chunk and schedules a tombstone, so that it is not read again after a restart either.
     fn drop_corrupt(&self, core: &mut Core, key: &ChunkKey) {
         core.index.remove(key);
         core.forget_later(*key);
         self.metrics.checksum_failures.increment(1);
     }
 
-    /// Whether a chunk is here, beside RAM.
+    /// Returns the tier of a pending or indexed chunk. Does not consult the RAM tier.
     pub fn contains(&self, key: &ChunkKey) -> Option<Tier> {
         let core = self.core.lock();
         let now = (self.limits.clock)();
@@ -107,7 +107,7 @@ impl Store {
         core.index.find(key).filter(|chunk| !chunk.expired(now)).map(|_| Tier::Nvme)
     }
 
-    /// Chunks of a version of a file.
+    /// The pending and indexed chunks of one file version.
     pub fn of_file(&self, file: u128, version: u64) -> Vec<Present> {
         let core = self.core.lock();
         let now = (self.limits.clock)();

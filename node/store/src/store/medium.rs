@@ -1,7 +1,6 @@
-//! A device with the geometry of a store on it.
+//! Reads, verifies and writes the structures of the on-disk format on a [`Device`].
 //!
-//! Owns: reading and checking records, segment headers and summaries. Never does: change the index, choose where to write.
-//! Invariant: bytes leave here only if their record names the chunk that was asked for and their hash holds.
+//! A chunk is returned only if its record has the requested key and its hash matches.
 
 use std::{
     io,
@@ -25,31 +24,29 @@ use super::{
     },
 };
 
-/// Data shorter than this is copied out of its blocks, which would be mostly padding.
+/// Shorter chunks are copied out of the read buffer, which would otherwise hold much padding in memory.
 const COPY_BELOW: u32 = 64 << 10;
 
 /// Why a chunk could not be read.
 #[derive(Debug)]
 pub enum ReadError {
-    /// The device said no.
+    /// The device returned an error.
     Io(io::Error),
-    /// What is there is not what was written.
+    /// The record failed verification.
     Corrupt,
 }
 
-/// See the module.
+/// A device and the geometry of the store on it.
 #[derive(Debug)]
 pub struct Medium {
-    /// Where everything is.
     pub device: Arc<dyn Device>,
-    /// How it is laid out.
     pub superblock: Superblock,
     /// The tag of the segment in each slot, 0 for none.
     tags: Vec<AtomicU64>,
 }
 
 impl Medium {
-    /// A device that carries this superblock.
+    /// Wraps a device that has this superblock.
     pub fn new(device: Arc<dyn Device>, superblock: Superblock) -> Self {
         let tags = (0..superblock.segments).map(|_| AtomicU64::new(0)).collect();
         Self { device, superblock, tags }
@@ -60,22 +57,22 @@ impl Medium {
         self.tags.get(slot as usize).map_or(0, |tag| tag.load(Ordering::Acquire))
     }
 
-    /// A slot has another segment now.
+    /// Records the tag of a slot's new segment.
     pub fn set_tag(&self, slot: u32, tag: u64) {
         if let Some(place) = self.tags.get(slot as usize) {
             place.store(tag, Ordering::Release);
         }
     }
 
-    /// The block on the device of a block of a segment.
+    /// Converts a block number within a segment to a device block number.
     pub fn block(&self, slot: u32, block: u32) -> u64 {
         self.superblock.segment_start(slot) + u64::from(block)
     }
 
-    /// The chunk's bytes, checked.
+    /// Reads and verifies a chunk.
     ///
     /// # Errors
-    /// See [`ReadError`]. A chunk that was moved meanwhile reads as corrupt.
+    /// See [`ReadError`]. A chunk whose segment has been reused since the lookup is reported as corrupt.
     pub fn read_chunk(&self, key: &ChunkKey, chunk: &Chunk) -> Result<Bytes, ReadError> {
         let slot = self.superblock.slot_of(chunk.block).ok_or(ReadError::Corrupt)?;
         let tag = self.tag(slot);
@@ -94,10 +91,10 @@ impl Medium {
         Ok(Bytes::from_owner(buffer).slice(RECORD_HEADER..end))
     }
 
-    /// The header of the segment in a slot, from whichever of its two copies is newer.
+    /// Reads the header of the segment in a slot, from the newer of its two copies.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn segment_header(&self, slot: u32) -> io::Result<Result<SegmentHeader, DecodeError>> {
         let bytes = self.device.read(self.block(slot, 0), SEGMENT_HEADER_BLOCKS as usize)?;
         let mut best: Result<SegmentHeader, DecodeError> = Err(DecodeError::Damaged);
@@ -107,7 +104,7 @@ impl Medium {
                 (Ok(new), Ok(old)) if (new.sequence, new.free) <= (old.sequence, old.free) => Ok(old),
                 (Ok(new), _) => Ok(new),
                 (_, Ok(old)) => Ok(old),
-                // Both are written at once: if one never was, neither was anything that counts.
+                // Both copies are written together, so if one is blank or foreign the segment has no valid records.
                 (Err(DecodeError::Foreign), _) | (_, Err(DecodeError::Foreign)) => Err(DecodeError::Foreign),
                 (Err(error), Err(_)) => Err(error),
             };
@@ -118,7 +115,7 @@ impl Medium {
     /// Writes both copies of a segment's header.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn write_segment_header(&self, slot: u32, header: &SegmentHeader) -> io::Result<()> {
         let mut blocks = AlignedBuffer::zeroed(SEGMENT_HEADER_BLOCKS as usize);
         let encoded = header.encode(self.superblock.uuid);
@@ -126,40 +123,40 @@ impl Medium {
         self.device.write(self.block(slot, 0), &blocks)
     }
 
-    /// Notes that everything up to `record` is on stable storage.
+    /// Records that the log is on stable storage up to `record`. `turn` selects one of the two checkpoint blocks.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn write_checkpoint(&self, record: u64, turn: u64) -> io::Result<()> {
         let mut block = AlignedBuffer::zeroed(1);
         block.copy_from_slice(&Checkpoint { record }.encode(self.superblock.uuid));
         self.device.write(Checkpoint::BLOCK + turn % 2, &block)
     }
 
-    /// Up to which record everything was on stable storage, at least.
+    /// The highest record number that a checkpoint shows to have been on stable storage, or 0.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn checkpoint(&self) -> io::Result<u64> {
         let bytes = self.device.read(Checkpoint::BLOCK, 2)?;
         let copies = bytes.chunks_exact(BLOCK).filter_map(|copy| Checkpoint::decode(copy, self.superblock.uuid).ok());
         Ok(copies.map(|checkpoint| checkpoint.record).max().unwrap_or(0))
     }
 
-    /// The footer of a sealed segment.
+    /// Reads a segment's footer; `None` if it is missing or invalid.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn footer(&self, slot: u32, tag: u64) -> io::Result<Option<Footer>> {
         let last = self.superblock.segment_blocks - 1;
         let bytes = self.device.read(self.block(slot, last), 1)?;
         Ok(Footer::decode(&bytes, self.superblock.uuid, tag, self.superblock.segment_blocks).ok())
     }
 
-    /// What is in a sealed segment; `None` if its summary cannot be trusted.
+    /// Reads a sealed segment's summary; `None` if it is missing or invalid.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn summary(&self, slot: u32, tag: u64) -> io::Result<Option<Vec<Placed>>> {
         let Some(footer) = self.footer(slot, tag)? else { return Ok(None) };
         if footer.entries == 0 {
@@ -172,10 +169,10 @@ impl Medium {
         Ok(layout::decode_summary(&bytes, &footer).ok().filter(|entries| entries.iter().all(within)))
     }
 
-    /// Writes summary and footer of a segment whose records end before `end`.
+    /// Writes the summary and footer of a segment whose records end before block `end`.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn write_summary(&self, slot: u32, tag: u64, end: u32, entries: &[Placed]) -> io::Result<()> {
         let mut bytes = Vec::with_capacity(entries.len() * layout::SUMMARY_ENTRY);
         entries.iter().for_each(|placed| placed.encode(&mut bytes));
@@ -196,10 +193,10 @@ impl Medium {
         self.device.write(self.block(slot, self.superblock.segment_blocks - 1), &block)
     }
 
-    /// The keys of a list of tombstones, from whichever of its two copies is whole.
+    /// Reads the keys of a tombstone list from either copy; `None` if both are corrupt.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn tombstones(&self, slot: u32, placed: &Placed) -> io::Result<Option<Vec<ChunkKey>>> {
         let bytes = self.device.read(self.block(slot, placed.block), 2)?;
         let tag = self.tag(slot);

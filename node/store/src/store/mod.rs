@@ -1,18 +1,18 @@
-//! Chunks on a device: a log of segments, an index in memory, one thread that writes.
+//! The NVMe tier: a log of segments, an in-memory index and one writer thread.
 //!
-//! Owns: what is on the device and what waits to be. Never does: know NFS, or where chunks come from.
+//! * [`keep`] inserts and removes chunks, and [`lookup`] reads them.
+//! * [`layout`] defines the on-disk format, which [`medium`] reads and verifies on a [`device`].
+//! * [`writer`] appends to the [`log`]; [`reclaim`] and [`quota`] evict.
+//! * [`recovery`] rebuilds the index at startup.
 //!
-//! * [`keep`] puts in and takes out, [`lookup`] finds.
-//! * [`layout`] says which bytes, [`medium`] reads them and checks, [`device`] is what they are on.
-//! * [`writer`] appends, through [`log`]; [`reclaim`] and [`quota`] decide what goes.
-//! * [`recovery`] finds out at start what is there.
+//! One lock protects [`Core`], and is never held across I/O or an await. These invariants hold under it:
 //!
-//! Invariants, all under the one lock of [`Core`], which is never held over I/O or an await:
-//! * A chunk of which nothing is known here comes back at a restart only if its content is the one last kept under its key
-//!   (what was replaced or removed has a tombstone behind it in the log, or `unsettled` says that one is on its way).
-//! * What is read from the device enters RAM only if the index still names the place it was read from.
-//! * A chunk that waits to be written is in `pending` under the ticket of its job; a job without its ticket is not written,
-//!   or what it wrote is not indexed.
+//! * A chunk that is neither pending nor indexed reappears after a restart only with the content last stored under its
+//!   key. A replaced or removed chunk has a later tombstone in the log, or `unsettled` counts one that is not durable
+//!   yet.
+//! * Data read from the device enters RAM only if the index still has the location from which it was read.
+//! * A chunk waiting to be written is in `pending` with its job's ticket. A job whose ticket no longer matches is
+//!   skipped or, if it is already written, not indexed.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -48,30 +48,30 @@ mod reclaim;
 mod recovery;
 pub mod writer;
 
-/// Pinned chunks may take this share of the store, in percent: more would leave reclaiming nothing to gain.
+/// The percentage of the store that may be pinned. With more, reclamation would free too little space.
 pub const PINNED_PERCENT: u64 = 80;
 
-/// More would be pinned than may be.
+/// Pinning would exceed the limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
     "not pinned: {wanted} bytes more than the {pinned} that are pinned would exceed {limit} bytes \
      ({PINNED_PERCENT} % of what the cache store surely holds); unpin something or enlarge the store"
 )]
 pub struct PinLimit {
-    /// Bytes asked for.
+    /// Additional bytes requested.
     pub wanted: u64,
-    /// Bytes pinned.
+    /// Bytes already pinned.
     pub pinned: u64,
-    /// Bytes that may be.
+    /// The limit in bytes.
     pub limit: u64,
 }
 
-/// The store does not take writes; chunks are in RAM only.
+/// The store accepts no writes, so chunks are cached in RAM only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the cache store is degraded or closed")]
 pub struct Unavailable;
 
-/// A chunk that waits to be written.
+/// A chunk that is waiting to be written.
 #[derive(Debug)]
 struct Pending {
     bytes: Bytes,
@@ -79,13 +79,14 @@ struct Pending {
     ticket: u64,
 }
 
-/// What the writer is asked to do.
+/// A job for the writer thread.
 enum Job {
     /// Write a pending chunk, if it still has this ticket.
     Write { key: ChunkKey, ticket: u64, room: OwnedSemaphorePermit },
-    /// Write a record without payload, and tell when it is on stable storage. It is so many of `Core::unsettled`.
+    /// Write a record without payload, and signal `done` once it is durable. `unsettled` is its share of
+    /// `Core::unsettled`.
     Control { record: Record, room: Option<OwnedSemaphorePermit>, done: Option<oneshot::Sender<()>>, unsettled: usize },
-    /// Tell when everything before it is on stable storage.
+    /// Signal once all earlier jobs are durable.
     Flush(oneshot::Sender<()>),
 }
 
@@ -96,18 +97,18 @@ enum Health {
     Closing,
 }
 
-/// All that is known. See the module for what holds.
+/// The store's state under its lock. The module documentation lists the invariants.
 struct Core {
     index: Index,
     medium: Option<Arc<Medium>>,
     pending: HashMap<ChunkKey, Pending>,
     pending_pinned: u64,
     queue: VecDeque<Job>,
-    /// Files that are pinned, with the sequence number of the record that says so, 0 before it is written.
+    /// Pinned files, each with the sequence number of its `Pin` record, or 0 until that is written.
     pinned_files: HashMap<u128, u64>,
-    /// Chunks dropped since they did not read back; their tombstones are to be written.
+    /// Keys that still need a tombstone: corrupt chunks, quota evictions and cancelled insertions.
     forget: Vec<ChunkKey>,
-    /// Tombstones of keys that are not in the index any more and not yet on stable storage.
+    /// The number of tombstones that are not durable yet, for keys that have already left the index.
     unsettled: usize,
     tickets: u64,
     health: Health,
@@ -126,13 +127,13 @@ impl Core {
         self.pending.get(key).is_some_and(|pending| pending.ticket == ticket)
     }
 
-    /// Has a tombstone written for a key that is not in the index any more.
+    /// Schedules a tombstone for a key that has left the index.
     fn forget_later(&mut self, key: ChunkKey) {
         self.forget.push(key);
         self.unsettled += 1;
     }
 
-    /// A restart could bring the key back.
+    /// Whether the key could reappear after a restart unless a tombstone is written.
     fn needs_tombstone(&self, key: &ChunkKey) -> bool {
         self.unsettled > 0 || self.pending.contains_key(key) || self.index.find(key).is_some()
     }
@@ -143,27 +144,27 @@ fn footprint(length: usize) -> u64 {
     u64::from(chunk_blocks(u32::try_from(length).unwrap_or(u32::MAX >> 8))) * BLOCK as u64
 }
 
-/// How the store is run.
+/// Runtime settings of the store.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Bytes that may wait to be written.
+    /// Size of the write queue in bytes.
     pub queue_bytes: u64,
-    /// Bytes by export.
+    /// Initial quotas in bytes, by export.
     pub quotas: HashMap<u64, u64>,
-    /// Seconds since 1970.
+    /// Returns Unix seconds.
     pub clock: fn() -> u64,
-    /// Time between looking whether the store is still there, and between attempts to come back.
+    /// Idle time after which the writer checks the device, or tries to reopen a failed store. Capped at 10 s.
     pub retry: std::time::Duration,
 }
 
-/// The store. See the module.
+/// The NVMe tier, shared by callers and the writer thread.
 pub struct Store {
     core: Mutex<Core>,
     wake: Condvar,
     room: Arc<Semaphore>,
     room_blocks: u32,
     limits: Limits,
-    /// Bytes by export, as they are now.
+    /// Current quotas in bytes, by export.
     quotas: Mutex<HashMap<u64, u64>>,
     ram: Arc<Ram>,
     metrics: Arc<CacheMetrics>,
@@ -176,12 +177,12 @@ impl std::fmt::Debug for Store {
 }
 
 impl Store {
-    /// Bytes that may be pinned.
+    /// The limit on pinned bytes; 0 while the store is degraded.
     fn pin_limit(core: &Core) -> u64 {
         core.medium.as_ref().map_or(0, |medium| log::pin_limit(&medium.superblock))
     }
 
-    /// Room in the queue; waits for it.
+    /// Reserves `blocks` blocks in the write queue, waiting if it is full.
     async fn room(&self, blocks: u32) -> OwnedSemaphorePermit {
         let blocks = blocks.min(self.room_blocks);
         if let Ok(permit) = Arc::clone(&self.room).try_acquire_many_owned(blocks) {
@@ -198,10 +199,10 @@ impl Store {
         self.wake.notify_one();
     }
 
-    /// Waits until all that was handed over is on stable storage.
+    /// Waits until all queued writes and removals are on stable storage.
     ///
     /// # Errors
-    /// The store does not take writes, or stopped to.
+    /// The store is degraded or closed, or fails during the flush.
     pub async fn flush(&self) -> Result<(), Unavailable> {
         let (done, settled) = oneshot::channel();
         self.ask_for_flush(done);
@@ -216,7 +217,7 @@ impl Store {
         self.wake(core);
     }
 
-    /// Another quota for an export, or none, from the next write on.
+    /// Sets or removes an export's quota. It is enforced from the next write on.
     pub fn set_quota(&self, export: u64, quota: Option<u64>) {
         let mut quotas = self.quotas.lock();
         match quota {
@@ -225,7 +226,7 @@ impl Store {
         };
     }
 
-    /// Treats an export's pinned chunks as all others: what it was is gone.
+    /// Unpins all files that have chunks charged to `export`.
     pub async fn unpin_export(&self, export: u64) {
         let files: Vec<u128> = {
             let core = self.core.lock();
@@ -237,14 +238,14 @@ impl Store {
         }
     }
 
-    /// Tells the writer to write what is queued and to end.
+    /// Signals the writer to finish the queued jobs and exit.
     pub fn stop(&self) {
         let mut core = self.core.lock();
         core.health = Health::Closing;
         self.wake(core);
     }
 
-    /// A copy of the sums, bytes queued, bytes of the store, bytes of memory for the index, and whether it is degraded.
+    /// Returns the usage totals, the capacity and queued bytes, and whether the store is degraded.
     pub fn snapshot(&self) -> Snapshot {
         let core = self.core.lock();
         let free = self.room.available_permits() as u64;
@@ -256,13 +257,13 @@ impl Store {
         }
     }
 
-    /// Bytes of memory the index takes.
+    /// Memory used by the index, in bytes.
     pub fn index_memory(&self) -> usize {
         self.core.lock().index.memory()
     }
 }
 
-/// The store at a moment.
+/// A snapshot of the store's statistics.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
     pub usage: index::Usage,
@@ -271,7 +272,7 @@ pub struct Snapshot {
     pub degraded: bool,
 }
 
-/// A record without payload. Its sequence number is given when it is written.
+/// Builds a record without payload. Its sequence number is assigned when it is appended.
 fn control(kind: RecordKind, key: ChunkKey) -> Record {
     Record { kind, pinned: false, sequence: 0, key, length: 0, export: 0, expires: 0 }
 }

@@ -1,7 +1,7 @@
-//! Finding or making a store at a path.
+//! Opens, locks, sizes and formats the store in a directory or on a block device.
 //!
-//! Owns: what may be used and what must not be touched, the lock against other processes, sizes. Never does: read chunks.
-//! Invariant: nothing is written to a device or file that carries something else, a newer format, or another process's lock.
+//! Nothing is written to a file or device that holds foreign data or a newer format, or that another process has
+//! locked.
 
 use std::{
     fs::{File, OpenOptions},
@@ -19,34 +19,35 @@ use super::{
     layout::{BLOCK, DecodeError, FIRST_SEGMENT_BLOCK, FORMAT_VERSION, SEGMENT_HEADER_BLOCKS, Superblock},
 };
 
-/// Name of the store in a directory.
+/// The store's file name, if its path is a directory.
 pub const FILE_NAME: &str = "forebay.cache";
-/// The least a store can be.
+/// The minimum store size that is reported to users. The check itself requires four segments.
 pub const BYTES_MIN: u64 = 20 << 20;
-/// Blocks are counted in 32 bits.
+/// Block numbers are 32 bits wide.
 const BLOCKS_MAX: u64 = u32::MAX as u64;
-/// Blocks at the beginning of a device in which other owners leave their marks.
+/// Blocks at the start of a device that are searched for the signatures of other formats.
 const PROBE_BLOCKS: usize = 32;
 
-/// Where and how large.
+/// The location and size of a store.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
     /// A directory, or a block device.
     pub path: PathBuf,
-    /// Size in bytes. Without it: an existing store as it is, else 90 % of what is free, or the whole device.
+    /// Size in bytes. Defaults to the size of an existing store, otherwise to 90% of the free space or the whole
+    /// device.
     pub bytes: Option<u64>,
-    /// Bytes of a segment of a new store. Without it: by the store's size.
+    /// Segment size of a new store in bytes. The default depends on the store's size.
     pub segment_bytes: Option<u64>,
 }
 
 impl StoreOptions {
-    /// A store there, as large as fits.
+    /// Options for a store at `path` with the default sizes.
     pub fn at(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into(), bytes: None, segment_bytes: None }
     }
 }
 
-/// Why there is no store.
+/// Why a store cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("cache store {path}: {source}; create the directory, or name a block device")]
@@ -76,13 +77,12 @@ pub enum OpenError {
 #[derive(Debug)]
 pub struct Opened {
     pub device: Arc<dyn Device>,
-    /// How it is laid out.
     pub superblock: Superblock,
-    /// Random, another each time.
+    /// A random number, different for each opening, from which segment tags are derived.
     pub session: u64,
 }
 
-/// Opens the store, or makes one. With `fresh`, whatever store is there is emptied.
+/// Opens or creates the store. With `fresh`, an existing store is emptied.
 ///
 /// # Errors
 /// See [`OpenError`].
@@ -121,11 +121,11 @@ pub fn open(options: &StoreOptions, fresh: bool, now: u64) -> Result<Opened, Ope
     Ok(Opened { device: Arc::new(device), superblock, session: uuid::Uuid::new_v4().as_u64_pair().0 })
 }
 
-/// O_DIRECT, or through the page cache where the file system does not take it.
+/// Opens with O_DIRECT, and falls back to buffered I/O if the file system does not support it.
 fn open_file(at: &Path, block_device: bool) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(!block_device).mode(0o600);
-    // O_EXCL without O_CREAT: not if the device is mounted.
+    // On a block device, O_EXCL without O_CREAT fails if the device is mounted.
     let exclusive = if block_device { OFlags::EXCL } else { OFlags::empty() };
     let flags = |more: OFlags| i32::try_from((exclusive | more).bits()).unwrap_or(0);
     match options.clone().custom_flags(flags(OFlags::DIRECT)).open(at) {
@@ -148,7 +148,8 @@ fn length_of(file: &File) -> io::Result<u64> {
     (&mut &*file).seek(SeekFrom::End(0))
 }
 
-/// The superblock that is there, from whichever of its copies is whole; `None` if it may be overwritten.
+/// Reads the superblock from either copy. Returns `None` if the device may be formatted: it is blank, or its superblock
+/// is corrupt.
 pub fn probe(device: &dyn Device, at: &Path, length: u64) -> Result<Option<Superblock>, OpenError> {
     let failed = |source| OpenError::Io { path: at.to_path_buf(), source };
     let blocks = usize::try_from(length / BLOCK as u64).unwrap_or(usize::MAX).min(PROBE_BLOCKS);
@@ -175,7 +176,7 @@ pub fn probe(device: &dyn Device, at: &Path, length: u64) -> Result<Option<Super
     }
 }
 
-/// Whose mark is on a device; `None` if its beginning is blank.
+/// Describes the foreign data at the start of a device; `None` if `bytes` is all zeros.
 pub fn foreign(bytes: &[u8]) -> Option<&'static str> {
     const MARKS: &[(usize, &[u8], &str)] = &[
         (1080, b"\x53\xef", "an ext2, ext3 or ext4 file system"),
@@ -217,7 +218,7 @@ fn wanted_bytes(
     Ok((space.f_bavail * space.f_frsize + length) / 10 * 9)
 }
 
-/// How a store of `bytes` is laid out; as the one that is there, in as many segments as fit.
+/// Computes the geometry of a store of `bytes` bytes. An existing store keeps its UUID and segment size.
 fn geometry(
     at: &Path,
     bytes: u64,
@@ -247,7 +248,7 @@ fn geometry(
     Ok(Superblock { uuid, segment_blocks, segments, created: 0 })
 }
 
-/// Reserves the space, so that a full file system is found out now and not later.
+/// Preallocates the file, so that a lack of space is detected now instead of during a write.
 fn allocate(file: &File, at: &Path, superblock: &Superblock) -> Result<(), OpenError> {
     let bytes = superblock.blocks() * BLOCK as u64;
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes) {
@@ -274,7 +275,7 @@ fn format(
     } else {
         file.set_len(0).map_err(failed)?;
         if let Err(error) = allocate(file, at, &superblock) {
-            // What was reserved before space ran out is of use to others.
+            // Release the partial allocation.
             file.set_len(0).ok();
             return Err(error);
         }
@@ -283,16 +284,16 @@ fn format(
     Ok(superblock)
 }
 
-/// Segment headers of zeros: nothing that was there is taken for one.
+/// Zeroes all segment headers, so that old data is not mistaken for one.
 fn blank(device: &dyn Device, superblock: &Superblock) -> io::Result<()> {
     let zeros = AlignedBuffer::zeroed(SEGMENT_HEADER_BLOCKS as usize);
     (0..superblock.segments).try_for_each(|slot| device.write(superblock.segment_start(slot), &zeros))
 }
 
-/// Both copies, and everything before them, on stable storage.
+/// Syncs earlier writes, then writes and syncs both copies of the superblock.
 ///
 /// # Errors
-/// The device's.
+/// Device I/O fails.
 pub fn write_superblock(device: &dyn Device, superblock: &Superblock) -> io::Result<()> {
     device.sync()?;
     let mut blocks = AlignedBuffer::zeroed(2);

@@ -1,7 +1,7 @@
-//! Bytes an export may have on the device.
+//! Enforces the quotas of exports on the device.
 //!
-//! Owns: which chunks go when an export has too many: its own, oldest first. Never does: touch another export's, or pinned
-//! chunks. Invariant: a cursor only moves forward; what is behind it was looked at, or was copied ahead of it.
+//! An export that exceeds its quota loses its own oldest unpinned chunks. Its cursor moves only forward through the
+//! log, and restarts if the quota changes. Chunks behind the cursor have been examined, or were copied ahead of it.
 
 use std::{collections::HashMap, io};
 
@@ -11,10 +11,10 @@ use super::{
     log::{Log, Sealed},
 };
 
-/// Where the oldest chunks of an export may be.
+/// The position in the log at which eviction for one export resumes.
 #[derive(Debug, Default, Clone)]
 struct Cursor {
-    /// For which it looked.
+    /// The quota for which this position is valid.
     quota: u64,
     segment: u64,
     entry: usize,
@@ -28,17 +28,17 @@ pub struct Quotas {
 }
 
 impl Quotas {
-    /// Evicts until every export is within its quota.
+    /// Evicts chunks until every export is within its quota or has no more candidates.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn enforce(&mut self, log: &Log, store: &Store) -> io::Result<()> {
         let quotas = store.quotas.lock().clone();
         for (export, quota) in quotas {
             while excess(store, export, quota) {
                 let cursor = self.cursors.entry(export).or_default();
                 if cursor.quota != quota {
-                    // What was passed over then may be too much now.
+                    // Chunks that were skipped under the old quota may have to be evicted now.
                     *cursor = Cursor { quota, ..Cursor::default() };
                 }
                 if !cursor.step(log, store, export, quota)? {
@@ -57,7 +57,7 @@ fn excess(store: &Store, export: u64, quota: u64) -> bool {
 }
 
 impl Cursor {
-    /// Looks at one segment; false if there is no other after it.
+    /// Evicts from one segment. Returns `false` at the end of the log.
     fn step(&mut self, log: &Log, store: &Store, export: u64, quota: u64) -> io::Result<bool> {
         let open = log.open_entries();
         let next = log.sealed.iter().copied().find(|sealed| sealed.sequence >= self.segment);
@@ -88,7 +88,7 @@ impl Cursor {
     }
 }
 
-/// Evicts the export's chunks among these, from `from` on, until it is within its quota; where it stopped.
+/// Evicts the export's chunks in `entries`, starting at `from`, until it is within its quota. Returns where to resume.
 fn evict(
     log: &Log,
     store: &Store,

@@ -1,8 +1,7 @@
-//! Taking the oldest segment back.
+//! Reclaims the oldest segment: copies pinned and recently read chunks to the head of the log, and evicts the rest.
 //!
-//! Owns: what is copied forward and what is evicted. Never does: pick another than the oldest.
-//! Invariants: copies of chunks that were merely read fill at most half a segment, so every segment reclaimed gains at least
-//! the other half less what is pinned in it; a chunk leaves the index only after the segment is marked free on the device.
+//! Unpinned copies fill at most half a segment, so each reclamation frees at least the other half, less the pinned
+//! chunks. A chunk leaves the index only after its segment is marked free on the device.
 
 use std::io;
 
@@ -15,14 +14,14 @@ use super::{
 };
 use crate::key::ChunkKey;
 
-/// Entries looked up under one hold of the lock.
+/// Entries processed per acquisition of the lock.
 const AT_ONCE: usize = 256;
 
 impl Log {
-    /// Copies what is worth it from the oldest segment, evicts the rest and frees it.
+    /// Copies the chunks worth keeping out of the oldest segment, evicts the rest and frees the segment.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn reclaim_oldest(&mut self, store: &Store) -> io::Result<()> {
         let Some(oldest) = self.sealed.front().copied() else { return Ok(()) };
         let entries = self.medium.summary(oldest.slot, oldest.tag)?;
@@ -30,10 +29,10 @@ impl Log {
         self.reclaim(store, oldest, entries, &worth)
     }
 
-    /// As [`Log::reclaim_oldest`], unless more than `blocks` blocks would have to be copied.
+    /// Like [`Log::reclaim_oldest`], but does nothing if more than `blocks` blocks would have to be copied.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn reclaim_within(&mut self, store: &Store, blocks: u32) -> io::Result<()> {
         let Some(oldest) = self.sealed.front().copied() else { return Ok(()) };
         let entries = self.medium.summary(oldest.slot, oldest.tag)?;
@@ -46,10 +45,10 @@ impl Log {
         self.reclaim(store, oldest, entries, &worth)
     }
 
-    /// Frees the oldest segment with everything in it.
+    /// Frees the oldest segment and evicts all its chunks, including pinned ones.
     ///
     /// # Errors
-    /// The device's.
+    /// Device I/O fails.
     pub fn discard_oldest(&mut self, store: &Store) -> io::Result<()> {
         let Some(oldest) = self.sealed.front().copied() else { return Ok(()) };
         let entries = self.medium.summary(oldest.slot, oldest.tag)?;
@@ -76,7 +75,7 @@ impl Log {
         self.free_segment(store, oldest, entries)
     }
 
-    /// Files whose being pinned is said in that segment.
+    /// The files whose current `Pin` record is in `segment`.
     fn pins(&self, store: &Store, segment: Sealed) -> Vec<u128> {
         let end = self.sealed.iter().find(|next| next.sequence > segment.sequence).map(|next| next.first_record);
         let end = end.or_else(|| self.open_entries().map(|(open, _)| open.first_record)).unwrap_or(self.next_record);
@@ -85,7 +84,7 @@ impl Log {
         within.map(|(file, _)| *file).collect()
     }
 
-    /// Chunks that are pinned, and those that were read, up to half a segment.
+    /// Selects all pinned chunks, and up to half a segment of chunks that have been read or are in RAM.
     fn worth_keeping(&self, store: &Store, segment: Sealed, entries: &[Placed]) -> Vec<(Record, Chunk)> {
         let mut budget = self.medium.superblock.segment_blocks / 2;
         let now = (store.limits.clock)();
@@ -126,7 +125,7 @@ impl Log {
         }
     }
 
-    /// Marks it free on the device, then evicts what the index still has in it.
+    /// Marks the segment free on the device, then evicts the chunks that the index still locates in it.
     fn free_segment(&mut self, store: &Store, segment: Sealed, entries: Option<Vec<Placed>>) -> io::Result<()> {
         let slot = segment.slot;
         self.medium.write_segment_header(slot, &segment.header(true))?;

@@ -1,11 +1,10 @@
-//! Finding out, at start, what is on the device.
-//!
-//! Owns: reading the log back into an index. Never does: trust what a crash or a flipped bit may have left.
+//! Rebuilds the index at startup by replaying the log, which a crash or bit errors may have damaged.
 //!
 //! Invariants:
-//! * Records are applied in the order of their sequence numbers, so the last word on a key counts.
-//! * Sequence numbers have no gaps. Where one is missing and a tombstone may have been lost with it, everything older is
-//!   forgotten: a chunk less is a miss, a chunk that was removed is an error.
+//!
+//! * Records are applied in sequence order, so the latest record for a key wins.
+//! * Sequence numbers have no gaps. If a missing record may have been a tombstone, everything older is discarded: a
+//!   lost chunk is only a miss, whereas a resurrected chunk would be wrong data.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -21,32 +20,32 @@ use super::{
     medium::Medium,
 };
 
-/// Threads that read summaries: recovery waits for the device, not for the processor.
+/// Threads that read headers and summaries. Recovery is bound by I/O, not by the CPU.
 const READERS: usize = 8;
-/// Blocks read at once while headers are looked for.
+/// Blocks per read when scanning for record headers.
 const WINDOW: u32 = 64;
 
 pub struct Recovered {
     pub index: Index,
     pub pinned_files: HashMap<u128, u64>,
     pub log: Log,
-    /// Segments or stretches that could not be read.
+    /// The number of segments or ranges of records that could not be read.
     pub damaged: u64,
 }
 
 /// Records of a segment.
 struct Contents {
     entries: Vec<Placed>,
-    /// Found record by record, for want of a summary.
+    /// Whether the entries come from a scan of the record headers, because the summary is missing or corrupt.
     scanned: bool,
-    /// Where the summary is, or was, if that is known.
+    /// The summary's first block, if the footer is valid.
     summary_at: Option<u32>,
 }
 
-/// Reads the store back. `session` is random.
+/// Recovers the index and the log. `session` must be random.
 ///
 /// # Errors
-/// The device's.
+/// Device I/O fails.
 pub fn recover(medium: Arc<Medium>, now: u64, session: u64) -> io::Result<Recovered> {
     let slots: Vec<u32> = (0..medium.superblock.segments).collect();
     let headers = in_parallel(&slots, |slot| medium.segment_header(*slot))?;
@@ -76,14 +75,14 @@ pub fn recover(medium: Arc<Medium>, now: u64, session: u64) -> io::Result<Recove
     make_durable(&medium, &live[..discarded], &replay.reseal, &unknown)?;
     let next_record = match live.last() {
         Some(last) => last.first_record.max(replay.last_record + 1),
-        // Nothing is left: beyond anything the freed segments can have held.
+        // No segment is live: continue after any record number that the freed segments can have held.
         None => after_free.1 + u64::from(medium.superblock.segment_blocks),
     };
     let next_record = next_record.max(medium.checkpoint()? + 1);
     let next_segment = live.last().map_or(0, |segment| segment.sequence).max(after_free.0) + 1;
     let mut pinned_files = std::mem::take(&mut replay.pinned_files);
     if replay.discard_before > 0 {
-        // The records that said so may be gone; the writer says it again.
+        // The `Pin` records may have been discarded, so have the writer write them again.
         pinned_files.values_mut().for_each(|written| *written = 0);
     }
     let Replay { index, damaged, .. } = replay;
@@ -92,8 +91,10 @@ pub fn recover(medium: Arc<Medium>, now: u64, session: u64) -> io::Result<Recove
     Ok(Recovered { index, pinned_files, log, damaged })
 }
 
-/// Makes what was forgotten stay so: a second recovery must not see more than the first. Oldest first, since what is newer
-/// may have tombstones for it; summaries last, since what they leave out is why.
+/// Persists the discards, so that a second recovery cannot resurrect chunks.
+///
+/// Segments are freed oldest first, because newer ones may hold tombstones for them. Summaries are rewritten
+/// afterwards, because that erases the evidence of the damage.
 fn make_durable(
     medium: &Medium,
     discarded: &[Sealed],
@@ -113,7 +114,7 @@ fn make_durable(
     medium.device.sync()
 }
 
-/// Runs `read` over `items`, some at a time; answers in order.
+/// Applies `read` to `items` on up to [`READERS`] threads, and returns the results in order.
 fn in_parallel<I: Sync, T: Send>(items: &[I], read: impl Fn(&I) -> io::Result<T> + Sync) -> io::Result<Vec<T>> {
     let share = items.len().div_ceil(READERS).max(1);
     std::thread::scope(|scope| {
@@ -130,7 +131,7 @@ fn in_parallel<I: Sync, T: Send>(items: &[I], read: impl Fn(&I) -> io::Result<T>
     })
 }
 
-/// The index as it grows.
+/// The state of the log replay.
 struct Replay<'a> {
     medium: &'a Medium,
     now: u64,
@@ -138,13 +139,13 @@ struct Replay<'a> {
     pinned_files: HashMap<u128, u64>,
     damaged: u64,
     last_record: u64,
-    /// Something was lost: segments before this one are not to be seen again.
+    /// Segments with a lower sequence number must be discarded, because a later tombstone may have been lost.
     discard_before: u64,
     /// The segment and the entry that are being applied.
     position: (u64, usize),
-    /// Entries of the segment before this one are not to be seen again.
+    /// Entries of the current segment before this index must be discarded.
     keep_from: usize,
-    /// Segments that need a summary, where it begins, and what is to be in it.
+    /// Segments that need a new summary, each with the summary's first block and entries.
     reseal: Vec<(Sealed, u32, Vec<Placed>)>,
 }
 
@@ -164,8 +165,10 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Applies all segments, oldest first. `unknown` slots have no readable header: if the gaps in the order of segments do
-    /// not account for them, one may have been the newest. The checkpoint tells if the end is missing.
+    /// Applies all segments, oldest first.
+    ///
+    /// `unknown` counts the slots with unreadable headers. If gaps in the segment sequence do not account for them, one
+    /// may have been the newest segment. In that case, or if the checkpoint shows a lost tail, everything is discarded.
     fn run(&mut self, live: &[Sealed], unknown: usize) -> io::Result<()> {
         let mut gaps = 0;
         for (at, some) in live.chunks(READERS).enumerate() {
@@ -217,8 +220,8 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Between a record and the next one found, some may be missing. One that was not two blocks long was a chunk, and only
-    /// a miss; anything else may have been a tombstone.
+    /// Handles records that are missing before record `found`. A single missing record that was not two blocks long
+    /// must have been a chunk, and costs only a miss. Any other gap may hide a tombstone.
     fn check_gap(&mut self, (sequence, block): (u64, u32), found: u64, at: Option<u32>) {
         let missing = found.saturating_sub(sequence);
         if missing == 0 {
@@ -281,7 +284,7 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// The summary of a segment, or what its record headers tell.
+/// Reads a segment's summary, or scans its record headers if the summary is unusable.
 fn read_segment(medium: &Medium, segment: Sealed) -> io::Result<Contents> {
     let footer = medium.footer(segment.slot, segment.tag)?;
     let summary_at = footer.map(|footer| footer.summary_block);
@@ -291,8 +294,8 @@ fn read_segment(medium: &Medium, segment: Sealed) -> io::Result<Contents> {
     scan(medium, segment, summary_at)
 }
 
-/// Looks for record headers. Blocks that are none are stepped over one by one, since a damaged record may be followed by
-/// whole ones.
+/// Scans a segment for record headers. Skips invalid blocks one at a time, because intact records may follow a damaged
+/// one.
 fn scan(medium: &Medium, segment: Sealed, summary_at: Option<u32>) -> io::Result<Contents> {
     let end = summary_at.unwrap_or(medium.superblock.segment_blocks - 1);
     let mut window: Option<(u32, AlignedBuffer)> = None;

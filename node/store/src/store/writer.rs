@@ -1,9 +1,8 @@
-//! The thread that writes.
+//! The writer thread, which owns the log and tracks the store's health. A write error never fails an insertion.
 //!
-//! Owns: the log, and whether the store is healthy. Never does: fail a caller; what cannot be written is only not kept.
-//!
-//! A store that fails is given up with everything on it: its superblock gets another name, as far as it can still be
-//! written, and when it comes back it is empty. Anything else would have to remember what was removed meanwhile.
+//! After an error the store is abandoned with all its content: the superblock gets a new UUID if it can still be
+//! written, and the store is later reopened empty. Keeping the content would require tracking all removals during the
+//! outage.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -30,7 +29,7 @@ use crate::{key::ChunkKey, metrics::CacheMetrics, ram::Ram};
 /// Jobs taken from the queue at once.
 const JOBS_AT_ONCE: usize = 256;
 
-/// Opens the store; with `true`, emptied.
+/// Opens the store, and empties it if the argument is `true`.
 pub type Opener = Box<dyn Fn(bool) -> Result<Opened, OpenError> + Send>;
 
 struct Writer {
@@ -41,10 +40,10 @@ struct Writer {
 }
 
 impl Store {
-    /// Opens and reads the store, and starts the thread.
+    /// Opens and recovers the store, and starts the writer thread.
     ///
     /// # Errors
-    /// It cannot be opened or read.
+    /// The store cannot be opened or read, or the thread cannot be spawned.
     pub fn start(
         opener: Opener,
         limits: Limits,
@@ -118,7 +117,8 @@ impl Writer {
         }
     }
 
-    /// Jobs in their order; none after a while in which there were none.
+    /// Waits for work, up to the health check interval. Returns the next jobs, the keys that need tombstones, and
+    /// whether the store is closing.
     fn next_jobs(&self) -> (VecDeque<Job>, Vec<ChunkKey>, bool) {
         let mut core = self.store.core.lock();
         if core.queue.is_empty() && core.forget.is_empty() && core.health != Health::Closing {
@@ -129,7 +129,8 @@ impl Writer {
         (jobs, std::mem::take(&mut core.forget), core.health == Health::Closing)
     }
 
-    /// What is left of `jobs` after an error is dropped by the caller, once the store says that it is degraded.
+    /// Writes the jobs and tombstones. After an error the caller drops the remaining `jobs`, but only once the store is
+    /// marked degraded.
     fn work(&mut self, jobs: &mut VecDeque<Job>, forget: Vec<ChunkKey>) -> io::Result<()> {
         let Some(log) = self.log.as_mut() else { return Ok(()) };
         while let Some(job) = jobs.pop_front() {
@@ -155,7 +156,7 @@ impl Writer {
             log.append(&self.store, record, &payload, Commit::Forgotten(keys.len()))?;
         }
         log.write_batch(&self.store)?;
-        // Before a flush is answered: whoever waited for it finds quotas kept.
+        // Enforce quotas before completing flushes, so that they hold when `flush` returns.
         self.enforce_quotas()?;
         match self.log.as_mut() {
             Some(log) if log.unsettled() => log.settle(&self.store),
@@ -167,7 +168,7 @@ impl Writer {
         self.log.as_ref().map_or(Ok(()), |log| self.quotas.enforce(log, &self.store))
     }
 
-    /// Nothing to write: is the store still there, or there again?
+    /// While idle, checks that the device is still in place, or tries to reopen a failed store.
     fn look_after(&mut self) -> io::Result<()> {
         match &self.log {
             Some(log) => log.medium.device.check(),
@@ -206,9 +207,9 @@ impl Writer {
         core.unsettled = 0;
         drop(core);
         let renamed = Superblock { uuid: uuid::Uuid::new_v4().as_u128(), ..log.medium.superblock };
-        // It failed already; this is only for a restart before it is back.
+        // Best effort on a failed device. This matters only if the process restarts before the store is reopened.
         write_superblock(log.medium.device.as_ref(), &renamed).ok();
-        // Whoever waits for the log or a place in the queue is told by this.
+        // Dropping these wakes the callers that wait for a sync or for queue space.
         drop((log, dropped, pending));
     }
 
@@ -239,7 +240,7 @@ impl Writer {
 }
 
 impl Store {
-    /// The record and bytes of a chunk that still has its ticket.
+    /// The record and data of a pending chunk, if its ticket still matches.
     fn pending_record(&self, key: &ChunkKey, ticket: u64) -> Option<(Record, bytes::Bytes)> {
         let core = self.core.lock();
         let pending = core.pending.get(key).filter(|pending| pending.ticket == ticket)?;

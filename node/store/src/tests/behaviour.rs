@@ -1,4 +1,4 @@
-//! What the cache promises while nothing fails: tiers, quotas, pins, expiry, order, waiting.
+//! Tests of the cache without failures: tiers, quotas, pins, expiry, ordering and backpressure.
 
 use std::{
     collections::HashMap,
@@ -83,7 +83,7 @@ async fn replaced_and_removed_chunks_do_not_come_back() {
     }
     cache.flush().await.unwrap();
     cache.replace_in_ram(key(1, 0), content(9, 9000), durable()).await;
-    // On stable storage already, without a flush.
+    // The tombstone is already on stable storage, without a flush.
     let image = device.after_power_cut(&mut super::Dice::new(0));
     let after = without_ram(&std::sync::Arc::new(super::TestDevice::new(image)));
     assert_eq!(after.contains(&key(1, 0)), None);
@@ -135,7 +135,7 @@ async fn an_export_over_its_quota_loses_its_own_oldest_chunks() {
     assert_eq!(cache.file_presence(2, 7).count(), 60);
     assert_eq!(cache.stats().nvme.evictions, 40);
     drop(cache);
-    // What was evicted for a quota is not brought back by a restart, quota or not.
+    // Chunks evicted for a quota stay evicted after a restart, even without the quota.
     let cache = without_ram(&device);
     assert!(cache.file_presence(1, 7).count() <= 21);
 }
@@ -200,7 +200,7 @@ async fn pinned_chunks_stay_and_too_many_are_refused() {
     assert!(cache.file_presence(2, 7).count() < 320);
     drop(cache);
     let cache = without_ram(&device);
-    // Pinned over the restart: also what is added now.
+    // The pin survives the restart and also applies to new chunks.
     cache.insert(key(1, 20), content(1, 10_000), durable()).await.unwrap();
     for index in 0..1000 {
         cache.insert(key(3, index), content(3, 10_000), durable()).await.unwrap();

@@ -1,4 +1,4 @@
-//! The bytes of the store: tables, golden file, arbitrary input.
+//! Tests of the on-disk format: fixed cases, a golden file and arbitrary input.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -105,7 +105,7 @@ proptest! {
         let _ = decode_summary(&bytes, &Footer { tag, summary_block: 2, entries: tag as u32, summary_hash: 0 });
     }
 
-    /// Past the hashes: what they cover is arbitrary.
+    /// Arbitrary content with valid hashes, to exercise the decoders beyond the hash check.
     #[test]
     fn no_well_hashed_bytes_make_a_decoder_panic(mut bytes in proptest::collection::vec(any::<u8>(), 4096), at in 0_usize..6) {
         let good = [
@@ -132,7 +132,7 @@ fn golden_path() -> PathBuf {
     PathBuf::from("testdata/cache-store-v1.bin")
 }
 
-/// The blocks that are not zero, each with its number: the file is small and shows what changed.
+/// Encodes the non-zero blocks with their numbers, which keeps the golden file small and its changes visible.
 fn sparse(image: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     for (number, block) in
@@ -153,13 +153,13 @@ fn unfold(sparse: &[u8], length: usize) -> Vec<u8> {
     image
 }
 
-/// To write it anew after a deliberate change of the format: `FOREBAY_BLESS=1 cargo test golden`.
+/// To regenerate the file after a deliberate format change: `FOREBAY_BLESS=1 cargo test golden`.
 #[tokio::test]
 async fn the_golden_store_is_written_as_it_was_and_can_be_read() {
     let shape = superblock(16, 8);
     let device = formatted(&shape);
     let cache = cache_on(&device, &options(1));
-    // One flush a step, so that batches and checkpoints do not depend on timing.
+    // Flush after each step, so that batches and checkpoints do not depend on timing.
     cache.insert(key(1, 0), content(1, 100), durable()).await.unwrap();
     cache.flush().await.unwrap();
     let placement = Placement { export: 2, expires: Some(1_900_000_000), pinned: true, ..durable() };

@@ -1,11 +1,11 @@
-//! A device that fails costs chunks, never a caller.
+//! Tests that a device failure loses cached chunks but never fails a read or insertion.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
 use super::{cache_on, content, durable, formatted, key, options, superblock, without_ram};
 use crate::{Tier, Unavailable};
 
-/// Waits until it holds, ten seconds at most.
+/// Waits up to ten seconds for the condition to hold.
 async fn eventually(mut holds: impl FnMut() -> bool) {
     for _ in 0..1000 {
         if holds() {
@@ -27,7 +27,7 @@ async fn a_failed_write_degrades_the_store_to_ram_and_it_comes_back_empty() {
     assert_eq!(cache.flush().await, Err(Unavailable));
     assert!(cache.stats().degraded);
     assert_eq!(cache.stats().nvme.chunks, 0);
-    // RAM goes on, and nobody waits for the device.
+    // The RAM tier keeps working, and no caller waits for the device.
     for index in 2..40 {
         cache.insert(key(1, index), content(3, 50_000), durable()).await.unwrap();
         cache.replace_in_ram(key(1, index), content(4, 50_000), durable()).await;
@@ -40,7 +40,7 @@ async fn a_failed_write_degrades_the_store_to_ram_and_it_comes_back_empty() {
     cache.insert(key(2, 0), content(5, 50_000), durable()).await.unwrap();
     cache.flush().await.unwrap();
     drop(cache);
-    // What was removed while it was degraded is not there after a restart either.
+    // A chunk removed while the store was degraded does not reappear after a restart.
     let cache = without_ram(&device);
     assert_eq!(cache.contains(&key(1, 0)), None);
     assert_eq!(cache.contains(&key(2, 0)), Some(Tier::Nvme));

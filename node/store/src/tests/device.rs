@@ -1,4 +1,4 @@
-//! A device in memory that fails, is slow, and loses power, when told.
+//! An in-memory device with injectable errors, delays and power cuts.
 
 use std::{
     io,
@@ -46,7 +46,7 @@ impl TestDevice {
         self.image.lock().now.len() as u64
     }
 
-    /// Another each time, the same in every run of a test.
+    /// A session number that differs on each call, but is deterministic across test runs.
     pub fn next_session(&self) -> u64 {
         let image = self.image.lock();
         self.sessions.fetch_add(1 << 32, Ordering::Relaxed) + (xxhash_rust::xxh3::xxh3_64(&image.now) >> 33 << 16)
@@ -56,7 +56,7 @@ impl TestDevice {
         self.image.lock().now.clone()
     }
 
-    /// What a power cut leaves: of the blocks that were not synced, some.
+    /// The image after a power cut: a random subset of the unsynced blocks survives.
     pub fn after_power_cut(&self, dice: &mut Dice) -> Vec<u8> {
         let image = self.image.lock();
         let mut left = image.durable.clone();

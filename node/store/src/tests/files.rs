@@ -1,4 +1,4 @@
-//! Real files: what is opened, what is refused, full and vanishing file systems, flipped bits.
+//! Tests on real files: opening, refusal of foreign data, full and vanishing file systems, and bit errors.
 
 use std::{
     collections::HashMap,
@@ -103,7 +103,7 @@ async fn a_shortened_store_starts_empty() {
     assert!(cache.get(&key(1, 0)).await.is_some());
 }
 
-/// As [`Cache::open`], looking after the store all the time.
+/// Like [`Cache::open`], with a health check every 50 ms.
 fn open_impatient(options: &CacheOptions) -> Arc<Cache> {
     let store = options.store.clone().unwrap();
     let opener: Opener = Box::new(move |fresh| open::open(&store, fresh, now()));
@@ -135,7 +135,7 @@ async fn a_removed_directory_degrades_the_store_and_it_comes_back_with_the_direc
     assert_eq!(cache.get(&key(1, 2)).await.unwrap().0, content(2, 1 << 20));
 }
 
-/// A file whose space was not reserved, on a file system of 24 MiB: it runs out while chunks are written.
+/// The store's file is sparse, on a 24 MiB file system that fills up while chunks are written.
 #[tokio::test]
 async fn a_full_file_system_degrades_the_store() {
     if !rustix::process::geteuid().is_root() {
@@ -152,7 +152,7 @@ async fn a_full_file_system_degrades_the_store() {
     let reserved = Cache::open(at(dir.path(), 40 << 20)).unwrap_err();
     assert!(matches!(reserved, OpenError::NoSpace { .. }), "{reserved}");
     let cache = open_impatient(&at(dir.path(), 21 << 20));
-    // Another takes the space back: a hole in our file has to be filled again, and cannot be.
+    // Punch a hole in the store's file and let another file take the space, so that the hole cannot be filled.
     let file = File::options().write(true).open(dir.path().join(FILE_NAME)).unwrap();
     let hole = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
     rustix::fs::fallocate(&file, hole, 64 << 10, 16 << 20).unwrap();
@@ -167,8 +167,8 @@ async fn a_full_file_system_degrades_the_store() {
     assert!(std::process::Command::new("umount").arg(dir.path()).status().unwrap().success());
 }
 
-/// One bit in a million is wrong, all over a store of 200 MiB: no wrong byte is returned, and nearly all chunks without one
-/// are.
+/// Flips one bit in a million across a 200 MiB store. No wrong data is returned, and nearly all intact chunks are still
+/// found.
 #[tokio::test]
 async fn flipped_bits_are_misses() {
     const CHUNKS: u32 = 128;
@@ -213,6 +213,6 @@ async fn flipped_bits_are_misses() {
     }
     println!("{flips} flips: {found:?} chunks read, {} checksum failures", cache.stats().checksum_failures);
     assert!(cache.stats().checksum_failures > 0);
-    // A flip in a million leaves about 97 of 100 small chunks whole.
+    // At this error rate about 97% of the small chunks stay intact.
     assert!(found[&2] > 32 * CHUNKS * 9 / 10, "{found:?}");
 }

@@ -1,4 +1,4 @@
-//! A process that is killed while it writes: what it said was flushed is there, and nothing is wrong.
+//! Kills a process while it writes. Flushed chunks must survive, and no wrong data may be returned.
 
 use std::{
     io::{BufRead, BufReader},
@@ -14,7 +14,7 @@ fn length_of(index: u32) -> usize {
     (index as usize * 7919) % 300_000
 }
 
-/// Not a test of its own: what the process does that is killed.
+/// Not a test by itself: the body of the child process that is killed.
 #[tokio::test]
 async fn child_that_writes_until_it_is_killed() {
     let Some(directory) = std::env::var_os(DIRECTORY) else { return };
@@ -23,7 +23,7 @@ async fn child_that_writes_until_it_is_killed() {
         let bytes = content(u64::from(index), length_of(index));
         cache.insert(key(1, index), bytes, durable()).await.unwrap();
         if index % 7 == 3 {
-            // Of these the first content must not come back.
+            // The replaced content of these chunks must not reappear.
             cache.insert(key(2, index), content(1, 5000), durable()).await.unwrap();
             cache.replace_in_ram(key(2, index), content(2, 5000), durable()).await;
         }
@@ -54,7 +54,7 @@ async fn a_killed_process_loses_only_what_was_not_flushed() {
         let last = last.expect("the child did not write");
 
         let cache = Cache::open(at(dir.path(), 64 << 20)).unwrap();
-        // The newest hundred fit the store for sure.
+        // The newest hundred chunks are certain to fit in the store.
         for index in last - 99..=last {
             let (bytes, _) = cache.get(&key(1, index)).await.expect("flushed, and not there");
             assert!(bytes == content(u64::from(index), length_of(index)), "wrong bytes");

@@ -26,7 +26,7 @@ mod simulation;
 
 use device::TestDevice;
 
-/// Steps of a sequence that a seed determines (splitmix64).
+/// A seeded pseudo-random number generator (splitmix64).
 pub struct Dice(u64);
 
 impl Dice {
@@ -55,7 +55,7 @@ pub fn durable() -> Placement {
     Placement { export: 1, durable: true, ..Placement::default() }
 }
 
-/// Bytes that say which they are.
+/// Pseudo-random content that `seed` determines.
 pub fn content(seed: u64, length: usize) -> Bytes {
     let mut dice = Dice::new(seed);
     let mut bytes = Vec::with_capacity(length + 8);
@@ -70,7 +70,7 @@ pub fn superblock(segment_blocks: u32, segments: u32) -> Superblock {
     Superblock { uuid: 0x1234_5678_9abc_def0_0fed_cba9_8765_4321, segment_blocks, segments, created: 1_700_000_000 }
 }
 
-/// A device in memory that carries an empty store.
+/// An in-memory device formatted with an empty store.
 pub fn formatted(superblock: &Superblock) -> Arc<TestDevice> {
     let device = Arc::new(TestDevice::new(vec![0; usize::try_from(superblock.blocks()).unwrap() * BLOCK]));
     open::write_superblock(device.as_ref(), superblock).unwrap();

@@ -1,5 +1,5 @@
-//! The store against a model, through crashes, power cuts and flipped bits: what is returned for a key is what was last
-//! kept under it, and what was removed or replaced does not come back.
+//! Checks the store against a model through crashes, power cuts and bit errors. A lookup must return the content last
+//! stored under the key, and removed or replaced content must not reappear.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -14,9 +14,9 @@ const CHUNKS: u64 = 8;
 
 #[derive(Default)]
 struct Known {
-    /// Which content the key names now.
+    /// Identifies the key's current content.
     generation: u64,
-    /// Contents whose removal a crash may undo.
+    /// Generations whose removal is not flushed, and may be undone by a crash.
     unflushed: HashSet<u64>,
 }
 
@@ -48,7 +48,7 @@ impl Model {
         self.keys.entry(*key).or_default()
     }
 
-    /// The key names other content from now on.
+    /// Advances the key to a new generation of content.
     fn change(&mut self, key: &ChunkKey) -> u64 {
         let known = self.known(key);
         known.unflushed.insert(known.generation);
@@ -64,7 +64,8 @@ impl Model {
         }
     }
 
-    /// After a crash: what comes back is a content the key had since the last flush. Then it is removed for good.
+    /// Checks that each chunk that survived a crash has a content that its key had since the last flush. Then durably
+    /// removes the keys that had unflushed changes.
     async fn after_crash(&mut self, cache: &Arc<Cache>) {
         let keys: Vec<ChunkKey> = self.keys.keys().copied().collect();
         for key in &keys {
@@ -121,7 +122,7 @@ impl Model {
 }
 
 fn flip_bits(image: &mut [u8], dice: &mut Dice, count: u64) {
-    // The superblocks are left alone: without both there is no store, and nothing to get wrong.
+    // Spare the superblocks: losing both would leave no store to test.
     let first = 2 * BLOCK as u64;
     for _ in 0..count {
         let at = first + dice.below(image.len() as u64 - first);
@@ -129,7 +130,7 @@ fn flip_bits(image: &mut [u8], dice: &mut Dice, count: u64) {
     }
 }
 
-/// What is left of the device after it, and whether that may have cost more than what was not flushed.
+/// Simulates a crash, possibly with corruption, and returns the resulting device image.
 async fn crash(cache: Arc<Cache>, device: &TestDevice, dice: &mut Dice) -> Vec<u8> {
     let power_cut = dice.below(2) == 0;
     if dice.below(4) == 0 {
@@ -138,8 +139,8 @@ async fn crash(cache: Arc<Cache>, device: &TestDevice, dice: &mut Dice) -> Vec<u
     let mut image = if power_cut { device.after_power_cut(dice) } else { device.bytes() };
     match dice.below(4) {
         0 => flip_bits(&mut image, dice, 40),
-        // A stretch of the device is gone. (After a power cut the checkpoint may be too old to tell that the end of the log
-        // is missing: see docs/cache-format.md.)
+        // Overwrite a range of the device. Not after a power cut, when the checkpoint may be too old to reveal a lost
+        // log tail: see docs/cache-format.md.
         1 if !power_cut => {
             let start = 2 * BLOCK + dice.below(image.len() as u64 - 65 * BLOCK as u64) as usize;
             let length = dice.below(60) as usize * BLOCK;
@@ -177,7 +178,7 @@ async fn simulate(seed: u64, steps: u64) -> (u64, u64, u64) {
     (model.hits, failures, evictions)
 }
 
-/// The sums are those of what is there.
+/// Checks that the usage totals are consistent with the cached chunks.
 fn assert_usage(cache: &Arc<Cache>) {
     let stats = cache.stats();
     let chunks: usize = (0..u128::from(FILES)).map(|file| cache.file_presence(file, 7).count()).sum();

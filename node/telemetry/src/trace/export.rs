@@ -1,7 +1,7 @@
-//! Traces of a few calls, sent to a collector by OTLP (OpenTelemetry's protocol, over gRPC).
+//! Samples client calls and exports their traces to an OpenTelemetry collector by OTLP over gRPC.
 //!
-//! Owns: which calls are traced, the spans on their way. Never does: make a call wait: spans that the collector does not take in time are dropped.
-//! Invariant: nothing is made, and nobody connected to, unless a collector is configured.
+//! Export never delays a call: spans are dropped if the collector falls behind. Without a configured collector no span
+//! is created and no connection is opened.
 
 use std::{
     borrow::Cow,
@@ -24,41 +24,41 @@ use opentelemetry_sdk::{
     trace::{IdGenerator, RandomIdGenerator, Sampler, SdkTracer, SdkTracerProvider},
 };
 
-/// Where traces go.
+/// The trace export settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TraceConfig {
-    /// A collector's address, as `http://127.0.0.1:4317`.
+    /// The collector's URL, such as `http://127.0.0.1:4317`.
     pub to: String,
-    /// Share of calls, 0 to 1.
+    /// The fraction of calls to trace, from 0 to 1.
     pub ratio: f64,
 }
 
-/// What is left of the traces when the node ends may take this long.
+/// Timeout for flushing the remaining spans at shutdown.
 const FLUSH: Duration = Duration::from_secs(1);
 
 static EXPORT: OnceLock<Export> = OnceLock::new();
 
 thread_local! {
-    /// The call whose trace begins.
+    /// Passes the ID of the call whose trace is starting to the ID generator.
     static BEGINS: Cell<u64> = const { Cell::new(0) };
 }
 
 #[derive(Debug)]
 struct Export {
     tracer: SdkTracer,
-    /// Calls with numbers up to this are traced.
+    /// Calls with IDs up to this value are sampled.
     up_to: u64,
 }
 
-/// Traces that are being sent.
+/// The running trace exporter.
 #[derive(Debug)]
 pub struct Exporting(SdkTracerProvider);
 
 impl Exporting {
-    /// From now on calls are traced. Needs a runtime around it. A process does this once.
+    /// Starts tracing calls. Requires a Tokio runtime, and may be called once per process.
     ///
     /// # Errors
-    /// The collector's address is none, or traces are sent already.
+    /// The collector's URL is invalid, or the exporter has already been started.
     pub fn begin(config: &TraceConfig, cluster: &str, node: u64) -> anyhow::Result<Self> {
         let exporter = opentelemetry_otlp::SpanExporter::builder().with_tonic().with_endpoint(&config.to).build();
         let exporter = exporter.with_context(|| format!("otlp: {}", config.to))?;
@@ -67,7 +67,7 @@ impl Exporting {
             KeyValue::new("service.namespace", cluster.to_owned()),
             KeyValue::new("service.instance.id", node.to_string()),
         ]);
-        // Which calls are traced is decided here, before anything is made of them.
+        // Sampling happens in `sampled`, before any span is built, so the SDK keeps every span.
         let provider = SdkTracerProvider::builder()
             .with_sampler(Sampler::AlwaysOn)
             .with_id_generator(Ids::default())
@@ -80,7 +80,7 @@ impl Exporting {
         Ok(Self(provider))
     }
 
-    /// Sends what is left.
+    /// Flushes the remaining spans and stops the exporter.
     pub async fn end(self) {
         let ended = tokio::task::spawn_blocking(move || self.0.shutdown_with_timeout(FLUSH)).await;
         if let Ok(Err(error)) = ended {
@@ -89,7 +89,7 @@ impl Exporting {
     }
 }
 
-/// A trace's id ends with its call's number, by which the log tells of it.
+/// Generates trace IDs whose low 64 bits are the call ID, which links a trace to its log lines.
 #[derive(Debug, Default)]
 struct Ids(RandomIdGenerator);
 
@@ -104,23 +104,23 @@ impl IdGenerator for Ids {
     }
 }
 
-/// A step of a trace; it ends when this is dropped.
+/// A trace span, which ends on drop.
 #[derive(Debug)]
 pub struct Span(Box<opentelemetry_sdk::trace::Span>);
 
 impl Span {
-    /// What steps below it refer to.
+    /// The context that child spans use as their parent.
     pub fn context(&self) -> Arc<SpanContext> {
         Arc::new(self.0.span_context().clone())
     }
 }
 
-/// Whether any call may be traced.
+/// Whether trace export is enabled.
 pub fn is_on() -> bool {
     EXPORT.get().is_some()
 }
 
-/// The whole of a call, if it is one of those that are traced.
+/// Starts the root span of a call if it is sampled. `tell` supplies the span's attributes.
 pub fn sampled(call: u64, tell: impl FnOnce() -> Vec<KeyValue>) -> Option<Span> {
     let export = EXPORT.get().filter(|export| call <= export.up_to)?;
     BEGINS.set(call);
@@ -128,7 +128,7 @@ pub fn sampled(call: u64, tell: impl FnOnce() -> Vec<KeyValue>) -> Option<Span> 
     Some(Span(Box::new(export.tracer.build_with_context(builder, &Context::new()))))
 }
 
-/// A step that begins, of a trace that this node or another began.
+/// Starts a child span of `above`, which may belong to this node or another.
 pub fn below(
     above: &SpanContext,
     kind: SpanKind,
@@ -140,7 +140,7 @@ pub fn below(
     Some(Span(Box::new(export.tracer.build_with_context(builder, &context(above)))))
 }
 
-/// A step that took this long and has just ended.
+/// Records a child span of `above` that has just ended and lasted `took`.
 pub fn past(above: &SpanContext, name: String, took: Duration, failed: bool, tell: Vec<KeyValue>) {
     let Some(export) = EXPORT.get() else { return };
     let now = SystemTime::now();

@@ -1,6 +1,4 @@
-//! The log's lines: what is told while a client's call is worked on carries the call's number, at whatever node.
-//!
-//! Owns: the two forms of a line. Never does: decide what is told.
+//! Adds the current call's ID to each log line, in text or JSON format, on every node that works on the call.
 
 use std::fmt;
 
@@ -25,11 +23,11 @@ pub enum LogFormat {
     Json,
 }
 
-/// Lines as `form` writes them, with the call's number.
+/// A log formatter that appends the call ID to the output of `form`.
 pub struct WithCall<F> {
-    /// How a line looks without it.
+    /// The underlying formatter.
     pub form: F,
-    /// Which form that is.
+    /// The format that `form` produces.
     pub format: LogFormat,
 }
 

@@ -1,8 +1,8 @@
-//! Which client's call is being worked on: a number for the log, and of a few calls a trace.
+//! Propagates the context of a client call across tasks and nodes: a call ID for the log and, if the call is sampled, a
+//! trace span.
 //!
-//! Owns: how that goes along with the work, from task to task and from node to node. Never does: decide what becomes of a call.
-//! Invariants: a call that is not traced costs a few nanoseconds for this; whatever other nodes send is taken for what it is worth, and never
-//! trusted.
+//! An unsampled call costs a few nanoseconds here. A context received from another node is validated, and is used only
+//! for logs and traces.
 
 pub mod export;
 pub mod log;
@@ -25,7 +25,7 @@ use opentelemetry::{
 };
 use pin_project_lite::pin_project;
 
-/// Bytes by which another node knows what its work belongs to: the trace and the step that waits for it.
+/// Size of the trace context sent to other nodes: a 16-byte trace ID and an 8-byte parent span ID.
 const CARRIED_BYTES: usize = 24;
 
 thread_local! {
@@ -33,17 +33,17 @@ thread_local! {
     static NUMBERS: Cell<u64> = Cell::new(uuid::Uuid::new_v4().as_u64_pair().0);
 }
 
-/// A call on its way.
+/// The context of a client call in progress.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// Also the second half of the trace's id, if there is one.
+    /// The call ID. If the call is traced, this is also the low half of the trace ID.
     id: u64,
-    /// The step that is under way.
+    /// The current span, if the call is traced.
     step: Option<Arc<SpanContext>>,
 }
 
 impl Call {
-    /// What this thread works on.
+    /// The call that this thread is working on.
     pub fn current() -> Option<Self> {
         CURRENT.with(|current| {
             let call = current.take();
@@ -52,14 +52,14 @@ impl Call {
         })
     }
 
-    /// For another node that is asked something on its behalf.
+    /// The call ID and the encoded trace context, to send with a request to another node.
     pub fn carried(&self) -> (u64, Bytes) {
         let step =
             self.step.as_ref().map(|step| [&step.trace_id().to_bytes()[..], &step.span_id().to_bytes()].concat());
         (self.id, step.unwrap_or_default().into())
     }
 
-    /// As another node says.
+    /// Decodes a context received from another node. ID 0 means no call, and an invalid trace context is ignored.
     fn of_other(id: u64, carried: &[u8]) -> Option<Self> {
         let step = <&[u8; CARRIED_BYTES]>::try_from(carried).ok().map(|bytes| {
             let (trace, step) = bytes.split_at(16);
@@ -73,7 +73,7 @@ impl Call {
 }
 
 pin_project! {
-    /// Work on a call's behalf, and the step of its trace that ends with it.
+    /// A future that runs in a call's context, and ends its span when it completes.
     pub struct Within<F> {
         #[pin]
         work: F,
@@ -98,7 +98,7 @@ impl<F: Future> Future for Within<F> {
     }
 }
 
-/// While it lives this thread works on a call; then on what it worked on before.
+/// A guard that restores the thread's previous call context on drop.
 struct Entered<'a> {
     before: Option<Call>,
     call: &'a mut Option<Call>,
@@ -110,24 +110,24 @@ impl Drop for Entered<'_> {
     }
 }
 
-/// A client's call, from its first operation to its reply.
+/// Runs `work` as a new client call, with a fresh ID and, if it is sampled, a root span.
 pub fn call<F: Future>(client: IpAddr, work: F) -> Within<F> {
     let id = number();
     let span = export::sampled(id, || vec![KeyValue::new("client.address", client.to_string())]);
     Within { work, call: Some(Call { id, step: span.as_ref().map(Span::context) }), span }
 }
 
-/// What goes on for a call in a task of its own.
+/// Attaches the current call's context to `work`, so that it can run in another task.
 pub fn carry<F: Future>(work: F) -> Within<F> {
     Within { work, call: Call::current(), span: None }
 }
 
-/// A step that waits for another node.
+/// Runs `work`, a request to `node`, in a client span.
 pub fn asking<F: Future>(what: &'static str, node: u64, work: F) -> Within<F> {
     step(Call::current(), SpanKind::Client, what, node, work)
 }
 
-/// What another node asked on behalf of a call of its own, as it says.
+/// Runs `work`, the handling of a request from `node`, in a server span under the context that `node` sent.
 pub fn answering<F: Future>(what: &'static str, node: u64, (id, carried): (u64, &[u8]), work: F) -> Within<F> {
     step(Call::of_other(id, carried), SpanKind::Server, what, node, work)
 }
@@ -140,7 +140,7 @@ fn step<F>(call: Option<Call>, kind: SpanKind, what: &'static str, node: u64, wo
     Within { work, call: call.map(|call| Call { step: step.or(call.step), ..call }), span }
 }
 
-/// A step that has just ended. `what` is asked only if the call is traced.
+/// Records a span that has just ended. `what` supplies its name and attributes, and runs only if the call is traced.
 pub fn ended(took: Duration, failed: bool, what: impl FnOnce() -> (String, Vec<KeyValue>)) {
     if !export::is_on() {
         return;
@@ -150,7 +150,8 @@ pub fn ended(took: Duration, failed: bool, what: impl FnOnce() -> (String, Vec<K
     export::past(&above, name, took, failed, tell);
 }
 
-/// Numbers that do not come again, of all threads and nodes, as far as chance allows: the steps of a Weyl sequence, mixed (splitmix64).
+/// Generates a non-zero call ID with splitmix64. Each thread has a random seed, so collisions between threads and nodes
+/// are improbable.
 fn number() -> u64 {
     let next = NUMBERS.get().wrapping_add(0x9E37_79B9_7F4A_7C15);
     NUMBERS.set(next);

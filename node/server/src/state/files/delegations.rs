@@ -1,8 +1,7 @@
-//! Delegations: what a client may do with a file without asking (RFC 8881 §10.4).
+//! This node's table of delegations (RFC 8881 §10.4): granted, recalled and revoked. It sends no callbacks.
 //!
-//! Owns: who has which, whose are asked back, whose were taken away. Never does: callbacks, clocks.
-//! Invariants: beside a delegation no other client has an open that it excludes; nothing is delegated while somebody changes the file without an
-//! open, nor soon after one was asked back.
+//! Invariants: no other client has an open that conflicts with a delegation. No delegation is granted during a mutation
+//! without an open, or in the cooldown after a recall.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -10,29 +9,32 @@ use forebay_proto::cluster;
 use forebay_vfs::Credentials;
 
 use super::*;
-use crate::{files::FileNode, state::Now};
+use crate::{
+    files::FileNode,
+    state::{Now, write_watch::WriteWatch},
+};
 
-/// Beside the shard in a stateid's first byte: the stateid is a delegation's.
+/// Flag in a stateid's first byte for delegation stateids.
 pub(super) const OF_DELEGATION: u8 = 0x40;
-/// After one was asked back nobody gets one of that file for so long: whoever works on it with others would only wait for them.
+/// The cooldown after a recall, in which a file is not delegated. Clients that share it would only wait for recalls.
 const REST_MS: u64 = 30_000;
-/// Of all clients together, and of one; at about 250 bytes each.
+/// The limits per shard for all clients and for one client, at about 250 bytes per delegation.
 const ALL_MAX: usize = (512 << 10) / SHARDS;
 const CLIENT_MAX: u32 = (32 << 10) / SHARDS as u32;
-/// Where there is no room for one more, the oldest are asked back, one in so many, and no others for a second.
+/// At a limit, the oldest one in `OLDEST` delegations is recalled, at most once per `OLDEST_MS`.
 const OLDEST: usize = 16;
 const OLDEST_MS: u64 = 1_000;
 
 /// What a delegation allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DelegationKind {
-    /// To open and read what nobody changes.
+    /// The client may open and read the file locally.
     Read,
-    /// To do as if nobody else had the file.
+    /// The client may use the file as if it had exclusive access.
     Write,
 }
 
-/// For whom a delegation is, and of what.
+/// A request for a delegation.
 #[derive(Clone, Debug)]
 pub struct Applicant {
     pub client: ClientId,
@@ -40,31 +42,31 @@ pub struct Applicant {
     pub user: Credentials,
     pub node: FileNode,
     pub kind: DelegationKind,
-    /// Bytes that it may keep to itself.
+    /// The space limit in bytes.
     pub ahead: u64,
-    /// It is to have the file's times too.
+    /// The delegation includes the timestamps.
     pub keeps_times: bool,
     /// The change attribute that the client knows.
     pub change: u64,
 }
 
-/// What somebody is about to do with a file that others may have a delegation of.
+/// The access that a caller needs to a file that others may have a delegation of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// See what is in it, or how large it is.
+    /// Reading data or attributes, which conflicts with write delegations.
     Look,
-    /// Change it, or keep others from it.
+    /// Mutating the file or denying access to it, which conflicts with all delegations.
     Change,
 }
 
 impl Need {
-    /// Of an open.
+    /// The access that an open needs.
     pub fn of_open(access: ShareBits, deny: ShareBits) -> Self {
         if access & open::ACCESS_WRITE != 0 || deny != 0 { Self::Change } else { Self::Look }
     }
 }
 
-/// A delegation as whoever asks its holder for something must name it.
+/// A delegation, with all that a callback to its holder needs.
 #[derive(Clone, Debug)]
 pub struct Delegated {
     pub client: ClientId,
@@ -73,30 +75,30 @@ pub struct Delegated {
     pub stateid: Stateid,
     pub node: FileNode,
     pub kind: DelegationKind,
-    /// Bytes that the holder may keep to itself.
+    /// The space limit in bytes.
     pub ahead: u64,
-    /// The file's times are what the holder says.
+    /// The delegation includes the timestamps.
     pub keeps_times: bool,
-    /// The change attribute that the holder was told with it.
+    /// The change attribute at the time of the grant.
     pub change: u64,
-    /// In a cluster: what others know it by.
+    /// In a cluster: its ID in the delegation registry.
     pub kept_as: Option<KeptAs>,
 }
 
-/// What other nodes know a delegation by: the file, and the number to return it by.
+/// A delegation's ID in the registry: the file and the delegation number.
 pub type KeptAs = (cluster::FileKey, u64);
 
 #[derive(Debug)]
 struct Delegation {
     held: Delegated,
     is_recalled: bool,
-    /// Higher than those that were given before.
+    /// The order in which delegations were granted.
     number: u64,
-    /// The version of the file when it was last looked at; `None`: the holder has changed the file since.
+    /// Of a read delegation: the change attribute at the last check. `None`: the holder has changed the file since.
     seen: Option<u64>,
-    /// Its holder has sent changes since the last look: more may be under way.
-    is_busy: bool,
-    /// How often others were told of changes that only the holder has.
+    /// Set for a write delegation.
+    watch: Option<WriteWatch>,
+    /// How many change attributes were synthesized for the holder's dirty data.
     told: u64,
 }
 
@@ -106,12 +108,12 @@ impl Delegation {
     }
 }
 
-/// Delegations of all shards: each call asks whether there are any.
+/// Delegation counts over all shards, which every call checks without a lock.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     pub(super) all: AtomicUsize,
     pub(super) to_write: AtomicUsize,
-    /// Bytes that their holders may keep to themselves.
+    /// The sum of the space limits.
     pub(super) ahead: AtomicU64,
 }
 
@@ -133,22 +135,22 @@ impl Tally {
     }
 }
 
-/// Those of one shard.
+/// The delegations of one shard.
 #[derive(Debug, Default)]
 pub(super) struct Delegations {
     files: HashMap<FileKey, Vec<Delegation>>,
     /// How many each client has.
     counts: HashMap<ClientId, u32>,
     count: usize,
-    /// Taken away, and not freed by their clients yet.
+    /// Revoked delegations that their clients have not freed yet.
     revoked: HashMap<Other, ClientId>,
-    /// Files that somebody is changing without an open, and directories; who does.
+    /// Objects being mutated without an open, with the mutating clients.
     changing: HashMap<FileKey, Vec<Option<ClientId>>>,
-    /// Files of which none is given until then.
+    /// Files in cooldown, with its end.
     resting: HashMap<FileKey, Now>,
-    /// How many there ever were.
+    /// The number of delegations granted so far.
     given: u64,
-    /// None is asked back to make room before then.
+    /// No delegation is recalled to make room before this time.
     full_until: Now,
     tally: Arc<Tally>,
 }
@@ -158,7 +160,7 @@ impl Delegations {
         Self { tally, ..Self::default() }
     }
 
-    /// Whether somebody else's delegation is in the way.
+    /// Whether another client has a conflicting delegation.
     pub(super) fn exclude(&self, file: FileKey, by: Option<ClientId>, need: Need) -> bool {
         self.files.get(&file).is_some_and(|held| held.iter().any(|one| one.excludes(by, need)))
     }
@@ -172,7 +174,7 @@ impl Delegations {
         self.files.get_mut(&file)?.iter_mut().find(|one| one.held.stateid.other == stateid.other)
     }
 
-    /// Takes out those that `goes` says.
+    /// Removes and returns a file's delegations for which `goes` is true.
     fn remove(&mut self, file: FileKey, goes: impl Fn(&Delegation) -> bool) -> Vec<Delegation> {
         let Some(held) = self.files.get_mut(&file) else { return Vec::new() };
         let gone: Vec<Delegation> = held.extract_if(.., |one| goes(one)).collect();
@@ -204,13 +206,14 @@ impl Delegations {
         gone.map(|one| one.held.stateid.other).collect()
     }
 
-    /// Somebody has changed a file: if he has a delegation, what the source tells of it next is what he knows.
+    /// Records a mutation by `by`. If it has a delegation, the next change attribute from the source is the new
+    /// baseline.
     pub(super) fn changed_by(&mut self, file: FileKey, by: Option<ClientId>) {
         let held = self.files.get_mut(&file).into_iter().flatten();
         held.filter(|one| Some(one.held.client) == by).for_each(|one| one.seen = None);
     }
 
-    /// A client has closed an open to write. With a delegation to write, each of its changes was noted.
+    /// Treats the close of an open for writing as a mutation. A write delegation tracks each mutation itself.
     pub(super) fn closed_by(&mut self, file: FileKey, by: ClientId) {
         if self.files.get(&file).is_some_and(|held| held.iter().all(|one| one.held.kind == DelegationKind::Read)) {
             self.changed_by(file, Some(by));
@@ -236,7 +239,7 @@ pub(super) fn is_delegation(other: &Other) -> bool {
 }
 
 impl FileTable {
-    /// A client gets a delegation of a file that it has open, unless it has one; else why not.
+    /// Grants a delegation, or returns why not. A client can have only one per file.
     pub fn delegate(&mut self, file: FileKey, to: Applicant, now: Now) -> Result<Stateid, NoDelegation> {
         let Applicant { client, user, node, kind, ahead, keeps_times, change } = to;
         let opens = self.files.get(&file).map_or(&[][..], |state| &state.opens);
@@ -268,7 +271,7 @@ impl FileTable {
         Ok(stateid)
     }
 
-    /// Where a client could not get one more since there are too many: the oldest, to be asked back.
+    /// If a limit on delegations is reached, marks the oldest as recalled and returns them.
     pub fn make_room(&mut self, client: ClientId, now: Now) -> Vec<Delegated> {
         let delegations = &mut self.delegations;
         let its_own = delegations.has_too_many(client);
@@ -296,26 +299,26 @@ impl FileTable {
         *delegations.counts.entry(held.client).or_default() += 1;
         delegations.tally.add(&held);
         delegations.given += 1;
-        // One to write may come from another node, with changes that nobody here has seen.
-        let (seen, number) = ((held.kind == DelegationKind::Read).then_some(held.change), delegations.given);
+        let (seen, number) = (Some(held.change), delegations.given);
+        let watch = (held.kind == DelegationKind::Write).then(|| WriteWatch::new(held.change));
         delegations.files.entry(file).or_default().push(Delegation {
             held,
             is_recalled: false,
             number,
             seen,
-            is_busy: false,
+            watch,
             told: 0,
         });
     }
 
-    /// A client that goes on here has this delegation of its former home.
+    /// Imports a delegation of an adopted client.
     pub fn take_in_delegation(&mut self, file: FileKey, held: Delegated) {
         if !self.stateids.contains_key(&held.stateid.other) {
             self.insert_delegation(file, held);
         }
     }
 
-    /// Others know of a delegation now, by this. `false`: it has been asked back meanwhile.
+    /// Stores a delegation's ID in the registry. Returns `false` if it was recalled or removed during registration.
     pub fn is_known_as(&mut self, file: FileKey, stateid: &Stateid, kept_as: KeptAs) -> bool {
         let one = self.delegations.find_mut(file, stateid);
         one.is_some_and(|one| {
@@ -324,7 +327,8 @@ impl FileTable {
         })
     }
 
-    /// Whose delegations are in the way of what `by` is about to do, and are to be asked back now; `None`: nobody's.
+    /// Marks other clients' conflicting delegations as recalled, and starts the cooldown. Returns those that were not
+    /// recalled before, or `None` if there is no conflict.
     pub fn ask_back(&mut self, file: FileKey, by: Option<ClientId>, need: Need, now: Now) -> Option<Vec<Delegated>> {
         let held = self.delegations.files.get_mut(&file)?;
         let mut in_the_way = held.iter_mut().filter(|one| one.excludes(by, need)).peekable();
@@ -338,22 +342,22 @@ impl FileTable {
         Some(asked)
     }
 
-    /// Whether somebody else would have to return one before a change.
+    /// Whether a client other than `by` has a delegation of the file.
     pub fn is_delegated_to_another(&self, file: FileKey, by: Option<ClientId>) -> bool {
         self.delegations.exclude(file, by, Need::Change)
     }
 
-    /// Whether a client here has a delegation that other nodes know of.
+    /// Whether a client of this node has a delegation of the file that is in the registry.
     pub fn is_known_of(&self, file: FileKey) -> bool {
         self.delegations.files.get(&file).is_some_and(|held| held.iter().any(|one| one.held.kept_as.is_some()))
     }
 
-    /// A delegation that a client has.
+    /// Finds a client's delegation by stateid.
     pub fn delegation(&self, file: FileKey, client: ClientId, stateid: &Stateid) -> Option<Delegated> {
         self.delegations.find(file, client, &stateid.other).map(|one| one.held.clone())
     }
 
-    /// Whether a delegation that was asked back is still held.
+    /// Whether a client still holds a delegation.
     pub fn is_delegated(&self, file: FileKey, client: ClientId, stateid: &Stateid) -> bool {
         self.delegations.find(file, client, &stateid.other).is_some()
     }
@@ -369,7 +373,7 @@ impl FileTable {
         Ok(one.held)
     }
 
-    /// A client does not return a delegation: it is taken away, and the client will hear of it. `None`: it had returned it.
+    /// Revokes a delegation. Returns `None` if the client has returned it.
     pub fn revoke(&mut self, file: FileKey, client: ClientId, stateid: &Stateid) -> Option<Delegated> {
         let taken = self.take_delegation(file, client, stateid)?;
         self.delegations.revoked.insert(stateid.other, client);
@@ -383,7 +387,7 @@ impl FileTable {
         Some(one)
     }
 
-    /// FREE_STATEID of a delegation that was taken away; whether it is one.
+    /// FREE_STATEID for a revoked delegation. Returns whether the stateid was one.
     pub fn free_revoked(&mut self, client: ClientId, stateid: &Stateid) -> bool {
         let is_revoked = self.delegations.revoked.get(&stateid.other) == Some(&client);
         is_revoked && self.delegations.revoked.remove(&stateid.other).is_some()
@@ -408,21 +412,22 @@ impl FileTable {
         Ok(Granted { access, uid: one.held.user.uid })
     }
 
-    /// Whether the holder of a delegation says what the file's times are.
+    /// Checks that a stateid is that of a delegation which includes the timestamps.
     pub fn keeps_times(&self, file: FileKey, client: ClientId, stateid: &Stateid) -> Result<(), Status> {
         self.granted_by_delegation(file, client, stateid)?;
         let held = self.delegations.find(file, client, &stateid.other).filter(|one| one.held.keeps_times);
         held.map(|_| ()).ok_or(Status::BadStateid)
     }
 
-    /// A delegation's stateid, whatever it is of (TEST_STATEID).
+    /// TEST_STATEID for a delegation stateid.
     pub(super) fn test_delegation(&self, client: ClientId, stateid: &Stateid) -> Result<(), Status> {
         self.judge_revoked(client, stateid)?;
         let file = *self.stateids.get(&stateid.other).ok_or(Status::BadStateid)?;
         self.granted_by_delegation(file, client, stateid).map(|_| ())
     }
 
-    /// Whether a client has a delegation of a file that others change, or may: one that it brought from another home.
+    /// Whether a client has a delegation of a file that another client is mutating or may mutate. That can happen only
+    /// after an adoption.
     pub fn is_changed_by_another(&self, file: FileKey, client: ClientId) -> bool {
         let held = self.delegations.files.get(&file);
         if !held.is_some_and(|held| held.iter().any(|one| one.held.client == client)) {
@@ -434,12 +439,12 @@ impl FileTable {
         opens.iter().any(writes) || changing.iter().any(|by| *by != Some(client))
     }
 
-    /// Somebody changes a file without an open: until [`FileTable::end_change`] nobody gets a delegation of it.
+    /// Begins a mutation without an open. No delegation of the file is granted until [`FileTable::end_change`].
     pub fn begin_change(&mut self, file: FileKey, by: Option<ClientId>) {
         self.delegations.changing.entry(file).or_default().push(by);
     }
 
-    /// The change is over. What `by` holds itself it knows.
+    /// Ends the mutation. It does not count as an out-of-band change for a delegation of `by`.
     pub fn end_change(&mut self, file: FileKey, by: Option<ClientId>) {
         if let Some(changing) = self.delegations.changing.get_mut(&file) {
             if let Some(place) = changing.iter().position(|one| *one == by) {
@@ -452,15 +457,16 @@ impl FileTable {
         self.delegations.changed_by(file, by);
     }
 
-    /// Delegations whose files the source is to be asked about: those that their holders have not open to write.
+    /// Returns the delegations to revalidate. Recalled ones are skipped, as are read delegations whose holder has the
+    /// file open for writing.
     pub fn to_watch(&mut self) -> Vec<Delegated> {
         let mut watched = Vec::new();
         for (file, held) in &mut self.delegations.files {
             let opens = self.files.get(file).map_or(&[][..], |state| &state.opens);
             for one in held.iter_mut().filter(|one| !one.is_recalled) {
                 let writes = |open: &Open| open.client == one.held.client && open.access & open::ACCESS_WRITE != 0;
-                if opens.iter().any(writes) {
-                    one.seen = one.seen.filter(|_| one.held.kind == DelegationKind::Write);
+                if one.watch.is_none() && opens.iter().any(writes) {
+                    one.seen = None;
                 } else {
                     watched.push(one.held.clone());
                 }
@@ -469,22 +475,16 @@ impl FileTable {
         watched
     }
 
-    /// The holder of a delegation to write is changing the file; its version now, if that is known.
-    pub(crate) fn note_sent(&mut self, file: FileKey, stateid: &Stateid, change: Option<u64>) {
-        if let Some(one) = self.delegations.find_mut(file, stateid) {
-            (one.seen, one.is_busy) = (change, true);
-        }
+    pub(crate) fn write_watch(&mut self, file: FileKey, stateid: &Stateid) -> Option<&mut WriteWatch> {
+        self.delegations.find_mut(file, stateid)?.watch.as_mut()
     }
 
-    /// The version of a delegated file as it is now; whether it is what its holder knows.
+    /// Whether the file's current change attribute matches the baseline of a read delegation.
     pub fn is_as_known(&mut self, file: FileKey, stateid: &Stateid, change: u64) -> bool {
-        self.delegations.find_mut(file, stateid).is_none_or(|one| {
-            let was_busy = std::mem::take(&mut one.is_busy);
-            *one.seen.get_or_insert(change) == change || was_busy
-        })
+        self.delegations.find_mut(file, stateid).is_none_or(|one| *one.seen.get_or_insert(change) == change)
     }
 
-    /// Another client's delegation to write: it may have changes that nobody else knows.
+    /// Returns the write delegation of a client other than `by`.
     pub fn written_by_another(&self, file: FileKey, by: Option<ClientId>) -> Option<Delegated> {
         let held = self.delegations.files.get(&file)?;
         held.iter()
@@ -492,7 +492,7 @@ impl FileTable {
             .map(|one| one.held.clone())
     }
 
-    /// Others are told of a change that only the holder has; how often they were.
+    /// Counts a synthesized change attribute for the holder's dirty data, and returns the count.
     pub fn tells_ahead(&mut self, file: FileKey, stateid: &Stateid) -> u64 {
         self.delegations.find_mut(file, stateid).map_or(0, |one| {
             one.told += 1;

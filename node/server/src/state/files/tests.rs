@@ -1,4 +1,4 @@
-//! Opens and locks of files: tables, and what they must never allow.
+//! Tests of the table of opens and locks.
 
 use super::*;
 
@@ -94,11 +94,11 @@ fn stateids_of_a_home_that_is_gone_go_on() {
     let locked = before.lock_new(FILE, &opened, lock_owner(1, "p"), Range { first: 0, last: 9 }, true).unwrap();
     let (client, names) = (ClientId(1), || vec![Bytes::from_static(b"q"), Bytes::from_static(b"p")]);
     for (order, epoch) in [([opened, locked], 2), ([locked, opened], 2), ([locked, opened], 1)] {
-        // Or the same one, if the client came back to it.
+        // The epoch is the same if the client came back to its former home node.
         let mut now = FileTable::new(7, epoch);
         assert!(now.is_unseen(&opened) && now.granted(FILE, client, &opened).is_err());
         for stateid in order {
-            // For data a client says 0, whatever the seqid is.
+            // READ and WRITE send a seqid of 0.
             now.take_in((FILE, 1), client, &Stateid { seqid: 0, ..stateid }, names);
             now.take_in((FILE, 1), client, &stateid, names);
             let granted = now.granted(FILE, client, &stateid).unwrap();
@@ -146,7 +146,7 @@ fn who_may_have_ranges_though_nobody_knows_gives_them_up_with_the_open() {
     for (client, name) in [(1, "p"), (1, "p"), (1, "q"), (2, "r")] {
         table.doubt(FILE, &Arc::new(lock_owner(client, name)));
     }
-    // That one has it after all.
+    // This in-doubt lock-owner does get its lock.
     table.lock_new(FILE, &mine, lock_owner(1, "q"), all, true).unwrap();
     let other = table.open(FILE, request(1, "c", 3, 0)).unwrap();
     let (_, _, lockers) = table.of_open(FILE, ClientId(1), &other).unwrap();

@@ -1,4 +1,4 @@
-//! Whoever is told that nothing but his own change has happened in a directory goes on believing what he knows of it.
+//! Atomicity of directory mutations: a client that receives an atomic change keeps its cached entries.
 
 use std::{collections::BTreeSet, fs};
 
@@ -12,7 +12,7 @@ fn make(export: &Export, name: &str) -> DirectoryChange {
     make_while(export, name, || {})
 }
 
-/// The same, while something else happens.
+/// Like `make`, and runs `meanwhile` before the mutation completes.
 fn make_while(export: &Export, name: &str, meanwhile: impl FnOnce()) -> DirectoryChange {
     let place = (&export.source.root(), Name::Made(name.as_bytes()));
     let make = || {
@@ -57,7 +57,7 @@ fn a_change_is_atomic_if_others_make_none_meanwhile() {
     });
 }
 
-/// What is told with a change is what is found after it, whatever is done through here.
+/// Own mutations never cause a touch: the reported change attribute is the one that GETATTR returns afterwards.
 #[test]
 fn no_change_of_ours_is_taken_for_anothers() {
     on_each(|export| {
@@ -85,7 +85,7 @@ fn no_change_of_ours_is_taken_for_anothers() {
     });
 }
 
-/// Also where the clock that stamps changes has not moved since.
+/// This must hold even within one tick of a coarse clock.
 #[test]
 fn what_others_change_just_after_it_is_seen() {
     on_each(|export| {
@@ -97,12 +97,12 @@ fn what_others_change_just_after_it_is_seen() {
     });
 }
 
-/// A client that keeps names for as long as it may.
+/// A client that caches names for as long as the protocol allows.
 struct Believer<'a> {
     export: &'a Export,
     change: u64,
     names: BTreeSet<String>,
-    /// How often it had to ask for all names.
+    /// How often the client had to read the directory again.
     asked: u32,
 }
 
@@ -142,7 +142,7 @@ fn whoever_believes_it_knows_all_names_while_others_work_in_the_same_directory()
                 });
                 (0..10).for_each(|number| client.make(format!("own {round} {number}")));
             });
-            // Nothing of what was missed before is seen by these.
+            // These uncontended mutations must not hide a change that was missed above.
             (10..13).for_each(|number| client.make(format!("own {round} {number}")));
             if client.change == change(export) {
                 assert_eq!(client.names, names(export), "round {round}");

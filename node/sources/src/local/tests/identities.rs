@@ -1,4 +1,4 @@
-//! Permissions are the caller's, and nobody else's.
+//! Operations run with the caller's permissions.
 
 use std::{
     fs,
@@ -55,7 +55,7 @@ fn another_users_private_file_is_refused() {
     });
 }
 
-/// What the kernel says, asked as the caller.
+/// The kernel's access check, run as the caller.
 fn kernel_access(cred: &Credentials, file: &LocalFile) -> AccessMask {
     let _as_caller = Identity::assume(cred).expect("root may");
     let may = |mode| crate::local::sys::effective_access(file.as_fd(), mode).is_ok();

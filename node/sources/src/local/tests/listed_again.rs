@@ -1,4 +1,4 @@
-//! READDIR of a directory that is listed again and again, while its entries change in every way there is.
+//! Repeated READDIR of a directory whose entries change in every possible way.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,7 @@ type Listed = BTreeMap<String, (ObjectId, FileAttributes)>;
 /// A change of the file at a path, or of what is beside it.
 type Change = fn(&Export, &Path);
 
-/// What one listing tells, in steps as clients take them.
+/// Lists the directory in steps, as a client does.
 fn list(source: &LocalSource, cred: &Credentials) -> Listed {
     let (mut all, mut cookie, mut end) = (BTreeMap::new(), 0, false);
     while !end {
@@ -45,13 +45,13 @@ fn list(source: &LocalSource, cred: &Credentials) -> Listed {
     all
 }
 
-/// The same by a source that has nothing in memory.
+/// Lists the directory through a new source with empty caches.
 fn list_afresh(export: &Export) -> Listed {
     let fresh = LocalSource::open(export.directory.path(), LocalOptions::default()).expect("tests run as root");
     list(&fresh, &root())
 }
 
-/// Fails with the entries that differ. Where clocks are coarse each source makes change attributes of its own.
+/// Compares two listings, except for change attributes, which differ between sources with coarse clocks.
 fn assert_same(told: &Listed, there: &Listed, when: &str) {
     let plain = |listed: &Listed, name: &str| {
         listed.get(name).map(|(id, attributes)| (*id, FileAttributes { change: 0, ..attributes.clone() }))
@@ -61,7 +61,7 @@ fn assert_same(told: &Listed, there: &Listed, when: &str) {
     }
 }
 
-/// Entries that the next listing takes from memory, if nothing changes.
+/// The number of entries that the next listing would serve from the cache.
 fn believed(source: &LocalSource) -> usize {
     let Some(queue) = source.watches.queue() else { return 0 };
     let (epoch, root) = (queue.catch_up(), source.root());
@@ -83,7 +83,7 @@ fn list_often(source: &LocalSource) -> Listed {
     list(source, &root())
 }
 
-/// Files whose last change is so long ago that they are watched.
+/// Creates files and waits until they are old enough to be watched.
 fn settled_files(export: &Export, count: usize) {
     for number in 0..count {
         fs::write(export.path(&format!("f{number}")), b"content").expect("space");
@@ -113,7 +113,7 @@ fn every_change_is_in_the_very_next_listing() {
                 std::ffi::CString::new(file.file_name().unwrap().as_encoded_bytes()).unwrap().as_c_str(),
             )
             .unwrap();
-            // Its own mount, descriptors and directory entries.
+            // A second source, with its own descriptors and caches.
             let other = LocalSource::open(export.directory.path(), LocalOptions::default()).unwrap();
             let found = other.resolve(other.root().fsid(), &handle).unwrap();
             assert_eq!(other.write(&root(), &found, 100, b"far", false), Ok(3));
@@ -151,7 +151,7 @@ fn every_change_is_in_the_very_next_listing() {
                     before.get(name).is_none_or(|(_, then)| then.changed == now.changed || then.change != now.change);
                 assert!(same, "{what} gives {name} another change attribute");
             }
-            // A coarse clock must move on before a directory is quiet.
+            // A coarse clock must advance before the directory can be cached.
             std::thread::sleep(Duration::from_millis(30));
         }
     });
@@ -164,7 +164,7 @@ fn lost_events_and_a_queue_that_is_let_go_leave_nothing_believed() {
     list_often(&export.source);
     assert_eq!(believed(&export.source), 256);
 
-    // Each file's first change is an event, and so is the end of its watch: with one more file they fill the queue.
+    // Each round queues two events, the change and the end of the watch, until the queue overflows.
     let queue = export.source.watches.queue().expect("in use");
     let limit = fs::read_to_string("/proc/sys/fs/inotify/max_queued_events").unwrap().trim().parse::<usize>().unwrap();
     let noise = export.path("f255");
@@ -177,7 +177,7 @@ fn lost_events_and_a_queue_that_is_let_go_leave_nothing_believed() {
     assert_same(&list(&export.source, &root()), &list_afresh(&export), "after an overflow");
     assert_eq!(believed(&export.source), 0);
 
-    // The next sweep begins anew.
+    // The next sweep discards the overflowed queue.
     export.source.release_deleted();
     assert!(export.source.watches.queue().is_none());
     std::thread::sleep(Duration::from_millis(1_100));

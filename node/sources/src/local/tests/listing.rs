@@ -151,7 +151,7 @@ fn handle_and_attributes_of_an_entry_are_of_one_object_while_names_change_places
                     for (from, to) in [("a", "t"), ("b", "a"), ("t", "b")] {
                         std::fs::rename(path.join(from), path.join(to)).expect("there");
                     }
-                    // Now and then the directory is quiet, and the quick way is taken.
+                    // Leave the directory unchanged now and then, so that the fast path is taken.
                     std::thread::sleep(std::time::Duration::from_micros(300));
                 }
             });
@@ -175,7 +175,7 @@ fn handle_and_attributes_of_an_entry_are_of_one_object_while_names_change_places
     });
 }
 
-/// Names with what they are, as one listing tells it.
+/// Maps the names of one listing to their IDs and sizes.
 fn objects(source: &LocalSource) -> BTreeMap<Vec<u8>, (ObjectId, u64)> {
     let mut all = BTreeMap::new();
     let end = source.read_directory(&root(), &source.root(), 0, usize::MAX, true, &mut |entry| {
@@ -212,7 +212,7 @@ fn a_listing_is_what_is_there_however_often_it_was_told_before() {
                 _ => fs::write(&one, vec![0; below(99) as usize]).expect("space"),
             }
             if below(3) == 0 {
-                // Coarse clocks move on: from then on listings are remembered.
+                // Let a coarse clock advance, so that listings are cached.
                 std::thread::sleep(Duration::from_millis(12));
             }
             let fresh = LocalSource::open(export.directory.path(), LocalOptions::default()).expect("tests run as root");

@@ -16,7 +16,7 @@ use forebay_vfs::{Credentials, ReadOutcome, SetAttributes, SourceError};
 
 use super::{LocalFile, LocalOptions, LocalSource};
 
-/// A user without any right of root's.
+/// An unprivileged user.
 pub(super) const ALICE: u32 = 12_001;
 pub(super) const BOB: u32 = 12_002;
 

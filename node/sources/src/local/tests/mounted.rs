@@ -94,7 +94,7 @@ fn cross(parent: &str) {
     for file in [&inside, &deep, &mounted, &sub] {
         let again = restarted.resolve(file.fsid(), file.handle()).expect("found below the export");
         assert_eq!(again.id(), file.id());
-        // Not all of them: within a clock tick the change attribute may differ, since another change could be hidden.
+        // Omit the change attribute: within one clock tick it may differ between sources.
         let told = |source: &LocalSource, file: &LocalFile| {
             source.attributes(file).map(|a| (a.fileid, a.mounted_on_fileid, a.kind, a.size, a.changed))
         };

@@ -1,4 +1,4 @@
-//! Names: what may be one, links, removal, renames, climbing.
+//! Name validation, links, removal, renames and parent lookups.
 
 use std::fs;
 
@@ -117,7 +117,7 @@ fn nobody_climbs_out_of_the_export() {
     });
 }
 
-/// A name that is given to one file after the other never is without one, to whoever looks it up or lists.
+/// A lookup of a name that is atomically replaced never fails.
 #[test]
 fn a_name_that_is_replaced_again_and_again_is_always_there() {
     on_each(|export| {

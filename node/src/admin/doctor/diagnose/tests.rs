@@ -4,7 +4,7 @@ use super::*;
 
 type Change = fn(&mut Sample);
 
-/// A node at ease: two seconds of moderate work.
+/// Samples of a healthy node, with two seconds of moderate load between them.
 fn well() -> (Sample, Sample) {
     let source = SourceSample {
         export: "/x".into(),

@@ -147,6 +147,20 @@ function sourceTable({ sources }) {
   table("source-rows", heads, sources.map(row), "No file server is asked: what is served is in directories of this machine.");
 }
 
+function waitTable({ waits = {} }) {
+  const causes = Object.entries(waits).flatMap(([name, { causes }]) => Object.values(causes).map((wait) => ({ name, ...wait })));
+  const rows = causes.filter(({ seconds }) => seconds >= 0.05).sort((one, other) => other.seconds - one.seconds);
+  const row = ({ name, description, seconds, remedy }) => [{}, [name, description, seconds < 10 ? `${seconds.toFixed(1)} s` : span(seconds), remedy]];
+  const heads = [["Export", ""], ["Cause", ""], ["Waited", "n"], ["Remedy", ""]];
+  table("wait-rows", heads, rows.map(row), "No client has waited for a source.");
+}
+
+function prefetchTable({ waits = {} }) {
+  const row = ([name, { prefetching, issued, used, wasted }]) => [{}, [name, prefetching ? number(issued) : "off", number(used), number(wasted)]];
+  const heads = [["Export", ""], ["Issued", "n"], ["Used", "n"], ["Wasted", "n"]];
+  table("prefetch-rows", heads, Object.entries(waits).map(row), "No export is cached.");
+}
+
 function slowTable({ slowest }) {
   const row = (slow) => [
     {},
@@ -178,6 +192,6 @@ function eventTable({ events }) {
 
 function draw(whole, pointed) {
   $("main").classList.toggle("alone", !whole.cluster);
-  for (const panel of [heading, figures, map, nodeTable, exportTable, sourceTable, slowTable, eventTable]) panel(whole);
+  for (const panel of [heading, figures, map, nodeTable, exportTable, sourceTable, waitTable, prefetchTable, slowTable, eventTable]) panel(whole);
   reading(whole, pointed);
 }

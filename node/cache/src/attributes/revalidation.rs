@@ -1,0 +1,266 @@
+//! Attributes and access masks: served from the cache, or revalidated by one request that concurrent callers share.
+
+use std::{sync::Arc, time::Instant};
+
+use forebay_telemetry::trace;
+use forebay_vfs::{
+    AccessMask, Credentials, FileAttributes, SourceError,
+    remote::{AttributeSource, LookupOptions, LookupTarget},
+    volume::AccessAndAttributes,
+};
+
+use super::AttributeCache;
+use crate::{
+    file::{CachedFile, FileState, Freshness, Stamp, Validated, digest},
+    for_client,
+    single_flight::{self, Flight},
+};
+
+impl AttributeCache {
+    /// Fetches and caches attributes from the source itself, bypassing the cache and the file owner.
+    pub(crate) async fn attributes_at_source(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+    ) -> Result<FileAttributes, SourceError> {
+        let (by, place, asked) = (for_client(user), LookupTarget::Object(file.id()), self.stamp_request());
+        let seen = match &self.context.cluster {
+            None => self.context.remote.lookup_attributes(&by, &place, LookupOptions::default()).await,
+            Some(sharing) => {
+                let mut all = sharing.source.lookup_at_source(&by, &[place], LookupOptions::default()).await?;
+                all.pop().unwrap_or(Err(SourceError::Unavailable))
+            }
+        };
+        let object = seen.and_then(|seen| seen.object).map_err(|error| self.mark_if_stale(file, error))?;
+        self.observe(file, &mut file.state(), (&object.attributes, asked), &object.attributes_from);
+        Ok(object.attributes)
+    }
+
+    /// The cached attributes, if they are valid.
+    pub(crate) fn attributes_now(&self, file: &CachedFile) -> Option<FileAttributes> {
+        let now = Instant::now();
+        let state = file.state();
+        let fresh = self.is_hit(file, &state, now);
+        fresh.then(|| self.client_attributes(&state, state.attributes.clone()))
+    }
+
+    /// The attributes, if they were requested since `began`, as after a WRITE. They are correct for a call that began
+    /// then, even if they are no longer valid for new calls.
+    pub(crate) fn attributes_since(&self, file: &CachedFile, began: Instant) -> Option<FileAttributes> {
+        let state = file.state();
+        state.is_valid_for_call(began).then(|| self.client_attributes(&state, state.attributes.clone()))
+    }
+
+    /// Adjusts attributes for clients, which validate their caches by the change attribute. If that is a timestamp, a
+    /// further mutation could leave it unchanged. A tentative version therefore gets an offset, so that it differs from
+    /// the value returned later.
+    pub(crate) fn client_attributes(&self, state: &FileState, told: FileAttributes) -> FileAttributes {
+        /// Half of the shortest clock tick, so that the values of different ticks never collide.
+        const OFFSETS: u64 = 500_000;
+        if !self.context.is_nfs3 || state.version.is_stable() {
+            return told;
+        }
+        FileAttributes { change: told.change.wrapping_add(1 + state.content() % (OFFSETS - 1)), ..told }
+    }
+
+    pub(crate) async fn attributes(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+    ) -> Result<FileAttributes, SourceError> {
+        let told = self.revalidate(user, file, Freshness::Window).await?;
+        Ok(self.client_attributes(&file.state(), told))
+    }
+
+    /// Returns attributes that satisfy `need`: from the cache, from a request in flight, or from a new request.
+    pub(crate) async fn revalidate(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        need: Freshness,
+    ) -> Result<FileAttributes, SourceError> {
+        self.revalidate_or_stale(user, file, need).await.map(|validated| validated.attributes)
+    }
+
+    /// As [`AttributeCache::revalidate`], with what the validation has proved.
+    pub(crate) async fn revalidate_or_stale(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        need: Freshness,
+    ) -> Result<Validated, SourceError> {
+        let began = Instant::now();
+        let mut may_join = true;
+        loop {
+            let (flight, joined) = {
+                let mut state = file.state();
+                if state.gone {
+                    return Err(SourceError::Stale);
+                }
+                if self.is_valid(file, &state, need, began) {
+                    let (attributes, is_stable) = (state.attributes.clone(), state.version.is_stable());
+                    return Ok(Validated { attributes, is_stable, is_stale: false });
+                }
+                // A request in flight can be joined if it was sent recently enough.
+                let is_late_enough =
+                    |asked| may_join && state.would_be_fresh(asked, &self.context.policy(), need, began);
+                match state.flight().filter(|(asked, _)| is_late_enough(*asked)).cloned() {
+                    Some((_, flight)) => (flight, true),
+                    None => {
+                        let flight = self.ask(user, file, need, began);
+                        state.set_flight(Some((began, flight.clone())));
+                        (flight, false)
+                    }
+                }
+            };
+            if may_join {
+                self.context.counters.revalidations.increment(1);
+            }
+            match flight.await {
+                // In a cluster the reply may have been invalidated in transit, so the entry is checked again.
+                Ok(_) if joined && self.context.cluster.is_some() => may_join = false,
+                Ok(validated) => return Ok(validated),
+                Err(error) => {
+                    let attributes = self.or_stale(file, Err(error))?;
+                    return Ok(Validated { attributes, is_stable: false, is_stale: true });
+                }
+            }
+        }
+    }
+
+    /// Returns `answer`, or the cached attributes if the source is unreachable and the policy allows stale ones.
+    pub(crate) fn or_stale(
+        &self,
+        file: &CachedFile,
+        answer: Result<FileAttributes, SourceError>,
+    ) -> Result<FileAttributes, SourceError> {
+        if answer == Err(SourceError::Unavailable) {
+            let state = file.state();
+            if self.may_serve_stale(file, &state) {
+                self.context.counters.stale.increment(1);
+                return Ok(state.attributes.clone());
+            }
+        }
+        answer
+    }
+
+    /// Starts a revalidation as a task, which continues if its callers are cancelled.
+    fn ask(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        need: Freshness,
+        began: Instant,
+    ) -> Flight<Validated> {
+        let (source, file, by) = (self.clone(), file.clone(), for_client(user));
+        single_flight::spawn(trace::carry(async move {
+            let asked = source.stamp_request();
+            let want = LookupOptions { open: need == Freshness::Open, ..LookupOptions::default() };
+            let seen = source.context.remote.lookup_attributes(&by, &LookupTarget::Object(file.id()), want).await;
+            let seen = seen.and_then(|seen| seen.object).map(|seen| (seen.attributes, seen.attributes_from));
+            let (answer, told_by) = match seen {
+                Ok((attributes, told_by)) => (Ok(attributes), told_by),
+                Err(error) => (Err(error), AttributeSource::Source),
+            };
+            let mut state = file.state();
+            // Clear only this task's own flight: another may have started after a mutation.
+            if state.flight().is_some_and(|(known, _)| *known == began) {
+                state.set_flight(None);
+            }
+            match &answer {
+                Ok(attributes) if attributes.kind != file.kind() => {
+                    state.gone = true;
+                    return Err(SourceError::Stale);
+                }
+                Ok(attributes) => {
+                    source.observe(&file, &mut state, (attributes, asked), &told_by);
+                }
+                Err(SourceError::Stale | SourceError::BadHandle) => state.gone = true,
+                Err(_) => {}
+            }
+            let answered = source.answered(asked, &told_by, file.cluster_key());
+            answer.map(|attributes| Validated {
+                is_stable: answered.proves_stable(&attributes),
+                attributes,
+                is_stale: false,
+            })
+        }))
+    }
+
+    /// The oldest request time for which an access mask is still valid. Masks last for the maximum attribute timeout.
+    pub(crate) fn rights_since(&self, file: &CachedFile, now: Instant) -> Stamp {
+        now.checked_sub(self.context.policy().longest_window(file.kind())).map_or(Stamp::NEVER, Stamp::at)
+    }
+
+    /// A user's access mask, if it is cached and valid.
+    pub(crate) fn access_now(&self, user: &Credentials, file: &CachedFile) -> Option<AccessMask> {
+        self.with_access(user, file, |may, _| may)
+    }
+
+    /// Combines [`AttributeCache::access_now`] and [`AttributeCache::attributes_now`].
+    pub(crate) fn look_now(&self, user: &Credentials, file: &CachedFile) -> Option<AccessAndAttributes> {
+        self.with_access(user, file, |may, state| AccessAndAttributes {
+            may,
+            attributes: Some(self.client_attributes(state, state.attributes.clone())),
+        })
+    }
+
+    fn with_access<T>(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+        tell: impl FnOnce(AccessMask, &FileState) -> T,
+    ) -> Option<T> {
+        let now = Instant::now();
+        let state = file.state();
+        if !self.is_hit(file, &state, now) {
+            return None;
+        }
+        Some(tell(state.rights(digest(user), self.rights_since(file, now))?, &state))
+    }
+
+    /// As [`AttributeCache::attributes_since`], for a user's access mask.
+    pub(crate) fn access_since(&self, user: &Credentials, file: &CachedFile, began: Instant) -> Option<AccessMask> {
+        let state = file.state();
+        let is_since = !state.gone && state.asked.is_some_and(|asked| asked >= began);
+        if is_since { state.rights(digest(user), self.rights_since(file, Instant::now())) } else { None }
+    }
+
+    /// A user's access mask as the source reports it, from the cache if possible.
+    pub(crate) async fn access(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+    ) -> Result<AccessMask, SourceError> {
+        if let Some(mask) = self.access_now(user, file) {
+            return Ok(mask);
+        }
+        let asked = self.stamp_request();
+        let seen = self
+            .lookup_attributes(
+                user,
+                LookupTarget::Object(file.id()),
+                LookupOptions { access: true, ..LookupOptions::default() },
+            )
+            .await;
+        let seen = match seen {
+            Err(SourceError::Unavailable) => {
+                let state = file.state();
+                let known = state.rights(digest(user), Stamp::NEVER).filter(|_| self.may_serve_stale(file, &state));
+                return known.ok_or(SourceError::Unavailable);
+            }
+            Err(error) => return Err(self.mark_if_stale(file, error)),
+            Ok(seen) => seen,
+        };
+        self.admit_with_access(user, &seen, Some(file), asked);
+        seen.access.ok_or(SourceError::UNSUPPORTED)
+    }
+
+    /// Marks the object as gone if the error shows that it no longer exists. Returns the error.
+    pub(crate) fn mark_if_stale(&self, file: &CachedFile, error: SourceError) -> SourceError {
+        if matches!(error, SourceError::Stale | SourceError::BadHandle) {
+            file.state().gone = true;
+        }
+        error
+    }
+}

@@ -1,0 +1,118 @@
+//! What the cache of a cluster's node needs from the other nodes.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use forebay_coherence::coherence::Coherence;
+use forebay_meta::state::NodeId;
+use forebay_store::ChunkKey;
+
+use super::source::ClusterSource;
+use crate::single_flight::SingleFlight;
+
+/// A read is hedged to the source after this multiple of the peer's 95th-percentile latency, within the bounds below.
+/// Hedging sooner would fetch data twice whenever nodes are busy.
+const HEDGE_FACTOR: u32 = 4;
+const HEDGE_MIN: Duration = Duration::from_millis(250);
+const HEDGE_MAX: Duration = Duration::from_secs(2);
+/// The number of chunks for which a recent fetch from a peer is recorded.
+const SEEN_SLOTS: usize = 32 << 10;
+
+/// The result of requesting a chunk from a peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerFetch {
+    Here(Bytes),
+    Miss,
+    /// The peer is unreachable or cannot provide the chunk.
+    Gone,
+    /// The peer did not respond in time.
+    Late,
+    /// Another node owns the chunk, in a ring that this node has not seen yet.
+    Elsewhere,
+}
+
+/// A request for a chunk that the stripe owner may have to fill first.
+#[derive(Clone, Debug)]
+pub struct ChunkRequest {
+    pub key: ChunkKey,
+    /// The expected length in bytes.
+    pub length: u64,
+    /// The request is read-ahead, so no client is waiting yet.
+    pub ahead: bool,
+    /// What the owner needs for a fill: an encoded [`Question::Pull`] with its export.
+    pub how: Bytes,
+    /// How long to wait for either the chunk or the notice that a fill has begun.
+    pub patience: Duration,
+}
+
+/// The transport for fetching chunks from peers.
+#[async_trait]
+pub trait ChunkPeers: Send + Sync + 'static {
+    /// Fetches a chunk of `length` bytes from a peer's cache.
+    async fn fetch(&self, from: NodeId, epoch: u64, key: ChunkKey, length: u64, ahead: bool) -> PeerFetch;
+
+    /// As [`ChunkPeers::fetch`], but on a miss the peer fills the chunk from the source. `Miss` means that it cannot do
+    /// so in this request.
+    async fn want(&self, from: NodeId, epoch: u64, request: ChunkRequest) -> PeerFetch {
+        let ChunkRequest { key, length, ahead, patience, .. } = request;
+        let fetched = self.fetch(from, epoch, key, length, ahead);
+        tokio::time::timeout(patience, fetched).await.unwrap_or(PeerFetch::Late)
+    }
+
+    /// A peer's 95th-percentile latency, if there are enough samples.
+    fn usual_time(&self, node: NodeId) -> Option<Duration>;
+}
+
+/// The access of a [`CachedSource`] to the rest of its cluster.
+#[derive(Clone)]
+pub struct ClusterContext {
+    /// The source, with requests routed through file owners.
+    pub source: Arc<ClusterSource>,
+    pub chunks: Arc<dyn ChunkPeers>,
+    /// The fills in flight for chunks that this node owns.
+    pub(crate) pulls: SingleFlight<ChunkKey, Pulled>,
+    /// Hashes of chunks that were recently fetched from peers. A chunk that is fetched again is also cached on NVMe.
+    seen: Arc<[AtomicU64]>,
+}
+
+/// The result of a fill.
+#[derive(Clone, Debug)]
+pub(crate) struct Pulled {
+    pub(crate) bytes: Bytes,
+    /// The bytes are the complete chunk of the requested version.
+    pub(crate) matches: bool,
+}
+
+impl ClusterContext {
+    pub fn new(source: Arc<ClusterSource>, chunks: Arc<dyn ChunkPeers>) -> Self {
+        let seen = (0..SEEN_SLOTS).map(|_| AtomicU64::new(0)).collect();
+        Self { source, chunks, pulls: SingleFlight::default(), seen }
+    }
+
+    pub fn coherence(&self) -> &Arc<Coherence> {
+        self.source.coherence()
+    }
+
+    pub(crate) fn hedge_after(&self, node: NodeId) -> Duration {
+        let usual = self.chunks.usual_time(node).unwrap_or(HEDGE_MAX);
+        usual.saturating_mul(HEDGE_FACTOR).clamp(HEDGE_MIN, HEDGE_MAX)
+    }
+
+    /// Records that a chunk came from a peer, and returns whether it did so recently before.
+    pub(crate) fn comes_again(&self, key: &ChunkKey) -> bool {
+        let mut bytes = [0_u8; 28];
+        bytes[..16].copy_from_slice(&key.file.to_be_bytes());
+        bytes[16..24].copy_from_slice(&key.version.to_be_bytes());
+        bytes[24..].copy_from_slice(&key.index.to_be_bytes());
+        let hash = xxhash_rust::xxh3::xxh3_64(&bytes).max(1);
+        let slot = &self.seen[(hash % SEEN_SLOTS as u64) as usize];
+        slot.swap(hash, Ordering::Relaxed) == hash
+    }
+}

@@ -1,0 +1,70 @@
+//! [`ChunkPeers`] over the peer streams.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use forebay_cluster::{
+    chunks::{Fetched, PeerError},
+    peers::Peers,
+};
+use forebay_meta::state::NodeId;
+use forebay_proto::{
+    cluster::{
+        FileKey, RingEpoch, Version,
+        frame::{ChunkRange, Fetch, Priority},
+    },
+    xdr::Opaque,
+};
+use forebay_store::ChunkKey;
+use forebay_telemetry::trace;
+
+use crate::{ChunkPeers, ChunkRequest, PeerFetch};
+
+/// The timeout for fetching a chunk from a peer.
+const FETCH_MAX: Duration = Duration::from_secs(10);
+
+/// The same for a chunk that the peer has promised to fill from the source, which may be very slow. A peer that dies
+/// meanwhile is detected by the connection's pings.
+const FILL_MAX: Duration = Duration::from_secs(600);
+
+/// The request for a whole chunk of `length` bytes.
+fn whole(key: ChunkKey, length: u64, ahead: bool) -> Option<Fetch> {
+    Some(Fetch {
+        file: FileKey::from_u128(key.file)?,
+        version: Version::from_content(key.version),
+        chunk: key.index,
+        range: ChunkRange::new(0, u32::try_from(length).ok()?)?,
+        priority: if ahead { Priority::ReadAhead } else { Priority::Reader },
+    })
+}
+
+fn told(fetched: Result<Fetched, PeerError>) -> PeerFetch {
+    match fetched {
+        Ok(Fetched::Data { bytes, .. }) => PeerFetch::Here(bytes),
+        Ok(Fetched::Miss) => PeerFetch::Miss,
+        Ok(Fetched::Stale(_)) => PeerFetch::Elsewhere,
+        Err(PeerError::Deadline) => PeerFetch::Late,
+        Ok(Fetched::Busy | Fetched::Refused(_)) | Err(_) => PeerFetch::Gone,
+    }
+}
+
+#[async_trait]
+impl ChunkPeers for Peers {
+    async fn fetch(&self, from: NodeId, epoch: u64, key: ChunkKey, length: u64, ahead: bool) -> PeerFetch {
+        let (Some(peer), Some(fetch)) = (self.peer(from), whole(key, length, ahead)) else { return PeerFetch::Gone };
+        told(trace::asking("fetch chunk", from.0, peer.fetch(RingEpoch(epoch), fetch, FETCH_MAX)).await)
+    }
+
+    async fn want(&self, from: NodeId, epoch: u64, request: ChunkRequest) -> PeerFetch {
+        let ChunkRequest { key, length, ahead, how, patience } = request;
+        let (Some(peer), Some(fetch)) = (self.peer(from), whole(key, length, ahead)) else { return PeerFetch::Gone };
+        // If `how` is too long, as for a user with thousands of groups, it is omitted and the caller requests the fill
+        // separately.
+        let wanted = peer.want(RingEpoch(epoch), fetch, Opaque::new(how), (patience, FILL_MAX));
+        told(trace::asking("fetch chunk", from.0, wanted).await)
+    }
+
+    fn usual_time(&self, node: NodeId) -> Option<Duration> {
+        self.peer(node)?.hedge_after()
+    }
+}

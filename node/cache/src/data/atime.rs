@@ -1,0 +1,134 @@
+//! Updates of the atime at the source. Cache hits would never advance it, so a purge by atime would delete the files
+//! that are read most.
+//!
+//! The cache reads one byte of the file, at most once a day, and the source applies its own atime rules. Setting the
+//! atime would change the ctime and invalidate every other client's cache. Some sources (XFS before Linux 6.9) advance
+//! the change attribute on such a read. Updates stop for them, because all data would be fetched again each day.
+
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Instant,
+};
+
+use forebay_vfs::{
+    Credentials, FileAttributes, FileKind, Time,
+    remote::{Purpose, RequestContext},
+};
+use quick_cache::sync::Cache;
+
+use super::DataCache;
+use crate::{
+    file::{CachedFile, Stamp},
+    wall,
+};
+
+const DAY_SECONDS: u64 = 24 * 60 * 60;
+/// The number of recently read files that are tracked. An evicted one costs another one-byte read.
+const REMEMBERED: usize = 64 << 10;
+
+/// Tracks the files that were read at the source within the last day, and how the source reacts to reads.
+pub(crate) struct AtimeTracker {
+    /// The source's URL.
+    source: String,
+    files: Cache<u128, Stamp>,
+    /// Whether a read advances the change attribute at the source, once that is known.
+    changes: OnceLock<bool>,
+    /// A read that probes for `changes` is in flight.
+    is_tried: AtomicBool,
+}
+
+impl AtimeTracker {
+    pub fn new(source: &str) -> Self {
+        let (files, changes, is_tried) = (Cache::new(REMEMBERED), OnceLock::new(), AtomicBool::new(false));
+        Self { source: source.to_owned(), files, changes, is_tried }
+    }
+
+    /// Records that a file's data has just been read at the source.
+    pub fn note(&self, file: u128) {
+        self.files.insert(file, Stamp::at(Instant::now()));
+    }
+
+    /// Whether an atime update may be sent now. Until the source's behaviour is known, only one may be in flight.
+    fn may_read(&self) -> bool {
+        match self.changes.get() {
+            Some(changes) => !changes,
+            None => !self.is_tried.swap(true, Ordering::Relaxed),
+        }
+    }
+
+    fn learn(&self, before: &FileAttributes, after: &FileAttributes) {
+        if let Some(changes) = is_change(before, after)
+            && self.changes.set(changes).is_ok()
+            && changes
+        {
+            tracing::warn!(
+                source = self.source,
+                "the source counts each read as a change of the file: it is not told when files are read (as with atime=off)"
+            );
+        }
+        self.is_tried.store(false, Ordering::Relaxed);
+    }
+
+    fn is_recent(&self, file: u128) -> bool {
+        let yesterday = Instant::now().checked_sub(std::time::Duration::from_secs(DAY_SECONDS));
+        self.files.get(&file).is_some_and(|read| yesterday.is_none_or(|yesterday| read >= Stamp::at(yesterday)))
+    }
+}
+
+/// Whether a read between `before` and `after` advanced the change attribute. `None` if something else may have changed
+/// the file, or if the read had no effect.
+fn is_change(before: &FileAttributes, after: &FileAttributes) -> Option<bool> {
+    let state = |told: &FileAttributes| (told.changed, told.modified, told.size);
+    if state(before) != state(after) {
+        None
+    } else if before.change != after.change {
+        Some(true)
+    } else {
+        (before.accessed != after.accessed).then_some(false)
+    }
+}
+
+/// The `relatime` rule: the atime is a day old, or no later than the mtime or ctime. `now` is in seconds since 1970.
+fn is_due(told: &FileAttributes, now: i64) -> bool {
+    let order = |time: Time| (time.seconds, time.nanoseconds);
+    let accessed = order(told.accessed);
+    let is_old = now.saturating_sub(told.accessed.seconds) >= DAY_SECONDS.cast_signed();
+    is_old || accessed <= order(told.modified) || accessed <= order(told.changed)
+}
+
+impl DataCache {
+    /// Called when a client opens a file for reading. Updates the atime at the source in the background, if that is due
+    /// and a read-ahead permit is free.
+    pub(crate) fn tell_access(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>) {
+        let now = i64::try_from(wall() / 1_000_000_000).unwrap_or(i64::MAX);
+        let before = {
+            let state = file.state();
+            let is_due = file.kind() == FileKind::Regular
+                && state.attributes.size > 0
+                && !state.gone
+                // Another machine's write in the same clock tick would look like an effect of the read.
+                && state.version.is_stable()
+                && is_due(&state.attributes, now);
+            is_due.then(|| state.attributes.clone())
+        };
+        let Some(before) = before.filter(|_| self.context.options().atime && !self.atimes.is_recent(file.key())) else {
+            return;
+        };
+        let Ok(permit) = self.ahead.clone().try_acquire_owned() else { return };
+        if !self.atimes.may_read() {
+            return;
+        }
+        self.atimes.note(file.key());
+        let (source, file, by) =
+            (self.clone(), file.clone(), RequestContext { user: user.clone(), purpose: Purpose::Ahead });
+        tokio::spawn(async move {
+            // A failure does not affect the client.
+            let after = source.context.remote.read(&by, &file.id(), 0, 1).await.map(|read| read.attributes);
+            source.atimes.learn(&before, after.as_ref().unwrap_or(&before));
+            drop(permit);
+        });
+    }
+}

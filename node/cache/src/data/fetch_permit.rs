@@ -1,0 +1,55 @@
+//! Bounds the chunks that wait for room in the cache, without letting slow fetches block fast ones.
+
+use std::{future::Future, pin::pin, sync::Arc, time::Duration};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// A fetch that takes longer waits for the source, not for the cache. The source's read window bounds those.
+const SLOW_FETCH: Duration = Duration::from_secs(1);
+
+/// The right to hold one fetched chunk in memory until the cache takes it.
+#[derive(Debug)]
+pub(crate) struct FetchPermit {
+    permits: Arc<Semaphore>,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+impl FetchPermit {
+    pub(crate) async fn acquire(permits: &Arc<Semaphore>) -> Self {
+        Self { permits: permits.clone(), permit: permits.clone().acquire_owned().await.ok() }
+    }
+
+    /// Runs a fetch, and releases the permit if it is slow.
+    pub(crate) async fn during<T>(&mut self, fetch: impl Future<Output = T>) -> T {
+        let mut fetch = pin!(fetch);
+        if let Ok(fetched) = tokio::time::timeout(SLOW_FETCH, &mut fetch).await {
+            return fetched;
+        }
+        self.permit = None;
+        fetch.await
+    }
+
+    /// Waits for the permit if a slow fetch has released it.
+    pub(crate) async fn reacquire(&mut self) {
+        if self.permit.is_none() {
+            *self = Self::acquire(&self.permits).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn stuck_fetch_does_not_block_others() {
+        let permits = Arc::new(Semaphore::new(1));
+        let mut stuck = FetchPermit::acquire(&permits).await;
+        stuck.during(async {}).await;
+        assert_eq!(permits.available_permits(), 0);
+        let other = stuck.during(tokio::time::timeout(SLOW_FETCH * 10, FetchPermit::acquire(&permits))).await;
+        drop(other.expect("the slow fetch has released its permit"));
+        stuck.reacquire().await;
+        assert_eq!(permits.available_permits(), 0);
+    }
+}

@@ -1,0 +1,506 @@
+//! File data: reads from RAM or NVMe, coalesced fetches on a miss, and read-ahead.
+
+mod ahead;
+mod atime;
+mod cluster;
+mod fetch_permit;
+mod open;
+
+use std::{
+    ops::Range,
+    sync::Arc,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use bytes::{Bytes, BytesMut};
+use forebay_store::{Cache, ChunkKey, Placement, Tier};
+use forebay_telemetry::trace;
+use forebay_vfs::{
+    Credentials, FileAttributes, SourceError,
+    remote::{AttributeSource, Data, Purpose, RequestContext},
+};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use self::{atime::AtimeTracker, fetch_permit::FetchPermit};
+pub(crate) use self::{
+    cluster::{NotPulled, WantedChunk},
+    open::Stale,
+};
+use crate::{
+    CHUNK, OnPartition, WaitCause,
+    attributes::AttributeCache,
+    context::Context,
+    file::{AnsweredBy, CachedFile, Freshness, RequestStamp, Validated},
+    for_client,
+    ledger::Item,
+    policy::version_of,
+    single_flight::{Flight, SingleFlight},
+    version::Version,
+};
+
+/// How long a client's READ waits for a fetch. The fetch continues, and the client's retry joins it.
+const READ_WAIT: Duration = Duration::from_secs(8);
+/// The maximum number of read-ahead chunks in flight for one export.
+const AHEAD_MAX: u64 = 64;
+/// Read-ahead in flight takes at most `1 / AHEAD_SHARE` of the RAM for data.
+const AHEAD_SHARE: u64 = 32;
+/// The lower bound of the read-ahead limit, however little RAM there is.
+const AHEAD_MIN: u64 = 4;
+
+/// The number of chunks that may be in flight or waiting to be cached, given `ram` bytes for data. If the disk is
+/// slower than the source, this limit makes readers wait instead of filling memory.
+pub(crate) fn fetch_limit(ram: u64) -> usize {
+    2 * ahead_limit(ram)
+}
+
+/// The number of read-ahead chunks that may be in flight, given `ram` bytes for data.
+pub(crate) fn ahead_limit(ram: u64) -> usize {
+    (ram / AHEAD_SHARE / CHUNK).clamp(AHEAD_MIN, AHEAD_MAX) as usize
+}
+
+/// A chunk of a file's current version.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ChunkTarget {
+    pub(crate) key: ChunkKey,
+    epoch: u64,
+    /// The expected length in bytes.
+    pub(crate) length: u64,
+    /// [`version_of`] the attributes that the chunk belongs to.
+    pub(crate) version: u64,
+}
+
+impl ChunkTarget {
+    /// The chunk's offset in the file.
+    pub(crate) fn offset(&self) -> u64 {
+        u64::from(self.key.index) * CHUNK
+    }
+}
+
+/// A fetched chunk that is to be cached.
+pub(crate) struct ToCache {
+    pub(crate) key: ChunkKey,
+    pub(crate) bytes: Bytes,
+    pub(crate) placement: Placement,
+}
+
+/// The result of warming a chunk, with its length in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WarmChunk {
+    Present(u64),
+    /// The chunk came from the source.
+    Fetched(u64),
+}
+
+pub(crate) struct DataCache {
+    context: Arc<Context>,
+    attributes: Arc<AttributeCache>,
+    pub(crate) cache: Arc<Cache>,
+    /// The number under which the chunk store accounts for this export's data.
+    pub(crate) export: u64,
+    /// Fetches in flight, by chunk and mutation epoch: a fetch that began before a mutation is not joined after it.
+    fetching: SingleFlight<(ChunkKey, u64), Bytes>,
+    atimes: AtimeTracker,
+    /// Permits for read-ahead.
+    ahead: Arc<Semaphore>,
+    /// The number of those permits.
+    ahead_limit: usize,
+    /// Permits for the chunks of whole-file fetches, which also need one for read-ahead.
+    whole_files: Arc<Semaphore>,
+    fetches: Arc<Semaphore>,
+    /// Permits for fills on behalf of peers. They are separate from `fetches` to avoid a deadlock: a fetch that has one
+    /// of those permits may wait for a peer's fetch, which may wait for one on this node.
+    for_peers: Arc<Semaphore>,
+}
+
+impl DataCache {
+    pub(crate) fn new(
+        context: Arc<Context>,
+        attributes: Arc<AttributeCache>,
+        cache: Arc<Cache>,
+        export: u64,
+        url: &str,
+    ) -> Self {
+        let ram = cache.stats().ram.capacity;
+        Self {
+            context,
+            attributes,
+            cache,
+            export,
+            fetching: SingleFlight::default(),
+            atimes: AtimeTracker::new(url),
+            ahead: Arc::new(Semaphore::new(ahead_limit(ram))),
+            ahead_limit: ahead_limit(ram),
+            whole_files: Arc::new(Semaphore::new(ahead_limit(ram) / 4)),
+            fetches: Arc::new(Semaphore::new(fetch_limit(ram))),
+            for_peers: Arc::new(Semaphore::new(fetch_limit(ram))),
+        }
+    }
+
+    /// Returns data and the EOF flag if the range lies within one chunk in RAM and needs no revalidation.
+    pub(crate) fn read_now(self: &Arc<Self>, file: &CachedFile, offset: u64, count: usize) -> Option<(Bytes, bool)> {
+        let now = Instant::now();
+        let (content, size) = {
+            let state = file.state();
+            if state.changing > 0 || !self.attributes.is_hit(file, &state, now) {
+                return None;
+            }
+            (state.content(), state.attributes.size)
+        };
+        if offset >= size || count == 0 {
+            return Some((Bytes::new(), offset >= size));
+        }
+        let end = size.min(offset + count as u64);
+        let index = offset / CHUNK;
+        if (end - 1) / CHUNK != index {
+            return None;
+        }
+        let key = chunk_key(file, content, index)?;
+        let chunk = self.cache.ram(&key)?;
+        if chunk.len() as u64 != chunk_length(size, index) {
+            return None;
+        }
+        self.note_read(None, file, offset, count as u64);
+        self.count_ram(file, key.index, end - offset);
+        let start = index * CHUNK;
+        let range = (offset - start) as usize..(end - start) as usize;
+        let part = chunk.slice(range);
+        self.cache.note_sent(&key, &part);
+        Some((part, end == size))
+    }
+
+    /// Counts bytes served from RAM. The first read of a prefetched chunk counts as served from the source.
+    fn count_ram(&self, file: &CachedFile, index: u32, bytes: u64) {
+        // In a cluster the fetch of a chunk counts the bytes, because it knows their origin.
+        let is_first = self.take_unread(file, index) && (self.context.cluster.is_none() || file.is_small());
+        let counter = if is_first { &self.context.counters.source_bytes } else { &self.context.counters.ram_bytes };
+        counter.increment(bytes);
+    }
+
+    /// Whether a chunk is in RAM or on NVMe.
+    pub(crate) fn has_chunk(&self, file: &CachedFile, content: u64, index: u64) -> bool {
+        chunk_key(file, content, index).is_some_and(|key| self.cache.contains(&key).is_some())
+    }
+
+    /// Returns data and the EOF flag. A read is short only at the end of the file.
+    pub(crate) async fn read(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        offset: u64,
+        count: usize,
+    ) -> Result<(Bytes, bool), SourceError> {
+        let validated = self.attributes.revalidate_or_stale(user, file, Freshness::Window).await?;
+        let content = self.content_now(file, &validated);
+        let (size, attributes) = (validated.attributes.size, validated.attributes);
+        if offset >= size || count == 0 {
+            return Ok((Bytes::new(), offset >= size));
+        }
+        self.note_read(Some(user), file, offset, count as u64);
+        let end = size.min(offset + count as u64);
+        let indices = offset / CHUNK..(end - 1) / CHUNK + 1;
+        let mut parts = Vec::with_capacity(2);
+        for index in indices {
+            let start = index * CHUNK;
+            let wanted = offset.max(start) - start..end.min(start + CHUNK) - start;
+            let part = self.part(user, file, (index, content), wanted.clone()).await?;
+            let is_short = (part.len() as u64) < wanted.end - wanted.start;
+            parts.push(part);
+            if is_short {
+                // The source returns fewer bytes only at the end of the file, which has become shorter.
+                return Ok((join(parts), true));
+            }
+        }
+        // If a fetch has found another version, the file may no longer end here.
+        let state = file.state();
+        let is_current = state.asked.is_some() && version_of(&state.attributes) == version_of(&attributes);
+        Ok((join(parts), end == size && is_current))
+    }
+
+    /// The version ID under which a read may use cached data.
+    ///
+    /// In a cluster another node may be mutating the file unless the entry is coherent. But if the read's own
+    /// revalidation showed a stable version, any copy of that version's data is correct. Without this rule all reads
+    /// would go to the source during a ring change, or while a peer lease has lapsed. Otherwise coherence is waived only
+    /// if the source was unreachable.
+    fn content_now(&self, file: &CachedFile, validated: &Validated) -> Option<u64> {
+        let state = file.state();
+        if validated.is_stable && state.version == Version::stable(&validated.attributes) {
+            return Some(state.content());
+        }
+        if state.asked.is_none() || version_of(&state.attributes) != version_of(&validated.attributes) {
+            // The reply with these attributes was not cached, so the cached data may be older than they are.
+            return None;
+        }
+        let may_serve = validated.is_stale && self.context.policy().on_partition == OnPartition::Serve;
+        let is_cut_off = may_serve && self.attributes.may_serve_stale(file, &state);
+        (is_cut_off || self.attributes.is_coherent(file, &state)).then_some(state.content())
+    }
+
+    /// Reads a range within one chunk.
+    async fn part(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        (index, content): (u64, Option<u64>),
+        wanted: Range<u64>,
+    ) -> Result<Bytes, SourceError> {
+        let is_right = |target: &ChunkTarget| content == Some(target.key.version);
+        let Some(target) = self.target(file, index).filter(is_right) else {
+            // The file is being mutated or its version is uncertain, so the data must not be cached.
+            return self.read_alone(user, file, index, wanted).await;
+        };
+        if let Some((chunk, tier)) = self.cache.get(&target.key).await
+            && chunk.len() as u64 == target.length
+        {
+            let part = slice(&chunk, &wanted);
+            match tier {
+                Tier::Ram => self.count_ram(file, target.key.index, part.len() as u64),
+                Tier::Nvme => {
+                    self.take_unread(file, target.key.index);
+                    self.context.counters.nvme_bytes.increment(part.len() as u64);
+                }
+            }
+            return Ok(part);
+        }
+        let wait = async || {
+            let (fetch, joined) = self.fetch(for_client(user), file, target, ());
+            tokio::time::timeout(READ_WAIT, fetch).await.map(|fetched| (fetched, joined))
+        };
+        // A joined fetch may have been refused as read-ahead, or denied to another user.
+        let is_foreign = |(fetched, joined): &(Result<Bytes, SourceError>, bool)| {
+            *joined && fetched.as_ref().is_err_and(|error| *error != SourceError::Stale)
+        };
+        let began = Instant::now();
+        let (mut waited, ()) =
+            tokio::join!(biased; wait(), async { self.note_wait(user, file, index * CHUNK + wanted.start) });
+        if waited.as_ref().is_ok_and(is_foreign) {
+            waited = wait().await;
+        }
+        self.context.waits.record(WaitCause::Data, began);
+        let chunk = match waited {
+            Ok(waited) if is_foreign(&waited) => return self.read_alone(user, file, index, wanted).await,
+            Ok((fetched, _)) => fetched?,
+            Err(_) => return Err(SourceError::Unavailable),
+        };
+        let part = slice(&chunk, &wanted);
+        // The fetch may have started as read-ahead, but the chunk has now been read.
+        self.take_unread(file, target.key.index);
+        if self.context.cluster.is_none() {
+            // In a cluster the fetch counts the bytes, because it knows their origin.
+            self.context.counters.source_bytes.increment(part.len() as u64);
+        }
+        Ok(part)
+    }
+
+    /// Reads a range within one chunk from the source, without coalescing or caching.
+    async fn read_alone(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+        index: u64,
+        wanted: Range<u64>,
+    ) -> Result<Bytes, SourceError> {
+        let count = u32::try_from(wanted.end - wanted.start).unwrap_or(u32::MAX);
+        self.read_once(&for_client(user), file, index * CHUNK + wanted.start, count).await
+    }
+
+    /// Reads from the source without caching the data.
+    pub(crate) async fn read_once(
+        &self,
+        by: &RequestContext,
+        file: &CachedFile,
+        offset: u64,
+        count: u32,
+    ) -> Result<Bytes, SourceError> {
+        let asked = self.attributes.stamp_request();
+        let read = self
+            .context
+            .remote
+            .read(by, &file.id(), offset, count)
+            .await
+            .map_err(|error| self.attributes.mark_if_stale(file, error))?;
+        // In a cluster, `ClusterSource` has already reported the version.
+        if self.context.cluster.is_none() {
+            self.attributes.observe(file, &mut file.state(), (&read.attributes, asked), &AttributeSource::Source);
+        }
+        self.context.counters.source_bytes.increment(read.data.bytes.len() as u64);
+        self.atimes.note(file.key());
+        Ok(read.data.bytes)
+    }
+
+    /// The chunk at `index` of the current version; `None` while the file is being mutated.
+    fn target(&self, file: &CachedFile, index: u64) -> Option<ChunkTarget> {
+        let state = file.state();
+        if state.changing > 0 {
+            return None;
+        }
+        let key = chunk_key(file, state.content(), index)?;
+        let (length, version) = (chunk_length(state.attributes.size, index), version_of(&state.attributes));
+        Some(ChunkTarget { key, epoch: state.epoch, length, version })
+    }
+
+    /// Starts a fetch of a chunk, or joins the one in flight and returns `true`. The fetch continues if its callers are
+    /// cancelled. `held` is released once the chunk is cached.
+    fn fetch(
+        self: &Arc<Self>,
+        by: RequestContext,
+        file: &Arc<CachedFile>,
+        target: ChunkTarget,
+        held: impl Send + 'static,
+    ) -> (Flight<Bytes>, bool) {
+        let (fetch, leader) = self.fetching.join((target.key, target.epoch));
+        let Some(mut leader) = leader else { return (fetch, true) };
+        let (source, file) = (self.clone(), file.clone());
+        tokio::spawn(trace::carry(async move {
+            let mut permit = FetchPermit::acquire(&source.fetches).await;
+            let (read, to_cache) = match &source.context.cluster {
+                None => permit.during(source.fetch_from_source(&by, &file, target)).await,
+                Some(sharing) => permit.during(source.fetch_shared(sharing, &by, &file, target)).await,
+            };
+            if read.is_err() && by.purpose == Purpose::Ahead {
+                source.context.ledger.record_failure(Item::Chunk(file.key().into(), target.key.index));
+            }
+            // Readers get the data first. The permit is held until the cache has room for it.
+            leader.publish(read);
+            if let Some(ToCache { key, bytes, placement }) = to_cache {
+                permit.reacquire().await;
+                source.insert_chunk(key, bytes, placement).await;
+            }
+            drop((leader, held));
+        }));
+        (fetch, false)
+    }
+
+    /// Fetches a chunk on a standalone node. Returns the data and what to cache, if anything.
+    async fn fetch_from_source(
+        &self,
+        by: &RequestContext,
+        file: &CachedFile,
+        target: ChunkTarget,
+    ) -> (Result<Bytes, SourceError>, Option<ToCache>) {
+        let asked = self.attributes.stamp_request();
+        let count = u32::try_from(target.length).unwrap_or(0);
+        let read = match self.context.remote.fetch(by, &file.id(), target.offset(), count).await {
+            Ok(read) => read,
+            Err(error) => return (Err(self.attributes.mark_if_stale(file, error)), None),
+        };
+        self.atimes.note(file.key());
+        let bytes = read.data.bytes;
+        let kept = self.keep_under(file, &read.attributes, asked, u64::from(target.key.index), bytes.len() as u64);
+        (Ok(bytes.clone()), kept.map(|(key, placement)| ToCache { key, bytes, placement }))
+    }
+
+    /// Ensures that a chunk is cached. `held` is released once the cache has accepted it. Also returns `Unavailable`
+    /// while the file is being mutated.
+    pub(crate) async fn warm_chunk(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        index: u64,
+        held: OwnedSemaphorePermit,
+    ) -> Result<WarmChunk, SourceError> {
+        let target = self.target(file, index).ok_or(SourceError::Unavailable)?;
+        if self.cache.contains(&target.key).is_some() {
+            return Ok(WarmChunk::Present(target.length));
+        }
+        let bytes = self.fetch(for_client(user), file, target, held).0.await?;
+        Ok(WarmChunk::Fetched(bytes.len() as u64))
+    }
+
+    /// The key and placement for data that arrived with `attributes`; `None` unless it is a complete chunk of the
+    /// current version.
+    fn keep_under(
+        &self,
+        file: &CachedFile,
+        attributes: &FileAttributes,
+        asked: RequestStamp,
+        index: u64,
+        length: u64,
+    ) -> Option<(ChunkKey, Placement)> {
+        let mut state = file.state();
+        // A reply from the file owner has already been applied.
+        let is_told = matches!(asked.answered_by, AnsweredBy::Owner { content, .. } if content == state.content());
+        let current = is_told
+            || self.attributes.apply_reply(
+                file,
+                &mut state,
+                attributes,
+                RequestStamp { received: Instant::now(), ..asked },
+            );
+        let same = version_of(attributes) == version_of(&state.attributes);
+        if !current || !same || length != chunk_length(attributes.size, index) || length == 0 {
+            return None;
+        }
+        let key = chunk_key(file, state.content(), index)?;
+        // Data from the file owner is on that node's NVMe, so it stays in RAM here.
+        Some((key, self.placement(state.version.is_stable() && !is_told)))
+    }
+
+    pub(crate) async fn insert_chunk(&self, key: ChunkKey, bytes: Bytes, placement: Placement) {
+        // A failure to pin is reported by the pin operation.
+        let _ = self.cache.insert(key, bytes, placement).await;
+    }
+
+    pub(crate) fn placement(&self, durable: bool) -> Placement {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let expires = self.context.options().ttl.map(|ttl| now + ttl.as_secs());
+        Placement { export: self.export, durable, pinned: false, expires }
+    }
+
+    /// Caches the piggybacked data of a small file.
+    pub(crate) async fn keep_small(
+        &self,
+        file: &CachedFile,
+        attributes: &FileAttributes,
+        data: &Data,
+        asked: RequestStamp,
+    ) {
+        self.atimes.note(file.key());
+        let length = data.bytes.len() as u64;
+        if length != attributes.size || length > CHUNK {
+            return;
+        }
+        if let Some((key, placement)) = self.keep_under(file, attributes, asked, 0, length) {
+            file.state().set_unread(0);
+            self.insert_chunk(key, data.bytes.clone(), placement).await;
+        }
+    }
+
+    /// Caches a chunk in RAM under the tentative version ID that a local mutation created.
+    pub(crate) async fn keep_private(&self, file: &CachedFile, content: u64, index: u64, bytes: Bytes) {
+        if let Some(key) = chunk_key(file, content, index) {
+            self.insert_chunk(key, bytes, self.placement(false)).await;
+        }
+    }
+
+    /// A chunk, if it is in RAM and complete.
+    pub(crate) fn whole_in_ram(&self, file: &CachedFile, content: u64, index: u64, size: u64) -> Option<Bytes> {
+        let chunk = self.cache.ram(&chunk_key(file, content, index)?)?;
+        (chunk.len() as u64 == chunk_length(size, index)).then_some(chunk)
+    }
+}
+
+/// Returns `None` if the index does not fit in 32 bits.
+pub(crate) fn chunk_key(file: &CachedFile, content: u64, index: u64) -> Option<ChunkKey> {
+    Some(ChunkKey { file: file.key(), version: content, index: u32::try_from(index).ok()? })
+}
+
+/// The length of chunk `index` in a file of `size` bytes.
+pub(crate) fn chunk_length(size: u64, index: u64) -> u64 {
+    size.saturating_sub(index * CHUNK).min(CHUNK)
+}
+
+fn slice(chunk: &Bytes, wanted: &Range<u64>) -> Bytes {
+    let end = (wanted.end as usize).min(chunk.len());
+    let start = (wanted.start as usize).min(end);
+    chunk.slice(start..end)
+}
+
+fn join(mut parts: Vec<Bytes>) -> Bytes {
+    if parts.len() == 1 {
+        return parts.remove(0);
+    }
+    let mut all = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
+    parts.iter().for_each(|part| all.extend_from_slice(part));
+    all.freeze()
+}

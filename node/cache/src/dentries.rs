@@ -1,0 +1,195 @@
+//! The compact dentry cache of a directory, and the limit that all directories of a source share.
+//!
+//! Names are not stored. They are identified by 96 bits of a keyed hash, so clients cannot choose names that collide.
+
+use std::{
+    hash::{BuildHasher, Hasher, RandomState},
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+};
+
+use hashbrown::{HashTable, hash_table::Entry};
+use siphasher::sip128::{Hasher128, SipHasher13};
+
+use super::{key::Key, listed_names::ListedNames};
+
+/// Approximate memory of one dentry: its slot in a table that is two thirds full.
+pub const NAME_BYTES: u64 = 40;
+
+/// The dentry limit and the hash key that all directories of a source share.
+#[derive(Debug)]
+pub struct DentryBudget {
+    /// How many more dentries may be cached.
+    left: AtomicI64,
+    hasher: SipHasher13,
+}
+
+impl DentryBudget {
+    /// Creates a budget of `names` dentries.
+    pub fn new(names: i64) -> Arc<Self> {
+        let random = || RandomState::new().build_hasher().finish();
+        Arc::new(Self { left: AtomicI64::new(names), hasher: SipHasher13::new_with_keys(random(), random()) })
+    }
+
+    /// Raises the limit by `names`, which may be negative.
+    pub fn grow(&self, names: i64) {
+        self.left.fetch_add(names, Ordering::Relaxed);
+    }
+
+    fn digest(&self, name: &[u8]) -> Digest {
+        let mut hasher = self.hasher;
+        hasher.write(name);
+        let digest = hasher.finish128();
+        Digest([digest.h1 as u32, (digest.h1 >> 32) as u32, digest.h2 as u32])
+    }
+}
+
+/// The dentries of one directory.
+#[derive(Debug)]
+pub struct DentryCache {
+    known: HashTable<Name>,
+    listed: Option<Box<ListedNames>>,
+    room: Arc<DentryBudget>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Digest([u32; 3]);
+
+impl Digest {
+    /// The hash for the table.
+    fn hash(self) -> u64 {
+        u64::from(self.0[0]) << 32 | u64::from(self.0[1])
+    }
+}
+
+#[derive(Debug)]
+struct Name {
+    digest: Digest,
+    /// [`Key::NONE`] for a negative dentry.
+    stands_for: Key,
+}
+
+impl DentryCache {
+    pub fn new(room: Arc<DentryBudget>) -> Self {
+        Self { known: HashTable::new(), listed: None, room }
+    }
+
+    /// The key that a name resolves to: `None` if it is not cached, `Some(None)` for a negative dentry.
+    pub fn get(&self, name: &[u8]) -> Option<Option<u128>> {
+        if self.known.is_empty() {
+            return None;
+        }
+        let digest = self.room.digest(name);
+        let known = self.known.find(digest.hash(), |known| known.digest == digest)?;
+        Some((known.stands_for != Key::NONE).then(|| known.stands_for.into()))
+    }
+
+    /// Caches a dentry. Returns `false` if it is new and the budget is exhausted.
+    pub fn set(&mut self, name: &[u8], stands_for: Option<u128>) -> bool {
+        let stands_for = stands_for.map_or(Key::NONE, Key::from);
+        let digest = self.room.digest(name);
+        match self.known.entry(digest.hash(), |known| known.digest == digest, |known| known.digest.hash()) {
+            Entry::Occupied(mut known) => known.get_mut().stands_for = stands_for,
+            Entry::Vacant(place) => {
+                if self.room.left.fetch_sub(1, Ordering::Relaxed) <= 0 {
+                    self.room.left.fetch_add(1, Ordering::Relaxed);
+                    return false;
+                }
+                place.insert(Name { digest, stands_for });
+            }
+        }
+        true
+    }
+
+    pub fn remove(&mut self, name: &[u8]) {
+        let digest = self.room.digest(name);
+        if let Ok(known) = self.known.find_entry(digest.hash(), |known| known.digest == digest) {
+            known.remove();
+            self.room.left.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn listed(&self) -> Option<&ListedNames> {
+        self.listed.as_deref()
+    }
+
+    /// Changes the listed names, and drops them if the budget does not cover the result.
+    pub(crate) fn update_listing(&mut self, update: impl FnOnce(&mut ListedNames)) {
+        let before = self.listing_charge();
+        update(self.listed.get_or_insert_default());
+        let growth = self.listing_charge() - before;
+        if self.room.left.fetch_sub(growth, Ordering::Relaxed) < growth {
+            self.clear_listing();
+        }
+    }
+
+    pub(crate) fn clear_listing(&mut self) {
+        self.room.grow(self.listing_charge());
+        self.listed = None;
+    }
+
+    /// The memory of the listed names, in dentries.
+    fn listing_charge(&self) -> i64 {
+        self.listed().map_or(0, |listed| (listed.memory() as u64).div_ceil(NAME_BYTES).cast_signed())
+    }
+
+    pub fn clear(&mut self) {
+        self.clear_listing();
+        self.room.left.fetch_add(self.known.len() as i64, Ordering::Relaxed);
+        self.known = HashTable::new();
+    }
+}
+
+impl Drop for DentryCache {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(number: u128) -> Option<u128> {
+        Some(number << 64 | number)
+    }
+
+    #[test]
+    fn a_name_stands_for_what_was_said_last() {
+        let mut names = DentryCache::new(DentryBudget::new(10));
+        assert_eq!(names.get(b"a"), None);
+        assert!(names.set(b"a", key(1)) && names.set(b"b", None) && names.set(b"", key(3)));
+        assert_eq!((names.get(b"a"), names.get(b"b"), names.get(b"")), (Some(key(1)), Some(None), Some(key(3))));
+        assert!(names.set(b"a", None) && names.set(b"b", key(2)));
+        assert_eq!((names.get(b"a"), names.get(b"b")), (Some(None), Some(key(2))));
+        names.remove(b"a");
+        names.remove(b"never");
+        assert_eq!((names.get(b"a"), names.get(b"b"), names.get(b"c")), (None, Some(key(2)), None));
+        names.clear();
+        assert_eq!(names.get(b"b"), None);
+    }
+
+    #[test]
+    fn all_directories_together_remember_no_more_than_there_is_room_for() {
+        let room = DentryBudget::new(3);
+        let (mut one, mut other) = (DentryCache::new(room.clone()), DentryCache::new(room.clone()));
+        assert!(one.set(b"a", key(1)) && one.set(b"b", key(2)) && other.set(b"a", key(3)));
+        assert!(!other.set(b"b", key(4)) && other.set(b"a", key(5)), "a known one may always be set");
+        one.remove(b"a");
+        assert!(other.set(b"b", key(4)) && !one.set(b"a", key(1)));
+        drop(other);
+        assert!(one.set(b"a", key(1)) && one.set(b"c", key(1)) && !one.set(b"d", key(1)));
+        room.grow(1);
+        assert!(one.set(b"d", key(1)));
+    }
+
+    #[test]
+    fn a_name_takes_the_memory_that_is_counted() {
+        // The table's load factor is at most seven eighths, and half of that after it has grown.
+        assert_eq!(size_of::<Name>(), 24);
+        let full = (size_of::<Name>() + 1) as f64 * 8.0 / 7.0;
+        assert!((full..=2.0 * full).contains(&(NAME_BYTES as f64)));
+    }
+}

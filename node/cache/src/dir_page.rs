@@ -1,0 +1,255 @@
+//! Compact cached READDIR pages.
+//!
+//! A page stores names, cookies and object keys. Attributes are in the objects' own cache entries, and
+//! [`crate::directory`] fetches and validates pages.
+
+use std::{
+    ops::Range,
+    sync::{Arc, OnceLock, Weak},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use forebay_coherence::Moment;
+use forebay_vfs::SourceError;
+use parking_lot::Mutex;
+
+use super::{key::Key, open_pattern::OpenSequence};
+
+/// The prefix of silly-rename names, which are hidden from directory listings.
+pub const HIDDEN: &[u8] = b".nfs.forebay-";
+
+/// Cached pages, by directory key, version ID and cookie.
+pub type Pages = quick_cache::sync::Cache<(u128, u64, u64), PagePart, Weight>;
+
+/// Weighs a cached page by the entries that it can serve.
+#[derive(Clone, Debug)]
+pub struct Weight;
+
+impl quick_cache::Weighter<(u128, u64, u64), PagePart> for Weight {
+    fn weight(&self, _key: &(u128, u64, u64), kept: &PagePart) -> u64 {
+        // Several parts can keep one page in memory. Each counts the entries from its own start.
+        let (entries, names) =
+            (&kept.page.entries[kept.from..], kept.page.names.len() - kept.page.name_start(kept.from));
+        PAGE_RECORD + (size_of_val(entries) + names + size_of_val(&*kept.page.subdirectories)) as u64
+    }
+}
+
+/// Approximate memory of an empty page.
+const PAGE_RECORD: u64 = 256;
+/// The typical size of a page, used to estimate how many fit.
+const PAGE_USUAL: u64 = 16 << 10;
+
+/// Creates an empty page cache with a capacity of `bytes`.
+pub fn no_pages(bytes: u64) -> Pages {
+    Pages::with_weighter(usize::try_from(bytes / PAGE_USUAL).unwrap_or(usize::MAX), bytes, Weight)
+}
+
+/// A page from index `from` onwards.
+#[derive(Clone, Debug)]
+pub struct PagePart {
+    pub page: Arc<CachedDirPage>,
+    pub from: usize,
+}
+
+/// One READDIR reply.
+#[derive(Debug)]
+pub struct CachedDirPage {
+    /// The directory.
+    pub(crate) dir: Key,
+    /// The subdirectories that a tree prefetch may enter.
+    pub(crate) subdirectories: Box<[Key]>,
+    pub(super) asked: Instant,
+    pub(super) entries: Box<[CachedDirEntry]>,
+    /// All names, concatenated.
+    pub(super) names: Bytes,
+    /// The entries for which the source returned an error, sorted by index.
+    pub(super) failed: Vec<(usize, SourceError)>,
+    pub eof: bool,
+    /// The source's cookie verifier, to be sent with the last cookie.
+    pub verifier: u64,
+    /// The source's last cookie, which may belong to a hidden entry.
+    pub last: u64,
+    /// The entries that need no individual validation.
+    pub(super) quiet: Mutex<Option<ValidatedRange>>,
+    /// The listing that contains the page, and the index of the page's first entry in it.
+    pub(super) listing: OnceLock<(Arc<Mutex<Listing>>, usize)>,
+}
+
+/// A range of a page's entries that were all found valid.
+#[derive(Clone, Debug)]
+pub struct ValidatedRange {
+    pub places: Range<usize>,
+    /// The stamp at the time of the validation.
+    pub since: ValidationStamp,
+    /// When the first of the entries expires.
+    pub until: Instant,
+}
+
+/// A value that stays the same as long as no cache entry can have been invalidated, in a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ValidationStamp {
+    pub moment: Moment,
+    /// The mutation sequence number, which covers mutations through this node and of objects that it owns.
+    pub changes: u64,
+    /// The number of cache entries created so far.
+    pub admitted: u64,
+}
+
+/// Consecutive pages of a directory.
+#[derive(Debug, Default)]
+pub struct Listing {
+    /// Each page with the index of its first entry.
+    pages: Vec<(usize, Weak<CachedDirPage>)>,
+    /// The total number of entries.
+    len: usize,
+    /// The cookie for the next page.
+    last: u64,
+    /// The state of sequential-open detection.
+    opens: OpenSequence,
+}
+
+#[derive(Debug)]
+pub(super) struct CachedDirEntry {
+    pub(super) cookie: u64,
+    /// [`Key::NONE`] if the source returned an error for the entry.
+    pub(super) key: Key,
+    pub(super) name_end: u32,
+}
+
+impl CachedDirPage {
+    /// The number of entries.
+    pub fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    /// The time since the page was requested.
+    pub fn age(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.asked)
+    }
+
+    /// The key of the object at an index, or the source's error for that entry.
+    pub fn key(&self, place: usize) -> Result<u128, SourceError> {
+        match self.failed.binary_search_by_key(&place, |(place, _)| *place) {
+            Ok(found) => Err(self.failed[found].1),
+            Err(_) => Ok(self.entries[place].key.into()),
+        }
+    }
+
+    /// Whether an earlier validation of these entries still applies.
+    pub fn is_quiet(&self, places: &Range<usize>, since: ValidationStamp, now: Instant) -> bool {
+        self.quiet.lock().as_ref().is_some_and(|quiet| {
+            let are_in = quiet.places.start <= places.start && places.end <= quiet.places.end;
+            are_in && quiet.since == since && now < quiet.until
+        })
+    }
+
+    /// Records that these entries are valid until `until`, as long as the stamp stays `since`.
+    pub fn set_quiet(&self, places: Range<usize>, since: ValidationStamp, until: Instant) {
+        let mut quiet = self.quiet.lock();
+        let mut news = ValidatedRange { places, since, until };
+        // Clients read a page in parts, so adjacent ranges are merged.
+        if let Some(known) = quiet.as_ref().filter(|known| known.since == since)
+            && known.places.start <= news.places.end
+            && news.places.start <= known.places.end
+        {
+            let places = known.places.start.min(news.places.start)..known.places.end.max(news.places.end);
+            news = ValidatedRange { places, since, until: until.min(known.until) };
+        }
+        *quiet = Some(news);
+    }
+
+    /// Records the open of an entry and returns the keys of the objects to prefetch. See [`OpenSequence::on_open`].
+    pub fn on_open(&self, place: usize, is_late: bool, now: impl FnOnce() -> Instant) -> Vec<u128> {
+        let Some((listing, first)) = self.listing.get() else { return Vec::new() };
+        let mut listing = listing.lock();
+        let count = listing.len;
+        let wanted = listing.opens.on_open(first + place, count, is_late, now);
+        if wanted.is_empty() { Vec::new() } else { listing.keys(&wanted) }
+    }
+
+    /// Whether the last two opens in the page's listing were of consecutive entries.
+    pub(crate) fn is_opened_in_order(&self) -> bool {
+        self.listing.get().is_some_and(|(listing, _)| listing.lock().opens.is_in_order())
+    }
+
+    pub(crate) fn name(&self, place: usize) -> &[u8] {
+        &self.names[self.name_start(place)..self.entries[place].name_end as usize]
+    }
+
+    pub(super) fn name_start(&self, place: usize) -> usize {
+        place.checked_sub(1).map_or(0, |before| self.entries[before].name_end as usize)
+    }
+}
+
+impl Listing {
+    /// Appends the page after `cookie` to `latest` if it continues that listing. Otherwise starts a new listing and
+    /// returns it.
+    pub fn add(latest: &Weak<Mutex<Self>>, cookie: u64, page: &Arc<CachedDirPage>) -> Option<Weak<Mutex<Self>>> {
+        let known = latest.upgrade().filter(|listing| cookie != 0 && listing.lock().last == cookie);
+        let (is_new, listing) = (known.is_none(), known.unwrap_or_default());
+        let mut all = listing.lock();
+        let first = all.len;
+        all.pages.push((first, Arc::downgrade(page)));
+        (all.len, all.last) = (first + page.len(), page.last);
+        drop(all);
+        let kept = is_new.then(|| Arc::downgrade(&listing));
+        // This cannot fail, because each page is added once.
+        let _ = page.listing.set((listing, first));
+        kept
+    }
+
+    /// The keys of the objects at these indices, as far as their pages are still cached.
+    fn keys(&self, places: &Range<usize>) -> Vec<u128> {
+        let begin = self.pages.partition_point(|(first, _)| *first <= places.start).saturating_sub(1);
+        let mut keys = Vec::with_capacity(places.len());
+        for (first, page) in self.pages[begin..].iter().take_while(|(first, _)| *first < places.end) {
+            let Some(page) = page.upgrade() else { continue };
+            let of_page = places.start.saturating_sub(*first)..(places.end - first).min(page.len());
+            keys.extend(of_page.filter_map(|place| page.key(place).ok()));
+        }
+        keys
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A page whose object keys equal their cookies.
+    fn page(cookies: Range<u64>) -> Arc<CachedDirPage> {
+        let entry = |cookie| CachedDirEntry { cookie, key: u128::from(cookie).into(), name_end: 0 };
+        let entries: Box<[CachedDirEntry]> = cookies.clone().map(entry).collect();
+        Arc::new(CachedDirPage {
+            dir: Key::NONE,
+            subdirectories: Box::default(),
+            asked: Instant::now(),
+            entries,
+            names: Bytes::new(),
+            failed: Vec::new(),
+            eof: false,
+            verifier: 0,
+            last: cookies.end - 1,
+            quiet: Mutex::default(),
+            listing: OnceLock::new(),
+        })
+    }
+
+    #[test]
+    fn who_opens_a_page_s_last_files_has_the_next_page_s_first_ones_fetched() {
+        let (first, second, other) = (page(1..51), page(51..91), page(91..100));
+        let latest = Listing::add(&Weak::new(), 0, &first).expect("it begins one");
+        assert!(Listing::add(&latest, 50, &second).is_none());
+        assert!(Listing::add(&latest, 50, &other).is_some(), "what followed there is known already");
+        let (now, mut fetched) = (Instant::now(), Vec::new());
+        for (page, place) in (0..50).map(|place| (&first, place)).chain((0..40).map(|place| (&second, place))) {
+            fetched.extend(page.on_open(place, false, || now));
+        }
+        assert_eq!(fetched, (3..91).collect::<Vec<u128>>());
+    }
+
+    #[test]
+    fn an_entry_takes_no_more_than_its_parts() {
+        assert_eq!(size_of::<CachedDirEntry>(), 24);
+    }
+}

@@ -1,0 +1,362 @@
+//! LOOKUP and OPEN by name, from the dentry cache or from the source.
+
+use std::{sync::Arc, time::Instant};
+
+use bytes::Bytes;
+use forebay_meta::state::FileKey;
+use forebay_vfs::{
+    Credentials, FileAttributes, FileKind, SourceError,
+    remote::{AttributeSource, LookupOptions, LookupResult, LookupTarget, ObjectInfo},
+};
+
+use super::DirectoryCache;
+use crate::{
+    data::Stale,
+    file::{CachedFile, Freshness, RequestStamp, Stamp, digest},
+    for_client,
+    policy::LookupCache,
+};
+
+const NO_ENTRY: SourceError = SourceError::Errno(libc::ENOENT);
+const NO_ACCESS: SourceError = SourceError::Errno(libc::EACCES);
+const NOT_DIRECTORY: SourceError = SourceError::Errno(libc::ENOTDIR);
+
+pub(crate) enum KnownName {
+    Here(Arc<CachedFile>),
+    Missing,
+    Unknown,
+}
+
+impl DirectoryCache {
+    /// Resolves a name from the cache; `None` if that needs a request.
+    pub(crate) fn lookup_now(
+        &self,
+        user: &Credentials,
+        dir: &CachedFile,
+        name: &[u8],
+    ) -> Option<Result<Arc<CachedFile>, SourceError>> {
+        if dir.kind() != FileKind::Directory {
+            return Some(Err(NOT_DIRECTORY));
+        }
+        if !self.attributes.access_now(user, dir)?.execute {
+            return Some(Err(NO_ACCESS));
+        }
+        let answer = match (self.resolve_name(user, dir, name), self.context.policy().lookupcache) {
+            (KnownName::Here(file), LookupCache::All | LookupCache::Positive) => Ok(file),
+            (KnownName::Missing, LookupCache::All) => Err(NO_ENTRY),
+            _ => return None,
+        };
+        self.context.counters.name_hits.increment(1);
+        Some(answer)
+    }
+
+    /// What a name resolves to in the dentry cache, without validation.
+    pub(crate) fn known_name(&self, dir: &CachedFile, name: &[u8]) -> KnownName {
+        let known = dir.state().name(name);
+        match known {
+            None => KnownName::Unknown,
+            Some(None) => KnownName::Missing,
+            // If the object was evicted, deleted or unlinked, the name may now resolve to another one.
+            Some(Some(key)) => match self.attributes.table.get(key).filter(|file| file.state().has_names()) {
+                Some(file) => KnownName::Here(file),
+                None => KnownName::Unknown,
+            },
+        }
+    }
+
+    pub(crate) async fn lookup(
+        self: &Arc<Self>,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        name: &[u8],
+    ) -> Result<Arc<CachedFile>, SourceError> {
+        if dir.kind() != FileKind::Directory {
+            return Err(NOT_DIRECTORY);
+        }
+        let is_cached = match self.resolve_name(user, dir, name) {
+            KnownName::Here(_) => self.context.policy().lookupcache != LookupCache::None,
+            KnownName::Missing => self.context.policy().lookupcache == LookupCache::All,
+            KnownName::Unknown => false,
+        };
+        if is_cached {
+            // Revalidating the directory revalidates all of its dentries.
+            match self.attributes.access(user, dir).await {
+                // The user has no cached access mask, but an earlier lookup may prove search permission.
+                Err(SourceError::Unavailable) => return self.lookup_stale(user, dir, name),
+                asked => asked?,
+            };
+            if let Some(answer) = self.lookup_now(user, dir, name) {
+                return answer;
+            }
+        }
+        self.context.counters.name_misses.increment(1);
+        let asked = self.attributes.stamp_request();
+        let place = LookupTarget::Name(dir.id(), Bytes::copy_from_slice(name));
+        let seen = self
+            .context
+            .remote
+            .lookup_attributes(&for_client(user), &place, LookupOptions { access: true, ..LookupOptions::default() })
+            .await;
+        let seen = match seen {
+            Err(SourceError::Unavailable) => return self.lookup_stale(user, dir, name),
+            Err(error) => return Err(self.attributes.mark_if_stale(dir, error)),
+            Ok(seen) => seen,
+        };
+        let found = self.note_name(user, dir, name, &seen, asked).await;
+        found.map(|(file, _)| file)
+    }
+
+    /// Resolves a name from a stale dentry while the source is unreachable, if the policy allows it.
+    fn lookup_stale(&self, user: &Credentials, dir: &CachedFile, name: &[u8]) -> Result<Arc<CachedFile>, SourceError> {
+        let may_search = {
+            let state = dir.state();
+            self.attributes.may_serve_stale(dir, &state) && state.may_search(digest(user), Stamp::NEVER)
+        };
+        match self.known_name(dir, name) {
+            KnownName::Here(file) if may_search => {
+                self.context.counters.stale.increment(1);
+                Ok(file)
+            }
+            _ => Err(SourceError::Unavailable),
+        }
+    }
+
+    /// Caches the result of a lookup. Returns the object and the directory's change attribute.
+    pub(super) async fn note_name(
+        &self,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        name: &[u8],
+        seen: &LookupResult,
+        asked: RequestStamp,
+    ) -> Result<(Arc<CachedFile>, Option<u64>), SourceError> {
+        let current =
+            seen.directory.as_ref().and_then(|told| self.observe_directory(dir, told, asked, &seen.directory_from));
+        let change = seen.directory.as_ref().map(|told| told.change);
+        match &seen.object {
+            Ok(object) => {
+                let file = self.data.admit_seen(user, object, None, asked).await;
+                if let Some(content) = current {
+                    self.set_name_if(dir, name, Some(file.key()), asked, content);
+                }
+                if current.is_some() && object.access.is_some() {
+                    // A successful lookup proves search permission.
+                    self.note_search(user, dir);
+                }
+                Ok((file, change))
+            }
+            Err(NO_ENTRY) => {
+                if let Some(content) = current {
+                    self.set_name_if(dir, name, None, asked, content);
+                }
+                Err(NO_ENTRY)
+            }
+            Err(error) => Err(*error),
+        }
+    }
+
+    /// Processes a directory's attributes in a reply. Returns its version ID if they describe the cached version.
+    fn observe_directory(
+        &self,
+        dir: &CachedFile,
+        told: &FileAttributes,
+        asked: RequestStamp,
+        told_by: &AttributeSource,
+    ) -> Option<u64> {
+        let mut state = dir.state();
+        self.attributes.observe(dir, &mut state, (told, asked), told_by).then_some(state.content())
+    }
+
+    /// Caches a dentry unless the directory has changed since the request. A negative dentry is cached only if the
+    /// policy would serve it.
+    fn set_name_if(&self, dir: &CachedFile, name: &[u8], key: Option<u128>, asked: RequestStamp, content: u64) {
+        let mut state = dir.state();
+        if state.changing > 0 || state.epoch > asked.epoch || state.content() != content {
+            return;
+        }
+        if key.is_some() || self.context.policy().lookupcache == LookupCache::All {
+            state.set_name(name, key);
+        } else {
+            state.forget_name(name);
+        }
+    }
+
+    /// Records that a lookup has proved the user's search permission. It proves no other permission.
+    fn note_search(&self, user: &Credentials, dir: &CachedFile) {
+        let (user, now) = (digest(user), Instant::now());
+        let since = self.attributes.rights_since(dir, now);
+        let mut state = dir.state();
+        if state.rights(user, since).is_none() && !state.may_search(user, since) {
+            state.more_mut().search_proven = Some((user, Stamp::at(now)));
+        }
+    }
+
+    /// Resolves a name for an OPEN, and returns the file and the directory's change attribute. One round trip fetches
+    /// the attributes of both, the user's access mask and the data of a small file.
+    pub(crate) async fn open_by_name(
+        self: &Arc<Self>,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        name: &[u8],
+        stale: Stale,
+    ) -> Result<(Arc<CachedFile>, u64), SourceError> {
+        if dir.kind() != FileKind::Directory {
+            return Err(NOT_DIRECTORY);
+        }
+        if let Some(found) = self.open_now(user, dir, name) {
+            return Ok(found);
+        }
+        // An OPEN for writing always asks the source whether the name is missing.
+        if stale == Stale::Serve
+            && self.context.policy().lookupcache == LookupCache::All
+            && self.searched_now(user, dir, Instant::now()).is_some()
+            && matches!(self.resolve_name(user, dir, name), KnownName::Missing)
+        {
+            self.context.counters.name_hits.increment(1);
+            return Err(NO_ENTRY);
+        }
+        // Concurrent opens of a name share one lookup. A follower then lacks at most its own permissions.
+        let key = (dir.key(), Bytes::copy_from_slice(name));
+        let (flight, mut leader) = self.opening.join(key.clone());
+        if leader.is_none() {
+            let _ = flight.await;
+            if let Some(found) = self.open_now(user, dir, name) {
+                return Ok(found);
+            }
+            leader = self.opening.join(key.clone()).1;
+        }
+        let found = self.ask_to_open(user, dir, &key.1, stale).await;
+        drop(leader);
+        found
+    }
+
+    /// A directory's change attribute, if it is fresh enough for an OPEN and the user may search it.
+    fn searched_now(&self, user: &Credentials, dir: &CachedFile, now: Instant) -> Option<u64> {
+        let state = dir.state();
+        let since = self.attributes.rights_since(dir, now);
+        let fresh =
+            state.may_search(digest(user), since) && self.attributes.is_valid(dir, &state, Freshness::Open, now);
+        fresh.then_some(state.attributes.change)
+    }
+
+    /// The result of [`DirectoryCache::open_by_name`], if the directory and the file are fresh enough for an OPEN.
+    pub(crate) fn open_now(&self, user: &Credentials, dir: &CachedFile, name: &[u8]) -> Option<(Arc<CachedFile>, u64)> {
+        let now = Instant::now();
+        let change = self.searched_now(user, dir, now)?;
+        let KnownName::Here(file) = self.known_name(dir, name) else { return None };
+        let ready = {
+            let state = file.state();
+            self.attributes.is_valid(&file, &state, Freshness::Open, now)
+                && state.rights(digest(user), self.attributes.rights_since(&file, now)).is_some()
+                && self.data.worth_reading(&file, &state) == 0
+        };
+        ready.then(|| {
+            self.context.counters.name_hits.increment(1);
+            (file, change)
+        })
+    }
+
+    async fn ask_to_open(
+        self: &Arc<Self>,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        name: &Bytes,
+        stale: Stale,
+    ) -> Result<(Arc<CachedFile>, u64), SourceError> {
+        let began = Instant::now();
+        let known = match self.known_name(dir, name) {
+            KnownName::Here(file) => Some(file),
+            _ => None,
+        };
+        // If this node owns both the directory and the file, one request covers both.
+        let elsewhere =
+            known.as_ref().filter(|file| [dir, *file].iter().any(|it| !self.context.is_mine(it.cluster_key())));
+        let (named, refreshed) = match elsewhere {
+            None => {
+                // The size of an uncached file is unknown. Most files are small, and the source sends no more than
+                // exists.
+                let read = known.as_ref().map_or(32 << 10, |file| self.data.worth_reading(file, &file.state()));
+                (self.ask_for_name(user, dir, name, read).await, None)
+            }
+            // Query both file owners concurrently, and skip whatever is still valid.
+            Some(file) => {
+                let named = async {
+                    match self.searched_now(user, dir, began) {
+                        Some(change) => Ok((file.clone(), change, true)),
+                        None => self.ask_for_name(user, dir, name, 0).await,
+                    }
+                };
+                let (named, refreshed) = tokio::join!(named, self.data.refresh_opened(user, file, stale));
+                (named, Some((file, refreshed)))
+            }
+        };
+        let (found, change, is_current) = named?;
+        match refreshed {
+            _ if !is_current => stale.allowed()?,
+            Some((file, refreshed)) if Arc::ptr_eq(file, &found) => refreshed?,
+            // The directory's owner is authoritative only for the name, not for the file's attributes.
+            _ if self.context.cluster.is_some()
+                && !self.attributes.is_valid(&found, &found.state(), Freshness::Open, began) =>
+            {
+                self.data.refresh_opened(user, &found, stale).await?;
+            }
+            _ => {}
+        }
+        Ok((found, change))
+    }
+
+    /// Looks up a name. Returns the file, the directory's change attribute, and whether they are current. They are
+    /// stale if the source was unreachable.
+    async fn ask_for_name(
+        self: &Arc<Self>,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        name: &Bytes,
+        read: u32,
+    ) -> Result<(Arc<CachedFile>, u64, bool), SourceError> {
+        self.context.counters.name_misses.increment(1);
+        let asked = self.attributes.stamp_request();
+        let place = LookupTarget::Name(dir.id(), name.clone());
+        match self
+            .context
+            .remote
+            .lookup_attributes(&for_client(user), &place, LookupOptions { access: true, read, open: true })
+            .await
+        {
+            Ok(seen) => {
+                let (file, change) = self.note_name(user, dir, name, &seen, asked).await?;
+                let change = change.unwrap_or_else(|| dir.state().attributes.change);
+                Ok((file, change, true))
+            }
+            Err(SourceError::Unavailable) => {
+                let file = self.lookup_stale(user, dir, name)?;
+                let change = dir.state().attributes.change;
+                Ok((file, change, false))
+            }
+            Err(error) => Err(self.attributes.mark_if_stale(dir, error)),
+        }
+    }
+
+    /// Caches the object and the dentry of a READDIR entry.
+    pub(crate) fn note_entry(
+        &self,
+        dir: &CachedFile,
+        name: &[u8],
+        seen: &ObjectInfo,
+        asked: RequestStamp,
+        current: Option<u64>,
+    ) -> Arc<CachedFile> {
+        // If another node owns the object, a mutation may be in flight without this node's knowledge.
+        let told_by = match &seen.attributes_from {
+            AttributeSource::Source if !self.context.is_mine(FileKey::of_digest(self.attributes.key_of(&seen.id))) => {
+                &AttributeSource::Tentative
+            }
+            told_by => told_by,
+        };
+        let file = self.attributes.admit(&seen.id, &seen.attributes, asked, told_by);
+        if let Some(content) = current {
+            self.set_name_if(dir, name, Some(file.key()), asked, content);
+        }
+        file
+    }
+}

@@ -1,0 +1,127 @@
+//! What clients need of an object, and the marks by which the hit path notices a first use without taking a lock.
+
+use std::{
+    ops::{BitAnd, BitOr, Sub},
+    sync::atomic::{AtomicU16, Ordering::Relaxed},
+};
+
+/// A set of things that must be cached for a client's operation to be a hit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Needs(u8);
+
+impl Needs {
+    pub(crate) const NONE: Self = Self(0);
+    /// Attributes within their timeout.
+    pub(crate) const ATTRIBUTES: Self = Self(1);
+    /// The user's access mask.
+    pub(crate) const ACCESS: Self = Self(1 << 1);
+    /// Attributes that are recent enough for a close-to-open OPEN.
+    pub(crate) const FRESH: Self = Self(1 << 2);
+    /// The first chunk of a file.
+    pub(crate) const DATA: Self = Self(1 << 3);
+    /// The first page of a directory, with the attributes of its entries.
+    pub(crate) const LISTING: Self = Self(1 << 4);
+    /// The dentries of a directory.
+    pub(crate) const SEARCH: Self = Self(1 << 5);
+    /// The user's complete listing of a directory, which shows that a name is missing.
+    pub(crate) const ALL_NAMES: Self = Self(1 << 6);
+
+    pub(crate) const METADATA: Self = Self::ATTRIBUTES.with(Self::ACCESS);
+    pub(crate) const OPEN: Self = Self::METADATA.with(Self::FRESH).with(Self::DATA);
+
+    pub(crate) const fn with(self, other: Self) -> Self {
+        Self(self.0 | other.0)
+    }
+
+    /// Whether the sets intersect.
+    pub(crate) fn has(self, other: Self) -> bool {
+        self.0 & other.0 != 0
+    }
+
+    pub(crate) fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+}
+
+impl BitOr for Needs {
+    type Output = Self;
+
+    fn bitor(self, other: Self) -> Self {
+        self.with(other)
+    }
+}
+
+impl BitAnd for Needs {
+    type Output = Self;
+
+    fn bitand(self, other: Self) -> Self {
+        Self(self.0 & other.0)
+    }
+}
+
+impl Sub for Needs {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
+    }
+}
+
+/// A hit has found the attributes about to expire.
+const EXPIRING: u16 = 1 << 8;
+/// The prefetcher has seen `EXPIRING`.
+const EXPIRY_SEEN: u16 = 1 << 9;
+/// A prefetch of the object is in flight.
+const FETCHING: u16 = 1 << 10;
+
+/// The [`Needs`] that clients have shown since an object's last validation, and the flags above. Marks are hints: a
+/// race can cost a prefetch, and never affects what is served.
+#[derive(Debug, Default)]
+pub(crate) struct Marks(AtomicU16);
+
+impl Marks {
+    /// Whether a hit with these needs is no news to the prefetcher.
+    #[inline]
+    pub(crate) fn is_repeat(&self, needs: Needs) -> bool {
+        let needs = u16::from(needs.0);
+        self.0.load(Relaxed) & (needs | EXPIRING) == needs
+    }
+
+    pub(crate) fn used(&self) -> Needs {
+        Needs(self.0.load(Relaxed) as u8)
+    }
+
+    /// Records a use, and returns the needs recorded before it.
+    pub(crate) fn add_use(&self, needs: Needs) -> Needs {
+        Needs(self.0.fetch_or(needs.0.into(), Relaxed) as u8)
+    }
+
+    /// Begins a new period of validity.
+    pub(crate) fn reset(&self) {
+        self.0.fetch_and(FETCHING, Relaxed);
+    }
+
+    pub(crate) fn set_expiring(&self) {
+        if self.0.load(Relaxed) & (EXPIRING | EXPIRY_SEEN) == 0 {
+            self.0.fetch_or(EXPIRING, Relaxed);
+        }
+    }
+
+    /// Returns `true` once in a period of validity, after [`Marks::set_expiring`].
+    pub(crate) fn take_expiring(&self) -> bool {
+        let seen = |bits| (bits & EXPIRING != 0).then_some(bits & !EXPIRING | EXPIRY_SEEN);
+        self.0.fetch_update(Relaxed, Relaxed, seen).is_ok()
+    }
+
+    pub(crate) fn is_fetching(&self) -> bool {
+        self.0.load(Relaxed) & FETCHING != 0
+    }
+
+    pub(crate) fn set_fetching(&self, is_fetching: bool) {
+        if is_fetching {
+            self.0.fetch_or(FETCHING, Relaxed)
+        } else {
+            self.0.fetch_and(!FETCHING, Relaxed)
+        };
+    }
+}

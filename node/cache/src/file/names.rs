@@ -1,0 +1,50 @@
+//! The names in a directory's cache entry.
+
+use forebay_vfs::remote::Page;
+
+use super::FileState;
+use crate::{dentries::DentryCache, listed_names::ListedNames};
+
+impl FileState {
+    /// The key that a name in this directory resolves to: `None` if it is not cached, `Some(None)` for a negative
+    /// dentry.
+    pub fn name(&self, name: &[u8]) -> Option<Option<u128>> {
+        self.more.as_ref()?.names.as_ref()?.get(name)
+    }
+
+    pub fn set_name(&mut self, name: &[u8], stands_for: Option<u128>) {
+        if let Some(names) = self.names() {
+            names.set(name, stands_for);
+        }
+    }
+
+    /// Drops a dentry.
+    pub fn forget_name(&mut self, name: &[u8]) {
+        if let Some(names) = self.names() {
+            names.remove(name);
+        }
+    }
+
+    fn listed_names(&self) -> Option<&ListedNames> {
+        self.more.as_ref()?.names.as_ref().and_then(DentryCache::listed)
+    }
+
+    /// Records the page after `cookie`, which the source returned to this user for the cached version.
+    pub(crate) fn add_listed_page(&mut self, user: u64, cookie: u64, page: &Page) {
+        let next_cookie = page.entries.last().filter(|_| !page.eof).map(|entry| entry.cookie);
+        if let Some(names) = self.names() {
+            let page = page.entries.iter().map(|entry| &entry.name[..]);
+            names.update_listing(|listed| listed.add_page(user, cookie, next_cookie, page));
+        }
+    }
+
+    /// Whether the user's complete listing of the cached version is known.
+    pub(crate) fn has_all_names(&self, user: u64) -> bool {
+        self.listed_names().is_some_and(|listed| listed.is_complete_for(user))
+    }
+
+    /// See [`ListedNames::excludes`].
+    pub(crate) fn excludes_name(&self, user: u64, name: &[u8]) -> bool {
+        self.listed_names().is_some_and(|listed| listed.excludes(user, name))
+    }
+}

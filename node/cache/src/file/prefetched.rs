@@ -1,0 +1,36 @@
+//! What a file's cache entry records for the prefetching of its data.
+
+use super::FileState;
+use crate::policy::is_stable;
+
+/// The maximum number of prefetched, unread chunks tracked for one file. Reads of older ones count as cache hits.
+const UNREAD_MAX: usize = 128;
+
+impl FileState {
+    pub(super) fn set_changed(&mut self, has_changed: bool) {
+        if let Some(more) = &mut self.more {
+            more.has_changed = has_changed;
+        }
+    }
+
+    /// Whether the file is being rewritten, so that data which no client has requested would probably be wasted.
+    pub(crate) fn is_volatile(&self) -> bool {
+        self.more().is_some_and(|more| more.has_changed) || !is_stable(&self.attributes, crate::wall())
+    }
+
+    /// Records that a chunk was fetched before its first read.
+    pub fn set_unread(&mut self, index: u32) {
+        let unread = &mut self.more_mut().unread;
+        if unread.len() == UNREAD_MAX {
+            unread.remove(0);
+        }
+        unread.push(index);
+    }
+
+    /// Clears a chunk's unread mark and returns whether it was set.
+    pub fn take_unread(&mut self, index: u32) -> bool {
+        let Some(more) = &mut self.more else { return false };
+        let place = more.unread.iter().position(|known| *known == index);
+        place.map(|place| more.unread.swap_remove(place)).is_some()
+    }
+}

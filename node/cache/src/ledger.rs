@@ -1,0 +1,230 @@
+//! The accounts of speculation: what was prefetched, whether clients used it, and how much more may be prefetched.
+//!
+//! Invariant: every issued prefetch is counted once as used or wasted, within [`USE_WITHIN`] and one sweep.
+
+use std::{
+    collections::{HashMap, hash_map::Entry},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use forebay_telemetry::metrics::Count;
+use metrics::counter;
+use parking_lot::Mutex;
+
+use crate::{file::Needs, key::Key};
+
+/// A prefetch that no client has used for this long is wasted.
+const USE_WITHIN: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Costs are in units of one object in a batch of attributes. A call to the source costs this many.
+pub(crate) const CALL_COST: u32 = 8;
+/// The maximum credit, which is also the most that can be outstanding or wasted at a stretch.
+const CREDIT_MAX: u32 = 4_096 * CALL_COST;
+/// A prefetch that is used earns this multiple of its cost, so speculation continues while a quarter of it is used.
+const REWARD: u32 = 4;
+
+/// A validation for a close-to-open OPEN is worthless after a second. Each open pays for this many, up to a maximum.
+const VALIDATIONS_PER_OPEN: u32 = 3;
+const VALIDATIONS_MAX: u32 = 512;
+
+/// A prediction that has waited this long for its turn is dropped.
+pub(crate) const QUEUE_MAX: Duration = Duration::from_secs(2);
+
+/// The cost of a READ of up to a chunk. 64 KiB cost as much as a call.
+pub(crate) fn data_cost(bytes: u64) -> u32 {
+    CALL_COST + (bytes.min(crate::CHUNK) >> 13) as u32
+}
+
+/// Why something was prefetched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Mechanism {
+    Directory,
+    Siblings,
+    Tree,
+    History,
+    Refresh,
+    ReadAhead,
+}
+
+/// The metric labels, in the order of [`Mechanism`].
+const LABELS: [&str; 6] = ["directory", "siblings", "tree", "history", "refresh", "readahead"];
+
+/// Totals of the objects, listings and chunks that were prefetched.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PrefetchTotals {
+    pub issued: u64,
+    pub used: u64,
+    pub wasted: u64,
+}
+
+/// What was prefetched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Item {
+    Metadata(Key),
+    Listing(Key),
+    /// A dentry in this directory.
+    Name(Key),
+    /// A file's first chunk, which was fetched for an expected open.
+    Head(Key),
+    Chunk(Key, u32),
+}
+
+impl Item {
+    /// The items that a use of an object with these needs benefits from.
+    pub(crate) fn used_by(key: Key, needs: Needs) -> impl Iterator<Item = Self> {
+        let listing = needs.has(Needs::LISTING | Needs::SEARCH).then_some(Self::Listing(key));
+        let (head, name) =
+            (needs.has(Needs::DATA).then_some(Self::Head(key)), needs.has(Needs::ALL_NAMES).then_some(Self::Name(key)));
+        [Some(Self::Metadata(key)), head, name, listing].into_iter().flatten()
+    }
+}
+
+#[derive(Debug)]
+struct Outstanding {
+    mechanism: Mechanism,
+    cost: u32,
+    issued: Instant,
+}
+
+#[derive(Debug)]
+struct Accounts {
+    outstanding: HashMap<Item, Outstanding>,
+    credit: u32,
+    /// How many more validations may be prefetched for opens.
+    validations: u32,
+    is_swept: bool,
+}
+
+#[derive(Debug)]
+struct Outcomes {
+    issued: Count,
+    used: Count,
+    wasted: Count,
+}
+
+#[derive(Debug)]
+pub(crate) struct Ledger {
+    accounts: Mutex<Accounts>,
+    counters: [Outcomes; LABELS.len()],
+}
+
+impl Ledger {
+    pub(crate) fn new(export: &str) -> Arc<Self> {
+        let counters = LABELS.map(|mechanism| {
+            let count = |name: &'static str| {
+                Count::new(counter!(name, "export" => export.to_owned(), "mechanism" => mechanism))
+            };
+            Outcomes {
+                issued: count("forebay_prefetch_issued_total"),
+                used: count("forebay_prefetch_used_total"),
+                wasted: count("forebay_prefetch_wasted_total"),
+            }
+        });
+        let accounts =
+            Accounts { outstanding: HashMap::new(), credit: CREDIT_MAX, validations: VALIDATIONS_MAX, is_swept: false };
+        Arc::new(Self { accounts: Mutex::new(accounts), counters })
+    }
+
+    /// Records a prefetch, or returns `false` if the credit does not cover it. An outstanding prefetch of the same item
+    /// was wasted.
+    pub(crate) fn issue(self: &Arc<Self>, item: Item, mechanism: Mechanism, cost: u32) -> bool {
+        let mut accounts = self.accounts.lock();
+        let Some(credit) = accounts.credit.checked_sub(cost) else { return false };
+        accounts.credit = credit;
+        self.counters[mechanism as usize].issued.increment(1);
+        if let Some(earlier) =
+            accounts.outstanding.insert(item, Outstanding { mechanism, cost, issued: Instant::now() })
+        {
+            self.counters[earlier.mechanism as usize].wasted.increment(1);
+        }
+        if !std::mem::replace(&mut accounts.is_swept, true) {
+            let ledger = self.clone();
+            tokio::spawn(async move {
+                while ledger.sweep(Instant::now()) {
+                    tokio::time::sleep(SWEEP_INTERVAL).await;
+                }
+            });
+        }
+        true
+    }
+
+    /// Records a client's use. Returns the mechanism of the last item that was outstanding, if any was.
+    pub(crate) fn record_use(&self, items: impl IntoIterator<Item = Item>) -> Option<Mechanism> {
+        let mut accounts = self.accounts.lock();
+        let mut last = None;
+        for item in items {
+            if let Some(Outstanding { mechanism, cost, .. }) = accounts.outstanding.remove(&item) {
+                accounts.credit = (accounts.credit + REWARD * cost).min(CREDIT_MAX);
+                self.counters[mechanism as usize].used.increment(1);
+                last = Some(mechanism);
+            }
+        }
+        last
+    }
+
+    /// Records that a prefetch has failed, or has expired before its use.
+    pub(crate) fn record_failure(&self, item: Item) {
+        if let Entry::Occupied(entry) = self.accounts.lock().outstanding.entry(item) {
+            self.counters[entry.remove().mechanism as usize].wasted.increment(1);
+        }
+    }
+
+    /// A miss earns the cost of a call, so useless speculation at most doubles the load that clients cause.
+    pub(crate) fn record_miss(&self) {
+        let mut accounts = self.accounts.lock();
+        accounts.credit = (accounts.credit + CALL_COST).min(CREDIT_MAX);
+    }
+
+    pub(crate) fn record_open(&self) {
+        let mut accounts = self.accounts.lock();
+        accounts.validations = (accounts.validations + VALIDATIONS_PER_OPEN).min(VALIDATIONS_MAX);
+    }
+
+    /// Whether opens have paid for one more validation, which is then deducted.
+    pub(crate) fn take_validation(&self) -> bool {
+        let mut accounts = self.accounts.lock();
+        accounts.validations.checked_sub(1).inspect(|left| accounts.validations = *left).is_some()
+    }
+
+    /// Counts overdue prefetches as wasted. Returns whether any remain outstanding.
+    fn sweep(&self, now: Instant) -> bool {
+        let mut accounts = self.accounts.lock();
+        let is_overdue = |_: &Item, it: &mut Outstanding| now.saturating_duration_since(it.issued) >= USE_WITHIN;
+        for (_, overdue) in accounts.outstanding.extract_if(is_overdue) {
+            self.counters[overdue.mechanism as usize].wasted.increment(1);
+        }
+        accounts.outstanding.shrink_to_fit();
+        accounts.is_swept = !accounts.outstanding.is_empty();
+        accounts.is_swept
+    }
+
+    pub(crate) fn totals(&self) -> PrefetchTotals {
+        let sum = |of: fn(&Outcomes) -> &Count| self.counters.iter().map(|outcomes| of(outcomes).sum()).sum();
+        PrefetchTotals { issued: sum(|it| &it.issued), used: sum(|it| &it.used), wasted: sum(|it| &it.wasted) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn unused_prefetches_exhaust_the_credit_and_are_counted_as_wasted() {
+        let ledger = Ledger::new("/x");
+        let mut items = (0..).map(|number: u128| Item::Head(number.into()));
+        let mut issue_all =
+            || items.by_ref().take_while(|item| ledger.issue(*item, Mechanism::Siblings, CALL_COST)).count();
+        assert_eq!(issue_all(), 4_096);
+        ledger.record_miss();
+        assert_eq!(issue_all(), 1);
+        let first = Key::from(0);
+        assert_eq!(ledger.record_use(Item::used_by(first, Needs::METADATA)), None, "a stat does not use data");
+        assert_eq!(ledger.record_use(Item::used_by(first, Needs::OPEN)), Some(Mechanism::Siblings));
+        assert_eq!(issue_all(), 4);
+        assert!(ledger.sweep(Instant::now()) && !ledger.sweep(Instant::now() + USE_WITHIN));
+        assert_eq!(ledger.totals(), PrefetchTotals { issued: 4_101, used: 1, wasted: 4_100 });
+    }
+}

@@ -1,0 +1,50 @@
+//! The settings of an export's cache, and how its metadata memory is divided.
+
+use crate::{
+    dentries::NAME_BYTES,
+    policy::{Consistency, Policy},
+};
+
+/// Approximate memory for the metadata of one object: its cache entry, its dentry and its entry in a directory page.
+const OBJECT_BYTES: u64 = 600;
+/// Dentries and directory pages may each take `1 / NAMES_SHARE` of the metadata memory.
+const NAMES_SHARE: u64 = 8;
+
+/// The cache settings of an export.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct CachedOptions {
+    /// When cached state is revalidated.
+    pub policy: Policy,
+    /// The maximum read-ahead of one stream, in bytes.
+    pub readahead: u64,
+    /// The memory limit for metadata, which excludes file data.
+    pub metadata_bytes: u64,
+    /// How long data stays in RAM and on NVMe after it was fetched. With `None` it stays until it is evicted.
+    pub ttl: Option<std::time::Duration>,
+    /// Whether reads update a file's atime at the source, by the rules of `relatime`.
+    pub atime: bool,
+}
+
+impl Default for CachedOptions {
+    fn default() -> Self {
+        let policy = Policy::preset(Consistency::default());
+        Self { policy, readahead: 64 << 20, metadata_bytes: 128 << 20, ttl: None, atime: true }
+    }
+}
+
+impl CachedOptions {
+    /// The capacity of the object table.
+    pub(crate) fn objects_max(&self) -> usize {
+        usize::try_from(self.metadata_bytes / OBJECT_BYTES).unwrap_or(usize::MAX).max(1024)
+    }
+
+    /// The maximum number of cached dentries.
+    pub(crate) fn dentries_max(&self) -> i64 {
+        (self.metadata_bytes / NAMES_SHARE / NAME_BYTES).cast_signed()
+    }
+
+    /// The memory limit for directory pages.
+    pub(crate) fn page_bytes_max(&self) -> u64 {
+        self.metadata_bytes / NAMES_SHARE
+    }
+}

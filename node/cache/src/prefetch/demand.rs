@@ -1,0 +1,185 @@
+//! The prefetcher's view of clients' operations: it tells hits from misses, lets a miss join a prefetch in flight, and
+//! measures the wait.
+
+use std::{
+    pin::pin,
+    sync::Arc,
+    task::Poll,
+    time::{Duration, Instant},
+};
+
+use forebay_vfs::{Credentials, SourceError};
+
+use super::{Event, Prefetcher};
+use crate::{
+    Consistency, WaitCause,
+    directory::KnownName,
+    file::{CachedFile, Needs},
+    single_flight::Flight,
+};
+
+const NO_ENTRY: SourceError = SourceError::Errno(libc::ENOENT);
+const SEARCH: Needs = Needs::METADATA.with(Needs::SEARCH);
+/// A miss waits for a prefetch for this many round trips plus this time, and then makes its own request. One slow file
+/// in a batch must not delay the others.
+const JOIN_ROUND_TRIPS: u32 = 3;
+const JOIN_SLACK: Duration = Duration::from_millis(100);
+
+impl Prefetcher {
+    /// Records an operation that the cache has served.
+    #[inline]
+    pub(crate) fn on_hit(self: &Arc<Self>, user: Option<&Credentials>, file: &CachedFile, needs: Needs) {
+        if !file.marks.is_repeat(needs) {
+            self.on_event(Event { user, file, parent: None, needs, is_miss: false });
+        }
+    }
+
+    /// Records a lookup that the cache has served.
+    #[inline]
+    pub(crate) fn on_lookup<T>(self: &Arc<Self>, user: &Credentials, dir: &CachedFile, found: &Result<T, SourceError>) {
+        let is_missing = matches!(found, Err(NO_ENTRY));
+        self.on_hit(Some(user), dir, if is_missing { SEARCH | Needs::ALL_NAMES } else { SEARCH });
+    }
+
+    /// Records an OPEN by name that the cache has served.
+    #[inline]
+    pub(crate) fn on_open(self: &Arc<Self>, user: &Credentials, dir: &CachedFile, file: &CachedFile) {
+        self.on_hit(Some(user), dir, SEARCH);
+        if !file.marks.is_repeat(Needs::OPEN) {
+            let parent = Some(dir.key().into());
+            self.on_event(Event { user: Some(user), file, parent, needs: Needs::OPEN, is_miss: false });
+        }
+    }
+
+    /// Runs a client's operation on an object.
+    pub(crate) async fn demand<T>(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        needs: Needs,
+        operation: impl Future<Output = T>,
+    ) -> T {
+        let mut operation = pin!(operation);
+        let mut lacking =
+            if file.marks.is_fetching() { self.lacking(user, file, needs, Duration::ZERO) } else { Needs::NONE };
+        let joins = !lacking.is_empty();
+        if !joins {
+            // An operation that completes at once was a hit, which spares the hit path a second validity check.
+            if let Poll::Ready(done) = std::future::poll_fn(|cx| Poll::Ready(operation.as_mut().poll(cx))).await {
+                self.on_hit(Some(user), file, needs);
+                return done;
+            }
+            lacking = self.lacking(user, file, needs, Duration::ZERO);
+        }
+        let began = Instant::now();
+        // The data cache measures the waits of READs for data.
+        let cause = self.cause(file, lacking).filter(|cause| *cause != WaitCause::Data || needs.has(Needs::ACCESS));
+        self.on_demand(user, file, None, needs, lacking);
+        if joins {
+            self.join(self.fetching.get(&file.key())).await;
+        }
+        let done = operation.await;
+        // The reply has reset the marks, but this use has been reported.
+        file.marks.add_use(needs);
+        if let Some(cause) = cause {
+            self.context.waits.record(cause, began);
+        }
+        done
+    }
+
+    /// Runs a client's lookup of a name. `needs` are those of the object, which `object` extracts from the result.
+    pub(crate) async fn demand_name<T>(
+        self: &Arc<Self>,
+        user: &Credentials,
+        (dir, name): (&Arc<CachedFile>, &[u8]),
+        needs: Needs,
+        lookup: impl Future<Output = Result<T, SourceError>>,
+        object: fn(&T) -> &Arc<CachedFile>,
+    ) -> Result<T, SourceError> {
+        let (began, parent) = (Instant::now(), Some(&**dir));
+        let of_dir = self.lacking(user, dir, Needs::METADATA | needs & Needs::FRESH, Duration::ZERO);
+        let mut cause = self.cause(dir, of_dir);
+        self.on_demand(user, dir, None, SEARCH, of_dir & Needs::METADATA);
+        if !of_dir.is_empty() {
+            self.join(self.fetching.get(&dir.key())).await;
+        }
+        let mut known = self.directories.resolve_name(user, dir, name);
+        if let (KnownName::Unknown, Some(listing)) = (&known, self.directories.listing_in_flight(dir)) {
+            cause = Some(WaitCause::Metadata);
+            self.join(Some(listing)).await;
+            known = self.directories.resolve_name(user, dir, name);
+        }
+        match &known {
+            KnownName::Here(file) if !needs.is_empty() => {
+                let lacking = self.lacking(user, file, needs, Duration::ZERO);
+                cause = self.cause(file, lacking).or(cause);
+                self.on_demand(user, file, parent, needs, lacking | of_dir & Needs::FRESH);
+                if !lacking.is_empty() {
+                    self.join(self.fetching.get(&file.key())).await;
+                }
+            }
+            KnownName::Unknown => self.on_name_miss(user, dir),
+            KnownName::Here(_) | KnownName::Missing => {}
+        }
+        let found = lookup.await;
+        dir.marks.add_use(SEARCH);
+        match (&found, known) {
+            (Ok(found), KnownName::Unknown) => {
+                cause = Some(WaitCause::Metadata);
+                self.on_demand(user, object(found), parent, needs | Needs::ATTRIBUTES, Needs::ATTRIBUTES);
+            }
+            (Ok(found), _) => drop(object(found).marks.add_use(needs)),
+            (Err(NO_ENTRY), KnownName::Unknown) => {
+                cause = Some(WaitCause::MissingName);
+                self.on_missing_name(user, dir, name);
+            }
+            (Err(_), _) => self.on_lookup(user, dir, &found),
+        }
+        if let Some(cause) = cause {
+            self.context.waits.record(cause, began);
+        }
+        found
+    }
+
+    fn on_demand(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &CachedFile,
+        parent: Option<&CachedFile>,
+        needs: Needs,
+        lacking: Needs,
+    ) {
+        if lacking.is_empty() && file.marks.is_repeat(needs) {
+            return;
+        }
+        let parent = parent.map(|dir| dir.key().into());
+        self.on_event(Event { user: Some(user), file, parent, needs, is_miss: !lacking.is_empty() });
+        // A large file's first chunk is fetched while its OPEN waits.
+        if needs.has(Needs::ACCESS) && lacking.has(Needs::DATA) && !file.is_small() {
+            self.start(user, crate::ledger::Mechanism::ReadAhead, vec![(file.key().into(), Needs::DATA)]);
+        }
+    }
+
+    async fn join(&self, flight: Option<Flight<()>>) {
+        if let Some(flight) = flight {
+            let limit = JOIN_ROUND_TRIPS * self.context.remote.load().round_trip + JOIN_SLACK;
+            // Whatever the outcome, the operation checks the cache next.
+            let _ = tokio::time::timeout(limit, flight).await;
+        }
+    }
+
+    /// The main reason why an operation that lacks these needs must wait.
+    fn cause(&self, file: &CachedFile, lacking: Needs) -> Option<WaitCause> {
+        let is_data = lacking.has(Needs::DATA) && (lacking == Needs::DATA || file.is_small());
+        Some(match () {
+            () if is_data => WaitCause::Data,
+            () if lacking.has(Needs::FRESH) && self.context.policy().consistency != Consistency::Scratch => {
+                WaitCause::Open
+            }
+            () if lacking.has(Needs::ATTRIBUTES | Needs::FRESH) => WaitCause::Expired,
+            () if lacking.has(Needs::LISTING) => WaitCause::Metadata,
+            () if lacking.has(Needs::ACCESS) => WaitCause::Permissions,
+            () => return None,
+        })
+    }
+}

@@ -1,0 +1,328 @@
+//! The prefetcher's requests. It checks what is lacking when a call can be sent, not when the need is predicted, so
+//! that it repeats nothing that a client has fetched meanwhile.
+
+use std::{
+    collections::HashMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use forebay_vfs::{
+    Credentials, FileKind,
+    remote::{LookupOptions, LookupTarget, Purpose, RequestContext},
+};
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::Prefetcher;
+use crate::{
+    file::{CachedFile, Freshness, Needs, digest},
+    key::Key,
+    ledger::{CALL_COST, Item, Mechanism, QUEUE_MAX},
+    policy::{REFRESH_SHARE, SMALL},
+    single_flight::Leader,
+};
+
+/// The objects in one request for attributes.
+const OBJECTS_PER_REQUEST: usize = 32;
+/// The small files in one request. Each takes a call.
+const FILES_PER_REQUEST: usize = 32;
+/// A directory is listed again for at least this many objects, and `1 / RELIST_SHARE` of its entries.
+const RELIST_MIN: usize = 3;
+const RELIST_SHARE: usize = 8;
+const LISTING_COST: u32 = 2 * CALL_COST;
+/// Files of up to this size may be stored in their inode. A larger one without blocks is sparse or on tape.
+const INLINE_MAX: u64 = 4 << 10;
+
+/// An object that is being prefetched. Clients' misses wait until this is dropped.
+struct Claim {
+    file: Arc<CachedFile>,
+    item: Item,
+    _leader: Leader<u128, ()>,
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.file.marks.set_fetching(false);
+    }
+}
+
+type Want = (Arc<CachedFile>, Needs);
+
+pub(super) fn speculative(user: &Credentials) -> RequestContext {
+    RequestContext { user: user.clone(), purpose: Purpose::Ahead }
+}
+
+/// What follows the last dot of a name. Numbers count as equal, since they usually number the files of a series.
+fn suffix(name: &[u8]) -> &[u8] {
+    let suffix = name.iter().rposition(|byte| *byte == b'.').map_or(&[][..], |dot| &name[dot + 1..]);
+    if suffix.iter().all(u8::is_ascii_digit) { &[] } else { suffix }
+}
+
+impl Prefetcher {
+    /// Which of `needs` the cache will not satisfy `margin` from now.
+    pub(super) fn lacking(&self, user: &Credentials, file: &CachedFile, needs: Needs, margin: Duration) -> Needs {
+        let (at, user, mut lacking) = (Instant::now() + margin, digest(user), Needs::NONE);
+        let mut check = |need: Needs, is_cached: &dyn Fn() -> bool| {
+            if needs.has(need) && !is_cached() {
+                lacking = lacking | need;
+            }
+        };
+        let state = file.state();
+        if state.gone || state.changing > 0 {
+            return Needs::NONE;
+        }
+        check(Needs::ATTRIBUTES, &|| self.attributes.is_valid(file, &state, Freshness::Window, at));
+        check(Needs::FRESH, &|| self.attributes.is_valid(file, &state, Freshness::Open, at));
+        check(Needs::ACCESS, &|| state.rights(user, self.attributes.rights_since(file, at)).is_some());
+        if file.kind() == FileKind::Regular && state.attributes.size > 0 {
+            check(Needs::DATA, &|| self.data.has_chunk(file, state.content(), 0));
+        }
+        if file.kind() == FileKind::Directory {
+            check(Needs::ALL_NAMES, &|| state.has_all_names(user));
+            drop(state);
+            check(Needs::LISTING, &|| self.directories.has_listing(file));
+        }
+        lacking
+    }
+
+    /// Which of `needs` are worth prefetching.
+    fn wanted(&self, user: &Credentials, mechanism: Mechanism, file: &CachedFile, needs: Needs) -> Needs {
+        let policy = self.context.policy();
+        let margin = match mechanism {
+            Mechanism::Refresh => 2 * policy.longest_window(file.kind()) / REFRESH_SHARE,
+            _ => policy.prefetch_margin(file.kind()),
+        };
+        let lacking = self.lacking(user, file, self.satisfiable(needs), margin);
+        if !lacking.has(Needs::DATA) {
+            return lacking;
+        }
+        let state = file.state();
+        let is_offline = state.attributes.space_used == 0 && state.attributes.size > INLINE_MAX;
+        if state.is_volatile() || is_offline && mechanism == Mechanism::Siblings { Needs::NONE } else { lacking }
+    }
+
+    pub(super) fn may_speculate(&self) -> bool {
+        self.context.is_prefetching() && !self.context.remote.load().is_congested
+    }
+
+    /// Waits until this many speculative calls may be sent. `None` if the prediction should be dropped.
+    pub(super) async fn admit(&self, calls: usize) -> Option<OwnedSemaphorePermit> {
+        let permit = self.calls.clone().acquire_many_owned(u32::try_from(calls).ok()?);
+        tokio::time::timeout(QUEUE_MAX, permit).await.ok()?.ok().filter(|_| self.may_speculate())
+    }
+
+    /// Starts the requests for predicted needs: attributes first, and otherwise in the given order.
+    pub(super) async fn dispatch(self: Arc<Self>, user: Credentials, mechanism: Mechanism, wants: Vec<(Key, Needs)>) {
+        if !self.may_speculate() {
+            return;
+        }
+        let (mut seen, mut metadata, mut small) = (HashMap::<Key, Needs>::new(), Vec::new(), Vec::new());
+        let (mut large, mut listings) = (Vec::new(), Vec::new());
+        for (key, needs) in wants {
+            let earlier = seen.entry(key).or_default();
+            let needs = needs - std::mem::replace(earlier, *earlier | needs);
+            let Some(file) = self.attributes.table.peek(key.into()).filter(|_| !needs.is_empty()) else { continue };
+            let lacking = self.wanted(&user, mechanism, &file, needs);
+            if lacking.has(Needs::DATA) && file.is_small() {
+                small.push((file, needs));
+                continue;
+            }
+            if lacking.has(Needs::DATA) {
+                large.push(file.clone());
+            }
+            if lacking.has(Needs::LISTING | Needs::ALL_NAMES) {
+                listings.push((file.clone(), needs - Needs::FRESH));
+            }
+            // Deducted here, in the order of the predictions, so that the nearest opens are served first.
+            let is_for_open = lacking.has(Needs::FRESH) && mechanism != Mechanism::Refresh;
+            let is_paid = || !is_for_open || !file.marks.is_fetching() && self.context.ledger.take_validation();
+            if lacking.has(Needs::OPEN - Needs::DATA) && is_paid() {
+                metadata.push((file, needs & (Needs::OPEN - Needs::DATA)));
+            }
+        }
+        // A request has one set of options, so the objects that need ACCESS go together.
+        let (with_access, without): (Vec<_>, Vec<_>) = metadata
+            .into_iter()
+            .partition(|(file, needs)| !self.wanted(&user, mechanism, file, *needs & Needs::ACCESS).is_empty());
+        let without = self.relist_for_attributes(&user, mechanism, without);
+        let sorted = [with_access, without].concat();
+        for wants in sorted.chunks(OBJECTS_PER_REQUEST) {
+            let Some(permit) = self.admit(if self.context.is_nfs3 { wants.len() } else { 1 }).await else { return };
+            self.send(&user, mechanism, wants, permit);
+        }
+        for (dir, needs) in listings {
+            tokio::spawn(self.clone().fetch_listing(user.clone(), mechanism, dir, needs, 1));
+        }
+        for file in large {
+            self.data.prefetch_head(&user, &file, mechanism);
+        }
+        for wants in small.chunks(FILES_PER_REQUEST) {
+            let Some(permit) = self.admit(wants.len()).await else { return };
+            self.send(&user, mechanism, wants, permit);
+        }
+    }
+
+    /// Revalidates objects by listing their directory again where that saves calls, and returns the others. It does so
+    /// only for an NFSv3 source, which needs a call for each object, and not in a cluster, where a listing brings no
+    /// grants.
+    fn relist_for_attributes(
+        self: &Arc<Self>,
+        user: &Credentials,
+        mechanism: Mechanism,
+        wants: Vec<Want>,
+    ) -> Vec<Want> {
+        if !self.context.is_nfs3 || self.context.cluster.is_some() {
+            return wants;
+        }
+        let (mut by_directory, mut others) = (HashMap::<Key, Vec<Want>>::new(), Vec::new());
+        for want in wants {
+            let listed = want.0.state().listed();
+            match listed {
+                Some((page, _)) => by_directory.entry(page.dir).or_default().push(want),
+                None => others.push(want),
+            }
+        }
+        for (key, wants) in by_directory {
+            let is_cheaper = |dir: &Arc<CachedFile>| {
+                let page = self.directories.first_page(dir);
+                page.is_some_and(|page| page.eof && wants.len() >= (page.len() / RELIST_SHARE).max(RELIST_MIN))
+            };
+            let Some(dir) = self.attributes.table.peek(key.into()).filter(is_cheaper) else {
+                others.extend(wants);
+                continue;
+            };
+            let claims: Vec<_> = wants
+                .iter()
+                .filter_map(|(file, _)| self.claim(file, Item::Metadata(file.key().into()), mechanism, 1))
+                .collect();
+            let listing = self.clone().fetch_listing(user.clone(), mechanism, dir, Needs::LISTING | Needs::FRESH, 1);
+            tokio::spawn(async move {
+                listing.await;
+                drop(claims);
+            });
+        }
+        others
+    }
+
+    /// Registers a prefetch, unless one is in flight for the object or the credit does not cover it.
+    fn claim(&self, file: &Arc<CachedFile>, item: Item, mechanism: Mechanism, cost: u32) -> Option<Claim> {
+        let leader = self.fetching.join(file.key()).1.filter(|_| self.context.ledger.issue(item, mechanism, cost))?;
+        file.marks.set_fetching(true);
+        Some(Claim { file: file.clone(), item, _leader: leader })
+    }
+
+    /// Sends one request for the objects that still lack something.
+    fn send(self: &Arc<Self>, user: &Credentials, mechanism: Mechanism, wants: &[Want], permit: OwnedSemaphorePermit) {
+        let (mut claims, mut options) = (Vec::with_capacity(wants.len()), LookupOptions::default());
+        for (file, needs) in wants {
+            let lacking = self.wanted(user, mechanism, file, *needs);
+            if lacking.is_empty() {
+                continue;
+            }
+            let (key, size) = (file.key().into(), file.state().attributes.size);
+            let item = if lacking.has(Needs::DATA) { Item::Head(key) } else { Item::Metadata(key) };
+            let Some(claim) = self.claim(file, item, mechanism, self.cost_of(lacking, size)) else { continue };
+            if lacking.has(Needs::DATA) {
+                self.context.counters.ahead_files.increment(1);
+                options.read = options.read.max(size.min(SMALL) as u32);
+            }
+            // Another file owner recognises a speculative request by its ACCESS.
+            options.access |= lacking.has(Needs::ACCESS | Needs::DATA) || !self.context.is_mine(file.cluster_key());
+            options.open |= self.satisfiable(*needs).has(Needs::FRESH);
+            claims.push(claim);
+        }
+        if claims.is_empty() {
+            return;
+        }
+        let (this, by) = (self.clone(), speculative(user));
+        tokio::spawn(async move {
+            let targets: Vec<_> = claims.iter().map(|claim| LookupTarget::Object(claim.file.id())).collect();
+            let asked = this.attributes.stamp_request();
+            let replies = this.context.remote.lookup_attributes_many(&by, &targets, options).await;
+            drop(permit);
+            let mut replies = replies.unwrap_or_default().into_iter();
+            for claim in claims {
+                match replies.next().map(|reply| reply.and_then(|reply| reply.object)) {
+                    Some(Ok(object)) => {
+                        this.data.admit_seen(&by.user, &object, Some(&claim.file), asked).await;
+                        claim.file.marks.reset();
+                    }
+                    // The error is left for a client's own request to find.
+                    Some(Err(_)) | None => this.context.ledger.record_failure(claim.item),
+                }
+            }
+        });
+    }
+
+    /// Caches up to `pages` pages of a directory, if the user may list it. With [`Needs::FRESH`], cached ones do not count.
+    pub(super) async fn fetch_listing(
+        self: Arc<Self>,
+        user: Credentials,
+        mechanism: Mechanism,
+        dir: Arc<CachedFile>,
+        needs: Needs,
+        pages: u32,
+    ) {
+        if !self.wanted(&user, mechanism, &dir, Needs::METADATA).is_empty() {
+            if !dir.marks.is_fetching() {
+                let Some(permit) = self.admit(1).await else { return };
+                self.send(&user, mechanism, &[(dir.clone(), Needs::METADATA)], permit);
+            }
+            if let Some(flight) = self.fetching.get(&dir.key()) {
+                let _ = flight.await;
+            }
+        }
+        let is_allowed = self.attributes.access_now(&user, &dir).is_some_and(|may| may.read && may.execute);
+        // The listing of a directory that is being modified would soon be invalid.
+        if !is_allowed || !dir.state().version.is_stable() {
+            return;
+        }
+        let (by, item, mut cookie) = (speculative(&user), Item::Listing(dir.key().into()), 0);
+        for _ in 0..pages {
+            let Some(_permit) = self.admit(1).await else { return };
+            let may_send = || self.context.ledger.issue(item, mechanism, LISTING_COST);
+            match self.directories.prefetch_page(&by, &dir, cookie, needs, may_send).await {
+                Ok(Some(next)) => cookie = next,
+                Ok(None) => return,
+                Err(_) => return self.context.ledger.record_failure(item),
+            }
+        }
+    }
+
+    /// Prefetches the siblings of a file that follow it in its directory page, as far as `budget` reaches. Data is
+    /// prefetched only for files with the same suffix.
+    pub(super) async fn fetch_siblings(
+        self: Arc<Self>,
+        user: Credentials,
+        (dir, file): (Key, Key),
+        needs: Needs,
+        mut budget: u32,
+    ) {
+        let table = &self.attributes.table;
+        let (Some(directory), Some(file)) = (table.peek(dir.into()), table.peek(file.into())) else { return };
+        if let Some(listing) = self.directories.listing_in_flight(&directory) {
+            let _ = listing.await;
+        }
+        let Some((page, place)) = file.state().listed() else { return };
+        let is_alike = |other| !needs.has(Needs::DATA) || suffix(page.name(other)) == suffix(page.name(place));
+        let mut wants = Vec::new();
+        for other in (place + 1..page.len()).chain(0..place).filter(|other| is_alike(*other)) {
+            let Some(sibling) = page.key(other).ok().and_then(|key| table.peek(key)) else { continue };
+            let is_candidate =
+                !sibling.marks.is_fetching() && (!needs.has(Needs::DATA) || sibling.kind() == file.kind());
+            let lacking =
+                if is_candidate { self.wanted(&user, Mechanism::Siblings, &sibling, needs) } else { Needs::NONE };
+            // A file that was opened within its attribute timeout is unlikely to be opened again next.
+            if lacking.is_empty() || lacking == Needs::FRESH && sibling.marks.used().has(Needs::FRESH) {
+                continue;
+            }
+            let Some(left) = budget.checked_sub(self.cost_of(lacking, sibling.state().attributes.size)) else { break };
+            budget = left;
+            wants.push((sibling.key().into(), needs));
+        }
+        if needs.has(Needs::FRESH) && !wants.is_empty() {
+            wants.insert(0, (dir, needs - Needs::DATA));
+        }
+        self.dispatch(user, Mechanism::Siblings, wants).await;
+    }
+}

@@ -1,0 +1,173 @@
+//! The read-only operations of [`CachedSource`], which its parts implement.
+
+use std::{sync::Arc, time::Instant};
+
+use bytes::Bytes;
+use forebay_vfs::{
+    AccessMask, Credentials, FileAttributes, SourceError, SourceFsid, SourceHandle,
+    volume::{EntrySink, ListLimits},
+};
+
+use crate::{CachedFile, CachedOptions, CachedSource, Policy, data::Stale};
+
+impl CachedSource {
+    pub fn policy(&self) -> Policy {
+        self.context.policy()
+    }
+
+    pub fn options(&self) -> CachedOptions {
+        self.context.options()
+    }
+
+    /// The export's root, if it is cached.
+    pub fn root_now(&self) -> Option<Arc<CachedFile>> {
+        self.attributes.root_now()
+    }
+
+    pub async fn root(&self, user: &Credentials) -> Result<Arc<CachedFile>, SourceError> {
+        self.attributes.root(user).await
+    }
+
+    /// The object with this filehandle, if it is cached.
+    pub fn resolve_now(&self, fsid: SourceFsid, handle: &SourceHandle) -> Option<Arc<CachedFile>> {
+        self.attributes.resolve_now(fsid, handle)
+    }
+
+    /// Fetches the attributes of the object with this filehandle, and caches it.
+    pub async fn resolve(
+        &self,
+        user: &Credentials,
+        fsid: SourceFsid,
+        handle: &SourceHandle,
+    ) -> Result<Arc<CachedFile>, SourceError> {
+        self.attributes.resolve(user, fsid, handle).await
+    }
+
+    /// The parent directory; `None` at the export's root.
+    pub async fn parent(&self, user: &Credentials, dir: &CachedFile) -> Result<Option<Arc<CachedFile>>, SourceError> {
+        self.attributes.parent(user, dir).await
+    }
+
+    /// The cached attributes, if they are valid.
+    pub fn attributes_now(&self, file: &CachedFile) -> Option<FileAttributes> {
+        self.attributes.attributes_now(file)
+    }
+
+    /// The attributes, if they were requested since `began`, as after a WRITE. They are correct for a call that began
+    /// then, even if they are no longer valid for new calls.
+    pub fn attributes_since(&self, file: &CachedFile, began: Instant) -> Option<FileAttributes> {
+        self.attributes.attributes_since(file, began)
+    }
+
+    pub async fn attributes(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+    ) -> Result<FileAttributes, SourceError> {
+        self.attributes.attributes(user, file).await
+    }
+
+    /// A user's access mask, if it is cached and valid.
+    pub fn access_now(&self, user: &Credentials, file: &CachedFile) -> Option<AccessMask> {
+        self.attributes.access_now(user, file)
+    }
+
+    /// As [`CachedSource::attributes_since`], for a user's access mask.
+    pub fn access_since(&self, user: &Credentials, file: &CachedFile, began: Instant) -> Option<AccessMask> {
+        self.attributes.access_since(user, file, began)
+    }
+
+    /// A user's access mask as the source reports it, from the cache if possible.
+    pub async fn access(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+    ) -> Result<AccessMask, SourceError> {
+        self.attributes.access(user, file).await
+    }
+
+    /// Returns data and the EOF flag if the range lies within one chunk in RAM and needs no revalidation.
+    pub fn read_now(self: &Arc<Self>, file: &CachedFile, offset: u64, count: usize) -> Option<(Bytes, bool)> {
+        self.data.read_now(file, offset, count)
+    }
+
+    /// Returns data and the EOF flag. A read is short only at the end of the file.
+    pub async fn read(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+        offset: u64,
+        count: usize,
+    ) -> Result<(Bytes, bool), SourceError> {
+        self.data.read(user, file, offset, count).await
+    }
+
+    /// Called when a client opens a file for reading. Updates the atime at the source in the background, if that is due
+    /// and a read-ahead permit is free.
+    pub fn tell_access(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>) {
+        self.data.tell_access(user, file)
+    }
+
+    /// Passes the entries after `cookie` to `sink`, within `limits`. Returns `true` at the end of the directory.
+    /// Without `want_files`, entries have no attributes.
+    pub async fn read_directory(
+        self: &Arc<Self>,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        cookie: u64,
+        limits: impl Into<ListLimits>,
+        want_files: bool,
+        sink: EntrySink<'_>,
+    ) -> Result<bool, SourceError> {
+        self.directories.read_directory(user, dir, cookie, limits, want_files, sink).await
+    }
+
+    /// Revalidates an object as an OPEN requires, and piggybacks the access mask and the data of a small file.
+    pub async fn refresh_to_open(
+        self: &Arc<Self>,
+        user: &Credentials,
+        file: &Arc<CachedFile>,
+    ) -> Result<(), SourceError> {
+        self.data.refresh_opened(user, file, Stale::Serve).await
+    }
+
+    /// Resolves a name for an OPEN, and returns the file and the directory's change attribute. One round trip fetches
+    /// the attributes of both, the user's access mask and the data of a small file.
+    pub async fn lookup_to_open(
+        self: &Arc<Self>,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        name: &[u8],
+    ) -> Result<(Arc<CachedFile>, u64), SourceError> {
+        self.directories.open_by_name(user, dir, name, Stale::Serve).await
+    }
+
+    /// As [`CachedSource::lookup_to_open`], if that needs neither a request nor a wait.
+    pub fn lookup_to_open_now(
+        self: &Arc<Self>,
+        user: &Credentials,
+        dir: &CachedFile,
+        name: &[u8],
+    ) -> Option<(Arc<CachedFile>, u64)> {
+        self.directories.open_now(user, dir, name)
+    }
+
+    /// Resolves a name from the cache; `None` if that needs a request.
+    pub fn lookup_now(
+        &self,
+        user: &Credentials,
+        dir: &CachedFile,
+        name: &[u8],
+    ) -> Option<Result<Arc<CachedFile>, SourceError>> {
+        self.directories.lookup_now(user, dir, name)
+    }
+
+    pub async fn lookup(
+        self: &Arc<Self>,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        name: &[u8],
+    ) -> Result<Arc<CachedFile>, SourceError> {
+        self.directories.lookup(user, dir, name).await
+    }
+}

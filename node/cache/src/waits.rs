@@ -1,0 +1,90 @@
+//! The time that clients wait for the source, by cause.
+
+use std::time::{Duration, Instant};
+
+use forebay_telemetry::metrics::Count;
+use metrics::counter;
+
+/// Why a client's read-only operation waited for the source, or for the node that owns the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WaitCause {
+    /// Close-to-open revalidation.
+    Open,
+    /// The attribute timeout had expired.
+    Expired,
+    /// A lookup of a name that does not exist.
+    MissingName,
+    /// The user's access mask was not cached.
+    Permissions,
+    /// A name or a listing was not cached.
+    Metadata,
+    /// File data was not cached.
+    Data,
+}
+
+impl WaitCause {
+    const ALL: [Self; 6] =
+        [Self::Open, Self::Expired, Self::MissingName, Self::Permissions, Self::Metadata, Self::Data];
+
+    /// The value of the metric label.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Open => "open",
+            Self::Expired => "expired",
+            Self::MissingName => "missing_name",
+            Self::Permissions => "permissions",
+            Self::Metadata => "metadata",
+            Self::Data => "data",
+        }
+    }
+
+    /// What clients were waiting for, as a noun phrase.
+    pub fn description(self) -> &'static str {
+        match self {
+            Self::Open => "revalidation at each open",
+            Self::Expired => "revalidation of expired attributes",
+            Self::MissingName => "lookups of missing names",
+            Self::Permissions => "permission checks",
+            Self::Metadata => "names and listings that were not cached",
+            Self::Data => "data that was not cached",
+        }
+    }
+
+    /// The export option or command that removes the wait.
+    pub fn remedy(self) -> &'static str {
+        match self {
+            Self::Open => "policy=read-mostly",
+            Self::Expired => "a longer actimeo=",
+            Self::MissingName => "lookupcache=all",
+            Self::Permissions => "a longer acregmax= and acdirmax=",
+            Self::Metadata | Self::Data => "forebay warm",
+        }
+    }
+}
+
+/// The number of waits and their total microseconds, in the order of [`WaitCause`].
+#[derive(Debug)]
+pub(crate) struct Waits([(Count, Count); WaitCause::ALL.len()]);
+
+impl Waits {
+    pub(crate) fn new(export: &str) -> Self {
+        Self(WaitCause::ALL.map(|cause| {
+            let count = |name: &'static str| {
+                Count::new(counter!(name, "export" => export.to_owned(), "cause" => cause.label()))
+            };
+            (count("forebay_source_waits_total"), count("forebay_source_wait_microseconds_total"))
+        }))
+    }
+
+    /// Records a wait that ends now.
+    pub(crate) fn record(&self, cause: WaitCause, began: Instant) {
+        let (waits, microseconds) = &self.0[cause as usize];
+        waits.increment(1);
+        microseconds.increment(u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX));
+    }
+
+    pub(crate) fn totals(&self) -> Vec<(WaitCause, Duration)> {
+        WaitCause::ALL.map(|cause| (cause, Duration::from_micros(self.0[cause as usize].1.sum()))).into()
+    }
+}

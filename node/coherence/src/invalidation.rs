@@ -1,0 +1,222 @@
+//! Invalidation after out-of-band changes.
+//!
+//! Write intents keep the cluster coherent for mutations that go through it. Changes made directly at the source are
+//! discovered by whichever node reads from the source next. Before that node returns the new version to a client, it
+//! reports the version to the file owner, which invalidates its own copy and all grants for other versions.
+//!
+//! If the owner does not respond, the report goes to all other nodes instead. Only nodes that the reporter cannot
+//! reach may then serve the old version, until their grants expire or the repeated report reaches the owner.
+//!
+//! Delegations are not recalled here: the holder's home node revalidates delegated files and recalls them itself.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use forebay_cluster::{
+    DRIFT_MS, PAIR_LEASE_MS,
+    control::{Answerer, CallError, MESSAGE_MAX, Topic},
+    form::{decode, encode},
+};
+use forebay_meta::state::{FileKey, NodeId};
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    coherence::{Coherence, Inner, PAUSE, Route, SHORT},
+    groups::{Entered, HoldRequest},
+};
+
+/// An unreachable grant holder stops serving the file within this time.
+const INVALIDATION_TIMEOUT: Duration = Duration::from_millis(PAIR_LEASE_MS + 2 * DRIFT_MS + 500);
+/// How long an owner works on a report before it replies [`Progress::Pending`].
+const REPLY_AFTER: Duration = Duration::from_millis(500);
+/// How long a broadcast waits for each node.
+const BROADCAST_TIMEOUT: Duration = Duration::from_millis(250);
+/// The pause before a report is repeated.
+const REPEAT_AFTER: Duration = Duration::from_millis(250);
+
+/// A version of a file that a node has seen at the source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SourceVersion {
+    pub file: FileKey,
+    /// A digest of the attributes. Versions are compared for equality only.
+    pub version: u64,
+    /// The file changed recently enough that an earlier version may still be cached. Limits broadcasts.
+    pub is_recent: bool,
+}
+
+impl SourceVersion {
+    pub fn new(file: FileKey, version: u64, is_recent: bool) -> Self {
+        Self { file, version, is_recent }
+    }
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Report {
+    export: String,
+    versions: Vec<SourceVersion>,
+}
+
+/// The result of a report. The worst of several files counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Progress {
+    /// No grant for another version is left.
+    Done,
+    /// A grant holder has not acknowledged yet.
+    Pending,
+    /// The node has invalidated its own copy, but does not act as the owner.
+    NotOwner,
+}
+
+impl Coherence {
+    /// Reports versions seen at the source. When this returns, no reachable node serves another version of these files
+    /// from its cache.
+    pub async fn report(self: &Arc<Self>, export: &str, versions: Vec<SourceVersion>) {
+        let Some(cache) = self.subject(export) else { return };
+        let mut by_owner: BTreeMap<NodeId, Vec<SourceVersion>> = BTreeMap::new();
+        for seen in versions {
+            let owner = match self.route(seen.file) {
+                Route::Mine => self.me,
+                // Whatever this node has cached came from the owner or was reported to it.
+                Route::At(_) if cache.has_version(seen.file, seen.version) => continue,
+                Route::At(node) => {
+                    cache.supersede(seen.file, seen.version);
+                    node
+                }
+                Route::Nobody => continue,
+            };
+            by_owner.entry(owner).or_default().push(seen);
+        }
+        let reports = by_owner.into_iter().map(|(owner, versions)| async move {
+            let report = Report { export: export.to_owned(), versions };
+            match self.report_to(owner, &report).await {
+                Ok(true) => return Vec::new(),
+                Err(error) if !error.is_unknown_topic() => self.repeat(owner, report.clone()),
+                _ => {}
+            }
+            report.versions
+        });
+        let versions = join_all(reports).await.into_iter().flatten().filter(|seen| seen.is_recent).collect();
+        self.broadcast(&Report { export: export.to_owned(), versions }).await;
+    }
+
+    /// Returns whether the owner has confirmed the invalidation.
+    async fn report_to(self: &Arc<Self>, owner: NodeId, report: &Report) -> Result<bool, CallError> {
+        let deadline = Instant::now() + INVALIDATION_TIMEOUT;
+        loop {
+            let progress = if owner == self.me {
+                Some(self.apply_report(report).await)
+            } else {
+                let reply = self.control.call(owner, Topic::Invalidation, encode(report), SHORT).await?;
+                decode(&reply, MESSAGE_MAX)
+            };
+            if progress != Some(Progress::Pending) || Instant::now() >= deadline {
+                return Ok(progress == Some(Progress::Done));
+            }
+        }
+    }
+
+    /// Repeats a report in the background until it arrives, or the node no longer owns the files.
+    fn repeat(self: &Arc<Self>, owner: NodeId, mut report: Report) {
+        report.versions.retain(|seen| seen.is_recent);
+        let Ok(permit) = self.repeated_reports.clone().try_acquire_owned() else { return };
+        let this = self.clone();
+        tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
+            let _permit = permit;
+            while report.versions.iter().any(|seen| this.route(seen.file) == Route::At(owner))
+                && this.report_to(owner, &report).await.is_err_and(|error| !error.is_unknown_topic())
+            {
+                tokio::time::sleep(REPEAT_AFTER).await;
+            }
+        }));
+    }
+
+    async fn broadcast(&self, report: &Report) {
+        // Without a quorum no node has a lease, so there are no grants.
+        if report.versions.is_empty() || !self.inner.read().owner.has_lease(self.now()) {
+            return;
+        }
+        let Some(ring) = self.ring() else { return };
+        let message = encode(report);
+        let is_silent_owner = |node| report.versions.iter().all(|seen| self.route(seen.file) == Route::At(node));
+        let nodes =
+            ring.members().iter().map(|(node, _)| *node).filter(|node| *node != self.me && !is_silent_owner(*node));
+        join_all(nodes.map(|node| self.control.call(node, Topic::Invalidation, message.clone(), BROADCAST_TIMEOUT)))
+            .await;
+    }
+
+    async fn apply_report(self: &Arc<Self>, report: &Report) -> Progress {
+        let Some(cache) = self.subject(&report.export) else { return Progress::Done };
+        let (mut progress, mut granted) = (Progress::Done, Vec::new());
+        for seen in report.versions.iter().filter(|seen| cache.supersede(seen.file, seen.version)) {
+            let now = self.now();
+            let inner = self.inner.read();
+            if !inner.owner.acts_as_owner(seen.file, now) {
+                progress = Progress::NotOwner;
+            } else if inner.owner.is_believed(seen.file, now) {
+                granted.push(seen.file);
+            }
+        }
+        if granted.is_empty() {
+            return progress;
+        }
+        let this = self.clone();
+        let invalidations = tokio::spawn(async move {
+            join_all(granted.into_iter().map(|file| this.invalidate_grants(file))).await.into_iter().max()
+        });
+        let finished = tokio::time::timeout(REPLY_AFTER, invalidations).await;
+        progress.max(finished.map_or(Progress::Pending, |done| done.ok().flatten().unwrap_or(Progress::NotOwner)))
+    }
+
+    /// Invalidates all grants of a file that this node owns, as the start of a mutation does.
+    async fn invalidate_grants(&self, file: FileKey) -> Progress {
+        let request = HoldRequest { by: self.me, epoch: self.epoch(), key: file, number: 0, names: Vec::new() };
+        let deadline = Instant::now() + INVALIDATION_TIMEOUT;
+        while Instant::now() < deadline {
+            let changed = self.changed.notified();
+            let now = self.now();
+            let entered = {
+                let mut inner = self.inner.write();
+                let Inner { owner, groups, .. } = &mut *inner;
+                if !owner.is_believed(file, now) {
+                    return Progress::Done;
+                }
+                groups.enter(owner, &request, now)
+            };
+            match entered {
+                Entered::Member(id, holders) => {
+                    if let Some((mutation, nodes)) = holders {
+                        metrics::counter!("forebay_source_invalidations_total").increment(1);
+                        self.recall(file, mutation, nodes).await;
+                    }
+                    self.leave(file, id);
+                    return Progress::Done;
+                }
+                Entered::Wait => drop(tokio::time::timeout(PAUSE, changed).await),
+                Entered::Refused(_) => break,
+            }
+        }
+        Progress::NotOwner
+    }
+
+    /// The handler for [`Topic::Invalidation`].
+    pub fn invalidation_handler(self: &Arc<Self>) -> Arc<dyn Answerer> {
+        Arc::new(Handler(self.clone()))
+    }
+}
+
+struct Handler(Arc<Coherence>);
+
+#[async_trait]
+impl Answerer for Handler {
+    async fn answer(&self, _from: NodeId, message: Bytes) -> Option<Bytes> {
+        let report = decode(&message, MESSAGE_MAX)?;
+        Some(encode(&self.0.apply_report(&report).await))
+    }
+}

@@ -1,0 +1,127 @@
+//! The division of one client connection's calls and buffer among the exports that it uses.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, AtomicUsize, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use forebay_proto::nfs4::Status;
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+
+use crate::{
+    files::{Export, export::ExportId},
+    load::{CALL_BYTES_MAX, CALLS_IN_FLIGHT_CROWDED, CALLS_IN_FLIGHT_MAX, is_crowded},
+    state::fair_share::{Class, Pool, Share},
+};
+
+/// Smaller calls do not count against the connection's buffer.
+const SMALL_CALL: usize = 16 << 10;
+/// The buffer that is divided among exports. The rest is for calls that are waiting for their share.
+const SHARED_BYTES: usize = CALL_BYTES_MAX / 6 * 5;
+/// A connection counts as serving several exports for this long after it switched between two.
+const CONTENDED_FOR: Duration = Duration::from_secs(60);
+
+/// The admission state of one client connection.
+#[derive(Debug, Default)]
+pub(crate) struct ConnectionLoad {
+    /// The term of the node's lease in which the connection was accepted.
+    pub(crate) term: OnceLock<u64>,
+    /// Calls without a session.
+    calls: Arc<Pool>,
+    /// Reads while the node limits every connection to a few.
+    crowded_reads: Arc<Pool>,
+    bytes: Arc<Pool>,
+    mutations: AtomicUsize,
+    last_export: AtomicU64,
+    switched: Mutex<Option<Instant>>,
+    /// Exports on which the NFSv3 client's mutations from earlier connections have ended.
+    settled: Mutex<HashMap<ExportId, Arc<OnceCell<()>>>>,
+}
+
+impl ConnectionLoad {
+    /// Admitted mutations in progress.
+    pub(crate) fn mutations(&self) -> usize {
+        self.mutations.load(Ordering::Relaxed)
+    }
+
+    /// Records that a call has used an export.
+    pub(crate) fn record_use(&self, export: &Export) {
+        let (now, before) = (export.id().number(), self.last_export.load(Ordering::Relaxed));
+        if now != before {
+            self.last_export.store(now, Ordering::Relaxed);
+            *self.switched.lock() = (before != 0).then(Instant::now);
+        }
+    }
+
+    pub(crate) fn is_contended(&self) -> bool {
+        self.switched.lock().is_some_and(|at| at.elapsed() < CONTENDED_FOR)
+    }
+}
+
+/// A call's claim on its connection.
+#[derive(Debug)]
+pub(crate) struct Admission<'a> {
+    load: &'a ConnectionLoad,
+    /// The size of the call's record.
+    bytes: usize,
+    shares: [Option<Share>; 3],
+    is_mutation: bool,
+    /// The call was refused because its export has used up its share.
+    pub(crate) is_refused: bool,
+}
+
+impl<'a> Admission<'a> {
+    pub(crate) fn new(load: &'a ConnectionLoad, bytes: usize) -> Self {
+        Self { load, bytes, shares: [None, None, None], is_mutation: false, is_refused: false }
+    }
+
+    /// Takes the call's shares, unless it has them. `slots` is the pool of the call's session, and its capacity.
+    pub(crate) async fn acquire(
+        &mut self,
+        export: &Export,
+        slots: Option<(&Arc<Pool>, usize)>,
+        is_mutation: bool,
+    ) -> Result<(), Status> {
+        if self.shares[0].is_some() {
+            return Ok(());
+        }
+        let load = self.load;
+        load.record_use(export);
+        let (calls, calls_max) = slots.unwrap_or((&load.calls, CALLS_IN_FLIGHT_MAX));
+        let claims = [
+            Some((calls, 1, calls_max)),
+            (self.bytes > SMALL_CALL).then_some((&load.bytes, self.bytes, SHARED_BYTES)),
+            (!is_mutation && is_crowded()).then_some((&load.crowded_reads, 1, CALLS_IN_FLIGHT_CROWDED)),
+        ];
+        let (class, mut shares) = (Class { export: export.id(), is_mutation }, [None, None, None]);
+        for (share, claim) in shares.iter_mut().zip(claims) {
+            let Some((pool, weight, capacity)) = claim else { continue };
+            *share = pool.acquire(class, (weight, capacity), || load.is_contended()).await;
+            if share.is_none() {
+                self.is_refused = true;
+                return Err(Status::Delay);
+            }
+        }
+        (self.shares, self.is_mutation) = (shares, is_mutation);
+        load.mutations.fetch_add(usize::from(is_mutation), Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Set once the NFSv3 client's mutations of the export from earlier connections have ended.
+    pub(crate) fn earlier_mutations_settled(&self, export: &Export) -> Arc<OnceCell<()>> {
+        self.load.settled.lock().entry(export.id()).or_default().clone()
+    }
+}
+
+impl Drop for Admission<'_> {
+    fn drop(&mut self) {
+        if self.is_mutation {
+            self.load.mutations.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Fences a failed node at an NFSv4 source.
+//!
+//! A survivor introduces itself with the failed node's client owner and a new verifier. The source takes that for a
+//! restart of the client and destroys its sessions (RFC 8881 §18.35.4, case 5), so a call that is still in the network
+//! is rejected. The failed node creates a new session if it comes back.
+
+use std::sync::Arc;
+
+use forebay_proto::{
+    nfs4::{
+        LimitedOpaque, Op, Status, exchange_id,
+        ops::{
+            destroy_clientid::DestroyClientidArgs,
+            destroy_session::DestroySessionArgs,
+            exchange_id::{ClientOwner, ExchangeIdArgs, StateProtectArgs},
+        },
+    },
+    xdr::List,
+};
+use forebay_vfs::SourceError;
+use futures_util::future::join_all;
+use tokio::sync::mpsc;
+
+use super::{
+    Nfs4Options,
+    connect::{Client, create_session, dial, exchange},
+    engine::{ConnectError, Engine, one},
+};
+use crate::{counters::SourceCounters, rpc::link::Link};
+
+/// Every server that has sessions accepts this minor version, and client records do not depend on it.
+const MINOR_VERSION: u32 = 1;
+
+/// Destroys the state of the clients named by `owners`, over a connection of its own. `options.owner` is not used.
+///
+/// # Errors
+/// `Unavailable`: try again. Any other error: the source does not allow it.
+pub async fn fence(options: Nfs4Options, owners: &[String], counters: Arc<SourceCounters>) -> Result<(), SourceError> {
+    let engine = Engine::new(options, counters, mpsc::channel(1).0);
+    let link = dial(&engine, None).await.map_err(|_| SourceError::Unavailable)?;
+    let _closes = link.closed.clone().drop_guard();
+    let results = join_all(owners.iter().map(|owner| fence_owner(&engine, &link, owner))).await;
+    results.into_iter().collect::<Result<(), _>>().map_err(|error| match error {
+        // The source is executing one of the node's calls, or another survivor is fencing it too.
+        ConnectError::Status { status: Status::Delay | Status::StaleClientid | Status::SeqMisordered, .. } => {
+            SourceError::Unavailable
+        }
+        ConnectError::Status { .. } | ConnectError::Reply(_) => {
+            tracing::warn!(source = %engine.options.host, %error, "the source refuses to fence a failed node");
+            SourceError::UNSUPPORTED
+        }
+        _ => SourceError::Unavailable,
+    })
+}
+
+async fn fence_owner(engine: &Engine, link: &Link, owner: &str) -> Result<(), ConnectError> {
+    let mut client = Client::new(engine.options.verifier);
+    let arguments = |flags| ExchangeIdArgs {
+        owner: ClientOwner {
+            verifier: engine.options.verifier,
+            owner: LimitedOpaque::new(owner.as_bytes().to_vec()).unwrap_or_default(),
+        },
+        flags,
+        state_protect: StateProtectArgs::None,
+        implementation: List::default(),
+    };
+    // This probe changes nothing. NOENT: the source has no such client, or another survivor was faster.
+    let probed = exchange(engine, link, MINOR_VERSION, &arguments(exchange_id::UPD_CONFIRMED_REC_A)).await;
+    if matches!(probed, Err(ConnectError::Status { status: Status::NoEnt, .. })) {
+        return Ok(());
+    }
+    let exchanged = exchange(engine, link, MINOR_VERSION, &arguments(0)).await?;
+    client.sequence = exchanged.sequence;
+    let session = create_session(engine, &mut client, link, exchanged.clientid).await?.session;
+    // The node is fenced now. What this leaves behind would expire with its lease.
+    let _ = one(engine, link, MINOR_VERSION, Op::DestroySession(DestroySessionArgs { session })).await;
+    let destroy = Op::DestroyClientid(DestroyClientidArgs { clientid: exchanged.clientid });
+    let _ = one(engine, link, MINOR_VERSION, destroy).await;
+    Ok(())
+}

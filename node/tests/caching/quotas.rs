@@ -1,0 +1,77 @@
+//! The space limits of write delegations.
+
+use std::time::Duration;
+
+use forebay_node::{
+    client::{Session, SessionOptions},
+    files::{Delegations, ExportOptions},
+    source::cached::CachedOptions,
+};
+use forebay_proto::nfs4::{
+    Stateid, Status,
+    callback::CallbackOp,
+    open::ACCESS_BOTH,
+    ops::open::{OpenDelegation, SpaceLimit},
+};
+
+use crate::common::{
+    Lab, done,
+    holder::{Holder, Manner},
+    ops::*,
+    status, trusting,
+};
+
+fn lab() -> Lab {
+    Lab::new(vec![("/data", ExportOptions { delegations: Delegations::On, ..trusting() })])
+        .cached(CachedOptions::default())
+}
+
+async fn delegation(session: &Session, name: &str) -> (Stateid, u64) {
+    match value!(done(session, at_then("data", [create("o", name, ACCESS_BOTH)])).await, Open).delegation {
+        OpenDelegation::Write(given) => match given.space_limit {
+            SpaceLimit::Size(limit) => (given.stateid, limit),
+            other => panic!("{other:?}"),
+        },
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn space_is_promised_only_within_a_known_quota() {
+    for (quota, expected) in [(None, 0), (Some(2 << 20), 0), (Some(1 << 30), 256 << 10)] {
+        let lab = lab();
+        let running = lab.start().await;
+        *running.upstreams[0].quota.lock().unwrap() = quota;
+        let holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
+        assert_eq!(delegation(&holder.session, "file").await.1, expected, "{quota:?}");
+    }
+}
+
+#[tokio::test]
+async fn exceeded_quota_recalls_the_promises_and_stops_new_ones() {
+    let lab = lab();
+    let running = lab.start().await;
+    let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
+    let (promised, limit) = delegation(&holder.session, "first").await;
+    assert!(limit > 0);
+    *running.upstreams[0].quota.lock().unwrap() = Some(0);
+    assert_eq!(status(&holder.session, at_then("data/first", [write(promised, 0, "x")])).await, Status::Dquot);
+    let asked = tokio::time::timeout(Duration::from_secs(5), holder.asked.recv()).await;
+    assert!(matches!(&asked, Ok(Some(CallbackOp::Recall(args))) if args.stateid == promised), "{asked:?}");
+    assert_eq!(delegation(&holder.session, "second").await.1, 0);
+}
+
+/// An idle client whose connection was closed makes no call until it renews its lease.
+#[tokio::test]
+async fn holder_of_buffered_data_has_its_whole_lease_to_reconnect() {
+    let lease = Duration::from_secs(6);
+    let lab = lab().lease(lease);
+    let running = lab.start().await;
+    *running.upstreams[0].quota.lock().unwrap() = Some(1 << 30);
+    let holder = Session::open(&SessionOptions { is_called: true, ..running.options("a", 0) }).await.unwrap();
+    assert!(delegation(&holder, "file").await.1 > 0);
+    drop(holder);
+    let (other, began) = (running.client("b").await, std::time::Instant::now());
+    crate::common::patiently(&other, || at_then("data/file", [read(Stateid::ANONYMOUS, 0, 1)])).await;
+    assert!(began.elapsed() > lease * 3 / 4, "revoked after {:?}", began.elapsed());
+}

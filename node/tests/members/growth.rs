@@ -1,0 +1,162 @@
+//! What cluster version 2 bounds, and the finalisation that enables it.
+
+use std::{
+    path::Path,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use forebay_meta::MetadataStore;
+use forebay_proto::nfs4::{Attr, Stateid, Status, open::ACCESS_READ};
+
+use crate::{
+    common::{done, ops, patiently, status},
+    farm::Farm,
+};
+
+fn metric(farm: &Farm, node: usize, name: &str) -> f64 {
+    let metrics = farm.metrics(node);
+    metrics
+        .lines()
+        .filter(|line| line.starts_with(name))
+        .map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap())
+        .sum()
+}
+
+fn forebay(farm: &Farm, node: usize, arguments: &[&str]) -> (bool, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_forebay"));
+    let output = command.args(arguments).arg(format!("--admin={}", farm.admin(node))).output().unwrap();
+    (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
+fn cluster_with(export: &str, options: &str) -> Farm {
+    let mut farm = Farm::new(3);
+    let export = [format!("--export={export}={},no_root_squash,{options}", farm.source_url("/tree"))];
+    (0..3).for_each(|node| farm.start_with(node, &export));
+    farm.wait_for_ring();
+    farm.wait_for_voters();
+    farm
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn handle_rows_go_with_their_files_and_not_before() {
+    let farm = cluster_with("/table", "filehandles=table");
+    let (remover, user) = (farm.client(0, "a").await, farm.client(1, "b").await);
+    let mut handles = Vec::new();
+    for name in ["removed", "replaced", "linked", "open", "replacement"] {
+        std::fs::write(farm.home.path().join("tree").join(name), vec![7; 1 << 20]).unwrap();
+        handles.push(
+            value!(patiently(&user, || ops::at_then(&format!("/table/{name}"), [ops::getfh()])).await, GetFh).handle,
+        );
+    }
+    std::fs::hard_link(farm.home.path().join("tree/linked"), farm.home.path().join("tree/second name")).unwrap();
+    done(&user, ops::at_then("/table", [ops::open("o", "open", ACCESS_READ, 0)])).await;
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    for name in ["removed", "linked", "open"] {
+        done(&remover, ops::at_then("/table", [ops::remove(name)])).await;
+    }
+    done(
+        &remover,
+        ops::at_then("/table", [forebay_proto::nfs4::Op::SaveFh(()), ops::rename("replacement", "replaced")]),
+    )
+    .await;
+    tokio::task::block_in_place(|| {
+        farm.wait("two rows are removed", || metric(&farm, 0, "forebay_handles_removed_total") >= 2.0)
+    });
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(metric(&farm, 0, "forebay_handles_removed_total"), 2.0);
+    for (handle, expected) in handles.iter().zip([Status::Stale, Status::Stale, Status::Ok, Status::Ok, Status::Ok]) {
+        assert_eq!(status(&user, [ops::putfh(handle), ops::getattr(&[Attr::Size])]).await, expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_budget_limits_all_nodes_together_and_survives_one() {
+    const MIB: f64 = (1 << 20) as f64;
+    let mut farm = cluster_with("/rate", "budget=provisioned:1MiB,budget_scope=cluster");
+    let bursting = format!(
+        "/burst=nfs3://{0}/tree,no_root_squash,mountport={1}",
+        farm.source_address(),
+        farm.source_address().port()
+    );
+    let added =
+        farm.export(0, &["add", &format!("{bursting},budget=bursting:1GiB,budget_balance=10GiB,budget_scope=cluster")]);
+    assert!(added.0, "{}", added.1);
+    let write = async |node: usize, export: &str, bytes: usize, until: &(dyn Fn(f64) -> bool + Sync)| {
+        let (name, mut written) = (format!("file-{node}"), 0.0);
+        std::fs::write(farm.home.path().join("tree").join(&name), "").unwrap();
+        let session = farm.client(node, &format!("{export} {node}")).await;
+        while !until(written) {
+            patiently(&session, || {
+                ops::at_then(&format!("{export}/{name}"), [ops::write(Stateid::ANONYMOUS, 0, vec![1; bytes])])
+            })
+            .await;
+            written += bytes as f64;
+        }
+        written
+    };
+    let began = Instant::now();
+    let is_over = |_| began.elapsed() > Duration::from_secs(8);
+    let written = futures_util::future::join_all((0..3).map(|node| write(node, "/rate", 64 << 10, &is_over))).await;
+    let rate = written.iter().sum::<f64>() / began.elapsed().as_secs_f64() / MIB;
+    assert!((0.5..1.5).contains(&rate), "{rate} MiB/s of a budget of 1 MiB/s: {written:?}");
+    let live: serde_json::Value = serde_json::from_str(&farm.ask(farm.admin(0), "/v1/live").unwrap()).unwrap();
+    let shown = live["sources"].as_array().unwrap().iter().find(|source| source["export"] == "/rate").unwrap();
+    assert_eq!(shown["budget"]["baseline"], MIB, "the live page counts the budget once");
+
+    write(2, "/burst", 1 << 20, &|written| written >= 100.0 * MIB).await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    farm.kill(2);
+    let spent = 10_240.0 - metric(&farm, 0, "forebay_budget_balance_bytes") / MIB;
+    assert!((40.0..=101.0).contains(&spent), "another node's balance lacks {spent} of the 100 MiB that were written");
+}
+
+/// A cluster that is restored from the data of release 0.1.0 is at version 1.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn features_are_off_until_all_nodes_answer_and_the_upgrade_is_finalised() {
+    let mut farm = Farm::new(0).with_seeds(3);
+    let (old, first) = (farm.home.path().join("released"), farm.home.path().join("data-0"));
+    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../meta/testdata/data-directory-0.1.0");
+    assert!(Command::new("cp").arg("-r").arg(released).arg(&old).status().unwrap().success());
+    restore(&old, &first).await;
+    (0..3).for_each(|node| farm.start(node));
+    farm.wait_for_ring();
+    farm.wait_for_voters();
+    let set = |farm: &Farm| farm.export(1, &["set", "/tree", "budget_scope=cluster"]);
+    assert!(matches!(set(&farm), (false, why) if why.contains("forebay upgrade finalize")));
+    assert!(forebay(&farm, 1, &["doctor", "--interval=0.5"]).1.contains("forebay upgrade finalize"));
+    let (is_shown, text) = forebay(&farm, 1, &["upgrade", "status"]);
+    assert!(
+        is_shown && text.starts_with("cluster version 1") && text.contains("A rollback is still possible"),
+        "{text}"
+    );
+    let follower = if farm.leader() == 2 { 0 } else { 2 };
+    farm.freeze(follower);
+    assert!(matches!(forebay(&farm, 1, &["upgrade", "finalize"]), (false, why) if why.contains("does not answer")));
+    farm.thaw(follower);
+    farm.wait("the upgrade is finalised", || forebay(&farm, 1, &["upgrade", "finalize"]).0);
+    assert!(set(&farm).0);
+    farm.start(3);
+    farm.wait_for_ring();
+    assert!(forebay(&farm, 3, &["upgrade", "status"]).1.starts_with("cluster version 2"));
+}
+
+/// Makes a cluster's first node from a backup of a single node's data directory.
+async fn restore(from: &Path, to: &Path) {
+    use forebay_node::backup::{RecoveryKey, keeper::Copier};
+    let store = MetadataStore::open(from, || panic!("it has an identity")).await.unwrap();
+    let (key, backup) = (from.join("key"), from.join("backup"));
+    std::fs::write(&key, "a recovery key of at least thirty-two bytes").unwrap();
+    let copier =
+        Copier::new(store.clone(), RecoveryKey::new(&std::fs::read_to_string(&key).unwrap()).unwrap(), "farm".into());
+    let (mut pieces, mut bytes) = (copier.copy(1).await.unwrap(), Vec::new());
+    while let Some(piece) = pieces.recv().await {
+        bytes.extend(piece.unwrap());
+    }
+    store.close().await;
+    std::fs::write(&backup, bytes).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_forebay"));
+    command.args(["restore", "--cluster=farm", "--reclaim-seconds=1", "--recovery-key-file"]).arg(key);
+    let output = command.arg("--data-dir").arg(to).arg(backup).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
