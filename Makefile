@@ -17,6 +17,8 @@ TEST_PACKAGES := user-mode-linux qemu-system-x86 busybox-static cpio xz-utils zs
 FLEET_PACKAGES := gcc libc6-dev python3 python3-venv user-mode-linux kmod iproute2 nfs-common curl systemd util-linux diffutils qemu-system-x86 dnsmasq-base debootstrap
 # What the comparison runs beside Forebay.
 BENCH_PACKAGES := iproute2 iperf3 nfs-ganesha nfs-ganesha-vfs nfs-ganesha-proxy-v4
+# What `forebay-benches distance` needs beside the tests' packages.
+DISTANCE_PACKAGES := cachefilesd
 
 BUILD := $(or $(CARGO_TARGET_DIR),target)
 # Before cargo, in the same line: cargo itself would take three times as long to compile RocksDB.
@@ -44,10 +46,10 @@ if (($${#missing[@]})); then \
   apt-get -q install -y --no-install-recommends -o "DPkg::Path=$$quiet:/usr/sbin:/usr/bin:/sbin:/bin" "$${missing[@]}"; fi
 endef
 
-.PHONY: help demo test test-fleet test-kernels pictures bench dist licenses fmt deps-build deps-test deps-fleet deps-bench deps-dist cargo
+.PHONY: help demo test test-fleet test-kernels pictures bench bench-distance dist licenses fmt deps-build deps-test deps-fleet deps-bench deps-dist cargo
 
 help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: deps-build ## build, serve a sample tree, read and write it over NFSv4.1, leave nothing running
 	$(RELEASED) $(CARGO) build --release --locked -p forebay-node --bin forebay
@@ -55,6 +57,7 @@ demo: deps-build ## build, serve a sample tree, read and write it over NFSv4.1, 
 	$(BUILD)/release/forebay demo --nodes 3
 
 test: fmt deps-test deps-fleet ## everything CI runs; cheap things first
+	chaos/check-python $(BUILD)/python-tools
 	@# This builds the program as well; building it by itself would build its dependencies again, with fewer features.
 	$(TESTED) $(CARGO) test --locked --workspace --all-targets --no-run
 	$(TESTED) status=0; $(FLEET_FILES) || status=1; $(CARGO) test --locked --workspace --no-fail-fast || status=1; exit $$status
@@ -75,6 +78,11 @@ pictures: deps-test ## the pictures of docs/live.md, out of a browser: a cluster
 bench: deps-build deps-bench ## everything measured, beside NFS-Ganesha too: bench-results/report.md, in about ten minutes
 	$(RELEASED) $(CARGO) build --release --locked -p forebay-node --bin forebay
 	$(RELEASED) $(CARGO) run --release --locked -p forebay-benches -- all
+
+bench-distance: deps-test ## real jobs behind a distant source, beside knfsd: bench-results/report.md, in about two hours
+	@$(call install,$(DISTANCE_PACKAGES))
+	$(RELEASED) $(CARGO) build --release --locked -p forebay-node --bin forebay
+	$(RELEASED) $(CARGO) run --release --locked -p forebay-benches -- distance
 
 dist: deps-build deps-dist ## packages into dist/: .deb, .rpm, archive, SBOM, checksums; ARCH=aarch64 or x86_64, else this machine's
 	PATH="$(abspath $(DIST_TOOLS))/bin:$$PATH" deploy/packages/build dist $(ARCH)

@@ -1,13 +1,13 @@
-//! Serves a directory to a real Linux kernel client and runs a shell script there: a lab bench of one line.
+//! Serves a directory to a Linux kernel client and runs a shell script on that client, for one-off experiments.
 //!
 //! ```text
 //! cargo build -p forebay-node && cargo run -p forebay-chaos --example guest -- DIRECTORY 'mount …; ls'
 //! ```
 //!
-//! `FOREBAY_LAB_BEHIND=ganesha`, `ganesha3` or `forebay` puts a cache in front of that server of the directory; with
-//! `FOREBAY_LAB_METRICS=1` the server's metrics are printed at the end.
+//! `FOREBAY_LAB_BEHIND=ganesha`, `ganesha3` or `forebay` makes that server the source, with a cache in front of it.
+//! `FOREBAY_LAB_METRICS=1` prints the server's metrics at the end.
 //!
-//! In the script `$SERVER` is the server's address, and the directory is exported as `/data`, with root as root.
+//! In the script, `$SERVER` is the server's address. The directory is exported as `/data` with `no_root_squash`.
 
 use std::{path::PathBuf, time::Duration};
 

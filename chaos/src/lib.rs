@@ -1,9 +1,10 @@
-//! Forebay's lab. It owns what tests need from a machine: a network of their own, real Linux kernel clients in it, servers to try, and whole
-//! fleets; and what is done to fleets under load, with what must hold meanwhile.
+//! Forebay's integration and chaos test harness. It provides isolated networks, Linux kernel clients, servers and whole
+//! clusters, injects faults under load, and checks invariants.
 //!
-//! It never measures speed, and never touches a process, an interface or a mount that it did not make.
+//! It is not a benchmark, and it touches only the processes, interfaces and mounts that it created.
 
 pub mod faults;
+pub mod history;
 pub mod invariants;
 pub mod lab;
 pub mod plan;

@@ -1,33 +1,33 @@
-//! What a run is asked for.
+//! The parameters of a scenario run.
 
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-/// What is asked for. The same plan gives the same run, as far as it is ours.
+/// The parameters of a run. The harness makes the same random choices for the same plan.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Plan {
     /// The scenario's name.
     pub scenario: String,
-    /// What decides all chance.
+    /// The seed for all random choices.
     pub seed: u64,
-    /// For how long faults go on. One happens in any case.
+    /// How long to inject faults. At least one is always injected.
     pub seconds: u64,
     pub clients: u16,
-    /// How long each rests between two operations.
+    /// Mean pause between a client's operations.
     pub pause_ms: u64,
-    /// Real Linux kernels that mount the fleet beside them.
+    /// Number of Linux kernel clients, in addition to the light clients.
     pub kernels: u16,
     /// Connections of each kernel.
     pub nconnect: u16,
-    /// How many times as long everything may take, see [`Allowed::patience`].
+    /// Multiplies every latency limit, for slow machines and debug builds.
     pub patience: f64,
-    /// Further options of every node.
+    /// Extra options for every node.
     pub node_options: Vec<String>,
-    /// Light clients encrypt what they say.
+    /// Whether light clients use TLS.
     #[serde(default)]
     pub encrypted: bool,
-    /// The program that nodes begin with; `None`: the one that was built with this one.
+    /// The binary that nodes run initially. `None` selects the one from the same build.
     #[serde(default)]
     pub old: Option<PathBuf>,
 }

@@ -1,12 +1,12 @@
-//! Numbers that a seed determines: all chance in a run comes from here.
+//! The seeded random number generator behind every random choice of a run.
 
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// For one purpose of a run: another `purpose` gives other numbers.
+    /// Creates a generator. Each `purpose` gives an independent stream for the same seed.
     pub fn new(seed: u64, purpose: u64) -> Self {
-        // SplitMix64, so that neighbours have nothing in common.
+        // SplitMix64 decorrelates adjacent seeds.
         let mut mixed =
             seed.wrapping_add(purpose.wrapping_mul(0x9e37_79b9_7f4a_7c15)).wrapping_add(0x9e37_79b9_7f4a_7c15);
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -14,7 +14,7 @@ impl Random {
         Self((mixed ^ (mixed >> 31)) | 1)
     }
 
-    /// From 0 to `below` − 1; 0 below 0.
+    /// Returns a number in `0..below`, or 0 if `below` is 0.
     pub fn below(&mut self, below: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -22,7 +22,7 @@ impl Random {
         self.0 % below.max(1)
     }
 
-    /// From 0 to 1.
+    /// Returns a number in `0.0..1.0`.
     pub fn share(&mut self) -> f64 {
         self.below(1 << 32) as f64 / (1_u64 << 32) as f64
     }

@@ -1,6 +1,6 @@
-//! What happened in a run: all that clients and the harness noted, for [`crate::invariants`] to judge afterwards.
+//! The events that clients and the harness record during a run, for [`crate::invariants`] to check afterwards.
 //!
-//! Owns the clock of a run (microseconds since its beginning). Never judges. What can be many is small, or counted instead of kept.
+//! Times are microseconds since the start of the run. Frequent events are stored compactly or only counted.
 
 use std::{
     collections::BTreeSet,
@@ -10,73 +10,69 @@ use std::{
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// What an application wanted.
+/// The class of an application operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// A file opened or closed.
+    /// Opening or closing a file.
     Open,
     Read,
-    /// Data written, or made safe.
+    /// Writing or committing data.
     Write,
-    /// A lock taken or given back. A lock that somebody else has counts as an answer.
+    /// Acquiring or releasing a lock. A denied lock counts as a successful reply.
     Lock,
-    /// Names made, changed or removed.
+    /// Creating, renaming or removing a name.
     Names,
-    /// Attributes or names looked at.
+    /// GETATTR or LOOKUP.
     Look,
 }
 
-/// What became of an operation.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
-    /// Answered as it should be.
+    /// The reply was a success or an expected error.
     Acked,
-    /// Answered with an error that no application should see.
+    /// The reply was an error that no application should see.
     Failed,
-    /// Never answered: it may have been done or not.
+    /// No reply arrived, so the operation may or may not have been executed.
     Unknown,
 }
 
-/// One operation of an application, repetitions and recovery included.
+/// One application operation, including its retries and recovery.
 #[derive(Clone, Copy, Debug)]
 pub struct Operation {
     pub client: u16,
     pub kind: Kind,
-    /// What became of it.
     pub outcome: Outcome,
-    /// When it began.
     pub begun_us: u64,
     /// How long the application waited.
     pub took_us: u64,
-    /// Data that it moved.
+    /// File data transferred.
     pub bytes: u32,
 }
 
-/// A block that is not what it should be.
+/// A block that failed verification.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct WrongBlock {
-    /// When it was seen.
     pub at_us: u64,
-    /// By whom.
     pub client: u16,
-    /// Which file, and where in it.
+    /// The file's number.
     pub file: u32,
     /// In bytes.
     pub offset: u64,
     pub what: String,
 }
 
-/// A client held a lock, as far as it could know.
+/// An interval in which a client could assume that it held a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Hold {
     pub client: u16,
-    /// Which of the shared ranges.
+    /// Index of the contended byte range.
     pub range: u32,
-    /// From the server's answer …
+    /// When the client received the grant.
     pub from_us: u64,
-    /// … until it asked for its end, or its lease was over.
+    /// When the client began to unlock, or its lease expired if that was earlier.
     pub until_us: u64,
 }
 
@@ -85,11 +81,11 @@ pub struct Hold {
 pub struct Refusal {
     pub at_us: u64,
     pub client: u16,
-    /// What was asked, and the answer.
+    /// The operation and its error.
     pub what: String,
 }
 
-/// What a file is known by.
+/// The identifiers that a server returned for a file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Identity {
     pub path: String,
@@ -101,12 +97,10 @@ pub struct Identity {
     pub handle: String,
 }
 
-/// How a client got over a lost session.
+/// A client's recovery from a lost session or stateid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Recovery {
-    /// When it began.
     pub at_us: u64,
-    /// How long it took.
     pub took_us: u64,
     pub client: u16,
     /// The old client id was accepted, and nothing had to be reclaimed.
@@ -119,16 +113,16 @@ pub struct Recovery {
     pub refused: Vec<String>,
 }
 
-/// What became of a client's connection.
+/// An event on a client's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Line {
-    /// A new one stands.
+    /// A connection was established.
     Connected,
-    /// There was none to be had.
+    /// A connection attempt failed.
     Refused,
-    /// It was closed or reset, or nothing came for too long.
+    /// The connection was closed or reset, or timed out.
     Lost,
-    /// The server answered that it does not know the session.
+    /// The server no longer recognizes the session.
     SessionLost,
 }
 
@@ -136,48 +130,47 @@ pub enum Line {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Ledger {
     pub client: u16,
-    /// Bytes that the server said are safe.
+    /// Bytes that the server committed.
     pub acked: u64,
-    /// Bytes that were sent at all.
+    /// Bytes that the client sent.
     pub attempted: u64,
     /// Bytes that are in the file at the source.
     pub found: u64,
-    /// The first byte that is not what was written, if there is one.
+    /// Offset of the first byte that differs from what was written.
     pub wrong_at: Option<u64>,
 }
 
-/// A node's process at a moment.
+/// A sample of a node's resource usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Sample {
     pub at_us: u64,
     pub node: usize,
     pub process: u32,
     pub descriptors: u32,
-    /// Memory that is resident.
+    /// Resident set size.
     pub resident_kib: u64,
 }
 
-/// Something that was done to the fleet.
+/// An injected fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Fault {
-    /// When it began.
     pub from_us: u64,
-    /// When it was over, if it ends.
+    /// When the fault was undone, if it was.
     pub until_us: Option<u64>,
-    /// What, and to whom.
+    /// A description of the fault and its target nodes.
     pub what: String,
-    /// Clients whose connection went to a node that it was done to.
+    /// Clients that were connected to a target node.
     pub concerned: BTreeSet<u16>,
 }
 
 #[derive(Debug, Default)]
 pub struct Record {
     pub operations: Vec<Operation>,
-    /// Whole applications that ended well, and bytes that may have had to be read again for them.
+    /// Number of application jobs that succeeded, and bytes that they may have caused to be fetched again.
     pub jobs: (u64, u64),
-    /// Blocks that were compared with what they should be.
+    /// Number of blocks verified.
     pub blocks_checked: u64,
-    /// Those that were not.
+    /// Blocks that failed verification.
     pub wrong_blocks: Vec<WrongBlock>,
     /// Locks held.
     pub holds: Vec<Hold>,
@@ -186,36 +179,36 @@ pub struct Record {
     pub identities: BTreeSet<Identity>,
     /// Sessions lost.
     pub recoveries: Vec<Recovery>,
-    /// When who was told which nodes to read from, of those who listen …
+    /// Time and client of each layout received, for clients that respond to recalls.
     pub layouts: Vec<(u64, u16)>,
-    /// … and when who was to forget that.
+    /// Time and client of each layout recall.
     pub recalls: Vec<(u64, u16)>,
-    /// Between which two looks at the nodes the ring had turned.
+    /// For each ring change, the times of the polls before and after it.
     pub turns: Vec<(u64, u64)>,
-    /// Reads of clients with layouts that nodes answered which have the data, and those that the mounted node answered.
+    /// Reads by pNFS clients: those served by data servers, and those that fell back to the mounted node.
     pub straight_reads: (u64, u64),
-    /// Files that light clients read without a word to anybody.
+    /// Files that light clients read from their own cache under a delegation.
     pub kept_reads: u64,
-    /// Files that they closed before they had sent what is in them.
+    /// Files that light clients closed with unflushed data under a write delegation.
     pub kept_writes: u64,
-    /// When whose connection came and went.
+    /// Connection events, with time and client.
     pub lines: Vec<(u64, u16, Line)>,
     /// Append logs, once the run is over.
     pub ledgers: Vec<Ledger>,
-    /// Nodes' processes, every few seconds.
+    /// Resource samples, taken every few seconds.
     pub samples: Vec<Sample>,
     pub faults: Vec<Fault>,
-    /// How often it was asked whether every client gets answers.
+    /// Number of liveness checks of all clients.
     pub roll_calls: u32,
-    /// When which client got none for too long.
+    /// Time and client of each failed liveness check.
     pub silent: Vec<(u64, u16)>,
-    /// Processes that ended though nobody ended them.
+    /// Processes that exited unexpectedly.
     pub unexpected_ends: Vec<String>,
-    /// Bytes that the source's clients read from it, and how many different ones there were to read.
+    /// Bytes read from the source, and unique bytes available to read.
     pub source_bytes: Option<(u64, u64)>,
 }
 
-/// Where everybody notes things.
+/// The shared, thread-safe [`Record`] and clock of a run.
 #[derive(Debug)]
 pub struct Recorder {
     began: Instant,
@@ -236,7 +229,7 @@ impl Recorder {
         u64::try_from(self.began.elapsed().as_micros()).expect("a run is shorter than 500,000 years")
     }
 
-    /// The same for a moment that somebody else's wall clock told, in seconds since 1970.
+    /// Converts a Unix time in seconds, such as a guest's, to microseconds since the run began.
     pub fn us_at(&self, epoch_seconds: f64) -> u64 {
         let since = epoch_seconds - self.began_epoch;
         (since.max(0.0) * 1e6) as u64
@@ -246,32 +239,32 @@ impl Recorder {
         note(&mut self.record.lock())
     }
 
-    /// An operation begins. Should it never be told to have ended, it counts as unknown.
+    /// Starts timing an operation. Its outcome is unknown unless [`Running::end`] is called.
     pub fn begin(&self, client: u16, kind: Kind) -> Running<'_> {
         let operation =
             Operation { client, kind, outcome: Outcome::Unknown, begun_us: self.now_us(), took_us: 0, bytes: 0 };
         Running { recorder: self, operation }
     }
 
-    /// Something became of a connection.
+    /// Records a connection event.
     pub fn line(&self, client: u16, line: Line) {
         let now = self.now_us();
         self.note(|record| record.lines.push((now, client, line)));
     }
 
-    /// An application saw an error.
+    /// Records an error that an application saw.
     pub fn refused(&self, client: u16, what: String) {
         let at_us = self.now_us();
         self.note(|record| record.refusals.push(Refusal { at_us, client, what }));
     }
 
-    /// All that was noted, taken away.
+    /// Returns the record and leaves an empty one.
     pub fn take(&self) -> Record {
         std::mem::take(&mut self.record.lock())
     }
 }
 
-/// An operation under way; it is noted when this is dropped.
+/// An operation in flight, which is recorded on drop.
 #[derive(Debug)]
 pub struct Running<'recorder> {
     recorder: &'recorder Recorder,
@@ -279,7 +272,7 @@ pub struct Running<'recorder> {
 }
 
 impl Running<'_> {
-    /// It was answered, and moved so much data.
+    /// Records the operation with its outcome and the bytes transferred.
     pub fn end(mut self, outcome: Outcome, bytes: usize) {
         self.operation.outcome = outcome;
         self.operation.bytes = u32::try_from(bytes).unwrap_or(u32::MAX);

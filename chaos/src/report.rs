@@ -1,4 +1,4 @@
-//! What a run comes to: Markdown for people, JSON for programs and for running it again, and a picture of the clients' throughput.
+//! The report of a run: Markdown for reading, JSON for tools and replay, and an SVG timeline.
 
 pub mod timeline;
 
@@ -13,49 +13,46 @@ use crate::{
     record::{Kind, Operation, Outcome, Record},
 };
 
-/// One second of the clients' life.
+/// Client activity in one second of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Second {
-    /// Operations that ended in it.
+    /// Operations that completed in this second.
     pub operations: u32,
-    /// File data that they moved.
+    /// File data that they transferred.
     pub bytes: u64,
-    /// The longest wait among them.
+    /// Their maximum latency.
     pub longest_ms: f64,
 }
 
-/// A fault and its price.
+/// A fault and its latency impact.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Told {
     pub what: String,
     /// Seconds since the run began.
     pub from: f64,
-    /// When it was over.
+    /// When the fault ended, in seconds since the run began.
     pub until: Option<f64>,
-    /// Clients that it concerned.
+    /// Number of affected clients.
     pub concerned: usize,
     /// The 99th percentile of their longest waits, in seconds.
     pub stall_seconds: f64,
-    /// The 99th percentile of all others' waits before, in milliseconds …
+    /// The other clients' 99th percentile latency before the fault.
     pub others_before_ms: f64,
-    /// … and from then on.
+    /// The other clients' 99th percentile latency after the fault began.
     pub others_after_ms: f64,
 }
 
-/// What applications waited for one kind of operation, in milliseconds.
+/// Latency statistics for one kind of operation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Waits {
     pub kind: Kind,
     pub count: usize,
-    /// Half of them took no longer.
     pub median_ms: f64,
-    /// 99 of 100 took no longer.
     pub p99_ms: f64,
-    /// None took longer.
     pub longest_ms: f64,
 }
 
-/// One of the longest waits, and what became of the client's connection meanwhile.
+/// One of the slowest operations, with the connection events during it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LongWait {
     pub client: u16,
@@ -64,33 +61,32 @@ pub struct LongWait {
     pub from: f64,
     /// In seconds.
     pub took: f64,
-    /// What became of the connection, and when.
+    /// The connection events and their times.
     pub story: String,
 }
 
-/// How many long waits are told, each of another client.
+/// Number of slowest operations reported, at most one per client.
 const LONGEST: usize = 8;
 
 /// A run's result.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Report {
-    /// What was asked for.
     pub plan: Plan,
-    /// How long it took.
+    /// Duration of the run.
     pub seconds: f64,
-    /// Operations that were answered, that failed, and of which nobody knows.
+    /// Numbers of acknowledged, failed and unanswered operations.
     pub outcomes: [usize; 3],
-    /// Waits of the whole run.
+    /// Latency statistics for the whole run.
     pub waits: Vec<Waits>,
     pub longest: Vec<LongWait>,
-    /// Each property and what it came to.
+    /// The name and verdict of each invariant.
     pub verdicts: Vec<(String, Verdict)>,
     pub faults: Vec<Told>,
     pub timeline: Vec<Second>,
 }
 
 impl Report {
-    /// Of what was noted.
+    /// Summarizes a record.
     pub fn new(plan: &Plan, seconds: f64, record: &Record, verdicts: Vec<(&'static str, Verdict)>) -> Self {
         let count = |outcome| record.operations.iter().filter(|one| one.outcome == outcome).count();
         let tell = |number: usize| {
@@ -117,12 +113,12 @@ impl Report {
         }
     }
 
-    /// Whether no property is known to be broken.
+    /// Whether no invariant was violated.
     pub fn is_green(&self) -> bool {
         !self.verdicts.iter().any(|(_, verdict)| verdict.is_broken())
     }
 
-    /// For people.
+    /// Formats the report as Markdown.
     pub fn markdown(&self) -> String {
         let Plan { scenario, seed, clients, .. } = &self.plan;
         let result = if self.is_green() { "all held" } else { "**broken**" };
@@ -166,7 +162,7 @@ impl Report {
     /// Writes `report.md`, `report.json` and `timeline.svg`.
     ///
     /// # Errors
-    /// When they cannot be written there.
+    /// Fails if the files cannot be written.
     pub fn write(&self, directory: &Path) -> Result<()> {
         fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
         fs::write(directory.join("report.md"), self.markdown())?;

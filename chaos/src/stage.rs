@@ -1,6 +1,7 @@
-//! Where a scenario takes place: a fleet with its clients at work, the time it has, and chance.
+//! The context of a running scenario: the cluster, its clients, the deadline and the random generator.
 //!
-//! Owns the watching: processes, counters, who gets answers. Faults are done through it, so that what was done is noted with whom it concerns.
+//! [`Stage`] also monitors processes, counters and client liveness. Faults report to it, so that each is recorded with
+//! the clients that it affects.
 
 use std::{
     collections::BTreeSet,
@@ -22,9 +23,9 @@ use crate::{
     workload::{crowd::Crowd, kernels::Kernels},
 };
 
-/// Between two looks at processes and counters.
+/// Interval between samples of processes and counters.
 const LOOK: Duration = Duration::from_secs(2);
-/// A client that waits for longer, once a fault is over, waits for ever.
+/// A client that gets no reply for this long after a fault counts as hung.
 const SILENCE: Duration = Duration::from_secs(60);
 
 /// Set by a signal that asks the harness to end.
@@ -33,29 +34,28 @@ pub static INTERRUPTED: AtomicBool = AtomicBool::new(false);
 #[derive(Debug)]
 pub struct Stage<'net> {
     pub fleet: Fleet<'net>,
-    /// Who works with it …
+    /// The light clients.
     pub crowd: Crowd,
-    /// … and the real kernels among them, whose numbers follow.
+    /// The kernel clients, which are numbered after the light clients.
     pub kernels: Kernels<'net>,
-    /// Chance of the scenario's own.
+    /// The generator for the scenario's own choices.
     pub random: Random,
-    /// Where everything is noted.
     pub recorder: Arc<Recorder>,
-    /// When no new fault begins.
+    /// No fault starts after this time.
     pub end: Instant,
-    /// How many light clients.
+    /// Number of light clients.
     pub clients: u16,
-    /// The ring that nodes went by when they were last looked at, and when that was.
+    /// The highest ring epoch seen, and the time of the last poll.
     pub(super) ring: Option<(u64, u64)>,
-    /// What the source has read out before its last restart, and since.
+    /// Bytes read from the source before its last restart, and since.
     pub(super) source_read: (u64, u64),
 }
 
 impl Stage<'_> {
-    /// Lets time pass, with an eye on everything.
+    /// Sleeps for `time` while taking samples.
     ///
     /// # Errors
-    /// When the run was interrupted: then all that was made is to be taken away.
+    /// Fails if the run was interrupted, so that the caller cleans up.
     pub fn pass(&mut self, time: Duration) -> Result<()> {
         let until = Instant::now() + time;
         loop {
@@ -69,13 +69,13 @@ impl Stage<'_> {
         }
     }
 
-    /// Somewhere between two times.
+    /// Picks a random duration between `from` and `to`.
     pub fn some_time(&mut self, from: Duration, to: Duration) -> Duration {
         let span = (to - from).as_millis() as u64;
         from + Duration::from_millis(self.random.below(span + 1))
     }
 
-    /// A node that runs.
+    /// Picks a random running node.
     pub fn any_node(&mut self) -> usize {
         let running = self.fleet.running();
         *self.random.pick(&running)
@@ -96,7 +96,7 @@ impl Stage<'_> {
         all.filter(|(_, address)| served.contains(address)).map(|(client, _)| client).collect()
     }
 
-    /// Something is about to be done to nodes. Returns its number, for [`Stage::is_over`].
+    /// Records the start of a fault on `nodes`. Returns its index for [`Stage::is_over`].
     pub fn begins(&mut self, what: &str, nodes: &[usize]) -> usize {
         let mut concerned = self.clients_at(nodes);
         let mounted = concerned.len();
@@ -112,23 +112,23 @@ impl Stage<'_> {
         })
     }
 
-    /// What was begun under this number has been undone.
+    /// Records the end of the fault with this index.
     pub fn is_over(&self, number: usize) {
         let now = self.recorder.now_us();
         eprintln!("{:7.1} s  over", now as f64 / 1e6);
         self.recorder.note(|record| record.faults[number].until_us = Some(now));
     }
 
-    /// What came of it, beside the rest that is told of it.
+    /// Appends a remark to a fault's description.
     pub fn remark(&self, number: usize, remark: &str) {
         eprintln!("           {remark}");
         self.recorder.note(|record| record.faults[number].what += &format!("; {remark}"));
     }
 
-    /// Waits until the fleet is whole again and every client gets answers, and notes those who do not.
+    /// Waits until the cluster has converged and every light client gets replies, and records clients that hang.
     ///
     /// # Errors
-    /// When the fleet does not become whole.
+    /// Fails if the cluster does not converge.
     pub fn settle(&mut self) -> Result<()> {
         self.fleet.wait_until_whole()?;
         let silent = self.crowd.silent(self.clients, SILENCE);
@@ -141,7 +141,7 @@ impl Stage<'_> {
         Ok(())
     }
 
-    /// The source is about to lose its counters.
+    /// Saves the source's read counter. Call it before restarting the source.
     pub fn source_forgets(&mut self) {
         self.take_samples();
         self.source_read = (self.source_read.0 + self.source_read.1, 0);
@@ -171,7 +171,7 @@ impl Stage<'_> {
         });
     }
 
-    /// The newest ring that a node goes by. One that stands still is not asked: nothing here may take long.
+    /// Returns the highest ring epoch of any node. Frozen nodes are skipped, because sampling must not block.
     fn ring_epoch(&self) -> Option<u64> {
         let nodes = self.fleet.running().into_iter();
         let awake = nodes.filter(|node| self.fleet.process(*node).is_some_and(|process| !is_stopped(process)));

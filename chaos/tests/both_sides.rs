@@ -1,5 +1,5 @@
-//! A cache in front of a real kernel NFS server (nfsd on a tmpfs, in a guest), with a real kernel client, while others change the same
-//! files at the source: afterwards both sides have the same bytes, and what is new at the source is there at once.
+//! A kernel client mounts a cache of a kernel NFS server (nfsd on tmpfs, in a guest) while the same files change out of
+//! band. New files at the source must be visible at once, and both sides must end with the same contents.
 
 use anyhow::{Result, ensure};
 use forebay_chaos::lab::kernel_client::{Guest, KernelClient};
@@ -11,11 +11,11 @@ use std::time::Duration;
 const NFSD: &str = include_str!("guest/nfsd.sh");
 const THROUGH: &str = include_str!("guest/through.sh");
 const CHURN: &str = include_str!("guest/churn.py");
-/// Random changes on each side; `FOREBAY_LAB_CHANGES` asks for more.
+/// Number of random changes on each side. `FOREBAY_LAB_CHANGES` overrides it.
 const CHANGES: u32 = 300;
-/// Windows short enough to wait for: afterwards nothing older may be seen.
+/// Attribute timeouts short enough to wait out. No stale data may be visible afterwards.
 const OPTIONS: &str = "acregmin=1,acregmax=2,acdirmin=1,acdirmax=2";
-/// The client's own window, the cache's, and what a coarse clock at the source adds.
+/// The client's and the cache's attribute timeouts, plus the source's timestamp granularity.
 const WINDOWS: Duration = Duration::from_secs(8);
 
 #[test]

@@ -1,5 +1,4 @@
-//! The same checks by a real Linux kernel once more, of a Forebay that has all its files from another file server and caches them; and
-//! what a client sees of a source that goes away.
+//! Runs the `kernel_client` tests against a Forebay that caches another file server, and tests source failures.
 
 #[path = "kernel_client.rs"]
 mod checks;

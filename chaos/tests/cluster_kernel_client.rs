@@ -1,5 +1,5 @@
-//! The same checks by a real Linux kernel, of one node of a cluster of three, which owns a third of what it serves: the rest it asks the others.
-//! In each test the client's node has another place among them; `FOREBAY_CLUSTER_PLACE` (0, 1, 2) names one for all.
+//! Runs the `kernel_client` tests against one node of a three-node cluster, which owns a third of the files that it
+//! serves. The mounted node's index varies between tests, unless `FOREBAY_CLUSTER_PLACE` (0, 1 or 2) fixes it.
 
 #[path = "kernel_client.rs"]
 #[allow(dead_code, reason = "the checks are shared with other suites")]
@@ -14,12 +14,18 @@ use forebay_chaos::lab::{
     kernel::Kernel,
     net::Net,
     run,
-    server::{Behind, NODES, Server},
+    server::{Behind, Export, NODES, Server},
     switch::Switch,
 };
 
-/// Locks are the whole cluster's, and what one node's client wrote another's reads: record locks, `flock`, and a database that both change.
-/// `FOREBAY_INCREMENTS` says how many times each of them does (500 make a thousand transactions).
+/// An export whose clients may close files without a flush.
+fn export_without_quotas(directory: &Path) -> Vec<Export> {
+    let options = "rw,no_root_squash,delegations=on,source_quotas=none";
+    vec![Export { name: "/data", directory: directory.into(), options }]
+}
+
+/// Locks and writes are coherent across nodes: record locks, `flock`, and a database that both clients update.
+/// `FOREBAY_INCREMENTS` sets the number of transactions per client.
 #[test]
 fn two_clients_of_two_nodes_lock_and_share_a_database() -> Result<()> {
     let net = Net::create()?;
@@ -33,14 +39,14 @@ fn two_clients_of_two_nodes_lock_and_share_a_database() -> Result<()> {
     Ok(())
 }
 
-/// Linux 6.12 closes files without sending what is in them. Whoever reads them at another node has them whole.
+/// Linux 6.12 closes files unflushed under write delegations. A reader at another node must see them complete.
 #[test]
 fn what_a_client_has_closed_another_reads_at_another_node() -> Result<()> {
     const FILES: usize = 40;
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o777)?;
-    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 0)?;
+    let mut server = Server::start_in_cluster(&net, export_without_quotas(&data), 10, Behind::Forebay, 0)?;
     let boot = |role: &str, kernel: Kernel| {
         let guest = client(&net, include_str!("guest/ahead.sh")).variable("ROLE", role).variable("FILES", FILES);
         let port = server.companion_address(usize::from(role == "reader")).port();
@@ -61,7 +67,44 @@ fn what_a_client_has_closed_another_reads_at_another_node() -> Result<()> {
     Ok(())
 }
 
-/// A balancer gives a client's next connection to any node. Its home calls it there.
+/// The delegations and unflushed data of a Linux 6.12 client survive the failure of its home node.
+#[test]
+fn write_delegations_survive_a_failover() -> Result<()> {
+    const FILES: usize = 20;
+    let net = Net::create()?;
+    let tree = Tree::create()?;
+    let data = tree.directory("data", 0o777)?;
+    let mut server = Server::start_in_cluster(&net, export_without_quotas(&data), 60, Behind::Forebay, 0)?;
+    let switch = Switch::start(&net, server.companion_address(0))?;
+    let boot = |role: &str, kernel: Kernel, port: u16| {
+        let guest =
+            client(&net, include_str!("guest/ahead-failover.sh")).variable("ROLE", role).variable("FILES", FILES);
+        guest.variable("PORT", port).kernel(kernel).limit(Duration::from_secs(300)).boot(&net)
+    };
+    let mut writer = boot("writer", Kernel::V6_12, switch.port)?;
+    let mut reader = boot("reader", Kernel::UserMode, server.companion_address(2).port())?;
+    reader.wait_for("MARK ready")?;
+    writer.wait_for("MARK written")?;
+    let held = server.counter(0, "forebay_delegations{kind=\"write\"}")?;
+    ensure!(held > FILES as u64, "the writer has only {held} write delegations");
+    ensure!(fs::read(data.join("held"))?.is_empty(), "the writer has nothing unsent");
+    server.kill9()?;
+    switch.turn(server.companion_address(1));
+    writer.signal("killed")?;
+    writer.wait_for("MARK closed")?;
+    reader.signal("closed")?;
+    reader.wait_for("MARK changed")?;
+    writer.signal("changed")?;
+    judge("the writer", writer.wait()?)?;
+    judge("the reader", reader.wait()?)?;
+    let count = |name| (1..NODES).map(|node| server.counter(node, name)).sum::<Result<u64>>();
+    ensure!(count("forebay_delegations_recalled_total")? >= FILES as u64, "the delegations did not follow the writer");
+    ensure!(count("forebay_delegations_revoked_total")? == 0, "the writer has lost a delegation");
+    ensure!(fs::read_to_string(data.join("held"))? == "unsent\nalso unsent\n", "unsent data is missing at the source");
+    Ok(())
+}
+
+/// A balancer may send a client's next connection to any node. The home node must send callbacks through that node.
 #[test]
 fn a_client_returns_files_through_whatever_node_it_is_connected_to() -> Result<()> {
     let net = Net::create()?;
@@ -98,8 +141,8 @@ fn a_client_returns_files_through_whatever_node_it_is_connected_to() -> Result<(
     Ok(())
 }
 
-/// An export comes, becomes read-only, and goes, under a kernel that has mounted the root once. What it is told at another node than the one that
-/// it mounted holds at its own.
+/// An export is added, made read-only and removed while a kernel has the root mounted. Changes made at one node must
+/// take effect at the mounted node.
 #[test]
 fn exports_come_change_and_go_under_a_mounted_root() -> Result<()> {
     let net = Net::create()?;
@@ -135,7 +178,7 @@ fn exports_come_change_and_go_under_a_mounted_root() -> Result<()> {
     Ok(())
 }
 
-/// A large file's parts come straight from the nodes that own them, and hardly anything of it through the node that the client has mounted.
+/// With pNFS, a large file is read directly from its stripe owners, and almost none is proxied by the mounted node.
 #[test]
 fn a_large_file_is_read_straight_from_its_owners() -> Result<()> {
     const SIZE: u64 = 320 << 20;
@@ -160,7 +203,7 @@ fn a_large_file_is_read_straight_from_its_owners() -> Result<()> {
     ensure!(straight.iter().sum::<u64>() >= SIZE / 100 * 95, "straight from the nodes: {straight:?}");
     ensure!(straight.iter().filter(|bytes| **bytes > 0).count() > 1, "from one alone: {straight:?}");
     ensure!(read[0] - straight[0] <= SIZE / 100 * 5, "{} bytes through the node it mounted", read[0] - straight[0]);
-    // The same without a word of theirs: what the mounted node sends is what it owns, and hardly more.
+    // Confirm with packet counters that the mounted node sends little more than its own stripes.
     ensure!(sent[0] <= straight[0] + SIZE / 100 * 5, "the node that it mounted sent {} bytes", sent[0]);
     ensure!(sent.iter().sum::<u64>() >= SIZE, "the file was read, and {sent:?} bytes were sent");
     guest.signal("changed")?;
@@ -175,8 +218,8 @@ fn latest_copy(tree: &Path) -> Result<std::path::PathBuf> {
     copies.filter(|path| path.extension().is_some_and(|is| is == "copy")).max().context("a copy on the source")
 }
 
-/// All nodes and all their disks are lost while a client writes, with a lock held. It never unmounts: it goes on against a fleet that was made of the
-/// copy on the source, with its old handles, and has its lock back.
+/// All nodes and disks are lost while a client writes under a lock. After a restore from the backup on the source, the
+/// client continues with its old filehandles and reclaims its lock, without remounting.
 #[test]
 fn a_client_outlives_the_whole_fleet() -> Result<()> {
     let net = Net::create()?;
@@ -185,7 +228,7 @@ fn a_client_outlives_the_whole_fleet() -> Result<()> {
     let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 1)?;
     let mut guest = client(&net, WRITER).variable("VERSION", "4.2").limit(Duration::from_secs(300)).boot(&net)?;
     more_acknowledged(&mut guest, 20)?;
-    // The copy that has the client: it is written a second or two after the client came.
+    // Wait for a backup that includes the client record, which is written a second or two after the mount.
     std::thread::sleep(Duration::from_secs(5));
     let copy = latest_copy(&data)?;
     let before = acknowledged(&guest);

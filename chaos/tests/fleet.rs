@@ -1,7 +1,7 @@
-//! Nodes as instances of an Auto Scaling group: real processes, each with a metadata service of its own, and an emulator of AWS that holds
-//! instances in lifecycle hooks and lets a role do only what its policy says (`deploy/tests/group.py`).
+//! Runs nodes as instances of an Auto Scaling group. Each process has its own metadata service, and an AWS emulator
+//! (`deploy/tests/group.py`) implements lifecycle hooks and enforces the IAM policy.
 //!
-//! Three instances are on demand and one is Spot. Times are printed; programs under test are built for debugging.
+//! Three instances are on-demand and one is Spot. The printed times are those of debug builds.
 
 use std::{
     path::Path,
@@ -22,15 +22,15 @@ use forebay_node::{
 };
 
 const SPOT: usize = 3;
-/// How long hooks wait without a sign.
+/// Lifecycle hook timeout without a heartbeat.
 const HOOK_SECONDS: u32 = 60;
-/// What AWS gives a Spot instance.
+/// The Spot interruption notice period.
 const NOTICE: Duration = Duration::from_secs(120);
 
 #[test]
 fn instances_come_serve_through_troubles_and_go() -> Result<()> {
     let net = Net::create()?;
-    // What the Terraform module gives the nodes' role; it has all that a node asks for, or this fails.
+    // Use the Terraform module's node policy, so that the test fails if it lacks a permission.
     let policy = Path::new("../deploy/terraform/node-policy.json").to_owned();
     let life_cycles = vec!["on-demand", "on-demand", "on-demand", "spot"];
     let group = Some(group::Options { life_cycles, hook_seconds: HOOK_SECONDS, policy, secrets: Vec::new() });
@@ -38,7 +38,7 @@ fn instances_come_serve_through_troubles_and_go() -> Result<()> {
     let mut fleet = Fleet::start(&net, Options { nodes: 4, group, ..Options::default() })?;
     println!("the fleet is whole after {:.1} s", began.elapsed().as_secs_f64());
     come(&fleet)?;
-    // It takes a while until a node that has nothing to ask asks again.
+    // Inject the errors early, because an idle node calls AWS infrequently.
     make_troubles(&fleet)?;
     serve_without_metadata(&fleet)?;
     only_be_at_risk(&fleet)?;
@@ -61,7 +61,7 @@ fn come(fleet: &Fleet<'_>) -> Result<()> {
     let spot = machine(fleet, SPOT);
     ensure!(spot.life_cycle == "spot" && spot.zone == "eu-west-1a", "{spot:?}");
     let own = fleet.members(SPOT).context("the Spot instance does not answer")?.me;
-    // It may have been the first to start, and have voted, and led, until there were others.
+    // If it started first, it may have been a voter and the leader until others joined.
     fleet.wait("the Spot instance follows, and three others vote", |fleet| {
         let Some(members) = fleet.members(0) else { return false };
         let votes = members.nodes.iter().filter(|member| member.role != "learner").count();
@@ -69,7 +69,7 @@ fn come(fleet: &Fleet<'_>) -> Result<()> {
     })
 }
 
-/// AWS answers three nodes with an error, and the fourth not at all.
+/// Makes AWS calls return errors for three nodes and time out for the fourth.
 fn make_troubles(fleet: &Fleet<'_>) -> Result<()> {
     for (node, kind) in [(0, "throttled"), (1, "failing"), (2, "expired")] {
         fleet.group()?.trouble(fleet.net(), &machine(fleet, node).instance, kind)?;
@@ -77,7 +77,7 @@ fn make_troubles(fleet: &Fleet<'_>) -> Result<()> {
     fleet.filter(SPOT, &["ip saddr 10.72.0.1 tcp sport 5000 drop".to_owned()])
 }
 
-/// Whatever becomes of AWS, all nodes serve, and say what does not work and why.
+/// Checks that all nodes keep serving while AWS calls fail, and report the reason.
 fn serve_through_troubles(fleet: &Fleet<'_>) -> Result<()> {
     let (net, group) = (fleet.net(), fleet.group()?);
     let expected = [(0, "throttled"), (1, "failing"), (2, "credentials"), (SPOT, "unreachable")];
@@ -100,7 +100,7 @@ fn serve_through_troubles(fleet: &Fleet<'_>) -> Result<()> {
         fleet.running().into_iter().all(|node| machine(fleet, node).troubles.is_empty())
     })?;
     for (node, reason) in expected {
-        // Told once, however often it was tried.
+        // The failure is not logged for every retry.
         let told =
             fleet.log(node).lines().filter(|line| line.contains("goes on without") && line.contains(reason)).count();
         ensure!((1..=3).contains(&told), "node {node} told {told} times:\n{}", fleet.log(node));
@@ -108,7 +108,7 @@ fn serve_through_troubles(fleet: &Fleet<'_>) -> Result<()> {
     Ok(())
 }
 
-/// So they do when the metadata service is gone; and one that has forgotten its tokens is no trouble at all.
+/// Checks that nodes keep serving without the metadata service, and renew invalidated tokens silently.
 fn serve_without_metadata(fleet: &Fleet<'_>) -> Result<()> {
     fleet.metadata(0)?.forget_tokens();
     fleet.metadata(1)?.be_silent(true);
@@ -123,7 +123,7 @@ fn serve_without_metadata(fleet: &Fleet<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A recommendation to rebalance is the group's business.
+/// Checks that a node reports a rebalance recommendation but leaves the action to the group.
 fn only_be_at_risk(fleet: &Fleet<'_>) -> Result<()> {
     let told = r#"{"noticeTime": "2026-01-01T00:00:00Z"}"#;
     fleet.metadata(SPOT)?.say("events/recommendations/rebalance", Some(told.into()));
@@ -133,7 +133,7 @@ fn only_be_at_risk(fleet: &Fleet<'_>) -> Result<()> {
     all_serve(fleet)
 }
 
-/// The group lets an instance go, or AWS takes it away and the group notices: the node hands over, and completes the hook in time.
+/// Terminates an instance, optionally with a Spot notice. Checks that the node drains and completes the hook in time.
 fn go(fleet: &mut Fleet<'_>, node: usize, notice: Option<Duration>) -> Result<()> {
     let instance = machine(fleet, node).instance;
     let began = Instant::now();
@@ -157,7 +157,7 @@ fn go(fleet: &mut Fleet<'_>, node: usize, notice: Option<Duration>) -> Result<()
     all_serve(fleet)
 }
 
-/// Once a minute each node tells CloudWatch how it is.
+/// Checks the metrics that each node publishes to CloudWatch once a minute.
 fn publish(fleet: &Fleet<'_>) -> Result<()> {
     let mut told = Vec::new();
     fleet.wait("CloudWatch has figures", |fleet| {
@@ -186,7 +186,7 @@ fn completed(fleet: &Fleet<'_>, node: usize) -> Result<Event> {
     events.iter().find(|event| event.what.starts_with("completed")).cloned().with_context(|| format!("{events:?}"))
 }
 
-/// Every node that runs is healthy, and reads what has only just been written at the source.
+/// Checks that every running node is healthy and can read a file just written at the source.
 fn all_serve(fleet: &Fleet<'_>) -> Result<()> {
     for node in fleet.running() {
         let name = format!("{node}-{}", fleet.log(node).len());
@@ -200,7 +200,7 @@ fn all_serve(fleet: &Fleet<'_>) -> Result<()> {
 
 fn read(fleet: &Fleet<'_>, node: usize, name: &str) -> Result<Vec<u8>> {
     let (address, clients) = (fleet.address(node).to_string(), fleet.clients().to_owned());
-    // A thread of its own: whoever enters a network stays there.
+    // Use a temporary thread, because entering a namespace is permanent.
     let reading = move || {
         enter(&clients)?;
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {

@@ -1,7 +1,8 @@
-//! The image of a node, made as Packer makes it, boots as one more instance of a group, and outlives what happens to instances.
+//! Builds the node image as Packer does, boots it as an extra instance of a group, and checks that it survives a
+//! reboot, a power failure and new disks.
 //!
-//! Everything is as on EC2 but for what `deploy/tests/machine/image` names. Times are printed; the machine is emulated, and programs are built
-//! for debugging.
+//! `deploy/tests/machine/image` lists the differences from EC2. The printed times are for an emulated machine and debug
+//! builds.
 
 use std::{
     fs,
@@ -22,9 +23,9 @@ use forebay_chaos::lab::{
 };
 use forebay_node::admin::Status;
 
-/// For a boot, in which cloud-init and a Debian system's services start as well.
+/// Boot timeout, including cloud-init and Debian's services.
 const BOOT: Duration = Duration::from_secs(300);
-/// For a command inside.
+/// Timeout for a command in the machine.
 const SOON: Duration = Duration::from_secs(60);
 const TOKEN: &str = "a token for the laboratory";
 const FILES: usize = 8;
@@ -61,7 +62,7 @@ fn an_image_becomes_a_node_and_stays_one() -> Result<()> {
     let kept = cached(&fleet, &machine)?;
     ensure!(kept > 0, "nothing is on the machine's disks");
 
-    // The session may end before it says so.
+    // The reboot may close the session before the command returns.
     let _ = machine.run("systemctl reboot", SOON);
     machine.wait_for_end(BOOT)?;
     serves_after(&fleet, &mut machine, "a reboot")?;
@@ -82,7 +83,7 @@ fn an_image_becomes_a_node_and_stays_one() -> Result<()> {
     is_in_order(&machine)
 }
 
-/// The image's disk, and what Terraform has its machines told.
+/// Builds the disk image. Returns its path and the user data that Terraform generates.
 fn image() -> Result<(PathBuf, String)> {
     let (forebay, tools) = (forebay_binary()?, group::tools()?);
     let told = tools.join("user-data");
@@ -95,7 +96,7 @@ fn image() -> Result<(PathBuf, String)> {
     Ok((disk, told))
 }
 
-/// The same with this laboratory's cluster, and AWS where it is here.
+/// Adapts the user data to the test's cluster name and AWS endpoint.
 fn for_this_lab(user_data: &str, fleet: &Fleet<'_>) -> Result<String> {
     let mut told = user_data.to_owned();
     let endpoint = format!("AWS_ENDPOINT_URL={}\n    AWS_REGION=", fleet.group()?.endpoint());
@@ -126,7 +127,7 @@ fn serves_after(fleet: &Fleet<'_>, machine: &mut Machine<'_>, what: &str) -> Res
     Ok(())
 }
 
-/// What an operator would see who logs in.
+/// Checks the machine's services, listening ports and journal.
 fn is_in_order(machine: &Machine<'_>) -> Result<()> {
     for (line, expected) in [
         ("systemctl --failed --plain --no-legend", ""),
@@ -142,7 +143,7 @@ fn is_in_order(machine: &Machine<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A kernel mounts the machine and finds every file as it is at the source.
+/// Mounts the machine from a kernel client and compares every file with the source.
 fn read_all(fleet: &Fleet<'_>, machine: &Machine<'_>) -> Result<()> {
     let script = r#"
 ip route add default via "$GATEWAY"
@@ -159,7 +160,7 @@ umount /mnt
     Ok(())
 }
 
-/// Bytes that are on the machine's local disks, once all that was read is written.
+/// Returns the bytes in the NVMe store once its write queue is empty.
 fn cached(fleet: &Fleet<'_>, machine: &Machine<'_>) -> Result<u64> {
     let began = Instant::now();
     loop {

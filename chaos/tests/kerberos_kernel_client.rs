@@ -1,5 +1,5 @@
-//! A real Linux client whose users prove by Kerberos who they are, at a fleet behind a balancer: the daemon that makes its contexts and the kernel that
-//! uses them have connections of their own, which may lead to different nodes.
+//! A Linux client authenticates its users with Kerberos to a cluster behind a balancer. rpc.gssd creates GSS contexts
+//! and the kernel uses them over separate connections, which may reach different nodes.
 
 use std::{
     fs,
@@ -20,7 +20,7 @@ use forebay_chaos::lab::{
 };
 
 const GUEST: &str = include_str!("guest/kerberos.sh");
-/// Users that every Debian has.
+/// Users that exist on every Debian system.
 const USERS: [(&str, u32); 2] = [("daemon", 1), ("bin", 2)];
 const LARGE_LINES: usize = 60_000;
 
@@ -30,7 +30,7 @@ fn write(file: &Path, text: &str, (owner, mode): (u32, u32)) -> Result<()> {
     Ok(fs::set_permissions(file, fs::Permissions::from_mode(mode))?)
 }
 
-/// How often a user's work was done.
+/// Counts the iterations that a user has completed.
 fn done(guest: &Guest<'_>, user: &str) -> usize {
     let mark = format!("did {user} ");
     guest.console().lines().filter(|line| line.starts_with(&mark)).count()
@@ -70,7 +70,7 @@ fn two_users_read_what_is_theirs_and_go_on_when_a_node_dies() -> Result<()> {
     fleet.kill_node(home);
     let killed = Instant::now();
     let before = USERS.map(|(user, _)| (user, done(&guest, user)));
-    // First what is not among those that may have been on their way already.
+    // Wait for two iterations first, since one may already have been in flight.
     for more in [2, 20] {
         for (user, before) in before {
             guest.wait_for(&format!("did {user} {}", before + more))?;
@@ -83,7 +83,7 @@ fn two_users_read_what_is_theirs_and_go_on_when_a_node_dies() -> Result<()> {
     outcome.output.lines().filter(|line| !line.starts_with("did ")).for_each(|line| println!("{line}"));
     ensure!(outcome.status == 0 && outcome.output.contains("finished, 0 failed"), "it ended with {}", outcome.status);
     ensure!(!outcome.output.contains("FAIL"), "somebody did not go on");
-    // The machine's key is what ends its session; where it does not the client is busy.
+    // The client destroys its session with the machine credential. If that fails, DESTROY_CLIENTID finds it busy.
     for node in fleet.running() {
         let metrics = fleet.ask(fleet.address(node), "/metrics")?;
         let relayed = metrics.lines().find(|line| line.starts_with("forebay_nfs_relayed_total "));

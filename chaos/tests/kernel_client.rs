@@ -1,5 +1,6 @@
-//! A real Linux kernel mounts the server and is asked what an application would notice. Each test has a network, a server and guests of
-//! its own, so they may run side by side. What a guest checks is in `guest/*.sh`; here is who runs when, and what happens to the server.
+//! A Linux kernel mounts the server and checks the behaviour that applications see. Each test has its own network,
+//! server and guests, so tests can run in parallel. The checks are in `guest/*.sh`. This file sequences the guests and
+//! the server faults.
 //!
 //! `FOREBAY_LAB_SERVER=ganesha` runs the same checks against NFS-Ganesha.
 
@@ -28,11 +29,11 @@ const PAIR: &str = include_str!("guest/pair.sh");
 const DELEGATIONS: &str = include_str!("guest/delegations.sh");
 pub(crate) const WRITER: &str = include_str!("guest/writer.sh");
 
-/// Short, so that grace after a restart is short too; but a Linux client renews every five seconds at most, so less than eight would let
-/// each idle client's lease run out.
+/// A short lease keeps the grace period short. Linux renews at most every 5 s, so idle clients would lose a lease
+/// shorter than 8 s.
 const LEASE_SECONDS: u32 = 10;
 
-/// A server; in `cached_kernel_client` it is a cache, and has its files from NFS-Ganesha.
+/// Starts a server. In `cached_kernel_client`, it is a cache of NFS-Ganesha.
 pub(crate) fn start(net: &Net, exports: Vec<Export>) -> Result<Server<'_>> {
     start_behind(net, exports, Behind::Ganesha)
 }
@@ -41,14 +42,14 @@ fn is_cached() -> bool {
     module_path!().starts_with("cached")
 }
 
-/// As [`start`], with another source where there is one.
+/// Like [`start`], with the given source in the suites that use one.
 pub(crate) fn start_behind(net: &Net, exports: Vec<Export>, source: Behind) -> Result<Server<'_>> {
     start_with_lease(net, exports, source, LEASE_SECONDS)
 }
 
 fn start_with_lease(net: &Net, exports: Vec<Export>, source: Behind, lease_seconds: u32) -> Result<Server<'_>> {
     if is_cluster() {
-        // The client's node begins the cluster in one test, and comes late in another.
+        // Vary whether the mounted node starts first or joins later.
         static NEXT: AtomicUsize = AtomicUsize::new(0);
         let told = std::env::var(PLACE).ok().map(|place| place.parse::<usize>());
         let place = told.transpose().with_context(|| format!("{PLACE} is 0, 1 or 2"))?;
@@ -60,7 +61,7 @@ fn start_with_lease(net: &Net, exports: Vec<Export>, source: Behind, lease_secon
     Server::start_behind(net, exports, lease_seconds, behind, "")
 }
 
-/// Which of a cluster's nodes the client mounts; without it another one in each test.
+/// The variable that selects the mounted cluster node. If it is unset, the node varies between tests.
 const PLACE: &str = "FOREBAY_CLUSTER_PLACE";
 
 fn is_cluster() -> bool {
@@ -91,7 +92,7 @@ fn files_and_their_attributes() -> Result<()> {
         export("/elsewhere", &elsewhere, "rw,192.0.2.0/24"),
     ];
     let mut server = start(&net, exports)?;
-    // NFS-Ganesha 4.3 has no extended attributes, and a cache does not invent them.
+    // NFS-Ganesha 4.3 has no extended attributes, and the cache does not emulate them.
     let xattrs = if is_cached() { "no" } else { "yes" };
     let versions = if is_cached() || is_cluster() { "3 4.2" } else { "3 4.1 4.2" };
     let guest = client(&net, FILES).variable("HOST_TOTAL", total_bytes(&data)?).variable("XATTRS", xattrs);
@@ -112,7 +113,7 @@ fn directories_git_and_fio() -> Result<()> {
         fs::write(crowd.join(format!("stay-{number:05}")), "")?;
     }
     make_repository(tree.path(), &data.join("origin.git"))?;
-    // NFS-Ganesha 4.3 itself loses thousands of names from a listing while others come and go.
+    // Use Forebay as the source, because NFS-Ganesha 4.3 omits thousands of entries when listing a changing directory.
     let mut server = start_behind(&net, plain_export(&data), Behind::Forebay)?;
 
     let over = AtomicBool::new(false);
@@ -143,11 +144,11 @@ fn what_one_client_does_to_files_of_another() -> Result<()> {
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o777)?;
     let inherits = tree.directory("data/inherits", 0o777)?;
-    // u::rwx g::rwx o::r-x, for what is made in it.
+    // Default ACL: u::rwx g::rwx o::r-x.
     let acl = "0x0200000001000700ffffffff04000700ffffffff20000500ffffffff";
     run(Command::new("setfattr").args(["-n", "system.posix_acl_default", "-v", acl]).arg(&inherits))?;
     let mut server = start_behind(&net, plain_export(&data), Behind::Forebay)?;
-    // In a cluster they are at different nodes.
+    // In a cluster, the two mounts use different nodes.
     let ports = (0..NODES).map(|node| server.companion_address(node).port()).filter(|port| *port != 2049);
     let other = ports.max().filter(|_| is_cluster()).unwrap_or(2049);
     let guest = client(&net, OTHERS).variable("OTHER_PORT", other).limit(Duration::from_secs(120));
@@ -156,7 +157,7 @@ fn what_one_client_does_to_files_of_another() -> Result<()> {
     Ok(())
 }
 
-/// Calls that a client of NFSv4 made on account of files and directories so far, by operation.
+/// Returns the server's NFSv4 operation counts, excluding session overhead.
 fn calls(server: &Server<'_>) -> Result<BTreeMap<String, u64>> {
     const ABOUT_THE_SESSION: [&str; 3] = ["SEQUENCE", "PUTFH", "RECLAIM_COMPLETE"];
     let metrics = server.admin_get("/metrics")?;
@@ -168,14 +169,14 @@ fn calls(server: &Server<'_>) -> Result<BTreeMap<String, u64>> {
     Ok(counts.filter(|(operation, _)| !ABOUT_THE_SESSION.contains(&operation.as_str())).collect())
 }
 
-/// Those that it has made since.
+/// Returns the operation counts since `before`.
 fn calls_since(server: &Server<'_>, before: &BTreeMap<String, u64>) -> Result<BTreeMap<String, u64>> {
     let more = |(operation, count)| (before.get(&operation).map_or(count, |before| count - before), operation);
     let made = calls(server)?.into_iter().map(more).filter(|(count, _)| *count > 0);
     Ok(made.map(|(count, operation)| (operation, count)).collect())
 }
 
-/// A thousand files that a client has read before cost nothing; until somebody else changes one.
+/// Under read delegations, rereading a thousand files needs no RPC until another client changes one.
 #[test]
 fn files_that_were_opened_before_cost_no_call() -> Result<()> {
     let net = Net::create()?;
@@ -186,11 +187,11 @@ fn files_that_were_opened_before_cost_no_call() -> Result<()> {
         .try_for_each(|number| fs::write(set.join(number.to_string()), format!("{number}\n").repeat(number % 90)))?;
     let digest = run(Command::new("sh").current_dir(&data).args(["-c", "cat $(seq -f set/%g 0 999) | md5sum"]))?;
     let exports = vec![Export { name: "/data", directory: data, options: "rw,no_root_squash,delegations=read" }];
-    // A client gives back what it has not opened for two thirds of a lease.
+    // Linux returns a delegation that has been unused for two thirds of a lease.
     let lease_seconds = 3 * LEASE_SECONDS;
     let mut server = start_with_lease(&net, exports, Behind::Forebay, lease_seconds)?;
     let guest = client(&net, DELEGATIONS).variable("DIGEST", digest.split(' ').next().context("a digest")?);
-    // In a cluster whoever changes a file does so at another node.
+    // In a cluster, the writer uses another node.
     let guest = guest.variable("OTHER_PORT", if is_cluster() { server.companion_address(0).port() } else { 2049 });
     let mut guest = guest.limit(Duration::from_secs(200)).boot(&net)?;
     guest.wait_for("MARK known")?;
@@ -200,7 +201,7 @@ fn files_that_were_opened_before_cost_no_call() -> Result<()> {
     let made = calls_since(&server, &before)?;
     println!("the first time {before:?}, the second {made:?}");
     ensure!(made.is_empty(), "the second time: {made:?}");
-    // The client has been silent for longer than its lease, and what it had may be another's.
+    // Disconnect the client for longer than its lease, so that it may lose its delegations.
     let before = calls(&server)?;
     guest.cut_off(Duration::from_secs(u64::from(lease_seconds) + 10))?;
     guest.signal("lost")?;
@@ -215,7 +216,7 @@ fn files_that_were_opened_before_cost_no_call() -> Result<()> {
     Ok(())
 }
 
-/// A client lists a crowd, works with a repository of so many commits and verifies what it writes.
+/// Runs a client that lists a large directory, uses a Git repository of `commits` commits and verifies its writes.
 pub(crate) fn workloads(net: &Net, commits: usize) -> Result<()> {
     let version = if is_cached() || is_cluster() { "4.2" } else { "3" };
     let guest = client(net, WORKLOADS).variable("VERSION", version).variable("COMMITS", commits).memory_mb(256);
@@ -227,16 +228,16 @@ pub(crate) fn pair(net: &Net) -> Result<()> {
     pair_at(net, [2049, 2049], 40)
 }
 
-/// The same, each by a port of its own.
+/// Like [`pair`], with a separate server port for each client.
 pub(crate) fn pair_at(net: &Net, ports: [u16; 2], increments: usize) -> Result<()> {
-    // Each transaction waits for the other client's, and on a busy machine that takes a good part of a second.
+    // Each transaction waits for the other client's, which can take most of a second on a busy machine.
     let limit = Duration::from_secs(360 + increments as u64);
     let boot = |role: &str, version: &str| {
         let client = client(net, PAIR).variable("ROLE", role).variable("VERSION", version);
         let client = client.variable("PORT", ports[usize::from(role == "b")]);
         client.variable("INCREMENTS", increments).limit(limit).boot(net)
     };
-    // One of each version: locks are the file's, whatever its client speaks.
+    // Use different minor versions, since locks must conflict across them.
     let (mut a, mut b) = (boot("a", "4.2")?, boot("b", "4.1")?);
 
     a.wait_for("MARK locked")?;
@@ -304,7 +305,7 @@ pub(crate) fn plain_export(directory: &Path) -> Vec<Export> {
     vec![Export { name: "/data", directory: directory.into(), options: "rw,no_root_squash,delegations=on" }]
 }
 
-/// Prints what a guest said, and fails if a check did or if the script did not come to its end.
+/// Prints a guest's output, and fails if a check failed or the script did not finish.
 pub(crate) fn judge(who: &str, outcome: Outcome) -> Result<()> {
     println!("--- {who}, against {:?}\n{}", Kind::from_environment(), outcome.output);
     let failed: Vec<&str> = outcome.output.lines().filter(|line| line.starts_with("FAIL")).collect();
@@ -320,7 +321,8 @@ pub(crate) fn acknowledged(guest: &Guest) -> usize {
     last.and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 
-/// Waits for so many further lines. A client asks a silent server again after 10 s, and grace is a lease long: a minute is ample.
+/// Waits for `further` more acknowledged lines. A client retries after 10 s and the grace period is one lease, so a
+/// minute is ample.
 pub(crate) fn more_acknowledged(guest: &mut Guest, further: usize) -> Result<()> {
     let goal = acknowledged(guest) + further;
     let began = Instant::now();
@@ -335,7 +337,7 @@ pub(crate) fn more_acknowledged(guest: &mut Guest, further: usize) -> Result<()>
     Ok(())
 }
 
-/// Makes and removes names in a directory behind the server's back until told otherwise.
+/// Creates and removes names out of band until `over` is set.
 fn churn(directory: &Path, over: &AtomicBool) {
     let mut turn = 0;
     while !over.load(Ordering::Relaxed) {
@@ -350,7 +352,8 @@ fn churn(directory: &Path, over: &AtomicBool) {
 /// How many commits the repository has.
 pub(crate) const COMMITS: usize = 12;
 
-/// The same, where each change is two messages between nodes more: in debug builds on two processors that is most of the time that all tests take.
+/// Halves [`COMMITS`] in a cluster, where each mutation costs two more peer messages. In debug builds on two CPUs, this
+/// would otherwise dominate the test time.
 fn commits() -> usize {
     if is_cluster() { COMMITS / 2 } else { COMMITS }
 }
@@ -396,7 +399,7 @@ fn total_bytes(directory: &Path) -> Result<u64> {
     Ok(blocks.parse::<u64>()? * size.parse::<u64>()?)
 }
 
-/// A directory tree on disk that anybody may pass through, gone after the test.
+/// A world-searchable temporary directory tree.
 pub(crate) struct Tree(tempfile::TempDir);
 
 impl Tree {

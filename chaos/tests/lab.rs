@@ -1,4 +1,4 @@
-//! The lab itself: a guest says what its script said, and one that takes too long leaves nothing behind.
+//! Tests of the harness itself: guest output is captured, and a guest that times out leaves no process behind.
 
 use anyhow::{Result, ensure};
 use forebay_chaos::lab::kernel_client::KernelClient;
@@ -17,14 +17,14 @@ fn a_guest_runs_a_script_and_can_be_told_things() -> Result<()> {
     let outcome = guest.wait()?;
     ensure!(outcome.status == 1, "{outcome:?}");
     let expected = format!("value: {value}\nFAIL guess: expected '1', found '2'\nok gone\nfinished, 1 failed\n");
-    // A check that is well ends with when it was.
+    // A passing check ends with a timestamp, which is stripped here.
     let timeless: String =
         outcome.output.lines().map(|line| format!("{}\n", line.split(" @").next().unwrap_or(line))).collect();
     ensure!(timeless == expected, "{outcome:?}");
     Ok(())
 }
 
-/// The user-mode kernel's remedy for processors with AMX does no harm on others.
+/// The User-Mode Linux workaround for CPUs with AMX is harmless on other CPUs.
 #[test]
 fn a_guest_boots_with_all_of_the_processors_state() -> Result<()> {
     let net = Net::create()?;

@@ -1,12 +1,12 @@
-//! A short selection of scenarios, for everybody's `make test`: one after the other, about six minutes in all. `docs/chaos.md` says how to
-//! run the others, and for longer. `FOREBAY_CHAOS_SEED` decides what chance picks (1 otherwise).
+//! A selection of scenarios for `make test`, run sequentially in about six minutes. `docs/chaos.md` explains how to run
+//! the others, and for longer. `FOREBAY_CHAOS_SEED` sets the seed (default 1).
 //!
-//! Programs under test are built for debugging here, and other things run beside them: times may be four times what they should be.
+//! Latency limits are multiplied by four, because these are debug builds on a shared machine.
 
 use anyhow::{Result, ensure};
 use forebay_chaos::scenarios::run::{Plan, run};
 
-/// Deaths, a machine that is taken away, one that stands still, a partition, a source that restarts.
+/// Scenario names, each with its number of kernel clients.
 const SELECTION: &[(&str, u16)] =
     &[("kill-home", 2), ("spot-drain", 1), ("stop-cont", 0), ("partition", 0), ("source-restart", 0)];
 
@@ -25,14 +25,14 @@ fn a_selection_of_scenarios_holds() -> Result<()> {
             nconnect: 1,
             patience: 4.0,
             node_options: Vec::new(),
-            // Of one that hands its clients over.
+            // Use TLS in the scenario that migrates clients.
             encrypted: *scenario == "spot-drain",
             old: None,
         };
         let report = run(&plan, None)?;
         let told = report.markdown();
         if report.is_green() {
-            // What held is a line, so that what did not is found.
+            // Print one line for a pass, so that failures stand out.
             println!("{}", told.lines().next().unwrap_or_default());
             continue;
         }

@@ -1,4 +1,4 @@
-//! What people have today: the kernel that distributions ship, unchanged, as a client of a cache and as the file server behind one.
+//! Tests an unmodified distribution kernel as the client of a cache and as its source.
 
 use std::{fs, net::SocketAddr, time::Duration};
 
@@ -35,7 +35,7 @@ fn a_users_session_on_linux_6_12() -> Result<()> {
     Ok(())
 }
 
-/// Its server answers only the first READ of a COMPOUND right.
+/// The Linux 6.12 server returns correct data only for the first READ of a COMPOUND.
 #[test]
 fn small_files_of_a_linux_6_12_file_server() -> Result<()> {
     let net = Net::create()?;

@@ -1,4 +1,4 @@
-//! A real Linux client encrypts what it says to servers (RFC 9289), and whoever listens learns nothing.
+//! A Linux client uses RPC-with-TLS (RFC 9289), and a packet capture must reveal no file names or data.
 
 use std::{
     fs,
@@ -37,7 +37,7 @@ const TLS_NODE: &str = include_str!("guest/tls-node.sh");
 const TLS_TO_NODE: &str = include_str!("guest/tls-to-node.sh");
 const LEASE_SECONDS: u32 = 10;
 const DAY: Duration = Duration::from_secs(86_400);
-/// In every line of a large file, so that no end of a packet hides it.
+/// Repeated in every line of a large file, so that packet boundaries cannot hide it.
 const SECRET: &str = "unheard of by anybody else";
 const LARGE_LINES: usize = 120_000;
 /// Large enough for a layout.
@@ -93,7 +93,7 @@ fn a_client_that_encrypts() -> Result<()> {
         let copy = fs::read_to_string(unheard.join(format!("large-{security}")))?;
         ensure!(copy == large, "{security}: the server has other bytes than the client wrote");
     }
-    // Who listens does hear what is said in the clear.
+    // Confirm that the capture does see plaintext traffic.
     ensure!(wire.shows("spoken to all"), "the listener is deaf");
     ensure!(wire.bytes() > 4 * large.len(), "it heard only {} bytes", wire.bytes());
     ensure!(!wire.shows("unheard"), "names or bytes of files crossed the network in the clear");
@@ -106,7 +106,7 @@ fn a_client_that_encrypts() -> Result<()> {
     Ok(())
 }
 
-/// Neither a layout nor another mount of the same client leads it to say in the clear what it was told to encrypt.
+/// Neither a layout nor a second mount may cause a TLS mount's data to be sent in plaintext.
 #[test]
 fn a_client_that_encrypts_is_not_led_astray() -> Result<()> {
     let net = Net::create()?;
@@ -132,7 +132,7 @@ fn a_client_that_encrypts_is_not_led_astray() -> Result<()> {
     Ok(())
 }
 
-/// This machine's kernel may have no TLS, so the node runs in a guest too.
+/// The host kernel may lack kTLS, so the node also runs in a guest.
 #[test]
 fn a_node_whose_kernel_encrypts() -> Result<()> {
     let net = Net::create()?;
@@ -163,7 +163,7 @@ fn a_node_whose_kernel_encrypts() -> Result<()> {
     judge(&outcome)
 }
 
-/// Makes a call within TLS, and then says what is no data: that it goes, or that it takes other keys. Either has the node close the connection.
+/// Makes a call over TLS, then sends close_notify or, if `wants_keys`, KeyUpdate. The node must close the connection.
 async fn parts(stream: std::net::TcpStream, authority: &Authority, wants_keys: bool) -> Result<()> {
     stream.set_nonblocking(true)?;
     let (stream, name) = (TcpStream::from_std(stream)?, "cache.example".try_into()?);
@@ -183,7 +183,7 @@ async fn parts(stream: std::net::TcpStream, authority: &Authority, wants_keys: b
     } else {
         stream.shutdown().await?;
     }
-    // The node says no word of TLS when it closes a connection.
+    // The node closes the connection without close_notify, so an error is acceptable too.
     let end = stream.read(&mut answer).await;
     ensure!(!matches!(end, Ok(1..)), "it says more: {end:?}");
     Ok(())
@@ -193,7 +193,7 @@ fn secrets(lines: usize) -> String {
     (0..lines).map(|number| format!("{number} {SECRET}\n")).collect()
 }
 
-/// Puts a certificate for servers into a directory, and says how they are to use it.
+/// Writes a server certificate, key and CA into `home`, and returns the server's TLS arguments.
 fn server_arguments(home: &Path, tls: &str, authority: &Authority) -> Result<Vec<String>> {
     let server = authority.issue(&["cache.example"], SystemTime::now() + 30 * DAY)?;
     let mut arguments = vec!["--tls".to_owned(), tls.to_owned()];
@@ -209,7 +209,7 @@ fn server_arguments(home: &Path, tls: &str, authority: &Authority) -> Result<Vec
     Ok(arguments)
 }
 
-/// A guest that can encrypt, and has the authority's certificate as `farm`.
+/// Creates a TLS-capable guest with the CA certificate in `farm.pem`.
 fn client(net: &Net, script: &str, authority: &Authority) -> Result<KernelClient> {
     let guest = KernelClient::new(script).kernel(Kernel::V6_12).variable("SERVER", net.server_address());
     with_tlshd(guest.memory_mb(512).file("farm.pem", &authority.certificate()))

@@ -1,23 +1,24 @@
-//! The tutorial, word for word, by a newcomer with a machine of his own: a guest that is file server, cache and client in one.
+//! Runs the tutorial's commands in one guest that acts as file server, cache and client.
 
 use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use forebay_chaos::lab::{kernel_client::KernelClient, net::Net, server::forebay_binary};
 
-/// What the machine has that a guest has not: places to write to.
+/// Makes the directories that the tutorial uses writable, then runs it.
 const MACHINE: &str =
     "for place in /srv /var/tmp /var/cache /var/lib /usr/local/bin; do mount -t tmpfs none $place; done
 ln -s /run/lab/forebay /usr/local/bin/forebay
 PATH=/usr/local/bin:$PATH exec bash /run/lab/tutorial
 ";
 
-/// Before all is ended: how often a node that was too slow was passed over, and the file server asked instead.
+/// Prints the number of hedged reads across all nodes. It runs before the tutorial's clean-up.
 const PASSED_OVER: &str = "for n in 1 2 3; do curl -s 127.0.0.1$n:9049/metrics; done |
 awk '/^forebay_peer_hedged_total/ { sum += $2 } END { print \"PASSED OVER\", sum + 0 }'
 ";
 
-/// The commands of each part but the first, which builds; each part says when it begins, and a command that fails ends it all.
+/// Extracts the commands of every section but the first, which builds Forebay. The script announces each section and
+/// stops at the first failure.
 fn commands(tutorial: &str) -> String {
     let mut script = String::from("set -e -m\n");
     let (mut part, mut is_code) = ("", false);
@@ -43,7 +44,7 @@ fn commands(tutorial: &str) -> String {
 #[test]
 fn a_newcomer_gets_through_the_tutorial() -> Result<()> {
     let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/tutorial.md"))?;
-    // A guest's processor is slow, and its disks are memory.
+    // Reduce the sizes, because a guest has a slow CPU and only tmpfs for disks.
     let mut script = commands(&text);
     for (theirs, ours) in [("500M", "50M"), ("--cache-size 4GiB", "--cache-size 256MiB")] {
         ensure!(script.contains(theirs), "the tutorial has no {theirs} any more");
@@ -58,7 +59,7 @@ fn a_newcomer_gets_through_the_tutorial() -> Result<()> {
         let told = outcome.output.lines().rev().find_map(|line| line.strip_prefix(what));
         Ok(told.with_context(|| format!("it does not tell {what}"))?.trim().parse()?)
     };
-    // A guest is slow enough for nodes to pass each other over: each time costs a chunk.
+    // A guest is slow enough to cause hedged reads, and each fetches one extra chunk.
     let (read, chunks) = (last("forebay_nfs_read_bytes_total ")?, last("PASSED OVER ")?);
     ensure!(read <= 1.02 * f64::from(50 << 20) + chunks * f64::from(1 << 20), "{read} bytes, {chunks} chunks");
     Ok(())

@@ -40,7 +40,7 @@ impl Lab {
 fn the_crate_nfs_rs_writes_and_reads_a_tree() -> Result<()> {
     let lab = Lab::create()?;
     let mut server = lab.serve()?;
-    // As 4.2 it sends a flag of EXCHANGE_ID that Linux's server refuses as well: docs/decisions/0006.
+    // With 4.2, nfs-rs sends an EXCHANGE_ID flag that the Linux server also rejects. See docs/decisions/0006.
     inside(&lab.net, || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(tree_through_nfs_rs(&lab, "4.1"))
@@ -79,7 +79,7 @@ async fn tree_through_nfs_rs(lab: &Lab, version: &str) -> Result<()> {
         ensure!(written == content.len() as u64, "{path}: {written} bytes written");
         ensure!(fs::read(directory.join(format!("file-{number}")))? == content, "{path} as the server has it");
     }
-    // What was made behind the client's back it must see too.
+    // The client must also see a file created directly on the server.
     fs::write(directory.join("from-the-server"), "told by nobody")?;
     mount.symlink_path("file-1", &format!("{base}/link")).await?;
     mount.rename_path(&format!("{base}/file-2"), &format!("{base}/renamed")).await?;
@@ -98,7 +98,7 @@ async fn tree_through_nfs_rs(lab: &Lab, version: &str) -> Result<()> {
     Ok(())
 }
 
-/// From nothing to two megabytes, more than one WRITE carries.
+/// Returns test data of 0 to about 2 MB, which is more than one WRITE carries.
 fn content(number: usize) -> Bytes {
     (0..number.pow(2) * 1400).map(|place| (place / 7 + number) as u8).collect()
 }

@@ -1,15 +1,16 @@
-//! `forebay-chaos`: does things to a fleet on this machine, and says what held. Needs root, for network namespaces.
+//! `forebay-chaos` injects faults into a local cluster and checks invariants. It needs root for network namespaces.
 
 use std::{
     path::{Path, PathBuf},
     process::ExitCode,
     sync::atomic::Ordering,
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand};
 use forebay_chaos::{
+    history,
     report::Report,
     scenarios::{
         ALL,
@@ -29,6 +30,8 @@ struct Cli {
 enum Command {
     /// Run a scenario; the exit status is 1 if something did not hold
     Run(RunArguments),
+    /// Check a seeded history against docs/consistency.md; the exit status is 1 if a guarantee was broken
+    History(HistoryArguments),
     /// What scenarios there are, one a line
     List,
     /// Run again what a report is of
@@ -39,6 +42,25 @@ enum Command {
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
     },
+}
+
+#[derive(Args)]
+struct HistoryArguments {
+    /// The first seed
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    seed: u64,
+    /// How many consecutive seeds to run
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    seeds: u64,
+    /// How long each run injects faults
+    #[arg(long, value_name = "M", default_value_t = 2.0)]
+    minutes: f64,
+    /// The forebay program to check [default: the one that was built with this one]
+    #[arg(long, value_name = "PATH")]
+    binary: Option<PathBuf>,
+    /// Write the nodes' logs of failed runs here
+    #[arg(long, value_name = "DIR", default_value = "chaos-report")]
+    out: PathBuf,
 }
 
 #[derive(Args)]
@@ -80,7 +102,7 @@ struct RunArguments {
     out: PathBuf,
 }
 
-/// Ends the run at its next step, so that namespaces, mounts and processes go in good order.
+/// Stops the run at its next step, so that namespaces, mounts and processes are cleaned up.
 extern "C" fn interrupt(_signal: libc::c_int) {
     INTERRUPTED.store(true, Ordering::Relaxed);
 }
@@ -103,6 +125,7 @@ fn main() -> ExitCode {
 
 fn obey(command: Command) -> Result<bool> {
     match command {
+        Command::History(arguments) => check_histories(&arguments),
         Command::List => {
             ALL.iter().for_each(|scenario| println!("{:18} {}", scenario.name, scenario.about));
             Ok(true)
@@ -137,6 +160,21 @@ fn obey(command: Command) -> Result<bool> {
             run_and_tell(&old.plan, &out.unwrap_or(beside))
         }
     }
+}
+
+fn check_histories(arguments: &HistoryArguments) -> Result<bool> {
+    let duration = Duration::try_from_secs_f64(arguments.minutes * 60.0).context("--minutes")?;
+    let binary = arguments.binary.as_ref().map(std::fs::canonicalize).transpose().context("the program of --binary")?;
+    let mut is_clean = true;
+    for seed in (arguments.seed..).take(arguments.seeds as usize) {
+        let mut options = history::Options::new(seed, duration);
+        options.binary.clone_from(&binary);
+        let report = history::run(&options, Some(&arguments.out.join(format!("history-{seed}"))));
+        let report = report.with_context(|| format!("seed {seed}"))?;
+        print!("{report}");
+        is_clean &= report.violations.is_empty();
+    }
+    Ok(is_clean)
 }
 
 fn run_and_tell(plan: &Plan, out: &Path) -> Result<bool> {

@@ -1,4 +1,4 @@
-//! Nodes' disks that fill up, or forget what they were given.
+//! Cache disk faults: a full disk and corrupted data.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -12,10 +12,10 @@ use anyhow::{Context, Result};
 
 use crate::stage::Stage;
 
-/// Bits that are flipped in a node's cache.
+/// Maximum number of bits flipped in a node's cache.
 const FLIPS: u64 = 2000;
 
-/// The disk that a node keeps its cache on is full for a while.
+/// Fills a node's cache disk for 12 s.
 pub fn full(stage: &mut Stage<'_>) -> Result<()> {
     let node = stage.any_node();
     let fault = stage.begins("the cache's disk is full:", &[node]);
@@ -29,7 +29,7 @@ pub fn full(stage: &mut Stage<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A node dies, bits of what it cached flip, and it starts again on that.
+/// Kills a node, flips bits in its cache files and restarts it.
 pub fn bit_rot(stage: &mut Stage<'_>) -> Result<()> {
     let node = stage.any_node();
     let fault = stage.begins("kill -9 and flipped bits in the cache:", &[node]);
@@ -56,7 +56,7 @@ fn flip(stage: &mut Stage<'_>, files: &[PathBuf]) -> Result<u64> {
     for path in files {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let length = file.metadata()?.len();
-        // Most of a store is empty at first: a place without data is no loss, and looked for again.
+        // A new store is mostly empty, so skip zero bytes and try another offset.
         for _ in 0..FLIPS * 20 {
             if length == 0 || flipped >= FLIPS {
                 break;

@@ -1,4 +1,4 @@
-//! Nodes that die, stop, are taken away, come and go.
+//! Node faults: crashes, freezes, Spot interruptions, scaling, upgrades and clock jumps.
 
 use std::time::{Duration, Instant};
 
@@ -7,15 +7,15 @@ use anyhow::{Context, Result, ensure};
 use crate::{lab::server::forebay_binary, stage::Stage};
 
 const SECOND: Duration = Duration::from_secs(1);
-/// How long a node may take to go when it may take its time: a Spot notice comes two minutes ahead.
+/// Timeout for a drain. A Spot notice arrives two minutes before termination.
 const DRAIN: Duration = Duration::from_secs(110);
 
-/// For how long clients may take to spread over new nodes.
+/// Timeout for clients to rebalance across new nodes.
 const EVEN_WITHIN: Duration = Duration::from_secs(60);
-/// Between a node's end in good order and its return: long enough to tell what each costs.
+/// Delay between a graceful shutdown and the restart, so that the cost of each can be measured separately.
 const GONE: Duration = Duration::from_secs(6);
 
-/// kill -9 of a node that clients are at; it comes back later.
+/// Kills a random home node with SIGKILL and restarts it later.
 pub fn kill_home(stage: &mut Stage<'_>) -> Result<()> {
     let node = stage.any_node();
     kill_and_restart(stage, "kill -9", node)
@@ -27,7 +27,7 @@ pub fn kill_leader(stage: &mut Stage<'_>) -> Result<()> {
     kill_and_restart(stage, "kill -9 of the leader,", node)
 }
 
-/// kill -9 of the last node, which [`only_an_owner`] keeps clients away from: what it costs the clients of others.
+/// Kills the last node, which the scenario keeps free of clients, to measure the effect on other nodes' clients.
 pub fn kill_owner(stage: &mut Stage<'_>) -> Result<()> {
     let node = stage.fleet.len() - 1;
     kill_and_restart(stage, "kill -9 of an owner without clients,", node)
@@ -42,7 +42,7 @@ fn kill_and_restart(stage: &mut Stage<'_>, what: &str, node: usize) -> Result<()
     come_back(stage, node)
 }
 
-/// A node begins anew on what it has. That files get other owners by it is a thing of its own, which concerns everybody.
+/// Restarts a node with its existing disks. The ring change affects all clients, so it is recorded as a separate fault.
 fn come_back(stage: &mut Stage<'_>, node: usize) -> Result<()> {
     let fault = stage.begins("back:", &[node]);
     stage.fleet.start_node(node)?;
@@ -51,7 +51,7 @@ fn come_back(stage: &mut Stage<'_>, node: usize) -> Result<()> {
     Ok(())
 }
 
-/// The machine stops for seconds or, now and then, for longer than any lease, and goes on as if nothing had been.
+/// Freezes a node for 1 to 10 s or, one time in three, for longer than any lease, and then resumes it.
 pub fn stop_and_continue(stage: &mut Stage<'_>) -> Result<()> {
     let node = stage.any_node();
     let length = if stage.random.below(3) == 0 { 25 * SECOND } else { stage.some_time(SECOND, 10 * SECOND) };
@@ -63,12 +63,12 @@ pub fn stop_and_continue(stage: &mut Stage<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A Spot notice two minutes ahead: the node drains and goes. Another takes its place.
+/// Sends a two-minute Spot notice. The node drains and exits, and a new one replaces it.
 pub fn spot_drain(stage: &mut Stage<'_>) -> Result<()> {
     spot(stage, 120 * SECOND)
 }
 
-/// A notice that comes late: half a minute after it the machine is gone.
+/// Sends a late Spot notice, 30 s before termination.
 pub fn spot_short(stage: &mut Stage<'_>) -> Result<()> {
     spot(stage, 30 * SECOND)
 }
@@ -77,7 +77,7 @@ fn spot(stage: &mut Stage<'_>, notice: Duration) -> Result<()> {
     let node = stage.any_node();
     let fault = stage.begins(&format!("Spot notice of {} s:", notice.as_secs()), &[node]);
     stage.fleet.announce_end(node, Some(notice));
-    // If it does not go by itself the machine does, with it. Whether that was in time is for the clients to tell.
+    // A node that outlives the notice is killed. The client invariants decide whether it drained in time.
     match stage.fleet.wait_for_end(node, notice) {
         Ok(took) => eprintln!("           gone after {:.1} s", took.as_secs_f64()),
         Err(error) => eprintln!("           {error:#}"),
@@ -100,7 +100,7 @@ fn replace(stage: &mut Stage<'_>, what: &str, node: usize, limit: Duration) -> R
     come_back(stage, node)
 }
 
-/// All but one node die at once, and come back: before their clients' leases are over, or after.
+/// Kills all nodes but one at once, and restarts them either before or after the client leases expire.
 pub fn mass_reclaim(stage: &mut Stage<'_>) -> Result<()> {
     let spared = stage.any_node();
     let killed: Vec<usize> = stage.fleet.running().into_iter().filter(|node| *node != spared).collect();
@@ -115,7 +115,7 @@ pub fn mass_reclaim(stage: &mut Stage<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Twice as many nodes, and back.
+/// Doubles the number of nodes, then scales back down.
 pub fn scale(stage: &mut Stage<'_>) -> Result<()> {
     let before = stage.fleet.running();
     let fault = stage.begins("twice as many nodes", &[]);
@@ -137,7 +137,7 @@ pub fn scale(stage: &mut Stage<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Lets clients spread over the nodes for as long as that takes, and tells how evenly they have.
+/// Waits until clients are spread evenly across the nodes, and returns a description of the distribution.
 fn spread(stage: &mut Stage<'_>) -> Result<String> {
     let began = Instant::now();
     loop {
@@ -145,7 +145,7 @@ fn spread(stage: &mut Stage<'_>) -> Result<String> {
         let running = stage.fleet.running();
         let counts: Vec<usize> = running.iter().map(|node| stage.clients_at(&[*node]).len()).collect();
         let mean = counts.iter().sum::<usize>() as f64 / counts.len() as f64;
-        // Of a handful, an even spread is chance.
+        // With few clients, random variation exceeds 20%, so always tolerate a difference of three.
         let far = (mean * 0.2).max(3.0);
         let is_even = counts.iter().all(|count| (*count as f64 - mean).abs() <= far);
         let times = |count: Option<&usize>| count.map_or(0.0, |count| *count as f64 / mean);
@@ -158,7 +158,7 @@ fn spread(stage: &mut Stage<'_>) -> Result<String> {
     }
 }
 
-/// Each node in turn goes in good order and comes back with another program: `FOREBAY_NEW_BINARY`, or the same again.
+/// Drains each node in turn and restarts it with `FOREBAY_NEW_BINARY`, or with the same binary if that is unset.
 pub fn rolling_upgrade(stage: &mut Stage<'_>) -> Result<()> {
     if let Some(binary) = std::env::var_os("FOREBAY_NEW_BINARY") {
         stage.fleet.use_binary(binary.into());
@@ -170,7 +170,7 @@ pub fn rolling_upgrade(stage: &mut Stage<'_>) -> Result<()> {
     Ok(())
 }
 
-/// From an old program to the new one and, as if that was not liked, back; then for good. In between the nodes are of both.
+/// Performs a rolling upgrade, a rollback and a second upgrade. The cluster runs mixed releases during each.
 pub fn upgrade(stage: &mut Stage<'_>) -> Result<()> {
     let old = stage.fleet.binary().to_owned();
     let new = forebay_binary()?;
@@ -182,7 +182,7 @@ pub fn upgrade(stage: &mut Stage<'_>) -> Result<()> {
             stage.settle()?;
         }
     }
-    // For another time.
+    // Restore the old binary for the next round.
     stage.fleet.use_binary(old);
     Ok(())
 }

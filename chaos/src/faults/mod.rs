@@ -1,6 +1,8 @@
-//! What can happen to a fleet, one file for each kind of thing it happens to. Each is done, lasts for a while, and is undone; the stage notes it.
+//! Fault injection, with one module per kind of target. Each fault is injected, lasts a while and is then undone, and
+//! the [`Stage`] records it.
 //!
-//! Chance (whom, for how long) comes from the stage, so a seed repeats it. Nothing here says what should come of a fault.
+//! Targets and durations come from the stage's seeded generator, so they are reproducible. Expected outcomes are
+//! defined in [`crate::invariants`].
 
 pub mod disks;
 pub mod machines;
@@ -11,5 +13,5 @@ use anyhow::Result;
 
 use crate::stage::Stage;
 
-/// Something that happens, from its beginning until it is undone.
+/// Injects one fault and returns after undoing it.
 pub type Fault = fn(&mut Stage<'_>) -> Result<()>;

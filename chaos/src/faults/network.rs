@@ -1,4 +1,4 @@
-//! Nodes that do not reach each other, or badly. Clients and the balancer reach them all the same, which is the worst of it.
+//! Partitions and packet loss between nodes. Clients and the balancer still reach every node, which is the worst case.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::{lab::fleet::Fleet, stage::Stage};
 
-/// A node and the others hear nothing of each other.
+/// Drops all packets between one node and its peers.
 pub fn partition(stage: &mut Stage<'_>) -> Result<()> {
     let node = stage.any_node();
     let others = others(&stage.fleet, node);
@@ -18,7 +18,7 @@ pub fn partition(stage: &mut Stage<'_>) -> Result<()> {
     last_and_heal(stage, fault)
 }
 
-/// A node hears nothing of the others, and they hear it.
+/// Drops packets from the peers to one node, but not in the other direction.
 pub fn one_way(stage: &mut Stage<'_>) -> Result<()> {
     let node = stage.any_node();
     let fault = stage.begins("deaf:", &[node]);
@@ -27,7 +27,7 @@ pub fn one_way(stage: &mut Stage<'_>) -> Result<()> {
     last_and_heal(stage, fault)
 }
 
-/// Every fifth packet that a node gets from the others is lost.
+/// Drops 20% of the packets that one node receives from its peers.
 pub fn slow_peer(stage: &mut Stage<'_>) -> Result<()> {
     let node = stage.any_node();
     let fault = stage.begins("a lossy link to", &[node]);

@@ -1,4 +1,4 @@
-//! The file server behind the fleet goes away or stands still.
+//! Source faults: restarts and stalls.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::stage::Stage;
 
-/// kill -9 of the source, which is back seconds later with nothing in its memory.
+/// Kills the source with SIGKILL and restarts it 1 to 5 s later.
 pub fn restart(stage: &mut Stage<'_>) -> Result<()> {
     stage.source_forgets();
     let fault = stage.begins("kill -9 of the source", &[]);
@@ -18,7 +18,7 @@ pub fn restart(stage: &mut Stage<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The source says nothing for a while.
+/// Freezes the source for 4 to 12 s.
 pub fn stall(stage: &mut Stage<'_>) -> Result<()> {
     let length = stage.some_time(Duration::from_secs(4), Duration::from_secs(12));
     let fault = stage.begins(&format!("the source stalls for {:.1} s", length.as_secs_f64()), &[]);

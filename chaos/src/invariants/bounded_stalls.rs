@@ -1,33 +1,33 @@
-//! A fault costs those whom it concerns a pause, of a length that is known; the others notice next to nothing.
+//! Invariant: a fault stalls the affected clients for a bounded time and barely slows the others.
 //!
-//! Concerned are clients that had a connection to a node that something was done to, having mounted it or reading straight there, and those who lost
-//! their session; if there are none of either, as when the source stalls, everybody is. Waiting for somebody else's lock is no stall: such an answer
-//! comes at once.
+//! A client is affected if it was connected to a faulted node, by its mount or through pNFS, or if it lost its session.
+//! If there is no such client, as when the source stalls, all clients count as affected. Lock contention is not a
+//! stall, because a denial is returned immediately.
 
 use std::collections::BTreeSet;
 
 use super::{Allowed, Verdict};
 use crate::record::{Fault, Operation, Record};
 
-/// What is looked at before a fault, to compare with.
+/// Length of the baseline period before a fault.
 const BEFORE_US: u64 = 10_000_000;
-/// What is looked at after its beginning.
+/// How long observation continues after a fault ends, unless the next fault starts first.
 const AFTER_US: u64 = 30_000_000;
-/// Below that a percentile is the scheduler's.
+/// Latency percentiles below this are scheduler noise.
 const NOISE_US: u64 = 25_000;
 
-/// What a fault cost.
+/// The latency impact of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cost {
-    /// Clients that it concerned.
+    /// Number of affected clients.
     pub concerned: usize,
-    /// The longest wait of each, 99th percentile.
+    /// 99th percentile of the affected clients' maximum latencies.
     pub stall_us: u64,
-    /// 99th percentile of what all others waited before, and then.
+    /// 99th percentile latency of the other clients, before and after the fault began.
     pub others_us: (u64, u64),
 }
 
-/// Judges every fault.
+/// Checks every fault against the limits in `allowed`.
 pub fn judge(record: &Record, allowed: &Allowed) -> Verdict {
     if record.faults.is_empty() {
         return Verdict::NotJudged("nothing was done".into());
@@ -53,7 +53,7 @@ pub fn judge(record: &Record, allowed: &Allowed) -> Verdict {
     if broken { Verdict::Broken(told.join("; ")) } else { Verdict::Holds(told.join("; ")) }
 }
 
-/// What the fault of this number cost.
+/// Computes the impact of the fault with this index.
 pub fn cost(record: &Record, number: usize) -> Cost {
     let fault = &record.faults[number];
     let next = record.faults.get(number + 1).map_or(u64::MAX, |next| next.from_us);
@@ -109,7 +109,7 @@ mod tests {
         assert!(!with(5_900_000, 90_000).is_broken());
         assert!(with(6_100_000, 90_000).is_broken());
         assert!(with(5_900_000, 110_000).is_broken());
-        // A fault at no node concerns everybody.
+        // A fault that targets no node affects all clients.
         let operations = vec![operation(2, 20_000_000, 7_000_000)];
         let faults = vec![Fault { concerned: BTreeSet::new(), ..fault.clone() }];
         assert!(judge(&Record { operations, faults, ..Record::default() }, &allowed).is_broken());

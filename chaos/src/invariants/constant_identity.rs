@@ -1,4 +1,4 @@
-//! A file has one fsid, one fileid and one handle for ever, whichever node tells them.
+//! Invariant: a file's fsid, fileid and filehandle never change, whichever node returns them.
 
 use std::collections::BTreeMap;
 

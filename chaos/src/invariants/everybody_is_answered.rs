@@ -1,9 +1,9 @@
-//! Once a fault is over every client gets answers again.
+//! Invariant: every client receives replies again after a fault ends.
 
 use super::{Verdict, first_few};
 use crate::record::Record;
 
-/// Judges clients that fell silent.
+/// Checks that no client hung.
 pub fn judge(record: &Record) -> Verdict {
     match (&record.silent[..], record.roll_calls) {
         ([], 0) => Verdict::NotJudged("nobody was asked".into()),

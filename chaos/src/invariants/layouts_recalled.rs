@@ -1,25 +1,25 @@
-//! Whenever other nodes have the data than before, every client that was told where to read is asked to forget it.
+//! Invariant: after a ring change, every client that holds a layout receives a layout recall.
 
 use std::collections::BTreeMap;
 
 use super::{Verdict, first_few};
 use crate::record::Record;
 
-/// How long it may take until a client is asked, from when the ring turned or it came to another node, which leaves it alone for a while. That is a
-/// matter of timers, whatever the machine.
+/// Deadline for the recall, counted from the ring change or from the client's move to another node, which postpones
+/// recalls for a while. It depends on timers, not on the speed of the machine.
 const WITHIN_US: u64 = 12_000_000;
 
-/// A client that a turn of the ring was kept from.
+/// A client that received no timely recall after a ring change.
 #[derive(Debug)]
 #[expect(dead_code, reason = "it is shown")]
 struct Forgotten {
     client: u16,
     turned_us: u64,
-    /// When it was, too late.
+    /// Time of the late recall, if there was one.
     asked_us: Option<u64>,
 }
 
-/// When a client is to have been asked at the latest, after a turn of the ring.
+/// Returns the deadline for recalling a client's layouts after a ring change.
 fn deadline(record: &Record, client: u16, (since, turned): (u64, u64)) -> u64 {
     let own = record.recoveries.iter().filter(|one| one.client == client && one.at_us >= since);
     own.fold(turned + WITHIN_US, |until, one| {
@@ -27,7 +27,7 @@ fn deadline(record: &Record, client: u16, (since, turned): (u64, u64)) -> u64 {
     })
 }
 
-/// Judges every turn that there was time after.
+/// Checks every ring change, ignoring missing recalls whose deadline is after the end of the run.
 pub fn judge(record: &Record) -> Verdict {
     let end = record.operations.iter().map(|one| one.begun_us + one.took_us).max().unwrap_or(0);
     let mut first: BTreeMap<u16, u64> = BTreeMap::new();
@@ -73,7 +73,7 @@ mod tests {
 
     const SECOND: u64 = 1_000_000;
 
-    /// Two clients with layouts when the ring turns after 20 s, in a run of so many seconds.
+    /// Checks a run of `seconds` in which two clients hold layouts when the ring changes at 20 s.
     fn run(seconds: u64, recalls: &[(u64, u16)]) -> Verdict {
         let last = Operation {
             client: 1,
@@ -102,14 +102,14 @@ mod tests {
     #[test]
     fn a_node_that_ignores_a_recall_is_found() {
         assert!(matches!(run(60, &[(19, 1), (21, 2)]), Verdict::Holds(_)));
-        // By the node that it goes on at.
+        // The node that adopted the client sends the recall.
         assert!(matches!(run(60, &[(20, 1), (35, 2)]), Verdict::Holds(_)));
-        // The node of one of them tells it nothing, or told it of an earlier turn alone.
+        // One client gets no recall, or only one for an earlier ring change.
         assert!(run(60, &[(20, 1)]).is_broken());
         assert!(run(60, &[(20, 1), (10, 2)]).is_broken());
-        // Or much later, when the ring turns again.
+        // The recall comes too late, with the next ring change.
         assert!(run(60, &[(20, 1), (55, 2)]).is_broken());
-        // Too early to tell.
+        // The run ends before the deadline.
         assert!(!run(25, &[(20, 1)]).is_broken());
         assert!(matches!(run(25, &[]), Verdict::NotJudged(_)));
     }

@@ -1,7 +1,7 @@
-//! What must hold, one property a file: each looks at a [`Record`] and says whether it did. Pure: no clock, no files, no chance.
+//! The invariants of a run, one per module. Each is a pure function of a [`Record`], without clocks, I/O or randomness.
 //!
-//! Each has a test that plants a violation and sees it found. What a run was too short or too quiet to tell is said to be not judged; it does
-//! not hold by silence.
+//! Each has a test that plants a violation and checks that it is detected. If a run provides no evidence for an
+//! invariant, the verdict is [`Verdict::NotJudged`] rather than a pass.
 
 pub mod bounded_stalls;
 pub mod constant_identity;
@@ -20,39 +20,39 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::Record;
 
-/// What a property comes to, with figures.
+/// The result of checking one invariant, with an explanation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "verdict", content = "because", rename_all = "kebab-case")]
 pub enum Verdict {
     Holds(String),
     Broken(String),
-    /// There was nothing to tell it by.
+    /// The run provided no evidence.
     NotJudged(String),
 }
 
 impl Verdict {
-    /// Whether it is known not to have held.
+    /// Whether the invariant was violated.
     pub fn is_broken(&self) -> bool {
         matches!(self, Self::Broken(_))
     }
 }
 
-/// What a scenario may cost.
+/// The limits that a scenario must stay within.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowed {
-    /// 99 of 100 clients of a node that something was done to wait for no operation longer than that, in seconds.
+    /// Limit in seconds on the 99th percentile of the affected clients' maximum latencies.
     pub stall_seconds: f64,
-    /// Everybody else's 99th percentile is at most so many times what it was before, if that is judged.
+    /// Maximum factor by which the other clients' 99th percentile latency may grow. `None` disables the check.
     pub others: Option<f64>,
     /// Whether clients may have to reclaim anything.
     pub reclaims: bool,
-    /// Bytes read from the source for each byte that there is.
+    /// Maximum ratio of bytes read from the source to unique bytes.
     pub source_factor: f64,
-    /// All times may be so many times as long: for builds and machines that are slow.
+    /// Multiplier for the latency limits, for slow builds and machines.
     pub patience: f64,
 }
 
-/// All properties, by name.
+/// Checks all invariants and returns the verdicts by name.
 pub fn judge(record: &Record, allowed: &Allowed) -> Vec<(&'static str, Verdict)> {
     vec![
         ("no wrong byte", no_wrong_byte::judge(record)),
@@ -70,7 +70,7 @@ pub fn judge(record: &Record, allowed: &Allowed) -> Vec<(&'static str, Verdict)>
     ]
 }
 
-/// The first few of a list, for a verdict.
+/// Formats the length and first three items of a list for a verdict.
 fn first_few<T: std::fmt::Debug>(list: &[T]) -> String {
     let shown: Vec<String> = list.iter().take(3).map(|one| format!("{one:?}")).collect();
     format!("{}: {}{}", list.len(), shown.join("; "), if list.len() > 3 { "; …" } else { "" })

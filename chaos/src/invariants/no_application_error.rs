@@ -1,12 +1,12 @@
-//! On a hard mount an application waits; it sees no error that is the server's doing. What a client had and could not get back counts: its
-//! next use would be an error.
+//! Invariant: on a hard mount, a server fault never reaches an application as an error. A lock that could not be
+//! reclaimed counts as an error, because its next use would fail.
 
 use super::{Verdict, first_few};
 use crate::record::{Record, Recovery};
 
-/// Judges errors, and what recovery did not bring back.
+/// Checks for application errors and for locks lost during recovery.
 pub fn judge(record: &Record) -> Verdict {
-    // A file that may not be reclaimed is opened again, which nobody notices; a lock that is not given back is lost.
+    // A failed OPEN reclaim is hidden by reopening the file, but a failed LOCK reclaim loses the lock.
     let is_lost = |recovery: &&Recovery| recovery.refused.iter().any(|what| what.starts_with("LOCK"));
     let lost: Vec<&Recovery> = record.recoveries.iter().filter(is_lost).collect();
     match (&record.refusals[..], record.operations.len()) {

@@ -1,22 +1,22 @@
-//! Nodes do not gather descriptors or memory.
+//! Invariant: nodes leak neither file descriptors nor memory.
 //!
-//! Told by processes that lived long enough: what they have at the end against what they had once they were warm.
+//! For each process that ran long enough, usage at the end is compared with usage just after warm-up.
 
 use std::collections::BTreeMap;
 
 use super::Verdict;
 use crate::record::{Record, Sample};
 
-/// A process is warm, with its caches filled and clients connected, after so long.
+/// Warm-up time, in which caches fill and clients connect.
 const WARM_US: u64 = 60_000_000;
-/// Samples on each side that are compared.
+/// Number of samples compared at each end.
 const FEW: usize = 5;
-/// What may come and go with connections.
+/// Descriptor growth tolerated for connection churn.
 const DESCRIPTORS: u32 = 200;
-/// What an allocator may keep.
+/// Memory growth tolerated for allocator retention, in addition to 50%.
 const KIB: u64 = 64 << 10;
 
-/// Judges nodes' processes.
+/// Checks the resource samples of each node process.
 pub fn judge(record: &Record) -> Verdict {
     let mut processes: BTreeMap<u32, Vec<&Sample>> = BTreeMap::new();
     record.samples.iter().for_each(|sample| processes.entry(sample.process).or_default().push(sample));
@@ -29,7 +29,7 @@ pub fn judge(record: &Record) -> Verdict {
         }
         judged += 1;
         let (early, late) = (&warm[..FEW], &warm[warm.len() - FEW..]);
-        // The most at first against the least at last: what swings does not count.
+        // Compare the early maximum with the late minimum, so that fluctuation does not count.
         let descriptors = (most(early, |one| one.descriptors.into()), least(late, |one| one.descriptors.into()));
         let memory = (most(early, |one| one.resident_kib), least(late, |one| one.resident_kib));
         if descriptors.1 > descriptors.0 + u64::from(DESCRIPTORS) || memory.1 > memory.0 * 3 / 2 + KIB {

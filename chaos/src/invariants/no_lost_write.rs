@@ -1,9 +1,9 @@
-//! What a COMMIT covered is in the file, and nothing is there that nobody wrote.
+//! Invariant: a file contains all committed data, and is no longer than what was written.
 
 use super::{Verdict, first_few};
 use crate::record::{Ledger, Record};
 
-/// Judges append logs.
+/// Checks the append logs.
 pub fn judge(record: &Record) -> Verdict {
     let is_wrong = |log: &&Ledger| log.wrong_at.is_some() || log.found < log.acked || log.found > log.attempted;
     let wrong: Vec<&Ledger> = record.ledgers.iter().filter(is_wrong).collect();

@@ -1,4 +1,4 @@
-//! No process ends but those that are ended.
+//! Invariant: no node exits unless the harness stops it.
 
 use super::{Verdict, first_few};
 use crate::record::Record;

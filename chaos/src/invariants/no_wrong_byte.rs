@@ -1,4 +1,4 @@
-//! Every block that a client read was the one it should be, in a version that it might see.
+//! Invariant: every block that a client read was intact, from the right file and offset, and of a permitted version.
 
 use super::{Verdict, first_few};
 use crate::record::Record;

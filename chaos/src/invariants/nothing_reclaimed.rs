@@ -1,5 +1,5 @@
-//! A client whose home died is adopted: it goes on with what it has open, and reclaims nothing. Where clients are to reclaim instead
-//! (`--failover=reclaim`), they get back all that they had.
+//! Invariant: a client whose home node fails is adopted with its opens and reclaims nothing. With `--failover=reclaim`,
+//! clients reclaim instead, and every reclaim must succeed.
 
 use super::{Verdict, first_few};
 use crate::record::{Record, Recovery};

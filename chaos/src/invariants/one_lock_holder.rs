@@ -1,4 +1,4 @@
-//! No two clients hold a lock on the same range at the same time, as far as each could know.
+//! Invariant: no two clients are entitled to assume that they hold a lock on the same range at the same time.
 
 use super::{Verdict, first_few};
 use crate::record::{Hold, Record};
@@ -7,7 +7,7 @@ pub fn judge(record: &Record) -> Verdict {
     let mut holds = record.holds.clone();
     holds.sort_by_key(|hold| (hold.range, hold.from_us));
     let mut overlaps: Vec<(Hold, Hold)> = Vec::new();
-    // Of those before, the one that lasts longest.
+    // Of the earlier holds on the range, the one that ends last.
     let mut last: Option<Hold> = None;
     for hold in holds {
         match last {
@@ -39,7 +39,7 @@ mod tests {
         let with = |holds: &[Hold]| judge(&Record { holds: holds.to_vec(), ..Record::default() });
         assert!(!with(&[hold(1, 0, 10, 20), hold(2, 0, 20, 30), hold(2, 1, 15, 16)]).is_broken());
         assert!(with(&[hold(1, 0, 10, 20), hold(2, 0, 19, 30)]).is_broken());
-        // One within a long one, after a short one.
+        // A hold that overlaps a long hold, but not the short one between them.
         assert!(with(&[hold(1, 0, 0, 100), hold(1, 0, 10, 20), hold(2, 0, 50, 60)]).is_broken());
     }
 }

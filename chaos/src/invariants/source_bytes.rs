@@ -1,9 +1,9 @@
-//! Of everything there is to read, each byte leaves the source about once, whatever becomes of the nodes.
+//! Invariant: each byte is read from the source about once, despite node faults.
 
 use super::Verdict;
 use crate::record::Record;
 
-/// Judges what was read from the source.
+/// Checks that the ratio of bytes read from the source to unique bytes is at most `allowed`.
 pub fn judge(record: &Record, allowed: f64) -> Verdict {
     let Some((read, unique)) = record.source_bytes.filter(|(_, unique)| *unique > 0) else {
         return Verdict::NotJudged("the source's counters are not known".into());

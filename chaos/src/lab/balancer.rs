@@ -1,10 +1,12 @@
-//! A balancer that behaves like a Network Load Balancer of AWS: it stands between clients and nodes and sees packets, not calls.
+//! An emulated AWS Network Load Balancer between clients and nodes. It works on packets, not RPCs.
 //!
-//! A new connection goes to one of the healthy targets by a hash of its addresses and ports, and stays there; the node sees the client's own
-//! address. A target that fails its health checks loses its connections by a reset; a target that is taken out keeps them, and still gets
-//! new ones for a while. With no healthy target at all everybody gets connections. Connections that say nothing for 350 s are forgotten.
+//! A new connection is assigned to a healthy target by a hash of the client's address and port, and stays there. The
+//! node sees the client's own address. Connections to a target that fails its health checks are reset. A deregistered
+//! target keeps its connections and receives new ones for a while. If no target is healthy, all targets receive
+//! connections. Connections that are idle for 350 s expire.
 //!
-//! The work is the kernel's (NAT by nftables): this decides the rules. It never reads or delays what is sent.
+//! The kernel forwards the packets (nftables NAT). This module only maintains the rules, and never reads or delays
+//! traffic.
 
 use std::{
     collections::BTreeMap,
@@ -29,21 +31,21 @@ use super::{
     reset, run,
 };
 
-/// How it judges targets.
+/// Health check and deregistration settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Time between two health checks of a target, and how long one may take.
+    /// Interval between health checks, which is also their timeout.
     pub interval: Duration,
-    /// Checks in a row that fail until a target is unhealthy.
+    /// Consecutive failures that make a target unhealthy.
     pub unhealthy_after: u32,
-    /// Checks in a row that succeed until it is healthy.
+    /// Consecutive successes that make a target healthy.
     pub healthy_after: u32,
-    /// How long a target that was taken out still gets new connections.
+    /// How long a deregistered target still receives new connections.
     pub deregistration: Duration,
 }
 
 impl Default for Options {
-    /// A dead target is out after at most 2 s, and deregistration is slower than that.
+    /// Detects a dead target within 2 s. Deregistration takes longer than that.
     fn default() -> Self {
         let interval = Duration::from_millis(650);
         Self { interval, unhealthy_after: 2, healthy_after: 2, deregistration: Duration::from_secs(8) }
@@ -53,9 +55,9 @@ impl Default for Options {
 #[derive(Clone, Copy, Debug)]
 struct Target {
     is_healthy: bool,
-    /// Checks in a row that spoke against `is_healthy`.
+    /// Consecutive checks that contradicted `is_healthy`.
     doubts: u32,
-    /// Gets no new connections from then on.
+    /// When deregistration takes effect.
     leaves: Option<Instant>,
 }
 
@@ -69,7 +71,7 @@ struct Shared {
     ends: AtomicBool,
 }
 
-/// A running balancer; with the value its checks end.
+/// A running balancer. Dropping it stops the health checks.
 #[derive(Debug)]
 pub struct Balancer {
     shared: Arc<Shared>,
@@ -77,16 +79,16 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    /// Begins in a namespace that reaches clients and nodes. Clients come to `entrance`; targets serve on the same port, and `/healthz` on
-    /// `admin_port`.
+    /// Starts a balancer in a namespace that reaches clients and nodes. Clients connect to `entrance`. Targets serve on
+    /// the same port, and serve `/healthz` on `admin_port`.
     ///
     /// # Errors
-    /// When nftables does not take the rules.
+    /// Fails if nftables rejects the rules.
     pub fn start(namespace: &str, entrance: SocketAddrV4, admin_port: u16, options: Options) -> Result<Self> {
         for setting in [
             "net.ipv4.ip_forward=1",
             "net.netfilter.nf_conntrack_tcp_timeout_established=350",
-            // Whose connection was forgotten is told so.
+            // Packets of an expired connection get a reset instead of a new conntrack entry.
             "net.netfilter.nf_conntrack_tcp_loose=0",
         ] {
             run(Command::new("ip").args(["netns", "exec", namespace, "sysctl", "-qw", setting]))?;
@@ -94,7 +96,7 @@ impl Balancer {
         let tables = "table ip balancer {\n chain choose { type nat hook prerouting priority dstnat; }\n \
              chain unseen { type filter hook output priority raw; }\n set ended { type ipv4_addr . inet_service; flags timeout; }\n \
              chain end { type filter hook prerouting priority raw; ip saddr . tcp sport @ended notrack; }\n chain pass { type filter hook forward priority filter; }\n}\n";
-        // What asks a client for a sign of life is no connection of its own.
+        // Exempt the SYN probes of `reset` from connection tracking.
         let probes = format!(
             "add rule ip balancer unseen ip saddr {} tcp sport {} tcp flags & syn == syn notrack\n",
             entrance.ip(),
@@ -116,36 +118,36 @@ impl Balancer {
         Ok(Self { shared, checker: Some(checker) })
     }
 
-    /// A target from now on; it gets connections once it is healthy.
+    /// Adds a target, which receives connections once it is healthy.
     pub fn register(&self, target: Ipv4Addr) {
         let healthy_soon = Target { is_healthy: false, doubts: 0, leaves: None };
         self.shared.targets.lock().insert(target, healthy_soon);
     }
 
-    /// No target any more, before long.
+    /// Removes a target after the deregistration delay.
     pub fn deregister(&self, target: Ipv4Addr) {
         if let Some(target) = self.shared.targets.lock().get_mut(&target) {
             target.leaves = Some(Instant::now() + self.shared.options.deregistration);
         }
     }
 
-    /// Targets that get connections.
+    /// Returns the healthy targets.
     pub fn healthy(&self) -> Vec<Ipv4Addr> {
         self.shared.targets.lock().iter().filter(|(_, target)| target.is_healthy).map(|(address, _)| *address).collect()
     }
 
-    /// Whether there is a target, and none that gets no connections.
+    /// Whether there is at least one target and all are healthy.
     pub fn has_only_healthy(&self) -> bool {
         let targets = self.shared.targets.lock();
         !targets.is_empty() && targets.values().all(|target| target.is_healthy)
     }
 
-    /// Addresses of clients whose connection it forwards to one of these targets.
+    /// Returns the addresses of clients connected to these targets through the balancer.
     pub fn clients_of(&self, targets: &[Ipv4Addr]) -> Vec<Ipv4Addr> {
         self.connected_to(targets, false)
     }
 
-    /// Addresses of clients that have connected to one of these targets themselves.
+    /// Returns the addresses of clients connected directly to these targets.
     pub fn visitors_of(&self, targets: &[Ipv4Addr]) -> Vec<Ipv4Addr> {
         self.connected_to(targets, true)
     }
@@ -231,7 +233,7 @@ impl Shared {
         let targets = self.targets.lock();
         let healthy: Vec<&Ipv4Addr> =
             targets.iter().filter(|(_, target)| target.is_healthy).map(|(address, _)| address).collect();
-        // Nobody healthy: everybody gets connections.
+        // Fail open if no target is healthy.
         let chosen = if healthy.is_empty() { targets.keys().collect() } else { healthy };
         let mut rules = String::from("flush chain ip balancer choose\nflush chain ip balancer pass\n");
         if !chosen.is_empty() {
@@ -248,8 +250,9 @@ impl Shared {
         }
         for address in targets.keys().filter(|address| !chosen.contains(address)) {
             let port = self.entrance.port();
-            // What the target still says reaches clients: should it end its connections itself, they are to hear of it. What other nodes say to it is
-            // none of the balancer's business, though the kernel may show it here (`bridge-nf-call-iptables`).
+            // Reject only client packets sent through the balancer. The target's own packets must still reach clients,
+            // in case it closes their connections. Peer traffic, which `bridge-nf-call-iptables` may expose here, must
+            // pass.
             let _ = writeln!(
                 rules,
                 "add rule ip balancer pass ip daddr {address} tcp dport {port} ct original ip daddr {} reject with tcp reset",
@@ -259,7 +262,7 @@ impl Shared {
         rules
     }
 
-    /// A client that waits for an answer sends nothing that could be refused. It is made to: see [`reset`].
+    /// A client that awaits a reply sends no packet that could be rejected, so this provokes one. See [`reset`].
     fn reset_connections_of_the_unhealthy(&self) -> Result<()> {
         let unhealthy: Vec<Ipv4Addr> = {
             let targets = self.targets.lock();
@@ -278,7 +281,7 @@ impl Shared {
         if ended.is_empty() {
             return Ok(());
         }
-        // What these clients send is no longer forwarded: it ends at this machine, which has no such connection and says so.
+        // Stop forwarding these clients' packets. The local stack has no such connection and replies with a reset.
         let named = ended.iter().map(|flow| format!("{} . {} timeout 20s", flow.client.ip(), flow.client.port()));
         let named = named.collect::<Vec<_>>().join(", ");
         nft(&self.namespace, &format!("add element ip balancer ended {{ {named} }}\n"))?;

@@ -1,4 +1,4 @@
-//! What servers send to clients, counted by the kernel of the network between them, whatever the servers say of it.
+//! Counts the bytes that servers send to clients with nftables, independently of the servers' own metrics.
 
 use std::{fmt::Write as _, net::SocketAddr, process::Command};
 
@@ -12,7 +12,7 @@ use super::{
 
 const TABLE: &str = "ip carried";
 
-/// Counters for some servers of one network; they go with it.
+/// Byte counters for servers in one network. They are removed with the network.
 #[derive(Debug)]
 pub struct Carried<'net> {
     net: &'net Net,
@@ -20,10 +20,10 @@ pub struct Carried<'net> {
 }
 
 impl<'net> Carried<'net> {
-    /// Counts from now on.
+    /// Starts counting.
     ///
     /// # Errors
-    /// When nftables does not take the rules.
+    /// Fails if nftables rejects the rules.
     pub fn count(net: &'net Net, servers: Vec<SocketAddr>) -> Result<Self> {
         let mut rules =
             format!("add table {TABLE}\nadd chain {TABLE} leaving {{ type filter hook output priority filter; }}\n");
@@ -39,10 +39,10 @@ impl<'net> Carried<'net> {
         Ok(Self { net, servers })
     }
 
-    /// Bytes that each has sent, headers included.
+    /// Returns the bytes that each server has sent, including headers.
     ///
     /// # Errors
-    /// When nftables does not tell.
+    /// Fails if a counter cannot be read.
     pub fn bytes(&self) -> Result<Vec<u64>> {
         let counted = |number: usize| {
             let name = format!("server{number}");

@@ -1,4 +1,4 @@
-//! A small disk of one's own, which can be full without anybody else noticing. It is memory, and gone with the value.
+//! A small private tmpfs that a test can fill without affecting the host. It is unmounted on drop.
 
 use std::{
     ffi::CString,
@@ -12,12 +12,12 @@ use anyhow::{Context, Result, ensure};
 pub(super) struct Disk(PathBuf);
 
 impl Disk {
-    /// Mounts one of so many bytes at a directory, which is made.
+    /// Creates the directory and mounts a tmpfs of `bytes` on it.
     pub fn mount(path: PathBuf, bytes: u64) -> Result<Self> {
         std::fs::create_dir_all(&path)?;
         let (kind, place) = (c"tmpfs", text(&path)?);
         let options = CString::new(format!("size={bytes}")).expect("digits have no NUL");
-        // SAFETY: all are strings that end with NUL and outlive the call.
+        // SAFETY: all strings are NUL-terminated and outlive the call.
         let failed = unsafe { libc::mount(kind.as_ptr(), place.as_ptr(), kind.as_ptr(), 0, options.as_ptr().cast()) };
         ensure!(failed == 0, "mounting at {}: {}", path.display(), std::io::Error::last_os_error());
         Ok(Self(path))
@@ -27,7 +27,7 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         let Ok(place) = text(&self.0) else { return };
-        // SAFETY: a string that ends with NUL. Whoever has files open there keeps them.
+        // SAFETY: the string is NUL-terminated. With MNT_DETACH, open files remain valid.
         unsafe { libc::umount2(place.as_ptr(), libc::MNT_DETACH) };
     }
 }

@@ -1,13 +1,15 @@
-//! A whole fleet on one machine: a source, nodes behind a [`Balancer`], and room for clients.
+//! A complete cluster on one host: a source, nodes behind a [`Balancer`], and a namespace for clients.
 //!
 //! ```text
 //!  light clients ─┐ lab0            nodes0 ┌─ node 0 … n     each a network namespace with its own address
 //!  kernel clients ┴──── the balancer ──────┴─ source
 //! ```
 //!
-//! Owns the processes and what they keep on disk. It does to them what a machine's fate would, and never says what should come of it.
+//! [`Fleet`] owns the processes and their disk state. It provides the primitives for fault injection and checks no
+//! outcomes.
 //!
-//! Invariant: processes end with the thread that started them, so one thread, which lives as long as the fleet, does all that starts any.
+//! A process is killed when the thread that started it exits. All processes must therefore be started from one thread
+//! that lives as long as the fleet.
 
 use std::{
     fs::{self, File},
@@ -39,35 +41,35 @@ const PEER_PORT: u16 = 2050;
 const CONTROL_PORT: u16 = 2051;
 const ADMIN_PORT: u16 = 9049;
 const NODES_BRIDGE: &str = "nodes0";
-const NODES_GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 72, 0, 1);
+pub(crate) const NODES_GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 72, 0, 1);
 const SOURCE: Ipv4Addr = Ipv4Addr::new(10, 72, 0, 2);
 const LIGHT_CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 71, 0, 2);
-/// Addresses of light clients: 10.73.x.y, all of which end at their machine.
+/// The light clients' subnet, all of which is local to their namespace.
 const LIGHT_NET: &str = "10.73.0.0/16";
-/// How long a process may take from its start until it serves, and a cluster until it is one.
+/// Timeout for a process to start serving and for a cluster to form.
 const START_LIMIT: Duration = Duration::from_secs(45);
-/// A node's cache may have 256 MiB, and its disk has little more.
+/// Size of a node's cache disk, slightly above its 256 MiB cache.
 const DISK_BYTES: u64 = 288 << 20;
 const GLANCE: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Nodes it begins with.
+    /// Initial number of nodes.
     pub nodes: usize,
-    /// How long a silent client keeps what it holds.
+    /// The NFSv4 client lease.
     pub lease_seconds: u32,
-    /// Further options of every node, as `--failover=reclaim`.
+    /// Extra options for every node, such as `--failover=reclaim`.
     pub node_options: Vec<String>,
-    /// What every node finds in its environment.
+    /// Environment variables for every node.
     pub environment: Vec<(&'static str, PathBuf)>,
     /// Whether nodes have clocks that can be set, see [`Fleet::set_clock`].
     pub clocks: bool,
     pub balancer: balancer::Options,
-    /// The program that all run; `None`: the one that was built with this one.
+    /// The binary for nodes and source. `None` selects the one from the same build.
     pub binary: Option<PathBuf>,
-    /// The nodes are instances of this Auto Scaling group, and find each other by it.
+    /// Runs the nodes as instances of an Auto Scaling group, through which they discover each other.
     pub group: Option<group::Options>,
-    /// Instances of the group beyond those that have nodes of the fleet: see [`super::machine`].
+    /// Extra instances in the group that run none of the fleet's nodes. See [`super::machine`].
     pub other_instances: usize,
 }
 
@@ -87,14 +89,14 @@ impl Default for Options {
     }
 }
 
-/// A machine with a process that it may run.
+/// An emulated host and its process, if running.
 #[derive(Debug)]
 struct Machine {
     child: Option<Child>,
-    /// What tells it that it is to be taken away.
+    /// The metadata service, which delivers Spot notices.
     imds: Option<Imds>,
     place: Namespace,
-    /// What its cache is on.
+    /// The cache disk.
     disk: Option<Disk>,
 }
 
@@ -119,10 +121,10 @@ impl Drop for Machine {
     }
 }
 
-/// A fleet that runs.
+/// A running cluster with its source and balancer.
 #[derive(Debug)]
 pub struct Fleet<'net> {
-    // In the order in which they go.
+    // Fields are declared in drop order.
     balancer: Balancer,
     nodes: Vec<Machine>,
     source: Machine,
@@ -135,10 +137,10 @@ pub struct Fleet<'net> {
 }
 
 impl<'net> Fleet<'net> {
-    /// Starts it in an empty network, and waits until all nodes own files and the balancer sends clients to each.
+    /// Starts a cluster in an empty network, and waits until all nodes are in the ring and healthy at the balancer.
     ///
     /// # Errors
-    /// When something is missing here, or a process does not serve in time; the error shows its log.
+    /// Fails if a prerequisite is missing or a process does not serve in time. The error includes the nodes' logs.
     pub fn start(net: &'net Net, options: Options) -> Result<Self> {
         let nodes_side = Bridge { namespace: net.name(), name: NODES_BRIDGE, gateway: NODES_GATEWAY };
         make_bridge(&nodes_side)?;
@@ -166,7 +168,7 @@ impl<'net> Fleet<'net> {
         Ok(fleet)
     }
 
-    /// Where clients connect to.
+    /// The balancer's NFS address.
     pub fn entrance(&self) -> SocketAddr {
         SocketAddr::from((self.net.server_address(), NFS_PORT))
     }
@@ -185,22 +187,22 @@ impl<'net> Fleet<'net> {
         &self.balancer
     }
 
-    /// The directory that the source serves and everybody sees as `/data`.
+    /// The directory that the source exports as `/data`.
     pub fn tree(&self) -> PathBuf {
         self.home.path().join("tree")
     }
 
-    /// Machines for nodes, whether they run or not.
+    /// Number of nodes, including stopped ones.
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Whether there is no machine for a node.
+    /// Whether the fleet has no nodes.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// Nodes that run.
+    /// Indices of the running nodes.
     pub fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].child.is_some()).collect()
     }
@@ -214,7 +216,7 @@ impl<'net> Fleet<'net> {
         NODES_BRIDGE
     }
 
-    /// Where nodes find everything else.
+    /// The nodes' default gateway.
     pub fn gateway(&self) -> Ipv4Addr {
         NODES_GATEWAY
     }
@@ -223,10 +225,10 @@ impl<'net> Fleet<'net> {
         SOURCE
     }
 
-    /// Another machine with a node, which the balancer is told of. Returns its number.
+    /// Starts a node on a new machine, registers it with the balancer and returns its index.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if the node cannot be started.
     pub fn add_node(&mut self) -> Result<usize> {
         let node = self.nodes.len();
         let side = Bridge { namespace: self.net.name(), name: NODES_BRIDGE, gateway: NODES_GATEWAY };
@@ -242,17 +244,17 @@ impl<'net> Fleet<'net> {
         Ok(node)
     }
 
-    /// Starts a node on what it kept.
+    /// Starts a node with its existing disk state.
     ///
     /// # Errors
-    /// When it cannot be started, or runs.
+    /// Fails if the node cannot be started or is already running.
     pub fn start_node(&mut self, node: usize) -> Result<()> {
         ensure!(self.nodes[node].child.is_none(), "node {node} runs already");
         let kept = self.home.path().join(format!("node-{node}"));
         let mut command = in_namespace(self.nodes[node].place.name(), &self.binary);
         command.arg("serve").envs(self.options.environment.iter().cloned());
         match &self.group {
-            // The same for every instance.
+            // All instances get the same options.
             Some(group) => {
                 command.args(["--join=asg", "--bootstrap-expect=3", "--cloudwatch=Forebay"]);
                 command.arg(format!("--admin=0.0.0.0:{ADMIN_PORT}")).env("AWS_ENDPOINT_URL", group.endpoint());
@@ -272,7 +274,7 @@ impl<'net> Fleet<'net> {
         Ok(())
     }
 
-    /// Tells a node where it and the others are.
+    /// Adds a node's listen addresses, seeds and bootstrap options.
     fn place(&self, node: usize, command: &mut Command) {
         let address = node_address(node);
         let seeds: Vec<String> =
@@ -288,7 +290,7 @@ impl<'net> Fleet<'net> {
         }
     }
 
-    /// Kills a node as a power cut would its process: no handler runs.
+    /// Kills a node with SIGKILL.
     pub fn kill_node(&mut self, node: usize) {
         self.nodes[node].kill();
     }
@@ -298,33 +300,33 @@ impl<'net> Fleet<'net> {
         self.nodes[node].signal(signal);
     }
 
-    /// Tells a node's machine, as AWS would, that it is taken away in so long; or that it stays.
+    /// Posts a Spot interruption notice that is due in `within`, or withdraws it if `None`.
     pub fn announce_end(&self, node: usize, within: Option<Duration>) {
         if let Some(imds) = &self.nodes[node].imds {
             imds.announce(within.map(|within| SystemTime::now() + within));
         }
     }
 
-    /// The Auto Scaling group, if the fleet is one.
+    /// Returns the Auto Scaling group.
     ///
     /// # Errors
-    /// When it is none.
+    /// Fails if the fleet has no group.
     pub fn group(&self) -> Result<&Group> {
         self.group.as_ref().context("this fleet is no Auto Scaling group")
     }
 
-    /// What a node's machine says of itself.
+    /// Returns a node's emulated metadata service.
     ///
     /// # Errors
-    /// When there is no such machine.
+    /// Fails if there is no such node.
     pub fn metadata(&self, node: usize) -> Result<&Imds> {
         self.nodes.get(node).and_then(|machine| machine.imds.as_ref()).context("a machine without a metadata service")
     }
 
-    /// Waits until a node has ended by itself, and returns how long that took.
+    /// Waits for a node to exit and returns how long that took.
     ///
     /// # Errors
-    /// When it runs on, which it then does no longer, or ends with another status than 0.
+    /// Fails if the exit status is not 0, or if `limit` passes, in which case the node is killed.
     pub fn wait_for_end(&mut self, node: usize, limit: Duration) -> Result<Duration> {
         let begun = Instant::now();
         let child = self.nodes[node].child.as_mut().context("the node does not run")?;
@@ -340,10 +342,10 @@ impl<'net> Fleet<'net> {
         bail!("node {node} still ran after {limit:?}");
     }
 
-    /// Gives a node a new machine's empty disks. It must not run.
+    /// Gives a stopped node empty disks.
     ///
     /// # Errors
-    /// When what it kept cannot be removed.
+    /// Fails if the old state cannot be removed.
     pub fn wipe_node(&mut self, node: usize) -> Result<()> {
         // Unmounted first: a mounted directory cannot be removed.
         self.nodes[node].disk = None;
@@ -357,10 +359,10 @@ impl<'net> Fleet<'net> {
         self.home.path().join(format!("node-{node}/cache"))
     }
 
-    /// Sets a node's wall clock to so many seconds before or after the right time; what measures spans is not touched.
+    /// Offsets a node's wall clock by `seconds`. The monotonic clock is unaffected.
     ///
     /// # Errors
-    /// When the fleet's nodes have no such clocks.
+    /// Fails unless [`Options::clocks`] is set.
     pub fn set_clock(&self, node: usize, seconds: i64) -> Result<()> {
         ensure!(self.options.clocks, "these nodes go by the machine's clock");
         fs::write(self.clock(node), format!("{seconds:+}\n")).context("the node's clock")
@@ -370,7 +372,7 @@ impl<'net> Fleet<'net> {
         self.home.path().join(format!("node-{node}.clock"))
     }
 
-    /// The wall clock is the whole machine's: one node alone is told another time by a library between it and the kernel.
+    /// Preloads libfaketime, because all nodes otherwise share the host's wall clock.
     fn give_clock(&self, node: usize, command: &mut Command) -> Result<()> {
         let library = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu"]
             .map(|directory| Path::new(directory).join("faketime/libfaketimeMT.so.1"));
@@ -382,18 +384,18 @@ impl<'net> Fleet<'net> {
         Ok(())
     }
 
-    /// What packets to a node meet, see [`Namespace::filter`].
+    /// Replaces a node's inbound packet filter. See [`Namespace::filter`].
     ///
     /// # Errors
-    /// When nftables does not take the rules.
+    /// Fails if nftables rejects the rules.
     pub fn filter(&self, node: usize, rules: &[String]) -> Result<()> {
         self.nodes[node].place.filter(rules)
     }
 
-    /// Starts the source on what it kept.
+    /// Starts the source with its existing disk state.
     ///
     /// # Errors
-    /// When it does not serve in time.
+    /// Fails if the source does not serve in time.
     pub fn start_source(&mut self) -> Result<()> {
         let mut command = in_namespace(self.source.place.name(), &self.binary);
         command.arg("serve").arg(format!("--listen={SOURCE}:{NFS_PORT}")).arg(format!("--admin={SOURCE}:{ADMIN_PORT}"));
@@ -414,12 +416,12 @@ impl<'net> Fleet<'net> {
         self.source.signal(signal);
     }
 
-    /// The program that nodes run which start now.
+    /// The binary that newly started nodes run.
     pub fn binary(&self) -> &Path {
         &self.binary
     }
 
-    /// The program that nodes started from now on run.
+    /// Sets the binary for nodes started from now on.
     pub fn use_binary(&mut self, binary: PathBuf) {
         self.binary = binary;
     }

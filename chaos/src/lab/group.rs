@@ -1,7 +1,7 @@
-//! An Auto Scaling group around a fleet: an emulator of AWS in the fleet's network (`deploy/tests/group.py`), and what each machine is told
-//! of itself.
+//! An emulated Auto Scaling group for a fleet.
 //!
-//! Owns: the emulator's process, the instances' names in their machines' `/etc/hosts`. Never does: start nodes.
+//! This module runs the AWS emulator (`deploy/tests/group.py`) in the fleet's network, and provides each instance's
+//! metadata and `/etc/hosts`. It does not start nodes.
 
 use std::{
     fs::{self, File},
@@ -23,11 +23,11 @@ const PORT: u16 = 5000;
 pub struct Options {
     /// `on-demand` or `spot`, one for each instance.
     pub life_cycles: Vec<&'static str>,
-    /// Seconds until a lifecycle hook runs out.
+    /// Lifecycle hook timeout.
     pub hook_seconds: u32,
-    /// What the instances' role may do: an IAM policy.
+    /// The IAM policy of the instance role.
     pub policy: PathBuf,
-    /// What SSM keeps: names and values.
+    /// SSM parameters, as names and values.
     pub secrets: Vec<(String, String)>,
 }
 
@@ -36,7 +36,7 @@ pub struct Options {
 pub struct Instance {
     /// `i-…`
     pub id: String,
-    /// Its machine's.
+    /// The instance's private address.
     pub address: Ipv4Addr,
     role: serde_json::Value,
 }
@@ -50,29 +50,29 @@ struct Told {
 /// Something that happened to an instance.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Event {
-    /// Since the emulator began.
+    /// Seconds since the emulator started.
     pub seconds: f64,
     pub instance: String,
-    /// What, in words: a state, `heartbeat`, `completed …`.
+    /// A description: a lifecycle state, `heartbeat` or `completed …`.
     pub what: String,
 }
 
-/// A group; the emulator ends with the value.
+/// A running group. Dropping it stops the emulator.
 #[derive(Debug)]
 pub struct Group {
     child: Child,
     at: SocketAddr,
     told: Told,
     options: Options,
-    /// Directories whose files stand for those in `/etc`.
+    /// Directories under `/etc/netns` to remove on drop.
     names: Vec<PathBuf>,
 }
 
 impl Group {
-    /// Launches an instance for each address. They wait in the launch hook.
+    /// Launches an instance for each address. The instances wait in the launch hook.
     ///
     /// # Errors
-    /// When the emulator is not there or does not begin.
+    /// Fails if the emulator is missing or does not start.
     pub fn start(net: &Net, gateway: Ipv4Addr, addresses: &[Ipv4Addr], home: &Path, options: Options) -> Result<Self> {
         let script = home.join("group.py");
         fs::write(&script, include_str!("../../../deploy/tests/group.py"))?;
@@ -81,7 +81,7 @@ impl Group {
         command.arg(script).arg(format!("--listen={at}")).arg("--policy").arg(&options.policy);
         command.arg(format!("--life={}", options.hook_seconds)).args(addresses.iter().map(ToString::to_string));
         command.args(options.secrets.iter().map(|(name, value)| format!("--secret={name}={value}")));
-        // What the emulator asks of itself is no business of this machine's proxy.
+        // The emulator's requests to itself must bypass any HTTP proxy of the host.
         command.env("NO_PROXY", "*").env("no_proxy", "*");
         let log = home.join("group.log");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(&log)?);
@@ -97,7 +97,7 @@ impl Group {
         Ok(Self { child, at, told, options, names: Vec::new() })
     }
 
-    /// Where AWS is.
+    /// The emulator's URL, for `AWS_ENDPOINT_URL`.
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.at)
     }
@@ -106,7 +106,7 @@ impl Group {
         &self.told.instances
     }
 
-    /// Has a machine's metadata service say what the real one would, and its resolver know the other instances.
+    /// Populates a machine's metadata service, and writes a hosts file with all instances' names.
     pub(super) fn introduce(&mut self, machine: &Namespace, imds: &Imds) -> Result<()> {
         self.tell(machine.address(), imds)?;
         // `ip netns exec` puts these files in the place of those in /etc.
@@ -117,7 +117,7 @@ impl Group {
         Ok(())
     }
 
-    /// Has a metadata service say what the real one would, to the instance that has this address.
+    /// Populates a metadata service for the instance with this address.
     pub(super) fn tell(&self, address: Ipv4Addr, imds: &Imds) -> Result<()> {
         let found = self.told.instances.iter().position(|instance| instance.address == address);
         let number = found.context("an address without an instance")?;
@@ -149,15 +149,15 @@ impl Group {
         self.told.instances.iter().map(line).collect()
     }
 
-    /// The group lets an instance go.
+    /// Requests termination of an instance.
     ///
     /// # Errors
-    /// When the emulator does not answer; so in all below.
+    /// Fails if the emulator does not respond, as do the methods below.
     pub fn terminate(&self, net: &Net, instance: &str) -> Result<()> {
         net.get(self.at, &format!("/lab/terminate?instance={instance}")).map(drop)
     }
 
-    /// From now on AWS answers an instance so: `throttled`, `failing`, `expired`, `denied`, or as it should (`none`).
+    /// Sets how the emulator fails an instance's requests: `throttled`, `failing`, `expired`, `denied` or `none`.
     pub fn trouble(&self, net: &Net, instance: &str, kind: &str) -> Result<()> {
         net.get(self.at, &format!("/lab/trouble?instance={instance}&kind={kind}")).map(drop)
     }
@@ -183,7 +183,7 @@ impl Drop for Group {
                 eprintln!("lab: {}: {error}", names.display());
             }
         }
-        // Others may have theirs there.
+        // This fails harmlessly while other namespaces use the directory.
         let _ = fs::remove_dir("/etc/netns");
     }
 }
@@ -193,10 +193,10 @@ fn python() -> Result<PathBuf> {
     Ok(tools()?.join("bin/python"))
 }
 
-/// What the fleet's checks use, beside the programs that are tested.
+/// Returns the `fleet-tools` directory, which holds the tools for fleet tests.
 ///
 /// # Errors
-/// When it is not there.
+/// Fails if the directory is not found.
 pub fn tools() -> Result<PathBuf> {
     let binary = forebay_binary()?;
     let found = binary

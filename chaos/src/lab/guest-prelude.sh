@@ -58,7 +58,7 @@ as() {
 mount_nfs() {
 	mkdir -p "$3"
 	_more=${4:+,$4}
-	[ "$1" = 3 ] && _more="$_more,nolock,mountproto=tcp,mountport=${PORT:-2049}"
+	[ "$1" = 3 ] && _more="$_more,nolock,mountproto=tcp,mountport=${MOUNT_PORT:-${PORT:-2049}}"
 	if ! mount -t nfs -o "vers=$1,proto=tcp,port=${PORT:-2049},timeo=100,retrans=3$_more" "$SERVER:$2" "$3"; then
 		echo "FAIL mount of $2 with vers=$1: see above; nothing after it was tried"
 		exit 99

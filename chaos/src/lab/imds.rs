@@ -1,7 +1,7 @@
-//! The instance metadata service (IMDSv2) of one machine.
+//! An emulated instance metadata service (IMDSv2) for one machine.
 //!
-//! Serves on 169.254.169.254 in the machine's own namespace: a token first, then what it was told to say, in whatever version it is asked for;
-//! all else is 404. A question without a token that it gave is refused with 401, as the real one does.
+//! It listens on 169.254.169.254 inside the machine's namespace, issues tokens, and serves the configured items under
+//! any API version. Unknown items return 404. A request without a valid token returns 401, as on EC2.
 
 use std::{
     collections::BTreeMap,
@@ -26,22 +26,22 @@ use super::{
     run,
 };
 
-/// Where every instance finds it.
+/// The standard IMDS URL.
 pub const ENDPOINT: &str = "http://169.254.169.254";
 const ADDRESS: &str = "169.254.169.254";
 /// Where Spot interruptions are announced.
 const NOTICE: &str = "spot/instance-action";
 const GLANCE: Duration = Duration::from_millis(50);
-/// An emulated machine may take so long for a question.
+/// Read timeout for a request, generous enough for an emulated machine.
 const SLOW: Duration = Duration::from_secs(10);
-/// A question is a few hundred bytes.
+/// Maximum request size. Real requests are a few hundred bytes.
 const QUESTION_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// What is said, by its path below `/latest/`.
+    /// Item values by their path below `/latest/`.
     items: Mutex<BTreeMap<String, String>>,
-    /// Tokens given before this one are good no more.
+    /// The current token generation. Earlier tokens are invalid.
     token: AtomicU32,
     is_silent: AtomicBool,
     ends: AtomicBool,
@@ -55,12 +55,12 @@ pub struct Imds {
 }
 
 impl Imds {
-    /// Begins on a machine.
+    /// Starts the service in a machine's namespace.
     pub(super) fn start(machine: &Namespace) -> Result<Self> {
         Self::start_in(machine.name())
     }
 
-    /// Begins in a namespace, for whoever finds the way to it.
+    /// Starts the service in the named namespace, for any client with a route to it.
     pub(super) fn start_in(namespace: &str) -> Result<Self> {
         run(Command::new("ip").args(["-n", namespace, "addr", "add", &format!("{ADDRESS}/32"), "dev", "lo"]))?;
         let shared = Arc::new(Shared::default());
@@ -80,12 +80,12 @@ impl Imds {
         Ok(Self { shared, thread: Some(thread) })
     }
 
-    /// The machine is to be taken away then; or not.
+    /// Posts a Spot interruption notice for time `until`, or withdraws it if `None`.
     pub fn announce(&self, until: Option<SystemTime>) {
         self.say(NOTICE, until.map(|until| format!("{{\"action\": \"terminate\", \"time\": \"{}\"}}", rfc3339(until))));
     }
 
-    /// From now on this is said of an item, as `instance-id`; `None`: nothing is known of it.
+    /// Sets an item below `meta-data/`, such as `instance-id`, or removes it if `None`.
     pub fn say(&self, item: &str, what: Option<String>) {
         let (mut items, item) = (self.shared.items.lock(), format!("meta-data/{item}"));
         match what {
@@ -94,17 +94,17 @@ impl Imds {
         }
     }
 
-    /// The same of what is not metadata, as `user-data`.
+    /// Sets an item outside `meta-data/`, such as `user-data`.
     pub fn say_beside(&self, item: &str, what: String) {
         self.shared.items.lock().insert(item.to_owned(), what);
     }
 
-    /// Every token given so far is refused.
+    /// Invalidates all tokens issued so far.
     pub fn forget_tokens(&self) {
         self.shared.token.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Whether nobody gets an answer.
+    /// Sets whether connections are closed without a response.
     pub fn be_silent(&self, is_silent: bool) {
         self.shared.is_silent.store(is_silent, Ordering::Relaxed);
     }
@@ -128,7 +128,7 @@ fn listen() -> Result<TcpListener> {
 fn serve(listener: &TcpListener, shared: &Shared) {
     while !shared.ends.load(Ordering::Relaxed) {
         match listener.accept() {
-            // Whoever goes away in the middle has asked nothing.
+            // Errors are ignored, since they only mean that the client disconnected.
             Ok((stream, _)) if !shared.is_silent.load(Ordering::Relaxed) => drop(answer(stream, shared)),
             Ok(_) => {}
             Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(GLANCE),
@@ -164,7 +164,7 @@ fn reply(question: &str, shared: &Shared) -> (&'static str, String) {
         (Some("PUT"), Some("/latest/api/token")) => ("200 OK", token),
         _ if !knows => ("401 Unauthorized", String::new()),
         (Some("GET"), Some(path)) => {
-            // Below the version: `/latest/`, or a date.
+            // Strip the API version, which is `latest` or a date.
             let item = path.get(1..).and_then(|path| path.split_once('/'));
             let item = item.and_then(|(_, item)| found(&shared.items.lock(), item));
             item.map_or(("404 Not Found", String::new()), |item| ("200 OK", item))
@@ -173,7 +173,7 @@ fn reply(question: &str, shared: &Shared) -> (&'static str, String) {
     }
 }
 
-/// An item, or what is in a directory.
+/// Returns an item's value or a directory listing.
 fn found(items: &BTreeMap<String, String>, path: &str) -> Option<String> {
     if let Some(item) = items.get(path) {
         return Some(item.clone());

@@ -1,6 +1,6 @@
-//! A realm of Kerberos for one test: MIT's KDC with all its files in a directory that goes away with it. Nothing in /etc is read or written.
+//! A Kerberos realm for one test: an MIT KDC with all its files in a temporary directory. It does not touch /etc.
 //!
-//! It stands on the standard library and tempfile alone: tests of other crates take this file in as it is.
+//! This file may depend only on the standard library and tempfile, because tests of other crates include it directly.
 #![allow(dead_code, reason = "each user of this file calls what it needs")]
 
 use std::{
@@ -13,25 +13,25 @@ use std::{
 
 pub const REALM: &str = "FARM.EXAMPLE";
 
-/// The KDC; it ends with the value.
+/// A running KDC, which is killed on drop.
 #[derive(Debug)]
 pub struct Kdc {
     home: tempfile::TempDir,
     process: Child,
 }
 
-/// How a program is begun, given its name: where the KDC runs, its clients are.
+/// Builds the command for a named program, so that the caller can run the KDC in its clients' network.
 pub type Begin<'a> = &'a dyn Fn(&str) -> Command;
 
 impl Kdc {
-    /// Begins to serve a new realm, which knows nobody yet.
+    /// Starts a KDC for a new, empty realm.
     ///
     /// # Errors
-    /// A program is missing or refuses; the error says which, and what it said.
+    /// Fails if a program is missing or fails. The error names it and includes its output.
     pub fn start(begin: Begin<'_>, address: SocketAddr) -> io::Result<Kdc> {
         let home = tempfile::Builder::new().prefix("forebay-kdc-").tempdir()?;
         let at = home.path().display();
-        // What names a machine has is not looked up: tests say who is who.
+        // Disable DNS lookups and canonicalization, because tests name principals explicitly.
         let clients = format!(
             "[libdefaults]\n default_realm = {REALM}\n dns_lookup_kdc = false\n dns_lookup_realm = false\n dns_canonicalize_hostname = false\n rdns = false\n\
              [realms]\n {REALM} = {{\n  kdc = {address}\n }}\n[domain_realm]\n .example = {REALM}\n"
@@ -50,10 +50,10 @@ impl Kdc {
         Ok(Kdc { home, process })
     }
 
-    /// Waits until it answers at an address that this thread reaches.
+    /// Waits until the KDC accepts connections at `address`, which this thread must be able to reach.
     ///
     /// # Errors
-    /// It does not.
+    /// Fails after 20 s.
     pub fn wait(&self, address: SocketAddr) -> io::Result<()> {
         let begun = Instant::now();
         while let Err(error) = TcpStream::connect_timeout(&address, Duration::from_secs(1)) {
@@ -66,15 +66,15 @@ impl Kdc {
         Ok(())
     }
 
-    /// The krb5.conf of everybody in the realm, for `KRB5_CONFIG`.
+    /// The realm's krb5.conf, for `KRB5_CONFIG`.
     pub fn config(&self) -> PathBuf {
         self.home.path().join("krb5.conf")
     }
 
-    /// Makes principals, with keys that are in this keytab and nowhere else.
+    /// Creates principals with random keys and exports them to the named keytab.
     ///
     /// # Errors
-    /// One cannot be made.
+    /// Fails if a principal cannot be created.
     pub fn keytab(&self, name: &str, principals: &[&str]) -> io::Result<PathBuf> {
         let keytab = self.home.path().join(name);
         for principal in principals {
@@ -84,16 +84,16 @@ impl Kdc {
                 said(configured(Command::new("kadmin.local"), self.home.path()).args(["-r", REALM, "-q", &query]))?;
             }
         }
-        // It says so on its output only, whatever it ends with.
+        // The exit status of kadmin.local does not reflect failed queries.
         if keytab.exists() { Ok(keytab) } else { Err(io::Error::other(format!("no keytab for {principals:?}"))) }
     }
 }
 
-/// Runs all tests of this program that are ignored otherwise, in a realm with these keytabs, each of so many principals: a process reads its krb5.conf
-/// once, and must have been told of it. [`keytab`] has them there.
+/// Reruns this executable's ignored tests in a new realm with these keytabs, each given as a name and its principals. A
+/// child process is needed because a process reads `KRB5_CONFIG` only once. Tests locate the keytabs with [`keytab`].
 ///
 /// # Errors
-/// There is no realm, or a test fails.
+/// Fails if the realm cannot be created or a test fails.
 pub fn run_ignored_tests(keytabs: &[(&str, &[&str])]) -> io::Result<()> {
     let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
     let kdc = Kdc::start(&|program| Command::new(program), address)?;
@@ -108,10 +108,10 @@ pub fn run_ignored_tests(keytabs: &[(&str, &[&str])]) -> io::Result<()> {
 
 const KEYTABS: &str = "FOREBAY_TEST_KEYTABS";
 
-/// One of the keytabs of a test in a realm.
+/// Returns the path of a keytab created by [`run_ignored_tests`].
 ///
 /// # Panics
-/// It runs in none.
+/// Panics if the test was not started by that function.
 pub fn keytab(name: &str) -> PathBuf {
     Path::new(&std::env::var_os(KEYTABS).expect("run_ignored_tests runs this")).join(name)
 }

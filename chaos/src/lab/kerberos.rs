@@ -1,4 +1,4 @@
-//! What a Linux client needs to prove who its users are: a realm, and on the client the daemon that gets tickets for its kernel.
+//! Kerberos set-up for Linux clients: a realm, and rpc.gssd in the guest.
 
 use std::{net::SocketAddr, path::Path};
 
@@ -7,14 +7,14 @@ use anyhow::{Context as _, Result};
 use super::{in_namespace, kdc::Kdc, kernel_client::KernelClient, net::Net, require};
 
 const GSSD: &str = include_str!("guest-gssd.sh");
-/// What clients mount the servers as.
+/// The server name that clients mount.
 pub const SERVER: &str = "cache.example";
 const MACHINE: &str = "host/render7.example";
 
-/// A realm with its KDC where a test's clients and servers are.
+/// Starts a KDC in the test's network, with keytabs for the server and the client machine.
 ///
 /// # Errors
-/// When its programs are missing, or it does not answer.
+/// Fails if the Kerberos programs are missing or fail.
 pub fn realm(net: &Net) -> Result<Kdc> {
     require(&[("krb5kdc", "krb5-kdc"), ("kadmin.local", "krb5-admin-server"), ("kinit", "krb5-user")])?;
     let address = SocketAddr::from((net.server_address(), 88));
@@ -24,10 +24,10 @@ pub fn realm(net: &Net) -> Result<Kdc> {
     Ok(kdc)
 }
 
-/// Gives a guest rpc.gssd, and `/run/lab/gssd.sh`, by which its script begins it and gets tickets for these users.
+/// Adds `/run/lab/gssd.sh` and keytabs to a guest, so that its script can start rpc.gssd and get tickets for `users`.
 ///
 /// # Errors
-/// When there are no such users in the realm, nor can be.
+/// Fails if rpc.gssd is missing or the principals cannot be created.
 pub fn with_gssd(guest: KernelClient, kdc: &Kdc, users: &[&str]) -> Result<KernelClient> {
     require(&[("rpc.gssd", "nfs-common")])?;
     let users = kdc.keytab("users", users)?;

@@ -1,7 +1,8 @@
-//! Which kernel a guest runs: Debian 12's user-mode kernel, an ordinary process that boots in a second, or one that a distribution ships for
-//! real machines, unchanged, in an emulated one. That needs no KVM and is some ten times slower: it is for what works, never for how fast.
+//! Fetches guest kernels and builds their boot commands.
 //!
-//! Owns: getting such a kernel once, and how either is started. Never does: know what a guest is for.
+//! A guest runs either Debian 12's User-Mode Linux, an ordinary process that boots in a second, or an unmodified
+//! distribution kernel under QEMU. QEMU runs without KVM and is about ten times slower, so it suits only functional
+//! tests.
 
 use std::{
     fs,
@@ -15,32 +16,32 @@ use super::{fetched::fetched, in_namespace, require, run};
 
 const FETCH: &str = include_str!("fetch-kernel.sh");
 const XSTATE: &str = include_str!("xstate.c");
-/// How an emulated guest mounts what it sees of this machine.
+/// The 9p mount options for host directories in a QEMU guest.
 const SHARE: &str = "trans=virtio,version=9p2000.L,msize=262144";
 
 /// A kernel to boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kernel {
-    /// Debian 12's 6.1 as a process.
+    /// Debian 12's Linux 6.1, as User-Mode Linux.
     UserMode,
-    /// What Debian ships as a package, of a suite other than this machine's if one is named.
+    /// A Debian kernel package, from the host's suite unless another is named.
     Shipped {
         package: &'static str,
-        /// `testing`, or nothing.
+        /// `testing`, or empty for the host's suite.
         suite: &'static str,
     },
 }
 
-/// What an emulated guest is made of, beside its kernel.
+/// A guest's boot parameters.
 pub(super) struct Boot<'a> {
     /// Seen by the guest as /run/lab.
     pub dir: &'a Path,
     /// The interface on the test's bridge.
     pub tap: &'a str,
-    /// The last byte of its address, and so of its hardware address.
+    /// The last byte of the guest's IP and MAC addresses.
     pub host: u8,
     pub memory_mb: u32,
-    /// Restore processes' extended registers whole, although this processor does not ask for it.
+    /// Applies the workaround for extended register state (`xstate.c`) even on a CPU without AMX.
     pub whole_state: bool,
 }
 
@@ -49,10 +50,10 @@ impl Kernel {
     pub const V6_12: Kernel = Kernel::Shipped { package: "linux-image-6.12-amd64", suite: "" };
     pub const NEWEST: Kernel = Kernel::Shipped { package: "linux-image-amd64", suite: "testing" };
 
-    /// What a variable of the environment asks for; without it the user-mode kernel.
+    /// Selects the kernel named by an environment variable. The default is User-Mode Linux.
     ///
     /// # Errors
-    /// When it names no kernel.
+    /// Fails if the value is not `6.1`, `6.12` or `newest`.
     pub fn from_environment(variable: &str) -> Result<Kernel> {
         match std::env::var(variable).as_deref() {
             Err(_) | Ok("" | "6.1") => Ok(Kernel::UserMode),
@@ -62,12 +63,12 @@ impl Kernel {
         }
     }
 
-    /// How much longer everything may take than in the user-mode kernel.
+    /// Timeout multiplier relative to User-Mode Linux.
     pub(super) fn patience(self) -> u32 {
         if self == Kernel::UserMode { 1 } else { 5 }
     }
 
-    /// The command that boots it, up to what the guest's init is told.
+    /// Builds the boot command, without the environment for the guest's init.
     pub(super) fn command(self, netns: &str, boot: &Boot) -> Result<Command> {
         require(&[("modprobe", "kmod"), ("mount.nfs", "nfs-common")])?;
         match self {
@@ -76,7 +77,7 @@ impl Kernel {
         }
     }
 
-    /// Adds what the guest's init finds in its environment.
+    /// Adds environment variables for the guest's init to the kernel command line.
     pub(super) fn tell(self, command: &mut Command, words: &[String]) {
         match self {
             Kernel::UserMode => command.args(words),
@@ -146,7 +147,7 @@ fn emulated(netns: &str, boot: &Boot, kernel: &Path) -> Result<Command> {
     Ok(command)
 }
 
-/// Where a kernel is, ready to boot.
+/// Returns the directory of a bootable kernel, fetching it if necessary.
 fn shipped(package: &str, suite: &str) -> Result<PathBuf> {
     require(&[
         ("qemu-system-x86_64", "qemu-system-x86"),

@@ -1,8 +1,8 @@
-//! A real Linux NFS client (or server): a kernel of any age ([`Kernel`]), running one shell script as root.
+//! A real Linux NFS client or server: a guest [`Kernel`] that runs one shell script as root.
 //!
-//! A guest sees this machine's files read-only, with memory file systems of its own on /tmp, /mnt, /root and /run. It talks to its test
-//! in two ways that do not pass through the server under test: lines on its console, and files that the test puts into the guest's
-//! directory, which the guest sees as /run/lab. A guest that is dropped or out of time is killed; nothing else is.
+//! A guest sees the host's files read-only, with its own tmpfs on /tmp, /mnt, /root and /run. It communicates with its
+//! test in two ways that bypass the server under test: console lines, and files that the test puts in the guest's
+//! /run/lab. A guest is killed when it is dropped or times out, and no other process is affected.
 
 use std::{
     fs::{self, File},
@@ -20,11 +20,11 @@ use super::{
     ordinal, require, run, signal_group,
 };
 
-/// How often a guest's console and its process are looked at.
+/// Polling interval for a guest's console and process.
 const GLANCE: Duration = Duration::from_millis(20);
-/// How long a guest may take from its script's end until it is off.
+/// Timeout for a guest to power off after its script ends.
 const POWER_OFF_LIMIT: Duration = Duration::from_secs(5);
-/// What a guest's script finds in front of it: helpers that say `ok NAME` and `FAIL NAME: why`.
+/// Shell helpers prepended to every guest script. They print `ok NAME` or `FAIL NAME: why`.
 const PRELUDE: &str = include_str!("guest-prelude.sh");
 const INIT: &str = include_str!("guest-init.sh");
 const BEGINS: &str = "LAB-OUTPUT-BEGINS";
@@ -44,7 +44,7 @@ pub struct KernelClient {
 }
 
 impl KernelClient {
-    /// A client that runs `script`, with 192 MB of memory and two minutes of time.
+    /// Creates a client that runs `script`, with 192 MB of memory and a two-minute timeout.
     pub fn new(script: &str) -> KernelClient {
         KernelClient {
             script: script.into(),
@@ -59,19 +59,20 @@ impl KernelClient {
         }
     }
 
-    /// Boots this kernel, whatever the environment asks for.
+    /// Selects the kernel, overriding the environment.
     pub fn kernel(mut self, kernel: Kernel) -> KernelClient {
         self.kernel = Some(kernel);
         self
     }
 
-    /// It is a file server: its kernel is that of `FOREBAY_LAB_SOURCE_KERNEL`, not of `FOREBAY_LAB_KERNEL`.
+    /// Marks the guest as a file server, so that `FOREBAY_LAB_SOURCE_KERNEL` selects its kernel instead of
+    /// `FOREBAY_LAB_KERNEL`.
     pub fn serves(mut self) -> KernelClient {
         self.serves = true;
         self
     }
 
-    /// As on a processor with AMX, whatever this machine has.
+    /// Forces the workaround for CPUs with AMX.
     pub fn whole_state(mut self) -> KernelClient {
         self.whole_state = true;
         self
@@ -89,19 +90,19 @@ impl KernelClient {
         self
     }
 
-    /// Puts a program of this machine, which may lie where the guest has something else, into the guest's /run/lab.
+    /// Puts a host program into the guest's /run/lab, since a guest mount may hide its original path.
     pub fn program(mut self, name: &str, path: &Path) -> KernelClient {
         self.programs.push((name.into(), path.into()));
         self
     }
 
-    /// Gives the guest other than 192 MB.
+    /// Overrides the default of 192 MB.
     pub fn memory_mb(mut self, memory_mb: u32) -> KernelClient {
         self.memory_mb = memory_mb;
         self
     }
 
-    /// Gives the guest other than two minutes, boot included; an emulated machine has five times as long.
+    /// Overrides the two-minute timeout, which includes booting. It is multiplied by five for a QEMU guest.
     pub fn limit(mut self, limit: Duration) -> KernelClient {
         self.limit = limit;
         self
@@ -110,7 +111,7 @@ impl KernelClient {
     /// Boots the guest and returns while it runs.
     ///
     /// # Errors
-    /// When not root, when a package is missing, or the machine refuses an interface or a process.
+    /// Fails if not run as root, if a package is missing, or if the interface or process cannot be created.
     pub fn boot<'net>(&self, net: &'net Net) -> Result<Guest<'net>> {
         require(&[])?;
         let variable = if self.serves { "FOREBAY_LAB_SOURCE_KERNEL" } else { "FOREBAY_LAB_KERNEL" };
@@ -166,7 +167,7 @@ impl KernelClient {
     }
 }
 
-/// What a guest's script did.
+/// The result of a guest's script.
 #[derive(Debug, Clone)]
 pub struct Outcome {
     /// The script's exit status: with the prelude's `finish`, how many checks failed.
@@ -196,7 +197,7 @@ impl Guest<'_> {
     /// Waits until the script has printed a line that starts with `start`, and returns that line.
     ///
     /// # Errors
-    /// When the guest ends, or its time does, before that.
+    /// Fails if the guest exits or times out first.
     pub fn wait_for(&mut self, start: &str) -> Result<String> {
         loop {
             let ended = self.child.try_wait()?.is_some();
@@ -213,7 +214,7 @@ impl Guest<'_> {
         }
     }
 
-    /// As [`Guest::wait_for`], for no longer than `patience`; nothing when there is no such line by then.
+    /// Like [`Guest::wait_for`], but returns `None` if the line does not appear before the given timeout.
     pub fn wait_within(&mut self, start: &str, patience: Duration) -> Option<String> {
         let deadline = std::mem::replace(&mut self.deadline, Instant::now() + patience);
         let line = self.wait_for(start).ok();
@@ -221,18 +222,18 @@ impl Guest<'_> {
         line
     }
 
-    /// Puts an empty file into the guest's /run/lab; a script waits for it with the prelude's `await`.
+    /// Puts an empty file into the guest's /run/lab. A script waits for it with the prelude's `await`.
     ///
     /// # Errors
-    /// When the file cannot be made.
+    /// Fails if the file cannot be created.
     pub fn signal(&self, name: &str) -> Result<()> {
         fs::write(self.dir.path().join(name), "").with_context(|| format!("signal {name}"))
     }
 
-    /// Nothing it sends arrives for a while, nor anything that is sent to it.
+    /// Takes the guest's network link down for `time`.
     ///
     /// # Errors
-    /// When its interface is not there.
+    /// Fails if the interface does not exist.
     pub fn cut_off(&self, time: Duration) -> Result<()> {
         for state in ["down", "up"] {
             run(Command::new("ip").args(["-n", self.net.name(), "link", "set", &self.tap, state]))?;
@@ -254,7 +255,7 @@ impl Guest<'_> {
     /// # Errors
     /// When the guest runs out of time or dies without finishing the script; the error shows its console.
     pub fn wait(mut self) -> Result<Outcome> {
-        // A kernel may hang when it is to power off, and has told all by then.
+        // A kernel may hang while powering off, when its output is already complete.
         let mut told_all: Option<Instant> = None;
         while self.child.try_wait()?.is_none() && told_all.is_none_or(|at| at.elapsed() < POWER_OFF_LIMIT) {
             if told_all.is_none() && self.console().contains(ENDS) {

@@ -1,10 +1,8 @@
-//! A machine of a fleet's group that boots an image, as EC2 boots one: emulated, with local NVMe disks, a metadata service, and DHCP and DNS
-//! around it. `deploy/tests/machine/image` makes such an image.
+//! An emulated EC2 instance that boots an image as a member of a fleet's Auto Scaling group. It has local NVMe disks, a
+//! metadata service, DHCP and DNS. `deploy/tests/machine/image` builds the image.
 //!
-//! Owns: the machine, and what its network has for it. Never does: know what runs in it; whoever tests that asks over the network, or has
-//! commands run as over Session Manager.
-//!
-//! Invariant: whatever the machine wrote to its disks is there at its next start, however it ended.
+//! Tests inspect the instance over the network or run commands in it, as with Session Manager. Data written to its
+//! disks survives any kind of shutdown.
 
 use std::{
     fs::{self, File},
@@ -21,7 +19,7 @@ use anyhow::{Context, Result, bail, ensure};
 use super::{fleet::Fleet, imds::Imds, in_namespace, require, signal_group};
 
 const MAC: &str = "02:00:00:00:00:01";
-/// Begins as EC2's do.
+/// Starts with `ec2`, like the UUID of a real instance.
 const UUID: &str = "ec2e1916-9099-7caf-fd21-012345abcdef";
 const TAP: &str = "machine0";
 const DISKS: usize = 2;
@@ -29,7 +27,7 @@ const DISK_BYTES: u64 = 512 << 20;
 const MEMORY_MB: u32 = 1024;
 const GLANCE: Duration = Duration::from_millis(100);
 
-/// A machine; it and its network's services end with the value.
+/// An emulated instance. Dropping it stops the instance and its network services.
 #[derive(Debug)]
 pub struct Machine<'net> {
     child: Option<Child>,
@@ -42,11 +40,11 @@ pub struct Machine<'net> {
 }
 
 impl<'net> Machine<'net> {
-    /// A machine that is off, for an instance of the fleet's group that has no node yet. It is told `user_data` when it boots first.
-    /// `image` is changed by it, and has its kernel beside it.
+    /// Creates a powered-off machine for an instance of the group that has no node yet. The machine receives
+    /// `user_data` at first boot. It modifies `image` in place, whose kernel must be in the same directory.
     ///
     /// # Errors
-    /// When something is missing here.
+    /// Fails if a prerequisite is missing.
     pub fn new(fleet: &Fleet<'net>, address: Ipv4Addr, image: &Path, user_data: &str) -> Result<Self> {
         require(&[("qemu-system-x86_64", "qemu-system-x86"), ("dnsmasq", "dnsmasq-base")])?;
         let (netns, gateway) = (fleet.net().name(), fleet.gateway());
@@ -71,7 +69,7 @@ impl<'net> Machine<'net> {
         let mut command = in_namespace(netns, Path::new("dnsmasq"));
         command.args(["--keep-in-foreground", "--conf-file=/dev/null", "--user=root", "--no-resolv", "--no-hosts"]);
         command.args(["--bind-interfaces", "--no-ping", "--pid-file=", "--log-facility=-"]);
-        // Other names are not there: whoever asks is told so, instead of nothing for seconds.
+        // Return NXDOMAIN for other names, so that lookups fail at once instead of timing out.
         command.arg("--address=/#/");
         command.arg(format!("--interface={}", fleet.bridge())).arg(format!("--addn-hosts={}", hosts.display()));
         command.arg(format!("--dhcp-leasefile={}", home.path().join("leases").display()));
@@ -95,26 +93,26 @@ impl<'net> Machine<'net> {
         self.home.path().join("session")
     }
 
-    /// Its local disks are other ones, and empty: it was stopped, and is started elsewhere.
+    /// Replaces the local disks with empty ones, as stopping and starting an instance does.
     ///
     /// # Errors
-    /// When it runs.
+    /// Fails if the machine is running.
     pub fn renew_disks(&self) -> Result<()> {
         ensure!(self.child.is_none(), "a machine that runs keeps its disks");
         (0..DISKS).try_for_each(|disk| Ok(File::create(self.disk(disk))?.set_len(DISK_BYTES)?))
     }
 
-    /// Turns it on.
+    /// Powers the machine on.
     ///
     /// # Errors
-    /// When the emulator does not start.
+    /// Fails if the emulator does not start.
     pub fn start(&mut self) -> Result<()> {
         ensure!(self.child.is_none(), "the machine runs already");
         let beside = |end: &str| format!("{}.{end}", self.image.display());
         let mut command = in_namespace(self.netns, Path::new("qemu-system-x86_64"));
         command.args(["-accel", "tcg,thread=multi", "-cpu", "max", "-smp", "2", "-nodefaults", "-no-reboot"]);
         command.args(["-display", "none", "-m", &format!("{MEMORY_MB}M")]);
-        // What cloud-init knows EC2 by.
+        // cloud-init detects EC2 by these SMBIOS fields.
         command.arg("-smbios").arg(format!("type=1,manufacturer=Amazon EC2,uuid={UUID},serial={UUID}"));
         command.args(["-kernel", &beside("vmlinuz"), "-initrd", &beside("initrd")]);
         command.args(["-append", "root=/dev/vda rw console=ttyS0 quiet mitigations=off apparmor=0 audit=0 tsc=reliable clocksource=tsc random.trust_cpu=on"]);
@@ -134,7 +132,7 @@ impl<'net> Machine<'net> {
         Ok(())
     }
 
-    /// Takes its power away.
+    /// Simulates a power failure.
     pub fn cut(&mut self) {
         if let Some(mut child) = self.child.take() {
             signal_group(child.id(), libc::SIGKILL);
@@ -142,10 +140,10 @@ impl<'net> Machine<'net> {
         }
     }
 
-    /// Waits until it has turned itself off, or is to begin anew.
+    /// Waits until the machine powers off or requests a reboot.
     ///
     /// # Errors
-    /// When it runs on; the error shows what its console says.
+    /// Fails on timeout. The error includes the console output.
     pub fn wait_for_end(&mut self, limit: Duration) -> Result<()> {
         let begun = Instant::now();
         let child = self.child.as_mut().context("the machine is off")?;
@@ -159,10 +157,10 @@ impl<'net> Machine<'net> {
         Ok(())
     }
 
-    /// Runs a line as root, as over Session Manager, and returns what it said and its exit status.
+    /// Runs a command line as root, as with Session Manager, and returns its output and exit status.
     ///
     /// # Errors
-    /// When the machine does not answer within `limit`.
+    /// Fails if the machine does not respond within `limit`.
     pub fn run(&self, line: &str, limit: Duration) -> Result<(String, i32)> {
         let mut stream = UnixStream::connect(self.session()).context("the machine's session")?;
         stream.set_read_timeout(Some(limit))?;

@@ -1,8 +1,9 @@
-//! One machine as a laboratory: namespaces ([`net`], [`namespace`]), kernel clients ([`kernel_client`]), servers ([`server`]), and whole
-//! fleets ([`fleet`]) behind a balancer ([`balancer`]), one of whose machines may boot an image ([`machine`]).
+//! Test infrastructure on one host: network namespaces ([`net`], [`namespace`]), kernel clients ([`kernel_client`]),
+//! servers ([`server`]), clusters ([`fleet`]) behind a load balancer ([`balancer`]), and emulated instances that boot
+//! an image ([`machine`]).
 //!
-//! Invariants: every name is made from this process's id and a counter, so test processes and threads do not meet; everything made is
-//! taken away on drop; a tool that is not there is an error that names its Debian package, never a skipped test.
+//! Names are built from the process ID and a counter, so concurrent tests do not collide. Every resource is removed on
+//! drop. A missing tool is an error that names its Debian package, never a skipped test.
 
 pub mod balancer;
 pub mod carried;
@@ -33,16 +34,16 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-/// A number that no other caller in this process gets.
+/// Returns a number that is unique within this process.
 fn ordinal() -> u32 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-/// Runs a command to its end; its error output becomes the error.
+/// Runs a command to completion and returns its standard output.
 ///
 /// # Errors
-/// When it cannot be started or does not exit with 0.
+/// Fails if the command cannot start or exits with a non-zero status. The error includes its standard error.
 pub fn run(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("starting {command:?}"))?;
     if !output.status.success() {
@@ -51,7 +52,7 @@ pub fn run(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Fails unless this process is root and each program is installed. `needs` pairs a program with the Debian package that has it.
+/// Fails unless this process is root and each program is installed. `needs` pairs programs with Debian packages.
 fn require(needs: &[(&str, &str)]) -> Result<()> {
     // SAFETY: geteuid reads a number and cannot fail.
     if unsafe { libc::geteuid() } != 0 {
@@ -66,7 +67,8 @@ fn require(needs: &[(&str, &str)]) -> Result<()> {
     Ok(())
 }
 
-/// A command in a namespace, in a process group of its own, killed by the kernel should the thread that starts it end first.
+/// Builds a command that runs in a namespace and in its own process group. The kernel kills the process if the thread
+/// that spawned it exits.
 fn in_namespace(netns: &str, program: &Path) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", netns]).arg(program).process_group(0);
@@ -80,7 +82,7 @@ fn in_namespace(netns: &str, program: &Path) -> Command {
     command
 }
 
-/// Sends a signal to the process group that `leader` leads; gone already is fine.
+/// Sends a signal to the process group of `leader`, ignoring errors.
 fn signal_group(leader: u32, signal: libc::c_int) {
     // SAFETY: kill takes numbers; the group is one that `in_namespace` made, whose leader has not been reaped yet.
     unsafe { libc::kill(-(leader as libc::pid_t), signal) };

@@ -1,6 +1,5 @@
-//! One machine of a laboratory's network: a namespace with one interface, which hangs on a bridge of another.
-//!
-//! Owns the namespace and its rules for packets. Never starts a process: whoever does names the namespace.
+//! An emulated host: a network namespace with a packet filter and one interface, attached to a bridge in another
+//! namespace. Callers start their own processes in it by name.
 
 use std::{fs::File, net::Ipv4Addr, os::fd::AsRawFd, process::Command};
 
@@ -8,16 +7,16 @@ use anyhow::{Context, Result};
 
 use super::{ordinal, require, run};
 
-/// A bridge that machines can be put on, and the address that leads out of it.
+/// A bridge to attach namespaces to.
 #[derive(Clone, Copy, Debug)]
 pub struct Bridge<'name> {
     pub namespace: &'name str,
     pub name: &'name str,
-    /// Its own address, which is the way to everywhere else.
+    /// The bridge's address, which is the default gateway of attached namespaces.
     pub gateway: Ipv4Addr,
 }
 
-/// A namespace; it goes away with the value.
+/// A network namespace, which is deleted on drop.
 #[derive(Debug)]
 pub struct Namespace {
     name: String,
@@ -25,10 +24,10 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// A machine with this address on a bridge.
+    /// Creates a namespace with this address on a bridge.
     ///
     /// # Errors
-    /// When not root, or `ip` is missing or refuses.
+    /// Fails if not run as root, or if `ip` is missing or fails.
     pub fn create(bridge: Bridge<'_>, address: Ipv4Addr) -> Result<Self> {
         require(&[("ip", "iproute2"), ("nft", "nftables")])?;
         let number = ordinal();
@@ -45,15 +44,15 @@ impl Namespace {
         Ok(machine)
     }
 
-    /// `ip` inside it.
+    /// Runs `ip` in the namespace.
     ///
     /// # Errors
-    /// When `ip` refuses.
+    /// Fails if `ip` fails.
     pub fn ip(&self, arguments: &[&str]) -> Result<()> {
         run(Command::new("ip").args(["-n", &self.name]).args(arguments)).map(drop)
     }
 
-    /// Its name, as `ip netns` knows it.
+    /// The name for `ip netns`.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -62,10 +61,10 @@ impl Namespace {
         self.address
     }
 
-    /// From now on packets that come in meet these rules, in the words of nftables, instead of those before. None lets all in.
+    /// Replaces the nftables rules for inbound packets. An empty list accepts everything.
     ///
     /// # Errors
-    /// When `nft` does not take them.
+    /// Fails if `nft` rejects the rules.
     pub fn filter(&self, rules: &[String]) -> Result<()> {
         let mut text = String::from("add table ip faults\n");
         text.push_str("add chain ip faults arriving { type filter hook input priority -10; }\n");
@@ -83,7 +82,7 @@ impl Drop for Namespace {
     }
 }
 
-/// Gives a namespace's nftables a script, which is taken as a whole or not at all.
+/// Applies an nftables script atomically in a namespace.
 pub(super) fn nft(namespace: &str, script: &str) -> Result<()> {
     let file = tempfile::NamedTempFile::new().context("a file for nft")?;
     std::fs::write(file.path(), script)?;
@@ -92,10 +91,10 @@ pub(super) fn nft(namespace: &str, script: &str) -> Result<()> {
         .map(drop)
 }
 
-/// Moves the calling thread into a namespace. What it opens from now on is there; it never comes back.
+/// Moves the calling thread into a network namespace permanently. This affects sockets opened from now on.
 ///
 /// # Errors
-/// When there is no such namespace, or this is not root.
+/// Fails if the namespace does not exist or the caller is not root.
 pub fn enter(name: &str) -> Result<()> {
     let path = format!("/run/netns/{name}");
     let namespace = File::open(&path).with_context(|| path)?;

@@ -1,6 +1,7 @@
-//! A network for one test: a namespace with a bridge, the server's address on it, and addresses to hand out to guests.
+//! The network of one test: a namespace with a bridge, the server's address, and a pool of guest addresses.
 //!
-//! The namespace has no way out. Its addresses are the same in every test, which is safe because no two tests share a namespace.
+//! The namespace has no external route. Every test uses the same addresses, which is safe because no two tests share a
+//! namespace.
 
 use super::{namespace::enter, ordinal, require, run};
 use anyhow::{Context, Result, ensure};
@@ -13,7 +14,7 @@ use std::time::Duration;
 /// The bridge's name inside the namespace.
 pub const BRIDGE: &str = "lab0";
 
-/// A namespace with a bridge; both go away with the value.
+/// A namespace with a bridge. Both are deleted on drop.
 #[derive(Debug)]
 pub struct Net {
     name: String,
@@ -21,10 +22,10 @@ pub struct Net {
 }
 
 impl Net {
-    /// Makes the namespace, its loopback and its bridge.
+    /// Creates the namespace, its loopback and its bridge.
     ///
     /// # Errors
-    /// When not root, or `ip` is missing or refuses.
+    /// Fails if not run as root, or if `ip` is missing or fails.
     pub fn create() -> Result<Net> {
         require(&[("ip", "iproute2")])?;
         let net = Net { name: format!("fblab{}-{}", std::process::id(), ordinal()), next_host: AtomicU8::new(10) };
@@ -54,12 +55,12 @@ impl Net {
         Ipv4Addr::new(10, 71, 0, 1)
     }
 
-    /// Further addresses of the namespace, for servers that clients are to tell apart.
+    /// Extra addresses of the namespace, for servers that clients must distinguish.
     pub fn more_addresses(&self) -> [Ipv4Addr; 3] {
         [251, 252, 253].map(|host| Ipv4Addr::new(10, 71, 0, host))
     }
 
-    /// An address that no guest in this network has yet. There are 240.
+    /// Allocates one of the 240 guest addresses.
     pub(super) fn next_guest_address(&self) -> Ipv4Addr {
         Ipv4Addr::new(10, 71, 0, self.next_host.fetch_add(1, Ordering::Relaxed))
     }
@@ -82,15 +83,15 @@ impl Net {
         Ok(())
     }
 
-    /// Takes a tap interface away; one that is gone already is fine.
+    /// Removes a tap interface, ignoring errors.
     pub(super) fn remove_tap(&self, tap: &str) {
         let _ = run(Command::new("ip").args(["-n", &self.name, "link", "del", tap]));
     }
 
-    /// What is answered to a GET from inside the namespace.
+    /// Sends an HTTP GET from inside the namespace and returns the body.
     ///
     /// # Errors
-    /// When nobody answers, or not with 200.
+    /// Fails unless the response is 200.
     pub fn get(&self, at: SocketAddr, path: &str) -> Result<String> {
         let mut stream = self.connect(at, Duration::from_secs(2))?;
         write!(stream, "GET {path} HTTP/1.1\r\nHost: lab\r\nConnection: close\r\n\r\n")?;
@@ -101,12 +102,12 @@ impl Net {
         Ok(body.to_owned())
     }
 
-    /// Connects to an address as a process inside the namespace would.
+    /// Connects to an address from inside the namespace.
     ///
     /// # Errors
-    /// When the namespace cannot be entered or nobody answers within `patience`.
+    /// Fails if the namespace cannot be entered or the connection attempt times out.
     pub fn connect(&self, to: SocketAddr, patience: Duration) -> Result<TcpStream> {
-        // A thread of its own: setns moves only the calling thread, and this one is not to come back to the test.
+        // Use a temporary thread, because setns moves the calling thread permanently.
         std::thread::scope(|scope| {
             scope
                 .spawn(|| {

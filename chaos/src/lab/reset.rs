@@ -1,15 +1,16 @@
-//! How a balancer ends a connection that it only forwards, when neither side says anything.
+//! Lets the balancer reset an idle TCP connection that it only forwards.
 //!
-//! A reset is believed only if it carries the very number that the client expects next, which a forwarder does not know. But a client answers
-//! a SYN on a connection that stands with an acknowledgement (RFC 5961 §4), which has the number. By then its packets are no longer forwarded but end
-//! here, where there is no such connection: the kernel's answer is a reset that fits. Works for sockets of this kernel and of guests alike.
+//! A client accepts a RST only with the exact sequence number that it expects, which a forwarder does not know.
+//! However, a client replies to a SYN on an established connection with a challenge ACK (RFC 5961 §4), which contains
+//! that number. By then the balancer delivers the client's packets locally, where no such connection exists, so the
+//! kernel replies with a valid RST. This works for both host and guest sockets.
 
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 
 use anyhow::{Context, Result};
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// A connection that passes the balancer's machine, as its kernel keeps it.
+/// A conntrack entry on the balancer's host.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Flow {
     /// The client's end.
@@ -17,20 +18,20 @@ pub(super) struct Flow {
     pub target: Ipv4Addr,
     /// The port that the target serves on.
     pub port: u16,
-    /// The client has connected to the target itself: this is none of the balancer's.
+    /// The client connected directly to the target, not to the balancer's address.
     pub is_direct: bool,
-    /// Nobody has closed it.
+    /// The connection is in state ESTABLISHED.
     pub stands: bool,
 }
 
 impl Flow {
-    /// A line of `nf_conntrack`, if the client may take its connection for one that stands. That may be so whatever became of it here: a reset that
-    /// crossed with data does not fit, and the client goes on waiting.
+    /// Parses a line of `nf_conntrack`, skipping non-TCP entries and incomplete handshakes. Closed connections are
+    /// included: a RST that crossed with data has the wrong sequence number, so the client may still be waiting.
     pub fn parse(line: &str) -> Option<Self> {
         if !line.contains(" tcp ") || line.contains(" SYN_") {
             return None;
         }
-        // Each end is told twice: first as the client sees the connection, then as the target does.
+        // Each field appears twice: for the original direction, then for the reply direction.
         let values = |key: &'static str| line.split(' ').filter_map(move |word| word.strip_prefix(key));
         let client = SocketAddrV4::new(values("src=").next()?.parse().ok()?, values("sport=").next()?.parse().ok()?);
         let (target, port) = (values("src=").nth(1)?, values("sport=").nth(1)?.parse().ok()?);
@@ -39,7 +40,7 @@ impl Flow {
     }
 }
 
-/// Sends a client a SYN as if from the address that it is connected to.
+/// Sends the client a SYN from the balancer's address, to provoke a challenge ACK.
 pub(super) fn ask_for_a_sign(entrance: SocketAddrV4, client: SocketAddrV4) -> Result<()> {
     const RAW: i32 = 255;
     let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(RAW))).context("a raw socket")?;
@@ -47,7 +48,7 @@ pub(super) fn ask_for_a_sign(entrance: SocketAddrV4, client: SocketAddrV4) -> Re
     let mut segment = Vec::with_capacity(40);
     segment.extend_from_slice(&entrance.port().to_be_bytes());
     segment.extend_from_slice(&client.port().to_be_bytes());
-    // Any sequence number does; no acknowledgement; five words of header; SYN; a window; checksum and urgent pointer.
+    // Arbitrary sequence number, no ACK, five header words, SYN, window, checksum and urgent pointer.
     segment.extend_from_slice(&[0, 0, 0, 1, 0, 0, 0, 0, 5 << 4, 2, 4, 0, 0, 0, 0, 0]);
     let pseudo = [&from[..], &to, &[0, 6, 0, 20], &segment].concat();
     segment[16..18].copy_from_slice(&checksum(&pseudo).to_be_bytes());
@@ -59,7 +60,7 @@ pub(super) fn ask_for_a_sign(entrance: SocketAddrV4, client: SocketAddrV4) -> Re
     Ok(())
 }
 
-/// RFC 1071, of an even number of bytes.
+/// Computes the RFC 1071 checksum of an even number of bytes.
 fn checksum(bytes: &[u8]) -> u16 {
     let sum: u32 = bytes.chunks_exact(2).map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]]))).sum();
     let folded = (sum >> 16) + (sum & 0xffff);

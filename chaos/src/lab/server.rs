@@ -1,8 +1,9 @@
-//! A server to try, as a real process in a [`Net`]: `forebay serve`, or Debian's NFS-Ganesha as a reference for the suite itself.
+//! The server under test, as a process in a [`Net`]: `forebay serve`, or Debian's NFS-Ganesha as a reference for the
+//! test suite itself.
 //!
-//! Which one is the environment's choice: `FOREBAY_LAB_SERVER=ganesha` picks the reference, anything else Forebay. Forebay serves the
-//! directories themselves, or, if asked to, as a cache in front of a source in the same namespace. What a server keeps
-//! lies in a directory of the value's own, so that it survives [`Server::kill9`] and [`Server::restart`], and is gone with the value.
+//! `FOREBAY_LAB_SERVER=ganesha` selects the reference, and any other value selects Forebay. Forebay either serves local
+//! directories or caches a source in the same namespace. The server's state is in a temporary directory that survives
+//! [`Server::kill9`] and [`Server::restart`] and is removed on drop.
 
 use std::{
     fmt::Write as _,
@@ -21,10 +22,10 @@ use super::{in_namespace, net::Net, require, signal_group};
 /// The admin port inside the namespace, whose loopback no other test shares.
 const ADMIN: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9649);
 const NFS_PORT: u16 = 2049;
-/// Where what stands behind a cache serves, on the namespace's own loopback.
+/// The source's address, on the namespace's loopback.
 const SOURCE: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 12049);
 const MOUNT_PORT: u16 = 12048;
-/// Nodes of a cluster, and where they ask each other.
+/// Number of nodes in a cluster.
 pub const NODES: usize = 3;
 const CONTROL_PORT: u16 = 2051;
 const PEER_PORT: u16 = 2050;
@@ -43,7 +44,8 @@ fn node_address(node: usize) -> Ipv4Addr {
 pub enum Kind {
     /// This workspace's `forebay`.
     Forebay,
-    /// Debian's `nfs-ganesha` with its VFS layer: known to work with Linux clients, so it tells a wrong check from a wrong server.
+    /// Debian's `nfs-ganesha` with the VFS FSAL. It is known to work with Linux clients, so it distinguishes test bugs
+    /// from server bugs.
     Ganesha,
 }
 
@@ -57,19 +59,19 @@ impl Kind {
     }
 }
 
-/// What stands behind a Forebay.
+/// The source behind a Forebay server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Behind {
     Directories,
-    /// NFS-Ganesha over NFSv4.2, and Forebay caches in RAM and in a directory.
+    /// NFS-Ganesha over NFSv4.2. Forebay caches in RAM and in a directory.
     Ganesha,
     /// NFS-Ganesha over NFSv3.
     Ganesha3,
     /// Another Forebay over NFSv4.2.
     Forebay,
-    /// A server that the test has started itself, over NFSv4.2; its root is what is exported.
+    /// An NFSv4.2 server that the test started. Every export maps to its root.
     At(SocketAddr),
-    /// The same, with a directory below its root for each export.
+    /// Like `At`, but each export maps to the directory of the same name below the root.
     Below(SocketAddr),
 }
 
@@ -79,7 +81,8 @@ pub struct Export {
     /// The name clients mount, with its slash.
     pub name: &'static str,
     pub directory: PathBuf,
-    /// Comma-separated, in Forebay's words: `rw` or `ro`, `root_squash`, `no_root_squash`, `all_squash`, `anonuid=`, `anongid=`, a client's CIDR.
+    /// Comma-separated Forebay export options: `rw` or `ro`, `root_squash`, `no_root_squash`, `all_squash`, `anonuid=`,
+    /// `anongid=`, or a client CIDR.
     pub options: &'static str,
 }
 
@@ -93,29 +96,29 @@ pub struct Server<'net> {
     child: Option<Child>,
     behind: Behind,
     source: Option<Child>,
-    /// Further options of each export, as `policy=strict`.
+    /// Extra options for each export, such as `policy=strict`.
     cache_options: &'static str,
-    /// Further arguments of Forebay.
+    /// Extra command-line arguments for Forebay.
     arguments: Vec<String>,
-    /// The server is the node of this number of a cluster of [`NODES`].
+    /// The server's index in a cluster of [`NODES`] nodes, or `None` if standalone.
     place: Option<usize>,
     /// The cluster's other nodes.
     companions: Vec<Child>,
 }
 
 impl<'net> Server<'net> {
-    /// Starts a server of the kind the environment asks for and waits until it serves.
+    /// Starts the kind of server that the environment selects, and waits until it serves.
     ///
     /// # Errors
-    /// When its program is missing, or it ends or does not serve within 20 s; the error shows its log.
+    /// Fails if the program is missing, exits, or does not serve within 20 s. The error includes its log.
     pub fn start(net: &'net Net, exports: Vec<Export>, lease_seconds: u32) -> Result<Server<'net>> {
         Self::start_behind(net, exports, lease_seconds, Behind::Directories, "")
     }
 
-    /// As [`Server::start`], a Forebay with further arguments.
+    /// Like [`Server::start`], but always starts Forebay, with extra arguments.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Server::start`].
     pub fn start_with(
         net: &'net Net,
         exports: Vec<Export>,
@@ -129,10 +132,10 @@ impl<'net> Server<'net> {
         Ok(server)
     }
 
-    /// As [`Server::start`], with what is to stand behind it.
+    /// Like [`Server::start`], with the given source.
     ///
     /// # Errors
-    /// As there; also when the source does not serve.
+    /// See [`Server::start`]. Also fails if the source does not serve.
     pub fn start_behind(
         net: &'net Net,
         exports: Vec<Export>,
@@ -147,11 +150,11 @@ impl<'net> Server<'net> {
         Ok(server)
     }
 
-    /// As [`Server::start_behind`], as one node of a cluster of three: the one that is started at `place`, 0 to 2. The others serve on the
-    /// namespace's own loopback; see [`Server::companion_address`].
+    /// Like [`Server::start_behind`], but as node `place` (0 to 2, in start order) of a three-node cluster. See
+    /// [`Server::companion_address`] for the other nodes.
     ///
     /// # Errors
-    /// As there; also when the nodes do not find together.
+    /// See [`Server::start_behind`]. Also fails if the cluster does not form.
     pub fn start_in_cluster(
         net: &'net Net,
         exports: Vec<Export>,
@@ -162,10 +165,10 @@ impl<'net> Server<'net> {
         Self::start_in_cluster_with(net, exports, lease_seconds, behind, place, Vec::new())
     }
 
-    /// The same, with further arguments for each node.
+    /// Like [`Server::start_in_cluster`], with extra arguments for each node.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Server::start_in_cluster`].
     pub fn start_in_cluster_with(
         net: &'net Net,
         exports: Vec<Export>,
@@ -217,7 +220,7 @@ impl<'net> Server<'net> {
         })
     }
 
-    /// Where a companion serves NFS.
+    /// The NFS address of a cluster node.
     pub fn companion_address(&self, companion: usize) -> SocketAddr {
         if Some(companion) == self.place {
             return self.nfs_address();
@@ -225,7 +228,7 @@ impl<'net> Server<'net> {
         SocketAddr::from((self.net.server_address(), NFS_PORT + 100 + companion as u16))
     }
 
-    /// Where clients read from a node of the cluster by their layouts.
+    /// The address of a cluster node in pNFS layouts.
     pub fn address_for_clients(&self, node: usize) -> SocketAddr {
         let ip = if Some(node) == self.place { self.net.server_address() } else { self.net.more_addresses()[node] };
         SocketAddr::from((ip, self.companion_address(node).port()))
@@ -235,7 +238,7 @@ impl<'net> Server<'net> {
         let log =
             OpenOptions::new().create(true).append(true).open(self.home.path().join(format!("log-{companion}")))?;
         let admin = SocketAddr::from((node_address(companion), ADMIN.port()));
-        // At every address: clients take servers of one address for one, whatever their ports.
+        // Listen on all addresses, because clients treat servers with the same IP address as one, whatever the port.
         let listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.companion_address(companion).port()));
         let mut command = self.forebay_at(listen, admin, &format!("data-{companion}"))?;
         self.join(&mut command, companion);
@@ -251,12 +254,12 @@ impl<'net> Server<'net> {
         command.args(["--cluster", "lab", "--bootstrap-expect", &NODES.to_string(), "--join", &seeds.join(",")]);
         command.arg("--token-file").arg(self.home.path().join("token"));
         command.args(["--client-address", &self.address_for_clients(node).ip().to_string()]);
-        // Copies on the source, for when all nodes are lost.
+        // Write backups to the source, for disaster recovery tests.
         command.arg("--recovery-key-file").arg(self.home.path().join("recovery")).args(["--backup-seconds", "1"]);
         command.args(["--control", &at(node, CONTROL_PORT), "--peer", &at(node, PEER_PORT)]);
     }
 
-    /// Until all nodes own files.
+    /// Waits until all nodes are in the ring.
     fn wait_for_ring(&self) -> Result<()> {
         let started = Instant::now();
         let all = format!("\"ring_members\":{NODES}");
@@ -266,15 +269,15 @@ impl<'net> Server<'net> {
             }
             std::thread::sleep(GLANCE);
         }
-        // Owners that have just begun wait for those before them.
+        // New file owners wait for the handoff from the previous ones.
         std::thread::sleep(Duration::from_secs(4));
         Ok(())
     }
 
-    /// Kills the source, as a power cut would.
+    /// Kills the source with SIGKILL.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if no source is running.
     pub fn kill9_source(&mut self) -> Result<()> {
         let mut child = self.source.take().context("no source runs")?;
         signal_group(child.id(), libc::SIGKILL);
@@ -282,10 +285,10 @@ impl<'net> Server<'net> {
         Ok(())
     }
 
-    /// Stops the source where it stands, or lets it go on.
+    /// Freezes or resumes the source.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if no source is running.
     pub fn stall_source(&self, stalled: bool) -> Result<()> {
         let child = self.source.as_ref().context("no source runs")?;
         signal_group(child.id(), if stalled { libc::SIGSTOP } else { libc::SIGCONT });
@@ -342,10 +345,10 @@ impl<'net> Server<'net> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Kills the server as a power cut would its process: no handler runs.
+    /// Kills the server with SIGKILL.
     ///
     /// # Errors
-    /// When it does not run.
+    /// Fails if the server is not running.
     pub fn kill9(&mut self) -> Result<()> {
         let mut child = self.child.take().context("the server does not run")?;
         signal_group(child.id(), libc::SIGKILL);
@@ -353,11 +356,11 @@ impl<'net> Server<'net> {
         Ok(())
     }
 
-    /// Kills all nodes of the cluster, removes all that they kept (and what they cached), and starts new ones, of which one begins with the copy that
-    /// is on the source.
+    /// Kills all nodes, deletes their data and cache directories, restores the backup `copy` on one node, and starts
+    /// the cluster again.
     ///
     /// # Errors
-    /// When there is no copy, it is not restored, or the nodes do not find together.
+    /// Fails if the backup cannot be restored or the cluster does not form.
     pub fn lose_everything_and_restore(&mut self, copy: &Path) -> Result<()> {
         let place = self.place.context("it is no cluster's node")?;
         self.kill9()?;
@@ -385,10 +388,10 @@ impl<'net> Server<'net> {
         self.wait_for_ring()
     }
 
-    /// Asks the server to go with SIGTERM, and wants it gone with status 0 within 10 s. Returns how long it took.
+    /// Sends SIGTERM, waits for the server to exit, and returns how long that took.
     ///
     /// # Errors
-    /// When it takes longer (then it is killed), or exits otherwise.
+    /// Fails if the exit status is not 0, or after 10 s, in which case the server is killed.
     pub fn terminate(&mut self) -> Result<Duration> {
         let mut child = self.child.take().context("the server does not run")?;
         let asked = Instant::now();
@@ -406,10 +409,10 @@ impl<'net> Server<'net> {
         bail!("the server still ran {DRAIN_LIMIT:?} after SIGTERM; its log:\n{}", self.log());
     }
 
-    /// Starts the server again on what it kept.
+    /// Restarts the server with its existing state.
     ///
     /// # Errors
-    /// As [`Server::start`]; also when it runs.
+    /// See [`Server::start`]. Also fails if the server is running.
     pub fn restart(&mut self) -> Result<()> {
         if self.child.is_some() {
             bail!("the server runs already");
@@ -417,32 +420,32 @@ impl<'net> Server<'net> {
         self.launch()
     }
 
-    /// The same, with other further arguments than those of [`Server::start_with`].
+    /// Restarts the server with new arguments in place of those given to [`Server::start_with`].
     ///
     /// # Errors
-    /// As [`Server::restart`].
+    /// See [`Server::restart`].
     pub fn restart_with(&mut self, arguments: Vec<String>) -> Result<()> {
         self.arguments = arguments;
         self.restart()
     }
 
-    /// What the server wrote since its first start.
+    /// Returns the server's log since its first start.
     pub fn log(&self) -> String {
         String::from_utf8_lossy(&fs::read(self.home.path().join("log")).unwrap_or_default()).into_owned()
     }
 
-    /// Asks the admin port for a path and returns the whole answer, head and body.
+    /// Sends a GET to the admin port and returns the whole response, including headers.
     ///
     /// # Errors
-    /// When nobody answers. Ganesha has no admin port.
+    /// Fails if there is no response. Ganesha has no admin port.
     pub fn admin_get(&self, path: &str) -> Result<String> {
         self.admin_get_at(ADMIN, path)
     }
 
-    /// A counter of a cluster's node, as its metrics have it.
+    /// Reads a metric of a cluster node.
     ///
     /// # Errors
-    /// When the node does not answer, or has no such counter.
+    /// Fails if the node does not respond or has no such metric.
     pub fn counter(&self, node: usize, name: &str) -> Result<u64> {
         let at = if Some(node) == self.place { ADMIN } else { SocketAddr::from((node_address(node), ADMIN.port())) };
         let metrics = self.admin_get_at(at, "/metrics")?;
@@ -458,10 +461,10 @@ impl<'net> Server<'net> {
         Ok(String::from_utf8_lossy(&answer).into_owned())
     }
 
-    /// `forebay export …` at the server; what it said, whether it went well or not.
+    /// Runs `forebay export …` against the server, and returns whether it succeeded and its output.
     ///
     /// # Errors
-    /// When there is no such program.
+    /// Fails if the program cannot be run.
     pub fn export(&self, arguments: &[&str]) -> Result<(bool, String)> {
         let mut command = in_namespace(self.net.name(), &forebay_binary()?);
         let output = command.arg("export").args(arguments).args(["--admin", &ADMIN.to_string()]).output()?;
@@ -469,7 +472,7 @@ impl<'net> Server<'net> {
         Ok((output.status.success(), String::from_utf8_lossy(&said).into_owned()))
     }
 
-    /// What the source's directory behind an export's name is called in another export's URL, if another Forebay is the source.
+    /// Returns the export URL for a path at the source, if the source is another Forebay.
     pub fn source_url(&self, path: &str) -> String {
         format!("nfs://{SOURCE}{path}")
     }
@@ -577,8 +580,8 @@ impl<'net> Server<'net> {
         Ok(command)
     }
 
-    /// It does not serve NFSv3 unless it can register itself. The portmapper is reached through a socket in /run: there is one of the
-    /// test's own, so that this machine's learns nothing of it.
+    /// Ganesha serves NFSv3 only if it can register with rpcbind, which it reaches through a socket in /run. A private
+    /// /run and rpcbind keep the registration away from the host's.
     fn ganesha_with_portmapper(&self, configuration: &Path) -> Result<std::process::Command> {
         require(&[("rpcbind", "rpcbind"), ("unshare", "util-linux")])?;
         const START: &str = "mount -t tmpfs tmpfs /run && mkdir -p /run/rpcbind /run/ganesha && { rpcbind -f & } && sleep 1 && \
@@ -606,13 +609,13 @@ impl<'net> Server<'net> {
             if is_source || !export.options.contains("anonuid") {
                 more.push_str("Anonymous_Uid = 65534; Anonymous_Gid = 65534; ");
             }
-            // Behind a cache the source trusts whoever comes: squashing is the cache's.
+            // A source behind a cache does not squash, because the cache does.
             let options = if is_source { "rw,no_root_squash" } else { export.options };
             for option in options.split(',') {
                 match option.split_once('=') {
                     Some(("anonuid", id)) => write!(more, "Anonymous_Uid = {id}; ")?,
                     Some(("anongid", id)) => write!(more, "Anonymous_Gid = {id}; ")?,
-                    // Its exports are of NFSv4 alone.
+                    // The reference server exports only NFSv4.
                     Some(("nfs3", _)) => {}
                     _ => match option {
                         "rw" => access = "RW",
@@ -667,15 +670,15 @@ impl Drop for Server<'_> {
     }
 }
 
-/// Where a server keeps what is its own.
+/// Creates the directory for a server's state.
 fn home() -> Result<tempfile::TempDir> {
     tempfile::Builder::new().prefix("forebay-server-").tempdir().context("a directory for the server")
 }
 
-/// Where the `forebay` program is: `FOREBAY_BIN`, or the profile directory that this test executable was built into.
+/// Locates the `forebay` binary: `FOREBAY_BIN`, or else the Cargo profile directory of this executable.
 ///
 /// # Errors
-/// When it is at neither.
+/// Fails if the binary is not found.
 pub fn forebay_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("FOREBAY_BIN") {
         return Ok(path.into());

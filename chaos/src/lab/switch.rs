@@ -1,4 +1,4 @@
-//! One address whose connections lead to the server that a test chooses.
+//! A TCP proxy whose target a test can switch.
 
 use std::net::SocketAddr;
 
@@ -11,10 +11,10 @@ use tokio::{
 
 use super::{namespace::enter, net::Net};
 
-/// It forwards until it is dropped.
+/// A running proxy, which stops on drop.
 #[derive(Debug)]
 pub struct Switch {
-    /// At the network's server address.
+    /// The listening port, on the network's server address.
     pub port: u16,
     target: watch::Sender<SocketAddr>,
     _runtime: Runtime,
@@ -40,7 +40,7 @@ impl Switch {
         Ok(Self { port, target, _runtime: runtime })
     }
 
-    /// Closes all connections; new ones lead there.
+    /// Closes all connections and forwards new ones to `to`.
     pub fn turn(&self, to: SocketAddr) {
         self.target.send_replace(to);
     }

@@ -1,7 +1,7 @@
-//! What a Linux client and a server need to encrypt what they say (RFC 9289): an authority, certificates, and on the client the daemon that
-//! agrees on keys for its kernel.
+//! Set-up for RPC-with-TLS (RFC 9289): a certificate authority, certificates, and the tlshd handshake daemon for
+//! guests.
 //!
-//! Linux speaks it since 6.5, so guests need [`Kernel::V6_12`](super::kernel::Kernel::V6_12) or a newer one.
+//! Linux supports it since 6.5, so guests need [`Kernel::V6_12`](super::kernel::Kernel::V6_12) or newer.
 
 use std::{
     fs,
@@ -17,7 +17,7 @@ const FETCH: &str = include_str!("fetch-tlshd.sh");
 const TLSHD: &str = include_str!("guest-tlshd.sh");
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// Whoever believes it believes the certificates that it has issued.
+/// A certificate authority (CA).
 #[derive(Debug)]
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 
@@ -29,10 +29,10 @@ pub struct Identity {
 }
 
 impl Authority {
-    /// A new one, for ten years.
+    /// Creates a self-signed CA that is valid for ten years.
     ///
     /// # Errors
-    /// When there is no randomness to be had.
+    /// Fails if key generation fails.
     pub fn create(name: &str) -> Result<Authority> {
         let mut params = living(CertificateParams::default(), SystemTime::now() + 3650 * DAY);
         params.distinguished_name = called(name);
@@ -40,15 +40,15 @@ impl Authority {
         Ok(Authority(CertifiedIssuer::self_signed(params, KeyPair::generate()?)?))
     }
 
-    /// Its own certificate, in PEM.
+    /// The CA certificate in PEM.
     pub fn certificate(&self) -> String {
         self.0.pem()
     }
 
-    /// A certificate for a machine with these names, which may be addresses too; it began a year ago.
+    /// Issues a certificate for these DNS names or IP addresses, valid from a year ago until `ends`.
     ///
     /// # Errors
-    /// When one is no name.
+    /// Fails if `names` is empty or a name is invalid.
     pub fn issue(&self, names: &[&str], ends: SystemTime) -> Result<Identity> {
         let names: Vec<String> = names.iter().map(ToString::to_string).collect();
         let mut params = living(CertificateParams::new(names.clone())?, ends);
@@ -70,10 +70,10 @@ fn living(mut params: CertificateParams, ends: SystemTime) -> CertificateParams 
     params
 }
 
-/// Gives a guest tlshd, and `/run/lab/tlshd.sh`, by which its script begins it and tells it what to believe and to show.
+/// Adds tlshd and `/run/lab/tlshd.sh` to a guest, so that its script can start the daemon with a CA and a certificate.
 ///
 /// # Errors
-/// When Debian 13's packages cannot be had.
+/// Fails if the Debian 13 packages cannot be fetched.
 pub fn with_tlshd(guest: KernelClient) -> Result<KernelClient> {
     let place = fetched("lab-programs", "tlshd", FETCH, &[])?;
     let mut guest = guest.file("tlshd.sh", TLSHD);

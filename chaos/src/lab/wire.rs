@@ -1,4 +1,4 @@
-//! What crosses a test's network, as anybody on it could read it.
+//! Packet capture on a test's network, to check what crosses it in plaintext.
 
 use std::{
     io::{ErrorKind, Read},
@@ -17,14 +17,14 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use super::{namespace::enter, net::Net};
 
-/// Frames begin with two addresses of hardware. The loopback has none, and who listens on the network does not hear it.
+/// Length of the two MAC addresses that start a frame. They are zero on loopback, whose frames are ignored.
 const ADDRESSES: usize = 12;
-/// Who sends a packet of IPv4, and to whom.
+/// Position of the IPv4 source and destination addresses in a frame.
 const IP_ADDRESSES: std::ops::Range<usize> = 26..34;
-/// Longer than any frame, also one that its interface is to cut into packets.
+/// Larger than any frame, even with segmentation offload.
 const FRAME_MAX: usize = 128 << 10;
 
-/// Somebody who listens; with the value it ends.
+/// A running capture, which stops on drop.
 #[derive(Debug)]
 pub struct Wire {
     shared: Arc<Shared>,
@@ -35,23 +35,23 @@ pub struct Wire {
 struct Shared {
     heard: Mutex<Vec<u8>>,
     ends: AtomicBool,
-    /// What this machine says and hears does not count.
+    /// Packets to and from this address are ignored.
     but: Option<Ipv4Addr>,
 }
 
 impl Wire {
-    /// Listens at all interfaces of a network but its loopback from now on.
+    /// Starts capturing on all interfaces of a network except loopback.
     ///
     /// # Errors
-    /// When the network cannot be entered.
+    /// Fails if the namespace cannot be entered.
     pub fn listen(net: &Net) -> Result<Wire> {
         Self::listen_but(net, None)
     }
 
-    /// The same, but for what one machine says and hears.
+    /// Like [`Wire::listen`], but ignores packets to and from `but`.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Wire::listen`].
     pub fn listen_but(net: &Net, but: Option<Ipv4Addr>) -> Result<Wire> {
         let socket = std::thread::scope(|scope| {
             let opened = scope.spawn(|| {
@@ -70,12 +70,12 @@ impl Wire {
         Ok(Wire { shared, listener: Some(listener) })
     }
 
-    /// Whether these words could be read.
+    /// Whether the capture contains this text.
     pub fn shows(&self, words: &str) -> bool {
         String::from_utf8_lossy(&self.shared.heard.lock()).contains(words)
     }
 
-    /// Bytes so far. What passes several interfaces counts at each.
+    /// Bytes captured so far. A packet counts once for each interface that it crosses.
     pub fn bytes(&self) -> usize {
         self.shared.heard.lock().len()
     }

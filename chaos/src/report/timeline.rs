@@ -1,4 +1,4 @@
-//! The picture of a run: what clients got done each second, how long the unluckiest waited, and what was done to the fleet meanwhile.
+//! Draws the SVG timeline of a run: operations per second, maximum latency, and faults.
 
 use std::fmt::Write as _;
 
@@ -23,7 +23,7 @@ pub fn draw(report: &Report) -> String {
     );
     for (number, fault) in report.faults.iter().enumerate() {
         let (from, until) = (across(fault.from), across(fault.until.unwrap_or(fault.from + 1.0)));
-        // Labels of neighbours stand on two lines.
+        // Alternate labels between two rows, so that adjacent ones do not overlap.
         let (bottom, line) = (TOP + 2.0 * PANEL + GAP, 42.0 + 15.0 * (number % 2) as f64);
         let _ = writeln!(
             svg,

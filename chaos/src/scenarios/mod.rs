@@ -1,7 +1,7 @@
-//! What is tried: a table of scenarios, each a fault that happens again and again to a fleet at work, and what it may cost.
+//! The table of scenarios. Each repeatedly injects faults into a cluster under load, and sets limits on their impact.
 //!
-//! Invariant: the seed decides all that chance decides. Two runs of one seed do the same things to the same nodes; what processes and the
-//! network make of it is their own.
+//! The seed determines every random choice, so two runs with one seed inject the same faults into the same nodes.
+//! Process and network timing are not reproducible.
 
 pub mod run;
 use anyhow::{Result, anyhow};
@@ -13,20 +13,19 @@ use crate::{
     lab::fleet,
 };
 
-/// A row of the table.
+/// A named set of faults with its limits.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
-    /// What it is called.
     pub name: &'static str,
-    /// What happens, in one line.
+    /// A one-line description.
     pub about: &'static str,
-    /// What may happen; one of them each time.
+    /// The faults, of which each round picks one at random.
     pub faults: &'static [Fault],
-    /// What it may cost.
+    /// Limits on the faults' impact.
     pub allowed: Allowed,
     /// Whether the last node gets no clients.
     pub has_mere_owner: bool,
-    /// Whether nodes have clocks of their own.
+    /// Whether each node has a settable clock.
     pub has_clocks: bool,
 }
 
@@ -34,13 +33,13 @@ const fn row(name: &'static str, about: &'static str, faults: &'static [Fault], 
     Scenario { name, about, faults, allowed, has_mere_owner: false, has_clocks: false }
 }
 
-/// A death that the balancer has to notice.
+/// Limits for a crash that the balancer must detect.
 const DEATH: Allowed =
     Allowed { stall_seconds: 6.0, others: Some(2.0), reclaims: false, source_factor: 2.0, patience: 1.0 };
-/// A node that goes in good order.
+/// Limits for a graceful shutdown.
 const DRAIN: Allowed =
     Allowed { stall_seconds: 1.0, others: Some(2.0), reclaims: false, source_factor: 2.0, patience: 1.0 };
-/// Something that lasts for up to so many seconds, and concerns everybody.
+/// Limits for a fault that may stall any client for up to `seconds`.
 const fn lasting(seconds: f64) -> Allowed {
     Allowed { stall_seconds: seconds, others: None, reclaims: false, source_factor: 3.0, patience: 1.0 }
 }
@@ -88,7 +87,7 @@ pub const ALL: &[Scenario] = &[
     Scenario { has_clocks: true, ..row("soak", "any of these, one after the other", SOAK, lasting(40.0)) },
 ];
 
-/// What may happen at any time. Left out are those that need a fleet of their own.
+/// The faults of the soak test. Those that need a specially configured cluster are excluded.
 const SOAK: &[Fault] = &[
     machines::kill_home,
     machines::kill_leader,
@@ -107,10 +106,10 @@ const SOAK: &[Fault] = &[
 ];
 
 impl Scenario {
-    /// The scenario of a name.
+    /// Looks up a scenario by name.
     ///
     /// # Errors
-    /// When there is none; the error tells which there are, and which may have been meant.
+    /// Fails for an unknown name. The error lists the scenarios and suggests the closest.
     pub fn named(name: &str) -> Result<&'static Self> {
         ALL.iter().find(|scenario| scenario.name == name).ok_or_else(|| {
             let likeness = |other: &&Scenario| (strsim::jaro_winkler(other.name, name) * 1000.0) as u32;
@@ -120,7 +119,7 @@ impl Scenario {
         })
     }
 
-    /// The fleet that it needs.
+    /// Returns the fleet options that the scenario needs.
     pub fn fleet(&self) -> fleet::Options {
         fleet::Options { clocks: self.has_clocks, ..fleet::Options::default() }
     }

@@ -1,4 +1,4 @@
-//! A scenario from its beginning to its report.
+//! Runs a scenario and produces its report.
 
 use std::{
     path::Path,
@@ -24,22 +24,22 @@ use crate::{
     },
 };
 
-/// How long all is well at first, for comparison and for caches to fill.
+/// The initial fault-free period, which warms the caches and provides a baseline.
 const CALM: Duration = Duration::from_secs(15);
 /// The pause between two faults.
 const PAUSE: Duration = Duration::from_secs(8);
 
-/// Runs it. Logs of all processes go to `logs`, if given.
+/// Runs a plan, and copies all process logs to `logs` if given.
 ///
 /// # Errors
-/// When the laboratory itself fails, or the fleet does not come together. What does not hold is in the report.
+/// Fails if the harness fails or the cluster does not converge. Invariant violations are in the report instead.
 pub fn run(plan: &Plan, logs: Option<&Path>) -> Result<Report> {
     let scenario = Scenario::named(&plan.scenario)?;
     let mut options = scenario.fleet();
     options.node_options.clone_from(&plan.node_options);
     options.binary.clone_from(&plan.old);
     if plan.old.is_none() {
-        // Kernels read large files straight from the nodes that have them.
+        // Enable pNFS, so that clients read large files directly from the stripe owners.
         options.node_options.insert(0, "--client-address=advertised".into());
     }
     let files = tempfile::tempdir()?;
@@ -74,7 +74,7 @@ pub fn run(plan: &Plan, logs: Option<&Path>) -> Result<Report> {
     };
     let done = play(&mut stage, scenario);
     let report = conclude(stage, plan, scenario, logs)?;
-    // What is known is worth more than what went wrong last: both are told.
+    // Attach the report to the error, since it is often more informative.
     done.with_context(|| format!("{}\nin {} with seed {}", report.markdown(), plan.scenario, plan.seed))?;
     Ok(report)
 }
@@ -99,7 +99,7 @@ fn conclude(mut stage: Stage<'_>, plan: &Plan, scenario: &Scenario, logs: Option
     let unique = stage.crowd.corpus.bytes();
     let read = stage.source_read.0 + stage.source_read.1;
     let tree = stage.fleet.tree();
-    // Light clients first: kernels look through all that they did, which takes a while.
+    // Stop the light clients first, because the kernel clients' final verification takes a while.
     stage.crowd.disperse(&tree);
     stage.kernels.finish(&stage.recorder, &tree);
     if let Some(logs) = logs {
@@ -113,7 +113,7 @@ fn conclude(mut stage: Stage<'_>, plan: &Plan, scenario: &Scenario, logs: Option
     Ok(Report::new(plan, seconds, &record, verdicts))
 }
 
-/// The last node is no target, and has none of the balancer's connections.
+/// Deregisters the last node from the balancer, so that it gets no clients.
 fn keep_clients_away(fleet: &Fleet<'_>) -> Result<()> {
     let address = fleet.address(fleet.len() - 1);
     fleet.balancer().deregister(address);

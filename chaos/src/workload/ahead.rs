@@ -1,6 +1,6 @@
-//! Files that clients make and close before anybody else knows what is in them; others read them at other nodes.
+//! Write delegation workload: clients create and close files without flushing, and other clients read them.
 //!
-//! Invariant: a file that was closed is whole for whoever opens it from then on.
+//! It checks that any open after a close sees the complete file.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::{
     record::{Kind, WrongBlock},
 };
 
-/// Numbers of these files begin here, and each client has so many.
+/// The first file number. Each client has a range of `EACH` numbers.
 const FIRST: u32 = 1 << 28;
 const EACH: u32 = 1 << 20;
 /// The only version.
@@ -33,7 +33,7 @@ fn path(file: u32) -> String {
 }
 
 impl Made {
-    /// Makes one file after the other, and reads what others have made.
+    /// Creates files in a loop, and reads those of other clients.
     pub async fn make_and_read(self: Arc<Self>, client: Arc<Client>, mut random: Random, pause: Duration) {
         for number in 0.. {
             let file = FIRST + u32::from(client.number) * EACH + number % EACH;
@@ -47,7 +47,7 @@ impl Made {
             if let Some((_, file)) = theirs {
                 read(&client, file).await;
             }
-            // Some of what it has made nobody asks for: it is sent after a while all the same.
+            // Flush occasionally, because some delegations are never recalled.
             if random.below(4) == 0 {
                 client.send_all();
             }

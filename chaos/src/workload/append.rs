@@ -1,6 +1,7 @@
-//! Logs that are appended to, one a client, with a ledger of what was acknowledged: written UNSTABLE and then committed, as Linux does.
+//! Append workload: each client writes its own log with UNSTABLE WRITEs followed by COMMIT, as Linux does.
 //!
-//! Invariant: what the ledger calls safe was covered by a COMMIT whose verifier is that of the WRITE. All else may be in the file or not.
+//! Data counts as acknowledged only after a COMMIT that returns the same verifier as its WRITEs. Other data may or may
+//! not be in the file.
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
@@ -21,7 +22,7 @@ use crate::{
 /// Writes between two COMMITs.
 const BATCH: u64 = 4;
 
-/// How far a log is.
+/// The committed and attempted lengths of a log.
 #[derive(Clone, Copy, Debug, Default)]
 struct Progress {
     acked: u64,
@@ -35,7 +36,7 @@ pub struct Log {
     progress: Mutex<Progress>,
 }
 
-/// The byte at a place of a client's log.
+/// The expected byte at an offset of a client's log.
 fn byte(client: u16, place: u64) -> u8 {
     (place.wrapping_add(u64::from(client) << 40).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8
 }
@@ -69,7 +70,8 @@ impl Log {
         }
     }
 
-    /// A few writes after what is safe: after a lost verifier all since then is written again. Returns where they end, and their verifiers.
+    /// Writes a batch from the committed offset, which resends uncommitted data after a verifier change. Returns the
+    /// end offset and the write verifiers.
     async fn write_some(
         &self,
         client: &Client,

@@ -1,5 +1,5 @@
-//! Blocks that say what they are: which file, which version, which place. The rest of a block follows from these, so one that was mixed up,
-//! cut, or changed in any bit is known for what it is.
+//! Self-describing data blocks. The header holds the file, version and offset, and determines the rest of the block, so
+//! any misplaced, truncated or corrupted block is detected.
 
 use std::ops::RangeInclusive;
 
@@ -23,7 +23,7 @@ fn words(file: u32, version: u64, offset: u64) -> impl Iterator<Item = u64> {
     [MAGIC, u64::from(file), version, offset].into_iter().chain(rest)
 }
 
-/// What is wrong with a block that should be at this place, in one of these versions.
+/// Verifies that a block is intact, belongs at this file and offset, and has one of `versions`.
 pub fn judge(bytes: &[u8], file: u32, offset: u64, versions: RangeInclusive<u64>) -> Result<(), String> {
     let found = |place: usize| bytes.get(place * 8..place * 8 + 8).and_then(|word| word.try_into().ok());
     let found = |place| found(place).map(u64::from_le_bytes);

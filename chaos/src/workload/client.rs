@@ -1,7 +1,7 @@
-//! A light client: behaves towards servers as Linux 6.1 does, and needs a few KiB. Hundreds fit in a process.
+//! The light client: a user-space NFSv4 client that mimics Linux 6.1 and needs a few KiB, so hundreds fit in a process.
 //!
-//! Owns one session, what is open and locked through it, and getting all that back (see [`recovery`]). Never caches data. A call
-//! is answered some day or never: that is what a hard mount means.
+//! It manages one session with its opens and locks, and their [`recovery`]. It caches data only under delegations. As
+//! on a hard mount, a call is retried until it gets a reply.
 
 mod recovery;
 
@@ -34,20 +34,20 @@ pub struct Open {
     pub handle: FileHandle,
     /// `OPEN4_SHARE_ACCESS_…`
     pub access: u32,
-    pub(super) owner: String,
-    pub(super) stateid: Mutex<Stateid>,
-    pub(super) lock: Mutex<Option<Locked>>,
+    pub(crate) owner: String,
+    pub(crate) stateid: Mutex<Stateid>,
+    pub(crate) lock: Mutex<Option<Locked>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Locked {
+pub(crate) struct Locked {
     pub stateid: Stateid,
     pub offset: u64,
     pub length: u64,
 }
 
 impl Open {
-    /// What reads and writes go by.
+    /// The current open stateid, for READ and WRITE.
     pub fn stateid(&self) -> Stateid {
         *self.stateid.lock()
     }
@@ -56,32 +56,31 @@ impl Open {
 /// A client that has mounted.
 #[derive(Debug)]
 pub struct Client {
-    /// Its number in the run.
+    /// The client's number in the run.
     pub number: u16,
-    /// Where it notes what it sees.
     pub recorder: Arc<Recorder>,
-    pub(super) transport: Transport,
-    pub(super) owner: String,
-    pub(super) verifier: Verifier,
-    pub(super) session: Mutex<Arc<Session>>,
-    /// Held by whoever makes a new session; calls wait for it.
-    pub(super) recovery: tokio::sync::Mutex<()>,
-    pub(super) opens: Mutex<Vec<Weak<Open>>>,
+    pub(crate) transport: Transport,
+    pub(crate) owner: String,
+    pub(crate) verifier: Verifier,
+    pub(crate) session: Mutex<Arc<Session>>,
+    /// Held during state recovery, which blocks new calls.
+    pub(crate) recovery: tokio::sync::Mutex<()>,
+    pub(crate) opens: Mutex<Vec<Weak<Open>>>,
     lease: Duration,
     renewed_us: AtomicU64,
-    /// When its lease was last over without the server having heard of it; 0 for never.
+    /// When the lease last expired without renewal, or 0 if it never did.
     lapsed_us: AtomicU64,
     next_owner: AtomicU64,
     renews: AtomicBool,
 }
 
 impl Client {
-    /// Mounts: tries until it is let in.
+    /// Mounts, retrying until a session is established.
     pub async fn mount(number: u16, way: Way, lease: Duration, recorder: Arc<Recorder>) -> Arc<Self> {
         Self::mount_as(number, way, lease, recorder, false).await
     }
 
-    /// As [`Client::mount`]. One that `is_deaf` ignores whatever the server asks of it.
+    /// Like [`Client::mount`]. If `is_deaf`, the client ignores all callbacks.
     pub async fn mount_as(number: u16, way: Way, lease: Duration, recorder: Arc<Recorder>, is_deaf: bool) -> Arc<Self> {
         let (recalls, returns) = Recalls::new(number, recorder.clone(), is_deaf);
         let transport = Transport::new(way, number, recorder.clone(), recalls);
@@ -107,21 +106,21 @@ impl Client {
         client
     }
 
-    /// Ends the renewals, for a client that is to fall silent.
+    /// Stops background lease renewal.
     pub fn fall_silent(&self) {
         self.renews.store(false, Ordering::Relaxed);
     }
 
-    /// One COMPOUND of an application, noted as one operation. Recovery, DELAY and GRACE are waited out; a stateid that the server does not
-    /// know makes it open `of` again. The operations are built anew for each try, with the stateids of then.
+    /// Sends one COMPOUND and records it as one operation. Retries after session recovery, DELAY and GRACE, and reopens
+    /// `of` if its stateid is rejected. `build` runs for each attempt, so that it uses the current stateids.
     pub async fn call(&self, kind: Kind, of: Option<&Open>, build: impl Fn() -> Vec<Op>) -> Answer {
         let running = self.recorder.begin(self.number, kind);
         let answer = self.persist(of, build).await;
         let bytes = answer.replies.iter().map(bytes_moved).sum();
         match answer.status() {
-            // What an application may be told: whether it should have been is its own judgement.
+            // Applications can expect these errors. The workload decides whether they are correct.
             Status::Ok | Status::NoEnt | Status::Exist | Status::Denied => running.end(Outcome::Acked, bytes),
-            // Given back by the first of two: Linux takes that for done.
+            // The first transmission released the stateid. Linux treats this as success.
             Status::BadStateid if answer.may_be_second && of.is_none() => running.end(Outcome::Acked, bytes),
             status => {
                 running.end(Outcome::Failed, bytes);
@@ -136,7 +135,7 @@ impl Client {
         self.recorder.refused(self.number, format!("{what}: NFS4ERR_{}", status.name()));
     }
 
-    pub(super) async fn persist(&self, of: Option<&Open>, build: impl Fn() -> Vec<Op>) -> Answer {
+    pub(crate) async fn persist(&self, of: Option<&Open>, build: impl Fn() -> Vec<Op>) -> Answer {
         let (mut pause, mut may_be_second) = (Pause::default(), false);
         loop {
             let ops = build();
@@ -163,7 +162,7 @@ impl Client {
     }
 
     async fn current(&self) -> Arc<Session> {
-        // Linux lets no call out while state is being recovered.
+        // Like Linux, send no calls during state recovery.
         let _nobody_recovers = self.recovery.lock().await;
         self.session.lock().clone()
     }
@@ -176,12 +175,17 @@ impl Client {
         }
     }
 
-    /// Whether its lease lasts, as far as it knows.
+    /// Whether the lease is still valid by the client's own clock.
     pub fn has_lease(&self) -> bool {
         self.recorder.now_us() < self.renewed_us.load(Ordering::Relaxed) + self.lease.as_micros() as u64
     }
 
-    /// Until when something that was had since `from_us` was surely had: now, or the end of a lease that was not renewed in time.
+    /// Whether it has renewed within a quarter of its lease, after which a node may revoke a recalled delegation.
+    pub(crate) fn is_in_contact(&self) -> bool {
+        self.recorder.now_us() < self.renewed_us.load(Ordering::Relaxed) + self.lease.as_micros() as u64 / 4
+    }
+
+    /// Returns the time until which state acquired at `from_us` was certainly held: now, or when the lease expired.
     pub fn sure_until(&self, from_us: u64) -> u64 {
         let lapsed = self.lapsed_us.load(Ordering::Relaxed);
         let over = self.renewed_us.load(Ordering::Relaxed) + self.lease.as_micros() as u64;
@@ -189,17 +193,17 @@ impl Client {
         if lapsed > from_us { until.min(lapsed) } else { until }
     }
 
-    /// Opens a file to read it, and goes on reading it without asking if it may.
+    /// Opens a file for reading and accepts a read delegation.
     pub async fn open_to_keep(&self, path: &str) -> Result<Arc<Open>, Status> {
         self.open_as(path, open::ACCESS_READ, false, None).await
     }
 
-    /// Opens a file in a directory, and makes it if it is not there and `is_made`.
+    /// Opens a file without a delegation. If `is_made`, creates it when it does not exist.
     pub async fn open(&self, path: &str, access: u32, is_made: bool) -> Result<Arc<Open>, Status> {
         self.open_as(path, access | open::WANT_NO_DELEG, is_made, None).await
     }
 
-    /// Makes a file, writes this to it and closes it, without sending that if it may. Whether all is well.
+    /// Creates, writes and closes a file, buffering the data if a delegation is granted. Returns whether it succeeded.
     pub async fn write_ahead(&self, path: &str, data: Bytes) -> bool {
         let Ok(open) = self.open_as(path, open::ACCESS_BOTH, true, Some(data.clone())).await else { return false };
         let is_sent = self.transport.recalls.is_unsent(&open.handle) || {
@@ -211,7 +215,7 @@ impl Client {
         is_sent
     }
 
-    /// Sends what it has written and nobody has asked for.
+    /// Flushes all buffered data and returns those delegations.
     pub fn send_all(&self) {
         self.transport.recalls.send_all();
     }
@@ -260,11 +264,11 @@ impl Client {
 
     pub async fn close(&self, open: Arc<Open>) {
         let close = || vec![words::putfh(&open.handle), words::close(open.stateid())];
-        // Should the session be lost meanwhile, it is reclaimed and closed then.
+        // If the session is lost meanwhile, the open is reclaimed and then closed.
         self.call(Kind::Open, None, close).await;
     }
 
-    /// Tries to lock a range for itself alone; false when somebody else has it.
+    /// Tries to take an exclusive lock on a range. Returns `false` on conflict.
     pub async fn try_lock(&self, open: &Open, offset: u64, length: u64) -> Result<bool, Status> {
         let lock =
             || vec![words::putfh(&open.handle), words::lock(open.stateid(), &open.owner, (offset, length), false)];
@@ -279,7 +283,7 @@ impl Client {
         }
     }
 
-    /// Gives the lock back. False when it had been lost before.
+    /// Releases the lock. Returns `false` if it had already been lost.
     pub async fn unlock(&self, open: &Open) -> Result<bool, Status> {
         let had = open.lock.lock().is_some();
         let unlock = || match *open.lock.lock() {
@@ -296,7 +300,7 @@ impl Client {
     }
 }
 
-/// Gives delegations back that the client is asked for.
+/// Flushes and returns the delegations queued in `returns`.
 async fn give_back(client: Weak<Client>, mut returns: mpsc::UnboundedReceiver<GivenBack>) {
     while let Some(GivenBack { stateid, handle, unsent }) = returns.recv().await {
         let Some(client) = client.upgrade() else { return };
@@ -314,7 +318,7 @@ async fn give_back(client: Weak<Client>, mut returns: mpsc::UnboundedReceiver<Gi
     }
 }
 
-/// Renews the lease when nothing else did, as long as there is a client.
+/// Renews the lease whenever the client is idle, until the client is dropped.
 async fn renew(client: Weak<Client>) {
     loop {
         let Some(pause) = client.upgrade().map(|client| client.lease / 3) else { return };
@@ -327,7 +331,7 @@ async fn renew(client: Weak<Client>) {
     }
 }
 
-/// Whether Linux asks the server to keep the reply.
+/// Whether Linux sets `sa_cachethis` for this operation.
 fn changes_state(op: &Op) -> bool {
     !matches!(
         op,
@@ -350,8 +354,8 @@ fn bytes_moved(reply: &OpReply) -> usize {
     }
 }
 
-/// The lock that an open has, for whoever gets it back.
-pub(super) fn reclaimed_lock(open: &Open, stateid: Option<Stateid>) {
+/// Updates an open's lock stateid after a reclaim, or drops the lock if `stateid` is `None`.
+pub(crate) fn reclaimed_lock(open: &Open, stateid: Option<Stateid>) {
     let mut lock = open.lock.lock();
     *lock = lock.and_then(|lock| stateid.map(|stateid| Locked { stateid, ..lock }));
 }

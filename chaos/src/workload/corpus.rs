@@ -1,7 +1,7 @@
-//! Files of blocks that are read and compared, a few of which change all the time, and some of these are large: clients read them where they are.
+//! A set of files of verifiable blocks. Some are rewritten continuously, and some are large enough for pNFS reads.
 //!
-//! Invariants: each file has one writer at most; what it was told is done is what everybody sees from then on, and nobody sees what it has not
-//! begun to write.
+//! Each file has at most one writer. A read must reflect every write acknowledged before it, and no write that has not
+//! started.
 
 use std::{
     collections::HashMap,
@@ -33,10 +33,11 @@ use crate::{
 
 /// Blocks of a file.
 const BLOCKS: u64 = 32;
-/// Files that kernels read straight from the nodes that have them, as clients do with large ones, and their blocks.
+/// Numbers of the large files that kernel clients read through pNFS.
 const LARGE: std::ops::Range<u32> = 1_000_000..1_000_003;
 const LARGE_BLOCKS: u64 = 2048;
-/// Further files that change, whose blocks come after so much that is empty: layouts are for large files.
+/// Number of extra changing files for pNFS. Their blocks follow a hole of `EMPTY` bytes, since only large files get
+/// layouts.
 const STRAIGHT: u32 = 4;
 const EMPTY: u64 = 4 << 20;
 /// Blocks that one READ asks for.
@@ -52,18 +53,18 @@ struct Versions {
 #[derive(Debug)]
 pub struct Corpus {
     files: Vec<Vec<Versions>>,
-    /// The first so many files change …
+    /// Files numbered below this are rewritten.
     changing: u32,
-    /// … and all from this one on.
+    /// Files from this number on are read through pNFS, and are also rewritten.
     straight: u32,
     contents: AtomicU64,
 }
 
 impl Corpus {
-    /// Makes the files in the source's own directory, so that no cache has seen them.
+    /// Creates the files directly in the source's directory, so that they are not cached.
     ///
     /// # Errors
-    /// When they cannot be written there.
+    /// Fails if the files cannot be written.
     pub fn create(tree: &Path, files: u32, changing: u32) -> Result<Self> {
         let directory = tree.join("blocks");
         fs::create_dir_all(&directory)?;
@@ -88,7 +89,7 @@ impl Corpus {
         if file < self.straight { 0 } else { EMPTY }
     }
 
-    /// Bytes of all contents that the files ever had: what a cache may have to fetch.
+    /// Total size of all versions of all files, which a cache may have to fetch.
     pub fn bytes(&self) -> u64 {
         self.contents.load(Ordering::Relaxed) * BLOCKS * BLOCK as u64
     }
@@ -101,7 +102,8 @@ impl Corpus {
         }
     }
 
-    /// Reads a few files again and again, and what it may keep without a word to anybody: whatever it believes then must be true.
+    /// Rereads a few files, from the client's own cache while it holds a delegation, and verifies that the data is
+    /// current.
     pub async fn keep(self: Arc<Self>, client: Arc<Client>, mut random: Random, pause: Duration) {
         let (recalls, mut handles) = (client.transport.recalls.clone(), HashMap::new());
         loop {
@@ -137,7 +139,7 @@ impl Corpus {
         }
     }
 
-    /// The same with large files, from the nodes that have them.
+    /// Like [`Corpus::read`], for large files through pNFS.
     pub(super) async fn read_straight(
         self: Arc<Self>,
         client: Arc<Client>,
@@ -149,7 +151,7 @@ impl Corpus {
         loop {
             let file = self.straight + random.below(STRAIGHT.into()) as u32;
             straight.turn();
-            // Long enough that layouts meet faults.
+            // Use each layout long enough for faults to hit it.
             for _ in 0..4 {
                 self.read_file(&client, file, Some(&mut straight), &mut random, pause).await;
             }
@@ -174,13 +176,13 @@ impl Corpus {
         client.close(open).await;
     }
 
-    /// The versions of some blocks that were acknowledged last: whoever reads them from now on sees no older ones.
+    /// Returns the last acknowledged version of each block of a READ. Later reads must not return older ones.
     fn acked(&self, file: u32, first: u64) -> Vec<u64> {
         let blocks = &self.files[file as usize][first as usize..(first + AT_ONCE) as usize];
         blocks.iter().map(|block| block.acked.load(Ordering::SeqCst)).collect()
     }
 
-    /// Reads some blocks, and notes what is wrong with them.
+    /// Reads and verifies some blocks, and records any mismatch.
     async fn compare(
         &self,
         client: &Client,
@@ -204,7 +206,7 @@ impl Corpus {
         Some(data)
     }
 
-    /// `acked`: what the blocks were at least when they were asked for.
+    /// Verifies the data of a READ. `acked` holds each block's acknowledged version from before the READ was sent.
     fn judge(&self, client: &Client, (file, first): (u32, u64), acked: &[u64], data: &[u8]) {
         let mut wrong = Vec::new();
         for (place, acked) in acked.iter().enumerate() {
@@ -223,7 +225,7 @@ impl Corpus {
         });
     }
 
-    /// Writes one block after the other anew, in files that nobody else writes: those whose number leaves `writer` when divided by `writers`.
+    /// Rewrites random blocks in a loop, in the changing files for which `file % writers == writer`.
     pub async fn rewrite(
         self: Arc<Self>,
         client: Arc<Client>,
@@ -271,18 +273,18 @@ fn name(file: u32) -> String {
     format!("file-{file}")
 }
 
-/// About as long as `pause`, but not all at once.
+/// Returns `pause` with ±50% jitter.
 pub(super) fn rest(random: &mut Random, pause: Duration) -> Duration {
     pause / 2 + pause.mul_f64(random.below(1000) as f64 / 1000.0)
 }
 
-/// Notes what a file is known by.
+/// Records a file's fsid, fileid and filehandle.
 pub(super) async fn note_identity(client: &Client, path: &str, opened: &FileHandle) {
     let ops = || words::at_then(path, [words::getfh(), words::getattr(&[Attr::Fsid, Attr::FileId])]);
     let answer = client.call(Kind::Look, None, ops).await;
     let [.., OpReply::GetFh(Ok(found)), OpReply::GetAttr(Ok(told))] = &answer.replies[..] else { return };
     let Ok(Attributes { fsid: Some(fsid), fileid: Some(fileid), .. }) = Attributes::from_fattr(told) else { return };
-    // A handle that LOOKUP tells and one that OPEN told are the same.
+    // LOOKUP and OPEN must return the same filehandle.
     for handle in [&found.handle, opened] {
         let handle = handle.iter().map(|byte| format!("{byte:02x}")).collect();
         let identity = Identity { path: path.to_owned(), fsid: (fsid.major, fsid.minor), fileid, handle };

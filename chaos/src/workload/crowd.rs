@@ -1,7 +1,6 @@
-//! Hundreds of light clients in one process, each with an address of its own, in a fleet's network.
+//! Runs hundreds of light clients in one process, each with its own address in a fleet's network.
 //!
-//! Owns the threads that clients run on: they live in the clients' namespace. Invariant: what is under way when a crowd is sent home is
-//! noted as unknown.
+//! The client threads run in the clients' namespace. Operations in flight at shutdown are recorded as unknown.
 
 use std::{
     path::Path,
@@ -26,20 +25,20 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct Options {
     pub clients: u16,
-    /// How long each rests between two operations, about.
+    /// Mean pause between a client's operations.
     pub pause: Duration,
-    /// Files that are read.
+    /// Number of files in the corpus.
     pub files: u32,
     pub changing: u32,
     pub lease: Duration,
-    /// By what clients encrypt, if they do.
+    /// The TLS configuration, if clients use TLS.
     pub encrypts: Option<Arc<ClientConfig>>,
 }
 
-/// Clients at work.
+/// The running light clients.
 #[derive(Debug)]
 pub struct Crowd {
-    // Gone before what its tasks use.
+    // Declared first, so that the tasks are dropped before what they use.
     tasks: JoinSet<()>,
     logs: Vec<Arc<Log>>,
     pub corpus: Arc<Corpus>,
@@ -48,16 +47,16 @@ pub struct Crowd {
     runtime: Runtime,
 }
 
-/// Writers among the clients, each with files of its own.
+/// Number of clients that rewrite the corpus, each in its own files.
 const WRITERS: u16 = 2;
-/// Of so many clients one with layouts never gives them back.
+/// One client in this many ignores layout recalls.
 const DEAF: u16 = 20;
 
 impl Crowd {
-    /// Makes the files that are to be read, and lets the clients in, all within a second.
+    /// Creates the corpus and starts the clients, staggered over one second.
     ///
     /// # Errors
-    /// When files or threads cannot be made.
+    /// Fails if files or threads cannot be created.
     pub fn gather(fleet: &Fleet<'_>, options: Options, seed: u64, recorder: Arc<Recorder>) -> Result<Self> {
         let corpus = Arc::new(Corpus::create(&fleet.tree(), options.files, options.changing)?);
         std::fs::create_dir_all(fleet.tree().join("logs"))?;
@@ -87,7 +86,8 @@ impl Crowd {
         let (lease, clients) = (options.lease, options.clients);
         let (recorder, corpus, pause) = (self.recorder.clone(), self.corpus.clone(), options.pause);
         let (log, made) = (Arc::new(Log::new(number)), self.made.clone());
-        // Of ten clients six read, one of them what it may keep without asking and three by layouts; two append, one locks, one makes and removes names or makes files that others read; the first ones rewrite what is read.
+        // Of every ten clients, six read (one under delegations, three through pNFS), two append, one locks, and one
+        // either churns names or writes under delegations. The first `WRITERS` clients rewrite the corpus instead.
         let role = if number < WRITERS { 10 } else { number % 10 };
         if matches!(role, 6 | 7) {
             self.logs.push(log.clone());
@@ -111,7 +111,7 @@ impl Crowd {
         self.tasks.spawn_on(work, self.runtime.handle());
     }
 
-    /// Waits until every client has had an answer since it is asked, and says who had none within `limit`.
+    /// Waits until every client has completed another operation. Returns those that have not within `limit`.
     pub fn silent(&self, clients: u16, limit: Duration) -> Vec<u16> {
         let (asked_us, asked) = (self.recorder.now_us(), Instant::now());
         loop {
@@ -128,12 +128,12 @@ impl Crowd {
         }
     }
 
-    /// Sends all home, and compares their logs with what the source has.
+    /// Stops all clients and verifies their append logs against the source.
     pub fn disperse(mut self, tree: &Path) {
         self.runtime.block_on(self.tasks.shutdown());
         let ledgers: Vec<_> = self.logs.iter().map(|log| log.audit(tree)).collect();
         self.recorder.note(|record| record.ledgers.extend(ledgers));
-        // Renewals of clients that are gone.
+        // Cancel the remaining lease renewal tasks.
         self.runtime.shutdown_timeout(Duration::from_secs(1));
     }
 }

@@ -1,4 +1,4 @@
-//! What a fleet and its light clients need to encrypt what they say.
+//! TLS configuration for a fleet and its light clients.
 
 use std::{
     fs,
@@ -15,7 +15,7 @@ use rustls::{
 
 use crate::lab::tls::Authority;
 
-/// What all nodes are called.
+/// The name in the certificate that all nodes share.
 const NAME: &str = "fleet.example";
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -24,10 +24,10 @@ pub fn name() -> ServerName<'static> {
     ServerName::try_from(NAME).expect("it is a name")
 }
 
-/// Puts a certificate for all nodes below `home`: their options, and what makes clients believe it.
+/// Writes a certificate and key into `home`. Returns the node options and a client configuration that trusts them.
 ///
 /// # Errors
-/// When files cannot be written there.
+/// Fails if the files cannot be written.
 pub fn prepare(home: &Path) -> Result<(Vec<String>, Arc<ClientConfig>)> {
     let authority = Authority::create("the fleet's")?;
     let node = authority.issue(&[NAME], SystemTime::now() + DAY)?;
@@ -42,14 +42,14 @@ pub fn prepare(home: &Path) -> Result<(Vec<String>, Arc<ClientConfig>)> {
     Ok((options, trusting(&authority)?))
 }
 
-/// Who believes the certificates of this authority, and shows none.
+/// Returns a client configuration that trusts `authority` and presents no certificate.
 ///
 /// # Errors
-/// When its certificate is none.
+/// Fails if the CA certificate is invalid.
 pub fn trusting(authority: &Authority) -> Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(authority.certificate().as_bytes())?)?;
-    // Not as a node speaks to its sources, which prefers 128 bits: clients of others begin with AES-256.
+    // Prefer AES-256 like third-party clients do, unlike a node's connections to its sources, which prefer AES-128.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let mut config = builder.with_root_certificates(roots).with_no_client_auth();

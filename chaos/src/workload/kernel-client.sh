@@ -1,6 +1,6 @@
 # A real Linux client of a fleet. It mounts hard and works until it is told to stop: see the program below.
 mkdir -p /mnt/data
-# As docs/mounting.md has it for kernels before 6.3: a node that says nothing is given up after three seconds, not after sixty.
+# As docs/pnfs.md has it for kernels before 6.3: a node that says nothing is given up after three seconds, not after sixty.
 mountpoint -q /sys || mount -t sysfs none /sys
 echo 30 >/sys/module/nfs_layout_flexfiles/parameters/dataserver_timeo || echo "the module takes no timeout"
 # The first connection may be refused while the balancer learns of its targets.

@@ -1,7 +1,7 @@
-//! Real Linux kernels among the clients: hard mounts, a log that is appended to under a lock, files that are read and compared.
+//! Linux kernel clients on hard mounts, which append to a log under a lock, and read and verify files.
 //!
-//! What they do is in `kernel_client.py` and `kernel_jobs.py`; here their lines become what light clients note. A kernel that does not end
-//! when it is told to hangs in a call: that is an application that waits for ever.
+//! The workload is in `kernel_client.py` and `kernel_jobs.py`. This module converts its console output into the same
+//! records that light clients produce. A guest that does not stop on request counts as a hung application.
 
 use std::{fs, net::Ipv4Addr, ops::Range, path::Path, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
     record::{Kind, Operation, Outcome, Recorder, Refusal, WrongBlock},
 };
 
-/// How long a kernel may take to end after it is told to.
+/// Timeout for a guest to stop on request.
 const PATIENCE: Duration = Duration::from_secs(180);
 
 #[derive(Debug)]
@@ -25,12 +25,12 @@ pub struct Kernels<'net> {
 }
 
 impl<'net> Kernels<'net> {
-    /// Boots as many as the plan wants, which will read the files of these numbers, and waits until they work.
+    /// Boots the plan's kernel clients to read the corpus files in `files`, and waits until their workload runs.
     ///
     /// # Errors
-    /// When they cannot be booted or do not mount.
+    /// Fails if a guest does not boot or mount.
     pub fn boot(net: &'net Net, plan: &Plan, files: Range<u32>) -> Result<Self> {
-        // Faults last longer than they are asked to, by what it takes to get over them.
+        // A run exceeds its planned duration by the time needed to recover from faults.
         let limit = Duration::from_secs(plan.seconds * 3 + 900);
         let mut guests = Vec::new();
         for place in 0..plan.kernels {
@@ -54,12 +54,12 @@ impl<'net> Kernels<'net> {
         Ok(Self { guests })
     }
 
-    /// Number and address of each.
+    /// Returns each guest's client number and address.
     pub fn addresses(&self) -> impl Iterator<Item = (u16, Ipv4Addr)> {
         self.guests.iter().map(|(number, guest)| (*number, guest.address()))
     }
 
-    /// Tells all to stop, and notes what they did.
+    /// Stops all guests and records their results.
     pub fn finish(self, recorder: &Recorder, tree: &Path) {
         for (number, guest) in &self.guests {
             if let Err(error) = guest.signal("stop") {
@@ -120,7 +120,7 @@ fn note(client: u16, console: &str, recorder: &Recorder) {
     }
 }
 
-/// Every line that was safe is in the log, in order, and nothing else.
+/// Records a ledger that compares a guest's log at the source with its acknowledged lines.
 fn audit(client: u16, console: &str, recorder: &Recorder, tree: &Path) {
     let acked = console.lines().find_map(|line| line.strip_prefix("acked ")?.parse::<u64>().ok()).unwrap_or(0);
     let expected: String = (0..acked).map(|line| format!("line {line} of kernel {client}\n")).collect();

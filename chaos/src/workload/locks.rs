@@ -1,4 +1,4 @@
-//! Clients that want the same locks, and note from when until when each held which.
+//! Lock workload: clients contend for byte-range locks and record when they held each.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,11 +7,11 @@ use forebay_proto::nfs4::{Status, open};
 use super::{client::Client, corpus::rest};
 use crate::{random::Random, record::Hold};
 
-/// Ranges that all fight for.
+/// Number of contended ranges.
 const RANGES: u64 = 12;
 const LENGTH: u64 = 100;
 
-/// Locks a range, keeps it for a while, gives it back, for ever.
+/// Locks, holds and unlocks random ranges in an endless loop.
 pub async fn contend(client: Arc<Client>, mut random: Random, pause: Duration) {
     let open = loop {
         if let Ok(open) = client.open("data/locks", open::ACCESS_BOTH, true).await {
@@ -24,7 +24,7 @@ pub async fn contend(client: Arc<Client>, mut random: Random, pause: Duration) {
         match client.try_lock(&open, range * LENGTH, LENGTH).await {
             Ok(true) => {
                 let from_us = client.recorder.now_us();
-                // Now and then for long enough that a fault finds it held.
+                // Sometimes hold the lock long enough to overlap a fault.
                 let kept_for = if random.below(4) == 0 { pause * 20 } else { pause };
                 tokio::time::sleep(kept_for).await;
                 let until_us = client.sure_until(from_us);

@@ -1,7 +1,8 @@
-//! Light clients and what their applications do: see [`client`] for the protocol, the other files for one kind of work each; and real kernels
-//! beside them ([`kernels`]).
+//! Client workloads. [`client`] is the light NFS client, [`kernels`] runs Linux kernel clients, and most other modules
+//! implement one workload each.
 //!
-//! Nothing here judges a run. Workloads compare what only they can know, and note what they saw.
+//! Workloads verify only what needs their own state, and record what they observe. [`crate::invariants`] checks the
+//! run.
 
 pub mod ahead;
 pub mod append;
@@ -13,10 +14,10 @@ pub mod encryption;
 pub mod kernels;
 pub mod locks;
 pub mod names;
-mod recalls;
-mod session;
-mod straight;
-mod transport;
-mod words;
+pub(crate) mod recalls;
+pub(crate) mod session;
+pub(crate) mod straight;
+pub(crate) mod transport;
+pub(crate) mod words;
 
 pub use transport::Way;

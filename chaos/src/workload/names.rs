@@ -1,6 +1,6 @@
-//! Names that come, change and go, each client's in a directory of its own.
+//! Namespace workload: each client creates, renames and removes files in its own directory.
 //!
-//! A change that was sent again under a new session may have been done before: then, and only then, its error says nothing.
+//! A mutation that was resent may already have been executed. Its error is ignored in that case only.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use forebay_proto::nfs4::{Op, Status, open};
 use super::{client::Client, corpus::rest, words};
 use crate::{random::Random, record::Kind};
 
-/// Makes, renames and removes files in a directory of the client's own, and looks after each step whether it is so.
+/// Creates, renames and removes files in a loop, and verifies each step with LOOKUP.
 pub async fn churn(client: Arc<Client>, mut random: Random, pause: Duration) {
     let directory = format!("churn-{}", client.number);
     let inside = format!("data/{directory}");
@@ -26,7 +26,7 @@ pub async fn churn(client: Arc<Client>, mut random: Random, pause: Duration) {
             ops
         };
         let answer = client.call(Kind::Names, None, rename).await;
-        // Done before, if it was sent twice.
+        // A resent RENAME may fail because the first one succeeded.
         if answer.status() != Status::Ok && !answer.may_be_second {
             client.refused("RENAME", answer.status());
         }

@@ -1,6 +1,6 @@
-//! What servers ask of light clients: to give back their layouts, and files that they read without asking.
+//! A light client's callback handling: layout recalls, delegation recalls, and the delegations that it holds.
 //!
-//! Owns: one client's answers, when it was asked, and which files it has delegations of. Invariant: what it is to give back it believes no more.
+//! The client stops using cached data as soon as the delegation is recalled.
 
 use std::{
     collections::HashMap,
@@ -18,88 +18,88 @@ use tokio::sync::{mpsc, watch};
 
 use crate::record::Recorder;
 
-/// A file that a client reads without asking, or has written so.
+/// A delegation and the data cached under it.
 #[derive(Debug)]
 struct Kept {
     stateid: Stateid,
-    /// All of it, once it has been read.
+    /// The whole file, once it has been read.
     data: Option<Arc<Vec<Bytes>>>,
-    /// What is in it, and nobody else knows.
+    /// Dirty data that has not been flushed.
     unsent: Option<Bytes>,
 }
 
-/// A delegation to give back.
+/// A delegation to return.
 #[derive(Debug)]
-pub(super) struct GivenBack {
+pub(crate) struct GivenBack {
     pub stateid: Stateid,
     pub handle: FileHandle,
-    /// What is to be written there first.
+    /// Dirty data to flush before DELEGRETURN.
     pub unsent: Option<Bytes>,
 }
 
-/// One client's ear.
+/// One client's callback state.
 #[derive(Debug)]
-pub(super) struct Recalls {
+pub(crate) struct Recalls {
     client: u16,
     recorder: Arc<Recorder>,
-    /// It neither answers nor gives anything back. Nodes call it no more after a while.
+    /// The client ignores callbacks and returns nothing. Nodes eventually stop sending it callbacks.
     pub is_deaf: bool,
     back: Mutex<BackChannel>,
-    /// How often all layouts were to be given back.
+    /// Number of layout recalls so far.
     count: watch::Sender<u64>,
     kept: Mutex<HashMap<FileHandle, Kept>>,
-    /// Delegations to give back.
+    /// Queue of delegations to return.
     returns: mpsc::UnboundedSender<GivenBack>,
 }
 
 impl Recalls {
-    /// Of a new client, and what it is to give back.
+    /// Creates a client's callback state, and the receiver of the delegations that it must return.
     pub fn new(client: u16, recorder: Arc<Recorder>, is_deaf: bool) -> (Arc<Self>, mpsc::UnboundedReceiver<GivenBack>) {
         let (returns, returned) = mpsc::unbounded_channel();
         let (back, count, kept) = (Mutex::default(), watch::Sender::new(0), Mutex::default());
         (Arc::new(Self { client, recorder, is_deaf, back, count, kept, returns }), returned)
     }
 
-    /// Changes when layouts are to be given back.
+    /// Subscribes to layout recalls.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.count.subscribe()
     }
 
-    /// The client has got a delegation, and may have written something by it that it has not sent.
+    /// Records a new delegation, with any dirty data buffered under it.
     pub fn keeps(&self, handle: FileHandle, stateid: Stateid, unsent: Option<Bytes>) {
         self.kept.lock().insert(handle, Kept { stateid, data: None, unsent });
     }
 
-    /// Whether nobody but the client knows what is in a file.
+    /// Whether the client has unflushed data for the file.
     pub fn is_unsent(&self, handle: &FileHandle) -> bool {
         self.kept.lock().get(handle).is_some_and(|kept| kept.unsent.is_some())
     }
 
-    /// The client sends what it has written, by itself.
+    /// Queues every delegation with dirty data to be flushed and returned.
     pub fn send_all(&self) {
         let written = |_: &FileHandle, kept: &mut Kept| kept.unsent.is_some();
         self.kept.lock().extract_if(written).for_each(|(handle, kept)| self.give_back(handle, kept));
     }
 
     fn give_back(&self, handle: FileHandle, Kept { stateid, unsent, .. }: Kept) {
-        // Its client may be gone.
+        // The client may have been dropped.
         let _ = self.returns.send(GivenBack { stateid, handle, unsent });
     }
 
-    /// The client has read all of a file, and goes on believing it if it has a delegation still.
+    /// Caches a file's complete contents, if the client still holds its delegation.
     pub fn knows(&self, handle: &FileHandle, data: Vec<Bytes>) {
         if let Some(kept) = self.kept.lock().get_mut(handle) {
             kept.data = Some(Arc::new(data));
         }
     }
 
-    /// What `look` makes of a file that the client knows; until it returns nothing is given back.
+    /// Calls `look` on a file's cached contents, if any. No delegation is returned during the call.
     pub fn with_known<T>(&self, handle: &FileHandle, look: impl FnOnce(&[Bytes]) -> T) -> Option<T> {
         let kept = self.kept.lock();
         kept.get(handle)?.data.as_ref().map(|data| look(data))
     }
 
-    /// The server says that the client has lost some: it gives all back, which tells.
+    /// Returns all delegations after the server reports revoked state. The replies identify the revoked ones.
     pub fn doubt(&self) {
         self.kept.lock().drain().for_each(|(handle, kept)| self.give_back(handle, kept));
     }
@@ -112,7 +112,7 @@ impl Recalls {
                 self.give_back(handle.clone(), kept);
                 Status::Ok
             }
-            // It may be on its way to it.
+            // The OPEN reply with the delegation may still be in flight.
             None => Status::BadStateid,
         }
     }
@@ -125,7 +125,7 @@ impl Recalls {
                 if !self.is_deaf {
                     self.count.send_modify(|count| *count += 1);
                 }
-                // All that it had is gone.
+                // The client has already discarded all its layouts.
                 Some(CallbackReply::LayoutRecall(Err(Status::NoMatchingLayout)))
             }
             CallbackOp::Recall(_) if self.is_deaf => None,
@@ -138,14 +138,14 @@ impl Recalls {
         }
     }
 
-    /// Answers as Linux does, for as long as there is the connection.
+    /// Replies to callbacks as Linux does, until the connection closes.
     pub async fn listen(self: Arc<Self>, mut calls: mpsc::Receiver<Bytes>, connection: Weak<Connection>) {
         while let Some(call) = calls.recv().await {
             let answer = self.back.lock().answer_each(call, |op| self.run(op));
             let (Some(answer), Some(connection)) = (answer.filter(|_| !self.is_deaf), connection.upgrade()) else {
                 continue;
             };
-            // Lost with the connection, it is asked for again.
+            // If the reply is lost with the connection, the server retries the callback.
             let _ = connection.send(&answer).await;
         }
     }

@@ -1,6 +1,6 @@
-//! A session of a light client: slots, a back channel, and what a client does with what SEQUENCE says.
+//! A light client's session: slots, the back channel, and the handling of SEQUENCE results.
 //!
-//! Invariant: a slot carries one call at a time. A call whose connection was lost is sent again with the same slot and sequence.
+//! A slot carries one call at a time. After a lost connection, the call is resent with the same slot and sequence ID.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering},
@@ -26,36 +26,36 @@ use tokio::sync::{Mutex, MutexGuard, Semaphore};
 use super::transport::Transport;
 
 const SLOTS: u32 = 8;
-/// The server wants a connection on which it can call.
+/// SEQUENCE status flags that report a missing back channel.
 const PATH_DOWN: u32 = sequence_status::CB_PATH_DOWN | sequence_status::CB_PATH_DOWN_SESSION;
 
-/// The session is not there any more.
+/// The session is no longer valid.
 #[derive(Debug)]
-pub(super) struct SessionLost;
+pub(crate) struct SessionLost;
 
-/// What a call brought.
+/// The reply to a COMPOUND.
 #[derive(Debug)]
 pub struct Answer {
-    /// The results of the operations that ran, SEQUENCE's left out.
+    /// The results of the executed operations, excluding SEQUENCE.
     pub replies: Vec<OpReply>,
-    /// It was sent more than once, and may have been done more than once.
+    /// The call was resent, so it may have been executed more than once.
     pub may_be_second: bool,
 }
 
 impl Answer {
-    /// Of the last operation that ran.
+    /// The status of the last executed operation.
     pub fn status(&self) -> Status {
         self.replies.last().map_or(Status::Ok, OpReply::status)
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Session {
+pub(crate) struct Session {
     /// Counts a client's sessions.
     pub number: u64,
     pub id: SessionId,
     pub clientid: ClientId,
-    /// What the next CREATE_SESSION of this client id is to say.
+    /// The sequence ID for this client ID's next CREATE_SESSION.
     pub next_create: u32,
     slots: Vec<Mutex<u32>>,
     free: Semaphore,
@@ -80,7 +80,7 @@ impl Session {
         }
     }
 
-    /// One COMPOUND on a slot of its own. `is_kept` asks the server to remember the whole reply.
+    /// Sends one COMPOUND on a free slot. `is_kept` sets `sa_cachethis`.
     pub async fn call(&self, transport: &Transport, ops: &[Op], is_kept: bool) -> Result<Answer, SessionLost> {
         let _permit = self.free.acquire().await.expect("the semaphore is never closed");
         let (slot, mut sequence) = self.take_slot();
@@ -93,7 +93,7 @@ impl Session {
             let (status, mut replies, was_repeated) = send(transport, &all).await;
             may_be_second |= was_repeated;
             match replies.first().map_or(status, OpReply::status) {
-                // What was done is not known any more: it is asked for anew.
+                // The server did not cache the reply, so resend as a new request.
                 Status::RetryUncachedRep => *sequence += 1,
                 Status::Ok if status == Status::RetryUncachedRep => *sequence += 1,
                 Status::Ok => {
@@ -105,12 +105,12 @@ impl Session {
                     if flags & PATH_DOWN != 0 {
                         let (session, direction) = (self.id, ChannelFromClient::BackOrBoth);
                         let offer = BindConnArgs { session, direction, use_rdma: false };
-                        // Should it be refused the server says again that it cannot call.
+                        // If this fails, the server sets the flag again.
                         let _ = alone(transport, Op::BindConnToSession(offer)).await;
                     }
                     return Ok(Answer { replies, may_be_second });
                 }
-                // The first of two is still at work.
+                // The original transmission is still executing.
                 Status::Delay => pause.rest().await,
                 // BADSESSION, DEADSESSION, SEQ_MISORDERED, BADSLOT…: Linux makes a new session for any of them.
                 _ => return Err(SessionLost),
@@ -145,7 +145,8 @@ pub(super) async fn exchange_id(
     }
 }
 
-/// Without it servers let nobody write ahead: old kernels could not bear to lose that.
+/// The implementation ID. Servers grant no write delegations without one, because old kernels cannot survive their
+/// loss.
 fn implementation() -> ImplementationId {
     let [domain, name] = ["forebay.invalid", "light client"].map(|word| LimitedOpaque::new(word).unwrap_or_default());
     ImplementationId { domain, name, date: NfsTime::default() }
@@ -160,12 +161,12 @@ pub(super) async fn alone(transport: &Transport, op: Op) -> Result<OpReply, Stat
 async fn send(transport: &Transport, ops: &[Op]) -> (Status, Vec<OpReply>, bool) {
     let record = compound_record(transport.next_xid(), transport.credential(), 2, ops);
     let (reply, was_repeated) = transport.send(&record).await;
-    // A reply that is none reads as one that nobody expects.
+    // Map an undecodable reply to a status that no caller expects.
     let (status, replies) = compound_reply(reply).unwrap_or((Status::BadXdr, Vec::new()));
     (status, replies, was_repeated)
 }
 
-/// Pauses as Linux makes them when it is told to come again: a tenth of a second, then twice as long each time, up to 15 s.
+/// Exponential backoff as in Linux: 100 ms at first, doubling up to 15 s.
 #[derive(Debug)]
 pub(super) struct Pause(Duration);
 

@@ -1,7 +1,7 @@
-//! Reading large files where they are, as Linux does: by a layout, over NFSv3, from the first of its nodes that answers.
+//! pNFS flexfiles reads as Linux performs them: over NFSv3, from the first data server in the layout that responds.
 //!
-//! Owns: a client's layouts and its connections to nodes. What no node of a layout gives is read through the node that was mounted.
-//! Invariant: a layout that was to be given back is not read by any more, unless the client ignores that.
+//! This module holds a client's layouts and data server connections. If no data server responds, the read goes to the
+//! mounted node. A recalled layout is no longer used, unless the client ignores recalls.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -32,18 +32,18 @@ use super::{
 };
 use crate::record::{Kind, Outcome};
 
-/// How long a connection to a node may take, and an answer from it: `dataserver_timeo=30`, as clients of this age are advised to have it.
+/// Connect and read timeout for data servers. It matches `dataserver_timeo=30`, the advised setting for such clients.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Until a node that says JUKEBOX is asked again.
+/// Retry delay after NFS3ERR_JUKEBOX.
 const LATER: Duration = Duration::from_secs(5);
 
-pub(super) struct Straight {
+pub(crate) struct Straight {
     client: Arc<Client>,
     way: Way,
     recalls: watch::Receiver<u64>,
     layout: Option<Stretch>,
     addresses: HashMap<DeviceId, SocketAddr>,
-    /// Nodes that did not answer, until other nodes have the data.
+    /// Data servers that failed. They are skipped until the next layout recall.
     given_up: HashSet<DeviceId>,
     connections: Mutex<HashMap<SocketAddr, Arc<Connection>>>,
 }
@@ -55,12 +55,12 @@ impl Straight {
         Self { client, way, recalls, layout: None, addresses, given_up, connections }
     }
 
-    /// Another file is read from now on.
+    /// Discards the layout. Call it before reading another file.
     pub fn turn(&mut self) {
         self.layout = None;
     }
 
-    /// One read of an application, whoever it comes from.
+    /// Performs one application read, from a data server or else from the mounted node.
     pub async fn read(&mut self, open: &Open, offset: u64, count: u32) -> Option<Bytes> {
         let client = self.client.clone();
         let running = client.recorder.begin(client.number, Kind::Read);
@@ -102,7 +102,7 @@ impl Straight {
             let mut recalls = self.recalls.clone();
             let read = tokio::select! {
                 read = self.ask_node(&server, offset, count) => read,
-                // It gives up what it waits for at a node once its layouts are to be given back.
+                // A layout recall cancels the pending read.
                 _ = recalls.changed() => return None,
             };
             if read.is_some() {
@@ -115,7 +115,7 @@ impl Straight {
         None
     }
 
-    /// A new layout, and where its nodes are.
+    /// Gets a layout and resolves the addresses of its data servers.
     async fn ask(&mut self, open: &Open, offset: u64) -> Option<Stretch> {
         let get = || vec![words::putfh(&open.handle), layouts::get(open.stateid(), offset)];
         let answer = self.client.persist(Some(open), get).await;

@@ -1,7 +1,7 @@
-//! A light client's connection, which is made again whenever it is lost, as Linux does it (net/sunrpc/xprtsock.c).
+//! A light client's connection, which reconnects as Linux does (net/sunrpc/xprtsock.c).
 //!
-//! Invariants: each connection has a new source port, so a balancer may send it elsewhere; a call that was under way is sent again, the very
-//! same bytes; who asks is answered some day or never, there is no error.
+//! Each connection has a new source port, so a balancer may assign it to another node. Calls in flight are resent byte
+//! for byte. A call never fails: it is retried until it gets a reply.
 
 use std::{
     io,
@@ -29,27 +29,26 @@ use tokio::{
 use super::{encryption::name, recalls::Recalls};
 use crate::record::{Line, Recorder};
 
-/// The pause after a connection that nothing was heard on, from its beginning: `XS_TCP_INIT_REEST_TO`.
+/// Initial reconnect delay (`XS_TCP_INIT_REEST_TO`), counted from the start of an attempt that received no reply.
 const FIRST_PAUSE: Duration = Duration::from_secs(3);
 
-/// How a client connects.
+/// A client's connection settings.
 #[derive(Clone, Debug)]
 pub struct Way {
-    /// Where the server is.
     pub server: SocketAddr,
     /// The client's own address.
     pub own: Ipv4Addr,
-    /// How long a call may go unanswered until the connection is given up: `timeo`.
+    /// Reply timeout after which the connection is dropped, like `timeo`.
     pub patience: Duration,
-    /// Pauses between connections are no longer: half of the lease.
+    /// Maximum reconnect delay, normally half the lease.
     pub longest_pause: Duration,
-    /// By what it encrypts, if it does.
+    /// The TLS configuration, if the client uses TLS.
     pub encrypts: Option<Arc<ClientConfig>>,
 }
 
 impl Way {
     /// A connection from the client's own address.
-    pub(super) async fn connect(&self, to: SocketAddr, credential: Credential) -> io::Result<Connection> {
+    pub(crate) async fn connect(&self, to: SocketAddr, credential: Credential) -> io::Result<Connection> {
         let socket = TcpSocket::new_v4()?;
         socket.bind(SocketAddr::from((self.own, 0)))?;
         let stream = socket.connect(to).await?;
@@ -69,7 +68,7 @@ struct Wire {
 }
 
 #[derive(Debug)]
-pub(super) struct Transport {
+pub(crate) struct Transport {
     way: Way,
     client: u16,
     recorder: Arc<Recorder>,
@@ -77,7 +76,7 @@ pub(super) struct Transport {
     line: Mutex<Wire>,
     has_heard: AtomicBool,
     xid: AtomicU32,
-    /// What the server asks of the client, over whichever connection.
+    /// The callback state, shared by successive connections.
     pub recalls: Arc<Recalls>,
 }
 
@@ -98,13 +97,13 @@ impl Transport {
         self.xid.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The reply to a record, and whether it was sent more than once.
+    /// Sends an RPC record. Returns the reply and whether the record was resent.
     pub async fn send(&self, record: &Encoded) -> (Bytes, bool) {
         let mut was_repeated = false;
         loop {
             let (number, connection) = self.connected().await;
             if let Ok(Ok(reply)) = timeout(self.way.patience, connection.raw(record.clone())).await {
-                // Whoever says something may be asked again at once.
+                // A reply resets the reconnect backoff.
                 self.has_heard.store(true, Ordering::Relaxed);
                 return (reply, was_repeated);
             }

@@ -1,4 +1,4 @@
-//! Operations in few words, as a light client sends them.
+//! Short constructors for the NFSv4 operations that light clients send.
 
 use bytes::Bytes;
 use forebay_proto::{
@@ -29,11 +29,11 @@ use forebay_proto::{
 /// Only exclusive locks are taken.
 pub(super) const LOCK: LockType = LockType::Write;
 
-fn component(name: &str) -> Component {
+pub fn component(name: &str) -> Component {
     Component::new(Bytes::copy_from_slice(name.as_bytes())).expect("names here are short")
 }
 
-/// PUTROOTFH, a LOOKUP for each part of the path, and what is to be done there.
+/// Builds PUTROOTFH, a LOOKUP for each path component, and then `ops`.
 pub fn at_then(path: &str, ops: impl IntoIterator<Item = Op>) -> Vec<Op> {
     let parts = path.split('/').filter(|part| !part.is_empty()).map(lookup);
     std::iter::once(Op::PutRootFh(())).chain(parts).chain(ops).collect()
@@ -55,8 +55,8 @@ pub fn getattr(attributes: &[Attr]) -> Op {
     Op::GetAttr(GetAttrArgs { attributes: Bitmap::of(attributes) })
 }
 
-fn state_owner(owner: &str) -> StateOwner {
-    // RFC 8881 §18.16.3: the server goes by the session's client, whatever is written here.
+pub fn state_owner(owner: &str) -> StateOwner {
+    // RFC 8881 §18.16.3: the server ignores this client ID and uses the session's.
     StateOwner { clientid: ClientId(0), owner: Opaque::new(Bytes::copy_from_slice(owner.as_bytes())).expect("short") }
 }
 

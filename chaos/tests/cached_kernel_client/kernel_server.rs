@@ -1,4 +1,4 @@
-//! The same checks of a cache whose source is a real kernel NFS server, which runs in a guest of its own.
+//! Runs the `kernel_client` checks against a cache whose source is a kernel NFS server in another guest.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -78,7 +78,7 @@ fn a_writer_outlives_its_server_and_the_kernel_server_behind_it() -> Result<()> 
     Ok(())
 }
 
-/// A kernel server with a task; returns it when it serves, and how many bytes its file system has.
+/// Boots a kernel server for `task` and waits until it serves. Returns the guest and its file system's size in bytes.
 fn boot<'net>(net: &'net Net, task: &str) -> Result<(Guest<'net>, String)> {
     let guest = KernelClient::new(NFSD_TREE).variable("TASK", task).variable("COMMITS", COMMITS);
     let guest = guest.variable("DISK", std::env::var("FOREBAY_LAB_SOURCE_DISK").unwrap_or("ext4".into()));
@@ -96,7 +96,7 @@ fn serve_data<'net>(net: &'net Net, source: &Guest<'_>) -> Result<Server<'net>> 
     start_behind(net, vec![export], below(source))
 }
 
-/// Ends the cache and then its source; returns what the source said.
+/// Stops the cache and then its source, and returns the source's output.
 fn end(mut server: Server<'_>, source: Guest<'_>) -> Result<String> {
     server.terminate()?;
     source.signal("end")?;

@@ -1,4 +1,4 @@
-//! Looking at a fleet: what its nodes say of themselves, what they wrote, and whether they run. Changes nothing.
+//! Observation of a fleet: node status, logs and process liveness.
 
 use std::{
     fs,
@@ -14,7 +14,7 @@ use forebay_node::admin::{Status, cluster::Members};
 use super::{ADMIN_PORT, Fleet, GLANCE, START_LIMIT};
 
 impl Fleet<'_> {
-    /// Nodes that ended though nobody told them to, with what they said last.
+    /// Reaps the nodes that exited unexpectedly, and describes each with its last log lines.
     pub fn unexpected_ends(&mut self) -> Vec<String> {
         let mut ends = Vec::new();
         for node in 0..self.nodes.len() {
@@ -29,15 +29,15 @@ impl Fleet<'_> {
         ends
     }
 
-    /// What a machine's admin port says.
+    /// Sends a GET to a machine's admin port and returns the body.
     ///
     /// # Errors
-    /// When it does not answer, or not with 200.
+    /// Fails unless the response is 200.
     pub fn ask(&self, machine: Ipv4Addr, path: &str) -> Result<String> {
         self.net.get(SocketAddr::from((machine, ADMIN_PORT)), path)
     }
 
-    /// What a node says of itself.
+    /// Fetches a node's `/status`.
     pub fn status(&self, node: usize) -> Option<Status> {
         serde_json::from_str(&self.ask(self.address(node), "/status").ok()?).ok()
     }
@@ -47,7 +47,7 @@ impl Fleet<'_> {
         self.status(node)?.members
     }
 
-    /// The node that leads, as far as those that answer know.
+    /// Returns the Raft leader reported by the responding node with the highest term.
     pub fn leader(&self) -> Option<usize> {
         let seen: Vec<(usize, Members)> =
             self.running().into_iter().filter_map(|node| Some((node, self.members(node)?))).collect();
@@ -55,10 +55,10 @@ impl Fleet<'_> {
         seen.iter().find(|(_, members)| members.me == newest).map(|(node, _)| *node)
     }
 
-    /// Waits until all nodes that run own files by one ring, and the balancer has clients go to each.
+    /// Waits until all running nodes agree on the ring and the leader, and the balancer considers them healthy.
     ///
     /// # Errors
-    /// When that takes too long.
+    /// Fails on timeout.
     pub fn wait_until_whole(&self) -> Result<()> {
         self.wait("all nodes own files by one ring", |fleet| {
             let running = fleet.running();
@@ -72,10 +72,10 @@ impl Fleet<'_> {
         self.wait("the balancer finds all nodes healthy", |fleet| fleet.balancer.has_only_healthy())
     }
 
-    /// Waits for something that should happen soon.
+    /// Polls until `happened` returns true.
     ///
     /// # Errors
-    /// When it does not within 45 s; the error shows the end of each log.
+    /// Fails after 45 s. The error includes the end of each node's log.
     pub fn wait(&self, what: &str, mut happened: impl FnMut(&Self) -> bool) -> Result<()> {
         let begun = Instant::now();
         while !happened(self) {
@@ -88,7 +88,7 @@ impl Fleet<'_> {
         Ok(())
     }
 
-    /// What a node wrote since its first start.
+    /// Returns a node's log since its first start.
     pub fn log(&self, node: usize) -> String {
         fs::read_to_string(self.home.path().join(format!("node-{node}.log"))).unwrap_or_default()
     }
@@ -96,7 +96,7 @@ impl Fleet<'_> {
     /// Copies all logs to a directory.
     ///
     /// # Errors
-    /// When they cannot be written there.
+    /// Fails if the logs cannot be copied.
     pub fn keep_logs(&self, directory: &Path) -> Result<()> {
         for entry in fs::read_dir(self.home.path())?.flatten() {
             if entry.path().extension().is_some_and(|is| is == "log") {
@@ -106,7 +106,7 @@ impl Fleet<'_> {
         Ok(())
     }
 
-    /// A running node's process.
+    /// The process ID of a running node.
     pub fn process(&self, node: usize) -> Option<u32> {
         self.nodes[node].child.as_ref().map(Child::id)
     }

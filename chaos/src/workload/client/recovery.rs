@@ -1,8 +1,9 @@
-//! What a client does once its session is gone, step by step as Linux 6.1 (fs/nfs/nfs4state.c):
+//! Recovery from a lost session, following Linux 6.1 (fs/nfs/nfs4state.c).
 //!
-//! DESTROY_SESSION, whatever the answer → CREATE_SESSION with the old client id. Accepted: it goes on with the stateids that it has.
-//! STALE_CLIENTID: EXCHANGE_ID, CREATE_SESSION, an OPEN with CLAIM_PREVIOUS for each open, a reclaiming LOCK for each lock, RECLAIM_COMPLETE.
-//! What may not be reclaimed is opened again by its handle; a lock that was not given back is lost.
+//! The client sends DESTROY_SESSION, ignores the result, and sends CREATE_SESSION with its old client ID. On success,
+//! it keeps its stateids. On STALE_CLIENTID, it sends EXCHANGE_ID, CREATE_SESSION, an OPEN with CLAIM_PREVIOUS for each
+//! open, a reclaiming LOCK for each lock, and RECLAIM_COMPLETE. An open that cannot be reclaimed is reopened by
+//! filehandle. A lock that cannot be reclaimed is lost.
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ pub(super) async fn first_session(transport: &Transport, owner: &str, verifier: 
     let mut pause = Pause::default();
     loop {
         let session = new_session(transport, owner, verifier, 1).await;
-        // A client that has nothing to reclaim says so too.
+        // RECLAIM_COMPLETE is required even if there is nothing to reclaim.
         let complete = || vec![words::reclaim_complete()];
         if let Ok(answer) = session.call(transport, &complete(), true).await
             && matches!(answer.status(), Status::Ok | Status::CompleteAlready)
@@ -49,7 +50,7 @@ async fn new_session(transport: &Transport, owner: &str, verifier: Verifier, num
     }
 }
 
-/// Makes a new session unless somebody did already.
+/// Replaces session number `lost`, unless another task already has.
 pub(super) async fn recover(client: &Client, lost: u64) {
     let _alone = client.recovery.lock().await;
     let old = client.session.lock().clone();
@@ -105,7 +106,7 @@ async fn reclaim_all(client: &Client, first: u64, told: &mut Recovery) -> Sessio
         if reclaim_each(client, &session, &opens, told).await.is_ok() {
             return session;
         }
-        // Lost again meanwhile: once more from the beginning.
+        // The new session was lost too, so start over.
         number += 1;
     }
 }
@@ -133,7 +134,7 @@ async fn reclaim_each(
     Ok(())
 }
 
-/// Opens what was open, and locks what was locked. A lock that is not given back is noted and forgotten.
+/// Reestablishes an open and its lock. A refused lock is recorded and dropped.
 async fn reclaim(
     client: &Client,
     session: &Session,
@@ -178,7 +179,7 @@ async fn patiently(
     }
 }
 
-/// The server knows the session, but not this open: Linux opens the file again by its handle.
+/// Reopens a file by filehandle, as Linux does when the session is valid but the open stateid is not.
 pub(super) async fn open_again(client: &Client, open: &Open, (operation, why): (&str, Status)) {
     let _alone = client.recovery.lock().await;
     let session = client.session.lock().clone();
@@ -186,7 +187,7 @@ pub(super) async fn open_again(client: &Client, open: &Open, (operation, why): (
     let refused = vec![format!("{operation} with its stateid: NFS4ERR_{}", why.name())];
     let mut told =
         Recovery { at_us, took_us: 0, client: client.number, was_adopted: false, opens: 0, locks: 0, refused };
-    // A session that is lost now is found out by the next call.
+    // The next call detects a session that is lost here.
     let _ = reclaim(client, &session, open, false, &mut told).await;
     told.took_us = client.recorder.now_us() - at_us;
     client.recorder.note(|record| record.recoveries.push(told));

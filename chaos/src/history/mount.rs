@@ -1,0 +1,286 @@
+//! A hard mount over NFSv4.2 or NFSv3 that caches nothing, so that every observation comes from a node.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use forebay_proto::{
+    nfs3::{self, Procedure},
+    nfs4::{
+        Attr, Attributes, FileHandle, Op, OpReply, StableHow, Stateid, Status, open,
+        ops::{
+            link::LinkArgs,
+            open::{CreateHow, ExclusiveCreate, OpenArgs, OpenClaim, OpenHow},
+            setattr::SetAttrArgs,
+        },
+    },
+    rpc::{AuthSys, Credential, Reply},
+    xdr::{List, Opaque, Reader, Xdr},
+};
+
+use super::model::RECORD;
+use crate::{
+    record::Recorder,
+    workload::{Way, client::Client, recalls::Recalls, transport::Transport, words},
+};
+
+type Result<T> = std::result::Result<T, Status>;
+
+/// What an open returns.
+#[derive(Clone, Debug)]
+pub(super) struct Opened {
+    pub(super) handle: FileHandle,
+    pub(super) inode: u64,
+    pub(super) size: u64,
+    pub(super) ctime_ns: u64,
+}
+
+/// The ways to take a lock by creating a name.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum LockKind {
+    Mkdir,
+    Link,
+    Exclusive,
+}
+
+pub(super) enum Mount {
+    V4(Arc<Client>),
+    V3(Box<Nfs3Client>),
+}
+
+pub(super) struct Nfs3Client {
+    transport: Transport,
+    credential: Credential,
+}
+
+impl Nfs3Client {
+    pub(super) fn new(number: u16, way: Way, recorder: Arc<Recorder>) -> Self {
+        let machine_name = Opaque::new(format!("client-{number}")).unwrap_or_default();
+        let credential = Credential::Sys(AuthSys { stamp: 0, machine_name, uid: 0, gid: 0, groups: List::default() });
+        let recalls = Recalls::new(number, recorder.clone(), true).0;
+        Self { transport: Transport::new(way, number, recorder, recalls), credential }
+    }
+
+    /// Retransmits under one transaction ID, and retries JUKEBOX under a new one, as Linux does.
+    async fn call<P, T, F>(&self, arguments: P::Arguments) -> Result<T>
+    where
+        P: Procedure<Reply = nfs3::Outcome<T, F>>,
+        P::Reply: Xdr,
+    {
+        loop {
+            let record = nfs3::call_record::<P>(self.transport.next_xid(), &self.credential, &arguments);
+            let mut reply =
+                Reply::decode(Reader::new(self.transport.send(&record).await.0)).map_err(|_| Status::BadXdr)?;
+            match P::Reply::decode(&mut reply.results).map_err(|_| Status::BadXdr)? {
+                Ok(results) => return Ok(results),
+                Err(failed) if failed.status == nfs3::Status::Jukebox => {
+                    tokio::time::sleep(Duration::from_millis(300)).await
+                }
+                Err(failed) => return Err(Status::from(failed.status.number())),
+            }
+        }
+    }
+}
+
+fn v3(handle: &FileHandle) -> nfs3::FileHandle {
+    Opaque::new(handle.as_bytes().clone()).unwrap_or_default()
+}
+
+fn v4(handle: nfs3::FileHandle) -> FileHandle {
+    FileHandle::new(handle.into_bytes()).unwrap_or_default()
+}
+
+fn place(directory: &FileHandle, name: &str) -> nfs3::DirOpArgs {
+    nfs3::DirOpArgs { directory: v3(directory), name: Opaque::new(name.to_owned()).unwrap_or_default() }
+}
+
+pub(super) fn record_bytes(stamp: u64) -> Bytes {
+    Bytes::copy_from_slice(&stamp.to_be_bytes())
+}
+
+/// Decodes a record. Returns `None` for a short read at the end of the file.
+pub(super) fn record_of(data: &[u8]) -> Option<u64> {
+    data.try_into().ok().map(u64::from_be_bytes)
+}
+
+/// Sends a COMPOUND, retrying after NFS4ERR_DELAY and failovers.
+pub(super) async fn compound(client: &Client, ops: Vec<Op>) -> Result<Vec<OpReply>> {
+    let answer = client.persist(None, || ops.clone()).await;
+    if answer.status() == Status::Ok { Ok(answer.replies) } else { Err(answer.status()) }
+}
+
+/// GETFH and GETATTR, as [`opened`] needs them.
+pub(super) fn describe() -> [Op; 2] {
+    [words::getfh(), words::getattr(&[Attr::Size, Attr::FileId, Attr::TimeMetadata])]
+}
+
+pub(super) fn opened(replies: &[OpReply]) -> Result<Opened> {
+    let describes = |pair: &[OpReply]| {
+        let [OpReply::GetFh(Ok(found)), OpReply::GetAttr(Ok(attributes))] = pair else { return None };
+        let Attributes { fileid, size, time_metadata: ctime, .. } = Attributes::from_fattr(attributes).ok()?;
+        let ctime_ns = ctime.map(|time| time.seconds.cast_unsigned() * 1_000_000_000 + u64::from(time.nanoseconds))?;
+        Some(Opened { handle: found.handle.clone(), inode: fileid?, size: size?, ctime_ns })
+    };
+    replies.windows(2).find_map(describes).ok_or(Status::BadXdr)
+}
+
+impl Mount {
+    /// The handle of a directory, by its absolute path.
+    pub(super) async fn directory(&self, path: &str) -> Result<FileHandle> {
+        match self {
+            Self::V4(client) => Ok(opened(&compound(client, words::at_then(path, describe())).await?)?.handle),
+            Self::V3(client) => {
+                let mounted = client.call::<nfs3::mount::Mnt, _, _>(Opaque::new(path.to_owned()).unwrap_or_default());
+                Ok(v4(mounted.await?.root))
+            }
+        }
+    }
+
+    /// Opens a file by name and closes it again. Reads then use the anonymous stateid.
+    pub(super) async fn open(&self, directory: &FileHandle, name: &str) -> Result<Opened> {
+        match self {
+            Self::V4(client) => {
+                let mut ops =
+                    vec![words::putfh(directory), words::open("o", name, open::ACCESS_READ | open::WANT_NO_DELEG)];
+                ops.extend(describe().into_iter().chain([words::close(Stateid::CURRENT)]));
+                opened(&compound(client, ops).await?)
+            }
+            Self::V3(client) => {
+                let file = client.call::<nfs3::Lookup, _, _>(place(directory, name)).await?.file;
+                let attributes = client.call::<nfs3::GetAttr, _, _>(file.clone()).await?;
+                let ctime_ns =
+                    u64::from(attributes.changed.seconds) * 1_000_000_000 + u64::from(attributes.changed.nanoseconds);
+                Ok(Opened { handle: v4(file), inode: attributes.fileid, size: attributes.size, ctime_ns })
+            }
+        }
+    }
+
+    pub(super) async fn read(&self, file: &FileHandle, offset: u64) -> Result<Option<u64>> {
+        let count = RECORD as u32;
+        match self {
+            Self::V4(client) => {
+                match compound(client, vec![words::putfh(file), words::read(Stateid::ANONYMOUS, offset, count)])
+                    .await?
+                    .pop()
+                {
+                    Some(OpReply::Read(Ok(read))) => Ok(record_of(&read.data)),
+                    _ => Err(Status::BadXdr),
+                }
+            }
+            Self::V3(client) => Ok(record_of(
+                &client.call::<nfs3::Read, _, _>(nfs3::ReadArgs { file: v3(file), offset, count }).await?.data,
+            )),
+        }
+    }
+
+    pub(super) async fn write(&self, file: &FileHandle, offset: u64, stamp: u64) -> Result<()> {
+        let data = record_bytes(stamp);
+        match self {
+            Self::V4(client) => {
+                let write = words::write(Stateid::ANONYMOUS, offset, data, StableHow::FileSync);
+                compound(client, vec![words::putfh(file), write]).await.map(drop)
+            }
+            Self::V3(client) => {
+                let (data, stable) = (Opaque::new(data).unwrap_or_default(), nfs3::StableHow::FileSync);
+                let arguments = nfs3::WriteArgs { file: v3(file), offset, count: RECORD as u32, stable, data };
+                client.call::<nfs3::Write, _, _>(arguments).await.map(drop)
+            }
+        }
+    }
+
+    pub(super) async fn truncate(&self, file: &FileHandle, size: u64) -> Result<()> {
+        match self {
+            Self::V4(client) => {
+                let attributes = Attributes { size: Some(size), ..Attributes::default() }.to_fattr(&Attributes::NAMED);
+                let set = Op::SetAttr(SetAttrArgs { stateid: Stateid::ANONYMOUS, attributes });
+                compound(client, vec![words::putfh(file), set]).await.map(drop)
+            }
+            Self::V3(client) => {
+                let attributes = nfs3::Sattr { size: Some(size), ..nfs3::Sattr::default() };
+                client
+                    .call::<nfs3::SetAttr, _, _>(nfs3::SetAttrArgs { file: v3(file), attributes, guard: None })
+                    .await
+                    .map(drop)
+            }
+        }
+    }
+
+    pub(super) async fn rename(&self, (from, old): (&FileHandle, &str), (to, new): (&FileHandle, &str)) -> Result<()> {
+        match self {
+            Self::V4(client) => {
+                let ops = vec![words::putfh(from), Op::SaveFh(()), words::putfh(to), words::rename(old, new)];
+                compound(client, ops).await.map(drop)
+            }
+            Self::V3(client) => client
+                .call::<nfs3::Rename, _, _>(nfs3::RenameArgs { from: place(from, old), to: place(to, new) })
+                .await
+                .map(drop),
+        }
+    }
+
+    /// `own` is the file to link, and `unique` the verifier of an exclusive creation.
+    pub(super) async fn lock(
+        &self,
+        kind: LockKind,
+        (directory, name): (&FileHandle, &str),
+        own: &FileHandle,
+        unique: u64,
+    ) -> Result<()> {
+        let client = match self {
+            Self::V4(client) => client,
+            Self::V3(client) => {
+                let (place, attributes) = (place(directory, name), nfs3::Sattr::default());
+                return match kind {
+                    LockKind::Mkdir => {
+                        client.call::<nfs3::Mkdir, _, _>(nfs3::MkdirArgs { place, attributes }).await.map(drop)
+                    }
+                    LockKind::Link => {
+                        client.call::<nfs3::Link, _, _>(nfs3::LinkArgs { file: v3(own), to: place }).await.map(drop)
+                    }
+                    LockKind::Exclusive => {
+                        let how = nfs3::CreateHow::Guarded(attributes);
+                        client.call::<nfs3::Create, _, _>(nfs3::CreateArgs { place, how }).await.map(drop)
+                    }
+                };
+            }
+        };
+        let ops = match kind {
+            LockKind::Mkdir => vec![words::putfh(directory), words::mkdir(name)],
+            LockKind::Link => {
+                vec![
+                    words::putfh(own),
+                    Op::SaveFh(()),
+                    words::putfh(directory),
+                    Op::Link(LinkArgs { name: words::component(name) }),
+                ]
+            }
+            LockKind::Exclusive => {
+                let how = CreateHow::Exclusive41(ExclusiveCreate {
+                    verifier: unique.to_be_bytes(),
+                    attributes: Default::default(),
+                });
+                let create = OpenArgs {
+                    seqid: 0,
+                    share_access: open::ACCESS_WRITE | open::WANT_NO_DELEG,
+                    share_deny: 0,
+                    owner: words::state_owner("lock"),
+                    how: OpenHow::Create(how),
+                    claim: OpenClaim::Null(words::component(name)),
+                };
+                vec![words::putfh(directory), Op::Open(create), words::close(Stateid::CURRENT)]
+            }
+        };
+        compound(client, ops).await.map(drop)
+    }
+
+    pub(super) async fn unlock(&self, kind: LockKind, (directory, name): (&FileHandle, &str)) -> Result<()> {
+        match (self, kind) {
+            (Self::V4(client), _) => {
+                compound(client, vec![words::putfh(directory), words::remove(name)]).await.map(drop)
+            }
+            (Self::V3(client), LockKind::Mkdir) => {
+                client.call::<nfs3::Rmdir, _, _>(place(directory, name)).await.map(drop)
+            }
+            (Self::V3(client), _) => client.call::<nfs3::Remove, _, _>(place(directory, name)).await.map(drop),
+        }
+    }
+}
