@@ -1,4 +1,4 @@
-//! What it costs to encode and decode the COMPOUNDs that servers see most, one operation after the other as a server would.
+//! Microbenchmarks for encoding and decoding the most common COMPOUNDs, one operation at a time as a server does.
 
 use std::hint::black_box;
 

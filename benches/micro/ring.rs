@@ -1,4 +1,4 @@
-//! What it costs to ask who owns a file, and to build the ring of a membership.
+//! Microbenchmarks for finding a file owner and for building a ring.
 
 use std::hint::black_box;
 
@@ -19,7 +19,7 @@ fn lookups(criterion: &mut Criterion) {
     for nodes in [3, 10, 100] {
         let ring = ring(nodes);
         let mut fileid = 0_u64;
-        // Files in no order: each look-up begins somewhere else in the table.
+        // Scatter the file IDs, so that each lookup starts elsewhere in the table.
         let mut next = move || {
             fileid = fileid.wrapping_add(0x9E37_79B9_7F4A_7C15);
             FileKey { fsid: 1, fileid }

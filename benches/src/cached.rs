@@ -1,7 +1,7 @@
-//! Forebay as a cache in front of a source: what it saves, and what it costs beside a server that has the files itself.
+//! Benchmarks of Forebay as a cache, compared with direct access to the source.
 //!
-//! Owns: the order of measurements. The source is another Forebay, so that both sides are measured with the same server; a slow wire
-//! between them stands for a network and a filer where the measurement is about those. Each figure is printed with what it was held to.
+//! The source is another Forebay, so both sides use the same server. Where it matters, an emulated link between them
+//! models the network and the filer. Results are printed with their targets.
 
 use std::{
     fs,
@@ -24,15 +24,15 @@ use crate::{
     works::Kind,
 };
 
-/// What can be measured.
+/// The benchmark names that `--only` accepts.
 pub const ALL: [&str; 7] = ["cold", "stream", "write", "ram", "nvme", "tree", "memory"];
 
-/// The source's clock must have moved on before what it says of its files can be told from later changes.
+/// Delay after creating files, so that their versions are stable.
 const SETTLE: Duration = Duration::from_millis(2500);
 /// Rounds of paired measurements.
 const ROUNDS: usize = 5;
 
-/// How much there is of everything.
+/// Data sizes and the duration of a measurement.
 #[derive(Clone, Copy, Debug)]
 struct Sizes {
     stream: u64,
@@ -40,7 +40,7 @@ struct Sizes {
     time: Duration,
 }
 
-/// Files and the servers that do not change between measurements.
+/// The files and servers that all measurements share.
 struct Bench {
     sizes: Sizes,
     source: Server,
@@ -49,10 +49,10 @@ struct Bench {
     tree: Scratch,
 }
 
-/// Measures and prints.
+/// Runs the benchmarks in `only` and prints the results.
 ///
 /// # Errors
-/// When a server does not start or fails an operation, or a name in `only` is not known.
+/// Fails if a server does not start, an operation fails, or a name is unknown.
 pub fn run(quick: bool, only: &[String], minutes: f64) -> Result<()> {
     let full = Sizes { stream: 512 << 20, files: 20_000, time: Duration::from_secs(3) };
     let small = Sizes { stream: 64 << 20, files: 2000, time: Duration::from_secs(1) };
@@ -81,7 +81,6 @@ impl Bench {
         for number in 0..sizes.files {
             write_file(&tree.path().join(format!("names/file-{number:06}.c")), PAGE as u64)?;
         }
-        // The source's clock must be able to tell every later change from these.
         std::thread::sleep(SETTLE);
         let source = Server::forebay(tree.path())?;
         let wire = Proxy::start(&[source.address])?;
@@ -93,7 +92,7 @@ impl Bench {
         CacheSetup { source: self.wire.address, ram, store: None, options: "" }
     }
 
-    /// An empty directory for a store.
+    /// Creates an empty directory for an NVMe store.
     fn store(&self) -> Result<PathBuf> {
         let store = self.disk.path().join("store");
         let _ = fs::remove_dir_all(&store);
@@ -105,7 +104,7 @@ impl Bench {
         Plan::new(server.address, format!("{EXPORT}/{name}"), work, self.sizes.time)
     }
 
-    /// A file of 10 MiB over 5 ms and 20 MB/s; a 4 KiB read of it; and all of that after kill -9.
+    /// Reads a 10 MiB file over a 5 ms, 20 MB/s link: cold, warm, in 4 KiB pages, and after SIGKILL and a restart.
     fn cold(&self) -> Result<()> {
         self.wire.set(Duration::from_millis(5), 20_000_000);
         let store = self.store()?;
@@ -127,7 +126,7 @@ impl Bench {
             random.latency.value_at_quantile(0.5) as f64 / 1e3,
             random.units
         );
-        // Long enough for what is queued to be on the disk.
+        // Let the write queue reach the disk.
         std::thread::sleep(Duration::from_secs(1));
         drop(cache);
         let cache = Server::cache(&setup)?;
@@ -143,7 +142,7 @@ impl Bench {
         Ok(())
     }
 
-    /// A cold file in order, beside the source itself, in pairs.
+    /// Compares cold sequential reads through the cache with direct reads, in paired rounds.
     fn stream(&self) -> Result<()> {
         for (delay, rate, what) in [
             (0, 0, "a wire without bounds   "),
@@ -168,7 +167,7 @@ impl Bench {
         Ok(())
     }
 
-    /// A file written in order through one node and through three, beside the source itself, in pairs.
+    /// Compares sequential writes through one node and through three with direct writes, in paired rounds.
     fn write(&self) -> Result<()> {
         write_file(&self.tree.path().join("written"), self.sizes.stream / 2)?;
         for (rate, what) in [(125_000_000, "1 ms, 125 MB/s"), (250_000_000, "1 ms, 250 MB/s"), (0, "1 ms")] {
@@ -193,7 +192,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Out of RAM, beside a Forebay that has the files itself, in pairs.
+    /// Compares RAM cache hits with a Forebay that serves a local directory, in paired rounds.
     fn ram(&self) -> Result<()> {
         let cache = Server::cache(&self.setup("1GiB"))?;
         for (work, name, what) in [
@@ -217,7 +216,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Out of NVMe, beside fio on the same file system.
+    /// Compares reads from the NVMe store with fio on the same file system.
     fn nvme(&self) -> Result<()> {
         let store = self.store()?;
         let setup = CacheSetup { store: Some(store.clone()), ..self.setup("64MiB") };
@@ -274,7 +273,7 @@ impl Bench {
         Ok(())
     }
 
-    /// Memory with a working set ten times the RAM given, under everything at once.
+    /// Measures resident memory under a mixed load whose working set is ten times the RAM cache.
     fn memory(&self, minutes: f64) -> Result<()> {
         let ram = if self.is_quick() { 64_u64 } else { 512 };
         write_file(&self.tree.path().join("large"), (10 * ram) << 20)?;
@@ -331,7 +330,7 @@ fn middle(values: Vec<f64>) -> f64 {
     median(values).unwrap_or(f64::NAN)
 }
 
-/// Bytes a second that fio reads in order from a file of its own, directly.
+/// Returns fio's sequential direct-I/O read rate in bytes per second.
 fn fio(path: &Path, size: u64) -> Result<f64> {
     let mut command = Command::new("fio");
     command.args([

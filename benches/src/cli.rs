@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use crate::{cached, compare, fleet, parts, peer, report::Name, works::Kind};
+use crate::{cached, compare, distance, fleet, parts, peer, report::Name, works::Kind};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -98,6 +98,21 @@ pub enum Command {
         /// Times that each is read.
         #[arg(long, default_value_t = 6)]
         rounds: usize,
+    },
+    /// Real jobs behind a distant source, through no cache, knfsd and Forebay. All of it takes two hours.
+    Distance(distance::Options),
+    /// Cold readers of a source that delivers 1, 4 and 40 MB/s, through one node and through three.
+    SlowSource {
+        /// Duration of each of the six runs.
+        #[arg(long, default_value_t = 180.0)]
+        seconds: f64,
+        #[arg(long, default_value_t = 120)]
+        readers: usize,
+    },
+    /// The handle table and the backup of a cluster, before and after files are created and removed.
+    Handles {
+        #[arg(long, default_value_t = 1_000_000)]
+        files: usize,
     },
     /// A client that encrypts beside one that does not.
     Encrypted {
@@ -235,36 +250,36 @@ impl Common {
         parts::Plan { only: only.to_vec(), out: self.out.clone(), targets_only: false, compare }
     }
 
-    /// Of some parts what targets are about, and no more.
+    /// Returns a plan for only those measurements that have targets.
     pub fn targets(&self) -> parts::Plan {
         parts::Plan { targets_only: true, ..self.plan(&[Name::Latency, Name::Clients, Name::Entries]) }
     }
 
-    /// The one part.
+    /// Returns a plan for the `published` part.
     pub fn published(&self) -> parts::Plan {
         self.plan(&[Name::Published])
     }
 }
 
 impl AllArgs {
-    /// What was asked for.
+    /// Returns the plan that the arguments select.
     pub fn plan(&self) -> parts::Plan {
         self.common.plan(&self.only)
     }
 }
 
 impl ScaleArgs {
-    /// What was asked for.
+    /// Returns the plan that the arguments select.
     pub fn plan(&self) -> parts::Plan {
         self.common.plan(&self.only)
     }
 }
 
 impl CompareArgs {
-    /// What was asked for.
+    /// Returns the plan that the arguments select.
     ///
     /// # Errors
-    /// When a time is none.
+    /// Fails if `--seconds` is not a valid duration or a workload is unknown.
     pub fn plan(&self) -> Result<parts::Plan> {
         let mut plan = self.common.plan(&self.only);
         let works = self.works.iter().map(|name| <Kind as ValueEnum>::from_str(name, false));

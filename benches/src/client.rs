@@ -1,6 +1,7 @@
-//! A blocking NFSv4.1 client for set-up: makes a session, finds files, opens them; then gives its socket away.
+//! A blocking NFSv4.1 client for benchmark set-up. It creates a session, looks up and opens files, and then shares its
+//! socket with the engine.
 //!
-//! One call at a time, on one slot. Never used while something is measured.
+//! It sends one call at a time on one slot, and is never used during a measurement.
 
 use std::{
     io::{Read, Write},
@@ -35,24 +36,24 @@ use forebay_proto::{
 
 use crate::wire::{decode, failure};
 
-/// The minor version spoken: Linux's first choice.
+/// The NFSv4 minor version, which is the one that Linux tries first.
 pub const MINOR_VERSION: u32 = 2;
-/// How long a reply may take before the server counts as dead.
+/// Reply timeout.
 pub const PATIENCE: Duration = Duration::from_secs(30);
-/// Room for a COMPOUND around a full payload.
+/// Allowance for COMPOUND overhead around a maximum-size payload.
 const FRAME: u32 = 4096;
 
-/// A file or directory as set-up finds it.
+/// A file or directory found during set-up.
 #[derive(Clone, Debug)]
 pub struct Found {
     /// Its name in its directory.
     pub name: Component,
     pub handle: FileHandle,
-    /// Its attributes, those of [`found_attributes`].
+    /// The attributes in [`found_attributes`].
     pub attributes: Attributes,
 }
 
-/// What set-up asks about each file.
+/// The attributes that set-up requests for each file.
 fn found_attributes() -> Bitmap {
     Bitmap::of(&[Attr::Type, Attr::Size, Attr::FileHandle, Attr::FileId])
 }
@@ -61,18 +62,18 @@ fn found_attributes() -> Bitmap {
 #[derive(Debug)]
 pub struct Client {
     socket: TcpStream,
-    /// Who calls: root.
+    /// The AUTH_SYS credential of root.
     pub credential: Credential,
-    /// The client's id, as open-owners carry it.
+    /// The client ID, for open-owners.
     pub clientid: ClientId,
     pub session: SessionId,
-    /// Slots that this connection may use, from `first_slot` on.
+    /// Number of slots that this connection may use, starting at `first_slot`.
     pub slots: u32,
-    /// The one that calls made here go by.
+    /// The slot that this client's own calls use.
     pub first_slot: u32,
     /// The session's last slot.
     pub highest_slot: u32,
-    /// The sequence that `first_slot` used last.
+    /// The last sequence ID used on `first_slot`.
     pub sequence: u32,
     xid: u32,
 }
@@ -98,10 +99,10 @@ impl Client {
         Ok(client)
     }
 
-    /// Another connection of the same session, with slots of its own, as Linux makes them for `nconnect`.
+    /// Adds a connection with its own slots to the session, as Linux does for `nconnect`.
     ///
     /// # Errors
-    /// When there is no connection to be had.
+    /// Fails if the connection cannot be established.
     pub fn join(&self, server: SocketAddr, first_slot: u32, slots: u32) -> Result<Self> {
         Ok(Self {
             socket: connect(server)?,
@@ -159,10 +160,10 @@ impl Client {
         self.call(vec![Op::ReclaimComplete(ReclaimCompleteArgs { one_fs: false })]).map(drop)
     }
 
-    /// A COMPOUND after SEQUENCE; the results after SEQUENCE's.
+    /// Sends `ops` after a SEQUENCE and returns their results.
     ///
     /// # Errors
-    /// When any operation fails, with its name.
+    /// Fails if any operation fails. The error names it.
     pub fn call(&mut self, ops: Vec<Op>) -> Result<Vec<OpReply>> {
         self.sequence += 1;
         let args = SequenceArgs {
@@ -207,7 +208,7 @@ impl Client {
         }
     }
 
-    /// Finds what a path names, from the pseudo-root on.
+    /// Resolves a path from the pseudo-root.
     pub fn walk(&mut self, path: &str) -> Result<Found> {
         let mut ops = vec![Op::PutRootFh(())];
         let mut name = Component::default();
@@ -221,7 +222,7 @@ impl Client {
         found(name, fattr)
     }
 
-    /// Everything in a directory.
+    /// Lists a directory.
     pub fn list(&mut self, directory: &FileHandle) -> Result<Vec<Found>> {
         let (mut cookie, mut verifier, mut all) = (0, [0; 8], Vec::new());
         loop {
@@ -247,9 +248,9 @@ impl Client {
         }
     }
 
-    /// Opens a file that exists, for what `share_access` says.
+    /// Opens an existing file.
     pub fn open(&mut self, directory: &FileHandle, name: &Component, share_access: u32) -> Result<Stateid> {
-        // Connections of one session open the same file, and each closes what it opened.
+        // Use one open-owner per connection, since connections of a session open and close the same file independently.
         let owner = owner(self.clientid, u32::MAX - self.first_slot);
         let replies = self.call(vec![put(directory), open_op(owner, name, share_access)])?;
         match replies.get(1) {
@@ -263,13 +264,13 @@ impl Client {
         self.call(vec![put(handle), Op::Close(CloseArgs { seqid: 0, stateid })]).map(drop)
     }
 
-    /// Ends the session and the client. Everything must be closed.
+    /// Destroys the session and the client ID. All files must be closed.
     pub fn end(mut self) -> Result<()> {
         self.alone(Op::DestroySession(DestroySessionArgs { session: self.session }))?;
         self.alone(Op::DestroyClientid(DestroyClientidArgs { clientid: self.clientid })).map(drop)
     }
 
-    /// The socket, for another to use until [`Client::end`].
+    /// Returns a duplicate of the socket, which is usable until [`Client::end`].
     pub fn socket(&self) -> Result<socket2::Socket> {
         Ok(self.socket.try_clone()?.into())
     }
@@ -286,7 +287,7 @@ pub fn put(handle: &FileHandle) -> Op {
     Op::PutFh(PutFhArgs { handle: handle.clone() })
 }
 
-/// OPEN by name of a file that exists. No delegation is wanted: none of what is measured is about them.
+/// Builds an OPEN by name of an existing file. It declines delegations, which these benchmarks do not measure.
 pub fn open_op(owner: StateOwner, name: &Component, share_access: u32) -> Op {
     Op::Open(OpenArgs {
         seqid: 0,
@@ -298,7 +299,7 @@ pub fn open_op(owner: StateOwner, name: &Component, share_access: u32) -> Op {
     })
 }
 
-/// An open-owner with a number.
+/// Builds the open-owner with this number.
 pub fn owner(clientid: ClientId, number: u32) -> StateOwner {
     let owner = [&b"open id:"[..], &number.to_be_bytes()].concat();
     StateOwner { clientid, owner: LimitedOpaque::new(owner).unwrap_or_default() }

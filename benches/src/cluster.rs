@@ -1,8 +1,9 @@
-//! Three nodes in front of one source: what a byte costs that another node has in memory, beside one that is in this node's own.
+//! Compares reads from a peer's RAM with reads from the node's own RAM, in a cluster of three.
 //!
-//! Files of one owner each are read at one node, so that every owner has its own in memory. Then all are read at another, twice each, again and
-//! again: first they come from peers, since its memory is too small for all: what comes takes the place of what came before, as on a node
-//! that has run for a while; and at once a second time, from its memory. File by file in turn, so that both meet the same machine.
+//! Each file is a single stripe. All files are first read at one node, so that each stripe owner caches its own. They
+//! are then read repeatedly at another node, twice each. That node's RAM is too small for all of them, as on a
+//! long-running node, so the first read comes from a peer and the second from local RAM. Alternating file by file
+//! exposes both kinds of read to the same machine noise.
 
 use std::{path::Path, time::Duration};
 
@@ -17,21 +18,21 @@ use crate::{
     works::Kind,
 };
 
-/// The source's clock must have moved on before what it says of its files can be told from later changes.
+/// Delay after creating files, so that their versions are stable.
 const SETTLE: Duration = Duration::from_millis(2500);
-/// Bytes of a file: one stripe, so one owner.
+/// File size. A file fits in one stripe, so it has one stripe owner.
 const FILE: u64 = 32 << 20;
-/// Of all files, what the measured node has room for.
+/// The fraction of all files that fits in the measured node's RAM.
 const OWN_SHARE: f64 = 0.3;
-/// Memory that cached bytes take at most, beside themselves.
+/// Upper bound on the RAM used per cached byte.
 const WEIGHT: f64 = 1.2;
-/// Memory of the measured node that is left for what comes from peers.
+/// Extra RAM on the measured node for chunks from peers.
 const ROOM: u64 = 64 << 20;
 
-/// Measures and prints.
+/// Runs the benchmark with and without chunk encryption, and prints the results.
 ///
 /// # Errors
-/// When a node does not start, or fails an operation.
+/// Fails if a node does not start or an operation fails.
 pub fn run(files: usize, rounds: usize) -> Result<()> {
     for encrypt in [true, false] {
         println!("chunks between nodes {}", if encrypt { "encrypted" } else { "as they are (--encrypt-chunks false)" });
@@ -58,13 +59,13 @@ fn measure(files: usize, rounds: usize, encrypt: bool) -> Result<()> {
         load::once(&plan(&nodes[0], name))?;
     }
     let (mut local, mut remote, mut neither) = (Vec::new(), Vec::new(), 0);
-    // In the first round memory is new still.
+    // Round 0 warms up memory and is discarded.
     for round in 0..=rounds {
         for name in &names {
-            // First as it is, mostly from its owner, and then from this node's memory, where it is now.
+            // The first read usually comes from the stripe owner, and the second from local RAM.
             for _ in 0..2 {
                 let (one, peer, given) = read_once(&nodes, &source, &plan(&nodes[1], name))?;
-                // A few bytes may come along with an OPEN.
+                // Allow a margin, since a few bytes may be piggybacked on an OPEN.
                 match (round, peer, given) {
                     (0, ..) => {}
                     (_, peer, 0.0) if peer > 0.9 => remote.push(one),
@@ -98,7 +99,8 @@ fn measure(files: usize, rounds: usize, encrypt: bool) -> Result<()> {
     Ok(())
 }
 
-/// A file is read at the second node: rate and processor time of all nodes a byte; files' worth of bytes that peers gave; bytes of the source.
+/// Reads a file at the second node. Returns the rate and all nodes' CPU time per byte, the fraction of the file that
+/// came from peers, and the bytes read from the source.
 fn read_once(nodes: &[Server], source: &Server, plan: &Plan) -> Result<((f64, f64), f64, f64)> {
     let (peer, given, cpu) = (from_peers(&nodes[1])?, read_bytes(source)?, cpu(nodes)?);
     let tally = load::once(plan)?;
@@ -126,7 +128,7 @@ fn read_bytes(source: &Server) -> Result<f64> {
     Ok(counted(source)?.sum("forebay_nfs_read_bytes_total", ""))
 }
 
-/// The middle rate, and the mean processor time: what nodes do beside counts too.
+/// Returns the median rate and the mean CPU time. The mean includes the nodes' background work.
 fn summed(measured: &mut [(f64, f64)]) -> (f64, f64) {
     measured.sort_by(|a, b| a.0.total_cmp(&b.0));
     let cpu = measured.iter().map(|(_, cpu)| cpu).sum::<f64>() / measured.len() as f64;

@@ -8,20 +8,20 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-/// All metrics at one moment.
+/// A snapshot of a server's metrics.
 #[derive(Clone, Debug)]
 pub struct Counted(String);
 
 impl Counted {
-    /// Asks for them.
+    /// Fetches `/metrics`.
     ///
     /// # Errors
-    /// When nobody answers.
+    /// Fails unless the response is 200.
     pub fn read(admin: SocketAddr) -> Result<Self> {
         page(admin, "/metrics").map(Self)
     }
 
-    /// The sum of a metric over all its labels that hold `label`.
+    /// Sums the series of a metric whose labels contain `label`.
     pub fn sum(&self, name: &str, label: &str) -> f64 {
         let values = self.0.lines().filter_map(|line| {
             let rest = line.strip_prefix(name)?;
@@ -33,10 +33,10 @@ impl Counted {
     }
 }
 
-/// A page of an admin port, with its head.
+/// Sends a GET to an admin port and returns the response, including headers.
 ///
 /// # Errors
-/// When nobody answers, or not with the page.
+/// Fails unless the response is 200.
 pub fn page(admin: SocketAddr, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect(admin).with_context(|| format!("the admin port {admin}"))?;
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;

@@ -1,7 +1,7 @@
-//! Many connections on one thread: each calls again as soon as it is answered, or operations fall due by a schedule whatever the server does.
+//! Drives many connections from one thread, either closed-loop or open-loop by a [`Schedule`].
 //!
-//! All connections on which something has arrived have their turn before any has a second one, so what is uneven in their shares is the
-//! server's doing. Never does: choose what is called (the works).
+//! Every readable connection is served once before any is served again, so unfairness between connections comes from
+//! the server. The workload chooses the calls.
 
 use std::time::{Duration, Instant};
 
@@ -17,15 +17,15 @@ use crate::{
     works::Work,
 };
 
-/// Clients that connect at the same time.
+/// Number of clients that connect or disconnect concurrently.
 const AT_ONCE: u32 = 8;
-/// Falling asleep and waking takes about so long: when something is due sooner than that the thread looks at its sockets again and again. Else it
-/// sleeps, for the servers need this machine's processors too.
+/// The approximate cost of sleeping and waking. The thread busy-polls for shorter waits, and otherwise sleeps to leave
+/// the CPUs to the servers.
 const TOO_SHORT_TO_SLEEP: Duration = Duration::from_micros(10);
-/// How long a thread without anything due waits for an answer before it looks at the time again.
+/// Poll timeout when no operation is due.
 pub const GLANCE: Duration = Duration::from_millis(20);
 
-/// Connections that are ready to work.
+/// A set of prepared connections.
 pub struct Crowd {
     members: Vec<Member>,
 }
@@ -35,27 +35,26 @@ struct Member {
     work: Box<dyn Work>,
     engine: Engine,
     units: u64,
-    /// Something is to be sent.
+    /// The connection has queued calls to flush.
     has_begun: bool,
 }
 
 #[derive(Debug)]
 pub struct Outcome {
-    /// All of them. Latencies are counted from the moment at which an operation was due, where there was a schedule.
+    /// Totals of all connections. With a schedule, latency is counted from when an operation was due.
     pub tally: Tally,
     pub shares: Vec<u64>,
-    /// The generator's own delay: nanoseconds between the moments at which operations were due and those at which they were called, of those
-    /// that found a slot free.
+    /// The generator's own lag in nanoseconds, from due time to issue, for operations that found a free slot.
     pub late: Histogram<u64>,
-    /// Operations that had to wait since the server had not answered those before them.
+    /// Operations that were delayed because all slots were waiting for the server.
     pub held_up: u64,
 }
 
 impl Crowd {
-    /// Lets in as many clients as the plan has connections.
+    /// Connects one client for each of the plan's connections.
     ///
     /// # Errors
-    /// When the server refuses one.
+    /// Fails if a client cannot be set up.
     pub fn gather(plan: &Plan) -> Result<Self> {
         let lane =
             |first: u32| (first..plan.connections).step_by(AT_ONCE as usize).map(move |index| Member::new(plan, index));
@@ -65,7 +64,7 @@ impl Crowd {
             let joined = threads.into_iter().map(|thread| thread.join());
             joined.map(|result| result.unwrap_or_else(|_| Err(anyhow!("a connecting thread panicked")))).collect()
         });
-        // In the order of their numbers, so that the first few are spread over all nodes too.
+        // Restore index order, so that any prefix of the clients is spread across all nodes.
         let mut lanes = lanes.into_iter().map(|lane| Ok(lane?.into_iter())).collect::<Result<Vec<_>>>()?;
         let mut members = Vec::new();
         while let Some(member) = lanes.get_mut(members.len() % AT_ONCE as usize).and_then(Iterator::next) {
@@ -75,18 +74,18 @@ impl Crowd {
         Ok(Self { members })
     }
 
-    /// As so many crowds at most, for a thread each.
+    /// Splits into at most `count` crowds, one for each thread.
     pub fn split(mut self, count: usize) -> Vec<Self> {
         let each = self.members.len().div_ceil(count);
         let next = || Self { members: self.members.split_off(self.members.len().saturating_sub(each)) };
         std::iter::repeat_with(next).take_while(|crowd| !crowd.members.is_empty()).collect()
     }
 
-    /// The first `active` of them work for some time: as fast as they are answered, or as the schedule says. Of what was begun without a
-    /// schedule that counts which was answered in that time; with one, all that was due in it, however long it takes.
+    /// Runs the first `active` clients for `time`. Without a schedule, the load is closed-loop and only replies within
+    /// `time` count. With one, every operation due within `time` counts, however long it takes.
     ///
     /// # Errors
-    /// When the server fails an operation or answers nobody for long.
+    /// Fails if an operation fails or the server stops replying.
     pub fn run(&mut self, active: usize, time: Duration, schedule: Option<Schedule>) -> Result<Outcome> {
         let active = active.clamp(1, self.members.len());
         let members = &mut self.members[..active];
@@ -105,10 +104,10 @@ impl Crowd {
         Ok(Outcome { tally, shares: members.iter().map(|member| member.units).collect(), late, held_up })
     }
 
-    /// Everybody closes what is open and goes.
+    /// Closes every client's files and session.
     ///
     /// # Errors
-    /// When the server fails that.
+    /// Fails if an operation fails.
     pub fn disperse(self) -> Result<()> {
         std::thread::scope(|scope| {
             let leave = |some: Self| scope.spawn(move || some.members.into_iter().try_for_each(Member::leave));
@@ -138,12 +137,12 @@ struct Round<'members> {
     tally: Tally,
     late: Histogram<u64>,
     held_up: u64,
-    /// When all slots were last found to wait for the server.
+    /// When all slots were last found busy.
     full: Instant,
     schedule: Option<Schedule>,
     start: Instant,
     time: Duration,
-    /// Whose turn it is to take what is due.
+    /// Index of the member that takes the next due operation.
     next: usize,
 }
 
@@ -177,7 +176,7 @@ impl Round<'_> {
         }
     }
 
-    /// Everybody who was answered has one turn.
+    /// Serves each ready connection once.
     fn take_all(&mut self, sockets: &mut [libc::pollfd], is_over: bool) -> Result<()> {
         let is_paced = self.schedule.is_some();
         let mut uncounted = None;
@@ -202,10 +201,10 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Sends what is due, as far as there are slots. How long until there is more; `None` if there is nothing more.
+    /// Sends the due operations that find a slot. Returns the time until the next, or `None` when the schedule is over.
     fn send_what_is_due(&mut self, now: Instant, sockets: &mut [libc::pollfd]) -> Result<Option<Duration>> {
         let pause = self.begin_what_is_due(now)?;
-        // What fell due together goes together: with a call of the system for each, a generator that is late once would never catch up.
+        // Batch the sends. With one system call per operation, a generator that fell behind would never catch up.
         for (member, socket) in self.members.iter_mut().zip(sockets).filter(|(member, _)| member.has_begun) {
             member.has_begun = false;
             send(member, socket)?;
@@ -233,7 +232,7 @@ impl Round<'_> {
                     break;
                 }
             }
-            // All slots wait for the server: it is due all the same, and counted from then.
+            // All slots are busy. The operation stays due, and its latency counts from its due time.
             let Some(place) = taken else {
                 self.full = now;
                 return Ok(Some(GLANCE));
@@ -250,18 +249,18 @@ impl Round<'_> {
     }
 }
 
-/// Sends what it can; what is left goes when the socket takes more.
+/// Sends what the socket accepts, and polls for writability if data remains.
 fn send(member: &mut Member, socket: &mut libc::pollfd) -> Result<()> {
     let all_went = member.engine.send()?;
     socket.events = if all_went { libc::POLLIN } else { libc::POLLIN | libc::POLLOUT };
     Ok(())
 }
 
-/// Waits until a socket has something, for `pause` at most; whether one has.
+/// Waits up to `pause` for a socket to become ready, and returns whether one did.
 pub fn wait(sockets: &mut [libc::pollfd], pause: Duration) -> Result<bool> {
     let pause = if pause <= TOO_SHORT_TO_SLEEP { Duration::ZERO } else { pause };
     let limit = libc::timespec { tv_sec: pause.as_secs() as i64, tv_nsec: i64::from(pause.subsec_nanos()) };
-    // SAFETY: descriptors, their number and the limit live until ppoll returns; no signal mask is given.
+    // SAFETY: `sockets` and `limit` outlive the call, the length matches, and the signal mask is null.
     let ready = unsafe { libc::ppoll(sockets.as_mut_ptr(), sockets.len() as libc::nfds_t, &limit, std::ptr::null()) };
     match ready {
         0.. => Ok(ready > 0),
@@ -273,10 +272,10 @@ pub fn wait(sockets: &mut [libc::pollfd], pause: Duration) -> Result<bool> {
     }
 }
 
-/// Linux lets a thread sleep up to 50 µs longer than it asked for, unless it is told not to. Processes that are started by a thread would inherit that.
+/// Minimizes or restores this thread's timer slack, which is 50 µs by default. Child processes inherit the setting.
 pub fn wake_in_time(is_wanted: bool) {
-    // 0 is what it was at first.
+    // 0 restores the default.
     let slack_ns: libc::c_ulong = is_wanted.into();
-    // SAFETY: the call changes a number of this thread.
+    // SAFETY: the call takes only integers and affects only this thread.
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, slack_ns) };
 }

@@ -1,6 +1,7 @@
-//! A server that answers a fixed number of bytes with a fixed number of bytes and does nothing else: how evenly could this machine answer at all?
+//! A minimal server that answers fixed-size requests with fixed-size replies. It gives the baseline for latency
+//! variation on this machine.
 //!
-//! Asked as `crowd` asks a node: many connections on one thread, as fast as answers come or by a schedule.
+//! Its load matches that of `crowd`: many connections on one thread, closed-loop or by a schedule.
 
 use std::{
     collections::VecDeque,
@@ -19,10 +20,10 @@ use crate::{
     pace::Schedule,
 };
 
-/// Read at a time at most.
+/// Maximum bytes per read.
 const CHUNK: usize = 64 << 10;
 
-/// Connections to a thread that answers, which ends with them.
+/// Connections to an echo thread, which exits when they close.
 #[derive(Debug)]
 pub struct Echo {
     connections: Vec<Connection>,
@@ -34,19 +35,19 @@ pub struct Echo {
 #[derive(Debug)]
 struct Connection {
     stream: TcpStream,
-    /// When what is under way was due.
+    /// Due times of the requests in flight.
     due: VecDeque<Instant>,
-    /// Bytes of a reply that has begun to arrive.
+    /// Bytes received of the current reply.
     begun: usize,
     /// Requests to be sent.
     unsent: usize,
 }
 
 impl Echo {
-    /// Starts the thread, on the processors that the caller may use now. `depth` requests may be under way on each connection.
+    /// Starts the echo thread with the caller's CPU affinity. Each connection may have `depth` requests in flight.
     ///
     /// # Errors
-    /// When there are no sockets.
+    /// Fails if the sockets cannot be created.
     pub fn start(connections: u32, depth: u32, request: usize, reply: usize) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let (mut asking, mut answering) = (Vec::new(), Vec::new());
@@ -64,10 +65,10 @@ impl Echo {
         Ok(Self { connections: asking, request: vec![7; request], reply, depth: depth as usize })
     }
 
-    /// Asks for some time. Latencies count from the moment that a request was due, or was made if there is no schedule.
+    /// Sends requests for `time`. Latency counts from a request's due time, or from its issue if there is no schedule.
     ///
     /// # Errors
-    /// When a connection fails.
+    /// Fails if a connection fails.
     pub fn run(&mut self, time: Duration, schedule: Option<Schedule>) -> Result<Tally> {
         wake_in_time(schedule.is_some());
         let done = self.ask(time, schedule);
@@ -112,7 +113,7 @@ impl Echo {
         }
     }
 
-    /// When the next request is due, and on which connection; `None` while all slots are taken, and once the time is over.
+    /// Returns the next request's due time and connection, or `None` if all slots are busy or the time is over.
     fn next(
         &self,
         schedule: Option<&Schedule>,
@@ -129,7 +130,7 @@ impl Echo {
 }
 
 impl Connection {
-    /// What is unsent, in one piece: a few bytes, for which there is always room.
+    /// Sends all queued requests in one write. They are small enough to always fit in the socket buffer.
     fn send(&mut self, request: &[u8]) -> Result<()> {
         if self.unsent > 0 {
             self.stream.write_all(&request.repeat(self.unsent)).context("asking the echo")?;
@@ -157,7 +158,7 @@ impl Connection {
     }
 }
 
-/// Until the other ends are closed.
+/// Replies to requests until a connection closes.
 fn answer(mut streams: Vec<TcpStream>, request: usize, reply: usize) {
     let said = vec![7; reply];
     let mut chunk = vec![0; CHUNK];

@@ -1,6 +1,7 @@
-//! A client that encrypts what it says (RFC 9289) beside one that does not: the same client, the same file out of memory, in turn.
+//! Compares RPC-with-TLS (RFC 9289) with plaintext, in alternating reads of the same in-memory file by the same client.
 //!
-//! Both ends share the machine, so the client's decryption is in the rates as it is with a real client; the server's processor time is told apart.
+//! Client and server share the machine, so the rates include the client's decryption, as with a real client. The
+//! server's CPU time is reported separately.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -23,13 +24,13 @@ use crate::{
 
 const FILE: &str = "file";
 const BYTES: u64 = 256 << 20;
-/// What is read at once, and how many of these are under way.
+/// Each workload's name, read size, queue depth, and target ratio to the plaintext rate.
 const WORKS: [(&str, u32, usize, f64); 2] = [("1 MiB in order", 1 << 20, 4, 0.4), ("4 KiB at random", 4096, 32, 0.85)];
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 ///
 /// # Errors
-/// When the server does not start, or fails an operation.
+/// Fails if the server does not start or an operation fails.
 pub fn run(time: Duration, rounds: usize) -> Result<()> {
     let (tree, files) = (Scratch::new(Path::new("/dev/shm"))?, Scratch::new(&std::env::temp_dir())?);
     write_file(&tree.path().join(FILE), BYTES)?;
@@ -48,7 +49,7 @@ pub fn run(time: Duration, rounds: usize) -> Result<()> {
             for round in 0..=rounds {
                 let one = measure(&server, &clear, &handle, (size, depth), time).await?;
                 let other = measure(&server, &encrypted, &handle, (size, depth), time).await?;
-                // In the first round memory is new still.
+                // Round 0 warms up memory and is discarded.
                 if round > 0 {
                     ratios.push(other.0 / one.0);
                     all.push((one, other));
@@ -72,7 +73,7 @@ pub fn run(time: Duration, rounds: usize) -> Result<()> {
     })
 }
 
-/// MiB a second, and the server's processor time for a GiB.
+/// MiB per second, and the server's CPU seconds per GiB.
 type Measured = (f64, f64);
 
 async fn find(session: &Session) -> Result<FileHandle> {
@@ -101,7 +102,7 @@ async fn measure(
         tokio::spawn(async move {
             let (places, mut bytes, mut place) = (BYTES / u64::from(size), 0_u64, reader);
             while began.elapsed() < time {
-                // In order together if each takes its turn; else all over the file.
+                // Large reads interleave into one sequential stream. Small reads are scattered by a prime stride.
                 let step = if size == 4096 { 7919 } else { depth as u64 };
                 place = (place + step) % places;
                 let read = ReadArgs { stateid: Stateid::ANONYMOUS, offset: place * u64::from(size), count: size };

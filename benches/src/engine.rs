@@ -1,8 +1,8 @@
-//! Drives one connection: as many calls under way as there are slots, batches out, batches in, one thread, one clock read a batch.
+//! Drives one connection from one thread, with one call in flight per slot. Calls and replies are batched, and the
+//! clock is read once per batch.
 //!
-//! A connection has a thread to itself ([`Engine::run`]), or shares one with others, whose owner then says when it may do something (`crowd`).
-//! Never does: knowing what a call means (the works), starting threads (`load`).
-//! Invariant: a slot is either free or waits for exactly one reply.
+//! A connection either has its own thread ([`Engine::run`]) or shares a thread that polls it (`crowd`). A [`Work`]
+//! supplies the calls and interprets the replies. A slot is always either free or waiting for exactly one reply.
 
 use std::{
     io::{ErrorKind, Read},
@@ -21,18 +21,18 @@ use crate::{
     works::{Done, Issue, Work},
 };
 
-/// Latencies are told apart up to this many nanoseconds, to three digits.
+/// The largest latency that the histogram records, with three significant digits.
 const LATENCY_MAX_NS: u64 = 60_000_000_000;
 
 /// When to stop beginning operations.
 #[derive(Clone, Copy, Debug)]
 pub enum Until {
-    /// After so many units.
+    /// After this many units.
     Units(u64),
     Time(Instant),
 }
 
-/// What was done before the end came.
+/// The totals of one run.
 #[derive(Debug)]
 pub struct Tally {
     /// Operations or directory entries.
@@ -41,7 +41,7 @@ pub struct Tally {
     pub bytes: u64,
     /// How long it took.
     pub elapsed: Duration,
-    /// What this thread used of a processor meanwhile.
+    /// This thread's CPU time.
     pub cpu: Duration,
     /// Nanoseconds from an operation's first call to its last reply.
     pub latency: Histogram<u64>,
@@ -51,7 +51,7 @@ pub struct Tally {
 #[derive(Debug)]
 pub struct Engine {
     socket: Socket,
-    /// The calling side, which knows each slot's sequence.
+    /// The call encoder, which tracks each slot's sequence ID.
     pub calls: Calls,
     input: Input,
     depth: usize,
@@ -60,7 +60,7 @@ pub struct Engine {
     long: Option<Long>,
 }
 
-/// A long reply of which the start is here.
+/// A large reply that is being received in pieces.
 #[derive(Debug)]
 struct Long {
     slot: u32,
@@ -76,10 +76,11 @@ impl Engine {
         Self { socket, calls, input, depth: depth as usize, free, began, long: None }
     }
 
-    /// Works until the end, then waits for what is under way, which is not counted. `checking` looks at every byte.
+    /// Runs `work` until the limit, then drains the calls in flight without counting them. `checking` verifies every
+    /// reply in full.
     ///
     /// # Errors
-    /// When the server fails an operation, answers wrongly or not at all.
+    /// Fails if an operation fails, or a reply is wrong or missing.
     pub fn run(&mut self, work: &mut dyn Work, until: Until, checking: bool) -> Result<Tally> {
         let (start, cpu) = (Instant::now(), thread_cpu());
         let mut tally = Tally::new()?;
@@ -109,7 +110,7 @@ impl Engine {
         }
     }
 
-    /// Begins one operation that was due at `due`. `false` if there is no slot for it.
+    /// Starts one operation that was due at `due`. Returns `false` if no slot can take it.
     pub fn begin(&mut self, work: &mut dyn Work, due: Instant) -> bool {
         let Some(slot) = self.free.pop() else { return false };
         if work.next(slot, true, &mut self.calls) == Issue::Begun {
@@ -120,7 +121,7 @@ impl Engine {
         false
     }
 
-    /// Whether nothing is under way.
+    /// Whether no call is in flight.
     pub fn is_idle(&self) -> bool {
         self.free.len() == self.depth
     }
@@ -130,18 +131,18 @@ impl Engine {
         self.socket.as_raw_fd()
     }
 
-    /// Whether reading waits for something to be there.
+    /// Sets the socket's non-blocking mode.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Fails if the system call fails.
     pub fn set_nonblocking(&self, is_so: bool) -> Result<()> {
         self.socket.set_nonblocking(is_so).context("a socket's mode")
     }
 
-    /// Sends what was called, as far as the socket takes it now. `false` if some is left.
+    /// Sends queued calls without blocking. Returns `false` if some data remains.
     ///
     /// # Errors
-    /// When the connection is gone.
+    /// Fails if the connection is lost.
     pub fn send(&mut self) -> Result<bool> {
         const FLAGS: i32 = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
         let socket = &self.socket;
@@ -149,10 +150,10 @@ impl Engine {
         sent.context("sending calls")
     }
 
-    /// Receives once on a socket that does not wait, hands on what is complete, and goes on with operations of several calls.
+    /// Reads once from a non-blocking socket, processes the replies, and continues multi-call operations.
     ///
     /// # Errors
-    /// When the server fails an operation, answers wrongly, or is gone.
+    /// Fails if an operation fails, a reply is wrong, or the connection is lost.
     pub fn receive(&mut self, work: &mut dyn Work, tally: &mut Tally) -> Result<()> {
         match (&self.socket).read(self.input.space()) {
             Ok(0) => bail!("the server closed the connection"),
@@ -166,7 +167,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Calls on every free slot that has something to call.
+    /// Queues the workload's next call on every free slot. New operations start only if `fresh`.
     pub fn issue(&mut self, work: &mut dyn Work, now: Instant, fresh: bool) {
         let mut at = self.free.len();
         while at > 0 {
@@ -181,7 +182,7 @@ impl Engine {
         }
     }
 
-    /// Sends what can be sent and receives something, or waits until either can be done.
+    /// Sends queued calls and reads once, waiting until either is possible.
     fn exchange(&mut self) -> Result<()> {
         if !self.send()? && !readable(&self.socket)? {
             return Ok(());
@@ -196,7 +197,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Hands the replies that are here to the work.
+    /// Passes the received replies to the workload.
     fn take(&mut self, work: &mut dyn Work, now: Instant, tally: &mut Tally, checking: bool) -> Result<()> {
         while let Some(event) = self.input.next_event()? {
             match event {
@@ -231,10 +232,10 @@ impl Engine {
 }
 
 impl Tally {
-    /// Nothing yet.
+    /// Creates an empty tally.
     ///
     /// # Errors
-    /// Never: bounds and digits are ones that a histogram takes.
+    /// Never fails, since the histogram parameters are valid constants.
     pub fn new() -> Result<Self> {
         let latency = Histogram::new_with_bounds(1, LATENCY_MAX_NS, 3).context("a histogram")?;
         Ok(Self { units: 0, bytes: 0, elapsed: Duration::ZERO, cpu: Duration::ZERO, latency })
@@ -261,7 +262,7 @@ fn answered(calls: &Calls, work: &mut dyn Work, record: &[u8]) -> Result<(u32, D
     Ok((slot, work.reply(slot, &reply)?))
 }
 
-/// Waits until the socket can be read or written; whether it can be read.
+/// Waits until the socket is readable or writable, and returns whether it is readable.
 fn readable(socket: &Socket) -> Result<bool> {
     let mut poll = libc::pollfd { fd: socket.as_raw_fd(), events: libc::POLLIN | libc::POLLOUT, revents: 0 };
     // SAFETY: one pollfd, which lives until poll returns.

@@ -1,5 +1,4 @@
-//! What a client costs a cluster of three that has it mounted and does nothing: memory of the nodes, and what the
-//! metadata store keeps.
+//! Measures the node memory and metadata store space that an idle mounted client costs a three-node cluster.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -13,20 +12,20 @@ use crate::{
     tree::write_file,
 };
 
-/// Memory of one node, for one client.
+/// Target for node memory per client, in bytes.
 const CLIENT_MAX: f64 = 64.0 * 1024.0;
 const PLANE_MAX: f64 = 2.0 * 1024.0;
-/// Clients before the first look: what the first ones bring in is no client's.
+/// Clients mounted before the baseline, so that one-time allocations are excluded.
 const WARM: usize = 60;
-/// Slots that Linux asks for.
+/// Number of slots that Linux requests.
 const SLOTS: u32 = 64;
-/// A copy of the metadata store is written a second after it has changed.
+/// Delay for the next backup, which is written a second after the metadata store changes.
 const SETTLE: Duration = Duration::from_secs(4);
 
-/// Mounts as `count` clients, a third at each node, and says what that took.
+/// Mounts `count` clients evenly across the nodes and prints the cost per client.
 ///
 /// # Errors
-/// When a node does not start or refuses a client, or when nothing grew, which no server can do.
+/// Fails if a node does not start or refuses a client, or if usage did not grow, which invalidates the measurement.
 pub fn run(count: usize) -> Result<()> {
     let (tree, copies) = (Scratch::new(&std::env::temp_dir())?, Scratch::new(&std::env::temp_dir())?);
     write_file(&tree.path().join("file"), 4096)?;
@@ -69,7 +68,7 @@ fn resident(nodes: &[Server]) -> Result<u64> {
     nodes.iter().map(|node| resident_bytes(node.pid())).sum()
 }
 
-/// Bytes of the metadata store's last copy: everything that is in it, encoded.
+/// Returns the size of the latest backup, which contains the whole encoded metadata store.
 fn copied(directory: &Path) -> Result<u64> {
     let files = fs::read_dir(directory)?.map(|entry| entry?.metadata()).collect::<std::io::Result<Vec<_>>>()?;
     let last = files.iter().filter(|file| file.is_file()).max_by_key(|file| file.modified().ok());

@@ -1,6 +1,6 @@
-//! One measurement: a work on some connections to one server, or to several nodes of one, for some time.
+//! Runs one measurement: a workload on several connections to a server or cluster for a fixed time.
 //!
-//! Owns: the threads, one a connection, and the moment at which all start.
+//! Each connection has its own thread, and all start together.
 
 use std::{
     net::SocketAddr,
@@ -19,31 +19,31 @@ use crate::{
     works::{self, Kind, Setup, Work},
 };
 
-/// Bytes received at a time at most: what fits a processor's second-level cache beside the rest.
+/// Receive buffer size, chosen to fit in the L2 cache with the rest of the working set.
 const RECEIVE: usize = 256 << 10;
 
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The server, or its nodes: connections go to one after the other.
+    /// The server's addresses. Connections are assigned to them round-robin.
     pub servers: Vec<SocketAddr>,
     /// The file or directory.
     pub path: String,
     pub work: Kind,
     /// Connections, each with a thread of its own.
     pub connections: u32,
-    /// They are one client's and share its session, as with Linux' `nconnect`; else each is a client of its own. Not for works that open
-    /// many files.
+    /// Whether all connections share one session, as with Linux's `nconnect`. Otherwise each is a separate client.
+    /// Workloads that open many files do not support this.
     pub is_one_client: bool,
-    /// Slots in use on each; `None` leaves it to the work.
+    /// Slots per connection. `None` uses the workload's default.
     pub depth: Option<u32>,
     pub time: Duration,
-    /// Files hold the known pattern: check that while warming up.
+    /// Whether to verify the files' data pattern during warm-up.
     pub verify: bool,
-    /// The server's processes, to know what they use.
+    /// The server's process IDs, for measuring CPU time.
     pub pids: Vec<u32>,
 }
 
-/// What came of it.
+/// The result of a measurement.
 #[derive(Debug)]
 pub struct Measured {
     /// Operations or entries per second.
@@ -54,9 +54,9 @@ pub struct Measured {
     pub units: u64,
     /// Payload bytes in all.
     pub bytes: u64,
-    /// Processor seconds of the load generator.
+    /// CPU seconds of the load generator.
     pub client_cpu_s: f64,
-    /// Processor seconds of the server, if its processes were named.
+    /// CPU seconds of the server, if `Plan::pids` is not empty.
     pub server_cpu_s: Option<f64>,
     /// How long it took.
     pub elapsed: Duration,
@@ -66,14 +66,14 @@ pub struct Measured {
     pub depth: u32,
 }
 
-/// One thread's side: tells when it is ready, waits to be told until when to run.
+/// A connection thread's channels, on which it reports readiness and receives the end time.
 struct Lane {
     ready: mpsc::Sender<Result<u32>>,
     go: mpsc::Receiver<Instant>,
 }
 
 impl Plan {
-    /// One connection to one server, checked, its processor time not measured.
+    /// Creates a plan for one connection, with verification and without server CPU accounting.
     pub fn new(server: SocketAddr, path: impl Into<String>, work: Kind, time: Duration) -> Self {
         Self {
             servers: vec![server],
@@ -97,10 +97,10 @@ impl Plan {
     }
 }
 
-/// Measures.
+/// Warms up and measures.
 ///
 /// # Errors
-/// When the server fails anything: the operation and its status.
+/// Fails if an operation fails. The error gives its name and status.
 pub fn run(plan: &Plan) -> Result<Measured> {
     let measured = || -> Result<Measured> {
         let session = plan.is_one_client.then(|| one_client(plan)).transpose()?;
@@ -111,10 +111,10 @@ pub fn run(plan: &Plan) -> Result<Measured> {
     measured().with_context(|| format!("{} on {}", plan.work.name(), plan.server(0)))
 }
 
-/// The client that all connections belong to, and slots for each of them.
+/// Creates the client that all connections share. Returns it and the number of slots per connection.
 fn one_client(plan: &Plan) -> Result<(Client, u32)> {
     let owner = format!("forebay-benches {} {} {} all", std::process::id(), plan.work.name(), plan.path);
-    // One slot is its own.
+    // Reserve one slot for the client itself.
     let client = Client::connect(plan.server(0), &owner, plan.slots() * plan.connections + 1)?;
     let each = (client.slots - 1) / plan.connections;
     ensure!(
@@ -146,7 +146,7 @@ fn connections(plan: &Plan, session: Option<&(Client, u32)>) -> Result<Measured>
         let before = cpu()?;
         let began = Instant::now();
         for start in &starts {
-            // A thread that is not there any more tells why when it is joined.
+            // A thread that has exited reports its error when joined.
             let _ = start.send(began + plan.time);
         }
         std::thread::sleep(plan.time);
@@ -160,10 +160,10 @@ fn connections(plan: &Plan, session: Option<&(Client, u32)>) -> Result<Measured>
     })
 }
 
-/// Everything once, from the first byte or name to the last, without touching it before: what is cold stays cold until then.
+/// Runs the workload once over all its data, without warm-up, so that cold reads can be measured.
 ///
 /// # Errors
-/// As [`run`].
+/// See [`run`].
 pub fn once(plan: &Plan) -> Result<Tally> {
     let (client, mut work, mut engine) = open(plan, 0, None)?;
     let all = Until::Units(work.warm_units());
@@ -182,7 +182,7 @@ fn combine(tallies: &[Tally], depth: u32, window: Duration, server_cpu_s: Option
         elapsed = elapsed.max(tally.elapsed);
         latency.add(&tally.latency).context("adding latencies")?;
     }
-    // The server's account covers the window; ours may run on a little: the same time for both.
+    // Scale the server's CPU time from its sampling window to the clients' elapsed time.
     let server_cpu_s = server_cpu_s.map(|cpu| cpu * elapsed.as_secs_f64() / window.as_secs_f64());
     Ok(Measured {
         units_per_s,
@@ -197,12 +197,12 @@ fn combine(tallies: &[Tally], depth: u32, window: Duration, server_cpu_s: Option
     })
 }
 
-/// One connection from its first call to its last.
+/// Prepares, runs and closes one connection.
 fn connection(plan: &Plan, index: u32, session: Option<&(Client, u32)>, lane: Lane) -> Result<Tally> {
     let (client, mut work, mut engine) = match prepare(plan, index, session) {
         Ok(prepared) => prepared,
         Err(error) => {
-            // Who asked hears why; this thread's own result is then looked at by nobody.
+            // The coordinator reports this error and ignores the thread's own result.
             let _ = lane.ready.send(Err(error));
             return Err(anyhow!("not prepared"));
         }
@@ -214,10 +214,10 @@ fn connection(plan: &Plan, index: u32, session: Option<&(Client, u32)>, lane: La
     Ok(tally)
 }
 
-/// A connection with its work.
+/// A connection with its workload.
 pub type Prepared = (Client, Box<dyn Work>, Engine);
 
-/// As [`open`], and touches everything once with every result checked.
+/// Like [`open`], followed by a warm-up pass that checks every result.
 fn prepare(plan: &Plan, index: u32, session: Option<&(Client, u32)>) -> Result<Prepared> {
     let (client, mut work, mut engine) = open(plan, index, session)?;
     let warm = Until::Units(work.warm_units());
@@ -225,15 +225,15 @@ fn prepare(plan: &Plan, index: u32, session: Option<&(Client, u32)>) -> Result<P
     Ok((client, work, engine))
 }
 
-/// Connects, as a client of its own or as one more connection of one, and finds what the work needs.
+/// Connects as a new client, or joins `session`, and sets up the workload.
 ///
 /// # Errors
-/// When the server fails that.
+/// Fails if the connection or an operation fails.
 pub fn open(plan: &Plan, index: u32, session: Option<&(Client, u32)>) -> Result<Prepared> {
     let mut client = match session {
         Some((all, each)) => all.join(plan.server(index), 1 + index * each, *each)?,
         None => {
-            // Works that run side by side are clients of their own.
+            // The owner string keeps concurrent workloads apart as separate clients.
             let owner = format!("forebay-benches {} {} {} {index}", std::process::id(), plan.work.name(), plan.path);
             Client::connect(plan.server(index), &owner, plan.slots())?
         }
@@ -251,10 +251,10 @@ pub fn open(plan: &Plan, index: u32, session: Option<&(Client, u32)>) -> Result<
     Ok((client, work, engine))
 }
 
-/// Closes what the work has open, and ends the client unless other connections are its too.
+/// Closes the workload's files, and destroys the client unless its session is shared.
 ///
 /// # Errors
-/// When the server fails that.
+/// Fails if an operation fails.
 pub fn finish(mut client: Client, mut work: Box<dyn Work>, engine: &Engine) -> Result<()> {
     client.sequence = engine.calls.sequence(0);
     work.finish(&mut client)?;

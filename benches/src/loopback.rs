@@ -1,6 +1,6 @@
-//! What plain TCP moves over this machine's loopback: the limit of what any server could do here.
+//! Measures plain TCP over loopback, which bounds what any server can achieve on this machine.
 //!
-//! Measured with iperf3; where that is not installed, with two threads that send and receive 128 KiB at a time, as iperf3 does.
+//! It uses iperf3 if installed, and otherwise two threads that transfer 128 KiB at a time, as iperf3 does.
 
 use std::{
     io::{Read, Write},
@@ -26,18 +26,18 @@ const CHUNK: usize = 128 << 10;
 #[derive(Debug)]
 pub enum Loopback {
     Iperf3(PathBuf),
-    /// Threads of our own.
+    /// The built-in sender and receiver threads.
     Threads,
 }
 
 impl Loopback {
-    /// iperf3 if it is here.
+    /// Selects iperf3 if it is installed.
     pub fn find() -> Self {
         let program = PathBuf::from("/usr/bin/iperf3");
         if program.is_file() { Self::Iperf3(program) } else { Self::Threads }
     }
 
-    /// What it is, for the results.
+    /// Describes the method for the report.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Iperf3(_) => "iperf3",
@@ -45,10 +45,10 @@ impl Loopback {
         }
     }
 
-    /// Bytes per second over `connections`.
+    /// Returns the total bytes per second over `connections`.
     ///
     /// # Errors
-    /// When it cannot be measured.
+    /// Fails if iperf3 or a socket fails.
     pub fn measure(&self, connections: u32, time: Duration) -> Result<f64> {
         match self {
             Self::Iperf3(program) => iperf3(program, connections, time).context("iperf3"),
@@ -67,7 +67,7 @@ fn iperf3(program: &PathBuf, connections: u32, time: Duration) -> Result<f64> {
     loop {
         let mut send = Command::new(program);
         send.args(["-c", "127.0.0.1", "-p", &port, "-J", "-P", &connections.to_string()]);
-        // Whole seconds are all it knows.
+        // iperf3 accepts only whole seconds.
         send.args(["-t", &time.as_secs_f64().ceil().to_string()]);
         let output = send.output()?;
         let told: serde_json::Value = serde_json::from_slice(&output.stdout).context("what it printed")?;
@@ -124,15 +124,15 @@ fn receive(mut stream: TcpStream) -> Result<f64> {
     }
 }
 
-/// The shortest that it can take to ask with `request` bytes and to be answered with `reply` bytes over plain TCP: the median of `times` exchanges. With a
-/// `wire` it is through one that delays so much and carries so many bytes a second.
+/// Returns the median time of `times` plain TCP exchanges of `request` and `reply` bytes, which is a lower bound for an
+/// RPC of that size. `wire` adds an emulated link with this delay and bytes per second.
 ///
 /// # Errors
-/// When the connection fails.
+/// Fails if the connection fails.
 pub fn exchange(wire: Option<(Duration, u64)>, request: usize, reply: usize, times: usize) -> Result<Duration> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let mut address = listener.local_addr()?;
-    // One of its own: on another's wire somebody else might still be connecting.
+    // Use a private link, since other processes might still connect through a shared one.
     if let Some((delay, bytes_per_s)) = wire {
         let wire = Proxy::start(&[address])?;
         wire.set(delay, bytes_per_s);
@@ -146,7 +146,7 @@ pub fn exchange(wire: Option<(Duration, u64)>, request: usize, reply: usize, tim
     std::thread::scope(|scope| {
         scope.spawn(move || {
             let (mut heard, said) = (vec![0; request], vec![7; reply]);
-            // It ends with the connection.
+            // The loop ends when the connection closes.
             while answering.read_exact(&mut heard).is_ok() && answering.write_all(&said).is_ok() {}
         });
         let (said, mut heard) = (vec![7; request], vec![0; reply]);
@@ -156,7 +156,7 @@ pub fn exchange(wire: Option<(Duration, u64)>, request: usize, reply: usize, tim
             asking.read_exact(&mut heard)?;
             anyhow::Ok(began.elapsed().as_secs_f64())
         };
-        // The first one finds everything cold.
+        // The first exchange is a warm-up.
         let all = (0..=times).map(|_| once()).collect::<Result<Vec<_>>>();
         asking.shutdown(Shutdown::Both)?;
         let middle = median(all?.into_iter().skip(1)).context("no exchange")?;

@@ -1,6 +1,6 @@
-//! Load generator for NFSv4.1 servers, and the comparisons made with it.
+//! A load generator for NFSv4.1 servers, and the benchmarks built on it.
 //!
-//! Owns: how servers are started for measurement, the load, the figures. Never does: judging them (`README.md` says how to read them).
+//! It starts the servers, applies the load and reports the results. `README.md` explains how to interpret them.
 
 mod cached;
 mod cli;
@@ -9,14 +9,17 @@ mod cluster;
 mod compare;
 mod counted;
 mod crowd;
+mod distance;
 mod echo;
 mod encrypted;
 mod engine;
 mod fleet;
+mod handles;
 mod idle;
 mod load;
 mod loopback;
 mod memory;
+mod operations;
 mod pace;
 mod parts;
 mod pattern;
@@ -29,7 +32,9 @@ mod report;
 mod scale;
 mod sending;
 mod servers;
+mod slow_source;
 mod summary;
+mod traffic;
 mod tree;
 mod wire;
 mod works;
@@ -38,10 +43,9 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::Parser;
-
 use cli::{Cli, Command, LoadArgs};
 
-/// As the daemon has: what a fresh chunk's memory costs is part of what is measured.
+/// The daemon's allocator, because the cost of allocating chunks is part of what is measured.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -57,6 +61,9 @@ fn main() -> Result<()> {
         Command::Load(args) => load(&args),
         Command::Cached { quick, only, minutes } => cached::run(quick, &only, minutes),
         Command::Memory { files } => memory::run(files),
+        Command::SlowSource { seconds, readers } => slow_source::run(Duration::try_from_secs_f64(seconds)?, readers),
+        Command::Distance(options) => distance::run(&options),
+        Command::Handles { files } => handles::run(files),
         Command::Idle { clients } => idle::run(clients),
         Command::Fleet(args) => fleet::run(&args),
         Command::Raft { directory, seconds, handles } => {

@@ -1,4 +1,4 @@
-//! What Forebay keeps in memory: idle, and for each open file.
+//! Measures Forebay's resident memory when idle and per open file.
 
 use std::{fs, time::Duration};
 
@@ -11,21 +11,21 @@ use crate::{
     servers::{EXPORT, Server},
 };
 
-/// What an idle server may take.
+/// Target for an idle server, in bytes.
 const IDLE_MAX: f64 = 64.0 * 1024.0 * 1024.0;
-/// What an open file may take.
+/// Target per open file, in bytes.
 const FILE_MAX: f64 = 1024.0;
-/// Opens before the first look: code and pools that the first calls bring in are no file's.
+/// Files opened before the baseline, so that one-time allocations are excluded.
 const WARM: usize = 200;
-/// For what was freed to be given back, and for what was put off to be done.
+/// Delay for deferred work to finish and freed memory to be returned.
 const SETTLE: Duration = Duration::from_secs(1);
 
-/// Starts Forebay, opens `count` files and says what that took.
+/// Starts Forebay, opens `count` files and prints the memory used.
 ///
-/// Names are known here and never listed: what a listing leaves in the allocator would be used again for open files and hide them.
+/// The directory is never listed, because open files would reuse the memory freed after a listing, hiding their cost.
 ///
 /// # Errors
-/// When Forebay does not start or fails an open, or when its memory did not grow, which no server can do.
+/// Fails if Forebay does not start, an open fails, or memory did not grow, which invalidates the measurement.
 pub fn run(count: usize) -> Result<()> {
     let scratch = Scratch::new(&std::env::temp_dir())?;
     for number in 0..count + WARM {
@@ -76,7 +76,7 @@ fn name(number: usize) -> String {
     format!("file-{number:07}")
 }
 
-/// Whether a limit is kept, in words.
+/// Returns the text that says whether `value` is within `limit`.
 pub fn verdict(value: f64, limit: f64) -> &'static str {
     if value <= limit { "reached" } else { "NOT reached" }
 }

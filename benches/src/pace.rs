@@ -1,20 +1,20 @@
-//! When operations are due, whatever becomes of those before them. Pure: time and randomness are arguments.
+//! Open-loop schedules: when each operation is due, regardless of earlier ones. The code is pure and seeded.
 //!
-//! Invariant: a schedule never waits for a server. Whoever counts from the moment that something was due sees every delay, also that of
-//! operations which could not be sent because others had not been answered.
+//! A schedule never waits for the server. Measuring latency from the due time therefore avoids coordinated omission: it
+//! includes the delay of operations that could not be sent because others were outstanding.
 
 use std::time::Duration;
 
-/// How operations follow each other.
+/// The distribution of intervals between operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rhythm {
-    /// One after the other at the same distance.
+    /// Constant intervals.
     Even,
-    /// As if many callers did not know of each other: distances are random, as in a Poisson process.
+    /// Exponentially distributed intervals (a Poisson process), as from many independent callers.
     Random,
 }
 
-/// Moments, as time since the beginning, in order and without an end.
+/// An endless, ordered sequence of due times, relative to the start.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     rhythm: Rhythm,
@@ -24,18 +24,18 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// So many a second.
+    /// Creates a schedule with a mean rate of `per_second`.
     pub fn new(rhythm: Rhythm, per_second: f64, seed: u64) -> Self {
         // A state of zero would stay zero.
         Self { rhythm, distance_ns: 1e9 / per_second.max(1e-3), next_ns: 0.0, state: seed | 1 }
     }
 
-    /// The next moment at which something is due.
+    /// Returns the next due time.
     pub fn due(&self) -> Duration {
         Duration::from_nanos(self.next_ns as u64)
     }
 
-    /// It was begun: on to the one after it.
+    /// Advances to the following operation.
     pub fn advance(&mut self) {
         self.next_ns += match self.rhythm {
             Rhythm::Even => self.distance_ns,
@@ -43,9 +43,9 @@ impl Schedule {
         };
     }
 
-    /// Above 0, up to 1.
+    /// Returns a random number in (0, 1].
     fn unit(&mut self) -> f64 {
-        // xorshift64*: quick, and good enough for distances.
+        // xorshift64* is fast and good enough for intervals.
         self.state ^= self.state >> 12;
         self.state ^= self.state << 25;
         self.state ^= self.state >> 27;
@@ -81,7 +81,7 @@ mod tests {
         assert!((due[100_000] - 100.0).abs() < 1.5, "{}", due[100_000]);
         let distances: Vec<f64> = due.windows(2).map(|pair| pair[1] - pair[0]).collect();
         assert!(distances.iter().all(|distance| *distance >= 0.0));
-        // Of exponential distances a share of 1/e is longer than their mean.
+        // A fraction 1/e of exponential intervals exceeds the mean.
         let long = distances.iter().filter(|distance| **distance > 0.001).count() as f64 / 1e5;
         assert!((long - 0.368).abs() < 0.01, "{long}");
     }

@@ -1,6 +1,6 @@
-//! The report's parts, one after the other.
+//! Runs the parts of the report in sequence.
 //!
-//! Invariant: each is kept as soon as it is there; one that fails is named at the end and keeps the others from nothing.
+//! Each part is saved as soon as it finishes. A failed part is reported at the end and does not stop the others.
 
 use std::path::PathBuf;
 
@@ -15,20 +15,20 @@ use crate::{
 
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// In this order.
+    /// The parts to run, in order.
     pub only: Vec<Name>,
     /// Where results go.
     pub out: PathBuf,
-    /// Only what targets are about.
+    /// Run only the measurements that have targets.
     pub targets_only: bool,
-    /// How running servers are compared; whether it is all quick.
+    /// The comparison's options. `quick` and `skip_ganesha` also apply to the other parts.
     pub compare: compare::Options,
 }
 
-/// Measures and reports.
+/// Runs the parts and writes the report.
 ///
 /// # Errors
-/// When a part failed, after all others have been measured.
+/// Fails if any part failed, after running all the others.
 pub fn run(plan: &Plan) -> Result<()> {
     for doubt in Machine::now().doubts() {
         eprintln!("{doubt}");

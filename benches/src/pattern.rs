@@ -1,6 +1,7 @@
-//! What the generated files hold, so that what is read can be checked without the file.
+//! The data pattern of generated files, which lets reads be verified without the file.
 //!
-//! A file is pages of 4 KiB: each starts with its number (eight bytes, big-endian) and goes on with bytes that all pages share.
+//! A file consists of 4 KiB pages. Each starts with its page number (eight bytes, big-endian), followed by bytes that
+//! are the same in all pages.
 
 /// Bytes of a page.
 pub const PAGE: usize = 4096;
@@ -15,7 +16,7 @@ const fn shared() -> [u8; PAGE] {
     let mut state = 0x2545_f491_4f6c_dd1d_u64;
     let mut at = 0;
     while at < PAGE {
-        // xorshift64: compression and zero detection on the way find nothing to save.
+        // xorshift64 output defeats compression and zero detection.
         state ^= state << 13;
         state ^= state >> 7;
         state ^= state << 17;
@@ -25,7 +26,7 @@ const fn shared() -> [u8; PAGE] {
     bytes
 }
 
-/// Fills `bytes`, whole pages, as from page `first` on.
+/// Fills `bytes` with whole pages, starting at page `first`.
 pub fn fill(first: u64, bytes: &mut [u8]) {
     for (number, page) in (first..).zip(bytes.chunks_mut(PAGE)) {
         page.copy_from_slice(&SHARED[..page.len()]);
@@ -33,7 +34,8 @@ pub fn fill(first: u64, bytes: &mut [u8]) {
     }
 }
 
-/// Where `bytes`, read at `offset`, first differ from what the file holds.
+/// Verifies `bytes` read at `offset`. Returns the file offset at which the first mismatching page, or part of one,
+/// starts.
 pub fn first_difference(offset: u64, bytes: &[u8]) -> Option<u64> {
     let (mut at, mut rest) = (offset, bytes);
     while !rest.is_empty() {

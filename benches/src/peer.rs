@@ -1,5 +1,5 @@
-//! What it costs to get a chunk from another node's memory: two processes on this machine, chunks of 1 MiB over loopback, with
-//! mutual TLS, without, and, for comparison, bytes alone over TCP with nobody looking at them.
+//! Measures fetching 1 MiB chunks from a peer's RAM, between two processes over loopback: with mutual TLS, without TLS,
+//! and as raw TCP for comparison.
 
 use std::{
     fs,
@@ -37,12 +37,12 @@ const CLUSTER: ClusterId = ClusterId(*b"forebay measures");
 const SERVER: NodeId = NodeId(1);
 const CLIENT: NodeId = NodeId(2);
 const EPOCH: RingEpoch = RingEpoch(1);
-/// Chunks that the serving node has; together more than a processor's caches.
+/// Number of chunks on the serving node. Together they exceed the CPU caches.
 const CHUNKS: u32 = 64;
 const CHUNK: usize = 1 << 20;
-/// Where the serving process says that it listens.
+/// Name of the file in which the serving process publishes its address.
 const ADDRESS: &str = "address";
-/// Longer than starting a process takes on a busy machine.
+/// Timeout for process start-up and for fetches, generous enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// How bytes go from one process to the other.
@@ -71,16 +71,15 @@ impl Way {
     }
 }
 
-/// What to measure, and how long.
+/// The benchmark's parameters.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Each measurement.
+    /// Duration of each measurement.
     pub time: Duration,
-    /// Connections.
     pub connections: usize,
-    /// Requests under way at once.
+    /// Number of requests in flight.
     pub depth: usize,
-    /// Measurements of each way; the median is told.
+    /// Measurements per transport, of which the median is reported.
     pub rounds: usize,
 }
 
@@ -91,10 +90,10 @@ struct Sample {
     latency: Duration,
 }
 
-/// Measures all ways and prints what they cost.
+/// Measures every transport and prints the results.
 ///
 /// # Errors
-/// When the other process does not start, or an answer is not what it should be.
+/// Fails if the serving process does not start or a response is wrong.
 pub fn run(plan: &Plan) -> Result<()> {
     let scratch = Scratch::new(&std::env::temp_dir())?;
     make_identities(scratch.path())?;
@@ -104,7 +103,7 @@ pub fn run(plan: &Plan) -> Result<()> {
         "", "GiB/s", "server CPU s/GiB", "client CPU s/GiB", "both", "mean"
     );
     let mut samples: Vec<Vec<Sample>> = Way::ALL.map(|_| Vec::new()).into();
-    // Taking turns, so that what the machine does beside spreads over all.
+    // Interleave the transports, so that background noise affects all equally.
     for _ in 0..plan.rounds.max(1) {
         for (way, samples) in Way::ALL.into_iter().zip(&mut samples) {
             samples.push(measure(way, plan, scratch.path())?);
@@ -138,7 +137,7 @@ fn make_identities(home: &Path) -> Result<()> {
 }
 
 fn identity(way: Way, node: NodeId, home: &Path) -> Result<PeerIdentity> {
-    if way != Way::Tls {
+    if !matches!(way, Way::Tls | Way::Rustls) {
         return Ok(PeerIdentity::open(CLUSTER, node));
     }
     let read = |name: String| fs::read(home.join(&name)).context(name);
@@ -182,7 +181,7 @@ fn measure(way: Way, plan: &Plan, home: &Path) -> Result<Sample> {
     })
 }
 
-/// Something that gets chunks in the background until it is told to end.
+/// A background thread that fetches and counts chunks until it is cancelled.
 struct Counting {
     chunks: Arc<AtomicU64>,
     end: CancellationToken,
@@ -241,7 +240,7 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
     Ok(tokio::runtime::Builder::new_multi_thread().enable_all().build()?)
 }
 
-/// Every chunk once, with all its bytes compared.
+/// Fetches every chunk once and verifies its contents.
 async fn look_once(peer: &Peer) -> Result<()> {
     for chunk in 0..CHUNKS {
         let told = peer.fetch(EPOCH, whole(chunk), PATIENCE).await?;
@@ -273,7 +272,7 @@ fn content(chunk: u32) -> Bytes {
     (0..CHUNK).map(|place| (place * 7 + place / 4096 + chunk as usize * 13) as u8).collect::<Vec<_>>().into()
 }
 
-/// A node's memory.
+/// A chunk provider that serves from memory.
 struct Memory(Vec<Bytes>);
 
 impl ChunkProvider for Memory {
@@ -289,10 +288,10 @@ impl ChunkProvider for Memory {
     }
 }
 
-/// The serving process: says where it listens in a file in `home`, and serves until it is killed.
+/// Runs the serving process, which writes its address to a file in `home` and serves until it is killed.
 ///
 /// # Errors
-/// When it cannot.
+/// Fails on an I/O error, or if its identity cannot be loaded.
 pub fn node(way: Way, home: &Path) -> Result<()> {
     let say = |address: SocketAddr| -> Result<()> {
         fs::write(home.join("said"), address.to_string())?;

@@ -1,6 +1,7 @@
-//! Processes: what they use, and that those started here end with us, however we end but for SIGKILL.
+//! Process utilities: CPU and memory accounting, CPU affinity, and clean-up of children and temporary directories on
+//! every exit except SIGKILL.
 //!
-//! Invariant: only processes that were started here are signalled, by id, and only while they have not been reaped.
+//! Only children started here are signalled, by process ID.
 
 use std::{
     fs,
@@ -14,12 +15,12 @@ use std::{
 use anyhow::{Context, Result, anyhow, ensure};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-/// Children and directories to be done away with should a signal end us.
+/// Children and directories to clean up if a signal terminates this process.
 static LEFT_BEHIND: Mutex<(Vec<u32>, Vec<PathBuf>)> = Mutex::new((Vec::new(), Vec::new()));
 
-/// Processor time of the calling thread, user and system.
+/// Returns the user and system CPU time of the calling thread.
 pub fn thread_cpu() -> Duration {
-    // SAFETY: an rusage is plain numbers, for which zeros are values.
+    // SAFETY: `rusage` contains only integers, so all zeros is a valid value.
     let mut usage: libc::rusage = unsafe { std::mem::zeroed() };
     // SAFETY: getrusage fills the struct it is given.
     unsafe { libc::getrusage(libc::RUSAGE_THREAD, &mut usage) };
@@ -27,28 +28,28 @@ pub fn thread_cpu() -> Duration {
     time(usage.ru_utime) + time(usage.ru_stime)
 }
 
-/// The machine's processors, some kept for the calling thread: who generates load beside a server on the same ones measures who of both had to wait for
-/// the other. Given back when this value goes.
+/// Partitions the CPUs between the servers and the load generator, so that results do not measure their contention for
+/// a CPU. Dropping it restores the calling thread's affinity.
 #[derive(Debug)]
 pub struct Apart {
     all: CpuSet,
-    /// The thread's own; none if the servers have all.
+    /// The load generator's CPUs, or `None` if the servers have all of them.
     own: Option<CpuSet>,
 }
 
 impl Apart {
-    /// Servers that are started from now on have all processors but one.
+    /// Gives servers started from now on all CPUs but one.
     ///
     /// # Errors
-    /// When the kernel does not let a thread choose.
+    /// Fails if the CPU affinity cannot be read or set.
     pub fn for_servers() -> Result<Self> {
         Self::with_servers_on((sched_getaffinity(None)?.count() as usize - 1).max(1))
     }
 
-    /// Servers that are started from now on have so many processors; the rest is for the load.
+    /// Gives servers started from now on this many CPUs, and reserves the rest for the load.
     ///
     /// # Errors
-    /// As [`Apart::for_servers`].
+    /// See [`Apart::for_servers`].
     pub fn with_servers_on(processors: usize) -> Result<Self> {
         let all = sched_getaffinity(None)?;
         let (mut theirs, mut own) = (CpuSet::new(), all);
@@ -60,10 +61,10 @@ impl Apart {
         Ok(Self { all, own: (own.count() > 0).then_some(own) })
     }
 
-    /// The servers have been started: the calling thread moves to its own. Whether it has one.
+    /// Moves the calling thread to the reserved CPUs, once the servers have started. Returns whether there are any.
     ///
     /// # Errors
-    /// As [`Apart::for_servers`].
+    /// See [`Apart::for_servers`].
     pub fn for_load(&self) -> Result<bool> {
         self.own.iter().try_for_each(|own| sched_setaffinity(None, own))?;
         Ok(self.own.is_some())
@@ -72,29 +73,29 @@ impl Apart {
 
 impl Drop for Apart {
     fn drop(&mut self) {
-        // It ran there before.
+        // This should not fail, since it restores the earlier affinity.
         let _ = sched_setaffinity(None, &self.all);
     }
 }
 
-/// Processor time of a process, all its threads, user and system.
+/// Returns the user and system CPU time of all threads of a process.
 ///
 /// # Errors
-/// When it does not run.
+/// Fails if the process is not running.
 pub fn process_cpu(pid: u32) -> Result<Duration> {
     let id = libc::pid_t::try_from(pid).context("a process id")?;
     let (mut clock, mut used) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
-    // SAFETY: both write to a place of ours that lives as long as the call.
+    // SAFETY: both calls write only to local variables that outlive them.
     let is_told =
         unsafe { libc::clock_getcpuclockid(id, &mut clock) == 0 && libc::clock_gettime(clock, &mut used) == 0 };
     ensure!(is_told, "no processor time of process {pid}: it does not run");
     Ok(Duration::new(used.tv_sec.try_into()?, used.tv_nsec.try_into()?))
 }
 
-/// Resident memory of a process in bytes.
+/// Returns the resident memory of a process in bytes.
 ///
 /// # Errors
-/// When it does not run.
+/// Fails if the process is not running.
 pub fn resident_bytes(pid: u32) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).with_context(|| format!("process {pid}"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -102,8 +103,8 @@ pub fn resident_bytes(pid: u32) -> Result<u64> {
     Ok(kib.ok_or_else(|| anyhow!("process {pid} has no VmRSS"))? * 1024)
 }
 
-/// A child that is killed when this value goes. Should we be killed outright, the kernel ends it too, unless it has changed identity
-/// since: a server that acts as its callers has, and must then be ended by hand.
+/// A child process that is killed on drop. If this process gets SIGKILL, the kernel kills the child too, unless the
+/// child has changed its credentials. A server that impersonates its callers does that, and must be killed manually.
 #[derive(Debug)]
 pub struct Guard {
     child: Child,
@@ -111,10 +112,10 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// Starts a command with its output in the file `log`. To be called on the main thread.
+    /// Starts a command with its output in the file `log`. Call it on the main thread.
     ///
     /// # Errors
-    /// When the program cannot be started.
+    /// Fails if the program cannot be started.
     pub fn start(mut command: Command, log: &Path) -> Result<Self> {
         let output = fs::File::create(log)?;
         command.stdin(std::process::Stdio::null()).stdout(output.try_clone()?).stderr(output);
@@ -140,15 +141,15 @@ impl Guard {
         self.child.id()
     }
 
-    /// How it ended, if it has.
+    /// Returns the exit status, if the child has exited.
     ///
     /// # Errors
-    /// When the kernel cannot say.
+    /// Fails if the status cannot be read.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         Ok(self.child.try_wait()?)
     }
 
-    /// The end of what it wrote.
+    /// Returns the last 4 KiB of the child's output.
     pub fn log(&self) -> String {
         let text = fs::read(&self.log).unwrap_or_default();
         String::from_utf8_lossy(&text[text.len().saturating_sub(4096)..]).into_owned()
@@ -159,21 +160,21 @@ impl Drop for Guard {
     fn drop(&mut self) {
         let pid = self.child.id();
         remember(|(children, _)| children.retain(|child| *child != pid));
-        // Gone already is fine: nothing is signalled then.
+        // `kill` sends no signal if the child has already been reaped.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// A directory that goes with this value, or with us should a signal end us.
+/// A temporary directory that is removed on drop or on a terminating signal.
 #[derive(Debug)]
 pub struct Scratch(tempfile::TempDir);
 
 impl Scratch {
-    /// Makes one in `parent`.
+    /// Creates a directory in `parent`.
     ///
     /// # Errors
-    /// When that cannot be written to.
+    /// Fails if `parent` is not writable.
     pub fn new(parent: &Path) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("forebay-benches-").tempdir_in(parent);
         let directory = directory.with_context(|| format!("a directory in {}", parent.display()))?;
@@ -186,9 +187,10 @@ impl Scratch {
     }
 }
 
-/// From now on SIGINT, SIGTERM and SIGHUP end us only after children and directories are gone. To be called before any thread is started.
+/// Makes SIGINT, SIGTERM and SIGHUP kill the children and remove the directories before exiting. Call it before
+/// starting any thread.
 pub fn clean_up_on_signals() {
-    // SAFETY: a signal set is plain memory; the calls only change this thread's mask, which threads started later inherit.
+    // SAFETY: a signal set is plain memory, and the calls change only this thread's mask, which later threads inherit.
     let signals = unsafe {
         let mut signals: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&mut signals);

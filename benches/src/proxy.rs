@@ -1,8 +1,9 @@
-//! A slow wire: forwards TCP connections, replies delayed and at a bounded rate. With several servers at its other end it is also the simplest of
-//! balancers: each connection goes to the next one that takes it.
+//! An emulated link: a TCP proxy that delays replies and limits bandwidth. With several servers, it also acts as a
+//! round-robin load balancer that skips servers that refuse the connection.
 //!
-//! Owns: threads, one for each direction of a connection and one that waits. Never does: look at what it forwards.
-//! Invariant: bytes come out in order, none before its time; as much may be on its way as a long wire would hold. A connection ends with its server.
+//! Each direction of a connection has a reader thread and, if it is shaped, a writer thread. Bytes are forwarded
+//! unchanged, in order and never early, with as many in flight as on a long link. A client's connection closes when the
+//! server's does.
 
 use std::{
     io::{Read, Write},
@@ -17,26 +18,42 @@ use std::{
 
 use anyhow::Result;
 
-/// Bytes on their way in chunks of at most 64 KiB: 64 MiB.
+use crate::traffic::{Records, Traffic};
+
+/// Maximum number of queued buffers per direction. At up to 64 KiB each, this is 64 MiB.
 const ON_THE_WAY: usize = 1024;
 
-/// A wire to a server, or to one of several.
+/// An emulated link to one or more servers.
 #[derive(Debug)]
 pub struct Proxy {
-    /// Where to connect instead.
+    /// The address that clients connect to.
     pub address: SocketAddr,
     servers: Arc<Mutex<Vec<SocketAddr>>>,
     delay_us: Arc<AtomicU64>,
     bytes_per_s: Arc<AtomicU64>,
     call_bytes_per_s: Arc<AtomicU64>,
+    reply_bytes: Arc<AtomicU64>,
+    traffic: Option<Arc<Mutex<Traffic>>>,
 }
 
 impl Proxy {
-    /// Forwards to these servers, at first without delay.
+    /// Starts forwarding to `servers`, initially without delay.
     ///
     /// # Errors
-    /// When no port is free.
+    /// Fails if no port is free.
     pub fn start(servers: &[SocketAddr]) -> Result<Self> {
+        Self::start_with(servers, None)
+    }
+
+    /// Like [`Proxy::start`], but also counts the NFS calls.
+    ///
+    /// # Errors
+    /// Fails if no port is free.
+    pub fn counting(servers: &[SocketAddr]) -> Result<Self> {
+        Self::start_with(servers, Some(Arc::default()))
+    }
+
+    fn start_with(servers: &[SocketAddr], traffic: Option<Arc<Mutex<Traffic>>>) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = listener.local_addr()?;
         let servers = Arc::new(Mutex::new(servers.to_vec()));
@@ -44,40 +61,53 @@ impl Proxy {
         let wire = (delay_us.clone(), bytes_per_s.clone(), Arc::new(Mutex::new(Instant::now())));
         let call_bytes_per_s = Arc::new(AtomicU64::new(0));
         let calls: Wire = (Arc::default(), call_bytes_per_s.clone(), Arc::new(Mutex::new(Instant::now())));
-        let targets = servers.clone();
+        let (targets, reply_bytes) = (servers.clone(), Arc::new(AtomicU64::new(0)));
+        let (counter, counts) = (reply_bytes.clone(), traffic.clone());
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                // With nobody there the client's connection ends at once.
+                // If no server accepts, close the client's connection.
                 let Some(far) = connect_to_next(&targets) else { continue };
                 let _ = (client.set_nodelay(true), far.set_nodelay(true));
                 let (Ok(client_in), Ok(far_in)) = (client.try_clone(), far.try_clone()) else { continue };
-                let calls = (calls.1.load(Ordering::Relaxed) > 0).then(|| calls.clone());
-                std::thread::spawn(move || forward(client_in, far, calls));
-                let wire = wire.clone();
-                std::thread::spawn(move || forward(far_in, client, Some(wire)));
+                let calls = (calls.1.load(Ordering::Relaxed) > 0 || counts.is_some()).then(|| calls.clone());
+                let (of_calls, of_replies) = (counts.clone(), counts.clone());
+                std::thread::spawn(move || forward(client_in, far, calls, Arc::default(), of_calls));
+                let (wire, counter) = (wire.clone(), counter.clone());
+                std::thread::spawn(move || forward(far_in, client, Some(wire), counter, of_replies));
             }
         });
-        Ok(Self { address, servers, delay_us, bytes_per_s, call_bytes_per_s })
+        Ok(Self { address, servers, delay_us, bytes_per_s, call_bytes_per_s, reply_bytes, traffic })
     }
 
-    /// From now on new connections go to these.
+    /// Returns the traffic so far. Only a [counting](Proxy::counting) proxy counts more than bytes.
+    pub fn traffic(&self) -> Traffic {
+        let counts = self.traffic.as_ref().map(|traffic| *traffic.lock().unwrap_or_else(PoisonError::into_inner));
+        Traffic { bytes: self.reply_bytes(), ..counts.unwrap_or_default() }
+    }
+
+    /// Returns the reply bytes forwarded so far.
+    pub fn reply_bytes(&self) -> u64 {
+        self.reply_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Sets the servers for new connections.
     pub fn lead_to(&self, servers: &[SocketAddr]) {
         *self.servers.lock().unwrap_or_else(PoisonError::into_inner) = servers.to_vec();
     }
 
-    /// Calls on connections that are made from now on share this many bytes a second (0: no bound).
+    /// Limits the total bandwidth of calls on connections made from now on. 0 means unlimited.
     pub fn bound_calls(&self, bytes_per_s: u64) {
         self.call_bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
     }
 
-    /// From now on replies take this much longer, and all connections share this many bytes a second (0: no bound).
+    /// Sets the delay of replies and their total bandwidth across all connections. A bandwidth of 0 means unlimited.
     pub fn set(&self, delay: Duration, bytes_per_s: u64) {
         self.delay_us.store(delay.as_micros() as u64, Ordering::Relaxed);
         self.bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
     }
 }
 
-/// A connection to the server whose turn it is, or to the first after it that takes one.
+/// Connects to the next server in round-robin order that accepts.
 fn connect_to_next(servers: &Mutex<Vec<SocketAddr>>) -> Option<TcpStream> {
     let all = {
         let mut servers = servers.lock().unwrap_or_else(PoisonError::into_inner);
@@ -90,10 +120,16 @@ fn connect_to_next(servers: &Mutex<Vec<SocketAddr>>) -> Option<TcpStream> {
     all.iter().find_map(|server| TcpStream::connect(server).ok())
 }
 
-/// Delay, rate, and when the shared wire is free.
+/// The delay in microseconds, the bytes per second, and when the shared link is next idle.
 type Wire = (Arc<AtomicU64>, Arc<AtomicU64>, Arc<Mutex<Instant>>);
 
-fn forward(mut from: TcpStream, mut to: TcpStream, wire: Option<Wire>) {
+fn forward(
+    mut from: TcpStream,
+    mut to: TcpStream,
+    wire: Option<Wire>,
+    forwarded: Arc<AtomicU64>,
+    traffic: Option<Arc<Mutex<Traffic>>>,
+) {
     let Some((delay_us, bytes_per_s, free_at)) = wire else {
         let _ = std::io::copy(&mut from, &mut to);
         let _ = to.shutdown(std::net::Shutdown::Write);
@@ -110,14 +146,16 @@ fn forward(mut from: TcpStream, mut to: TcpStream, wire: Option<Wire>) {
                 *free = begins + Duration::from_secs_f64(bytes.len() as f64 / rate as f64);
             }
             std::thread::sleep(begins.saturating_duration_since(Instant::now()));
+            forwarded.fetch_add(bytes.len() as u64, Ordering::Relaxed);
             if to.write_all(&bytes).is_err() {
                 return;
             }
         }
         let _ = to.shutdown(std::net::Shutdown::Write);
     });
-    let mut buffer = vec![0; 64 << 10];
+    let (mut buffer, mut records) = (vec![0; 64 << 10], Records::default());
     while let Ok(count) = from.read(&mut buffer) {
+        traffic.iter().for_each(|traffic| records.feed(&buffer[..count], traffic));
         let due = Instant::now() + Duration::from_micros(delay_us.load(Ordering::Relaxed));
         if count == 0 || sender.send((due, buffer[..count].to_vec())).is_err() {
             return;

@@ -1,5 +1,5 @@
-//! The measurements that other systems are known by, on this machine: the same things are done, so the shape can be compared; the figures beside
-//! ours were taken elsewhere, on other machines.
+//! Reproduces benchmarks that other systems have published. Their results come from other machines, so only the
+//! relations between rows are comparable.
 
 use std::{
     fs,
@@ -29,24 +29,24 @@ use crate::{
     works::Kind,
 };
 
-/// The slow source: what an elastic file system gives to one stream.
+/// Latency of the slow source. With `BYTES_PER_S`, it models one stream from an elastic file system.
 const DELAY: Duration = Duration::from_millis(5);
 const BYTES_PER_S: u64 = 20_000_000;
-/// A network between a client and its server.
+/// Network latency between a client and its server.
 const NEAR: Duration = Duration::from_millis(1);
 const TEN: u64 = 10 << 20;
 const SET: u64 = 500 << 20;
 const FILES: usize = 20;
-/// All of it takes two seconds.
+/// Timeout for the vector benchmark, which normally takes two seconds.
 const VECTORS_MAX: Duration = Duration::from_secs(60);
-/// Repetitions of what is short.
+/// Repetitions of short measurements.
 const TIMES: usize = 15;
-/// Bytes of a call without data, about.
+/// Approximate size of a call without data.
 const CALL: usize = 250;
-/// Cold over cached, of a file of 10 MB.
+/// Target speed-up of a cached read over a cold read of a 10 MB file.
 const COLD_MIN: f64 = 50.0;
 
-/// One figure beside the least that plain TCP takes for the same bytes, or the most that it moves.
+/// One result, with plain TCP's time or rate for the same bytes.
 #[derive(Clone, Debug, Serialize)]
 struct Row {
     what: String,
@@ -67,10 +67,10 @@ impl Row {
     }
 }
 
-/// Measures everything.
+/// Runs all the benchmarks.
 ///
 /// # Errors
-/// When a server does not start, or fails an operation.
+/// Fails if a server does not start or an operation fails.
 pub fn run(quick: bool) -> Result<Part> {
     let mut part = Part::new("published", "Measurements that other systems are known by", quick);
     let mut rows = cold_and_cached(&mut part, quick)?;
@@ -82,7 +82,7 @@ pub fn run(quick: bool) -> Result<Part> {
     Ok(part)
 }
 
-/// Files of 10 MB and of 4 KiB over a slow source, for the first time and again.
+/// Reads 10 MB and 4 KiB files from a slow source, cold and cached.
 fn cold_and_cached(part: &mut Part, quick: bool) -> Result<Vec<Row>> {
     progress("published: cold and cached");
     let rounds = if quick { 1 } else { 3 };
@@ -99,7 +99,7 @@ fn cold_and_cached(part: &mut Part, quick: bool) -> Result<Vec<Row>> {
     let cache = Server::cache(&CacheSetup { source: wire.address, ram: "256MiB", store: None, options: "" })?;
     let once = |name: &str, round: usize, work| {
         let plan = Plan::new(cache.address, format!("{EXPORT}/{name}-{round}"), work, Duration::ZERO);
-        // Of small files there is one at a time.
+        // Read small files one at a time.
         let depth = (work == Kind::OpenReadClose).then_some(1);
         anyhow::Ok(load::once(&Plan { depth, ..plan })?.elapsed.as_secs_f64())
     };
@@ -123,7 +123,7 @@ fn cold_and_cached(part: &mut Part, quick: bool) -> Result<Vec<Row>> {
     ])
 }
 
-/// A client that can keep nothing reads more than it could keep, again and again.
+/// Repeatedly reads a large file without client-side caching, as when the working set exceeds the client's memory.
 fn again_and_again(quick: bool) -> Result<Row> {
     progress("published: a working set above the client's memory");
     let (bytes, passes) = if quick { (SET / 10, 2) } else { (SET, 5) };
@@ -171,7 +171,7 @@ fn nconnect(quick: bool) -> Result<Vec<Row>> {
     Ok(rows.collect())
 }
 
-/// Twenty small files in one call, and one after the other.
+/// Compares reading and writing twenty small files in one call and one by one.
 fn vectors(part: &mut Part) -> Result<Vec<Row>> {
     progress("published: many small files in one call");
     let tree = Scratch::new(Path::new("/dev/shm"))?;
@@ -179,7 +179,7 @@ fn vectors(part: &mut Part) -> Result<Vec<Row>> {
     let wire = Proxy::start(&[server.address])?;
     wire.set(NEAR, 0);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // The client itself would wait for a lost server for ever.
+    // Without a timeout, the client would retry a dead server forever.
     let times = async { tokio::time::timeout(VECTORS_MAX, vector_times(wire.address.port())).await };
     let times =
         runtime.block_on(times).with_context(|| format!("no end within {VECTORS_MAX:?}: {}", server.log()))??;
@@ -200,7 +200,7 @@ fn vectors(part: &mut Part) -> Result<Vec<Row>> {
     ])
 }
 
-/// Seconds to write all files at once, each by itself, and to read them so.
+/// Returns the median seconds for a batched write, single writes, a batched read and single reads.
 async fn vector_times(port: u16) -> Result<[f64; 4]> {
     let user = Credentials { uid: 0, gid: 0, groups: [].into() };
     let client = VectorClient::connect("127.0.0.1", port, EXPORT, user).await.map_err(failed)?;

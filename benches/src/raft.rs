@@ -1,7 +1,7 @@
-//! The replicated metadata store, measured: three nodes in one process, each with its own log and state on the disk,
-//! every commit synced on a majority.
+//! Benchmarks the metadata store's Raft group: three nodes in one process, each with its own log and state on disk, and
+//! every commit synced on a quorum.
 //!
-//! Owns: the load and the figures. Never does: a network; messages go from node to node in memory, so this is what log, state machine and openraft cost.
+//! Messages are passed in memory, so the results cover the log, the state machine and openraft, but no network.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,16 +23,16 @@ use forebay_meta::raft::{
 use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
 
-/// Callers at a time, as the metadata store is asked for.
+/// Number of concurrent proposers.
 const CALLERS: usize = 128;
-/// Handles in one command: a listing's worth.
+/// Filehandles per command, about as many as one directory listing registers.
 const BATCH: u64 = 5000;
-/// Bytes of a source's handle.
+/// Size of a source filehandle.
 const HANDLE_BYTES: usize = 64;
 const HANDLES: u8 = 2;
 const VERSION: u8 = 1;
 
-/// Counts, and registers handles: the least that can be asked of a core.
+/// A minimal state machine that increments a counter and registers filehandles.
 #[derive(Default)]
 struct Bench {
     count: u64,
@@ -41,7 +41,7 @@ struct Bench {
 #[derive(Clone, Debug)]
 enum Command {
     Count,
-    /// Handles from this number on.
+    /// Registers `BATCH` filehandles, starting at this number.
     Register(u64),
 }
 
@@ -75,7 +75,7 @@ impl Core for Bench {
 
     fn encode_command(command: &Command) -> Vec<u8> {
         match command {
-            // As large as a small command of the metadata store is.
+            // The size of a small metadata store command.
             Command::Count => vec![VERSION; 100],
             Command::Register(first) => {
                 let mut bytes = vec![VERSION; BATCH as usize * (16 + HANDLE_BYTES)];
@@ -106,7 +106,7 @@ impl Core for Bench {
     }
 }
 
-/// Keys come in no order, as handles' do.
+/// Returns a pseudo-random key, as real filehandles have.
 fn key(number: u64) -> [u8; 16] {
     let mixed = number.wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(31).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let mut key = [0; 16];
@@ -115,7 +115,7 @@ fn key(number: u64) -> [u8; 16] {
     key
 }
 
-/// Measures all of it.
+/// Runs the benchmarks and prints the results.
 pub fn run(directory: Option<PathBuf>, time: Duration, handles: u64) -> Result<()> {
     let directory = match directory {
         Some(directory) => tempfile::tempdir_in(directory)?,
@@ -154,7 +154,7 @@ async fn measure(directory: &Path, time: Duration, handles: u64) -> Result<()> {
     Ok(())
 }
 
-/// Handles: how fast they are registered, what they cost in memory, how long a restart and a newcomer take.
+/// Measures the filehandle registration rate, memory use, a new learner's catch-up time, lookups and restart time.
 async fn large(directory: &Path, network: &InProcess, leader: &Group<Bench>, handles: u64) -> Result<()> {
     let (next, began) = (Arc::new(AtomicU64::new(0)), Instant::now());
     let mut callers = JoinSet::new();
@@ -198,7 +198,7 @@ async fn large(directory: &Path, network: &InProcess, leader: &Group<Bench>, han
     network.disconnect(4);
     newcomer.shutdown().await;
     drop(newcomer);
-    // Who was asked something last lets go of the database a moment later.
+    // Wait for the last request handlers to release the database.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let began = Instant::now();
     let state = StateMachine::<Bench>::open(&directory.join("4"), SnapshotAfter::default())?;

@@ -1,7 +1,8 @@
-//! Ways to put bytes on a socket, without any protocol: what a READ's data costs at least, out of memory and out of the page cache.
+//! Compares ways to send bytes to a socket from memory and from the page cache, without any protocol. This gives a
+//! lower bound for the cost of READ data.
 //!
-//! Over loopback the receiver copies out of whatever pages it is given, and the kernel copies what is sent with `MSG_ZEROCOPY`; a network card does
-//! neither. So both ends' processor time is told.
+//! Over loopback, the receiver copies from the pages it is given, and the kernel copies data sent with `MSG_ZEROCOPY`.
+//! A network card does neither, so the CPU time of both ends is reported.
 
 use std::{
     fs::File,
@@ -26,19 +27,19 @@ use crate::{
     tree::{self, write_file},
 };
 
-/// More than a processor's caches hold.
+/// Size of the test data, which exceeds the CPU caches.
 const BYTES: usize = 256 << 20;
 const SIZES: [usize; 3] = [64 << 10, 1 << 20, 4 << 20];
-/// What any process may ask for.
+/// The largest pipe size that an unprivileged process may request.
 const PIPE_BYTES: usize = 1 << 20;
 const RECEIVE_BYTES: usize = 256 << 10;
 /// `asm-generic/socket.h`.
 const SO_ZEROCOPY: libc::c_int = 60;
 
-/// Sends so many bytes from that place.
+/// A send method. Its arguments after the sender are an offset and a length.
 type Way = fn(&mut Sender<'_>, usize, usize) -> io::Result<()>;
 
-/// The first is what the others are set against.
+/// The methods, of which the first is the baseline.
 const WAYS: [(&str, Way); 5] = [
     ("memory, write", write),
     ("memory, MSG_ZEROCOPY", zero_copy),
@@ -58,15 +59,15 @@ struct Sender<'a> {
 
 struct Sample {
     bytes_per_s: f64,
-    /// Processor seconds per GiB.
+    /// CPU seconds per GiB.
     sender: f64,
     receiver: f64,
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 ///
 /// # Errors
-/// When the kernel refuses one of the ways.
+/// Fails if the kernel does not support a method.
 pub fn run(time: Duration, rounds: usize) -> Result<()> {
     let tree = tree::small()?;
     let path = tree.path().join("file");
@@ -118,7 +119,7 @@ fn measure(way: Way, memory: &[u8], file: &File, size: usize, time: Duration) ->
 }
 
 impl<'a> Sender<'a> {
-    /// With the other end of its connection.
+    /// Returns a sender and the receiving end of its connection.
     fn connect(memory: &'a [u8], file: &'a File) -> Result<(Self, TcpStream)> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let socket = TcpStream::connect(listener.local_addr()?)?;
@@ -133,7 +134,7 @@ impl<'a> Sender<'a> {
         Ok((Self { socket, memory, file, buffer: Vec::new(), pipe_out, pipe_in }, listener.accept()?.0))
     }
 
-    /// `fill` is told how much is sent, and says how much more it has put into the pipe.
+    /// Splices `size` bytes through the pipe. `fill` receives the bytes sent so far and returns how many it added.
     fn by_pipe(&self, size: usize, fill: impl Fn(usize) -> rustix::io::Result<usize>) -> io::Result<()> {
         let mut sent = 0;
         while sent < size {
@@ -154,7 +155,7 @@ fn zero_copy(sender: &mut Sender<'_>, at: usize, size: usize) -> io::Result<()> 
     let (socket, mut left) = (SockRef::from(&sender.socket), &sender.memory[at..at + size]);
     while !left.is_empty() {
         left = &left[socket.send_with_flags(left, libc::MSG_ZEROCOPY)?..];
-        // The kernel says there which memory it is done with.
+        // Drain the zero-copy completion notifications.
         while socket.recv_with_flags(&mut [], libc::MSG_ERRQUEUE).is_ok() {}
     }
     Ok(())
@@ -163,7 +164,7 @@ fn zero_copy(sender: &mut Sender<'_>, at: usize, size: usize) -> io::Result<()> 
 fn memory_by_pipe(sender: &mut Sender<'_>, at: usize, size: usize) -> io::Result<()> {
     sender.by_pipe(size, |sent| {
         let left = IoSliceRaw::from_slice(&sender.memory[at + sent..at + size]);
-        // SAFETY: at the end that is written to, the kernel only reads the memory, which never changes.
+        // SAFETY: on a pipe's write end, the kernel only reads the memory, which is never modified.
         unsafe { vmsplice(&sender.pipe_in, &[left], SpliceFlags::empty()) }
     })
 }

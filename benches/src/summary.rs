@@ -1,6 +1,6 @@
-//! What is made of many measurements: medians, and how evenly something is shared. Pure.
+//! Pure statistics: medians and fairness.
 
-/// The middle value, or the mean of the two in the middle. What is no number is left out.
+/// Returns the median of the finite values.
 pub fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
     let mut values: Vec<f64> = values.into_iter().filter(|value| value.is_finite()).collect();
     values.sort_by(f64::total_cmp);
@@ -12,14 +12,14 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
     }
 }
 
-/// The largest share over the mean share: 1 when all have the same. `None` if nobody has anything.
+/// Returns the largest share divided by the mean, which is 1 for equal shares, or `None` if all are zero.
 pub fn unfairness(shares: &[u64]) -> Option<f64> {
     let (most, all) = (*shares.iter().max()?, shares.iter().sum::<u64>());
     (all > 0).then(|| most as f64 * shares.len() as f64 / all as f64)
 }
 
-/// Where shares differ, when the first is of group 0, the second of group 1 and so on, round and round: the largest group over the mean group, and the
-/// largest share over the mean of its own group, wherever that is largest.
+/// Assigns the shares round-robin to `groups`. Returns the largest group mean divided by the mean over groups, and the
+/// highest [`unfairness`] within a group.
 pub fn unfairness_between_and_within(shares: &[u64], groups: usize) -> Option<(f64, f64)> {
     let group = |first: usize| shares.iter().copied().skip(first).step_by(groups).collect::<Vec<u64>>();
     let all: Vec<Vec<u64>> = (0..groups).map(group).filter(|group| !group.is_empty()).collect();

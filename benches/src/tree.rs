@@ -15,28 +15,28 @@ use crate::{
     works::Kind,
 };
 
-/// Where files are in memory.
+/// A tmpfs directory.
 const MEMORY: &str = "/dev/shm";
 
-/// Where `FOREBAY_BENCH_TREE` wants files to be: not every server serves a tmpfs.
+/// Returns the directory in `FOREBAY_BENCH_TREE`, an override for servers that cannot export a tmpfs.
 fn chosen() -> Option<PathBuf> {
     std::env::var_os("FOREBAY_BENCH_TREE").map(PathBuf::from)
 }
 
-/// Room for a few files, for which any place will do.
+/// Creates a directory for a few files, without checking for free space.
 ///
 /// # Errors
-/// When nothing can be made there.
+/// Fails if the directory cannot be created.
 pub fn small() -> Result<Scratch> {
     Scratch::new(&chosen().unwrap_or_else(|| MEMORY.into()))
 }
 
-/// How much there is of everything.
+/// The sizes and counts of the generated files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// Of the file read, and of the file written, in order.
+    /// Size of each of the files for sequential reads and writes.
     pub sequential_bytes: u64,
-    /// Of the file read at random.
+    /// Size of the file for random reads.
     pub random_bytes: u64,
     /// Files of 4 KiB in one directory.
     pub names: u32,
@@ -45,9 +45,9 @@ pub struct Sizes {
 }
 
 impl Sizes {
-    /// What the figures are about.
+    /// The sizes for reported results.
     pub const FULL: Self = Self { sequential_bytes: 256 << 20, random_bytes: 256 << 20, names: 1000, entries: 10_000 };
-    /// To see whether it all works.
+    /// The sizes for a smoke test.
     pub const QUICK: Self = Self { sequential_bytes: 64 << 20, random_bytes: 16 << 20, names: 200, entries: 2000 };
 
     fn bytes(self) -> u64 {
@@ -55,19 +55,20 @@ impl Sizes {
     }
 }
 
-/// A tree on disk, in memory where possible.
+/// A generated file tree, in tmpfs where possible.
 #[derive(Debug)]
 pub struct Tree {
     scratch: Scratch,
-    /// For a report: "in memory".
+    /// The tree's location as text for the report, such as "in memory".
     pub place: String,
 }
 
 impl Tree {
-    /// Makes one where `FOREBAY_BENCH_TREE` says, else in shared memory if that has room for it and for as much again.
+    /// Generates a tree in `FOREBAY_BENCH_TREE` if set, else in tmpfs if that has twice the space needed, else in the
+    /// temporary directory.
     ///
     /// # Errors
-    /// When there is no room anywhere.
+    /// Fails if the chosen location has too little space.
     pub fn generate(sizes: Sizes) -> Result<Self> {
         let (memory, chosen) = (Path::new(MEMORY), chosen());
         let in_memory = chosen.is_none() && room(memory).is_some_and(|room| room > 2 * sizes.bytes());
@@ -99,7 +100,7 @@ impl Tree {
     }
 }
 
-/// What a work uses, as clients see it.
+/// Returns the NFS path that a workload uses.
 pub fn path_of(kind: Kind) -> String {
     let name = match kind {
         Kind::SequentialRead | Kind::SequentialReadPlus => "read",
@@ -111,10 +112,10 @@ pub fn path_of(kind: Kind) -> String {
     format!("{EXPORT}/{name}")
 }
 
-/// A file of the known pattern.
+/// Writes a file filled with [`pattern`].
 ///
 /// # Errors
-/// When it cannot be written.
+/// Fails if the file cannot be written.
 pub fn write_file(path: &Path, bytes: u64) -> Result<()> {
     let mut file = File::create(path).with_context(|| format!("making {}", path.display()))?;
     let mut block = vec![0; bytes.min(1 << 20) as usize];
@@ -127,12 +128,12 @@ pub fn write_file(path: &Path, bytes: u64) -> Result<()> {
     Ok(())
 }
 
-/// Free bytes for us.
+/// Returns the bytes available in the file system of `path`.
 fn room(path: &Path) -> Option<u64> {
     let path = std::ffi::CString::new(path.as_os_str().as_encoded_bytes()).ok()?;
-    // SAFETY: a statvfs is plain numbers, for which zeros are values.
+    // SAFETY: `statvfs` contains only integers, so all zeros is a valid value.
     let mut found: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the path is a C string and the struct is ours.
+    // SAFETY: the path is NUL-terminated and `found` is a valid place to write to.
     let result = unsafe { libc::statvfs(path.as_ptr(), &mut found) };
     (result == 0).then_some(found.f_bavail * found.f_frsize)
 }

@@ -1,5 +1,4 @@
-//! Files that nobody has read yet, over a wire as it is between a fleet and its filer: the source itself, and caches in front of it; then the same
-//! files again.
+//! Compares cold and warm reads over an emulated link to the source, directly and through each cache.
 
 use std::{collections::BTreeMap, fs, time::Duration};
 
@@ -18,27 +17,27 @@ use crate::{
     works::Kind,
 };
 
-/// How long each reply is on its way.
+/// The link's delay for each reply.
 const DELAY: Duration = Duration::from_millis(1);
-/// What the wire carries in a second.
+/// The link's bandwidth.
 const BYTES_PER_S: u64 = 250_000_000;
-/// The source's clock must have moved on before what it says of its files can be told from later changes.
+/// Delay after creating files, so that their versions are stable.
 const SETTLE: Duration = Duration::from_millis(2500);
 
-/// One server's rates, of a large file in bytes/s and of small ones in files/s.
+/// One server's rates: bytes/s for the large file, and files/s for the small ones.
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Pass {
     large: f64,
     small: f64,
 }
 
-/// The first pass and the second, round by round.
+/// The cold and warm pass of each round, by server key.
 type Passes = BTreeMap<&'static str, Vec<[Pass; 2]>>;
 
-/// Reads everything twice at each server.
+/// Reads all files twice through each server.
 ///
 /// # Errors
-/// When a server does not start, or Forebay fails an operation.
+/// Fails if a server does not start or a Forebay operation fails.
 pub fn run(quick: bool, skip_ganesha: bool) -> Result<Part> {
     let mut part = Part::new("cold", "A cold source: read for the first time, and again", quick);
     let (rounds, bytes, files) = if quick { (1, 16 << 20, 50) } else { (3, 64 << 20, 200) };

@@ -1,8 +1,8 @@
-//! How long applications wait when a server is killed under load: a node of three, a node on its own, and Ganesha, the latter two started again
-//! at once.
+//! Measures how long applications stall when a server is killed under load: one node of three, a standalone node, and
+//! Ganesha. The last two are restarted immediately.
 //!
-//! Clients are the chaos harness's light ones: they behave as Linux 6.1 does, with its pauses, and an operation counts from the moment at which
-//! the application asked until it had its answer, however often it was sent.
+//! The clients are the chaos harness's light clients, which mimic Linux 6.1, including its backoff. An operation's
+//! latency runs from the application's request to its reply, including all retries.
 
 use std::{
     collections::BTreeMap,
@@ -32,32 +32,32 @@ use crate::{
 
 const CLIENTS: u16 = 12;
 const FILES: u32 = 50;
-/// READs of a file while it is open.
+/// Number of READs per open.
 const READS: u64 = 8;
-/// As the servers have it.
+/// The client lease, which must match the servers'.
 const LEASE: Duration = Duration::from_secs(60);
-/// How long a client rests between two files.
+/// A client's pause between two files.
 const REST: Duration = Duration::from_millis(2);
-/// All is well for so long before each kill.
+/// The fault-free period before each kill.
 const CALM: Duration = Duration::from_secs(2);
-/// A client that waits for longer waits for ever.
+/// A client that waits this long counts as hung.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// What clients noticed of one kill: the longest wait of each, in seconds, by what they waited for.
+/// The effect of one kill: each client's maximum READ and OPEN latency, in seconds.
 #[derive(Clone, Debug, Default, Serialize)]
 struct Stall {
     read: Vec<f64>,
     open: Vec<f64>,
-    /// Operations that failed, as an application would see it.
+    /// Operations that returned an error to the application.
     errors: usize,
-    /// The node that was killed led its cluster.
+    /// Whether the killed node was the Raft leader.
     led: bool,
 }
 
-/// Kills and measures.
+/// Runs the failover benchmark.
 ///
 /// # Errors
-/// When a server does not start, or a client gets no answer for minutes.
+/// Fails if a server does not start or a client hangs.
 pub fn run(quick: bool, skip_ganesha: bool) -> Result<Part> {
     let mut part = Part::new("failover", "A server is killed: how long applications wait", quick);
     let tree = tree::small()?;
@@ -81,7 +81,7 @@ pub fn run(quick: bool, skip_ganesha: bool) -> Result<Part> {
     } else {
         find_ganesha()?;
         progress("failover: NFS-Ganesha");
-        let ganesha = GaneshaSetup { layer: Layer::Vfs(tree.path().to_owned()), has_grace: true };
+        let ganesha = GaneshaSetup { layer: Layer::Vfs(tree.path().to_owned()), has_grace: true, mount_port: None };
         let stall = kill_and_start_again(Server::ganesha(&ganesha)?)?;
         all.push(("Ganesha: killed, started again", Hue::Other, vec![stall]));
     }
@@ -95,7 +95,7 @@ fn name(file: u32) -> String {
     format!("file-{file:03}")
 }
 
-/// Clients at work; they end with the value.
+/// The running clients, which stop on drop.
 struct Load {
     recorder: Arc<Recorder>,
     _runtime: Runtime,
@@ -120,7 +120,7 @@ impl Load {
         Ok(load)
     }
 
-    /// Until every client has opened and read something that it asked for after this moment.
+    /// Waits until every client has completed an open and a read that began after `since_us`.
     fn wait_for_all(&self, since_us: u64) -> Result<()> {
         let began = Instant::now();
         loop {
@@ -139,7 +139,7 @@ impl Load {
         }
     }
 
-    /// What clients notice of a kill.
+    /// Calls `kill` and measures the resulting stall.
     fn watch(&self, kill: impl FnOnce() -> Result<()>) -> Result<Stall> {
         std::thread::sleep(CALM);
         self.recorder.take();
@@ -150,7 +150,7 @@ impl Load {
     }
 }
 
-/// The longest wait of each client, of what ended after the kill.
+/// Finds each client's maximum latency among the operations that ended after the kill.
 fn judge(operations: &[Operation], killed_us: u64) -> Stall {
     let later = || operations.iter().filter(|one| one.begun_us + one.took_us >= killed_us);
     let longest = |kind| {
@@ -179,7 +179,7 @@ async fn work(number: u16, way: Way, recorder: Arc<Recorder>) {
     }
 }
 
-/// One node after the other is killed, and comes back before the next one is.
+/// Kills the nodes in turn, restarting each before killing the next.
 fn kill_each(nodes: &mut [Server], kills: usize) -> Result<Vec<Stall>> {
     let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
     let balancer = Proxy::start(&addresses)?;
@@ -210,7 +210,7 @@ fn kill_and_start_again(mut server: Server) -> Result<Stall> {
     })
 }
 
-/// Whether a node leads its cluster, as it says itself.
+/// Whether a node reports itself as the Raft leader.
 fn leads(node: &Server) -> Result<bool> {
     let answer = page(node.admin.context("a Forebay has an admin port")?, "/status")?;
     let (_, body) = answer.split_once("\r\n\r\n").context("an answer without an end to its head")?;

@@ -1,8 +1,8 @@
-//! Forebay beside NFS-Ganesha and beside what this machine could do at most, with the same load on the same files, in rounds: one after the
-//! other, round after round.
+//! Compares Forebay with NFS-Ganesha and with the loopback TCP limit, using the same load and files. Each round
+//! measures every server once.
 //!
-//! Owns: the order of measurements. A figure is the median over rounds; a ratio is the median of the rounds' own ratios, so that what disturbs
-//! the machine for longer than a round disturbs both. [`cold`] and [`failover`] compare what a running server does not show.
+//! A result is the median over rounds. A ratio is the median of the per-round ratios, so that a disturbance longer than
+//! a round affects both sides equally. [`cold`] and [`failover`] cover cold reads and server failures.
 
 pub mod cold;
 pub mod failover;
@@ -26,35 +26,35 @@ use crate::{
 use rounds::{Results, Round, sample, summarise};
 use sides::{Side, Sides};
 
-/// Bytes for which processor time is told.
+/// The number of bytes per which CPU time is reported.
 pub const GIB: f64 = (1_u64 << 30) as f64;
-/// Operations, or entries, for which processor time is told.
+/// The number of operations or entries per which CPU time is reported.
 pub const MANY: f64 = 100_000.0;
-/// A generator that ran for this share of the time was the limit itself.
+/// CPU utilization above which the load generator counts as the bottleneck.
 const FULL: f64 = 0.9;
 
-/// What the command line says.
+/// The options of a comparison.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Measurements of each server for each work.
+    /// Measurements per server and workload.
     pub rounds: u32,
     /// Each measurement's time.
     pub time: Duration,
     pub works: Vec<Kind>,
     /// Connections of the load generator.
     pub connections: u32,
-    /// Slots in use on each; `None` leaves it to the work.
+    /// Slots per connection. `None` uses the workload's default.
     pub depth: Option<u32>,
-    /// Small files.
+    /// Use small files.
     pub quick: bool,
-    /// Forebay alone.
+    /// Measure only Forebay.
     pub skip_ganesha: bool,
 }
 
-/// Measures all works on all servers.
+/// Measures every workload on every server.
 ///
 /// # Errors
-/// When a server does not start, or Forebay fails an operation. What another server fails is told in its place.
+/// Fails if a server does not start or a Forebay operation fails. Other servers' failures appear in the report.
 pub fn run(options: &Options) -> Result<Part> {
     let mut part = Part::new("compare", "Beside NFS-Ganesha: everything in memory", options.quick);
     let tree = Tree::generate(if options.quick { Sizes::QUICK } else { Sizes::FULL })?;
@@ -96,7 +96,7 @@ fn measure(options: &Options, work: Kind, sides: &Sides, loopback: &Loopback) ->
                     depth = measured.depth;
                     round.sides.insert(side.key, sample(work, options.connections, &measured));
                 }
-                // What others cannot do is a result; what Forebay cannot do is a fault.
+                // Another server's failure is a result, whereas Forebay's is an error.
                 Err(error) if side.is_other() => {
                     eprintln!("{}: {error:#}", side.label);
                     failures.insert(side.key, format!("{error:#}"));

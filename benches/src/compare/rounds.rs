@@ -1,4 +1,4 @@
-//! What is made of rounds: medians, and ratios pair by pair. Pure.
+//! Pure functions that summarize rounds as medians and paired ratios.
 
 use std::collections::BTreeMap;
 
@@ -15,26 +15,26 @@ use crate::{
 /// One server in one round.
 #[derive(Clone, Debug, Serialize)]
 pub struct Sample {
-    /// In the work's unit.
+    /// Throughput in the workload's unit.
     pub rate: f64,
-    /// Server's processor seconds per GiB or per 100,000; of all its nodes.
+    /// CPU seconds of all server nodes, per GiB or per 100,000 units.
     pub server_cpu: f64,
-    /// Load generator's processor seconds per GiB or per 100,000.
+    /// CPU seconds of the load generator, per GiB or per 100,000 units.
     pub client_cpu: f64,
-    /// Share of the time in which the load generator's threads ran.
+    /// CPU utilization of the load generator's threads, from 0 to 1.
     pub client_busy: f64,
-    /// Half of the operations took no longer.
+    /// Median latency.
     pub p50_us: f64,
-    /// Of a hundred operations 99 took no longer.
+    /// 99th percentile latency.
     pub p99_us: f64,
 }
 
-/// One round of one work: every server once.
+/// One round of one workload, with a sample for each server.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Round {
     /// By the servers' keys.
     pub sides: BTreeMap<&'static str, Sample>,
-    /// Loopback TCP, in bytes per second, where it bounds the work.
+    /// Loopback TCP throughput in bytes per second, for workloads that it limits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loopback: Option<f64>,
 }
@@ -42,15 +42,15 @@ pub struct Round {
 /// Medians of one server.
 #[derive(Clone, Debug, Serialize)]
 pub struct Figures {
-    /// In the work's unit.
+    /// Throughput in the workload's unit.
     pub rate: f64,
-    /// Over Ganesha's on local files; the median of the rounds' ratios.
+    /// Median of the per-round throughput ratios to Ganesha on local files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ratio: Option<f64>,
-    /// Processor time for the same amount over Ganesha's.
+    /// Median of the per-round CPU time ratios to Ganesha on local files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_ratio: Option<f64>,
-    /// Of what loopback TCP moves.
+    /// Throughput as a fraction of loopback TCP's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub share: Option<f64>,
     /// As in [`Sample`].
@@ -65,40 +65,40 @@ pub struct Figures {
     pub p99_us: f64,
 }
 
-/// One work's results.
+/// One workload's results.
 #[derive(Clone, Debug, Serialize)]
 pub struct Results {
     pub unit: &'static str,
-    /// Of processor times.
+    /// The unit of CPU times.
     pub cpu_unit: &'static str,
     /// By the servers' keys.
     pub sides: BTreeMap<&'static str, Figures>,
-    /// Who could not do it, and why.
+    /// The error of each server that failed.
     pub failures: BTreeMap<&'static str, String>,
-    /// Median of what loopback TCP moves, in bytes per second.
+    /// Median loopback TCP throughput in bytes per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loopback: Option<f64>,
     /// Slots in use on each connection.
     pub depth: u32,
-    /// Every round's figures, in order.
+    /// Every round's samples, in order.
     pub rounds: Vec<Round>,
 }
 
 impl Results {
-    /// A rate with its unit.
+    /// Formats a rate with its unit.
     pub fn words(&self, value: f64) -> String {
         if self.unit == "bytes/s" { rate(value) } else { format!("{}/s", amount(value)) }
     }
 }
 
-/// What a measurement says, in the work's units.
+/// Converts a measurement to the workload's units.
 pub fn sample(work: Kind, connections: u32, measured: &Measured) -> Sample {
     let (rate, amount) = if work.counts_bytes() {
         (measured.bytes_per_s, measured.bytes as f64 / GIB)
     } else {
         (measured.units_per_s, measured.units as f64 / MANY)
     };
-    // Of long operations none may have begun and ended in time.
+    // The histogram may be empty if operations are long.
     let quantile = |quantile| match measured.latency.len() {
         0 => f64::NAN,
         _ => measured.latency.value_at_quantile(quantile) as f64 / 1000.0,
@@ -113,7 +113,7 @@ pub fn sample(work: Kind, connections: u32, measured: &Measured) -> Sample {
     }
 }
 
-/// Medians of all rounds; `None` if there is none.
+/// Computes the medians over rounds. Returns `None` if there are no rounds.
 pub fn summarise(
     work: Kind,
     depth: u32,
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn ratios_are_made_pair_by_pair() {
-        // The machine slowed down for the third pair: both servers with it.
+        // The machine was slow in the third round, which affects both servers.
         let rounds = vec![round(20.0, 10.0), round(22.0, 10.0), round(2.0, 1.0)];
         let results = summarise(Kind::SequentialRead, 8, rounds, BTreeMap::new()).unwrap();
         let forebay = &results.sides["forebay"];

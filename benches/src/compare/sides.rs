@@ -1,6 +1,6 @@
-//! Who is compared: servers on local files, and servers in front of one source.
+//! The servers being compared: those that serve local files, and caches in front of a shared source.
 //!
-//! Invariant: what cannot be had here is named in `notes`, never left out silently.
+//! A server that is unavailable on this machine is mentioned in `notes`, never omitted silently.
 
 use std::{net::SocketAddr, path::Path};
 
@@ -14,17 +14,17 @@ use crate::{
     },
 };
 
-/// The key of what others are set against: Ganesha on local files.
+/// The key of the baseline, Ganesha on local files.
 pub const REFERENCE: &str = "ganesha";
-/// Memory that caches have for data: all of it fits.
+/// RAM cache size, which is enough for all the data.
 const RAM: u64 = 1 << 30;
 
-/// One server, or the nodes of one.
+/// A server or a cluster under comparison.
 #[derive(Debug)]
 pub struct Side {
-    /// Its name in results.
+    /// The key in the JSON results.
     pub key: &'static str,
-    /// Its name for people.
+    /// The display name.
     pub label: &'static str,
     pub hue: Hue,
     pub servers: Vec<Server>,
@@ -34,9 +34,9 @@ pub struct Side {
 pub struct Sides {
     /// In the order in which they are measured.
     pub all: Vec<Side>,
-    /// What the report must say about them.
+    /// Remarks for the report.
     pub notes: Vec<String>,
-    /// What some of them stand in front of. Ends after them.
+    /// The caches' source. It is declared last, so that it is dropped after them.
     _source: Server,
 }
 
@@ -45,7 +45,7 @@ impl Side {
         Self { key, label, hue, servers }
     }
 
-    /// Its addresses, another one first each time.
+    /// Returns the addresses, rotated to start at index `first`.
     pub fn addresses(&self, first: usize) -> Vec<SocketAddr> {
         let mut addresses: Vec<SocketAddr> = self.servers.iter().map(|server| server.address).collect();
         let count = addresses.len();
@@ -57,25 +57,25 @@ impl Side {
         self.servers.iter().filter(|server| !server.is_in_kernel()).map(Server::pid).collect()
     }
 
-    /// It is not Forebay.
+    /// Whether this server is not Forebay.
     pub fn is_other(&self) -> bool {
         matches!(self.hue, Hue::Other | Hue::OtherToo)
     }
 
-    /// The ends of its logs.
+    /// Returns the end of each process's log.
     pub fn log(&self) -> String {
         self.servers.iter().map(Server::log).collect::<Vec<_>>().join("\n")
     }
 }
 
 impl Sides {
-    /// Starts everybody on `tree`. With a `wire` only those that have a source, which is then at its other end.
+    /// Starts all servers on `tree`. With `wire`, starts only the caches, which reach the source through that link.
     ///
     /// # Errors
-    /// When one does not start that is installed, or Ganesha is not and nobody said to do without.
+    /// Fails if an installed server does not start, or if Ganesha is missing and `skip_ganesha` is not set.
     pub fn start(tree: &Path, wire: Option<&Proxy>, skip_ganesha: bool) -> Result<Self> {
         let mut notes = Vec::new();
-        let vfs = || GaneshaSetup { layer: Layer::Vfs(tree.to_owned()), has_grace: false };
+        let vfs = || GaneshaSetup { layer: Layer::Vfs(tree.to_owned()), has_grace: false, mount_port: None };
         let source = if skip_ganesha {
             notes.push("NFS-Ganesha was left out (--skip-ganesha); the source is a Forebay.".into());
             Server::forebay(tree)?
@@ -111,7 +111,11 @@ impl Sides {
         match (skip_ganesha, find_ganesha_proxy()) {
             (true, _) => {}
             (false, Ok(())) => {
-                let proxy = Server::ganesha(&GaneshaSetup { layer: Layer::Proxy(address), has_grace: false })?;
+                let proxy = Server::ganesha(&GaneshaSetup {
+                    layer: Layer::Proxy(address),
+                    has_grace: false,
+                    mount_port: None,
+                })?;
                 all.push(Side::new("ganesha_proxy", "Ganesha PROXY_V4", Hue::OtherToo, vec![proxy]));
             }
             (false, Err(why)) => {
@@ -122,7 +126,7 @@ impl Sides {
         Ok(Self { all, notes, _source: source })
     }
 
-    /// A server's name for people.
+    /// Returns a server's display name.
     pub fn label(&self, key: &str) -> &'static str {
         self.all.iter().find(|side| side.key == key).map_or("a server", |side| side.label)
     }

@@ -1,8 +1,7 @@
-//! The leader's Raft messages: a real group in this process is given the commands that the simulated fleet's log has, at the same pace, and its messages are
-//! counted.
+//! Counts the leader's Raft messages by replaying the simulated log, at the same pace, on a real in-process group.
 //!
-//! Why: openraft keeps its own time, and decides by itself what goes into one message. It sends each follower the same, so what one of a few costs is what
-//! each of hundreds does.
+//! A real group is needed because openraft uses its own timers and batching. It sends every follower the same messages,
+//! so the cost per follower carries over to a large cluster.
 
 use std::{
     collections::BTreeMap,
@@ -26,12 +25,12 @@ use tokio::{task::JoinSet, time::Instant};
 use crate::process::Scratch;
 
 const LEADER: NodeId = 1;
-/// All three vote. Learners get the same.
+/// Group size. All nodes are voters, but learners would receive the same messages.
 const NODES: NodeId = 3;
-/// So much of the log is played.
+/// Milliseconds of the log to replay.
 const PLAYED: u64 = 3_000;
 
-/// Counts what the leader says to others.
+/// Counts the leader's outgoing messages.
 #[derive(Default)]
 struct Counted(AtomicU64);
 
@@ -42,10 +41,10 @@ impl Weather for Counted {
     }
 }
 
-/// Messages a second from the leader to one follower while these commands are proposed; each has an answer.
+/// Returns the requests per second from the leader to one follower while `log` is proposed. Each also has a response.
 ///
 /// # Errors
-/// When the group does not begin, or loses its leader.
+/// Fails if the group does not start or the leader changes.
 pub fn messages(log: &[(u64, Command)]) -> Result<f64> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     runtime.block_on(play(log))
@@ -95,7 +94,7 @@ async fn play(log: &[(u64, Command)]) -> Result<f64> {
     Ok(said as f64 / (NODES - 1) as f64 / took)
 }
 
-/// Whoever initialises a group is elected first, unless the machine was busy.
+/// Transfers leadership to the first node. It normally wins the first election, but may lose on a busy machine.
 async fn leader_is_first(nodes: &[Group<State>]) -> Result<()> {
     if let Some(other) = nodes.iter().find(|node| node.status().leads) {
         other.transfer_leadership(LEADER).await?;

@@ -1,6 +1,5 @@
-//! What is looked at in a fleet of one size: idle, at work, when one node comes, when one goes, when a third goes at once and others come for it.
-//!
-//! Never does: judge, print. All figures are counted in the simulated fleet.
+//! Takes a simulated cluster of one size through its phases: idle, under load, one node joining, one failing, a mass
+//! failure, and the arrival of replacements. This module only collects the results.
 
 use std::sync::Arc;
 
@@ -15,35 +14,35 @@ use super::{
     world::{World, clients::Work},
 };
 
-/// Before anything is measured: caches of a fleet at work are full.
+/// Milliseconds of load before measuring, so that the caches are warm.
 const WARM: u64 = 20_000;
-/// How long the fleet is watched.
+/// Duration of a steady-state phase in milliseconds.
 const WATCHED: u64 = 10_000;
-/// Until everything must be owned again.
+/// Timeout in milliseconds for the ring to converge.
 pub const PATIENCE: u64 = 600_000;
 
-/// A time in the life of the fleet.
+/// The counts for one phase of the simulation.
 #[derive(Clone, Debug, Serialize)]
 pub struct Phase {
     pub seconds: f64,
     pub nodes: u64,
     pub tally: Tally,
-    /// Members of the metadata store's group.
+    /// Size of the Raft group.
     pub members: u64,
-    /// The leader's log of it.
+    /// The Raft commands of the phase, with their times.
     #[serde(skip)]
     pub log: Vec<(u64, Command)>,
 }
 
-/// Something that happens to the ring.
+/// The effect of a membership change.
 #[derive(Clone, Debug, Serialize)]
 pub struct Turn {
-    /// Until every file is owned by a node that is there and tells what it knows.
+    /// The phase from the change until every file is served by a live file owner.
     pub phase: Phase,
     pub rings: u64,
-    /// The share of all files that has another owner, from 0 to 1.
+    /// The fraction of files whose file owner changed.
     pub moved: f64,
-    /// Rings that nodes had in memory at once, at the most.
+    /// Maximum number of rings in memory at once.
     pub most_rings: usize,
 }
 
@@ -60,23 +59,23 @@ pub struct Found {
     pub back: Turn,
 }
 
-/// What the fleet is and does.
+/// The parameters of a simulation.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     pub nodes: u64,
     pub clients: u64,
     pub seed: u64,
     pub work: Work,
-    /// Of 100 nodes, those that go at once.
+    /// Percentage of nodes that fail at once.
     pub wave: u64,
-    /// Machines that come for others begin within so many milliseconds.
+    /// Replacement nodes boot within this many milliseconds.
     pub boots: u64,
 }
 
-/// Goes through all of it.
+/// Runs all phases.
 ///
 /// # Errors
-/// When files have no owner after ten minutes.
+/// Fails if the ring does not converge within ten simulated minutes.
 pub fn measure(plan: &Plan, progress: impl Fn(&str)) -> Result<Found> {
     let mut world = World::new(plan.nodes, plan.clients, plan.work, plan.seed);
     world.run_until_owned(PATIENCE).context("the fleet does not begin")?;

@@ -1,4 +1,4 @@
-//! What the tables of one node take, by making copies of them and looking how the process grows.
+//! Measures the size of one node's tables by cloning them and observing resident memory.
 
 use std::time::Duration;
 
@@ -9,26 +9,26 @@ use serde::Serialize;
 use super::world::World;
 use crate::process::{resident_bytes, thread_cpu};
 
-/// The process has grown for certain.
+/// Growth in resident memory that is well above noise.
 const ENOUGH: u64 = 128 << 20;
 const ROUNDS: usize = 3;
 const ENOUGH_TIME: Duration = Duration::from_millis(300);
 
-/// Bytes for one node.
+/// One node's memory use in bytes.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Memory {
     /// The metadata store's tables.
     pub state: f64,
-    /// What it lets others believe of its files, and what it believes of theirs; the average of all nodes.
+    /// The grants that the node has issued and holds, averaged over all nodes.
     pub coherence: f64,
     /// One ring.
     pub ring: f64,
-    /// Processor time for making it, in seconds.
+    /// CPU seconds to build a ring.
     pub making_s: f64,
 }
 
 /// # Errors
-/// The process's size cannot be read.
+/// Fails if resident memory cannot be read.
 pub fn memory(world: &World) -> Result<Memory> {
     let nodes: Vec<_> = world.nodes.values().collect();
     let mut next = nodes.iter().cycle();
@@ -41,7 +41,7 @@ pub fn memory(world: &World) -> Result<Memory> {
     })
 }
 
-/// The average of so many that it can be told from nothing.
+/// Returns the mean CPU seconds to build a ring, over enough repetitions to be measurable.
 fn making(world: &World) -> f64 {
     let (began, mut made) = (thread_cpu(), 0);
     while thread_cpu() - began < ENOUGH_TIME {
@@ -51,7 +51,7 @@ fn making(world: &World) -> f64 {
     (thread_cpu() - began).as_secs_f64() / f64::from(made)
 }
 
-/// What one copy takes. Some go where something was freed before, and seem to take less.
+/// Returns the bytes per copy. It takes the maximum over rounds, because copies that reuse freed memory look smaller.
 fn of<T>(mut copy: impl FnMut() -> T) -> Result<f64> {
     let (mut all, mut most) = (Vec::new(), 0.0_f64);
     for _ in 0..ROUNDS {

@@ -1,8 +1,7 @@
-//! A fleet of hundreds of nodes in virtual time: what they say to each other, what the leader has to do, what is in memory, and what happens when many go.
+//! Simulates clusters of hundreds of nodes in virtual time, to measure peer messages, leader load, memory use and the
+//! effect of mass failures. This module selects the sizes and reports the results, and the tests check the limits.
 //!
-//! Owns: which sizes are looked at, and how it is told. Never does: say whether that is too much; the tests do.
-//!
-//! [`world`] is the fleet with its nodes and clients, [`store`] its metadata store, [`measure`] what is looked at.
+//! [`world`] holds the nodes and clients, [`store`] the metadata store, and [`measure`] the phases.
 
 mod group;
 mod measure;
@@ -29,7 +28,7 @@ use self::{
 };
 use crate::report::{Part, progress};
 
-/// Sizes that a fleet is compared with.
+/// Smaller cluster sizes, simulated for comparison.
 const SIZES: [u64; 3] = [3, 30, 100];
 
 /// What is simulated.
@@ -76,7 +75,7 @@ pub struct Options {
     out: PathBuf,
 }
 
-/// What is known of one size.
+/// The results for one cluster size.
 #[derive(serde::Serialize)]
 struct Size {
     found: Found,
@@ -98,10 +97,10 @@ impl Options {
     }
 }
 
-/// Simulates and tells.
+/// Runs the simulations and publishes the report.
 ///
 /// # Errors
-/// When a fleet does not come to rest, or results cannot be written.
+/// Fails if a cluster does not converge or the results cannot be written.
 pub fn run(options: &Options) -> Result<()> {
     let smaller = SIZES.into_iter().filter(|size| *size < options.nodes && !options.alone);
     let mut sizes = Vec::new();

@@ -1,4 +1,4 @@
-//! What it costs that somebody looks at the live page: the real answers of nodes, and the picture that one of them makes of all.
+//! Estimates the traffic of the live page, using the real encodings of the per-node and aggregated responses.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +12,16 @@ use forebay_node::admin::{
 };
 use serde::Serialize;
 
-/// Bytes for one look, of which there is one a second at each node that somebody looks at.
+/// Bytes per refresh. An open page refreshes once a second.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Page {
-    /// What all nodes tell the one that is asked.
+    /// Bytes that the peers send to the node that serves the page.
     pub told: u64,
-    /// What the browser gets.
+    /// Bytes sent to the browser.
     pub whole: u64,
 }
 
-/// For a fleet of so many nodes, which serve without slow operations or events: it is never less.
+/// Returns the sizes for a cluster without slow operations or events, which is a lower bound.
 pub fn page(nodes: u64) -> Page {
     let mut recorder = Recorder::default();
     for second in 0..620_u64 {

@@ -1,6 +1,6 @@
-//! What messages cost: processor time of real nodes that do nothing, of three and of more, on this machine.
+//! Measures the CPU cost of peer messages on real idle nodes.
 //!
-//! Why two sizes: the difference is what each further node costs those that are there.
+//! The difference between a cluster of three and a larger one gives the cost of each additional node.
 
 use std::time::Duration;
 
@@ -13,27 +13,27 @@ use crate::{
 };
 
 const FEW: usize = 3;
-/// After they have found together.
+/// Delay between cluster formation and measurement.
 const SETTLE: Duration = Duration::from_secs(5);
 const WATCHED: Duration = Duration::from_secs(10);
 
-/// Processors that a node uses more for each further node of the fleet, when nobody works.
+/// CPU cores that an idle node uses for each additional node in the cluster.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Further {
     pub leader: f64,
-    /// The average of the others.
+    /// The mean of the non-leaders.
     pub other: f64,
 }
 
 /// # Errors
-/// When nodes do not start, or do not find together.
+/// Fails if a node does not start or the cluster does not form.
 pub fn measure(many: usize) -> Result<Further> {
     let (few, all) = (idle(FEW)?, idle(many)?);
     let each = |few: f64, all: f64| (all - few) / (many - FEW) as f64;
     Ok(Further { leader: each(few.0, all.0), other: each(few.1, all.1) })
 }
 
-/// Processors used by the node that uses most, which leads, and by another.
+/// Returns the cores used by the busiest node, assumed to be the leader, and the mean of the others.
 fn idle(nodes: usize) -> Result<(f64, f64)> {
     let tree = Scratch::new(&std::env::temp_dir())?;
     let source = Server::forebay(tree.path())?;

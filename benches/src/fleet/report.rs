@@ -1,4 +1,4 @@
-//! The figures of a fleet as tables: a row each, a column for each size.
+//! Formats the simulation results as tables, with a row per metric and a column per cluster size.
 
 use super::{
     Size,
@@ -8,16 +8,16 @@ use super::{
 };
 use crate::report::{Table, amount, bytes, rate, time};
 
-/// Something that was found of one size.
+/// Selects one result of a cluster size.
 type Of<T> = fn(&Found) -> &T;
 
 impl Phase {
-    /// A second.
+    /// Converts a count to a rate per second.
     fn per_s(&self, count: u64) -> f64 {
         count as f64 / self.seconds
     }
 
-    /// Sent and received, a second and node.
+    /// Converts a count to a rate per second and node, counting both sender and receiver.
     pub fn per_node(&self, count: u64) -> f64 {
         self.per_s(count) * 2.0 / self.nodes as f64
     }
@@ -32,7 +32,7 @@ fn empty(title: &str, sizes: &[Size]) -> Table {
     Table::new(title, &[""].into_iter().chain(names.iter().map(String::as_str)).collect::<Vec<_>>())
 }
 
-/// What a fleet costs all the time.
+/// Builds the table of steady-state costs.
 pub fn steady(sizes: &[Size]) -> Table {
     let mut table = empty("What a fleet costs all the time (of a node: what it sends and receives)", sizes);
     let mut row = |name: &str, cell: &dyn Fn(&Size) -> String| {
@@ -68,7 +68,7 @@ pub fn steady(sizes: &[Size]) -> Table {
     table
 }
 
-/// What happens when nodes come and go. `hot_mib`: how much data is in use.
+/// Builds the table of membership changes. `hot_mib` is the size of the working set.
 pub fn turns(sizes: &[Size], hot_mib: u64) -> Table {
     let mut table = empty("What happens when nodes come and go, under load, until all files are owned", sizes);
     let events: [(&str, Of<Turn>); 4] = [
@@ -101,7 +101,7 @@ pub fn turns(sizes: &[Size], hot_mib: u64) -> Table {
     table
 }
 
-/// What messages cost, if further nodes cost what the first ones do.
+/// Builds the table of idle CPU use, extrapolated linearly from a few real nodes.
 pub fn processors(sizes: &[Size], further: Further) -> Table {
     let mut table = empty("Processors used while nobody works (estimated, from a few real nodes)", sizes);
     let more = |size: &Size| (size.found.nodes - 1) as f64;

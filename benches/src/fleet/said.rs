@@ -1,4 +1,4 @@
-//! Messages of the simulation, and the bytes that nodes send for them.
+//! The simulation's messages, and their sizes in the real encoding.
 
 use std::sync::Arc;
 
@@ -10,19 +10,19 @@ use forebay_node::{
     },
     source::{
         AccessMask, Credentials, FileAttributes, FileKind, ObjectId, SourceFsid, SourceHandle, Time,
-        remote::{Place, Want},
+        remote::{LookupOptions, LookupTarget},
     },
 };
 use forebay_proto::cluster::FileKey;
 
 use super::tally::Kind;
 
-/// As long as handles of Linux' own server with a common file system.
+/// Typical filehandle length of the Linux NFS server.
 const HANDLE: usize = 28;
-/// As nodes call an export among themselves.
+/// An export's identifier in peer messages.
 const EXPORT: &str = "/data nfs://filer.example.com/vol/data";
 
-/// What one node says to another. `operation` is the client's that it is for.
+/// A message between nodes. `operation` identifies the client operation that caused it.
 #[derive(Clone, Debug)]
 pub enum Said {
     Renew { sent: u64 },
@@ -53,10 +53,10 @@ impl Said {
         }
     }
 
-    /// How long it is between nodes.
+    /// Returns the encoded size.
     pub fn bytes(&self) -> usize {
         match self {
-            // An epoch, and yes or no.
+            // A renewal carries a boot epoch, and its response a flag.
             Self::Renew { .. } => size_of::<u32>(),
             Self::Renewed { .. } => 1,
             Self::Heartbeat { heartbeat: Heartbeat { incarnation, epoch, .. }, .. } => {
@@ -66,8 +66,8 @@ impl Said {
             Self::Release { epoch } => Message::Released { epoch: *epoch }.encode().len(),
             Self::Released { epoch } => Answer::Released(*epoch).encode().len(),
             Self::Look { ask, .. } => {
-                let want = Want { access: true, read: 0, open: true };
-                let places = vec![(Place::Object(object(ask.file)), ask.number)];
+                let want = LookupOptions { access: true, read: 0, open: true };
+                let places = vec![(LookupTarget::Object(object(ask.file)), ask.number)];
                 of(ask.epoch, Question::Look { user: user(), places, want })
             }
             Self::Seen { grant: Grant::Refused(refusal), .. } => Answer::Refused(*refusal).encode().len(),

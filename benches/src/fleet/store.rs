@@ -1,7 +1,7 @@
-//! The metadata store of the simulated fleet, and what its leader does.
+//! The simulated cluster's metadata store and the leader's tasks.
 //!
-//! Owns: the real state, to which real commands are applied, and the members of its Raft group. Never does: replicate it; there is one copy, which nodes
-//! see later than the leader.
+//! Real commands are applied to the real state machine, and Raft membership is tracked. Replication is not simulated:
+//! there is one copy, which the nodes see with a delay.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,19 +15,19 @@ use forebay_meta::{
 
 use super::tally::Tally;
 
-/// Leads all along: what is looked at is the fleet, not elections.
+/// The permanent leader. Elections are not simulated.
 pub const LEADER: NodeId = NodeId(1);
 
 #[derive(Default)]
 pub struct Store {
     pub state: State,
     pub group: GroupView,
-    /// What nodes see.
+    /// The latest view published to the nodes.
     pub view: Option<Arc<View>>,
-    /// Nodes that wait to have their leases renewed: with the epochs of their processes, and when they asked.
+    /// Pending lease renewals: the node, its boot epoch, and when it sent the request.
     pub waiting: Vec<(NodeId, u32, u64)>,
     pub heard: BTreeMap<NodeId, u64>,
-    /// Commands as the log has them, if somebody wants to have it.
+    /// The applied commands with their times, if recording is enabled.
     pub log: Option<Vec<(u64, Command)>>,
 }
 
@@ -46,7 +46,7 @@ impl Store {
         reply
     }
 
-    /// A machine is let in, and gets a number.
+    /// Admits a machine and returns its node ID.
     pub fn admit(&mut self, machine: u64, now: u64, tally: &mut Tally) -> NodeId {
         let key = Bytes(machine.to_be_bytes().repeat(4));
         let Reply::Node(node) = self.apply(Command::AdmitNode { key }, now, tally) else {
@@ -55,7 +55,8 @@ impl Store {
         node
     }
 
-    /// Renews leases of those who wait, as the leader does it; whose are held.
+    /// Renews the pending node leases as the leader does. Returns each node, its request time, and whether its lease
+    /// holds.
     pub fn renew(&mut self, now: u64, tally: &mut Tally) -> Vec<(NodeId, u64, bool)> {
         let waiting = std::mem::take(&mut self.waiting);
         let nodes = waiting.iter().map(|(node, epoch, _)| (*node, *epoch)).collect();
@@ -67,7 +68,8 @@ impl Store {
         waiting.into_iter().map(|(node, epoch, sent)| (node, sent, is_held(node, epoch))).collect()
     }
 
-    /// One look at who votes and follows. Nodes that follow since then; `None`: nothing is to be done.
+    /// Runs one step of Raft membership reconciliation. Returns the new learners, or `None` if the group did not
+    /// change.
     pub fn keep(&mut self, now: u64, tally: &mut Tally) -> Option<Vec<NodeId>> {
         let silent = |id: &NodeId| (*id, now - self.heard.get(id).copied().unwrap_or(0));
         let members: Vec<NodeId> = self.group.voters.union(&self.group.learners).copied().collect();
@@ -93,7 +95,7 @@ impl Store {
         Some(new)
     }
 
-    /// An entry that names all members: their numbers and addresses.
+    /// Estimates the size of a membership log entry from the members' IDs and addresses.
     fn membership_bytes(&self) -> u64 {
         let members = self.group.voters.iter().chain(&self.group.learners);
         let address = |id: &NodeId| self.state.nodes.node(*id).map_or(0, |node| node.description.control.len());
@@ -104,7 +106,7 @@ impl Store {
         (self.group.voters.len() + self.group.learners.len()) as u64
     }
 
-    /// Sees whether nodes are to see something new.
+    /// Returns a new view if the state has changed in a way that nodes must see.
     pub fn look(&mut self, tally: &mut Tally) -> Option<Arc<View>> {
         let news = View::news(&self.state, (NodeId(0), 0), self.view.as_deref())?;
         tally.views += 1;
@@ -113,7 +115,7 @@ impl Store {
     }
 }
 
-/// The first three are On-Demand, the others Spot, in three zones.
+/// Describes a node in one of three zones. The first three nodes are On-Demand, and the others Spot.
 pub fn describe(node: NodeId) -> NodeDescription {
     let address = |port: u16| format!("10.{}.{}.{}:{port}", node.0 >> 16 & 255, node.0 >> 8 & 255, node.0 & 255);
     NodeDescription {

@@ -1,26 +1,25 @@
-//! What nodes say to each other, counted.
+//! Message counts by kind and by node.
 //!
-//! Owns: sums by kind of message and by node. Never does: decide what is said. Bytes are those of the messages as nodes encode them; what gRPC, TLS and
-//! TCP put around them is not counted.
+//! Byte counts use the nodes' real encoding and exclude gRPC, TLS and TCP overhead.
 
 use serde::Serialize;
 
-/// What a message is about.
+/// The kind of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub enum Kind {
-    /// A node asks the leader to renew its lease.
+    /// A node lease renewal at the leader.
     NodeLease,
-    /// A holder asks an owner to renew the lease of the pair.
+    /// A peer lease renewal from a grant holder to a file owner.
     Heartbeat,
-    /// A new owner asks a former one whether it has released the ring.
+    /// A new file owner checks whether a former one has completed the handoff.
     Release,
-    /// What is this file like?
+    /// An attribute request to the file owner.
     Question,
-    /// A file is held while it changes.
+    /// The registration or release of a write intent.
     Hold,
-    /// An owner takes a file back.
+    /// The invalidation of a grant.
     Recall,
-    /// A node that does not lead has the leader change the metadata store.
+    /// A metadata store command forwarded to the leader.
     Proposal,
 }
 
@@ -29,7 +28,7 @@ impl Kind {
         [Self::NodeLease, Self::Heartbeat, Self::Release, Self::Question, Self::Hold, Self::Recall, Self::Proposal];
 }
 
-/// Messages and their bytes. A question and its answer are two.
+/// Messages and their bytes. A request and its response count as two.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Count {
     pub messages: u64,
@@ -43,12 +42,12 @@ impl Count {
     }
 }
 
-/// Everything since it was begun.
+/// All counts of one phase.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Tally {
-    /// By [`Kind::ALL`].
+    /// Indexed like [`Kind::ALL`].
     pub kinds: [Count; Kind::ALL.len()],
-    /// What each node sent and received, by its number.
+    /// Traffic sent and received, indexed by node ID.
     pub nodes: Vec<Count>,
     /// Commands of the metadata store.
     pub proposals: u64,
@@ -57,22 +56,22 @@ pub struct Tally {
     /// Rows that each node writes to its disk for them.
     pub rows: u64,
     pub row_bytes: u64,
-    /// Bytes of the log that say who is a member of the group.
+    /// Log bytes of Raft membership entries.
     pub membership_bytes: u64,
-    /// Views of the cluster that each node made.
+    /// Cluster views that each node built.
     pub views: u64,
-    /// Times that a node saw a ring turn without having seen the one before it: then all files count as moved.
+    /// How often a node skipped a ring epoch, after which it treats all files as moved.
     pub left_out: u64,
-    /// Questions that the file server was asked.
+    /// Requests to the source.
     pub source: u64,
-    /// What clients asked or changed, and how long the slowest waited, in milliseconds.
+    /// Client operations. The next fields count the mutations among them and give their maximum latency.
     pub operations: u64,
     pub changes: u64,
     pub longest_ms: u64,
 }
 
 impl Tally {
-    /// A message from one node to another.
+    /// Counts a message from one node to another.
     pub fn sent(&mut self, kind: Kind, (from, to): (u64, u64), bytes: usize) {
         self.kinds[kind as usize].add(bytes);
         for node in [from, to] {

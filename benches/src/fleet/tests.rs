@@ -1,4 +1,4 @@
-//! What nodes say may grow with the fleet, and no faster. A run is its seed.
+//! Checks that a node's traffic grows at most linearly with the cluster, and that the simulation is deterministic.
 
 use super::{
     measure::{PATIENCE, Phase, Turn, turn, watch},
@@ -8,7 +8,7 @@ use super::{
 
 const SMALL: u64 = 6;
 const LARGE: u64 = 24;
-/// What may be there beside what grows.
+/// Tolerance factor on top of the expected growth.
 const ROOM: f64 = 1.25;
 const GROWN: f64 = (LARGE / SMALL) as f64 * ROOM;
 
@@ -23,7 +23,7 @@ fn messages(phase: &Phase) -> f64 {
     phase.per_node(phase.tally.all().messages)
 }
 
-/// Two fleets that do the same: what is wrong with how the larger one's costs grew.
+/// Compares two cluster sizes under the same workload, and describes the first cost that grew too fast.
 fn grows_too_fast(small: &Phase, large: &Phase) -> Option<String> {
     let of = |phase: &Phase| {
         let tally = &phase.tally;
@@ -50,14 +50,14 @@ fn what_a_node_says_grows_no_faster_than_the_fleet() {
         (idle, watch(&mut world))
     });
     assert_eq!(grows_too_fast(&small.0, &large.0), None, "idle");
-    // Each of two nodes asks the other once a second and is answered; and each asks the leader.
+    // Each pair exchanges a heartbeat and a reply per second in both directions, and each node renews its node lease.
     let most = 4.0 * (LARGE - 1) as f64 + 10.0;
     assert!(messages(&large.0) <= most, "{} messages a second where {most} will do", messages(&large.0));
     assert_eq!(grows_too_fast(&small.1, &large.1), None, "under load");
     assert!(large.1.tally.operations > 4_000, "it works: {:?}", large.1.tally);
 }
 
-/// Of two sizes, what happened to a node: messages, and seconds until all files were owned.
+/// Applies the same event to a small and a large cluster under load, and returns both results.
 fn compare(happens: impl Fn(&mut World)) -> [Turn; 2] {
     [SMALL, LARGE].map(|nodes| {
         let mut world = fleet(nodes, 2);
@@ -112,7 +112,7 @@ fn a_run_is_its_seed() {
     assert_ne!(run(7), run(8));
 }
 
-/// Nodes that tell each other about every third one say too much, and that is noticed.
+/// The check detects quadratic traffic, in which each node sends each peer a message about every node.
 #[test]
 fn what_grows_too_fast_is_found() {
     let watched = |nodes, gossips| {

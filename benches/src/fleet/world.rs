@@ -1,6 +1,7 @@
-//! The fleet in virtual time: nodes with the real rules of coherence, one metadata store, messages that take a millisecond.
+//! A discrete-event simulation of a cluster: nodes that run the real coherence state machines, one metadata store, and
+//! messages that take a millisecond.
 //!
-//! Owns: the time, what happens when, who is there. Never does: wait, use a socket. A run is its seed.
+//! Time is virtual and in milliseconds. The simulation never sleeps or uses sockets, and the seed determines a run.
 
 pub mod clients;
 mod hearing;
@@ -31,9 +32,9 @@ use super::{
     tally::{Kind, Tally},
 };
 
-/// Between two nodes.
+/// One-way latency between nodes.
 const LATENCY: u64 = 1;
-/// A machine that was let in takes in what was said before it came.
+/// Time for a new node to catch up with the Raft log.
 const CATCHES_UP: u64 = 150;
 
 pub enum Event {
@@ -42,24 +43,24 @@ pub enum Event {
         to: NodeId,
         said: Said,
     },
-    /// A node looks at its leases.
+    /// A node checks its leases.
     Tick(NodeId),
-    /// A node has its lease renewed.
+    /// A node requests renewal of its node lease.
     Life(NodeId),
-    /// The leader renews leases, and looks at who votes.
+    /// The leader renews node leases. On `Keep`, it reconciles the Raft membership.
     Lead,
     Keep,
-    /// Nodes look whether the metadata store has something new.
+    /// Nodes poll the metadata store for a new view.
     Look,
     See(NodeId, Arc<View>),
-    /// A machine asks to be let in.
+    /// A machine requests to join.
     Boot,
-    /// A node has what all know.
+    /// A new node has caught up and starts.
     Begin(NodeId),
     Client(usize),
-    /// An operation is tried again if it still is at this try.
+    /// Retries an operation, unless its attempt count has changed since.
     Again(u64, u32),
-    /// The source has made a change, which this owner holds.
+    /// The source has executed a mutation whose write intent is at this file owner.
     Made(u64, NodeId, MutationId),
 }
 
@@ -71,23 +72,23 @@ pub struct World {
     pub nodes: BTreeMap<NodeId, Node>,
     pub store: Store,
     pub tally: Tally,
-    /// Rings that some node still has, by epoch: all nodes have the same ones.
+    /// The rings still referenced by some node, by ring epoch. All nodes share them.
     pub rings: BTreeMap<u64, Weak<Ring>>,
-    /// The most of them at a time.
+    /// Maximum number of rings alive at once.
     pub most_rings: usize,
     pub clients: Vec<Client>,
     pub work: Work,
     pub operations: HashMap<u64, Operation>,
     pub latest_operation: u64,
-    /// That were let in, and that are gone.
+    /// Machines admitted so far, of which `gone` were killed.
     machines: u64,
     gone: usize,
-    /// That are still to come.
+    /// Machines scheduled to boot.
     coming: usize,
 }
 
 impl World {
-    /// A fleet whose nodes all have just begun to serve.
+    /// Creates a cluster whose nodes have all just started serving.
     pub fn new(nodes: u64, clients: u64, work: Work, seed: u64) -> Self {
         let mut world = Self {
             random: Random::new(seed, 0),
@@ -133,7 +134,7 @@ impl World {
         self.events.entry(self.now + delay).or_default().push(event);
     }
 
-    /// The same moment as nodes' clocks have it.
+    /// Returns the virtual time as an `Instant`.
     pub fn instant(&self) -> Instant {
         self.began + Duration::from_millis(self.now)
     }
@@ -148,7 +149,7 @@ impl World {
         self.now = until;
     }
 
-    /// Until all files are owned by nodes that are there: how long that took. `None`: longer than `most`.
+    /// Runs until the ring has converged and returns the time taken, or `None` if that exceeds `most`.
     pub fn run_until_owned(&mut self, most: u64) -> Option<u64> {
         let began = self.now;
         while self.now - began < most {
@@ -160,7 +161,7 @@ impl World {
         None
     }
 
-    /// Whether each node that is there is in the ring, goes by it, and tells what it knows of all its files.
+    /// Whether the ring consists of exactly the live nodes, and each has its node lease and has completed the handoff.
     fn is_owned(&self) -> bool {
         let ring = self.store.state.nodes.ring();
         let acts =
@@ -175,7 +176,7 @@ impl World {
         self.at(LATENCY, Event::Said { from, to, said });
     }
 
-    /// A command, from any node. What it takes to replicate is not in it.
+    /// Applies a command from any node. Replication is not counted.
     pub fn propose(&mut self, from: NodeId, command: Command) -> Reply {
         let bytes = command.encode().len();
         let reply = self.store.apply(command, self.now, &mut self.tally);
@@ -194,13 +195,13 @@ impl World {
         node
     }
 
-    /// A machine will begin.
+    /// Schedules a new machine to boot.
     pub fn boot(&mut self, delay: u64) {
         self.coming += 1;
         self.at(delay, Event::Boot);
     }
 
-    /// A node is gone without a word.
+    /// Removes a node without draining it.
     pub fn kill(&mut self, node: NodeId) {
         self.gone += usize::from(self.nodes.remove(&node).is_some());
         self.operations.retain(|_, operation| operation.node != node);

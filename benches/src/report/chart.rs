@@ -1,34 +1,34 @@
-//! Pictures as data: what is to be seen, in what order, in which units. Pure; [`super::plot`] draws it.
+//! Charts as pure data: their contents, order and units. [`super::plot`] draws them.
 //!
-//! Invariant: everything is told by a word beside it; colours only help.
+//! Every element has a text label, so no information depends on colour alone.
 
 use serde::{Deserialize, Serialize};
 
-/// Between two marks there must be this share of the axis, or their words meet.
+/// Minimum distance between tick marks as a fraction of the axis, so that their labels do not overlap.
 const MARK_GAP: f64 = 0.08;
 
-/// A picture: panels side by side, row by row.
+/// A grid of panels.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Chart {
-    /// Its file's name without an ending.
+    /// The file name without its extension.
     pub name: String,
     pub title: String,
     /// Panels in a row.
     pub columns: usize,
-    /// In the order in which they are read.
+    /// The panels in row-major order.
     pub panels: Vec<Panel>,
 }
 
-/// One of a picture's parts.
+/// One panel of a chart.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Panel {
-    /// Few things beside each other.
+    /// A bar chart.
     Bars(Bars),
-    /// How something changes with something else.
+    /// A line chart.
     Lines(Lines),
 }
 
-/// Bars from zero on, each with its name and its figure.
+/// Horizontal bars that start at zero, each with a label and a value.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Bars {
     /// What is compared, and in which unit.
@@ -41,9 +41,9 @@ pub struct Bars {
 pub struct Bar {
     pub label: String,
     pub hue: Hue,
-    /// Its length; `None` if there is none to be had.
+    /// The bar's length, or `None` if there is no result.
     pub value: Option<f64>,
-    /// Its figure in words, or why there is none.
+    /// The formatted value, or the reason why there is none.
     pub text: String,
 }
 
@@ -54,16 +54,16 @@ pub struct Lines {
     pub y: Axis,
     /// The curves, labelled at their ends.
     pub lines: Vec<Line>,
-    /// Limits to compare with: a height, and what it is.
+    /// Horizontal reference lines, each with its value and label.
     pub limits: Vec<(f64, String)>,
 }
 
-/// What an axis measures.
+/// An axis's label and scale.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Axis {
     /// Its name with the unit.
     pub name: String,
-    /// Equal steps are equal factors. What is not above zero is then not shown.
+    /// Whether the scale is logarithmic, which omits values that are not positive.
     pub is_log: bool,
 }
 
@@ -75,33 +75,33 @@ pub struct Line {
     pub points: Vec<(f64, f64)>,
 }
 
-/// Colours by what they stand for. They differ in lightness too, and as people with any of the usual colour blindnesses see them.
+/// Colours by role. They also differ in lightness, and remain distinct under common forms of colour blindness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Hue {
     Forebay,
-    /// Forebay, the second of its kind.
+    /// A second Forebay configuration.
     ForebayToo,
     ForebayThird,
     /// Another server.
     Other,
-    /// Another server, the second of its kind.
+    /// A second configuration of another server.
     OtherToo,
-    /// What this machine could do at most.
+    /// The machine's limit, or another baseline.
     Limit,
 }
 
 impl Axis {
-    /// Equal steps.
+    /// Creates a linear axis.
     pub fn linear(name: &str) -> Self {
         Self { name: name.into(), is_log: false }
     }
 
-    /// Equal factors.
+    /// Creates a logarithmic axis.
     pub fn log(name: &str) -> Self {
         Self { name: name.into(), is_log: true }
     }
 
-    /// Where a value lies, in steps that are equal on paper.
+    /// Maps a value to its linear plot coordinate.
     pub fn place(&self, value: f64) -> f64 {
         if self.is_log { value.log10() } else { value }
     }
@@ -111,7 +111,8 @@ impl Axis {
         value.is_finite() && (!self.is_log || value > 0.0)
     }
 
-    /// As [`Axis::span`], with marks at the very values, if they are few and far enough from each other.
+    /// Like [`Axis::span`], but with ticks at the values themselves. Returns `None` if they are too close together or
+    /// fewer than two.
     pub fn span_at(&self, values: &[f64]) -> Option<(f64, f64, Vec<f64>)> {
         let mut marks: Vec<f64> = values.iter().copied().filter(|value| self.shows(*value)).collect();
         marks.sort_by(f64::total_cmp);
@@ -122,7 +123,7 @@ impl Axis {
         is_readable.then_some((from, to, marks))
     }
 
-    /// From where to where it must go to show all of these, and the round values that are marked on it, at most about `most`.
+    /// Returns the coordinate range that covers `values`, and up to about `most` round tick values.
     pub fn span(&self, values: &[f64], most: usize) -> (f64, f64, Vec<f64>) {
         let shown = || values.iter().copied().filter(|value| self.shows(*value));
         let (low, high) = (shown().fold(f64::INFINITY, f64::min), shown().fold(f64::NEG_INFINITY, f64::max));
@@ -156,14 +157,14 @@ fn log_ticks(low: f64, high: f64, most: usize) -> Vec<f64> {
     let powers = (first..=last.max(first + 1)).step_by(every);
     let all: Vec<f64> =
         powers.flat_map(|power| factors.iter().map(move |factor| factor * 10_f64.powi(power))).collect();
-    // No further than the next mark beyond each end.
+    // Keep only one tick beyond each end of the range.
     let from = all.iter().rposition(|tick| *tick <= low * 1.001).unwrap_or(0);
     let to = all.iter().position(|tick| *tick >= high * 0.999).unwrap_or(all.len() - 1);
     all[from..=to.max(from + 1).min(all.len() - 1)].to_vec()
 }
 
-/// Moves heights apart so that any two are at least `gap` from each other and none leaves `from..=to`, as little as that takes; the order
-/// stays. More than there is room for overlap at the end.
+/// Moves label positions just enough to be `gap` apart within `from..=to`, preserving their order. If they do not all
+/// fit, the first ones end up before `from`.
 pub fn spread(heights: &[i32], gap: i32, (from, to): (i32, i32)) -> Vec<i32> {
     let mut order: Vec<usize> = (0..heights.len()).collect();
     order.sort_by_key(|place| heights[*place]);

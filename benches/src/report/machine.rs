@@ -1,10 +1,10 @@
-//! On what, when and with which build something was measured, and whether anything disturbed it.
+//! Records the machine, time and build of a measurement, and conditions that may have disturbed it.
 
 use std::{fs, process::Command, sync::OnceLock};
 
 use serde::{Deserialize, Serialize};
 
-/// More than this much work beside ours disturbs what is measured.
+/// Load average above which other work is assumed to disturb the results.
 const BUSY: f64 = 0.7;
 
 /// Where and when something was measured.
@@ -12,18 +12,18 @@ const BUSY: f64 = 0.7;
 pub struct Machine {
     /// UTC, to the minute.
     pub when: String,
-    /// As many as this process may use.
+    /// Number of CPUs available to this process.
     pub processors: usize,
-    /// What they call themselves.
+    /// The CPU model name.
     pub model: String,
-    /// Of the whole machine.
+    /// The machine's total RAM.
     pub memory_bytes: u64,
     pub kernel: String,
-    /// The commit that was measured, with `-dirty` if it was not all that was measured; empty outside a repository.
+    /// The measured commit, with `-dirty` for uncommitted changes. Empty outside a repository.
     pub commit: String,
-    /// Built without optimisation: figures mean nothing.
+    /// Whether the build is unoptimized, which makes the results meaningless.
     pub debug_build: bool,
-    /// Of the last minute before anything was measured: later it is our own.
+    /// The one-minute load average before the first measurement added its own load.
     pub load_average: f64,
 }
 
@@ -50,7 +50,7 @@ impl Machine {
         }
     }
 
-    /// What makes its figures worth less; empty if nothing does.
+    /// Returns warnings about conditions that make the results unreliable.
     pub fn doubts(&self) -> Vec<String> {
         let mut doubts = Vec::new();
         if self.debug_build {
@@ -73,7 +73,7 @@ fn commit() -> String {
     output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
 }
 
-/// The load of the minute before this was asked for the first time; 0 where the kernel does not say.
+/// Returns the one-minute load average as of the first call, or 0 if it is unavailable.
 fn load_average() -> f64 {
     static BEFORE: OnceLock<f64> = OnceLock::new();
     *BEFORE.get_or_init(|| {

@@ -1,10 +1,9 @@
-//! The report: all parts in one Markdown file, pictures beside their tables, targets first.
+//! Renders all parts as one Markdown report: the targets first, then each part's charts and tables.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
 use super::{Machine, Part, Table, Target, words};
 
-/// Puts parts together.
 pub fn report(parts: &[Part]) -> String {
     let mut text = String::from("# Forebay, measured\n\n");
     text.push_str(
@@ -33,7 +32,7 @@ pub fn report(parts: &[Part]) -> String {
     text
 }
 
-/// Each with the parts that it is about.
+/// Returns each warning with the names of the parts that it applies to.
 fn doubts(parts: &[Part]) -> BTreeMap<String, Vec<&str>> {
     let mut doubts: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for part in parts {
@@ -88,12 +87,12 @@ fn place(machine: &Machine) -> String {
     )
 }
 
-/// A bar would end the cell.
+/// Escapes pipes and newlines, which would end a table cell.
 fn escaped(text: &str) -> String {
     text.replace('|', "\\|").replace('\n', " ")
 }
 
-/// What a heading is linked by.
+/// Returns the link anchor of a heading.
 fn anchor(title: &str) -> String {
     let kept = title.to_lowercase();
     let kept = kept.chars().filter(|character| character.is_alphanumeric() || matches!(character, ' ' | '-' | '_'));

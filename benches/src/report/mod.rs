@@ -1,7 +1,7 @@
-//! What was measured, as people read it: tables on the terminal, JSON, pictures, and one report that has them all.
+//! Presents results as terminal tables, JSON, SVG charts and one Markdown report.
 //!
-//! Owns the directory of results. Each part is a file of its own there, so that parts can be measured one at a time: the report is made of
-//! whatever parts are there, and says of each when and how it was measured. Never does: measure.
+//! Each part has its own file in the results directory, so parts can be measured separately. The report combines all
+//! parts found there, and states when and how each was measured.
 
 mod chart;
 mod machine;
@@ -27,28 +27,26 @@ pub use self::{
     words::{amount, bytes, rate, ratio, time},
 };
 
-/// A measurement with all that is to be known about it.
+/// One section of the report: a benchmark's results and their context.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Part {
-    /// Its file's name, and what `--only` calls it.
+    /// The file name, and the name for `--only`.
     pub name: String,
-    /// What it is about.
     pub title: String,
-    /// Where and when.
     pub machine: Machine,
-    /// Small files and short runs: nothing to quote.
+    /// Whether the run used small files and short durations, so that its results should not be quoted.
     pub quick: bool,
-    /// How it was measured, and what its figures are not; a paragraph each.
+    /// Paragraphs on the method and its limitations.
     pub how: Vec<String>,
-    /// Limits that Forebay is held to.
+    /// The performance targets and whether they were met.
     pub targets: Vec<Target>,
     pub tables: Vec<Table>,
     pub charts: Vec<Chart>,
-    /// Every figure of every round, for programs.
+    /// The raw results of every round.
     pub figures: serde_json::Value,
 }
 
-/// Figures in rows.
+/// A table of formatted results.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Table {
     pub title: String,
@@ -58,18 +56,18 @@ pub struct Table {
     pub rows: Vec<Vec<String>>,
 }
 
-/// Something that was promised.
+/// A performance target and its result.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Target {
-    /// What, with its limit.
+    /// A description, including the limit.
     pub what: String,
     pub measured: String,
-    /// Whether it is kept; `None` if it could not be measured, and `measured` says why.
+    /// Whether the target was met. If `None`, it could not be measured and `measured` gives the reason.
     pub reached: Option<bool>,
 }
 
 impl Part {
-    /// An empty one, measured now.
+    /// Creates an empty part with the current time and machine.
     pub fn new(name: &str, title: &str, quick: bool) -> Self {
         Self {
             name: name.into(),
@@ -84,10 +82,10 @@ impl Part {
         }
     }
 
-    /// Prints its tables, keeps it in `directory` with its pictures, and makes the report anew.
+    /// Prints the tables, saves the part and its charts in `directory`, and regenerates the report.
     ///
     /// # Errors
-    /// When the directory cannot be written to.
+    /// Fails if the directory cannot be written.
     pub fn publish(&self, directory: &Path) -> Result<()> {
         for table in &self.tables {
             println!("\n{}", table.text());
@@ -118,7 +116,7 @@ impl Table {
         self.rows.push(cells.into_iter().collect());
     }
 
-    /// For a terminal: the first column to the left, figures to the right.
+    /// Formats the table for a terminal, with the first column left-aligned and the others right-aligned.
     pub fn text(&self) -> String {
         let all = || std::iter::once(&self.columns).chain(&self.rows);
         let width = |column: usize| all().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
@@ -135,7 +133,7 @@ impl Table {
 }
 
 impl Target {
-    /// A limit that a figure was compared with.
+    /// Creates a target that was measured.
     pub fn new(what: &str, measured: String, reached: bool) -> Self {
         Self { what: what.into(), measured, reached: Some(reached) }
     }
@@ -153,7 +151,7 @@ impl Target {
     }
 }
 
-/// All parts in a directory, in the order in which they are told. What is no part is left alone.
+/// Reads all parts in a directory, in report order. Other files are ignored.
 fn read_all(directory: &Path) -> Result<Vec<Part>> {
     let mut parts = Vec::new();
     for entry in fs::read_dir(directory)? {
@@ -171,7 +169,7 @@ fn write(path: &Path, text: &str) -> Result<()> {
     fs::write(path, text).with_context(|| format!("writing {}", path.display()))
 }
 
-/// Says on standard error what is being done, with the time since the first that was said.
+/// Prints a progress message to standard error, with the seconds since the first one.
 pub fn progress(what: &str) {
     static BEGAN: OnceLock<Instant> = OnceLock::new();
     eprintln!("[{:4} s] {what}", BEGAN.get_or_init(Instant::now).elapsed().as_secs());

@@ -1,4 +1,4 @@
-//! Names of the report's parts, in the order in which they are told.
+//! The names of the report's parts, in report order.
 
 use clap::ValueEnum;
 
@@ -28,7 +28,7 @@ pub enum Name {
 }
 
 impl Name {
-    /// In the order in which they are measured and told.
+    /// All parts, in the order in which they are measured and reported.
     pub const ALL: [Self; 10] = [
         Self::Compare,
         Self::Cold,
@@ -41,9 +41,9 @@ impl Name {
         Self::Entries,
         Self::Published,
     ];
-    /// Beside others.
+    /// The comparisons with other servers.
     pub const COMPARE: [Self; 3] = [Self::Compare, Self::Cold, Self::Failover];
-    /// More of everything.
+    /// The scaling benchmarks.
     pub const SCALE: [Self; 6] =
         [Self::Latency, Self::Connections, Self::Clients, Self::Cores, Self::Nodes, Self::Entries];
 }

@@ -1,7 +1,7 @@
-//! Draws a [`Chart`] as SVG that reads well on light and on dark pages.
+//! Draws a [`Chart`] as SVG for both light and dark pages.
 //!
-//! Owns sizes and colours. Each colour is drawn as it is on light paper; a style sheet in the picture gives each its counterpart for readers
-//! who prefer dark pages, paper included, so it is readable wherever it is shown.
+//! Everything is drawn in the light theme. An embedded style sheet maps each colour, including the background, to its
+//! dark counterpart when the reader prefers that.
 
 use std::ops::Range;
 
@@ -34,7 +34,7 @@ const TEXT: f64 = 12.5;
 /// Height of a line of text.
 const LEADING: i32 = 14;
 
-/// A colour on light paper, and its counterpart on dark.
+/// A light-theme colour and its dark-theme counterpart.
 #[derive(Clone, Copy)]
 struct Ink(RGBColor, &'static str);
 
@@ -55,14 +55,14 @@ fn ink(hue: Hue) -> Ink {
     }
 }
 
-/// The picture.
+/// Renders a chart as SVG.
 ///
 /// # Errors
-/// When it cannot be drawn, which would be a fault here.
+/// Fails if drawing fails, which indicates a bug.
 pub fn svg(chart: &Chart) -> Result<String> {
     let columns = chart.columns.clamp(1, chart.panels.len().max(1));
     let heights: Vec<i32> = chart.panels.chunks(columns).map(|row| row.iter().map(height).max().unwrap_or(0)).collect();
-    // Letters of the title are larger and bold.
+    // The title's font is larger and bold.
     let title = width_of(&chart.title) * 7 / 5 + 2 * MARGIN;
     let width = title.max(columns as i32 * (PANEL_WIDTH + MARGIN) + MARGIN);
     let all = heights.iter().map(|height| height + MARGIN).sum::<i32>() + TITLE + MARGIN;
@@ -99,14 +99,14 @@ fn height(panel: &Panel) -> i32 {
     }
 }
 
-/// About as wide as a text is, in whatever plain font the reader has.
+/// Estimates the width of a text in a generic sans-serif font.
 fn width_of(text: &str) -> i32 {
     (text.chars().count() as f64 * TEXT * 0.56).ceil() as i32
 }
 
 fn write(area: &Area<'_>, text: &str, at: (i32, i32), (size, ink, bold): (f64, Ink, bool), side: HPos) -> Drawn {
     let style = if bold { FontStyle::Bold } else { FontStyle::Normal };
-    // The library makes letters smaller by this much.
+    // plotters divides font sizes by 1.24.
     let font = ("sans-serif", size * 1.24, style).into_font();
     let style = TextStyle::from(font).color(&ink.0).pos(Pos::new(side, VPos::Center));
     Ok(area.draw_text(text, &style, at)?)
@@ -133,7 +133,7 @@ fn draw_bars(bars: &Bars, root: &Area<'_>, (left, top): (i32, i32)) -> Drawn {
     Ok(())
 }
 
-/// An axis of equal steps with marks where we want them.
+/// A linear axis with explicit tick marks.
 struct Marked {
     range: Range<f64>,
     marks: Vec<f64>,
@@ -157,7 +157,7 @@ impl Ranged for Marked {
     }
 }
 
-/// A label that wants to be at a height.
+/// A line's label and its preferred vertical position.
 struct EndLabel<'text> {
     height: i32,
     text: &'text str,
@@ -229,7 +229,7 @@ fn draw_lines(lines: &Lines, root: &Area<'_>, (left, top): (i32, i32)) -> Drawn 
     Ok(())
 }
 
-/// Adds a name for readers who do not see the picture, and the colours for dark pages.
+/// Adds an accessible title and the dark-theme style sheet.
 fn themed(svg: &str, title: &str) -> String {
     let hex = |RGBColor(red, green, blue): RGBColor| format!("#{red:02X}{green:02X}{blue:02X}");
     let inks = [PAPER, WORDS, QUIET, GRID].into_iter().chain(HUES.map(ink));
@@ -259,7 +259,7 @@ mod tests {
         Chart { name: "test".into(), title: "a < b".into(), columns: 2, panels }
     }
 
-    /// All texts of a picture, and the heights and widths that rectangles have. Fails if it is not well-formed.
+    /// Parses an SVG and returns its texts and the width and height of each rectangle. Panics if it is malformed.
     fn read(svg: &str) -> (Vec<String>, Vec<(i32, i32)>) {
         let mut reader = quick_xml::Reader::from_str(svg);
         let (mut texts, mut rectangles) = (Vec::new(), Vec::new());

@@ -1,9 +1,9 @@
-//! Figures in words: as many digits as mean something, and the unit that suits.
+//! Formats numbers with three significant digits and a suitable unit.
 
-/// So many digits mean something.
+/// Number of significant digits.
 const DIGITS: i32 = 3;
 
-/// Rounded to three digits; thousands are told apart by commas.
+/// Formats a number with three significant digits and thousands separators.
 pub fn amount(value: f64) -> String {
     if !value.is_finite() {
         return "–".into();
@@ -11,7 +11,7 @@ pub fn amount(value: f64) -> String {
     if value == 0.0 {
         return "0".into();
     }
-    // Rounded first: 9.999 has as many digits before the point as 10.0.
+    // Round first, because 9.999 becomes 10.0 and gains a digit before the point.
     let value: f64 = format!("{value:.*e}", DIGITS as usize - 1).parse().unwrap_or(value);
     let after_point = DIGITS - 1 - value.abs().log10().floor() as i32;
     if after_point > 0 {
@@ -24,7 +24,7 @@ pub fn amount(value: f64) -> String {
     format!("{sign}{}", groups.join(","))
 }
 
-/// For the marks of an axis, which are round.
+/// Formats a round number compactly, for an axis tick.
 pub fn short(value: f64) -> String {
     let (size, unit) = match value.abs() * 1.0005 {
         1e9.. => (1e9, "G"),
@@ -32,7 +32,7 @@ pub fn short(value: f64) -> String {
         1e4.. => (1e3, "k"),
         _ => (1.0, ""),
     };
-    // Rounded, since marks are made by steps that are not exact.
+    // Round away the floating-point error in tick values.
     let digits = format!("{:.6}", value / size);
     format!("{}{unit}", digits.trim_end_matches('0').trim_end_matches('.'))
 }
@@ -43,23 +43,23 @@ fn scaled(value: f64, units: &[(f64, &str)]) -> String {
     format!("{} {unit}", amount(value / size))
 }
 
-/// Bytes a second, in units of 1,000.
+/// Formats bytes per second in decimal units.
 pub fn rate(bytes_per_s: f64) -> String {
     scaled(bytes_per_s, &[(1e9, "GB/s"), (1e6, "MB/s"), (1e3, "kB/s")])
 }
 
-/// Bytes, in units of 1,024.
+/// Formats bytes in binary units.
 pub fn bytes(count: f64) -> String {
     let kib = 1024.0;
     scaled(count, &[(kib * kib * kib, "GiB"), (kib * kib, "MiB"), (kib, "KiB"), (1.0, "bytes")])
 }
 
-/// A span of time in seconds.
+/// Formats a duration given in seconds.
 pub fn time(seconds: f64) -> String {
     scaled(seconds, &[(1.0, "s"), (1e-3, "ms"), (1e-6, "µs"), (1e-9, "ns")])
 }
 
-/// One thing over another.
+/// Formats a ratio.
 pub fn ratio(value: f64) -> String {
     if value.is_finite() { format!("{}×", amount(value)) } else { "–".into() }
 }

@@ -1,4 +1,4 @@
-//! More and more light clients at three nodes: what all get together, and whether each gets its share.
+//! Measures total throughput and fairness as the number of clients on three nodes grows.
 
 use std::time::Duration;
 
@@ -15,9 +15,10 @@ use crate::{
 };
 
 const FILE_BYTES: u64 = 16 << 20;
-/// Reads of each client from which on shares say something: by chance alone the largest of 500 is then about 1.15 times the mean at most.
+/// Reads per client needed to assess fairness. Chance alone then puts the largest of 500 shares at no more than about
+/// 1.15 times the mean.
 const ENOUGH: u64 = 400;
-/// The largest share over the mean, with all clients at work.
+/// Target for the largest share divided by the mean, with all clients active.
 const UNFAIR_MAX: f64 = 1.2;
 
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -27,7 +28,7 @@ struct Step {
     per_second: f64,
     /// The largest share over the mean.
     unfairness: f64,
-    /// The node whose clients have most, over the mean node.
+    /// The highest per-node mean share, divided by the mean over nodes.
     between_nodes: f64,
     /// The largest share over the mean of its own node's clients.
     within_nodes: f64,
@@ -36,10 +37,10 @@ struct Step {
     generator_busy: f64,
 }
 
-/// Measures up to 500 clients, or with `only_most` those alone.
+/// Measures 1 to 500 clients, or only 500 if `only_most`.
 ///
 /// # Errors
-/// When a node does not start, or fails an operation.
+/// Fails if a node does not start or an operation fails.
 pub fn run(quick: bool, only_most: bool) -> Result<Part> {
     let mut part = Part::new("clients", "More clients at three nodes", quick);
     let (counts, time): (&[usize], _) = match (quick, only_most) {
@@ -59,12 +60,12 @@ pub fn run(quick: bool, only_most: bool) -> Result<Part> {
         ..Plan::new(fleet.nodes[0].address, path(), Kind::RandomRead, time)
     };
     let mut crowd = Crowd::gather(&plan)?;
-    // Until every node has the file.
+    // Warm every node's cache.
     crowd.run(most, Duration::from_secs(1), None)?;
     let mut steps = Vec::new();
     for clients in counts {
         progress(&format!("clients: {clients} at work"));
-        // What happens when they begin is not what is measured.
+        // Exclude the start-up transient.
         let first = crowd.run(*clients, time / 10, None)?;
         let outcome = crowd.run(*clients, long_enough(&first, *clients, time), None)?;
         let (tally, seconds) = (&outcome.tally, outcome.tally.elapsed.as_secs_f64());
@@ -89,7 +90,7 @@ pub fn run(quick: bool, only_most: bool) -> Result<Part> {
     Ok(part)
 }
 
-/// As long as it takes until chance alone makes no share much larger than another, within limits.
+/// Returns the duration that gives each client [`ENOUGH`] reads, limited to between one and five times `time`.
 fn long_enough(first: &Outcome, clients: usize, time: Duration) -> Duration {
     let per_second = first.tally.units as f64 / first.tally.elapsed.as_secs_f64();
     let needed = (clients as u64 * ENOUGH) as f64 * 1.1 / per_second.max(1.0);

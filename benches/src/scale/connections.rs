@@ -1,4 +1,4 @@
-//! One client with more and more connections, as Linux has them with `nconnect`: all at one node, or each at another.
+//! Measures one client with a growing number of connections (`nconnect`), to one node or spread across three.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -15,12 +15,12 @@ use crate::{
 
 const FILE_BYTES: u64 = 128 << 20;
 
-/// Rates with so many connections, in bytes/s.
+/// The rates for one number of connections, in bytes/s.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Step {
     pub connections: u32,
     pub one_node: f64,
-    /// Each at another of three.
+    /// The rate with connections spread across three nodes.
     pub three_nodes: f64,
     /// Plain TCP.
     pub loopback: f64,
@@ -29,7 +29,7 @@ pub struct Step {
 /// Measures 1 to 32 connections.
 ///
 /// # Errors
-/// When a node does not start or fails an operation.
+/// Fails if a node does not start or an operation fails.
 pub fn run(quick: bool) -> Result<Part> {
     let mut part = Part::new("connections", "More connections of one client", quick);
     let (counts, time): (&[u32], _) =
@@ -100,7 +100,7 @@ pub fn sweep(counts: &[u32], time: Duration, file_bytes: u64) -> Result<Vec<Step
         };
         anyhow::Ok(load::run(&plan)?.bytes_per_s)
     };
-    // Every node has it all before anything is measured.
+    // Warm every node's cache first.
     for node in &fleet.nodes {
         load::once(&Plan::new(node.address, path(), Kind::SequentialRead, time))?;
     }

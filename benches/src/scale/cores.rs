@@ -1,6 +1,6 @@
-//! One node on more and more processors, with 500 clients: what they get together, and what an operation costs.
+//! Measures throughput and CPU time per operation for one node with 500 clients, on a growing number of CPUs.
 //!
-//! What processors share (locks, counters) shows as more processor time for each operation, also where the generator leaves the node no room to be faster.
+//! Contention on locks and counters shows as more CPU time per operation, even when the generator limits throughput.
 
 use std::time::Duration;
 
@@ -19,24 +19,24 @@ use crate::{
 };
 
 const WORKS: [(Kind, Hue); 2] = [(Kind::Getattr, Hue::Forebay), (Kind::RandomRead, Hue::ForebayThird)];
-/// Calls under way for each client: with fewer the generator does as much as the node.
+/// Calls in flight per client. With fewer, the generator needs as much CPU as the node.
 const DEPTH: u32 = 8;
 
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Step {
     work: &'static str,
     processors: usize,
-    /// Threads of the generator with a processor of their own; 0: one that shares the node's.
+    /// Generator threads with a dedicated CPU. If 0, one thread shares the node's CPUs.
     generators: usize,
     per_second: f64,
-    /// The node's processor time for an operation.
+    /// The node's CPU time per operation.
     node_us: f64,
 }
 
-/// Measures with 1, 2, 4 … processors, and with all.
+/// Measures with 1, 2, 4 … CPUs, and with all.
 ///
 /// # Errors
-/// When a node does not start, or fails an operation.
+/// Fails if a node does not start or an operation fails.
 pub fn run(quick: bool) -> Result<Part> {
     let mut part = Part::new("cores", "More processors for one node", quick);
     let (clients, rounds, time) =
@@ -55,7 +55,7 @@ pub fn run(quick: bool) -> Result<Part> {
             let plan = Plan::new(node.address, path_of(work), work, time);
             let plan = Plan { connections: clients, depth: Some(DEPTH), verify: false, ..plan };
             let mut crowds = Crowd::gather(&plan)?.split(generators.max(1));
-            // Until the node has it all.
+            // Warm the cache.
             measure(&node, &mut crowds, time)?;
             let rounds = (0..rounds).map(|_| measure(&node, &mut crowds, time)).collect::<Result<Vec<_>>>()?;
             crowds.into_iter().try_for_each(Crowd::disperse)?;
@@ -76,7 +76,7 @@ fn counts(all: usize) -> impl Iterator<Item = usize> {
     (0..).map(|power| 1 << power).take_while(move |count| *count < all).chain([all])
 }
 
-/// Operations a second, and microseconds of the node for each.
+/// Returns operations per second, and the node's CPU microseconds per operation.
 fn measure(node: &Server, crowds: &mut [Crowd], time: Duration) -> Result<[f64; 2]> {
     let before = process_cpu(node.pid())?;
     let done = std::thread::scope(|scope| {

@@ -1,7 +1,7 @@
-//! More and more files that a node knows: memory for what it knows of each, and the time to find one.
+//! Measures metadata memory per file and lookup time as the number of cached files grows.
 //!
-//! It is the node's own code in a process of its own, in front of a source that makes files up. What is known comes in as it does when a client lists
-//! everything (`ls -lR`): through the cached source's READDIR, 128 KiB a call. So it is all there that then is there: records, names, listings.
+//! The node's cache code runs in a separate process in front of a synthetic source. The cache is filled as by `ls -lR`,
+//! through READDIR calls of 128 KiB, so it holds attribute records, dentries and directory pages.
 
 use std::{fs, ops::ControlFlow, process::Command, sync::Arc, time::Duration, time::Instant};
 
@@ -21,45 +21,45 @@ use crate::{
     report::{Axis, Chart, Hue, Line, Lines, Panel, Part, Table, Target, amount, bytes, progress, time},
 };
 
-/// What a file's metadata may take.
+/// Target for metadata bytes per file.
 const BYTES_MAX: f64 = 600.0;
-/// So many files must be usable.
+/// Target for the number of files cached at once.
 const FILES_MAX: u64 = 10_000_000;
-/// Of names that are asked for, the share that must be known.
+/// Target for the lookup hit rate.
 const USABLE_MIN: f64 = 0.999;
-/// Names that are looked up.
+/// Number of lookups per measurement.
 const LOOKUPS: u64 = 200_000;
-/// What a client that lists asks for at a time.
+/// Size of a READDIR reply.
 const CALL: usize = 128 << 10;
-/// What a node is told to keep for a file: a tenth more than it counts, since its table is made of parts that do not fill evenly.
+/// Metadata budget per file. It is a tenth above the accounted size, because the table's shards fill unevenly.
 const OPTION_BYTES: u64 = 660;
-/// So many files may fit into memory that the process had before.
+/// Up to this many files may fit in memory that was already resident.
 const FEW: u64 = 1000;
-/// Room that must be left on the machine.
+/// Safety factor when checking that the machine has enough free memory.
 const SPARE: f64 = 1.15;
 
-/// What one process found.
+/// The results for one number of files.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Found {
     files: u64,
-    /// Resident memory, less that of the process before it knew any file, for each file. `None`: so few that what the process had was enough.
+    /// Growth of resident memory per file, or `None` if there were too few files to cause any.
     bytes_each: Option<f64>,
-    /// Of that, the record alone.
+    /// Size of the per-file record alone.
     record_bytes: usize,
     /// Seconds to list everything.
     listing_s: f64,
-    /// Seconds of a LOOKUP that is answered from what is known.
+    /// Seconds per LOOKUP served from the cache.
     lookup_s: f64,
-    /// The same while all processors look names up.
+    /// Seconds per LOOKUP while all CPUs perform lookups.
     lookup_on_all_s: f64,
-    /// Share of names that were asked for and known.
+    /// The lookup hit rate.
     usable: f64,
 }
 
-/// Measures 1,000 to 10,000,000 files, or with `only_most` those alone.
+/// Measures 1,000 to 10,000,000 files, or only 100,000 and 10,000,000 if `only_most`.
 ///
 /// # Errors
-/// When a process fails.
+/// Fails if a measuring process fails.
 pub fn run(quick: bool, only_most: bool) -> Result<Part> {
     let mut part = Part::new("entries", "More files that a node knows", quick);
     let counts: &[u64] = match (quick, only_most) {
@@ -85,7 +85,7 @@ pub fn run(quick: bool, only_most: bool) -> Result<Part> {
     Ok(part)
 }
 
-/// Memory that this machine could still give.
+/// Returns the machine's available memory in bytes.
 fn available() -> Result<f64> {
     let text = fs::read_to_string("/proc/meminfo")?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemAvailable:")).context("no MemAvailable")?;
@@ -93,7 +93,7 @@ fn available() -> Result<f64> {
     Ok(kib * 1024.0)
 }
 
-/// A process of its own has no memory that was used for something before.
+/// Measures in a new process, so that no previously freed memory is reused.
 fn in_a_process(files: u64) -> Result<Found> {
     let home = Scratch::new(&std::env::temp_dir())?;
     let mut command = Command::new(std::env::current_exe().context("finding this program")?);
@@ -108,14 +108,14 @@ fn in_a_process(files: u64) -> Result<Found> {
     }
 }
 
-/// The process: lists all files, looks some up, prints what that took.
+/// Runs the measuring process, which lists all files, looks some up, and prints the results as JSON.
 ///
 /// # Errors
-/// When the cache fails, which would be a fault in it.
+/// Fails if the cache returns an error, which indicates a bug.
 pub fn process(files: u64) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     println!("{}", serde_json::to_string(&runtime.block_on(know(files))?)?);
-    // What is known is not taken apart again: the process ends.
+    // Exit without running destructors.
     std::process::exit(0);
 }
 
@@ -123,7 +123,7 @@ async fn know(files: u64) -> Result<Found> {
     let directories = files.div_ceil(FILES);
     let (cached, root) = empty(directories + 1).await?;
     list(&cached, &root).await?;
-    // One directory more: code, tables and pools that the first files bring in are no file's.
+    // List an extra directory before the baseline, so that one-time allocations are excluded.
     list(&cached, &directory(&cached, &root, directories).await?).await?;
     let own = std::process::id();
     let (before, began) = (resident_bytes(own)?, Instant::now());
@@ -151,10 +151,10 @@ async fn know(files: u64) -> Result<Found> {
     })
 }
 
-/// A cached source that knows nothing yet of so many directories, and its root.
+/// Creates an empty cache of a synthetic source with this many directories. Returns it and its root.
 async fn empty(directories: u64) -> Result<(Arc<CachedSource>, Arc<CachedFile>)> {
     let hour = Duration::from_secs(3600);
-    // As with `actimeo=1h`: none may get old while the others come in.
+    // As with `actimeo=1h`, so that no entry expires while the cache fills.
     let policy = Policy {
         acregmin: hour,
         acregmax: hour,
@@ -171,7 +171,7 @@ async fn empty(directories: u64) -> Result<(Arc<CachedSource>, Arc<CachedFile>)>
     Ok((cached, root))
 }
 
-/// A directory by its name, as a client comes to it.
+/// Looks up a directory by name, as a client would.
 async fn directory(cached: &Arc<CachedSource>, root: &Arc<CachedFile>, number: u64) -> Result<Arc<CachedFile>> {
     cached.lookup(&user(), root, directory_name(number).as_bytes()).await.map_err(failed)
 }
@@ -180,14 +180,14 @@ fn failed(error: SourceError) -> anyhow::Error {
     anyhow!("the cached source: {error}")
 }
 
-/// Lists a directory as a client does, with attributes; how many entries it has.
+/// Lists a directory with attributes, as a client would, and returns the number of entries.
 async fn list(cached: &Arc<CachedSource>, directory: &Arc<CachedFile>) -> Result<u64> {
     let (mut cookie, mut count) = (0, 0);
     loop {
         let from = cookie;
         let mut room = CALL;
         let mut take = |entry: forebay_node::source::DirectoryEntry<forebay_node::source::File>| {
-            // What an entry takes in the reply, about.
+            // The approximate size of an entry in the reply.
             room = room.saturating_sub(200 + entry.name.len());
             if room == 0 {
                 return ControlFlow::Break(());
@@ -203,7 +203,7 @@ async fn list(cached: &Arc<CachedSource>, directory: &Arc<CachedFile>) -> Result
     }
 }
 
-/// Seconds for each name on the slowest processor, while all look up names of their own.
+/// Runs lookups on all CPUs concurrently, and returns the slowest thread's seconds per lookup.
 fn look_up_on_all(cached: &Arc<CachedSource>, directories: &[Arc<CachedFile>]) -> Result<f64> {
     let processors = std::thread::available_parallelism()?.get() as u64;
     std::thread::scope(|scope| {
@@ -214,11 +214,11 @@ fn look_up_on_all(cached: &Arc<CachedSource>, directories: &[Arc<CachedFile>]) -
     })
 }
 
-/// Looks up names everywhere in the tree, from the `first` step of a walk on: the share that was known, and seconds for each.
+/// Looks up a pseudo-random sequence of names, starting at step `first`. Returns the hit rate and seconds per lookup.
 fn look_up(cached: &Arc<CachedSource>, directories: &[Arc<CachedFile>], first: u64) -> (f64, f64) {
     let who = user();
     let names: Vec<String> = (0..FILES).map(file_name).collect();
-    // A walk that comes by every directory and every name, and never stays near where it was.
+    // Scatter the lookups across all directories and names, to avoid locality.
     let place = |step: u64| {
         let scattered = step.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         (&directories[(scattered >> 20) as usize % directories.len()], &names[(scattered >> 44) as usize % names.len()])

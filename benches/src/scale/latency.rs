@@ -1,10 +1,10 @@
-//! How long cached reads take the busier a node is.
+//! Measures the latency of cached reads as a node's load grows.
 //!
-//! Reads fall due by a schedule, whatever the node does, and their time counts from the moment they were due: a node that stalls is charged with
-//! all that should have been sent meanwhile, not only with the one read that it held up.
+//! The load is open-loop, and latency counts from each read's due time. A stall is therefore charged to every read that
+//! was due during it, not only to the one in flight.
 //!
-//! A machine does other things too, and is not equally fast all the time. So the peak is measured anew before each measurement that is judged, and a server that
-//! does nothing but answer is asked in the same way: what that cannot do, no server can here.
+//! The machine's speed varies, so the peak rate is measured again before each round that is checked against the target.
+//! An echo server under the same load shows the best that any server can do here.
 
 use std::{path::Path, time::Duration};
 
@@ -29,18 +29,18 @@ use crate::{
 const FILE_BYTES: u64 = 64 << 20;
 const CONNECTIONS: u32 = 8;
 const DEPTH: u32 = 8;
-/// A READ of 4 KiB in its compound, about, and the reply.
+/// Approximate size of a COMPOUND with a 4 KiB READ. `ANSWERED_BYTES` is that of its reply.
 const ASKED_BYTES: usize = 200;
 const ANSWERED_BYTES: usize = 4096 + 150;
-/// Of the peak: where the target is.
+/// The fraction of the peak rate at which the target applies.
 const TARGET_LOAD: f64 = 0.7;
-/// The time of the slowest hundredth over the median.
+/// Target for p99 divided by p50.
 const SPREAD_MAX: f64 = 3.0;
-/// Or that time over the same of a server that only answers.
+/// Alternative target: p99 divided by the echo server's p99.
 const OVER_ECHO_MAX: f64 = 1.2;
-/// Share of reads that may find all slots waiting for the node.
+/// Maximum fraction of reads that may find all slots busy.
 const HELD_UP_MAX: f64 = 0.01;
-/// Of a time, the share that may be the generator's own delay.
+/// Maximum fraction of a latency that may be the generator's own lag.
 const LATE_MAX: f64 = 0.5;
 /// Measurements at the target's load.
 const ROUNDS: usize = 5;
@@ -54,24 +54,24 @@ enum Whom {
 
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Step {
-    /// Whether a node was asked, or the server that only answers.
+    /// Whether the node or the echo server was measured.
     whom: Whom,
     load: f64,
     random: bool,
     per_second: f64,
     p50_us: f64,
     p99_us: f64,
-    /// Of the generator itself: between due and sent.
+    /// The generator's own lag between due time and sending.
     late_p50_us: f64,
     late_p99_us: f64,
-    /// Share of reads that could not be sent when they were due, since others had not been answered.
+    /// Fraction of reads that were delayed because all slots were busy.
     held_up: f64,
 }
 
-/// Finds the peak, then measures below it.
+/// Finds the peak rate, then measures at fractions of it.
 ///
 /// # Errors
-/// When a node does not start, or fails an operation.
+/// Fails if a node does not start or an operation fails.
 pub fn run(quick: bool, only_target: bool) -> Result<Part> {
     let mut part = Part::new("latency", "How long cached reads take the busier a node is", quick);
     let tree = Scratch::new(Path::new("/dev/shm"))?;
@@ -120,7 +120,7 @@ pub fn run(quick: bool, only_target: bool) -> Result<Part> {
     Ok(part)
 }
 
-/// Measurements at the target's load, in turns.
+/// The interleaved measurements at the target load.
 #[derive(Debug, Default, Serialize)]
 struct Rounds {
     even: Vec<Step>,
@@ -165,14 +165,14 @@ fn node_step(load: f64, rhythm: Rhythm, outcome: &Outcome) -> Step {
     }
 }
 
-/// The round whose spread is the middle one.
+/// Returns the round with the median ratio of p99 to p50.
 fn middle(rounds: &[Step]) -> Option<Step> {
     let mut sorted = rounds.to_vec();
     sorted.sort_by(|a, b| spread(a).total_cmp(&spread(b)));
     sorted.get(sorted.len() / 2).copied()
 }
 
-/// The least spread of them.
+/// Returns the lowest ratio of p99 to p50.
 fn calmest(rounds: &[Step]) -> f64 {
     rounds.iter().map(spread).fold(f64::INFINITY, f64::min)
 }
@@ -181,9 +181,10 @@ fn spread(step: &Step) -> f64 {
     step.p99_us / step.p50_us
 }
 
-/// Whether the target is reached; `None` if this cannot be told: the generator itself was so late, or the server that only answers does no better.
+/// Returns whether the target is met, or `None` if the result is inconclusive because the generator lagged too much or
+/// the echo server also misses it.
 ///
-/// The generator's delay makes p50 grow, which makes the spread look good, and p99, which makes it look bad.
+/// Generator lag inflates p50, which improves the ratio, and p99, which worsens it.
 fn verdict(step: &Step, echo: &Step) -> Option<bool> {
     if step.p99_us <= echo.p99_us * OVER_ECHO_MAX && step.held_up < HELD_UP_MAX {
         return Some(true);

@@ -1,4 +1,4 @@
-//! How Forebay does with more of everything: load, connections, clients, processors, nodes, files.
+//! Scaling benchmarks for load, connections, clients, CPUs, nodes and files.
 
 pub mod clients;
 pub mod connections;
@@ -18,9 +18,9 @@ use crate::{
     tree::write_file,
 };
 
-/// The file that is read; all of it fits every cache.
+/// Name of the test file, which fits in every node's cache.
 const FILE: &str = "file";
-/// Memory of each node for data.
+/// Each node's RAM cache size.
 const RAM: u64 = 512 << 20;
 
 /// A cluster in front of a Forebay that has one file.
@@ -35,7 +35,7 @@ impl Fleet {
     fn start(nodes: usize, file_bytes: u64) -> Result<Self> {
         let tree = Scratch::new(Path::new("/dev/shm"))?;
         write_file(&tree.path().join(FILE), file_bytes)?;
-        // The source's clock must have moved on before what it says of its files can be told from later changes.
+        // Wait until the file's version is stable.
         std::thread::sleep(Duration::from_millis(2500));
         let source = Server::forebay(tree.path())?;
         let nodes = Server::cluster(&ClusterSetup::new(source.address), &vec![RAM; nodes])?;

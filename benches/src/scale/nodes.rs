@@ -1,4 +1,4 @@
-//! More and more nodes in front of one source: what the source is asked for, and what an operation costs.
+//! Measures source traffic and CPU time per read as the number of nodes grows.
 
 use std::time::Duration;
 
@@ -16,24 +16,24 @@ use crate::{
 };
 
 const FILE_BYTES: u64 = 64 << 20;
-/// As many in each step: what changes is the number of nodes.
+/// Number of clients, which is the same for every cluster size.
 const CLIENTS: u32 = 12;
 const DEPTH: u32 = 4;
 
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Step {
     nodes: usize,
-    /// Bytes that left the source, over those that are different, when every node's clients had read everything.
+    /// Bytes read from the source divided by the file size, after reading the file at every node.
     source: f64,
     per_second: f64,
-    /// Processor seconds of all nodes for 100,000 reads.
+    /// CPU seconds of all nodes per 100,000 reads.
     cpu: f64,
 }
 
 /// Measures 1 to 6 nodes.
 ///
 /// # Errors
-/// When a node does not start, or fails an operation.
+/// Fails if a node does not start or an operation fails.
 pub fn run(quick: bool) -> Result<Part> {
     let mut part = Part::new("nodes", "More nodes", quick);
     let (counts, bytes, time): (&[usize], _, _) = if quick {

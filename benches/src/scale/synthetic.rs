@@ -1,6 +1,6 @@
-//! A source whose files exist only as numbers: as many as wanted, in directories of a thousand, without a disk or memory for them.
+//! A source that computes any number of files from their indices, a thousand per directory, without storing them.
 //!
-//! It answers what a client asks who lists everything and looks up names. Nothing can be read or changed.
+//! It supports listings, lookups and attributes, but no reads or mutations.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -8,26 +8,26 @@ use forebay_node::source::{
     AccessMask, Credentials, FileAttributes, FileKind, NewObject, ObjectId, SetAttributes, SourceError, SourceFsid,
     SourceHandle, SpaceAttributes, Time,
     remote::{
-        AttributeSource, Changed, Committed, DataRead, DirectoryChange, Health, Made, OnBehalf, Page, PageEntry, Place,
-        RemoteSource, Seen, SeenObject, Want, Written,
+        AttributeSource, Committed, CreateResult, DataRead, DirectoryChange, Health, LookupOptions, LookupResult,
+        LookupTarget, ObjectInfo, Page, PageEntry, RemoteSource, RequestContext, WccData, Written,
     },
 };
 
-/// Files of a directory.
+/// Files per directory.
 pub const FILES: u64 = 1000;
-/// As long as handles of Linux' own server with a common file system.
+/// Typical filehandle length of the Linux NFS server.
 const HANDLE: usize = 28;
-/// What an entry takes in a READDIR, about.
+/// Approximate size of a READDIR entry.
 const ENTRY: u32 = 256;
-/// Cookies below belong to `.` and `..`.
+/// Lower cookies are reserved for `.` and `..`.
 const FIRST_COOKIE: u64 = 3;
 
 type Answer<T> = Result<T, SourceError>;
 
-/// The source: so many directories.
+/// The synthetic source.
 #[derive(Debug)]
 pub struct Synthetic {
-    /// Directories under its root.
+    /// Number of directories in the root.
     pub directories: u64,
 }
 
@@ -101,9 +101,9 @@ impl Object {
         }
     }
 
-    fn seen(self) -> SeenObject {
+    fn seen(self) -> ObjectInfo {
         let access = Some(AccessMask { read: true, write: true, execute: true });
-        SeenObject {
+        ObjectInfo {
             id: self.id(),
             attributes: self.attributes(),
             access,
@@ -125,15 +125,15 @@ impl Synthetic {
         Ok(found)
     }
 
-    fn look_at(&self, place: &Place) -> Answer<Seen> {
+    fn look_at(&self, place: &LookupTarget) -> Answer<LookupResult> {
         let (directory, object) = match place {
-            Place::Object(id) => (None, Object::of(id)?),
-            Place::Name(id, name) => {
+            LookupTarget::Object(id) => (None, Object::of(id)?),
+            LookupTarget::Name(id, name) => {
                 let directory = Object::of(id)?;
                 (Some(directory.attributes()), self.named(directory, name)?)
             }
         };
-        Ok(Seen { directory, directory_from: AttributeSource::Source, object: Ok(object.seen()) })
+        Ok(LookupResult { directory, directory_from: AttributeSource::Source, object: Ok(object.seen()) })
     }
 }
 
@@ -145,23 +145,40 @@ impl RemoteSource for Synthetic {
         Health::Up
     }
 
-    async fn root(&self, _: &OnBehalf) -> Answer<SeenObject> {
+    async fn root(&self, _: &RequestContext) -> Answer<ObjectInfo> {
         Ok(Object::Root.seen())
     }
 
-    async fn lookup_attributes(&self, _: &OnBehalf, place: &Place, _: Want) -> Answer<Seen> {
+    async fn lookup_attributes(
+        &self,
+        _: &RequestContext,
+        place: &LookupTarget,
+        _: LookupOptions,
+    ) -> Answer<LookupResult> {
         self.look_at(place)
     }
 
-    async fn lookup_attributes_many(&self, _: &OnBehalf, places: &[Place], _: Want) -> Answer<Vec<Answer<Seen>>> {
+    async fn lookup_attributes_many(
+        &self,
+        _: &RequestContext,
+        places: &[LookupTarget],
+        _: LookupOptions,
+    ) -> Answer<Vec<Answer<LookupResult>>> {
         Ok(places.iter().map(|place| self.look_at(place)).collect())
     }
 
-    async fn parent(&self, _: &OnBehalf, _: &ObjectId) -> Answer<SeenObject> {
+    async fn parent(&self, _: &RequestContext, _: &ObjectId) -> Answer<ObjectInfo> {
         Ok(Object::Root.seen())
     }
 
-    async fn read_directory(&self, _: &OnBehalf, dir: &ObjectId, cookie: u64, _: u64, bytes: u32) -> Answer<Page> {
+    async fn read_directory(
+        &self,
+        _: &RequestContext,
+        dir: &ObjectId,
+        cookie: u64,
+        _: u64,
+        bytes: u32,
+    ) -> Answer<Page> {
         let dir = Object::of(dir)?;
         let count = if dir == Object::Root { self.directories } else { FILES };
         let from = cookie.saturating_sub(FIRST_COOKIE - 1);
@@ -183,49 +200,63 @@ impl RemoteSource for Synthetic {
         })
     }
 
-    async fn space(&self, _: &OnBehalf, _: &ObjectId) -> Answer<SpaceAttributes> {
+    async fn space(&self, _: &RequestContext, _: &ObjectId) -> Answer<SpaceAttributes> {
         Err(SourceError::UNSUPPORTED)
     }
 
-    async fn read(&self, _: &OnBehalf, _: &ObjectId, _: u64, _: u32) -> Answer<DataRead> {
+    async fn read(&self, _: &RequestContext, _: &ObjectId, _: u64, _: u32) -> Answer<DataRead> {
         Err(SourceError::UNSUPPORTED)
     }
 
-    async fn read_link(&self, _: &OnBehalf, _: &ObjectId) -> Answer<Bytes> {
+    async fn read_link(&self, _: &RequestContext, _: &ObjectId) -> Answer<Bytes> {
         Err(SourceError::UNSUPPORTED)
     }
 
-    async fn write(&self, _: &OnBehalf, _: &ObjectId, _: u64, _: Bytes, _: bool) -> Answer<Written> {
+    async fn write(&self, _: &RequestContext, _: &ObjectId, _: u64, _: Bytes, _: bool) -> Answer<Written> {
         Err(REFUSED)
     }
 
-    async fn commit(&self, _: &OnBehalf, _: &ObjectId) -> Answer<Committed> {
+    async fn commit(&self, _: &RequestContext, _: &ObjectId) -> Answer<Committed> {
         Err(REFUSED)
     }
 
-    async fn set_attributes(&self, _: &OnBehalf, _: &ObjectId, _: &SetAttributes) -> Answer<Changed> {
+    async fn set_attributes(&self, _: &RequestContext, _: &ObjectId, _: &SetAttributes) -> Answer<WccData> {
         Err(REFUSED)
     }
 
-    async fn create(&self, _: &OnBehalf, _: &ObjectId, _: &[u8], _: bool, _: &SetAttributes) -> Answer<Made> {
+    async fn create(
+        &self,
+        _: &RequestContext,
+        _: &ObjectId,
+        _: &[u8],
+        _: bool,
+        _: &SetAttributes,
+    ) -> Answer<CreateResult> {
         Err(REFUSED)
     }
 
-    async fn make(&self, _: &OnBehalf, _: &ObjectId, _: &[u8], _: &NewObject, _: &SetAttributes) -> Answer<Made> {
+    async fn make(
+        &self,
+        _: &RequestContext,
+        _: &ObjectId,
+        _: &[u8],
+        _: &NewObject,
+        _: &SetAttributes,
+    ) -> Answer<CreateResult> {
         Err(REFUSED)
     }
 
-    async fn link(&self, _: &OnBehalf, _: &ObjectId, _: &ObjectId, _: &[u8]) -> Answer<DirectoryChange> {
+    async fn link(&self, _: &RequestContext, _: &ObjectId, _: &ObjectId, _: &[u8]) -> Answer<DirectoryChange> {
         Err(REFUSED)
     }
 
-    async fn remove(&self, _: &OnBehalf, _: &ObjectId, _: &[u8]) -> Answer<DirectoryChange> {
+    async fn remove(&self, _: &RequestContext, _: &ObjectId, _: &[u8]) -> Answer<DirectoryChange> {
         Err(REFUSED)
     }
 
     async fn rename(
         &self,
-        _: &OnBehalf,
+        _: &RequestContext,
         _: (&ObjectId, &[u8]),
         _: (&ObjectId, &[u8]),
     ) -> Answer<(DirectoryChange, DirectoryChange)> {
@@ -233,7 +264,7 @@ impl RemoteSource for Synthetic {
     }
 }
 
-/// Whoever lists and looks up: root.
+/// Returns the credentials for all requests, those of root.
 pub fn user() -> Credentials {
     Credentials { uid: 0, gid: 0, groups: [].into() }
 }

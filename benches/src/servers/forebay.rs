@@ -19,23 +19,32 @@ pub fn start(tree: &Path, home: &Path, listen: SocketAddr, admin: SocketAddr, op
     Guard::start(command, &home.join("log"))
 }
 
-/// What a cache in front of a source is made of.
+/// The recovery key for backups of benchmark clusters.
+pub const RECOVERY_KEY: &str = "a recovery key for measurements, which are nobody's secret";
+
+/// The configuration of a standalone cache.
 #[derive(Clone, Debug)]
 pub struct CacheSetup {
     /// Where the source serves.
     pub source: SocketAddr,
-    /// Bytes of memory for data, as the command line takes them.
+    /// The `--ram-cache` argument.
     pub ram: &'static str,
-    /// Where data is kept across restarts.
+    /// The NVMe store's directory, if any.
     pub store: Option<PathBuf>,
-    /// Further options of the export.
+    /// Extra export options, each preceded by a comma.
     pub options: &'static str,
+}
+
+/// With the option `mountport=`, the source is reached over NFSv3.
+fn cached_export(source: SocketAddr, options: &str) -> String {
+    let scheme = if options.contains(",mountport=") { "nfs3" } else { "nfs" };
+    format!("{EXPORT}={scheme}://{source}{EXPORT},rw,no_root_squash{options}")
 }
 
 pub fn start_cache(setup: &CacheSetup, home: &Path, listen: SocketAddr, admin: SocketAddr) -> Result<Guard> {
     let mut command = Command::new(binary()?);
     command.args(["serve", "--listen", &listen.to_string(), "--admin", &admin.to_string(), "--lease-seconds", "60"]);
-    command.arg("--export").arg(format!("{EXPORT}=nfs://{}{EXPORT},rw,no_root_squash{}", setup.source, setup.options));
+    command.arg("--export").arg(cached_export(setup.source, setup.options));
     command.arg("--data-dir").arg(home.join("data")).args(["--ram-cache", setup.ram]);
     if let Some(store) = &setup.store {
         command.arg("--cache").arg(store).args(["--cache-size", "4GiB"]);
@@ -50,26 +59,28 @@ pub struct ClusterSetup {
     pub source: SocketAddr,
     /// Whether chunks are encrypted between nodes.
     pub encrypt: bool,
-    /// Where copies of the metadata store go, if any are wanted.
+    /// The backup directory, or `None` for no backups.
     pub copies: Option<PathBuf>,
+    /// Extra export options, each preceded by a comma.
+    pub options: &'static str,
 }
 
 impl ClusterSetup {
-    /// As a cluster is by default.
+    /// Returns the default configuration.
     pub fn new(source: SocketAddr) -> Self {
-        Self { source, encrypt: true, copies: None }
+        Self { source, encrypt: true, copies: None, options: "" }
     }
 }
 
 #[derive(Clone, Debug)]
 pub struct ClusterNode {
-    /// What it shares with the others.
+    /// The cluster-wide configuration.
     pub setup: ClusterSetup,
-    /// Bytes of memory for data.
+    /// RAM cache size in bytes.
     pub ram: u64,
-    /// Where other nodes ask it.
+    /// The address for control RPCs from peers.
     pub control: SocketAddr,
-    /// Where they fetch chunks.
+    /// The address from which peers fetch chunks.
     pub peer: SocketAddr,
     /// All nodes' control addresses.
     pub seeds: Vec<String>,
@@ -80,7 +91,7 @@ pub fn start_node(node: &ClusterNode, home: &Path, listen: SocketAddr, admin: So
     std::fs::write(&token, "a token for measurements")?;
     let mut command = Command::new(binary()?);
     command.args(["serve", "--listen", &listen.to_string(), "--admin", &admin.to_string(), "--lease-seconds", "60"]);
-    command.arg("--export").arg(format!("{EXPORT}=nfs://{}{EXPORT},rw,no_root_squash", node.setup.source));
+    command.arg("--export").arg(cached_export(node.setup.source, node.setup.options));
     command.arg("--data-dir").arg(home.join("data")).args(["--ram-cache", &node.ram.to_string()]);
     command.args(["--cluster", "bench", "--join", &node.seeds.join(",")]);
     command.args(["--bootstrap-expect", &node.seeds.len().to_string()]).arg("--token-file").arg(token);
@@ -88,7 +99,7 @@ pub fn start_node(node: &ClusterNode, home: &Path, listen: SocketAddr, admin: So
     command.args(["--encrypt-chunks", &node.setup.encrypt.to_string()]);
     match &node.setup.copies {
         Some(copies) => {
-            command.env("FOREBAY_RECOVERY_KEY", "a recovery key for measurements, which are nobody's secret");
+            command.env("FOREBAY_RECOVERY_KEY", RECOVERY_KEY);
             command.arg("--backup-to").arg(copies).args(["--backup", "off", "--backup-seconds", "1"]);
         }
         None => {
@@ -99,7 +110,7 @@ pub fn start_node(node: &ClusterNode, home: &Path, listen: SocketAddr, admin: So
 }
 
 /// `FOREBAY_BIN`, or the program beside this one, built if it is not there.
-fn binary() -> Result<PathBuf> {
+pub fn binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("FOREBAY_BIN") {
         return Ok(path.into());
     }

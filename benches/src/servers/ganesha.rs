@@ -1,4 +1,4 @@
-//! NFS-Ganesha, Debian's or the one that `FOREBAY_GANESHA` names, NFSv4.1 and 4.2 only, as one would run it: its defaults, errors and events logged.
+//! Runs NFS-Ganesha, either Debian's or the one in `FOREBAY_GANESHA`, with default settings and event-level logging.
 
 use std::{
     fs,
@@ -14,14 +14,15 @@ use crate::process::Guard;
 
 #[derive(Clone, Debug)]
 pub struct GaneshaSetup {
-    /// Through which of its layers.
+    /// The FSAL to use.
     pub layer: Layer,
-    /// Whether after a start clients of the one before may reclaim what they had, while others wait. Its default; it makes no difference to
-    /// what is measured on a server that runs.
+    /// Whether a restart is followed by a grace period, as by default. This does not affect steady-state results.
     pub has_grace: bool,
+    /// With a MOUNT port it serves NFSv3 beside NFSv4.1 and 4.2.
+    pub mount_port: Option<u16>,
 }
 
-/// Where its files come from.
+/// A Ganesha FSAL (storage backend).
 #[derive(Clone, Debug)]
 pub enum Layer {
     Vfs(PathBuf),
@@ -33,10 +34,10 @@ fn chosen() -> Option<PathBuf> {
     std::env::var_os("FOREBAY_GANESHA").map(PathBuf::from)
 }
 
-/// Where the program is.
+/// Locates `ganesha.nfsd`.
 ///
 /// # Errors
-/// When it is not installed; names the packages.
+/// Fails if it is not installed. The error names the packages.
 pub fn find() -> Result<PathBuf> {
     if let Some(program) = chosen() {
         if !program.is_file() {
@@ -54,14 +55,14 @@ pub fn find() -> Result<PathBuf> {
     }
 }
 
-/// Looks for its layer in front of another server.
+/// Checks that the PROXY_V4 FSAL is installed.
 ///
 /// # Errors
-/// When that is not installed; names the package.
+/// Fails if it is not. The error names the package.
 pub fn find_proxy() -> Result<()> {
     find()?;
     if chosen().is_some() {
-        // It knows where its own layers are, and says so if it does not.
+        // A custom build locates its own FSALs and reports a missing one.
         return Ok(());
     }
     let directories = fs::read_dir("/usr/lib").into_iter().flatten().flatten().map(|entry| entry.path());
@@ -72,7 +73,7 @@ pub fn find_proxy() -> Result<()> {
     bail!("NFS-Ganesha's PROXY_V4 is not here: apt-get install nfs-ganesha-proxy-v4")
 }
 
-/// What it says it is.
+/// Returns Ganesha's version string.
 pub fn version() -> Option<String> {
     let output = Command::new(find().ok()?).arg("-v").output().ok()?;
     let said = [output.stdout, output.stderr].concat();
@@ -86,6 +87,13 @@ pub fn start(setup: &GaneshaSetup, home: &Path, listen: SocketAddr) -> Result<Gu
     let configuration = home.join("ganesha.conf");
     fs::write(&configuration, text(setup, &recovery, listen)).context("its configuration")?;
     let mut command = Command::new(find()?);
+    if setup.mount_port.is_some() {
+        // NFSv3 needs rpcbind. This instance has a private /run and exits with the server.
+        const START: &str =
+            "mount -t tmpfs none /run && mkdir /run/rpcbind && { rpcbind -f & } && sleep 1 && exec \"$@\"";
+        command = Command::new("unshare");
+        command.args(["--mount-proc", "--pid", "--kill-child", "sh", "-c", START, "sh"]).arg(find()?);
+    }
     command.args(["-F", "-L", "STDOUT", "-N", "NIV_EVENT", "-f"]).arg(&configuration).arg("-p").arg(home.join("pid"));
     Guard::start(command, &home.join("log"))
 }
@@ -97,13 +105,14 @@ fn text(setup: &GaneshaSetup, recovery: &Path, listen: SocketAddr) -> String {
             (EXPORT.to_owned(), format!("Name = PROXY_V4; Srv_Addr = {}; NFS_Port = {};", source.ip(), source.port()))
         }
     };
+    let (protocols, mount_port) = setup.mount_port.map_or(("4", 0), |port| ("3, 4", port));
     format!(
-        "NFS_Core_Param {{ Protocols = 4; Bind_addr = {}; NFS_Port = {}; Enable_NLM = false; Enable_RQUOTA = false; \
+        "NFS_Core_Param {{ Protocols = {protocols}; MNT_Port = {mount_port}; Bind_addr = {}; NFS_Port = {}; Enable_NLM = false; Enable_RQUOTA = false; \
          mount_path_pseudo = true; }}\n\
          NFSv4 {{ Minor_Versions = 1, 2; Graceless = {}; Lease_Lifetime = 60; Only_Numeric_Owners = true; \
          RecoveryRoot = \"{}\"; }}\n\
          EXPORT {{ Export_Id = 1; Path = \"{path}\"; Pseudo = {EXPORT}; Access_Type = RW; Squash = No_Root_Squash; \
-         SecType = sys; Protocols = 4; Transports = TCP; FSAL {{ {layer} }} }}\n",
+         SecType = sys; Protocols = {protocols}; Transports = TCP; FSAL {{ {layer} }} }}\n",
         listen.ip(),
         listen.port(),
         !setup.has_grace,

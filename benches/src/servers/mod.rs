@@ -1,6 +1,6 @@
-//! Servers under measurement, each a process of its own on a loopback port.
+//! The servers under test, each a separate process on a loopback port.
 //!
-//! Invariant: what is returned serves `/bench`; it ends with its value.
+//! A newly constructed [`Server`] is already serving `/bench`, and is killed on drop.
 
 mod forebay;
 mod ganesha;
@@ -14,6 +14,12 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
+use forebay::ClusterNode;
+pub use forebay::{CacheSetup, ClusterSetup};
+pub(crate) use forebay::{RECOVERY_KEY, binary};
+pub use ganesha::{
+    GaneshaSetup, Layer, find as find_ganesha, find_proxy as find_ganesha_proxy, version as ganesha_version,
+};
 
 use crate::{
     client::Client,
@@ -21,19 +27,13 @@ use crate::{
     process::{Guard, Scratch},
 };
 
-use forebay::ClusterNode;
-pub use forebay::{CacheSetup, ClusterSetup};
-pub use ganesha::{
-    GaneshaSetup, Layer, find as find_ganesha, find_proxy as find_ganesha_proxy, version as ganesha_version,
-};
-
 /// The name all servers export the tree under.
 pub const EXPORT: &str = "/bench";
-/// Below those that Linux gives to whoever connects.
+/// Listening ports, below Linux's ephemeral range.
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
 /// How long a server may take until it serves.
 const START_LIMIT: Duration = Duration::from_secs(20);
-/// How long nodes may take to find together.
+/// Timeout for a cluster to form.
 const TOGETHER: Duration = Duration::from_secs(60);
 
 /// A server, running or killed.
@@ -41,14 +41,14 @@ const TOGETHER: Duration = Duration::from_secs(60);
 pub struct Server {
     /// Where it listens.
     pub address: SocketAddr,
-    /// Where its counters are; of Ganesha nowhere.
+    /// The admin address, which only Forebay has.
     pub admin: Option<SocketAddr>,
     recipe: Recipe,
     process: Option<Guard>,
     home: Scratch,
 }
 
-/// What it takes to start one, and to start it again.
+/// The configuration needed to start or restart a server.
 #[derive(Debug)]
 enum Recipe {
     Forebay { tree: std::path::PathBuf, admin: SocketAddr, options: Vec<String> },
@@ -91,15 +91,15 @@ impl Server {
     /// Starts Forebay on `tree`.
     ///
     /// # Errors
-    /// When there is no binary and none can be built, or it does not serve.
+    /// Fails if the binary is missing and cannot be built, or if it does not serve.
     pub fn forebay(tree: &Path) -> Result<Self> {
         Self::forebay_with(tree, Vec::new())
     }
 
-    /// As [`Server::forebay`], with further options.
+    /// Like [`Server::forebay`], with extra options.
     ///
     /// # Errors
-    /// As there.
+    /// See [`Server::forebay`].
     pub fn forebay_with(tree: &Path, options: Vec<String>) -> Result<Self> {
         Self::start(Recipe::Forebay { tree: tree.to_owned(), admin: free_address()?, options })?.ready()
     }
@@ -120,19 +120,19 @@ impl Server {
         Self::start(Recipe::Ganesha(setup.clone()))?.ready()
     }
 
-    /// Starts Linux's own server on `tree`.
+    /// Starts the Linux kernel NFS server on `tree`.
     ///
     /// # Errors
-    /// When this machine has none, or it does not serve.
+    /// Fails if nfsd is unavailable or does not serve.
     pub fn nfsd(tree: &Path) -> Result<Self> {
         nfsd::find()?;
         Self::start(Recipe::Nfsd(tree.to_owned()))?.ready()
     }
 
-    /// Starts Forebays as a cluster in front of a source, one for each amount of memory for data, and waits until each knows that all own files.
+    /// Starts a cluster with one node for each RAM cache size in `ram`, and waits until the ring has converged.
     ///
     /// # Errors
-    /// As [`Server::forebay`], or when the nodes do not find together.
+    /// See [`Server::forebay`]. Also fails if the cluster does not form.
     pub fn cluster(setup: &ClusterSetup, ram: &[u64]) -> Result<Vec<Self>> {
         let controls = ram.iter().map(|_| free_address()).collect::<Result<Vec<_>>>()?;
         let seeds: Vec<String> = controls.iter().map(SocketAddr::to_string).collect();
@@ -153,26 +153,26 @@ impl Server {
         Ok(Self { address, admin: recipe.admin(), recipe, process, home })
     }
 
-    /// Ends it as a power cut would end its process.
+    /// Kills the server with SIGKILL.
     pub fn kill(&mut self) {
         self.process = None;
     }
 
-    /// Starts it again on what it kept, at the same address. Does not wait until it serves.
+    /// Restarts the server with its existing state and address, without waiting for it to serve.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if the process cannot be started.
     pub fn start_again(&mut self) -> Result<()> {
         self.process = Some(self.recipe.start(self.home.path(), self.address)?);
         Ok(())
     }
 
-    /// Its process; 0 if it was killed, which is nobody's.
+    /// Returns the process ID, or 0 if the server was killed.
     pub fn pid(&self) -> u32 {
         self.process.as_ref().map_or(0, Guard::pid)
     }
 
-    /// Its process's processor time says nothing of its work.
+    /// Whether the server runs in the kernel, so that its process's CPU time is meaningless.
     pub fn is_in_kernel(&self) -> bool {
         matches!(self.recipe, Recipe::Nfsd(_))
     }
@@ -201,10 +201,10 @@ impl Server {
     }
 }
 
-/// Waits until each node knows that all of them own files, and need not wait for owners before them any more.
+/// Waits until every node sees all nodes in the ring and has completed the handoff.
 ///
 /// # Errors
-/// When that takes too long.
+/// Fails on timeout.
 pub fn wait_until_whole(nodes: &[Server]) -> Result<()> {
     let (began, all) = (Instant::now(), format!("\"ring_members\":{}", nodes.len()));
     for node in nodes {
@@ -221,15 +221,15 @@ pub fn wait_until_whole(nodes: &[Server]) -> Result<()> {
     Ok(())
 }
 
-/// A loopback address that nobody listened on a moment ago, and no other caller here gets.
+/// Returns a loopback address that was free a moment ago and that no other caller in this process gets.
 ///
-/// Not one that the kernel chooses: those it also gives to whoever connects, and servers that look for each other connect all the time.
+/// Ephemeral ports are avoided, because nodes searching for their peers keep opening connections that could take one.
 ///
 /// # Errors
-/// When all are taken.
+/// Fails if no port is free.
 pub fn free_address() -> Result<SocketAddr> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    // Processes that run side by side begin at different places.
+    // Concurrent processes start at different ports.
     let first = std::process::id() * 67;
     let ports = (0..PORTS.len() as u32).map(|_| {
         let step = first.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u32;

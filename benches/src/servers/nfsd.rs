@@ -1,6 +1,7 @@
-//! Linux's own NFS server, where this machine's kernel has one that nobody uses.
+//! Runs the Linux kernel NFS server, if the host has one that is not in use.
 //!
-//! Invariants: the machine's exports are neither read nor changed; the server's threads end when the process that stands for it has, however that ends.
+//! The host's exports are neither read nor changed. The nfsd threads stop when the wrapper process exits for any
+//! reason.
 
 use std::{fs, net::SocketAddr, path::Path, process::Command};
 
@@ -9,7 +10,7 @@ use anyhow::{Result, ensure};
 use super::EXPORT;
 use crate::process::Guard;
 
-/// In a mount namespace of its own.
+/// The start-up script, which runs in a private mount namespace.
 const SCRIPT: &str = r#"
 tree=$1 root=$2 export=$3 address=$4 port=$5 threads=$6
 mountpoint -q /proc/fs/nfsd || mount -t nfsd nfsd /proc/fs/nfsd
@@ -30,13 +31,13 @@ rpc.nfsd -N 3 -V 4.1 -V 4.2 -H "$address" -p "$port" "$threads"
 echo Y >/proc/fs/nfsd/v4_end_grace
 exec rpc.mountd -F -N 2 -N 3
 "#;
-/// What distributions start at least.
+/// The smallest thread count that distributions configure by default.
 const THREADS_MIN: usize = 8;
 
-/// Looks whether it can be measured.
+/// Checks that nfsd is available and unused.
 ///
 /// # Errors
-/// Why not, and what to do about it.
+/// Fails if it is not. The error gives the reason and any remedy.
 pub fn find() -> Result<()> {
     let has_it = fs::read_to_string("/proc/filesystems")?.split_whitespace().any(|name| name == "nfsd");
     ensure!(has_it, "this kernel has no nfsd, or its module is not loaded (modprobe nfsd)");

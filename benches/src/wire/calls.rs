@@ -1,4 +1,4 @@
-//! Calls of one session's slots: which sequence each slot is at, which transaction id it waits for.
+//! Encodes the calls of a session, and tracks each slot's sequence ID and outstanding XID.
 
 use std::{ops::Range, sync::Arc};
 
@@ -9,39 +9,40 @@ use forebay_proto::{
 
 use super::{Head, Output};
 
-/// Slots in a transaction id: its low half.
+/// The low 16 bits of an XID hold the slot index.
 const SLOT_MASK: u32 = 0xffff;
 
 /// The calling side of a session.
 #[derive(Debug)]
 pub struct Calls {
     head: Head,
-    /// The session's slot that is our slot 0.
+    /// The session slot that corresponds to local slot 0.
     first_slot: u32,
-    /// The sequence each slot used last.
+    /// Each slot's last sequence ID.
     sequences: Vec<u32>,
-    /// The transaction id each slot used last.
+    /// Each slot's last XID.
     xids: Vec<u32>,
-    /// The operations after SEQUENCE that each slot called last.
+    /// Number of operations after SEQUENCE in each slot's last call.
     operations: Vec<u32>,
     generation: u32,
-    /// What was called and has not gone yet.
+    /// Calls that have not been sent yet.
     pub output: Output,
 }
 
 impl Calls {
-    /// Calls on as many slots of the session as there are `sequences`, the last that each slot used.
+    /// Creates one slot for each entry of `sequences`, which holds the slot's last sequence ID.
     pub fn new(head: Head, first_slot: u32, sequences: Vec<u32>, payload: Arc<[u8]>) -> Self {
         let (xids, operations) = (vec![0; sequences.len()], vec![0; sequences.len()]);
         Self { head, first_slot, sequences, xids, operations, generation: 0x1000, output: Output::new(payload) }
     }
 
-    /// Calls `operations` encoded in `body` after SEQUENCE.
+    /// Queues a call of SEQUENCE followed by the `operations` encoded in `body`.
     pub fn send(&mut self, slot: u32, operations: u32, body: &[&[u8]]) {
         self.send_with(slot, operations, body, 0..0);
     }
 
-    /// As [`Calls::send`]; the end of the last operation is a slice of the shared payload, a multiple of four long.
+    /// Like [`Calls::send`], but the last operation ends with a slice of the shared payload, whose length must be a
+    /// multiple of four.
     pub fn send_with(&mut self, slot: u32, operations: u32, body: &[&[u8]], payload: Range<usize>) {
         self.generation = (self.generation + 1) & SLOT_MASK;
         let xid = self.generation << 16 | slot;
@@ -60,12 +61,12 @@ impl Calls {
         }
     }
 
-    /// The operations after SEQUENCE that a slot called last.
+    /// Returns the number of operations after SEQUENCE in a slot's last call.
     pub fn operations(&self, slot: u32) -> u32 {
         self.operations[slot as usize]
     }
 
-    /// The sequence that a slot used last.
+    /// Returns a slot's last sequence ID.
     pub fn sequence(&self, slot: u32) -> u32 {
         self.sequences[slot as usize]
     }
@@ -77,7 +78,7 @@ impl Calls {
     }
 }
 
-/// Operations as they stand in a body.
+/// Encodes operations for a call's body.
 pub fn encode(ops: &[Op]) -> Vec<u8> {
     let mut writer = Writer::new();
     ops.iter().for_each(|op| op.encode(&mut writer));

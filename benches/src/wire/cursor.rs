@@ -1,4 +1,4 @@
-//! A cursor over the words of a reply, for the few that a work needs. `None` is "the reply ends here".
+//! A minimal XDR reader for the few reply fields that a workload needs. Methods return `None` at the end of the data.
 
 /// Reads words and skips items.
 #[derive(Clone, Debug)]
@@ -40,7 +40,7 @@ impl<'a> Cursor<'a> {
         taken.get(..length)
     }
 
-    /// Skips a list of words with its count before it: a bitmap.
+    /// Skips a counted array of words, such as a bitmap.
     pub fn skip_words(&mut self) -> Option<()> {
         let words = self.u32()? as usize;
         self.take(words.checked_mul(4)?).map(drop)

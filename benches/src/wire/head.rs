@@ -1,6 +1,6 @@
-//! What every call of a session starts with: record marker, RPC header, COMPOUND header, SEQUENCE.
+//! The common prefix of a session's calls: record marker, RPC header, COMPOUND header and SEQUENCE.
 //!
-//! Encoded once; each call is a copy with its transaction id, slot, sequence and number of operations patched in.
+//! It is encoded once. Each call copies it and patches in the XID, slot, sequence ID and operation count.
 
 use forebay_proto::{
     nfs4::{CompoundHeader, Op, PROC_COMPOUND, PROGRAM, SessionId, VERSION, ops::sequence::SequenceArgs},
@@ -8,7 +8,7 @@ use forebay_proto::{
     xdr::{Opaque, Writer, Xdr},
 };
 
-/// Where the transaction id is: right after the marker.
+/// Offset of the XID, which follows the record marker.
 const XID_AT: usize = 4;
 
 /// The start of a session's calls.
@@ -20,7 +20,7 @@ pub struct Head {
 }
 
 impl Head {
-    /// For a session of `slots` slots. Replies are not asked to be kept.
+    /// Encodes the prefix for a session of `slots` slots, with `sa_cachethis` unset.
     pub fn new(credential: &Credential, minor_version: u32, session: SessionId, slots: u32) -> Self {
         let mut writer = Writer::new();
         writer.u32(0);
@@ -34,7 +34,7 @@ impl Head {
         call.encode(&mut writer);
         CompoundHeader { tag: Opaque::default(), minor_version, operations: 0 }.encode(&mut writer);
         let operations_at = writer.len() - 4;
-        // The operation's number and the session's id come before the sequence; the slot comes after it.
+        // The sequence ID follows the opcode and the session ID, and precedes the slot ID.
         let sequence_at = writer.len() + 4 + 16;
         let highest_slot = slots.saturating_sub(1);
         Op::Sequence(SequenceArgs { session, sequence: 0, slot: 0, highest_slot, cache_this: false })

@@ -1,27 +1,27 @@
-//! Cuts what arrives into replies, in one buffer that is used again and again.
+//! Splits the received byte stream into replies, in one reusable buffer.
 //!
-//! Invariant: the data of a long reply is handed on where it was received and never copied or kept.
+//! The data of a long reply is passed on in place, and is never copied or retained.
 
 use anyhow::{Result, bail};
 
 use super::READ_DATA;
 
 const LAST_FRAGMENT: u32 = 1 << 31;
-/// Longest reply: READDIR's and READ's limit with room for a server that gives a little more.
+/// Maximum reply size: the READ and READDIR limits, with a margin for servers that exceed them.
 const REPLY_MAX: usize = 4 << 20;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Event<'a> {
     Reply(&'a [u8]),
-    /// The start of a long one, up to a READ's data.
+    /// The start of a long reply, up to a READ's data.
     Start(&'a [u8]),
-    /// More of the long one.
+    /// The next piece of a long reply.
     Data(&'a [u8]),
-    /// The long one is complete.
+    /// The end of a long reply.
     End,
 }
 
-/// The receive buffer and the place in the stream.
+/// The receive buffer and the parser state.
 #[derive(Debug)]
 pub struct Input {
     buffer: Vec<u8>,
@@ -29,17 +29,17 @@ pub struct Input {
     end: usize,
     /// Bytes of a long reply still to come; `None` outside one.
     long: Option<usize>,
-    /// Replies longer than this are handed on in pieces.
+    /// Longer replies are delivered in pieces.
     whole_max: usize,
 }
 
 impl Input {
-    /// Receives `size` bytes at a time at most, and hands on replies of up to `whole_max` bytes whole.
+    /// Creates a buffer of `size` bytes. Replies of up to `whole_max` bytes are delivered whole.
     pub fn new(size: usize, whole_max: usize) -> Self {
         Self { buffer: vec![0; size], start: 0, end: 0, long: None, whole_max }
     }
 
-    /// Where to receive to.
+    /// Returns the free part of the buffer, to read into.
     pub fn space(&mut self) -> &mut [u8] {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
@@ -50,15 +50,15 @@ impl Input {
         &mut self.buffer[self.end..]
     }
 
-    /// So many bytes were received.
+    /// Records that `count` bytes were read into [`Input::space`].
     pub fn received(&mut self, count: usize) {
         self.end += count;
     }
 
-    /// The next event, if enough is here for one.
+    /// Returns the next event, or `None` if more data is needed.
     ///
     /// # Errors
-    /// When a record is in fragments or longer than any reply.
+    /// Fails if a record is fragmented or too long.
     pub fn next_event(&mut self) -> Result<Option<Event<'_>>> {
         if let Some(left) = self.long {
             return Ok(self.more_of_long(left));
@@ -102,7 +102,7 @@ impl Input {
         Some(Event::Data(&self.buffer[from..self.start]))
     }
 
-    /// The record at `start` must fit behind it.
+    /// Compacts or grows the buffer so that the current record, of `length` bytes, fits.
     fn make_room(&mut self, length: usize) {
         if self.start + length <= self.buffer.len() {
             return;

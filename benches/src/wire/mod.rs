@@ -1,6 +1,5 @@
-//! Bytes on the load generator's sockets: calls encoded once and patched, replies looked at no more than they must be.
-//!
-//! Owns: what lies where in a record. Never does: deciding what to call (the works) or when (the engine).
+//! The load generator's wire format code. Calls are encoded once and patched, and replies are parsed only as far as
+//! necessary. The workloads decide what to send, and the engine decides when.
 
 mod calls;
 mod cursor;

@@ -1,4 +1,4 @@
-//! What is on its way to the server: call bytes, and slices of one shared payload between them that are never copied.
+//! The send queue: encoded calls, interleaved with slices of one shared payload that is never copied.
 
 use std::{
     collections::VecDeque,
@@ -7,14 +7,14 @@ use std::{
     sync::Arc,
 };
 
-/// Slices in one system call: a call and its payload for a handful of slots.
+/// Maximum slices per system call, enough for the calls and payloads of several slots.
 const SLICES_MAX: usize = 32;
 
 /// A queue of bytes.
 #[derive(Debug)]
 pub struct Output {
     bytes: Vec<u8>,
-    /// How much of `bytes` has gone.
+    /// Length of the prefix of `bytes` that has been sent.
     gone: usize,
     pieces: VecDeque<Piece>,
     payload: Arc<[u8]>,
@@ -22,9 +22,9 @@ pub struct Output {
 
 #[derive(Debug)]
 enum Piece {
-    /// The next so many of `bytes`.
+    /// This many further bytes of `bytes`.
     Own(usize),
-    /// These of the payload.
+    /// A range of the payload.
     Shared(Range<usize>),
 }
 
@@ -34,13 +34,13 @@ impl Output {
         Self { bytes: Vec::with_capacity(64 << 10), gone: 0, pieces: VecDeque::new(), payload }
     }
 
-    /// Whether all has gone.
+    /// Whether everything has been sent.
     #[cfg(test)]
     fn is_empty(&self) -> bool {
         self.pieces.is_empty()
     }
 
-    /// Appends what `write` appends.
+    /// Queues the bytes that `write` appends to the buffer.
     pub fn own(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let before = self.bytes.len();
         write(&mut self.bytes);
@@ -56,7 +56,7 @@ impl Output {
         self.pieces.push_back(Piece::Shared(range));
     }
 
-    /// Hands slices to `send` until it takes no more. `Ok(false)`: it would block.
+    /// Passes slices to `send` until the queue is empty. Returns `Ok(false)` if `send` would block.
     pub fn flush(&mut self, mut send: impl FnMut(&[IoSlice<'_>]) -> io::Result<usize>) -> io::Result<bool> {
         while !self.pieces.is_empty() {
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];

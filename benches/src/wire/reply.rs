@@ -1,4 +1,4 @@
-//! A reply, read as little as possible: is it a success, and where do the results start.
+//! Minimal reply parsing, which checks for success and locates the results.
 
 use anyhow::{Result, anyhow, bail};
 use bytes::Bytes;
@@ -10,19 +10,19 @@ use forebay_proto::{
 
 use super::Cursor;
 
-/// From the record's start to the first result: transaction id, five words of RPC, three of COMPOUND.
+/// Offset of the first result, after the XID, five words of RPC header and three of COMPOUND header.
 const RESULTS_AT: usize = 36;
-/// SEQUENCE's result: number, status, session, five words.
+/// Size of SEQUENCE's result: opcode, status, session ID and five words.
 const SEQUENCE_RESULT: usize = 44;
 /// Where the result after SEQUENCE and PUTFH starts, from the record's start.
 pub const AFTER_PUTFH: usize = RESULTS_AT + SEQUENCE_RESULT + 8;
-/// Where the data of a READ after SEQUENCE and PUTFH starts: number, status, end of file, length before it.
+/// Offset of the data of a READ after SEQUENCE and PUTFH. Its opcode, status, EOF flag and length come first.
 pub const READ_DATA: usize = AFTER_PUTFH + 16;
 
 /// A successful reply, or the start of one.
 #[derive(Clone, Copy, Debug)]
 pub struct Reply<'a> {
-    /// The record as far as it is here, without its marker.
+    /// The part of the record received so far, without its marker.
     pub record: &'a [u8],
 }
 
@@ -32,10 +32,11 @@ pub fn xid(record: &[u8]) -> Option<u32> {
 }
 
 impl<'a> Reply<'a> {
-    /// Looks at the words before the results. A failure is told with the operation's name and status.
+    /// Checks that the reply is a success with the expected number of results.
     ///
     /// # Errors
-    /// When the call was not run or an operation failed. `record` must then be whole to tell which.
+    /// Fails if the call was rejected or an operation failed. The error names the operation and its status, provided
+    /// that `record` is complete.
     pub fn parse(record: &'a [u8], operations: u32) -> Result<Self> {
         // Reply, accepted, verifier AUTH_NONE and empty, success; NFS4_OK, no tag.
         const GOOD: [u32; 7] = [1, 0, 0, 0, 0, 0, 0];
@@ -52,7 +53,7 @@ impl<'a> Reply<'a> {
         Cursor::new(self.record, at).ok_or_else(|| anyhow!("a reply of {} bytes is too short", self.record.len()))
     }
 
-    /// The result of a READ after SEQUENCE and PUTFH: end of file, bytes.
+    /// Returns the EOF flag and data length of a READ after SEQUENCE and PUTFH.
     pub fn read(&self) -> Result<(bool, u32)> {
         let mut words = self.cursor(AFTER_PUTFH + 8)?;
         let eof = words.u32().ok_or_else(|| anyhow!("READ without a result"))?;
@@ -61,10 +62,10 @@ impl<'a> Reply<'a> {
     }
 }
 
-/// Everything in the record.
+/// Fully decodes a COMPOUND reply.
 ///
 /// # Errors
-/// When it is not what the operations should give.
+/// Fails if the call was rejected or the reply is malformed.
 pub fn decode(record: &[u8]) -> Result<(Status, Vec<OpReply>)> {
     let reply = rpc::Reply::decode(Reader::new(Bytes::copy_from_slice(record)))?;
     if reply.header != rpc::ReplyHeader::Accepted(AcceptStatus::Success) {
@@ -76,7 +77,7 @@ pub fn decode(record: &[u8]) -> Result<(Status, Vec<OpReply>)> {
     Ok((header.status, replies))
 }
 
-/// An operation's failure in words.
+/// Builds an error with a failed operation's name and status.
 pub fn failure(reply: &OpReply) -> anyhow::Error {
     let operation = OpNumber::from_number(reply.number()).map_or("an operation", OpNumber::name);
     anyhow!("{operation}: NFS4ERR_{} ({})", reply.status().name(), reply.status().number())

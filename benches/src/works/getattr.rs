@@ -1,4 +1,4 @@
-//! GETATTR of each file of a directory in turn, or of one file: SEQUENCE, PUTFH, GETATTR of what Linux asks for.
+//! GETATTR workload on one file, or on each file of a directory in turn. It requests the attributes that Linux does.
 
 use anyhow::{Result, bail};
 use forebay_proto::nfs4::{Attributes, Bitmap, FileType, Op, OpReply, ops::getattr::GetAttrArgs};
@@ -57,7 +57,7 @@ impl Work for Getattr {
     }
 }
 
-/// Everything that was asked for, and of the same file.
+/// Checks that all requested attributes are present and belong to the expected file.
 pub fn check_attributes(fattr: &forebay_proto::nfs4::Fattr, expected: &Attributes) -> Result<()> {
     if fattr.mask != Bitmap::OF_LINUX {
         bail!("GETATTR: not all that was asked for: {:?}", fattr.mask);

@@ -12,7 +12,7 @@ use crate::{
     wire::{Calls, Reply, encode},
 };
 
-/// What Linux asks for of a file: to read, change, extend and run it.
+/// The access rights that Linux requests for a file.
 const ASKED: u32 = access::READ | access::MODIFY | access::EXTEND | access::EXECUTE;
 
 #[derive(Debug)]

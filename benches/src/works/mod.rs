@@ -1,4 +1,4 @@
-//! What can be measured: one work a file, each with its own calls and its own look at the replies.
+//! The workloads, one per module. Each builds its own calls and checks its own replies.
 
 mod getattr;
 mod lookup;
@@ -57,7 +57,7 @@ impl Kind {
         Self::OpenReadClose,
     ];
 
-    /// As in the command line and in the results.
+    /// Returns the name used on the command line and in results.
     pub fn name(self) -> &'static str {
         match self {
             Self::SequentialRead => "sequential_read",
@@ -71,7 +71,7 @@ impl Kind {
         }
     }
 
-    /// For people.
+    /// Returns the display title.
     pub fn title(self) -> &'static str {
         match self {
             Self::SequentialRead => "Sequential read, 1 MiB",
@@ -85,7 +85,7 @@ impl Kind {
         }
     }
 
-    /// Whether bytes are what counts.
+    /// Whether throughput is measured in bytes.
     pub fn counts_bytes(self) -> bool {
         matches!(self, Self::SequentialRead | Self::SequentialReadPlus | Self::SequentialWrite)
     }
@@ -98,8 +98,8 @@ impl Kind {
         }
     }
 
-    /// Slots in use when nobody says how many: enough that the server never waits for us, few enough that what is under way stays in a
-    /// processor's cache.
+    /// Returns the default number of slots: enough to keep the server busy, and few enough that the data in flight
+    /// stays in the CPU cache.
     pub fn default_depth(self) -> u32 {
         match self {
             Self::SequentialRead | Self::SequentialReadPlus | Self::SequentialWrite => 8,
@@ -108,7 +108,7 @@ impl Kind {
         }
     }
 
-    /// Replies of up to so many bytes are looked at whole.
+    /// Returns the largest reply size that is buffered whole instead of streamed.
     pub fn whole_max(self) -> usize {
         if matches!(self, Self::SequentialRead | Self::SequentialReadPlus) { 32 << 10 } else { usize::MAX }
     }
@@ -121,84 +121,84 @@ pub struct Done {
     pub units: u64,
     /// Payload bytes.
     pub bytes: u64,
-    /// The operation that its slot began is over.
+    /// Whether the slot's operation is complete.
     pub finished: bool,
 }
 
-/// What a slot did when it was free.
+/// What a workload did with a free slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Issue {
-    /// Called the first call of an operation.
+    /// It queued the first call of an operation.
     Begun,
-    /// Called a further one.
+    /// It queued a further call of the slot's operation.
     Continued,
-    /// Nothing: others must be answered first, or the end has come.
+    /// It queued nothing, because it awaits other replies or the run is ending.
     Nothing,
 }
 
-/// A work on one connection.
+/// A workload's state on one connection.
 pub trait Work: Send {
-    /// Units after which everything has been touched once.
+    /// Returns the number of units in a warm-up pass.
     fn warm_units(&self) -> u64;
 
-    /// Calls the slot's next call. Begins an operation only if `fresh`.
+    /// Queues the slot's next call. Starts a new operation only if `fresh`.
     fn next(&mut self, slot: u32, fresh: bool, calls: &mut Calls) -> Issue;
 
-    /// Takes the slot's reply, which is a success; of a long one, the start.
+    /// Processes a slot's successful reply, or the start of a long one.
     ///
     /// # Errors
-    /// When it is not what was asked for.
+    /// Fails if the reply does not match the request.
     fn reply(&mut self, slot: u32, reply: &Reply<'_>) -> Result<Done>;
 
-    /// Looks at every result after SEQUENCE's. Comes after [`Work::reply`].
+    /// Verifies the decoded results after SEQUENCE. It is called after [`Work::reply`].
     ///
     /// # Errors
-    /// When anything is wrong.
+    /// Fails if a result is wrong.
     fn check(&mut self, _slot: u32, _results: &[OpReply]) -> Result<()> {
         Ok(())
     }
 
-    /// Looks at the data of a long reply, `position` bytes into it.
+    /// Verifies the piece of a long reply's data that starts at `position`.
     ///
     /// # Errors
-    /// When it is not what the file holds.
+    /// Fails if the data differs from the file's.
     fn check_data(&mut self, _slot: u32, _position: u64, _bytes: &[u8]) -> Result<()> {
         Ok(())
     }
 
-    /// What the shared payload must be for this work's calls.
+    /// Returns the shared payload that this workload's calls refer to.
     fn payload(&self) -> Arc<[u8]> {
         Arc::from([])
     }
 
-    /// Closes what is open.
+    /// Closes the workload's files.
     ///
     /// # Errors
-    /// When the server fails that.
+    /// Fails if an operation fails.
     fn finish(&mut self, _client: &mut Client) -> Result<()> {
         Ok(())
     }
 }
 
-/// What a work is made from.
+/// The inputs for building a workload.
 #[derive(Debug)]
 pub struct Setup<'a> {
-    /// To find and open files with.
+    /// The client for looking up and opening files.
     pub client: &'a mut Client,
     /// The file, or the directory of files.
     pub path: &'a str,
-    /// Slots.
+    /// Number of slots.
     pub depth: u32,
-    /// Which connection this is, and of how many.
+    /// This connection's index, and the number of connections.
     pub share: (u64, u64),
-    /// Files hold [`crate::pattern`]: check that.
+    /// Whether to verify file data against [`crate::pattern`].
     pub verify: bool,
 }
 
-/// Makes a work ready to run.
+/// Builds a workload.
 ///
 /// # Errors
-/// When the path is not what the work needs.
+/// Fails if the path does not suit the workload.
 pub fn build(kind: Kind, setup: Setup<'_>) -> Result<Box<dyn Work>> {
     Ok(match kind {
         Kind::SequentialRead => Box::new(sequential_read::SequentialRead::new(setup, false)?),
@@ -212,7 +212,7 @@ pub fn build(kind: Kind, setup: Setup<'_>) -> Result<Box<dyn Work>> {
     })
 }
 
-/// A path's directory and its regular file.
+/// Resolves the path of a regular file. Returns its parent directory and the file.
 fn file(client: &mut Client, path: &str) -> Result<(Found, Found)> {
     let Some((directory, _)) = path.trim_end_matches('/').rsplit_once('/') else { bail!("{path}: not absolute") };
     let directory = client.walk(directory)?;
@@ -237,7 +237,7 @@ fn files(client: &mut Client, path: &str) -> Result<(Found, Vec<Found>)> {
     Ok((directory, files))
 }
 
-/// The share of `count` things that connection `share.0` of `share.1` takes.
+/// Returns the range of `count` items for connection `share.0` of `share.1`.
 fn region(count: u64, share: (u64, u64)) -> std::ops::Range<u64> {
     let (index, of) = share;
     count * index / of..count * (index + 1) / of

@@ -1,4 +1,5 @@
-//! Small files as Linux reads them: OPEN, GETFH, ACCESS, GETATTR; READ; CLOSE; three calls a file, an open-owner a slot.
+//! Reads small files as Linux does, in three calls per file: OPEN with GETFH, ACCESS and GETATTR, then READ, then
+//! CLOSE. Each slot has its own open-owner.
 
 use anyhow::{Result, anyhow, bail};
 use forebay_proto::nfs4::{
@@ -55,14 +56,14 @@ impl OpenReadClose {
             Op::GetAttr(GetAttrArgs { attributes: Bitmap::OF_LINUX }),
         ]);
         let name = |file: &Found| {
-            // LOOKUP's argument is the name alone, as OPEN's last is.
+            // Reuse LOOKUP's encoding of the name, which is also OPEN's last argument.
             let lookup = encode(&[Op::Lookup(LookupArgs { name: file.name.clone() })]);
             [&lookup[4..], &rest].concat()
         };
         let slot = |number| {
             let op = open_op(owner(setup.client.clientid, number), &Default::default(), open::ACCESS_READ);
             let mut open = encode(&[put(&directory.handle), op]);
-            // Without the length of its empty name.
+            // Remove the empty name's length field.
             open.truncate(open.len() - 4);
             Slot { step: Step::Open, file: 0, open, put: Vec::new(), stateid: [0; 16] }
         };
@@ -84,7 +85,7 @@ fn opened<'a>(words: &mut Cursor<'a>) -> Option<([u8; 16], &'a [u8])> {
     words.skip_words()?;
     match words.u32()? {
         0 => {}
-        // OPEN_DELEGATE_NONE_EXT: why not; two of the reasons carry a boolean.
+        // OPEN_DELEGATE_NONE_EXT has a reason code, and two of the reasons carry a boolean.
         3 => {
             if matches!(words.u32()?, 1 | 2) {
                 words.u32()?;
@@ -122,7 +123,7 @@ impl Work for OpenReadClose {
                 Issue::Begun
             }
             Step::Read => {
-                // Number, sequence 0 and the rest of the stateid, offset 0, count.
+                // Opcode, stateid with seqid 0, offset 0 and count.
                 let number = (OpNumber::Read as u32).to_be_bytes();
                 let file = state.file;
                 let count = self.files[file].attributes.size.unwrap_or(0) as u32;

@@ -34,7 +34,7 @@ impl RandomRead {
         let read = ReadArgs { stateid: Stateid { seqid: 0, ..stateid }, offset: 0, count: PAGE as u32 };
         let mut body = encode(&[put(&file.handle), Op::Read(read)]);
         body.truncate(body.len() - 12);
-        // Every connection its own walk, every run the same.
+        // Each connection has its own sequence, which is the same in every run.
         let random = 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(setup.share.0 + 1);
         let reading = vec![0; setup.depth as usize];
         Ok(Self { handle: file.handle, stateid, body, pages, random, reading, verify: setup.verify })
@@ -52,7 +52,7 @@ fn random(state: &mut u64) -> u64 {
 
 impl Work for RandomRead {
     fn warm_units(&self) -> u64 {
-        // Not every page, but enough of them that the server's own caches are what they will be.
+        // Read enough pages for the server's caches to reach a steady state.
         self.pages.min(16_384)
     }
 

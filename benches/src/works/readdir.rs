@@ -1,4 +1,4 @@
-//! Listings of a whole directory, with what Linux asks for about each entry when it reads a directory "plus".
+//! Lists a whole directory repeatedly, with the attributes that Linux requests for READDIRPLUS-style listings.
 
 use std::collections::HashSet;
 
@@ -12,10 +12,10 @@ use crate::{
     wire::{AFTER_PUTFH, Calls, Cursor, Reply, encode},
 };
 
-/// `dircount` and `maxcount`, which Linux sets to the same value, larger the longer a directory proves to be.
+/// `dircount` and `maxcount`. Linux sets both to the same value, which grows as a directory proves larger.
 const COUNT: u32 = 128 << 10;
 
-/// Where one slot's listing is.
+/// The progress of one slot's listing.
 #[derive(Debug, Clone, Default)]
 struct Listing {
     cookie: [u8; 8],
@@ -26,7 +26,7 @@ struct Listing {
 
 #[derive(Debug)]
 pub struct Readdir {
-    /// PUTFH and READDIR's number.
+    /// The encoded PUTFH and READDIR's opcode.
     before: Vec<u8>,
     /// READDIR's counts and attributes.
     after: Vec<u8>,
@@ -57,7 +57,7 @@ impl Readdir {
     }
 }
 
-/// Counts entries after the verifier: how many, the last one's cookie if any, whether the directory ends there.
+/// Skips the entries after the verifier. Returns their count, the last cookie if any, and the EOF flag.
 fn walk(words: &mut Cursor<'_>) -> Option<(u64, Option<[u8; 8]>, bool)> {
     let (mut entries, mut cookie) = (0, None);
     while words.u32()? != 0 {

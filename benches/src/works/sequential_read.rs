@@ -1,4 +1,4 @@
-//! 1 MiB READs, or READ_PLUSes, one after the other over this connection's share of a file, again and again.
+//! Reads this connection's share of a file sequentially and repeatedly, with 1 MiB READ or READ_PLUS calls.
 
 use anyhow::{Result, bail};
 use forebay_proto::nfs4::{FileHandle, Op, Stateid, open, ops::read::ReadArgs};
@@ -10,7 +10,7 @@ use crate::{
     wire::{Calls, READ_DATA, Reply, encode},
 };
 
-/// What READ_PLUS says between the part of a reply that is looked at and the data: the content's kind, its offset, its length.
+/// Size of the READ_PLUS segment header before the data: content type, offset and length.
 const BEFORE_DATA: u64 = 16;
 
 #[derive(Debug)]
@@ -36,7 +36,7 @@ impl SequentialRead {
             bail!("{}: shorter than 1 MiB for each connection", setup.path);
         }
         let stateid = setup.client.open(&directory.handle, &file.name, open::ACCESS_READ)?;
-        // As Linux reads: whatever sequence the state is at.
+        // Like Linux, use seqid 0, which means the current state.
         let read = ReadArgs { stateid: Stateid { seqid: 0, ..stateid }, offset: 0, count: BLOCK as u32 };
         let mut body = encode(&[put(&file.handle), if plus { Op::ReadPlus(read) } else { Op::Read(read) }]);
         body.truncate(body.len() - 12);
@@ -64,7 +64,7 @@ impl Work for SequentialRead {
     }
 
     fn reply(&mut self, slot: u32, reply: &Reply<'_>) -> Result<Done> {
-        // READ_PLUS has the number of pieces there: one, of data, or the reply would be short.
+        // For READ_PLUS, this field is the segment count. Expect one segment, in a reply long enough to be data.
         let (_, length) = reply.read()?;
         let whole = if self.plus { length == 1 && reply.record.len() == READ_DATA } else { u64::from(length) == BLOCK };
         if !whole {

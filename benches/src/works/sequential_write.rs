@@ -67,7 +67,7 @@ impl SequentialWrite {
         })
     }
 
-    /// A block starts with the number of its first page; the rest is the same in all, so that one payload serves every call.
+    /// Returns the page number that starts a block. The rest is the same in all blocks, so all calls share one payload.
     fn number(block: u64) -> [u8; pattern::NUMBER] {
         (block * BLOCK / pattern::PAGE as u64).to_be_bytes()
     }
@@ -143,7 +143,7 @@ impl Work for SequentialWrite {
     }
 
     fn finish(&mut self, client: &mut Client) -> Result<()> {
-        // The first pass wrote every block, and every later one the same.
+        // Every pass writes the same data, and the first covered all blocks, so any block can be verified.
         let middle = self.blocks.start.midpoint(self.blocks.end - 1);
         for block in [self.blocks.start, middle, self.blocks.end - 1] {
             self.read_back(client, block)?;

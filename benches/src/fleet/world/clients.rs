@@ -1,7 +1,7 @@
-//! What the simulated clients ask for and change.
+//! The simulated clients' load.
 //!
-//! Owns: the load. A client looks at files and changes some; each is one operation, which goes on until it is answered, through whatever happens to nodes.
-//! What reading data takes is not in it.
+//! A client requests the attributes of files and mutates some. Each operation is retried through ring changes and peer
+//! failures until it completes. Data transfer is not simulated.
 
 use forebay_meta::{
     Command, Reply,
@@ -12,23 +12,23 @@ use forebay_proto::cluster::FileKey;
 use super::{Event, World, node::Node};
 use crate::fleet::{said::Said, store::LEADER};
 
-/// How long a node waits before it asks again where another is not ready.
+/// Retry delay in milliseconds when a peer is not ready.
 pub const PAUSE: u64 = 30;
-/// How often an owner is asked before the source is.
+/// Attempts at the file owner before falling back to the source.
 const TRIES: u32 = 4;
-/// How soon a client goes elsewhere whose node vanished.
+/// Maximum milliseconds before a client reconnects after its node fails.
 const RECONNECTS: u64 = 4_000;
 
-/// What clients do.
+/// The workload parameters.
 #[derive(Clone, Copy, Debug)]
 pub struct Work {
     /// Files of the export.
     pub files: u64,
-    /// Those that are used again and again; the nth of them as often as 1/n.
+    /// Number of hot files. The nth is accessed with a frequency proportional to 1/n.
     pub hot: u64,
     /// Operations of one client in 1,000 seconds.
     pub rate: u64,
-    /// Of 1,000 operations, those that change a file.
+    /// Mutations per 1,000 operations.
     pub changes: u64,
 }
 
@@ -37,20 +37,20 @@ pub struct Client {
     node: NodeId,
 }
 
-/// What a client waits for.
+/// A client operation in flight.
 pub struct Operation {
     pub node: NodeId,
     pub file: FileKey,
     began: u64,
     tries: u32,
-    /// The number of the change, if it is one.
+    /// The mutation's sequence number, or `None` for a read.
     pub number: Option<u64>,
-    /// The source has made it.
+    /// Whether the source has executed the mutation.
     pub is_made: bool,
 }
 
 impl World {
-    /// A client that has mounted and does nothing yet.
+    /// Adds a mounted, idle client.
     pub fn add_client(&mut self, number: u64, home: Home) {
         let owner = Bytes(format!("Linux NFSv4.2 render-node-{number:05}.example").into_bytes());
         let id = u64::from(home.epoch) << 32 | number;
@@ -68,7 +68,7 @@ impl World {
         self.clients.push(Client { id, node: home.node });
     }
 
-    /// From now on clients work.
+    /// Starts all clients' load.
     pub fn put_to_work(&mut self) {
         for client in 0..self.clients.len() {
             let delay = self.random.below(1_000_000 / self.work.rate.max(1));
@@ -100,7 +100,7 @@ impl World {
         self.go_on(operation);
     }
 
-    /// A client whose node is gone goes on at another once the metadata store says that it is gone.
+    /// Moves a client to another node, once the metadata store shows that its home node has failed.
     fn reconnect(&mut self, number: usize, id: u64) {
         let others: Vec<NodeId> = self.nodes.keys().copied().collect();
         let node = *self.random.pick(&others);
@@ -115,7 +115,7 @@ impl World {
         self.at(pause, Event::Client(number));
     }
 
-    /// Tries an operation, once more if need be.
+    /// Makes the next attempt at an operation.
     pub fn go_on(&mut self, id: u64) {
         let (now, instant) = (self.now, self.instant());
         let Some(operation) = self.operations.get_mut(&id) else { return };
@@ -151,7 +151,7 @@ impl World {
         }
     }
 
-    /// Who was asked does not matter any more.
+    /// Abandons an operation's pending request and retries it.
     pub fn anew(&mut self, id: u64) {
         let Some(operation) = self.operations.get(&id) else { return };
         if let Some(node) = self.nodes.get_mut(&operation.node)
@@ -180,7 +180,7 @@ impl World {
         }
     }
 
-    /// Nodes that may go: the leader and whoever votes with it stay.
+    /// Returns the nodes that may be killed, which are all but the leader and the voters.
     pub fn spot(&self) -> Vec<NodeId> {
         let stays = |node: &NodeId| *node == LEADER || self.store.group.voters.contains(node);
         self.nodes.keys().copied().filter(|node| !stays(node)).collect()
@@ -188,7 +188,7 @@ impl World {
 }
 
 impl Node {
-    /// Whether what it knows of an own file is as new as the ring asks for.
+    /// Whether the node has revalidated this file since it became the file owner.
     pub fn knows(&self, me: NodeId, file: FileKey) -> bool {
         let since = self.rings.mine_since(me, file);
         since.is_some_and(|since| self.known.get(&file).is_some_and(|asked| *asked >= since))

@@ -1,7 +1,7 @@
-//! What a simulated node does about what another says.
+//! Message handling in a simulated node.
 //!
-//! Owns: the order in which the rules of coherence are asked, as `forebay_coherence` does it: `answer` in `coherence.rs`, holds in `holds.rs`. Never does:
-//! decide.
+//! It calls the real coherence state machines in the same order as `forebay_coherence` does (`answer` in
+//! `coherence.rs`, and write intents in `holds.rs`), and leaves all decisions to them.
 
 use forebay_meta::state::NodeId;
 use forebay_node::ring::{Begun, Grant, MutationId, Refusal};
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::fleet::said::Said;
 
-/// What the source takes for a change.
+/// The source's latency for a mutation, in milliseconds.
 const SOURCE: u64 = 2;
 
 impl World {
@@ -57,7 +57,7 @@ impl World {
                     Grant::Believe { incarnation } => Some((from, incarnation)),
                     _ => None,
                 };
-                // Unless it went on elsewhere meanwhile.
+                // Ignore the response if the operation was retried elsewhere.
                 if node.waiting.get(&operation) == Some(&(from, Some(ask))) {
                     node.waiting.remove(&operation);
                     node.holder.asked(ask, believed);
@@ -86,7 +86,7 @@ impl World {
         }
     }
 
-    /// A change of `by` begins at the file's owner.
+    /// Registers a write intent of node `by` at the file owner.
     pub fn hold(&mut self, id: NodeId, by: NodeId, (file, number, epoch): (FileKey, u64, u64), operation: u64) {
         let node = self.nodes.get_mut(&id).expect("it is there");
         node.owner.forgot(by, file, number);
@@ -94,7 +94,7 @@ impl World {
             Begun::Ready(held) => (held, Vec::new()),
             Begun::Recall(held, nodes) => (held, nodes),
             Begun::Refused(Refusal::Busy | Refusal::NoLease | Refusal::Settling) => {
-                // It waits here until the owner is ready, or the asker has gone on elsewhere.
+                // Redeliver the request until the file owner is ready or refuses it for good.
                 let said = Said::Hold { file, number, epoch, operation };
                 return self.at(PAUSE, Event::Said { from: by, to: id, said });
             }
@@ -107,7 +107,7 @@ impl World {
         recall.into_iter().for_each(|holder| self.send(id, holder, Said::Recall { file, held }));
     }
 
-    /// Everybody has forgotten the file.
+    /// Answers a write intent once all grants for the file are invalidated.
     pub fn ready(&mut self, id: NodeId, held: MutationId) {
         let node = &self.nodes[&id];
         let Some(Change { by, operation, .. }) = node.changes.get(&held) else { return };
@@ -138,13 +138,13 @@ impl World {
                 }
                 node.owner.change_goes_out(*number, (*file, Vec::new()), owner, now);
                 self.tally.source += 1;
-                // Whatever turns meanwhile, the source is asked once.
+                // Stop waiting, so that a ring change does not send the mutation to the source again.
                 node.waiting.remove(&operation);
                 self.at(SOURCE, Event::Made(operation, owner, held));
             }
             (Some(_), None) => self.retry(operation),
             (None, None) => {}
-            // Nobody waits for it any more.
+            // The operation no longer waits for this write intent, so release it.
             (_, Some(held)) => {
                 let file = FileKey { fsid: 1, fileid: 0 };
                 match owner == id {
@@ -173,13 +173,13 @@ impl World {
         let node = self.nodes.get_mut(&id).expect("it is there");
         node.waiting.insert(operation, (owner, None));
         if node.rings.owner_of(file) != Some(owner) {
-            // Another owns it by now, and is to see that it changed.
+            // The file has a new owner, which must be notified of the mutation.
             self.retry(operation);
         }
         self.send(id, owner, Said::Done { file, held, operation });
     }
 
-    /// A change is over at the owner; whether it has owned the file all along.
+    /// Releases a write intent at the file owner. Returns whether that node owned the file throughout.
     fn finish(&mut self, id: NodeId, held: MutationId) -> bool {
         let (now, instant) = (self.now, self.instant());
         let node = self.nodes.get_mut(&id).expect("it is there");
@@ -199,7 +199,7 @@ impl World {
         node.waiting.remove(&operation);
         let Some(Operation { file, number: Some(number), .. }) = self.operations.get(&operation) else { return };
         if !is_good {
-            // Whoever owns the file now is to see that it changed.
+            // The current file owner must be notified of the mutation.
             return self.retry(operation);
         }
         node.owner.change_is_known(*number);

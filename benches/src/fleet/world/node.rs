@@ -1,7 +1,7 @@
-//! A simulated node: what it says to others and why.
+//! A simulated node's lifecycle and periodic tasks.
 //!
-//! Owns: what `forebay_coherence::coherence` and `forebay_cluster::life` do around the rules, in the same order and with their intervals. Never does: decide
-//! what the rules decide.
+//! It drives the real state machines in the same order and at the same intervals as `forebay_coherence::coherence` and
+//! `forebay_cluster::life`, and leaves all decisions to them.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -20,7 +20,7 @@ use forebay_proto::cluster::FileKey;
 use super::{Event, World, millis};
 use crate::fleet::{said::Said, store::LEADER};
 
-/// A change that this node, which owns the file, knows of.
+/// A write intent registered at this file owner.
 pub struct Change {
     pub file: FileKey,
     pub by: NodeId,
@@ -33,15 +33,15 @@ pub struct Node {
     pub owner: Owner,
     pub holder: Holder,
     pub rings: Rings,
-    /// When the source was asked for own files.
+    /// When each owned file was last revalidated.
     pub known: HashMap<FileKey, Instant>,
     pub changes: BTreeMap<MutationId, Change>,
-    /// Its clients' operations that wait for another node, with what was asked.
+    /// Client operations waiting for a peer, with the peer and any attribute request.
     pub waiting: BTreeMap<u64, (NodeId, Option<Ask>)>,
 }
 
 impl World {
-    /// The first process of a node, which has what all know.
+    /// Starts the first process of a node that has caught up with the metadata store.
     pub fn begin(&mut self, node: NodeId) {
         let Reply::Epoch(process) = self.propose(node, Command::StartEpoch { node }) else { panic!("no epoch") };
         let first = u64::from(process) << 32;
@@ -50,7 +50,7 @@ impl World {
         let (holder, rings) = (Holder::new(node, first), Rings::default());
         let (known, changes, waiting) = (HashMap::new(), BTreeMap::new(), BTreeMap::new());
         self.nodes.insert(node, Node { process, owner, holder, rings, known, changes, waiting });
-        // Nodes begin at any moment.
+        // Stagger the nodes' timers.
         let (tick, life) = (self.random.below(TICK_MS), self.random.below(millis(life::HEARTBEAT)));
         self.at(tick, Event::Tick(node));
         self.at(life, Event::Life(node));
@@ -79,7 +79,7 @@ impl World {
         self.round(id);
     }
 
-    /// A node sees the metadata store as it is now.
+    /// Applies a new view of the metadata store to a node.
     pub fn see(&mut self, id: NodeId, view: &View) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let view = View { me: id, epoch: node.process, ..view.clone() };
@@ -107,11 +107,11 @@ impl World {
         let waiting: Vec<u64> = if has_turned { node.waiting.keys().copied().collect() } else { Vec::new() };
         ready.into_iter().for_each(|held| self.ready(id, held));
         self.round(id);
-        // Who was asked may own the file no more.
+        // A pending request may have gone to a former file owner.
         waiting.into_iter().for_each(|operation| self.anew(operation));
     }
 
-    /// What a node does whenever something may have changed.
+    /// Expires write intents, and sends the heartbeats and handoff requests that are due.
     pub fn round(&mut self, id: NodeId) {
         let (now, instant) = (self.now, self.instant());
         let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -119,7 +119,7 @@ impl World {
         let is_over = |(held, change): (&MutationId, &Change)| (now > change.since + HOLD_MAX_MS).then_some(*held);
         let over: Vec<MutationId> = node.changes.iter().filter_map(is_over).collect();
         for held in over {
-            // Nobody hears of it any more.
+            // The write intent has timed out.
             node.changes.remove(&held);
             node.owner.finish(held, now);
         }

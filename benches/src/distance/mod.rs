@@ -1,0 +1,130 @@
+//! Real jobs behind a distant source: no cache, Linux's re-export with FS-Cache (knfsd), one node and three nodes.
+
+mod bulk;
+mod jobs;
+mod report;
+mod route;
+
+use std::{path::PathBuf, time::Duration};
+
+use anyhow::Result;
+use clap::{Args, ValueEnum};
+use serde::Serialize;
+
+use self::{
+    jobs::Job,
+    route::{Lab, Pass, Route},
+};
+use crate::report::{Machine, Part, progress};
+
+/// Bytes per second of the link to the source.
+const LINK_RATE: u64 = 125_000_000;
+/// `actimeo=` of Forebay's export. Warm passes begin after it has expired.
+const ATTRIBUTE_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Section {
+    /// Programs on a kernel client
+    Jobs,
+    /// One cold sequential reader
+    Stream,
+    /// A hundred clients that create files in one directory
+    Creates,
+}
+
+/// The options of `forebay-benches distance`.
+#[derive(Debug, Args)]
+pub struct Options {
+    #[arg(long, value_delimiter = ',', default_value = "jobs,stream,creates")]
+    only: Vec<Section>,
+    #[arg(long, value_delimiter = ',', default_value = "import,compile,status,walk,copy,render")]
+    jobs: Vec<Job>,
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "direct,knfsd,node,node-read-mostly,cluster,cluster-read-mostly"
+    )]
+    through: Vec<Route>,
+    /// Round-trip times of the link in milliseconds. Each route is also measured at 0.
+    #[arg(long, value_delimiter = ',', default_value = "20,70", value_parser = clap::value_parser!(u64).range(1..=1000))]
+    delays: Vec<u64>,
+    /// Skip the warm passes.
+    #[arg(long)]
+    cold_only: bool,
+    /// The client mounts Forebay with NFSv3.
+    #[arg(long)]
+    nfs3_client: bool,
+    /// Forebay reaches the source with NFSv3.
+    #[arg(long)]
+    nfs3_source: bool,
+    /// Further options of Forebay's export, such as `prefetch=off`.
+    #[arg(long, default_value = "")]
+    export_options: String,
+    /// The directory of the report.
+    #[arg(long, default_value = "bench-results")]
+    out: PathBuf,
+}
+
+/// One run of one job.
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Sample {
+    route: Route,
+    delay_ms: u64,
+    pass: Pass,
+    job: Job,
+    seconds: f64,
+    /// The source's traffic during the job.
+    traffic: crate::traffic::Traffic,
+    /// Prefetches that were issued, and that were used.
+    prefetches: (u64, u64),
+}
+
+/// Measures and reports.
+///
+/// # Errors
+/// A package is missing, a server does not start, or a job fails.
+pub fn run(options: &Options) -> Result<()> {
+    Machine::now().doubts().iter().for_each(|doubt| eprintln!("{doubt}"));
+    if options.only.contains(&Section::Stream) {
+        bulk::stream()?.publish(&options.out)?;
+    }
+    if options.only.contains(&Section::Creates) {
+        bulk::creates()?.publish(&options.out)?;
+    }
+    if options.only.contains(&Section::Jobs) {
+        measure_jobs(options)?.publish(&options.out)?;
+    }
+    Ok(())
+}
+
+fn measure_jobs(options: &Options) -> Result<Part> {
+    let lab = Lab::enter(&jobs::tree()?)?;
+    let mut samples = Vec::new();
+    for &route in &options.through {
+        for delay_ms in [0].into_iter().chain(options.delays.iter().copied()) {
+            lab.link.set(Duration::from_millis(delay_ms), if delay_ms == 0 { 0 } else { LINK_RATE });
+            let cache = lab.start(route, options)?;
+            for &pass in route.passes(options) {
+                if pass != Pass::Cold && route.is_forebay() {
+                    std::thread::sleep(ATTRIBUTE_TIMEOUT + Duration::from_secs(1));
+                }
+                // In the first order, the history would prefetch the start of each job during the one before it.
+                let mut order = options.jobs.clone();
+                if pass != Pass::Cold {
+                    order.reverse();
+                }
+                let mut total = cache.prefetches();
+                jobs::run(&lab, &cache.mount, pass, &order, |job, seconds, traffic| {
+                    let before = std::mem::replace(&mut total, cache.prefetches());
+                    let prefetches @ (issued, used) =
+                        (total.0.saturating_sub(before.0), total.1.saturating_sub(before.1));
+                    let run = format!("{route:?} at {delay_ms} ms, {pass:?} {job:?}");
+                    progress(&format!("{run}: {seconds:.2} s, {traffic}, {used} of {issued} prefetches used"));
+                    samples.push(Sample { route, delay_ms, pass, job, seconds, traffic, prefetches });
+                })?;
+            }
+            lab.link.set(Duration::ZERO, 0);
+        }
+    }
+    report::part(&samples, options)
+}

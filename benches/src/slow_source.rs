@@ -1,0 +1,79 @@
+//! Measures cold readers of a source whose bandwidth is far below their demand.
+//!
+//! Each reader has its own session and reads its own file sequentially, 1 MiB at a time. The results are the fraction
+//! of the source's bytes that reaches the readers, and the link's utilization.
+
+use std::{cell::Cell, path::Path, time::Duration};
+
+use anyhow::Result;
+use forebay_node::client::{Session, SessionOptions};
+use forebay_proto::nfs4::Op;
+use futures_util::future::try_join_all;
+
+use crate::{
+    operations::{putfh_of, read_in_order},
+    process::Scratch,
+    proxy::Proxy,
+    servers::{CacheSetup, ClusterSetup, Server},
+};
+
+const RATES: [u64; 3] = [1_000_000, 4_000_000, 40_000_000];
+const DELAY: Duration = Duration::from_millis(20);
+/// More than any reader gets in a run. The files are sparse.
+const FILE_BYTES: u64 = 8 << 30;
+/// A version is tentative until it is two seconds old.
+const SETTLE: Duration = Duration::from_millis(2_500);
+
+/// Measures and prints.
+///
+/// # Errors
+/// A node does not start, or fails an operation.
+pub fn run(duration: Duration, readers: usize) -> Result<()> {
+    let tree = Scratch::new(Path::new("/dev/shm"))?;
+    (0..readers)
+        .try_for_each(|reader| std::fs::File::create(tree.path().join(reader.to_string()))?.set_len(FILE_BYTES))?;
+    std::thread::sleep(SETTLE);
+    let source = Server::forebay(tree.path())?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    println!("{readers} readers for {} s, behind a wire of {} ms", duration.as_secs(), DELAY.as_millis());
+    for (rate, count) in RATES.into_iter().flat_map(|rate| [(rate, 1), (rate, 3)]) {
+        let wire = Proxy::start(&[source.address])?;
+        let nodes = match count {
+            1 => vec![Server::cache(&CacheSetup { source: wire.address, ram: "2GiB", store: None, options: "" })?],
+            _ => Server::cluster(&ClusterSetup::new(wire.address), &vec![2 << 30; count])?,
+        };
+        let (received, sent) = runtime.block_on(measure(&nodes, (&wire, rate), readers, duration))?;
+        println!(
+            "{:2} MB/s, {count} node(s): the source sent {:5.0} MB, readers got {:.3} of it, the link was {:.3} busy",
+            rate / 1_000_000,
+            sent / 1e6,
+            received / sent,
+            sent / rate as f64 / duration.as_secs_f64(),
+        );
+    }
+    Ok(())
+}
+
+/// Returns the bytes that the readers received and the bytes that the link carried.
+async fn measure(
+    nodes: &[Server],
+    (wire, rate): (&Proxy, u64),
+    readers: usize,
+    duration: Duration,
+) -> Result<(f64, f64)> {
+    let mut clients = Vec::new();
+    for (reader, node) in (0..readers).zip(nodes.iter().cycle()) {
+        let session = Session::open(&SessionOptions::new(node.address, format!("reader {reader}"), 0, 0)).await?;
+        let file = putfh_of(&session, &reader.to_string()).await?;
+        clients.push((session, file));
+    }
+    wire.set(DELAY, rate);
+    let (before, received) = (wire.reply_bytes(), Cell::new(0));
+    let read = async |(session, file): &(Session, Op)| {
+        read_in_order(session, file, |bytes| received.set(received.get() + bytes)).await
+    };
+    if let Ok(ended) = tokio::time::timeout(duration, try_join_all(clients.iter().map(read))).await {
+        ended?;
+    }
+    Ok((received.into_inner() as f64, (wire.reply_bytes() - before) as f64))
+}
