@@ -1,4 +1,4 @@
-# Alerts over what nodes tell Prometheus. docs/operating.md says what to do about each; alerts/tests.yml when each fires.
+# Alerts over what nodes tell Prometheus. docs/monitoring.md says what to do about each; alerts/tests.yml when each fires.
 groups:
   - name: forebay
     rules:

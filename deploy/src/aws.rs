@@ -1,9 +1,9 @@
-//! What is asked of AWS: this instance's place in its group, the group's instances and hooks, what the balancer thinks of the node.
+//! AWS API clients, with timeouts and retries: Auto Scaling groups, lifecycle hooks and load balancer target health.
 //!
-//! Owns: the clients, their deadlines and retries. Never does: decide, log. Region, partition and endpoints follow from the region as the
-//! SDK knows them, and from its own variables (`AWS_ENDPOINT_URL`, `AWS_USE_FIPS_ENDPOINT`, `AWS_USE_DUALSTACK_ENDPOINT`); `HTTPS_PROXY`
-//! and `NO_PROXY` are followed. Credentials are those of the instance's role, and nothing else: they come from the metadata service, which
-//! is never asked through a proxy.
+//! The SDK derives the partition and endpoints from the region and from its own variables (`AWS_ENDPOINT_URL`,
+//! `AWS_USE_FIPS_ENDPOINT`, `AWS_USE_DUALSTACK_ENDPOINT`). `HTTPS_PROXY` and `NO_PROXY` are honoured. The only
+//! credentials are those of the instance's role. They come from the instance metadata service, which is never reached
+//! through a proxy.
 
 use std::{error::Error, time::Duration};
 
@@ -31,31 +31,31 @@ use crate::{
     trouble::{Failure, Reason},
 };
 
-/// To get a connection.
+/// Connection timeout.
 const CONNECT: Duration = Duration::from_secs(3);
 const TRY: Duration = Duration::from_secs(5);
-/// All tries of a call: what is asked for is asked for again anyway.
+/// Total timeout of an API call, including retries. It can be short because callers poll again.
 const CALL: Duration = Duration::from_secs(12);
-/// With jittered pauses between them.
+/// Maximum attempts per call, with jittered backoff.
 const TRIES: u32 = 3;
-/// Before the second try of a call that the SDK does not make; twice that before the third.
+/// Backoff before the second attempt of a call made without the SDK. It doubles before the third.
 const AGAIN: Duration = Duration::from_secs(1);
-/// What a hook has whose time nobody tells: AWS' default.
+/// The AWS default heartbeat timeout, assumed for a hook that reports none.
 const HOOK_SECONDS: i32 = 3_600;
 
-/// An instance's place in a group.
+/// An instance's membership in an Auto Scaling group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Membership {
     /// The group's name.
     pub group: String,
-    /// The instance's state there, as `InService`.
+    /// The instance's lifecycle state, such as `InService`.
     pub state: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
     pub instances: Vec<Instance>,
-    /// The balancer's target groups that they are put into.
+    /// The ARNs of the load balancer target groups attached to the group.
     pub target_groups: Vec<String>,
 }
 
@@ -69,7 +69,7 @@ pub struct Aws {
 }
 
 impl Aws {
-    /// Asks nobody yet.
+    /// Creates the clients without making any request.
     pub async fn new(endpoint: &str, region: &str) -> Self {
         let connector = connector();
         let config = configuration(endpoint, region, &connector).await;
@@ -81,7 +81,7 @@ impl Aws {
         }
     }
 
-    /// Where an instance is; `None`: in no group.
+    /// Returns the instance's group and lifecycle state, or `None` if it is in no group.
     pub async fn membership(&self, instance: &str) -> Result<Option<Membership>, Failure> {
         let told =
             self.scaling.describe_auto_scaling_instances().instance_ids(instance).send().await.map_err(failure)?;
@@ -91,7 +91,7 @@ impl Aws {
         }))
     }
 
-    /// A group; nothing if there is none.
+    /// Describes a group. The result is empty if the group does not exist.
     pub async fn group(&self, name: &str) -> Result<Group, Failure> {
         let told = self.scaling.describe_auto_scaling_groups().auto_scaling_group_names(name).send().await;
         let found = told.map_err(failure)?.auto_scaling_groups.unwrap_or_default().into_iter().next();
@@ -120,19 +120,19 @@ impl Aws {
         Ok(hooks.filter_map(hook).collect())
     }
 
-    /// The hook is done with: the group goes on.
+    /// Completes the instance's lifecycle action with the result `CONTINUE`.
     pub async fn complete(&self, group: &str, hook: &str, instance: &str) -> Result<(), Failure> {
         let call = self.scaling.complete_lifecycle_action().auto_scaling_group_name(group).lifecycle_hook_name(hook);
         call.instance_id(instance).lifecycle_action_result("CONTINUE").send().await.map_err(failure).map(drop)
     }
 
-    /// The hook's time begins anew.
+    /// Sends a heartbeat, which restarts the hook's timeout.
     pub async fn beat(&self, group: &str, hook: &str, instance: &str) -> Result<(), Failure> {
         let call = self.scaling.record_lifecycle_action_heartbeat().auto_scaling_group_name(group);
         call.lifecycle_hook_name(hook).instance_id(instance).send().await.map_err(failure).map(drop)
     }
 
-    /// Publishes figures; `domain` is that of AWS' services in this partition.
+    /// Publishes metrics to CloudWatch. `domain` is the service domain of this AWS partition.
     pub async fn publish(&self, publisher: &Publisher, domain: &str, data: &[Datum]) -> Result<(), Failure> {
         let mut tries = 1;
         loop {
@@ -151,7 +151,8 @@ impl Aws {
         }
     }
 
-    /// What the balancer thinks of an instance, as `healthy` or `unhealthy: Target.FailedHealthChecks`; `None`: it does not know it.
+    /// Returns the instance's target health, such as `healthy` or `unhealthy: Target.FailedHealthChecks`, or `None` if
+    /// the load balancer reports none.
     pub async fn target(&self, target_group: &str, instance: &str) -> Result<Option<String>, Failure> {
         let target = aws_sdk_elasticloadbalancingv2::types::TargetDescription::builder().id(instance).build();
         let call = self.balancing.describe_target_health().target_group_arn(target_group).targets(target);
@@ -176,7 +177,7 @@ async fn configuration(endpoint: &str, region: &str, connector: &SharedHttpConne
     loader.load().await
 }
 
-/// One pool of connections, over the TLS that the rest of the program uses.
+/// Builds the shared connection pool, with the same TLS provider as the rest of the program.
 fn connector() -> SharedHttpConnector {
     let times = HttpConnectorSettings::builder().connect_timeout(CONNECT).read_timeout(TRY).build();
     let connector = Connector::builder()
@@ -214,7 +215,7 @@ fn sources<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dy
     })
 }
 
-/// What it comes down to: the outer errors say only that a call failed.
+/// Returns the root cause, because the outer errors only say that a call failed.
 fn deepest(error: &(dyn Error + 'static)) -> String {
     sources(error).last().map(ToString::to_string).unwrap_or_default()
 }

@@ -1,7 +1,7 @@
-//! PutMetricData, the one thing that is asked of CloudWatch.
+//! A minimal CloudWatch client that signs and sends PutMetricData.
 //!
-//! Owns: that call, signed and sent as the SDK would. Its own crate for CloudWatch would be as much again to build as the one for groups (see
-//! `docs/decisions/0021-fleet.md`). Never does: keep what could not be sent; a minute later there is something newer.
+//! The SDK's CloudWatch crate is avoided because it takes as long to build as the Auto Scaling one (see
+//! `docs/decisions/0021-fleet.md`). Metrics that cannot be sent are dropped, since newer ones follow a minute later.
 
 use std::time::SystemTime;
 
@@ -26,17 +26,17 @@ use crate::{
     trouble::{Failure, Reason},
 };
 
-/// Who publishes, and where.
+/// The namespace and dimension under which metrics are published.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Publisher {
-    /// As `Forebay`.
+    /// The CloudWatch namespace, such as `Forebay`.
     pub namespace: String,
-    /// The dimension `Cluster`.
+    /// The value of the `Cluster` dimension.
     pub cluster: String,
 }
 
 impl Publisher {
-    /// The call's parameters, as a form.
+    /// Returns the URL-encoded request body.
     fn form(&self, data: &[Datum]) -> String {
         let mut form = format!("Action=PutMetricData&Version=2010-08-01&Namespace={}", escape(&self.namespace));
         for (number, datum) in data.iter().enumerate() {
@@ -102,7 +102,7 @@ fn request(url: &str, region: &str, identity: &Identity, form: String) -> Result
     Ok(request)
 }
 
-/// What an answer means.
+/// Converts a response into a result.
 fn judge(status: StatusCode, body: &str) -> Result<(), Failure> {
     if status.is_success() {
         return Ok(());
@@ -116,7 +116,7 @@ fn judge(status: StatusCode, body: &str) -> Result<(), Failure> {
     Err(Failure { reason: Reason::of(code, Some(status.as_u16())), why })
 }
 
-/// For a form: everything but letters, digits and `-._~`.
+/// Percent-encodes everything except letters, digits and `-._~`.
 fn escape(text: &str) -> String {
     let byte = |byte: u8| match byte {
         b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),

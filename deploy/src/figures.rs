@@ -1,22 +1,20 @@
-//! What a fleet is scaled by, and watched for: a node's figures as CloudWatch wants them.
-//!
-//! Owns: the names and units, and what follows from two samples. Never does: take them, send them.
+//! The CloudWatch metrics for scaling and alarms: their names and units, and their derivation from two samples.
 
-/// A node's counters and levels at one moment.
+/// A sample of a node's counters and gauges.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Figures {
     pub connections: f64,
     /// Bytes sent to clients since the start.
     pub sent_bytes: f64,
-    /// Chunks found in the cache since the start.
+    /// Chunk cache hits since the start.
     pub hits: f64,
-    /// Chunks not found.
+    /// Chunk cache misses since the start.
     pub misses: f64,
-    /// How fast the lowest of the sources' balances changes, bytes a second; `None` without a budget.
+    /// Rate of change of the lowest source budget balance, in bytes per second. `None` if there is no budget.
     pub budget_slope: Option<f64>,
-    /// Hours until the first of them is empty; `None` if none drains.
+    /// Hours until the first budget is exhausted. `None` if no balance is falling.
     pub budget_hours: Option<f64>,
-    /// Whether the node is with the majority.
+    /// Whether the node can reach a quorum.
     pub has_quorum: bool,
     pub nodes: f64,
 }
@@ -25,12 +23,13 @@ pub struct Figures {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Datum {
     pub name: &'static str,
-    /// CloudWatch's word for the unit.
+    /// The CloudWatch unit name.
     pub unit: &'static str,
     pub value: f64,
 }
 
-/// What to publish of the time between two samples. What is not known is left out: an alarm then sees missing data, and not a good value.
+/// Returns the metrics for the interval between two samples. Unknown values are omitted, so that an alarm sees missing
+/// data instead of a healthy value.
 pub fn data(before: &Figures, after: &Figures, seconds: f64) -> Vec<Datum> {
     let hits = after.hits - before.hits;
     let asked = hits + after.misses - before.misses;
@@ -44,7 +43,7 @@ pub fn data(before: &Figures, after: &Figures, seconds: f64) -> Vec<Datum> {
         Some(value("HasQuorum", "Count", f64::from(u8::from(after.has_quorum)))),
         Some(value("Nodes", "Count", after.nodes)),
     ];
-    // One value that is no number, and CloudWatch refuses them all.
+    // CloudWatch rejects the whole request if one value is not finite.
     known.into_iter().flatten().filter(|datum| datum.value.is_finite()).collect()
 }
 

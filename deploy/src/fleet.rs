@@ -1,10 +1,8 @@
-//! Watches the machine and its group, and does what follows.
+//! The fleet controller: polls the instance and its Auto Scaling group, and handles the lifecycle hooks.
 //!
-//! Owns: when to ask whom, and the node's side of the lifecycle hooks. Never does: decide ([`crate::life`], [`crate::machine`]), drain a
-//! node.
-//!
-//! AWS is asked only once the metadata service has named the instance and says that a group has it, or when somebody wants the group's
-//! nodes or publishes figures.
+//! [`crate::life`] and [`crate::machine`] make the decisions, and the caller drains the node. AWS APIs are called only
+//! once the instance metadata service has identified the instance, and only if it is in a group or the caller requests
+//! peers or publishes metrics.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -28,51 +26,51 @@ use crate::{
     trouble::{Failure, Reason, Trouble, Troubles},
 };
 
-/// How often the metadata service is asked: notices come two minutes ahead.
+/// Polling interval for instance metadata. A Spot interruption notice gives two minutes' warning.
 const LISTEN: Duration = Duration::from_secs(5);
-/// How long a start waits for it where the node can do without: then it goes on, and does not vote.
+/// How long startup waits for instance metadata if it is optional. The node then starts as ineligible to vote.
 const FIRST: Duration = Duration::from_secs(10);
-/// How often the group is looked at while something happens to the instance.
+/// Polling interval for the group during a lifecycle transition.
 const LOOK_SOON: Duration = Duration::from_secs(2);
-/// And while nothing does. All nodes of an account share the right to so many calls a second.
+/// Polling interval otherwise. All nodes of an account share one API rate limit.
 const LOOK: Duration = Duration::from_secs(30);
-/// How often it is looked whether the node serves.
+/// Polling interval while waiting for the node to serve.
 const GLANCE: Duration = Duration::from_millis(250);
-/// What was said of the group's nodes is good for so long.
+/// How long the list of peers is cached.
 const PEERS_KNOWN: Duration = Duration::from_secs(5);
-/// Target groups are attached to a group seldom.
+/// How long the list of target groups is cached. It seldom changes.
 const TARGETS_KNOWN: Duration = Duration::from_secs(600);
-/// How long a balancer may take to see that the node goes: three checks ten seconds apart.
+/// How long the load balancer may take to mark a draining node unhealthy: three checks ten seconds apart.
 const OUT_MAX: Duration = Duration::from_secs(30);
-/// What a drain leaves of a Spot instance's last minutes to complete the hook.
+/// The part of a Spot interruption's notice period that is reserved for completing the hook after the drain.
 const HOOK_TIME: Duration = Duration::from_secs(6);
-/// How long a node that is done waits for its hook to open: a balancer may take an hour to let a target go.
+/// How long a drained node waits for its termination hook. Target deregistration can take up to an hour.
 const LINGER: Duration = Duration::from_secs(3_660);
-/// CloudWatch keeps one value a minute.
+/// Publishing interval. CloudWatch stores one value per minute.
 const PUBLISH: Duration = Duration::from_secs(60);
 
-/// The node, as far as the group is concerned.
+/// The controller's interface to the node.
 pub trait Node: Send + Sync + 'static {
-    /// Whether its `/healthz` is 200.
+    /// Whether the node's `/healthz` returns 200.
     fn serves(&self) -> bool;
     fn figures(&self) -> Figures;
 }
 
-/// What is shown of it.
+/// The controller's status, for display.
 #[derive(Clone, Debug, Default)]
 pub struct View {
-    /// This machine, once the metadata service has told.
+    /// This instance, once the instance metadata service has identified it.
     pub machine: Option<Machine>,
-    /// Its place in a group.
+    /// The instance's group and lifecycle state.
     pub membership: Option<Membership>,
-    /// What the balancer thinks of it.
+    /// The instance's target health at the load balancer.
     pub target: Option<String>,
     pub signals: Signals,
-    /// What does not work.
+    /// The calls that are currently failing.
     pub troubles: Vec<Trouble>,
 }
 
-/// What was last said of the other nodes.
+/// The cached result of the last peer lookup, with its time.
 type Peers = Option<(Instant, Result<Vec<String>, Failure>)>;
 
 /// The controller of one node.
@@ -82,9 +80,9 @@ pub struct Fleet {
     aws: OnceCell<Aws>,
     node: OnceLock<Arc<dyn Node>>,
     troubles: Troubles,
-    /// `None` until the service has answered once.
+    /// `None` until the instance metadata service first responds.
     signals: watch::Sender<Option<Signals>>,
-    /// [`Stage::Starting`] until it drains: whether it serves is the node's to say.
+    /// [`Stage::Starting`] until the drain begins. Before that, the node itself reports whether it is serving.
     leaving: watch::Sender<Stage>,
     seen: Mutex<(Option<Membership>, Option<String>)>,
     targets: Mutex<Option<(Instant, Vec<String>)>>,
@@ -99,8 +97,8 @@ impl std::fmt::Debug for Fleet {
 }
 
 impl Fleet {
-    /// Begins to listen to the metadata service at `endpoint`. Returns once that has answered; or soon, if the
-    /// node can do without it.
+    /// Starts polling the instance metadata service at `endpoint`. Returns after its first response or, if
+    /// `can_do_without`, after at most `FIRST`.
     pub async fn begin(endpoint: &str, can_do_without: bool) -> Arc<Self> {
         let fleet = Arc::new(Self {
             imds: Imds::new(endpoint),
@@ -120,16 +118,16 @@ impl Fleet {
         let mut heard = fleet.signals.subscribe();
         let answered = heard.wait_for(Option::is_some);
         if can_do_without {
-            // An answer that is late is taken all the same, but by then the node has told others whether it votes.
+            // A late response is still used, but by then the node has registered whether it may vote.
             let _ = tokio::time::timeout(FIRST, answered).await;
         } else {
-            // The sender is in the fleet itself.
+            // This cannot fail, because `fleet` owns the sender.
             let _ = answered.await;
         }
         fleet
     }
 
-    /// Has a part go on until all is done.
+    /// Spawns a task that runs until the controller finishes.
     fn run<F: Future<Output = ()> + Send>(self: &Arc<Self>, part: impl FnOnce(Arc<Self>) -> F + Send + 'static) {
         let fleet = self.clone();
         tokio::spawn(async move {
@@ -141,12 +139,12 @@ impl Fleet {
         });
     }
 
-    /// This machine, if the service has told.
+    /// Returns this instance, if the instance metadata service has identified it.
     pub fn machine(&self) -> Option<&Machine> {
         self.machine.get()
     }
 
-    /// Whether the service has answered at all.
+    /// Whether the instance metadata service has ever responded.
     pub fn is_heard(&self) -> bool {
         self.signals.borrow().is_some()
     }
@@ -162,7 +160,7 @@ impl Fleet {
         }
     }
 
-    /// Waits until the machine is to end; how long there is, if that is known.
+    /// Waits for a termination notice. Returns the time available for draining, if there is a deadline.
     pub async fn told_to_end(&self) -> Option<Duration> {
         let mut signals = self.signals.subscribe();
         let end = |signals: &Option<Signals>| signals.as_ref().and_then(Signals::end);
@@ -183,12 +181,12 @@ impl Fleet {
         }
     }
 
-    /// Where the group's nodes listen for others, as `HOST:PORT`.
+    /// Returns the seed addresses of the group's nodes, as `HOST:PORT`.
     ///
     /// # Errors
-    /// Why that is not known.
+    /// Fails if the instance is not listed in a group or AWS cannot be queried, and there is no earlier result.
     pub async fn peers(&self, port: u16) -> Result<Vec<String>, Failure> {
-        // One question at a time, for all who want to know.
+        // Holding the lock coalesces concurrent lookups.
         let mut known = self.peers.lock().await;
         if let Some((asked, told)) = &*known
             && asked.elapsed() < PEERS_KNOWN.mul_f64(around_one())
@@ -196,7 +194,7 @@ impl Fleet {
             return told.clone();
         }
         let told = match (self.ask_for_peers(port).await, &*known) {
-            // Who was there a moment ago may still let us in.
+            // Fall back to the previous list, whose nodes may still admit this one.
             (Err(_), Some((_, Ok(before)))) => Ok(before.clone()),
             (told, _) => told,
         };
@@ -221,21 +219,21 @@ impl Fleet {
         })
     }
 
-    /// The node has started: it is watched, and its figures are published if there is somebody who does.
+    /// Registers the started node for monitoring, and publishes its metrics if there is a `publisher`.
     pub fn attend_to(self: &Arc<Self>, node: Arc<dyn Node>, publisher: Option<Publisher>) {
-        // Once in the life of a process.
+        // This is called once per process.
         let _ = self.node.set(node);
         if let Some(publisher) = publisher {
             self.run(async move |fleet| fleet.publish(&publisher).await);
         }
     }
 
-    /// The node begins to drain.
+    /// Records that the node has begun to drain.
     pub fn leave(&self) {
         self.leaving.send_replace(Stage::Draining);
     }
 
-    /// Waits until the balancer sends nobody here any more, as far as it can be asked.
+    /// Waits until the load balancer stops routing to this node. Gives up after `OUT_MAX` or if the query fails.
     pub async fn until_out(&self) {
         let out = async {
             while let Ok(Some(state)) = self.look_at_target().await
@@ -249,7 +247,8 @@ impl Fleet {
         }
     }
 
-    /// The node is done. Returns once the group knows, if it is waiting for that; else at once.
+    /// Records that the drain is complete. If the group is terminating the instance, waits until its hook is completed
+    /// or the time limit passes.
     pub async fn gone(&self) {
         self.leaving.send_replace(Stage::Gone);
         let end = self.signals.borrow().as_ref().and_then(Signals::end);
@@ -300,7 +299,7 @@ impl Fleet {
                 life_cycle = machine.life_cycle,
                 "this machine"
             );
-            // Nobody else sets it.
+            // Only this task sets the value.
             let _ = self.machine.set(machine);
         }
         Signals::read(&self.imds).await
@@ -322,7 +321,7 @@ impl Fleet {
         }
     }
 
-    /// Looks at the group, and completes hooks.
+    /// Polls the group and handles its lifecycle hooks.
     async fn attend(self: Arc<Self>) {
         let (mut beaten, mut failures) = (None, 0);
         let mut leaving = self.leaving.subscribe();
@@ -351,7 +350,7 @@ impl Fleet {
         }
     }
 
-    /// One look, and what follows; whether to look again soon.
+    /// Polls the group once and acts on the result. Returns whether to poll again soon.
     async fn step(&self, stage: Stage, beaten: &mut Option<Instant>) -> Result<bool, Failure> {
         let (aws, machine) = self.aws().await?;
         let membership = self.ask_for_membership(aws, machine).await?;
@@ -397,7 +396,7 @@ impl Fleet {
         Ok(membership)
     }
 
-    /// What the balancer thinks of this node; the worst if it is in several target groups.
+    /// Returns this node's target health. With several target groups, the first state other than `healthy` wins.
     async fn look_at_target(&self) -> Result<Option<String>, Failure> {
         let (aws, machine) = self.aws().await?;
         let known = self.targets.lock().clone().filter(|(asked, _)| asked.elapsed() < TARGETS_KNOWN);
@@ -437,7 +436,7 @@ impl Fleet {
                 let (aws, machine) = self.aws().await?;
                 aws.publish(publisher, &machine.domain, &data).await
             };
-            // What is wrong is listed; a minute later there are newer figures.
+            // A failure is recorded but not retried here, since newer metrics follow in a minute.
             let _ = self.troubles.note("PutMetricData", put.await);
         }
     }

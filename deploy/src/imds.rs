@@ -1,31 +1,31 @@
-//! The instance metadata service of this machine, version 2: a token first, then questions.
+//! A client for the EC2 instance metadata service, version 2 (IMDSv2).
 //!
-//! Owns: the token. Never does: judge what is said. No proxy is ever asked: the service is on this very machine.
+//! The client obtains and caches a session token. It never uses a proxy, because the service is local to the instance.
 
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// The service is on this very machine.
+/// The request timeout is short because the service is local.
 const TIMEOUT_SECONDS: u64 = 2;
-/// How long a token is asked for; one that is refused is replaced at once.
+/// The requested token lifetime. A rejected token is replaced immediately.
 const TOKEN_SECONDS: &str = "21600";
 
-/// Why there is no answer.
+/// An error from the instance metadata service.
 #[derive(Debug, thiserror::Error)]
 pub enum ImdsError {
-    /// Nobody is there, or says nothing in time.
+    /// The service is unreachable or timed out.
     #[error("the instance metadata service does not answer: {0}")]
     Silent(#[from] minreq::Error),
-    /// It answers something else.
+    /// The service returned an unexpected HTTP status.
     #[error("the instance metadata service answers {0} to {1}")]
     Refused(i32, String),
-    /// The question was not asked to its end.
+    /// The request's task was cancelled or panicked.
     #[error("the question was given up")]
     GivenUp,
 }
 
-/// The service at one address.
+/// A client for one endpoint.
 #[derive(Clone, Debug)]
 pub struct Imds {
     endpoint: String,
@@ -33,7 +33,7 @@ pub struct Imds {
 }
 
 impl Imds {
-    /// At `endpoint`, as `http://169.254.169.254`.
+    /// Creates a client for `endpoint`, such as `http://169.254.169.254`.
     pub fn new(endpoint: &str) -> Self {
         Self { endpoint: endpoint.trim_end_matches('/').to_owned(), token: Arc::default() }
     }
@@ -42,10 +42,10 @@ impl Imds {
         &self.endpoint
     }
 
-    /// What it says of `item`, as `instance-id`; `None` if it knows nothing of it.
+    /// Returns a metadata item, such as `instance-id`, or `None` if it does not exist.
     ///
     /// # Errors
-    /// It does not answer, or neither with that nor with 404.
+    /// Fails if the service does not respond, or returns a status other than 200 or 404.
     pub async fn ask(&self, item: &str) -> Result<Option<String>, ImdsError> {
         let (asked, url) = (self.clone(), format!("{}/latest/meta-data/{item}", self.endpoint));
         tokio::task::spawn_blocking(move || asked.ask_now(&url)).await.map_err(|_| ImdsError::GivenUp)?
@@ -56,7 +56,7 @@ impl Imds {
         let is_fresh = known.is_none();
         let token = known.map_or_else(|| self.new_token(), Ok)?;
         match get(url, &token)? {
-            // It has forgotten the token, or its time is over.
+            // The token has expired or is no longer known to the service.
             (401, _) if !is_fresh => {
                 let token = self.new_token()?;
                 read(url, get(url, &token)?)

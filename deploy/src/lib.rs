@@ -1,10 +1,10 @@
-//! A node as an instance of an Auto Scaling group.
+//! Integration of a node with an AWS Auto Scaling group.
 //!
-//! The instance metadata service ([`imds`], [`machine`]) says which machine this is and whether it is to end; AWS ([`aws`]) has the group,
-//! its hooks and the balancer's opinion. What follows is decided in [`life`], [`peers`], [`figures`], which ask nobody and know no clock.
-//! [`fleet`] does it.
+//! The instance metadata service ([`imds`], [`machine`]) identifies the instance and announces its termination. The AWS
+//! APIs ([`aws`]) provide the group, its lifecycle hooks and the target health. [`life`], [`peers`] and [`figures`]
+//! hold the decision logic, without I/O or clocks, and [`fleet`] executes it.
 //!
-//! Invariant: nothing here can keep a node from serving. What does not work is named in [`trouble`], and tried again.
+//! Invariant: no failure here stops a node from serving. Failed calls are recorded in [`trouble`] and retried.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -23,7 +23,7 @@ pub use cloudwatch::Publisher;
 pub use figures::Figures;
 pub use fleet::{Fleet, Node};
 
-/// 0.8 to 1.2: nodes that started together should not ask together.
+/// Returns a jitter factor from 0.8 to 1.2, so that nodes that started together do not poll together.
 pub(crate) fn around_one() -> f64 {
     0.8 + 0.4 * (RandomState::new().hash_one(0) % 1_000) as f64 / 1_000.0
 }

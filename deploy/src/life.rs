@@ -1,36 +1,35 @@
-//! An instance's way through its Auto Scaling group: when to say that it serves, that it still hands over, that it is done.
+//! Decides when to complete a lifecycle hook or send it a heartbeat. This is a pure function of the instance's
+//! lifecycle state, the node's stage and the time.
 //!
-//! Owns: the decision, given what the group and the node say and what time it is. Never does: ask, wait, read a clock.
-//!
-//! * A launch hook is completed once the node serves, and gets no heartbeats before: a node that never serves runs into the hook's
-//!   time-out, and the group replaces it. The balancer's opinion is not waited for: the group registers the instance only after the hook.
-//! * A termination hook gets heartbeats while the node hands its clients over, and is completed when it has.
+//! - A launch hook is completed once the node serves. It gets no heartbeats, so a node that never serves times out and
+//!   is replaced. Target health is not awaited, because the group registers the instance only after the hook.
+//! - A termination hook gets heartbeats while the node drains, and is completed afterwards.
 
 use std::time::{Duration, Instant};
 
-/// Where the group has the instance.
+/// The instance's lifecycle state in its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// Launched; `waits`: for its hook.
+    /// The instance is launching.
     Pending {
-        /// The hook is open.
+        /// Whether the group is waiting for the launch hook.
         waits: bool,
     },
-    /// Its clients may come.
+    /// The instance may receive clients.
     InService,
-    /// To be ended; `waits`: for its hook. Before, the balancer lets it go.
+    /// The instance is terminating. The load balancer deregisters it before the hook starts.
     Terminating {
-        /// The hook is open.
+        /// Whether the group is waiting for the termination hook.
         waits: bool,
     },
-    /// Nothing more can be said of it.
+    /// The instance is past its termination hook.
     Ended,
-    /// In none of these, as in standby.
+    /// Any other state, such as standby.
     Aside,
 }
 
 impl Place {
-    /// In AWS' words, as `Pending:Wait`.
+    /// Parses an AWS lifecycle state, such as `Pending:Wait`.
     pub fn parse(state: &str) -> Self {
         match state {
             "Pending" | "Pending:Proceed" => Self::Pending { waits: false },
@@ -44,15 +43,15 @@ impl Place {
     }
 }
 
-/// How far the node is.
+/// The node's own lifecycle stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Stage {
-    /// It does not serve yet, or not now.
+    /// The node is not serving, either not yet or temporarily.
     #[default]
     Starting,
-    /// Its `/healthz` is 200.
+    /// The node's `/healthz` returns 200.
     Serving,
-    /// It hands over.
+    /// The node is moving its clients to other nodes.
     Draining,
     Gone,
 }
@@ -60,42 +59,41 @@ pub enum Stage {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hook {
     pub name: String,
-    /// For instances that are launched; else for those that end.
+    /// `true` for a launch hook, `false` for a termination hook.
     pub is_launch: bool,
-    /// How long the group waits without a sign.
+    /// The hook's heartbeat timeout.
     pub timeout: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step<'a> {
-    /// Look again later.
+    /// Poll again later.
     Wait,
-    /// The hook is done with.
+    /// Complete the hook.
     Complete(&'a Hook),
-    /// Say that there is still something to do.
+    /// Send a heartbeat to extend the hook.
     Beat(&'a Hook),
     /// The group needs nothing more from this node.
     Finished,
-    /// There are several hooks, and none is known to be ours.
+    /// There are several hooks, and Forebay's cannot be identified.
     WhichHook,
 }
 
-/// What it depends on.
+/// The inputs to the decision.
 #[derive(Clone, Copy, Debug)]
 pub struct Seen<'a> {
-    /// How far the node is.
     pub stage: Stage,
-    /// Where the group has it; `None`: in no group.
+    /// The instance's lifecycle state, or `None` if it is in no group.
     pub place: Option<Place>,
     /// The group's hooks.
     pub hooks: &'a [Hook],
-    /// When the hook last had a heartbeat.
+    /// When the last heartbeat was sent.
     pub beaten: Option<Instant>,
     pub now: Instant,
 }
 
 impl<'a> Seen<'a> {
-    /// What to do now.
+    /// Returns the next action.
     pub fn step(&self) -> Step<'a> {
         match (self.stage, self.place) {
             (Stage::Serving, Some(Place::Pending { waits: true })) => self.on_hook(true, Step::Complete),
@@ -104,14 +102,15 @@ impl<'a> Seen<'a> {
                 if is_due { Step::Beat(hook) } else { Step::Wait }
             }),
             (Stage::Gone, None | Some(Place::Ended | Place::Aside)) => Step::Finished,
-            // The group ends it without asking.
+            // There is no termination hook, so the group does not wait.
             (Stage::Gone, Some(_)) if self.hooks.iter().all(|hook| hook.is_launch) => Step::Finished,
             (Stage::Gone, Some(Place::Terminating { waits: true })) => self.on_hook(false, Step::Complete),
             _ => Step::Wait,
         }
     }
 
-    /// The only one there is, or the only one that bears our name: another's is not ours to complete.
+    /// Applies `step` to the only hook of this kind, or to the only one with `forebay` in its name. Other hooks belong
+    /// to other software and must not be completed.
     fn on_hook(&self, is_launch: bool, step: impl FnOnce(&'a Hook) -> Step<'a>) -> Step<'a> {
         let mut all = self.hooks.iter().filter(|hook| hook.is_launch == is_launch);
         let mut ours = all.clone().filter(|hook| hook.name.contains("forebay"));
@@ -122,7 +121,7 @@ impl<'a> Seen<'a> {
         }
     }
 
-    /// Whether something is about to happen, so that it is worth looking again soon.
+    /// Whether a lifecycle transition is in progress, which calls for frequent polling.
     pub fn is_moving(&self) -> bool {
         let settled = matches!(self.place, None | Some(Place::InService | Place::Aside));
         matches!(self.stage, Stage::Draining | Stage::Gone) || !settled
@@ -144,20 +143,20 @@ mod tests {
         let now = Instant::now() + Duration::from_secs(1_000);
         let ago = |seconds| Some(now - Duration::from_secs(seconds));
         let table = [
-            // Launched: not before it serves, and not before the hook is open.
+            // The launch hook is completed only when the node serves and the group is waiting.
             (Stage::Starting, "Pending:Wait", None, Step::Wait),
             (Stage::Serving, "Pending", None, Step::Wait),
             (Stage::Serving, "Pending:Wait", None, Step::Complete(up)),
             (Stage::Serving, "Pending:Proceed", None, Step::Wait),
             (Stage::Serving, "InService", None, Step::Wait),
-            // A node that drains by itself is nobody's business.
+            // A drain that the group did not request involves no hook.
             (Stage::Draining, "InService", None, Step::Wait),
-            // Heartbeats at once, and then thrice in the hook's time.
+            // The first heartbeat is immediate, and then there are three per hook timeout.
             (Stage::Draining, "Terminating", None, Step::Wait),
             (Stage::Draining, "Terminating:Wait", None, Step::Beat(down)),
             (Stage::Draining, "Terminating:Wait", ago(29), Step::Wait),
             (Stage::Draining, "Terminating:Wait", ago(30), Step::Beat(down)),
-            // Done: the hook may open only later, when the balancer has let the instance go.
+            // After the drain, the hook may start only once the load balancer has deregistered the instance.
             (Stage::Gone, "InService", None, Step::Wait),
             (Stage::Gone, "Terminating", None, Step::Wait),
             (Stage::Gone, "Terminating:Wait", ago(1), Step::Complete(down)),
@@ -170,7 +169,7 @@ mod tests {
         }
     }
 
-    /// Of a node that is done.
+    /// Returns the step for a node that has finished draining.
     fn last_step(place: Option<Place>, hooks: &[Hook]) -> Step<'_> {
         Seen { stage: Stage::Gone, place, hooks, beaten: None, now: Instant::now() }.step()
     }

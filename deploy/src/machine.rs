@@ -1,6 +1,4 @@
-//! What the instance metadata service says: which machine this is, and what is to become of it.
-//!
-//! Owns: the words of that service, and what follows from them for a node. Never does: ask on its own, wait.
+//! Interprets instance metadata: the instance's identity and its termination signals.
 
 use std::{
     net::IpAddr,
@@ -12,27 +10,28 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use crate::imds::{Imds, ImdsError};
 
-/// What does not change while the machine is there.
+/// Facts that are constant for the life of the instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
-    /// `i-…`
+    /// The instance ID (`i-…`).
     pub instance: String,
-    /// As `eu-central-1`.
+    /// The region, such as `eu-central-1`.
     pub region: String,
     pub zone: String,
-    /// Its own address in its network.
+    /// The instance's IP address in its VPC.
     pub address: Option<IpAddr>,
-    /// `on-demand`, `spot` or another word.
+    /// The purchasing option, such as `on-demand` or `spot`.
     pub life_cycle: String,
-    /// Under which AWS' services are, as `amazonaws.com`: other partitions have others.
+    /// The service domain of the AWS partition, such as `amazonaws.com`.
     pub domain: String,
 }
 
 impl Machine {
-    /// Asks; `None` where the service knows no instance, as a mere notifier of Spot interruptions.
+    /// Reads the instance's identity. Returns `None` if the service has none, as with one that only reports Spot
+    /// interruptions.
     ///
     /// # Errors
-    /// The service does not answer.
+    /// Fails if a metadata request fails.
     pub async fn read(imds: &Imds) -> Result<Option<Self>, ImdsError> {
         let (Some(instance), Some(region)) = (imds.ask("instance-id").await?, imds.ask("placement/region").await?)
         else {
@@ -52,7 +51,7 @@ impl Machine {
         }))
     }
 
-    /// A machine that may be taken away at two minutes' notice should not be one of those who vote.
+    /// Whether the node is eligible to vote. A Spot instance is not, as it can be reclaimed at two minutes' notice.
     pub fn may_vote(&self) -> bool {
         self.life_cycle != "spot"
     }
@@ -60,20 +59,20 @@ impl Machine {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Signals {
-    /// A Spot instance is taken away then.
+    /// The time of an announced Spot interruption.
     pub taken_at: Option<SystemTime>,
-    /// It is likely to be.
+    /// Whether there is a rebalance recommendation, which means an elevated risk of interruption.
     pub is_at_risk: bool,
-    /// The state that the Auto Scaling group has in mind for the instance; `None` where there is no group.
+    /// The target lifecycle state that the Auto Scaling group has set, or `None` if there is no group.
     pub target: Option<String>,
 }
 
-/// Why a node has to end.
+/// The reason why a node must shut down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The machine is taken away then.
+    /// A Spot interruption at this time.
     Taken(SystemTime),
-    /// The group wants one machine less, or another one in its place.
+    /// The group is scaling in or replacing the instance.
     Released,
 }
 
@@ -83,10 +82,10 @@ struct Action {
 }
 
 impl Signals {
-    /// Asks.
+    /// Reads the current signals.
     ///
     /// # Errors
-    /// The service does not answer.
+    /// Fails if a metadata request fails.
     pub async fn read(imds: &Imds) -> Result<Self, ImdsError> {
         let notice = imds.ask("spot/instance-action").await?;
         Ok(Self {
@@ -96,15 +95,16 @@ impl Signals {
         })
     }
 
-    /// Whether the node has to end. That a machine is at risk is no reason: a group that is told to rebalance starts another one first, and
-    /// then lets this one go, which it says by the target state; one that is not told so would only be a node short.
+    /// Returns the reason to shut down, if there is one. A rebalance recommendation is not a reason. With Capacity
+    /// Rebalancing, the group first launches a replacement and then sets the target state. Without it, shutting down
+    /// would only lose a node.
     pub fn end(&self) -> Option<End> {
         let is_released = self.target.as_deref() == Some("Terminated");
         self.taken_at.map(End::Taken).or(is_released.then_some(End::Released))
     }
 }
 
-/// Two minutes is what everybody is given whose notice tells no time that makes sense.
+/// Parses the time of an interruption notice. Assumes the standard two minutes if it cannot be parsed.
 fn taken_at(notice: &str, now: SystemTime) -> SystemTime {
     let time = serde_json::from_str::<Action>(notice).ok();
     let time = time.and_then(|action| OffsetDateTime::parse(&action.time, &Rfc3339).ok());
@@ -126,7 +126,7 @@ mod tests {
             (None, false, target("Standby"), None),
             (None, true, target("Terminated"), Some(End::Released)),
             (Some(at), false, None, Some(End::Taken(at))),
-            // The nearer end counts.
+            // A Spot interruption takes precedence, because it has the earlier deadline.
             (Some(at), true, target("Terminated"), Some(End::Taken(at))),
         ];
         for (taken_at, is_at_risk, target, expected) in table {

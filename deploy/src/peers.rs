@@ -1,32 +1,33 @@
-//! The other instances of a group, under the names that the network gives them.
+//! Derives the DNS names of a group's instances from their IDs.
 //!
-//! Owns: those names. Never does: resolve them. They are resource names (`i-0123.eu-central-1.compute.internal`), which the launch template
-//! has to ask for: `hostname_type = "resource-name"` with A records. So no permission to describe instances is needed, and no address is
-//! told twice.
+//! These are resource names (`i-0123.eu-central-1.compute.internal`), which the launch template must enable with
+//! `hostname_type = "resource-name"` and A records. They need no permission to describe instances, and leave DNS as the
+//! only source of addresses.
 
 use crate::machine::Machine;
 
-/// Instances in these states are not there any more, or not yet for anybody else.
+/// Lifecycle states of instances that have left the group.
 const ABSENT: [&str; 3] = ["Terminated", "Detached", "Terminating:Proceed"];
 
-/// An instance as its group has it.
+/// An instance as listed by its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Instance {
-    /// `i-…`
+    /// The instance ID (`i-…`).
     pub id: String,
-    /// As `InService`.
+    /// The lifecycle state, such as `InService`.
     pub state: String,
 }
 
-/// The instance's name in its own network.
+/// Returns the instance's private DNS name.
 pub fn name(instance: &str, region: &str) -> String {
-    // The oldest region has kept its own form.
+    // The oldest region uses a different domain.
     let domain = if region == "us-east-1" { "ec2.internal".to_owned() } else { format!("{region}.compute.internal") };
     format!("{instance}.{domain}")
 }
 
-/// Where the group's nodes may be. Those that are about to end too: until then they can let others in. `None`: the list is not whole, since
-/// this machine is not in it; whoever took it for the truth could think that he is alone, and begin a second cluster.
+/// Returns the seed addresses of the group's nodes, including terminating ones, which can still admit others. Returns
+/// `None` if this instance is not listed: a node that trusted such an incomplete list might conclude that it is the
+/// only one and bootstrap a second cluster.
 pub fn seeds(instances: &[Instance], me: &Machine, port: u16) -> Option<Vec<String>> {
     instances.iter().find(|instance| instance.id == me.instance)?;
     let there = instances.iter().filter(|instance| !ABSENT.contains(&instance.state.as_str()));

@@ -1,7 +1,7 @@
-//! The credentials of the instance's role, as the metadata service has them.
+//! A credentials provider for the instance's IAM role, backed by the instance metadata service.
 //!
-//! Owns: asking for them. Never does: keep them; the SDK does, until they are about to end. The SDK's own way to this service goes on
-//! with a token that the service has forgotten, for hours.
+//! The SDK caches the credentials until shortly before they expire. Its own provider is not used because it keeps
+//! sending an invalidated session token for hours.
 
 use std::time::SystemTime;
 
@@ -35,7 +35,7 @@ impl Role {
         let ask = async |item: &str| self.0.ask(item).await.map_err(CredentialsError::provider_error)?.ok_or_else(none);
         let role = ask(ROLES).await?;
         let told = ask(&format!("{ROLES}{}", role.trim())).await?;
-        // What is wrong with it is not shown: it is secret.
+        // Drop the parse error, which could contain secrets.
         let told: Told = serde_json::from_str(&told)
             .map_err(|_| CredentialsError::provider_error("the metadata service tells no credentials"))?;
         let until = OffsetDateTime::parse(&told.expiration, &Rfc3339).map_err(CredentialsError::provider_error)?;

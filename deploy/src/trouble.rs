@@ -1,7 +1,7 @@
-//! What does not work at the moment, by name: for the log, the status and the metrics.
+//! Tracks the AWS calls that are currently failing, for the log, the status and the metrics.
 //!
-//! Owns: the list, and telling of each trouble once, when it begins, and once when it is over. Never does: anything about it; a node serves
-//! on without AWS.
+//! A failure is logged when it begins, when its reason changes and when it ends. The node continues to serve without
+//! AWS.
 
 use std::{
     collections::BTreeMap,
@@ -11,20 +11,20 @@ use std::{
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
 
-/// Why a call fails, in a word that does not change.
+/// The category of a failure. Its name is a stable metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// Nobody answers: no way there, or no answer in time.
+    /// The service is unreachable or timed out.
     Unreachable,
-    /// Too many calls.
+    /// The request was rate limited.
     Throttled,
-    /// The instance's role may not do that.
+    /// The instance's role lacks the permission.
     Denied,
-    /// There are no credentials, or they are not good any more.
+    /// Credentials are missing, invalid or expired.
     Credentials,
-    /// The service has a trouble of its own.
+    /// The service had an internal error.
     Failing,
-    /// It says that the call makes no sense.
+    /// The service rejected the request as invalid.
     Refused,
 }
 
@@ -40,7 +40,7 @@ impl Reason {
         }
     }
 
-    /// From what a service answered: its error's code and the HTTP status. `None` for both: it did not.
+    /// Classifies a failure by AWS error code and HTTP status. Both are `None` if there was no response.
     pub fn of(code: Option<&str>, status: Option<u16>) -> Self {
         match (code.unwrap_or_default(), status) {
             (code, _) if code.starts_with("Throttling") || code == "RequestLimitExceeded" => Self::Throttled,
@@ -67,19 +67,19 @@ impl Reason {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}: {why}", reason.name())]
 pub struct Failure {
-    /// Why, in a word.
+    /// The category of the failure.
     pub reason: Reason,
-    /// Why, as it was told.
+    /// The error message.
     pub why: String,
 }
 
-/// Something that does not work.
+/// A call that is currently failing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trouble {
-    /// What: `imds`, or the name of AWS' action.
+    /// `imds`, or the name of the AWS action.
     pub call: &'static str,
     pub failure: Failure,
-    /// Since when.
+    /// How long the call has been failing.
     pub lasts: Duration,
 }
 
@@ -87,7 +87,7 @@ pub struct Trouble {
 pub struct Troubles(Mutex<BTreeMap<&'static str, (Failure, Instant)>>);
 
 impl Troubles {
-    /// What became of a call; passes it on.
+    /// Records the outcome of a call and returns it unchanged.
     pub fn note<T>(&self, call: &'static str, outcome: Result<T, Failure>) -> Result<T, Failure> {
         match &outcome {
             Ok(_) => self.over(call),
@@ -112,7 +112,7 @@ impl Troubles {
         all.insert(call, (failure, since));
     }
 
-    /// It works, or is not needed any more.
+    /// Clears a call's failure, because it has succeeded or is no longer needed.
     pub fn over(&self, call: &'static str) {
         if let Some((failure, since)) = self.0.lock().remove(call) {
             show(call, failure.reason, 0.0);
@@ -120,7 +120,7 @@ impl Troubles {
         }
     }
 
-    /// What does not work now.
+    /// Returns the calls that are currently failing.
     pub fn list(&self) -> Vec<Trouble> {
         let all = self.0.lock();
         let one = |(call, (failure, since)): (&&'static str, &(Failure, Instant))| Trouble {

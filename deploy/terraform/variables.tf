@@ -113,7 +113,7 @@ variable "direct_reads" {
 }
 
 variable "monitoring_cidrs" {
-  description = "Networks that a Prometheus is in, which asks nodes on port 9049. Whoever reaches that port can also warm and evict files and change exports."
+  description = "Networks from which Prometheus scrapes the nodes on port 9049. They can read metrics and status; actions need the admin token."
   type        = list(string)
   default     = []
 

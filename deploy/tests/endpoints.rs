@@ -1,7 +1,7 @@
-//! Where AWS is asked: in the region's own partition, through the proxy that the environment names, unless it says not to. The metadata
-//! service, which has the credentials, is asked directly.
+//! Checks that AWS calls go to the region's partition, through the configured proxy unless `NO_PROXY` applies, and that
+//! credentials are fetched from the instance metadata service directly.
 //!
-//! One test in a process of its own, since it changes the environment.
+//! This file has a single test, because the test changes the process's environment.
 
 #![allow(clippy::unwrap_used, reason = "in a test, failing where one stands is what is wanted")]
 
@@ -17,7 +17,7 @@ use forebay_deploy::{Publisher, aws::Aws, figures::Datum, trouble::Reason};
 const ROLE: &str = r#"{"Code": "Success", "Type": "AWS-HMAC", "AccessKeyId": "A", "SecretAccessKey": "S", "Token": "T",
     "LastUpdated": "2026-01-01T00:00:00Z", "Expiration": "2099-01-01T00:00:00Z"}"#;
 
-/// Answers each connection's first request, and tells of it.
+/// Starts a server that responds to the first request of each connection and reports that request on the channel.
 fn serve(answer: fn(&str) -> String) -> (SocketAddr, Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, (asked, told)) = (listener.local_addr().unwrap(), channel());
@@ -51,7 +51,7 @@ fn refuse(_: &str) -> String {
 fn aws_is_asked_in_its_partition_and_through_the_proxy() {
     let (service, _) = serve(metadata);
     let (proxy, through) = serve(refuse);
-    // SAFETY: no other thread of this process looks at the environment; so below.
+    // SAFETY: no other thread of this process reads the environment, here or below.
     unsafe {
         std::env::set_var("HTTPS_PROXY", format!("http://{proxy}"));
         std::env::set_var("HTTP_PROXY", format!("http://{proxy}"));
@@ -75,7 +75,7 @@ fn aws_is_asked_in_its_partition_and_through_the_proxy() {
     assert_eq!(through.try_iter().count(), 0, "the proxy was not to be asked");
 }
 
-/// Why a call by the SDK and one of our own fail.
+/// Returns the failure reasons of one SDK call and one CloudWatch call made without the SDK.
 fn reasons(service: SocketAddr, region: &str, domain: &str) -> [Reason; 2] {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let aws = Aws::new(&format!("http://{service}"), region).await;

@@ -20,7 +20,7 @@ module "forebay" {
 
   exports = [
     # Read by everybody and published by a job at night: attributes are believed for long.
-    { name = "/tools", source = "nfs://${var.filer_address}/vol/tools", options = ["ro", "policy=scratch"] },
+    { name = "/tools", source = "nfs://${var.filer_address}/vol/tools", options = ["ro", "policy=read-mostly"] },
     # Worked on through the cache and beside it.
     { name = "/projects", source = "nfs://${var.filer_address}/vol/projects", options = ["policy=close-to-open", "quota=400GiB"] },
     # Homes must never show what was a moment ago.

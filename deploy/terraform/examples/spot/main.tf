@@ -24,7 +24,7 @@ module "forebay" {
     name   = "/assets"
     source = var.source_url
     # Each node counts for itself: a tenth of a file system of 2 TiB, for the ten nodes that there mostly are.
-    options = ["policy=scratch", "budget=bursting:200GiB"]
+    options = ["policy=read-mostly", "budget=bursting:200GiB"]
   }]
 
   # All of arm64, with a local disk, and at least what m6gd.xlarge has. Many types in many zones are what keeps Spot instances.
