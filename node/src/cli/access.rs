@@ -22,16 +22,16 @@ Examples:
 
 #[derive(Debug, clap::Args)]
 pub struct ShowArguments {
-    /// One export [default: all]
+    /// Show only this export [default: all]
     #[arg(value_name = "/NAME", value_parser = name_alone)]
     name: Option<String>,
     /// The client's address, as the node sees it
     #[arg(long = "for", value_name = "ADDRESS")]
     client: IpAddr,
-    /// It encrypts: xprtsec=tls
+    /// The client uses TLS (xprtsec=tls)
     #[arg(long)]
     encrypted: bool,
-    /// A name in the certificate that it shows: xprtsec=mtls; repeatable
+    /// A name in the client's certificate (xprtsec=mtls); repeatable
     #[arg(long, value_name = "NAME")]
     certificate: Vec<String>,
     #[command(flatten)]
@@ -42,13 +42,13 @@ pub fn show(arguments: &ShowArguments) -> anyhow::Result<()> {
     let ShowArguments { name, client, encrypted, certificate, asked } = arguments;
     let shown = (*encrypted || !certificate.is_empty()).then(|| Shown::new(certificate));
     let status = fetch(asked.node.admin, "/status", 5)?;
-    let status: Status = serde_json::from_str(&status).context("the answer is not a node's")?;
+    let status: Status = serde_json::from_str(&status).context("cannot decode the node's response")?;
     let mut told = Vec::new();
     for export in list(asked)?.exports.iter().filter(|export| name.as_ref().is_none_or(|name| *name == export.name)) {
         let told_of = match (&export.failed, status.tls.as_str(), &shown) {
-            (Some(why), ..) => format!("no: the node does not serve it: {why}"),
-            (_, "required", None) => "no: the node serves only clients that encrypt".into(),
-            (_, "" | "off", Some(_)) => "no: at this node nobody can encrypt (--tls-certificate)".into(),
+            (Some(why), ..) => format!("no: the node cannot serve this export: {why}"),
+            (_, "required", None) => "no: the node requires TLS (xprtsec=tls)".into(),
+            (_, "" | "off", Some(_)) => "no: TLS is off on this node (--tls-certificate)".into(),
             _ => {
                 let options = export.options.iter().map(String::as_str);
                 judged(&ExportConfig::new(&export.name, &export.source, options)?.options, *client, shown.as_ref())
@@ -56,7 +56,7 @@ pub fn show(arguments: &ShowArguments) -> anyhow::Result<()> {
         };
         told.push((export.name.clone(), told_of));
     }
-    ensure!(!told.is_empty(), "no such export; forebay export list has them");
+    ensure!(!told.is_empty(), "no such export; see `forebay export list`");
     if asked.json {
         let told: serde_json::Map<_, _> = told.into_iter().map(|(name, why)| (name, why.into())).collect();
         println!("{}", serde_json::Value::from(told));
@@ -72,28 +72,31 @@ fn judged(options: &ExportOptions, client: IpAddr, shown: Option<&Shown>) -> Str
     match options.keeps_out(client, shown) {
         Some(KeptOut::Network) => {
             let networks = options.clients.iter().map(ToString::to_string).collect();
-            return format!("no: {client} is in none of its networks: {}", all(networks));
+            return format!("no: {client} is not in the export's client networks: {}", all(networks));
         }
-        Some(KeptOut::Clear) => return "no: it is for clients that encrypt (xprtsec=tls)".into(),
+        Some(KeptOut::Clear) => return "no: the export requires TLS (xprtsec=tls)".into(),
         Some(KeptOut::Certificate) => {
-            return format!("no: it wants a certificate (xprtsec=mtls) of {}", all(options.certificates.clone()));
+            return format!(
+                "no: the export requires a client certificate (xprtsec=mtls) for {}",
+                all(options.certificates.clone())
+            );
         }
         None => {}
     }
     let (uid, gid) = (options.anonymous_uid, options.anonymous_gid);
     let flavors: Vec<_> = options.security.flavors().iter().map(|flavor| flavor.name()).collect();
     let says = match (options.security.trusts(), flavors.len()) {
-        (true, 1) => "users are who they say".to_owned(),
-        (true, _) => format!("users say or prove who they are (sec={})", flavors.join(":")),
-        (false, _) => format!("users prove who they are (sec={})", flavors.join(":")),
+        (true, 1) => "client-supplied user IDs (sec=sys)".to_owned(),
+        (true, _) => format!("client-supplied user IDs or Kerberos (sec={})", flavors.join(":")),
+        (false, _) => format!("Kerberos required (sec={})", flavors.join(":")),
     };
     let who = match options.squash {
-        Squash::None => format!("{says}, root too"),
-        Squash::Root => format!("{says}, root is {uid}:{gid}"),
-        Squash::All => format!("everybody is {uid}:{gid}"),
+        Squash::None => format!("{says}, root not squashed"),
+        Squash::Root => format!("{says}, root squashed to {uid}:{gid}"),
+        Squash::All => format!("all users squashed to {uid}:{gid}"),
     };
     let groups = match options.squash {
-        Squash::None | Squash::Root if options.looks_up_groups => ", in the groups that the node looks up",
+        Squash::None | Squash::Root if options.looks_up_groups => ", groups looked up on the node",
         _ => "",
     };
     // An NFSv3 client sends MOUNT without TLS.
@@ -110,37 +113,51 @@ mod tests {
     fn each_reason_is_told() {
         let shown = |names: &[&str]| Some(Shown::new(names));
         for (options, shown, told) in [
-            ("ro", None, "yes: read only; users are who they say, root is 65534:65534"),
+            ("ro", None, "yes: read only; client-supplied user IDs (sec=sys), root squashed to 65534:65534"),
             (
                 "groups=server",
                 None,
-                "yes: read and write; users are who they say, root is 65534:65534, in the groups that the node looks up",
+                "yes: read and write; client-supplied user IDs (sec=sys), root squashed to 65534:65534, groups looked \
+                 up on the node",
             ),
-            ("all_squash,groups=server", None, "yes: read and write; everybody is 65534:65534"),
+            ("all_squash,groups=server", None, "yes: read and write; all users squashed to 65534:65534"),
             (
                 "sec=krb5p:krb5i",
                 None,
-                "yes: read and write; users prove who they are (sec=krb5p:krb5i), root is 65534:65534; not over NFSv3",
+                "yes: read and write; Kerberos required (sec=krb5p:krb5i), root squashed to 65534:65534; not over \
+                 NFSv3",
             ),
             (
                 "sec=sys:krb5,no_root_squash",
                 None,
-                "yes: read and write; users say or prove who they are (sec=sys:krb5), root too",
+                "yes: read and write; client-supplied user IDs or Kerberos (sec=sys:krb5), root not squashed",
             ),
-            ("all_squash,anonuid=7,nfs3=off", None, "yes: read and write; everybody is 7:65534; not over NFSv3"),
-            ("10.9.0.0/16,fd00::/8", None, "no: 10.1.2.3 is in none of its networks: 10.9.0.0/16, fd00::/8"),
-            ("tls=required", None, "no: it is for clients that encrypt (xprtsec=tls)"),
+            (
+                "all_squash,anonuid=7,nfs3=off",
+                None,
+                "yes: read and write; all users squashed to 7:65534; not over NFSv3",
+            ),
+            (
+                "10.9.0.0/16,fd00::/8",
+                None,
+                "no: 10.1.2.3 is not in the export's client networks: 10.9.0.0/16, fd00::/8",
+            ),
+            ("tls=required", None, "no: the export requires TLS (xprtsec=tls)"),
             (
                 "tls=required,no_root_squash",
                 shown(&[]),
-                "yes: read and write; users are who they say, root too; not over NFSv3",
+                "yes: read and write; client-supplied user IDs (sec=sys), root not squashed; not over NFSv3",
             ),
-            ("certificate=*.farm", None, "no: it wants a certificate (xprtsec=mtls) of *.farm"),
-            ("certificate=*.farm", shown(&["a.desk"]), "no: it wants a certificate (xprtsec=mtls) of *.farm"),
+            ("certificate=*.farm", None, "no: the export requires a client certificate (xprtsec=mtls) for *.farm"),
+            (
+                "certificate=*.farm",
+                shown(&["a.desk"]),
+                "no: the export requires a client certificate (xprtsec=mtls) for *.farm",
+            ),
             (
                 "certificate=*.farm,ro,no_root_squash",
                 shown(&["a.farm"]),
-                "yes: read only; users are who they say, root too; not over NFSv3",
+                "yes: read only; client-supplied user IDs (sec=sys), root not squashed; not over NFSv3",
             ),
         ] {
             let export: ExportConfig = format!("/a=file:///x,{options}").parse().expect("an export");

@@ -27,18 +27,18 @@ const LINE_MAX: u64 = 4 << 20;
 /// Response lines that are buffered before they are shown.
 const LINES: usize = 256;
 
-/// Which files, and whom to ask.
+/// The files to act on, and the node to contact.
 #[derive(Debug, clap::Args)]
 pub struct Files {
     /// Files and directories as clients see them: /EXPORT/path/inside.
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<String>,
-    /// Only files whose path below PATH matches: `*`, `?`, `[…]` within a name, `**` across names.
+    /// Only files whose path below PATH matches: `*`, `?` and `[…]` within a name, `**` across names.
     #[arg(long = "match", value_name = "GLOB")]
     pattern: Option<String>,
     #[command(flatten)]
     node: Node,
-    /// Print JSON lines as the node sends them.
+    /// Print the node's response as JSON lines.
     #[arg(long)]
     json: bool,
 }
@@ -60,15 +60,18 @@ pub fn ask(verb: Verb, files: &Files, request: &Request, mut row: impl FnMut(Lin
     loop {
         let text = match lines.recv_timeout(SILENCE) {
             Ok(line) => line?,
-            Err(RecvTimeoutError::Timeout) => anyhow::bail!("{} has been silent for {SILENCE:?}", files.node.admin),
+            Err(RecvTimeoutError::Timeout) => anyhow::bail!("no response from {} for {SILENCE:?}", files.node.admin),
             Err(RecvTimeoutError::Disconnected) => {
-                anyhow::bail!("{} ended the answer in the middle: it was stopped, or see its log", files.node.admin)
+                anyhow::bail!(
+                    "the response from {} ended early; the node may have stopped, see its log",
+                    files.node.admin
+                )
             }
         };
         if files.json {
             println!("{text}");
         }
-        match serde_json::from_str(&text).context("the answer is not a node's")? {
+        match serde_json::from_str(&text).context("cannot decode the node's response")? {
             Line::Progress { totals, current } if !files.json => shown.progress(verb, &totals, &current),
             Line::Progress { .. } => {}
             Line::Report(report) => {
@@ -87,7 +90,7 @@ fn begin(verb: Verb, node: &Node, request: &Request) -> anyhow::Result<mpsc::Rec
     let asked =
         node.act(minreq::post, &format!("/v1/{}", verb.name()))?.with_header("Content-Type", "application/json");
     let reply = asked.with_body(body).send_lazy();
-    let reply = reply.with_context(|| format!("no node answers on {}; is it running?", node.admin))?;
+    let reply = reply.with_context(|| format!("cannot reach a node at {}; is it running?", node.admin))?;
     let code = reply.status_code;
     let mut reader = BufReader::new(reply);
     obeyed(code, &mut reader)?;
@@ -99,7 +102,7 @@ fn begin(verb: Verb, node: &Node, request: &Request) -> anyhow::Result<mpsc::Rec
             let line = match read {
                 Ok(0) => return,
                 Ok(_) => Ok(line.trim_end().to_owned()),
-                Err(error) => Err(anyhow::Error::from(error).context("the node went away in the middle")),
+                Err(error) => Err(anyhow::Error::from(error).context("lost the connection to the node")),
             };
             let failed = line.is_err();
             if sender.send(line).is_err() || failed {
@@ -172,7 +175,7 @@ pub fn judge(report: &Report) -> anyhow::Result<()> {
     let (failed, listed) = (report.totals.failed, report.failures.len() as u64);
     match failed {
         0 => Ok(()),
-        failed if failed > listed => anyhow::bail!("{failed} failed, the first {listed} of them listed above"),
+        failed if failed > listed => anyhow::bail!("{failed} failed; the first {listed} are listed above"),
         failed => anyhow::bail!("{failed} failed, listed above"),
     }
 }
@@ -181,6 +184,6 @@ pub fn judge(report: &Report) -> anyhow::Result<()> {
 pub fn vanished(totals: &Totals) -> String {
     match totals.vanished {
         0 => String::new(),
-        count => format!(", {count} vanished meanwhile"),
+        count => format!(", {count} disappeared during the operation"),
     }
 }

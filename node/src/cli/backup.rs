@@ -24,23 +24,24 @@ const BACKUP_EXAMPLES: &str = "\
 Examples:
   forebay backup --to /backup/forebay.copy
 
-The copy has what clients know the cluster by: its id, the keys of its handles, file systems, handles, exports and clients. It is sealed with the
-node's recovery key. The node that leads writes such copies by itself to .forebay/ in the root of each writable source.";
+The backup contains the cluster ID, filehandle key, file system IDs, filehandle table, exports and client records.
+It is encrypted with the node's recovery key. The leader also writes backups automatically to .forebay/ in the root
+of each writable source.";
 
 const RESTORE_EXAMPLES: &str = "\
 Examples:
   forebay restore --cluster farm --recovery-key-file /etc/forebay.recovery /mnt/filer
   forebay serve --cluster farm --join n1:2051,n2:2051,n3:2051 --token-file /etc/forebay.token
 
-For when all nodes and their disks are gone. It makes the data directory of ONE new node, which is then started as usual; the others start with empty data
-directories and join it. Old nodes must not run any more. Clients that never unmounted go on with their old handles, and may reclaim what they
-had open for --reclaim-seconds.";
+Use this after the loss of all nodes and their disks. It creates the data directory of ONE new node. Start that node
+as usual, then start the others with empty data directories to join it. No node of the old cluster may be running.
+Clients that stayed mounted keep their filehandles, and can reclaim their opens and locks for --reclaim-seconds.";
 
 /// Arguments of `backup`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = BACKUP_EXAMPLES)]
 pub struct BackupArguments {
-    /// Write the copy here, once it is whole.
+    /// File to write; it is replaced only once the backup is complete.
     #[arg(long, value_name = "FILE")]
     to: PathBuf,
     #[command(flatten)]
@@ -51,18 +52,20 @@ pub struct BackupArguments {
 #[derive(Debug, clap::Args)]
 #[command(after_help = RESTORE_EXAMPLES)]
 pub struct RestoreArguments {
-    /// The copy, or the source's root: the latest one there, if all are of one cluster.
+    /// Backup file, or a source's root directory to use its latest backup.
+    #[arg(value_name = "BACKUP")]
     copy: PathBuf,
-    /// Make this data directory, which must be new or empty.
+    /// Data directory to create; it must be new or empty.
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
     data_dir: PathBuf,
-    /// Begin this cluster [default: a node on its own].
+    /// Restore as the first node of this cluster [default: a standalone node].
     #[arg(long, value_name = "NAME")]
     cluster: Option<String>,
-    /// What the copy was sealed with [default: FOREBAY_RECOVERY_KEY in the environment].
+    /// File with the backup's recovery key [default: FOREBAY_RECOVERY_KEY in the environment].
     #[arg(long, value_name = "FILE")]
     recovery_key_file: Option<PathBuf>,
-    /// How long clients may reclaim, from when the new cluster begins; new opens wait until all have, or it is over.
+    /// Grace period for reclaims, from the start of the new cluster; new opens wait until it ends or all clients have
+    /// reclaimed.
     #[arg(long, value_name = "N", default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=3600))]
     reclaim_seconds: u64,
 }
@@ -70,7 +73,7 @@ pub struct RestoreArguments {
 /// Downloads a backup from a node.
 pub fn backup(arguments: &BackupArguments) -> anyhow::Result<()> {
     let reply = arguments.node.act(minreq::get, "/v1/backup")?.send_lazy();
-    let reply = reply.with_context(|| format!("no node answers on {}; is it running?", arguments.node.admin))?;
+    let reply = reply.with_context(|| format!("cannot reach a node at {}; is it running?", arguments.node.admin))?;
     let code = reply.status_code;
     let mut reader = BufReader::with_capacity(64 << 10, reply);
     obeyed(code, &mut reader)?;
@@ -79,7 +82,7 @@ pub fn backup(arguments: &BackupArguments) -> anyhow::Result<()> {
     let unfinished = PathBuf::from(unfinished);
     let bytes = keep(&mut reader, &unfinished).inspect_err(|_| drop(fs::remove_file(&unfinished)))?;
     fs::rename(&unfinished, &arguments.to).with_context(|| arguments.to.display().to_string())?;
-    println!("{bytes} bytes in {}", arguments.to.display());
+    println!("wrote {bytes} bytes to {}", arguments.to.display());
     Ok(())
 }
 
@@ -88,7 +91,7 @@ fn keep(reader: &mut impl Read, to: &Path) -> anyhow::Result<u64> {
     let file = file.as_mut().map_err(|error| anyhow::anyhow!("{}: {error}", to.display()))?;
     let (mut bytes, mut tail, mut buffer) = (0, Vec::new(), vec![0; 64 << 10]);
     loop {
-        let read = reader.read(&mut buffer).context("the node went away in the middle")?;
+        let read = reader.read(&mut buffer).context("lost the connection to the node")?;
         if read == 0 {
             break;
         }
@@ -97,10 +100,7 @@ fn keep(reader: &mut impl Read, to: &Path) -> anyhow::Result<u64> {
         tail.extend_from_slice(&buffer[read.saturating_sub(64)..read]);
         tail.drain(..tail.len().saturating_sub(64));
     }
-    anyhow::ensure!(
-        sealed::is_ended(&tail),
-        "the copy ends too early: the node could not finish it (its log says why)"
-    );
+    anyhow::ensure!(sealed::is_ended(&tail), "the backup is incomplete: the node could not finish it; see its log");
     file.sync_all()?;
     Ok(bytes)
 }
@@ -108,17 +108,17 @@ fn keep(reader: &mut impl Read, to: &Path) -> anyhow::Result<u64> {
 /// Restores a backup into a data directory.
 pub fn restore(arguments: &RestoreArguments) -> anyhow::Result<()> {
     super::log("warn", LogFormat::Text);
-    let key = RecoveryKey::find(arguments.recovery_key_file.as_deref())?.with_context(|| {
-        format!("what the copy was sealed with is missing: --recovery-key-file FILE, or {RECOVERY_VARIABLE} in the environment")
-    })?;
+    let key = RecoveryKey::find(arguments.recovery_key_file.as_deref())?
+        .with_context(|| format!("no recovery key: use --recovery-key-file FILE or set {RECOVERY_VARIABLE}"))?;
     let path = copies::latest(&arguments.copy)?;
     let copy = fs::File::open(&path).with_context(|| path.display().to_string())?;
     let (name, reclaim) = (arguments.cluster.as_deref(), Duration::from_secs(arguments.reclaim_seconds));
     let reader = BufReader::with_capacity(1 << 20, copy);
     let (head, revived) = restore::restore(&arguments.data_dir, name, reclaim, reader, &key)
-        .with_context(|| format!("nothing was restored from {}", path.display()))?;
+        .with_context(|| format!("cannot restore from {}", path.display()))?;
     println!(
-        "cluster {} is in {}: {} exports, {} file systems, {} handles in the table, {} clients that may reclaim; this node is {}",
+        "restored cluster {} into {}: {} exports, {} file systems, {} filehandles in the table, {} clients that may \
+         reclaim; this node is {}",
         head.cluster,
         arguments.data_dir.display(),
         revived.exports,
@@ -127,6 +127,6 @@ pub fn restore(arguments: &RestoreArguments) -> anyhow::Result<()> {
         revived.clients,
         revived.founder.0,
     );
-    println!("It was made of {}", path.display());
+    println!("backup used: {}", path.display());
     Ok(())
 }

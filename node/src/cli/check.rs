@@ -13,8 +13,8 @@ Examples:
   forebay check /models --match '**/*.safetensors' --files
   forebay check /models --json
 
-Nothing is read. Bytes in RAM are counted there alone, also if NVMe has them too.
-Exit status: 0 all was looked at, 1 something could not be (it is listed), 2 wrong arguments.";
+No file data is read. Bytes that are both in RAM and on NVMe count as RAM.
+Exit status: 0 all files were checked, 1 some could not be checked (they are listed), 2 invalid arguments.";
 
 /// Arguments.
 #[derive(Debug, clap::Args)]
@@ -22,7 +22,7 @@ Exit status: 0 all was looked at, 1 something could not be (it is listed), 2 wro
 pub struct Arguments {
     #[command(flatten)]
     files: Files,
-    /// A row for each file.
+    /// Print a row for each file.
     #[arg(long = "files")]
     each: bool,
 }

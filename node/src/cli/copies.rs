@@ -32,13 +32,13 @@ pub fn latest(path: &Path) -> anyhow::Result<PathBuf> {
                     of_cluster.insert(head.cluster.clone(), (head, copy));
                 }
             }
-            Err(error) => eprintln!("{} is left out: {error}", copy.display()),
+            Err(error) => eprintln!("skipping {}: {error}", copy.display()),
         }
     }
     let mut found: Vec<_> = of_cluster.into_values().collect();
     ensure!(
         !found.is_empty(),
-        "{} has no copy of a cluster: nodes keep them in .forebay/ in the root of each writable source, as plane-….copy",
+        "no backup found in {}: nodes write backups to .forebay/plane-….copy in the root of each writable source",
         directory.display()
     );
     if found.len() == 1 {
@@ -46,12 +46,12 @@ pub fn latest(path: &Path) -> anyhow::Result<PathBuf> {
     }
     found.sort_by_key(|(head, _)| std::cmp::Reverse(head.made_ms));
     let lines = found.iter().map(|(head, copy)| {
-        let name = if head.name.is_empty() { "a node on its own" } else { &head.name };
+        let name = if head.name.is_empty() { "standalone node" } else { &head.name };
         let age = duration(wall_ms().saturating_sub(head.made_ms) / 1000);
         format!("\n  {}   {name:?} {}, {age} old", copy.display(), head.cluster)
     });
     bail!(
-        "{} has copies of several clusters; name the one that was lost:{}",
+        "{} contains backups of several clusters; specify the file to restore:{}",
         directory.display(),
         lines.collect::<String>()
     )
@@ -72,7 +72,7 @@ mod tests {
             let head = Head { cluster: cluster.into(), name: "farm".into(), made_ms };
             fs::write(directory.join(name), Sealer::begin(&key, &head).unwrap().1).unwrap();
         };
-        assert!(latest(home.path()).unwrap_err().to_string().contains("has no copy"));
+        assert!(latest(home.path()).unwrap_err().to_string().contains("no backup found"));
         // Both the current and the earlier name format.
         keep("plane-000000000000005.copy", "lost", 5);
         keep("plane-000000000000009-lost.copy", "lost", 9);

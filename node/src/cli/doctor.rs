@@ -19,9 +19,8 @@ Examples:
   forebay doctor --cluster
   forebay doctor --admin 10.0.0.5:9049 --json
 
-Run it while it is slow: it looks twice and says what bounded the node in between.
-Exit status: 0 nothing fails, 1 something does (source, disk, memory; with --cluster also a node that does not answer) or no node answers,
-2 wrong arguments.";
+Run it while the problem occurs: it takes two samples and reports what limited the node between them.
+Exit status: 0 no critical finding, 1 a critical finding or the node is unreachable, 2 invalid arguments.";
 
 /// Request timeout in seconds, in addition to the interval.
 const PATIENCE_S: u64 = 10;
@@ -35,10 +34,10 @@ pub struct Arguments {
     /// The node's admin address.
     #[arg(long, value_name = "ADDR:PORT", default_value = DEFAULT_ADMIN)]
     admin: SocketAddr,
-    /// Seconds between the two looks, 0.5 to 60.
+    /// Seconds between the two samples, 0.5 to 60.
     #[arg(long, value_name = "SECONDS", default_value_t = INTERVAL, value_parser = interval)]
     interval: f64,
-    /// Look at all nodes of its cluster at the same time.
+    /// Examine all nodes of the cluster at the same time.
     #[arg(long)]
     cluster: bool,
     /// Print JSON.
@@ -57,14 +56,14 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let path = if arguments.cluster { "/v1/doctor/cluster" } else { "/v1/doctor" };
     let url = format!("http://{admin}{path}?interval={interval}");
     let asked = minreq::get(&url).with_timeout(interval.ceil() as u64 + PATIENCE_S).send();
-    let reply = asked.with_context(|| format!("no node answers on {admin}; is it running?"))?;
+    let reply = asked.with_context(|| format!("cannot reach a node at {admin}; is it running?"))?;
     let text = reply.as_str()?;
     obeyed(reply.status_code, text.as_bytes())?;
     let (told, findings): (String, Vec<Finding>) = if arguments.cluster {
-        let diagnosis: ClusterDiagnosis = serde_json::from_str(text).context("the answer is not a node's")?;
+        let diagnosis: ClusterDiagnosis = serde_json::from_str(text).context("cannot decode the node's response")?;
         (render_all(&diagnosis), diagnosis.findings.into_iter().map(|found| found.finding).collect())
     } else {
-        let diagnosis: Diagnosis = serde_json::from_str(text).context("the answer is not a node's")?;
+        let diagnosis: Diagnosis = serde_json::from_str(text).context("cannot decode the node's response")?;
         (render(&diagnosis), diagnosis.findings)
     };
     if arguments.json {
@@ -73,7 +72,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         print!("{told}");
     }
     let failing = findings.iter().filter(|finding| finding.severity == Severity::Critical).count();
-    anyhow::ensure!(failing == 0, "{failing} of this is failing");
+    anyhow::ensure!(failing == 0, "critical findings: {failing}");
     Ok(())
 }
 
@@ -82,8 +81,8 @@ fn render(diagnosis: &Diagnosis) -> String {
     diagnosis.findings.iter().for_each(|finding| text += &paragraph(finding, ""));
     match (diagnosis.findings.is_empty(), diagnosis.figures.operations < IDLE) {
         (false, _) => {}
-        (true, true) => text += "Nothing bounds this node: it is idle.\n",
-        (true, false) => text += "Nothing bounds this node: it answers as fast as clients ask.\n",
+        (true, true) => text += "No bottleneck found: the node is idle.\n",
+        (true, false) => text += "No bottleneck found: the node keeps up with its clients.\n",
     }
     text
 }
@@ -100,13 +99,13 @@ fn render_all(diagnosis: &ClusterDiagnosis) -> String {
         text += &paragraph(finding, &whose);
     }
     if diagnosis.findings.is_empty() {
-        text += "Nothing bounds these nodes.\n";
+        text += "No bottleneck found on any node.\n";
     }
     text
 }
 
 fn summary(figures: &Figures) -> String {
-    let hits = figures.hit_ratio.map_or("none was asked for".into(), |ratio| format!("{:.0} % cached", ratio * 100.0));
+    let hits = figures.hit_ratio.map_or("none requested".into(), |ratio| format!("{:.0} % cached", ratio * 100.0));
     format!(
         "in {:.1} s: {:.0} operations/s ({:.0} READ, {:.0} GETATTR, LOOKUP, ACCESS), {}/s to clients\n\
          source: {:.0} calls/s, {}/s   chunks: {hits}   CPU: {:.1} of {:.0} cores   memory: {}\n",
@@ -147,9 +146,9 @@ mod tests {
         let figures = Figures { seconds: 2.0, operations: 10.0, hit_ratio: Some(0.5), ..Figures::default() };
         let text = render(&Diagnosis { findings: vec![finding.clone()], figures });
         assert!(text.contains("WARNING cpu\n  the process uses 3.9 of the 4 cores.\n  Give it more.\n"), "{text}");
-        assert!(text.contains("50 % cached") && !text.contains("Nothing bounds"), "{text}");
+        assert!(text.contains("50 % cached") && !text.contains("No bottleneck"), "{text}");
         let idle = render(&Diagnosis::default());
-        assert!(idle.ends_with("it is idle.\n"), "{idle}");
+        assert!(idle.ends_with("the node is idle.\n"), "{idle}");
         let nodes = vec![NodeFigures { node: 1, figures }, NodeFigures { node: 2, figures }];
         let found = |node| Found { node, finding: finding.clone() };
         let text = render_all(&ClusterDiagnosis { findings: vec![found(Some(2)), found(None)], nodes });

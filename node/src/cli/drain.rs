@@ -12,8 +12,9 @@ Examples:
   forebay drain
   forebay drain --admin 10.0.0.12:9049
 
-The node says to its balancer that it is not to be sent clients, hands those that it has over to the other nodes, and ends: the same as after SIGTERM.
-Clients notice a pause of well under a second. Exit status: 0 it has ended.";
+The node fails its health check, moves its clients to other nodes and exits, as on SIGTERM. Clients pause for well
+under a second.
+Exit status: 0 the node has stopped (with --no-wait: the drain has started).";
 /// Interval between polls of the drain's progress.
 const LOOK: Duration = Duration::from_millis(500);
 
@@ -23,7 +24,7 @@ const LOOK: Duration = Duration::from_millis(500);
 pub struct Arguments {
     #[command(flatten)]
     node: Node,
-    /// Return at once instead of when the node has ended.
+    /// Return immediately instead of waiting for the node to stop.
     #[arg(long)]
     no_wait: bool,
 }
@@ -32,10 +33,10 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let admin = arguments.node.admin;
     let asked = arguments.node.act(minreq::post, "/v1/drain")?.with_timeout(5).send();
-    let answer = asked.with_context(|| format!("no answer from {admin}; does a node run there?"))?;
+    let answer = asked.with_context(|| format!("cannot reach a node at {admin}; is it running?"))?;
     obeyed(answer.status_code, answer.as_bytes())?;
     if arguments.no_wait {
-        eprintln!("the node drains");
+        eprintln!("the node is draining");
         return Ok(());
     }
     let mut told = None;
@@ -43,10 +44,10 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         if let Ok(status) = serde_json::from_str::<Status>(answer.as_str().unwrap_or_default())
             && told.replace(status.clients) != Some(status.clients)
         {
-            eprintln!("{} clients are still here", status.clients);
+            eprintln!("{} clients remaining", status.clients);
         }
         std::thread::sleep(LOOK);
     }
-    eprintln!("the node has ended");
+    eprintln!("the node has stopped");
     Ok(())
 }

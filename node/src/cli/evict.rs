@@ -8,9 +8,8 @@ Examples:
   forebay evict /data/old-run
   forebay evict /data --match 'tmp-*/**'
 
-Nothing is removed at the source. Data, names, attributes and listings are let go, and the next reader has them from
-there; pinned files are not pinned any more.
-Exit status: 0 all is gone, 1 something could not be looked at (it is listed), 2 wrong arguments.";
+Removes data, names, attributes and listings from the cache, and unpins the files. The source is not modified.
+Exit status: 0 all files were evicted, 1 some could not be evicted (they are listed), 2 invalid arguments.";
 
 /// Arguments.
 #[derive(Debug, clap::Args)]
@@ -25,6 +24,6 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let report = ask(Verb::Evict, &arguments.files, &arguments.files.request(), |_| {})?;
     let totals = &report.totals;
     let (chunks, removed) = (totals.removed_chunks, bytes(totals.removed_bytes as f64));
-    eprintln!("{} files: {chunks} chunks, {removed} let go{}", totals.files, vanished(totals));
+    eprintln!("{} files: {chunks} chunks, {removed} evicted{}", totals.files, vanished(totals));
     judge(&report)
 }

@@ -20,18 +20,18 @@ Examples:
   forebay export set /models rw policy=close-to-open
   forebay export rm /models
 
-A cluster's exports are changed while it serves, at any of its nodes. The exports of a node on its own are in its configuration, and are only
-listed.";
+A cluster's exports can be changed at run time, on any node. A standalone node reads its exports from its
+configuration, so only `list` and `show` apply to it.";
 
 const ADD_EXAMPLES: &str = "\
 Examples:
   forebay export add /models=nfs://filer/vol/models,ro,10.0.0.0/8
   forebay export add /assets=nfs3://filer/assets,policy=read-mostly --admin 10.0.0.5:9049
 
-EXPORT is as after `forebay serve --export`, whose help lists the options. The name may not be inside another export's, nor one inside it.
-Clients see the name within a second, without mounting anew; those that had looked before when they look at the directory again (Linux: within
-acdirmax, 60 s).
-Exit status: 0 all nodes that are there serve it, 1 some do not yet (they are listed), or nothing is changed (it says why), 2 wrong arguments.";
+The syntax is that of `forebay serve --export`; see its help for the options. Exports cannot be nested.
+Clients see the new export within a second, without remounting. A client that has cached the parent directory sees
+it after revalidation (Linux: within acdirmax, 60 s).
+Exit status: 0 applied on all running nodes, 1 rejected or not yet applied on the listed nodes, 2 invalid arguments.";
 
 const SET_EXAMPLES: &str = "\
 Examples:
@@ -40,23 +40,23 @@ Examples:
   forebay export set /models 10.1.0.0/16 10.2.0.0/16
   forebay export set /models --reset rw no_root_squash
 
-An option takes the place of what it excludes; others stay. Client networks take the place of all that were given before; with --reset and none
-every client sees the export again. Who may do what holds from a client's next call on, also for files that it has open. Connections, slots,
-timeouts and budgets are changed by reaching the source anew; calls under way end as they began, and what is cached stays. A source cannot be
-changed: remove the export and add it.
-Of two that change the same export through two nodes at the same moment, the later one wins.
-Exit status: 0 it is in force on all nodes that are there, 1 not yet on some (they are listed), or nothing is changed (it says why), 2 wrong
-arguments.";
+Each option replaces those that it conflicts with; the others stay. Client networks replace all earlier networks, and
+--reset without a network opens the export to all clients. Access changes apply from a client's next call, also to
+open files. A change of connections, slots or timeout reconnects to the source; calls in flight complete, and the
+cache is retained. To change the source, remove the export and add it again.
+If an export is changed through two nodes at the same time, the later change wins.
+Exit status: 0 applied on all running nodes, 1 rejected or not yet applied on the listed nodes, 2 invalid arguments.";
 
 const RM_EXAMPLES: &str = "\
 Examples:
   forebay export rm /models
   forebay export rm /models --force
 
-All nodes are asked first: while clients have files of it open, or a node does not answer, nothing is removed without --force. A file that is
-opened between that question and the removal is lost to its client as with --force: its handles are stale, its locks are freed. Nothing is
-removed at the source. What is cached goes when the room is needed; added again with the same name and source, handles are good again.
-Exit status: 0 no node serves it, 1 some do still (they are listed), or nothing is changed (it says why), 2 wrong arguments.";
+Without --force, the command fails if clients have files of the export open or a node does not respond. With --force,
+or if a file is opened just after that check, its filehandles become stale and its locks are released.
+The source is not modified, and cached data stays until it is evicted. If the export is added again with the same
+name and source, its filehandles are valid again.
+Exit status: 0 applied on all running nodes, 1 rejected or not yet applied on the listed nodes, 2 invalid arguments.";
 
 /// Request timeout. The node waits for a quorum, and then for its peers to apply the change.
 const PATIENCE_SECONDS: u64 = 60;
@@ -71,18 +71,18 @@ pub struct Arguments {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Show what is served, from where, with which options.
+    /// List the exports with their sources and options.
     List(ListArguments),
-    /// Say what a client gets of each export, and why.
+    /// Show a client's access to each export, and the reason.
     #[command(after_help = access::EXAMPLES)]
     Show(ShowArguments),
-    /// Serve a source under a name, on all nodes.
+    /// Add an export on all nodes.
     #[command(after_help = ADD_EXAMPLES)]
     Add(Box<AddArguments>),
     /// Change an export's options.
     #[command(after_help = SET_EXAMPLES)]
     Set(SetArguments),
-    /// Serve an export no longer.
+    /// Remove an export from all nodes.
     #[command(after_help = RM_EXAMPLES)]
     Rm(RmArguments),
 }
@@ -95,7 +95,7 @@ struct ListArguments {
 
 #[derive(Debug, clap::Args)]
 struct AddArguments {
-    /// The export.
+    /// The export's name, source and options.
     #[arg(value_name = "/NAME=URL[,OPTION…]")]
     export: ExportConfig,
     #[command(flatten)]
@@ -107,10 +107,10 @@ struct SetArguments {
     /// The export's name.
     #[arg(value_name = "/NAME", value_parser = name_alone)]
     name: String,
-    /// Options, as after `--export /NAME=URL,`.
+    /// Options to set, as for `forebay serve --export`.
     #[arg(value_name = "OPTION", value_delimiter = ',', value_parser = no_source)]
     options: Vec<String>,
-    /// Options that are not given go back to what they are by default.
+    /// Reset all other options to their defaults.
     #[arg(long)]
     reset: bool,
     #[command(flatten)]
@@ -122,7 +122,7 @@ struct RmArguments {
     /// The export's name.
     #[arg(value_name = "/NAME", value_parser = name_alone)]
     name: String,
-    /// Whatever clients have open.
+    /// Remove the export even if clients have files open or a node does not respond.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -170,7 +170,7 @@ fn ask(verb: &str, asked: &Asked, change: &Change) -> anyhow::Result<()> {
         .with_body(serde_json::to_string(change)?)
         .with_timeout(PATIENCE_SECONDS);
     let text = answer(request, asked.node.admin)?;
-    let changed: Changed = serde_json::from_str(&text).context("the answer is not a node's")?;
+    let changed: Changed = serde_json::from_str(&text).context("cannot decode the node's response")?;
     if asked.json {
         println!("{text}");
     }
@@ -185,17 +185,17 @@ fn ask(verb: &str, asked: &Asked, change: &Change) -> anyhow::Result<()> {
 /// Describes the outcome of a change, and returns whether all nodes have applied it.
 fn outcome(verb: &str, changed: &Changed) -> (String, bool) {
     let done = match verb {
-        "add" => "is added",
-        "set" => "is changed",
-        _ => "is removed",
+        "add" => "added",
+        "set" => "changed",
+        _ => "removed",
     };
     let of = |state: AppliedState| changed.nodes.iter().filter(move |node| node.state == state);
     let ids = |state: AppliedState| of(state).map(|node| node.node.to_string()).collect::<Vec<_>>().join(", ");
     let mut parts = Vec::new();
     for (state, what) in [
-        (AppliedState::Applied, "in force on node"),
-        (AppliedState::Behind, "not yet on node"),
-        (AppliedState::Silent, "no answer, so it follows when it is back, from node"),
+        (AppliedState::Applied, "applied on node"),
+        (AppliedState::Behind, "not yet applied on node"),
+        (AppliedState::Silent, "pending on unresponsive node"),
     ] {
         if of(state).next().is_some() {
             parts.push(format!("{what} {}", ids(state)));
@@ -210,11 +210,11 @@ fn outcome(verb: &str, changed: &Changed) -> (String, bool) {
 
 fn render(listed: &Listed) -> String {
     let mut text = match &listed.cluster {
-        Some(cluster) => format!("Exports of the cluster {cluster}:\n"),
+        Some(cluster) => format!("Exports of cluster {cluster}:\n"),
         None => "Exports of this node, from its configuration:\n".to_owned(),
     };
     if listed.exports.is_empty() {
-        text += "none yet: forebay export add /data=nfs://filer/data\n";
+        text += "none; add one with: forebay export add /data=nfs://filer/data\n";
     }
     let width =
         |of: fn(&crate::admin::exports::ListedExport) -> usize| listed.exports.iter().map(of).max().unwrap_or(0);
@@ -248,7 +248,7 @@ mod tests {
             ("forebay export rm a", "as /data"),
             ("forebay export add /a", "expected /NAME=URL"),
             ("forebay export add /a=nfs://filer/a,policy=lax", "read-mostly, close-to-open or strict"),
-            ("forebay export add /a=nfs://filer/a,readonly", "Known are: rw, ro"),
+            ("forebay export add /a=nfs://filer/a,readonly", "Valid names: rw, ro"),
         ] {
             let error = parsed(line).map(drop).unwrap_err();
             assert!(error.contains(part), "{line}: {error}");
@@ -261,11 +261,11 @@ mod tests {
         let applied = |node, state, why: Option<&str>| Applied { node, state, why: why.map(Into::into) };
         let mut changed = Changed { name: "/a".into(), ..Changed::default() };
         changed.nodes = vec![applied(1, AppliedState::Applied, None), applied(2, AppliedState::Applied, None)];
-        assert_eq!(outcome("add", &changed), ("/a is added; in force on node 1, 2".into(), true));
+        assert_eq!(outcome("add", &changed), ("/a added; applied on node 1, 2".into(), true));
         changed.nodes.push(applied(3, AppliedState::Silent, None));
         changed.nodes.push(applied(4, AppliedState::Failed, Some("no cache")));
         let (told, is_everywhere) = outcome("rm", &changed);
-        assert!(!is_everywhere && told.contains("from node 3; node 4 cannot serve it: no cache"), "{told}");
+        assert!(!is_everywhere && told.contains("unresponsive node 3; node 4 cannot serve it: no cache"), "{told}");
     }
 
     #[test]

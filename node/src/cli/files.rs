@@ -18,7 +18,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Completions {
-    /// Which shell.
+    /// Shell to generate completions for.
     shell: Shell,
 }
 
@@ -26,7 +26,7 @@ pub struct Completions {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  forebay man-pages /usr/local/share/man/man1")]
 pub struct ManPages {
-    /// Where to; it is made if it is not there.
+    /// Output directory; it is created if it is missing.
     directory: PathBuf,
 }
 
@@ -43,5 +43,5 @@ pub fn man_pages(arguments: &ManPages) -> anyhow::Result<()> {
     let to = &arguments.directory;
     std::fs::create_dir_all(to)
         .and_then(|()| clap_mangen::generate_to(super::Command::command(), to))
-        .with_context(|| format!("man pages cannot be written to {}", to.display()))
+        .with_context(|| format!("cannot write man pages to {}", to.display()))
 }

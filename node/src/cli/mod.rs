@@ -27,42 +27,42 @@ use clap::Parser;
 use forebay_telemetry::trace::log::{LogFormat, WithCall};
 use tracing_subscriber::{EnvFilter, fmt::format};
 
-/// A distributed NFS cache: this node's server and its tools.
+/// A distributed NFS read cache: the server and its administration commands.
 #[derive(Debug, Parser)]
 #[command(name = "forebay", version, about, arg_required_else_help = true, max_term_width = 100)]
 pub enum Command {
-    /// Serve exports over NFSv4.1 and NFSv4.2.
+    /// Serve exports over NFSv4.2, NFSv4.1 and NFSv3.
     Serve(Box<serve::Arguments>),
-    /// Show what a running node does.
+    /// Show the status of a running node.
     Status(status::Arguments),
-    /// Watch a whole cluster, whichever of its nodes is asked.
+    /// Show the live activity of the whole cluster.
     Top(top::Arguments),
-    /// Say what bounds a running node now, and what would help.
+    /// Diagnose bottlenecks and configuration problems on a running node.
     Doctor(doctor::Arguments),
-    /// Fetch files into a node's cache before anybody reads them.
+    /// Fetch files into the cache before clients read them.
     Warm(warm::Arguments),
-    /// Show how much of files and trees a node has cached.
+    /// Show how much of the given files and directories is cached.
     Check(check::Arguments),
-    /// Let go of what a node has cached of files.
+    /// Evict files from the cache.
     Evict(evict::Arguments),
-    /// Show what a node serves; change what a cluster serves while it does.
+    /// List, add, change or remove exports.
     Export(export::Arguments),
-    /// Hand a node's clients over to the others, and end it.
+    /// Move a node's clients to other nodes and stop it.
     Drain(drain::Arguments),
-    /// Keep files on a node's NVMe whatever else is wanted.
+    /// Exempt files from eviction from the NVMe store.
     Pin(pin::PinArguments),
-    /// Treat pinned files as all others again.
+    /// Make pinned files evictable again.
     Unpin(pin::UnpinArguments),
-    /// Change what lets new nodes into a cluster.
+    /// Manage the cluster join token.
     #[command(subcommand)]
     Token(token::Arguments),
-    /// Copy what clients know the cluster by, sealed, to a file.
+    /// Write an encrypted backup of the cluster metadata to a file.
     Backup(backup::BackupArguments),
-    /// Make the first node of a new fleet of a copy, for when all nodes are gone.
+    /// Restore cluster metadata from a backup after the loss of all nodes.
     Restore(backup::RestoreArguments),
-    /// Serve a sample tree on loopback, read and write it over NFSv4.1, print rates, leave nothing running.
+    /// Run a file server, a cache and clients on this machine, and print their rates.
     Demo(demo::Arguments),
-    /// Print what makes a shell complete these commands and their flags.
+    /// Print a shell completion script.
     Completions(files::Completions),
     /// Write the manual pages into a directory.
     ManPages(files::ManPages),

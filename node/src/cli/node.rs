@@ -23,7 +23,7 @@ pub fn obeyed(code: i32, why: impl Read) -> anyhow::Result<()> {
     let mut text = String::new();
     why.take(REFUSAL_MAX).read_to_string(&mut text).ok();
     match text.trim() {
-        "" => anyhow::bail!("the node answered {code}"),
+        "" => anyhow::bail!("the node returned HTTP {code}"),
         text => anyhow::bail!("{text}"),
     }
 }
@@ -34,18 +34,18 @@ pub fn obeyed(code: i32, why: impl Read) -> anyhow::Result<()> {
 /// The node is unreachable, or the status is not 200.
 pub fn fetch(admin: SocketAddr, path: &str, seconds: u64) -> anyhow::Result<String> {
     let asked = minreq::get(format!("http://{admin}{path}")).with_timeout(seconds).send();
-    let reply = asked.with_context(|| format!("no node answers on {admin}; is it running?"))?;
-    anyhow::ensure!(reply.status_code == 200, "{admin} answered {} to {path}", reply.status_code);
+    let reply = asked.with_context(|| format!("cannot reach a node at {admin}; is it running?"))?;
+    anyhow::ensure!(reply.status_code == 200, "{admin} returned HTTP {} for {path}", reply.status_code);
     Ok(reply.as_str()?.to_owned())
 }
 
-/// Whom to ask to do something.
+/// The node to contact, and its admin token.
 #[derive(Debug, clap::Args)]
 pub struct Node {
     /// The node's admin address.
     #[arg(long, value_name = "ADDR:PORT", default_value = DEFAULT_ADMIN)]
     pub admin: SocketAddr,
-    /// The token that the node wants of those who act, if it does [default: FOREBAY_ADMIN_TOKEN in the environment].
+    /// File with the node's admin token, if it has one [default: FOREBAY_ADMIN_TOKEN in the environment].
     #[arg(long, value_name = "FILE")]
     admin_token_file: Option<PathBuf>,
 }
@@ -72,6 +72,6 @@ mod tests {
     fn a_refusal_says_why() {
         assert!(obeyed(200, &b"{}"[..]).is_ok());
         assert_eq!(obeyed(403, &b" it wants a token\n"[..]).unwrap_err().to_string(), "it wants a token");
-        assert_eq!(obeyed(500, &b"\n"[..]).unwrap_err().to_string(), "the node answered 500");
+        assert_eq!(obeyed(500, &b"\n"[..]).unwrap_err().to_string(), "the node returned HTTP 500");
     }
 }

@@ -11,16 +11,16 @@ Examples:
   forebay pin /models/base
   forebay pin /data --match '**/index.bin' --no-warm
 
-Pinned files stay on NVMe whatever else is wanted, over restarts, until `forebay unpin` or `forebay evict`. Files that
-come later are not pinned by it. What is not cached is fetched, unless told not to.
-Exit status: 0 all is pinned, 1 something is not (it is listed), 2 wrong arguments.";
+Pinned files stay on NVMe, also across restarts, until `forebay unpin` or `forebay evict`. Files that are created
+later are not pinned. Data that is not cached is fetched, unless --no-warm is given.
+Exit status: 0 all files are pinned, 1 some are not (they are listed), 2 invalid arguments.";
 
 const UNPIN_EXAMPLES: &str = "\
 Examples:
   forebay unpin /models/base
 
-What is cached stays until the room is wanted.
-Exit status: 0 nothing is pinned any more, 1 something could not be looked at (it is listed), 2 wrong arguments.";
+The data stays cached until it is evicted.
+Exit status: 0 all files were unpinned, 1 some could not be unpinned (they are listed), 2 invalid arguments.";
 
 /// Arguments of `pin`.
 #[derive(Debug, clap::Args)]
@@ -28,10 +28,10 @@ Exit status: 0 nothing is pinned any more, 1 something could not be looked at (i
 pub struct PinArguments {
     #[command(flatten)]
     files: Files,
-    /// Calls to the source under way at once [default: 16].
+    /// Concurrent calls to the source [default: 16].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     parallel: Option<u16>,
-    /// Do not fetch what is not cached; it is pinned when it comes.
+    /// Do not fetch missing data; it is pinned once it is cached.
     #[arg(long, conflicts_with = "parallel")]
     no_warm: bool,
 }
@@ -62,6 +62,6 @@ pub fn pin(arguments: &PinArguments) -> anyhow::Result<()> {
 pub fn unpin(arguments: &UnpinArguments) -> anyhow::Result<()> {
     let report = ask(Verb::Unpin, &arguments.files, &arguments.files.request(), |_| {})?;
     let totals = &report.totals;
-    eprintln!("{} of {} files are not pinned any more{}", totals.pinned_files, totals.files, vanished(totals));
+    eprintln!("{} of {} files unpinned{}", totals.pinned_files, totals.files, vanished(totals));
     judge(&report)
 }

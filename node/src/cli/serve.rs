@@ -26,18 +26,45 @@ Examples:
   forebay serve --export /data=file:///srv/data,ro,10.0.0.0/8
   forebay serve --config /etc/forebay.toml --lease-seconds 30
 
-  Three nodes that begin a cluster, the same on each:
-  forebay serve --cluster farm --join n1:2051,n2:2051,n3:2051 --bootstrap-expect 3 --token-file /etc/forebay.token --export /tools=nfs://filer/vol/tools
-  One more, later:
+  Bootstrap a cluster of three nodes (the same command on each):
+  forebay serve --cluster farm --join n1:2051,n2:2051,n3:2051 --bootstrap-expect 3 \\
+    --token-file /etc/forebay.token --export /tools=nfs://filer/vol/tools
+  Add a node later:
   forebay serve --cluster farm --join n1:2051 --token-file /etc/forebay.token
-  Each instance of an Auto Scaling group:
-  forebay serve --cluster farm --join asg --bootstrap-expect 3 --imds http://169.254.169.254 --token-file /run/forebay/token --admin 0.0.0.0:9049
+  On each instance of an Auto Scaling group:
+  forebay serve --cluster farm --join asg --bootstrap-expect 3 --imds http://169.254.169.254 \\
+    --token-file /run/forebay/token --admin 0.0.0.0:9049
 
-Sources: nfs://host[:port]/path (NFSv4.2, else 4.1) and nfs3://host[:port]/path are cached; file:///path is a directory of this machine.
+Sources:
+  nfs://host[:port]/path    NFSv4.2 or NFSv4.1, cached
+  nfs3://host[:port]/path   NFSv3, cached
+  file:///path              a local directory, not cached
+  Write a comma in a path as %2C.
 
-Options of every export: rw (default), ro, sync (default), async (names and attributes may be lost by a power cut), root_squash (default), no_root_squash, all_squash, anonuid=N, anongid=N, backup=on|off|visible (whether copies of the plane may be written there; visible: not, and those of nodes whose source this is are not hidden), and any number of client networks as 10.0.0.0/8 (default: every client). A comma in a path is written %2C.
+Options of all exports (the first choice is the default):
+  rw|ro                     allow or refuse writes
+  10.0.0.0/8                a client network; repeatable [default: all clients]
+  root_squash|no_root_squash|all_squash, anonuid=N, anongid=N
+                            which users are mapped to the anonymous user, and its IDs
+  groups=client|server      use the groups that the client sends, or look them up on the node
+  sec=sys|krb5|krb5i|krb5p  accepted security flavours; separate several with colons
+  tls=offered|required      whether clients must use TLS
+  certificate=NAME          require a client certificate with this name; repeatable
+  nfs3=on|off               serve the export to NFSv3 clients
+  pnfs=auto|off             grant pNFS layouts if nodes have a --client-address
+  delegations=off|read|on   delegations to grant [default with policy=read-mostly: read]
+  sync|async                local directories: with async, a power failure can undo changes of names and attributes
+  filehandles=auto|table    store only long source filehandles in the filehandle table, or all
+  backup=on|off|visible     write backups to .forebay/ at the source; visible: write none, and do not hide it
 
-Options of cached exports: policy=read-mostly|close-to-open|strict (scratch is the same as read-mostly), acregmin= acregmax= acdirmin= acdirmax= actimeo=TIME, lookupcache=all|positive|none, serve_stale=TIME, on_partition=serve|refuse, atime=on|off, readahead=SIZE, prefetch=on|off, quota=SIZE, ttl=TIME, metadata=SIZE, connections=1..16, slots=1..128, mountport=N, timeout=TIME, budget=none|bursting:SIZE|elastic|provisioned:SIZE, budget_balance=SIZE. Sizes as 512MiB, times as 500ms, 30, 5m, 2h.
+Options of cached exports (sizes such as 512MiB; times such as 500ms, 30, 5m, 2h):
+  Revalidation  policy=close-to-open|read-mostly|strict (scratch is an alias of read-mostly), actimeo=TIME,
+                acregmin=TIME, acregmax=TIME, acdirmin=TIME, acdirmax=TIME, lookupcache=all|positive|none,
+                serve_stale=TIME, on_partition=refuse|serve
+  Cache         readahead=SIZE, prefetch=on|off, quota=SIZE, ttl=TIME, metadata=SIZE, atime=on|off
+  Source        connections=1..16, slots=1..128, timeout=TIME, mountport=N, source_tls=off|on,
+                source_quotas=auto|none
+  Budget        budget=none|bursting:SIZE|elastic|provisioned:SIZE, budget_balance=SIZE, budget_scope=node|cluster
 
 On a client:
   mount -t nfs -o vers=4.2,hard SERVER:/data /mnt";
@@ -52,125 +79,138 @@ pub struct Arguments {
     /// Serve a source under a name; repeatable.
     #[arg(long, value_name = "/NAME=URL[,OPTION…]")]
     export: Vec<String>,
-    /// Keep what must outlive a restart here.
-    #[arg(long, value_name = "DIR", help = format!("Keep what must outlive a restart here [default: {DEFAULT_DATA_DIR}]"))]
+    /// Directory for persistent state.
+    #[arg(long, value_name = "DIR", help = format!("Directory for persistent state [default: {DEFAULT_DATA_DIR}]"))]
     data_dir: Option<PathBuf>,
-    /// Serve the live page, /healthz, /metrics and /status on this address.
-    #[arg(long, value_name = "ADDR:PORT", help = format!("Serve the live page, /healthz, /metrics and /status here [default: {DEFAULT_ADMIN}]"))]
+    /// Address for the admin API, metrics and the live page.
+    #[arg(long, value_name = "ADDR:PORT")]
+    #[arg(help = format!("Address for the admin API, metrics and the live page [default: {DEFAULT_ADMIN}]"))]
     admin: Option<SocketAddr>,
-    /// Act there only for those who know this token; looking needs none [default: FOREBAY_ADMIN_TOKEN in the environment, else whoever reaches it may].
+    /// File with the token that admin actions require; read-only requests need none [default: FOREBAY_ADMIN_TOKEN in
+    /// the environment, else no token is required].
     #[arg(long, value_name = "FILE")]
     admin_token_file: Option<PathBuf>,
-    /// Read settings and exports from this file; flags win over it.
+    /// Read settings and exports from this file; flags override it.
     #[arg(long, value_name = "FILE.toml")]
     config: Option<PathBuf>,
-    /// How long a silent client keeps what it holds [default: 60].
+    /// NFSv4 client lease time [default: 60].
     #[arg(long, value_name = "N")]
     lease_seconds: Option<u32>,
-    /// How long clients may reclaim after a restart [default: the lease].
+    /// Grace period for reclaims after a restart [default: the lease time].
     #[arg(long, value_name = "N")]
     grace_seconds: Option<u32>,
-    /// off: serve NFSv4.1 and 4.2 alone, not NFSv3 as well [default: on].
+    /// Serve NFSv3 in addition to NFSv4.1 and NFSv4.2 [default: on].
     #[arg(long, value_name = "on|off")]
     nfs3: Option<String>,
-    /// The most that clients may be given of files to work on without asking: off, read or on; how much of each export its own option says [default: on].
+    /// Upper bound for every export's delegations= option [default: on].
     #[arg(long, value_name = "off|read|on")]
     delegations: Option<String>,
-    /// Encrypt clients' connections: off, offered or required [default: offered where there is a certificate].
+    /// Whether clients may or must use TLS [default: offered with a certificate, else off].
     #[arg(long, value_name = "off|offered|required")]
     tls: Option<String>,
-    /// This node's certificate in PEM, and those between it and its authority. It is read again when it changes.
+    /// This node's certificate chain, in PEM; reloaded when it changes.
     #[arg(long, value_name = "FILE")]
     tls_certificate: Option<PathBuf>,
-    /// The key of that certificate, in PEM.
+    /// The certificate's private key, in PEM.
     #[arg(long, value_name = "FILE")]
     tls_key: Option<PathBuf>,
-    /// Authorities, in PEM, that clients' own certificates must be of; exports can ask for one (certificate=NAME).
+    /// CAs for client certificates, in PEM; exports can require one with certificate=NAME.
     #[arg(long, value_name = "FILE")]
     tls_clients: Option<PathBuf>,
-    /// Authorities, in PEM, that certificates of file servers must be of, where an export says source_tls=on [default: the system's].
+    /// CAs for sources with source_tls=on, in PEM [default: the system's CAs].
     #[arg(long, value_name = "FILE")]
     tls_sources: Option<PathBuf>,
-    /// Let clients prove who their users are by Kerberos (sec=krb5, krb5i, krb5p), with the keys of nfs/NAME in this keytab.
+    /// Keytab with the key of nfs/NAME; enables Kerberos (sec=krb5, krb5i, krb5p).
     #[arg(long, value_name = "FILE")]
     keytab: Option<PathBuf>,
-    /// Memory for cached data, as 8GiB [default: a quarter of the machine's].
+    /// Memory for cached data and metadata, such as 8GiB [default: a quarter of the machine's memory].
     #[arg(long, value_name = "SIZE")]
     ram_cache: Option<String>,
-    /// Keep cached data in this directory or on this block device, across restarts [default: in memory alone].
+    /// Directory or block device for the NVMe store, which survives restarts [default: cache in RAM only].
     #[arg(long, value_name = "DIR|DEVICE")]
     cache: Option<PathBuf>,
-    /// How much of it may be used [default: nine tenths of what is free].
+    /// Size of the NVMe store [default: its existing size, else 90 % of the free space or the whole device].
     #[arg(long, value_name = "SIZE")]
     cache_size: Option<String>,
-    /// Be a node of this cluster.
+    /// Run as a node of this cluster [default: standalone].
     #[arg(long, value_name = "NAME", help_heading = "Cluster")]
     cluster: Option<String>,
-    /// Other nodes' control addresses, or a name that stands for all of them; asg[:PORT]: every instance of this machine's Auto Scaling group.
+    /// Control addresses of other nodes, or a DNS name for all of them; asg[:PORT] means all instances of this
+    /// machine's Auto Scaling group.
     #[arg(long, value_name = "HOST:PORT,…|asg", value_delimiter = ',', help_heading = "Cluster")]
     join: Vec<String>,
-    /// Begin the cluster once so many nodes have started and agree.
+    /// Bootstrap a new cluster once this many nodes have started.
     #[arg(long, value_name = "N", help_heading = "Cluster")]
     bootstrap_expect: Option<u32>,
-    /// The cluster's token, which lets nodes in [default: FOREBAY_JOIN_TOKEN in the environment].
+    /// File with the join token [default: FOREBAY_JOIN_TOKEN in the environment].
     #[arg(long, value_name = "FILE", help_heading = "Cluster")]
     token_file: Option<PathBuf>,
-    /// Listen for other nodes here.
-    #[arg(long, value_name = "ADDR:PORT", help_heading = "Cluster", help = format!("Listen for other nodes here [default: {DEFAULT_CONTROL}]"))]
+    /// Address for control traffic between nodes.
+    #[arg(long, value_name = "ADDR:PORT", help_heading = "Cluster")]
+    #[arg(help = format!("Address for control traffic between nodes [default: {DEFAULT_CONTROL}]"))]
     control: Option<SocketAddr>,
-    /// Listen for other nodes' fetches here.
-    #[arg(long, value_name = "ADDR:PORT", help_heading = "Cluster", help = format!("Listen for other nodes' fetches here [default: {DEFAULT_PEER}]"))]
+    /// Address for chunk transfers between nodes.
+    #[arg(long, value_name = "ADDR:PORT", help_heading = "Cluster")]
+    #[arg(help = format!("Address for chunk transfers between nodes [default: {DEFAULT_PEER}]"))]
     peer: Option<SocketAddr>,
-    /// Others reach this node under this address [default: the one listened on, or that which leads to the seeds].
+    /// IP address at which other nodes reach this one [default: the listen address, or the local address that routes to
+    /// the seeds].
     #[arg(long, value_name = "ADDR", help_heading = "Cluster")]
     advertise: Option<IpAddr>,
-    /// Clients reach this node itself under this address, and read large files straight from the nodes that have them; `advertised`: the address that other nodes use [default: they read through the node they mounted].
+    /// Address at which clients reach this node directly, which enables pNFS; `advertised` means the address that other
+    /// nodes use [default: no pNFS].
     #[arg(long, value_name = "ADDR[:PORT]|advertised", help_heading = "Cluster")]
     client_address: Option<String>,
-    /// The availability zone: voters are spread over zones [default with --imds: the machine's].
+    /// Availability zone; voters are spread across zones [default with --imds: the instance's zone].
     #[arg(long, value_name = "NAME", help_heading = "Cluster")]
     zone: Option<String>,
-    /// Whether this node may vote; say no on machines that are taken away at short notice [default: true; with --imds: unless this is a Spot instance].
+    /// Whether this node should be a Raft voter; use false on machines that can be terminated at short notice [default:
+    /// true; with --imds, false on a Spot instance].
     #[arg(long, value_name = "BOOL", help_heading = "Cluster")]
     vote: Option<bool>,
-    /// How many nodes vote at most: 1, 3, 5 or 7 [default: 3].
+    /// Maximum number of Raft voters: 1, 3, 5 or 7 [default: 3].
     #[arg(long, value_name = "N", help_heading = "Cluster")]
     voters: Option<u32>,
-    /// Whether chunks are encrypted between nodes, which costs as much again as sending them; nodes prove who they are either way [default: true].
+    /// Encrypt file data between nodes, which doubles the CPU cost of a transfer; nodes authenticate each other either
+    /// way [default: true].
     #[arg(long, value_name = "BOOL", help_heading = "Cluster")]
     encrypt_chunks: Option<bool>,
-    /// Clients whose node is gone go on at another with what they had open and locked (adopt), or are told to reclaim it (reclaim) [default: adopt].
+    /// Whether another node adopts the opens and locks of a failed node's clients, or the clients must reclaim them
+    /// [default: adopt].
     #[arg(long, value_name = "adopt|reclaim", help_heading = "Cluster")]
     failover: Option<String>,
-    /// How long this node may take to hand over its clients when it is told to end: 10 to 3600 [default: 100].
+    /// Time limit for a drain, 10 to 3600 [default: 100].
     #[arg(long, value_name = "N", help_heading = "Cluster")]
     drain_seconds: Option<u32>,
-    /// Go by what the instance metadata service there says, as http://169.254.169.254: drain when this machine is taken away or its Auto Scaling group lets it go, and complete the group's lifecycle hooks [default: nobody is asked].
+    /// EC2 instance metadata service, such as http://169.254.169.254; enables lifecycle hooks and draining on
+    /// termination notices [default: AWS is not contacted].
     #[arg(long, value_name = "http://ADDRESS", env = "AWS_EC2_METADATA_SERVICE_ENDPOINT", help_heading = "Cluster")]
     imds: Option<String>,
-    /// Publish connections, throughput, hit ratio, budgets and quorum in this CloudWatch namespace, once a minute [default: nothing is published].
+    /// Publish connections, throughput, hit ratio, budgets and quorum to this CloudWatch namespace every minute
+    /// [default: off].
     #[arg(long, value_name = "NAMESPACE", help_heading = "Cluster")]
     cloudwatch: Option<String>,
-    /// What seals copies of the plane; without it none are written [default: FOREBAY_RECOVERY_KEY in the environment].
-    #[arg(long, value_name = "FILE", help_heading = "Copies")]
+    /// File with the key that encrypts backups; without a key, no backups are written [default: FOREBAY_RECOVERY_KEY in
+    /// the environment].
+    #[arg(long, value_name = "FILE", help_heading = "Backup")]
     recovery_key_file: Option<PathBuf>,
-    /// Whether copies are written to writable sources, hidden from clients [default: on].
-    #[arg(long, value_name = "on|off", help_heading = "Copies")]
+    /// Write backups to writable sources, hidden from clients [default: on].
+    #[arg(long, value_name = "on|off", help_heading = "Backup")]
     backup: Option<String>,
-    /// Write copies to this directory as well.
-    #[arg(long, value_name = "DIR", help_heading = "Copies")]
+    /// Also write backups to this directory.
+    #[arg(long, value_name = "DIR", help_heading = "Backup")]
     backup_to: Option<PathBuf>,
-    /// After changes, at most so often [default: 10].
-    #[arg(long, value_name = "N", help_heading = "Copies")]
+    /// Minimum interval between backups [default: 10].
+    #[arg(long, value_name = "N", help_heading = "Backup")]
     backup_seconds: Option<u32>,
-    /// Lines of the log: for people, or an object each.
-    #[arg(long, value_enum, env = "FOREBAY_LOG_FORMAT", default_value_t, help_heading = "Watching")]
+    /// Log format.
+    #[arg(long, value_enum, env = "FOREBAY_LOG_FORMAT", default_value_t, help_heading = "Logs and traces")]
     log_format: LogFormat,
-    /// Send traces of calls to this OpenTelemetry collector, by gRPC, as http://127.0.0.1:4317 [default: no call is traced].
-    #[arg(long, value_name = "URL", help_heading = "Watching")]
+    /// Send traces to this OpenTelemetry collector over gRPC, such as http://127.0.0.1:4317 [default: no tracing].
+    #[arg(long, value_name = "URL", help_heading = "Logs and traces")]
     otlp: Option<String>,
-    /// Of which share of all calls, 0 to 1 [default: 0.001].
-    #[arg(long, value_name = "RATIO", help_heading = "Watching")]
+    /// Fraction of calls to trace, 0 to 1 [default: 0.001].
+    #[arg(long, value_name = "RATIO", help_heading = "Logs and traces")]
     trace_ratio: Option<f64>,
 }
 
@@ -229,7 +269,7 @@ pub fn run(arguments: Arguments) -> anyhow::Result<()> {
     raise_descriptors();
     // Drop the capability before any thread starts, so that quotas and reserved blocks apply to clients' writes.
     if let Err(error) = source::local::drop_resource_capability() {
-        tracing::warn!(%error, "CAP_SYS_RESOURCE stays: disk quotas may not bind clients");
+        tracing::warn!(%error, "cannot drop CAP_SYS_RESOURCE; clients may exceed disk quotas");
     }
     let metrics = metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder()?;
     let is_local = |export: &ExportConfig| matches!(export.source, SourceConfig::Local(_));
@@ -250,7 +290,7 @@ pub fn run(arguments: Arguments) -> anyhow::Result<()> {
             _ = told_to_end(fleet.as_ref()) => None,
         };
         let Some(mut node) = started else {
-            tracing::info!("this machine ends before its node was one of the cluster");
+            tracing::info!("instance is terminating before the node has joined the cluster");
             return part(fleet, &mut terminate, &mut interrupt).await;
         };
         let (health, cluster) = (node.health.clone(), node.cluster.clone());
@@ -261,9 +301,9 @@ pub fn run(arguments: Arguments) -> anyhow::Result<()> {
             }
         };
         tokio::select! {
-            _ = terminate.recv() => tracing::info!("SIGTERM"),
-            _ = interrupt.recv() => tracing::info!("SIGINT"),
-            () = health.asked_to_drain() => tracing::info!("told to drain"),
+            _ = terminate.recv() => tracing::info!("received SIGTERM; draining"),
+            _ = interrupt.recv() => tracing::info!("received SIGINT; draining"),
+            () = health.asked_to_drain() => tracing::info!("drain requested"),
             left = told_to_end(fleet.as_ref()) => if let Some(left) = left { node.has_only(left) },
             forgotten = forgotten => {
                 node.close_plane().await;
@@ -287,7 +327,7 @@ pub fn run(arguments: Arguments) -> anyhow::Result<()> {
 
 /// Re-executes the program with the same arguments, as a supervisor would. Returns only on failure.
 fn start_again(why: &anyhow::Error) -> anyhow::Error {
-    tracing::warn!("{why}: starting again");
+    tracing::warn!("{why}; restarting");
     let mut program = std::process::Command::new("/proc/self/exe");
     program.args(std::env::args_os().skip(1)).exec().into()
 }
@@ -316,6 +356,6 @@ fn raise_descriptors() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::warn!(%error, "the limit of open files stays as it is");
+        tracing::warn!(%error, "cannot raise the limit of open files");
     }
 }

@@ -30,7 +30,7 @@ pub struct Arguments {
 /// Fetches and prints a node's status.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let text = fetch(arguments.admin, "/status", 5)?;
-    let status: Status = serde_json::from_str(&text).context("the answer is not a node's status")?;
+    let status: Status = serde_json::from_str(&text).context("cannot decode the node's status")?;
     if arguments.json {
         println!("{text}");
     } else {
@@ -45,7 +45,8 @@ fn render(status: &Status) -> String {
         (seconds, clients) => format!("{seconds} s left, {clients} clients expected"),
     };
     let mut text = format!(
-        "forebay {}  {}  up {}  start {}\ncluster  {}\nclients  {}  sessions {}  opens {}  locks {}\ngrace    {grace}\n",
+        "forebay {}  {}  up {}  boot epoch {}\ncluster  {}\nclients  {}  sessions {}  opens {}  locks {}\n\
+         grace    {grace}\n",
         status.version,
         status.state,
         duration(status.uptime_seconds),
@@ -64,13 +65,13 @@ fn render(status: &Status) -> String {
         text += &format!("export   {:width$}  {}  {}\n", export.name, export.access, export.source);
     }
     if !status.seals_copies {
-        text += "copies   none: there is no recovery key\n";
+        text += "backup   disabled: no recovery key\n";
     }
     for copy in &status.copies {
         let age = copy.age_seconds.map_or("never".to_owned(), |seconds| format!("{} ago", duration(seconds)));
-        let why = copy.error.as_ref().map_or(String::new(), |error| format!("  FAILS: {error}"));
-        let state = if copy.is_current { "current" } else { "there are changes since" };
-        text += &format!("copy     {}  {age}  {} bytes  {state}{why}\n", copy.to, copy.bytes);
+        let why = copy.error.as_ref().map_or(String::new(), |error| format!("  FAILED: {error}"));
+        let state = if copy.is_current { "current" } else { "outdated" };
+        text += &format!("backup   {}  {age}  {} bytes  {state}{why}\n", copy.to, copy.bytes);
     }
     if let Some(fleet) = &status.fleet {
         text += &render_fleet(fleet);
@@ -84,12 +85,12 @@ fn render(status: &Status) -> String {
 fn render_fleet(fleet: &FleetStatus) -> String {
     let shown = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
     let fate = match (fleet.ends, fleet.at_risk) {
-        (true, _) => "  IT IS TO END",
-        (_, true) => "  may be taken away soon",
+        (true, _) => "  TERMINATING",
+        (_, true) => "  at risk of interruption",
         _ => "",
     };
     let mut text = format!(
-        "machine  {}  {}  {}{fate}\ngroup    {}  {}  the balancer says: {}\n",
+        "machine  {}  {}  {}{fate}\ngroup    {}  {}  target health: {}\n",
         shown(&fleet.instance),
         shown(&fleet.life_cycle),
         shown(&fleet.zone),
@@ -99,20 +100,20 @@ fn render_fleet(fleet: &FleetStatus) -> String {
     );
     for trouble in &fleet.troubles {
         let since = duration(trouble.seconds);
-        text += &format!("trouble  {}  {} for {since}: {}\n", trouble.call, trouble.reason, trouble.why);
+        text += &format!("error    {}  {} for {since}: {}\n", trouble.call, trouble.reason, trouble.why);
     }
     text
 }
 
 fn render_members(members: &Members) -> String {
-    let leader = members.leader.map_or("nobody".to_owned(), |leader| format!("node {leader}"));
+    let leader = members.leader.map_or("none".to_owned(), |leader| format!("node {leader}"));
     let mut text = format!(
         "\n{}  this is node {}  leader {leader}  term {}  log {}  ring {} of {} nodes\n",
         members.name, members.me, members.term, members.applied, members.ring_epoch, members.ring_members,
     );
-    text += "node  state     votes    lag  weight  lease    zone        nfs                    control\n";
+    text += "node  state     role     lag  weight  lease    zone        nfs                    control\n";
     for node in &members.nodes {
-        let lease = if node.lease_ms == 0 { "over".to_owned() } else { format!("{} ms", node.lease_ms) };
+        let lease = if node.lease_ms == 0 { "expired".to_owned() } else { format!("{} ms", node.lease_ms) };
         let lag = node.lag.map_or("-".to_owned(), |lag| lag.to_string());
         text += &format!(
             "{:<4}  {:<8}  {:<5}  {lag:>5}  {:>6}  {lease:<7}  {:<10}  {:<21}  {}\n",
@@ -210,11 +211,8 @@ mod tests {
         assert!(text.contains("export   /a       rw  file:///srv"), "{text}");
         assert!(text.contains("farm  this is node 2  leader node 1  term 4"), "{text}");
         assert!(text.contains("1     serving   voter"), "{text}");
-        assert!(
-            text.contains("copy     /a  7 s ago  900 bytes  there are changes since  FAILS: the source refuses root"),
-            "{text}"
-        );
-        assert!(text.contains("machine  i-1  spot  eu-west-1a  may be taken away soon"), "{text}");
+        assert!(text.contains("backup   /a  7 s ago  900 bytes  outdated  FAILED: the source refuses root"), "{text}");
+        assert!(text.contains("machine  i-1  spot  eu-west-1a  at risk of interruption"), "{text}");
         assert!(text.contains("group    -  -") && text.contains("denied for 2 min: the role may not"), "{text}");
         let none = render(&Status { seals_copies: false, copies: vec![], ..status });
         assert!(none.contains("no recovery key"), "{none}");

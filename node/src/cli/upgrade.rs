@@ -10,8 +10,8 @@ Examples:
   forebay upgrade status
   forebay upgrade finalize --admin 10.0.0.12:9049
 
-Features that earlier releases cannot read stay off until the upgrade is finalised. Until then any node can be rolled back.
-A new cluster is finalised from the start.
+Features that earlier releases cannot read stay off until the upgrade is finalised. Until then, any node can be
+rolled back. A new cluster is finalised from the start.
 Exit status: 0 the state was shown, or the upgrade is finalised.";
 const TIMEOUT_SECONDS: u64 = 30;
 
@@ -28,7 +28,7 @@ pub enum Arguments {
     Finalize(Target),
 }
 
-/// The node that is asked.
+/// The node to contact.
 #[derive(Debug, clap::Args)]
 pub struct Target {
     #[command(flatten)]
@@ -40,16 +40,16 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         Arguments::Status(Target { node }) => fetch(node.admin, "/v1/upgrade", TIMEOUT_SECONDS)?,
         Arguments::Finalize(Target { node }) => {
             let reply = node.act(minreq::post, "/v1/upgrade/finalize")?.with_timeout(TIMEOUT_SECONDS).send();
-            let reply = reply.with_context(|| format!("no answer from {}; does a node run there?", node.admin))?;
+            let reply = reply.with_context(|| format!("cannot reach a node at {}; is it running?", node.admin))?;
             anyhow::ensure!(reply.status_code != 404, "{} runs an earlier release; upgrade it first", node.admin);
             obeyed(reply.status_code, reply.as_bytes())?;
             reply.as_str()?.to_owned()
         }
     };
-    let status: UpgradeStatus = serde_json::from_str(&body).context("the node's answer cannot be read")?;
+    let status: UpgradeStatus = serde_json::from_str(&body).context("cannot decode the node's response")?;
     println!("cluster version {}", status.cluster_version);
     for node in &status.nodes {
-        let supports = node.supports.map_or("does not answer".into(), |version| format!("supports version {version}"));
+        let supports = node.supports.map_or("does not respond".into(), |version| format!("supports version {version}"));
         println!("node {} {supports}", node.node);
     }
     let obstacles = status.obstacles();

@@ -12,8 +12,9 @@ Examples:
   forebay warm /data/train --match '**/*.tar' --parallel 64
   forebay warm /data/index --pin
 
-What is cached at the source's present version is not fetched again. Ctrl-C ends it; what was fetched stays.
-Exit status: 0 all is cached, 1 something is not (it is listed), 2 wrong arguments.";
+Data that is cached at the source's current version is not fetched again. Ctrl-C stops the command; fetched data
+stays cached.
+Exit status: 0 all files are cached, 1 some are not (they are listed), 2 invalid arguments.";
 
 /// Arguments.
 #[derive(Debug, clap::Args)]
@@ -21,10 +22,10 @@ Exit status: 0 all is cached, 1 something is not (it is listed), 2 wrong argumen
 pub struct Arguments {
     #[command(flatten)]
     files: Files,
-    /// Calls to the source under way at once [default: 16].
+    /// Concurrent calls to the source [default: 16].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     parallel: Option<u16>,
-    /// Pin the files: they stay on NVMe whatever else is wanted.
+    /// Also pin the files, which exempts them from eviction from NVMe.
     #[arg(long)]
     pin: bool,
 }
@@ -42,7 +43,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
 pub fn summary(report: &Report) -> String {
     let totals = &report.totals;
     let mut text = format!(
-        "{} files, {}: {} files ({}) were cached, {} files ({}) fetched in {:.1} s, {} a second{}",
+        "{} files, {}: {} files ({}) already cached, {} files ({}) fetched in {:.1} s, {}/s{}",
         totals.files,
         bytes(totals.bytes as f64),
         totals.present_files,
@@ -57,7 +58,10 @@ pub fn summary(report: &Report) -> String {
         text += &format!(", {} pinned", totals.pinned_files);
     }
     if report.evicted_chunks > 0 && totals.fetched_files > 0 {
-        text += &format!("\n{} chunks were let go meanwhile: the cache may not hold all of it", report.evicted_chunks);
+        text += &format!(
+            "\n{} chunks were evicted during the operation; the files may not all fit in the cache",
+            report.evicted_chunks
+        );
     }
     text
 }

@@ -27,7 +27,8 @@ pub fn admin_token(file: Option<&Path>) -> Result<Option<Token>, ConfigError> {
 fn check(token: &str) -> Result<Token, ConfigError> {
     if token.len() < TOKEN_MIN || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(ConfigError(format!(
-            "the admin token must have at least {TOKEN_MIN} letters, digits and signs, without spaces, that nobody can guess (try: head -c 24 /dev/urandom | base64)"
+            "the admin token must have at least {TOKEN_MIN} printable ASCII characters and no spaces (generate one \
+             with: head -c 24 /dev/urandom | base64)"
         )));
     }
     Ok(Token(token.to_owned()))

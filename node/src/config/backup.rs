@@ -47,7 +47,8 @@ impl BackupConfig {
         let to = flags.backup_to.or(file.backup_to);
         if to.is_some() && key.is_none() {
             return Err(ConfigError(format!(
-                "backup_to is given, but no recovery key, and nothing is copied unsealed: --recovery-key-file FILE, or {} in the environment (try: head -c 32 /dev/urandom | base64)",
+                "backup_to requires a recovery key, because backups are always encrypted: use --recovery-key-file \
+                 FILE or set {} (generate a key with: head -c 32 /dev/urandom | base64)",
                 crate::backup::RECOVERY_VARIABLE
             )));
         }
@@ -66,7 +67,7 @@ mod tests {
         assert_eq!((none.key, none.to_sources, none.every.as_secs()), (None, true, 10));
         let error = |flags| resolve(flags).expect_err("it is wrong").0;
         let unsealed = BackupFlags { backup_to: Some("/b".into()), ..BackupFlags::default() };
-        assert!(error(unsealed).contains("unsealed"));
+        assert!(error(unsealed).contains("requires a recovery key"));
         assert!(error(BackupFlags { backup: Some("maybe".into()), ..BackupFlags::default() }).contains("on or off"));
         assert!(error(BackupFlags { backup_seconds: Some(0), ..BackupFlags::default() }).contains("1 to 86400"));
         let missing = BackupFlags { recovery_key_file: Some("/nonexistent/key".into()), ..BackupFlags::default() };

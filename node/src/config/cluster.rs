@@ -92,14 +92,14 @@ impl ClusterFlags {
         let said = self.over(file);
         let Some(name) = said.cluster.clone() else {
             if said != ClusterFlags::default() {
-                return Err(ConfigError("settings of a cluster are given, but no cluster: say --cluster NAME".into()));
+                return Err(ConfigError("cluster settings require --cluster NAME".into()));
             }
             return Ok(None);
         };
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if name.is_empty() || name.len() > 64 || !name.chars().all(is_plain) {
             return Err(ConfigError(format!(
-                "cluster is {name:?}; a name has 1 to 64 letters, digits, dots, hyphens and underscores"
+                "cluster is {name:?}; it must be 1 to 64 letters, digits, dots, hyphens and underscores"
             )));
         }
         if said.bootstrap_expect == Some(0) || said.bootstrap_expect.is_some_and(|expect| expect > 64) {
@@ -107,26 +107,28 @@ impl ClusterFlags {
         }
         if said.join.is_empty() && said.bootstrap_expect != Some(1) {
             return Err(ConfigError(
-                "a node of a cluster needs --join HOST:PORT[,…] with the control addresses of others, --join asg in an Auto Scaling group, or --bootstrap-expect 1 to begin alone"
+                "a cluster node needs --join HOST:PORT[,…] with the control addresses of other nodes, --join asg in \
+                 an Auto Scaling group, or --bootstrap-expect 1 to bootstrap a cluster by itself"
                     .into(),
             ));
         }
         let group = group(&said.join)?;
         if let Some(wrong) = said.join.iter().find(|seed| group.is_none() && !is_address(seed)) {
             return Err(ConfigError(format!(
-                "join has {wrong:?}; it must be HOST:PORT, as 10.0.0.5:2051 or nodes.example:2051, or asg[:PORT] alone"
+                "join contains {wrong:?}; expected HOST:PORT, such as 10.0.0.5:2051 or nodes.example:2051, or only \
+                 asg[:PORT]"
             )));
         }
         for (key, is_given) in [("join asg", group.is_some()), ("cloudwatch", said.cloudwatch.is_some())] {
             if is_given && said.imds.is_none() {
                 return Err(ConfigError(format!(
-                    "{key} needs to know which instance this is: say --imds http://169.254.169.254"
+                    "{key} requires the instance metadata service: add --imds http://169.254.169.254"
                 )));
             }
         }
         if let Some(wrong) = said.cloudwatch.as_ref().filter(|namespace| !is_namespace(namespace)) {
             return Err(ConfigError(format!(
-                "cloudwatch is {wrong:?}; a namespace has 1 to 255 letters, digits and ._-/#: and does not begin with AWS/"
+                "cloudwatch is {wrong:?}; it must be 1 to 255 letters, digits and ._-/#: and must not begin with AWS/"
             )));
         }
         let voters = said.voters.unwrap_or(DEFAULT_VOTERS);
@@ -142,7 +144,7 @@ impl ClusterFlags {
         in_range("drain_seconds", drain, 10, 3600)?;
         if let Some(wrong) = said.imds.as_ref().filter(|imds| !imds.starts_with("http://")) {
             return Err(ConfigError(format!(
-                "imds is {wrong:?}; it must be http://ADDRESS, as http://169.254.169.254"
+                "imds is {wrong:?}; it must be http://ADDRESS, such as http://169.254.169.254"
             )));
         }
         let fixed = |text: &str| text.parse::<SocketAddr>().expect("a default is a valid address");
@@ -175,7 +177,8 @@ fn client_address(text: &str) -> Result<ClientAddress, ConfigError> {
         Ok(at) => Ok(at),
         Err(_) if text == "advertised" => Ok(ClientAddress::Advertised),
         Err(_) => Err(ConfigError(format!(
-            "client_address is {text}; it must be an address with or without a port, as 10.0.0.5 or [fd00::5]:2049, or advertised for the one that other nodes use"
+            "client_address is {text}; it must be an IP address with an optional port, such as 10.0.0.5 or \
+             [fd00::5]:2049, or `advertised` for the address that other nodes use"
         ))),
     }
 }
@@ -183,7 +186,7 @@ fn client_address(text: &str) -> Result<ClientAddress, ConfigError> {
 /// Deserialises a list, or a comma-separated string as on the command line.
 fn one_or_many<'de, D: Deserializer<'de>>(value: D) -> Result<Vec<String>, D::Error> {
     #[derive(Deserialize)]
-    #[serde(untagged, expecting = "expected \"HOST:PORT,…\", \"asg\" or a list of such texts")]
+    #[serde(untagged, expecting = "expected \"HOST:PORT,…\", \"asg\" or a list of such strings")]
     enum Join {
         One(String),
         Many(Vec<String>),
@@ -206,7 +209,7 @@ fn group(join: &[String]) -> Result<Option<u16>, ConfigError> {
         (None, _) => Ok(None),
         (Some(port), 1) if port.parse::<u16>().is_ok() => Ok(port.parse().ok()),
         (Some(_), _) => Err(ConfigError(format!(
-            "join is {:?}; asg or asg:PORT stands for all nodes of the group, and must be all that is said",
+            "join is {:?}; asg or asg:PORT must be the only entry, with a valid port",
             join.join(",")
         ))),
     }
@@ -225,15 +228,14 @@ fn token(file: Option<PathBuf>) -> Result<Token, ConfigError> {
     let text = match &file {
         Some(path) => text::read(path).map_err(ConfigError)?,
         None => std::env::var(TOKEN_VARIABLE).map_err(|_| {
-            ConfigError(format!(
-                "a node of a cluster needs its token: --token-file FILE, or {TOKEN_VARIABLE} in the environment"
-            ))
+            ConfigError(format!("a cluster node needs the join token: use --token-file FILE or set {TOKEN_VARIABLE}"))
         })?,
     };
     let token = text.trim().to_owned();
     if token.len() < TOKEN_MIN {
         return Err(ConfigError(format!(
-            "the token has {} bytes; it must have at least {TOKEN_MIN} that nobody can guess (try: head -c 24 /dev/urandom | base64)",
+            "the join token has {} bytes; it must have at least {TOKEN_MIN} (generate one with: head -c 24 \
+             /dev/urandom | base64)",
             token.len()
         )));
     }
@@ -244,7 +246,8 @@ fn token(file: Option<PathBuf>) -> Result<Token, ConfigError> {
 pub(crate) fn refuse_local(exports: &[ExportConfig]) -> Result<(), ConfigError> {
     match exports.iter().find(|export| matches!(export.source, SourceConfig::Local(_))) {
         Some(export) => Err(ConfigError(format!(
-            "{} is {}: each node of a cluster would serve another directory under that name. Use nfs:// or nfs3://, or serve the directory with a node of its own and put the cluster in front of it",
+            "export {} has the local source {}, so each cluster node would serve a different directory; use nfs:// or \
+             nfs3://, or export the directory from a standalone node and use that as the source",
             export.name, export.url
         ))),
         None => Ok(()),
@@ -290,7 +293,7 @@ mod tests {
         }
         assert!(refused(ClusterFlags { join: vec!["asg".into()], ..flags() }).contains("--imds"));
         let both = vec!["asg".into(), "10.0.0.1:2051".into()];
-        assert!(refused(ClusterFlags { join: both, imds: imds(), ..flags() }).contains("all that is said"));
+        assert!(refused(ClusterFlags { join: both, imds: imds(), ..flags() }).contains("the only entry"));
         assert!(refused(ClusterFlags { join: vec!["asg:x".into()], imds: imds(), ..flags() }).contains("asg:PORT"));
         assert!(refused(ClusterFlags { cloudwatch: Some("F".into()), ..flags() }).contains("--imds"));
         let taken = ClusterFlags { cloudwatch: Some("AWS/EC2".into()), imds: imds(), ..flags() };
@@ -298,6 +301,6 @@ mod tests {
         let none = std::path::PathBuf::from("/nonexistent/token");
         assert!(refused(ClusterFlags { token_file: Some(none), ..flags() }).contains("/nonexistent/token"));
         let local = "/d=file:///d".parse().expect("an export");
-        assert!(refuse_local(&[local]).expect_err("it is local").0.contains("another directory"));
+        assert!(refuse_local(&[local]).expect_err("it is local").0.contains("a different directory"));
     }
 }

@@ -144,7 +144,7 @@ impl std::str::FromStr for ExportConfig {
     /// `/name=URL[,option…]`.
     fn from_str(text: &str) -> Result<Self, ConfigError> {
         let form =
-            || ConfigError(format!("export `{text}`: expected /NAME=URL[,OPTION…], as /data=file:///srv/data,ro"));
+            || ConfigError(format!("export `{text}`: expected /NAME=URL[,OPTION…], such as /data=file:///srv/data,ro"));
         let (name, rest) = text.split_once('=').ok_or_else(form)?;
         let mut parts = rest.split(',');
         let url = parts.next().filter(|url| !url.is_empty()).ok_or_else(form)?;
@@ -205,10 +205,12 @@ impl ExportConfig {
         let wrong = |what: &str| ConfigError(format!("export `{name}`: {what}"));
         let parts = || name.split('/').skip(1);
         if !name.starts_with('/') || name != "/" && parts().any(|part| matches!(part, "" | "." | "..")) {
-            return Err(wrong("a name is an absolute path without empty parts, `.` or `..`, as /data or /show/assets"));
+            return Err(wrong(
+                "the name must be an absolute path without empty components, `.` or `..`, such as /data",
+            ));
         }
         if parts().any(|part| part.len() > forebay_server::files::names::NAME_MAX || part.contains('\0')) {
-            return Err(wrong("a part of the name is longer than 255 bytes or holds a NUL"));
+            return Err(wrong("a component of the name is longer than 255 bytes or contains a NUL"));
         }
         let source = SourceConfig::parse(url).map_err(|what| wrong(&format!("source `{url}`: {what}")))?;
         let given: Vec<&str> = options.collect();
@@ -227,7 +229,7 @@ impl ExportConfig {
 
 impl SourceConfig {
     fn parse(url: &str) -> Result<Self, String> {
-        let known = "sources are file:///path, nfs://host[:port]/path (NFSv4.1 or 4.2) and nfs3://host[:port]/path";
+        let known = "expected file:///path, nfs://host[:port]/path (NFSv4.1 or 4.2) or nfs3://host[:port]/path";
         let (scheme, rest) = url.split_once("://").ok_or_else(|| known.to_owned())?;
         match scheme {
             "file" if rest.starts_with('/') => percent_decode(rest).map(Self::Local),
@@ -241,27 +243,28 @@ impl SourceConfig {
 impl Server {
     /// `host[:port]/path`, `[v6]:port/path`.
     fn parse(text: &str) -> Result<Self, String> {
-        let slash = text.find('/').ok_or("after the host its export must be named, as nfs://filer/export")?;
+        let slash = text.find('/').ok_or("the path is missing; expected nfs://filer/export")?;
         let (authority, path) = text.split_at(slash);
         let (host, port) = match authority.strip_prefix('[') {
             Some(v6) => {
                 let (host, port) = v6.split_once(']').ok_or("`[` without `]`")?;
                 let port = match port {
                     "" => None,
-                    port => Some(port.strip_prefix(':').ok_or("after `]` only :PORT may stand")?),
+                    port => Some(port.strip_prefix(':').ok_or("only :PORT may follow `]`")?),
                 };
                 (host, port)
             }
             None => authority.split_once(':').map_or((authority, None), |(host, port)| (host, Some(port))),
         };
-        let port = port.map(|port| port.parse::<u16>().ok().filter(|port| *port != 0).ok_or("the port is 1 to 65535"));
+        let port =
+            port.map(|port| port.parse::<u16>().ok().filter(|port| *port != 0).ok_or("the port must be 1 to 65535"));
         if host.is_empty() {
-            return Err("the host is missing, as in nfs://filer/export".into());
+            return Err("the host is missing; expected nfs://filer/export".into());
         }
         let path = percent_decode(path)?;
         let path = path.to_str().ok_or("the path must be UTF-8")?.to_owned();
         if path.split('/').any(|part| matches!(part, "." | "..")) {
-            return Err("the path may not hold `.` or `..`".into());
+            return Err("the path must not contain `.` or `..`".into());
         }
         Ok(Self { host: host.to_owned(), port: port.transpose()?, path })
     }
@@ -286,7 +289,7 @@ impl ExportConfig {
             let (key, value) = option.split_once('=').unwrap_or((option, ""));
             let is_of_network = NETWORK_OPTIONS.contains(&format!("{key}=").as_str());
             if is_of_network && !is_network {
-                return Err(format!("`{option}` is for sources on the network; a local directory needs no cache"));
+                return Err(format!("`{option}` applies only to NFS sources; a local directory is not cached"));
             }
             if is_of_network {
                 self.network.apply(key, value).map_err(|what| format!("{key}={what}"))?;
@@ -296,10 +299,10 @@ impl ExportConfig {
         }
         let policy = &self.network.cached.policy;
         if is_network && policy.consistency == Consistency::Strict && self.options.delegations != Delegations::Off {
-            return Err("with policy=strict the source is asked each time, so delegations= can only be off".into());
+            return Err("policy=strict revalidates on every access, so it requires delegations=off".into());
         }
         if policy.acregmin > policy.acregmax || policy.acdirmin > policy.acdirmax {
-            return Err("acregmin and acdirmin may not be longer than acregmax and acdirmax".into());
+            return Err("acregmin must not exceed acregmax, and acdirmin must not exceed acdirmax".into());
         }
         Ok(())
     }
@@ -332,7 +335,7 @@ impl NetworkOptions {
                 policy.on_partition = match value {
                     "serve" => OnPartition::Serve,
                     "refuse" => OnPartition::Refuse,
-                    _ => return Err(format!("on_partition={value}: it is serve or refuse")),
+                    _ => return Err(format!("`{value}`: expected serve or refuse")),
                 }
             }
             "readahead" => self.cached.readahead = bounded(units::size(value)?, 0, 1 << 30)?,
@@ -355,12 +358,12 @@ impl NetworkOptions {
             "timeout" => {
                 let limits = Duration::from_secs(1)..=Duration::from_secs(600);
                 let timeout = units::duration(value)?;
-                self.timeout = Some(timeout).filter(|time| limits.contains(time)).ok_or("1s to 600s")?;
+                self.timeout = Some(timeout).filter(|time| limits.contains(time)).ok_or("expected 1s to 600s")?;
             }
             "budget" => self.budget = BudgetMode::parse(value)?,
             "budget_scope" => drop(is_first(key, value, ["node", "cluster"])?),
             "budget_balance" => self.budget_balance = Some(units::size(value)?),
-            _ => return Err(format!("{value}: not known")),
+            _ => return Err(format!("{value}: unknown option")),
         }
         Ok(())
     }
@@ -392,7 +395,7 @@ fn unknown(option: &str, is_network: bool) -> String {
     };
     let mut message = format!("unknown option `{option}`");
     suggest(&mut message, option.split('=').next().unwrap_or(option), &known);
-    let _ = write!(message, ", or a client network as 10.0.0.0/8");
+    let _ = write!(message, ", or a client network such as 10.0.0.0/8");
     message
 }
 
@@ -467,7 +470,7 @@ pub fn changed_options(before: &[String], given: &[String]) -> Vec<String> {
 }
 
 fn bad_network(value: &str) -> String {
-    format!("clients={value}: expected an address or a network, as 10.1.2.3 or 10.0.0.0/8 or fd00::/8")
+    format!("clients={value}: expected an address or a network, such as 10.1.2.3, 10.0.0.0/8 or fd00::/8")
 }
 
 /// Validates a certificate name, or a wildcard of the form `*.domain`.
@@ -476,7 +479,7 @@ fn certificate_name(value: &str) -> Result<String, String> {
     let is_part =
         |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b));
     if value.len() > 253 || !parts.into_iter().all(is_part) {
-        return Err(format!("certificate={value}: expected a name, as render1.farm.example or *.farm.example"));
+        return Err(format!("certificate={value}: expected a name, such as render1.farm.example or *.farm.example"));
     }
     Ok(value.to_ascii_lowercase())
 }
@@ -497,7 +500,7 @@ fn percent_decode(text: &str) -> Result<PathBuf, String> {
         }
         let hex = tail.get(..2).and_then(|hex| std::str::from_utf8(hex).ok());
         let byte = hex.and_then(|hex| u8::from_str_radix(hex, 16).ok()).filter(|byte| *byte != 0);
-        bytes.push(byte.ok_or("after `%` two hexadecimal digits must stand, and not 00")?);
+        bytes.push(byte.ok_or("`%` must be followed by two hexadecimal digits, and not 00")?);
         rest = &tail[2..];
     }
     Ok(std::ffi::OsString::from_vec(bytes).into())
@@ -585,24 +588,24 @@ mod tests {
         for (text, part) in [
             ("data=file:///x", "absolute path"),
             ("/data", "expected /NAME=URL"),
-            ("/a//b=file:///x", "without empty parts"),
+            ("/a//b=file:///x", "without empty components"),
             ("/a/../b=file:///x", "`..`"),
             ("/a=ftp://host/x", "nfs://host"),
             ("/a=file://x", "file:///path"),
-            ("/a=nfs://host", "must be named"),
+            ("/a=nfs://host", "path is missing"),
             ("/a=nfs://host:0/x", "1 to 65535"),
             ("/a=nfs:///x", "host is missing"),
             ("/a=nfs://[fd00::2]2050/x", "only :PORT"),
             ("/a=nfs://h/a/../b", "`..`"),
-            ("/a=file:///x,policy=strict", "sources on the network"),
+            ("/a=file:///x,policy=strict", "only to NFS sources"),
             ("/a=nfs://h/x,policy=lax", "read-mostly, close-to-open or strict"),
             ("/a=nfs://h/x,delegations=some", "off, read or on"),
-            ("/a=nfs://h/x,delegations=read,policy=strict", "asked each time"),
-            ("/a=nfs://h/x,acregmin=90", "may not be longer"),
+            ("/a=nfs://h/x,delegations=read,policy=strict", "requires delegations=off"),
+            ("/a=nfs://h/x,acregmin=90", "must not exceed"),
             ("/a=nfs://h/x,acregmim=3", "did you mean `acregmin`?"),
             ("/a=nfs://h/x,lookupcache=some", "all, positive or none"),
             ("/a=nfs://h/x,connections=17", "1 to 16"),
-            ("/a=file:///x,source_tls=on", "sources on the network"),
+            ("/a=file:///x,source_tls=on", "only to NFS sources"),
             ("/a=nfs://h/x,source_tls=yes", "on or off"),
             ("/a=nfs://h/x,readahead=lots", "expected a size"),
             ("/a=nfs://h/x,budget=free", "elastic"),
@@ -612,7 +615,7 @@ mod tests {
             ("/a=file:///x,certificate=*", "*.farm.example"),
             ("/a=file:///x%0", "hexadecimal"),
             ("/a=file:///x%00", "not 00"),
-            ("/a=file:///x,readonly", "Known are: rw, ro"),
+            ("/a=file:///x,readonly", "Valid names: rw, ro"),
             ("/a=file:///x,no_rootsquash", "did you mean `no_root_squash`?"),
             ("/a=file:///x,anonuid=-1", "0 to 4294967294"),
             ("/a=file:///x,10.0.0.0/33", "10.0.0.0/8"),

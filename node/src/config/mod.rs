@@ -242,7 +242,7 @@ fn suggest(message: &mut String, given: &str, known: &[&str]) {
         }
         None => message.push('.'),
     }
-    let _ = write!(message, " Known are: {}", known.join(", "));
+    let _ = write!(message, " Valid names: {}", known.join(", "));
 }
 
 /// Settings from the command line; `None` where a flag is absent.
@@ -303,13 +303,13 @@ impl Config {
             refuse_local(&exports)?;
         } else if exports.is_empty() {
             let example = "--export /data=file:///srv/data";
-            return Err(ConfigError(format!("nothing to serve: give an export, for example {example}")));
+            return Err(ConfigError(format!("no exports configured; add one, for example {example}")));
         }
         let keytab = flags.keytab.or(file.keytab);
         if let (None, Some(export)) = (&keytab, exports.iter().find(|one| !one.options.security.trusts())) {
             let name = &export.name;
             return Err(ConfigError(format!(
-                "export {name} is for Kerberos, but this node has no keys: give --keytab"
+                "export {name} requires Kerberos, but this node has no keytab: use --keytab FILE"
             )));
         }
         Ok(Self {
@@ -353,7 +353,7 @@ fn cache_config(ram: Option<String>, store: Option<PathBuf>, size: Option<String
     }
     let store_bytes = bytes("cache_size", size)?;
     if store_bytes.is_some() && store.is_none() {
-        return Err(ConfigError("cache_size is given, but no cache: say which directory or device it is of".into()));
+        return Err(ConfigError("cache_size requires a cache: use --cache DIR or --cache DEVICE".into()));
     }
     Ok(CacheConfig { ram, store, store_bytes })
 }
@@ -402,7 +402,7 @@ mod tests {
         }
         assert_eq!(FileConfig::parse("join = \"a:1,b:2\"").unwrap().cluster.join, ["a:1", "b:2"]);
         let error = FileConfig::parse("join = 3").unwrap_err().0;
-        assert!(error.contains("a list of such texts"), "{error}");
+        assert!(error.contains("a list of such strings"), "{error}");
         let error = FileConfig::parse("lease_seconds = \"x\"").unwrap_err().0;
         assert!(error.contains("line 1"), "{error}");
         let flags = Overrides { lease_seconds: Some(0), exports: vec!["/d=file:///d".into()], ..Overrides::default() };

@@ -18,7 +18,7 @@ pub fn read(path: &Path) -> Result<String, String> {
     let file = File::open(path).map_err(|error| named(error.to_string()))?;
     file.take(MAX + 1).read_to_end(&mut bytes).map_err(|error| named(error.to_string()))?;
     if bytes.len() as u64 > MAX {
-        return Err(named("is larger than 4 MiB, which no text of this kind is".into()));
+        return Err(named("is larger than the limit of 4 MiB".into()));
     }
     decode(bytes).map_err(named)
 }
@@ -27,7 +27,7 @@ fn decode(bytes: Vec<u8>) -> Result<String, String> {
     // PowerShell writes UTF-16. Text in other encodings has no zero bytes.
     let wide = |order: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks(2).map(|two| order([two[0], two.get(1).copied().unwrap_or(0)])).collect();
-        String::from_utf16(&units).map_err(|_| "begins as UTF-16 and does not go on so: save it as UTF-8".to_owned())
+        String::from_utf16(&units).map_err(|_| "is not valid UTF-16: save it as UTF-8".to_owned())
     };
     let text = match bytes[..] {
         [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => wide(u16::from_le_bytes)?,
@@ -37,7 +37,8 @@ fn decode(bytes: Vec<u8>) -> Result<String, String> {
             let line = 1 + error.as_bytes()[..valid].iter().filter(|byte| **byte == b'\n').count();
             let byte = error.as_bytes()[valid];
             format!(
-                "line {line} has the byte {byte:#04x}, which is not UTF-8: save the file as UTF-8 (from Windows' or Latin letters: iconv -f WINDOWS-1252 -t UTF-8)"
+                "line {line} has the byte {byte:#04x}, which is not UTF-8: save the file as UTF-8 (from Windows-1252 \
+                 or Latin-1: iconv -f WINDOWS-1252 -t UTF-8)"
             )
         })?,
     };
@@ -53,18 +54,18 @@ pub fn with_usual_lines(text: String) -> String {
 pub fn lookalike(text: &str, line: usize) -> Option<String> {
     let written = text.lines().nth(line.checked_sub(1)?)?;
     if written.trim_start().starts_with("```") {
-        return Some(format!("line {line} is a fence of Markdown: remove it"));
+        return Some(format!("line {line} is a Markdown code fence: remove it"));
     }
     written.chars().find_map(|letter| {
         let (what, remedy) = match letter {
             '\u{a0}' | '\u{2000}'..='\u{200a}' | '\u{202f}' | '\u{205f}' | '\u{3000}' => {
                 ("looks like a space", "type a space")
             }
-            '\u{200b}'..='\u{200f}' | '\u{2060}' | BYTE_ORDER_MARK => ("cannot be seen", "remove it"),
+            '\u{200b}'..='\u{200f}' | '\u{2060}' | BYTE_ORDER_MARK => ("is invisible", "remove it"),
             '“' | '”' | '„' | '‟' | '«' | '»' | '‘' | '’' | '‚' => {
-                ("is no quotation mark here", "type \" instead")
+                ("is not an ASCII quotation mark", "type \" instead")
             }
-            '\u{2010}'..='\u{2015}' | '−' => ("is no hyphen", "type - instead"),
+            '\u{2010}'..='\u{2015}' | '−' => ("is not an ASCII hyphen", "type - instead"),
             _ => return None,
         };
         Some(format!("line {line} has a character (U+{:04X}) that {what}: {remedy}", u32::from(letter)))
@@ -111,7 +112,7 @@ mod tests {
             ("listen\u{a0}= \"[::]:2049\"", "looks like a space"),
             ("listen = “[::]:2049”", "quotation"),
             ("```toml", "Markdown"),
-            ("\u{200b}listen = 1", "cannot be seen"),
+            ("\u{200b}listen = 1", "is invisible"),
         ] {
             let told = lookalike(&format!("# first\n{line}\n"), 2).unwrap();
             assert!(told.contains("line 2") && told.contains(what), "{told}");

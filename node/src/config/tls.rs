@@ -46,19 +46,19 @@ impl TlsFlags {
         let Some(is_required) = is_required else {
             return match exports.iter().find(|export| export.options.wants_tls()) {
                 Some(export) => wrong(&format!(
-                    "export {} is for clients that encrypt, but this node cannot: give --tls-certificate and --tls-key",
+                    "export {} requires TLS, but TLS is off on this node: use --tls-certificate and --tls-key",
                     export.name
                 )),
                 None => Ok(None),
             };
         };
         let Some((certificate, key)) = certificate.zip(key) else {
-            return wrong("tls needs this node's certificate and its key: --tls-certificate FILE --tls-key FILE");
+            return wrong("TLS requires a certificate and its key: use --tls-certificate FILE --tls-key FILE");
         };
         let by_name = exports.iter().find(|export| !export.options.certificates.is_empty());
         if let (Some(export), None) = (by_name, &clients) {
             return wrong(&format!(
-                "export {} asks for a client's certificate, but no authority is believed: give --tls-clients FILE",
+                "export {} requires client certificates, but no client CA is configured: use --tls-clients FILE",
                 export.name
             ));
         }

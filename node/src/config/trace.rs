@@ -22,18 +22,19 @@ impl TraceFlags {
     pub(super) fn resolve(self, file: Self) -> Result<Option<TraceConfig>, ConfigError> {
         let ratio = self.trace_ratio.or(file.trace_ratio);
         let Some(to) = self.otlp.or(file.otlp) else {
-            let why = "trace_ratio is given, but no collector: say where traces go, as --otlp http://127.0.0.1:4317";
+            let why = "trace_ratio requires a collector, such as --otlp http://127.0.0.1:4317";
             return if ratio.is_some() { Err(ConfigError(why.into())) } else { Ok(None) };
         };
         if to.strip_prefix("http://").is_none_or(|rest| rest.len() < 2) {
             return Err(ConfigError(format!(
-                "otlp is {to}; it must be a collector's gRPC address, as http://127.0.0.1:4317. It is spoken to without TLS: run it on this machine"
+                "otlp is {to}; it must be a collector's gRPC address, such as http://127.0.0.1:4317. Traces are sent \
+                 without TLS, so run the collector on this machine"
             )));
         }
         let ratio = ratio.unwrap_or(DEFAULT_RATIO);
         if !(0.0..=1.0).contains(&ratio) {
             return Err(ConfigError(format!(
-                "trace_ratio is {ratio}; it must be 0 to 1, as 0.001 for one call of a thousand"
+                "trace_ratio is {ratio}; it must be 0 to 1, such as 0.001 for one call in a thousand"
             )));
         }
         Ok(Some(TraceConfig { to, ratio }))

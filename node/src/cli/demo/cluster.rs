@@ -23,26 +23,26 @@ pub(super) async fn show(arguments: &Arguments, tree: &Path, place: &Path) -> an
     let (_source, wire) = super::start_source(arguments, tree, place).await?;
     let nodes = start_nodes(arguments, place, wire)?;
     let address = balance(arguments.listen, nodes.iter().map(|node| node.nfs).collect()).await?;
-    println!("  {:<22} {address}, spreads connections over the nodes", "balancer");
+    println!("  {:<22} {address}, distributes connections across the nodes", "balancer");
     println!();
     let unique = u64::from(arguments.megabytes) << 20;
     pass("cold: every client reads the whole file through the balancer", &nodes, (address, unique), arguments).await?;
-    pass("warm: the same again", &nodes, (address, unique), arguments).await?;
+    pass("warm: the same reads again", &nodes, (address, unique), arguments).await?;
     let mut nodes = nodes;
-    let gone = nodes.pop().context("there are nodes")?;
-    println!("\n  node {} is killed with -9", gone.nfs);
+    let gone = nodes.pop().context("the cluster has no nodes")?;
+    println!("\n  node {} killed with SIGKILL", gone.nfs);
     drop(gone);
     let address = balance(LOOPBACK, nodes.iter().map(|node| node.nfs).collect()).await?;
     wait_for_ring(&nodes, nodes.len())?;
     pass(
-        "without it: the others go on, and ask the source for what it had alone",
+        "after the failure: the other nodes fetch the failed node's data from the source",
         &nodes,
         (address, unique),
         arguments,
     )
     .await?;
     if arguments.keep {
-        println!("\nThe cluster is at {address} until Ctrl-C:");
+        println!("\nThe cluster serves at {address} until Ctrl-C:");
         println!("  mount -t nfs -o vers=4.2,hard,port={} {}:/demo /mnt", address.port(), address.ip());
         for node in &nodes {
             println!("  forebay status --admin {}", node.admin);
@@ -97,7 +97,7 @@ fn wait_for_ring(nodes: &[Process], members: usize) -> anyhow::Result<()> {
         Some(status.members?.ring_members)
     };
     while !nodes.iter().all(|node| there(node) == Some(members)) {
-        anyhow::ensure!(begun.elapsed() < TOGETHER, "the nodes do not find together");
+        anyhow::ensure!(begun.elapsed() < TOGETHER, "timed out waiting for the nodes to form a ring");
         std::thread::sleep(Duration::from_millis(50));
     }
     std::thread::sleep(SETTLED);
@@ -106,7 +106,7 @@ fn wait_for_ring(nodes: &[Process], members: usize) -> anyhow::Result<()> {
 
 /// Starts a round-robin TCP load balancer, and returns its address.
 async fn balance(listen: SocketAddr, nodes: Vec<SocketAddr>) -> anyhow::Result<SocketAddr> {
-    let listener = TcpListener::bind(listen).await.context("an address for the balancer")?;
+    let listener = TcpListener::bind(listen).await.context("cannot listen on the load balancer's address")?;
     let address = listener.local_addr()?;
     tokio::spawn(async move {
         for node in nodes.iter().cycle() {

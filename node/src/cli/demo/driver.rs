@@ -80,7 +80,7 @@ impl Driver {
         ops.push(Op::GetFh(()));
         match self.session.call(ops).await?.pop() {
             Some(OpReply::GetFh(Ok(found))) => Ok(found.handle),
-            other => anyhow::bail!("GETFH gave {other:?}"),
+            other => anyhow::bail!("unexpected GETFH reply: {other:?}"),
         }
     }
 
@@ -99,7 +99,7 @@ impl Driver {
             [_, OpReply::Open(Ok(opened)), OpReply::GetFh(Ok(found))] => {
                 Ok(Opened { handle: found.handle.clone(), stateid: opened.stateid })
             }
-            other => anyhow::bail!("OPEN gave {other:?}"),
+            other => anyhow::bail!("unexpected OPEN reply: {other:?}"),
         }
     }
 
@@ -112,12 +112,13 @@ impl Driver {
     /// Writes the file sequentially, 1 MiB per call, and commits it.
     pub(super) async fn write(&self, file: &Opened, chunks: u64) -> anyhow::Result<()> {
         let calls = stream::iter(0..chunks).map(|chunk| async move {
-            let data = Opaque::new(pattern(chunk, self.chunk as usize)).context("a chunk fits a call")?;
+            let data =
+                Opaque::new(pattern(chunk, self.chunk as usize)).context("the chunk is too large for a WRITE")?;
             let offset = chunk * u64::from(self.chunk);
             let write = WriteArgs { stateid: file.stateid, offset, stable: StableHow::Unstable, data };
             match self.session.call(vec![put(&file.handle), Op::Write(write)]).await?.pop() {
                 Some(OpReply::Write(Ok(done))) if done.count == self.chunk => Ok(()),
-                other => anyhow::bail!("WRITE gave {other:?}"),
+                other => anyhow::bail!("unexpected WRITE reply: {other:?}"),
             }
         });
         calls.buffer_unordered(DEPTH).try_collect::<()>().await?;
@@ -130,7 +131,7 @@ impl Driver {
         let read = Op::Read(ReadArgs { stateid: file.stateid, offset, count });
         match self.session.call(vec![put(&file.handle), read]).await?.pop() {
             Some(OpReply::Read(Ok(read))) if read.data.len() == count as usize => Ok(read.data.into_bytes()),
-            other => anyhow::bail!("READ gave {:?}", other.map(|reply| reply.status())),
+            other => anyhow::bail!("unexpected READ reply: {:?}", other.map(|reply| reply.status())),
         }
     }
 
@@ -138,7 +139,7 @@ impl Driver {
     pub(super) async fn read(&self, file: &Opened, chunks: u64) -> anyhow::Result<()> {
         let calls = stream::iter(0..chunks).map(|chunk| async move {
             let data = self.read_at(file, chunk * u64::from(self.chunk), self.chunk).await?;
-            ensure!(is_pattern(&data, chunk, 0), "chunk {chunk} holds wrong bytes");
+            ensure!(is_pattern(&data, chunk, 0), "chunk {chunk} has wrong data");
             Ok(())
         });
         calls.buffer_unordered(DEPTH).try_collect().await
@@ -160,7 +161,7 @@ impl Driver {
                         break;
                     }
                 }
-                other => anyhow::bail!("READDIR gave {other:?}"),
+                other => anyhow::bail!("unexpected READDIR reply: {other:?}"),
             }
         }
         ensure!(found == expected as usize, "{found} entries, expected {expected}");
@@ -177,13 +178,13 @@ impl Driver {
     pub(super) async fn read_small_file(&self, directory: &FileHandle, number: u32) -> anyhow::Result<()> {
         let file = self.open(directory, format!("file-{number:05}").as_bytes(), false).await?;
         let data = self.read_at(&file, 0, SMALL_FILE as u32).await?;
-        ensure!(is_pattern(&data, u64::from(number), 0), "file {number} holds wrong bytes");
+        ensure!(is_pattern(&data, u64::from(number), 0), "file {number} has wrong data");
         self.close(&file).await
     }
 }
 
 fn component(name: &[u8]) -> Component {
-    Component::new(name.to_vec()).expect("our names are short")
+    Component::new(name.to_vec()).expect("the demo's file names are within the length limit")
 }
 
 fn lookup(name: &[u8]) -> Op {

@@ -30,7 +30,7 @@ Examples:
   forebay demo
   forebay demo --megabytes 2048 --files 5000 --source-delay 5ms --source-rate 20MB
   forebay demo --nodes 3
-  forebay demo --keep        (goes on serving, for a mount of your own)";
+  forebay demo --keep        (keeps serving, so that you can mount it)";
 
 /// Wait for the source's clock to advance, so that the sample files have stable versions.
 const SETTLE: Duration = Duration::from_millis(2200);
@@ -43,28 +43,28 @@ const ROOM: u64 = 128 << 20;
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {
-    /// Size of the large file.
+    /// Size of the large file in MiB.
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     megabytes: u32,
     /// Number of 4 KiB files.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     files: u32,
-    /// How long a message between cache and source is on its way.
+    /// One-way latency between cache and source.
     #[arg(long, value_name = "TIME", default_value = "1ms", value_parser = units::duration)]
     source_delay: Duration,
-    /// Bytes a second of each of the four connections between cache and source.
+    /// Bytes per second on each of the four connections between cache and source.
     #[arg(long, value_name = "SIZE", default_value = "30M", value_parser = units::size)]
     source_rate: u64,
-    /// Put sample tree and cache in this directory [default: a temporary one].
+    /// Directory for the sample tree and the cache [default: a temporary directory].
     #[arg(long, value_name = "DIR")]
     directory: Option<PathBuf>,
-    /// Let the cache serve NFS on this address.
+    /// Address on which the cache serves NFS.
     #[arg(long, value_name = "ADDR:PORT", default_value = "127.0.0.1:0")]
     listen: SocketAddr,
-    /// Caches in front of the source: 1, or 3 to 9 that form a cluster behind one address.
+    /// Number of cache nodes: 1, or 3 to 9 for a cluster behind one address.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = parse_nodes)]
     nodes: usize,
-    /// Go on serving until Ctrl-C.
+    /// Keep serving until Ctrl-C.
     #[arg(long)]
     keep: bool,
 }
@@ -72,7 +72,7 @@ pub struct Arguments {
 fn parse_nodes(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(nodes @ (1 | 3..=9)) => Ok(nodes),
-        _ => Err("1, or 3 to 9: two nodes cannot outvote anybody".into()),
+        _ => Err("expected 1, or 3 to 9: two nodes lose their quorum if one fails".into()),
     }
 }
 
@@ -83,7 +83,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         Some(directory) => tempfile::Builder::new().prefix("forebay-demo-").tempdir_in(directory),
         None => tempfile::Builder::new().prefix("forebay-demo-").tempdir(),
     }
-    .context("no place for the sample tree")?;
+    .context("cannot create a directory for the sample tree")?;
     let caches = match arguments.nodes {
         1 => "a cache in front of it, a client".to_owned(),
         nodes => format!("a cluster of {nodes} caches in front of it, clients"),
@@ -124,19 +124,19 @@ async fn show(arguments: &Arguments, tree: &Path, place: &Path) -> anyhow::Resul
     };
     let cache = start()?;
     println!("  {:<22} {} serves nfs://{wire}/demo", "cache", cache.nfs);
-    pass("cold: nothing is here yet", &cache, arguments).await?;
-    pass("warm: the same again", &cache, arguments).await?;
+    pass("cold: the cache is empty", &cache, arguments).await?;
+    pass("warm: the same reads again", &cache, arguments).await?;
     // Let the most recently read data reach the disk.
     tokio::time::sleep(Duration::from_secs(1)).await;
     drop(cache);
     let cache = start()?;
-    pass("restarted: the cache was killed with -9 and started again", &cache, arguments).await?;
+    pass("restarted: the cache was killed with SIGKILL and started again", &cache, arguments).await?;
     write_through(&cache, tree, arguments).await?;
     distance::show(source.nfs, place).await?;
-    println!("\nFrom any Linux host that reaches a cache served with --listen 0.0.0.0:2049:");
+    println!("\nTo mount a cache that runs with --listen 0.0.0.0:2049 from a Linux host:");
     println!("  mount -t nfs -o vers=4.2,hard HOST:/demo /mnt");
     if arguments.keep {
-        println!("This one is at {} until Ctrl-C:", cache.nfs);
+        println!("This cache serves at {} until Ctrl-C:", cache.nfs);
         println!("  mount -t nfs -o vers=4.2,hard,port={} {}:/demo /mnt", cache.nfs.port(), cache.nfs.ip());
         tokio::signal::ctrl_c().await?;
     }
@@ -151,7 +151,7 @@ async fn start_source(arguments: &Arguments, tree: &Path, place: &Path) -> anyho
     let slowness = Slowness { delay: arguments.source_delay, rate: arguments.source_rate.max(1) };
     let wire = wire::start(source.nfs, slowness).await?;
     let rate = units::show_size(slowness.rate);
-    println!("  {:<22} {:?} each way, {rate}/s on each of four connections", "wire to the source", slowness.delay);
+    println!("  {:<22} {:?} each way, {rate}/s on each of four connections", "link to the source", slowness.delay);
     tokio::time::sleep(SETTLE).await;
     Ok((source, wire))
 }
@@ -163,7 +163,7 @@ async fn pass(what: &str, cache: &Process, arguments: &Arguments) -> anyhow::Res
     let (megabytes, files) = (f64::from(arguments.megabytes), f64::from(arguments.files));
     let root = driver.handle(&[b"demo"]).await?;
     let large = driver.open(&root, b"large", false).await?;
-    rate(cache, "read 1 MiB in order", megabytes, "MiB/s", driver.read(&large, arguments.megabytes.into())).await?;
+    rate(cache, "sequential read", megabytes, "MiB/s", driver.read(&large, arguments.megabytes.into())).await?;
     driver.close(&large).await?;
     let small = driver.handle(&[b"demo", b"small"]).await?;
     rate(cache, "list directory", files, "entries/s", driver.list(&small, arguments.files)).await?;
@@ -173,17 +173,20 @@ async fn pass(what: &str, cache: &Process, arguments: &Arguments) -> anyhow::Res
 
 /// Writes a file through the cache, and verifies it at the source.
 async fn write_through(cache: &Process, tree: &Path, arguments: &Arguments) -> anyhow::Result<()> {
-    println!("\nwritten through: what the client was told is committed is at the source");
+    println!("\nwrite-through: committed data is at the source");
     let driver = Driver::connect(cache.nfs).await?;
     let root = driver.handle(&[b"demo"]).await?;
     let file = driver.open(&root, b"written", true).await?;
     let megabytes = (arguments.megabytes / 4).max(1);
     let work = driver.write(&file, megabytes.into());
-    rate(cache, "write 1 MiB in order", megabytes.into(), "MiB/s", work).await?;
+    rate(cache, "sequential write", megabytes.into(), "MiB/s", work).await?;
     driver.close(&file).await?;
     let there = std::fs::read(tree.join("written"))?;
     let right = there.chunks(1 << 20).zip(0..).all(|(chunk, seed)| is_pattern(chunk, seed, 0));
-    anyhow::ensure!(right && there.len() == (megabytes as usize) << 20, "the file at the source is another");
+    anyhow::ensure!(
+        right && there.len() == (megabytes as usize) << 20,
+        "the file at the source differs from what was written"
+    );
     driver.leave().await
 }
 

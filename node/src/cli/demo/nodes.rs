@@ -49,7 +49,7 @@ impl Process {
         let nfs = if listen.port() == 0 { free(listen)? } else { listen };
         let admin = free(SocketAddr::from(([127, 0, 0, 1], 0)))?;
         let log = std::fs::File::options().create(true).append(true).open(home.join("log"))?;
-        let mut command = Command::new(std::env::current_exe().context("finding this program")?);
+        let mut command = Command::new(std::env::current_exe().context("cannot find the forebay executable")?);
         command.args(["serve", "--listen", &nfs.to_string(), "--admin", &admin.to_string(), "--data-dir"]);
         command.arg(home.join("data")).args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         // SAFETY: prctl is async-signal-safe and takes numbers; it touches only the new process.
@@ -59,7 +59,7 @@ impl Process {
                 _ => Err(std::io::Error::last_os_error()),
             });
         }
-        let child = command.spawn().context("starting a node")?;
+        let child = command.spawn().context("cannot start a node")?;
         Ok(Self { nfs, admin, child, log: home.join("log") })
     }
 
@@ -70,7 +70,7 @@ impl Process {
             let ended = self.child.try_wait()?;
             if ended.is_some() || begun.elapsed() > START_MAX {
                 let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-                anyhow::bail!("a node does not serve:\n{log}");
+                anyhow::bail!("a node failed to start:\n{log}");
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -111,6 +111,6 @@ pub(super) fn free_port() -> anyhow::Result<u16> {
 
 /// A socket address with a port that was just free.
 fn free(address: SocketAddr) -> anyhow::Result<SocketAddr> {
-    let listener = TcpListener::bind(SocketAddr::new(address.ip(), 0)).context("a free port")?;
+    let listener = TcpListener::bind(SocketAddr::new(address.ip(), 0)).context("cannot find a free port")?;
     Ok(listener.local_addr()?)
 }

@@ -34,8 +34,8 @@ Examples:
   forebay top --admin 10.0.0.5:9049
   forebay top --once | grep -A5 slowest
 
-Any node tells of its whole cluster. The same figures are on its live page: http://ADDR:PORT/
-Exit status: 0 ended by a key or a signal, or --once printed figures; 1 no node answers, 2 wrong arguments.";
+Any node reports on the whole cluster. Its live page shows the same data: http://ADDR:PORT/
+Exit status: 0 success, 1 the node is unreachable, 2 invalid arguments.";
 
 /// The polling interval.
 const EVERY: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ pub struct Arguments {
     /// The admin address of any node.
     #[arg(long, value_name = "ADDR:PORT", default_value = DEFAULT_ADMIN)]
     admin: SocketAddr,
-    /// Print the figures once, as plain text.
+    /// Print the data once, as plain text.
     #[arg(long)]
     once: bool,
 }
@@ -62,7 +62,10 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         print!("{}", text::plain(&ask(arguments.admin)?));
         return Ok(());
     }
-    anyhow::ensure!(std::io::stdout().is_terminal(), "this is no terminal; `forebay top --once` prints plain text");
+    anyhow::ensure!(
+        std::io::stdout().is_terminal(),
+        "standard output is not a terminal; use `forebay top --once` for plain text"
+    );
     // Fetch before switching screens, so that the error for a wrong address stays visible.
     let first = ask(arguments.admin)?;
     let is_over = watch_signals()?;
@@ -71,7 +74,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
 }
 
 fn ask(admin: SocketAddr) -> anyhow::Result<Whole> {
-    serde_json::from_str(&fetch(admin, "/v1/live", PATIENCE_S)?).context("the answer is not a node's")
+    serde_json::from_str(&fetch(admin, "/v1/live", PATIENCE_S)?).context("cannot decode the node's response")
 }
 
 /// Polls in a thread until the receiver is dropped.

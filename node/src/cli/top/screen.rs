@@ -102,7 +102,7 @@ impl State {
         match &self.failed {
             Some(why) => {
                 let age = self.told.elapsed().as_secs();
-                vec![Line::from(format!("{why} These are its figures of {age} s ago.")).fg(Color::Red).bold()]
+                vec![Line::from(format!("{why} Showing data from {age} s ago.")).fg(Color::Red).bold()]
             }
             None => text::troubles(&self.whole),
         }
@@ -188,7 +188,7 @@ fn draw_chart(buffer: &mut Buffer, area: Rect, history: &History) {
             }
         }
     }
-    let label = if most == 1 { "nothing was read in ten minutes".into() } else { text::most(most) };
+    let label = if most == 1 { "no reads in the last ten minutes".into() } else { text::most(most) };
     buffer.set_stringn(area.x, area.y, label, usize::from(area.width), ratatui::style::Style::new().dim());
 }
 
@@ -275,7 +275,7 @@ mod tests {
                 drawn(width, height, &mut state);
             }
             state.take(Err(anyhow::anyhow!("no node answers.")));
-            assert!(drawn(80, 24, &mut state).contains("no node answers. These are its figures of 0 s ago."));
+            assert!(drawn(80, 24, &mut state).contains("no node answers. Showing data from 0 s ago."));
         }
     }
 

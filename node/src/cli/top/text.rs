@@ -59,7 +59,7 @@ fn rate(bytes_a_second: u64) -> String {
 
 /// The label above the chart.
 pub fn most(bytes_a_second: u64) -> String {
-    format!("{} at most in ten minutes", rate(bytes_a_second))
+    format!("peak of the last ten minutes: {}", rate(bytes_a_second))
 }
 
 /// Formats a count, with `k` or `M` if it is large.
