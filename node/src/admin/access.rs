@@ -61,12 +61,15 @@ impl Access {
             if is_meant && origin.is_none() {
                 return Ok(());
             }
-            return refuse(StatusCode::FORBIDDEN, "send the header `X-Forebay: 1`, and not from a web page");
+            return refuse(
+                StatusCode::FORBIDDEN,
+                "admin actions require the header `X-Forebay: 1`; web pages are refused without an admin token",
+            );
         };
         if !is_meant || (origin.is_some() && !is_own_page(headers)) {
             return refuse(
                 StatusCode::FORBIDDEN,
-                "send the header `X-Forebay: 1`, and not from another web page than this node's own",
+                "admin actions require the header `X-Forebay: 1`; web pages other than this node's are refused",
             );
         }
         let given = headers.get(header::AUTHORIZATION).map(|value| value.as_bytes().strip_prefix(SCHEME.as_bytes()));
@@ -74,11 +77,9 @@ impl Access {
             Some(Some(token)) if hmac::verify(&secret.key, token, secret.code.as_ref()).is_ok() => Ok(()),
             None => refuse(
                 StatusCode::UNAUTHORIZED,
-                &format!(
-                    "this node acts only for those who know its token: --admin-token-file FILE, or {ADMIN_TOKEN_VARIABLE} in the environment"
-                ),
+                &format!("admin token required: use --admin-token-file FILE or set {ADMIN_TOKEN_VARIABLE}"),
             ),
-            Some(_) => refuse(StatusCode::UNAUTHORIZED, "that is not this node's admin token"),
+            Some(_) => refuse(StatusCode::UNAUTHORIZED, "wrong admin token"),
         }
     }
 }

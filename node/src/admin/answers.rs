@@ -41,7 +41,7 @@ impl Answerer for Answers {
                 serde_json::to_vec(&doctor::examine(&live.admin, interval).await)
             }
             Question::Drain => {
-                tracing::info!(by = from.0, "another node was told to have this one drain");
+                tracing::info!(by = from.0, "drain requested through another node");
                 live.admin.health.ask_to_drain();
                 serde_json::to_vec(&())
             }

@@ -48,7 +48,8 @@ pub async fn answer(State(state): State<AdminState>, headers: HeaderMap) -> Resp
     }
     let Some(backup) = &state.backup else {
         let why = format!(
-            "this node has no recovery key, and nothing is copied unsealed: start it with --recovery-key-file FILE, or {RECOVERY_VARIABLE} in its environment\n"
+            "cannot create a backup: this node has no recovery key; start it with --recovery-key-file FILE or \
+             {RECOVERY_VARIABLE} set\n"
         );
         return (StatusCode::CONFLICT, why).into_response();
     };

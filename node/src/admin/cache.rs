@@ -192,10 +192,11 @@ async fn answer(
     let wanted = request.paths.iter().map(|path| wanted(tree.exports(), path)).collect::<Result<Vec<_>, _>>()?;
     let pins = verb == Verb::Pin || (verb == Verb::Warm && request.pin);
     if pins && wanted.iter().any(|wanted| wanted.source.cache().stats().nvme.capacity == 0) {
-        let why = "nothing can be pinned: this node has no cache store (start it with --cache DIR), or it failed";
+        let why = "cannot pin: this node has no NVMe store (start it with --cache DIR), or the store has failed";
         return Err(Refusal(StatusCode::CONFLICT, why.into()));
     }
-    let busy = || Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("busy: {JOBS_MAX} such commands run already"));
+    let busy =
+        || Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("busy: {JOBS_MAX} cache commands are already running"));
     let permit = manage.jobs.clone().try_acquire_owned().map_err(|_| busy())?;
     let (lines, reader) = mpsc::channel(LINES);
     let options = WarmOptions { parallel, pin: pins };
@@ -218,7 +219,7 @@ fn wanted(exports: &[Arc<Export>], path: &str) -> Result<Wanted, Refusal> {
     if !path.starts_with('/') {
         return Err(Refusal(
             StatusCode::BAD_REQUEST,
-            format!("{path}: expected a path that begins with an export's name, as /data/models"),
+            format!("{path}: expected a path that begins with an export name, such as /data/models"),
         ));
     }
     let inside = |export: &Export| {
@@ -228,11 +229,11 @@ fn wanted(exports: &[Arc<Export>], path: &str) -> Result<Wanted, Refusal> {
     let found = exports.iter().filter_map(|export| Some((export, inside(export)?)));
     let Some((export, inside)) = found.max_by_key(|(export, _)| export.name.len()) else {
         let names: Vec<&str> = exports.iter().map(|export| export.name.as_str()).collect();
-        let why = format!("{path} is in no export; there are: {}", names.join(" "));
+        let why = format!("{path} is not in any export; exports: {}", names.join(" "));
         return Err(Refusal(StatusCode::NOT_FOUND, why));
     };
     let Some(Source::Cached(source)) = Source::of(&*export.volume) else {
-        let why = format!("{path}: {} is a directory of this node ({}), which needs no cache", export.name, export.url);
+        let why = format!("{path}: export {} is a local directory ({}), which is not cached", export.name, export.url);
         return Err(Refusal(StatusCode::CONFLICT, why));
     };
     Ok(Wanted { source, user: superuser(export), label: path.into(), inside })
@@ -258,7 +259,7 @@ struct Job {
 async fn run(job: Job, stop: CancellationToken, _permit: OwnedSemaphorePermit) {
     tokio::select! {
         () = report(&job) => {}
-        () = job.lines.closed() => tracing::info!(verb = job.verb.name(), "cancelled: whoever asked is gone"),
+        () = job.lines.closed() => tracing::info!(verb = job.verb.name(), "command cancelled: the caller disconnected"),
         () = stop.cancelled() => {}
     }
 }

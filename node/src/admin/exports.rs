@@ -22,7 +22,8 @@ use crate::{
 };
 
 /// The error for an attempt to change an export's source with `set`.
-pub const SOURCE_STAYS: &str = "an export's source cannot be changed: what clients have of its files would be of others. Remove it and add it anew: forebay export rm, forebay export add";
+pub const SOURCE_STAYS: &str = "an export's source cannot be changed, because clients' filehandles refer to it; use \
+    `forebay export rm`, then `forebay export add`";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
@@ -112,7 +113,8 @@ async fn list(State(admin): State<AdminState>) -> Json<Listed> {
 async fn answer(verb: Verb, admin: &AdminState, headers: &HeaderMap, change: Change) -> Result<Changed, Refusal> {
     admin.access.judge(headers)?;
     let Some(exports) = &admin.exports else {
-        let why = "this node is on its own: what it serves is in its configuration (--export, or [[export]] in its file), and is read when it starts. Only a cluster's exports can be changed while it serves (forebay serve --cluster)";
+        let why = "cannot change the exports of a standalone node at run time; edit its configuration (--export or \
+            [[export]]) and restart it, or run a cluster (forebay serve --cluster)";
         return Err(conflict(why));
     };
     let _one = exports.changing.lock().await;
@@ -133,8 +135,14 @@ async fn answer(verb: Verb, admin: &AdminState, headers: &HeaderMap, change: Cha
         Ok(Reply::Done) => {}
         Ok(Reply::Refused(why)) => return Err(conflict(why)),
         Ok(Reply::Absent) => return Err(unknown(exports, &name)),
-        Ok(other) => return Err(unavailable(format!("the plane answers {other:?}: this is a bug"))),
-        Err(error) => return Err(unavailable(format!("the change was not committed, as far as is known: {error}"))),
+        Ok(other) => {
+            return Err(unavailable(format!("unexpected reply from the metadata store: {other:?} (this is a bug)")));
+        }
+        Err(error) => {
+            return Err(unavailable(format!(
+                "the change was not confirmed and may or may not have been committed: {error}"
+            )));
+        }
     }
     let nodes = exports.applied(&name, record.as_ref()).await;
     Ok(Changed { name, options: record.map(|record| record.options).unwrap_or_default(), nodes })
@@ -143,7 +151,7 @@ async fn answer(verb: Verb, admin: &AdminState, headers: &HeaderMap, change: Cha
 /// Runs a linearizable read of the export table.
 async fn current<R>(exports: &Exports, look: impl FnOnce(&Table) -> R) -> Result<R, Refusal> {
     let read = exports.plane().read_linearizable(|state| look(&state.exports)).await;
-    read.map_err(|error| unavailable(format!("the plane does not answer, nothing is changed: {error}")))
+    read.map_err(|error| unavailable(format!("the metadata store is unavailable; nothing was changed: {error}")))
 }
 
 async fn added(exports: &Exports, change: &Change) -> Result<ExportRecord, Refusal> {
@@ -152,7 +160,7 @@ async fn added(exports: &Exports, change: &Change) -> Result<ExportRecord, Refus
     let config = ExportConfig::new(&change.name, source, change.options.iter().map(String::as_str)).map_err(wrong)?;
     refuse_local(std::slice::from_ref(&config)).map_err(wrong)?;
     if current(exports, |all| all.export(&change.name).is_some()).await? {
-        let why = format!("{} is served already; forebay export set changes its options", change.name);
+        let why = format!("export {} already exists; use `forebay export set` to change its options", change.name);
         return Err(conflict(why));
     }
     check_options(exports.plane(), &config).map_err(conflict)?;
@@ -164,7 +172,7 @@ async fn set(exports: &Exports, change: &Change) -> Result<ExportRecord, Refusal
         return Err(Refusal(StatusCode::BAD_REQUEST, SOURCE_STAYS.into()));
     }
     if change.options.is_empty() && !change.reset {
-        return Err(Refusal(StatusCode::BAD_REQUEST, "no option is given".into()));
+        return Err(Refusal(StatusCode::BAD_REQUEST, "no options given".into()));
     }
     let known = current(exports, |all| all.export(&change.name).cloned()).await?;
     let known = known.ok_or_else(|| unknown(exports, &change.name))?;
@@ -188,14 +196,15 @@ async fn may_remove(exports: &Exports, change: &Change) -> Result<(), Refusal> {
         .filter(|(_, opens)| *opens != Some(0))
         .map(|(node, opens)| match opens {
             Some(opens) => format!("node {node} has {opens} opens"),
-            None => format!("node {node} does not say"),
+            None => format!("node {node} does not respond"),
         })
         .collect();
     if in_use.is_empty() {
         return Ok(());
     }
     Err(conflict(format!(
-        "{} is in use, nothing is changed: {}. With --force it is removed all the same, and what clients have open is lost to them",
+        "export {} is in use and was not removed: {}. Use --force to remove it anyway; clients then lose their open \
+         files",
         change.name,
         in_use.join(", ")
     )))
@@ -211,5 +220,5 @@ fn unavailable(why: String) -> Refusal {
 
 fn unknown(exports: &Exports, name: &str) -> Refusal {
     let names: Vec<_> = exports.plane().read(|state| state.exports.iter().map(|(name, _)| name.to_owned()).collect());
-    Refusal(StatusCode::NOT_FOUND, format!("there is no export {name}; there are: {}", names.join(" ")))
+    Refusal(StatusCode::NOT_FOUND, format!("no such export: {name}; exports: {}", names.join(" ")))
 }

@@ -158,7 +158,9 @@ pub async fn serve(listener: TcpListener, state: AdminState, stop: CancellationT
         tokio::time::sleep(std::time::Duration::from_millis(500)).await;
     };
     tokio::select! {
-        result = service.into_future() => if let Err(error) = result { tracing::error!(%error, "admin port"); },
+        result = service.into_future() => if let Err(error) = result {
+            tracing::error!(%error, "admin server failed");
+        },
         () = live.watch() => {}
         () = grace => {}
     }
@@ -177,7 +179,7 @@ async fn health(State(state): State<AdminState>) -> (StatusCode, &'static str) {
 
 /// Checks authorisation only, so that the page can validate a token at once.
 async fn may_act(State(state): State<AdminState>, headers: HeaderMap) -> Result<&'static str, cache::Refusal> {
-    state.access.judge(&headers).map(|()| "you may\n")
+    state.access.judge(&headers).map(|()| "authorised\n")
 }
 
 /// The query of a drain request.
@@ -200,15 +202,15 @@ async fn drain(
     };
     let refuse = |code, why| Err(cache::Refusal(code, why));
     let Some(cluster) = &state.cluster else {
-        return refuse(StatusCode::NOT_FOUND, format!("there is no node {node}: this one is on its own"));
+        return refuse(StatusCode::NOT_FOUND, format!("no such node: {node}; this is a standalone node"));
     };
     let is_known = cluster.view.borrow().as_ref().is_some_and(|view| view.nodes.contains_key(&NodeId(node)));
     if !is_known {
-        return refuse(StatusCode::NOT_FOUND, format!("there is no node {node} in this cluster"));
+        return refuse(StatusCode::NOT_FOUND, format!("no such node in this cluster: {node}"));
     }
     match others::ask::<()>(cluster, NodeId(node), others::Question::Drain, DRAIN_ASKED).await {
         Ok(()) => Ok("draining\n"),
-        Err(why) => refuse(StatusCode::BAD_GATEWAY, format!("node {node} does not answer: {why}")),
+        Err(why) => refuse(StatusCode::BAD_GATEWAY, format!("node {node} does not respond: {why}")),
     }
 }
 

@@ -64,7 +64,7 @@ pub async fn ask<T: DeserializeOwned>(
     let message = serde_json::to_vec(&question).map_err(|error| error.to_string())?;
     let answer = cluster.control.call(node, Topic::Operators, message.into(), within).await;
     let answer = answer.map_err(|(CallError::NotSent(why) | CallError::Unknown(why))| why)?;
-    serde_json::from_slice(&answer).map_err(|error| format!("its answer is not understood: {error}"))
+    serde_json::from_slice(&answer).map_err(|error| format!("cannot decode its response: {error}"))
 }
 
 #[cfg(test)]

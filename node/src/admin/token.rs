@@ -21,17 +21,17 @@ pub async fn answer(
     state.access.judge(&headers)?;
     let refuse = |code, why: String| Err(Refusal(code, why));
     if state.cluster.is_none() {
-        return refuse(StatusCode::CONFLICT, "this node is on its own: nobody is let in".into());
+        return refuse(StatusCode::CONFLICT, "a standalone node has no join token".into());
     }
     let token = body.trim();
     if !(TOKEN_MIN..=TOKEN_MAX).contains(&token.len()) {
-        let why = format!("the token has {} bytes; it must have {TOKEN_MIN} to {TOKEN_MAX}", token.len());
+        let why = format!("the join token has {} bytes; it must have {TOKEN_MIN} to {TOKEN_MAX}", token.len());
         return refuse(StatusCode::BAD_REQUEST, why);
     }
     let put = Command::PutSecret { name: JOIN_TOKEN.into(), secret: Stored(token.as_bytes().to_vec()) };
     match state.server.plane.propose(put).await {
-        Ok(Reply::Done) => Ok("the old token lets nobody in any more\n"),
-        Ok(other) => refuse(StatusCode::CONFLICT, format!("the cluster does not take it: {other:?}")),
-        Err(error) => refuse(StatusCode::SERVICE_UNAVAILABLE, format!("the cluster does not answer: {error}")),
+        Ok(Reply::Done) => Ok("join token replaced\n"),
+        Ok(other) => refuse(StatusCode::CONFLICT, format!("the metadata store rejected the token: {other:?}")),
+        Err(error) => refuse(StatusCode::SERVICE_UNAVAILABLE, format!("the metadata store is unavailable: {error}")),
     }
 }

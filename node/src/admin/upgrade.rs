@@ -47,7 +47,7 @@ impl UpgradeStatus {
     /// Why the upgrade cannot be finalised yet.
     pub(crate) fn obstacles(&self) -> Vec<String> {
         let obstacle = |node: &NodeVersion| match node.supports {
-            None => Some(format!("node {} does not answer", node.node)),
+            None => Some(format!("node {} does not respond", node.node)),
             Some(version) if version < self.latest_version => {
                 Some(format!("node {} runs an earlier release", node.node))
             }
@@ -75,7 +75,7 @@ pub(crate) fn advertise(node: &ThisNode) {
 pub(crate) fn check_options(store: &MetadataStore, export: &ExportConfig) -> Result<(), String> {
     match export.gated_options().find(|(_, feature)| !store.read(|state| state.supports(*feature))) {
         Some((option, _)) => {
-            Err(format!("{option} is off until the upgrade is finalised: run `forebay upgrade finalize`"))
+            Err(format!("{option} is unavailable until the upgrade is finalised: run `forebay upgrade finalize`"))
         }
         None => Ok(()),
     }
@@ -117,7 +117,8 @@ pub(super) async fn finalize(
     headers: HeaderMap,
 ) -> Result<Json<UpgradeStatus>, Refusal> {
     admin.access.judge(&headers)?;
-    let unavailable = |error: String| Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("the metadata store: {error}"));
+    let unavailable =
+        |error: String| Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("the metadata store is unavailable: {error}"));
     let store = &admin.server.plane;
     store.catch_up().await.map_err(|error| unavailable(error.to_string()))?;
     let status = collect(&admin).await;
@@ -126,7 +127,7 @@ pub(super) async fn finalize(
     }
     let obstacles = status.obstacles();
     if !obstacles.is_empty() {
-        let why = format!("nothing is changed: {}. Upgrade or stop those nodes first", obstacles.join(", "));
+        let why = format!("cannot finalise the upgrade: {}. Upgrade or stop those nodes first", obstacles.join(", "));
         return Err(Refusal(StatusCode::CONFLICT, why));
     }
     let checked = status.nodes.iter().map(|node| (NodeId(node.node), node.epoch)).collect();

@@ -48,27 +48,34 @@ pub fn judge(sample: &CertificateSample, found: &mut Vec<Finding>) {
     let Some(examined) = &sample.examined else {
         let unseen = [&sample.encrypted[..], &sample.by_certificate[..]].concat();
         if !unseen.is_empty() {
-            let why = format!("clients must encrypt to see {}, and at this node nobody can", of(&unseen));
-            say(found, Severity::Critical, "no-certificate", why, "Start it with --tls-certificate and --tls-key.");
+            let why = format!("TLS is required for {}, but is off on this node", of(&unseen));
+            say(
+                found,
+                Severity::Critical,
+                "no-certificate",
+                why,
+                "Start the node with --tls-certificate and --tls-key.",
+            );
         }
         return;
     };
     if !sample.believes_clients && !sample.by_certificate.is_empty() {
         let why = format!(
-            "nobody sees {}: it is for clients with a certificate, and no authority is believed",
+            "no client can access {}: client certificates are required, but no client CA is configured",
             of(&sample.by_certificate)
         );
-        let advice = "Start the node with --tls-clients and the authority that has signed the clients' certificates.";
+        let advice = "Start the node with --tls-clients and the CA that signed the clients' certificates.";
         say(found, Severity::Critical, "no-client-authority", why, advice);
     }
     match &examined.life {
         Err(why) if examined.is_offered => {
-            let advice = "Put files there that belong together: they are read again by themselves. Until then the node goes on with what it has read before, but not after its next start.";
+            let advice = "Install a matching certificate and key; they are reloaded automatically. Until then the \
+                node uses those that it loaded earlier, but only until it restarts.";
             say(found, Severity::Warning, "certificate-unusable", why.clone(), advice);
         }
         Err(why) => {
-            let why = format!("nobody can encrypt: {why}");
-            let advice = "Put files there that belong together: they are read again by themselves.";
+            let why = format!("TLS is unavailable: {why}");
+            let advice = "Install a matching certificate and key; they are reloaded automatically.";
             say(found, Severity::Critical, "certificate-unusable", why, advice);
         }
         Ok(life) => ends(*life, sample.now.as_secs(), found),
@@ -76,9 +83,9 @@ pub fn judge(sample: &CertificateSample, found: &mut Vec<Finding>) {
     if let [first, rest @ ..] = &examined.wrong_names[..] {
         let others = if rest.is_empty() { String::new() } else { format!(", and as {}", of(rest)) };
         let why = format!(
-            "clients have mounted this node as {first}{others}, and its certificate has no such name: they refuse it"
+            "clients mount this node as {first}{others}, which its certificate does not cover, so they reject it"
         );
-        let advice = "Have the certificate issued with every name that clients mount, or mount a name that it has.";
+        let advice = "Reissue the certificate with every name that clients mount, or mount a name that it covers.";
         say(found, Severity::Warning, "certificate-name", why, advice);
     }
 }
@@ -94,16 +101,16 @@ fn ends(life: Life, now: u64, found: &mut Vec<Finding>) {
     };
     let day = life.last_day();
     let why = match left {
-        0 => format!("the certificate that clients see has expired on {day}: those who encrypt refuse it"),
-        left if left < 2 * DAY => format!("the certificate that clients see expires in {} hours", left / 3600),
-        left => format!("the certificate that clients see expires in {} days, on {day}", left / DAY),
+        0 => format!("the TLS certificate expired on {day}; TLS clients reject it"),
+        left if left < 2 * DAY => format!("the TLS certificate expires in {} hours", left / 3600),
+        left => format!("the TLS certificate expires in {} days, on {day}", left / DAY),
     };
     say(
         found,
         severity,
         "certificate",
         why,
-        "Put a new one in its place: the node takes it within ten seconds, and mounts go on.",
+        "Replace the certificate. The node reloads it within ten seconds, without interrupting mounts.",
     );
 }
 
@@ -136,7 +143,7 @@ mod tests {
             (29 * 24, 365, Some((Severity::Info, "in 29 days, on 2027-02-13"))),
             (6 * 24, 365, Some((Severity::Warning, "in 6 days"))),
             (30, 365, Some((Severity::Warning, "in 30 hours"))),
-            (-1, 365, Some((Severity::Critical, "has expired on 2027-01-15"))),
+            (-1, 365, Some((Severity::Critical, "expired on 2027-01-15"))),
             // A certificate that is renewed daily.
             (9, 1, None),
             (7, 1, Some((Severity::Info, "in 7 hours"))),
@@ -171,9 +178,14 @@ mod tests {
                 (|sample| sample.examined = None) as fn(&mut CertificateSample),
                 Severity::Critical,
                 "no-certificate",
-                "see /tls, /farm,",
+                "for /tls, /farm,",
             ),
-            (|sample| sample.believes_clients = false, Severity::Critical, "no-client-authority", "nobody sees /farm:"),
+            (
+                |sample| sample.believes_clients = false,
+                Severity::Critical,
+                "no-client-authority",
+                "no client can access /farm:",
+            ),
             (
                 |sample| sample.examined.as_mut().unwrap().life = Err("a is not the key of b".into()),
                 Severity::Warning,
@@ -187,7 +199,7 @@ mod tests {
                 },
                 Severity::Critical,
                 "certificate-unusable",
-                "nobody can encrypt: a is not the key of b",
+                "TLS is unavailable: a is not the key of b",
             ),
             (
                 |sample| sample.examined.as_mut().unwrap().wrong_names = vec!["nas".into(), "nas.farm".into()],

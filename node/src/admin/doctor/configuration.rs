@@ -10,7 +10,8 @@ pub(super) fn findings(admin: &AdminState) -> Vec<Finding> {
     let (version, nodes) = admin.server.plane.read(|state| (state.cluster_version(), state.nodes.ring().members.len()));
     if version < LATEST_VERSION {
         let why = format!(
-            "the cluster is at version {version} of {LATEST_VERSION}: the handle table and the table of node keys only grow"
+            "the cluster is at version {version} of {LATEST_VERSION}: unused filehandles and node keys are not \
+             removed from the metadata store"
         );
         let advice = "Run `forebay upgrade finalize` once all nodes run this release and you do not need to roll back.";
         say(&mut found, Severity::Info, "upgrade-not-finalised", why, advice);
@@ -19,7 +20,7 @@ pub(super) fn findings(admin: &AdminState) -> Vec<Finding> {
         if nodes > 1 && matches!(source.limiting_budget(), Some((_, _, false))) {
             let why = format!("each of {nodes} nodes may spend the whole `budget=` of {}", source.export);
             let advice = format!(
-                "Give the file system's whole budget and share it: forebay export set {} budget_scope=cluster",
+                "Set `budget=` to the file system's total and share it: forebay export set {} budget_scope=cluster",
                 source.export
             );
             say(&mut found, Severity::Info, "budget-per-node", why, &advice);

@@ -115,17 +115,17 @@ fn source(then: &SourceSample, now: &SourceSample, seconds: f64, found: &mut Vec
     if !now.up {
         let told = match stale {
             0 => String::new(),
-            stale => format!("; {stale} answers were given from what was known"),
+            stale => format!("; {stale} replies were served from stale cache entries"),
         };
-        let why = format!("the source of {export}, {url}, does not answer{told}");
-        let advice = "Look after the file server and the network to it. What is cached is served for as long as \
-                      `serve_stale` and the windows of the export allow.";
+        let why = format!("the source of {export}, {url}, does not respond{told}");
+        let advice = "Check the file server and the network path to it. Cached data is served for as long as the \
+            export's attribute timeouts and `serve_stale` allow.";
         return say(found, Severity::Critical, "source-down", why, advice);
     }
     if stale > 0 {
-        let why = format!("{url} answers, but {stale} times not in time: {export} told clients what was known before");
-        let advice = "The source is sick or overloaded: see its own monitoring. A longer `timeout` waits for it instead; \
-                      `serve_stale=0` fails instead.";
+        let why = format!("{url} responded too late {stale} times, so {export} served stale data");
+        let advice = "The source is unhealthy or overloaded; check its monitoring. Raise `timeout` to wait longer, or \
+            set `serve_stale=0` to never serve stale data.";
         say(found, Severity::Warning, "served-stale", why, advice);
     }
     let messages = now.round_trips.saturating_sub(then.round_trips) as f64;
@@ -137,43 +137,45 @@ fn source(then: &SourceSample, now: &SourceSample, seconds: f64, found: &mut Vec
     if queue > QUEUE_HIGH_S && queue > rtt * QUEUE_ROUND_TRIPS {
         let connections = now.connections;
         let why = format!(
-            "calls to {url} wait {} for a free slot and are then answered within {} ({connections} connections)",
+            "calls to {url} wait {} for a free slot and then complete in {} ({connections} connections)",
             millis(queue),
             millis(rtt)
         );
-        let advice = "Let more calls be under way: raise `connections=` and `slots=` of the export.";
+        let advice = "Allow more calls in flight: raise the export's `connections=` and `slots=`.";
         say(found, Severity::Warning, "source-slots", why, advice);
     } else if rtt > RTT_HIGH_S {
         let why = format!(
-            "{url} takes {} to answer, with {:.1} calls under way on average and {} of queueing here",
+            "{url} takes {} to respond, with {:.1} calls in flight on average and {} of queueing on this node",
             millis(rtt),
             answering / seconds,
             millis(queue)
         );
-        let advice = "The source or the way to it is slow. Ask it less: warm what will be wanted (`forebay warm`), believe \
-                      longer (acregmin, acdirmin, policy=read-mostly), or put the node nearer to it.";
+        let advice = "The source or the network path to it is slow. Warm the cache (`forebay warm`), revalidate less \
+            often (acregmin, acdirmin, policy=read-mostly), or move the node closer to the source.";
         say(found, Severity::Warning, "source-latency", why, advice);
     }
 }
 
 fn budget(then: &SourceSample, now: &SourceSample, seconds: f64, found: &mut Vec<Finding>) {
-    let advice = "Ask less of the source: longer windows (acregmin, acdirmin) or policy=read-mostly, a cache that holds what is \
-                  read; or give it more: provisioned or elastic throughput, and `budget=` to match.";
+    let advice = "Reduce the load on the source with longer attribute timeouts (acregmin, acdirmin), \
+        policy=read-mostly or a cache that fits the working set. Or switch it to provisioned or elastic throughput, \
+        and set `budget=` to match.";
     let url = &now.url;
     let delayed = now.delayed.saturating_sub(then.delayed);
     let refused = now.refused.saturating_sub(then.refused);
     if delayed + refused > 0 {
         let waited = (now.delayed_s - then.delayed_s).max(0.0);
         let why = format!(
-            "the budget of {url} is spent: in {seconds:.1} s {delayed} calls were delayed by {} each, and {refused} not \
-             sent (read-ahead first)",
+            "the budget of {url} is exhausted: in {seconds:.1} s, {delayed} calls were delayed by {} each and \
+             {refused} not sent (read-ahead is dropped first)",
             millis(waited / delayed.max(1) as f64)
         );
         say(found, Severity::Warning, "source-budget", why, advice);
     }
     if let Some(hours) = now.hours_to_empty.filter(|hours| now.slope < 0.0 && *hours < EMPTY_SOON_HOURS) {
         let why = format!(
-            "the balance of {url} drains by {} a second and is empty in {hours:.1} hours; then it falls to its baseline",
+            "the burst balance of {url} is falling by {}/s and will be empty in {hours:.1} hours; throughput then \
+             drops to the baseline",
             bytes(-now.slope)
         );
         say(found, Severity::Warning, "source-budget-drains", why, advice);
@@ -182,38 +184,47 @@ fn budget(then: &SourceSample, now: &SourceSample, seconds: f64, found: &mut Vec
 
 fn store(then: &CacheSample, now: &CacheSample, seconds: f64, found: &mut Vec<Finding>) {
     if now.degraded {
-        let why = "the cache store failed: data is cached in memory only".to_owned();
-        let advice = "See the log and the disk (smartctl, dmesg). The node looks for the store again by itself, and what \
-                      was on it is fetched anew.";
+        let why = "the NVMe store has failed; data is cached in RAM only".to_owned();
+        let advice = "Check the log and the disk (smartctl, dmesg). The node retries the store automatically, and \
+            fetches lost data from the source again.";
         say(found, Severity::Critical, "nvme-degraded", why, advice);
     }
     let damaged = now.checksum_failures.saturating_sub(then.checksum_failures);
     let errors = now.store_errors.saturating_sub(then.store_errors);
     if damaged + errors > 0 {
         let why = format!(
-            "{damaged} chunks did not read back as they were written, {errors} reads or writes of the store failed; they \
-             were fetched from the source instead"
+            "{damaged} chunks failed their checksum and {errors} reads or writes of the NVMe store failed; the data \
+             was fetched from the source instead"
         );
         say(
             found,
             Severity::Critical,
             "nvme-damage",
             why,
-            "The disk is failing, or somebody writes to it: replace it.",
+            "The disk is failing, or another program writes to it. Check it, and replace it if necessary.",
         );
     } else if now.checksum_failures > 0 {
-        let why = format!("{} chunks did not read back since the start, none just now", now.checksum_failures);
-        say(found, Severity::Info, "nvme-damage-before", why, "Watch the disk (smartctl); clients got the right data.");
+        let why = format!(
+            "{} chunks have failed their checksum since startup, but none in this interval",
+            now.checksum_failures
+        );
+        say(
+            found,
+            Severity::Info,
+            "nvme-damage-before",
+            why,
+            "Monitor the disk (smartctl). Clients received correct data.",
+        );
     }
     let waiting = (now.insert_wait_s - then.insert_wait_s) / seconds;
     let full = now.queue_limit > 0 && now.queued_bytes as f64 >= now.queue_limit as f64 * QUEUE_FULL;
     if waiting >= INSERTS_WAITING || full {
         let why = format!(
-            "{waiting:.1} chunks on average wait until the cache store takes them; {} are queued to be written",
+            "{waiting:.1} chunks on average are waiting for the NVMe store; {} are queued for writing",
             bytes(now.queued_bytes as f64)
         );
-        let advice = "The disk writes more slowly than the source sends. A faster one, or several striped (md RAID 0), is \
-                      what helps; readers do not wait for it, warming does.";
+        let advice = "The disk writes more slowly than the source delivers. Use a faster disk, or stripe several (md \
+            RAID 0). This slows warming, but not clients' reads.";
         say(found, Severity::Warning, "nvme-writes", why, advice);
     }
 }
@@ -240,33 +251,27 @@ fn working_set(then: &CacheSample, now: &CacheSample, found: &mut Vec<Finding>) 
     let capacity = if has_store { now.nvme_capacity } else { now.ram_capacity };
     if share(ram + nvme) < HIT_RATIO_LOW && last_evicts {
         let why = format!(
-            "only {} of the chunks asked for were in the cache, and others went to make room: what is read is {} the {} it \
-             has, or is read once and never again",
+            "only {} of chunk lookups hit the cache, and it is evicting: the working set is {} the {} of cache, or \
+             data is read only once",
             percent(share(ram + nvme)),
             larger(share(ram + nvme)),
             bytes(capacity as f64)
         );
         let advice = match has_store {
-            true => "Give it a larger --cache, let nodes share the work, or pin what matters (`forebay pin`).",
-            false => "Give the node a cache on NVMe (--cache DIR), or a larger --ram-cache.",
+            true => "Use a larger --cache, add nodes, or pin important files (`forebay pin`).",
+            false => "Add an NVMe store (--cache DIR), or raise --ram-cache.",
         };
         say(found, Severity::Warning, "working-set", why, advice);
     } else if has_store && share(ram) < HIT_RATIO_LOW && pushed(then.ram_evictions, now.ram_evictions) && nvme > ram {
         let why = format!(
-            "{} of the chunks come from NVMe and {} from RAM, where others went to make room: what is read is {} the {} of \
-             RAM",
+            "{} of chunks are read from NVMe and {} from RAM, which is evicting: the working set is {} the {} of RAM \
+             cache",
             percent(share(nvme)),
             percent(share(ram)),
             larger(share(ram)),
             bytes(now.ram_capacity as f64)
         );
-        say(
-            found,
-            Severity::Info,
-            "ram",
-            why,
-            "A larger --ram-cache would serve it faster, if clients wait for the disk.",
-        );
+        say(found, Severity::Info, "ram", why, "If clients wait for the disk, raise --ram-cache.");
     }
 }
 
@@ -283,14 +288,14 @@ fn larger(hits: f64) -> String {
 fn process(then: &ProcessSample, now: &ProcessSample, seconds: f64, found: &mut Vec<Finding>) {
     let used = (now.cpu_s - then.cpu_s) / seconds;
     if now.cores > 0.0 && used >= now.cores * CPU_HIGH {
-        let why = format!("the process uses {used:.1} of the {:.0} cores it may use", now.cores);
-        let advice = "Give it more cores (or a larger CPU quota), or let further nodes share the clients.";
+        let why = format!("the process uses {used:.1} of the {:.0} cores available to it", now.cores);
+        let advice = "Add cores, raise the CPU quota, or add nodes.";
         say(found, Severity::Warning, "cpu", why, advice);
     }
     let (resident, limit) = (now.resident_bytes as f64, now.memory_limit as f64);
     if limit > 0.0 && resident >= limit * MEMORY_HIGH {
-        let why = format!("the process has {} of the {} of memory it may have", bytes(resident), bytes(limit));
-        let advice = "The kernel may end it: lower --ram-cache, or raise the limit.";
+        let why = format!("the process uses {} of the {} of memory available to it", bytes(resident), bytes(limit));
+        let advice = "The process risks an OOM kill. Lower --ram-cache, or raise the memory limit.";
         say(found, Severity::Critical, "memory", why, advice);
     }
 }
@@ -301,8 +306,8 @@ fn link(then: &LinkSample, now: &LinkSample, seconds: f64, found: &mut Vec<Findi
     {
         let rate = now_bytes.saturating_sub(then) as f64 / seconds;
         if now.speed > 0.0 && rate >= now.speed * LINK_HIGH {
-            let why = format!("{} {way} {} a second of the {} it can", now.name, bytes(rate), bytes(now.speed));
-            let advice = "The network is full: a faster interface, or further nodes.";
+            let why = format!("{} {way} {}/s on a link of {}/s", now.name, bytes(rate), bytes(now.speed));
+            let advice = "The link is saturated. Use a faster interface, or add nodes.";
             say(found, Severity::Warning, "network", why, advice);
         }
     }
@@ -317,15 +322,16 @@ fn clients(before: &Sample, after: &Sample, seconds: f64, found: &mut Vec<Findin
     let calls = now.calls.saturating_sub(then.calls);
     let wait = (now.queue_s - then.queue_s) / calls.max(1) as f64;
     if calls >= CALLS_IN_MIN && wait >= CALL_QUEUE_HIGH_S {
-        let why = format!("calls of clients wait {} inside the node before they are begun", millis(wait));
+        let why = format!("client calls are queued for {} in the node before they start", millis(wait));
         let advice =
-            "Its threads are busy: see the other findings, and whether other programs take the machine's cores.";
+            "The worker threads are busy. See the other findings, and check whether other programs use the CPUs.";
         say(found, Severity::Warning, "node-queue", why, advice);
     }
     let failed = now.layout_errors.saturating_sub(then.layout_errors);
     if failed >= LAYOUT_ERRORS_MIN {
-        let why = format!("clients could not read {failed} times from nodes that they were sent to");
-        let advice = "If no node has just gone: clients must reach every node's --client-address at its NFS port. Let them through firewalls and security groups, or leave the option out.";
+        let why = format!("pNFS reads failed {failed} times, as reported by clients");
+        let advice = "Unless a node has just left, clients cannot reach some node's --client-address on its NFS port. \
+            Open firewalls and security groups, or remove the option to disable pNFS.";
         say(found, Severity::Warning, "direct-reads", why, advice);
     }
     let known =
@@ -340,9 +346,9 @@ fn clients(before: &Sample, after: &Sample, seconds: f64, found: &mut Vec<Findin
         };
         // The client chooses its name, so escape it.
         let first = first.escape_debug();
-        let why =
-            format!("{first}{others}: large files are read through this node, and not from the nodes that have them");
-        let advice = "These clients never asked where the data is: their kernel has no module nfs_layout_flexfiles, or has not loaded it (modprobe nfs_layout_flexfiles, then mount anew).";
+        let why = format!("{first}{others}: large files are read through this node, without pNFS");
+        let advice = "These clients never requested a layout: the kernel module nfs_layout_flexfiles is missing or \
+            not loaded. Run `modprobe nfs_layout_flexfiles`, then remount.";
         say(found, Severity::Info, "no-direct-reads", why, advice);
     }
     let asked = metadata(now).saturating_sub(metadata(then)) as f64 / seconds;
@@ -359,16 +365,18 @@ fn clients(before: &Sample, after: &Sample, seconds: f64, found: &mut Vec<Findin
     };
     let ((hits_then, misses_then), (hits_now, misses_now)) = (names(before), names(after));
     let (hits, misses) = ((hits_now - hits_then).max(0.0), (misses_now - misses_then).max(0.0));
-    let mut why = format!("clients send {asked:.0} GETATTR, LOOKUP and ACCESS a second, and {reads:.0} READs");
+    let mut why =
+        format!("clients send {asked:.0} GETATTR, LOOKUP and ACCESS operations and {reads:.0} READs per second");
     let mut advice =
-        "On the clients: mount with longer acregmin and acdirmin (or actimeo=60), and nocto where files are \
-                      not changed while they are read."
+        "On the clients, mount with longer acregmin and acdirmin (or actimeo=60), and with nocto if files do not \
+         change while they are read."
             .to_owned();
     if hits + misses > 0.0 {
         let ratio = hits / (hits + misses);
-        why += &format!("; {} of the names were known here", percent(ratio));
+        why += &format!("; {} of the names were cached", percent(ratio));
         if ratio < NAME_HITS_HIGH && after.sources.iter().any(|source| !source.scratch) {
-            advice += " Here: policy=read-mostly for exports whose files do not change, so that names are not asked for again.";
+            advice += " On the node, use policy=read-mostly for exports whose files do not change, to revalidate \
+                names less often.";
         }
     }
     say(found, Severity::Warning, "metadata", why, &advice);
@@ -378,10 +386,10 @@ fn groups(before: &Sample, after: &Sample, found: &mut Vec<Finding>) {
     let calls = after.nfs.full_groups.saturating_sub(before.nfs.full_groups);
     if calls > 0 && !after.groups_sent.is_empty() {
         let exports = after.groups_sent.join(", ");
-        let why = format!(
-            "users with 16 groups have called {calls} times: a call carries no more, so they may lack some in {exports}"
-        );
-        let advice = "If users miss what a group of theirs may: groups=server has this machine look up all of them, if it knows the users (`id USER`).";
+        let why =
+            format!("{calls} calls carried 16 groups, the AUTH_SYS limit, so users may lack some groups in {exports}");
+        let advice = "If users are denied access that a group should grant, set groups=server. The node then looks up \
+            all groups, provided that it knows the users (`id USER`).";
         say(found, Severity::Info, "groups", why, advice);
     }
 }
@@ -389,8 +397,10 @@ fn groups(before: &Sample, after: &Sample, found: &mut Vec<Finding>) {
 fn tickets(before: &Sample, after: &Sample, found: &mut Vec<Finding>) {
     let refused = after.nfs.refused_tickets.saturating_sub(before.nfs.refused_tickets);
     if refused > 0 {
-        let why = format!("{refused} tickets of clients were no good here, so their users are kept out");
-        let advice = "The log says why. The keytab needs the key that the realm has now of nfs/NAME, by the name that is mounted (kadmin's ktadd makes a new one: give all nodes the same file), and clocks must agree.";
+        let why = format!("{refused} Kerberos tickets were rejected, so their users have no access");
+        let advice = "See the log for the reason. The keytab needs the current key of nfs/NAME, where NAME is the \
+            host name that clients mount, and clocks must be synchronised. kadmin's ktadd generates a new key, so \
+            give all nodes the same keytab.";
         say(found, Severity::Warning, "tickets", why, advice);
     }
 }

@@ -34,25 +34,29 @@ pub fn of_members(members: &Members, silent: &BTreeMap<u64, String>) -> Vec<Foun
         found.push(Found { node, finding: Finding { severity, what: what.into(), why, advice: advice.into() } });
     };
     if members.leader.is_none() {
-        let advice = "If it lasts for more than seconds there is no majority of voters: start those that are stopped, with their disks.";
-        let why = "nobody leads: reads go on, changes and locks wait".to_owned();
+        let advice = "If this lasts more than a few seconds, there is no quorum. Start the stopped voters with their \
+            data directories.";
+        let why = "the cluster has no leader: reads continue, but mutations and locks wait".to_owned();
         say(None, Severity::Critical, "no-leader", why, advice);
     }
     for Member { node, state, role, control, .. } in &members.nodes {
         match (silent.get(node), state.as_str()) {
             (_, "lost") if role == "voter" => {
-                let why = format!("node {node} is lost, and it votes: one more such loss may stop all changes");
-                let advice = "Start it again, or another one: a new node takes its vote over.";
+                let why = format!(
+                    "node {node} is a voter and is down: another failure may cost the quorum and stop all mutations"
+                );
+                let advice = "Restart it, or start a new node, which replaces it as a voter.";
                 say(Some(*node), Severity::Warning, "voter-lost", why, advice);
             }
             (_, "lost") => {
-                let why = format!("node {node} is gone, and others own its files");
-                let advice = "If that is as it should be, nothing: it is forgotten within four hours.";
+                let why = format!("node {node} has failed or left; other nodes own its files");
+                let advice = "No action is needed if this is expected. The node is removed within four hours.";
                 say(Some(*node), Severity::Info, "node-lost", why, advice);
             }
             (Some(why), "serving" | "draining") => {
-                let why = format!("node {node} does not answer: {why}");
-                let advice = format!("Look whether its process runs, and whether the others reach it at {control}.");
+                let why = format!("node {node} does not respond: {why}");
+                let advice =
+                    format!("Check that its process is running, and that the other nodes can reach it at {control}.");
                 say(Some(*node), Severity::Critical, "node-silent", why, &advice);
             }
             _ => {}

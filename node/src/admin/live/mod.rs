@@ -192,7 +192,8 @@ impl Live {
         {
             return answer.clone();
         }
-        let answer = Bytes::from(serde_json::to_vec(&self.whole().await).expect("our own types have a JSON form"));
+        let answer =
+            Bytes::from(serde_json::to_vec(&self.whole().await).expect("the live view is serialisable as JSON"));
         *latest = Some((Instant::now(), answer.clone()));
         answer
     }

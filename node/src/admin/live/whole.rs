@@ -163,7 +163,7 @@ fn events(told: &[Told]) -> Vec<EventView> {
 fn troubles_of(nodes: &[NodeRow], sources: &[SourceView]) -> Vec<Found> {
     let mut found = Vec::new();
     let mut say = |node, severity, what: &str, why: String| {
-        let advice = "forebay doctor --cluster says more.".into();
+        let advice = "Run `forebay doctor --cluster` for details.".into();
         found.push(Found { node, finding: Finding { severity, what: what.into(), why, advice } });
     };
     let mut grown = Vec::new();
@@ -173,11 +173,11 @@ fn troubles_of(nodes: &[NodeRow], sources: &[SourceView]) -> Vec<Found> {
             grown.push(row.node);
         }
         if now.store_failed {
-            let why = format!("the cache store of node {} failed: it caches in memory alone", row.node);
+            let why = format!("the NVMe store of node {} has failed; it caches in RAM only", row.node);
             say(Some(row.node), Severity::Critical, "nvme-degraded", why);
         }
         if now.state == "cut off" {
-            let why = format!("node {} is cut off from the others' majority: it changes nothing", row.node);
+            let why = format!("node {} cannot reach a quorum, so it sends no mutations", row.node);
             say(Some(row.node), Severity::Critical, "node-cut-off", why);
         }
     }
@@ -186,14 +186,16 @@ fn troubles_of(nodes: &[NodeRow], sources: &[SourceView]) -> Vec<Found> {
         if let [first, others @ ..] = &silent_to[..] {
             let (whom, node) = match others {
                 _ if silent_to.len() == grown.len() => (String::new(), None),
-                [] => (format!(" node {first}"), Some(*first)),
-                _ => (format!(" {} nodes", silent_to.len()), None),
+                [] => (format!(" to node {first}"), Some(*first)),
+                _ => (format!(" to {} nodes", silent_to.len()), None),
             };
-            let why = format!("the source of {export}, {url}, does not answer{whom}");
+            let why = format!("the source of {export}, {url}, does not respond{whom}");
             say(node, Severity::Critical, "source-down", why);
         }
         if let Some(hours) = budget.hours_to_empty.filter(|hours| *hours < EMPTY_SOON_HOURS) {
-            let why = format!("the budget of {url} is spent in {hours:.1} hours; then it falls to its baseline");
+            let why = format!(
+                "the burst balance of {url} will be empty in {hours:.1} hours; throughput then drops to the baseline"
+            );
             say(None, Severity::Warning, "source-budget-drains", why);
         }
     }

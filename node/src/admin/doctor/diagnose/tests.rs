@@ -68,7 +68,7 @@ fn found(change: Change) -> Vec<Finding> {
 #[test]
 fn each_bottleneck_is_named_and_no_other() {
     let rows: [(&str, Severity, &str, Change); 25] = [
-        ("source-down", Severity::Critical, "does not answer", |after| after.sources[0].up = false),
+        ("source-down", Severity::Critical, "does not respond", |after| after.sources[0].up = false),
         ("served-stale", Severity::Warning, "7 times", |after| after.sources[0].stale = 7),
         ("source-latency", Severity::Warning, "40.0 ms", |after| of_source(after, 1000, 40.0, 0.5)),
         ("source-slots", Severity::Warning, "wait 20.0 ms", |after| of_source(after, 1000, 2.0, 20.0)),
@@ -79,7 +79,7 @@ fn each_bottleneck_is_named_and_no_other() {
         ("source-budget-drains", Severity::Warning, "5.0 hours", |after| {
             (after.sources[0].slope, after.sources[0].hours_to_empty) = (-1048576.0, Some(5.0));
         }),
-        ("nvme-degraded", Severity::Critical, "memory only", |after| cache(after).degraded = true),
+        ("nvme-degraded", Severity::Critical, "RAM only", |after| cache(after).degraded = true),
         ("nvme-damage", Severity::Critical, "2 chunks", |after| cache(after).checksum_failures = 2),
         ("nvme-damage", Severity::Critical, "5 reads or writes", |after| cache(after).store_errors = 5),
         ("nvme-writes", Severity::Warning, "4.0 chunks", |after| cache(after).insert_wait_s = 8.0),
@@ -107,10 +107,15 @@ fn each_bottleneck_is_named_and_no_other() {
             let reads = |name: &str| (name.to_owned(), 5_000);
             after.without_layouts = vec![reads("old\u{1b} (Linux 3.10)"), reads("older")];
         }),
-        ("groups", Severity::Info, "3 times: a call carries no more, so they may lack some in /a", |after| {
-            (after.nfs.full_groups, after.groups_sent) = (3, vec!["/a".into()]);
-        }),
-        ("tickets", Severity::Warning, "3 tickets", |after| after.nfs.refused_tickets = 3),
+        (
+            "groups",
+            Severity::Info,
+            "3 calls carried 16 groups, the AUTH_SYS limit, so users may lack some groups in /a",
+            |after| {
+                (after.nfs.full_groups, after.groups_sent) = (3, vec!["/a".into()]);
+            },
+        ),
+        ("tickets", Severity::Warning, "3 Kerberos tickets", |after| after.nfs.refused_tickets = 3),
         ("node-queue", Severity::Warning, "10.0 ms", |after| after.nfs.queue_s = 30.0),
     ];
     for (what, severity, said, change) in rows {

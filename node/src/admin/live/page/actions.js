@@ -1,4 +1,4 @@
-/* Having nodes do something, for those who know the token. It stays in this tab. */
+/* Admin actions. They need the admin token, which is stored only for this tab. */
 
 const TOKEN = "forebay-token";
 
@@ -7,13 +7,13 @@ function say(text, kind) {
   while ($("said").children.length > 8) $("said").lastChild.remove();
 }
 
-/** Asks for something; the reply, or an error with the node's own words. */
+/** Sends an admin request. Returns the response, or throws the node's error message. */
 async function ask(path, body) {
   const headers = { "X-Forebay": "1", "Content-Type": "application/json", Authorization: `Bearer ${sessionStorage.getItem(TOKEN)}` };
   const reply = await fetch(`v1/${path}`, { method: "POST", headers, body: JSON.stringify(body ?? {}) });
   if (reply.ok) return reply;
   if (reply.status === 401) lock();
-  throw new Error((await reply.text()).trim() || `the node answered ${reply.status}`);
+  throw new Error((await reply.text()).trim() || `the node returned HTTP ${reply.status}`);
 }
 
 function lock() {
@@ -21,7 +21,7 @@ function lock() {
   unlockable(true);
 }
 
-/** Shows what can be done: nothing, giving a token, or everything. */
+/** Shows the read-only notice, the token form, or the actions. */
 function unlockable(takesToken) {
   const has = sessionStorage.getItem(TOKEN) !== null;
   $("read-only").hidden = takesToken;
@@ -29,7 +29,7 @@ function unlockable(takesToken) {
   $("unlocked").hidden = !takesToken || !has;
 }
 
-/** None is chosen by itself. */
+/** Lists the nodes that can be drained. None is preselected. */
 function nodesToDrain({ nodes }) {
   const chosen = $("drained").value;
   const options = nodes.filter((node) => node.now).map((node) => el("option", { value: node.node }, `node ${node.node}`));
@@ -38,7 +38,7 @@ function nodesToDrain({ nodes }) {
   if ($("drained").selectedIndex < 0) $("drained").value = "";
 }
 
-/** What cannot be taken back wants a second press. */
+/** Requires a second press for an irreversible action. */
 function isSure(button, what) {
   if (button.classList.contains("sure")) return true;
   const before = button.textContent;
@@ -51,7 +51,7 @@ function isSure(button, what) {
   return false;
 }
 
-/** Warms or evicts; the answer comes line by line until it is done. */
+/** Warms or evicts files. The response is a stream of JSON lines that ends with a report. */
 async function withFiles(verb, paths) {
   const reply = await ask(verb, { paths });
   const reader = reply.body.pipeThrough(new TextDecoderStream()).getReader();
@@ -61,12 +61,12 @@ async function withFiles(verb, paths) {
     text = lines.pop();
     for (const line of lines.map((line) => JSON.parse(line))) if (line.line === "report") report = line;
   }
-  if (!report) throw new Error("the node stopped in the middle");
+  if (!report) throw new Error("the node's response ended early");
   const { totals, failures } = report;
   failures.slice(0, 3).forEach((failure) => say(`${failure.path}: ${failure.reason}`, "bad"));
   const done = verb === "warm"
-    ? `${totals.fetched_files} files fetched (${size(totals.fetched_bytes)}), ${totals.present_files} were there`
-    : `${totals.removed_chunks} chunks (${size(totals.removed_bytes)}) let go`;
+    ? `${totals.fetched_files} files fetched (${size(totals.fetched_bytes)}), ${totals.present_files} already cached`
+    : `${totals.removed_chunks} chunks (${size(totals.removed_bytes)}) evicted`;
   return `${paths.join(" ")}: ${totals.files} files, ${done}`;
 }
 
@@ -76,10 +76,10 @@ async function withExport(verb) {
   const body = { add: { name, source, options }, set: { name, options }, rm: { name } }[verb];
   const { nodes } = await (await ask(`exports/${verb}`, body)).json();
   const behind = nodes.filter((node) => node.state !== "applied").map((node) => `node ${node.node}: ${node.why ?? node.state}`);
-  return `${name} is ${{ add: "added", set: "changed", rm: "removed" }[verb]}${behind.length ? `; not yet everywhere: ${behind.join(", ")}` : ""}`;
+  return `${name} ${{ add: "added", set: "changed", rm: "removed" }[verb]}${behind.length ? `; not yet applied on all nodes: ${behind.join(", ")}` : ""}`;
 }
 
-/** A form whose buttons act. `act` returns what was done, or nothing if it was not meant yet. */
+/** Handles a form's buttons. `act` returns a result message, or nothing if a confirmation is pending. */
 function onSubmit(id, act) {
   $(id).addEventListener("submit", async (event) => {
     event.preventDefault();
@@ -120,6 +120,6 @@ function actions() {
   onSubmit("export", (button) => (button.value !== "rm" || isSure(button, "Remove")) && withExport(button.value));
   onSubmit("drain", (button) => {
     const node = $("drained").value;
-    return isSure(button, `Drain node ${node}`) && ask(`drain?node=${node}`).then(() => `node ${node} drains`);
+    return isSure(button, `Drain node ${node}`) && ask(`drain?node=${node}`).then(() => `node ${node} is draining`);
   });
 }

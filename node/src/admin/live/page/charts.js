@@ -1,11 +1,11 @@
-/* Pictures: what was read over time, the ring, bars. Each is a function of figures. */
+/* Charts: reads over time, the ring, and bars. Each is a pure function of its data. */
 
 const CHART = { height: 240, above: 8, below: 22, left: 66 };
 
-/** The distance of at most five lines: 512 MiB, 1 GiB, 2 GiB are round where bytes are counted so. */
+/** The spacing of at most five grid lines: a power of two, which is round in binary units. */
 const distance = (most) => 2 ** Math.ceil(Math.log2(most / 5));
 
-/** Stacked areas; `pointed` is the step that somebody looks at, or null. */
+/** Stacked areas; `pointed` is the selected step, or null. */
 function chart(history, width, pointed) {
   const { served, step_ms, age_ms } = history;
   const steps = served.ram.length;
@@ -46,7 +46,7 @@ function chart(history, width, pointed) {
   );
 }
 
-/** A bar of parts, each a class and a length; what is left of `whole` is empty. */
+/** A stacked bar. Each part is a class and a length; the rest of `whole` is empty. */
 function bar(parts, whole) {
   let at = 0;
   const rects = parts.map(([kind, length]) => {
@@ -80,7 +80,7 @@ function arc(from, to, inner, outer) {
   return `M${start}A${outer} ${outer} 0 ${large} 1 ${stop}L${back}A${inner} ${inner} 0 ${large} 0 ${home}Z`;
 }
 
-/** What zones have in common says nothing: eu-west-1a, eu-west-1b are a, b. */
+/** Strips the common prefix of zone names: eu-west-1a and eu-west-1b become a and b. */
 function shortZones(zones) {
   const [first] = zones;
   let common = 0;
@@ -88,7 +88,7 @@ function shortZones(zones) {
   return (zone) => (common < zone.length ? zone.slice(common) : zone);
 }
 
-/** Who owns how much of all files, by zone. */
+/** Each node's share of the files, grouped by zone. */
 function ring(nodes, leader) {
   const owners = nodes.filter((node) => node.share > 0);
   owners.sort((one, other) => one.zone.localeCompare(other.zone) || one.node - other.node);

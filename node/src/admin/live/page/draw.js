@@ -1,6 +1,6 @@
 "use strict";
 
-/* Elements, and how figures are written. Text is never markup: whatever a client calls itself is shown, not run. */
+/* DOM helpers and number formatting. Text is never parsed as markup, so client names cannot inject code. */
 
 const $ = (id) => document.getElementById(id);
 
@@ -15,7 +15,7 @@ function make(node, attributes, children) {
 const el = (tag, attributes, ...children) => make(document.createElement(tag), attributes, children);
 const svg = (tag, attributes, ...children) => make(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
-/** Makes `old` what `fresh` is, and touches only what differs: selections, scrolling and focus stay. */
+/** Patches `old` to match `fresh`. Only differences are applied, which preserves selection, scrolling and focus. */
 function become(old, fresh) {
   if (old.nodeName !== fresh.nodeName) return old.replaceWith(fresh);
   if (old.nodeType === Node.TEXT_NODE) {
@@ -29,7 +29,7 @@ function become(old, fresh) {
   were.slice(are.length).forEach((node) => node.remove());
 }
 
-/** Puts these into the element with this id, instead of what is there. */
+/** Replaces the children of the element with this ID. */
 function show(id, ...children) {
   const place = $(id);
   become(place, make(place.cloneNode(false), {}, children));
@@ -66,7 +66,7 @@ function span(seconds) {
 const ago = (age_ms) => span(age_ms / 1000);
 const sum = (values) => values.reduce((sum, value) => sum + value, 0);
 
-/** Where data came from, the cheapest first. */
+/** The tiers that serve data, cheapest first. */
 const TIERS = [
   ["ram", "RAM"],
   ["nvme", "NVMe"],
@@ -76,5 +76,5 @@ const TIERS = [
 ];
 const total = (served) => sum(TIERS.map(([tier]) => served[tier]));
 const together = (all) => Object.fromEntries(TIERS.map(([tier]) => [tier, sum(all.map((served) => served[tier]))]));
-/** The share that no file server was asked for, of what needed a cache. */
+/** The fraction of the cached exports' bytes that needed no read from a source. */
 const hitRatio = (served) => (total(served) === served.local ? null : 1 - served.source / (total(served) - served.local));

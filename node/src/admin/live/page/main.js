@@ -1,19 +1,19 @@
-/* Asks once a second, and draws what comes. */
+/* Polls the node once per second and draws the response. */
 
 const EVERY_MS = 1000;
 let [whole, told, isPaused, pointed, related] = [null, 0, false, null, null];
 
 async function look() {
   const reply = await fetch("v1/live", { cache: "no-store", signal: AbortSignal.timeout(5000) });
-  if (!reply.ok) throw new Error(`the node answered ${reply.status}`);
+  if (!reply.ok) throw new Error(`the node returned HTTP ${reply.status}`);
   return reply.json();
 }
 
-/** The figures stay where they are, and it is said how old they are. */
+/** After a failed poll, the previous data stays visible with its age. */
 function lost() {
   const health = $("health");
   health.className = "bad";
-  show("health", whole ? `no answer; these are the figures of ${span((Date.now() - told) / 1000)} ago` : "the node does not answer");
+  show("health", whole ? `no response; showing data from ${span((Date.now() - told) / 1000)} ago` : "the node does not respond");
   $("main").classList.add("stale");
 }
 
@@ -47,7 +47,7 @@ function pointAt(step) {
   if (whole) reading(whole, pointed);
 }
 
-/** The chart tells of single moments, by pointer and by arrow keys. */
+/** Lets the pointer and the arrow keys select a time in the chart. */
 function pointing() {
   const box = $("chart");
   const steps = () => whole?.history.served.ram.length ?? 1;
@@ -65,7 +65,7 @@ function pointing() {
   });
 }
 
-/** A node's row shows which part of the ring is its own. */
+/** Highlights a node's part of the ring while the pointer is over its row. */
 function relate(node) {
   related = node;
   for (const part of $("map").querySelectorAll("[data-node]")) {
@@ -76,7 +76,7 @@ function relate(node) {
 $("pause").addEventListener("click", () => {
   isPaused = !isPaused;
   $("pause").setAttribute("aria-pressed", isPaused);
-  $("pause").textContent = isPaused ? "Go on" : "Pause";
+  $("pause").textContent = isPaused ? "Resume" : "Pause";
 });
 addEventListener("resize", () => whole && reading(whole, pointed));
 $("nodes").addEventListener("pointerover", (event) => relate(event.target.closest("[data-node]")?.dataset.node ?? null));

@@ -1,6 +1,6 @@
-/* The panels, each a function of the answer to /v1/live. */
+/* The panels, each a function of the response of /v1/live. */
 
-/** Fills a table. `heads`: a name and a class for each column; `rows`: attributes and cells; `none`: what stands there if there is no row. */
+/** Fills a table. `heads`: a name and a class per column; `rows`: attributes and cells; `none`: text if empty. */
 function table(id, heads, rows, none) {
   const head = el("thead", {}, el("tr", {}, heads.map(([name, kind]) => el("th", { class: kind, scope: "col" }, name))));
   const cell = (content, place) => {
@@ -17,14 +17,14 @@ const unit = ([figure, unit], more = "") => [figure, el("small", {}, unit + more
 function heading({ me, cluster, nodes, troubles }) {
   const name = cluster?.name ?? "Forebay";
   const serving = nodes.filter((node) => node.state === "serving").length;
-  const leader = cluster?.leader ? `node ${cluster.leader} leads` : "nobody leads";
+  const leader = cluster?.leader ? `leader: node ${cluster.leader}` : "no leader";
   show("name", name);
-  show("cluster", cluster ? `${serving} nodes serve · ${leader} · told by node ${me}` : "one node, on its own");
+  show("cluster", cluster ? `${serving} nodes serving · ${leader} · reported by node ${me}` : "standalone node");
   const bad = troubles.filter((trouble) => trouble.severity !== "info");
   const worst = bad[0]?.severity;
   const health = $("health");
   health.className = worst === "critical" ? "bad" : worst ? "warn" : "good";
-  show("health", bad.length === 0 ? "all is well" : bad.length === 1 ? "1 thing is wrong" : `${bad.length} things are wrong`);
+  show("health", bad.length === 0 ? "healthy" : bad.length === 1 ? "1 problem" : `${bad.length} problems`);
   document.title = `${bad.length ? `(${bad.length}) ` : ""}${name} · Forebay`;
   show("troubles", bad.map((trouble) => el("li", { class: trouble.severity === "critical" ? "bad" : "warn" }, trouble.why)));
 }
@@ -32,34 +32,34 @@ function heading({ me, cluster, nodes, troubles }) {
 function figures({ cluster, nodes, exports }) {
   const now = nodes.flatMap((node) => node.now ?? []);
   const all = (of) => sum(now.map(of));
-  // What became of delegations; older nodes do not tell.
+  // Delegation totals, which earlier releases do not report.
   const since = (what) => all((node) => node.delegations?.[what] ?? 0);
   const hits = hitRatio(together(exports.map((each) => each.served)));
   const told = [
     ["read by clients", unit(bytes(all((node) => node.read)), "/s")],
-    all((node) => node.straight) > 0 && ["of it from owners", unit(bytes(all((node) => node.straight)), "/s")],
-    ["without the source", hits === null ? "–" : unit(percent(hits).split(" "))],
+    all((node) => node.straight) > 0 && ["read through pNFS", unit(bytes(all((node) => node.straight)), "/s")],
+    ["served from cache", hits === null ? "–" : unit(percent(hits).split(" "))],
     ["written", unit(bytes(all((node) => node.written)), "/s")],
     ["operations", unit(count(all((node) => node.operations)), "/s")],
     ["clients", unit(count(all((node) => node.clients)))],
     ["connections", unit(count(all((node) => node.connections)))],
-    since("given") > 0 && ["files that clients keep", unit(count(all((node) => node.delegated)), ` of ${number(since("given"))}`)],
-    since("recalled") > 0 && ["files asked back", unit(count(since("recalled")))],
-    since("revoked") > 0 && ["files taken away", unit(count(since("revoked")))],
-    since("spared") > 0 && ["calls spared", unit(count(since("spared")))],
+    since("given") > 0 && ["delegations held", unit(count(all((node) => node.delegated)), ` of ${number(since("given"))}`)],
+    since("recalled") > 0 && ["delegations recalled", unit(count(since("recalled")))],
+    since("revoked") > 0 && ["delegations revoked", unit(count(since("revoked")))],
+    since("spared") > 0 && ["calls saved", unit(count(since("spared")))],
     cluster && ["calls relayed", unit(count(all((node) => node.relayed)), "/s")],
   ].filter((each) => each);
   show("figures", told.map(([name, figure]) => el("div", {}, el("dt", {}, name), el("dd", {}, figure))));
 }
 
-/** What was read: over time, and beside it by tier, now or at the moment that is pointed at. */
+/** Reads over time, and by tier for the present or the selected time. */
 function reading({ cluster, served: now, history }, pointed) {
   const width = Math.max(240, $("chart").clientWidth);
   const at = pointed === null ? null : Math.min(pointed, history.served.ram.length - 1);
   show("chart", chart(history, width, at));
   const served = at === null ? now : Object.fromEntries(TIERS.map(([tier]) => [tier, history.served[tier][at]]));
   const when = at === null ? "now" : `${ago(history.age_ms + (history.served.ram.length - 1 - at) * history.step_ms)} ago`;
-  // A cluster has no local directories, and a node on its own no others.
+  // A cluster has no local directories, and a standalone node has no peers.
   const has = (tier) => served[tier] > 0 || history.served[tier].some((value) => value > 0);
   const rows = TIERS.filter(([tier]) => (cluster ? tier !== "local" : has(tier)));
   show(
@@ -79,11 +79,11 @@ function reading({ cluster, served: now, history }, pointed) {
 
 function map({ cluster, nodes }) {
   if (!cluster) return;
-  show("ring-note", `number ${cluster.ring} · ● leads ○ votes`);
+  show("ring-note", `epoch ${cluster.ring} · ● leader ○ voter`);
   show("map", ring(nodes, cluster.leader));
 }
 
-/** A node's memory or disk for data: how full it is, and how much it found of what was asked for. */
+/** A node's RAM cache or NVMe store: its usage and its hit ratio. */
 function store({ used, capacity, hits }, asked) {
   if (capacity === 0) return el("span", { class: "dim" }, "none");
   return [size(used), el("small", {}, `of ${size(capacity)}`), asked > 0 && el("small", {}, `· ${percent(hits / asked)} hits`), bar([["used", used]], capacity)];
@@ -99,7 +99,7 @@ function nodeTable({ cluster, nodes }) {
     const silent = node.silence !== null;
     const first = [`${node.node}`, silent ? "silent" : node.now?.state ?? node.state, cluster ? role : "–", percent(node.share), node.zone || "–"];
     if (!node.now) {
-      const why = silent ? `does not answer: ${node.silence}` : node.state === "lost" ? "others own its files" : "is not there yet";
+      const why = silent ? `does not respond: ${node.silence}` : node.state === "lost" ? "other nodes own its files" : "no report yet";
       return [{ "data-node": node.node, class: silent && "silent" }, [...first, el("td", { class: "why wide", colspan: heads.length - 5 }, why)]];
     }
     const { ram, nvme, misses } = node.now;
@@ -120,7 +120,7 @@ function nodeTable({ cluster, nodes }) {
       ],
     ];
   };
-  // Whoever is missed is not to be looked for among a hundred others.
+  // List unresponsive nodes first, so that they stand out in a large cluster.
   const place = (node) => (node.silence !== null ? 0 : node.state === "lost" ? 2 : 1);
   table("node-rows", heads, [...nodes].sort((one, other) => place(one) - place(other)).map(row), "");
 }
@@ -131,20 +131,20 @@ function exportTable({ exports }) {
     [name, bar(TIERS.map(([tier]) => [tier, served[tier]]), total(served)), percent(hitRatio(served)), size(total(served))],
   ]);
   const heads = [["Export", ""], ["From", "share"], ["Hits", "n"], ["Read", "n"]];
-  table("export-rows", heads, rows, "Nothing is served yet: forebay export add /data=nfs://filer/data");
+  table("export-rows", heads, rows, "No exports. Add one with: forebay export add /data=nfs://filer/data");
 }
 
 function sourceTable({ sources }) {
   const row = ({ export: name, url, silent_to, budget }) => {
     const { used, baseline, balance, slope, hours_to_empty } = budget;
-    const state = silent_to.length ? [el("span", { class: "bad" }, "■ silent"), el("small", { class: "below" }, `to node ${silent_to.join(", ")}`)] : "up";
+    const state = silent_to.length ? [el("span", { class: "bad" }, "■ unreachable"), el("small", { class: "below" }, `from node ${silent_to.join(", ")}`)] : "up";
     const limit = baseline === null ? el("small", {}, "no limit") : [el("small", {}, `of ${rate(baseline)}`), bar([[used > baseline ? "over" : "used", used]], baseline)];
     const left = balance === null ? "–" : [size(balance), el("small", { class: "below" }, `${slope < 0 ? "▼" : "▲"} ${size(Math.abs(slope))}/s`)];
     const empty = hours_to_empty === null ? "–" : el("span", { class: hours_to_empty < 24 && "warn" }, `${hours_to_empty.toFixed(1)} h`);
     return [{}, [[name, el("small", { class: "below", title: url }, url)], state, [rate(used), limit], left, empty]];
   };
   const heads = [["Export", ""], ["State", ""], ["Metered use", "share"], ["Balance", "n"], ["Empty in", "n"]];
-  table("source-rows", heads, sources.map(row), "No file server is asked: what is served is in directories of this machine.");
+  table("source-rows", heads, sources.map(row), "No export has an NFS source.");
 }
 
 function waitTable({ waits = {} }) {
@@ -174,8 +174,8 @@ function slowTable({ slowest }) {
       ago(slow.age_ms),
     ],
   ];
-  const heads = [["Took", "n tight"], ["Operation", ""], ["Status", ""], ["Client", ""], ["Export", "spare"], ["Node", "n spare"], ["Ago", "n"]];
-  table("slow-rows", heads, slowest.map(row), "No operation in the last ten minutes.");
+  const heads = [["Duration", "n tight"], ["Operation", ""], ["Status", ""], ["Client", ""], ["Export", "spare"], ["Node", "n spare"], ["Ago", "n"]];
+  table("slow-rows", heads, slowest.map(row), "No operations in the last ten minutes.");
 }
 
 function eventTable({ events }) {
@@ -187,7 +187,7 @@ function eventTable({ events }) {
       [el("span", { class: mark[event.severity][0] }, `${mark[event.severity][1]} `), event.text, event.nodes.length > 0 && el("small", {}, `node ${event.nodes.join(", ")}`)],
     ],
   ];
-  table("event-rows", [["Ago", "n tight"], ["What", "wide"]], events.map(row), "Nothing has happened since the nodes were started.");
+  table("event-rows", [["Ago", "n tight"], ["Event", "wide"]], events.map(row), "No events since the nodes started.");
 }
 
 function draw(whole, pointed) {
