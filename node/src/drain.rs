@@ -24,13 +24,13 @@ pub const REST: Duration = Duration::from_secs(5);
 pub async fn hand_over(server: &Arc<Server>, health: &Health, fleet: Option<&Fleet>, until: Instant) {
     server.begin_to_leave();
     if !has_successor(server) {
-        return tracing::info!("no other node serves: clients wait until this one is back");
+        return tracing::info!("no other node is serving; clients must wait until this node returns");
     }
     let clients = server.clients.lock().counts().0;
-    tracing::info!(clients, "clients go on at other nodes");
+    tracing::info!(clients, "moving clients to other nodes");
     if timeout_at(until, release_all(server)).await.is_err() {
         let clients = server.clients.lock().counts().0;
-        tracing::warn!(clients, "time is up: these clients are taken over once this node is gone");
+        tracing::warn!(clients, "drain timed out; the remaining clients fail over after this node stops");
     }
     // Wait for the load balancer. Connections that arrive in the meantime are relayed.
     let heard = async {
@@ -40,7 +40,7 @@ pub async fn hand_over(server: &Arc<Server>, health: &Health, fleet: Option<&Fle
         }
     };
     if timeout_at(until, heard).await.is_err() {
-        tracing::warn!("the balancer has not noticed that this node goes");
+        tracing::warn!("timed out waiting for the load balancer to remove this node");
     }
     // Clients that got a client ID just before the drain began may have created a session since.
     let _ = timeout_at(until, release_all(server)).await;

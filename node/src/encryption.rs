@@ -43,8 +43,8 @@ pub fn begin(server: &Server, config: &TlsConfig) -> Result<Arc<Encryption>> {
     };
     if let (Some(_), Ok(life)) = (&tls, Life::read(config)) {
         life.publish();
-        let by = if kernel_tls::is_there() { "the kernel" } else { "this process, since the kernel has no TLS" };
-        tracing::info!(by, "connections of clients that want it are encrypted");
+        let by = if kernel_tls::is_there() { "the kernel" } else { "this process (kernel TLS is unavailable)" };
+        tracing::info!(by, "TLS enabled for clients");
     }
     let encryption = Arc::new(Encryption::new(tls, config.is_required, wrong_names));
     server.offer_encryption(encryption.clone());
@@ -69,7 +69,7 @@ pub fn of_sources(authorities: Option<&Path>) -> Result<Arc<ClientConfig>> {
 
 fn roots_of(path: &Path, roots: &mut RootCertStore) -> Result<()> {
     for authority in certificates(path)? {
-        roots.add(authority).with_context(|| format!("{}: not an authority", path.display()))?;
+        roots.add(authority).with_context(|| format!("{}: invalid CA certificate", path.display()))?;
     }
     Ok(())
 }
@@ -96,12 +96,12 @@ pub async fn follow(encryption: Arc<Encryption>, config: TlsConfig, every: Durat
             Ok(config) => {
                 seen = now;
                 encryption.renew(config);
-                tracing::info!("new certificates for clients' connections");
+                tracing::info!("TLS certificates reloaded");
             }
             // Log once, but keep retrying, because a fix of the permissions changes neither `mtime` nor size.
             Err(error) if now != refused => {
                 refused = now;
-                tracing::warn!("certificates stay as they were: {error:#}");
+                tracing::warn!("cannot reload TLS certificates; keeping the current configuration: {error:#}");
             }
             Err(_) => {}
         }
@@ -127,7 +127,7 @@ pub fn read(config: &TlsConfig) -> Result<Arc<ServerConfig>> {
 /// Like `load`, but rejects an expired certificate, so that it cannot replace a valid one.
 fn renewed(config: &TlsConfig, wrong_names: &Arc<WrongNames>) -> Result<Arc<ServerConfig>> {
     let (path, life) = (config.certificate.display(), Life::read(config)?);
-    ensure!(UnixTime::now() <= life.ends, "{path}: the certificate has expired on {}", life.last_day());
+    ensure!(UnixTime::now() <= life.ends, "{path}: the certificate expired on {}", life.last_day());
     let server = load(config, wrong_names)?;
     life.publish();
     Ok(server)
@@ -190,10 +190,10 @@ fn is_called(certificate: &CertificateDer<'_>, name: &str) -> bool {
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
     let text = text::with_usual_lines(text::read(path).map_err(anyhow::Error::msg)?);
     let certificates = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
-    let certificates = certificates.with_context(|| format!("{}: not PEM", path.display()))?;
+    let certificates = certificates.with_context(|| format!("{}: invalid PEM", path.display()))?;
     ensure!(
         !certificates.is_empty(),
-        "{}: there is no certificate in it: expected PEM, which begins with -----BEGIN CERTIFICATE-----",
+        "{}: no certificate found; expected PEM, which begins with -----BEGIN CERTIFICATE-----",
         path.display()
     );
     Ok(certificates)
@@ -209,7 +209,7 @@ pub struct Life {
 impl Life {
     fn read(config: &TlsConfig) -> Result<Self> {
         let path = &config.certificate;
-        Self::of(&certificates(path)?[0]).with_context(|| format!("{}: not a server's certificate", path.display()))
+        Self::of(&certificates(path)?[0]).with_context(|| format!("{}: not a valid server certificate", path.display()))
     }
 
     /// Extracts the validity period from the errors of verifying the certificate in the far future and the far past.
@@ -236,7 +236,7 @@ impl Life {
 
     pub fn last_day(&self) -> String {
         let ends = time::OffsetDateTime::from_unix_timestamp(self.ends.as_secs().cast_signed());
-        ends.map_or_else(|_| "a day far away".into(), |ends| ends.date().to_string())
+        ends.map_or_else(|_| "a date in the far future".into(), |ends| ends.date().to_string())
     }
 }
 

@@ -157,7 +157,7 @@ impl Exports {
             let in_force = match above {
                 // The metadata store now rejects nested exports, but an earlier release may have accepted one.
                 Some(above) => {
-                    let failed = Failed { why: format!("it is inside {above}"), at: Instant::now() };
+                    let failed = Failed { why: format!("it is nested in export {above}"), at: Instant::now() };
                     InForce { record, outcome: Err(failed) }
                 }
                 None => self.put_in_force(&name, record, known),
@@ -182,11 +182,11 @@ impl Exports {
                     if !now.contains_key(name) {
                         self.network.remove(name);
                     }
-                    tracing::info!(%name, opens, "an export is not served any more");
+                    tracing::info!(%name, opens, "export removed");
                 }
             }
             Ok(_) => {}
-            Err(error) => tracing::error!(%error, "what is served stays as it was: this is a bug"),
+            Err(error) => tracing::error!(%error, "cannot update the namespace; exports are unchanged (this is a bug)"),
         }
         *self.in_force.lock() = now;
     }
@@ -211,7 +211,7 @@ impl Exports {
         if let Err(failed) = &outcome {
             let is_known = known.is_some_and(|known| known.outcome.as_ref().is_err_and(|old| old.why == failed.why));
             if !is_known {
-                tracing::error!(%name, why = failed.why, "an export cannot be served here; it is tried again");
+                tracing::error!(%name, why = failed.why, "cannot serve export on this node; retrying");
             }
         }
         InForce { record, outcome }
@@ -223,11 +223,11 @@ impl Exports {
         match ExportConfig::of_record(name, record) {
             Ok(config) => {
                 self.network.reshape(&config);
-                tracing::info!(%name, options = record.options.join(","), "an export's options are changed");
+                tracing::info!(%name, options = record.options.join(","), "export options changed");
                 Ok(Arc::new(export.with_options(config.options)))
             }
             Err(error) => {
-                tracing::error!(%name, %error, "an export keeps its options");
+                tracing::error!(%name, %error, "cannot parse the export's new options; keeping the previous ones");
                 Ok(export.clone())
             }
         }
@@ -243,7 +243,7 @@ impl Exports {
         }
         let opened = open(&config, &self.network).map_err(|error| failed(format!("{error:#}")))?;
         let access = if opened.options.read_only { "ro" } else { "rw" };
-        tracing::info!(%name, source = record.source, access, "export");
+        tracing::info!(%name, source = record.source, access, "serving export");
         Ok(Arc::new(opened))
     }
 
@@ -334,10 +334,11 @@ pub fn open(config: &ExportConfig, network: &Network) -> anyhow::Result<Export> 
     let source = match &config.source {
         SourceConfig::Local(path) => {
             let source = LocalSource::open(path, LocalOptions::default());
-            Source::Local(Arc::new(source.with_context(|| format!("export {} cannot be served", config.name))?))
+            Source::Local(Arc::new(source.with_context(|| format!("cannot serve export {}", config.name))?))
         }
         SourceConfig::Nfs4(_) | SourceConfig::Nfs3(_) => {
-            let source = network.add(config).context("there is no cache for sources on the network")?;
+            let source =
+                network.add(config).context("no cache or TLS configuration is available for the NFS source")?;
             Source::Cached(source.cached.clone())
         }
     };

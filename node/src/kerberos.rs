@@ -11,17 +11,21 @@ use forebay_server::{kerberos::Kerberos, server::Server};
 /// The keytab is unusable, or the GSS library is missing. The message gives the remedy.
 pub fn begin(server: &Server, keytab: &Path) -> Result<Arc<Kerberos>> {
     let file = keytab.display();
-    let bytes = fs::read(keytab).with_context(|| format!("the keytab {file} cannot be read"))?;
-    let Some(names) = principals(&bytes) else { bail!("{file} is no keytab: ktutil or kadmin's ktadd write one") };
+    let bytes = fs::read(keytab).with_context(|| format!("cannot read the keytab {file}"))?;
+    let Some(names) = principals(&bytes) else {
+        bail!("{file} is not a keytab; create one with ktutil or kadmin's ktadd")
+    };
     if !names.iter().any(|name| name.starts_with("nfs/")) {
-        let has = if names.is_empty() { "is empty".into() } else { format!("has only keys of {}", names.join(", ")) };
-        let wanted = "clients want one of nfs/NAME, by the name that they mount: kadmin -q 'ktadd -k FILE nfs/NAME'";
+        let has = if names.is_empty() { "is empty".into() } else { format!("has keys only for {}", names.join(", ")) };
+        let wanted = "it needs a key for nfs/NAME, where NAME is the host name that clients mount: kadmin -q 'ktadd \
+            -k FILE nfs/NAME'";
         bail!("the keytab {file} {has}; {wanted}");
     }
-    let kerberos = Kerberos::new(keytab, server.home().epoch).map_err(|error| anyhow!("the keytab {file}: {error}"))?;
+    let kerberos =
+        Kerberos::new(keytab, server.home().epoch).map_err(|error| anyhow!("cannot use the keytab {file}: {error}"))?;
     let kerberos = Arc::new(kerberos);
     server.accept_kerberos(kerberos.clone());
-    tracing::info!(keys = names.join(", "), "clients may prove who they are by Kerberos");
+    tracing::info!(keys = names.join(", "), "Kerberos authentication enabled");
     Ok(kerberos)
 }
 

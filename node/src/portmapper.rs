@@ -38,12 +38,13 @@ pub async fn register_at(mapper: SocketAddr, port: u16, stop: CancellationToken)
     loop {
         for program in SERVED {
             match tell(mapper, program, port).await {
-                Some(Told::Registered) => tracing::info!(program = program.0, port, "known to the port mapper"),
+                Some(Told::Registered) => tracing::info!(program = program.0, port, "registered with the port mapper"),
                 Some(Told::Taken(other)) if !was_told => {
                     tracing::warn!(
                         program = program.0,
                         port = other,
-                        "the port mapper knows another server: clients without `port=` and `mountport=` go there"
+                        "another server is registered with the port mapper; clients must mount with `port=` and \
+                         `mountport=`"
                     );
                     was_told = true;
                 }

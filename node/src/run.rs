@@ -118,12 +118,12 @@ async fn enter(cluster: ClusterConfig, config: &Config, fleet: Option<&Fleet>) -
 /// Replaces the configured exports with the cluster's. If the cluster has none, proposes the configured ones first.
 async fn shared_exports(cluster: &Cluster, config: Config) -> anyhow::Result<Config> {
     let read = || cluster.plane.read_linearizable(|state| state.exports.iter().next().is_none());
-    if read().await.context("the plane does not tell what is served")? {
+    if read().await.context("cannot read the exports from the metadata store")? {
         for export in &config.exports {
             admin::upgrade::check_options(&cluster.plane, export).map_err(anyhow::Error::msg)?;
             let command = Command::PutExport { name: export.name.clone(), record: export.to_record() };
             if let Reply::Refused(why) = cluster.plane.propose(command).await? {
-                tracing::warn!(export = %export.name, why, "the cluster does not take this node's export");
+                tracing::warn!(export = %export.name, why, "the cluster rejected this node's configured export");
             }
         }
     }
@@ -131,10 +131,10 @@ async fn shared_exports(cluster: &Cluster, config: Config) -> anyhow::Result<Con
         .plane
         .read(|state| state.exports.iter().map(|(name, record)| (name.to_owned(), record.clone())).collect());
     if told.is_empty() {
-        tracing::warn!("the cluster serves nothing yet: forebay export add /data=nfs://filer/data");
+        tracing::warn!("the cluster has no exports; add one with: forebay export add /data=nfs://filer/data");
     }
     for own in config.exports.iter().filter(|own| !told.contains(&(own.name.clone(), own.to_record()))) {
-        tracing::warn!(export = %own.name, "this export is not the cluster's, which decides what all nodes serve");
+        tracing::warn!(export = %own.name, "ignoring configured export: it does not match the cluster's exports");
     }
     // Skip records that cannot be parsed. `Exports` logs them when it applies the table.
     let exports = told.iter().filter_map(|(name, record)| ExportConfig::of_record(name, record).ok()).collect();
@@ -163,7 +163,7 @@ async fn start_on(
         for config in &config.exports {
             own.push(exports::open(config, &network)?);
             let access = if config.options.read_only { "ro" } else { "rw" };
-            tracing::info!(name = %config.name, source = %config.url, access, "export");
+            tracing::info!(name = %config.name, source = %config.url, access, "serving export");
         }
     }
     let failover = config.cluster.as_ref().map_or(Failover::default(), |cluster| cluster.failover);
@@ -209,7 +209,7 @@ async fn start_on(
         let clients = clients.and_then(|clients| reached_by_clients(clients, cluster, config.listen));
         let devices = Devices::begin(cluster, clients);
         if let Some(address) = clients {
-            tracing::info!(%address, "clients may read straight from here");
+            tracing::info!(%address, "pNFS enabled: clients can read directly from this node");
             server.share_devices(devices);
         }
         if let Some(chunks) = network.chunks() {
@@ -223,8 +223,9 @@ async fn start_on(
     let me = cluster.as_ref().map_or(0, |cluster| cluster.me.0);
     let tracing = config.trace.as_ref().map(|trace| Exporting::begin(trace, &identity.cluster, me)).transpose()?;
     let nfs = listener::bind(config.listen).with_context(|| format!("cannot serve NFS on {}", config.listen))?;
-    let admin =
-        TcpListener::bind(config.admin).await.with_context(|| format!("cannot serve admin on {}", config.admin))?;
+    let admin = TcpListener::bind(config.admin)
+        .await
+        .with_context(|| format!("cannot serve the admin API on {}", config.admin))?;
     let (nfs_address, admin_address) = (nfs.local_addr()?, admin.local_addr()?);
 
     let (drain, stop, tasks) = (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
@@ -242,7 +243,7 @@ async fn start_on(
         backup: backup.clone(),
         fleet: fleet.clone(),
         tls: config.tls.clone().map(Arc::new),
-        access: Access::new(config.admin_token.as_ref()).ok().context("the system has no randomness")?,
+        access: Access::new(config.admin_token.as_ref()).ok().context("the system's random number generator failed")?,
     };
     admin::doctor::warn_of_certificates(&state);
     if let Some(fleet) = &fleet {
@@ -317,14 +318,14 @@ impl Node {
             cluster.leave(|| coherence.epoch()).await;
             if let Some(cache) = self.network.cache() {
                 match tokio::time::timeout_at(until, handoff::hand_off(cluster, coherence, cache)).await {
-                    Ok(chunks) => tracing::info!(chunks, "others have what this node had in memory"),
-                    Err(_) => tracing::info!("time is up: others fetch the rest of what this node had from the source"),
+                    Ok(chunks) => tracing::info!(chunks, "cache handoff complete"),
+                    Err(_) => tracing::info!("cache handoff timed out; peers will fetch the rest from the source"),
                 }
             }
         }
         self.drain.cancel();
         if let Err(error) = self.nfs_task.await {
-            tracing::error!(%error, "the listener failed");
+            tracing::error!(%error, "the NFS listener failed");
         }
         if let Some(cluster) = &self.cluster {
             cluster.say_goodbye().await;
@@ -333,7 +334,7 @@ impl Node {
         self.tasks.close();
         // A sweep that is stuck on a failed disk must not block shutdown.
         if tokio::time::timeout(TASKS_MAX, self.tasks.wait()).await.is_err() {
-            tracing::warn!("something still waits for a disk");
+            tracing::warn!("background tasks did not stop in time; a disk may be unresponsive");
         }
         if let Some(cluster) = &self.cluster {
             cluster.close().await;
@@ -354,8 +355,8 @@ impl Node {
     /// Completes if the listener or the metadata store stops unexpectedly, and returns the reason.
     pub async fn failed(&mut self) -> String {
         tokio::select! {
-            _ = &mut self.nfs_task => "the listener ended".into(),
-            why = self.server.plane.stopped() => format!("the plane has stopped: {why}"),
+            _ = &mut self.nfs_task => "the NFS listener stopped unexpectedly".into(),
+            why = self.server.plane.stopped() => format!("the metadata store stopped: {why}"),
         }
     }
 }
@@ -368,7 +369,7 @@ fn reached_by_clients(clients: ClientAddress, cluster: &Cluster, listen: SocketA
             let told = cluster.plane.read(|state| state.nodes.node(cluster.me)?.description.nfs.parse().ok());
             if told.is_none() {
                 tracing::warn!(
-                    "this node has advertised a name and no address, so clients are not told to read from it: say --client-address ADDRESS"
+                    "pNFS disabled: this node advertises a host name, not an IP address; use --client-address ADDRESS"
                 );
             }
             told
@@ -380,7 +381,8 @@ fn reached_by_clients(clients: ClientAddress, cluster: &Cluster, listen: SocketA
 fn keeper(config: &Config, plane: &MetadataStore, name: Option<String>) -> Option<Arc<Keeper>> {
     let is_cluster = name.is_some();
     let Some(key) = config.backup.key.clone() else {
-        let why = "there is no recovery key, so the plane is not copied anywhere: if all nodes and their disks are lost, clients lose their handles";
+        let why = "backups disabled: no recovery key; if all nodes and their disks are lost, clients' filehandles \
+            become stale";
         if is_cluster {
             tracing::warn!("{why}");
         } else {
@@ -457,7 +459,7 @@ async fn tick(server: Arc<Server>, metrics: metrics_exporter_prometheus::Prometh
             let server = server.clone();
             // Closing files may block on the disk.
             if tokio::task::spawn_blocking(move || server.sweep()).await.is_err() {
-                tracing::error!("the timer's work failed: this is a bug");
+                tracing::error!("the periodic sweep of file descriptors failed (this is a bug)");
             }
         }
         metrics.run_upkeep();

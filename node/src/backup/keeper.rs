@@ -57,7 +57,7 @@ impl Copier {
     /// The header for a backup made at `made_ms`.
     fn head(&self, made_ms: u64) -> Result<Head, String> {
         let cluster = self.plane.read(|state| state.identity.as_ref().map(|identity| identity.cluster.clone()));
-        let cluster = cluster.ok_or("the plane has no identity yet")?;
+        let cluster = cluster.ok_or("the metadata store has no cluster identity yet")?;
         Ok(Head { cluster, name: self.name.clone(), made_ms })
     }
 
@@ -214,7 +214,7 @@ impl Keeper {
         match written {
             Ok(bytes) => {
                 if standing.made_ms.is_none() || standing.error.is_some() {
-                    tracing::info!(to, bytes, ms = took.as_millis(), "the plane is copied there from now on");
+                    tracing::info!(to, bytes, ms = took.as_millis(), "metadata backup written");
                 }
                 (target.mark, *copied) = (Some(mark), Some(mark));
                 *standing = Standing { to: to.clone(), made_ms: Some(made_ms), bytes, ..Standing::default() };
@@ -227,7 +227,7 @@ impl Keeper {
                     tracing::error!(
                         to,
                         why,
-                        "THE PLANE IS NOT COPIED: if all nodes are lost, clients lose their handles"
+                        "metadata backup failed; if all nodes are lost, clients' filehandles may become stale"
                     );
                 }
                 standing.error = Some(why);

@@ -37,7 +37,8 @@ pub enum NoKey {
     File(String, String),
     /// The key is too short.
     #[error(
-        "the recovery key has {0} bytes; it must have at least {RECOVERY_MIN} that nobody can guess (try: head -c 32 /dev/urandom | base64)"
+        "the recovery key has {0} bytes; it must have at least {RECOVERY_MIN} (generate one with: head -c 32 \
+         /dev/urandom | base64)"
     )]
     Short(usize),
 }
@@ -62,7 +63,7 @@ impl RecoveryKey {
                 let text = std::fs::read_to_string(path);
                 let text = text.map_err(|error| {
                     let why = match error.kind() {
-                        std::io::ErrorKind::InvalidData => "is not UTF-8: save it so".to_owned(),
+                        std::io::ErrorKind::InvalidData => "is not UTF-8: save it as UTF-8".to_owned(),
                         _ => error.to_string(),
                     };
                     NoKey::File(path.display().to_string(), why)

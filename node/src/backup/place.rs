@@ -149,7 +149,7 @@ fn write_local(directory: &Path, head: &Head, mut pieces: Pieces) -> Result<u64,
     };
     for old in outdated(names.filter(is_ours).collect()) {
         if let Err(error) = fs::remove_file(directory.join(&old)) {
-            tracing::warn!(old, %error, "an old copy of the plane cannot be removed");
+            tracing::warn!(old, %error, "cannot remove an old backup");
         }
     }
     written
@@ -164,10 +164,11 @@ struct Remote<'a> {
 fn told(what: &str) -> impl Fn(SourceError) -> String + '_ {
     move |error| match error {
         SourceError::Errno(libc::EACCES | libc::EPERM) => format!(
-            "{what}: the source refuses root (does it squash root for this node? If it is a Forebay node itself, say backup=visible there). Allow it, give --backup-to DIR, or say backup=off for the export"
+            "{what}: the source denies access to root. Stop squashing root for this node (if the source is a Forebay \
+             node, also set backup=visible there), use --backup-to DIR, or set backup=off on the export"
         ),
         SourceError::Errno(libc::EROFS) => {
-            format!("{what}: the source is read only; say ro or backup=off for the export")
+            format!("{what}: the source is read-only; set ro or backup=off on the export")
         }
         SourceError::Errno(errno) => format!("{what}: {}", io::Error::from_raw_os_error(errno)),
         other => format!("{what}: {other}"),
@@ -181,16 +182,16 @@ impl<'a> Remote<'a> {
 
     async fn directory(&self) -> Result<Arc<CachedFile>, String> {
         let (source, user) = (self.source, &self.user);
-        let root = source.root(user).await.map_err(told("the export's root"))?;
+        let root = source.root(user).await.map_err(told("cannot access the export's root"))?;
         match source.lookup(user, &root, HIDDEN_DIRECTORY).await {
             Ok(found) if found.kind() == FileKind::Directory => return Ok(found),
-            Ok(_) => return Err(".forebay is there, and no directory".into()),
+            Ok(_) => return Err(".forebay exists and is not a directory".into()),
             Err(SourceError::Errno(libc::ENOENT)) => {}
-            Err(error) => return Err(told(".forebay")(error)),
+            Err(error) => return Err(told("cannot look up .forebay")(error)),
         }
         let set = SetAttributes { mode: Some(0o700), ..SetAttributes::default() };
         let made = source.make(user, &root, HIDDEN_DIRECTORY, &NewObject::Directory, &set).await;
-        made.map(|(directory, _)| directory).map_err(told(".forebay cannot be made"))
+        made.map(|(directory, _)| directory).map_err(told("cannot create .forebay"))
     }
 
     async fn write(&self, head: &Head, pieces: Pieces) -> Result<u64, String> {
@@ -200,7 +201,7 @@ impl<'a> Remote<'a> {
             Ok(bytes) => {
                 let (from, to) = ((&directory, unfinished.as_bytes()), name(head));
                 let renamed = self.source.rename(&self.user, from, (&directory, to.as_bytes()), None).await;
-                renamed.map(|_| bytes).map_err(told("the copy cannot be given its name"))
+                renamed.map(|_| bytes).map_err(told("cannot rename the backup file"))
             }
             Err(error) => Err(error),
         };
@@ -219,7 +220,7 @@ impl<'a> Remote<'a> {
         }
         for old in outdated(ours) {
             if let Err(error) = self.source.remove(&self.user, &directory, old.as_bytes(), false).await {
-                tracing::warn!(old, %error, "an old copy of the plane cannot be removed");
+                tracing::warn!(old, %error, "cannot remove an old backup");
             }
         }
         written
@@ -228,7 +229,7 @@ impl<'a> Remote<'a> {
     async fn fill(&self, directory: &Arc<CachedFile>, name: &str, mut pieces: Pieces) -> Result<u64, String> {
         let set = SetAttributes { mode: Some(0o600), ..SetAttributes::default() };
         let made = self.source.create(&self.user, directory, name.as_bytes(), true, &set).await;
-        let (file, ..) = made.map_err(told("the copy cannot be made"))?;
+        let (file, ..) = made.map_err(told("cannot create the backup file"))?;
         let mut offset = 0;
         while let Some(piece) = pieces.recv().await {
             let mut rest = Bytes::from(piece?);
@@ -236,9 +237,9 @@ impl<'a> Remote<'a> {
                 let part = rest.slice(..rest.len().min(IO_MAX as usize));
                 // Use stable writes, so that data lost between WRITE and COMMIT never has to be resent.
                 let done = self.source.write(&self.user, &file, offset, part, true).await;
-                let done = done.map_err(told("the copy cannot be written"))?;
+                let done = done.map_err(told("cannot write the backup file"))?;
                 if done.count == 0 || !done.stable {
-                    return Err("the source took nothing, or did not put it on stable storage".into());
+                    return Err("the source wrote no data, or did not commit it to stable storage".into());
                 }
                 offset += done.count;
                 rest = rest.slice((done.count as usize).min(rest.len())..);
@@ -265,7 +266,7 @@ impl<'a> Remote<'a> {
             };
             let limits = ListLimits { entries: NAMES_MAX, bytes: 64 << 10 };
             let read = self.source.read_directory(&self.user, directory, from, limits, false, &mut sink);
-            let ended = read.await.map_err(told(".forebay cannot be listed"))?;
+            let ended = read.await.map_err(told("cannot list .forebay"))?;
             if ended || cookie == from || names.len() >= NAMES_MAX {
                 return Ok(names);
             }

@@ -34,16 +34,14 @@ const RESTORING: &str = "restoring";
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// The data directory already belongs to a node.
-    #[error(
-        "{0} belongs to a node already (it has {1}): a copy is restored into a data directory that was never used, or was emptied"
-    )]
+    #[error("{0} already belongs to a node (it contains `{1}`); restore into a new or empty data directory")]
     Used(PathBuf, &'static str),
     #[error(transparent)]
     Copy(#[from] SealError),
     #[error(transparent)]
     Revive(#[from] ReviveError),
     /// The backup's cluster ID is invalid.
-    #[error("the copy's cluster id {0:?} is no UUID")]
+    #[error("the backup's cluster ID {0:?} is not a UUID")]
     Cluster(String),
     /// Keys or certificates cannot be created.
     #[error(transparent)]

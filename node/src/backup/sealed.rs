@@ -50,23 +50,23 @@ pub struct Head {
 #[derive(Debug, thiserror::Error)]
 pub enum SealError {
     /// The file is not a backup.
-    #[error("this is no copy of a Forebay cluster")]
+    #[error("not a Forebay backup")]
     NoCopy,
     /// The format version is not supported.
-    #[error("a copy of version {0}; this program reads {VERSION}")]
+    #[error("unsupported backup format version {0}; this release reads version {VERSION}")]
     Version(u16),
-    #[error("the copy's head is damaged")]
+    #[error("the backup's header is damaged")]
     Head,
-    #[error("the recovery key is not the one that this copy was sealed with")]
+    #[error("wrong recovery key for this backup")]
     Key,
-    #[error("chunk {0} of the copy is damaged")]
+    #[error("chunk {0} of the backup is damaged")]
     Chunk(u64),
-    #[error("the copy ends too early, or goes on after its end")]
+    #[error("the backup is truncated or has trailing data")]
     End,
-    #[error("the copy cannot be read: {0}")]
+    #[error("cannot read the backup: {0}")]
     Io(#[from] io::Error),
     /// The random number generator or the encryption failed.
-    #[error("the copy cannot be sealed")]
+    #[error("cannot encrypt the backup")]
     Seal,
 }
 

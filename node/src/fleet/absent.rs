@@ -17,7 +17,7 @@ impl Fleet {
     /// `--imds` is given.
     pub async fn begin(config: Option<&mut ClusterConfig>) -> anyhow::Result<Option<Self>> {
         let is_asked_for = config.is_some_and(|config| config.imds.is_some());
-        anyhow::ensure!(!is_asked_for, "imds is given, and this forebay was built without the feature aws");
+        anyhow::ensure!(!is_asked_for, "--imds is not supported: this forebay was built without the `aws` feature");
         Ok(None)
     }
 

@@ -347,7 +347,7 @@ impl Network {
             self.leaving.wait().await;
         };
         if tokio::time::timeout(CLOSE_MAX, leaving).await.is_err() {
-            tracing::warn!("a source did not answer the good-bye; what it keeps for us ends with our lease");
+            tracing::warn!("timed out closing the sources; this node's state there expires with its lease");
         }
         if let Some(cache) = &self.cache {
             cache.close().await;
@@ -391,7 +391,7 @@ async fn open_cache(exports: &[&ExportConfig], config: &CacheConfig) -> Result<A
         }
         match Cache::open(options.clone()) {
             Err(error @ (OpenError::Missing { .. } | OpenError::NoSpace { .. } | OpenError::Io { .. })) => {
-                tracing::error!(%error, "data is cached in memory only until the next start");
+                tracing::error!(%error, "cannot open the NVMe store; caching in RAM only until restart");
                 metrics::gauge!("forebay_cache_store_degraded").set(1.0);
                 Cache::open(CacheOptions { store: None, ..options })
             }

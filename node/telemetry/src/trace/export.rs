@@ -61,7 +61,7 @@ impl Exporting {
     /// The collector's URL is invalid, or the exporter has already been started.
     pub fn begin(config: &TraceConfig, cluster: &str, node: u64) -> anyhow::Result<Self> {
         let exporter = opentelemetry_otlp::SpanExporter::builder().with_tonic().with_endpoint(&config.to).build();
-        let exporter = exporter.with_context(|| format!("otlp: {}", config.to))?;
+        let exporter = exporter.with_context(|| format!("cannot export traces to {}", config.to))?;
         let resource = Resource::builder().with_service_name("forebay").with_attributes([
             KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
             KeyValue::new("service.namespace", cluster.to_owned()),
@@ -75,8 +75,8 @@ impl Exporting {
             .with_batch_exporter(exporter)
             .build();
         let export = Export { tracer: provider.tracer("forebay"), up_to: (config.ratio * u64::MAX as f64) as u64 };
-        anyhow::ensure!(EXPORT.set(export).is_ok(), "this process sends traces already");
-        tracing::info!(to = config.to, ratio = config.ratio, "calls are traced");
+        anyhow::ensure!(EXPORT.set(export).is_ok(), "trace export has already been started");
+        tracing::info!(to = config.to, ratio = config.ratio, "trace export started");
         Ok(Self(provider))
     }
 
@@ -84,7 +84,7 @@ impl Exporting {
     pub async fn end(self) {
         let ended = tokio::task::spawn_blocking(move || self.0.shutdown_with_timeout(FLUSH)).await;
         if let Ok(Err(error)) = ended {
-            tracing::info!(%error, "the last traces are lost");
+            tracing::info!(%error, "cannot flush the remaining traces");
         }
     }
 }

@@ -13,13 +13,13 @@ use tracing_subscriber::{
 
 use super::Call;
 
-/// How lines look.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// An object each.
+    /// One JSON object per line.
     Json,
 }
 

@@ -63,8 +63,8 @@ impl Call {
     fn of_other(id: u64, carried: &[u8]) -> Option<Self> {
         let step = <&[u8; CARRIED_BYTES]>::try_from(carried).ok().map(|bytes| {
             let (trace, step) = bytes.split_at(16);
-            let trace = TraceId::from_bytes(trace.try_into().expect("sixteen of them"));
-            let step = SpanId::from_bytes(step.try_into().expect("the eight that are left"));
+            let trace = TraceId::from_bytes(trace.try_into().expect("a trace ID has 16 bytes"));
+            let step = SpanId::from_bytes(step.try_into().expect("a span ID has 8 bytes"));
             SpanContext::new(trace, step, TraceFlags::SAMPLED, true, TraceState::default())
         });
         let step = step.filter(SpanContext::is_valid).map(Arc::new);
