@@ -299,7 +299,7 @@ impl CachedFile {
     }
 
     pub fn id(&self) -> ObjectId {
-        let handle = SourceHandle::new(&self.handle).expect("it was one");
+        let handle = SourceHandle::new(&self.handle).expect("the bytes came from a valid handle");
         ObjectId { fsid: self.fsid, handle }
     }
 

@@ -15,7 +15,7 @@ impl Key {
 
 impl From<u128> for Key {
     fn from(key: u128) -> Self {
-        debug_assert!(FileKey::from_u128(key).is_some(), "names of files have 96 bits");
+        debug_assert!(FileKey::from_u128(key).is_some(), "file keys have 96 bits");
         Self([(key >> 64) as u32, (key >> 32) as u32, key as u32])
     }
 }

@@ -37,9 +37,9 @@ pub use crate::compat::tally;
 /// Why a path cannot be resolved. `at` is its prefix up to the failing component, relative to the export's root.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {
-    #[error("`..` in a path is not followed: name the place itself")]
+    #[error("`..` is not supported in a path; specify the target directly")]
     Dots,
-    #[error("/{at} is a symbolic link, and links are not followed: name the place it points to")]
+    #[error("/{at} is a symbolic link, and links are not followed; specify its target")]
     Symlink { at: String },
     #[error("/{at}: {}", reason(*.error))]
     Source { at: String, error: SourceError },
@@ -81,7 +81,7 @@ pub struct FileRow {
 pub fn reason(error: SourceError) -> String {
     match error {
         SourceError::Errno(libc::EACCES | libc::EPERM) => {
-            "the source refuses it (warming is done as root, or as nobody where the export squashes root)".into()
+            "permission denied by the source (warming runs as root, or as nobody if the export squashes root)".into()
         }
         SourceError::Errno(errno) => std::io::Error::from_raw_os_error(errno).to_string(),
         other => other.to_string(),
@@ -212,7 +212,7 @@ impl Target {
     fn meant(&self, step: Step, tally: &Progress) -> Vec<TreeEntry> {
         match step {
             Step::Failed { path, error } if is_vanished(error) => {
-                tracing::debug!(path = %self.shown(&path), "vanished while the tree was walked");
+                tracing::debug!(path = %self.shown(&path), "path disappeared during the tree walk");
                 tally.update(|totals| totals.vanished += 1);
                 Vec::new()
             }
@@ -299,7 +299,7 @@ impl Target {
         self.source.directories.forget_pages(&dirs);
         // Without a flush, a restart could bring evicted data back.
         if let Err(error) = self.source.data.cache.flush().await {
-            tally.fail(self.label.clone(), format!("removed, but a restart may bring data back: {error}"));
+            tally.fail(self.label.clone(), format!("evicted, but the data may reappear after a restart: {error}"));
         }
     }
 

@@ -45,19 +45,19 @@ impl Version {
 
     /// Makes the version stable once the source's clock has advanced and the attributes are unchanged.
     pub fn become_stable(&mut self, attributes: &FileAttributes) {
-        debug_assert!(!self.is_stable(), "a stable version has its number already");
+        debug_assert!(!self.is_stable(), "the version is already stable");
         *self = Self::stable(attributes);
     }
 
     /// Makes the version tentative, because a mutation may be in flight that leaves the attributes unchanged.
     pub fn become_tentative(&mut self, number: u64) {
-        debug_assert!(self.is_stable(), "a tentative version keeps its number");
+        debug_assert!(self.is_stable(), "the version is already tentative");
         *self = Self::tentative(number);
     }
 
     /// Replaces a tentative ID, because this node may have missed a mutation that left the attributes unchanged.
     pub fn renumber(&mut self, number: u64) {
-        debug_assert!(!self.is_stable(), "nothing hides behind a stable version");
+        debug_assert!(!self.is_stable(), "only a tentative version can be renumbered");
         *self = Self::tentative(number);
     }
 }

@@ -72,7 +72,7 @@ impl Drop for SillyRename {
             }
             if let Err(error) = removed {
                 let name = String::from_utf8_lossy(&name).into_owned();
-                tracing::warn!(%error, name, "a removed file's hidden name cannot be removed at the source");
+                tracing::warn!(%error, name, "cannot remove a silly-renamed file at the source");
             }
         });
     }

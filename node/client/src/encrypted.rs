@@ -38,7 +38,7 @@ pub async fn begin(
     header.encode(&mut writer);
     let reply = ask(&mut tcp, &writer.finish()).await?;
     if !reply.get(VERIFIER_AT..).is_some_and(|rest| rest.starts_with(STARTTLS)) {
-        return Err(io::Error::new(io::ErrorKind::Unsupported, "the server does not speak TLS"));
+        return Err(io::Error::new(io::ErrorKind::Unsupported, "the server does not support TLS"));
     }
     within(tcp, config, name).await
 }

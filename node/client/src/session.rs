@@ -172,7 +172,7 @@ impl Session {
         let mut places = (0..).map(|step| (start + step) % count);
         places
             .find_map(|place| self.slots[place].try_lock().ok().map(|guard| (place as u32, guard)))
-            .expect("the permit says that a slot is free")
+            .expect("a permit guarantees a free slot")
     }
 
     /// DESTROY_SESSION and DESTROY_CLIENTID.

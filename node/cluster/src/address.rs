@@ -25,10 +25,10 @@ pub async fn to_tell(said: Option<IpAddr>, listened: IpAddr, seeds: &[String]) -
     if !listened.is_unspecified() {
         return Ok(listened);
     }
-    let (address, why) = seen_from(seeds).await.context(
-        "this node listens on all its addresses and no seed tells which of them others can reach: give --advertise",
-    )?;
-    tracing::info!(%address, "others are told this address: {why}; --advertise says otherwise");
+    let (address, why) = seen_from(seeds)
+        .await
+        .context("cannot determine which of this node's addresses its peers can reach; set --advertise")?;
+    tracing::info!(%address, "advertising this address to peers ({why}); override with --advertise");
     Ok(address)
 }
 
@@ -39,13 +39,13 @@ async fn seen_from(seeds: &[String]) -> Option<(IpAddr, String)> {
             // Debian's /etc/hosts maps the machine's own name to 127.0.1.1, and the seeds of a first node include that
             // name.
             if let Some(mine) = way_to(address).await.filter(|mine| is_number || !mine.is_loopback()) {
-                return Some((mine, format!("it leads to {seed}")));
+                return Some((mine, format!("route to {seed}")));
             }
         }
     }
     for address in ANYBODY {
         if let Some(mine) = way_to(address).await.filter(|mine| !mine.is_loopback()) {
-            return Some((mine, "it leads out of this machine, and no seed is another one".into()));
+            return Some((mine, "default route; no route to a remote seed".into()));
         }
     }
     None

@@ -51,7 +51,7 @@ pub enum CallError {
     #[error("not sent: {0}")]
     NotSent(String),
     /// The request may have been processed.
-    #[error("no answer: {0}")]
+    #[error("no response: {0}")]
     Unknown(String),
 }
 

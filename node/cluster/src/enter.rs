@@ -77,15 +77,16 @@ pub enum EnterError {
     #[error("{0}: {1}")]
     Damaged(PathBuf, String),
     /// The data directory belongs to another cluster.
-    #[error("{path} is of cluster {found}; this node is told to be of {wanted}. Give it another data directory")]
+    #[error("{path} belongs to cluster {found}, but this node is configured for {wanted}; use another data directory")]
     OtherCluster { path: PathBuf, found: String, wanted: String },
     /// The data directory belongs to a standalone node.
     #[error(
-        "{0} was used by a node on its own; a node of a cluster needs another data directory (what clients know of the old one they must mount anew)"
+        "{0} belongs to a standalone node; use another data directory for a cluster node (clients of the standalone \
+         node must remount)"
     )]
     Alone(PathBuf),
     /// The node was removed from the cluster after a long outage.
-    #[error("the cluster has forgotten node {0}, which was away for hours; started again it is a new one")]
+    #[error("node {0} was removed from the cluster after a long outage; on restart it joins as a new node")]
     Forgotten(u64),
     /// A key or certificate is invalid or cannot be created.
     #[error(transparent)]
@@ -369,7 +370,7 @@ impl Gate {
         // A member that is restarting must not vote to bootstrap a second cluster.
         let belongs = AtomicBool::new(files.membership(&token.name)?.is_some());
         let digest = ring::digest::digest(&ring::digest::SHA256, key.public_key());
-        let instance = digest.as_ref()[..16].try_into().expect("SHA-256 has more");
+        let instance = digest.as_ref()[..16].try_into().expect("a SHA-256 digest has 32 bytes");
         Ok(Arc::new(Self { token, files, instance, expect, promised, belongs, member: OnceLock::new() }))
     }
 
@@ -402,7 +403,7 @@ impl Gate {
         }
         let kept = self.files.keep_promise(Some(founder));
         if let Err(error) = &kept {
-            tracing::error!(%error, "a promise cannot be kept, so it is not given");
+            tracing::error!(%error, "cannot persist the bootstrap vote; not voting");
             return false;
         }
         let latest = promised.map_or(round, |(_, known)| known.max(round));
@@ -421,7 +422,7 @@ impl Gate {
 
     async fn admit(&self, key: Vec<u8>, description: NodeDescription, supported: u32) -> DoorReply {
         let Some((plane, membership)) = self.member.get() else {
-            return DoorReply::NotNow("this node is in no cluster yet".into());
+            return DoorReply::NotNow("not a cluster member yet".into());
         };
         let version = plane.read(|state| state.cluster_version());
         if supported < version {
@@ -431,7 +432,7 @@ impl Gate {
         }
         let admitted = admit(plane, membership, key, description).await;
         admitted.unwrap_or_else(|why| {
-            tracing::warn!(why, "a node that may come in cannot be let in now");
+            tracing::warn!(why, "cannot admit an authenticated node yet");
             DoorReply::NotNow(why)
         })
     }
@@ -444,7 +445,7 @@ pub(super) async fn authority(plane: &MetadataStore, cluster: ClusterId) -> Resu
         Some((secret(AUTHORITY_KEY)?, secret(AUTHORITY_CERTIFICATE)?))
     });
     let secrets = secrets.await.map_err(|error| error.to_string())?;
-    let (secret, certificate) = secrets.ok_or("the plane has no authority yet")?;
+    let (secret, certificate) = secrets.ok_or("the metadata store has no certificate authority yet")?;
     ClusterAuthority::restore(cluster, &secret, &certificate).map_err(|error| error.to_string())
 }
 
@@ -475,7 +476,7 @@ async fn admit(
         let known = state.nodes.iter().filter(|(_, record)| record.state != NodeState::Lost).take(KNOWN_MAX);
         known.map(|(node, record)| (node.0, record.description.control.clone())).collect()
     });
-    tracing::info!(node = node.0, address = description.control, "a node is let in");
+    tracing::info!(node = node.0, address = description.control, "node admitted to the cluster");
     Ok(DoorReply::Admitted {
         cluster: cluster.0,
         node: node.0,
@@ -512,12 +513,12 @@ async fn ask(
     request: DoorRequest,
     within: Duration,
 ) -> Result<DoorReply, String> {
-    let mut knocking = tokio::time::timeout(within, Knocking::at(address)).await.map_err(|_| "no answer in time")??;
+    let mut knocking = tokio::time::timeout(within, Knocking::at(address)).await.map_err(|_| "timed out")??;
     let knock = Knock { code: token.code("stranger", &knocking.binding), request };
     let answer = knocking.ask(encode(&knock), within).await?;
-    let answered: DoorAnswer = decode(&answer, KNOCK_MAX).ok_or("the answer is none")?;
+    let answered: DoorAnswer = decode(&answer, KNOCK_MAX).ok_or("cannot decode the response")?;
     if !token.is_right("door", &knocking.binding, &answered.code) {
-        return Err("it does not know this cluster's token".into());
+        return Err("the seed has a different join token or cluster name".into());
     }
     Ok(answered.reply)
 }
@@ -585,7 +586,7 @@ impl Entering<'_> {
                     }
                 }
                 // A discovery failure must not lead to a bootstrap: other nodes may exist.
-                Err(why) => format!("it is not known where other nodes are: {why}"),
+                Err(why) => format!("cannot discover seeds: {why}"),
             };
             if what != said {
                 tracing::info!(cluster = self.token.name, "{what}");
@@ -602,7 +603,7 @@ impl Entering<'_> {
             match tokio::net::lookup_host(seed).await {
                 Ok(found) if self.seeds.is_one_each() => seeds.extend(found.min_by_key(SocketAddr::is_ipv6)),
                 Ok(found) => seeds.extend(found.take(SEEDS_MAX)),
-                Err(error) if nameless.insert(seed.clone()) => tracing::warn!(seed, %error, "a seed has no address"),
+                Err(error) if nameless.insert(seed.clone()) => tracing::warn!(seed, %error, "cannot resolve seed"),
                 Err(_) => {}
             }
         }
@@ -630,28 +631,25 @@ impl Entering<'_> {
         outside.remove(&self.gate.instance);
         let Some(expect) = self.expect else {
             let why = heard.iter().find_map(|(address, told)| Some(format!("{address}: {}", told.as_ref().err()?)));
-            return Ok(Err(format!(
-                "waiting for a member of the cluster among the seeds ({})",
-                why.unwrap_or_default()
-            )));
+            return Ok(Err(format!("waiting for a cluster member among the seeds ({})", why.unwrap_or_default())));
         };
         if let Some(Outsider { address, expect: other }) = outside.values().find(|other| other.expect != Some(expect)) {
-            let other = other.map_or("nothing".into(), |other| other.to_string());
+            let other = other.map_or("unset".into(), |other| other.to_string());
             return Ok(Err(format!(
-                "{address} expects {other} nodes to begin with and this one {expect}: all must agree"
+                "--bootstrap-expect is {other} at {address} but {expect} here; it must be equal on all nodes"
             )));
         }
         // Any two majorities share a node, and that node grants only one vote.
         let needed = (expect as usize).max(there / 2 + 1);
         let here = outside.len() + 1;
         if here < needed {
-            return Ok(Err(format!("{here} of {needed} nodes are here; the cluster begins when all are")));
+            return Ok(Err(format!("waiting to bootstrap the cluster: found {here} of {needed} nodes")));
         }
         if outside.keys().next().is_some_and(|first| *first < self.gate.instance) {
             // Yield to the lower instance ID. This node may hold votes from before that node appeared, and an earlier
             // release may have been lost.
             self.release(&outside, round()).await;
-            return Ok(Err("another node begins the cluster".into()));
+            return Ok(Err("waiting for another node to bootstrap the cluster".into()));
         }
         self.found(needed, &outside).await
     }
@@ -681,8 +679,8 @@ impl Entering<'_> {
                 self.gate.belong(&membership)?;
                 Ok(Ok(membership))
             }
-            Ok(DoorReply::NotNow(why)) => Ok(Err(format!("{address} cannot let this node in yet: {why}"))),
-            Ok(_) => Ok(Err(format!("{address} does not let this node in"))),
+            Ok(DoorReply::NotNow(why)) => Ok(Err(format!("{address} cannot admit this node yet: {why}"))),
+            Ok(_) => Ok(Err(format!("{address} did not admit this node"))),
             Err(why) => Ok(Err(format!("{address}: {why}"))),
         }
     }
@@ -703,7 +701,7 @@ impl Entering<'_> {
     ) -> Result<Result<Membership, String>, EnterError> {
         let (founder, round) = (self.gate.instance, round());
         if !self.gate.promise(founder, round) {
-            return Ok(Err("another node was promised to begin the cluster; waiting for it".into()));
+            return Ok(Err("already voted for another node to bootstrap the cluster; waiting for it".into()));
         }
         let asked =
             others.values().map(|other| ask(&self.token, other.address, DoorRequest::Promise { founder, round }, ASK));
@@ -711,7 +709,7 @@ impl Entering<'_> {
         let promised = 1 + answers.iter().filter(|told| **told == Ok(DoorReply::Promised(true))).count();
         if promised < needed {
             self.release(others, round).await;
-            return Ok(Err(format!("{promised} of {needed} nodes agree that this one begins the cluster")));
+            return Ok(Err(format!("waiting to bootstrap the cluster: received {promised} of {needed} votes")));
         }
         let cluster = uuid::Uuid::new_v4();
         let id = ClusterId(cluster.into_bytes());
@@ -728,7 +726,7 @@ impl Entering<'_> {
             known: BTreeMap::new(),
         };
         self.gate.belong(&membership)?;
-        tracing::info!(cluster = self.token.name, id = %cluster, nodes = promised, "this node begins the cluster");
+        tracing::info!(cluster = self.token.name, id = %cluster, nodes = promised, "bootstrapping a new cluster");
         Ok(Ok(membership))
     }
 }

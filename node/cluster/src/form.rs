@@ -11,7 +11,7 @@ const VERSION: u8 = 1;
 /// Encodes a value, prefixed with the version byte.
 pub fn encode(value: &impl Serialize) -> Bytes {
     let bytes = postcard::to_extend(value, vec![VERSION]);
-    bytes.expect("our own types have a binary form, and memory grows").into()
+    bytes.expect("encoding our own types into a Vec cannot fail").into()
 }
 
 /// Decodes the output of [`encode`]. Returns `None` if `bytes` is malformed or longer than `longest`.

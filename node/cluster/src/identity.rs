@@ -64,13 +64,13 @@ pub enum IdentityError {
     #[error("TLS: {0}")]
     Tls(#[from] rustls::Error),
     /// The CA certificate is invalid.
-    #[error("the cluster's authority: {0}")]
+    #[error("invalid cluster CA certificate: {0}")]
     Authority(#[from] VerifierBuilderError),
     /// The certificate names another node or cluster.
-    #[error("the certificate is not that of node {}", .0.0)]
+    #[error("the certificate does not belong to node {}", .0.0)]
     OtherNode(NodeId),
     /// A joining node sent a malformed public key.
-    #[error("not a public key")]
+    #[error("malformed public key")]
     PublicKey,
 }
 
@@ -164,7 +164,7 @@ fn node_name(cluster: ClusterId, node: NodeId) -> String {
 }
 
 fn server_name(cluster: ClusterId, node: NodeId) -> ServerName<'static> {
-    ServerName::try_from(node_name(cluster, node)).expect("labels of digits and letters, shorter than 64")
+    ServerName::try_from(node_name(cluster, node)).expect("the node name is a valid DNS name")
 }
 
 /// A public key received from a joining node.

@@ -155,8 +155,8 @@ impl Cluster {
         let listen = |address: SocketAddr, what: &str| {
             listen::bind(address).with_context(|| format!("cannot listen for {what} on {address}"))
         };
-        let control = listen(config.control, "other nodes")?;
-        let chunks = listen(config.peer, "other nodes' chunks")?;
+        let control = listen(config.control, "control messages")?;
+        let chunks = listen(config.peer, "chunk requests")?;
         let files = Files::open(&options.data_dir)?;
         let membership = files.membership(&config.name)?;
         if membership.is_none() && MetadataStore::is_there(&options.data_dir) {
@@ -196,7 +196,7 @@ impl Cluster {
         let is_first = plane.read(|state| state.nodes.node(me).is_none_or(|node| node.epoch == 0));
         propose(&plane, Command::Join { node: me, description: description.clone() }).await;
         let Reply::Epoch(epoch) = propose(&plane, Command::StartEpoch { node: me }).await else {
-            anyhow::bail!("the cluster counts no further starts of nodes");
+            anyhow::bail!("the cluster has run out of boot epochs");
         };
         // A file owner must wait until the peer leases of this node's previous process have expired. Waiting before
         // entering the ring avoids blocking requests.
@@ -250,7 +250,7 @@ impl Cluster {
         cluster.run(leader.govern());
         cluster.run(node.clone().heartbeats(lease, serving));
         cluster.run(node.refresh_view(view, peers));
-        tracing::info!(cluster = cluster.name, node = me.0, epoch, "this node is a member");
+        tracing::info!(cluster = cluster.name, node = me.0, epoch, "joined the cluster");
         Ok(cluster)
     }
 
@@ -293,7 +293,7 @@ impl Cluster {
             tokio::time::sleep(HEARTBEAT).await;
         };
         if tokio::time::timeout(LEAVE, leaving).await.is_err() {
-            tracing::warn!("the cluster does not take notice; it finds out by itself");
+            tracing::warn!("timed out leaving the ring; peers will wait for the node lease to expire");
         }
         hand_the_lead_over(self.plane.group(), |_| true).await;
     }
@@ -331,17 +331,17 @@ async fn hand_the_lead_over(group: &Group<State>, may_lead: impl Fn(NodeId) -> b
     let Some(next) = next.filter(|_| status.leads) else { return false };
     let handing = async {
         if let Err(error) = group.transfer_leadership(next).await {
-            tracing::info!(%error, "the lead is not handed over");
+            tracing::info!(%error, "leadership transfer failed");
             return false;
         }
         while group.status().leads {
             tokio::time::sleep(POLL).await;
         }
-        tracing::info!(to = next, "the lead is handed over");
+        tracing::info!(to = next, "leadership transferred");
         true
     };
     tokio::time::timeout(LEAVE, handing).await.unwrap_or_else(|_| {
-        tracing::info!("nobody took the lead in time");
+        tracing::info!("leadership transfer timed out");
         false
     })
 }
@@ -406,7 +406,7 @@ async fn wait_for_plane(
         while plane.read_linearizable(|state| state.identity.is_some()).await != Ok(true) {
             if began.elapsed() > said + Duration::from_secs(5) {
                 said = began.elapsed();
-                tracing::info!(seconds = said.as_secs(), "waiting for the other nodes: no majority is here yet");
+                tracing::info!(seconds = said.as_secs(), "waiting for a quorum of voters");
             }
             tokio::time::sleep(POLL).await;
         }
@@ -428,7 +428,7 @@ async fn be_introduced(
     let message = match postcard::to_stdvec(description) {
         Ok(message) => Bytes::from(message),
         Err(error) => {
-            tracing::error!(%error, "this node's description has no form");
+            tracing::error!(%error, "cannot encode this node's description");
             return std::future::pending().await;
         }
     };
@@ -475,7 +475,7 @@ async fn propose(plane: &MetadataStore, command: Command) -> Reply {
     loop {
         match plane.propose(command.clone()).await {
             Ok(reply) => return reply,
-            Err(error) => tracing::warn!(%error, "the plane does not answer; trying again"),
+            Err(error) => tracing::warn!(%error, "metadata store unavailable; retrying"),
         }
         tokio::time::sleep(HEARTBEAT_RETRY).await;
     }
@@ -527,9 +527,9 @@ impl Node {
                 let state = NodeState::Serving;
                 let serve = Command::SetNodeState { node: self.me, epoch: self.epoch, state };
                 match self.plane.propose(serve).await {
-                    Ok(Reply::Done) => tracing::info!(node = self.me.0, "this node serves"),
-                    Ok(_) => tracing::error!("another process speaks for this node; this one owns nothing any more"),
-                    Err(error) => tracing::warn!(%error, "the plane does not take that this node serves"),
+                    Ok(Reply::Done) => tracing::info!(node = self.me.0, "node marked as serving"),
+                    Ok(_) => tracing::error!("another process has taken over this node ID; this process owns no files"),
+                    Err(error) => tracing::warn!(%error, "cannot mark node as serving in the metadata store; retrying"),
                 }
             }
             let pause = if is_held { HEARTBEAT } else { HEARTBEAT_RETRY };
@@ -638,7 +638,7 @@ impl Leader {
             tokio::time::sleep(KEEP).await;
             let Some(led_since) = *self.led_since.lock() else { continue };
             if tokio::time::timeout(STEP_MAX, self.keep(led_since)).await.is_err() {
-                tracing::warn!("a change of those who vote takes long; it is looked at anew");
+                tracing::warn!("Raft membership change timed out; retrying");
             }
         }
     }
@@ -700,8 +700,8 @@ impl Leader {
             Step::RemoveLearner(node) => self.plane.group().remove_learners([node.0].into()).await,
         };
         match done {
-            Ok(()) => tracing::info!(?step, "the group of those who vote and follow has changed"),
-            Err(error) => tracing::debug!(?step, %error, "not yet"),
+            Ok(()) => tracing::info!(?step, "Raft membership changed"),
+            Err(error) => tracing::debug!(?step, %error, "Raft membership change failed; retrying"),
         }
     }
 
@@ -715,7 +715,7 @@ impl Leader {
         let Some(home) = home else { return };
         let until_ms = now_ms + ABANDONED.as_millis() as u64;
         if let Err(error) = self.plane.propose(Command::OpenReclaim { home, until_ms }).await {
-            tracing::debug!(%error, "not yet");
+            tracing::debug!(%error, "cannot set the reclaim deadline of orphaned clients; retrying");
         }
     }
 
@@ -725,7 +725,7 @@ impl Leader {
         if let Some(node) = gone
             && self.plane.propose(Command::Leave { node }).await.is_ok()
         {
-            tracing::info!(node = node.0, "a node that has been lost for long is forgotten");
+            tracing::info!(node = node.0, "node removed from the cluster after a long outage");
         }
     }
 }

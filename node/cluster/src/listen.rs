@@ -33,7 +33,7 @@ impl Accepting {
         let whose = self.whose;
         let ended = |done: Result<(), JoinError>| {
             if let Err(error) = done {
-                tracing::error!(%error, whose, "a connection's task failed: this is a bug");
+                tracing::error!(%error, whose, "connection task failed; this is a bug");
             }
         };
         let mut connections = JoinSet::new();
@@ -47,7 +47,7 @@ impl Accepting {
                     }
                     Err(error) => {
                         // Probably out of descriptors or memory. That may be temporary, so retry after a delay.
-                        tracing::warn!(%error, whose, "cannot accept");
+                        tracing::warn!(%error, whose, "cannot accept a connection; retrying");
                         time::sleep(Duration::from_millis(100)).await;
                     }
                 },
@@ -64,11 +64,7 @@ impl Accepting {
         };
         if time::timeout(self.drain, all).await.is_err() {
             if !self.drain.is_zero() {
-                tracing::warn!(
-                    connections = connections.len(),
-                    whose,
-                    "calls still running at the deadline are cut off"
-                );
+                tracing::warn!(connections = connections.len(), whose, "drain timed out; aborting calls in flight");
             }
             connections.shutdown().await;
         }

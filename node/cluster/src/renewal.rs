@@ -29,9 +29,9 @@ impl Renewal {
         loop {
             if is_due(self.membership.issued, SystemTime::now()) {
                 match self.renew().await {
-                    Ok(()) => tracing::info!("this node's certificate is renewed"),
+                    Ok(()) => tracing::info!("node certificate renewed"),
                     Err(why) => {
-                        tracing::warn!(why, "this node's certificate cannot be renewed now; trying again in an hour")
+                        tracing::warn!(why, "cannot renew the node certificate; retrying in an hour")
                     }
                 }
             }

@@ -237,7 +237,7 @@ impl Listening {
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
         while let Some(done) = tasks.join_next().await {
             if let Err(error) = done {
-                tracing::error!(%error, "a task of the control listener failed: this is a bug");
+                tracing::error!(%error, "control listener task failed; this is a bug");
             }
         }
     }
@@ -259,7 +259,7 @@ impl Listening {
             let serving = router.serve_with_incoming(incoming);
             tokio::select! {
                 served = serving => if let Err(error) = served {
-                    tracing::warn!(%error, "a control server ended");
+                    tracing::warn!(%error, "control server failed");
                 },
                 () = stop.cancelled() => {}
             }
@@ -316,7 +316,7 @@ async fn accept(
                     let is_ours = !error.to_string().contains("received fatal alert");
                     if error.kind() == io::ErrorKind::InvalidData && is_ours {
                         metrics.refuse(Refused::Certificate);
-                        tracing::warn!(%address, %error, "refused: not a node of this cluster");
+                        tracing::warn!(%address, %error, "connection rejected: not a node of this cluster");
                     }
                 }
                 Err(_) => metrics.refuse(Refused::Stalled),
@@ -394,12 +394,12 @@ impl Service for Serving {
         let proof = request.extensions().get::<Proof>().cloned();
         let envelope = request.into_inner();
         let Some(identity) = &self.identity else {
-            return self.refuse(Refused::Node, "nodes alone are answered, and who asks has not proved to be one");
+            return self.refuse(Refused::Node, "the caller is not authenticated as a node");
         };
         let from = NodeId(envelope.from);
         let chain = proof.and_then(|proof| proof.chain);
         if !chain.is_some_and(|chain| identity.is_proved(&chain, from)) {
-            return self.refuse(Refused::Node, "the certificate is not the sender's");
+            return self.refuse(Refused::Node, "the certificate does not belong to the sender");
         }
         if envelope.to != identity.node.0 {
             // This status guarantees to the caller that the request was not processed.
@@ -414,20 +414,20 @@ impl Service for Serving {
                 let (from, to) = (identity.node.0, envelope.from);
                 Ok(Response::new(Envelope { from, to, topic: envelope.topic, payload, ..Envelope::default() }))
             }
-            None => self.refuse(Refused::Protocol, "the message is none"),
+            None => self.refuse(Refused::Protocol, "invalid message"),
         }
     }
 
     async fn enter(&self, request: Request<Envelope>) -> Result<Response<Envelope>, Status> {
         let Some(proof) = request.extensions().get::<Proof>().cloned() else {
-            return self.refuse(Refused::Protocol, "a connection without a proof");
+            return self.refuse(Refused::Protocol, "the connection has no TLS session information");
         };
         let envelope = request.into_inner();
         match self.door.knock(&proof, envelope.payload).await {
             Ok(payload) => Ok(Response::new(Envelope { topic: envelope.topic, payload, ..Envelope::default() })),
             Err(why) => {
-                tracing::warn!(address = %proof.address, reason = why.name(), "somebody who wants to be let in is refused");
-                self.refuse(why, "refused: is the token the cluster's?")
+                tracing::warn!(address = %proof.address, reason = why.name(), "join request rejected");
+                self.refuse(why, "join request rejected; check the join token")
             }
         }
     }
@@ -483,7 +483,7 @@ impl Calling {
     fn to(&self, node: NodeId) -> Result<Channel, CallError> {
         let is_down = self.down.lock().get(&node).is_some_and(|since| since.elapsed() < DOWN);
         if is_down {
-            return Err(CallError::NotSent(format!("node {} was not there a moment ago", node.0)));
+            return Err(CallError::NotSent(format!("node {} was recently unreachable", node.0)));
         }
         let address = (self.find)(node).ok_or_else(|| CallError::NotSent(format!("node {} is unknown", node.0)))?;
         let mut channels = self.channels.lock();
@@ -513,7 +513,7 @@ async fn dial(
     name: ServerName<'static>,
     binding: Option<Arc<OnceLock<[u8; BINDING_BYTES]>>>,
 ) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
-    let late = |_| io::Error::new(io::ErrorKind::TimedOut, "no answer in time");
+    let late = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out");
     let stream = time::timeout(CONNECT, TcpStream::connect(address)).await.map_err(late)??;
     stream.set_nodelay(true)?;
     let stream = time::timeout(HANDSHAKE, connector.connect(name, stream)).await.map_err(late)??;
@@ -541,7 +541,7 @@ impl Calling {
             (self.identity.node.0, Call::current().map(|call| call.carried()).unwrap_or_default());
         let envelope = Envelope { from, to: to.0, topic: topic as u32, payload: message, call, trace };
         let answer = time::timeout(within, client.call(envelope)).await;
-        let answer = answer.map_err(|_| CallError::Unknown("no answer in time".into()))?;
+        let answer = answer.map_err(|_| CallError::Unknown("timed out".into()))?;
         match answer {
             Ok(answer) => {
                 self.down.lock().remove(&to);
@@ -585,7 +585,7 @@ impl Knocking {
     pub async fn at(address: SocketAddr) -> Result<Self, String> {
         let connector = TlsConnector::from(unproved_client().map_err(|error| error.to_string())?);
         let binding = Arc::new(OnceLock::new());
-        let name = ServerName::try_from(UNPROVED).expect("a name of letters and dots");
+        let name = ServerName::try_from(UNPROVED).expect("the constant is a valid DNS name");
         let seen = binding.clone();
         let connect = tower::service_fn(move |_: Uri| {
             let (connector, name, seen) = (connector.clone(), name.clone(), seen.clone());
@@ -599,7 +599,7 @@ impl Knocking {
             }
         });
         let channel = endpoint().connect_with_connector(connect).await.map_err(|error| error.to_string())?;
-        let binding = *binding.get().ok_or("the connection has no binding")?;
+        let binding = *binding.get().ok_or("the connection has no TLS channel binding")?;
         let client = ControlClient::new(channel).max_decoding_message_size(FRAME_MAX);
         Ok(Self { client, binding })
     }
@@ -611,7 +611,7 @@ impl Knocking {
     pub async fn ask(&mut self, message: Bytes, within: Duration) -> Result<Bytes, String> {
         let envelope = Envelope { payload: message, ..Envelope::default() };
         let answer = time::timeout(within, self.client.enter(envelope)).await;
-        let answer = answer.map_err(|_| "no answer in time".to_owned())?;
+        let answer = answer.map_err(|_| "timed out".to_owned())?;
         answer.map(|answer| answer.into_inner().payload).map_err(|status| status.message().to_owned())
     }
 }

@@ -458,7 +458,7 @@ impl Coherence {
 
     pub(super) async fn call(&self, to: NodeId, message: &Message, within: Duration) -> Result<Answer, CallError> {
         let answer = self.control.call(to, Topic::Files, message.encode(), within).await?;
-        Answer::decode(&answer).ok_or_else(|| CallError::Unknown("the answer is none".into()))
+        Answer::decode(&answer).ok_or_else(|| CallError::Unknown("cannot decode the response".into()))
     }
 
     /// Waits for a state change, at most for one retry delay.
@@ -633,10 +633,7 @@ impl Coherence {
         };
         for by in over {
             metrics::counter!("forebay_changes_given_up_total").increment(1);
-            tracing::warn!(
-                node = by.node.0,
-                "a change of another node was not heard of any more; what it did is not known"
-            );
+            tracing::warn!(node = by.node.0, "peer's write intent expired; the outcome of its mutation is unknown");
             self.release_for(by, None);
         }
         self.changed.notify_waiters();

@@ -291,7 +291,7 @@ impl Coherence {
     pub(super) async fn say(&self, to: NodeId, message: &Message, within: Duration) -> Result<Answer, CallError> {
         let answer = self.control.call(to, Topic::Kept, encode(message), within).await?;
         self.old.lock().remove(&to);
-        decode(&answer, MESSAGE_MAX).ok_or_else(|| CallError::Unknown("the answer is none".into()))
+        decode(&answer, MESSAGE_MAX).ok_or_else(|| CallError::Unknown("cannot decode the response".into()))
     }
 
     /// Like [`Coherence::say`], but retries until the node responds or leaves, or the timeout expires.

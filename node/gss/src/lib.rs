@@ -15,7 +15,10 @@ use parking_lot::Mutex;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GssError {
     /// The library is not installed.
-    #[error("Kerberos needs MIT's GSS library, {file} (Debian: libgssapi-krb5-2, Red Hat: krb5-libs): {0}", file = library::FILE)]
+    #[error(
+        "Kerberos needs MIT's GSS library, {file} (Debian: libgssapi-krb5-2, Red Hat: krb5-libs): {0}",
+        file = library::FILE
+    )]
     Missing(String),
     /// The library returned an error status.
     #[error("{text}")]
@@ -158,7 +161,7 @@ impl Initiator {
     pub fn finish(&mut self, service: &str, token: &[u8]) -> Result<Context, GssError> {
         self.step(service, token)?;
         let handle = self.handle.take();
-        handle.map(Context::of).ok_or_else(|| GssError::Missing("no context was begun".into()))
+        handle.map(Context::of).ok_or_else(|| GssError::Missing("no security context was initiated".into()))
     }
 
     fn step(&mut self, service: &str, token: &[u8]) -> Result<Bytes, GssError> {

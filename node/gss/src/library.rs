@@ -93,7 +93,7 @@ macro_rules! functions {
                     // SAFETY: the name is NUL-terminated, and the library is never closed.
                     let found = unsafe { libc::dlsym(library, name.as_ptr().cast()) };
                     if found.is_null() {
-                        return Err(format!("it has no {}", stringify!($name)));
+                        return Err(format!("missing symbol {}", stringify!($name)));
                     }
                     // SAFETY: the signature matches the declaration in gssapi.h or gssapi_ext.h.
                     unsafe { std::mem::transmute::<*mut c_void, unsafe extern "C" fn($($argument),*) -> u32>(found) }
@@ -141,7 +141,7 @@ fn open() -> Result<*mut c_void, String> {
     // SAFETY: `dlerror` is per thread, and the text is copied before another call can replace it.
     let why = unsafe { libc::dlerror() };
     if why.is_null() {
-        return Err("it cannot be opened".into());
+        return Err("cannot load the library".into());
     }
     // SAFETY: as above, and the text is non-null and NUL-terminated.
     Err(unsafe { CStr::from_ptr(why) }.to_string_lossy().into_owned())
@@ -349,7 +349,11 @@ impl Handle {
         judge(major, minor)?;
         if major & CONTINUE_NEEDED != 0 {
             // Only DCE-style Kerberos needs more than one round trip.
-            return Err(GssError::Refused { major, minor, text: "it would take more than one token".into() });
+            return Err(GssError::Refused {
+                major,
+                minor,
+                text: "context establishment in several round trips is not supported".into(),
+            });
         }
         Ok(Established { handle, token: answer.into_bytes(), source, lasts: Duration::from_secs(lasts.into()) })
     }

@@ -227,9 +227,11 @@ fn no_data(tcp: &TcpStream) -> io::Result<usize> {
 fn meant(kind: Option<u8>, body: &[u8]) -> io::Result<usize> {
     let why = match (kind, body) {
         (Some(ALERT), [_, CLOSE_NOTIFY]) => return Ok(0),
-        (Some(ALERT), [_, alert]) => format!("the other end sent alert {alert}"),
-        (Some(HANDSHAKE), [KEY_UPDATE, ..]) => "the other end wants other keys, which the kernel does not have".into(),
-        (kind, _) => format!("a record of TLS that is no data: {kind:?}"),
+        (Some(ALERT), [_, alert]) => format!("received TLS alert {alert}"),
+        (Some(HANDSHAKE), [KEY_UPDATE, ..]) => {
+            "received a TLS key update, which is not supported with kernel TLS".into()
+        }
+        (kind, _) => format!("unexpected TLS record of type {kind:?}"),
     };
     Err(io::Error::new(io::ErrorKind::InvalidData, why))
 }
@@ -276,9 +278,9 @@ mod tests {
         assert_eq!(meant(Some(ALERT), &[1, CLOSE_NOTIFY]).unwrap(), 0);
         let why = |kind, body: &[u8]| meant(kind, body).unwrap_err().to_string();
         assert!(why(Some(ALERT), &[2, 20]).contains("alert 20"));
-        assert!(why(Some(HANDSHAKE), &[KEY_UPDATE, 0, 0, 1, 0]).contains("other keys"));
+        assert!(why(Some(HANDSHAKE), &[KEY_UPDATE, 0, 0, 1, 0]).contains("key update"));
         for (kind, body) in [(None, &[][..]), (Some(ALERT), &[]), (Some(HANDSHAKE), &[]), (Some(23), &[1, 0])] {
-            assert!(why(kind, body).contains("no data"), "{kind:?} {body:?}");
+            assert!(why(kind, body).contains("unexpected TLS record"), "{kind:?} {body:?}");
         }
     }
 }

@@ -50,7 +50,10 @@ impl Stream {
         mut work: impl FnMut(&TcpStream) -> io::Result<usize>,
     ) -> Poll<io::Result<usize>> {
         if self.kernel.records() > RECORDS_MAX {
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, "its keys are used up")));
+            return Poll::Ready(Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "the TLS keys have reached their record limit",
+            )));
         }
         let (tcp, reads) = (&self.tcp, interest.is_readable());
         loop {

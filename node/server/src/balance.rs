@@ -99,7 +99,8 @@ pub async fn run(server: Arc<Server>) {
         }
         if came_back(&server, &sent) >= BACK {
             tracing::info!(
-                "clients that were sent elsewhere come back: there is no balancer in front of them, so they stay"
+                "rebalancing paused: moved clients reconnect to this node, which suggests that they use no load \
+                 balancer"
             );
             truce = Some(Instant::now() + TRUCE);
             sent.clear();

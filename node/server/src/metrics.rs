@@ -159,7 +159,7 @@ impl NfsMetrics {
     pub fn render(&self) -> String {
         let mut out = String::new();
         let name = "forebay_nfs_operation_seconds";
-        let _ = writeln!(out, "# HELP {name} Service time of each operation; its count is the operation's count.");
+        let _ = writeln!(out, "# HELP {name} Service time of NFS operations. The count is the number of operations.");
         let _ = writeln!(out, "# TYPE {name} histogram");
         for row in &self.rows {
             if row.service.total().0 > 0 {
@@ -167,7 +167,7 @@ impl NfsMetrics {
             }
         }
         let name = "forebay_nfs_queue_seconds";
-        let _ = writeln!(out, "# HELP {name} Time between a call's last byte and its first operation.");
+        let _ = writeln!(out, "# HELP {name} Time from receiving a call's last byte to starting its first operation.");
         let _ = writeln!(out, "# TYPE {name} histogram");
         self.queue.render(&mut out, name, "program=\"nfs\"");
         out

@@ -91,7 +91,7 @@ pub enum StartError {
     #[error(transparent)]
     Namespace(#[from] NamespaceError),
     /// The metadata store has run out of boot epochs.
-    #[error("the data directory has seen 4 Gi starts; move it away to begin anew")]
+    #[error("the data directory has run out of boot epochs; move it away to start with a new one")]
     Epochs,
 }
 
@@ -191,10 +191,10 @@ impl Server {
         let recovery = Recovery::new(expected, Now(grace_ms));
         if recovery.in_grace() {
             let (clients, seconds) = (recovery.expected(), options.grace.as_secs());
-            tracing::info!(clients, seconds, "grace period: clients of the last run may reclaim");
+            tracing::info!(clients, seconds, "grace period: clients from before the restart may reclaim");
         }
         if homeless > 0 {
-            tracing::info!(clients = homeless, "grace period: clients of a fleet that is gone may reclaim");
+            tracing::info!(clients = homeless, "grace period: orphaned clients may reclaim");
         }
         let seed = uuid::Uuid::new_v4().as_u64_pair().0;
         Ok(Self {
@@ -443,7 +443,7 @@ impl Server {
             recovery.done(owner) || (self.in_grace() && !recovery.in_grace())
         };
         if is_over && !self.is_reclaimed_elsewhere() {
-            self.grace_over("all clients are back").await;
+            self.grace_over("all clients have reclaimed").await;
         }
     }
 
@@ -604,7 +604,7 @@ impl Server {
     async fn keep(&self, command: Command) -> bool {
         let proposed = self.plane.propose(command).await;
         if let Err(error) = &proposed {
-            tracing::error!(%error, "the plane does not take what it must know; it is told again later");
+            tracing::error!(%error, "cannot update the metadata store; retrying later");
         }
         proposed.is_ok()
     }
@@ -648,7 +648,7 @@ impl Server {
             clients.remove(client);
             // Until its record is removed, the client must not be mistaken for one that was just assigned to this node.
             self.unfreed.lock().insert(client);
-            tracing::warn!(client = client.0, "client silent for longer than its lease: its opens and locks are freed");
+            tracing::warn!(client = client.0, "client lease expired; releasing its opens and locks");
         }
         is_over
     }
@@ -659,7 +659,7 @@ impl Server {
         let is_over = self.recovery.lock().tick(now);
         let may_end = is_over || (self.in_grace() && !self.recovery.lock().in_grace());
         if may_end && !self.is_reclaimed_elsewhere() {
-            self.grace_over("time is up").await;
+            self.grace_over("timed out").await;
         }
         // Without a node lease, other nodes may be adopting the clients.
         if self.may_change() {

@@ -183,10 +183,7 @@ impl Users {
         if tokio::time::timeout(self.patience, told).await.is_err()
             && !self.desk.is_silent.swap(true, Ordering::Relaxed)
         {
-            tracing::warn!(
-                ?who,
-                "the name service does not answer: users whom it has not told of have the groups that clients send"
-            );
+            tracing::warn!(?who, "name service timed out; uncached users get the groups that their clients send");
         }
         seat.memory.lock().give_up(Instant::now())
     }
@@ -234,10 +231,10 @@ impl Desk {
             let said = self.service.find(&who);
             match &said {
                 Ok(_) if self.is_silent.swap(false, Ordering::Relaxed) => {
-                    tracing::info!("the name service answers again")
+                    tracing::info!("name service recovered")
                 }
                 Ok(_) => {}
-                Err(error) => tracing::debug!(?who, %error, "the name service cannot say"),
+                Err(error) => tracing::debug!(?who, %error, "name service lookup failed"),
             }
             seat.tell(said);
         }

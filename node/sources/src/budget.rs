@@ -140,10 +140,10 @@ impl BudgetMode {
             Some(("bursting", stored)) => Ok(Self::Bursting { stored: size(stored)? }),
             Some(("provisioned", rate)) => match size(rate)? {
                 rate if rate >= MIB => Ok(Self::Provisioned { rate }),
-                _ => Err("provisioned: expected at least 1MiB a second".into()),
+                _ => Err("provisioned: expected at least 1MiB per second".into()),
             },
             _ => Err(format!(
-                "`{text}`: expected none, bursting:SIZE of the file system, elastic, or provisioned:SIZE a second"
+                "`{text}`: expected none, bursting:SIZE (of the file system), elastic or provisioned:SIZE (per second)"
             )),
         }
     }

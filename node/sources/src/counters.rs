@@ -235,9 +235,9 @@ impl SourceCounters {
         let mut out = String::new();
         let snapshots: Vec<_> = all.clone().map(|one| (escaped(&one.source), one, one.snapshot())).collect();
         let per_kind: [Metric<OfKind>; 3] = [
-            ("forebay_source_calls_total", "Calls to a source that ended.", |row| row.calls),
-            ("forebay_source_errors_total", "Calls to a source that failed.", |row| row.errors),
-            ("forebay_source_retries_total", "Calls sent to a source again.", |row| row.retries),
+            ("forebay_source_calls_total", "Completed calls to a source.", |row| row.calls),
+            ("forebay_source_errors_total", "Failed calls to a source.", |row| row.errors),
+            ("forebay_source_retries_total", "Retries of calls to a source.", |row| row.retries),
         ];
         for (name, help, value) in per_kind {
             head(&mut out, name, help, "counter");
@@ -249,9 +249,9 @@ impl SourceCounters {
             }
         }
         let times: [Metric<OfRow>; 3] = [
-            ("forebay_source_queue_seconds", "Time until a call to a source is sent.", |row| &row.queue),
-            ("forebay_source_rtt_seconds", "Time from sending a call to its reply.", |row| &row.rtt),
-            ("forebay_source_exec_seconds", "Time a call to a source takes in all.", |row| &row.exec),
+            ("forebay_source_queue_seconds", "Queue time of calls to a source.", |row| &row.queue),
+            ("forebay_source_rtt_seconds", "Round-trip time of calls to a source.", |row| &row.rtt),
+            ("forebay_source_exec_seconds", "Total duration of calls to a source.", |row| &row.exec),
         ];
         for (name, help, value) in times {
             head(&mut out, name, help, "histogram");
@@ -266,7 +266,7 @@ impl SourceCounters {
             ("counter", ("forebay_source_round_trips_total", "Messages sent to a source.", |all| all.round_trips)),
             ("counter", ("forebay_source_read_bytes_total", "File data read from a source.", |all| all.read_bytes)),
             ("counter", ("forebay_source_write_bytes_total", "File data written to a source.", |all| all.write_bytes)),
-            ("gauge", ("forebay_source_up", "Whether a source answers.", |all| all.up.into())),
+            ("gauge", ("forebay_source_up", "Whether a source is reachable.", |all| all.up.into())),
             ("gauge", ("forebay_source_connections", "Connections to a source.", |all| all.connections)),
         ];
         for (kind, (name, help, value)) in totals {

@@ -25,14 +25,14 @@ const PORT_TRIES: usize = 8;
 pub(crate) async fn addresses(host: &str, port: u16, before: Option<SocketAddr>) -> io::Result<Vec<SocketAddr>> {
     let found = timeout(RESOLVE_LIMIT, tokio::net::lookup_host((host, port)))
         .await
-        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the resolver does not answer"))??;
+        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "name resolution timed out"))??;
     let mut addresses: Vec<SocketAddr> = found.collect();
     addresses.dedup();
     if let Some(place) = addresses.iter().position(|address| Some(*address) == before) {
         addresses.swap(0, place);
     }
     if addresses.is_empty() {
-        Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"))
+        Err(io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address"))
     } else {
         Ok(addresses)
     }
@@ -52,7 +52,7 @@ pub(crate) async fn connect(address: SocketAddr, reserved: bool, limit: Duration
     };
     let stream = timeout(limit, connecting)
         .await
-        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no answer to the connection"))??;
+        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out"))??;
     stream.set_nodelay(true)?;
     let alive =
         TcpKeepalive::new().with_time(Duration::from_secs(15)).with_interval(Duration::from_secs(5)).with_retries(3);

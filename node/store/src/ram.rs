@@ -77,7 +77,7 @@ type Versions = Vec<(u64, u32)>;
 
 /// The entries that an insertion evicted. Pass them to [`Ram::settle`] after releasing other locks.
 #[derive(Debug)]
-#[must_use = "the list of a file's chunks is put right by `settle`"]
+#[must_use = "pass this to `settle` to update the files' chunk lists"]
 pub struct PushedOut(Vec<(ChunkKey, Entry)>);
 
 /// The RAM tier.

@@ -62,7 +62,7 @@ fn from_errno(errno: i32) -> Status {
         // A temporary shortage: the client retries.
         libc::EAGAIN | libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::EINTR => Status::Delay,
         _ => {
-            tracing::warn!(errno, "the source failed; clients see NFS4ERR_IO");
+            tracing::warn!(errno, "source error; returning NFS4ERR_IO to the client");
             Status::Io
         }
     }

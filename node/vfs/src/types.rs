@@ -202,7 +202,7 @@ pub struct DirectoryEntry<F> {
 
 /// The object of a directory entry.
 #[derive(Clone, Debug)]
-#[expect(clippy::large_enum_variant, reason = "most entries are told, and a box for each would cost more")]
+#[expect(clippy::large_enum_variant, reason = "most entries are the large variant, so boxing would cost more")]
 pub enum EntryObject<F> {
     /// It was looked up, as LOOKUP does.
     Open(F),

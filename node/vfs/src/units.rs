@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Bytes: `4096`, `64KiB`, `512MiB`, `2GiB`, `1.5TiB`; `K`, `M`, `G`, `T` for short.
 pub fn size(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}`: expected a size, as 512MiB, 2GiB or 1.5TiB");
+    let wrong = || format!("`{text}`: expected a size, such as 512MiB, 2GiB or 1.5TiB");
     let split = text.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(text.len());
     let (number, unit) = text.split_at(split);
     let shift = match unit.trim().trim_end_matches("iB").trim_end_matches('B') {
@@ -22,7 +22,7 @@ pub fn size(text: &str) -> Result<u64, String> {
 
 /// A time: `3` and `3s` are seconds; `500ms`, `5m`, `2h`, `7d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("`{text}`: expected a time, as 3, 500ms, 5m, 2h or 7d");
+    let wrong = || format!("`{text}`: expected a duration, such as 3, 500ms, 5m, 2h or 7d");
     let split = text.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(text.len());
     let (number, unit) = text.split_at(split);
     let seconds = match unit {

@@ -102,7 +102,7 @@ async fn leave_to(cluster: &Cluster, epoch: u64, node: NodeId, chunks: Vec<Held>
         let told = |held: &Held| (held.key.file, held.key.version, held.key.index, held.length, held.expires);
         let message = encode(&Left { epoch, chunks: batch.iter().map(told).collect() });
         if let Err(error) = cluster.control.call(node, Topic::Chunks, message, WITHIN).await {
-            tracing::info!(node = node.0, %error, "what this node had in memory is not taken any further");
+            tracing::info!(node = node.0, %error, "cache handoff to peer failed; skipping its remaining chunks");
             break;
         }
         taken += batch.len();

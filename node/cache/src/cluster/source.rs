@@ -520,7 +520,9 @@ impl RemoteSource for ClusterSource {
         let mut answers: Vec<Option<Result<LookupResult>>> = places.iter().map(|_| None).collect();
         let own = by_owner.remove(&None).unwrap_or_default();
         let asked = by_owner.iter().flat_map(|(node, places)| {
-            places.chunks(PLACES_MAX).map(move |places| (node.expect("those without are gone"), places))
+            places
+                .chunks(PLACES_MAX)
+                .map(move |places| (node.expect("targets without a remote file owner were removed"), places))
         });
         let asked = asked.map(|(node, part)| async move { (part, self.ask_owner(by, node, part, want).await) });
         let (of_owners, of_source) =

@@ -66,7 +66,7 @@ impl AtimeTracker {
         {
             tracing::warn!(
                 source = self.source,
-                "the source counts each read as a change of the file: it is not told when files are read (as with atime=off)"
+                "the source treats atime updates as file changes; disabling them (as with atime=off)"
             );
         }
         self.is_tried.store(false, Ordering::Relaxed);

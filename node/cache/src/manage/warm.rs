@@ -112,7 +112,7 @@ impl Target {
             }
             if warmer.gave_up.load(Ordering::Relaxed) {
                 let seconds = GIVE_UP.as_secs();
-                let why = format!("the source has not answered for {seconds} s; the rest was not warmed");
+                let why = format!("the source has not responded for {seconds} s; the remaining files were not warmed");
                 tally.fail(self.label.clone(), why);
                 break;
             }
@@ -351,7 +351,7 @@ impl Warmer<'_> {
         }
         if !same {
             self.tally.update(|totals| totals.done_files += 1);
-            let why = format!("it changed while it was fetched, {ATTEMPTS} times");
+            let why = format!("the file changed during each of {ATTEMPTS} attempts to fetch it");
             self.tally.fail(self.target.shown(&large.found.path), why);
             return None;
         }

@@ -44,11 +44,11 @@ pub(super) enum AskingError {
     Frame(#[from] FrameError),
     #[error("closed by the peer")]
     Closed,
-    #[error("no sign of life")]
+    #[error("the peer is unresponsive")]
     Silent,
-    #[error("a reply to {0}, which nobody asked")]
+    #[error("reply to unknown request {0}")]
     NotAsked(u64),
-    #[error("a reply of {0} bytes where {1} were asked for")]
+    #[error("reply has {0} bytes, expected {1}")]
     WrongLength(usize, usize),
 }
 

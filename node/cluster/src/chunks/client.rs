@@ -203,7 +203,7 @@ impl Peer {
         let tasks = std::mem::take(&mut *self.tasks.lock());
         for task in tasks {
             if let Err(error) = task.await {
-                tracing::error!(%error, "a peer's task failed: this is a bug");
+                tracing::error!(%error, "peer connection task failed; this is a bug");
             }
         }
     }

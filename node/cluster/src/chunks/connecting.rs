@@ -100,9 +100,9 @@ fn refused(shared: &PeerShared, error: &GreetError) {
     match error.refusal() {
         Some(reason) => {
             shared.metrics.refuse(reason);
-            tracing::warn!(node = shared.node.0, address = %shared.address, %error, "peer refused");
+            tracing::warn!(node = shared.node.0, address = %shared.address, %error, "peer handshake rejected");
         }
-        None => tracing::debug!(node = shared.node.0, address = %shared.address, %error, "peer not reached"),
+        None => tracing::debug!(node = shared.node.0, address = %shared.address, %error, "cannot connect to peer"),
     }
 }
 

@@ -28,21 +28,21 @@ pub(super) const CONNECT: Duration = Duration::from_secs(2);
 pub(super) enum GreetError {
     #[error("{0}")]
     Io(io::Error),
-    #[error("no answer in time")]
+    #[error("timed out")]
     Silent,
     #[error("TLS: {0}")]
     Tls(io::Error),
     #[error("{0}")]
     Frame(#[from] FrameError),
-    #[error("closed before it began")]
+    #[error("connection closed during the handshake")]
     Closed,
-    #[error("the other end is of another cluster")]
+    #[error("the peer belongs to another cluster")]
     OtherCluster,
-    #[error("the other end is not node {}", .0.0)]
+    #[error("the peer is not node {}", .0.0)]
     OtherNode(NodeId),
-    #[error("no version of the protocol that both ends speak")]
+    #[error("no common protocol version")]
     NoVersion,
-    #[error("refused by the other end: {0:?}")]
+    #[error("rejected by the peer: {0:?}")]
     Refused(GreetingRefusal),
 }
 

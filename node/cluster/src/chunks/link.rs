@@ -84,7 +84,7 @@ impl Link {
 
     /// Waits for a free request slot.
     pub(super) async fn slot(&self) -> OwnedSemaphorePermit {
-        self.slots.clone().acquire_owned().await.expect("it is never closed")
+        self.slots.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
 
     /// Takes the request out of `wanted`, queues it and returns its ID. Returns `None` and leaves `wanted` in place if

@@ -79,7 +79,7 @@ async fn serve_one(
     let greeted = greeted.inspect_err(|error| {
         if let Some(reason) = error.refusal() {
             shared.metrics.refuse(reason);
-            tracing::warn!(%error, "peer refused");
+            tracing::warn!(%error, "peer handshake rejected");
         }
     })?;
     shared.metrics.connections_in.increment(1.0);

@@ -53,11 +53,11 @@ pub(super) enum ServingError {
     Io(#[from] io::Error),
     #[error("{0}")]
     Frame(#[from] FrameError),
-    #[error("more than {IN_FLIGHT_MAX} requests at once")]
+    #[error("more than {IN_FLIGHT_MAX} requests in flight")]
     TooMany,
-    #[error("two requests are called {0}")]
+    #[error("duplicate request ID {0}")]
     Twice(u64),
-    #[error("the peer does not take what it asked for, or stopped in the middle of a frame")]
+    #[error("the peer stopped reading replies or stalled within a frame")]
     Stalled,
 }
 
@@ -280,7 +280,11 @@ impl<'a> Serving<'a> {
             Some(Provided::Data { bytes, eof })
                 if bytes.len() > done.reserved || (bytes.len() < done.reserved && !eof) =>
             {
-                tracing::error!(bytes = bytes.len(), wanted = done.reserved, "not what was asked for: this is a bug");
+                tracing::error!(
+                    bytes = bytes.len(),
+                    wanted = done.reserved,
+                    "chunk length does not match the request; this is a bug"
+                );
                 Some(Provided::Refused(Refusal::Failed))
             }
             provided => provided,
@@ -293,7 +297,8 @@ impl<'a> Serving<'a> {
         let served = &self.shared.metrics.served;
         let (counter, answer) = match provided {
             Some(Provided::Data { bytes, eof }) => {
-                let length = PayloadLength::new(bytes.len()).expect("not more than was asked for, which is bounded");
+                let length =
+                    PayloadLength::new(bytes.len()).expect("the payload is no longer than the bounded request");
                 self.reply(id, Answer::Data(Data { length, eof }));
                 self.shared.metrics.served_bytes.increment(bytes.len() as u64);
                 self.wire.push(bytes);

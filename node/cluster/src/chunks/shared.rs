@@ -71,7 +71,7 @@ pub enum PeerError {
     /// The connection broke while the request was in flight.
     #[error("the connection to the peer was lost")]
     Lost,
-    #[error("the peer did not answer in time")]
+    #[error("the request to the peer timed out")]
     Deadline,
 }
 

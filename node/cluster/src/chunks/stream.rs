@@ -80,7 +80,7 @@ impl Stream {
             return Ok(Self::Tls(stream));
         }
         if !is_all_read {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "more than a greeting"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected data after the handshake"));
         }
         let (tcp, session) = match *stream {
             TlsStream::Client(stream) => apart(stream.into_inner()),

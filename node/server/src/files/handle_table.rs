@@ -130,11 +130,11 @@ impl HandleTable {
                 Ok(())
             }
             Ok(reply) => {
-                tracing::error!(?reply, "the plane does not take handles");
+                tracing::error!(?reply, "metadata store rejected new filehandle table entries");
                 Err(Status::ServerFault)
             }
             Err(error) => {
-                tracing::error!(%error, "handles cannot be remembered; clients are told to try again");
+                tracing::error!(%error, "cannot write to the filehandle table; the client will retry");
                 Err(Status::Delay)
             }
         }
@@ -152,7 +152,7 @@ impl HandleTable {
     /// Reads a row. A read error becomes DELAY, because clients treat STALE as permanent.
     fn row(&self, key: &HandleKey) -> Result<Option<Vec<u8>>, Status> {
         self.plane.row(Table::Handles, key).map_err(|error| {
-            tracing::error!(%error, "the handle table cannot be read; the client is told to try again");
+            tracing::error!(%error, "cannot read the filehandle table; the client will retry");
             Status::Delay
         })
     }

@@ -211,7 +211,7 @@ impl Namespace {
             }
             Ok(_) => Err(Status::ServerFault),
             Err(error) => {
-                tracing::error!(%error, "a new file system cannot be remembered; clients are told to try again");
+                tracing::error!(%error, "cannot record a new file system in the metadata store; the client will retry");
                 Err(Status::Delay)
             }
         }

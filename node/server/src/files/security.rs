@@ -89,8 +89,9 @@ impl FromStr for Security {
         let mut flavors = Vec::new();
         for name in text.split(':') {
             let known = Flavor::ALL.into_iter().find(|flavor| flavor.name() == name);
-            let flavor =
-                known.ok_or(format!("sec={text}: expected some of sys, krb5, krb5i and krb5p, as krb5p:krb5i"))?;
+            let flavor = known.ok_or(format!(
+                "sec={text}: expected one or more of sys, krb5, krb5i and krb5p, such as krb5p:krb5i"
+            ))?;
             if !flavors.contains(&flavor) {
                 flavors.push(flavor);
             }

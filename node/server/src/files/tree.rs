@@ -20,7 +20,7 @@ const COOKIE_MAX: u64 = i64::MAX.cast_unsigned();
 #[derive(Debug, thiserror::Error)]
 pub enum NamespaceError {
     /// Names collide.
-    #[error("exports {0} and {1} cannot both be served: one is inside the other, or they have one name")]
+    #[error("exports {0} and {1} overlap: one is inside the other, or they have the same name")]
     Overlap(String, String),
 }
 

@@ -226,7 +226,7 @@ impl Connection<'_> {
     /// Starts TLS. The client must send nothing more until it has read the reply to its AUTH_TLS probe.
     fn encrypt(&mut self, config: Arc<ServerConfig>) -> io::Result<()> {
         if !self.input.is_empty() || !self.running.is_empty() || self.stream.is_encrypted() {
-            return Err(invalid("calls in the way of TLS"));
+            return Err(invalid("cannot start TLS: calls are in flight or TLS is already active"));
         }
         (self.moved, self.record_began) = (Instant::now(), Instant::now());
         self.stream.encrypt(config)
@@ -240,7 +240,7 @@ impl Connection<'_> {
         } else if let Err(error) = read
             && error.kind() == io::ErrorKind::InvalidData
         {
-            tracing::warn!(peer = %self.peer, %error, "TLS did not begin");
+            tracing::warn!(peer = %self.peer, %error, "TLS handshake failed");
         }
     }
 
@@ -309,7 +309,7 @@ impl Connection<'_> {
             self.record_began = arrived;
             if record.get(4..8) == Some(&REPLY) {
                 if !self.callbacks.answered(record) {
-                    return Err(invalid("an answer to nothing"));
+                    return Err(invalid("reply matches no callback"));
                 }
                 continue;
             }
@@ -356,7 +356,9 @@ impl Connection<'_> {
                 }
                 self.output.push(reply);
             }
-            Outcome::Close => return Err(invalid("no RPC call, or one whose client no node answers")),
+            Outcome::Close => {
+                return Err(invalid("call dropped: malformed, replayed, or its home node is unreachable"));
+            }
         }
         Ok(())
     }
@@ -388,10 +390,10 @@ impl Connection<'_> {
         let half_read = self.half_read();
         let half_done = half_read || !self.output.is_empty() || self.stream.behind() > 0;
         if half_done && self.running.is_empty() && self.moved.elapsed() > stall {
-            return Err(invalid("peer stopped in the middle of a record"));
+            return Err(invalid("client stalled within an RPC record"));
         }
         if half_read && self.has_room() && self.record_began.elapsed() > stall * RECORD_STALLS {
-            return Err(invalid("peer takes too long over a record"));
+            return Err(invalid("timed out receiving an RPC record"));
         }
         // Free the buffers of an idle connection. Hundreds of clients may have sixteen each, mostly idle.
         if self.input.is_empty() {

@@ -23,7 +23,7 @@ pub async fn serve(server: Arc<Server>, listener: TcpListener, drain: Cancellati
     let begin = |stream, peer| {
         server.metrics.connections_accepted.increment(1);
         if let Err(error) = tune(&stream) {
-            tracing::debug!(%peer, %error, "socket options");
+            tracing::debug!(%peer, %error, "cannot set socket options");
         }
         Some(connection::serve(server.clone(), stream, peer, drain.clone()))
     };

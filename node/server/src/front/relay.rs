@@ -295,7 +295,7 @@ impl Relay {
                 if is_vouched && is_denied(&reply) {
                     tracing::warn!(
                         node = node.0,
-                        "a node of an earlier release refuses who has proved himself by Kerberos: update it"
+                        "home node runs an earlier release and rejects relayed Kerberos calls; upgrade it"
                     );
                 }
                 Some(reply.into())
@@ -369,7 +369,7 @@ impl Relay {
                     Some(Ok(())) => answer(ReplyHeader::Accepted(AcceptStatus::Success), &[]),
                     _ => {
                         server.metrics.connections_refused.increment(1);
-                        tracing::warn!(peer = %self.peer, "somebody who is no node of this cluster wants to speak for a client");
+                        tracing::warn!(peer = %self.peer, "relay request rejected: not from a node of this cluster");
                         answer(ReplyHeader::AuthError(AuthStatus::TOO_WEAK), &[])
                     }
                 }

@@ -131,7 +131,12 @@ async fn begin(server: &Server, kerberos: &Kerberos, call: Call, address: IpAddr
     };
     let begun = kerberos.accept(address, token.into_bytes()).await.and_then(|(handle, peer, token)| {
         let proof = peer.sign(&WINDOW.to_be_bytes())?;
-        tracing::debug!(%address, principal = %String::from_utf8_lossy(&peer.principal), local = ?peer.local, "context");
+        tracing::debug!(
+            %address,
+            principal = %String::from_utf8_lossy(&peer.principal),
+            local = ?peer.local,
+            "GSS context established"
+        );
         Ok((proof, handle, token))
     });
     let (mut writer, result) = match begun {
@@ -142,7 +147,7 @@ async fn begin(server: &Server, kerberos: &Kerberos, call: Call, address: IpAddr
         }
         Err(error) => {
             server.metrics.refused_tickets.increment(1);
-            tracing::warn!(%address, %error, "a client's ticket is no good here");
+            tracing::warn!(%address, %error, "client's Kerberos ticket rejected");
             let (major, minor) = match error {
                 GssError::Refused { major, minor, .. } => (major, minor),
                 GssError::Missing(_) => (FAILURE, 0),

@@ -138,7 +138,7 @@ impl Stream {
     /// Returns how many bytes were sent. The rest stays in `piped`.
     pub(super) fn try_write_piped(&mut self, piped: &mut Piped) -> io::Result<usize> {
         if self.tls.is_some() {
-            return Err(io::Error::other("pages of a file would go past TLS"));
+            return Err(io::Error::other("cannot splice file pages into a user-space TLS connection"));
         }
         let count = self.tcp.try_io(Interest::WRITABLE, || piped.send(self.tcp.as_fd()))?;
         self.kernel.as_mut().map_or(Ok(count), |kernel| kernel.moved(&self.tcp, count))

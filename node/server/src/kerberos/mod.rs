@@ -107,7 +107,7 @@ impl Peer {
 
 /// Runs slow work on a blocking thread.
 async fn off<T: Send + 'static>(work: impl FnOnce() -> Result<T, GssError> + Send + 'static) -> Result<T, GssError> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|_| Err(GssError::Missing("it has failed".into())))
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|_| Err(GssError::Missing("the GSS task failed".into())))
 }
 
 /// What a node needs to accept Kerberos.
@@ -158,7 +158,9 @@ impl Kerberos {
         let (peer, token) = accepted.await?;
         let mut handle = Handle::default();
         handle[..4].copy_from_slice(&self.epoch.to_be_bytes());
-        SystemRandom::new().fill(&mut handle[4..]).map_err(|_| GssError::Missing("there is no randomness".into()))?;
+        SystemRandom::new()
+            .fill(&mut handle[4..])
+            .map_err(|_| GssError::Missing("the random number generator failed".into()))?;
         Ok((handle, self.add(handle, address, peer), token))
     }
 
@@ -172,7 +174,7 @@ impl Kerberos {
         let Exported { context, principal, local, seconds } = exported;
         let lasts = Duration::from_secs(seconds);
         let peer = off(move || Peer::new(context.into(), principal, local, lasts)).await;
-        let peer = peer.inspect_err(|error| tracing::warn!(%error, "another node's context is of no use here"));
+        let peer = peer.inspect_err(|error| tracing::warn!(%error, "cannot import a peer's GSS context"));
         Some(self.add(handle, address, peer.ok()?))
     }
 

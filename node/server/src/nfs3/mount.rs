@@ -39,9 +39,9 @@ async fn mount(cx: &mut Context<'_>, path: &DirPath) -> Outcome<MountOk, ()> {
     let found = find_with_retries(cx, path).await;
     match &found {
         Ok(_) => {
-            tracing::info!(%client, path = %shown, "mounts with NFSv3; its locks are its own: mount with `nolock`")
+            tracing::info!(%client, path = %shown, "NFSv3 mount; there is no lock manager, so mount with `nolock`")
         }
-        Err(status) => tracing::warn!(%client, path = %shown, why = status.name(), "may not mount with NFSv3"),
+        Err(status) => tracing::warn!(%client, path = %shown, why = status.name(), "NFSv3 mount refused"),
     }
     let root = found.map_err(|status| failed(status, ()))?;
     let flavors = List::new(vec![AuthFlavor::SYS.0, AuthFlavor::NONE.0]).ok_or(failed(Status::ServerFault, ()))?;

@@ -48,12 +48,12 @@ pub async fn run(cx: &Context<'_>, args: &CreateSessionArgs) -> Result<CreateSes
         });
         // Persist the record before the reply, so that the client may reclaim after a crash.
         let recorded = server.plane.propose(Command::RecordClientAfter { record, known }).await.map_err(|error| {
-            tracing::error!(%error, "a client cannot be recorded; it is told to try again");
+            tracing::error!(%error, "cannot record the client in the metadata store; the client will retry");
             Status::Delay
         })?;
         match recorded {
             Reply::Refused(why) => {
-                tracing::error!(why, "a client is not recorded, so it gets no session");
+                tracing::error!(why, "metadata store rejected the client record; session refused");
                 return Err(Status::NoSpc);
             }
             // Another incarnation of the same client was faster.

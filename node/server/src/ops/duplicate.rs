@@ -115,7 +115,7 @@ impl Unrepeatable {
                 && (client == WITHOUT_SESSION || duplicates.use_once(client, digest));
         if was_done {
             cx.server.metrics.repeated.increment(1);
-            tracing::info!(client = %cx.caller.address, "a retried call had succeeded at its first attempt");
+            tracing::info!(client = %cx.caller.address, "retransmitted call was already executed");
         }
         was_done
     }

@@ -171,7 +171,7 @@ fn failed(cx: &Context<'_>, errors: &[DeviceError]) {
     if count > 0 {
         cx.server.metrics.layout_errors.increment(count as u64);
         let client = cx.caller.address;
-        tracing::debug!(%client, count, "a client could not read straight from another node");
+        tracing::debug!(%client, count, "client reported errors for pNFS reads");
     }
 }
 

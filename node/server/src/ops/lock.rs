@@ -73,7 +73,7 @@ impl From<Status> for Refused {
 pub fn denied(held: &Held) -> LockDenied {
     let owner = StateOwner {
         clientid: held.owner.client,
-        owner: LimitedOpaque::new(held.owner.owner.clone()).expect("it came in under the same bound"),
+        owner: LimitedOpaque::new(held.owner.owner.clone()).expect("the lock-owner was decoded with the same limit"),
     };
     let kind = if held.write { LockType::Write } else { LockType::Read };
     LockDenied { offset: held.range.first, length: held.range.wire_length(), kind, owner }

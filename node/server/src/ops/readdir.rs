@@ -261,7 +261,7 @@ impl Listing<'_, '_> {
         };
         let limits = ListLimits { entries: ENTRIES_MAX, bytes: RECORD_MAX as usize };
         if let Err(status) = node.read_directory(self.cx.caller, last.cookie, limits, true, &mut sink).await {
-            tracing::debug!(?status, "listing ahead for the handle table");
+            tracing::debug!(?status, "READDIR prefetch for the filehandle table failed");
         }
     }
 

@@ -261,7 +261,7 @@ fn revoke(server: &Server, key: FileKey, (client, stateid): &(ClientId, Stateid)
         client.loses_delegation();
     }
     server.metrics.delegations.revoked.increment(1);
-    tracing::warn!(client = client.0, "a client did not return a delegation that others wait for: it is taken away");
+    tracing::warn!(client = client.0, "delegation revoked: the client did not return it after a recall");
     server.files.returned.notify_waiters();
 }
 

@@ -42,14 +42,14 @@ fn told(cx: &mut Context<'_>, node: &Node) -> SecInfoOk {
         Node::Pseudo(_) => &names,
     };
     let flavors = security.flavors().iter().flat_map(|flavor| entries(*flavor)).collect();
-    SecInfoOk { flavors: List::new(flavors).expect("there are few") }
+    SecInfoOk { flavors: List::new(flavors).expect("the security flavors fit in the list") }
 }
 
 fn entries(flavor: Flavor) -> Vec<SecInfo> {
     match flavor.service() {
         None => vec![SecInfo::Flavor(AuthFlavor::SYS.0), SecInfo::Flavor(AuthFlavor::NONE.0)],
         Some(service) => {
-            let oid = Opaque::new(KERBEROS).expect("it is short");
+            let oid = Opaque::new(KERBEROS).expect("the Kerberos OID is within the limit");
             vec![SecInfo::Gss(GssInfo { oid, qop: 0, service: service as u32 })]
         }
     }

@@ -249,7 +249,7 @@ impl Fencing {
             if self.sources.fence(export, node).await != Err(SourceError::Unavailable)
                 || self.server.strong_count() == 0
             {
-                return tracing::debug!(export, node = node.0, "a failed node is fenced");
+                return tracing::debug!(export, node = node.0, "fencing of a failed node finished");
             }
             // Survivors that fence the same node disturb each other, so they retry at different times.
             let jitter = u32::from(uuid::Uuid::new_v4().as_bytes()[0]);

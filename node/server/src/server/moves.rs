@@ -57,7 +57,7 @@ impl Server {
             moved.retain(|client| state.clients.client(client.0).is_some_and(|record| record.home != home));
         });
         for client in moved {
-            tracing::warn!(client = client.0, "another node has taken this client over");
+            tracing::warn!(client = client.0, "client adopted by another node");
             self.unfreed.lock().remove(&client);
             self.let_go(client);
         }
@@ -103,7 +103,7 @@ impl Server {
             fencing.observe();
         }
         if self.bring(client, &record).await? {
-            tracing::info!(client = client.0, from = record.home.node.0, "a client goes on here");
+            tracing::info!(client = client.0, from = record.home.node.0, "client adopted by this node");
             self.metrics.taken_over.increment(1);
             self.reclaim_done(&record.owner.0).await;
         }

@@ -88,7 +88,7 @@ impl SharedLocks {
         // These commands are idempotent, so a retry after DELAY is harmless.
         let proposed = self.plane.propose(Command::AtHome { home: self.home, locking }).await;
         let reply = proposed.map_err(|error| {
-            tracing::warn!(%error, "the plane does not answer; the client is told to ask again");
+            tracing::warn!(%error, "metadata store unavailable for lock state; the client will retry");
             Refusal::Status(Status::Delay)
         })?;
         let is_known = |state: &forebay_meta::State| state.clients.is_recorded(clientid);

@@ -197,7 +197,7 @@ impl LocalSource {
                 self.set_attributes(&root, &directory, &set, true)
             });
             if let Err(error) = touched {
-                tracing::debug!(%error, "a directory that others have changed could not be touched");
+                tracing::debug!(%error, "cannot touch a directory after an out-of-band change");
             }
         }
     }

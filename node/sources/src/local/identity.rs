@@ -166,7 +166,7 @@ pub fn drop_resource_capability() -> Result<(), SourceError> {
 /// Explains why this process cannot act as other users; `None` if it can.
 pub(super) fn missing_privilege() -> Option<&'static str> {
     if !rustix::process::geteuid().is_root() {
-        return Some("the source acts on files as each caller, which only root may; run as root");
+        return Some("a local source accesses files as each caller, which requires root; run as root");
     }
     let needed = CapabilitySet::DAC_READ_SEARCH
         | CapabilitySet::DAC_OVERRIDE
@@ -178,8 +178,8 @@ pub(super) fn missing_privilege() -> Option<&'static str> {
         Ok(sets) if sets.effective.contains(needed) => {}
         _ => {
             return Some(
-                "a capability is missing: CAP_DAC_READ_SEARCH (to open by handle), CAP_DAC_OVERRIDE, CAP_FOWNER, \
-                 CAP_CHOWN, CAP_SETUID and CAP_SETGID are needed; run as root, in a container add them",
+                "missing capabilities: CAP_DAC_READ_SEARCH (to open by handle), CAP_DAC_OVERRIDE, CAP_FOWNER, \
+                 CAP_CHOWN, CAP_SETUID and CAP_SETGID are required; run as root, and in a container add them",
             );
         }
     }

@@ -127,22 +127,19 @@ impl LocalSource {
         let path = open_root(root).map_err(refused)?;
         let probe = Credentials { uid: 65_534, gid: 65_534, groups: Arc::from([65_534]) };
         Identity::assume(&probe).map(drop).map_err(|_| {
-            refused(
-                "the kernel does not let this process act as another user; run as root, not in a user namespace".into(),
-            )
+            refused("this process cannot switch to another user; run as root, outside a user namespace".into())
         })?;
         let (handle, _) = sys::name_to_handle(path.as_fd(), c"").map_err(|error| {
             refused(match error {
-                SourceError::NoHandle => "its file system gives no file handles, so clients could not find files \
-                    again after a rename or restart; export a directory on ext4, xfs, btrfs or tmpfs, or mount the \
-                    overlay with nfs_export=on,index=on"
+                SourceError::NoHandle => "its file system does not support file handles; export a directory on ext4, \
+                    xfs, btrfs or tmpfs, or mount the overlay with nfs_export=on,index=on"
                     .to_owned(),
-                other => format!("asking for its file handle failed with {other}; check the path and try again"),
+                other => format!("cannot get its file handle: {other}; check the path"),
             })
         })?;
         let fine = kernel_has_fine_clocks() && !options.assume_coarse_clock;
         let mounts = Mounts::new(path.as_fd(), fine).map_err(|errno| {
-            refused(format!("it cannot be read ({errno}); is /proc mounted, and may root read it?"))
+            refused(format!("cannot read it: {errno}; check that /proc is mounted and that root can read it"))
         })?;
         check_handle(&mounts, path.as_fd(), &handle).map_err(refused)?;
 
@@ -281,9 +278,9 @@ impl fmt::Debug for LocalSource {
 fn open_root(root: &Path) -> Result<OwnedFd, String> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     rustix::fs::open(root, flags, Mode::empty()).map_err(|errno| match errno {
-        Errno::NOENT => "there is no such directory; create it or correct the export's URL".to_owned(),
-        Errno::NOTDIR => "it is not a directory; name the directory that holds the files".to_owned(),
-        errno => format!("opening it failed with {errno}; check that it exists and that root may open it"),
+        Errno::NOENT => "no such directory; create it or correct the export's URL".to_owned(),
+        Errno::NOTDIR => "not a directory; specify the directory that contains the files".to_owned(),
+        errno => format!("cannot open it: {errno}; check that it exists and that root can open it"),
     })
 }
 
@@ -291,12 +288,12 @@ fn open_root(root: &Path) -> Result<OwnedFd, String> {
 fn check_handle(mounts: &Mounts, root: std::os::fd::BorrowedFd<'_>, handle: &SourceHandle) -> Result<(), String> {
     let id = sys::stat(root).map_err(|errno| format!("stat failed with {errno}; check the file system"))?.stx_mnt_id;
     let mount =
-        mounts.by_id(id).ok_or_else(|| "the kernel tells no mount ids; Linux 5.8 or newer is needed".to_owned())?;
+        mounts.by_id(id).ok_or_else(|| "the kernel reports no mount IDs; Linux 5.8 or later is required".to_owned())?;
     sys::open_by_handle(mount.fd.as_fd(), handle).map(drop).map_err(|error| match error {
-        SourceError::Errno(libc::EPERM) => "the process may not open files by handle: CAP_DAC_READ_SEARCH is missing; \
-            run as root, not in a user namespace, in a container add that capability"
+        SourceError::Errno(libc::EPERM) => "opening files by handle requires CAP_DAC_READ_SEARCH; run as root, \
+            outside a user namespace, and in a container add that capability"
             .to_owned(),
-        other => format!("its file system does not open its own file handles ({other}); export another one"),
+        other => format!("its file system cannot open files by handle ({other}); export another file system"),
     })
 }
 

@@ -47,7 +47,7 @@ impl Name {
     }
 
     pub(super) fn as_c_str(&self) -> &CStr {
-        CStr::from_bytes_with_nul(&self.bytes[..=self.len]).expect("parse refused NUL and left one at the end")
+        CStr::from_bytes_with_nul(&self.bytes[..=self.len]).expect("a parsed name has exactly one NUL, at the end")
     }
 }
 

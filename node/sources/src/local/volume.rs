@@ -87,7 +87,7 @@ impl LocalVolume {
     ) -> Result<T> {
         let (source, file) = (self.0.clone(), own_shared(file)?);
         tokio::task::spawn_blocking(move || work(&source, &file)).await.unwrap_or_else(|error| {
-            tracing::error!(%error, "a blocking operation did not come back");
+            tracing::error!(%error, "blocking file system task failed");
             Err(SourceError::Errno(libc::EIO))
         })
     }

@@ -60,13 +60,13 @@ pub(super) enum ConnectError {
     Io(#[from] io::Error),
     #[error("the connection was closed")]
     Closed,
-    #[error("no answer")]
+    #[error("timed out")]
     Silent,
     #[error("{0}")]
     Reply(#[from] DecodeError),
     #[error("MNT: MNT3ERR_{}", .0.name())]
     Refused(Status),
-    #[error("the path is longer than MOUNT takes")]
+    #[error("the path is too long for the MOUNT protocol")]
     Path,
     #[error("FSINFO: {0}")]
     Source(#[from] SourceError),
@@ -109,10 +109,14 @@ async fn keep_link(engine: Arc<Engine>, place: usize) {
             }
             // MOUNT may still succeed, and then no other message would explain why the source is unusable.
             Err(error) if place == 0 && engine.options.encrypts.is_some() && error.to_string() != told => {
-                tracing::warn!(source = %engine.options.host, %error, "no encrypted connection to the source; trying again");
+                tracing::warn!(
+                    source = %engine.options.host,
+                    %error,
+                    "cannot connect to the source with TLS; retrying"
+                );
                 told = error.to_string();
             }
-            Err(error) => tracing::debug!(%error, place, "no connection to the source"),
+            Err(error) => tracing::debug!(%error, place, "cannot connect to the source"),
         }
         if useful {
             pause = PAUSE_MIN;
@@ -197,7 +201,7 @@ async fn port_of(engine: &Engine, program: u32, version: u32) -> Option<u16> {
     match once::<GetPort>(engine, portmap::PORT, PORTMAP_LIMIT, &mapping).await {
         Ok(port) => u16::try_from(port).ok().filter(|port| *port != 0),
         Err(error) => {
-            tracing::debug!(%error, program, "the port mapper does not tell");
+            tracing::debug!(%error, program, "port mapper query failed");
             None
         }
     }
@@ -242,7 +246,7 @@ async fn keep_mounted(engine: Arc<Engine>) {
             Ok(root) => {
                 (pause, told) = (PAUSE_MIN, String::new());
                 tracing::info!(
-                    source = %engine.options.host, path = %engine.options.path, facts = ?root.facts, "the source is mounted"
+                    source = %engine.options.host, path = %engine.options.path, facts = ?root.facts, "source mounted"
                 );
                 engine.root.send_replace(Some(Ok(root)));
                 engine.set_down(false);
@@ -266,7 +270,12 @@ async fn keep_mounted(engine: Arc<Engine>) {
         let error = error.to_string();
         // Log each distinct error once, not on every attempt.
         if error != told {
-            tracing::warn!(source = %engine.options.host, path = %engine.options.path, %error, "not mounted; trying again");
+            tracing::warn!(
+                source = %engine.options.host,
+                path = %engine.options.path,
+                %error,
+                "cannot mount the source; retrying"
+            );
             told = error;
         }
         rest(&engine, jittered(pause)).await;
@@ -287,7 +296,7 @@ async fn mount(engine: &Engine, number: u64) -> Result<Root, ConnectError> {
                 continue;
             }
             Err(error) => {
-                tracing::debug!(%error, port, "no MOUNT there");
+                tracing::debug!(%error, port, "MOUNT call failed on this port");
                 // A refusal is more informative than a failure to connect to another port.
                 if !matches!(failed, ConnectError::Refused(_)) {
                     failed = error;
@@ -322,7 +331,7 @@ async fn facts(engine: &Engine, root: &SourceHandle) -> Result<Facts, SourceErro
     match names.map(|names| names.reply) {
         Ok(Ok(names)) => facts.name_max = names.name_max,
         Ok(Err(_)) => {}
-        Err(error) => tracing::debug!(%error, "the source does not tell how long names may be"),
+        Err(error) => tracing::debug!(%error, "cannot get the source's maximum name length"),
     }
     Ok(facts)
 }
@@ -332,7 +341,7 @@ pub(super) async fn unmount(engine: &Engine) {
     let port = u16::try_from(engine.mount_port.load(Ordering::Relaxed)).unwrap_or(0);
     let (Ok(path), true) = (path(engine), port != 0 && !engine.is_down()) else { return };
     if let Err(error) = once::<Umnt>(engine, port, CONNECT_LIMIT, &path).await {
-        tracing::debug!(%error, "when leaving the source");
+        tracing::debug!(%error, "cannot unmount the source");
     }
 }
 

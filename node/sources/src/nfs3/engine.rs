@@ -197,9 +197,9 @@ impl Engine {
         if self.outage.set(down) {
             let source = &self.options.host;
             if down {
-                tracing::warn!(%source, "the source does not answer")
+                tracing::warn!(%source, "source unreachable")
             } else {
-                tracing::info!(%source, "the source answers")
+                tracing::info!(%source, "source reachable")
             }
         }
         self.counters.set_up(!down);
@@ -308,7 +308,7 @@ impl Engine {
     }
 
     fn drop_link(&self, link: &Link) {
-        tracing::info!(peer = %link.peer, "a connection to the source is silent: it is made anew");
+        tracing::info!(peer = %link.peer, "source connection unresponsive; reconnecting");
         link.closed.cancel();
         self.set_down(true);
     }
@@ -327,7 +327,7 @@ impl Engine {
         }
         let told = guarded(permit.as_ref(), self.attempts::<P>(request, arguments, begun)).await.unwrap_or_else(|| {
             // NFSv3 has no session to destroy. A reset at least discards what has not left this machine.
-            tracing::warn!(source = %self.options.host, "the node's lease ended during a mutation; resetting connections");
+            tracing::warn!(source = %self.options.host, "node lease expired during a mutation; resetting connections");
             self.links().iter().for_each(|link| link.closed.cancel());
             Err(SourceError::Unavailable)
         });
@@ -426,14 +426,14 @@ pub(super) enum DecodeError {
     #[error("the call was refused: {0:?}")]
     Refused(rpc::ReplyHeader),
     /// The reply is malformed.
-    #[error("the reply makes no sense: {0}")]
+    #[error("malformed reply: {0}")]
     Xdr(#[from] XdrError),
 }
 
 impl DecodeError {
     /// Logs the error and converts it for the caller.
     fn judged(self, procedure: &'static str) -> SourceError {
-        tracing::warn!(error = %self, procedure, "the source gave no result");
+        tracing::warn!(error = %self, procedure, "call to the source failed at the RPC level");
         match self {
             Self::Refused(rpc::ReplyHeader::AuthError(_)) => SourceError::Errno(libc::EACCES),
             Self::Refused(rpc::ReplyHeader::Accepted(AcceptStatus::ProcedureUnavailable)) => SourceError::UNSUPPORTED,

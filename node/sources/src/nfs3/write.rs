@@ -133,14 +133,14 @@ impl Nfs3Source {
         data: Bytes,
         stable: bool,
     ) -> Result<Piece, SourceError> {
-        let length = u32::try_from(data.len()).expect("pieces are cut to what a call may carry");
+        let length = u32::try_from(data.len()).expect("writes are split to fit in a call");
         let request = Request { payload: data.len(), ahead: false, ..Request::new(&self.engine, Kind::Write, by) };
         let arguments = WriteArgs {
             file: filehandle(&file.handle)?,
             offset,
             count: length,
             stable: if stable { StableHow::FileSync } else { StableHow::Unstable },
-            data: Opaque::new(data).expect("pieces are cut to what a call may carry"),
+            data: Opaque::new(data).expect("writes are split to fit in a call"),
         };
         let told = self.engine.call::<Write>(&request, &arguments).await?;
         let ok = told.reply.map_err(|failed| source_error(failed.status))?;

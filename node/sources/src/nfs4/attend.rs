@@ -42,7 +42,11 @@ pub(super) async fn keep(engine: Arc<Engine>) {
                 let error = error.to_string();
                 // Log each distinct error once, not on every attempt.
                 if error != told {
-                    tracing::warn!(source = %engine.options.host, %error, "the source cannot be used; trying again");
+                    tracing::warn!(
+                        source = %engine.options.host,
+                        %error,
+                        "cannot establish a session with the source; retrying"
+                    );
                     told = error;
                 }
                 engine.set_down(true);
@@ -125,12 +129,12 @@ async fn dial_into(engine: &Arc<Engine>, session: &Arc<Session>, place: usize) -
             same => {
                 link.closed.cancel();
                 if let Err(error) = same {
-                    tracing::debug!(%error, place, "a further connection to the source");
+                    tracing::debug!(%error, place, "cannot verify an additional source connection");
                 } else if session.links().is_empty() {
                     // The host name now resolves to a different server.
                     engine.lost(session);
                 } else {
-                    tracing::debug!(peer = %link.peer, "another server behind the source's name: not for this session");
+                    tracing::debug!(peer = %link.peer, "source name resolves to another server; connection dropped");
                 }
                 return None;
             }
@@ -143,7 +147,7 @@ async fn dial_into(engine: &Arc<Engine>, session: &Arc<Session>, place: usize) -
             return Some(link);
         }
         Ok(link) => link.closed.cancel(),
-        Err(error) => tracing::debug!(%error, place, "no connection to the source"),
+        Err(error) => tracing::debug!(%error, place, "cannot connect to the source"),
     }
     None
 }
@@ -176,7 +180,7 @@ async fn heed_flags(engine: &Arc<Engine>, session: &Arc<Session>) {
         if flags & flag::RESTART_RECLAIM_NEEDED != 0 {
             engine.opens.reclaim(engine, session).await;
             if let Err(error) = reclaim_complete(engine, session).await {
-                tracing::warn!(%error, "after the source's restart");
+                tracing::warn!(%error, "RECLAIM_COMPLETE failed after the source restarted");
             }
         }
         let revoked = flag::EXPIRED_ALL_STATE_REVOKED

@@ -56,7 +56,7 @@ pub(super) fn give_back(
     tokio::spawn(async move {
         let request = Request::machine(&engine, Kind::Session, ops);
         if let Err(error) = engine.asking(engine.call(request)).await {
-            tracing::debug!(%error, "a delegation could not be given back");
+            tracing::debug!(%error, "cannot return a delegation to the source");
         }
     });
 }

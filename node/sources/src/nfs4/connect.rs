@@ -89,7 +89,7 @@ pub(super) async fn last_word(engine: &Engine, session: &Session, op: Op) {
     if let Some(link) = session.links().first()
         && let Err(error) = one(engine, link, session.minor_version, op).await
     {
-        tracing::debug!(%error, "when leaving the source");
+        tracing::debug!(%error, "cannot release state at the source during shutdown");
     }
 }
 
@@ -162,7 +162,7 @@ async fn establish_on(
         request = session.fore.max_request_size,
         response = session.fore.max_response_size,
         reclaiming = !known && before.is_some(),
-        "session with the source"
+        "session established with the source"
     );
     Ok(session)
 }
@@ -311,7 +311,7 @@ async fn prepare(engine: &Arc<Engine>, session: &Arc<Session>, known: bool) -> R
         if told.fh_expire_type.is_some_and(|kind| kind != 0) {
             tracing::warn!(
                 source = %engine.options.host,
-                "the source's handles are volatile: files may turn stale when it restarts or renames them"
+                "the source uses volatile filehandles; they may become stale after a restart or rename"
             );
         }
     }
@@ -344,7 +344,7 @@ async fn export_facts(engine: &Arc<Engine>, session: &Arc<Session>) -> Option<At
     let mut results = engine.call_in(session, Request::machine(engine, Kind::Session, ops)).await.ok()?;
     if let Some(status) = results.failed() {
         let path = &engine.options.path;
-        tracing::warn!(source = %engine.options.host, %path, status = status.name(), "the path cannot be looked up");
+        tracing::warn!(source = %engine.options.host, %path, status = status.name(), "cannot look up the source path");
         return None;
     }
     (0..=parts.len()).for_each(|_| drop(results.next()));

@@ -105,7 +105,7 @@ pub(super) enum ConnectError {
     Io(#[from] io::Error),
     #[error("the connection was closed")]
     Closed,
-    #[error("no answer")]
+    #[error("timed out")]
     Silent,
     #[error("{0}")]
     Reply(#[from] wire::DecodeError),
@@ -206,9 +206,9 @@ impl Engine {
         if self.outage.set(down) {
             let source = &self.options.host;
             if down {
-                tracing::warn!(%source, "the source does not answer")
+                tracing::warn!(%source, "source unreachable")
             } else {
-                tracing::info!(%source, "the source answers")
+                tracing::info!(%source, "source reachable")
             }
         }
         self.counters.set_up(!down);
@@ -274,7 +274,7 @@ impl Engine {
     }
 
     fn drop_link(&self, link: &Link) {
-        tracing::info!(peer = %link.peer, "a connection to the source is silent: it is made anew");
+        tracing::info!(peer = %link.peer, "source connection unresponsive; reconnecting");
         link.closed.cancel();
         self.set_down(true);
     }
@@ -351,7 +351,7 @@ impl Engine {
     /// is destroyed by then, so the source rejects a copy that is still in the network.
     async fn abandon(&self, was_sent: bool) -> Result<Results, SourceError> {
         if was_sent {
-            tracing::warn!(source = %self.options.host, "the node's lease ended during a mutation; resetting the session");
+            tracing::warn!(source = %self.options.host, "node lease expired during a mutation; resetting the session");
             self.current().await?;
         }
         Err(SourceError::Unavailable)
@@ -408,7 +408,7 @@ impl Engine {
                     return Attempt::Anew;
                 }
                 Verdict::Unknown if session.disown(&link) => {
-                    tracing::debug!(peer = %link.peer, "a connection leads to a server that does not know the session");
+                    tracing::debug!(peer = %link.peer, "the server on this connection does not know the session");
                     self.counters.retried(request.kind);
                 }
                 Verdict::Unknown | Verdict::Lost => return Attempt::Lost { unknown },
@@ -445,7 +445,7 @@ impl Engine {
         }
         if flags != 0 {
             if flags & sequence_status::LEASE_MOVED != 0 {
-                tracing::debug!("the source says that a lease has moved; following it is not supported");
+                tracing::debug!("the source reports a moved lease; migration is not supported");
             }
             self.flags.fetch_or(flags.into(), Ordering::Relaxed);
             self.flagged.notify_one();

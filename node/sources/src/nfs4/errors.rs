@@ -63,8 +63,8 @@ pub(crate) fn source_error(status: Status) -> SourceError {
             static TOLD: std::sync::Once = std::sync::Once::new();
             TOLD.call_once(|| {
                 tracing::error!(
-                    "the source says that a file system has moved to another server (NFS4ERR_MOVED); clients get I/O errors for it: \
-                     let the export's URL name where it is now"
+                    "a source file system has moved to another server (NFS4ERR_MOVED); clients get I/O errors until \
+                     the export's URL names the new location"
                 );
             });
             libc::EIO
@@ -83,7 +83,7 @@ pub(crate) fn source_error(status: Status) -> SourceError {
         Status::Resource => libc::ENOMEM,
         Status::Io => libc::EIO,
         other => errno(other).unwrap_or_else(|| {
-            tracing::warn!(status = other.name(), number = other.number(), "unexpected answer of the source");
+            tracing::warn!(status = other.name(), number = other.number(), "unexpected status from the source");
             libc::EIO
         }),
     };

@@ -76,7 +76,7 @@ fn ask(table: Table, name: &[u8]) -> Option<u32> {
         Table::Groups => uzers::get_group_by_name(local).map(|group| group.gid()),
     };
     if found.is_none() {
-        tracing::warn!(name = %text, ?table, "the source names somebody this system does not know: nobody, {NOBODY}");
+        tracing::warn!(name = %text, ?table, "unknown user or group from the source; mapping it to nobody ({NOBODY})");
     }
     found
 }

@@ -148,7 +148,7 @@ impl Opens {
                 None => drop(table.kept.entry(key).and_modify(|kept| kept.stateid = opened.stateid)),
             },
             Err(status) => {
-                tracing::debug!(status = status.name(), "an open could not be reclaimed");
+                tracing::debug!(status = status.name(), "cannot reclaim an open at the source");
                 table.forget(&key);
             }
         }
@@ -163,7 +163,7 @@ impl Opens {
         if lost.is_empty() {
             return;
         }
-        tracing::info!(files = lost.len(), "files that clients have open are opened anew at the source");
+        tracing::info!(files = lost.len(), "reopening clients' open files at the source");
         let engine = engine.clone();
         tokio::spawn(async move {
             let all = futures_util::stream::iter(lost);
@@ -235,7 +235,7 @@ pub(super) fn close(engine: &Arc<Engine>, file: &SourceHandle, stateid: Stateid)
                     engine.opens.table.lock().owed.push((file, stateid));
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
-                Err(error) => tracing::debug!(%error, "an open could not be closed"),
+                Err(error) => tracing::debug!(%error, "cannot close an open at the source"),
                 Ok(_) => {}
             }
         }

@@ -388,7 +388,11 @@ async fn settle(session: Arc<Session>, taken: Taken, waiting: Option<oneshot::Re
             }
             Some(Err(Status::Delay)) | None => {}
             Some(Err(status)) => {
-                tracing::debug!(status = status.name(), slot = taken.slot, "a slot cannot be settled: new session");
+                tracing::debug!(
+                    status = status.name(),
+                    slot = taken.slot,
+                    "cannot resynchronise a session slot; creating a new session"
+                );
                 session.kill();
                 return;
             }

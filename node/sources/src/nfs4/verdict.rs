@@ -35,7 +35,7 @@ pub(super) fn judge(record: Bytes, unknown: bool) -> Verdict {
             return Verdict::Failed(SourceError::Errno(libc::EACCES));
         }
         Err(error) => {
-            tracing::warn!(%error, "the source sent what is no reply");
+            tracing::warn!(%error, "malformed reply from the source");
             return Verdict::Failed(SourceError::Errno(libc::EIO));
         }
     };
@@ -62,7 +62,7 @@ fn sequence_failed(status: Status, unknown: bool) -> Verdict {
         | Status::BadSlot
         | Status::BadHighSlot
         | Status::SeqMisordered => {
-            tracing::debug!(status = status.name(), unknown, "the session is gone");
+            tracing::debug!(status = status.name(), unknown, "session with the source lost");
             Verdict::Lost
         }
         // Some servers grant more operations than they accept.

@@ -38,7 +38,7 @@ pub(super) fn putfh(handle: &SourceHandle) -> Op {
 }
 
 pub(super) fn filehandle(handle: &SourceHandle) -> FileHandle {
-    FileHandle::new(Bytes::copy_from_slice(handle.as_bytes())).expect("both stop at 128 bytes")
+    FileHandle::new(Bytes::copy_from_slice(handle.as_bytes())).expect("both handle types are limited to 128 bytes")
 }
 
 pub(super) fn getattr(attributes: Bitmap) -> Op {
@@ -68,7 +68,7 @@ pub(super) fn read(stateid: Stateid, offset: u64, count: u32) -> Op {
 
 pub(super) fn write(stateid: Stateid, offset: u64, data: Bytes, stable: bool) -> Op {
     let stable = if stable { StableHow::FileSync } else { StableHow::Unstable };
-    let data = Opaque::new(data).expect("pieces are cut to what a request may hold");
+    let data = Opaque::new(data).expect("writes are split to fit in a request");
     Op::Write(WriteArgs { stateid, offset, stable, data })
 }
 
@@ -120,14 +120,14 @@ pub(super) enum DecodeError {
     #[error("the call was refused: {}", why(.0))]
     Refused(rpc::ReplyHeader),
     /// The reply is malformed.
-    #[error("the reply makes no sense: {0}")]
+    #[error("malformed reply: {0}")]
     Xdr(#[from] XdrError),
 }
 
 fn why(told: &rpc::ReplyHeader) -> String {
     match told {
         rpc::ReplyHeader::AuthError(rpc::AuthStatus::TOO_WEAK) => {
-            "the source wants TLS (source_tls=on) or Kerberos (AUTH_TOOWEAK)".into()
+            "the source requires TLS (source_tls=on) or Kerberos (AUTH_TOOWEAK)".into()
         }
         other => format!("{other:?}"),
     }

@@ -20,7 +20,7 @@ pub(crate) fn credential(machine: &str, user: &Credentials) -> Credential {
             tracing::warn!(
                 uid = user.uid,
                 groups,
-                "a source is told 16 of a user's groups; others count there only if it looks them up itself"
+                "AUTH_SYS carries only 16 of this user's groups; the others apply only if the source looks them up"
             );
         });
     }

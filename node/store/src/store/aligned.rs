@@ -80,7 +80,7 @@ impl AlignedBuffer {
     }
 
     fn layout(blocks: usize) -> Layout {
-        Layout::from_size_align(blocks.max(1) * BLOCK, BLOCK).expect("callers ask for megabytes at most")
+        Layout::from_size_align(blocks.max(1) * BLOCK, BLOCK).expect("buffers are a few megabytes at most")
     }
 }
 

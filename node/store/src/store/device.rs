@@ -109,7 +109,7 @@ impl Device for FileDevice {
         if (metadata.dev(), metadata.ino()) == self.identity {
             Ok(())
         } else {
-            Err(io::Error::new(io::ErrorKind::NotFound, "another file is in its place"))
+            Err(io::Error::new(io::ErrorKind::NotFound, "the store file was replaced"))
         }
     }
 }

@@ -34,7 +34,7 @@ const RECORD_MAGIC: u64 = u64::from_le_bytes(*b"FBRECRD\n");
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The magic number, store UUID or segment tag does not match.
-    #[error("not a structure of a Forebay cache")]
+    #[error("not a Forebay cache structure")]
     Foreign,
     /// Written by a newer binary.
     #[error("format version {0}")]

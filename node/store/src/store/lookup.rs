@@ -69,7 +69,7 @@ impl Store {
                 Err(ReadError::Io(error)) => {
                     drop(core);
                     self.metrics.errors_read.increment(1);
-                    tracing::debug!(%error, "a chunk could not be read from the cache store");
+                    tracing::debug!(%error, "cannot read a chunk from the NVMe store");
                     return None;
                 }
                 _ if !(same_place && same_medium) => {}

@@ -54,8 +54,8 @@ pub const PINNED_PERCENT: u64 = 80;
 /// Pinning would exceed the limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "not pinned: {wanted} bytes more than the {pinned} that are pinned would exceed {limit} bytes \
-     ({PINNED_PERCENT} % of what the cache store surely holds); unpin something or enlarge the store"
+    "cannot pin {wanted} more bytes: {pinned} are pinned and the limit is {limit} ({PINNED_PERCENT} % of the NVMe \
+     store's guaranteed capacity); unpin files or enlarge the store"
 )]
 pub struct PinLimit {
     /// Additional bytes requested.
@@ -68,7 +68,7 @@ pub struct PinLimit {
 
 /// The store accepts no writes, so chunks are cached in RAM only.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the cache store is degraded or closed")]
+#[error("the NVMe store is degraded or closed")]
 pub struct Unavailable;
 
 /// A chunk that is waiting to be written.

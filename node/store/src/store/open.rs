@@ -50,26 +50,27 @@ impl StoreOptions {
 /// Why a store cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("cache store {path}: {source}; create the directory, or name a block device")]
+    #[error("NVMe store {path}: {source}; create the directory, or specify a block device")]
     Missing { path: PathBuf, source: io::Error },
-    #[error("cache store {path} is neither a directory nor a block device")]
+    #[error("NVMe store {path} is neither a directory nor a block device")]
     NotUsable { path: PathBuf },
-    #[error("cache store {path} is in use by another process")]
+    #[error("NVMe store {path} is in use by another process")]
     Locked { path: PathBuf },
     #[error(
-        "{path} carries {found}, not a Forebay cache; it was not touched. To use it, erase it first (wipefs, blkdiscard)"
+        "{path} contains {found}, not a Forebay cache, and was not modified; to use it, erase it first (wipefs, \
+         blkdiscard)"
     )]
     Foreign { path: PathBuf, found: String },
     #[error(
-        "cache store {path} has format version {found}, this binary reads version {FORMAT_VERSION}; \
-         upgrade it, or remove the store to start with an empty one"
+        "NVMe store {path} has format version {found}, this binary reads version {FORMAT_VERSION}; upgrade Forebay, \
+         or remove the store to start with an empty one"
     )]
     Newer { path: PathBuf, found: u32 },
-    #[error("cache store {path} would have {bytes} bytes; the least is {BYTES_MIN}")]
+    #[error("NVMe store {path} is too small: {bytes} bytes, and the minimum is {BYTES_MIN}")]
     TooSmall { path: PathBuf, bytes: u64 },
-    #[error("cache store {path}: no space for {bytes} bytes; free some, or set a smaller size")]
+    #[error("NVMe store {path}: no space for {bytes} bytes; free disk space, or set a smaller size")]
     NoSpace { path: PathBuf, bytes: u64 },
-    #[error("cache store {path}: {source}")]
+    #[error("NVMe store {path}: {source}")]
     Io { path: PathBuf, source: io::Error },
 }
 
@@ -130,7 +131,7 @@ fn open_file(at: &Path, block_device: bool) -> io::Result<File> {
     let flags = |more: OFlags| i32::try_from((exclusive | more).bits()).unwrap_or(0);
     match options.clone().custom_flags(flags(OFlags::DIRECT)).open(at) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-            tracing::info!(path = %at.display(), "no O_DIRECT here: the cache store goes through the page cache");
+            tracing::info!(path = %at.display(), "O_DIRECT is not supported; the NVMe store uses the page cache");
             options.custom_flags(flags(OFlags::empty())).open(at)
         }
         opened => opened,
@@ -154,7 +155,7 @@ pub fn probe(device: &dyn Device, at: &Path, length: u64) -> Result<Option<Super
     let failed = |source| OpenError::Io { path: at.to_path_buf(), source };
     let blocks = usize::try_from(length / BLOCK as u64).unwrap_or(usize::MAX).min(PROBE_BLOCKS);
     if blocks < 2 {
-        return Err(OpenError::Foreign { path: at.to_path_buf(), found: format!("{length} bytes of something") });
+        return Err(OpenError::Foreign { path: at.to_path_buf(), found: format!("{length} bytes of unknown data") });
     }
     let bytes = device.read(0, blocks).map_err(failed)?;
     let copies = [Superblock::decode(&bytes[..BLOCK]), Superblock::decode(&bytes[BLOCK..2 * BLOCK])];
@@ -167,7 +168,7 @@ pub fn probe(device: &dyn Device, at: &Path, length: u64) -> Result<Option<Super
         }
     }
     if copies.contains(&Err(DecodeError::Damaged)) {
-        tracing::warn!(path = %at.display(), "the cache store's superblock is damaged: starting with an empty store");
+        tracing::warn!(path = %at.display(), "NVMe store superblock is corrupt; starting with an empty store");
         return Ok(None);
     }
     match foreign(&bytes) {
@@ -255,7 +256,7 @@ fn allocate(file: &File, at: &Path, superblock: &Superblock) -> Result<(), OpenE
         Ok(()) => Ok(()),
         Err(rustix::io::Errno::NOSPC) => Err(OpenError::NoSpace { path: at.to_path_buf(), bytes }),
         Err(rustix::io::Errno::OPNOTSUPP) => {
-            tracing::info!(path = %at.display(), "space cannot be reserved here: the cache store may run out of it later");
+            tracing::info!(path = %at.display(), "cannot preallocate the NVMe store; it may run out of space later");
             file.set_len(bytes).map_err(|source| OpenError::Io { path: at.to_path_buf(), source })
         }
         Err(errno) => Err(OpenError::Io { path: at.to_path_buf(), source: errno.into() }),

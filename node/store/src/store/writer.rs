@@ -191,8 +191,8 @@ impl Writer {
         self.store.metrics.degraded.set(1.0);
         tracing::error!(
             %error,
-            "the cache store failed: chunks are kept in RAM only. Check the device and its space; it is tried again every {} s \
-             and starts empty",
+            "NVMe store failed; caching in RAM only. Check the device and its free space. Retrying every {} s with \
+             an empty store",
             self.store.limits.retry.as_secs()
         );
         let mut core = self.store.core.lock();
@@ -219,7 +219,7 @@ impl Writer {
             Ok(recovered) => recovered,
             Err(error) => {
                 self.store.metrics.errors_open.increment(1);
-                tracing::debug!(%error, "the cache store is not back yet");
+                tracing::debug!(%error, "NVMe store still unavailable");
                 return;
             }
         };
@@ -235,7 +235,7 @@ impl Writer {
         self.log = Some(recovered.log);
         self.quotas = Quotas::default();
         self.store.metrics.degraded.set(0.0);
-        tracing::info!("the cache store is back, empty");
+        tracing::info!("NVMe store recovered and is empty");
     }
 }
 
