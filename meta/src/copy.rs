@@ -38,14 +38,14 @@ impl CopyMark {
 /// An error from restoring a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum ReviveError {
-    #[error("{0} has a plane already: a copy is for an empty data directory")]
+    #[error("cannot restore into {0}: it already contains a metadata store; use an empty data directory")]
     Exists(std::path::PathBuf),
     /// The backup could not be read.
-    #[error("the copy: {0}")]
+    #[error("cannot restore the backup: {0}")]
     Copy(io::Error),
-    #[error("the copy: {0}")]
+    #[error("cannot restore the backup: {0}")]
     Content(#[from] NotRevived),
-    #[error("the copy: {0}")]
+    #[error("cannot restore the backup: {0}")]
     Damaged(#[from] raft::Damaged),
     #[error(transparent)]
     Directory(#[from] raft::OpenError),
@@ -91,7 +91,7 @@ pub fn revive(
     if made.is_err()
         && let Err(error) = std::fs::remove_dir_all(&directory)
     {
-        tracing::warn!(path = %directory.display(), %error, "half a plane cannot be removed");
+        tracing::warn!(path = %directory.display(), %error, "cannot remove a partially restored metadata store");
     }
     made
 }
@@ -133,7 +133,7 @@ impl Reviving {
             }
         }
         if !self.decoder.ended() {
-            return Err(raft::Damaged::new("it ends too early").into());
+            return Err(raft::Damaged::new("it is truncated").into());
         }
         let (rows, revived) = self.revival.finish()?;
         for change in rows {
@@ -192,7 +192,7 @@ impl Spool {
         }
         let length = u32::from_le_bytes(length) as usize;
         if length > raft::MAX_CHUNK_BYTES {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "what was just written is not what is read"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the temporary snapshot file is corrupt"));
         }
         let mut chunk = vec![0; length];
         self.file.read_exact(&mut chunk)?;

@@ -6,19 +6,19 @@ pub const MAX_COMMAND_BYTES: usize = 2 << 20;
 /// The reason why a proposal has no reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    #[error("the command has {0} bytes; {MAX_COMMAND_BYTES} are the most")]
+    #[error("the command has {0} bytes; the limit is {MAX_COMMAND_BYTES}")]
     TooLarge(usize),
     /// The command was not applied: no leader was available before the timeout.
-    #[error("not done: the group has no leader that this node reaches")]
+    #[error("not applied: no Raft leader is reachable")]
     NoLeader,
     /// The outcome is unknown: the command may have been applied, or may be applied later.
-    #[error("whether it is done is not known: {0}")]
+    #[error("outcome unknown: {0}")]
     Unknown(String),
     /// The command was not applied, and a retry would fail too.
     #[error("refused: {0}")]
     Refused(String),
     /// The command was applied, but this node cannot decode the reply.
-    #[error("the reply is unreadable: {0}")]
+    #[error("cannot decode the reply: {0}")]
     Reply(#[from] Damaged),
 }
 
@@ -26,7 +26,7 @@ pub enum ProposeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
     /// No leader was available, or this node did not catch up, before the timeout.
-    #[error("the group has no leader that this node reaches, or this node is behind")]
+    #[error("no Raft leader is reachable, or this node has not caught up")]
     NotNow,
     /// This node has stopped.
     #[error("this node has stopped: {0}")]

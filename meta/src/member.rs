@@ -48,12 +48,12 @@ pub enum OpenError {
     Io { path: PathBuf, error: std::io::Error },
     /// The directory holds the unsupported journal of a development version.
     #[error(
-        "{0} was kept by a development version whose form is not read any more. Move it away to begin anew \
-         (clients then lose their handles and must mount again)"
+        "{0} was written by a development version in an unsupported format; move it away to start with an empty \
+         metadata store (clients must then remount)"
     )]
     Former(PathBuf),
     /// The single-member group could not be bootstrapped.
-    #[error("the plane does not begin: {0}")]
+    #[error("cannot bootstrap the metadata store: {0}")]
     Begin(String),
 }
 
@@ -171,7 +171,7 @@ impl MetadataStore {
     pub fn group(&self) -> &Group<State> {
         match &self.0 {
             Backend::Replicated(group) => group,
-            Backend::InMemory(_) => panic!("a metadata store in memory belongs to no group"),
+            Backend::InMemory(_) => panic!("an in-memory metadata store has no Raft group"),
         }
     }
 
@@ -179,7 +179,7 @@ impl MetadataStore {
     pub async fn close(&self) {
         let Backend::Replicated(group) = &self.0 else { return };
         if tokio::time::timeout(CLOSING, group.shutdown()).await.is_err() {
-            tracing::error!("the plane's disk does not answer; what was acknowledged is on it");
+            tracing::error!("timed out closing the metadata store; acknowledged updates are on disk");
         }
     }
 }
@@ -219,7 +219,7 @@ struct Nobody;
 #[async_trait]
 impl Wire for Nobody {
     async fn call(&self, to: &Peer, _message: Rpc, _within: Duration) -> Result<RpcReply, WireError> {
-        Err(WireError::NotSent(format!("this node is on its own, and knows no node {}", to.id)))
+        Err(WireError::NotSent(format!("a standalone node cannot contact node {}", to.id)))
     }
 
     async fn snapshot(
@@ -229,7 +229,7 @@ impl Wire for Nobody {
         _chunks: mpsc::Receiver<std::io::Result<Bytes>>,
         _within: Duration,
     ) -> Result<Vote, WireError> {
-        Err(WireError::NotSent(format!("this node is on its own, and knows no node {}", to.id)))
+        Err(WireError::NotSent(format!("a standalone node cannot contact node {}", to.id)))
     }
 }
 

@@ -40,7 +40,7 @@ pub enum OpenError {
     #[error("{0} is in use by another process")]
     InUse(PathBuf),
     /// The log belongs to another node.
-    #[error("{path} is the log of node {found}, not of node {expected}; a node that lost its log needs a new id")]
+    #[error("{path} is the Raft log of node {found}, not of node {expected}; a node that lost its log needs a new ID")]
     OtherNode {
         path: PathBuf,
         /// The node ID recorded in the log.

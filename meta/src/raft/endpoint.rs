@@ -48,15 +48,15 @@ impl<C: Core> Endpoint for Group<C> {
 impl<C: Core> Group<C> {
     /// Checks that a leader with `vote` could have produced the snapshot, given this node's committed log.
     fn plausible(&self, vote: &Vote, snapshot: &SnapshotFiles) -> Result<(), String> {
-        let Some(last) = snapshot.meta().last_log_id else { return Err("a snapshot of nothing".into()) };
+        let Some(last) = snapshot.meta().last_log_id else { return Err("the snapshot has no last log ID".into()) };
         if last.leader_id > vote.leader_id {
-            return Err(format!("a snapshot up to {last} under the vote {vote}"));
+            return Err(format!("the snapshot ends at {last}, which is newer than the sender's vote {vote}"));
         }
         let metrics = self.inner.raft.metrics();
         let committed = metrics.borrow_watched().local_committed;
         match committed {
             Some(committed) if last > committed && last.index <= committed.index => {
-                Err(format!("a snapshot up to {last}, and this node knows {committed} to be committed"))
+                Err(format!("the snapshot ends at {last}, which conflicts with committed entry {committed}"))
             }
             _ => Ok(()),
         }

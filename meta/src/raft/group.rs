@@ -60,13 +60,13 @@ pub enum StartError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// Only the leader can change the membership. Carries the probable leader, if known.
-    #[error("this node does not lead; {0:?} may")]
+    #[error("this node is not the leader (probable leader: {0:?})")]
     NotLeader(Option<NodeId>),
     /// The group is already initialised.
-    #[error("the group is initialised already")]
+    #[error("the Raft group is already initialised")]
     Initialised,
     /// Another change is in progress, or the leader is newly elected. Nothing changed, and the caller may retry.
-    #[error("not now: {0}")]
+    #[error("cannot change the membership yet: {0}")]
     NotNow(String),
     /// Any other failure.
     #[error("{0}")]
@@ -177,7 +177,7 @@ impl<C: Core> Group<C> {
                 RequestOutcome::NotDone(_) if Instant::now() + PAUSE < deadline => self.inner.pause().await,
                 RequestOutcome::NotDone(_) => return Err(ProposeError::NoLeader),
                 RequestOutcome::ReadAt(_) => {
-                    return Err(ProposeError::Unknown("the answer is to another question".into()));
+                    return Err(ProposeError::Unknown("the response does not match the request".into()));
                 }
             }
         }
@@ -285,7 +285,7 @@ impl<C: Core> Group<C> {
             let running = metrics.borrow_watched().running_state.clone();
             match running {
                 Err(why) => return why.to_string(),
-                Ok(()) if metrics.changed().await.is_err() => return "its task has ended".into(),
+                Ok(()) if metrics.changed().await.is_err() => return "the Raft task has ended".into(),
                 Ok(()) => {}
             }
         }
@@ -299,7 +299,7 @@ impl<C: Core> Group<C> {
     /// Shuts down the member and waits until the log is closed. The process must not exit earlier.
     pub async fn shutdown(&self) {
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::error!(%error, "the Raft node ended badly");
+            tracing::error!(%error, "Raft shutdown failed");
         }
         self.inner.log.closed().await;
     }
@@ -345,7 +345,7 @@ impl<C: Core> Inner<C> {
             (None, Some(peer)) if peer.id == self.id => self.do_here(request.clone(), within).await,
             (None, Some(peer)) => match self.wire.call(&peer, Rpc::Forward(request.clone()), within).await {
                 Ok(RpcReply::Forward(outcome)) => outcome,
-                Ok(_) => RequestOutcome::Unknown("the answer is to another question".into()),
+                Ok(_) => RequestOutcome::Unknown("the response does not match the request".into()),
                 Err(WireError::NotSent(_)) => RequestOutcome::NotDone(None),
                 Err(WireError::Lost(why)) => RequestOutcome::Unknown(why),
             },
@@ -379,7 +379,7 @@ impl<C: Core> Inner<C> {
         match time::timeout(within, self.raft.client_write(command)).await {
             Ok(Ok(response)) => RequestOutcome::Reply(response.data),
             Ok(Err(error)) => write_outcome(error),
-            Err(_) => RequestOutcome::Unknown("it took too long".into()),
+            Err(_) => RequestOutcome::Unknown("timed out".into()),
         }
     }
 
@@ -405,9 +405,9 @@ impl<C: Core> Inner<C> {
 /// Checks that a command is within the size limit and decodes. Once in the log, an undecodable command stops nodes.
 fn acceptable<C: Core>(command: &CommandBytes) -> Result<(), String> {
     if command.0.len() > MAX_COMMAND_BYTES {
-        return Err(format!("the command has {} bytes", command.0.len()));
+        return Err(format!("the command is too large: {} bytes", command.0.len()));
     }
-    C::decode_command(&command.0).map(drop).map_err(|error| format!("the leader does not know the command: {error}"))
+    C::decode_command(&command.0).map(drop).map_err(|error| format!("the leader cannot decode the command: {error}"))
 }
 
 fn write_outcome(error: RaftError<Types, ClientWriteError<Types>>) -> RequestOutcome {
@@ -415,7 +415,7 @@ fn write_outcome(error: RaftError<Types, ClientWriteError<Types>>) -> RequestOut
         // Not appended: this node is not the leader, or has not heard from a quorum since its election.
         RaftError::APIError(ClientWriteError::ForwardToLeader(to)) => RequestOutcome::NotDone(to.leader_id),
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
-            RequestOutcome::Unknown("another leader came, and may have the entry or not".into())
+            RequestOutcome::Unknown("the leader changed, and the new leader may or may not have the entry".into())
         }
         RaftError::APIError(other) => RequestOutcome::Refused(other.to_string()),
         RaftError::Fatal(fatal) => RequestOutcome::Unknown(fatal.to_string()),

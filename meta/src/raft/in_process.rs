@@ -72,7 +72,7 @@ impl From {
     async fn there(&self, to: NodeId) -> Result<Arc<dyn Endpoint>, WireError> {
         self.pass(self.id, to).await?;
         let endpoint = self.network.0.endpoints.read().get(&to).cloned();
-        endpoint.ok_or_else(|| WireError::NotSent(format!("node {to} is not there")))
+        endpoint.ok_or_else(|| WireError::NotSent(format!("node {to} is unreachable")))
     }
 
     async fn pass(&self, from: NodeId, to: NodeId) -> Result<(), WireError> {
@@ -89,7 +89,7 @@ impl From {
 }
 
 fn too_late(_: time::error::Elapsed) -> WireError {
-    WireError::Lost("it took too long".into())
+    WireError::Lost("timed out".into())
 }
 
 #[async_trait]

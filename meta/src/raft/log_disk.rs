@@ -94,7 +94,7 @@ fn entries_from(database: &DB, start: u64, end: u64) -> impl Iterator<Item = io:
         let entry: Entry = records::decode(&key, &record).map_err(|error| damaged(format!("Raft log: {error}")))?;
         match key[..] == entry_key(entry.log_id.index) {
             true => Ok(entry),
-            false => Err(damaged("an entry of the Raft log is under another's index")),
+            false => Err(damaged("a Raft log entry is stored under the wrong index")),
         }
     })
 }

@@ -275,7 +275,10 @@ impl RaftLogStorage<Types> for LogStore {
             let mut contents = self.0.contents.lock();
             for entry in &entries {
                 if contents.last.is_some_and(|last| last.index + 1 != entry.log_id.index) {
-                    return Err(io::Error::other(format!("entry {} does not follow the log", entry.log_id.index)));
+                    return Err(io::Error::other(format!(
+                        "entry {} is not contiguous with the Raft log",
+                        entry.log_id.index
+                    )));
                 }
                 if contents.last == contents.purged {
                     contents.first = entry.log_id.index;

@@ -79,7 +79,7 @@ impl Writer {
             if failure.is_none()
                 && let Err(error) = self.write(&writes, &options)
             {
-                tracing::error!(%error, "the Raft log cannot be written; this node stops");
+                tracing::error!(%error, "cannot write the Raft log; stopping this node");
                 failure = Some((error.kind(), error.to_string()));
             }
             if failure.is_none() {

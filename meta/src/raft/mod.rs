@@ -52,6 +52,6 @@ fn golden(name: &str, bytes: &[u8]) -> Vec<u8> {
         std::fs::write(&path, bytes).expect("the golden file is writable");
     }
     let golden = std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    assert!(golden == bytes, "{name}: what is written is not what it was; give the form a new version");
+    assert!(golden == bytes, "{name}: the encoding has changed; give the format a new version");
     golden
 }

@@ -95,7 +95,7 @@ pub enum WireError {
     #[error("not sent: {0}")]
     NotSent(String),
     /// The message may have been delivered.
-    #[error("no answer: {0}")]
+    #[error("no response: {0}")]
     Lost(String),
 }
 
@@ -161,7 +161,7 @@ impl Link {
 
 /// Returns the error for a response whose type does not match the request.
 fn astray() -> RPCError<Types> {
-    RPCError::Network(NetworkError::from_string("the answer is to another question"))
+    RPCError::Network(NetworkError::from_string("the response does not match the request"))
 }
 
 /// Feeds chunks to the transport. Returns only on a stall: when no chunk is accepted for `stall`, or `stall` has passed
@@ -227,7 +227,7 @@ impl RaftNetworkV2<Types> for Link {
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             () = feed(snapshot.snapshot.chunks(), sender, self.stall) => {
-                let why = format!("no chunk of a snapshot went over to node {} for {:?}", self.peer.id, self.stall);
+                let why = format!("snapshot transfer to node {} stalled for {:?}", self.peer.id, self.stall);
                 Err(StreamingError::Unreachable(Unreachable::from_string(why)))
             }
             sent = sending => match sent {

@@ -33,7 +33,7 @@ pub(super) trait Record: Sized {
 pub(super) fn encode<R: Record>(key: &[u8], value: &R) -> Vec<u8> {
     let mut bytes = vec![0; HEADER_BYTES];
     bytes[0] = VERSION;
-    let mut bytes = postcard::to_extend(&value.form(), bytes).expect("a vector grows, and our forms have lengths");
+    let mut bytes = postcard::to_extend(&value.form(), bytes).expect("encoding our own types into a Vec cannot fail");
     let sum = checksum(key, VERSION, &bytes[HEADER_BYTES..]);
     bytes[1..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
     bytes
@@ -48,11 +48,11 @@ pub(super) fn decode<R: Record>(key: &[u8], record: &[u8]) -> Result<R, Damaged>
         return Err(Damaged::new("the checksum of a record does not match"));
     }
     if version != VERSION {
-        return Err(Damaged::new(format!("a record has version {version}; this program reads {VERSION}")));
+        return Err(Damaged::new(format!("a record has version {version}; this release reads version {VERSION}")));
     }
     let (form, rest) = postcard::take_from_bytes(body).map_err(|error| Damaged::new(error.to_string()))?;
     if !rest.is_empty() {
-        return Err(Damaged::new("a record has bytes after its end"));
+        return Err(Damaged::new("a record has trailing bytes"));
     }
     R::from_form(form)
 }
@@ -127,7 +127,7 @@ impl Record for Membership {
             return Ok(Self::default());
         }
         let members: BTreeMap<_, _> = form.members.into_iter().map(|(id, addr)| (id, BasicNode { addr })).collect();
-        Self::new(form.voters, members).map_err(|error| Damaged::new(format!("no membership: {error}")))
+        Self::new(form.voters, members).map_err(|error| Damaged::new(format!("invalid membership: {error}")))
     }
 }
 

@@ -24,7 +24,7 @@ use super::{
 pub fn begun_by(founder: NodeId) -> Result<Applied, super::Damaged> {
     let members = BTreeMap::from([(founder, BasicNode { addr: String::new() })]);
     let membership = Membership::new(vec![BTreeSet::from([founder])], members)
-        .map_err(|error| super::Damaged::new(format!("no membership: {error}")))?;
+        .map_err(|error| super::Damaged::new(format!("invalid membership: {error}")))?;
     let first = log_id(0, 0, 0);
     Ok(Applied { last: Some(first), membership: StoredMembership::new(Some(first), membership) })
 }
@@ -36,7 +36,7 @@ pub fn begun_by(founder: NodeId) -> Result<Applied, super::Damaged> {
 pub fn seed(directory: &Path, next: impl FnMut() -> io::Result<Option<Bytes>>) -> Result<(), OpenError> {
     let (directories, path, exists) = Directories::open(directory)?;
     if exists {
-        return Err(OpenError::at(directory)(damaged("it has a state already")));
+        return Err(OpenError::at(directory)(damaged("the directory already contains Raft state")));
     }
     let made = build_database(&path, directories.lock(), next).and_then(|_| directories.switch(&path));
     made.map_err(OpenError::at(&path))

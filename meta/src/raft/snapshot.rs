@@ -135,7 +135,7 @@ impl ChunkDecoder {
             (Some((&KIND_START, rest)), true) => start(rest),
             (Some((&KIND_ROWS, rest)), false) => self.rows(rest).map(Decoded::Rows),
             (Some((&KIND_END, rest)), false) => self.end(rest),
-            _ => Err(Damaged::new("a chunk of the snapshot is not where it belongs, or of no known kind")),
+            _ => Err(Damaged::new("a snapshot chunk is out of order or of an unknown kind")),
         }
     }
 
@@ -146,12 +146,12 @@ impl ChunkDecoder {
 
     fn open<'a>(&self, chunk: &'a [u8]) -> Result<&'a [u8], Damaged> {
         if self.ended || chunk.len() > MAX_CHUNK_BYTES {
-            return Err(Damaged::new("the snapshot goes on after its end, or has a chunk that is too large"));
+            return Err(Damaged::new("the snapshot has trailing data or an oversized chunk"));
         }
         let mut reader = Reader(chunk);
         let (length, number, sum) = (reader.u32()?, reader.u32()?, reader.u64()?);
         if reader.0.len() != length as usize || number != self.number || sum != checksum(number, reader.0) {
-            return Err(Damaged::new(format!("chunk {} of the snapshot is damaged, or not the next one", self.number)));
+            return Err(Damaged::new(format!("snapshot chunk {} is corrupt or out of order", self.number)));
         }
         Ok(reader.0)
     }
@@ -182,7 +182,7 @@ impl ChunkDecoder {
         let mut reader = Reader(body);
         let rows = reader.u64()?;
         if rows != self.rows || !reader.0.is_empty() {
-            return Err(Damaged::new(format!("the snapshot had {} rows and says {rows}", self.rows)));
+            return Err(Damaged::new(format!("the snapshot has {} rows but declares {rows}", self.rows)));
         }
         self.ended = true;
         Ok(Decoded::End)
@@ -192,11 +192,11 @@ impl ChunkDecoder {
 fn start<'a>(body: &[u8]) -> Result<Decoded<'a>, Damaged> {
     let mut reader = Reader(body);
     if reader.bytes(MAGIC.len())? != MAGIC {
-        return Err(Damaged::new("this is no snapshot"));
+        return Err(Damaged::new("not a snapshot"));
     }
-    let version = u16::from_le_bytes(reader.bytes(2)?.try_into().expect("two bytes were asked for"));
+    let version = u16::from_le_bytes(reader.bytes(2)?.try_into().expect("the slice has two bytes"));
     if version != VERSION {
-        return Err(Damaged::new(format!("the snapshot has version {version}; this program reads {VERSION}")));
+        return Err(Damaged::new(format!("the snapshot has version {version}; this release reads version {VERSION}")));
     }
     Ok(Decoded::Start(Box::new(records::decode(MAGIC, reader.0)?)))
 }
@@ -213,17 +213,17 @@ struct Reader<'a>(&'a [u8]);
 impl<'a> Reader<'a> {
     fn bytes(&mut self, count: usize) -> Result<&'a [u8], Damaged> {
         let (bytes, rest) =
-            self.0.split_at_checked(count).ok_or_else(|| Damaged::new("a chunk of the snapshot is too short"))?;
+            self.0.split_at_checked(count).ok_or_else(|| Damaged::new("a snapshot chunk is truncated"))?;
         self.0 = rest;
         Ok(bytes)
     }
 
     fn u32(&mut self) -> Result<u32, Damaged> {
-        Ok(u32::from_le_bytes(self.bytes(4)?.try_into().expect("four bytes were asked for")))
+        Ok(u32::from_le_bytes(self.bytes(4)?.try_into().expect("the slice has four bytes")))
     }
 
     fn u64(&mut self) -> Result<u64, Damaged> {
-        Ok(u64::from_le_bytes(self.bytes(8)?.try_into().expect("eight bytes were asked for")))
+        Ok(u64::from_le_bytes(self.bytes(8)?.try_into().expect("the slice has eight bytes")))
     }
 }
 

@@ -192,7 +192,7 @@ pub(super) fn build_database(
     if let Some(mut last) = open.take() {
         last.finish().map_err(broken)?;
     }
-    let applied = applied.filter(|_| decoder.ended()).ok_or_else(|| damaged("the snapshot ended too early"))?;
+    let applied = applied.filter(|_| decoder.ended()).ok_or_else(|| damaged("the snapshot is truncated"))?;
     let state = StateDatabase::open(path.to_owned(), lock).map_err(io::Error::other)?;
     if !files.is_empty() {
         let mut ingest = IngestExternalFileOptions::default();

@@ -128,7 +128,7 @@ impl StateDatabase {
         }
         let changed = change(self.database()).map_err(broken);
         if let Err(error) = &changed {
-            tracing::error!(%error, "the state cannot be written; this node stops");
+            tracing::error!(%error, "cannot write the Raft state; stopping this node");
             self.failed.store(true, Ordering::Release);
         }
         changed
@@ -159,7 +159,7 @@ pub(super) fn remove(path: &Path) {
     if let Err(error) = fs::remove_dir_all(path)
         && error.kind() != io::ErrorKind::NotFound
     {
-        tracing::warn!(path = %path.display(), %error, "a directory that is of no use cannot be removed");
+        tracing::warn!(path = %path.display(), %error, "cannot remove an obsolete directory");
     }
 }
 
@@ -184,7 +184,7 @@ impl Directories {
         let lock = lock(root)?;
         let current = root.join("state/CURRENT");
         let number = match fs::read_to_string(&current) {
-            Ok(text) => text.trim().parse().map_err(|_| OpenError::at(&current)(damaged("this is no number")))?,
+            Ok(text) => text.trim().parse().map_err(|_| OpenError::at(&current)(damaged("not a number")))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
             Err(error) => return Err(OpenError::at(&current)(error)),
         };

@@ -304,7 +304,7 @@ impl<C: Core> RaftStateMachine<Types> for StateMachine<C> {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFiles) -> Result<(), io::Error> {
         if snapshot.meta() != *meta {
-            return Err(damaged(format!("a snapshot of {} was sent as one of {meta}", snapshot.meta())));
+            return Err(damaged(format!("snapshot {} does not match its announced metadata {meta}", snapshot.meta())));
         }
         let shared = self.replica.shared.clone();
         tokio::task::spawn_blocking(move || install(&shared, &snapshot)).await.map_err(io::Error::other)?
@@ -321,7 +321,7 @@ fn install<C: Core>(shared: &Shared<C>, snapshot: &SnapshotFiles) -> io::Result<
     snapshot.place(&shared.directories, &path)?;
     let fresh = Current::<C>::load(&path, shared.directories.lock())?;
     if fresh.applied != *snapshot.applied() {
-        return Err(damaged("a snapshot covers something else than it said"));
+        return Err(damaged("the snapshot's contents do not match its declared log position"));
     }
     shared.directories.switch(&path)?;
     let copy = SnapshotFiles::of(&shared.directories, &fresh.rows)?;

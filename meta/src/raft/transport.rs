@@ -94,12 +94,12 @@ fn frame(node: NodeId, value: &impl Record) -> Result<Frame, String> {
 
 fn read<R: Record>(frame: &Frame) -> Result<R, String> {
     if frame.version != VERSION {
-        return Err(format!("version {} of a message; this program speaks {VERSION}", frame.version));
+        return Err(format!("the message has version {}; this release supports version {VERSION}", frame.version));
     }
     match postcard::take_from_bytes(&frame.payload) {
         Ok((form, [])) => R::from_form(form).map_err(|error| error.to_string()),
-        Ok(_) => Err("bytes after the end of a message".into()),
-        Err(error) => Err(format!("an unreadable message: {error}")),
+        Ok(_) => Err("the message has trailing bytes".into()),
+        Err(error) => Err(format!("cannot decode the message: {error}")),
     }
 }
 
@@ -129,7 +129,7 @@ fn wire_error(status: &Status) -> WireError {
 }
 
 fn late(_: time::error::Elapsed) -> WireError {
-    WireError::Lost("it took too long".into())
+    WireError::Lost("timed out".into())
 }
 
 #[async_trait]
@@ -168,7 +168,7 @@ fn parts(
     let rest = futures_util::stream::unfold(chunks, async |mut chunks| match chunks.recv().await {
         Some(Ok(chunk)) => Some((SnapshotPart { part: Some(Part::Chunk(chunk)) }, chunks)),
         Some(Err(error)) => {
-            tracing::error!(%error, "a snapshot cannot be read");
+            tracing::error!(%error, "cannot read the Raft snapshot");
             None
         }
         None => None,
@@ -196,7 +196,10 @@ impl Server {
     fn check(&self, frame: &Frame) -> Result<(), Status> {
         match frame.node == self.id {
             true => Ok(()),
-            false => Err(Status::failed_precondition(format!("node {} is meant; this is {}", frame.node, self.id))),
+            false => Err(Status::failed_precondition(format!(
+                "the message is for node {}, but this is node {}",
+                frame.node, self.id
+            ))),
         }
     }
 
@@ -204,7 +207,7 @@ impl Server {
     fn may_say(proved: Option<SpeaksFor>, claimed: Option<NodeId>) -> Result<(), Status> {
         match (proved, claimed) {
             (Some(SpeaksFor(is)), Some(claimed)) if !is(claimed) => {
-                tracing::warn!(claimed, "a node speaks in another's name");
+                tracing::warn!(claimed, "Raft message rejected: the sender claims another node's ID");
                 Err(Status::permission_denied(format!("the sender is not node {claimed}")))
             }
             _ => Ok(()),
@@ -232,7 +235,7 @@ impl Raft for Server {
         let proved = request.extensions().get::<SpeaksFor>().cloned();
         let mut parts = request.into_inner();
         let Some(SnapshotPart { part: Some(Part::Begin(begin)) }) = parts.message().await? else {
-            return Err(Status::invalid_argument("a snapshot begins with a vote"));
+            return Err(Status::invalid_argument("a snapshot must begin with a vote"));
         };
         self.check(&begin)?;
         let vote: Vote = read(&begin).map_err(Status::failed_precondition)?;

@@ -113,19 +113,19 @@ const ROW_VERSION: u8 = 1;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damaged {
     /// The row has a version that this program does not know.
-    #[error("a row of version {0}; this program reads {ROW_VERSION}: was it written by a newer one?")]
+    #[error("a row has version {0}, but this release reads version {ROW_VERSION}; a newer release may have written it")]
     Version(u8),
     /// The row is malformed.
-    #[error("a row of {table:?} does not decode: {what}")]
+    #[error("cannot decode a row of {table:?}: {what}")]
     Row { table: Table, what: String },
     /// The table number is unknown.
-    #[error("a row of table {0}, which this program does not know: was it written by a newer one?")]
+    #[error("a row belongs to unknown table {0}; a newer release may have written it")]
     Table(u8),
 }
 
 fn encode_row(row: &impl Serialize) -> Vec<u8> {
     let bytes = vec![ROW_VERSION];
-    postcard::to_extend(row, bytes).expect("our own types have a binary form, and memory grows")
+    postcard::to_extend(row, bytes).expect("encoding our own types into a Vec cannot fail")
 }
 
 pub(super) fn decode_row<T: DeserializeOwned>(table: Table, value: &[u8]) -> Result<T, Damaged> {
@@ -135,7 +135,7 @@ pub(super) fn decode_row<T: DeserializeOwned>(table: Table, value: &[u8]) -> Res
     }
     match postcard::take_from_bytes(row) {
         Ok((row, [])) => Ok(row),
-        Ok((_, rest)) => Err(Damaged::Row { table, what: format!("{} bytes are left over", rest.len()) }),
+        Ok((_, rest)) => Err(Damaged::Row { table, what: format!("{} trailing bytes", rest.len()) }),
         Err(error) => Err(Damaged::Row { table, what: error.to_string() }),
     }
 }
@@ -147,7 +147,8 @@ pub(super) fn number_key(number: u64) -> [u8; 8] {
 
 /// Decodes a key made by `number_key`.
 pub(super) fn key_number(table: Table, key: &[u8]) -> Result<u64, Damaged> {
-    let bytes = key.try_into().map_err(|_| Damaged::Row { table, what: format!("a key of {} bytes", key.len()) })?;
+    let bytes =
+        key.try_into().map_err(|_| Damaged::Row { table, what: format!("invalid key length {}", key.len()) })?;
     Ok(u64::from_be_bytes(bytes))
 }
 

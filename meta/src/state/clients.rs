@@ -112,14 +112,14 @@ impl Clients {
         changes: &mut Changes,
     ) -> Result<Recorded, &'static str> {
         if record.owner.0.len() > OPAQUE_MAX || record.principal.0.len() > OPAQUE_MAX {
-            return Err("an owner or a principal is longer than 1024 bytes");
+            return Err("the client owner or principal is longer than 1024 bytes");
         }
         let earlier = self.by_owner.get(&record.owner).copied().filter(|&clientid| clientid != record.clientid);
         if earlier.is_none() && self.records.len() >= CLIENTS_MAX && !self.records.contains_key(&record.clientid) {
-            return Err("the cluster has 131072 clients, which is the most");
+            return Err("the cluster has reached its limit of 131072 clients");
         }
         if self.records.get(&record.clientid).is_some_and(|known| known.owner != record.owner) {
-            return Err("the clientid is another owner's");
+            return Err("the client ID belongs to another client owner");
         }
         if earlier.is_some() && earlier != known {
             return Ok(Recorded::Newer);
@@ -190,7 +190,7 @@ impl Clients {
     pub(super) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), Damaged> {
         let record: ClientRecord = decode_row(Table::Clients, value)?;
         if key_number(Table::Clients, key)? != record.clientid {
-            return Err(Damaged::Row { table: Table::Clients, what: "key and clientid differ".into() });
+            return Err(Damaged::Row { table: Table::Clients, what: "the key does not match the client ID".into() });
         }
         self.insert(record);
         Ok(())

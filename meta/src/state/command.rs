@@ -247,10 +247,13 @@ const VERSION: u8 = 1;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotEncoded {
     /// The format version is unknown.
-    #[error("a command or reply of version {0}; this program reads {VERSION}: does a newer one lead the cluster?")]
+    #[error(
+        "a command or reply has version {0}, but this release reads version {VERSION}; the leader may run a newer \
+         release"
+    )]
     Version(u8),
     /// The data is malformed.
-    #[error("a command or reply does not decode: {0}")]
+    #[error("cannot decode a command or reply: {0}")]
     Damaged(String),
 }
 
@@ -294,7 +297,7 @@ impl Reply {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, vec![VERSION]).expect("our own types have a binary form, and memory grows")
+    postcard::to_extend(value, vec![VERSION]).expect("encoding our own types into a Vec cannot fail")
 }
 
 fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, NotEncoded> {
@@ -304,7 +307,7 @@ fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, NotEncoded>
     }
     match postcard::take_from_bytes(value) {
         Ok((value, [])) => Ok(value),
-        Ok((_, rest)) => Err(NotEncoded::Damaged(format!("{} bytes are left over", rest.len()))),
+        Ok((_, rest)) => Err(NotEncoded::Damaged(format!("{} trailing bytes", rest.len()))),
         Err(error) => Err(NotEncoded::Damaged(error.to_string())),
     }
 }

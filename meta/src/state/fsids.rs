@@ -66,7 +66,7 @@ impl Fsids {
 
     fn push(&mut self, key: FsidKey) -> u32 {
         self.keys.push(key.clone());
-        let index = u32::try_from(self.keys.len()).expect("FSIDS_MAX is less");
+        let index = u32::try_from(self.keys.len()).expect("FSIDS_MAX fits in a u32");
         self.indices.insert(key, index);
         index
     }

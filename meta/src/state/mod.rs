@@ -99,7 +99,7 @@ impl State {
             Command::RemoveExport { name } => found(self.exports.remove(name, changes)),
             Command::AssignFsid(key) => match self.fsids.assign(key, changes) {
                 Some(index) => Reply::Fsid(index),
-                None => Reply::Refused("the cluster knows 1048576 file systems, which is the most".into()),
+                None => Reply::Refused("the cluster has reached its limit of 1048576 file systems".into()),
             },
             Command::RegisterHandles(handles) => done(tables::register(handles, changes)),
             Command::Pin { export, path } => done(self.pins.pin(export, path, changes)),
@@ -253,7 +253,7 @@ impl State {
 
     fn start_epoch(&mut self, node: NodeId, changes: &mut Changes) -> Reply {
         let Some(epoch) = self.epoch.checked_add(1) else {
-            return Reply::Refused("nodes have been started 4 Gi times; there are no epochs left".into());
+            return Reply::Refused("the cluster has run out of boot epochs".into());
         };
         self.epoch = epoch;
         changes.put(Table::Facts, EPOCH, &epoch);
@@ -314,7 +314,7 @@ impl State {
         changes: &mut Changes,
     ) -> Reply {
         if clientids.len() > FORGET_MAX {
-            return Reply::Refused("more than 1024 clients at once".into());
+            return Reply::Refused("more than 1024 clients in one command".into());
         }
         for clientid in clientids {
             if self.clients.client(*clientid).is_some_and(&goes) {
@@ -407,7 +407,7 @@ impl State {
             tables::HANDLE_REMOVALS => self.exports.handle_removals = decode_row(Table::Facts, value)?,
             budget if budget.starts_with(budgets::BUDGET) => self.exports.budgets.load(key, value)?,
             other => {
-                let what = format!("the fact {:?} is unknown", String::from_utf8_lossy(other));
+                let what = format!("unknown key {:?}", String::from_utf8_lossy(other));
                 return Err(Damaged::Row { table: Table::Facts, what });
             }
         }

@@ -147,7 +147,7 @@ impl Nodes {
             let record = NodeRecord { description, state: NodeState::Joining, epoch: 0, lease_until_ms: 0 };
             self.nodes.insert(id, record);
         } else {
-            return Err("the cluster has 1024 nodes, which is the most");
+            return Err("the cluster has reached its limit of 1024 nodes");
         }
         self.put(id, changes);
         Ok(())
@@ -171,9 +171,7 @@ impl Nodes {
             return Err("a public key is longer than 512 bytes");
         }
         if self.keys.len() >= ADMITTED_MAX {
-            return Err(
-                "65536 nodes have been let in, which is the most until the upgrade is finalised: forebay upgrade finalize",
-            );
+            return Err("the limit of 65536 admitted nodes is reached; run `forebay upgrade finalize` to lift it");
         }
         // The newest key is never removed, so no id is given twice.
         let taken = self.keys.values().chain(self.nodes.keys()).max();
@@ -231,7 +229,7 @@ impl Nodes {
         let over = self.nodes.iter().filter(|(_, record)| holds(record) && record.lease_until_ms <= now_ms);
         let over: Vec<NodeId> = over.map(|(&id, _)| id).collect();
         for &id in &over {
-            self.nodes.get_mut(&id).expect("it was just found").state = NodeState::Lost;
+            self.nodes.get_mut(&id).expect("the ID came from this map").state = NodeState::Lost;
             self.put(id, changes);
         }
         if !over.is_empty() {
@@ -295,7 +293,7 @@ impl Nodes {
         match key_number(Table::Rings, key)? {
             0 => self.previous = ring,
             1 => self.ring = ring,
-            other => return Err(Damaged::Row { table: Table::Rings, what: format!("ring {other}") }),
+            other => return Err(Damaged::Row { table: Table::Rings, what: format!("unknown ring key {other}") }),
         }
         Ok(())
     }

@@ -65,12 +65,12 @@ pub enum NotRevived {
     #[error(transparent)]
     Row(#[from] Damaged),
     /// The backup contains a row that backups never include.
-    #[error("it has a row of table {0}, which no copy has")]
+    #[error("it contains a row of table {0}, which backups never include")]
     Foreign(u8),
     /// The backup contains no cluster identity.
-    #[error("it has no identity: it was made before its cluster had begun")]
+    #[error("it has no cluster identity, because it was written before the bootstrap")]
     Nobody,
-    #[error("nodes have been started too often: no epochs are left")]
+    #[error("the cluster has run out of boot epochs")]
     Epochs,
 }
 
@@ -128,9 +128,7 @@ impl Revival {
         match known {
             Table::Handles => {
                 if key.len() != 16 || value.len() > SOURCE_HANDLE_MAX {
-                    return Err(
-                        Damaged::Row { table: known, what: "its key or handle has another length".into() }.into()
-                    );
+                    return Err(Damaged::Row { table: known, what: "invalid key or filehandle length".into() }.into());
                 }
                 self.handles += 1;
                 changes.put_bytes(known, key, value.to_vec());

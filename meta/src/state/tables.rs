@@ -70,7 +70,7 @@ impl Exports {
 
     pub(super) fn remove_handles(&mut self, keys: &[HandleKey], changes: &mut Changes) -> Result<(), &'static str> {
         if keys.len() > HANDLES_MAX {
-            return Err("more than 4096 handles in one command");
+            return Err("more than 4096 filehandles in one command");
         }
         keys.iter().for_each(|key| changes.remove(Table::Handles, *key));
         self.handle_removals += 1;
@@ -84,16 +84,16 @@ impl Exports {
     pub(super) fn put(&mut self, name: &str, record: &ExportRecord, changes: &mut Changes) -> Result<(), String> {
         match self.records.get(name) {
             Some(known) if known.source != record.source => {
-                return Err(format!("{name} is served from {} already; remove it first", known.source));
+                return Err(format!("export {name} already exists with source {}; remove it first", known.source));
             }
             Some(_) => {}
             None if self.records.len() >= EXPORTS_MAX => {
-                return Err("the cluster has 1024 exports, which is the most".into());
+                return Err("the cluster has reached its limit of 1024 exports".into());
             }
             None => {
                 let other = self.records.keys().find(|other| is_inside(name, other) || is_inside(other, name));
                 if let Some(other) = other {
-                    return Err(format!("{name} and {other} cannot both be served: one is inside the other"));
+                    return Err(format!("exports {name} and {other} overlap: one is inside the other"));
                 }
             }
         }
@@ -139,7 +139,7 @@ impl Pins {
     pub(super) fn pin(&mut self, export: &str, path: &Bytes, changes: &mut Changes) -> Result<(), &'static str> {
         let pin = (export.to_owned(), path.clone());
         if !self.0.contains(&pin) && self.0.len() >= PINS_MAX {
-            return Err("4096 paths are pinned, which is the most; unpin some, or pin a directory above them");
+            return Err("the limit of 4096 pinned paths is reached; unpin some, or pin a parent directory");
         }
         if export.len() > TEXT_MAX || path.0.len() > TEXT_MAX {
             return Err("a path is longer than 8192 bytes");
@@ -180,7 +180,7 @@ impl Secrets {
 
     pub(super) fn put(&mut self, name: &str, secret: &Bytes, changes: &mut Changes) -> Result<(), &'static str> {
         if !self.0.contains_key(name) && self.0.len() >= SECRETS_MAX {
-            return Err("the cluster keeps 64 secrets, which is the most");
+            return Err("the cluster has reached its limit of 64 secrets");
         }
         if name.len() > TEXT_MAX || secret.0.len() > TEXT_MAX {
             return Err("a secret is longer than 8192 bytes");
@@ -213,10 +213,10 @@ impl std::fmt::Debug for Secrets {
 /// Writes handles to their table. A key always maps to the same handle, so existing rows are simply overwritten.
 pub(super) fn register(handles: &[(HandleKey, Bytes)], changes: &mut Changes) -> Result<(), &'static str> {
     if handles.len() > HANDLES_MAX {
-        return Err("more than 4096 handles in one command");
+        return Err("more than 4096 filehandles in one command");
     }
     if handles.iter().any(|(_, handle)| handle.0.len() > SOURCE_HANDLE_MAX) {
-        return Err("a source's handle is longer than 128 bytes");
+        return Err("a source filehandle is longer than 128 bytes");
     }
     for (key, handle) in handles {
         changes.put_bytes(Table::Handles, *key, handle.0.clone());

@@ -33,10 +33,10 @@ const MAGIC: [u8; 4] = *b"FbP\x01";
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The head exceeds [`HEAD_MAX`], for example because the sender speaks another protocol.
-    #[error("a head of {0} bytes where at most {HEAD_MAX} are allowed")]
+    #[error("frame header of {0} bytes exceeds the limit of {HEAD_MAX}")]
     TooLong(u32),
     /// The head does not decode as the expected type.
-    #[error("a head that is none: {0}")]
+    #[error("malformed frame header: {0}")]
     Head(#[from] XdrError),
 }
 
@@ -301,8 +301,8 @@ pub fn frame<T: Xdr>(head: &T) -> Bytes {
     let place = writer.mark();
     writer.u32(0);
     head.encode(&mut writer);
-    let length = u32::try_from(writer.len() - 4).expect("heads are a few dozen bytes");
-    debug_assert!(length as usize <= HEAD_MAX, "a head that no peer takes");
+    let length = u32::try_from(writer.len() - 4).expect("frame headers are a few dozen bytes");
+    debug_assert!(length as usize <= HEAD_MAX, "the frame header exceeds HEAD_MAX");
     writer.patch_u32(place, length);
     writer.finish().to_bytes()
 }

@@ -50,13 +50,13 @@ impl FileKey {
     /// Builds a key from the low 96 bits of a digest.
     pub fn of_digest(digest: u128) -> Self {
         let low = digest & (u128::MAX >> 32);
-        Self::from_u128(low).expect("96 bits are a name")
+        Self::from_u128(low).expect("a file key has 96 bits")
     }
 
     /// The inverse of [`FileKey::to_u128`]. Returns `None` if the number exceeds 96 bits.
     pub fn from_u128(number: u128) -> Option<Self> {
         let fsid = u32::try_from(number >> 64).ok()?;
-        let fileid = u64::try_from(number & u128::from(u64::MAX)).expect("64 bits are left");
+        let fileid = u64::try_from(number & u128::from(u64::MAX)).expect("masked to 64 bits");
         Some(Self { fsid, fileid })
     }
 }

@@ -35,16 +35,16 @@ const _: () = assert!(MEMBERS_MAX <= 1 << MEMBER_BITS);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RingError {
     /// The member list is empty.
-    #[error("a ring needs a member")]
+    #[error("the ring has no members")]
     Empty,
     /// A node is listed twice.
-    #[error("node {} is a member twice", .0.0)]
+    #[error("node {} is listed twice in the ring", .0.0)]
     Duplicate(NodeId),
     /// There are more than [`MEMBERS_MAX`] members.
-    #[error("{0} members where at most {MEMBERS_MAX} are allowed")]
+    #[error("{0} ring members exceed the limit of {MEMBERS_MAX}")]
     TooManyMembers(usize),
     /// The total weight needs more than [`POINTS_MAX`] points.
-    #[error("weights need {0} points where at most {POINTS_MAX} are allowed")]
+    #[error("the weights need {0} ring points; the limit is {POINTS_MAX}")]
     TooHeavy(usize),
 }
 

@@ -23,7 +23,7 @@ pub enum RpcError {
     #[error("not an RPC call: {0}")]
     NotACall(XdrError),
     /// The RPC version is unsupported. The reply is RPC_MISMATCH.
-    #[error("RPC version {version}, not 2")]
+    #[error("unsupported RPC version {version}, expected 2")]
     Version {
         /// The call's transaction id.
         xid: u32,

@@ -10,14 +10,14 @@ const LAST_FRAGMENT: u32 = 1 << 31;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// The record exceeds the size limit.
-    #[error("record of at least {length} bytes where at most {max} are allowed")]
+    #[error("record of at least {length} bytes exceeds the limit of {max}")]
     TooLong {
         /// Bytes announced so far.
         length: u64,
         max: u32,
     },
     /// The record has too many fragments.
-    #[error("record in more than {FRAGMENTS_MAX} fragments")]
+    #[error("record has more than {FRAGMENTS_MAX} fragments")]
     TooManyFragments,
 }
 

@@ -6,10 +6,10 @@ use bytes::Bytes;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum XdrError {
     /// The record ends inside an item.
-    #[error("record ends inside an item")]
+    #[error("truncated record")]
     Truncated,
     /// A variable-length item is longer than its type allows.
-    #[error("{length} elements or bytes where at most {max} are allowed")]
+    #[error("length {length} exceeds the limit of {max}")]
     TooLong {
         /// The length that the peer sent.
         length: u32,
@@ -17,14 +17,14 @@ pub enum XdrError {
         max: usize,
     },
     /// A discriminant or boolean is none of the known values.
-    #[error("{value} is not a value of {name}")]
+    #[error("invalid {name}: {value}")]
     BadValue {
         name: &'static str,
         /// The value that the peer sent.
         value: u32,
     },
     /// Bytes are left after the last item.
-    #[error("{0} bytes left over after the last item")]
+    #[error("{0} trailing bytes after the last item")]
     Trailing(usize),
 }
 

@@ -342,7 +342,7 @@ impl Locks {
 
     pub(super) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), Damaged> {
         let key = Key::decode(key);
-        let key = key.ok_or_else(|| Damaged::Row { table: Table::Locks, what: "its key is no lock's".into() })?;
+        let key = key.ok_or_else(|| Damaged::Row { table: Table::Locks, what: "invalid lock key".into() })?;
         let Key { file, kind, first, owner } = key;
         let clientid = owner.clientid;
         let locks = self.files.entry(file).or_default();
