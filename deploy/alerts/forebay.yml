@@ -1,4 +1,4 @@
-# Alerts over what nodes tell Prometheus. docs/monitoring.md says what to do about each; alerts/tests.yml when each fires.
+# Prometheus alerts for Forebay. docs/monitoring.md has a runbook for each, and tests.yml tests them.
 groups:
   - name: forebay
     rules:
@@ -7,33 +7,33 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: Its clients go on at other nodes. One of a group is replaced; see why with `forebay status` at another node.
+          summary: "{{ $labels.instance }} is unreachable"
+          description: If the node is down, its clients have failed over. Run `forebay status` on another node. An Auto Scaling group replaces a failed instance.
 
       - alert: ForebayNoLease
         expr: forebay_node_lease == 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} may not act as an owner"
-          description: On all nodes this means that there is no majority of voters. What is cached is read on; changes, locks and new nodes wait.
+          summary: "{{ $labels.instance }} has no node lease"
+          description: The node owns no files and executes no mutations. If all nodes are affected, the cluster has no quorum. Reads continue, while mutations, locks and joins wait.
 
       - alert: ForebaySourceDown
         expr: forebay_source_up == 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.source }} does not answer {{ $labels.instance }}"
-          description: What is cached is told for as long as the export's serve_stale says; everything else waits.
+          summary: "Source {{ $labels.source }} is unreachable from {{ $labels.instance }}"
+          description: Cached data is served for as long as the export's serve_stale allows. All other calls wait.
 
-      # The slope, not the balance: a balance that is low and grows is fine, one that is high and drains is not.
+      # Alerts on the rate of change, because a low balance that grows is harmless and a high one that falls is not.
       - alert: ForebayBudgetDrains
         expr: forebay_budget_hours_to_empty < 24
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "The budget of {{ $labels.source }} is spent in {{ $value | humanize }} hours"
-          description: Then the source answers at its baseline. `forebay doctor` says what spends it.
+          summary: "The budget of {{ $labels.source }} runs out in {{ $value | humanize }} hours"
+          description: The source then slows to its baseline rate. `forebay doctor` shows what spends the budget.
 
       - alert: ForebayCacheMisses
         expr: |
@@ -44,43 +44,43 @@ groups:
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of what {{ $labels.instance }} serves comes from the source"
-          description: The working set does not fit, or everything is read once. More nodes, larger disks, or `forebay warm` before the work begins.
+          summary: "{{ $value | humanizePercentage }} of the bytes that {{ $labels.instance }} serves come from the source"
+          description: The working set does not fit, or each file is read only once. Add nodes or larger disks, or run `forebay warm` before the workload starts.
 
       - alert: ForebayDiskLost
         expr: forebay_cache_store_degraded == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} caches in memory alone"
-          description: Its disk failed. Replace the node.
+          summary: "The NVMe store of {{ $labels.instance }} is unusable"
+          description: The node caches in RAM only. Its log names the error. Repair the disk or replace the node.
 
       - alert: ForebayDamagedData
         expr: increase(forebay_cache_checksum_failures_total[1h]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "A disk of {{ $labels.instance }} returns other data than was written"
-          description: It was noticed, and fetched anew. A disk that goes on so should go.
+          summary: "A chunk on the disk of {{ $labels.instance }} failed its checksum"
+          description: The node fetched the chunk again, and no client received corrupt data. Replace the disk if this recurs.
 
       - alert: ForebayNoCopies
         expr: increase(forebay_backup_failures_total[30m]) > 0 unless increase(forebay_backup_copies_total[30m]) > 0
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "Copies of the plane cannot be written to {{ $labels.to }}"
-          description: After the loss of all nodes clients would have to mount anew. `forebay status` says why; most often the source squashes root.
+          summary: "Metadata backups to {{ $labels.to }} are failing"
+          description: Without a backup, clients must remount after the loss of all nodes. `forebay status` on the leader shows the error. Usually the source squashes root.
 
       - alert: ForebayCertificate
         expr: forebay_certificate_days < 365
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} ends in {{ $value }} days"
-          description: Nodes renew theirs by themselves, long before. Its log says why it cannot; without one it is none of the cluster's any more.
+          summary: "The cluster certificate of {{ $labels.instance }} expires in {{ $value }} days"
+          description: Automatic renewal is failing, and the node's log gives the reason. After the expiry, peers reject the node.
 
       - alert: ForebayOldClients
         expr: increase(forebay_nfs_wrong_version_total[10m]) > 0
         labels: { severity: info }
         annotations:
-          summary: "Somebody tries to mount {{ $labels.instance }} with a version of NFS that it does not serve"
-          description: Clients must mount with vers=4.2 or 4.1, or with vers=3 where that is on. The node's log has their addresses.
+          summary: "{{ $labels.instance }} refused a client with an unsupported NFS version"
+          description: Mount with vers=4.2 or vers=4.1, or with vers=3 where it is enabled. The node's log has the client's address.

@@ -19,22 +19,22 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: forebay, instance: a }
             exp_annotations:
-              summary: a does not answer
-              description: Its clients go on at other nodes. One of a group is replaced; see why with `forebay status` at another node.
+              summary: a is unreachable
+              description: If the node is down, its clients have failed over. Run `forebay status` on another node. An Auto Scaling group replaces a failed instance.
       - eval_time: 5m
         alertname: ForebayNoLease
         exp_alerts:
           - exp_labels: { severity: critical, instance: a }
             exp_annotations:
-              summary: a may not act as an owner
-              description: On all nodes this means that there is no majority of voters. What is cached is read on; changes, locks and new nodes wait.
+              summary: a has no node lease
+              description: The node owns no files and executes no mutations. If all nodes are affected, the cluster has no quorum. Reads continue, while mutations, locks and joins wait.
       - eval_time: 5m
         alertname: ForebaySourceDown
         exp_alerts:
           - exp_labels: { severity: critical, instance: a, source: "nfs://filer/vol" }
             exp_annotations:
-              summary: nfs://filer/vol does not answer a
-              description: What is cached is told for as long as the export's serve_stale says; everything else waits.
+              summary: Source nfs://filer/vol is unreachable from a
+              description: Cached data is served for as long as the export's serve_stale allows. All other calls wait.
 
   - name: budgets by their slope
     interval: 1m
@@ -48,8 +48,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: a, source: drains }
             exp_annotations:
-              summary: The budget of drains is spent in 12 hours
-              description: Then the source answers at its baseline. `forebay doctor` says what spends it.
+              summary: The budget of drains runs out in 12 hours
+              description: The source then slows to its baseline rate. `forebay doctor` shows what spends the budget.
 
   - name: what the cache is good for
     interval: 1m
@@ -66,8 +66,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: misses }
             exp_annotations:
-              summary: 80% of what misses serves comes from the source
-              description: The working set does not fit, or everything is read once. More nodes, larger disks, or `forebay warm` before the work begins.
+              summary: 80% of the bytes that misses serves come from the source
+              description: The working set does not fit, or each file is read only once. Add nodes or larger disks, or run `forebay warm` before the workload starts.
 
   - name: disks, copies, clients
     interval: 1m
@@ -90,33 +90,33 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, instance: a }
             exp_annotations:
-              summary: a caches in memory alone
-              description: Its disk failed. Replace the node.
+              summary: The NVMe store of a is unusable
+              description: The node caches in RAM only. Its log names the error. Repair the disk or replace the node.
       - eval_time: 70m
         alertname: ForebayDamagedData
         exp_alerts:
           - exp_labels: { severity: warning, instance: a }
             exp_annotations:
-              summary: A disk of a returns other data than was written
-              description: It was noticed, and fetched anew. A disk that goes on so should go.
+              summary: A chunk on the disk of a failed its checksum
+              description: The node fetched the chunk again, and no client received corrupt data. Replace the disk if this recurs.
       - eval_time: 70m
         alertname: ForebayNoCopies
         exp_alerts:
           - exp_labels: { severity: warning, instance: a, to: /never }
             exp_annotations:
-              summary: Copies of the plane cannot be written to /never
-              description: After the loss of all nodes clients would have to mount anew. `forebay status` says why; most often the source squashes root.
+              summary: Metadata backups to /never are failing
+              description: Without a backup, clients must remount after the loss of all nodes. `forebay status` on the leader shows the error. Usually the source squashes root.
       - eval_time: 70m
         alertname: ForebayCertificate
         exp_alerts:
           - exp_labels: { severity: warning, instance: a }
             exp_annotations:
-              summary: The certificate of a ends in 300 days
-              description: Nodes renew theirs by themselves, long before. Its log says why it cannot; without one it is none of the cluster's any more.
+              summary: The cluster certificate of a expires in 300 days
+              description: Automatic renewal is failing, and the node's log gives the reason. After the expiry, peers reject the node.
       - eval_time: 70m
         alertname: ForebayOldClients
         exp_alerts:
           - exp_labels: { severity: info, instance: a }
             exp_annotations:
-              summary: Somebody tries to mount a with a version of NFS that it does not serve
-              description: Clients must mount with vers=4.2 or 4.1, or with vers=3 where that is on. The node's log has their addresses.
+              summary: a refused a client with an unsupported NFS version
+              description: Mount with vers=4.2 or vers=4.1, or with vers=3 where it is enabled. The node's log has the client's address.

@@ -1,4 +1,4 @@
-# Three Forebay nodes as one cache in front of a file server. Before: put the file server's name and path below, and make the secret:
+# A three-node Forebay cluster in front of a file server. First set the source URL below and create the secret:
 #   kubectl create secret generic forebay --from-literal=token=$(head -c 24 /dev/urandom | base64) \
 #     --from-literal=recovery=$(head -c 32 /dev/urandom | base64) --from-literal=admin=$(head -c 24 /dev/urandom | base64)
 apiVersion: v1
@@ -21,7 +21,7 @@ data:
     name = "/tools"
     source = "nfs://filer.example.com/vol/tools"
 ---
-# What nodes call each other. They do so before they are ready, or none would ever be.
+# DNS names for peers. They must resolve before the pods are ready, or the cluster could not bootstrap.
 apiVersion: v1
 kind: Service
 metadata:
@@ -37,7 +37,7 @@ spec:
     - name: chunks
       port: 2050
 ---
-# What clients mount.
+# The address that clients mount.
 apiVersion: v1
 kind: Service
 metadata:
@@ -66,7 +66,7 @@ metadata:
 spec:
   serviceName: forebay-nodes
   replicas: 3
-  # Each waits for the others to begin.
+  # The bootstrap needs all three pods at once.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -76,7 +76,7 @@ spec:
       labels:
         app: forebay
     spec:
-      # Clients are handed over first, for up to 100 seconds.
+      # A node first drains its clients, for up to 100 seconds.
       terminationGracePeriodSeconds: 130
       topologySpreadConstraints:
         - maxSkew: 1
@@ -111,7 +111,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-              # File servers want to be asked from a port below 1024.
+              # File servers usually require a source port below 1024.
               add: [NET_BIND_SERVICE]
           volumeMounts:
             - name: data
@@ -134,7 +134,7 @@ spec:
     - metadata:
         name: data
       spec:
-        # Local NVMe, if the cluster has a class for it: what is lost with it is fetched anew.
+        # Use a storage class for local NVMe if there is one. Lost cache data is fetched again.
         accessModes: [ReadWriteOnce]
         resources:
           requests:

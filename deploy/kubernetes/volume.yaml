@@ -1,4 +1,4 @@
-# What pods mount. With csi-driver-nfs, whose pods find services by name; each claim gets a directory of its own below /tools.
+# Volumes for csi-driver-nfs, whose pods resolve service names. Each claim gets its own directory below /tools.
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata:
@@ -10,14 +10,14 @@ parameters:
 reclaimPolicy: Retain
 mountOptions: [nfsvers=4.1, hard, nconnect=4]
 ---
-# The whole export, read by as many pods as there are.
+# The whole export, read-only, for any number of pods.
 apiVersion: v1
 kind: PersistentVolume
 metadata:
   name: tools
 spec:
   capacity:
-    # Kubernetes wants a figure; nothing is measured by it.
+    # Required by Kubernetes, but not enforced.
     storage: 1Ti
   accessModes: [ReadOnlyMany]
   persistentVolumeReclaimPolicy: Retain

@@ -2,7 +2,7 @@
 
 variable "region" {
   type        = string
-  description = "Where the image is made, as eu-west-1."
+  description = "AWS region in which to build the AMI, such as eu-west-1."
 }
 
 variable "architecture" {
@@ -18,13 +18,13 @@ variable "architecture" {
 
 variable "binary" {
   type        = string
-  description = "The forebay binary, of that architecture: make dist makes one."
+  description = "Path of a forebay binary for that architecture, as built by make dist."
 }
 
 variable "subnet_id" {
   type        = string
   default     = ""
-  description = "Where the machine that becomes the image runs; it needs a way to Debian's packages. Empty: the default VPC."
+  description = "Subnet for the build instance, which must reach Debian's package repositories. Empty selects the default VPC."
 }
 
 source "amazon-ebs" "debian" {

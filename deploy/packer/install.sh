@@ -31,10 +31,10 @@ fits() {
 	case $(od -An -tx1 -N20 "$here/forebay" | tr -d ' \n') in
 	7f454c46*3e00) made_for=x86_64 ;;
 	7f454c46*b700) made_for=aarch64 ;;
-	*) made_for='no machine that Forebay knows' ;;
+	*) made_for='an unsupported architecture' ;;
 	esac
 	if [[ $made_for != "$(uname -m)" ]]; then
-		echo "the forebay binary is for $made_for, and this machine is $(uname -m): build it there, or choose the other architecture" >&2
+		echo "the forebay binary is for $made_for, but this machine is $(uname -m): use a binary for this machine, or change the architecture" >&2
 		return 1
 	fi
 }

@@ -138,7 +138,7 @@ impl Aws {
         loop {
             let put = publisher.put(&self.config, &self.connector, domain, data);
             let put = tokio::time::timeout(CALL, put).await;
-            let why = || "no answer in time".to_owned();
+            let why = || "timed out".to_owned();
             let put = put.unwrap_or_else(|_| Err(Failure { reason: Reason::Unreachable, why: why() }));
             let is_passing = |reason| matches!(reason, Reason::Unreachable | Reason::Throttled | Reason::Failing);
             match put {

@@ -65,7 +65,7 @@ impl Publisher {
         let own = || format!("https://monitoring.{region}.{domain}");
         let endpoint = config.endpoint_url().map_or_else(own, ToOwned::to_owned);
         let url = format!("{}/", endpoint.trim_end_matches('/'));
-        let provider = config.credentials_provider().ok_or_else(|| unsigned("there are no credentials"))?;
+        let provider = config.credentials_provider().ok_or_else(|| unsigned("no AWS credentials"))?;
         let credentials = provider.provide_credentials().await.map_err(unsigned)?;
         let request = request(&url, &region, &credentials.into(), self.form(data))?;
         let answer = connector.call(request).await;

@@ -171,11 +171,11 @@ impl Fleet {
         match end {
             Some(End::Taken(at)) => {
                 let left = at.duration_since(SystemTime::now()).unwrap_or_default();
-                tracing::warn!(seconds = left.as_secs(), "this machine is taken away");
+                tracing::warn!(seconds = left.as_secs(), "Spot interruption notice received");
                 Some(if self.is_in_group() { left.saturating_sub(HOOK_TIME) } else { left })
             }
             _ => {
-                tracing::info!("the group lets this machine go");
+                tracing::info!("the Auto Scaling group is releasing this instance");
                 None
             }
         }
@@ -209,13 +209,13 @@ impl Fleet {
             Some(membership) => membership,
             None => self.ask_for_membership(aws, machine).await?.ok_or_else(|| Failure {
                 reason: Reason::Refused,
-                why: format!("{} is in no Auto Scaling group", machine.instance),
+                why: format!("{} is not in an Auto Scaling group", machine.instance),
             })?,
         };
         let group = self.troubles.note("DescribeAutoScalingGroups", aws.group(&membership.group).await)?;
         peers::seeds(&group.instances, machine, port).ok_or_else(|| Failure {
             reason: Reason::Refused,
-            why: format!("the group {} does not list {} yet", membership.group, machine.instance),
+            why: format!("Auto Scaling group {} does not list {} yet", membership.group, machine.instance),
         })
     }
 
@@ -243,7 +243,7 @@ impl Fleet {
             }
         };
         if self.is_in_group() && tokio::time::timeout(OUT_MAX, out).await.is_err() {
-            tracing::warn!("the balancer still has this node as healthy");
+            tracing::warn!("timed out waiting for the load balancer to stop routing to this node");
         }
     }
 
@@ -259,7 +259,7 @@ impl Fleet {
         };
         if self.is_in_group() && tokio::time::timeout(limit, self.finished.cancelled()).await.is_err() && end.is_some()
         {
-            tracing::warn!("the group does not know that this node is done; its hook runs out by itself");
+            tracing::warn!("termination lifecycle hook not completed; it will time out");
         }
         self.finished.cancel();
     }
@@ -280,7 +280,8 @@ impl Fleet {
                 if signals.is_at_risk && !was_at_risk {
                     counter!("forebay_fleet_rebalance_recommendations_total").increment(1);
                     tracing::info!(
-                        "this machine is likely to be taken away; the group starts another one if it is told to rebalance"
+                        "Spot rebalance recommendation received; the group launches a replacement if Capacity \
+                         Rebalancing is on"
                     );
                 }
                 self.signals.send_replace(Some(signals));
@@ -297,7 +298,7 @@ impl Fleet {
                 instance = machine.instance,
                 zone = machine.zone,
                 life_cycle = machine.life_cycle,
-                "this machine"
+                "EC2 instance identified"
             );
             // Only this task sets the value.
             let _ = self.machine.set(machine);
@@ -308,7 +309,7 @@ impl Fleet {
     async fn aws(&self) -> Result<(&Aws, &Machine), Failure> {
         let machine = self.machine().ok_or_else(|| Failure {
             reason: Reason::Unreachable,
-            why: format!("{} does not tell which instance this is", self.imds.endpoint()),
+            why: format!("cannot get the instance identity from {}", self.imds.endpoint()),
         })?;
         let aws = self.aws.get_or_init(|| Aws::new(self.imds.endpoint(), &machine.region)).await;
         Ok((aws, machine))
@@ -376,13 +377,15 @@ impl Fleet {
             Step::Complete(hook) => {
                 let told = aws.complete(&group, &hook.name, &machine.instance).await;
                 self.troubles.note("CompleteLifecycleAction", told)?;
-                tracing::info!(hook = hook.name, "the group's lifecycle hook is completed");
+                tracing::info!(hook = hook.name, "lifecycle hook completed");
                 if stage == Stage::Gone {
                     self.finished.cancel();
                 }
             }
             Step::WhichHook => {
-                let why = "the group has several such hooks, and not exactly one has `forebay` in its name".to_owned();
+                let why =
+                    "the group has several hooks for this transition; exactly one must have `forebay` in its name"
+                        .to_owned();
                 self.troubles.note("CompleteLifecycleAction", Err(Failure { reason: Reason::Refused, why }))?;
             }
         }
@@ -419,7 +422,10 @@ impl Fleet {
             }
         }
         if worst != std::mem::replace(&mut self.seen.lock().1, worst.clone()) {
-            tracing::info!(target = worst.as_deref().unwrap_or("unknown to it"), "the balancer's opinion of this node");
+            tracing::info!(
+                target = worst.as_deref().unwrap_or("not registered"),
+                "load balancer target health changed"
+            );
         }
         Ok(worst)
     }

@@ -15,13 +15,13 @@ const TOKEN_SECONDS: &str = "21600";
 #[derive(Debug, thiserror::Error)]
 pub enum ImdsError {
     /// The service is unreachable or timed out.
-    #[error("the instance metadata service does not answer: {0}")]
+    #[error("cannot reach the instance metadata service: {0}")]
     Silent(#[from] minreq::Error),
     /// The service returned an unexpected HTTP status.
-    #[error("the instance metadata service answers {0} to {1}")]
+    #[error("the instance metadata service returned HTTP {0} for {1}")]
     Refused(i32, String),
     /// The request's task was cancelled or panicked.
-    #[error("the question was given up")]
+    #[error("the instance metadata request was aborted")]
     GivenUp,
 }
 

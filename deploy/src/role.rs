@@ -31,13 +31,14 @@ struct Told {
 
 impl Role {
     async fn ask(&self) -> Result<Credentials, CredentialsError> {
-        let none = || CredentialsError::not_loaded("the instance has no role");
+        let none = || CredentialsError::not_loaded("the instance has no IAM role");
         let ask = async |item: &str| self.0.ask(item).await.map_err(CredentialsError::provider_error)?.ok_or_else(none);
         let role = ask(ROLES).await?;
         let told = ask(&format!("{ROLES}{}", role.trim())).await?;
         // Drop the parse error, which could contain secrets.
-        let told: Told = serde_json::from_str(&told)
-            .map_err(|_| CredentialsError::provider_error("the metadata service tells no credentials"))?;
+        let told: Told = serde_json::from_str(&told).map_err(|_| {
+            CredentialsError::provider_error("cannot parse credentials from the instance metadata service")
+        })?;
         let until = OffsetDateTime::parse(&told.expiration, &Rfc3339).map_err(CredentialsError::provider_error)?;
         let until = Some(SystemTime::from(until));
         Ok(Credentials::new(told.access_key_id, told.secret_access_key, Some(told.token), until, "role"))

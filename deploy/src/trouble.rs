@@ -106,7 +106,7 @@ impl Troubles {
             if let Some((known, _)) = known {
                 show(call, known, 0.0);
             }
-            tracing::warn!(call, reason, why = failure.why, "the node goes on without this");
+            tracing::warn!(call, reason, why = failure.why, "AWS call failed; the node continues to run");
             show(call, failure.reason, 1.0);
         }
         all.insert(call, (failure, since));
@@ -116,7 +116,7 @@ impl Troubles {
     pub fn over(&self, call: &'static str) {
         if let Some((failure, since)) = self.0.lock().remove(call) {
             show(call, failure.reason, 0.0);
-            tracing::info!(call, seconds = since.elapsed().as_secs(), "this works again");
+            tracing::info!(call, seconds = since.elapsed().as_secs(), "AWS call no longer failing");
         }
     }
 

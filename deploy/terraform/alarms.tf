@@ -9,7 +9,7 @@ locals {
 
   alarms = {
     budget-slope = {
-      description = "A source's throughput budget drains, and at this slope is spent within ${var.alarm_budget_hours} hours"
+      description = "At the current rate, a source's throughput budget runs out within ${var.alarm_budget_hours} hours"
       metric      = "BudgetHoursToEmpty"
       statistic   = "Minimum"
       comparison  = "LessThanThreshold"
@@ -19,7 +19,7 @@ locals {
       missing = "notBreaching"
     }
     hit-ratio = {
-      description = "Less than ${var.alarm_hit_ratio} % of what clients read comes from the cache"
+      description = "The cache hit ratio is below ${var.alarm_hit_ratio} %"
       metric      = "HitRatio"
       statistic   = "Average"
       comparison  = "LessThanThreshold"
@@ -28,7 +28,7 @@ locals {
       missing     = "notBreaching"
     }
     quorum = {
-      description = "A node has no majority of voters: changes, locks and new nodes wait"
+      description = "A node cannot reach a quorum of voters: mutations, locks and joins are blocked"
       metric      = "HasQuorum"
       statistic   = "Minimum"
       comparison  = "LessThanThreshold"
@@ -39,7 +39,7 @@ locals {
     }
     node-loss = {
       # Each of the balancer's own nodes counts, and one that has just come has seen few.
-      description = "Fewer than ${var.min_size} nodes serve"
+      description = "Fewer than ${var.min_size} nodes are healthy"
       metric      = "HealthyHostCount"
       statistic   = "Maximum"
       comparison  = "LessThanThreshold"

@@ -12,7 +12,7 @@ data "aws_subnet" "given" {
   lifecycle {
     postcondition {
       condition     = self.vpc_id == var.vpc_id
-      error_message = "Subnet ${self.id} is in ${self.vpc_id}; subnet_ids must be of vpc_id, ${var.vpc_id}."
+      error_message = "Subnet ${self.id} is in ${self.vpc_id}; all subnet_ids must be in vpc_id (${var.vpc_id})."
     }
   }
 }
@@ -48,7 +48,7 @@ data "aws_route_table" "given" {
   lifecycle {
     postcondition {
       condition     = var.aws_access == "endpoints" || anytrue([for route in self.routes : route.cidr_block == "0.0.0.0/0"])
-      error_message = "Subnet ${var.subnet_ids[count.index]} has no default route (table ${self.route_table_id}), so its nodes would not reach AWS and never begin to serve. Give it one, to a NAT gateway for example, or make interface endpoints and set aws_access = \"endpoints\"."
+      error_message = "Subnet ${var.subnet_ids[count.index]} has no default route (table ${self.route_table_id}), so its nodes could not reach the AWS APIs and would never start. Add one, for example to a NAT gateway, or create interface endpoints and set aws_access = \"endpoints\"."
     }
   }
 }
@@ -67,11 +67,11 @@ data "aws_ec2_instance_type" "given" {
   lifecycle {
     postcondition {
       condition     = var.cache_disk == "none" || self.instance_storage_supported
-      error_message = "${self.instance_type} has no local NVMe disk: take types that have one (m6gd, m7gd, r7gd, im4gn, i3en, …), or set cache_disk = \"none\"."
+      error_message = "${self.instance_type} has no local NVMe disk: choose types with instance storage (m6gd, m7gd, r7gd, im4gn, i3en, …), or set cache_disk = \"none\"."
     }
     postcondition {
       condition     = contains(self.supported_architectures, data.aws_ami.given.architecture)
-      error_message = "${self.instance_type} does not run ${var.ami_id}, which is for ${data.aws_ami.given.architecture}: take types of that architecture (arm64: with a g after the generation, as m6gd; x86_64: m6id, i3en), or an image for the types."
+      error_message = "${self.instance_type} cannot run ${var.ami_id}, which is built for ${data.aws_ami.given.architecture}: choose types of that architecture (arm64: m6gd, im4gn; x86_64: m6id, i3en), or an AMI that matches the types."
     }
   }
 }

@@ -3,23 +3,23 @@
 locals {
   # Title, unit's label, and metrics as [name, statistic].
   panels = [
-    { title = "Sent to clients", label = "bytes/s", metrics = [["Throughput", "Sum"]] },
+    { title = "Throughput to clients", label = "bytes/s", metrics = [["Throughput", "Sum"]] },
     {
-      title   = "Sent by a node, against the scaling target"
+      title   = "Throughput per node, with the scaling target"
       label   = "bytes/s"
       metrics = [["Throughput", "Average"], ["Throughput", "Maximum"]]
       target  = var.target_throughput
     },
     {
-      title   = "Connections of a node, against the scaling target"
+      title   = "Connections per node, with the scaling target"
       label   = "connections"
       metrics = [["Connections", "Average"], ["Connections", "Maximum"]]
       target  = var.target_connections
     },
-    { title = "Read from the cache", label = "%", metrics = [["HitRatio", "Average"], ["HitRatio", "Minimum"]], target = var.alarm_hit_ratio },
-    { title = "Slope of the lowest source budget", label = "bytes/s", metrics = [["BudgetSlope", "Minimum"]], target = 0 },
+    { title = "Cache hit ratio", label = "%", metrics = [["HitRatio", "Average"], ["HitRatio", "Minimum"]], target = var.alarm_hit_ratio },
+    { title = "Lowest rate of change of a source budget", label = "bytes/s", metrics = [["BudgetSlope", "Minimum"]], target = 0 },
     {
-      title   = "Nodes that the cluster knows, and a majority (1: there is one)"
+      title   = "Cluster members and quorum (1: present)"
       label   = ""
       metrics = [["Nodes", "Maximum"], ["HasQuorum", "Minimum"]]
       target  = var.min_size

@@ -3,33 +3,33 @@ locals {
 }
 
 output "mount_command" {
-  description = "What a client runs for each export. Machines with one or two processors leave nconnect out."
+  description = "Mount command for each export. Omit nconnect on clients with one or two CPUs."
   value = { for export in var.exports :
     export.name => "mount -t nfs -o ${local.mount_options} ${aws_lb.nfs.dns_name}:${export.name} ${export.name}"
   }
 }
 
 output "address" {
-  description = "The balancer's name, for a CNAME of yours."
+  description = "DNS name of the load balancer, for use in a CNAME record."
   value       = aws_lb.nfs.dns_name
 }
 
 output "group_name" {
-  description = "The Auto Scaling group."
+  description = "Name of the Auto Scaling group."
   value       = aws_autoscaling_group.nodes.name
 }
 
 output "node_security_group_id" {
-  description = "The nodes' security group, for rules of a filer that lets them in."
+  description = "ID of the nodes' security group, for the file server's ingress rules."
   value       = aws_security_group.node.id
 }
 
 output "node_policy" {
-  description = "What nodes may do, as JSON."
+  description = "IAM policy of the nodes, as JSON."
   value       = local.node_policy
 }
 
 output "secrets" {
-  description = "Where the first node puts the secrets. They outlive `terraform destroy`: the recovery key opens the copies at the source. Keep it elsewhere as well. The admin token is for who acts on the live page."
+  description = "SSM parameters in which the first node stores the secrets. They survive `terraform destroy`. The recovery key decrypts the backups, so keep a copy elsewhere. The admin token authorises actions, for example on the live page."
   value       = ["/forebay/${var.name}/join-token", "/forebay/${var.name}/recovery-key", "/forebay/${var.name}/admin-token"]
 }

@@ -59,7 +59,7 @@ resource "aws_vpc_security_group_ingress_rule" "balancer" {
 resource "aws_vpc_security_group_ingress_rule" "direct_reads" {
   for_each          = toset([for cidr in var.client_cidrs : cidr if var.direct_reads && !local.is_ipv6[cidr]])
   security_group_id = aws_security_group.node.id
-  description       = "From clients: data that this node has"
+  description       = "pNFS reads from clients"
   ip_protocol       = "tcp"
   from_port         = 2049
   to_port           = 2049

@@ -25,7 +25,7 @@ def binary_fits(place: pathlib.Path) -> None:
     """An image with another machine's binary would be noticed when its instances don't start."""
     shutil.copytree(DEPLOY / "packer", place / "packer")
     header = bytearray(b"\x7fELF" + bytes(60))
-    for machine, name in {0x28: "no machine that Forebay knows", 0xB7 if os.uname().machine == "x86_64" else 0x3E: "is for"}.items():
+    for machine, name in {0x28: "an unsupported architecture", 0xB7 if os.uname().machine == "x86_64" else 0x3E: "is for"}.items():
         header[18] = machine
         (place / "packer/forebay").write_bytes(header)
         said = run(place / "packer/install.sh", "files", place / "image", status=1)
@@ -98,7 +98,7 @@ def secrets_are_made_once(place: pathlib.Path, image: pathlib.Path, files: dict[
     assert secrets[0] == secrets[1] == secrets[2] and all(len(secret) >= 32 for secret in secrets[0]), "different secrets, or none"
     assert sorted(file.name for file in (place / "later").iterdir()) == names, "something is left beside the secrets"
     assert not any(secret in text for secret in secrets[0] for text in said), "a secret was printed"
-    assert "".join(said).count("is made") == 3, f"each was to be made once: {said}"
+    assert "".join(said).count("created secret") == 3, f"each was to be made once: {said}"
     return secrets[0]
 
 

@@ -236,7 +236,7 @@ def refusals(place: pathlib.Path, emulator: Emulator) -> str:
         'cache_disk must be "instance-store"',
         'mount_version must be "4.1" or "4.2"',
         "min_size must be at least 3",
-        'ram_cache must be a size, as "512MiB"',
+        'ram_cache must be a size, such as "512MiB"',
         'aws_access must be "route"',
         "target_connections must be at least 10",
     )
@@ -248,7 +248,7 @@ def refusals(place: pathlib.Path, emulator: Emulator) -> str:
     count += refused("", "source_ports must have 111")
     text = text.replace("nfs3://", "nfs://")
     count += refused('instance_types = ["m6g.xlarge"]\n', "m6g.xlarge has no local NVMe disk")
-    count += refused('instance_types = ["i3en.24xlarge"]\n', "i3en.24xlarge does not run")
+    count += refused('instance_types = ["i3en.24xlarge"]\n', "i3en.24xlarge cannot run")
 
     ec2 = emulator.client("ec2")
     astray = ec2.create_route_table(VpcId=emulator.vpc)["RouteTable"]["RouteTableId"]

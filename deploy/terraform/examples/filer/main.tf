@@ -1,5 +1,5 @@
-# A filer that is there already, with some volumes over NFSv4.1 and an old one over NFSv3, in front of which nodes are On-Demand instances
-# alone. Its exports must let the nodes in, as root (no_root_squash or "superuser sys"): nodes act for their clients' users.
+# On-Demand nodes in front of an existing file server with NFSv4.1 and NFSv3 volumes. Its exports must admit the nodes
+# as root (no_root_squash or "superuser sys"), because nodes act on behalf of their clients' users.
 
 provider "aws" {
   region = var.region
@@ -15,15 +15,15 @@ module "forebay" {
 
   client_cidrs = var.client_cidrs
   source_cidrs = ["${var.filer_address}/32"]
-  # NFS, the portmapper, and where this filer answers MOUNT.
+  # NFS, the portmapper, and this file server's MOUNT port.
   source_ports = [2049, 111, 635]
 
   exports = [
-    # Read by everybody and published by a job at night: attributes are believed for long.
+    # Read-only and updated by a nightly job, so attributes can be cached for a long time.
     { name = "/tools", source = "nfs://${var.filer_address}/vol/tools", options = ["ro", "policy=read-mostly"] },
-    # Worked on through the cache and beside it.
+    # Modified both through the cache and out of band.
     { name = "/projects", source = "nfs://${var.filer_address}/vol/projects", options = ["policy=close-to-open", "quota=400GiB"] },
-    # Homes must never show what was a moment ago.
+    # Home directories must never be stale.
     { name = "/home", source = "nfs://${var.filer_address}/vol/home", options = ["policy=strict"] },
     { name = "/archive", source = "nfs3://${var.filer_address}/vol/archive", options = ["ro", "readahead=32MiB"] },
   ]
@@ -38,11 +38,11 @@ module "forebay" {
 }
 
 output "mount" {
-  description = "What clients run."
+  description = "Mount command for each export."
   value       = module.forebay.mount_command
 }
 
 output "node_security_group_id" {
-  description = "For a rule at the filer."
+  description = "ID of the nodes' security group, for the file server's ingress rules."
   value       = module.forebay.node_security_group_id
 }

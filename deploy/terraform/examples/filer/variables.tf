@@ -1,41 +1,41 @@
 variable "region" {
-  description = "As eu-west-1."
+  description = "AWS region, such as eu-west-1."
   type        = string
 }
 
 variable "ami_id" {
-  description = "The image that deploy/packer made, for arm64."
+  description = "ID of an arm64 AMI built with deploy/packer."
   type        = string
 }
 
 variable "vpc_id" {
-  description = "The network."
+  description = "ID of the VPC."
   type        = string
 }
 
 variable "subnet_ids" {
-  description = "Private subnets, one a zone."
+  description = "Private subnets, one per Availability Zone."
   type        = list(string)
 }
 
 variable "client_cidrs" {
-  description = "Where clients are."
+  description = "CIDR blocks of the clients."
   type        = list(string)
 }
 
 variable "filer_address" {
-  description = "The filer's address, as 10.20.0.10."
+  description = "IPv4 address of the file server, such as 10.20.0.10."
   type        = string
 }
 
 variable "kms_key_arn" {
-  description = "A key of yours, or null."
+  description = "ARN of a customer managed KMS key, or null."
   type        = string
   default     = null
 }
 
 variable "alarm_actions" {
-  description = "SNS topics, for example."
+  description = "ARNs that alarms notify, such as SNS topics."
   type        = list(string)
   default     = []
 }

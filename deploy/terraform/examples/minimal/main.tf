@@ -1,4 +1,4 @@
-# The least there is to say: three nodes in front of one NFS server.
+# The minimal configuration: three nodes in front of one NFS server.
 
 provider "aws" {
   region = var.region
@@ -17,11 +17,11 @@ module "forebay" {
 }
 
 output "mount" {
-  description = "What clients run."
+  description = "Mount command for each export."
   value       = module.forebay.mount_command
 }
 
 output "node_policy" {
-  description = "What nodes may do."
+  description = "IAM policy of the nodes, as JSON."
   value       = module.forebay.node_policy
 }

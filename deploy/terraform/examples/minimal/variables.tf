@@ -1,34 +1,34 @@
 variable "region" {
-  description = "As eu-west-1."
+  description = "AWS region, such as eu-west-1."
   type        = string
 }
 
 variable "ami_id" {
-  description = "The image that deploy/packer made, for arm64."
+  description = "ID of an arm64 AMI built with deploy/packer."
   type        = string
 }
 
 variable "vpc_id" {
-  description = "The network."
+  description = "ID of the VPC."
   type        = string
 }
 
 variable "subnet_ids" {
-  description = "Private subnets, one a zone."
+  description = "Private subnets, one per Availability Zone."
   type        = list(string)
 }
 
 variable "client_cidrs" {
-  description = "Where clients are."
+  description = "CIDR blocks of the clients."
   type        = list(string)
 }
 
 variable "source_cidrs" {
-  description = "Where the NFS server is."
+  description = "CIDR blocks of the NFS server."
   type        = list(string)
 }
 
 variable "source_url" {
-  description = "The NFS server's export, as nfs://filer.example.com/vol/tools."
+  description = "URL of the NFS server's export, such as nfs://filer.example.com/vol/tools."
   type        = string
 }

@@ -1,5 +1,5 @@
-# A render farm's cache: three zones, three On-Demand nodes that vote, up to 37 Spot nodes that come and go with the load, in front of a
-# file system that is paid for by what is read of it.
+# A render farm's cache in three zones, in front of a metered file system: three On-Demand voters, and up to 37 Spot
+# nodes that scale with the load.
 
 provider "aws" {
   region = var.region
@@ -17,17 +17,18 @@ module "forebay" {
   source_cidrs = var.source_cidrs
   # Prometheus.
   monitoring_cidrs = var.monitoring_cidrs
-  # Textures and caches of a scene, past the balancer.
+  # Large scene files bypass the load balancer.
   direct_reads = true
 
   exports = [{
     name   = "/assets"
     source = var.source_url
-    # Each node counts for itself: a tenth of a file system of 2 TiB, for the ten nodes that there mostly are.
+    # The budget is per node: a tenth of a 2 TiB file system, for a typical size of ten nodes.
     options = ["policy=read-mostly", "budget=bursting:200GiB"]
   }]
 
-  # All of arm64, with a local disk, and at least what m6gd.xlarge has. Many types in many zones are what keeps Spot instances.
+  # All are arm64, have a local disk and are at least as large as m6gd.xlarge. More types and zones mean fewer Spot
+  # interruptions.
   instance_types = [
     "m6gd.xlarge", "m7gd.xlarge", "m6gd.2xlarge", "m7gd.2xlarge",
     "r6gd.xlarge", "r7gd.xlarge", "r6gd.2xlarge", "r7gd.2xlarge",
@@ -43,6 +44,6 @@ module "forebay" {
 }
 
 output "mount" {
-  description = "What clients run."
+  description = "Mount command for each export."
   value       = module.forebay.mount_command
 }
