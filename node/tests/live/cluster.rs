@@ -54,7 +54,7 @@ async fn any_node_tells_of_all_and_of_one_that_was_killed() {
     assert_eq!(whole.troubles, []);
 
     let plain = said(&forebay(asked, None, &["top", "--once"]));
-    assert!(plain.starts_with("forebay  farm  3 nodes serve") && plain.contains("all is well"), "{plain}");
+    assert!(plain.starts_with("farm  3 nodes serving") && plain.contains("\nhealthy\n"), "{plain}");
     let well = forebay(asked, None, &["doctor", "--cluster", "--interval", "0.5", "--json"]);
     let diagnosis: ClusterDiagnosis = serde_json::from_slice(&well.stdout).unwrap();
     assert_eq!((diagnosis.nodes.len(), well.status.code()), (3, Some(0)), "{}", said(&well));
@@ -90,10 +90,10 @@ fn who_acts_must_know_the_token() {
     let farm = three();
     let (admin, evict) = (farm.admin(0), &["evict", "/tree"][..]);
     for (token, code, part) in [
-        (None, 1, "this node acts only for those who know its token: --admin-token-file FILE, or FOREBAY_ADMIN_TOKEN"),
-        (Some("another-token-for-all"), 1, "that is not this node's admin token"),
+        (None, 1, "admin token required: use --admin-token-file FILE or set FOREBAY_ADMIN_TOKEN"),
+        (Some("another-token-for-all"), 1, "wrong admin token"),
         (Some("short"), 1, "at least 16"),
-        (Some(ADMIN_TOKEN), 0, "let go"),
+        (Some(ADMIN_TOKEN), 0, "evicted"),
     ] {
         let output = forebay(admin, token, evict);
         assert!(output.status.code() == Some(code) && said(&output).contains(part), "{token:?}: {}", said(&output));
@@ -102,7 +102,7 @@ fn who_acts_must_know_the_token() {
     assert!(forebay(admin, None, &["evict", "/tree", &file]).status.success());
     for command in [&["export", "set", "/tree", "ro"][..], &["drain", "--no-wait"]] {
         let refused = forebay(admin, None, command);
-        assert!(!refused.status.success() && said(&refused).contains("know its token"), "{}", said(&refused));
+        assert!(!refused.status.success() && said(&refused).contains("admin token required"), "{}", said(&refused));
     }
     let changed = forebay(admin, Some(ADMIN_TOKEN), &["export", "set", "/tree", "ro"]);
     assert!(changed.status.success(), "{}", said(&changed));
@@ -124,5 +124,5 @@ fn who_acts_must_know_the_token() {
     farm.wait("it has left", || {
         live(admin).events.iter().any(|event| event.text == format!("node {drained} has left"))
     });
-    assert!(farm.log(2).contains("told to drain") && farm.log(2).contains("drained"), "{}", farm.log(2));
+    assert!(farm.log(2).contains("drain requested") && farm.log(2).contains("drained"), "{}", farm.log(2));
 }

@@ -243,9 +243,11 @@ mod tests {
         let mut state = State::new(farm());
         let screen = drawn(80, 24, &mut state);
         for part in [
-            "farm  3 nodes serve",
-            "node 3 does not answer",
+            "farm  3 nodes serving",
+            "reported by node 1",
+            "node 3 does not respond",
             "1.95 GiB/s read",
+            "0 relayed/s",
             "READ",
             "silent",
             "█",
@@ -274,8 +276,8 @@ mod tests {
             for (width, height) in [(1, 1), (20, 5), (80, 24), (300, 100)] {
                 drawn(width, height, &mut state);
             }
-            state.take(Err(anyhow::anyhow!("no node answers.")));
-            assert!(drawn(80, 24, &mut state).contains("no node answers. Showing data from 0 s ago."));
+            state.take(Err(anyhow::anyhow!("cannot reach a node.")));
+            assert!(drawn(80, 24, &mut state).contains("cannot reach a node. Showing data from 0 s ago."));
         }
     }
 

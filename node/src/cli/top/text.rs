@@ -95,18 +95,18 @@ fn colour(severity: Severity) -> Style {
 pub const COLOURS: [Color; 5] = [Color::Blue, Color::Cyan, Color::Yellow, Color::Red, Color::Green];
 
 pub fn title(whole: &Whole) -> String {
-    let Some(cluster) = &whole.cluster else { return "forebay  a node on its own".into() };
+    let Some(cluster) = &whole.cluster else { return "Forebay  standalone node".into() };
     let serving = whole.nodes.iter().filter(|node| node.state == "serving").count();
-    let leader = cluster.leader.map_or_else(|| "nobody leads".into(), |leader| format!("node {leader} leads"));
+    let leader = cluster.leader.map_or_else(|| "no leader".into(), |leader| format!("leader: node {leader}"));
     let (name, ring, me) = (&cluster.name, cluster.ring, whole.me);
-    format!("forebay  {name}  {serving} nodes serve  {leader}  ring {ring}  told by node {me}")
+    format!("{name}  {serving} nodes serving  {leader}  ring epoch {ring}  reported by node {me}")
 }
 
 /// Current problems, most severe first.
 pub fn troubles(whole: &Whole) -> Vec<Line<'static>> {
     let bad = whole.troubles.iter().map(|found| &found.finding).filter(|finding| finding.severity != Severity::Info);
     let bad: Vec<_> = bad.map(|finding| Line::from(finding.why.clone()).style(colour(finding.severity))).collect();
-    if bad.is_empty() { vec![Line::from("all is well").fg(Color::Green)] } else { bad }
+    if bad.is_empty() { vec![Line::from("healthy").fg(Color::Green)] } else { bad }
 }
 
 /// Sums of all nodes. A wide screen has room for more.
@@ -117,18 +117,18 @@ pub fn sums(whole: &Whole, is_wide: bool) -> Line<'static> {
     let hits = whole.exports.iter().fold(Tiers::default(), |sum, export| export.served.plus(sum)).hit_ratio();
     let mut figures = vec![
         (rate(read), "read"),
-        (percent(hits), "cached"),
+        (percent(hits), "from cache"),
         (count(sum(|node| node.operations)), "ops/s"),
         (count(sum(|node| node.clients as f64)), "clients"),
         (count(sum(|node| node.relayed)), "relayed/s"),
     ];
     let straight: u64 = nodes().map(|node| node.straight).sum();
     if straight > 0 {
-        figures.insert(1, (rate(straight), "of it from owners"));
+        figures.insert(1, (rate(straight), "through pNFS"));
     }
     let delegated = sum(|node| node.delegated as f64);
     if delegated > 0.0 {
-        figures.push((count(delegated), "files kept by clients"));
+        figures.push((count(delegated), "delegations held"));
     }
     if is_wide {
         figures.push((count(sum(|node| node.connections as f64)), "connections"));
@@ -209,7 +209,7 @@ pub fn slowest(whole: &Whole) -> Vec<Line<'static>> {
         ];
         (cells, Style::new())
     };
-    let head = vec![" TOOK", "OPERATION", "STATUS", " AGO", "CLIENT", "EXPORT", " NODE"];
+    let head = vec![" DURATION", "OPERATION", "STATUS", " AGO", "CLIENT", "EXPORT", " NODE"];
     Table { head, rows: whole.slowest.iter().map(row).collect() }.lines()
 }
 
@@ -218,7 +218,7 @@ pub fn events(whole: &Whole) -> Vec<Line<'static>> {
         let nodes: Vec<_> = event.nodes.iter().map(ToString::to_string).collect();
         (vec![ago(event.age_ms), nodes.join(" "), event.text.clone()], colour(event.severity))
     };
-    Table { head: vec![" AGO", "NODE", "WHAT"], rows: whole.events.iter().map(row).collect() }.lines()
+    Table { head: vec![" AGO", "NODE", "EVENT"], rows: whole.events.iter().map(row).collect() }.lines()
 }
 
 /// File servers and their budgets.
@@ -227,7 +227,7 @@ pub fn sources(whole: &Whole) -> Vec<Line<'static>> {
         let BudgetView { used, baseline, balance, slope, hours_to_empty } = source.budget;
         let (state, severity) = match source.silent_to.len() {
             0 => ("up".to_owned(), Severity::Info),
-            nodes => (format!("silent to {nodes}"), Severity::Critical),
+            nodes => (format!("unreachable ({nodes})"), Severity::Critical),
         };
         let baseline = baseline.map_or_else(|| "-".into(), |baseline| format!("{}/s", bytes(baseline)));
         let balance_told = balance.map_or_else(|| "-".into(), bytes);
@@ -238,7 +238,7 @@ pub fn sources(whole: &Whole) -> Vec<Line<'static>> {
         let cells = vec![source.export.clone(), state, used, baseline, balance_told, slope, empty, source.url.clone()];
         (cells, colour(severity))
     };
-    let head = vec!["EXPORT", "STATE", " USED", " BASELINE", " BALANCE", " SLOPE", " EMPTY IN", "SOURCE"];
+    let head = vec!["EXPORT", "STATE", " METERED USE", " BASELINE", " BALANCE", " TREND", " EMPTY IN", "SOURCE"];
     Table { head, rows: whole.sources.iter().map(row).collect() }.lines()
 }
 
@@ -253,15 +253,15 @@ pub fn exports(whole: &Whole) -> Vec<Line<'static>> {
             Style::new(),
         )
     };
-    let head = vec!["EXPORT", " CACHED", " SERVED", " RAM", " NVME", " PEER", " SOURCE", " LOCAL"];
+    let head = vec!["EXPORT", " HITS", " READ", " RAM", " NVME", " PEER", " SOURCE", " LOCAL"];
     Table { head, rows: whole.exports.iter().map(row).collect() }.lines()
 }
 
-/// The whole view as plain text, for scripts and pipes.
+/// The whole view as plain text, for `--once`.
 pub fn plain(whole: &Whole) -> String {
     let sections = [
         ("nodes", nodes(whole, true)),
-        ("sources, and their budgets", sources(whole)),
+        ("sources and budgets", sources(whole)),
         ("exports, last ten minutes", exports(whole)),
         ("slowest operations, last ten minutes", slowest(whole)),
         ("events", events(whole)),
@@ -315,7 +315,7 @@ pub mod tests {
         let finding = Finding {
             severity: Severity::Critical,
             what: "node-silent".into(),
-            why: "node 3 does not answer: connection refused".into(),
+            why: "node 3 does not respond: connection refused".into(),
             advice: String::new(),
         };
         Whole {
@@ -361,11 +361,11 @@ pub mod tests {
     fn plain_text_has_everything_in_aligned_rows() {
         let text = plain(&farm());
         for line in [
-            "forebay  farm  3 nodes serve  node 2 leads  ring 7  told by node 1",
-            "node 3 does not answer: connection refused",
-            "1.95 GiB/s read  99.0 % cached  122.5 k ops/s  208 clients  0 relayed/s  0 connections",
+            "farm  3 nodes serving  leader: node 2  ring epoch 7  reported by node 1",
+            "node 3 does not respond: connection refused",
+            "1.95 GiB/s read  99.0 % from cache  122.5 k ops/s  208 clients  0 relayed/s  0 connections",
             "   3  silent   voter   34 %",
-            "/tools  up     2.86 MiB/s  977 KiB/s  931 GiB  -1.91 MiB/s   138.9 h  nfs://filer/tools",
+            "/tools  up      2.86 MiB/s  977 KiB/s  931 GiB  -1.91 MiB/s   138.9 h  nfs://filer/tools",
             "812.2 ms  READ       OK      3 min  render-17 10.0.3.17  /tools     2",
             "5 s        node 3 is lost",
         ] {
@@ -373,7 +373,7 @@ pub mod tests {
         }
         assert!(!text.contains('\u{1b}'), "no colours");
         let empty = plain(&Whole::default());
-        assert!(empty.starts_with("forebay  a node on its own\nall is well\n0 read  - cached"), "{empty}");
+        assert!(empty.starts_with("Forebay  standalone node\nhealthy\n0 read  - from cache"), "{empty}");
         assert!(empty.contains("events\nnone\n"), "{empty}");
     }
 
