@@ -84,6 +84,7 @@ fn backup(node: &Server) -> Result<(u64, u64)> {
     let mut restore = Command::new(binary()?);
     restore.args(["restore", "--cluster", "bench", "--data-dir"]).arg(home.path().join("data")).arg(&file);
     let output = lab::run(restore.env("FOREBAY_RECOVERY_KEY", RECOVERY_KEY))?;
-    let rows = output.split_once(" handles in the table").and_then(|(start, _)| start.rsplit(' ').next()?.parse().ok());
+    let rows =
+        output.split_once(" filehandles in the table").and_then(|(start, _)| start.rsplit(' ').next()?.parse().ok());
     Ok((rows.with_context(|| format!("no count of handles in: {output}"))?, std::fs::metadata(file)?.len()))
 }

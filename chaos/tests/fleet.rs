@@ -55,7 +55,7 @@ fn come(fleet: &Fleet<'_>) -> Result<()> {
         let (machine, log) = (machine(fleet, node), fleet.log(node));
         ensure!(machine.state == "InService" && machine.troubles.is_empty(), "{machine:?}");
         let at = |what: &str| log.find(what).with_context(|| format!("node {node} has not said {what:?}:\n{log}"));
-        ensure!(at("serving NFSv4.1")? < at("the group's lifecycle hook is completed")?, "{log}");
+        ensure!(at("serving NFSv4.1")? < at("lifecycle hook completed")?, "{log}");
         println!("node {node}: {}", completed(fleet, node)?.what);
     }
     let spot = machine(fleet, SPOT);
@@ -102,7 +102,7 @@ fn serve_through_troubles(fleet: &Fleet<'_>) -> Result<()> {
     for (node, reason) in expected {
         // The failure is not logged for every retry.
         let told =
-            fleet.log(node).lines().filter(|line| line.contains("goes on without") && line.contains(reason)).count();
+            fleet.log(node).lines().filter(|line| line.contains("AWS call failed") && line.contains(reason)).count();
         ensure!((1..=3).contains(&told), "node {node} told {told} times:\n{}", fleet.log(node));
     }
     Ok(())

@@ -81,7 +81,7 @@ fn a_client_that_encrypts() -> Result<()> {
     guest.wait_for("MARK offered")?;
     let diagnosis = server.admin_get("/v1/doctor?interval=0.5")?;
     ensure!(
-        diagnosis.contains("mounted this node as stranger.example,"),
+        diagnosis.contains("clients mount this node as stranger.example,"),
         "it misses the name that was mounted: {diagnosis}"
     );
     server.terminate()?;
@@ -99,7 +99,7 @@ fn a_client_that_encrypts() -> Result<()> {
     ensure!(!wire.shows("unheard"), "names or bytes of files crossed the network in the clear");
     let log = server.log();
     for reason in ["UnknownIssuer", "certificate expired"] {
-        let told = log.lines().find(|line| line.contains("TLS did not begin") && line.contains(reason));
+        let told = log.lines().find(|line| line.contains("TLS handshake failed") && line.contains(reason));
         println!("{}", told.with_context(|| format!("the node does not say {reason}:\n{log}"))?);
     }
     server.terminate()?;

@@ -86,7 +86,7 @@ fn every_option_and_key_is_in_the_reference() {
     let missing: Vec<_> = flags.filter(|flag| !options.contains(&format!("--{flag}"))).collect();
     assert!(missing.is_empty(), "docs/options.md does not tell of {missing:?}");
     let refused = FileConfig::parse("no_such_key = 1").unwrap_err().0;
-    let keys = refused.split_once("Known are: ").unwrap().1;
+    let keys = refused.split_once("Valid names: ").unwrap().1;
     let missing: Vec<_> = keys
         .split(", ")
         .filter(|key| !options.contains(&format!("`{key}`")) && !options.contains(&format!("`[[{key}]]`")))
@@ -98,7 +98,7 @@ fn every_option_and_key_is_in_the_reference() {
 fn every_export_option_is_in_the_reference() {
     let options = text("docs/options.md");
     let refused = "/x=nfs://filer/x,no_such_option=1".parse::<ExportConfig>().unwrap_err().0;
-    let known = refused.split_once("Known are: ").unwrap().1.split_once(", or a client network").unwrap().0;
+    let known = refused.split_once("Valid names: ").unwrap().1.split_once(", or a client network").unwrap().0;
     let known: Vec<_> = known.split(", ").collect();
     let missing: Vec<_> = known.iter().filter(|option| !options.contains(&format!("`{option}"))).collect();
     assert!(known.len() > 25 && missing.is_empty(), "docs/options.md does not tell of {missing:?} of {known:?}");

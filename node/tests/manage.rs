@@ -411,7 +411,7 @@ async fn what_is_pinned_stays_under_pressure_and_too_much_is_refused() {
     // These files exceed the pin limit, which is 80 % of the store's guaranteed capacity.
     let (_, report) = desk.lines("warm", json!({ "paths": ["/data/fill"], "pin": true })).await;
     assert!(report.totals.failed > 30 && report.totals.pinned_files > 10, "{report:?}");
-    assert!(report.failures[0].reason.starts_with("not pinned: "), "{report:?}");
+    assert!(report.failures[0].reason.starts_with("cannot pin "), "{report:?}");
     assert_eq!(desk.done("unpin", json!({ "paths": ["/data"] })).await.pinned_files, 105);
     let pinned = desk.cached().cache().stats().pinned_bytes;
     assert_eq!(pinned, 0);
@@ -423,14 +423,14 @@ async fn what_is_pinned_stays_under_pressure_and_too_much_is_refused() {
 async fn requests_that_make_no_sense_are_refused_with_what_would() {
     let desk = Desk::new().await;
     for (verb, body, status, said) in [
-        ("warm", json!({ "paths": ["/nope/x"] }), 404, "/nope/x is in no export; there are: /data"),
-        ("warm", json!({ "paths": ["/dataset"] }), 404, "there are: /data"),
-        ("warm", json!({ "paths": ["data"] }), 400, "expected a path that begins with an export's name"),
+        ("warm", json!({ "paths": ["/nope/x"] }), 404, "/nope/x is not in any export; exports: /data"),
+        ("warm", json!({ "paths": ["/dataset"] }), 404, "exports: /data"),
+        ("warm", json!({ "paths": ["data"] }), 400, "expected a path that begins with an export name"),
         ("warm", json!({ "paths": [] }), 400, "expected 1 to 1024 paths"),
         ("check", json!({ "paths": ["/data"], "match": "[" }), 400, "match: "),
         ("warm", json!({ "paths": ["/data"], "parallel": 0 }), 400, "parallel: expected 1 to 256"),
-        ("pin", json!({ "paths": ["/data"] }), 409, "no cache store"),
-        ("warm", json!({ "paths": ["/data"], "pin": true }), 409, "no cache store"),
+        ("pin", json!({ "paths": ["/data"] }), 409, "no NVMe store"),
+        ("warm", json!({ "paths": ["/data"], "pin": true }), 409, "no NVMe store"),
         ("warm", json!({ "paths": ["/data"], "mtach": "x" }), 422, "unknown field `mtach`"),
     ] {
         let (got, text) = desk.post(verb, body.clone()).await;
@@ -442,7 +442,7 @@ async fn requests_that_make_no_sense_are_refused_with_what_would() {
     let desk = Desk::around(local, running).await;
     let (status, text) = desk.post("warm", json!({ "paths": ["/data"] })).await;
     assert_eq!(status, 409);
-    assert!(text.contains("is a directory of this node") && text.contains("needs no cache"), "{text}");
+    assert!(text.contains("is a local directory") && text.contains("is not cached"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -560,7 +560,7 @@ async fn the_commands_say_what_they_did_and_exit_as_it_went() {
     let warm = desk.forebay(&["warm", "/data/d", "--parallel", "4"]).await;
     assert!(warm.status.success(), "{}", stderr(&warm));
     assert!(
-        stderr(&warm).contains("3 files, 3.0 MiB: 0 files (0 B) were cached, 3 files (3.0 MiB) fetched"),
+        stderr(&warm).contains("3 files, 3.0 MiB: 0 files (0 B) already cached, 3 files (3.0 MiB) fetched"),
         "{}",
         stderr(&warm)
     );
@@ -568,14 +568,14 @@ async fn the_commands_say_what_they_did_and_exit_as_it_went() {
     let table = String::from_utf8_lossy(&check.stdout).into_owned();
     assert_eq!(table.lines().filter(|line| line.contains("100%")).count(), 4, "{table}");
     let evict = desk.forebay(&["evict", "/data/d", "--match", "f[01]"]).await;
-    assert!(stderr(&evict).contains("2 files: 2 chunks, 2.0 MiB let go"), "{}", stderr(&evict));
+    assert!(stderr(&evict).contains("2 files: 2 chunks, 2.0 MiB evicted"), "{}", stderr(&evict));
     let check = desk.forebay(&["check", "/data/d", "--json"]).await;
     let text = String::from_utf8_lossy(&check.stdout).into_owned();
     let last: Line = serde_json::from_str(text.lines().last().unwrap()).unwrap();
     assert!(matches!(last, Line::Report(report) if report.totals.ram_bytes == 1 << 20), "{text}");
     let unknown = desk.forebay(&["warm", "/nope"]).await;
     assert_eq!(unknown.status.code(), Some(1));
-    assert_eq!(stderr(&unknown).trim(), "forebay: /nope is in no export; there are: /data");
+    assert_eq!(stderr(&unknown).trim(), "forebay: /nope is not in any export; exports: /data");
     let missing = desk.forebay(&["warm", "/data/d", "/data/missing"]).await;
     assert_eq!(missing.status.code(), Some(1));
     assert!(stderr(&missing).contains("/data/missing: /missing: No such file"), "{}", stderr(&missing));
@@ -583,7 +583,7 @@ async fn the_commands_say_what_they_did_and_exit_as_it_went() {
     let doctor = desk.forebay(&["doctor", "--interval", "0.5"]).await;
     let text = String::from_utf8_lossy(&doctor.stdout).into_owned();
     assert!(
-        doctor.status.success() && text.ends_with("Nothing bounds this node: it is idle.\n"),
+        doctor.status.success() && text.ends_with("No bottleneck found: the node is idle.\n"),
         "{text}{}",
         stderr(&doctor)
     );
@@ -604,7 +604,7 @@ async fn exports_of_a_node_on_its_own_are_listed_and_not_changed() {
     ] {
         let refused = desk.forebay(arguments).await;
         assert_eq!(refused.status.code(), Some(1));
-        assert!(stderr(&refused).contains("this node is on its own"), "{}", stderr(&refused));
+        assert!(stderr(&refused).contains("exports of a standalone node"), "{}", stderr(&refused));
     }
     let (code, text) = desk.post("exports/rm", json!({ "name": "/data", "forse": true })).await;
     assert_eq!(code, 422, "{text}");

@@ -16,14 +16,14 @@ trap explain EXIT
 count() { awk -v name="$1" '$1 == name { print $2 }' /proc/net/tls_stat; }
 
 check "it serves" timeout 60 sh -c "until grep -q 'serving NFS' /tmp/log; do sleep 0.2; done"
-check "its log says who encrypts" grep -q 'are encrypted by="the kernel"' /tmp/log
+check "its log says who encrypts" grep -q 'TLS enabled for clients by="the kernel"' /tmp/log
 same "nobody is there yet" "0 0" "$(count TlsCurrTxSw) $(count TlsCurrRxSw)"
 pipes() { find "/proc/$node/fd" -lname 'pipe:*' | wc -l; }
 pipes_before=$(pipes)
 echo "MARK serves $(md5sum </tmp/data/large)"
 
 await mounted
-same "who wanted other keys was closed, and why is known" 1 "$(grep 'connection closed' /tmp/log | grep -c 'wants other keys')"
+same "who wanted other keys was closed, and why is known" 1 "$(grep 'connection closed' /tmp/log | grep -c 'TLS key update')"
 same "the kernel has both ways of the one connection" "1 1" "$(count TlsCurrTxSw) $(count TlsCurrRxSw)"
 check "it was given the pages of the file" test "$(pipes)" -gt "$pipes_before"
 echo "MARK looked"

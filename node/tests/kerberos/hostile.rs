@@ -148,7 +148,9 @@ async fn a_keytab_that_is_no_good_is_named_with_what_would_do() {
     let running = Lab::default().start().await;
     let text = keytab("text");
     std::fs::write(&text, "[libdefaults]").unwrap();
-    for (name, why) in [("absent", "No such file"), ("text", "is no keytab"), ("host", "has only keys of host/other")] {
+    for (name, why) in
+        [("absent", "No such file"), ("text", "is not a keytab"), ("host", "has keys only for host/other")]
+    {
         let error = format!("{:#}", kerberos::begin(&running.server, &keytab(name)).unwrap_err());
         assert!(error.contains(why) && error.contains(name), "{error}");
     }

@@ -66,7 +66,7 @@ async fn the_page_shows_a_cluster_at_work_and_acts_only_with_the_token() {
 
         // On a node without a token the page is read-only, and explains how to enable actions.
         browser.open(&at(&farm, 1));
-        browser.wait_for("#cluster", "told by node");
+        browser.wait_for("#cluster", "reported by node");
         browser.click("#act");
         browser.wait_for("#actions", "--admin-token-file");
         assert_eq!(
@@ -81,7 +81,7 @@ async fn the_page_shows_a_cluster_at_work_and_acts_only_with_the_token() {
 }
 
 fn shows_what_there_is(browser: &Browser, farm: &Farm) {
-    browser.wait_for("#cluster", "3 nodes serve");
+    browser.wait_for("#cluster", "3 nodes serving");
     for node in 0..3 {
         browser.wait_for("#node-rows", &format!("{}\tserving", number(farm, node)));
     }
@@ -91,7 +91,7 @@ fn shows_what_there_is(browser: &Browser, farm: &Farm) {
         ("#slowest", "render-"),
         ("#tiers", "Other nodes"),
         ("#map", "nodes own files"),
-        ("#health", "all is well"),
+        ("#health", "healthy"),
     ] {
         browser.wait_for(panel, part);
     }
@@ -120,7 +120,7 @@ fn acts_with_the_token(browser: &Browser) {
     browser.click("#act");
     browser.write("#token", "not-the-token-of-this-node");
     browser.click("#unlock button");
-    browser.wait_for("#said", "that is not this node's admin token");
+    browser.wait_for("#said", "wrong admin token");
     browser.write("#token", ADMIN_TOKEN);
     browser.click("#unlock button");
     browser.wait_for("#said", "unlocked");

@@ -124,7 +124,7 @@ async fn exports_come_change_and_go_while_others_are_read() {
     let begun = Instant::now();
     let said = change(&farm, 1, &["add", &export]);
     println!("added after {:?}: {said}", begun.elapsed());
-    assert!(said.contains("in force on node 1, 2, 3"), "{said}");
+    assert!(said.contains("added; applied on node 1, 2, 3"), "{said}");
     for session in [&a, &b, &c] {
         let (names, change) = root(session).await;
         assert_eq!(names, ["new", "tree"]);
@@ -158,7 +158,7 @@ async fn exports_come_change_and_go_while_others_are_read() {
     change(&farm, 2, &["set", "/new", "--reset", "no_root_squash"]);
     assert_eq!(patiently(&c, write).await, Status::Ok, "as before");
     for node in 0..3 {
-        let sessions = farm.log(node).matches("session with the source").count();
+        let sessions = farm.log(node).matches("session established with the source").count();
         assert_eq!(sessions, 2, "one for each export, which no other node has taken away\n{}", farm.log(node));
     }
     // These options reconnect to the source, which must lose nothing.
@@ -211,17 +211,17 @@ async fn what_cannot_be_is_refused_with_what_would_do() {
     let farm = three();
     let url = farm.source_url("/tree/more");
     for (arguments, part) in [
-        (&["add", &format!("/tree/below={url}")][..], "cannot both be served: one is inside the other"),
-        (&["add", &format!("/={url}")], "cannot both be served"),
-        (&["add", &format!("/tree={url}")], "is served already; forebay export set"),
+        (&["add", &format!("/tree/below={url}")][..], "overlap: one is inside the other"),
+        (&["add", &format!("/={url}")], "overlap: one is inside the other"),
+        (&["add", &format!("/tree={url}")], "already exists; use `forebay export set`"),
         (&["add", &format!("/x={url},policy=lax")], "read-mostly, close-to-open or strict"),
-        (&["add", "/x=file:///srv"], "each node of a cluster would serve another directory"),
-        (&["set", "/nowhere", "ro"], "there is no export /nowhere; there are: /tree"),
-        (&["set", "/tree", "readonly"], "Known are: rw, ro"),
-        (&["set", "/tree", "acregmin=90"], "may not be longer"),
-        (&["set", "/tree"], "no option is given"),
+        (&["add", "/x=file:///srv"], "each cluster node would serve a different directory"),
+        (&["set", "/nowhere", "ro"], "no such export: /nowhere; exports: /tree"),
+        (&["set", "/tree", "readonly"], "Valid names: rw, ro"),
+        (&["set", "/tree", "acregmin=90"], "must not exceed"),
+        (&["set", "/tree"], "no options given"),
         (&["set", &format!("/tree={url}"), "ro"], "source cannot be changed"),
-        (&["rm", "/nowhere"], "there is no export /nowhere"),
+        (&["rm", "/nowhere"], "no such export: /nowhere"),
     ] {
         let (is_done, said) = farm.export(1, arguments);
         assert!(!is_done && said.contains(part), "{arguments:?}: {said}");
@@ -252,15 +252,15 @@ async fn of_two_that_exclude_each_other_one_is_added() {
     // A node that was down applies the change when it returns, regardless of its own flags.
     farm.kill(2);
     let (is_done, said) = farm.export(0, &["rm", "/tree"]);
-    assert!(!is_done && said.contains("does not say"), "{said}");
+    assert!(!is_done && said.contains("does not respond"), "{said}");
     let (_, said) = farm.export(0, &["rm", "/tree", "--force"]);
-    assert!(said.contains("/tree is removed"), "{said}");
+    assert!(said.contains("/tree removed"), "{said}");
     farm.start(2);
     farm.wait_for_ring();
     let session = farm.client(2, "c").await;
     let (names, _) = root(&session).await;
     assert_eq!(names, ["r0", "r1", "r2", "r3", "r4"]);
-    assert!(farm.log(2).contains("this export is not the cluster's"), "{}", farm.log(2));
+    assert!(farm.log(2).contains("ignoring configured export"), "{}", farm.log(2));
 
     // A cluster may have no exports. A node that then starts with an export adds it for all nodes.
     for round in 0..5 {

@@ -268,7 +268,7 @@ async fn a_call_that_ends_when_its_client_has_gone_does_no_harm() {
     farm.freeze(0);
     let again = Session::again(&options(&farm, 2, "a"), clientid, sequence).await.unwrap();
     farm.thaw(0);
-    farm.wait("node 0 lets go of the client", || farm.log(0).contains("another node has taken this client over"));
+    farm.wait("node 0 lets go of the client", || farm.log(0).contains("client adopted by another node"));
     farm.freeze_source(false);
     println!("the late call was told {:?}", late.await.unwrap());
     for _ in 0..5 {
@@ -348,7 +348,12 @@ async fn clients_of_a_node_that_drains_go_on_at_others() {
     println!("the longest pause was {longest:?}");
     // Waiting for the node lease to expire would take longer than this, regardless of machine load.
     assert!(longest < Duration::from_millis(2_500), "{longest:?}");
-    assert!(!farm.log(0).contains("time is up"), "{}", farm.log(0));
+    let log = farm.log(0);
+    for timeout in
+        ["drain timed out; the remaining clients", "cache handoff timed out", r#"grace period over why="timed out""#]
+    {
+        assert!(!log.contains(timeout), "{log}");
+    }
 }
 
 /// A client with a call in flight is being migrated. Its new connections must get a reply before they are closed, or
@@ -364,7 +369,7 @@ async fn a_connection_that_comes_while_its_client_leaves_is_answered() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     let mut node = farm.nodes[0].take().unwrap();
     let ending = tokio::task::spawn_blocking(move || node.terminate());
-    farm.wait("node 0 sends its clients on", || farm.log(0).contains("clients go on at other nodes"));
+    farm.wait("node 0 sends its clients on", || farm.log(0).contains("moving clients to other nodes"));
     let mut asked = tokio::task::JoinSet::new();
     for slot in 40..50 {
         let connection = Connection::connect(farm.nfs(0), credential.clone()).await.unwrap();
@@ -429,7 +434,7 @@ async fn what_a_node_had_in_memory_is_with_the_others() {
     assert!(before >= 12e6, "{before}");
     let mut node = farm.nodes[1].take().unwrap();
     tokio::task::spawn_blocking(move || node.terminate()).await.unwrap();
-    assert!(farm.log(1).contains("others have what this node had in memory"), "{}", farm.log(1));
+    assert!(farm.log(1).contains("cache handoff complete"), "{}", farm.log(1));
     read_all(&farm, 2, &names).await;
     assert_eq!(source_bytes(&farm) - before, 0.0);
 }
@@ -468,7 +473,7 @@ fn a_spot_notice_ends_a_node_that_still_waits_for_others() {
     let (endpoint, warned) = machine();
     let mut farm = Farm::new(3);
     farm.start_with(0, &[format!("--imds={endpoint}")]);
-    farm.wait("it waits", || farm.log(0).contains("1 of 3 nodes are here"));
+    farm.wait("it waits", || farm.log(0).contains("found 1 of 3 nodes"));
     warned.store(true, std::sync::atomic::Ordering::Relaxed);
     let begun = Instant::now();
     let status = loop {
@@ -493,7 +498,7 @@ async fn a_spot_notice_has_a_node_drain() {
     let session = farm.client(0, "a").await;
     warned.store(true, std::sync::atomic::Ordering::Relaxed);
     farm.wait("the node has ended", || farm.metrics(0).is_empty());
-    assert!(farm.log(0).contains("taken away") && farm.log(0).contains("drained"), "{}", farm.log(0));
+    assert!(farm.log(0).contains("Spot interruption notice") && farm.log(0).contains("drained"), "{}", farm.log(0));
     let again = Session::again(&options(&farm, 1, "a"), session.clientid, session.sequence + 1).await.unwrap();
     assert_eq!(patiently(&again, || ops::at("/tree/file")).await.last().unwrap().status(), Status::Ok);
 }

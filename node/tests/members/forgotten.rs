@@ -69,7 +69,7 @@ async fn who_was_forgotten_comes_back_as_a_new_node() {
     forget(&farm, once).await;
     farm.start_with(0, &join);
     let again = other(&farm, Some(once));
-    assert!(farm.log(0).contains("has forgotten node"), "{}", farm.log(0));
+    assert!(farm.log(0).contains("was removed from the cluster"), "{}", farm.log(0));
     assert!(first.plane.read(|state| state.nodes.node(NodeId(again)).is_some()));
 
     // A running node that was only partitioned detects its removal by itself.

@@ -132,7 +132,7 @@ async fn features_are_off_until_all_nodes_answer_and_the_upgrade_is_finalised() 
     );
     let follower = if farm.leader() == 2 { 0 } else { 2 };
     farm.freeze(follower);
-    assert!(matches!(forebay(&farm, 1, &["upgrade", "finalize"]), (false, why) if why.contains("does not answer")));
+    assert!(matches!(forebay(&farm, 1, &["upgrade", "finalize"]), (false, why) if why.contains("does not respond")));
     farm.thaw(follower);
     farm.wait("the upgrade is finalised", || forebay(&farm, 1, &["upgrade", "finalize"]).0);
     assert!(set(&farm).0);

@@ -74,7 +74,7 @@ fn a_leader_that_goes_hands_the_lead_over() {
         let now = farm.members(left).unwrap().leader;
         assert!(now.is_some_and(|now| now != leader), "{now:?} leads by node {left}\n{}", farm.log(node));
     }
-    assert!(farm.log(node).contains("the lead is handed over"), "{}", farm.log(node));
+    assert!(farm.log(node).contains("leadership transferred"), "{}", farm.log(node));
     assert!(farm.source_is_there());
 }
 

@@ -138,7 +138,7 @@ async fn copies_are_hidden_from_clients_and_sealed() {
     farm.start(0);
     farm.wait_for_ring();
     assert!(failed(&forebay(&["backup", &to, &admin])).contains("no recovery key"), "nothing is copied unsealed");
-    assert!(farm.log(0).contains("there is no recovery key"));
+    assert!(farm.log(0).contains("backups disabled: no recovery key"));
 }
 
 /// If the source refuses the backup, the node logs that once, prominently, and reports it in its status.
@@ -154,11 +154,11 @@ fn a_place_that_refuses_is_told_of() {
         let copies = farm.status(0).map(|status| status.copies).unwrap_or_default();
         copies
             .iter()
-            .any(|copy| copy.to == "/tree" && copy.error.as_ref().is_some_and(|why| why.contains("no directory")))
+            .any(|copy| copy.to == "/tree" && copy.error.as_ref().is_some_and(|why| why.contains("is not a directory")))
             && copies.iter().any(|copy| copy.to.ends_with("copies") && copy.age_seconds.is_some())
     });
     std::thread::sleep(Duration::from_secs(3));
-    assert_eq!(farm.log(0).matches("THE PLANE IS NOT COPIED").count(), 1, "{}", farm.log(0));
+    assert_eq!(farm.log(0).matches("metadata backup failed").count(), 1, "{}", farm.log(0));
     assert!(farm.metrics(0).contains("forebay_backup_failures_total{to=\"/tree\"}"));
     std::fs::remove_file(farm.home.path().join("tree/.forebay")).unwrap();
     farm.wait("it heals", || latest(&farm).is_some());
@@ -201,21 +201,21 @@ async fn a_new_fleet_answers_old_handles_and_gives_back_what_was_held() {
     // Invalid restores are refused and leave nothing behind.
     let key = farm.home.path().join("recovery");
     let data = farm.home.path().join("data-0");
-    assert!(failed(&restore(&key, &copy, &data, 60)).contains("belongs to a node already"));
+    assert!(failed(&restore(&key, &copy, &data, 60)).contains("already belongs to a node"));
     (0..3).for_each(|node| farm.wipe(node));
     let other = farm.home.path().join("other-key");
     std::fs::write(&other, "another key that has as many bytes as it needs").unwrap();
-    assert!(failed(&restore(&other, &copy, &data, 60)).contains("is not the one that this copy was sealed with"));
+    assert!(failed(&restore(&other, &copy, &data, 60)).contains("wrong recovery key for this backup"));
     let whole = std::fs::read(&copy).unwrap();
     let (bad, mut bytes) = (farm.home.path().join("bad"), whole.clone());
     let middle = bytes.len() - 100;
     bytes[middle] ^= 1;
     std::fs::write(&bad, bytes).unwrap();
-    assert!(failed(&restore(&key, &bad, &data, 60)).contains("of the copy is damaged"));
+    assert!(failed(&restore(&key, &bad, &data, 60)).contains("of the backup is damaged"));
     std::fs::write(&bad, &whole[..whole.len() - 20]).unwrap();
-    assert!(failed(&restore(&key, &bad, &data, 60)).contains("ends too early"));
+    assert!(failed(&restore(&key, &bad, &data, 60)).contains("is truncated"));
     std::fs::write(&bad, "something else that is no copy").unwrap();
-    assert!(failed(&restore(&key, &bad, &data, 60)).contains("no copy"));
+    assert!(failed(&restore(&key, &bad, &data, 60)).contains("not a Forebay backup"));
     assert!(!data.join("plane").exists() && !data.join("cluster").exists() && !data.join("restoring").exists());
 
     let restored = restore(&key, &farm.home.path().join("tree"), &data, 60);

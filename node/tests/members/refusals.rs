@@ -35,7 +35,7 @@ fn another_token_lets_nobody_in() {
     let wrong = farm.home.path().join("wrong");
     std::fs::write(&wrong, "a token of some other cluster").unwrap();
     farm.start_with(1, &[format!("--token-file={}", wrong.display())]);
-    farm.wait("it is refused and says why", || farm.log(1).contains("is the token the cluster's?"));
+    farm.wait("it is refused and says why", || farm.log(1).contains("check the join token"));
     farm.wait("it is counted", || refused(&farm, "token") > 0);
     assert_eq!(farm.members(0).unwrap().nodes.len(), 1);
 }
@@ -62,7 +62,7 @@ fn a_token_that_was_changed_lets_nobody_in_any_more() {
     std::fs::write(&new, told).unwrap();
     // This node has the old join token.
     farm.start(1);
-    farm.wait("it is refused", || farm.log(1).contains("is the token the cluster's?"));
+    farm.wait("it is refused", || farm.log(1).contains("check the join token"));
     farm.start_with(2, &[format!("--token-file={}", new.display())]);
     farm.wait("with the new one it is let in", || farm.members(2).is_some());
     assert_eq!(farm.members(0).unwrap().nodes.len(), 2);

@@ -202,7 +202,7 @@ async fn each_node_keeps_its_session_with_the_source() {
         }
     }
     for node in 0..3 {
-        assert_eq!(farm.log(node).matches("session with the source").count(), 1, "{}", farm.log(node));
+        assert_eq!(farm.log(node).matches("session established with the source").count(), 1, "{}", farm.log(node));
     }
     assert!(farm.source_metrics().contains("\nforebay_nfs_clients 3\n"), "{}", farm.source_metrics());
 }

@@ -56,7 +56,7 @@ async fn clients_encrypt_or_not_where_it_is_offered() {
     let (lab, authority) = (Lab::default(), Authority::new());
     let running = lab.start().await;
     let refused = encrypted(&running, "a", authority.client(None)).await;
-    assert!(matches!(&refused, Err(CallError::Io(error)) if error.to_string().contains("does not speak TLS")));
+    assert!(matches!(&refused, Err(CallError::Io(error)) if error.to_string().contains("does not support TLS")));
     encryption::begin(&running.server, &authority.files("localhost", false)).unwrap();
     let session = encrypted(&running, "a", authority.client(None)).await.unwrap();
     reads_and_writes(&session, "encrypted").await;
@@ -269,7 +269,7 @@ fn a_file_that_is_no_certificate_is_named() {
     let (other, expired) = (authority.issue("x", false).1, authority.issue("localhost", true));
     for (files, named) in [
         (TlsConfig { certificate: "/nowhere".into(), ..good.clone() }, "/nowhere: No such file"),
-        (TlsConfig { certificate: good.key.clone(), ..good.clone() }, "there is no certificate in it"),
+        (TlsConfig { certificate: good.key.clone(), ..good.clone() }, "no certificate found"),
         (TlsConfig { key: good.certificate.clone(), ..good.clone() }, "expected a private key"),
         (
             TlsConfig { key: authority.file("other.pem", &pem("PRIVATE KEY", &other.serialize_der())), ..good.clone() },
@@ -279,7 +279,7 @@ fn a_file_that_is_no_certificate_is_named() {
             TlsConfig { certificate: authority.file("over.pem", &pem("CERTIFICATE", &expired.0)), ..good.clone() },
             "expired on",
         ),
-        (TlsConfig { clients: Some(authority.file("none.pem", "")), ..good.clone() }, "none.pem: there is no"),
+        (TlsConfig { clients: Some(authority.file("none.pem", "")), ..good.clone() }, "none.pem: no certificate found"),
     ] {
         let error = encryption::read(&files).expect_err(named);
         assert!(format!("{error:#}").contains(named), "{named}: {error:#}");
