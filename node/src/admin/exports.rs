@@ -138,11 +138,7 @@ async fn answer(verb: Verb, admin: &AdminState, headers: &HeaderMap, change: Cha
         Ok(other) => {
             return Err(unavailable(format!("unexpected reply from the metadata store: {other:?} (this is a bug)")));
         }
-        Err(error) => {
-            return Err(unavailable(format!(
-                "the change was not confirmed and may or may not have been committed: {error}"
-            )));
-        }
+        Err(error) => return Err(unavailable(format!("the metadata store did not confirm the change: {error}"))),
     }
     let nodes = exports.applied(&name, record.as_ref()).await;
     Ok(Changed { name, options: record.map(|record| record.options).unwrap_or_default(), nodes })
