@@ -154,6 +154,17 @@ async fn a_client_keeps_what_it_has_written_at_its_next_home() {
     assert_eq!(read(&farm.client(1, "b").await, 0).await, KEPT.as_bytes(), "it has the file still");
 }
 
+/// The new home node never sees an EXCHANGE_ID of the client, and no delegation record describes it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_without_delegations_gets_write_delegations_after_a_failover() {
+    let mut farm = three();
+    let session = Holder::at(options(&farm, 0, "holder"), Manner::Sends, None).await.session;
+    farm.kill(0);
+    let again = Session::again(&options(&farm, 2, "holder"), session.clientid, session.sequence + 1).await;
+    let again = Holder::of(again.unwrap(), Manner::Sends, None);
+    make(&again.session, 0).await;
+}
+
 async fn connect_anew(session: &mut Session, farm: &Farm, node: usize) {
     let credential = session.connection.credential().clone();
     session.connection = Connection::connect(farm.nfs(node), credential).await.unwrap().into();

@@ -86,6 +86,22 @@ pub struct Ahead {
     pub times: bool,
 }
 
+/// The low word of a client ID is a counter below this bit, followed by the client's [`Ahead`]. The node that adopts a
+/// client never sees its EXCHANGE_ID, and so reads the capabilities there. Earlier releases left both bits zero.
+const CAPABILITY_BIT: u32 = 30;
+
+impl Ahead {
+    fn to_bits(self) -> u64 {
+        (u64::from(self.data) | u64::from(self.times) << 1) << CAPABILITY_BIT
+    }
+
+    /// Adds the capabilities that a client ID contains.
+    fn with_those_of(self, id: ClientId) -> Self {
+        let bits = id.0 >> CAPABILITY_BIT;
+        Self { data: self.data || bits & 1 != 0, times: self.times || bits & 2 != 0 }
+    }
+}
+
 /// The client state that a session's operations use without locking the client table.
 #[derive(Debug)]
 pub struct ClientShared {
@@ -407,8 +423,8 @@ impl Clients {
         if self.clients.len() >= CLIENTS_MAX {
             return Err(Status::Delay);
         }
-        let id = ClientId(u64::from(self.epoch) << 32 | u64::from(self.next));
-        self.next = self.next.checked_add(1).ok_or(Status::ServerFault)?;
+        let id = ClientId(u64::from(self.epoch) << 32 | request.ahead.to_bits() | u64::from(self.next));
+        self.next = Some(self.next + 1).filter(|next| *next < 1 << CAPABILITY_BIT).ok_or(Status::ServerFault)?;
         // Copy the key, because a slice would keep the request's whole record in memory.
         let owner = Bytes::copy_from_slice(request.owner);
         let shared = ClientShared {
@@ -452,7 +468,7 @@ impl Clients {
         self.take_over_with(record, Ahead::default(), now)
     }
 
-    /// Like [`Clients::take_over`], with the client's capabilities for write delegations.
+    /// Like [`Clients::take_over`], with the capabilities that the client's delegation records show.
     pub fn take_over_with(&mut self, record: &ClientRecord, ahead: Ahead, now: Now) -> bool {
         let id = ClientId(record.clientid);
         let Some(principal) = ClientPrincipal::from_bytes(&record.principal.0) else { return false };
@@ -480,7 +496,7 @@ impl Clients {
             revoked: AtomicU32::new(0),
             may_lack_some: AtomicBool::new(false),
             is_missed: AtomicBool::new(false),
-            ahead,
+            ahead: ahead.with_those_of(id),
             mark: mark_of(&record.owner.0),
             digest: xxh3_64(&record.owner.0),
             stay: watch::Sender::new(Stay::Here),
