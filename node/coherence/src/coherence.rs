@@ -220,9 +220,10 @@ impl Coherence {
         if cluster.is_first {
             coherence.is_first();
         }
-        cluster.register(Topic::Files, Arc::new(Answers(coherence.clone())));
         cluster.register(Topic::Kept, coherence.keeping());
         cluster.register(Topic::Invalidation, coherence.invalidation_handler());
+        // Last, because peers take a node that serves only this topic for one of an earlier release.
+        cluster.register(Topic::Files, Arc::new(Answers(coherence.clone())));
         let (runs, ends) = (coherence.clone(), Ends(coherence.clone()));
         let (view, lease) = (cluster.view.clone(), cluster.lease.clone());
         cluster.run(async move {

@@ -315,7 +315,7 @@ impl Coherence {
     async fn is_old(&self, node: NodeId) -> bool {
         let asks = messages::Message::Released { epoch: 0 };
         let is_old = self.call(node, &asks, SHORT).await.is_ok()
-            && matches!(self.say(node, &Message::Returned(Vec::new()), SHORT).await, Err(CallError::NotSent(_)));
+            && self.say(node, &Message::Returned(Vec::new()), SHORT).await.is_err_and(|it| it.is_unknown_topic());
         if is_old {
             self.old.lock().insert(node);
         }

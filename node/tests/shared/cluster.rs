@@ -132,7 +132,7 @@ impl Control for Wire {
                 return Err(CallError::Unknown("lost".into()));
             }
             let answerer = self.net.answerers.lock().unwrap().get(&(to, topic)).cloned();
-            let answerer = answerer.ok_or_else(|| CallError::NotSent("nobody there".into()))?;
+            let answerer = answerer.ok_or_else(|| CallError::NotSent("nobody answers on this topic yet".into()))?;
             let is_heartbeat =
                 topic == Topic::Files && matches!(Message::decode(&message), Some(Message::Heartbeat { .. }));
             let is_recall = topic == Topic::Files && matches!(Message::decode(&message), Some(Message::Recall { .. }));
