@@ -3,10 +3,7 @@
 //! The module tracks a few streams for each file and does no I/O. Invariants: a selected chunk lies inside the file, is
 //! within the limit of its stream, and is selected once for that stream.
 
-use std::{
-    ops::Range,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 /// The number of streams tracked in one file, since several clients may read it at different offsets.
 const STREAMS: usize = 4;
@@ -16,8 +13,21 @@ const RUN_MIN: u32 = 2;
 const JITTER: u64 = 16;
 /// The read-ahead window of a stream that never waits for the source, in chunks.
 pub(crate) const WINDOW_MIN: u64 = 8;
+/// The part of a chunk's latency that does not depend on distance. A source's connections share the link, so their
+/// chunks complete together, and the link would idle until the next requests had arrived.
+const QUEUEING: Duration = Duration::from_millis(80);
 /// A file is fetched whole once reads have touched `1 / WHOLE_FILE_SHARE` of its chunks, and at least two.
 const WHOLE_FILE_SHARE: u64 = 8;
+
+/// The bounds of read-ahead in one file.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Extent {
+    /// The sizes of the file and of a chunk, in bytes.
+    pub(crate) size: u64,
+    pub(crate) chunk: u64,
+    /// The maximum distance, in chunks.
+    pub(crate) limit: u64,
+}
 
 /// The read streams of one file.
 #[derive(Debug, Default)]
@@ -38,8 +48,9 @@ struct Stream {
     run: u32,
     /// The first chunk that has not been selected yet.
     ahead: u64,
-    /// The maximum distance of read-ahead, in chunks.
+    /// The distances of read-ahead that the link needs and that the length of the run justifies, in chunks.
     window: u64,
+    justified: u64,
     /// When the stream waited for the source, and its value of `last` then.
     waited: Option<(Instant, u64)>,
 }
@@ -65,32 +76,38 @@ impl Reads {
                 run,
                 ahead: 0,
                 window: WINDOW_MIN,
+                justified: 0,
                 waited: None,
             });
             return Vec::new();
         };
         // The most recently used stream goes last.
         let mut stream = self.streams.remove(place);
-        let suggested = stream.advance(offset, count, size, chunk, limit);
+        let suggested = stream.advance(offset, count, Extent { size, chunk, limit });
         self.streams.push(stream);
         suggested
     }
 
-    /// Records that the read at `offset` waits for the source. Its stream's window becomes twice what it has read in a
-    /// round trip, so the window doubles until the link is full, and shrinks if the source slows down.
-    pub(crate) fn on_wait(&mut self, offset: u64, chunk: u64, round_trip: Duration, now: Instant) {
-        let is_own = |stream: &&mut Stream| stream.stride == 0 && stream.last.abs_diff(offset) <= JITTER * chunk;
-        let Some(stream) = self.streams.iter_mut().rev().find(is_own) else { return };
+    /// Records that the read at `offset` waits for the source. Its stream's window becomes what it reads in two round
+    /// trips and [`QUEUEING`], so the window grows until the link is full, and shrinks if the source slows down.
+    /// Returns the chunks that a larger window adds.
+    pub(crate) fn on_wait(&mut self, offset: u64, file: Extent, round_trip: Duration, now: Instant) -> Vec<u64> {
+        let is_own = |stream: &&mut Stream| stream.stride == 0 && stream.last.abs_diff(offset) <= JITTER * file.chunk;
+        let Some(stream) = self.streams.iter_mut().rev().find(is_own) else { return Vec::new() };
         let (since, from) = *stream.waited.get_or_insert((now, stream.last));
-        let (elapsed, chunks) = (now.saturating_duration_since(since), stream.last.saturating_sub(from) / chunk);
-        if elapsed >= round_trip && !elapsed.is_zero() {
-            let per_round_trip = chunks as f64 * round_trip.as_secs_f64() / elapsed.as_secs_f64();
-            (stream.window, stream.waited) =
-                (((2.0 * per_round_trip).ceil() as u64).max(WINDOW_MIN), Some((now, stream.last)));
+        let (elapsed, chunks) = (now.saturating_duration_since(since), stream.last.saturating_sub(from) / file.chunk);
+        // Chunks arrive in bursts, so a shorter interval gives only a lower bound of the rate.
+        let interval = round_trip.max(QUEUEING / 2);
+        let window =
+            (chunks as f64 * (2 * round_trip + QUEUEING).div_duration_f64(elapsed.max(interval))).ceil() as u64;
+        let before = stream.window;
+        if elapsed >= interval {
+            // A gap between two bursts says little, so the window shrinks gradually.
+            (stream.window, stream.waited) = (window.max(before * 3 / 4).max(WINDOW_MIN), Some((now, stream.last)));
         } else {
-            // The round trip is not over, so this is a lower bound.
-            stream.window = stream.window.max(2 * chunks);
+            stream.window = before.max(window);
         }
+        if stream.window > before { stream.next_in_order(file) } else { Vec::new() }
     }
 
     /// Discounts the reads of an earlier version.
@@ -117,7 +134,21 @@ impl Stream {
         sequential || strided || begins_stride
     }
 
-    fn advance(&mut self, offset: u64, count: u64, size: u64, chunk: u64, limit: u64) -> Vec<u64> {
+    /// The distance of read-ahead, in chunks.
+    fn reach(&self, file: Extent) -> u64 {
+        file.limit.min(self.window).min(self.justified)
+    }
+
+    /// Selects the chunks of a sequential stream that are within its reach and have not been selected.
+    fn next_in_order(&mut self, file: Extent) -> Vec<u64> {
+        let next = self.last / file.chunk + 1;
+        let range = self.ahead.max(next)..(next + self.reach(file)).min(file.size.div_ceil(file.chunk));
+        self.ahead = self.ahead.max(range.end);
+        range.collect()
+    }
+
+    fn advance(&mut self, offset: u64, count: u64, file: Extent) -> Vec<u64> {
+        let Extent { size, chunk, .. } = file;
         let is_sequential = offset <= self.end + JITTER * count && offset + JITTER * count >= self.end;
         let distance = offset.saturating_sub(self.last);
         if is_sequential {
@@ -135,16 +166,11 @@ impl Stream {
             return Vec::new();
         }
         // The distance grows with each read, up to the window. Small reads of a few chunks justify less than large ones.
-        let steps = (self.run - RUN_MIN + if count >= chunk { 2 } else { 0 }).min(16);
-        let reach = limit.min(self.window).min(1 << steps);
-        let chunks = size.div_ceil(chunk);
+        self.justified = 1 << (self.run - RUN_MIN + if count >= chunk { 2 } else { 0 }).min(16);
         if self.stride == 0 {
-            let here = offset / chunk;
-            let range: Range<u64> = self.ahead.max(here + 1)..(here + 1 + reach).min(chunks);
-            self.ahead = self.ahead.max(range.end);
-            return range.collect();
+            return self.next_in_order(file);
         }
-        let starts = (1..=reach)
+        let starts = (1..=self.reach(file))
             .map(|step| offset.saturating_add(self.stride.saturating_mul(step)))
             .filter(|start| *start < size);
         let mut wanted: Vec<u64> = starts
@@ -162,6 +188,7 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
+    const HUGE: Extent = Extent { size: 1 << 40, chunk: MIB, limit: 64 };
 
     #[test]
     fn a_sequential_reader_is_led_further_each_time_and_nothing_is_suggested_twice() {
@@ -206,12 +233,30 @@ mod tests {
         let mut distance_at = |milliseconds_per_chunk| {
             for _ in 0..200 {
                 ahead = reads.on_read(index * MIB, MIB, 1 << 40, MIB, 64).last().copied().unwrap_or(ahead);
-                reads.on_wait(index * MIB, MIB, Duration::from_millis(200), now);
+                ahead = reads.on_wait(index * MIB, HUGE, Duration::from_millis(200), now).pop().unwrap_or(ahead);
                 (index, now) = (index + 1, now + Duration::from_millis(milliseconds_per_chunk));
             }
             ahead + 1 - index
         };
-        assert_eq!([distance_at(10), distance_at(1), distance_at(500)], [40, 64, WINDOW_MIN]);
+        assert_eq!([distance_at(10), distance_at(1), distance_at(500)], [48, 64, WINDOW_MIN]);
+    }
+
+    /// The worst case: the chunks in flight share the link equally, and so complete at the same moment.
+    #[test]
+    fn window_grows_although_chunks_complete_together() {
+        let (round_trip, per_chunk) = (Duration::from_millis(70), Duration::from_millis(8));
+        let (mut reads, mut now, mut index, mut in_flight) = (Reads::default(), Instant::now(), 0, 2);
+        for _ in 0..30 {
+            let mut selected = Vec::new();
+            for _ in 0..in_flight {
+                selected.extend(reads.on_read(index * MIB, MIB, HUGE.size, MIB, HUGE.limit));
+                index += 1;
+            }
+            selected.extend(reads.on_wait(index * MIB, HUGE, round_trip, now));
+            in_flight = selected.len() as u32;
+            now += round_trip + per_chunk * in_flight;
+        }
+        assert!(per_chunk * in_flight >= 2 * round_trip, "{in_flight} chunks in flight");
     }
 
     #[test]

@@ -36,6 +36,10 @@ macro_rules! remote_source {
             impl RemoteSource for $source {
                 $($own)*
 
+                fn load(&self) -> forebay_vfs::remote::SourceLoad {
+                    forebay_vfs::remote::SourceLoad::new(self.engine.counters.shortest_rtt(), false)
+                }
+
                 async fn root(&self, by: &RequestContext) -> Result<ObjectInfo, SourceError> {
                     self.engine.asking(self.root_object(by)).await
                 }

@@ -89,6 +89,8 @@ pub struct SourceCounters {
     source: String,
     rows: Vec<Row>,
     round_trips: AtomicU64,
+    /// In microseconds; `u64::MAX` before the first reply.
+    shortest_rtt: AtomicU64,
     read_bytes: AtomicU64,
     write_bytes: AtomicU64,
     up: AtomicBool,
@@ -144,6 +146,7 @@ impl SourceCounters {
             source: source.into(),
             rows: Kind::ALL.iter().map(|_| Row::default()).collect(),
             round_trips: AtomicU64::new(0),
+            shortest_rtt: AtomicU64::new(u64::MAX),
             read_bytes: AtomicU64::new(0),
             write_bytes: AtomicU64::new(0),
             up: AtomicBool::new(false),
@@ -181,6 +184,13 @@ impl SourceCounters {
     /// Records the round-trip time of an RPC.
     pub fn replied(&self, kind: Kind, rtt: Duration) {
         self.row(kind).rtt.record(rtt);
+        self.shortest_rtt.fetch_min(u64::try_from(rtt.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
+    }
+
+    /// The shortest round-trip time of any RPC, including those that set up the connection. Zero before the first.
+    pub(crate) fn shortest_rtt(&self) -> Duration {
+        let micros = self.shortest_rtt.load(Ordering::Relaxed);
+        Duration::from_micros(if micros == u64::MAX { 0 } else { micros })
     }
 
     /// Records bytes of file data read.

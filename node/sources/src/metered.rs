@@ -303,8 +303,13 @@ impl RemoteSource for MeteredSource {
 
     fn load(&self) -> SourceLoad {
         let is_in_trouble = self.window.is_saturated() || self.health() == Health::Down;
-        let latency = self.latency.lock();
-        SourceLoad::new(latency.base(), is_in_trouble || latency.is_congested(Instant::now()))
+        let (base, is_congested) = {
+            let latency = self.latency.lock();
+            (latency.base(), latency.is_congested(Instant::now()))
+        };
+        // A node whose peers have served everything so far has only connected to the source.
+        let base = if base.is_zero() { self.inner().map_or(base, |inner| inner.load().round_trip) } else { base };
+        SourceLoad::new(base, is_in_trouble || is_congested)
     }
 
     fn sustained_rate(&self) -> Option<f64> {

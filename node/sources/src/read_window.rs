@@ -53,7 +53,7 @@ impl Controller {
         (self.base_latency * 3 / 2).clamp(TARGET_MIN, TARGET_MAX)
     }
 
-    /// Whether latency is so far below the target that the window still doubles. `None` before the first sample.
+    /// Whether latency is so far below the target that the window at least doubles. `None` before the first sample.
     fn is_growing(&self) -> Option<bool> {
         self.last_latency.map(|latency| latency < self.target() / 2)
     }
@@ -63,11 +63,11 @@ impl Controller {
     }
 
     /// Adjusts the window for a completed READ. `load` is what was in flight when it was sent, including itself. Over
-    /// one round trip the adjustments scale the window by `target / latency`, and at most double it.
+    /// one round trip the adjustments scale the window by `target / latency`, and at most triple it.
     fn sample(&mut self, bytes: u64, latency: Duration, load: u64) {
         self.base_latency = if load <= WINDOW_MIN { latency } else { self.base_latency.min(latency) };
         self.last_latency = Some(latency);
-        let gain = (self.target().as_secs_f64() / latency.as_secs_f64().max(1e-6) - 1.0).min(1.0);
+        let gain = (self.target().as_secs_f64() / latency.as_secs_f64().max(1e-6) - 1.0).min(2.0);
         // A window that is not used proves nothing about a larger one.
         if gain < 0.0 || load.max(self.in_flight + self.queued) * 2 >= self.window {
             let window = self.window as f64 + bytes as f64 * gain;
