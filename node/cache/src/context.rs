@@ -49,6 +49,11 @@ impl Context {
         self.is_prefetching.load(Ordering::Relaxed)
     }
 
+    /// Whether speculative requests may be sent now.
+    pub(crate) fn may_speculate(&self) -> bool {
+        self.is_prefetching() && !self.remote.load().is_congested
+    }
+
     pub(crate) fn set_prefetching(&self, is_enabled: bool) {
         self.is_prefetching.store(is_enabled, Ordering::Relaxed);
     }

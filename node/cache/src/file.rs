@@ -530,6 +530,19 @@ impl FileState {
         Observation::Current
     }
 
+    /// Renews the validity of a stable version that the source has returned again. The grant, if any, remains.
+    pub(crate) fn confirm(&mut self, attributes: &FileAttributes, asked: RequestStamp, policy: &Policy) -> bool {
+        let is_same = self.version == Version::stable(attributes) && asked.is_stable(attributes);
+        let Some(known) = self.asked.filter(|_| is_same && self.epoch <= asked.epoch && !self.gone) else {
+            return false;
+        };
+        if asked.at.saturating_duration_since(self.window_since) >= self.window {
+            self.grow_window(asked.at, policy);
+        }
+        self.asked = Some(known.max(asked.at));
+        true
+    }
+
     /// Begins the next attribute timeout of an unchanged object.
     fn grow_window(&mut self, asked: Instant, policy: &Policy) {
         (self.window, self.window_since) = (policy.next_window(self.attributes.kind, self.window), asked);

@@ -183,10 +183,10 @@ impl Ledger {
         accounts.validations = (accounts.validations + VALIDATIONS_PER_OPEN).min(VALIDATIONS_MAX);
     }
 
-    /// Whether opens have paid for one more validation, which is then deducted.
-    pub(crate) fn take_validation(&self) -> bool {
+    /// Whether opens have paid for this many more validations, which are then deducted.
+    pub(crate) fn take_validations(&self, count: u32) -> bool {
         let mut accounts = self.accounts.lock();
-        accounts.validations.checked_sub(1).inspect(|left| accounts.validations = *left).is_some()
+        accounts.validations.checked_sub(count).inspect(|left| accounts.validations = *left).is_some()
     }
 
     /// Counts overdue prefetches as wasted. Returns whether any remain outstanding.

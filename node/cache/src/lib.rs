@@ -196,6 +196,12 @@ fn for_client(user: &Credentials) -> RequestContext {
     RequestContext { user: user.clone(), purpose: Purpose::Client }
 }
 
+fn speculative(user: &Credentials) -> RequestContext {
+    RequestContext { user: user.clone(), purpose: Purpose::Ahead }
+}
+
+const NO_ENTRY: SourceError = SourceError::Errno(libc::ENOENT);
+
 /// The wall-clock time, in nanoseconds since 1970.
 fn wall() -> i128 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

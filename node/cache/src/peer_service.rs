@@ -167,12 +167,16 @@ impl CachedSource {
     ) -> Result<LookupReply, SourceError> {
         let need = need_of(want);
         let dir = self.attributes.object(user, &dir).await?;
-        if want.open {
+        let is_uncached = matches!(self.directories.resolve_name(user, &dir, name), KnownName::Unknown);
+        if want.open && !is_uncached {
             self.attributes.revalidate(user, &dir, Freshness::Open).await?;
         }
         // Read before the lookup, because its result must not be older than the attributes that are sent with it.
         let before = dir.state().attributes.clone();
-        let found = self.lookup(user, &dir, name).await;
+        let found = match is_uncached && dir.kind() == FileKind::Directory {
+            true => self.directories.lookup_uncached(user, &dir, name).await,
+            false => self.lookup(user, &dir, name).await,
+        };
         let key = match &found {
             Ok(file) => Some(file.key()),
             Err(SourceError::Errno(libc::ENOENT)) => None,
@@ -234,9 +238,9 @@ impl CachedSource {
         if places.len() < 2 && (want.open || want.read == 0 || !want.access) {
             return Ok(());
         }
-        // The message has no priority, but only the prefetcher requests permissions in a batch.
-        let by =
-            RequestContext { user: user.clone(), purpose: if want.access { Purpose::Ahead } else { Purpose::Client } };
+        // The message has no priority, but only the prefetcher requests permissions or validates for opens in a batch.
+        let is_prefetch = want.access || want.open;
+        let by = if is_prefetch { crate::speculative(user) } else { for_client(user) };
         let (need, policy, now) = (need_of(want), self.policy(), Instant::now());
         // The objects that need a request: with their data, and without.
         let (mut to_read, mut to_revalidate) = (Vec::new(), Vec::new());
@@ -246,7 +250,7 @@ impl CachedSource {
                 to_read.push(place.clone());
                 continue;
             };
-            let at = if want.access { now + policy.prefetch_margin(file.kind()) } else { now };
+            let at = if is_prefetch { now + policy.prefetch_margin(file.kind()) } else { now };
             let state = file.state();
             let lacks_access =
                 want.access && state.rights(digest(user), self.attributes.rights_since(&file, at)).is_none();
@@ -263,7 +267,7 @@ impl CachedSource {
             if targets.is_empty() {
                 return Ok(());
             }
-            if want.access && self.context.remote.load().is_congested {
+            if is_prefetch && self.context.remote.load().is_congested {
                 return Err(SourceError::Unavailable);
             }
             let asked = self.attributes.stamp_request();
@@ -274,7 +278,7 @@ impl CachedSource {
             Ok(())
         };
         let (read, revalidated) = tokio::join!(refresh(to_read, want.read), refresh(to_revalidate, 0));
-        if want.access { read.and(revalidated) } else { Ok(()) }
+        if is_prefetch { read.and(revalidated) } else { Ok(()) }
     }
 
     /// Serves a peer's READDIR of a directory that this node owns.

@@ -11,7 +11,7 @@ use forebay_meta::state::{FileKey, NodeId};
 use forebay_vfs::{
     AccessMask, Credentials, FileAttributes, FileKind, NewObject, ObjectId, SeekWhat, SetAttributes, SourceError,
     SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
-    remote::{DirectoryChange, LookupOptions, LookupTarget, OpenPin, Purpose, RequestContext},
+    remote::{DirectoryChange, LookupOptions, LookupTarget, OpenPin},
     volume::{
         AccessAndAttributes, Created, EntrySink, FileAt, ListLimits, NameIn, NeedsKeeping, Object, PinnedFile, Renamed,
         Volume, WriteDone, own, own_shared,
@@ -177,7 +177,7 @@ impl Volume for CachedVolume {
 
     async fn probe(&self, user: &Credentials, objects: &[ObjectId]) -> Result<Vec<Result<()>>> {
         let source = self.0.context.cluster.as_ref().map_or(&self.0.context.remote, |sharing| sharing.source.direct());
-        let by = RequestContext { user: user.clone(), purpose: Purpose::Ahead };
+        let by = crate::speculative(user);
         let places: Vec<_> = objects.iter().copied().map(LookupTarget::Object).collect();
         let all = source.lookup_attributes_many(&by, &places, LookupOptions::default()).await?;
         Ok(all.into_iter().map(|seen| seen.and_then(|seen| seen.object).map(drop)).collect())

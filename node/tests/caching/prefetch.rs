@@ -31,6 +31,10 @@ impl Client {
     async fn start(consistency: Consistency, files: &[String]) -> Self {
         let (acregmin, acregmax, acdirmin, acdirmax) = (TIMEOUT, TIMEOUT, TIMEOUT, TIMEOUT);
         let policy = Policy { acregmin, acregmax, acdirmin, acdirmax, ..Policy::preset(consistency) };
+        Self::with(policy, files).await
+    }
+
+    async fn with(policy: Policy, files: &[String]) -> Self {
         let bench = Bench::with(CachedOptions { policy, atime: false, ..CachedOptions::default() }).await;
         std::fs::set_permissions(bench.home.path(), PermissionsExt::from_mode(0o755)).unwrap();
         files.iter().for_each(|path| bench.put(path, path));
@@ -128,6 +132,23 @@ async fn opens_in_any_order_are_prefetched_unless_that_is_disabled() {
         let (demanded, speculative) = client.calls().await;
         assert!(demanded >= 100 && speculative == 0, "{demanded}, {speculative}");
     }
+}
+
+/// The data is cached and the order is new, so only the opens' validations remain.
+#[tokio::test]
+async fn unpredictable_opens_are_validated_by_listing_their_directory_and_still_see_changes() {
+    let paths = files(1, 200);
+    let policy = Policy::preset(Consistency::CloseToOpen);
+    let client = Client::with(policy, &paths).await;
+    client.cat_all(&paths).await;
+    client.bench.put(&paths[3], "changed");
+    tokio::time::sleep(Duration::from_millis(1_100)).await;
+    client.bench.upstream.take_calls();
+    let others: Vec<_> = (1..40).map(|step| paths[step * 83 % 200].clone()).filter(|it| *it != paths[3]).collect();
+    client.cat_all(&others).await;
+    assert_eq!(client.cat(&paths[3]).await.unwrap(), "changed");
+    let calls = client.bench.upstream.take_calls();
+    assert!(calls.contains_key("readdir_ahead") && calls.values().sum::<u64>() <= 20, "{calls:?}");
 }
 
 #[tokio::test]

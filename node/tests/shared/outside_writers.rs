@@ -96,6 +96,31 @@ async fn version_seen_in_a_listing_is_served_by_all_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn listing_revalidates_granted_files_and_leaves_them_subject_to_invalidation() {
+    let cluster = cluster_with(Consistency::CloseToOpen, b"old").await;
+    let (lister, user) = (cluster.node(1), superuser());
+    lister.cached.set_prefetching(false);
+    let open = async |name: &str| lister.cached.lookup_to_open(&user, &lister.root, name.as_bytes()).await.unwrap();
+    for name in names() {
+        open(&name).await;
+    }
+    sleep(Duration::from_millis(1100)).await;
+    let mut sink = |_| ControlFlow::Continue(());
+    lister.cached.read_directory(&user, &lister.root, 0, (100, MIB), true, &mut sink).await.unwrap();
+    cluster.upstream.take_calls();
+    for name in names() {
+        open(&name).await;
+    }
+    let calls = cluster.upstream.take_calls();
+    assert!(calls.values().sum::<u64>() <= 2, "{calls:?} for {FILES} opens");
+    for name in names() {
+        let (writer, file) = cluster.looked_up(name.as_bytes()).await.remove(2);
+        writer.cached.write(&user, &file, 0, Bytes::from_static(b"new"), true).await.unwrap();
+        assert_all_nodes_serve(&cluster, &name, b"new").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn truncation_in_the_clock_tick_of_a_write_reaches_the_owner() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     cluster.upstream.stopped_clock.store(true, Ordering::Relaxed);

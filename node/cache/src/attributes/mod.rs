@@ -187,6 +187,21 @@ impl AttributeCache {
         is_news
     }
 
+    /// Revalidates a granted entry with a reply from the source, if that shows the granted version. The grant still
+    /// rules out mutations through the cluster, and the reply rules out others. Returns `false` if nothing was done.
+    pub(crate) fn confirm_grant(
+        &self,
+        file: &CachedFile,
+        state: &mut file::FileState,
+        attributes: &FileAttributes,
+        asked: RequestStamp,
+    ) -> bool {
+        state.grant != 0
+            && self.is_coherent(file, state)
+            && !self.is_superseded(file, attributes, asked)
+            && state.confirm(attributes, asked, &self.context.policy())
+    }
+
     /// Applies a reply to a cache entry. Returns whether the reply describes the cached version.
     pub(crate) fn apply_reply(
         &self,

@@ -3,16 +3,15 @@
 use std::{sync::Arc, time::Instant};
 
 use forebay_store::Tier;
-use forebay_vfs::{
-    Credentials,
-    remote::{Purpose, RequestContext},
-};
+use forebay_vfs::Credentials;
 
 use super::{ChunkTarget, DataCache};
 use crate::{
     CHUNK,
     file::CachedFile,
     ledger::{Item, Mechanism, QUEUE_MAX, data_cost},
+    readahead::Extent,
+    speculative,
 };
 
 impl DataCache {
@@ -44,10 +43,11 @@ impl DataCache {
         }
     }
 
-    /// Records that a read waits for the source, and fetches the whole file if that is due.
+    /// Records that a read waits for the source. Extends its read-ahead, and fetches the whole file if that is due.
     pub(super) fn note_wait(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>, offset: u64) {
         let load = self.context.remote.load();
-        let (size, is_due) = {
+        let limit = self.readahead_max();
+        let (size, ahead, is_due) = {
             let mut state = file.state();
             let size = state.attributes.size;
             if size <= CHUNK {
@@ -55,9 +55,10 @@ impl DataCache {
             }
             let is_volatile = state.is_volatile();
             let reads = &mut state.more_mut().reads;
-            reads.on_wait(offset, CHUNK, load.round_trip, Instant::now());
-            (size, !is_volatile && reads.take_whole_file(size.div_ceil(CHUNK)))
+            let ahead = reads.on_wait(offset, Extent { size, chunk: CHUNK, limit }, load.round_trip, Instant::now());
+            (size, ahead, !is_volatile && reads.take_whole_file(size.div_ceil(CHUNK)))
         };
+        self.read_ahead(file, ahead);
         if is_due && size <= self.context.options().readahead {
             tokio::spawn(self.clone().fetch_whole_file(user.clone(), file.clone(), size.div_ceil(CHUNK)));
         }
@@ -95,7 +96,7 @@ impl DataCache {
             let Ok(Ok(turn)) = tokio::time::timeout(QUEUE_MAX, self.whole_files.clone().acquire_owned()).await else {
                 return;
             };
-            let is_allowed = self.context.is_prefetching() && !self.context.remote.load().is_congested;
+            let is_allowed = self.context.may_speculate();
             let Some(target) = self.target(&file, index).filter(|target| is_allowed && target.length > 0) else {
                 return;
             };
@@ -132,7 +133,7 @@ impl DataCache {
         {
             self.context.counters.ahead_chunks.increment(1);
             file.state().set_unread(index);
-            drop(self.fetch(RequestContext { user: user.clone(), purpose: Purpose::Ahead }, file, target, held));
+            drop(self.fetch(speculative(user), file, target, held));
         }
     }
 

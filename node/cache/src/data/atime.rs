@@ -13,10 +13,7 @@ use std::{
     time::Instant,
 };
 
-use forebay_vfs::{
-    Credentials, FileAttributes, FileKind, Time,
-    remote::{Purpose, RequestContext},
-};
+use forebay_vfs::{Credentials, FileAttributes, FileKind, Time};
 use quick_cache::sync::Cache;
 
 use super::DataCache;
@@ -122,8 +119,7 @@ impl DataCache {
             return;
         }
         self.atimes.note(file.key());
-        let (source, file, by) =
-            (self.clone(), file.clone(), RequestContext { user: user.clone(), purpose: Purpose::Ahead });
+        let (source, file, by) = (self.clone(), file.clone(), crate::speculative(user));
         tokio::spawn(async move {
             // A failure does not affect the client.
             let after = source.context.remote.read(&by, &file.id(), 0, 1).await.map(|read| read.attributes);

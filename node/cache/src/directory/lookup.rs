@@ -11,13 +11,13 @@ use forebay_vfs::{
 
 use super::DirectoryCache;
 use crate::{
+    NO_ENTRY,
     data::Stale,
     file::{CachedFile, Freshness, RequestStamp, Stamp, digest},
     for_client,
     policy::LookupCache,
 };
 
-const NO_ENTRY: SourceError = SourceError::Errno(libc::ENOENT);
 const NO_ACCESS: SourceError = SourceError::Errno(libc::EACCES);
 const NOT_DIRECTORY: SourceError = SourceError::Errno(libc::ENOTDIR);
 
@@ -89,6 +89,16 @@ impl DirectoryCache {
                 return answer;
             }
         }
+        self.lookup_uncached(user, dir, name).await
+    }
+
+    /// Resolves a name with a request, which also revalidates the directory.
+    pub(crate) async fn lookup_uncached(
+        &self,
+        user: &Credentials,
+        dir: &Arc<CachedFile>,
+        name: &[u8],
+    ) -> Result<Arc<CachedFile>, SourceError> {
         self.context.counters.name_misses.increment(1);
         let asked = self.attributes.stamp_request();
         let place = LookupTarget::Name(dir.id(), Bytes::copy_from_slice(name));
@@ -346,14 +356,17 @@ impl DirectoryCache {
         asked: RequestStamp,
         current: Option<u64>,
     ) -> Arc<CachedFile> {
-        // If another node owns the object, a mutation may be in flight without this node's knowledge.
-        let told_by = match &seen.attributes_from {
-            AttributeSource::Source if !self.context.is_mine(FileKey::of_digest(self.attributes.key_of(&seen.id))) => {
-                &AttributeSource::Tentative
+        let key = self.attributes.key_of(&seen.id);
+        let admit = |from| self.attributes.admit(&seen.id, &seen.attributes, asked, from);
+        let confirm =
+            |file: &Arc<CachedFile>| self.attributes.confirm_grant(file, &mut file.state(), &seen.attributes, asked);
+        let file = match &seen.attributes_from {
+            // Without a grant from the file owner, a mutation may be in flight without this node's knowledge.
+            AttributeSource::Source if !self.context.is_mine(FileKey::of_digest(key)) => {
+                self.attributes.table.get(key).filter(confirm).unwrap_or_else(|| admit(&AttributeSource::Tentative))
             }
-            told_by => told_by,
+            from => admit(from),
         };
-        let file = self.attributes.admit(&seen.id, &seen.attributes, asked, told_by);
         if let Some(content) = current {
             self.set_name_if(dir, name, Some(file.key()), asked, content);
         }

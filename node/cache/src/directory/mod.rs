@@ -336,6 +336,9 @@ impl DirectoryCache {
                 && state.asked.is_some_and(|known| known <= asked.at)
                 && self.attributes.is_coherent(dir, &state)
                 && version_of(&state.attributes) == version_of(&page.directory);
+            if is_known {
+                self.attributes.confirm_grant(dir, &mut state, &page.directory, asked);
+            }
             let current =
                 is_known || self.attributes.observe(dir, &mut state, (&page.directory, asked), &page.directory_from);
             // A page from another node's cache may be another user's listing.

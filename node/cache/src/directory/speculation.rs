@@ -13,6 +13,7 @@ use crate::{
     LookupCache,
     dir_page::CachedDirPage,
     file::{CachedFile, Needs, digest},
+    resolved::ResolvedPage,
     single_flight::Flight,
 };
 
@@ -51,23 +52,24 @@ impl DirectoryCache {
         let needs_own =
             needs.has(Needs::FRESH) || needs.has(Needs::ALL_NAMES) && !dir.state().has_all_names(digest(&by.user));
         let cached = self.page_now(dir, cookie).map(|(page, _)| page).filter(|_| !needs_own);
-        let unknown = |page| if needs.has(Needs::LISTING) { self.unknown(page).files } else { Vec::new() };
+        let unknown =
+            |page: &ResolvedPage| if needs.has(Needs::LISTING) { self.unknown(page).files } else { Vec::new() };
         let next = |page: &CachedDirPage| (!page.eof).then_some(page.last);
-        if let Some(page) = cached.as_ref().filter(|page| unknown(page).is_empty()) {
+        let cached = cached.map(|page| (unknown(&page), page));
+        if let Some((_, page)) = cached.as_ref().filter(|(invalid, _)| invalid.is_empty()) {
             return Ok(next(&page.page));
         }
         if !may_send() {
             return Ok(None);
         }
-        let fetched;
-        let page = match &cached {
-            Some(page) => page,
+        let (invalid, page) = match cached {
+            Some(cached) => cached,
             None => {
-                fetched = self.page(by, dir, (cookie, PAGE_BYTES), true, needs_own).await?;
-                &fetched.page
+                let page = self.page(by, dir, (cookie, PAGE_BYTES), true, needs_own).await?.page;
+                (unknown(&page), page)
             }
         };
-        self.news_of(by, &unknown(page)).await;
+        self.news_of(by, &invalid).await;
         dir.marks.reset();
         Ok(next(&page.page))
     }

@@ -12,13 +12,12 @@ use forebay_vfs::{Credentials, SourceError};
 
 use super::{Event, Prefetcher};
 use crate::{
-    Consistency, WaitCause,
+    Consistency, NO_ENTRY, WaitCause,
     directory::KnownName,
     file::{CachedFile, Needs},
     single_flight::Flight,
 };
 
-const NO_ENTRY: SourceError = SourceError::Errno(libc::ENOENT);
 const SEARCH: Needs = Needs::METADATA.with(Needs::SEARCH);
 /// A miss waits for a prefetch for this many round trips plus this time, and then makes its own request. One slow file
 /// in a batch must not delay the others.

@@ -2,14 +2,14 @@
 //! that it repeats nothing that a client has fetched meanwhile.
 
 use std::{
-    collections::HashMap,
+    collections::{HashMap, HashSet},
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use forebay_vfs::{
     Credentials, FileKind,
-    remote::{LookupOptions, LookupTarget, Purpose, RequestContext},
+    remote::{LookupOptions, LookupTarget},
 };
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -20,13 +20,14 @@ use crate::{
     ledger::{CALL_COST, Item, Mechanism, QUEUE_MAX},
     policy::{REFRESH_SHARE, SMALL},
     single_flight::Leader,
+    speculative,
 };
 
 /// The objects in one request for attributes.
 const OBJECTS_PER_REQUEST: usize = 32;
 /// The small files in one request. Each takes a call.
 const FILES_PER_REQUEST: usize = 32;
-/// A directory is listed again for at least this many objects, and `1 / RELIST_SHARE` of its entries.
+/// A directory is listed again for at least this many objects. `RELIST_SHARE` of its entries cost as much as one object.
 const RELIST_MIN: usize = 3;
 const RELIST_SHARE: usize = 8;
 const LISTING_COST: u32 = 2 * CALL_COST;
@@ -48,8 +49,18 @@ impl Drop for Claim {
 
 type Want = (Arc<CachedFile>, Needs);
 
-pub(super) fn speculative(user: &Credentials) -> RequestContext {
-    RequestContext { user: user.clone(), purpose: Purpose::Ahead }
+/// An object whose attributes or permissions are to be prefetched.
+struct Revalidation {
+    file: Arc<CachedFile>,
+    needs: Needs,
+    lacking: Needs,
+}
+
+impl Revalidation {
+    /// Whether it serves a close-to-open OPEN, which must pay for it.
+    fn is_for_open(&self, mechanism: Mechanism) -> bool {
+        self.lacking.has(Needs::FRESH) && mechanism != Mechanism::Refresh
+    }
 }
 
 /// What follows the last dot of a name. Numbers count as equal, since they usually number the files of a series.
@@ -101,19 +112,15 @@ impl Prefetcher {
         if state.is_volatile() || is_offline && mechanism == Mechanism::Siblings { Needs::NONE } else { lacking }
     }
 
-    pub(super) fn may_speculate(&self) -> bool {
-        self.context.is_prefetching() && !self.context.remote.load().is_congested
-    }
-
     /// Waits until this many speculative calls may be sent. `None` if the prediction should be dropped.
     pub(super) async fn admit(&self, calls: usize) -> Option<OwnedSemaphorePermit> {
         let permit = self.calls.clone().acquire_many_owned(u32::try_from(calls).ok()?);
-        tokio::time::timeout(QUEUE_MAX, permit).await.ok()?.ok().filter(|_| self.may_speculate())
+        tokio::time::timeout(QUEUE_MAX, permit).await.ok()?.ok().filter(|_| self.context.may_speculate())
     }
 
     /// Starts the requests for predicted needs: attributes first, and otherwise in the given order.
     pub(super) async fn dispatch(self: Arc<Self>, user: Credentials, mechanism: Mechanism, wants: Vec<(Key, Needs)>) {
-        if !self.may_speculate() {
+        if !self.context.may_speculate() {
             return;
         }
         let (mut seen, mut metadata, mut small) = (HashMap::<Key, Needs>::new(), Vec::new(), Vec::new());
@@ -133,19 +140,16 @@ impl Prefetcher {
             if lacking.has(Needs::LISTING | Needs::ALL_NAMES) {
                 listings.push((file.clone(), needs - Needs::FRESH));
             }
-            // Deducted here, in the order of the predictions, so that the nearest opens are served first.
-            let is_for_open = lacking.has(Needs::FRESH) && mechanism != Mechanism::Refresh;
-            let is_paid = || !is_for_open || !file.marks.is_fetching() && self.context.ledger.take_validation();
-            if lacking.has(Needs::OPEN - Needs::DATA) && is_paid() {
-                metadata.push((file, needs & (Needs::OPEN - Needs::DATA)));
+            if lacking.has(Needs::OPEN - Needs::DATA) && !file.marks.is_fetching() {
+                metadata.push(Revalidation { file, needs: needs & (Needs::OPEN - Needs::DATA), lacking });
             }
         }
+        self.relist(&user, mechanism, &mut metadata);
+        // Deducted in the order of the predictions, so that the nearest opens are served first.
+        metadata.retain(|it| !it.is_for_open(mechanism) || self.context.ledger.take_validations(1));
         // A request has one set of options, so the objects that need ACCESS go together.
-        let (with_access, without): (Vec<_>, Vec<_>) = metadata
-            .into_iter()
-            .partition(|(file, needs)| !self.wanted(&user, mechanism, file, *needs & Needs::ACCESS).is_empty());
-        let without = self.relist_for_attributes(&user, mechanism, without);
-        let sorted = [with_access, without].concat();
+        metadata.sort_by_key(|it| !it.lacking.has(Needs::ACCESS));
+        let sorted: Vec<_> = metadata.into_iter().map(|it| (it.file, it.needs)).collect();
         for wants in sorted.chunks(OBJECTS_PER_REQUEST) {
             let Some(permit) = self.admit(if self.context.is_nfs3 { wants.len() } else { 1 }).await else { return };
             self.send(&user, mechanism, wants, permit);
@@ -162,46 +166,53 @@ impl Prefetcher {
         }
     }
 
-    /// Revalidates objects by listing their directory again where that saves calls, and returns the others. It does so
-    /// only for an NFSv3 source, which needs a call for each object, and not in a cluster, where a listing brings no
-    /// grants.
-    fn relist_for_attributes(
-        self: &Arc<Self>,
-        user: &Credentials,
-        mechanism: Mechanism,
-        wants: Vec<Want>,
-    ) -> Vec<Want> {
-        if !self.context.is_nfs3 || self.context.cluster.is_some() {
-            return wants;
+    /// Lists directories again where that is cheaper than revalidating their objects, and removes those from `due`.
+    ///
+    /// That pays for an NFSv3 source, which needs a call for each object. It also pays for opens, whose validations
+    /// expire too soon to be predicted singly. In a cluster a listing brings no grants, so it revalidates only
+    /// objects that need none or have one.
+    fn relist(self: &Arc<Self>, user: &Credentials, mechanism: Mechanism, due: &mut Vec<Revalidation>) {
+        let directory_of = |it: &Revalidation| {
+            let is_candidate = !it.lacking.has(Needs::ACCESS) && (self.context.is_nfs3 || it.is_for_open(mechanism));
+            let state = it.file.state();
+            state
+                .listed()
+                .filter(|_| is_candidate && self.attributes.is_coherent(&it.file, &state))
+                .map(|(page, _)| page.dir)
+        };
+        let mut by_directory = HashMap::<Key, Vec<&Revalidation>>::new();
+        for it in due.iter() {
+            directory_of(it).into_iter().for_each(|dir| by_directory.entry(dir).or_default().push(it));
         }
-        let (mut by_directory, mut others) = (HashMap::<Key, Vec<Want>>::new(), Vec::new());
-        for want in wants {
-            let listed = want.0.state().listed();
-            match listed {
-                Some((page, _)) => by_directory.entry(page.dir).or_default().push(want),
-                None => others.push(want),
-            }
-        }
-        for (key, wants) in by_directory {
-            let is_cheaper = |dir: &Arc<CachedFile>| {
-                let page = self.directories.first_page(dir);
-                page.is_some_and(|page| page.eof && wants.len() >= (page.len() / RELIST_SHARE).max(RELIST_MIN))
-            };
-            let Some(dir) = self.attributes.table.peek(key.into()).filter(is_cheaper) else {
-                others.extend(wants);
+        let mut listed = HashSet::new();
+        for (key, objects) in by_directory {
+            let Some(dir) = self.attributes.table.peek(key.into()) else { continue };
+            let Some(page) = self.directories.first_page(&dir).filter(|page| page.eof) else { continue };
+            let cost = (page.len() / RELIST_SHARE).max(RELIST_MIN);
+            let is_for_open = objects.iter().any(|it| it.is_for_open(mechanism));
+            if objects.len() < cost
+                || !self.may_list(user, &dir)
+                || is_for_open && !self.context.ledger.take_validations(cost as u32)
+            {
                 continue;
-            };
-            let claims: Vec<_> = wants
-                .iter()
-                .filter_map(|(file, _)| self.claim(file, Item::Metadata(file.key().into()), mechanism, 1))
-                .collect();
-            let listing = self.clone().fetch_listing(user.clone(), mechanism, dir, Needs::LISTING | Needs::FRESH, 1);
+            }
+            listed.extend(objects.iter().map(|it| it.file.key()));
+            // The listing bears the cost.
+            let claim = |it: &&Revalidation| self.claim(&it.file, Item::Metadata(it.file.key().into()), mechanism, 0);
+            let claims: Vec<_> = objects.iter().filter_map(claim).collect();
+            let listing = self.clone().fetch_listing(user.clone(), mechanism, dir, Needs::FRESH, 1);
             tokio::spawn(async move {
                 listing.await;
-                drop(claims);
+                claims.iter().for_each(|claim| claim.file.marks.reset());
             });
         }
-        others
+        due.retain(|it| !listed.contains(&it.file.key()));
+    }
+
+    /// Whether the cached permissions let a user list a directory, and the listing would stay valid.
+    fn may_list(&self, user: &Credentials, dir: &CachedFile) -> bool {
+        self.attributes.access_now(user, dir).is_some_and(|may| may.read && may.execute)
+            && dir.state().version.is_stable()
     }
 
     /// Registers a prefetch, unless one is in flight for the object or the credit does not cover it.
@@ -226,8 +237,7 @@ impl Prefetcher {
                 self.context.counters.ahead_files.increment(1);
                 options.read = options.read.max(size.min(SMALL) as u32);
             }
-            // Another file owner recognises a speculative request by its ACCESS.
-            options.access |= lacking.has(Needs::ACCESS | Needs::DATA) || !self.context.is_mine(file.cluster_key());
+            options.access |= lacking.has(Needs::ACCESS | Needs::DATA);
             options.open |= self.satisfiable(*needs).has(Needs::FRESH);
             claims.push(claim);
         }
@@ -272,9 +282,7 @@ impl Prefetcher {
                 let _ = flight.await;
             }
         }
-        let is_allowed = self.attributes.access_now(&user, &dir).is_some_and(|may| may.read && may.execute);
-        // The listing of a directory that is being modified would soon be invalid.
-        if !is_allowed || !dir.state().version.is_stable() {
+        if !self.may_list(&user, &dir) {
             return;
         }
         let (by, item, mut cookie) = (speculative(&user), Item::Listing(dir.key().into()), 0);

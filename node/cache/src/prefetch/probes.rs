@@ -9,13 +9,14 @@ use bytes::Bytes;
 use forebay_vfs::Credentials;
 use futures_util::{StreamExt, stream};
 
-use super::{CALLS_MAX, Prefetcher, fetch::speculative};
+use super::{CALLS_MAX, Prefetcher};
 use crate::{
     LookupCache,
     file::CachedFile,
     key::Key,
     ledger::{CALL_COST, Item, Mechanism},
     listed_names::is_plain,
+    speculative,
 };
 
 /// The maximum number of directories that one search for candidates visits.
@@ -24,7 +25,7 @@ const VISITED_MAX: usize = 4_096;
 impl Prefetcher {
     /// Records that the source has denied a name, and looks it up in nearby directories if that is due.
     pub(super) fn on_missing_name(self: &Arc<Self>, user: &Credentials, dir: &CachedFile, name: &[u8]) {
-        if is_plain(name) || self.context.policy().lookupcache != LookupCache::All || !self.may_speculate() {
+        if is_plain(name) || self.context.policy().lookupcache != LookupCache::All || !self.context.may_speculate() {
             return;
         }
         let (key, name) = (Key::from(dir.key()), Bytes::copy_from_slice(name));
