@@ -23,13 +23,21 @@ impl Counted {
 
     /// Sums the series of a metric whose labels contain `label`.
     pub fn sum(&self, name: &str, label: &str) -> f64 {
-        let values = self.0.lines().filter_map(|line| {
-            let rest = line.strip_prefix(name)?;
-            let (labels, value) = rest.rsplit_once(' ')?;
-            (labels.is_empty() || labels.starts_with('{')).then_some(())?;
-            labels.contains(label).then(|| value.parse::<f64>().ok())?
-        });
-        values.sum()
+        self.series(name).filter(|(labels, _)| labels.contains(label)).map(|(_, value)| value).sum()
+    }
+
+    /// Each series of a metric, with the value of its label `key`.
+    pub(crate) fn by_label<'a>(&'a self, name: &'a str, key: &str) -> impl Iterator<Item = (&'a str, f64)> {
+        let start = format!("{key}=\"");
+        self.series(name)
+            .filter_map(move |(labels, value)| Some((labels.split_once(&start)?.1.split('"').next()?, value)))
+    }
+
+    fn series<'a>(&'a self, name: &'a str) -> impl Iterator<Item = (&'a str, f64)> {
+        self.0.lines().filter_map(move |line| {
+            let (labels, value) = line.strip_prefix(name)?.rsplit_once(' ')?;
+            (labels.is_empty() || labels.starts_with('{')).then_some((labels, value.parse().ok()?))
+        })
     }
 }
 
@@ -59,5 +67,6 @@ mod tests {
         let counted = Counted(text.into());
         assert_eq!((counted.sum("a_total", ""), counted.sum("a_total", "x=\"2\"")), (5.0, 3.0));
         assert_eq!((counted.sum("b", ""), counted.sum("c", "")), (7.0, 0.0));
+        assert_eq!(counted.by_label("a_total", "x").collect::<Vec<_>>(), [("1", 2.0), ("2", 3.0)]);
     }
 }

@@ -2,6 +2,7 @@
 
 mod bulk;
 mod jobs;
+mod profile;
 mod report;
 mod route;
 
@@ -13,6 +14,7 @@ use serde::Serialize;
 
 use self::{
     jobs::Job,
+    profile::Profile,
     route::{Lab, Pass, Route},
 };
 use crate::report::{Machine, Part, progress};
@@ -51,6 +53,9 @@ pub struct Options {
     /// Skip the warm passes.
     #[arg(long)]
     cold_only: bool,
+    /// A single node has a disk cache, and is killed and restarted before each warm pass.
+    #[arg(long)]
+    restart: bool,
     /// The client mounts Forebay with NFSv3.
     #[arg(long)]
     nfs3_client: bool,
@@ -66,7 +71,7 @@ pub struct Options {
 }
 
 /// One run of one job.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 struct Sample {
     route: Route,
     delay_ms: u64,
@@ -75,8 +80,7 @@ struct Sample {
     seconds: f64,
     /// The source's traffic during the job.
     traffic: crate::traffic::Traffic,
-    /// Prefetches that were issued, and that were used.
-    prefetches: (u64, u64),
+    profile: Profile,
 }
 
 /// Measures and reports.
@@ -103,24 +107,27 @@ fn measure_jobs(options: &Options) -> Result<Part> {
     for &route in &options.through {
         for delay_ms in [0].into_iter().chain(options.delays.iter().copied()) {
             lab.link.set(Duration::from_millis(delay_ms), if delay_ms == 0 { 0 } else { LINK_RATE });
-            let cache = lab.start(route, options)?;
+            let mut cache = lab.start(route, options)?;
             for &pass in route.passes(options) {
                 if pass != Pass::Cold && route.is_forebay() {
                     std::thread::sleep(ATTRIBUTE_TIMEOUT + Duration::from_secs(1));
+                    if options.restart && !route.is_cluster() {
+                        cache.restart()?;
+                    }
                 }
                 // In the first order, the history would prefetch the start of each job during the one before it.
                 let mut order = options.jobs.clone();
                 if pass != Pass::Cold {
                     order.reverse();
                 }
-                let mut total = cache.prefetches();
+                let mut total = cache.profile();
                 jobs::run(&lab, &cache.mount, pass, &order, |job, seconds, traffic| {
-                    let before = std::mem::replace(&mut total, cache.prefetches());
-                    let prefetches @ (issued, used) =
-                        (total.0.saturating_sub(before.0), total.1.saturating_sub(before.1));
-                    let run = format!("{route:?} at {delay_ms} ms, {pass:?} {job:?}");
-                    progress(&format!("{run}: {seconds:.2} s, {traffic}, {used} of {issued} prefetches used"));
-                    samples.push(Sample { route, delay_ms, pass, job, seconds, traffic, prefetches });
+                    let before = std::mem::replace(&mut total, cache.profile());
+                    let profile = total.clone().since(&before);
+                    progress(&format!(
+                        "{route:?} at {delay_ms} ms, {pass:?} {job:?}: {seconds:.2} s, {traffic}{profile}"
+                    ));
+                    samples.push(Sample { route, delay_ms, pass, job, seconds, traffic, profile });
                 })?;
             }
             lab.link.set(Duration::ZERO, 0);

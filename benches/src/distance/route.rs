@@ -13,9 +13,9 @@ use forebay_chaos::lab::{
 };
 use serde::Serialize;
 
-use super::{ATTRIBUTE_TIMEOUT, Options};
+use super::{ATTRIBUTE_TIMEOUT, Options, profile::Profile};
 use crate::{
-    counted::Counted,
+    process::Scratch,
     proxy::Proxy,
     report::Hue,
     servers::{CacheSetup, ClusterSetup, EXPORT, GaneshaSetup, Layer, Server},
@@ -101,15 +101,18 @@ impl Mount {
 pub(super) struct Cache<'net> {
     pub(super) mount: Mount,
     nodes: Vec<Server>,
+    _disk: Option<Scratch>,
     _knfsd: Option<Guest<'net>>,
 }
 
 impl Cache<'_> {
-    /// The prefetches that the nodes have issued so far, and those of them that clients have used.
-    pub(super) fn prefetches(&self) -> (u64, u64) {
-        let all: Vec<_> = self.nodes.iter().filter_map(|node| Counted::read(node.admin?).ok()).collect();
-        let sum = |name| all.iter().map(|counted| counted.sum(name, "") as u64).sum();
-        (sum("forebay_prefetch_issued_total"), sum("forebay_prefetch_used_total"))
+    pub(super) fn profile(&self) -> Profile {
+        Profile::read(&self.nodes)
+    }
+
+    pub(super) fn restart(&mut self) -> Result<()> {
+        self.nodes = self.nodes.drain(..).map(Server::restart).collect::<Result<_>>()?;
+        Ok(())
     }
 }
 
@@ -148,7 +151,12 @@ impl Lab {
         };
         let (link, mount_port) = (self.link.address, format!(",mountport={MOUNT_PORT}"));
         if route == Route::Direct {
-            return Ok(Cache { mount: at(link.port(), "4.2", MOUNT_PORT), nodes: Vec::new(), _knfsd: None });
+            return Ok(Cache {
+                mount: at(link.port(), "4.2", MOUNT_PORT),
+                nodes: Vec::new(),
+                _disk: None,
+                _knfsd: None,
+            });
         }
         if route == Route::Knfsd {
             let source = at(link.port(), "3", MOUNT_PORT);
@@ -158,19 +166,21 @@ impl Lab {
                 guest.kernel(Kernel::UserMode).memory_mb(3_000).limit(Duration::from_secs(120)).boot(&self.net)?;
             guest.wait_for("MARK serving").context("knfsd needs nfs-kernel-server, cachefilesd and e2fsprogs")?;
             let mount = Mount { server: guest.address(), export: "/mnt/export", ..at(2049, "3", MOUNT_PORT) };
-            return Ok(Cache { mount, nodes: Vec::new(), _knfsd: Some(guest) });
+            return Ok(Cache { mount, nodes: Vec::new(), _disk: None, _knfsd: Some(guest) });
         }
         let mut export = String::from(if route.is_read_mostly() { ",policy=scratch" } else { "" });
         export += &format!(",actimeo={}s", ATTRIBUTE_TIMEOUT.as_secs());
         export += if options.nfs3_source { &mount_port } else { "" };
         export.extend(options.export_options.split_terminator(',').flat_map(|option| [",", option]));
         let export: &str = export.leak();
+        let disk = options.restart.then(|| Scratch::new(&std::env::temp_dir())).transpose()?;
+        let store = disk.as_ref().map(|disk| disk.path().to_owned());
         let nodes = match route.is_cluster() {
             true => Server::cluster(&ClusterSetup { options: export, ..ClusterSetup::new(link) }, &[2 << 30; 3])?,
-            false => vec![Server::cache(&CacheSetup { source: link, ram: "2GiB", store: None, options: export })?],
+            false => vec![Server::cache(&CacheSetup { source: link, ram: "2GiB", store, options: export })?],
         };
         let port = nodes[0].address.port();
         let mount = at(port, if options.nfs3_client { "3" } else { "4.2" }, port);
-        Ok(Cache { mount, nodes, _knfsd: None })
+        Ok(Cache { mount, nodes, _disk: disk, _knfsd: None })
     }
 }

@@ -167,6 +167,13 @@ impl Server {
         Ok(())
     }
 
+    /// Kills the server, starts it again and waits until it serves.
+    pub(crate) fn restart(mut self) -> Result<Self> {
+        self.kill();
+        self.start_again()?;
+        self.ready()
+    }
+
     /// Returns the process ID, or 0 if the server was killed.
     pub fn pid(&self) -> u32 {
         self.process.as_ref().map_or(0, Guard::pid)
