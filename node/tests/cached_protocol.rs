@@ -55,7 +55,7 @@ mod versions;
 
 /// ACCESS denies writing in both cases, but a permission error would send users looking for the wrong cause.
 #[tokio::test]
-async fn writing_to_a_read_only_source_is_refused_as_that() {
+async fn open_for_write_on_read_only_source_returns_rofs() {
     use common::ops::{READ, WRITE, at_then, open};
     use forebay_proto::nfs4::Status;
     let lab = common::Lab::default();

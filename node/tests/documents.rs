@@ -54,7 +54,7 @@ fn links(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn links_lead_somewhere() {
+fn markdown_links_resolve() {
     let mut pages = Vec::new();
     files(Path::new(ROOT), ".md", &mut pages);
     let (mut broken, mut count) = (Vec::new(), 0);
@@ -84,14 +84,14 @@ fn every_option_and_key_is_in_the_reference() {
     let serve = command.find_subcommand("serve").unwrap();
     let flags = serve.get_arguments().filter_map(|argument| argument.get_long()).filter(|flag| *flag != "help");
     let missing: Vec<_> = flags.filter(|flag| !options.contains(&format!("--{flag}"))).collect();
-    assert!(missing.is_empty(), "docs/options.md does not tell of {missing:?}");
+    assert!(missing.is_empty(), "docs/options.md does not mention {missing:?}");
     let refused = FileConfig::parse("no_such_key = 1").unwrap_err().0;
     let keys = refused.split_once("Valid names: ").unwrap().1;
     let missing: Vec<_> = keys
         .split(", ")
         .filter(|key| !options.contains(&format!("`{key}`")) && !options.contains(&format!("`[[{key}]]`")))
         .collect();
-    assert!(missing.is_empty(), "docs/options.md does not tell of the keys {missing:?}");
+    assert!(missing.is_empty(), "docs/options.md does not mention the keys {missing:?}");
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn every_export_option_is_in_the_reference() {
     let known = refused.split_once("Valid names: ").unwrap().1.split_once(", or a client network").unwrap().0;
     let known: Vec<_> = known.split(", ").collect();
     let missing: Vec<_> = known.iter().filter(|option| !options.contains(&format!("`{option}"))).collect();
-    assert!(known.len() > 25 && missing.is_empty(), "docs/options.md does not tell of {missing:?} of {known:?}");
+    assert!(known.len() > 25 && missing.is_empty(), "docs/options.md does not mention {missing:?} of {known:?}");
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn every_command_is_in_the_reference() {
         .get_subcommands()
         .filter(|one| !one.is_hide_set() && !commands.contains(&format!("`forebay {}", one.get_name())))
         .collect();
-    assert!(missing.is_empty(), "docs/commands.md does not tell of {missing:?}");
+    assert!(missing.is_empty(), "docs/commands.md does not mention {missing:?}");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn every_metric_is_in_the_reference() {
     }
     let told = text("docs/metrics.md");
     let missing: Vec<_> = names.iter().filter(|name| !told.contains(name.as_str())).collect();
-    assert!(names.len() > 60 && missing.is_empty(), "of {} docs/metrics.md does not tell of {missing:?}", names.len());
+    assert!(names.len() > 60 && missing.is_empty(), "of {} metrics, docs/metrics.md lacks {missing:?}", names.len());
 }
 
 #[test]

@@ -22,7 +22,7 @@ fn secret(lab: &Lab, mode: u32) {
 }
 
 #[tokio::test]
-async fn an_export_at_the_root_is_for_its_clients_only() {
+async fn root_export_enforces_client_networks() {
     let clients = vec!["10.0.0.0/8".parse().unwrap()];
     let lab = Lab::new(vec![("/", ExportOptions { clients, ..trusting() })]);
     let running = lab.start().await;
@@ -33,7 +33,7 @@ async fn an_export_at_the_root_is_for_its_clients_only() {
 }
 
 #[tokio::test]
-async fn a_call_sent_again_with_another_highest_slot_is_the_same_call() {
+async fn retransmission_with_different_highest_slot_is_replayed() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
@@ -52,7 +52,7 @@ async fn a_call_sent_again_with_another_highest_slot_is_the_same_call() {
 }
 
 #[tokio::test]
-async fn an_open_for_reading_cuts_no_file_that_may_not_be_written() {
+async fn truncating_open_for_read_requires_write_permission() {
     let lab = Lab::default();
     secret(&lab, 0o644);
     let running = lab.start().await;
@@ -66,7 +66,7 @@ async fn an_open_for_reading_cuts_no_file_that_may_not_be_written() {
 }
 
 #[tokio::test]
-async fn times_that_look_like_a_verifier_open_no_strangers_file() {
+async fn exclusive_create_with_matching_times_does_not_open_other_users_file() {
     let lab = Lab::default();
     secret(&lab, 0o600);
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(0x0102_0304);
@@ -79,7 +79,7 @@ async fn times_that_look_like_a_verifier_open_no_strangers_file() {
 }
 
 #[tokio::test]
-async fn a_reclaim_opens_no_file_that_its_caller_may_not_open() {
+async fn reclaim_checks_file_permissions() {
     let lab = Lab::default();
     secret(&lab, 0o600);
     let running = lab.start().await;
@@ -97,7 +97,7 @@ async fn a_reclaim_opens_no_file_that_its_caller_may_not_open() {
 }
 
 #[tokio::test]
-async fn a_synchronous_export_sets_attributes_of_every_kind() {
+async fn setattr_on_sync_export_works_for_fifo_socket_and_directory() {
     let lab = Lab::new(vec![("/data", ExportOptions { sync: true, ..trusting() })]);
     let running = lab.start().await;
     let session = running.client("a").await;

@@ -38,7 +38,7 @@ const SLOT: u32 = 7;
 const MEGABYTE: usize = 1 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hostile_peers_neither_crash_nor_fill_the_server() {
+async fn hostile_clients_cause_no_panic_or_resource_leak() {
     watch_panics();
     let lab = Lab::default().stall(STALL).open_files(OPEN_FILES_MAX / 2);
     std::fs::write(lab.path("file"), vec![7; MEGABYTE]).unwrap();
@@ -55,7 +55,7 @@ async fn hostile_peers_neither_crash_nor_fill_the_server() {
 
     settle(descriptors.sockets).await;
     let Descriptors { files, pipes, .. } = self::descriptors();
-    assert!(pipes <= descriptors.pipes + 2 * 32, "{pipes} ends of pipes, {} before", descriptors.pipes);
+    assert!(pipes <= descriptors.pipes + 2 * 32, "{pipes} pipe descriptors, {} before", descriptors.pipes);
     let (opens, _) = running.server.files.counts();
     assert!(files <= descriptors.files + OPEN_FILES_MAX + opens, "{files} files, {} before", descriptors.files);
     let grown = resident().saturating_sub(memory);
@@ -164,8 +164,8 @@ async fn takes_no_replies(running: &Running) {
     assert!(held < 64 * MEGABYTE, "{} MiB held for one peer", held / MEGABYTE);
     let mut taken = Vec::new();
     let end = tokio::time::timeout(PATIENCE, peer.read_to_end(&mut taken)).await;
-    assert!(end.is_ok(), "the server has closed");
-    assert!(taken.len() < 40 * MEGABYTE, "and not sent all");
+    assert!(end.is_ok(), "the server must close the connection");
+    assert!(taken.len() < 40 * MEGABYTE, "the server must not send all replies");
 }
 
 fn sequenced(session: &Session, slot: u32, sequence: u32, ops: Vec<Op>) -> Vec<Op> {
@@ -210,7 +210,7 @@ async fn mutated_calls_are_answered_or_the_connection_is_closed(running: &Runnin
         }
     }
     println!("{answered} answered, {ran} of them ran, {closes} connections closed");
-    assert!(ran > MUTATIONS / 4 && closes > 10, "the changes reach every layer");
+    assert!(ran > MUTATIONS / 4 && closes > 10, "the mutations must reach every layer");
 }
 
 /// Decodes a reply, which must be well-formed for any call. The result is empty if the call was not executed.
@@ -232,7 +232,7 @@ async fn next_record(peer: &mut TcpStream) -> Option<Bytes> {
         peer.read_exact(&mut record).await.ok()?;
         Some(Bytes::from(record))
     };
-    tokio::time::timeout(PATIENCE, read).await.expect("an answer or a close")
+    tokio::time::timeout(PATIENCE, read).await.expect("no reply or close before the timeout")
 }
 
 /// COMPOUNDs that cover every kind of file operation except ALLOCATE, where a mutated length could fill the disk.

@@ -19,7 +19,7 @@ use forebay_proto::{
 const CALLS: u32 = 40;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_is_done_once_though_its_connection_is_lost() {
+async fn call_executes_once_despite_lost_connection() {
     let lab = Lab::default();
     let running = lab.start().await;
     let session = running.client("a").await;

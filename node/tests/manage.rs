@@ -192,7 +192,7 @@ fn stderr(output: &Output) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn small_files_come_many_at_once_and_what_was_warmed_is_never_fetched_again() {
+async fn warm_batches_small_files_and_fetches_each_byte_once() {
     let desk = Desk::new().await;
     for number in 0..300 {
         desk.put(&format!("d/small-{number}"), pattern(number, 2000 + number));
@@ -222,7 +222,7 @@ async fn small_files_come_many_at_once_and_what_was_warmed_is_never_fetched_agai
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_changed_at_the_source_is_fetched_anew_and_the_rest_is_not() {
+async fn warm_refetches_only_changed_files() {
     let desk = Desk::new().await;
     for number in 0..20 {
         desk.put(&format!("f{number}"), pattern(number, 10_000));
@@ -239,11 +239,11 @@ async fn what_changed_at_the_source_is_fetched_anew_and_the_rest_is_not() {
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!(desk.cat("f3").await, pattern(99, 10_000));
     assert_eq!(desk.cat("large").await, pattern(2, 3 * MIB));
-    assert_eq!(desk.read_bytes(), read, "though it had just been written");
+    assert_eq!(desk.read_bytes(), read, "recently modified files stay cached after warming");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pattern_chooses_and_links_are_not_followed() {
+async fn match_pattern_selects_files_and_symlinks_are_not_followed() {
     let desk = Desk::new().await;
     for name in ["a.bin", "a.txt", "d/b.bin", "d/e/c.bin", "d/e/c.txt"] {
         desk.put(name, name);
@@ -282,7 +282,7 @@ async fn a_pattern_chooses_and_links_are_not_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn files_that_vanish_while_they_are_warmed_are_no_failure() {
+async fn warm_tolerates_files_removed_concurrently() {
     let desk = Desk::new().await;
     for number in 0..50 {
         desk.put(&format!("d/f{number}"), pattern(number, 5000));
@@ -307,7 +307,7 @@ async fn files_that_vanish_while_they_are_warmed_are_no_failure() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deep_and_wide_tree_is_walked_to_its_end() {
+async fn check_walks_deep_and_wide_tree_completely() {
     let desk = Desk::new().await;
     let deep: String = (0..100).map(|level| format!("l{level}/")).collect();
     desk.put(&format!("deep/{deep}bottom"), "x");
@@ -326,7 +326,7 @@ async fn a_deep_and_wide_tree_is_walked_to_its_end() {
     assert_eq!(paths.len(), 1 + 5301);
     paths.sort_unstable();
     paths.dedup();
-    assert_eq!(paths.len(), 5301, "each once");
+    assert_eq!(paths.len(), 5301, "each path is listed once");
     assert!(paths.contains(&format!("/data/deep/{deep}bottom").as_str()));
     let Some(Line::Path { path, totals }) = lines.last() else { panic!("{:?}", lines.last()) };
     assert_eq!(
@@ -336,7 +336,7 @@ async fn a_deep_and_wide_tree_is_walked_to_its_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn check_says_which_tier_has_how_much_and_reads_nothing() {
+async fn check_reports_bytes_per_tier_without_reading_data() {
     let home = tempfile::tempdir().unwrap();
     let desk = Desk::with(with_store(home.path(), 3 << 20)).await;
     for number in 0..10 {
@@ -358,11 +358,11 @@ async fn check_says_which_tier_has_how_much_and_reads_nothing() {
     assert_eq!(desk.read_bytes(), read);
     desk.upstream().take_calls();
     desk.done("check", json!({ "paths": ["/data/warm"] })).await;
-    assert_eq!(desk.upstream().take_calls(), BTreeMap::new(), "what is known is not asked for");
+    assert_eq!(desk.upstream().take_calls(), BTreeMap::new(), "cached metadata needs no source calls");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_evicted_comes_from_the_source_again() {
+async fn evicted_files_are_fetched_from_source_again() {
     let home = tempfile::tempdir().unwrap();
     let desk = Desk::with(with_store(home.path(), 64 << 20)).await;
     for name in ["d/a", "d/b", "d/large", "other"] {
@@ -383,7 +383,7 @@ async fn what_was_evicted_comes_from_the_source_again() {
     let beginning = 32 << 10;
     assert_eq!(came, 3 * (1 << 20) + 20_000 + beginning);
     let calls = desk.upstream().take_calls();
-    assert!(calls.contains_key("lookup"), "names are asked for again: {calls:?}");
+    assert!(calls.contains_key("lookup"), "evicted names are looked up again: {calls:?}");
     let read = desk.read_bytes();
     let one = desk.done("evict", json!({ "paths": ["/data/other"] })).await;
     assert_eq!((one.files, one.removed_chunks), (1, 1));
@@ -392,7 +392,7 @@ async fn what_was_evicted_comes_from_the_source_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_pinned_stays_under_pressure_and_too_much_is_refused() {
+async fn pinned_files_survive_eviction_and_pin_limit_is_enforced() {
     let home = tempfile::tempdir().unwrap();
     let desk = Desk::with(with_store(home.path(), 2 << 20)).await;
     for number in 0..5 {
@@ -420,7 +420,7 @@ async fn what_is_pinned_stays_under_pressure_and_too_much_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_that_make_no_sense_are_refused_with_what_would() {
+async fn invalid_requests_are_rejected_with_explanation() {
     let desk = Desk::new().await;
     for (verb, body, status, said) in [
         ("warm", json!({ "paths": ["/nope/x"] }), 404, "/nope/x is not in any export; exports: /data"),
@@ -446,7 +446,7 @@ async fn requests_that_make_no_sense_are_refused_with_what_would() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_web_page_cannot_have_a_browser_ask() {
+async fn cross_site_requests_are_rejected() {
     let desk = Desk::new().await;
     let url = format!("http://{}/v1/evict", desk.admin);
     let body = json!({ "paths": ["/data"] }).to_string();
@@ -467,7 +467,7 @@ async fn a_web_page_cannot_have_a_browser_ask() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn work_ends_when_whoever_asked_goes_away() {
+async fn warm_is_cancelled_when_requester_disconnects() {
     let desk = Desk::new().await;
     for number in 0..200 {
         desk.put(&format!("f{number}"), pattern(number, 300_000));
@@ -495,14 +495,14 @@ async fn work_ends_when_whoever_asked_goes_away() {
     while idle < 10 {
         tokio::time::sleep(Duration::from_millis(50)).await;
         idle = if desk.upstream().take_calls().is_empty() { idle + 1 } else { 0 };
-        assert!(gone.elapsed() < Duration::from_secs(4), "still at work");
+        assert!(gone.elapsed() < Duration::from_secs(4), "the job was not cancelled");
     }
     let read = desk.read_bytes();
     assert!(read < 200 * 300_000 / 2, "{read}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_that_does_not_answer_for_a_while_is_waited_for() {
+async fn warm_waits_out_source_outage() {
     let desk = Desk::new().await;
     for number in 0..40 {
         desk.put(&format!("f{number}"), pattern(number, 400_000));
@@ -522,7 +522,7 @@ async fn a_source_that_does_not_answer_for_a_while_is_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_budget_that_is_spent_delays_what_is_warmed_and_drops_none_of_it() {
+async fn exhausted_budget_delays_warm_without_failures() {
     let home = tempfile::tempdir().unwrap();
     for number in 0..30 {
         std::fs::write(home.path().join(format!("f{number}")), pattern(number, MIB)).unwrap();
@@ -551,7 +551,7 @@ async fn a_budget_that_is_spent_delays_what_is_warmed_and_drops_none_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_commands_say_what_they_did_and_exit_as_it_went() {
+async fn commands_report_results_and_exit_codes() {
     let desk = Desk::new().await;
     for number in 0..3 {
         desk.put(&format!("d/f{number}"), pattern(number, MIB));
@@ -592,7 +592,7 @@ async fn the_commands_say_what_they_did_and_exit_as_it_went() {
 /// The exports of a standalone node come from its configuration. They can be listed, and a change is refused with that
 /// explanation.
 #[tokio::test(flavor = "multi_thread")]
-async fn exports_of_a_node_on_its_own_are_listed_and_not_changed() {
+async fn standalone_node_lists_exports_and_rejects_changes() {
     let desk = Desk::new().await;
     let list = desk.forebay(&["export", "list"]).await;
     let text = String::from_utf8_lossy(&list.stdout).into_owned();
@@ -614,6 +614,6 @@ async fn exports_of_a_node_on_its_own_are_listed_and_not_changed() {
         let request = request.with_header(header.0, header.1).with_body(json!({ "name": "/data" }).to_string());
         tokio::task::spawn_blocking(move || request.send().unwrap().status_code)
     };
-    assert_eq!(send(("X-Other", "1")).await.unwrap(), 403, "no web page can say so");
+    assert_eq!(send(("X-Other", "1")).await.unwrap(), 403, "a request without the header is rejected");
     assert_eq!(send((HEADER, "1")).await.unwrap(), 409);
 }

@@ -91,5 +91,5 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("ten seconds, and not yet: {what}");
+    panic!("not within 10 s: {what}");
 }

@@ -99,12 +99,12 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("ten seconds, and not yet: {what}");
+    panic!("not within 10 s: {what}");
 }
 
 /// RFC 9289: a source may refuse unencrypted connections.
 #[tokio::test]
-async fn a_source_is_spoken_to_within_tls() {
+async fn source_that_requires_tls_is_accessed_over_tls() {
     let (lab, authority) = (Lab::default(), Authority::new());
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;

@@ -74,7 +74,7 @@ async fn cat(client: &VectorClient, path: &str, length: usize) -> Bytes {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_s3_writes_is_read_through_the_cache_at_once_and_the_other_way_round() {
+async fn s3_writes_are_visible_through_cache_and_vice_versa() {
     // The file server, and S3 on its directory.
     let lab = Lab::default();
     std::fs::create_dir(lab.path("bucket")).unwrap();

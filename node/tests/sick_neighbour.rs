@@ -19,7 +19,7 @@ use forebay_proto::nfs4::{Attr, Status};
 use common::{Lab, done, ops::*, status, trusting};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_hundred_calls_that_wait_for_one_source_do_not_hold_up_another() {
+async fn calls_waiting_for_one_source_do_not_block_another_export() {
     let exports = vec![("/sick", trusting()), ("/well", trusting())];
     let lab = Lab::new(exports).cached(CachedOptions::default());
     for number in 0..100 {

@@ -14,7 +14,7 @@ async fn create(bench: &Bench, name: &str) -> std::sync::Arc<forebay_node::sourc
 }
 
 #[tokio::test]
-async fn what_was_written_is_read_back_without_a_question() {
+async fn written_data_is_read_back_from_cache() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     let file = create(&bench, "f").await;
     bench.write(&file, 0, b"hello").await;
@@ -27,7 +27,7 @@ async fn what_was_written_is_read_back_without_a_question() {
 }
 
 #[tokio::test]
-async fn writes_at_all_places_of_a_large_file_are_seen() {
+async fn writes_at_any_offset_of_large_file_are_visible() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     let mut data = vec![7_u8; 4 * MIB + 100];
     bench.put("f", &data);
@@ -45,7 +45,7 @@ async fn writes_at_all_places_of_a_large_file_are_seen() {
 }
 
 #[tokio::test]
-async fn cutting_and_growing_leaves_no_old_bytes() {
+async fn truncate_and_extend_leave_no_stale_data() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     bench.put("f", vec![9; 2 * MIB]);
     assert_eq!(bench.cat("f").await.len(), 2 * MIB);
@@ -59,7 +59,7 @@ async fn cutting_and_growing_leaves_no_old_bytes() {
 }
 
 #[tokio::test]
-async fn a_foreign_change_between_ours_is_not_taken_for_ours() {
+async fn out_of_band_change_before_own_write_is_detected() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     bench.put("f", "aaaaaaaa");
     bench.settle().await;
@@ -71,7 +71,7 @@ async fn a_foreign_change_between_ours_is_not_taken_for_ours() {
 }
 
 #[tokio::test]
-async fn names_made_moved_and_removed_are_known_at_once() {
+async fn create_rename_link_and_remove_update_dentries() {
     let bench = Bench::new(Consistency::Scratch).await;
     let (who, root) = (superuser(), bench.root.clone());
     assert_eq!(bench.lookup("a").await.unwrap_err(), SourceError::Errno(libc::ENOENT));
@@ -89,7 +89,7 @@ async fn names_made_moved_and_removed_are_known_at_once() {
 }
 
 #[tokio::test]
-async fn a_file_that_is_replaced_is_another_file() {
+async fn rename_over_existing_name_resolves_to_new_file() {
     let bench = Bench::new(Consistency::Scratch).await;
     let (who, root) = (superuser(), bench.root.clone());
     bench.put("old", "old data");
@@ -102,7 +102,7 @@ async fn a_file_that_is_replaced_is_another_file() {
 }
 
 #[tokio::test]
-async fn a_removed_file_that_is_open_lives_under_a_hidden_name() {
+async fn removed_open_file_is_silly_renamed() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     let (who, root) = (superuser(), bench.root.clone());
     bench.put("f", "still here");
@@ -119,13 +119,13 @@ async fn a_removed_file_that_is_open_lives_under_a_hidden_name() {
         }
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
-    panic!("the hidden name is still there");
+    panic!("the silly-renamed file was not removed");
 }
 
 /// A silly-renamed file goes to the export's root, where it does not block the removal of its directory, unless that
 /// would expose a file that only its directory protects.
 #[tokio::test]
-async fn a_hidden_name_is_where_no_more_people_reach_the_file() {
+async fn silly_rename_does_not_widen_access_to_file() {
     use std::os::unix::fs::{PermissionsExt, chown};
     for (mode, sticky, is_in_root) in [(0o755, 0, true), (0o700, 0, false), (0o755, 0o1000, false)] {
         let bench = Bench::new(Consistency::CloseToOpen).await;

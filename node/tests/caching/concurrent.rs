@@ -29,7 +29,7 @@ impl Seed {
 /// Each file has one writer through the cache. A reader must not see data older than the last write that was
 /// acknowledged before its read began.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn no_reader_sees_what_was_there_before_an_answered_write() {
+async fn reads_never_return_data_older_than_acknowledged_write() {
     let seed: u64 = std::process::id().into();
     println!("seed {seed}");
     let bench = Arc::new(Bench::new(Consistency::CloseToOpen).await);
@@ -74,7 +74,7 @@ async fn no_reader_sees_what_was_there_before_an_answered_write() {
                 assert!(version >= least, "file {number} at {at}: {version} after {least}");
                 seen += 1;
             }
-            assert!(seen > 100, "{seen} reads are no test");
+            assert!(seen > 100, "only {seen} reads, too few for a valid test");
         }));
     }
     tokio::time::sleep(Duration::from_secs(4)).await;
@@ -87,7 +87,7 @@ async fn no_reader_sees_what_was_there_before_an_answered_write() {
 /// Writers modify the same files through the cache and out of band. After they finish and the attribute timeout
 /// expires, the cache matches the source.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn after_writes_through_and_beside_the_cache_both_sides_are_equal() {
+async fn cache_converges_with_source_after_concurrent_out_of_band_writes() {
     let seed: u64 = std::process::id().into();
     println!("seed {seed}");
     let bench = Arc::new(Bench::new(Consistency::CloseToOpen).await);

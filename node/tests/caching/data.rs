@@ -25,7 +25,7 @@ async fn a_small_file_costs_one_round_trip_cold_and_none_warm() {
 }
 
 #[tokio::test]
-async fn every_byte_of_a_large_file_leaves_the_source_once_however_it_is_read() {
+async fn concurrent_readers_fetch_each_byte_once() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     let data = pattern(5 * MIB + 12_345);
     bench.put("f", &data);
@@ -52,7 +52,7 @@ async fn every_byte_of_a_large_file_leaves_the_source_once_however_it_is_read() 
 }
 
 #[tokio::test]
-async fn a_sequential_reader_finds_what_he_will_want_already_fetched() {
+async fn sequential_reads_trigger_read_ahead() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     bench.put("f", pattern(32 * MIB));
     bench.settle().await;
@@ -63,12 +63,12 @@ async fn a_sequential_reader_finds_what_he_will_want_already_fetched() {
     }
     // Without read-ahead, a sequential reader would have only one call in flight.
     let most = bench.upstream.most_under_way.load(Ordering::Relaxed);
-    assert!(most >= 4, "{most} at once");
+    assert!(most >= 4, "at most {most} calls in flight");
     assert_eq!(bench.upstream.take_calls()["read"], 32);
 }
 
 #[tokio::test]
-async fn many_who_open_one_file_at_once_ask_once() {
+async fn concurrent_opens_of_one_file_are_coalesced() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     bench.put("f", pattern(4096));
     bench.settle().await;
@@ -79,7 +79,7 @@ async fn many_who_open_one_file_at_once_ask_once() {
 }
 
 #[tokio::test]
-async fn the_end_of_a_file_is_told_as_it_is() {
+async fn eof_is_reported_correctly_at_chunk_boundaries() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     for size in [0, 1, MIB - 1, MIB, MIB + 1, 2 * MIB] {
         let name = format!("f{size}");
@@ -97,7 +97,7 @@ async fn the_end_of_a_file_is_told_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_file_that_becomes_shorter_or_is_gone_while_it_is_read_is_not_invented() {
+async fn read_detects_out_of_band_truncation_and_removal() {
     let bench = Bench::new(Consistency::Scratch).await;
     bench.put("f", pattern(3 * MIB));
     bench.settle().await;

@@ -18,7 +18,7 @@ async fn list(bench: &Bench, max: usize) -> BTreeSet<String> {
         let mut sink = |entry: forebay_node::source::DirectoryEntry<forebay_node::source::File>| {
             last = entry.cookie;
             assert!(matches!(entry.file, Some(Ok(EntryObject::Told { .. }))));
-            assert!(names.insert(String::from_utf8(entry.name.to_vec()).unwrap()), "told twice");
+            assert!(names.insert(String::from_utf8(entry.name.to_vec()).unwrap()), "duplicate entry");
             ControlFlow::Continue(())
         };
         let who = superuser();
@@ -33,7 +33,7 @@ async fn list(bench: &Bench, max: usize) -> BTreeSet<String> {
 }
 
 #[tokio::test]
-async fn a_listing_is_whole_however_it_is_cut_and_costs_nothing_again() {
+async fn listing_is_complete_at_any_page_size_and_then_cached() {
     // Each cookie at which a call stopped is charged for the rest of its page. This limit fits a few hundred.
     let policy = Policy::preset(Consistency::Scratch);
     let bench = Bench::with(CachedOptions { policy, metadata_bytes: 4 << 30, ..CachedOptions::default() }).await;
@@ -55,7 +55,7 @@ async fn a_listing_is_whole_however_it_is_cut_and_costs_nothing_again() {
 }
 
 #[tokio::test]
-async fn what_is_made_and_removed_through_us_is_in_the_next_listing() {
+async fn listing_reflects_own_creates_and_removes() {
     let bench = Bench::new(Consistency::Scratch).await;
     bench.put("a", "");
     assert_eq!(list(&bench, 100).await.len(), 1);
@@ -71,7 +71,7 @@ async fn what_is_made_and_removed_through_us_is_in_the_next_listing() {
 }
 
 #[tokio::test]
-async fn after_the_window_a_listing_shows_what_others_made() {
+async fn listing_shows_out_of_band_create_after_attribute_timeout() {
     let mut options = forebay_node::source::cached::CachedOptions::default();
     options.policy.acdirmin = Duration::from_millis(200);
     let bench = Bench::with(options).await;
@@ -83,7 +83,7 @@ async fn after_the_window_a_listing_shows_what_others_made() {
 }
 
 #[tokio::test]
-async fn many_who_list_at_once_cost_the_source_as_many_pages_as_one() {
+async fn concurrent_listings_are_coalesced() {
     let mut pages = Vec::new();
     for listers in [1, 20] {
         let bench = Bench::new(Consistency::Scratch).await;

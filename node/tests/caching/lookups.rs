@@ -9,7 +9,7 @@ use crate::{Bench, user};
 const NO_ENTRY: SourceError = SourceError::Errno(libc::ENOENT);
 
 #[tokio::test]
-async fn new_files_are_found_at_once_although_they_were_missed_before() {
+async fn close_to_open_finds_new_file_after_failed_lookup() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     for number in 0..20 {
         let name = format!("f{number}");
@@ -20,7 +20,7 @@ async fn new_files_are_found_at_once_although_they_were_missed_before() {
 }
 
 #[tokio::test]
-async fn in_scratch_a_missing_name_is_believed_within_the_window() {
+async fn scratch_policy_caches_negative_dentries() {
     let bench = Bench::new(Consistency::Scratch).await;
     bench.settle().await;
     // Cache the search permission first.
@@ -34,7 +34,7 @@ async fn in_scratch_a_missing_name_is_believed_within_the_window() {
 }
 
 #[tokio::test]
-async fn a_name_that_was_replaced_behind_us_is_the_new_file_at_its_open() {
+async fn open_finds_file_replaced_out_of_band() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     bench.put("f", "first");
     let before = bench.open("f").await.unwrap();
@@ -47,7 +47,7 @@ async fn a_name_that_was_replaced_behind_us_is_the_new_file_at_its_open() {
 }
 
 #[tokio::test]
-async fn a_stale_object_is_looked_up_again_by_its_name() {
+async fn stale_filehandle_invalidates_its_dentry() {
     let bench = Bench::new(Consistency::Scratch).await;
     bench.put("f", "first");
     let file = bench.open("f").await.unwrap();
@@ -60,7 +60,7 @@ async fn a_stale_object_is_looked_up_again_by_its_name() {
 }
 
 #[tokio::test]
-async fn who_may_not_search_finds_nothing_that_others_found() {
+async fn cached_dentry_requires_search_permission() {
     use std::os::unix::fs::PermissionsExt;
     let bench = Bench::new(Consistency::Scratch).await;
     bench.put("f", "x");

@@ -37,7 +37,7 @@ async fn delegation(session: &Session, name: &str) -> (Stateid, u64) {
 }
 
 #[tokio::test]
-async fn space_is_promised_only_within_a_known_quota() {
+async fn space_limit_is_granted_only_within_known_quota() {
     for (quota, expected) in [(None, 0), (Some(2 << 20), 0), (Some(1 << 30), 256 << 10)] {
         let lab = lab();
         let running = lab.start().await;
@@ -48,7 +48,7 @@ async fn space_is_promised_only_within_a_known_quota() {
 }
 
 #[tokio::test]
-async fn exceeded_quota_recalls_the_promises_and_stops_new_ones() {
+async fn exceeded_quota_recalls_write_delegations_and_zeroes_space_limit() {
     let lab = lab();
     let running = lab.start().await;
     let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;

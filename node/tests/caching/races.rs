@@ -14,7 +14,7 @@ fn ms(n: u64) -> Duration {
 type Entry = forebay_node::source::DirectoryEntry<forebay_node::source::File>;
 
 #[tokio::test]
-async fn a_question_begun_before_a_change_is_not_joined_after_it() {
+async fn getattr_after_mutation_is_not_coalesced_with_earlier_request() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     bench.put("a", "x");
     std::fs::hard_link(bench.home.path().join("a"), bench.home.path().join("b")).unwrap();
@@ -33,7 +33,7 @@ async fn a_question_begun_before_a_change_is_not_joined_after_it() {
 }
 
 #[tokio::test]
-async fn an_overtaken_reply_proves_no_right_to_search() {
+async fn overtaken_lookup_reply_does_not_cache_search_permission() {
     let bench = Bench::new(Consistency::Scratch).await;
     std::fs::set_permissions(bench.home.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
     bench.put("a", "x");
@@ -52,11 +52,11 @@ async fn an_overtaken_reply_proves_no_right_to_search() {
     bench.cached.access(&superuser(), &bench.root).await.unwrap();
     bench.cat("a").await;
     let again = bench.cached.lookup_to_open(&who, &bench.root, b"a").await.map(drop);
-    assert_eq!(again, Err(SourceError::Errno(libc::EACCES)), "the directory is 0700 since before this OPEN");
+    assert_eq!(again, Err(SourceError::Errno(libc::EACCES)), "the directory became 0700 before this OPEN");
 }
 
 #[tokio::test]
-async fn rights_asked_in_the_tick_of_a_change_are_asked_again() {
+async fn access_cached_in_same_clock_tick_as_chmod_is_revalidated() {
     let mut options = CachedOptions { policy: Policy::preset(Consistency::CloseToOpen), ..Default::default() };
     (options.policy.acregmin, options.policy.acregmax) = (ms(100), ms(100));
     let bench = Bench::with(options).await;
@@ -78,7 +78,7 @@ async fn rights_asked_in_the_tick_of_a_change_are_asked_again() {
 }
 
 #[tokio::test]
-async fn a_reader_does_not_share_the_refusal_of_a_read_ahead() {
+async fn refused_read_ahead_does_not_fail_client_read() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     bench.put("f", vec![1; 8 << 20]);
     bench.settle().await;
@@ -91,7 +91,7 @@ async fn a_reader_does_not_share_the_refusal_of_a_read_ahead() {
 }
 
 #[tokio::test]
-async fn a_page_of_hidden_names_does_not_end_a_listing() {
+async fn page_of_silly_renamed_files_does_not_end_listing() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     for n in 0..3000 {
         bench.put(&format!(".nfs.forebay-{n:05}"), "");
@@ -107,7 +107,7 @@ async fn a_page_of_hidden_names_does_not_end_a_listing() {
 }
 
 #[tokio::test]
-async fn a_listing_is_not_shared_with_who_may_not_search() {
+async fn cached_listing_is_not_shared_with_user_without_search_permission() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     bench.put("a", "x");
     bench.settle().await;
@@ -130,7 +130,7 @@ async fn a_listing_is_not_shared_with_who_may_not_search() {
 }
 
 #[tokio::test]
-async fn the_tail_of_an_overtaken_page_is_not_kept() {
+async fn tail_of_overtaken_directory_page_is_not_cached() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     for n in 0..40 {
         bench.put(&format!("f{n:02}"), "");
@@ -161,11 +161,11 @@ async fn the_tail_of_an_overtaken_page_is_not_kept() {
         ControlFlow::Continue(())
     };
     bench.cached.read_directory(&superuser(), &bench.root, cookie, (100, 1 << 15), true, &mut sink).await.unwrap();
-    assert!(names.is_empty(), "removed through us before this READDIR began: {names:?}");
+    assert!(names.is_empty(), "removed through the cache before this READDIR began: {names:?}");
 }
 
 #[tokio::test]
-async fn a_late_answer_says_nothing_about_the_new_state() {
+async fn late_lookup_reply_is_not_cached_under_newer_directory_version() {
     let mut options = CachedOptions { policy: Policy::preset(Consistency::Scratch), ..Default::default() };
     (options.policy.acdirmin, options.policy.acdirmax) = (ms(200), ms(200));
     let bench = Bench::with(options).await;
@@ -186,11 +186,11 @@ async fn a_late_answer_says_nothing_about_the_new_state() {
         bench.cached.attributes(&superuser(), &bench.root).await.unwrap();
     }
     let file = bench.lookup("a").await.unwrap();
-    assert_eq!(bench.read(&file, 0, 10).await, "new", "six seconds after the change, windows of 200 ms");
+    assert_eq!(bench.read(&file, 0, 10).await, "new", "stale after 6 s, with a 200 ms attribute timeout");
 }
 
 #[tokio::test]
-async fn what_is_replaced_while_open_is_hidden_whether_its_name_is_remembered_or_not() {
+async fn open_rename_target_is_silly_renamed_even_without_dentry() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     bench.put("a", "new");
     bench.put("b", "old");
@@ -209,12 +209,12 @@ async fn what_is_replaced_while_open_is_hidden_whether_its_name_is_remembered_or
     x.unwrap();
     y.unwrap();
     let done = bench.cached.rename(&who, (&bench.root, b"a"), (&bench.root, b"b"), Some(&open)).await.unwrap();
-    assert!(done.2.is_some(), "`hide` was asked for");
+    assert!(done.2.is_some(), "the open target must be silly-renamed");
     assert_eq!(bench.cached.read(&who, &open, 0, 10).await.unwrap().0, "old");
 }
 
 #[tokio::test]
-async fn seek_believes_no_size_of_any_age() {
+async fn getattr_of_expired_attributes_returns_while_source_is_down() {
     let mut options = CachedOptions { policy: Policy::preset(Consistency::CloseToOpen), ..Default::default() };
     (options.policy.acregmin, options.policy.acregmax) = (ms(50), ms(50));
     options.policy.serve_stale = ms(0);
@@ -229,7 +229,7 @@ async fn seek_believes_no_size_of_any_age() {
 }
 
 #[tokio::test]
-async fn serve_stale_counts_beyond_the_window() {
+async fn serve_stale_starts_after_attribute_timeout() {
     let mut options = CachedOptions { policy: Policy::preset(Consistency::CloseToOpen), ..Default::default() };
     (options.policy.acregmin, options.policy.acregmax) = (ms(2000), ms(2000));
     options.policy.serve_stale = ms(2000);
@@ -239,11 +239,11 @@ async fn serve_stale_counts_beyond_the_window() {
     let file = bench.open("a").await.unwrap();
     bench.upstream.down.store(true, Ordering::Relaxed);
     tokio::time::sleep(ms(2200)).await;
-    assert!(bench.cached.attributes(&superuser(), &file).await.is_ok(), "200 ms beyond the window, 2 s are promised");
+    assert!(bench.cached.attributes(&superuser(), &file).await.is_ok(), "200 ms after the timeout, within serve_stale");
 }
 
 #[tokio::test]
-async fn a_record_let_go_does_not_bring_an_old_state_back() {
+async fn late_reply_does_not_restore_old_attributes_after_eviction() {
     let options =
         CachedOptions { metadata_bytes: 1, policy: Policy::preset(Consistency::CloseToOpen), ..Default::default() };
     let bench = Bench::with(options).await;
@@ -280,5 +280,5 @@ async fn a_record_let_go_does_not_bring_an_old_state_back() {
         Some(f) => f,
         None => bench.cached.resolve(&superuser(), fsid, &handle).await.unwrap(),
     };
-    assert_eq!(bench.size(&file).await, 18, "the write was answered long ago");
+    assert_eq!(bench.size(&file).await, 18, "the write was already acknowledged");
 }

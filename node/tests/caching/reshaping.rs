@@ -22,14 +22,14 @@ fn options(consistency: Consistency) -> CachedOptions {
 }
 
 #[tokio::test]
-async fn another_policy_holds_at_once_and_data_stays() {
+async fn policy_change_applies_immediately_and_preserves_cached_data() {
     let bench = Bench::with(options(Consistency::Scratch)).await;
     bench.put("f", "old");
     bench.settle().await;
     let file = bench.open("f").await.unwrap();
     assert_eq!(bench.cat("f").await, "old");
     bench.put("f", "newer");
-    assert_eq!(bench.size(&file).await, 3, "the window is a minute");
+    assert_eq!(bench.size(&file).await, 3, "the attribute timeout is one minute");
     bench.cached.reconfigure(options(Consistency::Strict));
     assert_eq!(bench.size(&file).await, 5);
     bench.settle().await;
@@ -55,7 +55,7 @@ async fn another_policy_holds_at_once_and_data_stays() {
 
 /// Calls in flight complete on the old connection, which is closed only afterwards. Cached data stays valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_way_to_the_source_takes_no_call_and_no_chunk_away() {
+async fn replacing_source_connection_preserves_calls_in_flight_and_cached_data() {
     let home = tempfile::tempdir().unwrap();
     std::fs::write(home.path().join("f"), "content").unwrap();
     let way = || Upstream::new(LocalSource::open(home.path(), LocalOptions::default()).unwrap());
@@ -77,19 +77,19 @@ async fn another_way_to_the_source_takes_no_call_and_no_chunk_away() {
     }
     assert!(metered.reach_by(second.clone()));
     metered.keep_to(BudgetMode::Elastic, None);
-    assert!(!metered.tidy().await, "a call is on it");
+    assert!(!metered.tidy().await, "a call is in flight on the old connection");
     assert!(!first.closed.load(Ordering::Relaxed));
     let by = RequestContext { user: who.clone(), purpose: Purpose::Client };
     metered.root(&by).await.unwrap();
-    assert_eq!(second.take_calls().len(), 1, "the next call goes the new way");
+    assert_eq!(second.take_calls().len(), 1, "the next call uses the new connection");
     assert_eq!(slow.await.unwrap().unwrap().size, 7);
     assert!(metered.tidy().await);
     assert!(first.closed.load(Ordering::Relaxed));
     assert_eq!(cached.read(&who, &file, 0, 100).await.unwrap().0, "content");
-    assert_eq!(second.read_bytes.load(Ordering::Relaxed), 0, "it is cached still");
+    assert_eq!(second.read_bytes.load(Ordering::Relaxed), 0, "the data is still cached");
 
     metered.close().await;
     assert!(second.closed.load(Ordering::Relaxed));
     assert_eq!(metered.root(&by).await.unwrap_err(), SourceError::Stale);
-    assert!(!metered.reach_by(way()), "what is closed stays so");
+    assert!(!metered.reach_by(way()), "a closed source stays closed");
 }

@@ -32,13 +32,13 @@ async fn short_windows(serve_stale: Duration) -> Bench {
 }
 
 #[tokio::test]
-async fn what_was_opened_is_served_while_the_source_is_away_and_the_rest_waits() {
+async fn source_outage_serves_cached_files_and_fails_other_requests() {
     let bench = short_windows(Duration::from_secs(3600)).await;
     let file = bench.open("known").await.unwrap();
     bench.upstream.down.store(true, Ordering::Relaxed);
     // Wait until no open can share an earlier revalidation.
     tokio::time::sleep(OPEN_SHARE + Duration::from_millis(200)).await;
-    assert_eq!(bench.cat("known").await, "known data", "the source cannot be asked");
+    assert_eq!(bench.cat("known").await, "known data", "cached data is served while the source is down");
     assert_eq!(bench.lookup("known").await.unwrap().key(), file.key());
     assert_eq!(bench.open("other").await.unwrap_err(), SourceError::Unavailable);
     let write = bench.cached.write(&superuser(), &file, 0, "x".into(), false).await;
@@ -49,18 +49,18 @@ async fn what_was_opened_is_served_while_the_source_is_away_and_the_rest_waits()
 }
 
 #[tokio::test]
-async fn serve_stale_bounds_how_old_an_answer_may_be() {
+async fn serve_stale_bounds_age_of_cached_state() {
     let bench = short_windows(OPEN_SHARE).await;
     bench.upstream.down.store(true, Ordering::Relaxed);
     tokio::time::sleep(OPEN_SHARE + Duration::from_millis(200)).await;
     assert_eq!(bench.open("known").await.unwrap_err(), SourceError::Unavailable);
     bench.upstream.down.store(false, Ordering::Relaxed);
-    assert_eq!(bench.cat("known").await, "known data", "and all is well again");
+    assert_eq!(bench.cat("known").await, "known data", "the source has recovered");
     assert_eq!(bench.cat("other").await, "other data");
 }
 
 #[tokio::test]
-async fn strict_serves_nothing_it_cannot_ask_about() {
+async fn strict_policy_serves_nothing_while_source_is_down() {
     let bench = Bench::new(Consistency::Strict).await;
     bench.put("f", "data");
     assert_eq!(bench.cat("f").await, "data");
@@ -69,7 +69,7 @@ async fn strict_serves_nothing_it_cannot_ask_about() {
 }
 
 #[tokio::test]
-async fn a_write_whose_outcome_is_not_known_leaves_nothing_to_believe() {
+async fn write_with_unknown_outcome_invalidates_cached_data() {
     let bench = Bench::new(Consistency::Scratch).await;
     bench.put("f", "before");
     bench.settle().await;

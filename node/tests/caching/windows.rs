@@ -20,7 +20,7 @@ fn quick(consistency: Consistency) -> CachedOptions {
 }
 
 #[tokio::test]
-async fn within_the_window_nothing_is_asked_and_after_it_one_question_is() {
+async fn attributes_are_revalidated_once_after_timeout() {
     let bench = Bench::with(quick(Consistency::CloseToOpen)).await;
     bench.put("f", "old");
     let file = bench.lookup("f").await.unwrap();
@@ -31,12 +31,12 @@ async fn within_the_window_nothing_is_asked_and_after_it_one_question_is() {
     assert_eq!(bench.calls(), 0);
     bench.put("f", "newer");
     tokio::time::sleep(Duration::from_millis(900)).await;
-    assert_eq!(bench.size(&file).await, 5, "the window is over");
+    assert_eq!(bench.size(&file).await, 5, "the attribute timeout has expired");
     assert_eq!(bench.calls(), 1);
 }
 
 #[tokio::test]
-async fn the_window_grows_while_nothing_changes() {
+async fn attribute_timeout_grows_while_file_is_unchanged() {
     let bench = Bench::with(quick(Consistency::Scratch)).await;
     bench.put("f", "same");
     bench.settle().await;
@@ -50,23 +50,23 @@ async fn the_window_grows_while_nothing_changes() {
     }
     let (asked, took) = (bench.calls(), began.elapsed().as_secs_f64());
     let most = 2 + (took / 3.2) as u64;
-    assert!((1..=most).contains(&asked), "{asked} in {took} s");
+    assert!((1..=most).contains(&asked), "{asked} revalidations in {took} s");
 }
 
 #[tokio::test]
-async fn an_open_sees_what_was_closed_before_it() {
+async fn open_revalidates_within_attribute_timeout() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     bench.put("f", "one");
     assert_eq!(bench.cat("f").await, "one");
     tokio::time::sleep(Duration::from_millis(1100)).await;
     bench.put("f", "two!");
     let file = bench.lookup("f").await.unwrap();
-    assert_eq!(bench.size(&file).await, 3, "without an open the window of three seconds counts");
+    assert_eq!(bench.size(&file).await, 3, "without an open, the attribute timeout of 3 s applies");
     assert_eq!(bench.cat("f").await, "two!");
 }
 
 #[tokio::test]
-async fn opens_within_a_second_share_one_question() {
+async fn opens_within_one_second_share_one_revalidation() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     bench.put("f", vec![1; 4096]);
     bench.settle().await;
@@ -88,7 +88,7 @@ async fn opens_within_a_second_share_one_question() {
 }
 
 #[tokio::test]
-async fn strict_asks_each_time_and_is_never_wrong() {
+async fn strict_policy_sees_every_out_of_band_change() {
     let bench = Bench::new(Consistency::Strict).await;
     for round in 0..50_usize {
         bench.put("f", vec![round as u8; round + 1]);
@@ -99,7 +99,7 @@ async fn strict_asks_each_time_and_is_never_wrong() {
 }
 
 #[tokio::test]
-async fn scratch_asks_nothing_for_a_warm_tree() {
+async fn scratch_policy_serves_warm_tree_without_source_calls() {
     let bench = Bench::new(Consistency::Scratch).await;
     for number in 0..20 {
         bench.put(&format!("f{number}"), format!("file {number}"));
@@ -117,7 +117,7 @@ async fn scratch_asks_nothing_for_a_warm_tree() {
 }
 
 #[tokio::test]
-async fn rights_are_each_users_own_and_end_when_the_mode_changes() {
+async fn access_is_cached_per_user_and_invalidated_by_mode_change() {
     use std::os::unix::fs::PermissionsExt;
     let bench = Bench::with(quick(Consistency::CloseToOpen)).await;
     bench.put("f", "secret");
@@ -143,7 +143,7 @@ async fn rights_are_each_users_own_and_end_when_the_mode_changes() {
 /// NFSv3 has only ctime in place of a change attribute, and a client uses its cached data for as long as the change
 /// attribute is the same.
 #[tokio::test]
-async fn clients_hear_of_a_second_change_in_one_tick_of_an_nfsv3_source() {
+async fn change_attribute_advances_for_second_write_in_one_tick_of_nfs3_source() {
     let options = CachedOptions { policy: Policy::preset(Consistency::Strict), ..CachedOptions::default() };
     for (url, is_heard) in [("nfs3://filer/x", true), ("nfs://filer/x", false)] {
         let bench = Bench::of(url, options).await;
@@ -156,13 +156,13 @@ async fn clients_hear_of_a_second_change_in_one_tick_of_an_nfsv3_source() {
         let later = bench.cached.attributes(&superuser(), &file).await.unwrap();
         assert_eq!(first.change != later.change, is_heard, "{url}");
         let again = bench.cached.attributes(&superuser(), &file).await.unwrap();
-        assert_eq!(again.change, later.change, "and it stays");
+        assert_eq!(again.change, later.change, "the change attribute is stable afterwards");
     }
 }
 
 /// The source resolves group membership, which can change without a change to any file.
 #[tokio::test]
-async fn what_a_user_may_do_is_asked_again_though_the_file_is_the_same() {
+async fn cached_access_expires_even_if_file_is_unchanged() {
     let bench = Bench::with(quick(Consistency::Scratch)).await;
     bench.put("f", "x");
     bench.settle().await;
@@ -179,12 +179,12 @@ async fn what_a_user_may_do_is_asked_again_though_the_file_is_the_same() {
         drop(before);
     }
     // The longest attribute timeout is 3.2 s.
-    assert!((1..=3).contains(&asked), "asked {asked} times");
+    assert!((1..=3).contains(&asked), "{asked} access checks at the source");
 }
 
 /// A tool that purges by atime must see that a file is being read, even if the cache serves the reads.
 #[tokio::test]
-async fn a_file_that_the_cache_serves_is_read_at_the_source_once_a_day() {
+async fn cached_reads_update_source_atime_once_a_day() {
     for atime in [true, false] {
         let bench = Bench::with(CachedOptions { atime, ..quick(Consistency::CloseToOpen) }).await;
         for file in ["warm", "cold"] {
@@ -209,7 +209,7 @@ async fn a_file_that_the_cache_serves_is_read_at_the_source_once_a_day() {
 
 /// XFS before Linux 6.9 counts atime updates as changes, which would refetch the whole cache every day.
 #[tokio::test]
-async fn a_source_that_counts_reads_as_changes_is_not_told_of_them() {
+async fn atime_updates_stop_if_source_counts_reads_as_changes() {
     let bench = Bench::with(quick(Consistency::CloseToOpen)).await;
     for file in ["one", "two", "three"] {
         bench.put(file, "x".repeat(1000));
@@ -224,5 +224,5 @@ async fn a_source_that_counts_reads_as_changes_is_not_told_of_them() {
         tokio::time::sleep(Duration::from_millis(100)).await;
         read += bench.upstream.take_calls().get("read").copied().unwrap_or(0);
     }
-    assert_eq!(read, 1, "the first one shows it");
+    assert_eq!(read, 1, "only the first file is read to update its atime");
 }

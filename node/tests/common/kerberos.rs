@@ -119,7 +119,7 @@ impl Prover {
                     self.context.verify(&message, &results.opaque(400).unwrap()).unwrap();
                     message
                 } else {
-                    self.context.unwrap(&message).unwrap().expect("it is encrypted")
+                    self.context.unwrap(&message).unwrap().expect("the message should be encrypted")
                 };
                 assert_eq!(message[..4], sequence);
                 message[4..].to_vec()

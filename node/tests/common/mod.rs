@@ -57,7 +57,7 @@ macro_rules! value {
             forebay_proto::nfs4::OpReply::$kind(Ok(value)) => Some(value.clone()),
             _ => None,
         });
-        found.unwrap_or_else(|| panic!("no good {} in {replies:?}", stringify!($kind)))
+        found.unwrap_or_else(|| panic!("no successful {} in {replies:?}", stringify!($kind)))
     }};
 }
 
@@ -204,7 +204,7 @@ impl Running {
     pub async fn stop(self) {
         self.drain.cancel();
         self.task.await.unwrap();
-        assert_eq!(Arc::strong_count(&self.server), 1, "nothing holds a drained server");
+        assert_eq!(Arc::strong_count(&self.server), 1, "a drained server has no other references");
         self.server.plane.close().await;
     }
 

@@ -125,7 +125,7 @@ impl Upstream {
 
     /// Counts a call and applies the configured delay or failure.
     async fn call(&self, kind: &'static str) -> Result<()> {
-        assert!(!self.closed.load(Ordering::Relaxed), "{kind} after it was closed");
+        assert!(!self.closed.load(Ordering::Relaxed), "{kind} called after the source was closed");
         *self.calls.lock().unwrap().entry(kind).or_default() += 1;
         let queued = self.queued.lock().unwrap().take_if(|(of, _)| *of == kind);
         if let Some((_, time)) = queued {
@@ -250,7 +250,7 @@ impl Upstream {
 #[async_trait]
 impl RemoteSource for Upstream {
     async fn close(&self) {
-        assert_eq!(self.under_way.load(Ordering::Relaxed), 0, "closed while calls are under way");
+        assert_eq!(self.under_way.load(Ordering::Relaxed), 0, "source closed with calls in flight");
         self.closed.store(true, Ordering::Relaxed);
     }
 

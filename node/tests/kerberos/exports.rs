@@ -42,7 +42,7 @@ const KRB5P: u32 = 390_005;
 
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
-async fn an_export_tells_what_it_takes() {
+async fn secinfo_lists_export_flavours() {
     let running = start(&lab()).await;
     let session = running.client("a").await;
     let no_name = |style| Op::SecInfoNoName(SecInfoNoNameArgs { style });
@@ -52,12 +52,12 @@ async fn an_export_tells_what_it_takes() {
         assert_eq!(told(&flavors), expected, "{name}");
     }
     let root = done(&session, at_then("", [no_name(SecInfoStyle::CurrentFh)])).await;
-    assert_eq!(told(&value!(root, SecInfoNoName).flavors), [SYS, NONE, KRB5, KRB5I, KRB5P], "names are for all");
+    assert_eq!(told(&value!(root, SecInfoNoName).flavors), [SYS, NONE, KRB5, KRB5I, KRB5P], "root accepts all");
 }
 
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
-async fn who_proves_too_little_is_told_so_where_he_enters() {
+async fn unaccepted_flavour_gets_wrongsec_on_entering_export() {
     let running = start(&lab()).await;
     let (weak, strong) =
         (running.client("a").await, session(running.address, "root", GssService::Privacy).await.unwrap());
@@ -104,7 +104,7 @@ async fn who_proves_too_little_is_told_so_where_he_enters() {
 
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
-async fn a_listing_names_what_one_may_not_enter() {
+async fn pseudo_root_lists_exports_that_require_other_flavours() {
     let running = start(&lab()).await;
     let weak = running.client("a").await;
     let list = readdir(0, [0; 8], 4096, &[Attr::Type, Attr::RdattrError, Attr::MountedOnFileId]);
@@ -116,7 +116,7 @@ async fn a_listing_names_what_one_may_not_enter() {
 /// The server does not support Kerberos for NFSv3.
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
-async fn nfs3_has_only_what_trusts_its_users() {
+async fn nfs3_mounts_only_exports_that_allow_auth_sys() {
     let running = start(&lab()).await;
     let client = Client::connect(running.address, crate::common::credential(0)).await;
     client.mount("/open").await;

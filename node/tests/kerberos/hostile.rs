@@ -43,7 +43,7 @@ fn header(reply: Vec<u8>) -> ReplyHeader {
 
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
-async fn a_call_counts_once_and_only_as_it_was_signed() {
+async fn modified_and_replayed_calls_are_rejected() {
     let lab = Lab::default();
     let running = start(&lab).await;
     for service in SERVICES {
@@ -75,7 +75,7 @@ async fn a_call_counts_once_and_only_as_it_was_signed() {
         // A replayed call gets no reply, and its connection is closed.
         send(&mut stream, &call).await.unwrap();
         let ended = tokio::time::timeout(Duration::from_secs(5), stream.read_to_end(&mut Vec::new())).await;
-        assert_eq!(ended.expect("it is closed").unwrap_or(0), 0);
+        assert_eq!(ended.expect("the connection should be closed").unwrap_or(0), 0);
         // A context ends when its sequence numbers run out or its client destroys it.
         let mut stream = TcpStream::connect(running.address).await.unwrap();
         for (procedure, sequence, expected) in [
@@ -92,7 +92,7 @@ async fn a_call_counts_once_and_only_as_it_was_signed() {
 /// Only cluster nodes may assert the identity of the user for whom they relay a call.
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
-async fn nobody_vouches_for_himself() {
+async fn vouched_credential_from_client_is_rejected() {
     let running = start(&Lab::default()).await;
     let user = Some(GssUser { uid: 0, gid: 0, groups: List::default() });
     let principal = Opaque::new("root@FARM.EXAMPLE").unwrap();
@@ -108,7 +108,7 @@ async fn nobody_vouches_for_himself() {
 /// Randomly mutated calls do not disturb other clients.
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
-async fn whatever_comes_others_are_served() {
+async fn mutated_calls_do_not_disturb_other_clients() {
     watch_panics();
     let lab = Lab::default();
     let running = start(&lab).await;
@@ -135,8 +135,7 @@ async fn whatever_comes_others_are_served() {
         }
         let mut stream = TcpStream::connect(running.address).await.unwrap();
         send(&mut stream, &record).await.unwrap();
-        let _ =
-            tokio::time::timeout(Duration::from_secs(5), receive(&mut stream)).await.expect("an answer, or the end");
+        let _ = tokio::time::timeout(Duration::from_secs(5), receive(&mut stream)).await.expect("no reply or close");
     }
     done(&witness, at_then("", [getfh()])).await;
     no_panics();
@@ -144,7 +143,7 @@ async fn whatever_comes_others_are_served() {
 
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
-async fn a_keytab_that_is_no_good_is_named_with_what_would_do() {
+async fn invalid_keytab_error_names_file_and_cause() {
     let running = Lab::default().start().await;
     let text = keytab("text");
     std::fs::write(&text, "[libdefaults]").unwrap();

@@ -50,7 +50,7 @@ fn own(name: &str) -> Vec<u8> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "with_a_realm runs it"]
-async fn whatever_node_has_made_a_context_any_takes_it() {
+async fn gss_context_is_accepted_by_every_node() {
     let farm = three();
     let prover = prove(farm.nfs(0), "daemon", GssService::Privacy).await;
     // The context is on one node, the session on a second, and calls also arrive at a third.
@@ -59,7 +59,7 @@ async fn whatever_node_has_made_a_context_any_takes_it() {
     for (turn, node) in [2, 0, 1, 2].into_iter().enumerate() {
         let connection = prover.connect(farm.nfs(node)).await;
         let at = (60, 1 + turn as u32 * 2);
-        assert_eq!(reads(&connection, &session, at, "daemon").await.unwrap(), own("daemon"), "by node {node}");
+        assert_eq!(reads(&connection, &session, at, "daemon").await.unwrap(), own("daemon"), "via node {node}");
         let refused = reads(&connection, &session, (at.0, at.1 + 1), "bin").await;
         assert!(matches!(refused, Err(CallError::Status { status: Status::Access, .. })), "{refused:?}");
     }
@@ -69,7 +69,7 @@ async fn whatever_node_has_made_a_context_any_takes_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "with_a_realm runs it"]
-async fn a_node_dies_and_its_users_go_on() {
+async fn kerberos_users_recover_after_node_failure() {
     let mut farm = three();
     let of = async |farm: &Farm, who: &str, node| prove(farm.nfs(node), who, GssService::Integrity).await;
     let users: Vec<(&str, Arc<Prover>)> =
@@ -85,7 +85,7 @@ async fn a_node_dies_and_its_users_go_on() {
         assert!(matches!(&refused, Err(CallError::Refused(header)) if *header == unknown), "{refused:?}");
         let again = of(&farm, who, 2).await.connect(farm.nfs(1)).await;
         let read = tokio::time::timeout(Duration::from_secs(40), reads(&again, &session, (50 + slot as u32, 1), who));
-        match read.await.expect("somebody answers") {
+        match read.await.expect("the READ timed out") {
             Ok(read) => assert_eq!(read, own(who)),
             // The session was on the failed node, so the client creates another with the same client ID.
             Err(CallError::Status { status: Status::BadSession, .. }) => {

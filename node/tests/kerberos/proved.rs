@@ -49,7 +49,7 @@ async fn reads(session: &Session, file: &str) -> Result<Vec<u8>, Status> {
 
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
-async fn each_user_reads_what_is_his_and_a_machine_is_nobody() {
+async fn principals_map_to_users_and_machine_principal_to_anonymous() {
     let lab = homes(sec("krb5:krb5i:krb5p"));
     let running = start(&lab).await;
     for service in ALL {
@@ -77,7 +77,7 @@ async fn each_user_reads_what_is_his_and_a_machine_is_nobody() {
 
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
-async fn root_is_root_where_that_is_wanted_and_a_machine_is_not() {
+async fn no_root_squash_applies_to_root_but_not_machine_principal() {
     let lab = homes(ExportOptions { squash: Squash::None, ..sec("krb5p") });
     let running = start(&lab).await;
     let root = session(running.address, "root", GssService::Privacy).await.unwrap();
@@ -88,7 +88,7 @@ async fn root_is_root_where_that_is_wanted_and_a_machine_is_not() {
 
 #[tokio::test]
 #[ignore = "with_a_realm runs it"]
-async fn large_files_come_back_as_they_were_written_whatever_is_done_to_them_on_the_way() {
+async fn large_file_round_trips_with_every_gss_service() {
     let lab = homes(sec("krb5:krb5i:krb5p"));
     let running = start(&lab).await;
     let bytes: Vec<u8> = (0..3_000_000_u32).map(|at| (at * 7 + (at >> 9)) as u8).collect();

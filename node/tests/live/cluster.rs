@@ -24,7 +24,7 @@ fn three() -> Farm {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_node_tells_of_all_and_of_one_that_was_killed() {
+async fn any_node_reports_whole_cluster_and_killed_node() {
     let mut farm = three();
     let reader = farm.client(1, "reader").await;
     let read = || [ops::at("/tree/file"), vec![ops::read(Stateid::ANONYMOUS, 0, 1 << 20)]].concat();
@@ -86,7 +86,7 @@ async fn any_node_tells_of_all_and_of_one_that_was_killed() {
 }
 
 #[test]
-fn who_acts_must_know_the_token() {
+fn admin_actions_require_token() {
     let farm = three();
     let (admin, evict) = (farm.admin(0), &["evict", "/tree"][..]);
     for (token, code, part) in [

@@ -49,11 +49,11 @@ fn ended(top: &mut Child) -> bool {
         }
         std::thread::sleep(Duration::from_millis(20));
     }
-    panic!("it does not end");
+    panic!("`forebay top` did not exit");
 }
 
 #[test]
-fn the_terminal_is_as_it_was_after_a_key_and_after_a_signal() {
+fn top_restores_terminal_after_quit_key_or_signal() {
     // The farm's source is a standalone node.
     let farm = Farm::new(1);
     let admin = format!("--admin={}", farm.admin(99));
@@ -65,7 +65,7 @@ fn the_terminal_is_as_it_was_after_a_key_and_after_a_signal() {
         let mut top = command.args(["top", &admin]).stdin(end()).stdout(end()).stderr(end()).spawn().unwrap();
         let mut seen = String::new();
         until(&mut screen, &mut seen, "q quit");
-        assert_ne!(modes(&theirs), before, "keys come as they are typed");
+        assert_ne!(modes(&theirs), before, "the terminal should be in raw mode");
         match signal {
             // SAFETY: `kill` takes no pointers; the process is our child and has not been reaped.
             Some(signal) => assert_eq!(unsafe { libc::kill(top.id() as libc::pid_t, signal) }, 0),

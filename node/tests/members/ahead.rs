@@ -72,7 +72,7 @@ async fn listed_sizes(client: &Session) -> Vec<Option<u64>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_client_keeps_to_itself_every_node_has_it_send() {
+async fn write_delegation_is_flushed_on_access_from_any_node() {
     let farm = three();
     let _holder = writer(&farm).await;
     let others = [farm.client(0, "a").await, farm.client(1, "b").await, farm.client(2, "c").await];
@@ -90,7 +90,7 @@ async fn what_a_client_keeps_to_itself_every_node_has_it_send() {
 
 /// The holder's home node is killed. No client sees the files as empty, and after the failover all data is there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_client_keeps_outlives_its_home() {
+async fn write_delegation_survives_failover() {
     let mut farm = three();
     let holder = writer(&farm).await;
     let (clientid, sequence) = (holder.session.clientid, holder.session.sequence);
@@ -102,7 +102,7 @@ async fn what_a_client_keeps_outlives_its_home() {
     });
     let reads: Vec<_> = reads.collect();
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert!(reads.iter().all(|read| !read.is_finished()), "nobody can know what is in them");
+    assert!(reads.iter().all(|read| !read.is_finished()), "reads must wait for the holder's flush");
     let came = Instant::now();
     let session = Session::again(&options(&farm, 2, "holder"), clientid, sequence + 1).await.unwrap();
     let again = Holder::of(session, Manner::Sends, None);
@@ -111,7 +111,7 @@ async fn what_a_client_keeps_outlives_its_home() {
     }
     println!("all was read {:?} after it had come", came.elapsed());
     make(&again.session, FILES).await;
-    assert_eq!(read(&other, FILES).await, KEPT.as_bytes(), "there it may write others");
+    assert_eq!(read(&other, FILES).await, KEPT.as_bytes(), "the new home node grants write delegations");
 }
 
 /// The new home cannot resolve the delegated files when it adopts the client.
@@ -137,7 +137,7 @@ async fn write_delegations_survive_a_failover_while_the_source_hangs() {
 
 /// Writes that the holder flushed at its previous home node do not count as out-of-band changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_keeps_what_it_has_written_at_its_next_home() {
+async fn flushed_writes_do_not_cause_recall_after_failover() {
     let mut farm = three();
     let session = writer(&farm).await.session;
     for number in 0..FILES {
@@ -151,7 +151,7 @@ async fn a_client_keeps_what_it_has_written_at_its_next_home() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     assert_eq!(again.was_asked(), []);
-    assert_eq!(read(&farm.client(1, "b").await, 0).await, KEPT.as_bytes(), "it has the file still");
+    assert_eq!(read(&farm.client(1, "b").await, 0).await, KEPT.as_bytes(), "the client still holds the delegation");
 }
 
 /// The new home node never sees an EXCHANGE_ID of the client, and no delegation record describes it.
@@ -172,7 +172,7 @@ async fn connect_anew(session: &mut Session, farm: &Farm, node: usize) {
 
 /// The client is connected to a node other than its home node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_is_called_through_the_node_that_relays() {
+async fn callbacks_reach_client_through_relaying_node() {
     let farm = three();
     let others = [farm.client(0, "a").await, farm.client(1, "b").await, farm.client(2, "c").await];
     let first = Session::open(&options(&farm, 0, "holder")).await.unwrap();
@@ -192,7 +192,7 @@ async fn a_client_is_called_through_the_node_that_relays() {
 /// The client reconnects to another node without binding a back channel. It is migrated as soon as one of its
 /// delegations has to be recalled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_client_keeps_is_asked_for_when_it_calls_through_another_node() {
+async fn recall_migrates_relayed_client_without_back_channel() {
     let farm = three();
     let others = [farm.client(0, "a").await, farm.client(1, "b").await, farm.client(2, "c").await];
     let mut session = Session::open(&options(&farm, 0, "holder")).await.unwrap();
@@ -204,7 +204,7 @@ async fn what_a_client_keeps_is_asked_for_when_it_calls_through_another_node() {
     let goes_on = async {
         while session.call(Vec::new()).await.is_ok() {
             // Clients that are relayed for 10 s migrate anyway, but only one per second, which is too late for most.
-            assert!(broke.elapsed() < Duration::from_secs(9), "it stays where it cannot be called");
+            assert!(broke.elapsed() < Duration::from_secs(9), "the client without a back channel was not migrated");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let again = Session::again(&options(&farm, 1, "holder"), session.clientid, session.sequence + 1).await;
@@ -220,7 +220,7 @@ async fn what_a_client_keeps_is_asked_for_when_it_calls_through_another_node() {
 
 /// Each client waits for the other's file, and a client is not migrated while it has a call in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_that_call_through_another_node_get_each_others_files() {
+async fn relayed_clients_recall_each_others_delegations_without_deadlock() {
     let farm = &three();
     let mut sessions = Vec::new();
     // One pair of clients shares a home node; the other pair has two.

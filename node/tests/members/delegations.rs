@@ -71,30 +71,30 @@ fn recalled(holder: &mut Holder) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_at_any_node_waits_until_it_is_returned() {
+async fn mutation_at_any_node_waits_for_delegation_return() {
     let farm = three();
     let (mut holder, stateids) = holder(&farm).await;
     let others = [farm.client(0, "a").await, farm.client(1, "b").await, farm.client(2, "c").await];
     let mut longest = Duration::ZERO;
     for (number, stateid) in stateids.iter().enumerate() {
-        assert_eq!(recalled(&mut holder), 0, "file {number} is nobody else's yet");
+        assert_eq!(recalled(&mut holder), 0, "file {number} has no conflict yet");
         let began = Instant::now();
         let told = patiently(&others[number % 3], || change(number)).await;
         longest = longest.max(began.elapsed());
         assert_eq!(told.last().unwrap().status(), Status::Ok, "{told:?}");
         assert_eq!(recalled(&mut holder), 1, "file {number}");
         let read = at(number, ops::read(*stateid, 0, 100));
-        assert_eq!(status(&holder.session, read).await, Status::BadStateid, "it had returned it before");
+        assert_eq!(status(&holder.session, read).await, Status::BadStateid, "the delegation was already returned");
     }
     println!("the longest took {longest:?}");
     let again = holder.look_at(&name(0), ops::READ).await;
-    assert_eq!(again, OpenDelegation::None, "whoever works on it with others would only wait for them");
+    assert_eq!(again, OpenDelegation::None, "a recalled file is not delegated during its cooldown");
 }
 
 /// The holder's home node, which owns some of the files, is killed. The delegations stay valid during and after the
 /// failover.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_waits_for_a_client_whose_home_is_gone() {
+async fn mutation_waits_for_delegation_holder_whose_home_node_failed() {
     let mut farm = three();
     let (holder, stateids) = holder(&farm).await;
     let (clientid, sequence) = (holder.session.clientid, holder.session.sequence);
@@ -110,7 +110,7 @@ async fn a_change_waits_for_a_client_whose_home_is_gone() {
     });
     let changes: Vec<_> = changes.collect();
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert!(changes.iter().all(|change| !change.is_finished()), "nobody has returned anything");
+    assert!(changes.iter().all(|change| !change.is_finished()), "mutations must wait for the delegation return");
     let came = killed.elapsed();
     let session = Session::again(&options(&farm, 2, "holder"), clientid, sequence + 1).await.unwrap();
     let mut again = Holder::of(session, Manner::Returns, None);
@@ -120,7 +120,7 @@ async fn a_change_waits_for_a_client_whose_home_is_gone() {
     for change in changes {
         let (status, after) = change.await.unwrap();
         assert_eq!(status, Status::Ok);
-        assert!(after > came && after < came + Duration::from_secs(5), "{after:?}, it came after {came:?}");
+        assert!(after > came && after < came + Duration::from_secs(5), "{after:?}, failover after {came:?}");
     }
     assert_eq!(recalled(&mut again), FILES - 1);
     println!("it came after {came:?}, and the changes were made after {:?}", killed.elapsed());
@@ -128,7 +128,7 @@ async fn a_change_waits_for_a_client_whose_home_is_gone() {
 
 /// The holder's home node is drained. No delegation is recalled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_is_sent_on_keeps_what_it_had() {
+async fn read_delegations_survive_drain() {
     let mut farm = three();
     let (holder, stateids) = holder(&farm).await;
     let (clientid, sequence) = (holder.session.clientid, holder.session.sequence);

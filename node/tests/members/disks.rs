@@ -76,7 +76,7 @@ async fn lock(session: &Session, open: Stateid, byte: u64) -> bool {
 /// The leader's disk fills up first, then another node's. Locks granted before and meanwhile are afterwards enforced at
 /// every node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_a_full_disk_ends_says_why_and_comes_back() {
+async fn node_with_full_disk_exits_with_reason_and_recovers() {
     let mut farm = Farm::new(3);
     let small: Vec<Small> =
         (0..3).map(|node| Small::mount(farm.home.path().join(format!("data-{node}")), 160 << 20)).collect();
@@ -100,7 +100,7 @@ async fn a_node_with_a_full_disk_ends_says_why_and_comes_back() {
         let filler = small[full].fill();
         let began = Instant::now();
         let code = loop {
-            assert!(began.elapsed() < Duration::from_secs(150), "node {full} goes on: {next}\n{}", farm.log(full));
+            assert!(began.elapsed() < Duration::from_secs(150), "node {full} still up: {next}\n{}", farm.log(full));
             let asked = (next..next + AT_ONCE).map(|byte| {
                 let (client, open) = (client.clone(), opens[(byte % AT_ONCE) as usize]);
                 async move { lock(&client, open, byte).await.then_some(byte) }

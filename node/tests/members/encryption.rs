@@ -16,7 +16,7 @@ fn encrypted(farm: &Farm, node: usize) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_sent_on_to_its_home_is_encrypted_too() {
+async fn relayed_calls_of_tls_client_are_encrypted() {
     let authority = Authority::new();
     let files = authority.files("farm.example", true);
     let mut farm = Farm::new(2);
@@ -48,8 +48,8 @@ async fn what_is_sent_on_to_its_home_is_encrypted_too() {
         SequenceArgs { session: session.id, sequence: 1, slot: highest_slot, highest_slot, cache_this: false };
     let whole: Vec<Op> = [Op::Sequence(sequence)].into_iter().chain(look).collect();
     let (status, replies) = connect(1).await.compound(2, &whole).await.unwrap();
-    assert_eq!(status, Status::Ok, "its home knows what the client has shown there: {replies:?}");
+    assert_eq!(status, Status::Ok, "the home node must learn the client's certificate: {replies:?}");
     assert!(matches!(replies.last(), Some(OpReply::Read(Ok(read))) if read.data[..] == *b"content"));
-    assert_eq!(encrypted(&farm, 0), before + 1, "the nodes encrypt what they say");
+    assert_eq!(encrypted(&farm, 0), before + 1, "the relay connection is encrypted");
     assert!(Session::open(&SessionOptions::new(farm.nfs(1), "another", 0, 0)).await.is_err());
 }

@@ -112,7 +112,7 @@ impl Reader {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn exports_come_change_and_go_while_others_are_read() {
+async fn exports_are_added_changed_and_removed_without_disturbing_readers() {
     let farm = three();
     let reader = Reader::of(&farm, 0).await;
     let (a, b, c) = (farm.client(0, "a").await, farm.client(1, "b").await, farm.client(2, "c").await);
@@ -128,7 +128,7 @@ async fn exports_come_change_and_go_while_others_are_read() {
     for session in [&a, &b, &c] {
         let (names, change) = root(session).await;
         assert_eq!(names, ["new", "tree"]);
-        assert_ne!(change, change_before, "clients see that the directory is another");
+        assert_ne!(change, change_before, "the root's change attribute must change");
     }
     let listed = change(&farm, 2, &["list"]);
     assert!(
@@ -142,7 +142,7 @@ async fn exports_come_change_and_go_while_others_are_read() {
     let write = || vec![ops::putfh(&handle), ops::write(stateid, 0, &b"INSIDE"[..])];
     assert_eq!(patiently(&c, write).await, Status::Ok);
     for session in [&a, &b] {
-        assert_eq!(patiently(session, read).await, Status::Ok, "what one node told is good at another");
+        assert_eq!(patiently(session, read).await, Status::Ok, "a filehandle is valid at every node");
     }
     let begun = Instant::now();
     change(&farm, 0, &["set", "/new", "ro"]);
@@ -156,10 +156,10 @@ async fn exports_come_change_and_go_while_others_are_read() {
         assert_eq!(root(session).await.0, ["tree"]);
     }
     change(&farm, 2, &["set", "/new", "--reset", "no_root_squash"]);
-    assert_eq!(patiently(&c, write).await, Status::Ok, "as before");
+    assert_eq!(patiently(&c, write).await, Status::Ok, "the reset restores write access");
     for node in 0..3 {
         let sessions = farm.log(node).matches("session established with the source").count();
-        assert_eq!(sessions, 2, "one for each export, which no other node has taken away\n{}", farm.log(node));
+        assert_eq!(sessions, 2, "one session per export, none ended by another node\n{}", farm.log(node));
     }
     // These options reconnect to the source, which must lose nothing.
     change(&farm, 2, &["set", "/new", "slots=8", "connections=2", "timeout=5s", "budget=elastic", "policy=strict"]);
@@ -177,13 +177,13 @@ async fn exports_come_change_and_go_while_others_are_read() {
     assert_eq!(patiently(&c, || lock("c", stateid)).await, Status::Ok);
     let (_, denying) = opened(&a, "/new", open::ACCESS_READ, 0).await;
     let deny = || vec![ops::putfh(&handle), ops::open_fh("denies", open::ACCESS_READ, 1)];
-    assert_eq!(patiently(&b, deny).await, Status::ShareDenied, "others have it open to read");
+    assert_eq!(patiently(&b, deny).await, Status::ShareDenied, "other clients have the file open for reading");
     let (is_done, said) = farm.export(1, &["rm", "/new"]);
     assert!(
         !is_done && said.contains("is in use") && said.contains("has 1 opens") && said.contains("--force"),
         "{said}"
     );
-    assert_eq!(status(&c, read()).await, Status::Ok, "nothing is changed");
+    assert_eq!(status(&c, read()).await, Status::Ok, "a refused removal changes nothing");
     change(&farm, 1, &["rm", "/new", "--force"]);
     for session in [&a, &b, &c] {
         assert_eq!(status(session, read()).await, Status::Stale);
@@ -191,7 +191,7 @@ async fn exports_come_change_and_go_while_others_are_read() {
     }
     for (session, stateid) in [(&a, denying), (&c, stateid)] {
         let replies = done(session, [ops::test_stateids(&[stateid])]).await;
-        assert_eq!(value!(replies, TestStateid).statuses[..], [Status::BadStateid], "what was open is freed");
+        assert_eq!(value!(replies, TestStateid).statuses[..], [Status::BadStateid], "the opens are released");
     }
     let metrics = farm.metrics(2);
     assert!(metrics.contains("forebay_nfs_opens 0") && metrics.contains("forebay_nfs_locks 0"), "{metrics}");
@@ -207,7 +207,7 @@ async fn exports_come_change_and_go_while_others_are_read() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_is_refused_with_what_would_do() {
+async fn invalid_export_commands_are_rejected_with_explanation() {
     let farm = three();
     let url = farm.source_url("/tree/more");
     for (arguments, part) in [
@@ -232,7 +232,7 @@ async fn what_cannot_be_is_refused_with_what_would_do() {
 
 /// Conflicting exports are added at two nodes concurrently. One is refused, and all nodes serve the same exports.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_that_exclude_each_other_one_is_added() {
+async fn only_one_of_two_conflicting_exports_is_added() {
     let mut farm = three();
     let url = farm.source_url("/tree/more");
     for round in 0..5 {

@@ -57,7 +57,7 @@ async fn holder(farm: &Farm, node: usize, owner: &'static str) -> (Session, Stat
 
 /// One session is used over connections to every node, as with `nconnect` behind a load balancer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_works_whatever_node_a_connection_reaches() {
+async fn session_works_over_connections_to_any_node() {
     let farm = three(&[]);
     let (session, opened, _) = holder(&farm, 0, "a").await;
     for (round, node) in [1, 2, 0, 1, 2].into_iter().enumerate() {
@@ -66,7 +66,7 @@ async fn a_session_works_whatever_node_a_connection_reaches() {
         let args = SequenceArgs { session: session.id, sequence, slot, highest_slot: 63, cache_this: false };
         let read = [vec![Op::Sequence(args)], file(ops::read(Stateid { seqid: 0, ..opened }, 0, 100))].concat();
         let (told, replies) = connection.compound(2, &read).await.unwrap();
-        assert_eq!(told, Status::Ok, "by node {node}");
+        assert_eq!(told, Status::Ok, "via node {node}");
         let Some(OpReply::Read(Ok(read))) = replies.last() else { panic!("{replies:?}") };
         assert_eq!(&read.data[..], b"content");
     }
@@ -80,7 +80,7 @@ async fn a_session_works_whatever_node_a_connection_reaches() {
 
 /// The home node is killed. The client fails over with its client ID, opens and locks, and reclaims nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_of_a_dead_node_goes_on_at_another() {
+async fn client_fails_over_with_its_opens_and_locks() {
     let mut farm = three(&[]);
     let (session, opened, locked) = holder(&farm, 0, "a").await;
     let other = farm.client(1, "b").await;
@@ -97,7 +97,7 @@ async fn a_client_of_a_dead_node_goes_on_at_another() {
     assert!(matches!(data.last(), Some(OpReply::Read(Ok(read))) if &read.data[..] == b"content"), "{data:?}");
     let written = patiently(&again, || file(ops::write(Stateid { seqid: 0, ..locked }, 0, &b"CONTENT"[..]))).await;
     assert_eq!(written.last().unwrap().status(), Status::Ok);
-    assert_eq!(patiently(&other, wants).await.last().unwrap().status(), Status::Denied, "its lock is its own still");
+    assert_eq!(patiently(&other, wants).await.last().unwrap().status(), Status::Denied, "the lock is still held");
     assert_eq!(patiently(&again, || file(ops::locku(locked, 0, 10))).await.last().unwrap().status(), Status::Ok);
     assert_eq!(patiently(&other, wants).await.last().unwrap().status(), Status::Ok);
     done(&again, file(ops::close(opened))).await;
@@ -110,7 +110,7 @@ async fn a_client_of_a_dead_node_goes_on_at_another() {
 /// The home node is killed before it replies to a mutation. The retransmission at another node must get the original
 /// result, because Linux would pass an error on to the application.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_dead_node_has_done_is_not_a_failure_the_second_time() {
+async fn mutations_retransmitted_after_failover_return_original_result() {
     let mut farm = three(&[]);
     for name in ["removed", "old", "untouched"] {
         std::fs::write(farm.home.path().join("tree").join(name), name).unwrap();
@@ -139,7 +139,7 @@ async fn what_a_dead_node_has_done_is_not_a_failure_the_second_time() {
         let told = patiently(&again, || change.clone()).await;
         assert_eq!(told.last().unwrap().status(), Status::Ok, "{change:?}: {told:?}");
     }
-    assert_eq!(patiently(&again, lock).await.last().unwrap().status(), Status::Exist, "its owner knows that it has it");
+    assert_eq!(patiently(&again, lock).await.last().unwrap().status(), Status::Exist, "an old MKDIR is not replayed");
     // Mutations that were never executed fail as usual.
     assert_eq!(patiently(&again, || at(ops::remove("never"))).await.last().unwrap().status(), Status::NoEnt);
     assert_eq!(
@@ -190,7 +190,7 @@ async fn failover_turns_a_refusal_into_success_only_with_proof() {
 
 /// The same over NFSv3, which has no sessions: retransmissions are recognised by XID, shortly after a reconnect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_dead_node_has_done_for_nfs_3_is_no_failure_either() {
+async fn nfs3_mutations_retransmitted_after_failover_return_original_result() {
     let mut farm = three(&[]);
     std::fs::write(farm.home.path().join("tree/removed"), "").unwrap();
     let first = Client::connect(farm.nfs(0), credential(0)).await;
@@ -223,7 +223,7 @@ async fn what_a_dead_node_has_done_for_nfs_3_is_no_failure_either() {
 /// A node that was frozen for longer than a client lease sees the client as expired when it resumes. The client has
 /// failed over by then, and must keep its state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_away_frees_nobody_that_went_on_elsewhere() {
+async fn resumed_node_does_not_expire_client_that_failed_over() {
     let farm = three(&[]);
     let (session, opened, _) = holder(&farm, 0, "a").await;
     let other = farm.client(1, "b").await;
@@ -252,7 +252,7 @@ async fn a_node_that_was_away_frees_nobody_that_went_on_elsewhere() {
 /// A call is still in flight at a frozen node long after its client has failed over. The call has no effect, and the
 /// client keeps its state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_ends_when_its_client_has_gone_does_no_harm() {
+async fn call_completing_after_failover_leaves_client_state_intact() {
     let farm = three(&[]);
     let (session, opened, _) = holder(&farm, 0, "a").await;
     let (clientid, sequence) = (session.clientid, session.sequence + 1);
@@ -273,7 +273,7 @@ async fn a_call_that_ends_when_its_client_has_gone_does_no_harm() {
     println!("the late call was told {:?}", late.await.unwrap());
     for _ in 0..5 {
         let lock = patiently(&other, || file(ops::lock(theirs, "b", LockType::Write, 5, 1))).await;
-        assert_eq!(lock.last().unwrap().status(), Status::Denied, "its lock is its own still");
+        assert_eq!(lock.last().unwrap().status(), Status::Denied, "the lock is still held");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     let read = patiently(&again, || file(ops::read(Stateid { seqid: 0, ..opened }, 0, 100))).await;
@@ -283,7 +283,7 @@ async fn a_call_that_ends_when_its_client_has_gone_does_no_harm() {
 /// A client migrates from node to node while other clients request its locked range. It keeps the lock at every node,
 /// including those that have not yet learned of the migration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_wanders_keeps_its_locks() {
+async fn locks_survive_repeated_migration() {
     let farm = three(&[]);
     let (mut session, opened, _) = holder(&farm, 0, "a").await;
     let mut contenders = tokio::task::JoinSet::new();
@@ -294,7 +294,7 @@ async fn a_client_that_wanders_keeps_its_locks() {
         contenders.spawn(async move {
             loop {
                 let lock = patiently(&other, || file(ops::lock(theirs, owner, LockType::Write, 5, 1))).await;
-                assert_eq!(lock.last().unwrap().status(), Status::Denied, "{owner} has another's lock");
+                assert_eq!(lock.last().unwrap().status(), Status::Denied, "{owner} got a conflicting lock");
             }
         });
     }
@@ -321,7 +321,7 @@ async fn a_client_that_wanders_keeps_its_locks() {
 
 /// When a node drains, its clients move to other nodes at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_of_a_node_that_drains_go_on_at_others() {
+async fn drain_migrates_clients_without_waiting_for_node_lease() {
     let mut farm = three(&[]);
     let mut held = Vec::new();
     for owner in ["a", "b", "c"] {
@@ -359,7 +359,7 @@ async fn clients_of_a_node_that_drains_go_on_at_others() {
 /// A client with a call in flight is being migrated. Its new connections must get a reply before they are closed, or
 /// Linux waits for 3 s.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_that_comes_while_its_client_leaves_is_answered() {
+async fn new_connection_gets_reply_during_client_migration() {
     let mut farm = three(&[]);
     let session = farm.client(0, "a").await;
     let (id, credential) = (session.id, options(&farm, 0, "a").credential);
@@ -397,7 +397,7 @@ async fn status_or_gone(session: &Session) -> Option<Status> {
 
 /// With `--failover=reclaim`, clients are made to reclaim their state, and other clients do not wait for them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_reclaim_if_they_are_to_and_others_do_not_wait() {
+async fn reclaim_failover_does_not_delay_other_clients() {
     let mut farm = three(&["--failover=reclaim".into()]);
     let (session, _, _) = holder(&farm, 0, "a").await;
     farm.kill(0);
@@ -406,7 +406,7 @@ async fn clients_reclaim_if_they_are_to_and_others_do_not_wait() {
     let again = farm.client_that_reclaims(1, "a").await;
     let other = farm.client(1, "b").await;
     let opening = ops::at_then("/tree", [ops::open("b", "file", open::ACCESS_BOTH, 0)]);
-    assert_eq!(status(&other, opening).await, Status::Ok, "somebody else's open does not wait");
+    assert_eq!(status(&other, opening).await, Status::Ok, "another client's OPEN is not delayed");
     assert_eq!(
         status(&again, ops::at_then("/tree", [ops::open("a", "file", open::ACCESS_READ, 0)])).await,
         Status::Grace
@@ -421,7 +421,7 @@ async fn clients_reclaim_if_they_are_to_and_others_do_not_wait() {
 
 /// A draining node hands its chunks in RAM over to the other nodes, so they are not read from the source again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_node_had_in_memory_is_with_the_others() {
+async fn drain_hands_off_chunks_in_ram() {
     let mut farm = three(&[]);
     let names: Vec<String> = (0..12).map(|number| format!("large-{number}")).collect();
     for name in &names {
@@ -469,7 +469,7 @@ fn machine() -> (String, std::sync::Arc<std::sync::atomic::AtomicBool>) {
 
 /// The instance is interrupted before its node has found the other nodes.
 #[test]
-fn a_spot_notice_ends_a_node_that_still_waits_for_others() {
+fn spot_notice_stops_node_during_bootstrap() {
     let (endpoint, warned) = machine();
     let mut farm = Farm::new(3);
     farm.start_with(0, &[format!("--imds={endpoint}")]);
@@ -488,7 +488,7 @@ fn a_spot_notice_ends_a_node_that_still_waits_for_others() {
 
 /// A spot interruption notice has the same effect as SIGTERM.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_spot_notice_has_a_node_drain() {
+async fn spot_notice_drains_node() {
     let (endpoint, warned) = machine();
     let mut farm = three(&[]);
     farm.nodes[0].as_mut().unwrap().terminate();

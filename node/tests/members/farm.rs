@@ -37,7 +37,7 @@ impl Process {
         self.signal(libc::SIGTERM);
         let begun = Instant::now();
         while self.0.try_wait().unwrap().is_none() {
-            assert!(begun.elapsed() < Duration::from_secs(15), "it does not end");
+            assert!(begun.elapsed() < Duration::from_secs(15), "the process did not exit");
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -288,8 +288,11 @@ impl Farm {
     /// The index of the leader.
     pub fn leader(&self) -> usize {
         let known = self.running().into_iter().find_map(|node| self.members(node)?.leader);
-        let leader = known.expect("somebody leads");
-        self.running().into_iter().find(|node| self.members(*node).unwrap().me == leader).expect("it runs")
+        let leader = known.expect("no leader");
+        self.running()
+            .into_iter()
+            .find(|node| self.members(*node).unwrap().me == leader)
+            .expect("leader is not running")
     }
 
     /// Waits for three voters, so that the cluster tolerates the failure of any one node.

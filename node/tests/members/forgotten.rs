@@ -48,7 +48,7 @@ async fn begin(data: &Path) -> Arc<Cluster> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_was_forgotten_comes_back_as_a_new_node() {
+async fn removed_node_rejoins_with_new_id() {
     let mut farm = Farm::new(0);
     let first = begin(&farm.home.path().join("first")).await;
     let control = first.plane.read(|state| state.nodes.node(first.me).unwrap().description.control.clone());

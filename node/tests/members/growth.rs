@@ -39,7 +39,7 @@ fn cluster_with(export: &str, options: &str) -> Farm {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn handle_rows_go_with_their_files_and_not_before() {
+async fn filehandle_table_rows_are_removed_only_with_their_files() {
     let farm = cluster_with("/table", "filehandles=table");
     let (remover, user) = (farm.client(0, "a").await, farm.client(1, "b").await);
     let mut handles = Vec::new();
@@ -71,7 +71,7 @@ async fn handle_rows_go_with_their_files_and_not_before() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cluster_budget_limits_all_nodes_together_and_survives_one() {
+async fn cluster_budget_limits_all_nodes_together_and_survives_node_failure() {
     const MIB: f64 = (1 << 20) as f64;
     let mut farm = cluster_with("/rate", "budget=provisioned:1MiB,budget_scope=cluster");
     let bursting = format!(
@@ -113,7 +113,7 @@ async fn cluster_budget_limits_all_nodes_together_and_survives_one() {
 
 /// A cluster that is restored from the data of release 0.1.0 is at version 1.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn features_are_off_until_all_nodes_answer_and_the_upgrade_is_finalised() {
+async fn features_are_off_until_all_nodes_respond_and_upgrade_is_finalised() {
     let mut farm = Farm::new(0).with_seeds(3);
     let (old, first) = (farm.home.path().join("released"), farm.home.path().join("data-0"));
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("../meta/testdata/data-directory-0.1.0");
@@ -144,7 +144,7 @@ async fn features_are_off_until_all_nodes_answer_and_the_upgrade_is_finalised() 
 /// Makes a cluster's first node from a backup of a single node's data directory.
 async fn restore(from: &Path, to: &Path) {
     use forebay_node::backup::{RecoveryKey, keeper::Copier};
-    let store = MetadataStore::open(from, || panic!("it has an identity")).await.unwrap();
+    let store = MetadataStore::open(from, || panic!("the store should already have an identity")).await.unwrap();
     let (key, backup) = (from.join("key"), from.join("backup"));
     std::fs::write(&key, "a recovery key of at least thirty-two bytes").unwrap();
     let copier =

@@ -47,7 +47,7 @@ fn overlap(holds: &[Hold]) -> Option<(Hold, Hold)> {
 }
 
 #[test]
-fn holds_that_overlap_are_noticed() {
+fn checker_detects_overlapping_lock_intervals() {
     let hold = |client, begin, end| {
         let at = Duration::from_millis;
         Hold { client, begin: at(begin), end: at(end) }
@@ -240,7 +240,7 @@ fn environment(name: &str) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_two_hold_one_range_at_once() {
+async fn byte_range_lock_stays_exclusive_under_node_failures() {
     let length = Duration::from_secs(environment("FOREBAY_HOLDERS_SECONDS").unwrap_or(20));
     let seed = environment("FOREBAY_HOLDERS_SEED").unwrap_or_else(|| u64::from(std::process::id()));
     println!("seed {seed}");

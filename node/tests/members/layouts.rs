@@ -36,7 +36,7 @@ pub async fn servers(session: &Session) -> Vec<DataServer> {
     let told = patiently(session, || ops::at_then("/tree/large", [layouts::get(Stateid::ANONYMOUS, 4 << 20)])).await;
     let Some(OpReply::LayoutGet(told)) = told.last() else { panic!("{told:?}") };
     let told = layouts::told(told).unwrap_or_else(|| panic!("{told:?}"));
-    assert_eq!((told.offset, told.length), (0, 64 << 20), "a stripe");
+    assert_eq!((told.offset, told.length), (0, 64 << 20), "the layout covers one stripe");
     told.servers
 }
 
@@ -54,7 +54,7 @@ pub async fn address(session: &Session, id: DeviceId) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_are_sent_to_the_nodes_that_have_a_files_data() {
+async fn layouts_direct_clients_to_stripe_owners() {
     let mut farm = Farm::new(3);
     (0..3).for_each(|node| farm.start_with(node, &["--client-address=advertised".into()]));
     farm.wait_for_ring();
@@ -86,7 +86,9 @@ async fn clients_are_sent_to_the_nodes_that_have_a_files_data() {
     }
     at.sort();
     assert_eq!(at, [0, 1, 2].map(|node| farm.nfs(node)));
-    let GetDeviceInfoReply::TooSmall(enough) = device(&session, told[0].device, 20).await else { panic!("20 bytes") };
+    let GetDeviceInfoReply::TooSmall(enough) = device(&session, told[0].device, 20).await else {
+        panic!("no TOOSMALL")
+    };
     assert!(matches!(device(&session, told[0].device, enough).await, GetDeviceInfoReply::Ok(_)));
     assert_eq!(device(&session, [9; 16], 4096).await, GetDeviceInfoReply::Err(Status::NoEnt));
 
@@ -111,7 +113,7 @@ async fn clients_are_sent_to_the_nodes_that_have_a_files_data() {
     }
     let said = String::from_utf8_lossy(&looking.await.unwrap().stdout).into_owned();
     assert!(said.contains("old (forebay ") && said.contains("nfs_layout_flexfiles"), "{said}");
-    assert!(!said.contains("a (forebay "), "that one asks: {said}");
+    assert!(!said.contains("a (forebay "), "a client that uses layouts is not reported: {said}");
     std::os::unix::fs::chown(farm.home.path().join("tree/large"), Some(7), Some(8)).unwrap();
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
     std::fs::set_permissions(farm.home.path().join("tree/large"), private).unwrap();
@@ -123,7 +125,7 @@ async fn clients_are_sent_to_the_nodes_that_have_a_files_data() {
     while address_is_known(&session, &told, farm.nfs(1)).await {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
-    assert_eq!(servers(&session).await.len(), 2, "nobody is sent to a node that is gone");
+    assert_eq!(servers(&session).await.len(), 2, "layouts omit a failed node");
 }
 
 async fn address_is_known(session: &Session, told: &[DataServer], gone: SocketAddr) -> bool {

@@ -10,7 +10,7 @@ fn ids(farm: &Farm) -> BTreeSet<u64> {
 
 /// Nodes form one cluster, regardless of the order and timing of their starts.
 #[test]
-fn nodes_that_start_together_or_apart_begin_one_cluster() {
+fn nodes_bootstrap_one_cluster_in_any_start_order() {
     for (order, pause) in [([0, 1, 2], 0), ([2, 0, 1], 400), ([1, 2, 0], 1_500)] {
         let mut farm = Farm::new(3);
         for node in order {
@@ -27,7 +27,7 @@ fn nodes_that_start_together_or_apart_begin_one_cluster() {
 
 /// A restarted node keeps its ID, and one that lost its disk gets a new ID. A live node replaces a failed voter.
 #[test]
-fn nodes_come_back_are_replaced_and_are_more() {
+fn nodes_restart_join_and_replace_failed_voter() {
     let mut farm = Farm::new(3);
     (0..3).for_each(|node| farm.start(node));
     farm.wait_for_ring();
@@ -36,7 +36,7 @@ fn nodes_come_back_are_replaced_and_are_more() {
     farm.nodes[1] = None;
     farm.start(1);
     farm.wait_for_ring();
-    assert_eq!(farm.members(1).unwrap().me, before, "it keeps its id");
+    assert_eq!(farm.members(1).unwrap().me, before, "a restarted node keeps its ID");
 
     farm.start(3);
     farm.wait_for_ring();
@@ -56,12 +56,12 @@ fn nodes_come_back_are_replaced_and_are_more() {
     farm.wipe(2);
     farm.start(2);
     farm.wait_for_ring_of(4);
-    assert_eq!(farm.members(2).unwrap().me, 5, "without its disk it is another");
+    assert_eq!(farm.members(2).unwrap().me, 5, "a node that lost its disk gets a new ID");
 }
 
 /// The leader transfers leadership before it shuts down.
 #[test]
-fn a_leader_that_goes_hands_the_lead_over() {
+fn leader_transfers_leadership_on_shutdown() {
     let mut farm = Farm::new(3);
     (0..3).for_each(|node| farm.start(node));
     farm.wait_for_ring();
@@ -72,7 +72,7 @@ fn a_leader_that_goes_hands_the_lead_over() {
     farm.nodes[node] = None;
     for left in farm.running() {
         let now = farm.members(left).unwrap().leader;
-        assert!(now.is_some_and(|now| now != leader), "{now:?} leads by node {left}\n{}", farm.log(node));
+        assert!(now.is_some_and(|now| now != leader), "leader is {now:?} according to node {left}\n{}", farm.log(node));
     }
     assert!(farm.log(node).contains("leadership transferred"), "{}", farm.log(node));
     assert!(farm.source_is_there());
@@ -80,7 +80,7 @@ fn a_leader_that_goes_hands_the_lead_over() {
 
 /// A node that restarts at another address is reached there, whether it was leader or follower.
 #[test]
-fn a_node_that_comes_back_elsewhere_is_found() {
+fn node_rejoins_at_new_address() {
     let mut farm = Farm::new(3);
     (0..3).for_each(|node| farm.start(node));
     farm.wait_for_ring();

@@ -75,7 +75,7 @@ fn stateid(replies: &[OpReply]) -> Stateid {
         OpReply::Lock(forebay_proto::nfs4::ops::lock::LockReply::Ok(stateid)) => Some(*stateid),
         _ => None,
     });
-    Stateid { seqid: 0, ..opened.expect("an OPEN or LOCK that went well") }
+    Stateid { seqid: 0, ..opened.expect("no successful OPEN or LOCK") }
 }
 
 async fn names(session: &Session) -> Vec<String> {
@@ -92,12 +92,12 @@ fn wait_for_copy(farm: &Farm) -> PathBuf {
     };
     let copies = || leader().and_then(|node| farm.status(node)).map(|status| status.copies).unwrap_or_default();
     farm.wait("all is copied", || copies().iter().any(|copy| copy.to == "/tree" && copy.is_current));
-    latest(farm).expect("it was just written")
+    latest(farm).expect("the backup should exist")
 }
 
 /// Clients can neither list nor access backups.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn copies_are_hidden_from_clients_and_sealed() {
+async fn backups_are_hidden_from_clients_and_encrypted() {
     let mut farm = Farm::new(1);
     let more = more(&farm);
     farm.start_with(0, &more);
@@ -120,7 +120,7 @@ async fn copies_are_hidden_from_clients_and_sealed() {
     assert_eq!(names(&session).await, ["file"]);
     done(&session, at(vec![ops::make(CreateType::Directory, "below")])).await;
     let below = [ops::at("/tree/below"), vec![ops::make(CreateType::Directory, hidden)]].concat();
-    assert_eq!(status(&session, below).await, Status::Ok, "elsewhere the name is anybody's");
+    assert_eq!(status(&session, below).await, Status::Ok, "the name is reserved only in the export root");
 
     let wanted = farm.home.path().join("asked.copy");
     let (to, admin) = (format!("--to={}", wanted.display()), format!("--admin={}", farm.admin(0)));
@@ -128,7 +128,7 @@ async fn copies_are_hidden_from_clients_and_sealed() {
     assert!(asked.status.success(), "{asked:?}");
     let copy = std::fs::read(&wanted).unwrap();
     let shows = |text: &[u8]| copy.windows(text.len()).any(|window| window == text);
-    assert!(shows(b"farm") && !shows(b"/tree"), "the head is to be read, and nothing else");
+    assert!(shows(b"farm") && !shows(b"/tree"), "only the backup's header is unencrypted");
     let told = farm.status(0).unwrap();
     assert!(told.seals_copies && told.copies.len() == 1 && told.copies[0].to == "/tree", "{told:?}");
     assert!(farm.metrics(0).contains("forebay_backup_age_seconds{to=\"/tree\"}"));
@@ -137,13 +137,13 @@ async fn copies_are_hidden_from_clients_and_sealed() {
     farm.wipe(0);
     farm.start(0);
     farm.wait_for_ring();
-    assert!(failed(&forebay(&["backup", &to, &admin])).contains("no recovery key"), "nothing is copied unsealed");
+    assert!(failed(&forebay(&["backup", &to, &admin])).contains("no recovery key"), "a backup requires a recovery key");
     assert!(farm.log(0).contains("backups disabled: no recovery key"));
 }
 
 /// If the source refuses the backup, the node logs that once, prominently, and reports it in its status.
 #[test]
-fn a_place_that_refuses_is_told_of() {
+fn backup_failure_is_logged_once_and_reported() {
     let mut farm = Farm::new(1);
     let mut more = more(&farm);
     std::fs::write(farm.home.path().join("tree/.forebay"), "a file is in the way").unwrap();
@@ -166,7 +166,7 @@ fn a_place_that_refuses_is_told_of() {
 
 /// All nodes are killed and wiped. After the restore, a client's filehandles work and no other client gets its locks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_fleet_answers_old_handles_and_gives_back_what_was_held() {
+async fn restored_cluster_accepts_old_filehandles_and_reclaims() {
     let mut farm = Farm::new(3);
     let more = more(&farm);
     (0..3).for_each(|node| farm.start_with(node, &more));
@@ -226,7 +226,7 @@ async fn a_new_fleet_answers_old_handles_and_gives_back_what_was_held() {
     farm.wait_for_ring();
     let seen = farm.status(2).unwrap();
     assert_eq!(seen.cluster, cluster);
-    assert!(seen.members.unwrap().me > 1_000, "no node's id is given again");
+    assert!(seen.members.unwrap().me > 1_000, "node IDs are not reused");
 
     // At every node, other clients wait until this client sends RECLAIM_COMPLETE.
     let (other, third) = (farm.client(0, "b").await, farm.client(1, "c").await);
@@ -269,7 +269,7 @@ async fn a_new_fleet_answers_old_handles_and_gives_back_what_was_held() {
 
 /// A client that does not return delays others only for the configured grace period, and cannot reclaim afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn grace_after_a_restore_ends_in_time() {
+async fn grace_period_after_restore_expires() {
     let mut farm = Farm::new(1);
     let more = more(&farm);
     farm.start_with(0, &more);

@@ -23,7 +23,7 @@ fn opened(replies: &[OpReply]) -> Stateid {
         OpReply::Open(Ok(opened)) => Some(opened.stateid),
         _ => None,
     });
-    Stateid { seqid: 0, ..opened.expect("an OPEN that went well") }
+    Stateid { seqid: 0, ..opened.expect("no successful OPEN") }
 }
 
 fn locked(replies: &[OpReply]) -> Option<Stateid> {
@@ -48,7 +48,7 @@ async fn open_at(farm: &Farm, node: usize, who: &'static str) -> (forebay_node::
 
 /// A lock holder restarts and connects to another node. A client of its previous home node then requests the range.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_of_a_client_that_went_on_elsewhere_is_free() {
+async fn lock_is_released_when_client_restarts_at_another_node() {
     let farm = three();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     let (a, mine) = open_at(&farm, 0, "a").await;
@@ -58,12 +58,12 @@ async fn a_range_of_a_client_that_went_on_elsewhere_is_free() {
     let options = SessionOptions { verifier: *b"rebooted", ..SessionOptions::new(farm.nfs(1), "a", 0, 0) };
     let _again = Session::open(&options).await.unwrap();
     let got = tokio::time::timeout(Duration::from_secs(5), patiently(&b, lock(theirs, "q"))).await;
-    assert!(got.is_ok_and(|replies| locked(&replies).is_some()), "what a held at the node it left is free");
+    assert!(got.is_ok_and(|replies| locked(&replies).is_some()), "the lock at the previous home node must be released");
 }
 
 /// One holder of a read lock tries to upgrade it while another unlocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_reader_that_is_refused_more_is_a_reader_still() {
+async fn denied_lock_upgrade_preserves_read_lock() {
     let farm = three();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     let mut broken = Vec::new();
@@ -77,8 +77,8 @@ async fn a_reader_that_is_refused_more_is_a_reader_still() {
         for round in 0..150_u64 {
             let read = |stateid, who: &'static str| move || file(ops::lock(stateid, who, LockType::Read, 0, 10));
             let write = |stateid, who: &'static str| move || file(ops::lock(stateid, who, LockType::Write, 0, 10));
-            let xl = locked(&patiently(&x, read(xo, "x")).await).expect("x reads");
-            let yl = locked(&patiently(&y, read(yo, "y")).await).expect("y reads");
+            let xl = locked(&patiently(&x, read(xo, "x")).await).expect("x should get a read lock");
+            let yl = locked(&patiently(&y, read(yo, "y")).await).expect("y should get a read lock");
             let unlock = run(&x, file(ops::locku(xl, 0, 10)));
             let upgrade = async {
                 tokio::time::sleep(Duration::from_micros(round % 20 * 50)).await;

@@ -69,7 +69,7 @@ impl Holder {
     /// Waits for the next recall. Returns its time and the number of recalls within `time` from then.
     async fn is_asked(&mut self, time: Duration) -> (Instant, usize) {
         let first = tokio::time::timeout(Duration::from_secs(30), self.asked.recv()).await;
-        let first = first.expect("it is asked").unwrap();
+        let first = first.expect("no recall arrived").unwrap();
         tokio::time::sleep(time).await;
         (first, 1 + std::iter::from_fn(|| self.asked.try_recv().ok()).count())
     }
@@ -101,11 +101,11 @@ impl Reader {
         let begun = Instant::now();
         let replies = patiently(session, || ops::at_then("/tree/large", [ops::read(Stateid::ANONYMOUS, 0, 8)])).await;
         let Some(OpReply::Read(Ok(read))) = replies.last() else { panic!("{replies:?}") };
-        assert_eq!(read.data[..], number.to_be_bytes(), "by the node that it mounted");
+        assert_eq!(read.data[..], number.to_be_bytes(), "read via the mounted node");
         self.longest = self.longest.max(begun.elapsed());
         for (place, handle) in self.places.clone() {
             if let Some(seen) = self.read(place, &handle).await {
-                assert_eq!(seen, number, "by the layout, from {place}");
+                assert_eq!(seen, number, "pNFS read from {place}");
                 *self.read.entry(place).or_default() += 1;
             }
         }
@@ -141,13 +141,13 @@ async fn turned(farm: &Farm, from: u64) -> Instant {
         if farm.members(0).is_some_and(|members| members.ring_epoch != from) {
             return Instant::now();
         }
-        assert!(begun.elapsed() < Duration::from_secs(30), "the ring does not turn\n{}", farm.log(0));
+        assert!(begun.elapsed() < Duration::from_secs(30), "the ring did not change\n{}", farm.log(0));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_ignores_recalls_delays_nobody_and_sees_nothing_old() {
+async fn client_ignoring_layout_recalls_causes_no_delay_or_stale_read() {
     let mut farm = Farm::new(3);
     let start = |farm: &mut Farm, node| farm.start_with(node, &["--client-address=advertised".into()]);
     (0..3).for_each(|node| start(&mut farm, node));
@@ -203,22 +203,22 @@ async fn a_client_that_ignores_recalls_delays_nobody_and_sees_nothing_old() {
         let (asked, times) = other.is_asked(Duration::from_secs(2)).await;
         let (after, epoch) = (asked.saturating_duration_since(at), farm.members(0).unwrap().ring_epoch);
         println!("{what}: ring {epoch}, asked {after:?} later, {times} times");
-        assert!(after < AT_ONCE, "{what}: asked after {after:?}");
+        assert!(after < AT_ONCE, "{what}: recalled after {after:?}");
         // A joining node may change the ring more than once.
         let turns = usize::try_from(epoch - ring).unwrap();
-        assert!(times <= TIMES * turns, "{what}: asked {times} times for what it has given back");
+        assert!(times <= TIMES * turns, "{what}: {times} recalls of layouts that were already returned");
         ring = epoch;
         servers(&other.session).await;
     }
     let mut silence = vec![silent.asked.recv().await.unwrap()];
     while silence.len() < 3 {
         silence
-            .push(tokio::time::timeout(3 * PATIENCE, silent.asked.recv()).await.expect("it is asked again").unwrap());
+            .push(tokio::time::timeout(3 * PATIENCE, silent.asked.recv()).await.expect("no further recall").unwrap());
     }
-    assert!(silence.windows(2).all(|pair| pair[1] - pair[0] > PATIENCE / 2), "one call at a time: {silence:?}");
+    assert!(silence.windows(2).all(|pair| pair[1] - pair[0] > PATIENCE / 2), "one callback at a time: {silence:?}");
     stop.store(true, Ordering::Relaxed);
     let reader = at_work.await.unwrap();
     println!("{} changes, {:?}, the longest wait {:?}", numbers.load(Ordering::Relaxed), reader.read, reader.longest);
-    assert!(reader.longest < PATIENCE, "it waited {:?} for the node that it mounted", reader.longest);
+    assert!(reader.longest < PATIENCE, "a read via the mounted node took {:?}", reader.longest);
     assert!(reader.places.iter().all(|(place, _)| reader.read.get(place) > Some(&10)), "{:?}", reader.read);
 }

@@ -30,7 +30,7 @@ fn alone() -> Farm {
 }
 
 #[test]
-fn another_token_lets_nobody_in() {
+fn wrong_join_token_is_refused() {
     let mut farm = alone();
     let wrong = farm.home.path().join("wrong");
     std::fs::write(&wrong, "a token of some other cluster").unwrap();
@@ -41,7 +41,7 @@ fn another_token_lets_nobody_in() {
 }
 
 #[test]
-fn a_token_that_was_changed_lets_nobody_in_any_more() {
+fn old_join_token_is_refused_after_rotation() {
     let mut farm = alone();
     let rotate = |more: &[&str]| {
         let admin = format!("--admin={}", farm.admin(0));
@@ -74,7 +74,7 @@ fn a_token_that_was_changed_lets_nobody_in_any_more() {
 
 /// A valid join proof cannot be replayed on another connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_proof_said_again_is_refused() {
+async fn replayed_join_proof_is_refused() {
     let farm = alone();
     let address = farm.control(0);
     let token = Token::new(TOKEN.as_bytes(), "farm");
@@ -83,7 +83,7 @@ async fn a_proof_said_again_is_refused() {
     let answer = first.ask(hello.clone(), Duration::from_secs(3)).await.unwrap();
     assert!(!answer.is_empty());
     let again = first.ask(hello.clone(), Duration::from_secs(3)).await;
-    assert!(again.is_ok(), "on the same connection it is the same node's");
+    assert!(again.is_ok(), "a proof may be repeated on its own connection");
     let mut second = Knocking::at(address).await.unwrap();
     let refusal = second.ask(hello, Duration::from_secs(3)).await.unwrap_err();
     assert!(refusal.contains("token"), "{refusal}");
@@ -94,19 +94,19 @@ async fn a_proof_said_again_is_refused() {
 
 /// An unauthenticated peer may send only short messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stranger_s_long_message_is_not_taken_in() {
+async fn oversized_message_from_unauthenticated_peer_is_refused() {
     let farm = alone();
     let mut stranger = Knocking::at(farm.control(0)).await.unwrap();
     let refusal = stranger.ask(Bytes::from(vec![1; 1 << 20]), Duration::from_secs(3)).await.unwrap_err();
     assert!(refusal.contains("too large"), "{refusal}");
     let mut other = Knocking::at(farm.control(0)).await.unwrap();
     let hello = Token::new(TOKEN.as_bytes(), "farm").hello(&other.binding);
-    assert!(other.ask(hello, Duration::from_secs(3)).await.is_ok(), "others are answered as before");
+    assert!(other.ask(hello, Duration::from_secs(3)).await.is_ok(), "other joining nodes still get a response");
 }
 
 /// A certificate from another CA is refused, as is a member that claims another node's ID.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_authority_s_nodes_are_refused() {
+async fn node_with_certificate_from_foreign_ca_is_refused() {
     let farm = alone();
     let cluster = ClusterId(farm.status(0).unwrap().cluster.parse::<uuid::Uuid>().unwrap().into_bytes());
     let (authority, key) = (ClusterAuthority::create(cluster, SystemTime::now()).unwrap(), NodeKey::create().unwrap());
@@ -115,5 +115,5 @@ async fn another_authority_s_nodes_are_refused() {
     let address: SocketAddr = farm.control(0);
     let calling = Calling::new(identity, Arc::new(move |_| Some(address))).unwrap();
     let called = calling.call(NodeId(1), Topic::Files, Bytes::from_static(b"x"), Duration::from_secs(3)).await;
-    assert!(matches!(called, Err(CallError::NotSent(_))), "neither end believes the other: {called:?}");
+    assert!(matches!(called, Err(CallError::NotSent(_))), "neither end trusts the other's CA: {called:?}");
 }

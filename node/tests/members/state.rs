@@ -25,7 +25,7 @@ fn opened(replies: &[OpReply]) -> Stateid {
         OpReply::Open(Ok(opened)) => Some(opened.stateid),
         _ => None,
     });
-    opened.expect("an OPEN that went well")
+    opened.expect("no successful OPEN")
 }
 
 /// Retries while the server asks for a retry, as clients do.
@@ -42,7 +42,7 @@ async fn patiently(session: &forebay_node::client::Session, ask: impl Fn() -> Ve
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shares_and_ranges_exclude_clients_of_other_nodes() {
+async fn share_reservations_and_locks_are_enforced_across_nodes() {
     let farm = three();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     let (a, b) = (farm.client(0, "a").await, farm.client(1, "b").await);
@@ -59,7 +59,7 @@ async fn shares_and_ranges_exclude_clients_of_other_nodes() {
     assert_eq!(
         patiently(&b, || open("b", open::ACCESS_WRITE, 0)).await,
         Status::ShareDenied,
-        "what a denied is denied still"
+        "the share reservation of `a` still applies"
     );
     let close = |stateid: Stateid| [file(), vec![ops::close(Stateid { seqid: 0, ..stateid })]].concat();
     done(&a, close(denying)).await;
@@ -89,7 +89,7 @@ async fn shares_and_ranges_exclude_clients_of_other_nodes() {
 /// A client holds a lock and a share reservation when its node is killed and restarted. Both are enforced until it has
 /// reclaimed. State that it does not reclaim is released at RECLAIM_COMPLETE.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_client_held_is_reserved_while_its_node_comes_back() {
+async fn locks_and_share_reservations_are_enforced_during_node_restart() {
     let mut farm = three();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     farm.wait_for_voters();
@@ -126,10 +126,10 @@ async fn what_a_client_held_is_reserved_while_its_node_comes_back() {
     let mine = opened(&done(&again, reopen()).await);
     excluded("before it has reclaimed its ranges").await;
     assert_eq!(patiently(&again, || lock(mine, "p", 0, true)).await, Status::Ok);
-    assert_eq!(patiently(&b, || lock(theirs, "b", 100, false)).await, Status::Denied, "it may still come");
+    assert_eq!(patiently(&b, || lock(theirs, "b", 100, false)).await, Status::Denied, "still reclaimable");
     assert_eq!(patiently(&again, || vec![ops::reclaim_complete()]).await, Status::Ok);
     excluded("since it has reclaimed").await;
-    assert_eq!(patiently(&b, || lock(theirs, "b", 100, false)).await, Status::Ok, "that was not reclaimed");
+    assert_eq!(patiently(&b, || lock(theirs, "b", 100, false)).await, Status::Ok, "the unreclaimed lock is released");
     done(&again, at_file(vec![ops::close(Stateid { seqid: 0, ..mine })])).await;
     assert_eq!(patiently(&b, || lock(theirs, "b", 0, false)).await, Status::Ok);
     assert_eq!(patiently(&b, reads).await, Status::Ok);
@@ -137,7 +137,7 @@ async fn what_a_client_held_is_reserved_while_its_node_comes_back() {
 
 /// With two of three nodes down, cached data is still served and mutations wait. Both recover when the nodes return.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_reads_go_on_and_changes_wait() {
+async fn without_quorum_reads_continue_and_mutations_wait() {
     let mut farm = three();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     let session = farm.client(0, "a").await;
@@ -171,7 +171,7 @@ async fn without_a_majority_reads_go_on_and_changes_wait() {
 
 /// A filehandle from one node is valid at every other node immediately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_handle_is_good_at_every_node() {
+async fn filehandle_is_valid_at_every_node() {
     let farm = three();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     let (a, b, c) = (farm.client(0, "a").await, farm.client(1, "b").await, farm.client(2, "c").await);
@@ -187,7 +187,7 @@ async fn a_handle_is_good_at_every_node() {
 
 /// Each node is a separate NFS client of the source. Nodes that shared a client owner would end each other's sessions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_node_keeps_its_session_with_the_source() {
+async fn each_node_has_its_own_source_session() {
     let farm = three();
     for name in ["a", "b", "c"] {
         std::fs::write(farm.home.path().join("tree").join(name), "content").unwrap();
@@ -209,7 +209,7 @@ async fn each_node_keeps_its_session_with_the_source() {
 
 /// A client that connects to different nodes in turn remains one client, with the same state at every node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_goes_from_node_to_node_and_back() {
+async fn client_state_is_the_same_at_every_node() {
     let farm = three();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     let (mut sessions, mut clientids) = (Vec::new(), std::collections::BTreeSet::new());
@@ -217,7 +217,7 @@ async fn a_client_goes_from_node_to_node_and_back() {
         let session = farm.client(node, "wanderer").await;
         clientids.insert(session.clientid);
         let writes = || ops::at_then("/tree", [ops::open("w", "file", open::ACCESS_BOTH, DENY_WRITE)]);
-        assert_eq!(patiently(&session, writes).await, Status::Ok, "at node {node}: its own denial does not bind it");
+        assert_eq!(patiently(&session, writes).await, Status::Ok, "at node {node}: no conflict with itself");
         sessions.push(session);
     }
     assert_eq!(clientids.len(), 1, "{clientids:?}");

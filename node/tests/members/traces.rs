@@ -69,7 +69,7 @@ impl Collector {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_is_followed_to_the_owner_and_the_source() {
+async fn trace_spans_client_call_stripe_owner_and_source() {
     let (collector, address) = Collector::begin().await;
     let mut farm = Farm::new(3);
     for node in 0..3 {

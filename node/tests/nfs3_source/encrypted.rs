@@ -12,7 +12,7 @@ use crate::{
 };
 
 #[tokio::test]
-async fn a_source_that_refuses_to_speak_in_the_clear_is_used_within_tls() {
+async fn source_that_requires_tls_is_accessed_over_tls() {
     let (lab, authority) = (Lab::default(), Authority::new());
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
@@ -34,7 +34,7 @@ async fn a_source_that_refuses_to_speak_in_the_clear_is_used_within_tls() {
 
 /// Linux's `mountd` does not support TLS.
 #[tokio::test]
-async fn mount_is_asked_in_the_clear_where_it_knows_no_tls() {
+async fn mount_falls_back_to_plaintext_if_mountd_lacks_tls() {
     let (lab, mounts, authority) = (Lab::default(), Lab::default(), Authority::new());
     let (running, mountd) = (lab.start().await, mounts.start().await);
     // Both servers share a file system and a filehandle key, and number file systems in order of first use. The root

@@ -1,7 +1,7 @@
 #!/bin/sh
-# Runs the tests against real servers of nfs3_source.rs against NFS-Ganesha, in a network namespace of their own.
-# As root; needs nfs-ganesha-vfs, rpcbind and iproute2. The argument is the test program that
-# `cargo test -p forebay-node --test nfs3_source --no-run` names.
+# Runs the real-server tests of nfs3_source.rs against NFS-Ganesha, in a separate network namespace.
+# Requires root, nfs-ganesha-vfs, rpcbind and iproute2. The argument is the test binary whose path is printed by
+# `cargo test -p forebay-node --test nfs3_source --no-run`.
 set -eu
 program=$1
 [ -x "$program" ] || { echo "usage: ganesha.sh TEST-PROGRAM" >&2; exit 2; }
@@ -18,7 +18,7 @@ trap cleanup EXIT
 mkdir "$home/export" "$home/recovery"
 ip netns add "$net"
 ip -n "$net" link set lo up
-# Ganesha takes no address, not even the loopback's, where no other interface has one.
+# Ganesha cannot bind even the loopback address unless another interface has an address.
 ip -n "$net" link add lan type bridge
 ip -n "$net" addr add 10.71.0.1/24 dev lan
 ip -n "$net" link set lan up
@@ -29,8 +29,8 @@ NFSv4 { RecoveryRoot = "$home/recovery"; }
 EXPORT { Export_Id = 1; Path = "$home/export"; Pseudo = /data; Squash = No_Root_Squash; SecType = sys; Protocols = 3;
     Transports = TCP; Access_Type = RW; FSAL { Name = VFS; } }
 CONF
-# It does not start unless it can register itself; /run is the mount namespace's own, so that the system's port mapper,
-# which is reached through a socket there, learns nothing of it.
+# Ganesha does not start unless it can register with rpcbind. A private /run keeps it from registering with the host's
+# rpcbind, whose socket is there.
 ip netns exec "$net" unshare -m sh -c '
     mount -t tmpfs tmpfs /run && mkdir -p /run/rpcbind /run/ganesha
     rpcbind -f & echo $! >"$0/rpcbind"
@@ -44,7 +44,7 @@ until ip netns exec "$net" ss -Htln 'sport = 12048' | grep -q LISTEN; do
     sleep 0.1
 done
 sleep 1
-# Ports by the port mapper, by trying, and as given.
+# The ports come from the port mapper, from probing, and from the configuration, in that order.
 for ports in : 12049: 12049:12048; do
     echo "ports $ports"
     FOREBAY_TEST_NFS3="127.0.0.1:$ports:$home/export" ip netns exec "$net" "$program" --ignored

@@ -30,7 +30,7 @@ fn poor(manners: &mut Manners) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_method_does_what_it_says_with_a_rich_server_and_a_poor_one() {
+async fn all_methods_work_with_full_and_minimal_server() {
     for rich in [true, false] {
         let bench = Bench::with(
             |manners| {
@@ -56,7 +56,7 @@ async fn every_method_does_what_it_says_with_a_rich_server_and_a_poor_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn opening_to_write_tells_a_read_only_source_from_a_forbidden_file() {
+async fn open_to_write_distinguishes_rofs_from_access_denied() {
     for (refused, errno) in [(Status::Rofs, libc::EROFS), (Status::Access, libc::EACCES)] {
         let bench = Bench::with(|manners| manners.refuses_writes = Some(refused), |_| ()).await;
         let made = bench.source.create(&user(0), &bench.root().await, b"file", false, &mode(0o444)).await.unwrap();
@@ -189,7 +189,7 @@ async fn lists(bench: &Bench) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_page_of_dots_alone_is_read_on_from() {
+async fn readdir_continues_past_page_of_only_dot_entries() {
     let bench = Bench::with(|manners| manners.page = 1, |_| ()).await;
     bench.server.tree.lock().put("one", b"");
     let root = bench.root().await;
@@ -198,7 +198,7 @@ async fn a_page_of_dots_alone_is_read_on_from() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_known_of_a_directory_saves_asking_and_calls_go_side_by_side() {
+async fn cached_attributes_save_round_trips() {
     let bench = Bench::new().await;
     for number in 0..100 {
         bench.server.tree.lock().put(&format!("n{number}"), b"data");
@@ -208,7 +208,7 @@ async fn what_is_known_of_a_directory_saves_asking_and_calls_go_side_by_side() {
     let mut before = trips();
     let mut since = || trips() - std::mem::replace(&mut before, trips());
     bench.source.lookup_attributes(&by, &name(root, "n0"), LookupOptions::default()).await.unwrap();
-    assert_eq!(since(), 1, "LOOKUP alone, since the root is known");
+    assert_eq!(since(), 1, "only LOOKUP, since the root's attributes are cached");
     bench
         .source
         .lookup_attributes(&by, &name(root, "n1"), LookupOptions { access: true, read: 100, open: false })
@@ -218,7 +218,7 @@ async fn what_is_known_of_a_directory_saves_asking_and_calls_go_side_by_side() {
     let file = bench.find(root, "n2").await;
     since();
     bench.source.read(&by, &file, 0, 100).await.unwrap();
-    assert_eq!(since(), 1, "READ alone, since the file is known");
+    assert_eq!(since(), 1, "only READ, since the file's attributes are cached");
     let places: Vec<_> = (0..100).map(|number| name(root, &format!("n{number}"))).collect();
     bench.source.lookup_attributes_many(&by, &places, LookupOptions::default()).await.unwrap();
     assert_eq!(since(), 100);
@@ -231,7 +231,7 @@ async fn what_is_known_of_a_directory_saves_asking_and_calls_go_side_by_side() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_is_made_as_the_user_with_sixteen_groups_at_most() {
+async fn calls_carry_user_credential_with_at_most_sixteen_groups() {
     let bench = Bench::new().await;
     let root = bench.root().await;
     bench.server.forget_calls();
@@ -244,7 +244,7 @@ async fn a_call_is_made_as_the_user_with_sixteen_groups_at_most() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_before_a_change_connects_to_what_was_known_unless_another_came_between() {
+async fn pre_operation_change_attribute_reveals_out_of_band_changes() {
     let bench = Bench::new().await;
     let (source, by, root) = (&bench.source, user(0), bench.root().await);
     let none = SetAttributes::default();

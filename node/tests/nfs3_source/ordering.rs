@@ -34,7 +34,7 @@ type Versions = Arc<Mutex<HashMap<u8, u64>>>;
 /// The file is written at varying rates between a READ and its post-operation attributes. Data must never be returned
 /// under a newer version than its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_is_never_older_than_the_version_it_is_told_under() {
+async fn read_data_is_never_older_than_its_attributes() {
     let seed = 0x0bad_cafe_u64;
     println!("seed {seed:#x}");
     for (percent, pieces) in [(0, false), (30, false), (30, true), (100, false), (100, true)] {
@@ -94,7 +94,7 @@ async fn data_is_never_older_than_the_version_it_is_told_under() {
 /// A name is created between its LOOKUP and the directory's post-operation attributes. ENOENT must come with the
 /// directory's earlier attributes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_such_name_is_told_of_the_directory_as_it_was_before() {
+async fn enoent_is_returned_with_pre_lookup_directory_attributes() {
     let bench = Bench::new().await;
     let (root, by) = (bench.root().await, user(0));
     let before = bench.source.root(&by).await.unwrap().attributes.change;
@@ -128,7 +128,7 @@ async fn no_such_name_is_told_of_the_directory_as_it_was_before() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_listing_is_told_of_the_directory_as_it_was_before() {
+async fn listing_is_returned_with_pre_readdir_directory_attributes() {
     let bench = Bench::new().await;
     let (root, by) = (bench.root().await, user(0));
     let mut number = 0;
@@ -141,7 +141,7 @@ async fn a_listing_is_told_of_the_directory_as_it_was_before() {
     for _ in 0..3 {
         let page = bench.source.read_directory(&by, &root, 0, 0, 4096).await.unwrap();
         let now = bench.source.root(&by).await.unwrap().attributes.change;
-        assert!(page.directory.change < now, "an entry was made after the listing");
+        assert!(page.directory.change < now, "an entry was created after the listing");
         // The page lacks the entry that was created after the listing.
         let all = bench.server.tree.lock().nodes.len() - 1;
         assert!(page.entries.len() < all, "{} of {all}", page.entries.len());
@@ -150,7 +150,7 @@ async fn a_listing_is_told_of_the_directory_as_it_was_before() {
 
 /// Old cached attributes are not returned, even if the server sends none with READ.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_remembered_is_not_told_in_place_of_what_is() {
+async fn read_does_not_return_outdated_cached_attributes() {
     let bench = Bench::new().await;
     let id = bench.server.tree.lock().put("file", b"old");
     let (root, by) = (bench.root().await, user(0));

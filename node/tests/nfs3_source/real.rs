@@ -27,7 +27,7 @@ fn target() -> Option<Nfs3Options> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a server, named by FOREBAY_TEST_NFS3"]
-async fn a_real_server_does_all_that_is_asked_of_it() {
+async fn all_methods_work_against_real_server() {
     let _ = tracing_subscriber::fmt().with_env_filter("forebay_node=debug").try_init();
     let options = target().expect("FOREBAY_TEST_NFS3 is host:port:mountport:/path");
     let source = Nfs3Source::connect(options, Arc::new(SourceCounters::new("real")));

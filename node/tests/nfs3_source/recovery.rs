@@ -17,7 +17,7 @@ use crate::{Bench, connect, server::Server, until, up, user};
 /// Each mutation is executed, then its reply is lost with all connections. It must succeed and take effect once,
 /// whether or not the server has a duplicate request cache.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_whose_reply_is_lost_is_done_once_and_told_as_done() {
+async fn mutation_with_lost_reply_succeeds_exactly_once() {
     for remembers in [true, false] {
         let bench = Bench::new().await;
         bench.server.knobs.lock().remembers = remembers;
@@ -71,15 +71,15 @@ async fn a_change_whose_reply_is_lost_is_done_once_and_told_as_done() {
         for name in [&b"unchecked"[..], b"sym", b"link"] {
             source.remove(&by, &root, name).await.unwrap();
         }
-        assert_eq!(bench.server.tree.lock().nodes.len(), 1, "the root alone is left");
+        assert_eq!(bench.server.tree.lock().nodes.len(), 1, "only the root is left");
         assert!(source.counters().snapshot().kind(Kind::Remove).retries >= 2);
-        assert_eq!(bench.server.knobs.lock().mounts, 1, "connections that are lost are no reason to mount again");
+        assert_eq!(bench.server.knobs.lock().mounts, 1, "a lost connection does not cause a remount");
     }
 }
 
 /// An error caused by another client's earlier mutation is not mistaken for the effect of our own first attempt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_that_was_not_our_doing_is_told_as_one() {
+async fn genuine_error_is_returned_after_retransmission() {
     let bench = Bench::new().await;
     let (source, by, root, none) = (&bench.source, user(0), bench.root().await, SetAttributes::default());
     bench.server.tree.lock().put("taken", b"");
@@ -125,7 +125,7 @@ async fn pieces_with_different_write_verifiers_are_rewritten_as_stable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_needs_time_is_given_it() {
+async fn jukebox_replies_are_retried() {
     let bench = Bench::new().await;
     bench.server.tree.lock().put("file", b"data");
     let (source, by, root) = (&bench.source, user(0), bench.root().await);
@@ -135,7 +135,7 @@ async fn a_server_that_needs_time_is_given_it() {
     assert_eq!(source.read(&by, &file, 0, 10).await.unwrap().data.bytes, "data");
     let xids: Vec<_> = bench.server.knobs.lock().arrived.iter().map(|call| call.xid).collect();
     assert_eq!(xids.len(), 4);
-    assert!(xids.windows(2).all(|pair| pair[0] != pair[1]), "what was not run is another call: {xids:?}");
+    assert!(xids.windows(2).all(|pair| pair[0] != pair[1]), "each retry after JUKEBOX has a new XID: {xids:?}");
     // A lookup includes file data only if the server can return it at once.
     bench.server.knobs.lock().jukebox.insert(Read::NUMBER, 1000);
     let want = LookupOptions { access: true, read: 10, open: false };
@@ -151,7 +151,7 @@ async fn a_server_that_needs_time_is_given_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_source_that_stalls_is_given_up_in_time_then_at_once_and_comes_back() {
+async fn stalled_source_times_out_then_fails_fast_and_recovers() {
     let bench = Bench::with(|_| (), |options| options.call_timeout = Duration::from_secs(2)).await;
     let (source, by, root) = (bench.source.clone(), user(0), bench.root().await);
     bench.server.stall(true);
@@ -188,7 +188,7 @@ async fn a_source_that_stalls_is_given_up_in_time_then_at_once_and_comes_back() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_source_that_is_down_at_the_start_is_found_when_it_comes() {
+async fn source_down_at_startup_is_connected_later() {
     // An unused port.
     let address = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let source = connect(address.port(), |options| options.mount_port = None);
@@ -205,7 +205,7 @@ async fn a_source_that_is_down_at_the_start_is_found_when_it_comes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_root_that_turned_stale_is_mounted_again_and_a_refusal_is_told() {
+async fn stale_root_is_remounted_and_mount_error_is_returned() {
     let bench = Bench::new().await;
     let (source, by) = (&bench.source, user(0));
     let old = bench.root().await;
@@ -219,7 +219,7 @@ async fn a_root_that_turned_stale_is_mounted_again_and_a_refusal_is_told() {
     bench.server.tree.lock().generation = 3;
     bench.server.knobs.lock().refuse_mount = Some(Status::Access);
     assert_eq!(source.root(&by).await.unwrap_err(), SourceError::Errno(libc::EACCES));
-    assert_eq!(source.health(), Health::Up, "it answers");
+    assert_eq!(source.health(), Health::Up, "the server still responds");
     bench.server.knobs.lock().refuse_mount = None;
     for _ in 0..100 {
         match source.root(&by).await {
@@ -227,12 +227,12 @@ async fn a_root_that_turned_stale_is_mounted_again_and_a_refusal_is_told() {
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }
-    panic!("the root did not come back");
+    panic!("the root was not remounted");
 }
 
 /// The server loses a reply, and goes on answering others on the same connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_that_is_lost_without_its_connection_is_sent_again() {
+async fn mutation_is_retransmitted_if_reply_is_lost_on_live_connection() {
     let bench =
         Bench::with(|_| (), |options| (options.call_timeout, options.connections) = (Duration::from_millis(300), 1))
             .await;
@@ -262,7 +262,7 @@ async fn a_change_that_is_lost_without_its_connection_is_sent_again() {
 
 /// Cancelled calls release their slots.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_that_are_dropped_leave_their_slots() {
+async fn cancelled_calls_release_their_slots() {
     let bench = Bench::with(|_| (), |options| (options.slots, options.connections) = (4, 1)).await;
     let (source, by, root) = (bench.source.clone(), user(0), bench.root().await);
     bench.server.stall(true);

@@ -24,7 +24,7 @@ pub fn pattern(length: usize) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_look_brings_directory_object_access_and_data_in_one_round_trip() {
+async fn lookup_returns_attributes_access_and_data_in_one_round_trip() {
     let bench = Bench::new().await;
     std::fs::write(bench.lab.path("file"), b"hello").unwrap();
     let (root, by) = (bench.root().await, user(0));
@@ -53,7 +53,7 @@ async fn a_look_brings_directory_object_access_and_data_in_one_round_trip() {
 
 /// Another machine may remove a file that one of our clients has open.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_that_is_kept_open_outlives_its_name() {
+async fn pinned_open_file_stays_readable_after_removal() {
     let bench = Bench::new().await;
     let data = pattern(300_000);
     for file in ["kept", "gone"] {
@@ -69,19 +69,19 @@ async fn a_file_that_is_kept_open_outlives_its_name() {
     drop(another);
     let read = bench.source.read(&by, &kept, 0, 1 << 20).await.unwrap();
     assert!(read.data.bytes == data, "{} bytes", read.data.bytes.len());
-    assert_eq!(read.attributes.links, 0, "a node is told that it has no name");
+    assert_eq!(read.attributes.links, 0, "a removed file has no links");
     assert_eq!(bench.source.read(&by, &gone, 0, 10).await.unwrap_err(), SourceError::Stale);
     drop(open);
     // The file stays open at the source briefly, in case it is opened again.
     let begun = std::time::Instant::now();
     while bench.source.read(&by, &kept, 0, 10).await.is_ok() {
-        assert!(begun.elapsed() < Duration::from_secs(20), "it is never closed");
+        assert!(begun.elapsed() < Duration::from_secs(20), "the file was never closed");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn opening_to_write_tells_a_read_only_source_from_a_forbidden_file() {
+async fn open_to_write_distinguishes_rofs_from_access_denied() {
     let forbidden = SourceError::Errno(libc::EACCES);
     for (read_only, expected) in [(false, Err(forbidden)), (true, Err(SourceError::Errno(libc::EROFS)))] {
         let options = forebay_node::files::ExportOptions { read_only, ..crate::common::trusting() };
@@ -94,7 +94,7 @@ async fn opening_to_write_tells_a_read_only_source_from_a_forbidden_file() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_is_written_committed_and_read_back_whatever_was_granted() {
+async fn write_commit_and_read_work_with_any_session_limits() {
     let small = |options: &mut forebay_node::source::nfs4::Nfs4Options| {
         (options.io_max, options.operations, options.slots, options.connections) = (16 << 10, 8, 3, 2);
     };
@@ -134,7 +134,7 @@ async fn data_is_written_committed_and_read_back_whatever_was_granted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_are_made_linked_moved_and_removed() {
+async fn create_link_rename_and_remove_work() {
     let bench = Bench::new().await;
     let (root, by, source) = (bench.root().await, user(0), &bench.source);
     let set = SetAttributes { mode: Some(0o755), ..SetAttributes::default() };
@@ -173,7 +173,7 @@ async fn names_are_made_linked_moved_and_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn attributes_are_set_and_a_new_file_has_the_times_of_its_making() {
+async fn setattr_and_create_set_attributes_and_times() {
     let bench = Bench::new().await;
     let (root, by, source) = (bench.root().await, user(0), &bench.source);
     let made = source.create(&by, &root, b"file", true, &SetAttributes::default()).await.unwrap();
@@ -203,7 +203,7 @@ async fn attributes_are_set_and_a_new_file_has_the_times_of_its_making() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_is_read_in_pages_with_all_that_a_look_tells() {
+async fn readdir_returns_pages_with_filehandles_and_attributes() {
     let bench = Bench::new().await;
     let expected: Vec<_> = (0..500).map(|number| format!("file{number:03}")).collect();
     for name in &expected {
@@ -236,7 +236,7 @@ async fn a_directory_is_read_in_pages_with_all_that_a_look_tells() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn holes_space_and_xattrs_in_minor_version_2_and_not_in_1() {
+async fn seek_allocate_and_xattrs_require_minor_version_2() {
     let bench = Bench::new().await;
     let (root, by, source) = (bench.root().await, user(0), &bench.source);
     let file = source.create(&by, &root, b"file", true, &SetAttributes::default()).await.unwrap().object.id;
@@ -270,7 +270,7 @@ async fn holes_space_and_xattrs_in_minor_version_2_and_not_in_1() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_source_sees_the_user_and_judges() {
+async fn source_checks_permissions_of_calling_user() {
     let bench = Bench::new().await;
     let (root, source) = (bench.root().await, &bench.source);
     std::fs::set_permissions(bench.lab.path(""), std::fs::Permissions::from_mode(0o777)).unwrap();
@@ -310,7 +310,7 @@ async fn the_source_sees_the_user_and_judges() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_reply_owns_about_as_much_memory_as_it_holds() {
+async fn read_reply_pins_little_more_memory_than_its_data() {
     let bench = Bench::new().await;
     std::fs::write(bench.lab.path("file"), pattern(1 << 20)).unwrap();
     let (root, by) = (bench.root().await, user(0));
@@ -320,11 +320,11 @@ async fn a_read_reply_owns_about_as_much_memory_as_it_holds() {
     // A sole owner can take over the allocation, whose capacity is the memory that the reply pins.
     let mut owned = read.data.bytes.try_into_mut().unwrap();
     let spare = owned.try_reclaim(owned.len() + (8 << 10));
-    assert!(!spare, "more than 8 KiB beside the data");
+    assert!(!spare, "more than 8 KiB allocated beyond the data");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_done_is_counted() {
+async fn calls_errors_and_bytes_are_counted() {
     let bench = Bench::new().await;
     std::fs::write(bench.lab.path("file"), b"12345").unwrap();
     let (root, by) = (bench.root().await, user(0));

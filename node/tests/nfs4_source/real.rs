@@ -34,7 +34,7 @@ async fn source(anonymous: bool, minor_versions: &[u32]) -> Option<Arc<Nfs4Sourc
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a server, named by FOREBAY_TEST_NFS4"]
-async fn a_real_server_does_all_that_is_asked_of_it() {
+async fn all_methods_work_against_real_server() {
     let _ = tracing_subscriber::fmt().with_env_filter("forebay_node=debug").try_init();
     for (anonymous, minor_versions) in [(true, &[2, 1][..]), (true, &[1][..]), (false, &[2][..])] {
         let source = source(anonymous, minor_versions).await.expect("FOREBAY_TEST_NFS4 is host:port:/path");
@@ -187,7 +187,7 @@ async fn extras(source: &Nfs4Source, dir: forebay_node::source::ObjectId, file: 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs a server, named by FOREBAY_TEST_NFS4"]
-async fn a_real_server_takes_many_small_files_at_a_time() {
+async fn vectored_io_works_against_real_server() {
     let (host, port, path) = target().expect("FOREBAY_TEST_NFS4 is host:port:/path");
     let client =
         VectorClient::connect(&host, port, &path, Credentials { uid: 0, gid: 0, groups: [].into() }).await.unwrap();

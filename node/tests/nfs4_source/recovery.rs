@@ -18,7 +18,7 @@ use crate::{
 
 /// Each mutation loses its reply with the connection, and must succeed and take effect once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_whose_reply_is_lost_is_done_once_and_told_as_done() {
+async fn mutation_with_lost_reply_succeeds_exactly_once() {
     let bench = Bench::new().await;
     let (root, by, source) = (bench.root().await, user(0), &bench.source);
     let none = SetAttributes::default();
@@ -54,7 +54,7 @@ async fn a_change_whose_reply_is_lost_is_done_once_and_told_as_done() {
 
 /// Both the reply and the server's reply cache are lost. A mutation succeeds if the source's state shows its effect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_whose_session_is_lost_too_is_told_as_what_it_came_to() {
+async fn mutation_outcome_is_inferred_after_session_loss() {
     let mut bench = Bench::with(Lab::default().grace(Duration::from_millis(300)), |_| ()).await;
     let (root, by) = (bench.root().await, user(0));
     std::fs::create_dir(bench.lab.path("dir")).unwrap();
@@ -98,11 +98,11 @@ async fn a_change_whose_session_is_lost_too_is_told_as_what_it_came_to() {
     assert_eq!(names, ["created", "dir", "linked", "made", "sym"]);
     assert!(bench.lab.path("dir/new").exists());
     let gone = bench.source.remove(&by, &root, b"gone").await.unwrap_err();
-    assert_eq!(gone, SourceError::Errno(libc::ENOENT), "what was sent once is told as it is");
+    assert_eq!(gone, SourceError::Errno(libc::ENOENT), "an error without retransmission is returned unchanged");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_reads_and_writes_go_through_cuts_without_loss() {
+async fn concurrent_reads_and_writes_survive_connection_cuts() {
     let bench = Bench::new().await;
     let (root, by) = (bench.root().await, user(0));
     let file = bench.source.create(&by, &root, b"file", true, &SetAttributes::default()).await.unwrap().object.id;
@@ -144,7 +144,7 @@ async fn many_reads_and_writes_go_through_cuts_without_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_source_that_is_down_at_the_start_is_used_when_it_comes() {
+async fn source_down_at_startup_is_connected_later() {
     let lab = Lab::default();
     let running = lab.start().await;
     let proxy = crate::proxy::Proxy::start(running.address).await;
@@ -163,7 +163,7 @@ async fn a_source_that_is_down_at_the_start_is_used_when_it_comes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_source_that_stalls_is_unavailable_in_time_and_changes_wait_for_it() {
+async fn stalled_source_times_out_lookups_while_mutations_wait() {
     let bench = Bench::with(Lab::default(), |options| options.call_timeout = Duration::from_secs(1)).await;
     let (root, by) = (bench.root().await, user(0));
     bench.proxy.stall(true);
@@ -203,7 +203,7 @@ async fn a_source_that_stalls_is_unavailable_in_time_and_changes_wait_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_that_are_given_up_leave_their_slots_usable() {
+async fn cancelled_calls_leave_their_slots_usable() {
     let bench = Bench::with(Lab::default(), |options| (options.slots, options.connections) = (4, 1)).await;
     let (root, by) = (bench.root().await, user(0));
     bench.proxy.delay(Duration::from_millis(20));
@@ -217,7 +217,7 @@ async fn calls_that_are_given_up_leave_their_slots_usable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_server_restarts_and_the_session_is_made_anew() {
+async fn session_is_recreated_after_server_restart() {
     let mut bench = Bench::with(Lab::default().grace(Duration::from_secs(1)), |_| ()).await;
     let (root, by) = (bench.root().await, user(0));
     std::fs::write(bench.lab.path("file"), b"hello").unwrap();
@@ -231,7 +231,7 @@ async fn the_server_restarts_and_the_session_is_made_anew() {
 
 /// Another client's share reservation fails anonymous reads with NFS4ERR_LOCKED, and also denies OPEN.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_another_client_denies_is_busy_until_it_closes() {
+async fn conflicting_share_reservation_returns_ebusy_until_close() {
     let bench = Bench::new().await;
     std::fs::write(bench.lab.path("file"), b"hello").unwrap();
     let (root, by) = (bench.root().await, user(0));
@@ -245,7 +245,7 @@ async fn what_another_client_denies_is_busy_until_it_closes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_line_is_shared_by_connections_and_loses_nothing() {
+async fn reads_are_spread_over_throttled_connections() {
     let bench = Bench::new().await;
     std::fs::write(bench.lab.path("file"), crate::methods::pattern(1 << 20)).unwrap();
     let (root, by) = (bench.root().await, user(0));
@@ -261,7 +261,7 @@ async fn a_slow_line_is_shared_by_connections_and_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_wait_while_the_source_is_away_and_are_done_when_it_is_back() {
+async fn mutations_wait_out_source_outage() {
     let mut bench = Bench::with(Lab::default().grace(Duration::from_millis(200)), |_| ()).await;
     let (root, by) = (bench.root().await, user(0));
     bench.proxy.refuse(true);
@@ -297,7 +297,7 @@ async fn changes_wait_while_the_source_is_away_and_are_done_when_it_is_back() {
 
 /// The grace period is a minute, so I/O right after the restart can only succeed through reclaimed opens.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn opens_that_are_kept_survive_the_servers_restart() {
+async fn opens_are_reclaimed_after_server_restart() {
     let mut bench = Bench::with(Lab::default(), |options| options.anonymous = false).await;
     let (root, by) = (bench.root().await, user(0));
     std::fs::write(bench.lab.path("file"), b"hello").unwrap();
@@ -316,7 +316,7 @@ async fn opens_that_are_kept_survive_the_servers_restart() {
 
 /// The maximum number of in-flight mutations wait for a source that restarts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_that_wait_do_not_keep_the_source_from_coming_back() {
+async fn waiting_mutations_do_not_block_session_recovery() {
     let count = 8192;
     let mut bench = Bench::with(Lab::default().grace(Duration::from_millis(300)), |_| ()).await;
     let (root, by) = (bench.root().await, user(0));
@@ -345,7 +345,7 @@ async fn changes_that_wait_do_not_keep_the_source_from_coming_back() {
 /// Behind a load balancer or a name with several addresses, additional connections may reach a server that does not
 /// know the session. Such connections are useless but must be harmless.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_that_reach_another_server_spoil_nothing() {
+async fn connections_that_reach_another_server_are_harmless() {
     let (lab, stranger) = (Lab::default(), Lab::default());
     std::fs::write(lab.path("file"), b"right").unwrap();
     std::fs::write(stranger.path("file"), b"wrong").unwrap();

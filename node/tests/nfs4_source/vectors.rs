@@ -46,7 +46,7 @@ async fn shortest<F: Future<Output = ()>>(mut work: impl FnMut() -> F) -> Durati
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn twenty_small_files_go_side_by_side_one_read_to_a_compound_in_about_one_round_trip() {
+async fn small_files_are_read_concurrently_with_one_read_per_compound() {
     let bench = Bench::new().await;
     fill(&bench, 20);
     let client = vector(&bench, |_| ()).await;
@@ -88,7 +88,7 @@ async fn twenty_small_files_go_side_by_side_one_read_to_a_compound_in_about_one_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn places_that_fail_cost_only_themselves_and_order_holds() {
+async fn batched_lookups_fail_independently_and_preserve_order() {
     let bench = Bench::new().await;
     fill(&bench, 100);
     std::fs::write(bench.lab.path("top"), b"top").unwrap();
@@ -142,7 +142,7 @@ async fn a_thousand_missing_names_take_few_rounds() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn paths_are_written_made_and_looked_at_in_bulk() {
+async fn writev_readv_and_getattrsv_process_many_paths() {
     let bench = Bench::new().await;
     std::fs::create_dir_all(bench.lab.path("a/b")).unwrap();
     std::fs::write(bench.lab.path("a/old"), b"0123456789").unwrap();

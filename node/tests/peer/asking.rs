@@ -46,7 +46,7 @@ async fn bytes_come_as_they_are() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whatever_is_provided_is_told() {
+async fn every_provider_result_reaches_requester() {
     let provider = Provider::new(|_, fetch| {
         std::future::ready(match fetch.chunk {
             0 => Provided::Miss,
@@ -80,7 +80,7 @@ async fn whatever_is_provided_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_are_under_way_on_one_connection_and_more_wait() {
+async fn requests_beyond_in_flight_limit_are_queued() {
     // No request is answered until the connection's maximum number are in flight.
     let barrier = Arc::new(Barrier::new(IN_FLIGHT_MAX));
     let provider = Provider::new(move |_, fetch| {
@@ -117,7 +117,7 @@ fn slow_with_the_first() -> (Arc<Provider>, Arc<Notify>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_that_has_carried_much_is_replaced_and_no_request_is_lost() {
+async fn heavily_used_connection_is_replaced_without_losing_requests() {
     const CONNECTIONS: &str = "forebay_peer_connections{side=\"in\"}";
     let (provider, go) = slow_with_the_first();
     let (node, asked) = pair(provider.clone(), PeerServerOptions::default()).await;
@@ -138,7 +138,7 @@ async fn a_connection_that_has_carried_much_is_replaced_and_no_request_is_lost()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_one_holds_nobody_up() {
+async fn slow_request_does_not_block_others() {
     let (provider, go) = slow_with_the_first();
     let (node, asked) = pair(provider.clone(), PeerServerOptions::default()).await;
     let slow = asked.peer.fetch(EPOCH, whole(0), LONG);
@@ -155,7 +155,7 @@ async fn a_slow_one_holds_nobody_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_old_ring_is_told_the_new_one() {
+async fn request_with_stale_ring_epoch_gets_current_epoch() {
     let provider = Provider::full();
     let (node, asked) = pair(provider.clone(), PeerServerOptions::default()).await;
     let ask = |epoch| asked.peer.fetch(RingEpoch(epoch), fetch(0, 0, 10), LONG);
@@ -163,7 +163,7 @@ async fn an_old_ring_is_told_the_new_one() {
     provider.epoch.store(EPOCH.0 + 5, Ordering::SeqCst);
     let begun = provider.begun();
     assert_eq!(ask(EPOCH.0).await, Ok(Fetched::Stale(RingEpoch(EPOCH.0 + 5))));
-    assert_eq!(provider.begun(), begun, "nobody was asked");
+    assert_eq!(provider.begun(), begun, "the provider must not be called");
     assert_eq!(asked.peer.epoch(), RingEpoch(EPOCH.0 + 5));
     // A peer with a newer ring epoch than the node's is served, since chunk contents do not depend on the ring.
     for epoch in [EPOCH.0 + 5, EPOCH.0 + 6] {
@@ -189,7 +189,7 @@ impl Drop for Alive {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_wanted_any_more_stops_at_the_other_end() {
+async fn cancellation_stops_request_at_serving_node() {
     let alive = Arc::new(AtomicUsize::new(0));
     let provider = {
         let alive = alive.clone();
@@ -230,7 +230,7 @@ async fn what_is_not_wanted_any_more_stops_at_the_other_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_peer_is_known_for_it() {
+async fn hedge_delay_follows_peer_latency() {
     const SLOW: Duration = Duration::from_millis(40);
     let provider = Provider::new(|_, fetch| async move {
         if fetch.chunk == 1 {

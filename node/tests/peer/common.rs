@@ -179,7 +179,7 @@ pub async fn until(holds: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(LONG, waiting).await.expect("it never came to be");
+    tokio::time::timeout(LONG, waiting).await.expect("timed out waiting for the condition");
 }
 
 /// A running peer server.
@@ -216,7 +216,7 @@ impl Node {
     /// Drains the node and waits until all its requests have completed.
     pub async fn stop(self) -> Counted {
         self.drain.cancel();
-        tokio::time::timeout(LONG, self.task).await.expect("it ends").expect("and does not panic");
+        tokio::time::timeout(LONG, self.task).await.expect("the node did not stop").expect("the node panicked");
         self.counted
     }
 
@@ -302,7 +302,7 @@ impl Raw {
                 return Some(head);
             }
             let read =
-                tokio::time::timeout(LONG, self.stream.read_buf(&mut self.input)).await.expect("it says something");
+                tokio::time::timeout(LONG, self.stream.read_buf(&mut self.input)).await.expect("no frame arrived");
             if read.unwrap_or(0) == 0 {
                 return None;
             }
@@ -325,7 +325,7 @@ impl Raw {
     /// Waits until the other end closes, ignoring any data before that.
     pub async fn closed(&mut self) {
         let reading = async { while self.stream.read_buf(&mut self.input).await.unwrap_or(0) > 0 {} };
-        tokio::time::timeout(LONG, reading).await.expect("it closes");
+        tokio::time::timeout(LONG, reading).await.expect("the connection was not closed");
     }
 }
 

@@ -42,7 +42,7 @@ async fn between(to: SocketAddr, tamper: Tamper) -> (SocketAddr, Arc<Mutex<Vec<u
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_said_once_says_nothing_the_second_time() {
+async fn replayed_connection_is_refused() {
     let cluster = Cluster::new();
     let provider = Provider::full();
     let node = Node::start(cluster.node(SERVER), provider.clone(), PeerServerOptions::default()).await;
@@ -57,12 +57,12 @@ async fn what_was_said_once_says_nothing_the_second_time() {
     let _ = stream.write_all(&said).await;
     Raw::new(stream).closed().await;
     node.counted.until("forebay_peer_refused_total{reason=\"certificate\"}", |count| count == 1.0).await;
-    assert_eq!(provider.begun(), begun, "nothing was asked");
+    assert_eq!(provider.begun(), begun, "the replayed request must not be executed");
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_changed_or_repeated_on_the_way_ends_the_connection() {
+async fn modified_or_duplicated_record_closes_connection() {
     for repeat in [false, true] {
         let cluster = Cluster::new();
         let provider = Provider::full();
@@ -89,14 +89,14 @@ async fn what_is_changed_or_repeated_on_the_way_ends_the_connection() {
         // The request may have been answered before its duplicate closed the connection.
         assert!(repeat || told == Err(PeerError::Lost), "{told:?}");
         node.counted.until("forebay_peer_refused_total{reason=\"protocol\"}", |count| count == 1.0).await;
-        assert!(provider.begun() <= 2, "nothing was asked twice");
+        assert!(provider.begun() <= 2, "no request is executed twice");
         until(|| asked.peer.is_up()).await;
         let after = tokio::time::timeout(LONG, async {
             while !matches!(asked.peer.fetch(EPOCH, fetch(2, 0, 10), LONG).await, Ok(Fetched::Data { .. })) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });
-        after.await.expect("the next connection is a good one");
+        after.await.expect("the next connection should work");
         node.stop().await;
     }
 }

@@ -33,12 +33,12 @@ async fn is_refused(node: &Node, identity: PeerIdentity, reason: &str) {
     assert!(!asked.peer.is_up());
     let began = Instant::now();
     assert_eq!(asked.peer.fetch(EPOCH, fetch(0, 0, 1), LONG).await, Err(PeerError::Down));
-    assert!(began.elapsed() < Duration::from_secs(2), "at once");
+    assert!(began.elapsed() < Duration::from_secs(2), "a request to a peer that is down fails immediately");
     asked.peer.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_are_refused_and_counted() {
+async fn unauthenticated_peers_are_refused_and_counted() {
     let (cluster, foreign) = (Cluster::new(), Cluster::new());
     let provider = Provider::full();
     let node = Node::start(cluster.node(SERVER), provider.clone(), PeerServerOptions::default()).await;
@@ -61,7 +61,7 @@ async fn strangers_are_refused_and_counted() {
 
 /// Chunks are sent unencrypted only if both ends are configured for it. Both ends still authenticate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn chunks_go_in_the_clear_if_both_ends_want_it() {
+async fn chunks_are_unencrypted_only_if_both_ends_agree() {
     let (cluster, foreign) = (Cluster::new(), Cluster::new());
     for (serves_clear, asks_clear) in [(true, true), (true, false), (false, true)] {
         let choose = |identity: PeerIdentity, clear| if clear { identity.with_clear_chunks() } else { identity };
@@ -117,7 +117,7 @@ async fn a_foreign_certificate_is_refused_by_the_node_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_is_good_for_its_time() {
+async fn certificate_is_accepted_only_within_validity_period() {
     const YEAR: Duration = Duration::from_secs(365 * 86_400);
     let cluster = Cluster::new();
     let node = Node::start(cluster.node(SERVER), Provider::full(), PeerServerOptions::default()).await;
@@ -137,7 +137,7 @@ async fn a_certificate_is_good_for_its_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_not_the_wanted_one_is_refused_by_the_peer() {
+async fn requester_refuses_node_with_wrong_identity() {
     let (cluster, foreign) = (Cluster::new(), Cluster::new());
     for (identity, reason) in [(cluster.node(NodeId(7)), "node"), (foreign.node(SERVER), "certificate")] {
         let node = Node::start(identity, Provider::full(), PeerServerOptions::default()).await;
@@ -151,7 +151,7 @@ async fn a_node_that_is_not_the_wanted_one_is_refused_by_the_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_cluster_node_or_version_is_told_so() {
+async fn hello_with_wrong_cluster_node_or_version_is_refused() {
     let node = Node::start(open(SERVER), Provider::full(), PeerServerOptions::default()).await;
     let mut other_cluster = hello(CLIENT, SERVER);
     other_cluster.cluster = ClusterId([1; 16]);
@@ -182,7 +182,7 @@ async fn another_cluster_node_or_version_is_told_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_refuses_answers_of_others_too() {
+async fn requester_refuses_hello_with_wrong_cluster_node_or_version() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let asked = ask(open(CLIENT), listener.local_addr().unwrap(), one_connection());
     let mut other_cluster = hello(SERVER, CLIENT);

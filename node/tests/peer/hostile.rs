@@ -46,7 +46,7 @@ fn framed(head: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_protocol_does_not_allow_closes_the_connection() {
+async fn protocol_violation_closes_connection() {
     let provider = Provider::new(|_, _| std::future::pending::<Provided>());
     let node = Node::start(open(SERVER), provider.clone(), PeerServerOptions::default()).await;
     let fetching = PeerOp::Fetch(fetch(0, 0, 1));
@@ -88,7 +88,7 @@ async fn what_the_protocol_does_not_allow_closes_the_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replies_that_nobody_asked_for_close_the_connection() {
+async fn unsolicited_or_invalid_reply_closes_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let asked = ask(open(CLIENT), listener.local_addr().unwrap(), one_connection());
     let data = |bytes| Answer::Data(Data { length: PayloadLength::new(bytes).unwrap(), eof: false });

@@ -76,7 +76,7 @@ async fn ask_until_it_is_down(peer: &forebay_node::peer::Peer) -> (usize, usize)
     for chunk in 0.. {
         match peer.fetch(EPOCH, whole(chunk % 8), LONG).await {
             Ok(Fetched::Data { bytes, .. }) => {
-                assert!(bytes == content(&whole(chunk % 8)), "a chunk that is none");
+                assert!(bytes == content(&whole(chunk % 8)), "corrupt chunk");
                 whole_chunks += 1;
             }
             Err(PeerError::Lost) => lost += 1,
@@ -88,7 +88,7 @@ async fn ask_until_it_is_down(peer: &forebay_node::peer::Peer) -> (usize, usize)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn processes_that_are_killed_or_frozen_are_noticed() {
+async fn killed_or_frozen_process_is_detected() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::new();
     keep(&cluster, SERVER, directory.path());

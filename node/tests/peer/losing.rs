@@ -16,7 +16,7 @@ use crate::common::{
 const AT_ONCE: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_killed_is_down_at_once_and_found_when_it_is_back() {
+async fn killed_node_is_detected_immediately_and_reconnected() {
     let cluster = Cluster::new();
     let waiting = Provider::new(|_, _| std::future::pending::<Provided>());
     let node = Node::start(cluster.node(SERVER), waiting.clone(), PeerServerOptions::default()).await;
@@ -50,7 +50,7 @@ async fn a_node_that_is_killed_is_down_at_once_and_found_when_it_is_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn half_a_chunk_is_no_chunk() {
+async fn partial_chunk_is_discarded() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let asked = ask(open(CLIENT), listener.local_addr().unwrap(), one_connection());
     let dying = async {
@@ -70,7 +70,7 @@ async fn half_a_chunk_is_no_chunk() {
                 Some(Request { id, op: PeerOp::Fetch(wanted), .. }) => break (id, wanted),
                 // On a busy machine the other end may send a ping, or may have replaced this connection.
                 Some(Request { id, op: PeerOp::Ping, .. }) => raw.reply(id, Answer::Pong(EPOCH)).await,
-                Some(other) => panic!("no fetch but {other:?}"),
+                Some(other) => panic!("expected a fetch, got {other:?}"),
                 None => raw = Raw::accepted(&listener).await,
             }
         };
@@ -99,7 +99,7 @@ async fn half_a_chunk_is_no_chunk() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_gives_no_sign_of_life_is_given_up() {
+async fn node_that_ignores_pings_is_disconnected() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (ping_after, dead_after) = (Duration::from_millis(200), Duration::from_millis(400));
     let options = PeerOptions { ping_after, dead_after, ..one_connection() };
@@ -123,7 +123,7 @@ async fn a_node_that_gives_no_sign_of_life_is_given_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_source_that_takes_long_does_not_make_its_peer_dead() {
+async fn slow_source_does_not_mark_peer_dead() {
     let slow = Provider::new(|_, _| async {
         tokio::time::sleep(Duration::from_secs(3)).await;
         Provided::Miss
@@ -141,7 +141,7 @@ async fn a_source_that_takes_long_does_not_make_its_peer_dead() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_there_is_known_from_the_first_try() {
+async fn unreachable_node_fails_fast() {
     let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let asked = ask(Cluster::new().node(CLIENT), address, PeerOptions::default());
     let began = Instant::now();
@@ -152,7 +152,7 @@ async fn nobody_there_is_known_from_the_first_try() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn closing_leaves_nothing_behind() {
+async fn close_releases_connections_and_memory() {
     let waiting = Provider::new(|_, _| std::future::pending::<Provided>());
     let (node, asked) = pair(waiting.clone(), PeerServerOptions::default()).await;
     let closing = async {

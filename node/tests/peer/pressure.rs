@@ -13,7 +13,7 @@ use crate::common::{
 const MIB: f64 = (1 << 20) as f64;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replies_that_are_not_taken_hold_little_memory() {
+async fn unread_replies_use_bounded_memory() {
     let provider = Provider::full();
     let options = PeerServerOptions { connection_bytes: 4 << 20, ..PeerServerOptions::default() };
     let node = Node::start(open(SERVER), provider.clone(), options).await;
@@ -37,7 +37,7 @@ async fn replies_that_are_not_taken_hold_little_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_never_takes_its_replies_is_cut_off() {
+async fn stalled_peer_is_disconnected() {
     let options = PeerServerOptions { stall: Duration::from_millis(400), ..PeerServerOptions::default() };
     let node = Node::start(open(SERVER), Provider::full(), options).await;
     let mut raw = Raw::greeted(node.address).await;
@@ -59,7 +59,7 @@ async fn whoever_never_takes_its_replies_is_cut_off() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_and_cancels_without_end_are_not_read_without_end() {
+async fn flood_of_requests_and_cancels_gets_backpressure() {
     let provider = Provider::new(|_, _| std::future::pending::<Provided>());
     let node = Node::start(open(SERVER), provider.clone(), PeerServerOptions::default()).await;
     let mut raw = Raw::greeted(node.address).await;
@@ -76,7 +76,7 @@ async fn requests_and_cancels_without_end_are_not_read_without_end() {
         if tokio::time::timeout(Duration::from_secs(1), raw.send(&bytes)).await.is_err() {
             break;
         }
-        assert!(id < 5_000_000, "it reads on though nothing is taken");
+        assert!(id < 5_000_000, "the node keeps reading although no reply is consumed");
     }
     println!("{} of {id} requests were begun and cancelled until nothing more was read", provider.begun());
     let held = node.counted.value("forebay_peer_held_bytes");
@@ -86,7 +86,7 @@ async fn requests_and_cancels_without_end_are_not_read_without_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_with_too_much_to_do_says_so() {
+async fn overloaded_node_replies_busy() {
     let (go, limit) = (std::sync::Arc::new(Notify::new()), 3 << 20);
     let provider = {
         let go = go.clone();
@@ -128,7 +128,7 @@ async fn a_node_with_too_much_to_do_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_go_before_what_only_moves_house() {
+async fn client_reads_have_priority_over_read_ahead_and_background() {
     let (gate, order) =
         (std::sync::Arc::new(Semaphore::new(0)), std::sync::Arc::new(parking_lot::Mutex::new(Vec::new())));
     let provider = {

@@ -42,7 +42,7 @@ async fn give(raw: &mut Raw, id: u64, fetch: &Fetch) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_says_that_it_comes_is_waited_for_and_who_says_nothing_is_not() {
+async fn coming_reply_extends_deadline_and_silence_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let asked = ask(open(CLIENT), listener.local_addr().unwrap(), one_connection());
     let owner = async {
@@ -72,7 +72,7 @@ async fn who_says_that_it_comes_is_waited_for_and_who_says_nothing_is_not() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_of_version_1_is_asked_what_it_has() {
+async fn want_falls_back_to_fetch_for_version_1_peer() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let asked = ask(open(CLIENT), listener.local_addr().unwrap(), one_connection());
     let old = async {
@@ -112,7 +112,7 @@ impl ChunkProvider for Getting {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_says_at_once_that_it_gets_a_chunk() {
+async fn stripe_owner_replies_coming_before_fill_completes() {
     let provider = Arc::new(Getting(Notify::new()));
     let node = Node::start(open(SERVER), provider.clone(), PeerServerOptions::default()).await;
     let mut raw = Raw::greeted(node.address).await;

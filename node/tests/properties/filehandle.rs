@@ -12,7 +12,7 @@ use forebay_node::{
 pub fn filehandle(data: &[u8]) {
     let codec = HandleCodec::new(b"a fixed test key");
     if let Ok(parsed) = codec.decode(&Bytes::copy_from_slice(data)) {
-        let again = codec.encode(&parsed).expect("what was decoded encodes");
+        let again = codec.encode(&parsed).expect("a decoded filehandle should encode");
         assert_eq!(again.as_bytes(), data);
     }
     let Some((number, rest)) = data.split_first_chunk::<8>() else { return };

@@ -16,7 +16,7 @@ fn file(lab: &Lab, name: &str, mode: u32) {
 }
 
 #[tokio::test]
-async fn a_look_at_a_file_is_not_told_after_a_change_nor_of_another_file() {
+async fn attributes_are_not_reused_in_compound_after_mutation_or_filehandle_change() {
     let lab = Lab::default();
     file(&lab, "tool", 0o755);
     file(&lab, "text", 0o644);
@@ -39,7 +39,7 @@ async fn a_look_at_a_file_is_not_told_after_a_change_nor_of_another_file() {
 }
 
 #[tokio::test]
-async fn a_private_file_is_its_owners_alone() {
+async fn private_file_is_accessible_only_to_its_owner() {
     let lab = Lab::default();
     file(&lab, "private", 0o600);
     let running = lab.start().await;
@@ -72,7 +72,7 @@ async fn a_private_file_is_its_owners_alone() {
 }
 
 #[tokio::test]
-async fn another_users_call_with_ones_stateid_gets_what_that_user_may() {
+async fn stateid_does_not_grant_access_to_another_user() {
     let lab = Lab::default();
     file(&lab, "private", 0o600);
     let running = lab.start().await;
@@ -90,7 +90,7 @@ async fn another_users_call_with_ones_stateid_gets_what_that_user_may() {
 }
 
 #[tokio::test]
-async fn what_was_opened_stays_readable_and_writable_whatever_the_mode_becomes() {
+async fn open_file_stays_accessible_after_mode_change() {
     let lab = Lab::default();
     file(&lab, "file", 0o666);
     let running = lab.start().await;
@@ -104,7 +104,7 @@ async fn what_was_opened_stays_readable_and_writable_whatever_the_mode_becomes()
 }
 
 #[tokio::test]
-async fn a_program_that_may_only_be_run_may_be_read_to_run_it() {
+async fn execute_permission_allows_read() {
     let lab = Lab::default();
     file(&lab, "program", 0o711);
     let running = lab.start().await;
@@ -115,7 +115,7 @@ async fn a_program_that_may_only_be_run_may_be_read_to_run_it() {
 }
 
 #[tokio::test]
-async fn directories_are_searched_listed_and_changed_only_by_who_may() {
+async fn directory_operations_check_permissions() {
     let lab = Lab::default();
     std::fs::create_dir(lab.path("private")).unwrap();
     file(&lab, "private/file", 0o666);
@@ -147,7 +147,7 @@ async fn directories_are_searched_listed_and_changed_only_by_who_may() {
 }
 
 #[tokio::test]
-async fn in_a_sticky_directory_others_files_stay() {
+async fn sticky_directory_protects_other_users_files() {
     let lab = Lab::default();
     std::fs::set_permissions(lab.path(""), PermissionsExt::from_mode(0o1777)).unwrap();
     file(&lab, "file", 0o666);

@@ -29,7 +29,7 @@ fn time(seconds: i64, nanoseconds: u32) -> Attributes {
 }
 
 #[tokio::test]
-async fn what_may_be_set_is_set_and_told_and_what_may_not_is_refused() {
+async fn setattr_reports_set_attributes_and_rejects_invalid_ones() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
@@ -65,7 +65,7 @@ async fn what_may_be_set_is_set_and_told_and_what_may_not_is_refused() {
 }
 
 #[tokio::test]
-async fn malformed_values_are_bad_xdr_and_bits_beyond_are_not_supported() {
+async fn malformed_attributes_get_badxdr_and_unknown_ones_attrnotsupp() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
@@ -86,11 +86,11 @@ async fn malformed_values_are_bad_xdr_and_bits_beyond_are_not_supported() {
     let ask = |attributes| at_then("data/file", [Op::GetAttr(GetAttrArgs { attributes })]);
     assert_eq!(status(&session, ask(Bitmap::of(&[Attr::TimeModifySet]))).await, Status::Inval);
     let told = value!(done(&session, ask(beyond.union(&Bitmap::of(&[Attr::Size])))).await, GetAttr);
-    assert_eq!(told.mask, Bitmap::of(&[Attr::Size]), "what is unknown is left out");
+    assert_eq!(told.mask, Bitmap::of(&[Attr::Size]), "unknown attributes are omitted");
 }
 
 #[tokio::test]
-async fn only_the_owner_changes_mode_and_times_and_only_root_gives_files_away() {
+async fn only_owner_sets_mode_and_times_and_only_root_changes_owner() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "").unwrap();
     std::os::unix::fs::chown(lab.path("file"), Some(NOBODY_IN_PARTICULAR), Some(NOBODY_IN_PARTICULAR)).unwrap();
@@ -118,7 +118,7 @@ async fn only_the_owner_changes_mode_and_times_and_only_root_gives_files_away() 
 }
 
 #[tokio::test]
-async fn a_size_is_set_by_an_open_for_writing_whatever_the_mode_is_by_now() {
+async fn truncate_with_write_stateid_ignores_current_mode() {
     let lab = Lab::default();
     std::fs::set_permissions(lab.path(""), PermissionsExt::from_mode(0o777)).unwrap();
     let running = lab.start().await;
@@ -134,7 +134,7 @@ async fn a_size_is_set_by_an_open_for_writing_whatever_the_mode_is_by_now() {
 }
 
 #[tokio::test]
-async fn a_write_or_truncation_by_another_takes_suid_and_sgid_away() {
+async fn write_or_truncate_by_non_owner_clears_suid_and_sgid() {
     let lab = Lab::default();
     let running = lab.start().await;
     let other = running.client_as("other", 2000).await;
@@ -148,7 +148,7 @@ async fn a_write_or_truncation_by_another_takes_suid_and_sgid_away() {
 }
 
 #[tokio::test]
-async fn verify_and_nverify_compare_what_getattr_tells() {
+async fn verify_and_nverify_compare_with_getattr_values() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
@@ -173,7 +173,7 @@ async fn verify_and_nverify_compare_what_getattr_tells() {
 
 /// Every attribute reported as supported has a value for every object type, and the change attribute changes.
 #[tokio::test]
-async fn what_is_supported_is_told_and_change_changes() {
+async fn supported_attributes_have_values_and_change_attribute_advances() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "content").unwrap();
     std::os::unix::fs::symlink("x", lab.path("link")).unwrap();
@@ -211,7 +211,7 @@ async fn what_is_supported_is_told_and_change_changes() {
 
 /// RFC 8178: a client of minor version 1 does not know the attributes that version 2 added.
 #[tokio::test]
-async fn clients_of_minor_version_1_are_told_of_its_attributes_alone() {
+async fn minor_version_1_omits_attributes_of_minor_version_2() {
     let lab = Lab::default();
     let running = lab.start().await;
     let later = [Attr::ChangeAttrType, Attr::ModeUmask, Attr::XattrSupport];
@@ -230,7 +230,7 @@ async fn clients_of_minor_version_1_are_told_of_its_attributes_alone() {
 
 /// The attributes that Linux requests most often have a fast encoding path. Any other mask uses the table-driven one.
 #[tokio::test]
-async fn both_ways_of_telling_attributes_tell_the_same() {
+async fn fast_and_table_driven_attribute_encodings_agree() {
     let often = Bitmap::OF_LINUX.union(&Bitmap::of(&[
         Attr::FileHandle,
         Attr::RdattrError,

@@ -69,7 +69,7 @@ impl Narrow {
 }
 
 #[tokio::test]
-async fn a_channel_too_small_to_live_is_refused() {
+async fn unusably_small_channel_gets_toosmall() {
     let running = Lab::default().start().await;
     let connection = running.connection(0).await;
     let exchanged = value!(connection.compound(2, &[exchange_id("small", 1, 0)]).await.unwrap().1, ExchangeId);
@@ -85,7 +85,7 @@ async fn a_channel_too_small_to_live_is_refused() {
 }
 
 #[tokio::test]
-async fn a_channel_is_granted_as_asked_up_to_the_servers_limits() {
+async fn channel_attributes_are_granted_up_to_server_limits() {
     let running = Lab::default().start().await;
     let (_, fore) = Narrow::open(&running, channel()).await;
     assert_eq!(fore, channel());
@@ -105,7 +105,7 @@ async fn a_channel_is_granted_as_asked_up_to_the_servers_limits() {
 }
 
 #[tokio::test]
-async fn what_a_channel_can_carry_is_written_and_read_in_one_operation_each() {
+async fn large_write_and_read_each_fit_in_one_operation() {
     let running = Lab::default().start().await;
     let wide = ChannelAttributes { max_request_size: 1 << 22, max_response_size: 1 << 22, ..channel() };
     let (mut session, _) = Narrow::open(&running, wide).await;
@@ -122,19 +122,19 @@ async fn what_a_channel_can_carry_is_written_and_read_in_one_operation_each() {
     let told = value!(session.call(false, at_then("data/large", [getattr(&[Attr::MaxRead])])).await.1, GetAttr);
     assert!(
         Attributes::from_fattr(&told).unwrap().max_read.unwrap() >= all.data.len() as u64,
-        "a READ brings more than maxread says"
+        "READ returned more than maxread"
     );
 }
 
 #[tokio::test]
-async fn a_request_longer_than_agreed_is_not_run() {
+async fn oversized_request_is_not_executed() {
     let lab = Lab::default();
     let running = lab.start().await;
     let (mut session, _) = Narrow::open(&running, ChannelAttributes { max_request_size: 600, ..channel() }).await;
     let long = at_then("data", [guarded("o", "one"), setxattr_of(600)]);
     assert_eq!(session.call(false, long).await.0, Status::ReqTooBig);
     assert!(!lab.path("one").exists());
-    assert_eq!(session.call(false, at("data")).await.0, Status::Ok, "the slot is as it was");
+    assert_eq!(session.call(false, at("data")).await.0, Status::Ok, "the slot is unchanged");
 }
 
 fn setxattr_of(length: usize) -> Op {
@@ -142,7 +142,7 @@ fn setxattr_of(length: usize) -> Op {
 }
 
 #[tokio::test]
-async fn more_operations_than_agreed_are_not_run() {
+async fn compound_with_too_many_operations_is_not_executed() {
     let lab = Lab::default();
     let running = lab.start().await;
     let (mut session, _) = Narrow::open(&running, ChannelAttributes { max_operations: 5, ..channel() }).await;
@@ -161,7 +161,7 @@ async fn a_compound_of_more_than_64_operations_runs() {
 }
 
 #[tokio::test]
-async fn a_reply_longer_than_agreed_ends_the_compound_where_it_would() {
+async fn oversized_reply_ends_compound_with_rep_too_big() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), vec![1; 8192]).unwrap();
     let running = lab.start().await;
@@ -175,7 +175,7 @@ async fn a_reply_longer_than_agreed_ends_the_compound_where_it_would() {
 /// A mutation must not be executed if its result would not fit in the reply (§2.10.6.4), since the client could not
 /// learn of it.
 #[tokio::test]
-async fn what_changes_something_is_not_done_if_its_reply_would_not_fit() {
+async fn mutation_is_not_executed_if_its_reply_would_not_fit() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "").unwrap();
     std::fs::write(lab.path("other"), "").unwrap();
@@ -206,13 +206,13 @@ async fn what_changes_something_is_not_done_if_its_reply_would_not_fit() {
             assert_eq!(status, Status::RepTooBigToCache, "{replies:?}");
             let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(lab.path("")).unwrap().permissions());
             let (made, file) = (lab.path("made").exists(), lab.path("file").exists());
-            assert_eq!((made, file, mode & 0o777), (false, true, 0o755), "{last:?} was done");
+            assert_eq!((made, file, mode & 0o777), (false, true, 0o755), "{last:?} was executed");
         }
     }
 }
 
 #[tokio::test]
-async fn what_cannot_even_keep_a_sequence_is_told_at_once() {
+async fn zero_cached_reply_size_gets_rep_too_big_to_cache() {
     let running = Lab::default().start().await;
     let none = ChannelAttributes { max_response_size_cached: 0, ..channel() };
     let (mut session, _) = Narrow::open(&running, none).await;
@@ -221,7 +221,7 @@ async fn what_cannot_even_keep_a_sequence_is_told_at_once() {
 }
 
 #[tokio::test]
-async fn a_denied_whose_holder_has_a_long_name_is_too_big_for_a_narrow_channel() {
+async fn lock_denial_with_long_lock_owner_gets_rep_too_big() {
     let lab = Lab::default();
     let running = lab.start().await;
     std::fs::write(lab.path("file"), "x").unwrap();

@@ -60,7 +60,7 @@ fn destroy_clientid(clientid: ClientId) -> Op {
 
 /// The cases are numbered as in §18.35.4.
 #[tokio::test]
-async fn exchange_id_tells_new_known_restarted_and_foreign_clients_apart() {
+async fn exchange_id_distinguishes_new_known_restarted_and_foreign_clients() {
     let lab = Lab::default();
     let running = lab.start().await;
     let (root, user) = (running.connection(0).await, running.connection(1000).await);
@@ -98,7 +98,7 @@ async fn exchange_id_tells_new_known_restarted_and_foreign_clients_apart() {
 }
 
 #[tokio::test]
-async fn exchange_id_refuses_flags_and_protection_that_do_not_exist_here() {
+async fn exchange_id_rejects_unsupported_flags_and_state_protection() {
     let running = Lab::default().start().await;
     let connection = running.connection(0).await;
     for (minor, flag) in (0..64).map(|row| (row / 32 + 1, 1_u32 << (row % 32))) {
@@ -118,13 +118,13 @@ async fn exchange_id_refuses_flags_and_protection_that_do_not_exist_here() {
 }
 
 #[tokio::test]
-async fn create_session_is_replayed_and_its_sequence_kept() {
+async fn create_session_is_replayed_and_checks_sequence_id() {
     let running = Lab::default().start().await;
     let connection = running.connection(0).await;
     let client = exchanged(&connection, "c", 1, 0).await.unwrap();
     let create = |sequence| create_session(client.clientid, sequence, channel());
     let first = client.sequence;
-    assert_eq!(one(&connection, create(first - 1)).await.status(), Status::SeqMisordered, "nothing to repeat yet");
+    assert_eq!(one(&connection, create(first - 1)).await.status(), Status::SeqMisordered, "nothing to replay yet");
     assert_eq!(one(&connection, create(first + 1)).await.status(), Status::SeqMisordered);
     let made = one(&connection, create(first)).await;
     assert_eq!(one(&connection, create(first)).await, made);
@@ -132,12 +132,12 @@ async fn create_session_is_replayed_and_its_sequence_kept() {
     assert_eq!(one(&connection, create(first + 2)).await.status(), Status::SeqMisordered);
     let next = one(&connection, create(first + 1)).await;
     assert_eq!((next.status(), running.server.sessions.len()), (Status::Ok, 2));
-    assert_eq!(one(&connection, create(first)).await.status(), Status::SeqMisordered, "only the last is repeated");
+    assert_eq!(one(&connection, create(first)).await.status(), Status::SeqMisordered, "only the last is replayed");
     assert_eq!(one(&connection, create_session(ClientId(77), 1, channel())).await.status(), Status::StaleClientid);
 }
 
 #[tokio::test]
-async fn a_session_is_confirmed_only_by_the_one_who_asked_for_the_client() {
+async fn create_session_requires_principal_of_exchange_id() {
     let running = Lab::default().start().await;
     let (root, user) = (running.connection(0).await, running.connection(1000).await);
     let client = exchanged(&root, "c", 1, 0).await.unwrap();
@@ -147,7 +147,7 @@ async fn a_session_is_confirmed_only_by_the_one_who_asked_for_the_client() {
 }
 
 #[tokio::test]
-async fn sessions_and_clients_go_when_nothing_is_left_in_them() {
+async fn destroy_clientid_requires_no_sessions_or_state() {
     let running = Lab::default().start().await;
     let session = running.client("c").await;
     let other = running.connection(0).await;
@@ -177,7 +177,7 @@ async fn a_session_can_destroy_itself_as_its_last_operation() {
 }
 
 #[tokio::test]
-async fn connections_are_bound_as_asked_and_alone() {
+async fn bind_conn_to_session_grants_direction_and_must_be_only_op() {
     let running = Lab::default().start().await;
     let session = running.client("c").await;
     let other = running.connection(0).await;
@@ -199,7 +199,7 @@ async fn connections_are_bound_as_asked_and_alone() {
 }
 
 #[tokio::test]
-async fn a_back_channel_needs_a_flavour_that_is_served() {
+async fn backchannel_ctl_requires_supported_flavour() {
     let running = Lab::default().start().await;
     let session = running.client("c").await;
     let control = |security: Vec<_>| {
@@ -212,7 +212,7 @@ async fn a_back_channel_needs_a_flavour_that_is_served() {
 }
 
 #[tokio::test]
-async fn reclaim_complete_is_said_once_and_before_anything_is_opened() {
+async fn reclaim_complete_is_required_once_before_open() {
     let running = Lab::default().start().await;
     let options = forebay_node::client::SessionOptions { reclaim_complete: false, ..running.options("c", 0) };
     let session = forebay_node::client::Session::open(&options).await.unwrap();
@@ -225,7 +225,7 @@ async fn reclaim_complete_is_said_once_and_before_anything_is_opened() {
 /// An earlier attempt has migrated the client here, but its reply was lost. The retry finds nothing to migrate and must
 /// still succeed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_finds_a_client_moved_here_already_goes_on_with_it() {
+async fn adoption_succeeds_if_client_was_already_migrated_here() {
     let running = Lab::default().start().await;
     let server = &running.server;
     for number in 0..20 {
@@ -244,7 +244,7 @@ async fn whoever_finds_a_client_moved_here_already_goes_on_with_it() {
 /// The metadata store has assigned a client to this node, but the reply was lost when the leader failed. The node must
 /// still serve the client.
 #[tokio::test]
-async fn a_client_that_only_the_plane_has_here_goes_on() {
+async fn client_assigned_here_only_in_metadata_store_is_adopted() {
     let running = Lab::default().start().await;
     let (session, options) = (running.client("a").await, running.options("a", 0));
     let (client, next) = (session.clientid, session.sequence + 1);

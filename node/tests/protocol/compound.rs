@@ -9,7 +9,7 @@ use super::{channels::channel, clients::exchange_id, slots::sequence};
 use crate::common::{Lab, credential, ops::*, run, status};
 
 #[tokio::test]
-async fn operations_stand_where_they_may() {
+async fn operation_position_rules_are_enforced() {
     let running = Lab::default().start().await;
     let session = running.client("a").await;
     let connection = &session.connection;
@@ -33,7 +33,7 @@ async fn operations_stand_where_they_may() {
 }
 
 #[tokio::test]
-async fn a_filehandle_is_needed_by_what_works_on_one() {
+async fn operations_without_current_filehandle_get_nofilehandle() {
     let running = Lab::default().start().await;
     let session = running.client("a").await;
     let anonymous = forebay_proto::nfs4::Stateid::ANONYMOUS;
@@ -57,7 +57,7 @@ async fn a_filehandle_is_needed_by_what_works_on_one() {
         assert_eq!(status(&session, [op.clone()]).await, Status::NoFileHandle, "{op:?}");
     }
     assert_eq!(status(&session, [Op::RestoreFh(())]).await, Status::NoFileHandle);
-    assert_eq!(status(&session, at_then("data", [rename("a", "b")])).await, Status::NoFileHandle, "none is saved");
+    assert_eq!(status(&session, at_then("data", [rename("a", "b")])).await, Status::NoFileHandle, "no saved FH");
     assert_eq!(status(&session, at_then("data", [secinfo("nothing")])).await, Status::NoEnt);
 }
 
@@ -75,7 +75,7 @@ async fn a_compound_ends_with_the_first_operation_that_fails() {
 }
 
 #[tokio::test]
-async fn operations_that_are_not_served_say_so_and_those_that_do_not_exist_too() {
+async fn unsupported_operations_get_notsupp_and_unknown_ones_op_illegal() {
     let running = Lab::default().start().await;
     let session = running.client("a").await;
     let mut slot_sequence = 0;

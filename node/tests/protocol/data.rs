@@ -17,7 +17,7 @@ const ANONYMOUS: Stateid = Stateid::ANONYMOUS;
 const MEGABYTE: u64 = 1 << 20;
 
 #[tokio::test]
-async fn what_is_written_is_read_and_the_end_is_told() {
+async fn read_returns_written_data_and_eof() {
     let lab = Lab::default();
     let running = lab.start().await;
     let session = running.client("a").await;
@@ -84,7 +84,7 @@ async fn seek_finds_data_and_holes() {
 }
 
 #[tokio::test]
-async fn read_plus_tells_holes_and_sends_data() {
+async fn read_plus_returns_holes_and_data() {
     let lab = Lab::default();
     sparse(&lab).await;
     let running = lab.start().await;
@@ -135,7 +135,7 @@ fn laid_out(contents: &[ReadPlusContent], offset: u64) -> Vec<u8> {
 
 /// Linux treats an empty reply before the end of file as an I/O error, and requests the rest of a short read again.
 #[tokio::test]
-async fn whatever_is_asked_for_below_the_end_comes_whole_in_data_and_holes() {
+async fn read_and_read_plus_return_full_range_before_eof() {
     use std::os::unix::fs::FileExt;
     for seed in 1..=6 {
         let mut random = Random(seed);
@@ -173,13 +173,13 @@ async fn whatever_is_asked_for_below_the_end_comes_whole_in_data_and_holes() {
         }
         for upstream in &running.upstreams {
             let calls = upstream.take_calls();
-            assert!(!calls.contains_key("seek"), "the source is not asked where holes are: {calls:?}");
+            assert!(!calls.contains_key("seek"), "READ_PLUS must not send SEEK to the source: {calls:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn space_is_allocated_and_given_back() {
+async fn allocate_and_deallocate_change_space_used() {
     use std::os::unix::fs::MetadataExt;
     let lab = Lab::default();
     let running = lab.start().await;
@@ -249,7 +249,7 @@ async fn copy_copies_ranges_within_the_server() {
 }
 
 #[tokio::test]
-async fn xattrs_are_set_listed_and_removed_as_asked() {
+async fn xattrs_are_set_listed_and_removed() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;

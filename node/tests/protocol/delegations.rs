@@ -62,7 +62,7 @@ async fn handle(session: &Session, file: &str) -> FileHandle {
 }
 
 #[tokio::test]
-async fn a_client_that_reads_a_file_may_go_on_without_asking() {
+async fn read_delegation_is_granted_used_and_returned() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
@@ -71,19 +71,19 @@ async fn a_client_that_reads_a_file_may_go_on_without_asking() {
     let read_it = |stateid| at_then("data/file", [read(stateid, 0, 100)]);
     assert_eq!(&value!(done(&holder.session, read_it(stateid)).await, Read).data[..], b"content");
     let written = status(&holder.session, at_then("data/file", [write(stateid, 0, "x")])).await;
-    assert_eq!(written, Status::OpenMode, "it is one to read");
+    assert_eq!(written, Status::OpenMode, "a read delegation does not permit WRITE");
     let other = running.client("b").await;
-    assert_eq!(status(&other, read_it(stateid)).await, Status::BadStateid, "it is another client's");
+    assert_eq!(status(&other, read_it(stateid)).await, Status::BadStateid, "the stateid belongs to another client");
     let opened = value!(done(&other, at_then("data", [open("o", "file", READ, 0)])).await, Open);
-    assert_eq!(opened.delegation, OpenDelegation::None, "it cannot be called");
-    assert_eq!(holder.was_asked(), [], "others may read too");
+    assert_eq!(opened.delegation, OpenDelegation::None, "the client has no back channel");
+    assert_eq!(holder.was_asked(), [], "another reader causes no recall");
     done(&holder.session, at_then("data/file", [give_back(stateid)])).await;
     assert_eq!(status(&holder.session, at_then("data/file", [give_back(stateid)])).await, Status::BadStateid);
     assert_eq!(running.server.files.delegations(), (0, 0));
 }
 
 #[tokio::test]
-async fn a_client_that_never_pauses_is_asked_for_its_file() {
+async fn recall_reaches_client_on_busy_connection() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
@@ -109,13 +109,13 @@ async fn a_client_that_never_pauses_is_asked_for_its_file() {
     };
     tokio::select! {
         () = calling => {}
-        removed = removing => panic!("it was not asked, and the other was told {removed:?}"),
+        removed = removing => panic!("no recall was sent, and REMOVE returned {removed:?}"),
         asked = holder.asked.recv() => assert!(matches!(asked, Some(CallbackOp::Recall(_))), "{asked:?}"),
     }
 }
 
 #[tokio::test]
-async fn who_does_not_want_one_gets_none_and_is_told_why() {
+async fn declined_delegation_reports_reason() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
@@ -130,7 +130,7 @@ async fn who_does_not_want_one_gets_none_and_is_told_why() {
     }
     let other = running.client("b").await;
     let writes = value!(done(&other, at_then("data", [open("o", "file", WRITE, 0)])).await, Open);
-    assert_eq!(holder.look_at("file", READ).await, OpenDelegation::None, "somebody writes it");
+    assert_eq!(holder.look_at("file", READ).await, OpenDelegation::None, "another client is writing it");
     let told = holder.look_at("file", READ | share::WANT_ANY_DELEG).await;
     assert_eq!(told, none(NoDelegation::Contention(false)));
     done(&other, at_then("data/file", [close(writes.stateid)])).await;
@@ -139,7 +139,7 @@ async fn who_does_not_want_one_gets_none_and_is_told_why() {
 
 /// Covers each way in which a client can mutate a delegated file without opening it.
 #[tokio::test]
-async fn whoever_changes_a_file_waits_until_it_is_returned() {
+async fn conflicting_mutation_waits_for_delegation_return() {
     let lab = lab(Delegations::Read);
     let running = lab.start().await;
     let other = running.client("b").await;
@@ -189,7 +189,7 @@ fn cut() -> forebay_proto::nfs4::ops::open::CreateHow {
 /// §18.39: a directory delegation covers the listing and all positive and negative dentries until another client
 /// changes a name.
 #[tokio::test]
-async fn a_directory_may_be_kept_until_a_name_in_it_changes() {
+async fn directory_delegation_is_recalled_when_entry_changes() {
     let lab = lab(Delegations::Read);
     let running = lab.start().await;
     let other = running.client("b").await;
@@ -219,7 +219,7 @@ async fn a_directory_may_be_kept_until_a_name_in_it_changes() {
         assert!(matches!(told, GetDirDelegationOk::Granted(_)), "{told:?}");
         done(&holder.session, at_then("data/dir", [create("o", "mine", READ)])).await;
         done(&other, at_then("data/dir", [create("o", "there", READ)])).await;
-        assert_eq!(holder.was_asked(), [], "{what}: nothing that it does not know");
+        assert_eq!(holder.was_asked(), [], "{what}: no recall without a conflicting change");
         done(&other, change()).await;
         assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]), "{what}");
         let again = value!(done(&holder.session, at_then("data/dir", [keep()])).await, GetDirDelegation);
@@ -231,7 +231,7 @@ async fn a_directory_may_be_kept_until_a_name_in_it_changes() {
 }
 
 #[tokio::test]
-async fn after_it_was_asked_back_there_is_none_for_a_while() {
+async fn recalled_file_is_not_delegated_during_cooldown() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
@@ -243,7 +243,7 @@ async fn after_it_was_asked_back_there_is_none_for_a_while() {
 
 /// Before it returns a delegation, a client claims the opens that it made locally (§10.2.1).
 #[tokio::test]
-async fn what_was_opened_without_asking_is_claimed() {
+async fn local_opens_are_claimed_before_delegation_return() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
@@ -262,9 +262,9 @@ async fn what_was_opened_without_asking_is_claimed() {
     assert_eq!(removing.await.unwrap(), Status::Ok);
     assert!(!lab.path("file").exists());
     let read = value!(done(&holder.session, [putfh(&file), read(opened.stateid, 0, 100)]).await, Read);
-    assert_eq!(&read.data[..], b"content", "it is kept for those who have it open");
+    assert_eq!(&read.data[..], b"content", "the removed file stays readable while it is open");
     let claim = claim(OpenClaim::DelegateCurrentFileHandle(stateid));
-    assert_eq!(status(&holder.session, [putfh(&file), claim]).await, Status::BadStateid, "it was returned");
+    assert_eq!(status(&holder.session, [putfh(&file), claim]).await, Status::BadStateid, "delegation was returned");
 }
 
 /// The SEQUENCE flag that reports revoked recallable state, or 0.
@@ -288,7 +288,7 @@ async fn all_flags(session: &Session) -> u32 {
 /// §10.4.6, §18.46.3: the delegation is revoked. The client sees the status flag, finds the revoked stateid and frees
 /// it.
 #[tokio::test]
-async fn a_client_that_keeps_it_loses_it() {
+async fn unreturned_delegation_is_revoked() {
     for manner in [Manner::Silent, Manner::Keeps] {
         let lab = lab(Delegations::Read);
         std::fs::write(lab.path("file"), "").unwrap();
@@ -305,7 +305,7 @@ async fn a_client_that_keeps_it_loses_it() {
         });
         tokio::time::sleep(Duration::from_millis(50)).await;
         done(&other, at_then("data/unrelated", [setattr(Stateid::ANONYMOUS, &mode(0o600))])).await;
-        assert!(begun.elapsed() < Duration::from_millis(500), "nobody else waits");
+        assert!(begun.elapsed() < Duration::from_millis(500), "mutations of other files do not wait");
         if manner == Manner::Keeps {
             // The client renews its lease.
             tokio::time::sleep(Duration::from_secs(2)).await;
@@ -329,7 +329,7 @@ async fn a_client_that_keeps_it_loses_it() {
 /// A connection may fail silently. The server then asks an active client for a new back channel, and sends the recall
 /// there.
 #[tokio::test]
-async fn a_client_is_asked_on_its_newest_connection() {
+async fn recall_is_resent_on_new_back_channel() {
     let lab = lab(Delegations::Read).lease(Duration::from_secs(60));
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
@@ -357,13 +357,13 @@ async fn a_client_is_asked_on_its_newest_connection() {
     newest.send(&answer.unwrap()).await.unwrap();
     done(&holder.session, at_then("data/file", [give_back(stateid)])).await;
     changing.await.unwrap();
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}: it waited for the dead one", begun.elapsed());
-    assert_eq!(all_flags(&holder.session).await, 0, "all is well");
+    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}: waited for the old connection", begun.elapsed());
+    assert_eq!(all_flags(&holder.session).await, 0, "no status flags remain");
 }
 
 /// Linux reports changes in CB_GETATTR only while it has not yet flushed them.
 #[tokio::test]
-async fn what_a_client_sends_while_it_is_asked_others_see() {
+async fn getattr_sees_data_flushed_during_cb_getattr() {
     let lab = lab(Delegations::On);
     let running = lab.start().await;
     let options = SessionOptions { is_called: true, ..running.options("a", 0) };
@@ -385,23 +385,23 @@ async fn what_a_client_sends_while_it_is_asked_others_see() {
 }
 
 #[tokio::test]
-async fn what_a_client_writes_without_asking_others_see() {
+async fn writes_under_delegation_are_visible_to_other_clients() {
     let lab = lab(Delegations::On);
     let running = lab.start().await;
     let mut holder = Holder::at(running.options("a", 0), Manner::Returns, Some((u64::MAX, 77))).await;
     let made = value!(done(&holder.session, at_then("data", [create("o", "file", BOTH)])).await, Open);
     let OpenDelegation::Write(delegation) = &made.delegation else { panic!("{made:?}") };
-    assert!(matches!(delegation.space_limit, SpaceLimit::Size(1..)), "else it would wait at each close");
+    assert!(matches!(delegation.space_limit, SpaceLimit::Size(1..)), "or each close must flush");
     done(&holder.session, at_then("data/file", [write(delegation.stateid, 0, "content"), close(made.stateid)])).await;
     let other = running.client("b").await;
     let look = || at_then("data/file", [getattr(&[Attr::Size, Attr::Change])]);
     let told = |replies: Vec<OpReply>| Attributes::from_fattr(&value!(replies, GetAttr)).unwrap();
     let first = told(done(&other, look()).await);
     assert!(matches!(holder.was_asked()[..], [CallbackOp::GetAttr(_)]));
-    assert_eq!(first.size, Some(77), "what the holder says");
+    assert_eq!(first.size, Some(77), "the size from CB_GETATTR");
     let again = told(done(&other, look()).await);
-    assert_ne!(first.change, again.change, "it may have changed more");
-    assert_eq!(told(done(&holder.session, look()).await).size, Some(7), "the holder knows better");
+    assert_ne!(first.change, again.change, "the holder may have modified the file again");
+    assert_eq!(told(done(&holder.session, look()).await).size, Some(7), "the holder gets the source's size");
     holder.was_asked();
     // Another client's OPEN makes the holder flush its data, as does a listing of the directory.
     let opened = value!(done(&other, at_then("data", [open("o", "file", READ, 0)])).await, Open);
@@ -416,7 +416,7 @@ async fn what_a_client_writes_without_asking_others_see() {
 
 /// If CB_GETATTR fails, the delegation is recalled (§10.4.3).
 #[tokio::test]
-async fn a_writer_that_does_not_tell_must_send() {
+async fn failed_cb_getattr_recalls_write_delegation() {
     let lab = lab(Delegations::On);
     let running = lab.start().await;
     let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
@@ -426,7 +426,7 @@ async fn a_writer_that_does_not_tell_must_send() {
 }
 
 #[tokio::test]
-async fn what_is_changed_behind_the_server_is_asked_back() {
+async fn out_of_band_change_recalls_read_delegation() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "one").unwrap();
     std::fs::write(lab.path("removed"), "one").unwrap();
@@ -436,7 +436,7 @@ async fn what_is_changed_behind_the_server_is_asked_back() {
     holder.may_read("file").await;
     holder.may_read("removed").await;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(holder.was_asked(), [], "nothing has happened");
+    assert_eq!(holder.was_asked(), [], "no recall without a change");
     std::fs::write(lab.path("file"), "another").unwrap();
     std::fs::remove_file(lab.path("removed")).unwrap();
     for _ in 0..2 {
@@ -444,12 +444,12 @@ async fn what_is_changed_behind_the_server_is_asked_back() {
         assert!(matches!(asked, Ok(Some(CallbackOp::Recall(_)))), "{asked:?}");
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(running.server.files.delegations(), (0, 0), "nor is one kept of a file that is gone");
+    assert_eq!(running.server.files.delegations(), (0, 0), "the removed file's delegation is gone too");
     watching.abort();
 }
 
 #[tokio::test]
-async fn what_is_changed_behind_a_client_that_writes_is_asked_back() {
+async fn out_of_band_change_recalls_write_delegation() {
     let lab = lab(Delegations::On).lease(Duration::from_secs(60));
     let running = lab.start().await;
     let watching = tokio::spawn(forebay_server::ops::recalls::watch(running.server.clone()));
@@ -471,7 +471,7 @@ async fn what_is_changed_behind_a_client_that_writes_is_asked_back() {
     }
     running.upstreams.iter().for_each(|source| source.down.store(true, std::sync::atomic::Ordering::Relaxed));
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(holder.was_asked(), [], "its own changes are no reason, nor is a source that is away");
+    assert_eq!(holder.was_asked(), [], "neither the holder's own changes nor a source outage cause a recall");
     watching.abort();
 }
 
@@ -517,7 +517,7 @@ async fn holder_activity_does_not_hide_a_change_at_the_source() {
 
 /// A client that has not yet noticed a server restart still relies on its delegations (§8.4.2.1).
 #[tokio::test]
-async fn until_all_are_back_nothing_is_changed_behind_them() {
+async fn mutation_waits_for_delegation_reclaim_during_grace() {
     let lab = lab(Delegations::Read).grace(Duration::from_secs(30));
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
@@ -533,7 +533,7 @@ async fn until_all_are_back_nothing_is_changed_behind_them() {
     let back = Session::open(&back).await.unwrap();
     let claim = open_claiming("o", READ, OpenClaim::Previous(1));
     let opened = value!(run(&back, at_then("data/file", [claim])).await, Open);
-    assert!(matches!(opened.delegation, OpenDelegation::Read(_)), "it has it again: {opened:?}");
+    assert!(matches!(opened.delegation, OpenDelegation::Read(_)), "the delegation is reclaimed: {opened:?}");
     done(&back, [reclaim_complete()]).await;
     let stateid = match opened.delegation {
         OpenDelegation::Read(delegation) => delegation.stateid,
@@ -545,7 +545,7 @@ async fn until_all_are_back_nothing_is_changed_behind_them() {
 
 /// NFSv3 has no OPEN, so each of its I/O calls is checked for conflicting delegations.
 #[tokio::test]
-async fn who_opens_nothing_waits_too() {
+async fn nfs3_io_recalls_conflicting_delegations() {
     let lab = lab(Delegations::On);
     std::fs::write(lab.path("read"), "content").unwrap();
     let running = lab.start().await;
@@ -556,15 +556,15 @@ async fn who_opens_nothing_waits_too() {
     let root = other.mount("/data").await;
     let cut = nfs3::CreateHow::Unchecked(nfs3::Sattr { size: Some(0), ..nfs3::Sattr::default() });
     other.ask::<nfs3::Create>(nfs3::CreateArgs { place: three::place(&root, "read"), how: cut }).await.unwrap();
-    assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]), "it is cut");
+    assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]), "truncation recalls the read delegation");
     let file = nfs3::FileHandle::new(handle(&holder.session, "written").await.into_bytes()).unwrap();
     other.ask::<nfs3::Read>(nfs3::ReadArgs { file, offset: 0, count: 100 }).await.unwrap();
-    assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]), "its holder may have more of it");
+    assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]), "READ recalls the write delegation");
 }
 
 /// A dead client is detected once, not once for each of its files.
 #[tokio::test]
-async fn nobody_waits_for_a_client_whose_lease_is_over() {
+async fn delegations_of_expired_client_cause_no_delay() {
     let lab = lab(Delegations::Read);
     let files = ["one", "two", "three"];
     files.iter().chain(&["open"]).for_each(|file| std::fs::write(lab.path(file), "").unwrap());
@@ -589,7 +589,7 @@ async fn nobody_waits_for_a_client_whose_lease_is_over() {
 }
 
 #[tokio::test]
-async fn what_a_client_writes_by_an_open_is_no_reason_to_ask_it() {
+async fn holders_own_write_does_not_recall_read_delegation() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "one").unwrap();
     let running = lab.start().await;
@@ -607,7 +607,7 @@ async fn what_a_client_writes_by_an_open_is_no_reason_to_ask_it() {
 /// Calls that wait for a recall must not use up a client's slots, or they would block its own DELEGRETURN and all other
 /// programs on that machine.
 #[tokio::test]
-async fn those_who_wait_leave_room_for_others() {
+async fn calls_waiting_for_recall_do_not_exhaust_slots() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "").unwrap();
     std::fs::write(lab.path("unrelated"), "").unwrap();
@@ -633,7 +633,7 @@ async fn those_who_wait_leave_room_for_others() {
 
 /// If the server reported a revocation, the client would search indefinitely for a delegation that it does not have.
 #[tokio::test]
-async fn a_client_that_has_none_loses_none() {
+async fn delegation_unknown_to_client_is_dropped_without_revocation() {
     for manner in [Manner::Lacks, Manner::Drops] {
         let lab = lab(Delegations::Read);
         std::fs::write(lab.path("file"), "").unwrap();
@@ -648,7 +648,7 @@ async fn a_client_that_has_none_loses_none() {
 
 /// The write delegation of a removed file is returned with a stale filehandle, or never.
 #[tokio::test]
-async fn none_to_write_is_kept_of_what_is_gone() {
+async fn write_delegation_is_recalled_when_file_is_removed_or_delegations_are_disabled() {
     let lab = lab(Delegations::On);
     let running = lab.start().await;
     let watching = tokio::spawn(forebay_server::ops::recalls::watch(running.server.clone()));
@@ -680,7 +680,7 @@ async fn none_to_write_is_kept_of_what_is_gone() {
 
 /// An open made under a delegation was authorized at that time, regardless of the current mode.
 #[tokio::test]
-async fn a_claim_is_good_for_the_owner_of_a_file_without_permissions() {
+async fn delegation_claim_by_owner_ignores_current_mode() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "content").unwrap();
     std::os::unix::fs::chown(lab.path("file"), Some(1000), Some(1000)).unwrap();
@@ -698,7 +698,7 @@ async fn a_claim_is_good_for_the_owner_of_a_file_without_permissions() {
 
 /// RFC 9754 §4: the server omits an open stateid that the client would only have to close.
 #[tokio::test]
-async fn who_gets_a_delegation_may_do_without_the_open() {
+async fn open_xor_delegation_omits_open_stateid() {
     let lab = lab(Delegations::On);
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
@@ -723,7 +723,7 @@ async fn who_gets_a_delegation_may_do_without_the_open() {
     let other = running.client("b").await;
     let mode = at_then("data/file", [setattr(Stateid::ANONYMOUS, &mode(0o600))]);
     done(&other, mode).await;
-    assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]), "it is a delegation like any");
+    assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]), "the delegation is recalled as usual");
     // Creating and writing a file needs one OPEN and no CLOSE.
     let both = BOTH | share::WANT_OPEN_XOR_DELEGATION;
     let made = value!(done(&holder.session, at_then("data", [create("o", "new", both)])).await, Open);
@@ -735,7 +735,7 @@ async fn who_gets_a_delegation_may_do_without_the_open() {
 
 /// RFC 9754 §5: a holder of delegated timestamps reports them when it returns the delegation.
 #[tokio::test]
-async fn a_writer_may_keep_a_files_times() {
+async fn write_delegation_supports_delegated_timestamps() {
     let lab = lab(Delegations::On);
     let running = lab.start().await;
     let holder = Holder::at(running.options("a", 0), Manner::Returns, Some((0, 0))).await;
@@ -746,7 +746,7 @@ async fn a_writer_may_keep_a_files_times() {
     let other = running.client("b").await;
     let look = at_then("data/file", [getattr(&[Attr::TimeModify])]);
     let told = Attributes::from_fattr(&value!(done(&other, look).await, GetAttr)).unwrap();
-    assert_eq!(told.time_modify, Some(LONG_AGO), "the holder says so");
+    assert_eq!(told.time_modify, Some(LONG_AGO), "the mtime from CB_GETATTR");
     let times = Attributes { time_deleg_modify: Some(LONG_AGO), ..Attributes::default() };
     let tell = |stateid| at_then("data/file", [setattr(stateid, &times)]);
     assert_eq!(status(&other, tell(given.stateid)).await, Status::BadStateid);
@@ -767,7 +767,7 @@ async fn a_writer_may_keep_a_files_times() {
 
 /// Otherwise a client at its delegation limit would get no new ones, however long its old ones have been unused.
 #[tokio::test]
-async fn who_has_too_many_is_asked_for_the_oldest() {
+async fn oldest_delegations_are_recalled_at_client_limit() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
@@ -791,5 +791,5 @@ async fn who_has_too_many_is_asked_for_the_oldest() {
     let count = together.clone().count();
     assert!(asked.len() > 10 && count > 10 * asked.len(), "{} of {count}", asked.len());
     assert_eq!(asked, together.take(asked.len()).copied().collect::<Vec<_>>());
-    assert_eq!(files.of(full).make_room(client, now).len(), 0, "these first");
+    assert_eq!(files.of(full).make_room(client, now).len(), 0, "no more recalls until these are returned");
 }

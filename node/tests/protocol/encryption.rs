@@ -52,7 +52,7 @@ async fn reads_and_writes(session: &Session, file: &str) {
 }
 
 #[tokio::test]
-async fn clients_encrypt_or_not_where_it_is_offered() {
+async fn optional_tls_serves_encrypted_and_plaintext_clients() {
     let (lab, authority) = (Lab::default(), Authority::new());
     let running = lab.start().await;
     let refused = encrypted(&running, "a", authority.client(None)).await;
@@ -76,7 +76,7 @@ async fn clients_encrypt_or_not_where_it_is_offered() {
 }
 
 #[tokio::test]
-async fn what_others_get_without_a_copy_is_encrypted_too() {
+async fn zero_copy_reads_work_over_tls() {
     let (lab, authority) = (Lab::default(), Authority::new());
     let (content, running) = (quiet_file(&lab).await, lab.start().await);
     encryption::begin(&running.server, &authority.files("localhost", false)).unwrap();
@@ -84,7 +84,7 @@ async fn what_others_get_without_a_copy_is_encrypted_too() {
 }
 
 #[tokio::test]
-async fn where_it_is_required_nobody_speaks_in_the_clear() {
+async fn required_tls_rejects_plaintext_clients() {
     let (lab, authority) = (Lab::default(), Authority::new());
     let running = lab.start().await;
     encryption::begin(&running.server, &authority.files("localhost", true)).unwrap();
@@ -95,7 +95,7 @@ async fn where_it_is_required_nobody_speaks_in_the_clear() {
 }
 
 #[tokio::test]
-async fn exports_are_for_whom_they_say() {
+async fn exports_enforce_tls_and_certificate_names() {
     let encrypts = ExportOptions { encrypted: true, ..trusting() };
     let named = ExportOptions { certificates: vec!["*.farm.example".into(), "desk.example".into()], ..trusting() };
     let lab = Lab::new(vec![("/all", trusting()), ("/encrypted", encrypts), ("/named", named)]);
@@ -121,7 +121,7 @@ async fn exports_are_for_whom_they_say() {
 
 /// Session IDs can be guessed.
 #[tokio::test]
-async fn a_session_is_used_by_whom_it_was_made_for() {
+async fn session_is_bound_to_client_certificate() {
     let (lab, authority) = (Lab::default(), Authority::new());
     let running = lab.start().await;
     encryption::begin(&running.server, &authority.files("localhost", false)).unwrap();
@@ -146,7 +146,7 @@ async fn a_session_is_used_by_whom_it_was_made_for() {
 }
 
 #[tokio::test]
-async fn a_certificate_that_is_no_good_is_refused() {
+async fn invalid_certificate_is_refused() {
     let (lab, authority, stranger) = (Lab::default(), Authority::new(), Authority::new());
     let running = lab.start().await;
     encryption::begin(&running.server, &authority.files("localhost", false)).unwrap();
@@ -165,7 +165,7 @@ async fn a_certificate_that_is_no_good_is_refused() {
 
 /// Invalid data in place of a TLS handshake closes only its own connection.
 #[tokio::test]
-async fn what_is_no_handshake_ends_its_connection() {
+async fn invalid_handshake_closes_connection() {
     let (lab, authority) = (Lab::default().stall(Duration::from_millis(400)), Authority::new());
     let running = lab.start().await;
     encryption::begin(&running.server, &authority.files("localhost", true)).unwrap();
@@ -181,7 +181,7 @@ async fn what_is_no_handshake_ends_its_connection() {
         let _ = stream.write_all(&said).await;
         let mut rest = Vec::new();
         let ended = tokio::time::timeout(Duration::from_secs(3), stream.read_to_end(&mut rest)).await;
-        assert!(ended.is_ok(), "{:?} is waited for", said.first());
+        assert!(ended.is_ok(), "{:?} did not close the connection", said.first());
     }
     // A call between the TLS probe and the handshake also closes the connection.
     let mut stream = TcpStream::connect(running.address).await.unwrap();
@@ -198,7 +198,7 @@ async fn certificates_are_read_again_when_they_change() {
     let files = authority.files("old.example", false);
     let offered = encryption::begin(&running.server, &files).unwrap();
     let following = tokio::spawn(encryption::follow(offered, files.clone(), Duration::from_millis(20)));
-    assert!(encrypted(&running, "a", authority.client(None)).await.is_err(), "it has another name");
+    assert!(encrypted(&running, "a", authority.client(None)).await.is_err(), "the certificate is for another name");
     // Leave the files incomplete at first, as during a copy.
     std::fs::write(&files.key, "").unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -212,7 +212,7 @@ async fn certificates_are_read_again_when_they_change() {
 }
 
 #[tokio::test]
-async fn files_that_do_not_belong_together_keep_nobody_out_who_does_not_encrypt() {
+async fn invalid_key_file_does_not_block_plaintext_clients() {
     let (lab, authority) = (Lab::default(), Authority::new());
     let running = lab.start().await;
     let good = authority.files("localhost", false);
@@ -233,7 +233,7 @@ async fn files_that_do_not_belong_together_keep_nobody_out_who_does_not_encrypt(
 
 /// Linux's tlshd sends the mounted host name, and rejects a certificate that lacks it.
 #[tokio::test]
-async fn names_that_clients_miss_in_the_certificate_are_known_until_it_has_them() {
+async fn host_names_missing_from_certificate_are_reported_until_added() {
     let (lab, authority) = (Lab::default(), Authority::new());
     let running = lab.start().await;
     let files = authority.files("nas.example", false);
@@ -246,7 +246,7 @@ async fn names_that_clients_miss_in_the_certificate_are_known_until_it_has_them(
 }
 
 #[tokio::test]
-async fn a_node_begins_with_a_certificate_that_is_over() {
+async fn node_starts_with_expired_certificate() {
     let (lab, authority) = (Lab::default(), Authority::new());
     let (running, (certificate, key)) = (lab.start().await, authority.issue("localhost", true));
     let files = TlsConfig {
@@ -263,7 +263,7 @@ async fn a_node_begins_with_a_certificate_that_is_over() {
 }
 
 #[test]
-fn a_file_that_is_no_certificate_is_named() {
+fn invalid_tls_files_are_reported_with_cause() {
     let authority = Authority::new();
     let good = authority.files("localhost", false);
     let (other, expired) = (authority.issue("x", false).1, authority.issue("localhost", true));

@@ -17,7 +17,7 @@ fn with_attributes(file: &str, verifier: [u8; 8]) -> Op {
 }
 
 #[tokio::test]
-async fn the_same_verifier_finds_the_file_and_another_does_not_also_after_a_restart() {
+async fn exclusive_create_matches_verifier_across_restart() {
     let lab = Lab::default();
     let makers: [(&str, Make); 2] = [("four", plain), ("four-one", with_attributes)];
     let mut running = lab.start().await;
@@ -44,7 +44,7 @@ async fn the_same_verifier_finds_the_file_and_another_does_not_also_after_a_rest
 }
 
 #[tokio::test]
-async fn a_file_made_otherwise_is_never_taken_for_ones_own() {
+async fn exclusive_create_of_unrelated_existing_file_gets_exist() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
@@ -57,7 +57,7 @@ async fn a_file_made_otherwise_is_never_taken_for_ones_own() {
 }
 
 #[tokio::test]
-async fn exclusive_create_sets_what_it_may_and_the_times_are_right() {
+async fn exclusive_create_sets_allowed_attributes_and_correct_times() {
     let lab = Lab::default();
     let running = lab.start().await;
     let session = running.client("a").await;

@@ -16,7 +16,7 @@ use crate::common::{Lab, done, ops::*, status, trusting};
 /// Backups of the metadata store are in an export's root, under a name that clients can neither see nor create, unless
 /// the export's clients are Forebay nodes.
 #[tokio::test]
-async fn the_nodes_own_name_is_hidden_in_a_root_alone() {
+async fn backup_directory_is_hidden_only_in_export_root() {
     let visible = ExportOptions { hides_copies: false, ..trusting() };
     let lab = Lab::new(vec![("/data", trusting()), ("/visible", visible)]);
     std::fs::create_dir_all(lab.path(".forebay/below")).unwrap();
@@ -44,7 +44,7 @@ async fn the_nodes_own_name_is_hidden_in_a_root_alone() {
 }
 
 #[tokio::test]
-async fn a_read_only_export_refuses_every_change() {
+async fn read_only_export_refuses_every_mutation() {
     let lab = Lab::new(vec![("/ro", ExportOptions { read_only: true, ..trusting() }), ("/rw", trusting())]);
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
@@ -97,7 +97,7 @@ async fn a_read_only_export_refuses_every_change() {
 
 /// A client outside the export's networks cannot see it, or access it with a filehandle from another client.
 #[tokio::test]
-async fn an_export_for_other_networks_is_not_there() {
+async fn export_is_hidden_from_clients_outside_its_networks() {
     let seen = Lab::new(vec![("/data", ExportOptions { clients: vec!["127.0.0.0/8".parse().unwrap()], ..trusting() })]);
     let running = seen.start().await;
     let session = running.client("a").await;
@@ -113,7 +113,7 @@ async fn an_export_for_other_networks_is_not_there() {
 }
 
 #[tokio::test]
-async fn squashing_decides_whose_files_are_made() {
+async fn squashing_determines_owner_of_new_files() {
     let anonymous = ExportOptions { anonymous_uid: 4000, anonymous_gid: 4001, ..trusting() };
     let rows = [
         ("/none", Squash::None, (0, 0), (1000, 1000)),
@@ -147,7 +147,7 @@ async fn squashing_decides_whose_files_are_made() {
 
 /// When an OPEN races with the removal of its export, no open state may remain for the removed export.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn nothing_is_left_open_of_an_export_that_went_meanwhile() {
+async fn open_racing_with_export_removal_leaves_no_state() {
     // A strict cache must call the source, which makes an OPEN take a while.
     let strict = CachedOptions { policy: Policy::preset(Consistency::Strict), ..CachedOptions::default() };
     let lab = Lab::new(vec![("/goes", trusting()), ("/stays", trusting())]).cached(strict);

@@ -28,7 +28,7 @@ fn lock_again(open: forebay_proto::nfs4::Stateid, reclaim: bool) -> forebay_prot
 }
 
 #[tokio::test]
-async fn opens_and_locks_are_reclaimed_while_others_wait_and_the_last_one_ends_it() {
+async fn grace_allows_reclaims_delays_others_and_ends_with_last_client() {
     let lab = Lab::default();
     let running = lab.start().await;
     let (one, two) = (with_file(&running, "one", "1").await, with_file(&running, "two", "2").await);
@@ -47,7 +47,7 @@ async fn opens_and_locks_are_reclaimed_while_others_wait_and_the_last_one_ends_i
         (vec![putfh(&one), read(forebay_proto::nfs4::Stateid::ANONYMOUS, 0, 1)], Status::Ok),
         (at_then("data", [getattr(&[])]), Status::Ok),
     ] {
-        assert_eq!(status(&stranger, ops.clone()).await, expected, "a stranger's {ops:?}");
+        assert_eq!(status(&stranger, ops.clone()).await, expected, "an unrecorded client's {ops:?}");
     }
     let opened = value!(done(&first, [putfh(&one), reclaim("o", BOTH, WRITE)]).await, Open).stateid;
     assert_eq!(status(&first, [putfh(&one), lock_again(opened, false)]).await, Status::Grace);
@@ -66,7 +66,7 @@ async fn opens_and_locks_are_reclaimed_while_others_wait_and_the_last_one_ends_i
 }
 
 #[tokio::test]
-async fn who_is_not_on_record_or_was_itself_restarted_may_not_reclaim() {
+async fn unrecorded_or_restarted_client_cannot_reclaim() {
     let lab = Lab::default();
     let running = lab.start().await;
     let handle = with_file(&running, "one", "1").await;
@@ -80,7 +80,7 @@ async fn who_is_not_on_record_or_was_itself_restarted_may_not_reclaim() {
 }
 
 #[tokio::test]
-async fn without_clients_on_record_there_is_no_grace_and_nothing_to_reclaim() {
+async fn no_grace_period_without_recorded_clients() {
     let lab = Lab::default();
     let running = lab.start().await;
     let session = running.client("one").await;
@@ -96,7 +96,7 @@ async fn without_clients_on_record_there_is_no_grace_and_nothing_to_reclaim() {
 }
 
 #[tokio::test]
-async fn who_does_not_come_in_time_has_lost_it_also_at_the_next_restart() {
+async fn reclaim_after_grace_period_gets_no_grace() {
     let lab = Lab::default().grace(Duration::from_millis(200));
     let running = lab.start().await;
     let handle = with_file(&running, "late", "1").await;
@@ -104,7 +104,7 @@ async fn who_does_not_come_in_time_has_lost_it_also_at_the_next_restart() {
 
     let running = lab.start().await;
     running.server.tick().await;
-    assert!(running.server.in_grace(), "time is not up");
+    assert!(running.server.in_grace(), "the grace period has not expired");
     tokio::time::sleep(Duration::from_millis(300)).await;
     running.server.tick().await;
     assert!(!running.server.in_grace());
@@ -117,7 +117,7 @@ async fn who_does_not_come_in_time_has_lost_it_also_at_the_next_restart() {
 }
 
 #[tokio::test]
-async fn a_restart_during_grace_lets_all_reclaim_who_could_before() {
+async fn restart_during_grace_preserves_right_to_reclaim() {
     let lab = Lab::default();
     let running = lab.start().await;
     let (one, two) = (with_file(&running, "one", "1").await, with_file(&running, "two", "2").await);

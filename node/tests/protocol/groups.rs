@@ -45,7 +45,7 @@ async fn session(running: &Running, owner: &str, credential: Credential) -> Sess
 }
 
 #[tokio::test]
-async fn who_is_in_forty_groups_reads_what_only_the_last_may() {
+async fn group_lookup_grants_access_beyond_auth_sys_group_limit() {
     let own = ExportOptions { looks_up_groups: true, ..trusting() };
     let lab = Lab::new(vec![("/sent", trusting()), ("/known", own)]);
     let groups: String = (FIRST..=LAST).map(|gid| format!("project{gid}:x:{gid}:artist\n")).collect();

@@ -20,7 +20,7 @@ use forebay_node::{
 };
 
 #[tokio::test]
-async fn a_handle_with_any_bit_changed_any_byte_cut_or_added_is_bad() {
+async fn altered_filehandle_gets_badhandle() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
@@ -46,7 +46,7 @@ async fn a_handle_with_any_bit_changed_any_byte_cut_or_added_is_bad() {
 }
 
 #[tokio::test]
-async fn a_handle_outlives_renames_and_restarts_and_is_stale_when_its_file_is_gone() {
+async fn filehandle_survives_rename_and_restart_and_is_stale_after_removal() {
     let lab = Lab::default();
     std::fs::create_dir(lab.path("directory")).unwrap();
     std::fs::write(lab.path("file"), "same").unwrap();
@@ -87,7 +87,7 @@ async fn a_handle_stays_bound_to_the_export_it_came_from() {
     assert_eq!(
         status(&session, [putfh(&private), read(anonymous, 0, 9)]).await,
         Status::Access,
-        "root is nobody there"
+        "root is squashed in that export"
     );
     let ops =
         at_then("open", [putfh(&directory), create("o", "made", BOTH), getattr(&[Attr::Owner, Attr::OwnerGroup])]);
@@ -103,7 +103,7 @@ async fn a_handle_stays_bound_to_the_export_it_came_from() {
 }
 
 #[test]
-fn any_bytes_are_refused_and_any_handle_comes_back() {
+fn filehandle_codec_rejects_random_bytes_and_round_trips() {
     let mut random = 0x9E37_79B9_7F4A_7C15_u64;
     for _ in 0..20_000 {
         let mut bytes = [0; 72];
@@ -118,7 +118,7 @@ fn any_bytes_are_refused_and_any_handle_comes_back() {
 }
 
 #[tokio::test]
-async fn an_export_may_have_all_its_handles_in_the_table() {
+async fn table_filehandles_work_and_survive_restart() {
     let tabled = ExportOptions { table_handles: true, ..trusting() };
     let lab = Lab::new(vec![("/data", tabled), ("/plain", trusting())]);
     std::fs::write(lab.path("file"), "same").unwrap();
@@ -137,7 +137,7 @@ async fn an_export_may_have_all_its_handles_in_the_table() {
     }
     let proposals = running.server.namespace.handle_proposals();
     let again = value!(done(&session, at_then("data/file", [getfh()])).await, GetFh).handle;
-    assert_eq!((&again, running.server.namespace.handle_proposals()), (&handle, proposals), "known by now");
+    assert_eq!((&again, running.server.namespace.handle_proposals()), (&handle, proposals), "already in the table");
     done(&session, at_then("plain/file", [getfh()])).await;
     std::fs::rename(lab.path("file"), lab.path("moved")).unwrap();
     drop(session);
@@ -151,7 +151,7 @@ async fn an_export_may_have_all_its_handles_in_the_table() {
 /// Another node may issue filehandles for an export that this node has not applied yet. They must not be reported as
 /// stale, which clients treat as final.
 #[tokio::test]
-async fn a_handle_of_an_export_that_is_about_to_be_served_is_to_be_asked_again() {
+async fn filehandle_of_export_not_yet_applied_gets_delay() {
     let lab = Lab::default();
     let running = lab.start().await;
     let session = running.client("a").await;
@@ -160,7 +160,7 @@ async fn a_handle_of_an_export_that_is_about_to_be_served_is_to_be_asked_again()
     let Reply::Fsid(index) = seen else { panic!("{seen:?}") };
     let parsed = Parsed::Inline(index, SourceHandle::new(&[1; 16]).unwrap());
     let handle = HandleCodec::new(b"a fixed test key").encode(&parsed).unwrap();
-    assert_eq!(status(&session, [putfh(&handle)]).await, Status::Stale, "the plane has no such export");
+    assert_eq!(status(&session, [putfh(&handle)]).await, Status::Stale, "the metadata store has no such export");
     let record = ExportRecord { source: "nfs://filer/later".into(), options: Vec::new() };
     let add = |record| Command::PutExport { name: "/later".into(), record };
     assert_eq!(plane.propose(add(record)).await.unwrap(), Reply::Done);

@@ -47,7 +47,7 @@ pub async fn reads_all_ranges(session: &Session, content: &[u8]) {
 }
 
 #[tokio::test]
-async fn any_range_comes_whole_from_a_directory_and_again_and_again_from_a_cache() {
+async fn large_reads_return_correct_data_from_local_and_cached_exports() {
     let lab = Lab::default();
     let (content, running) = (quiet_file(&lab).await, lab.start().await);
     reads_all_ranges(&running.client("a").await, &content).await;
@@ -59,7 +59,7 @@ async fn any_range_comes_whole_from_a_directory_and_again_and_again_from_a_cache
 }
 
 #[tokio::test]
-async fn a_read_does_not_show_what_the_same_call_writes_after_it() {
+async fn read_does_not_see_later_write_in_same_compound() {
     let lab = Lab::default();
     let (content, running) = (quiet_file(&lab).await, lab.start().await);
     let ops = [read(Stateid::ANONYMOUS, 0, 500_000), write(Stateid::ANONYMOUS, 7, "later")];

@@ -34,7 +34,7 @@ async fn held(lab: &Lab) -> Held {
 }
 
 #[tokio::test]
-async fn an_expired_client_keeps_all_until_somebody_conflicts() {
+async fn expired_client_retains_state_without_conflict() {
     let lab = Lab::default().lease(LEASE);
     let held = held(&lab).await;
     silence().await;
@@ -50,7 +50,7 @@ async fn an_expired_client_keeps_all_until_somebody_conflicts() {
 }
 
 #[tokio::test]
-async fn a_conflict_ends_an_expired_client() {
+async fn conflicting_request_revokes_state_of_expired_client() {
     type Wanting = (&'static str, fn() -> Vec<Op>);
     let wanting: [Wanting; 5] = [
         ("open", || at_then("data", [open("o", "file", WRITE, 0)])),
@@ -66,7 +66,7 @@ async fn a_conflict_ends_an_expired_client() {
         let lab = Lab::default().lease(LEASE);
         let held = held(&lab).await;
         let other = held.running.client("other").await;
-        assert_ne!(status(&other, ops()).await, Status::Ok, "{what} while the holder lives");
+        assert_ne!(status(&other, ops()).await, Status::Ok, "{what} during the holder's lease");
         silence().await;
         assert_eq!(status(&other, ops()).await, Status::Ok, "{what} after the lease");
         assert_eq!(status(&held.holder, at_then("data/file", [read(held.lock, 0, 1)])).await, Status::BadSession);
@@ -78,7 +78,7 @@ async fn a_conflict_ends_an_expired_client() {
 }
 
 #[tokio::test]
-async fn an_expired_client_without_state_is_forgotten() {
+async fn expired_client_without_state_is_removed() {
     let lab = Lab::default().lease(LEASE);
     let held = held(&lab).await;
     let idle = held.running.client("idle").await;

@@ -14,7 +14,7 @@ async fn list(session: &Session, max: u32, mut between: impl FnMut(usize)) -> Ve
         let listed =
             value!(done(session, at_then("data", [readdir(cookie, verifier, max, &[Attr::FileId])])).await, ReadDir);
         for entry in &listed.entries {
-            assert!(entry.cookie > 2, "0 to 2 mean something else");
+            assert!(entry.cookie > 2, "cookies 0 to 2 are reserved");
             names.push(String::from_utf8(entry.name.to_vec()).unwrap());
         }
         if listed.eof {
@@ -27,7 +27,7 @@ async fn list(session: &Session, max: u32, mut between: impl FnMut(usize)) -> Ve
 }
 
 #[tokio::test]
-async fn every_entry_comes_once_whatever_the_size_of_a_call() {
+async fn readdir_returns_each_entry_once_at_any_reply_size() {
     let lab = Lab::default();
     let all: HashSet<String> = (0..300).map(|number| format!("file-{number}-{}", "x".repeat(number % 40))).collect();
     all.iter().for_each(|name| std::fs::write(lab.path(name), "").unwrap());
@@ -41,7 +41,7 @@ async fn every_entry_comes_once_whatever_the_size_of_a_call() {
 }
 
 #[tokio::test]
-async fn what_stays_is_listed_once_while_others_come_and_go() {
+async fn readdir_returns_unchanged_entries_once_during_concurrent_changes() {
     let lab = Lab::default();
     let stays: HashSet<String> = (0..200).map(|number| format!("stays-{number}")).collect();
     stays.iter().for_each(|name| std::fs::write(lab.path(name), "").unwrap());
@@ -55,12 +55,12 @@ async fn what_stays_is_listed_once_while_others_come_and_go() {
     })
     .await;
     let unique: HashSet<_> = names.iter().cloned().collect();
-    assert_eq!(unique.len(), names.len(), "nothing twice");
-    assert!(stays.is_subset(&unique), "nothing that stays is missed");
+    assert_eq!(unique.len(), names.len(), "no duplicate entries");
+    assert!(stays.is_subset(&unique), "no unchanged entry is missed");
 }
 
 #[tokio::test]
-async fn wrong_cookies_verifiers_and_sizes_are_told() {
+async fn readdir_rejects_invalid_cookies_verifiers_and_sizes() {
     let lab = Lab::default();
     std::fs::write(lab.path("a-file-of-a-name"), "").unwrap();
     let running = lab.start().await;
@@ -84,7 +84,7 @@ async fn wrong_cookies_verifiers_and_sizes_are_told() {
 }
 
 #[tokio::test]
-async fn no_reply_is_longer_than_asked() {
+async fn readdir_reply_respects_maxcount() {
     let lab = Lab::default();
     (0..100).for_each(|number| std::fs::write(lab.path(&format!("f{number}")), "").unwrap());
     let running = lab.start().await;
@@ -99,7 +99,7 @@ async fn no_reply_is_longer_than_asked() {
 }
 
 #[tokio::test]
-async fn the_pseudo_file_system_lists_what_a_client_may_see() {
+async fn pseudo_file_system_lists_only_visible_exports() {
     let hidden = forebay_node::files::ExportOptions { clients: vec!["192.0.2.0/24".parse().unwrap()], ..trusting() };
     let lab = Lab::new(vec![("/a", trusting()), ("/deep/b", trusting()), ("/hidden", hidden)]);
     let running = lab.start().await;
@@ -122,7 +122,7 @@ async fn the_pseudo_file_system_lists_what_a_client_may_see() {
 
 /// Exports are added and removed between the calls of one listing. Each export that exists throughout is listed once.
 #[tokio::test]
-async fn a_listing_of_exports_goes_on_while_they_come_and_go() {
+async fn pseudo_root_listing_continues_across_export_changes() {
     let names = ["/a", "/b", "/c", "/d", "/e", "/f", "/g", "/h"];
     let lab = Lab::new(names.iter().map(|name| (*name, trusting())).collect());
     let running = lab.start().await;

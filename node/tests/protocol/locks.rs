@@ -41,7 +41,7 @@ async fn in_the_way(session: &Session, who: &str) -> Option<LockDenied> {
 }
 
 #[tokio::test]
-async fn a_denied_lock_tells_whose_lock_is_where() {
+async fn denied_lock_reports_conflicting_range_and_lock_owner() {
     let lab = Lab::default();
     let two = two(&lab).await;
     done(&two.one, file(lock(two.open_one, "holder", LockType::Write, 10, 20))).await;
@@ -52,12 +52,12 @@ async fn a_denied_lock_tells_whose_lock_is_where() {
     assert_eq!((denied.offset, denied.length, denied.kind), (10, 20, LockType::Write));
     assert_eq!((denied.owner.clientid, &denied.owner.owner[..]), (two.one.clientid, &b"holder"[..]));
     assert_eq!(in_the_way(&two.other, "p").await, Some(denied));
-    assert_eq!(in_the_way(&two.one, "holder").await, None, "one's own is not in the way");
-    assert!(in_the_way(&two.one, "another").await.is_some(), "another owner's of the same client is");
+    assert_eq!(in_the_way(&two.one, "holder").await, None, "a lock-owner's own lock does not conflict");
+    assert!(in_the_way(&two.one, "another").await.is_some(), "another lock-owner of the same client conflicts");
 }
 
 #[tokio::test]
-async fn readers_share_and_a_writer_is_alone() {
+async fn read_locks_are_shared_and_write_locks_exclusive() {
     let lab = Lab::default();
     let two = two(&lab).await;
     let mut next = 0;
@@ -110,7 +110,7 @@ async fn locks_split_and_merge() {
 }
 
 #[tokio::test]
-async fn ranges_that_are_none_are_invalid() {
+async fn empty_or_overflowing_lock_range_gets_inval() {
     let lab = Lab::default();
     let two = two(&lab).await;
     for (offset, length) in [(0, 0), (END, 0), (END, 2), (END - 1, 3), (5, END - 1)] {
@@ -123,7 +123,7 @@ async fn ranges_that_are_none_are_invalid() {
 }
 
 #[tokio::test]
-async fn a_lock_needs_an_open_of_its_kind_and_a_file() {
+async fn lock_requires_matching_open_mode_and_regular_file() {
     let lab = Lab::default();
     let two = two(&lab).await;
     let reader = value!(done(&two.one, at_then("data", [open("r", "file", READ, 0)])).await, Open).stateid;
@@ -136,7 +136,7 @@ async fn a_lock_needs_an_open_of_its_kind_and_a_file() {
 }
 
 #[tokio::test]
-async fn a_lock_stateid_counts_up_serves_io_and_goes_with_its_open() {
+async fn lock_stateid_advances_permits_io_and_is_freed_by_close() {
     let lab = Lab::default();
     let two = two(&lab).await;
     let first = value_of_lock(&done(&two.one, file(lock(two.open_one, "a", LockType::Write, 0, 1))).await);
@@ -152,7 +152,7 @@ async fn a_lock_stateid_counts_up_serves_io_and_goes_with_its_open() {
 }
 
 #[tokio::test]
-async fn a_lock_stateid_is_of_no_use_to_another_client() {
+async fn lock_stateid_is_rejected_for_another_client() {
     let lab = Lab::default();
     let two = two(&lab).await;
     let locked = value_of_lock(&done(&two.one, file(lock(two.open_one, "a", LockType::Write, 0, 1))).await);
@@ -167,5 +167,5 @@ async fn a_lock_stateid_is_of_no_use_to_another_client() {
     ] {
         assert_eq!(status(&two.other, file(op.clone())).await, Status::BadStateid, "{op:?}");
     }
-    assert!(in_the_way(&two.other, "b").await.is_some(), "the lock is there still");
+    assert!(in_the_way(&two.other, "b").await.is_some(), "the lock is still held");
 }

@@ -26,7 +26,7 @@ async fn handles(running: &Running) -> Vec<FileHandle> {
 }
 
 #[tokio::test]
-async fn a_long_listing_takes_few_commands_and_none_after_a_restart() {
+async fn large_listing_needs_few_raft_commands_and_none_after_restart() {
     let lab = Lab::default();
     for number in 0..NAMES {
         std::fs::write(lab.path(&format!("{number:05}")), "").unwrap();
@@ -34,7 +34,7 @@ async fn a_long_listing_takes_few_commands_and_none_after_a_restart() {
     let running = lab.start().await;
     let told = handles(&running).await;
     assert_eq!(told.len(), NAMES);
-    assert!(told.iter().all(|handle| handle.len() <= 64), "ours are short, whatever the source's are");
+    assert!(told.iter().all(|handle| handle.len() <= 64), "filehandles are short even if the source's are long");
     let proposals = running.server.namespace.handle_proposals();
     println!("{proposals} commands for {NAMES} handles");
     assert!(proposals <= 5, "{proposals} commands");
@@ -43,8 +43,8 @@ async fn a_long_listing_takes_few_commands_and_none_after_a_restart() {
     let running = lab.start().await;
     let session = running.client("a").await;
     for handle in [&told[0], &told[NAMES / 2], &told[NAMES - 1]] {
-        assert_eq!(status(&session, [putfh(handle), getattr(&[Attr::Size])]).await, Status::Ok, "it outlives the node");
+        assert_eq!(status(&session, [putfh(handle), getattr(&[Attr::Size])]).await, Status::Ok, "survives a restart");
     }
     assert_eq!(handles(&running).await, told, "handles never change");
-    assert_eq!(running.server.namespace.handle_proposals(), 0, "the plane knew them all");
+    assert_eq!(running.server.namespace.handle_proposals(), 0, "all filehandles were already in the table");
 }

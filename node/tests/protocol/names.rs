@@ -36,7 +36,7 @@ const OPERATIONS: &[(&str, bool, NameOp)] = &[
 ];
 
 #[tokio::test]
-async fn what_is_no_name_is_refused_by_every_operation_that_takes_one() {
+async fn invalid_names_are_rejected_by_every_operation() {
     let lab = Lab::default();
     std::fs::write(lab.path("there"), "").unwrap();
     std::fs::create_dir(lab.path("inside")).unwrap();
@@ -68,7 +68,7 @@ async fn what_is_no_name_is_refused_by_every_operation_that_takes_one() {
 }
 
 #[tokio::test]
-async fn names_of_255_bytes_and_of_any_language_are_names() {
+async fn long_unicode_and_unusual_names_are_accepted() {
     let lab = Lab::default();
     let running = lab.start().await;
     let session = running.client("a").await;
@@ -82,7 +82,7 @@ async fn names_of_255_bytes_and_of_any_language_are_names() {
 }
 
 #[tokio::test]
-async fn names_that_are_not_utf8_are_names_like_others() {
+async fn non_utf8_names_are_accepted() {
     let lab = Lab::default();
     let (raw, other) = (b"caf\xe9", b"na\xefve");
     let path = |name: &[u8]| lab.path("").join(std::ffi::OsStr::from_bytes(name));
@@ -111,7 +111,7 @@ async fn names_that_are_not_utf8_are_names_like_others() {
 
 /// The server never follows a symbolic link. It returns the link's target to the client.
 #[tokio::test]
-async fn no_link_and_no_path_leads_out_of_the_export() {
+async fn symlinks_cannot_escape_export() {
     let lab = Lab::default();
     std::fs::write(lab.home().join("secret"), "outside").unwrap();
     let outside = lab.home().join("secret");
@@ -148,7 +148,7 @@ async fn no_link_and_no_path_leads_out_of_the_export() {
 }
 
 #[tokio::test]
-async fn above_an_exports_root_is_the_pseudo_file_system_and_above_that_nothing() {
+async fn lookupp_leads_from_export_root_to_pseudo_root_and_stops() {
     let lab = Lab::new(vec![("/a", crate::common::trusting()), ("/deep/b", crate::common::trusting())]);
     let running = lab.start().await;
     let session = running.client("a").await;
@@ -163,7 +163,7 @@ async fn above_an_exports_root_is_the_pseudo_file_system_and_above_that_nothing(
 }
 
 #[tokio::test]
-async fn xattr_names_are_judged_too() {
+async fn invalid_xattr_names_are_rejected() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;

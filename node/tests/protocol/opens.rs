@@ -6,7 +6,7 @@ use crate::common::{Lab, done, ops::*, run, status};
 
 /// Two open-owners conflict if one requests an access that the other denies.
 #[tokio::test]
-async fn shares_exclude_what_they_deny_within_a_client_and_between_clients() {
+async fn share_reservations_are_enforced_within_and_between_clients() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "x").unwrap();
     let running = lab.start().await;
@@ -34,7 +34,7 @@ async fn shares_exclude_what_they_deny_within_a_client_and_between_clients() {
 }
 
 #[tokio::test]
-async fn an_anonymous_read_or_write_is_locked_out_by_a_deny_mode_and_a_bypass_read_is_not() {
+async fn deny_mode_blocks_anonymous_io_but_not_bypass_read() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "x").unwrap();
     let running = lab.start().await;
@@ -52,7 +52,7 @@ async fn an_anonymous_read_or_write_is_locked_out_by_a_deny_mode_and_a_bypass_re
 }
 
 #[tokio::test]
-async fn an_owners_opens_of_one_file_are_one_state_that_grows_and_shrinks() {
+async fn open_upgrade_and_downgrade_share_one_stateid() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "x").unwrap();
     let running = lab.start().await;
@@ -75,7 +75,7 @@ async fn an_owners_opens_of_one_file_are_one_state_that_grows_and_shrinks() {
     let down = value!(done(&session, at_file(downgrade(both, READ, 0))).await, OpenDowngrade);
     assert_eq!((down.other, down.seqid), (both.other, 3));
     assert_eq!(status(&session, at_file(write(down, 0, "y"))).await, Status::OpenMode);
-    assert_eq!(status(&session, at_file(downgrade(down, BOTH, WRITE))).await, Status::Inval, "up is for OPEN");
+    assert_eq!(status(&session, at_file(downgrade(down, BOTH, WRITE))).await, Status::Inval, "only OPEN upgrades");
     assert_eq!(status(&session, at_file(close(both))).await, Status::OldStateid);
     assert_eq!(value!(done(&session, at_file(close(down))).await, Close), Stateid::INVALID);
     assert_eq!(status(&session, at_file(close(down))).await, Status::BadStateid);
@@ -113,7 +113,7 @@ async fn only_regular_files_are_opened() {
 }
 
 #[tokio::test]
-async fn unchecked_finds_guarded_refuses_and_both_make() {
+async fn unchecked_create_opens_existing_file_and_guarded_fails() {
     let lab = Lab::default();
     let running = lab.start().await;
     let session = running.client("a").await;
@@ -121,7 +121,7 @@ async fn unchecked_finds_guarded_refuses_and_both_make() {
     assert_eq!(status(&session, at_then("data", [guarded("o", "file")])).await, Status::Exist);
     std::fs::write(lab.path("file"), "content").unwrap();
     let found = value!(done(&session, at_then("data", [create("o", "file", BOTH)])).await, Open);
-    assert!(found.attributes_set.is_empty(), "the mode of what is there stays");
+    assert!(found.attributes_set.is_empty(), "the mode of an existing file is unchanged");
     assert_eq!(std::fs::read(lab.path("file")).unwrap(), b"content");
     let truncate = CreateHow::Unchecked(fattr(&size(0)));
     done(&session, at_then("data", [create_how("o", "file", BOTH, truncate)])).await;
@@ -129,7 +129,7 @@ async fn unchecked_finds_guarded_refuses_and_both_make() {
 }
 
 #[tokio::test]
-async fn a_file_without_a_name_works_until_its_last_close() {
+async fn unlinked_open_file_works_until_last_close() {
     let lab = Lab::default();
     let running = lab.start().await;
     let session = running.client("a").await;

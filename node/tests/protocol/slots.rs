@@ -24,7 +24,7 @@ fn call(session: &Session, slot: u32, number: u32, cache: bool, ops: Vec<Op>) ->
 }
 
 #[tokio::test]
-async fn a_replay_gets_the_very_bytes_also_of_a_failure_and_under_another_xid() {
+async fn replay_returns_identical_bytes_even_for_errors_and_new_xid() {
     let lab = Lab::default();
     let running = lab.start().await;
     let session = running.client("a").await;
@@ -47,7 +47,7 @@ async fn a_replay_gets_the_very_bytes_also_of_a_failure_and_under_another_xid() 
 }
 
 #[tokio::test]
-async fn a_replay_over_another_connection_of_the_session_is_answered_too() {
+async fn replay_works_over_another_connection() {
     let running = Lab::default().start().await;
     let session = running.client("a").await;
     let other = running.connection(0).await;
@@ -55,11 +55,11 @@ async fn a_replay_over_another_connection_of_the_session_is_answered_too() {
     let first = bytes(&session.connection, 77, &ops).await;
     assert_eq!(bytes(&other, 77, &ops).await, first);
     let next = call(&session, 3, 2, false, at("data"));
-    assert_eq!(status(&other, &next).await, Status::Ok, "the session's slots are not a connection's");
+    assert_eq!(status(&other, &next).await, Status::Ok, "slots belong to the session, not to a connection");
 }
 
 #[tokio::test]
-async fn sequences_slots_and_sessions_that_are_wrong_are_told_apart() {
+async fn invalid_sequence_ids_slots_and_sessions_get_distinct_errors() {
     let running = Lab::default().start().await;
     let session = running.client("a").await;
     let connection = &session.connection;
@@ -87,7 +87,7 @@ async fn sequences_slots_and_sessions_that_are_wrong_are_told_apart() {
 }
 
 #[tokio::test]
-async fn a_reply_that_was_not_to_be_kept_cannot_be_repeated() {
+async fn replay_of_uncached_reply_gets_retry_uncached_rep() {
     let lab = Lab::default();
     let running = lab.start().await;
     let session = running.client("a").await;
@@ -95,11 +95,11 @@ async fn a_reply_that_was_not_to_be_kept_cannot_be_repeated() {
     assert_eq!(status(&session.connection, &ops).await, Status::Ok);
     std::fs::remove_file(lab.path("one")).unwrap();
     assert_eq!(status(&session.connection, &ops).await, Status::RetryUncachedRep);
-    assert!(!lab.path("one").exists(), "it did not run again");
+    assert!(!lab.path("one").exists(), "the call was not executed again");
 }
 
 #[tokio::test]
-async fn another_request_under_a_used_sequence_is_a_false_retry() {
+async fn different_request_with_same_sequence_id_is_false_retry() {
     let lab = Lab::default();
     let running = lab.start().await;
     let session = running.client("a").await;
@@ -110,13 +110,13 @@ async fn another_request_under_a_used_sequence_is_a_false_retry() {
     assert_eq!(status(connection, &two).await, Status::SeqFalseRetry);
     assert!(!lab.path("two").exists());
     let reply = bytes(connection, 5, &one).await;
-    assert_eq!(bytes(connection, 5, &one).await, reply, "the right one is still there");
+    assert_eq!(bytes(connection, 5, &one).await, reply, "the original reply is still cached");
 }
 
 /// Identical calls race over two connections. The first removes the file; the others get its cached reply, or
 /// NFS4ERR_DELAY while it is running.
 #[tokio::test(flavor = "multi_thread")]
-async fn of_identical_calls_at_the_same_time_exactly_one_runs() {
+async fn concurrent_identical_calls_execute_once() {
     let lab = Lab::default();
     let running = lab.start().await;
     let session = running.client("a").await;
@@ -137,7 +137,7 @@ async fn of_identical_calls_at_the_same_time_exactly_one_runs() {
         }
         // A second execution would have returned NFS4ERR_NOENT.
         assert!(ran >= 1 && !lab.path("victim").exists(), "round {round}");
-        assert_eq!(status(&session.connection, &ops).await, Status::Ok, "and the reply is kept");
+        assert_eq!(status(&session.connection, &ops).await, Status::Ok, "the reply is cached");
     }
 }
 

@@ -5,7 +5,7 @@ use forebay_proto::nfs4::{LockType, Op, Stateid, Status};
 use crate::common::{Lab, done, ops::*, run, status};
 
 #[tokio::test]
-async fn strange_old_and_future_stateids_are_told_apart() {
+async fn unknown_old_and_future_stateids_are_rejected() {
     let lab = Lab::default();
     let running = lab.start().await;
     let (one, other) = (running.client("one").await, running.client("other").await);
@@ -42,7 +42,11 @@ async fn strange_old_and_future_stateids_are_told_apart() {
         ] {
             assert_eq!(status(&one, at_then("data/file", [op.clone()])).await, expected, "{op:?}");
         }
-        assert_eq!(status(&one, at_then("data/file", [locku(stateid, 0, 1)])).await, Status::BadStateid, "no lock's");
+        assert_eq!(
+            status(&one, at_then("data/file", [locku(stateid, 0, 1)])).await,
+            Status::BadStateid,
+            "not a lock stateid"
+        );
         if expected != Status::Ok {
             for op in [close(stateid), downgrade(stateid, READ, 0)] {
                 assert_eq!(status(&one, at_then("data/file", [op.clone()])).await, expected, "{op:?}");
@@ -57,7 +61,7 @@ async fn strange_old_and_future_stateids_are_told_apart() {
 }
 
 #[tokio::test]
-async fn a_stateid_of_an_earlier_start_is_bad_and_never_stale() {
+async fn stateid_from_before_restart_gets_bad_stateid() {
     let lab = Lab::default();
     let running = lab.start().await;
     let session = running.client("a").await;
@@ -115,7 +119,7 @@ async fn stateids_are_tested_and_lock_stateids_freed() {
     let expected = [Status::Ok, Status::Ok, Status::BadStateid, Status::BadStateid, Status::BadStateid];
     assert_eq!(told, expected);
     let theirs = value!(done(&other, [test_stateids(&[open_one])]).await, TestStateid).statuses.to_vec();
-    assert_eq!(theirs, [Status::BadStateid], "another client's");
+    assert_eq!(theirs, [Status::BadStateid], "another client's stateid");
     assert_eq!(value!(done(&one, [test_stateids(&[])]).await, TestStateid).statuses.len(), 0);
 
     assert_eq!(status(&one, [free_stateid(open_one)]).await, Status::LocksHeld);

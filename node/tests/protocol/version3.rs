@@ -43,7 +43,7 @@ async fn read(client: &Client, file: &FileHandle, offset: u64, count: u32) -> nf
 }
 
 #[tokio::test]
-async fn a_file_is_made_written_read_and_told_of() {
+async fn create_write_read_and_attribute_procedures_work() {
     let lab = Lab::default();
     let running = lab.start().await;
     let client = client(&running, 0).await;
@@ -89,7 +89,7 @@ async fn a_file_is_made_written_read_and_told_of() {
 }
 
 #[tokio::test]
-async fn names_are_made_moved_and_removed_as_what_they_are() {
+async fn namespace_procedures_work_and_check_file_type() {
     let lab = Lab::default();
     let running = lab.start().await;
     let client = client(&running, 0).await;
@@ -127,7 +127,7 @@ async fn names_are_made_moved_and_removed_as_what_they_are() {
     client.ask::<Rmdir>(place(&root, "dir")).await.unwrap();
     assert_eq!(std::fs::read_dir(lab.path("")).unwrap().count(), 0);
     let missing = client.ask::<Lookup>(place(&root, "dir")).await.unwrap_err();
-    assert_eq!((missing.status, missing.told.unwrap().links), (Status::NoEnt, 2), "with what the directory is now");
+    assert_eq!((missing.status, missing.told.unwrap().links), (Status::NoEnt, 2), "with post-operation attributes");
     assert_eq!(status(client.ask::<GetAttr>(dir).await), Status::Stale);
     assert_eq!(status(client.ask::<GetAttr>(Opaque::new(vec![7; 64]).unwrap()).await), Status::BadHandle);
 }
@@ -139,7 +139,7 @@ async fn listed(client: &Client, directory: &FileHandle, count: u32) -> BTreeMap
         let args = ReadDirArgs { directory: directory.clone(), cookie, verifier: [0; 8], count };
         let told = client.ask::<ReadDir>(args).await.unwrap();
         for entry in &told.entries.0 {
-            assert!(names.insert(entry.name.to_vec(), entry.fileid).is_none(), "{entry:?} is told twice");
+            assert!(names.insert(entry.name.to_vec(), entry.fileid).is_none(), "{entry:?} is listed twice");
             cookie = entry.cookie;
         }
         if told.eof {
@@ -150,7 +150,7 @@ async fn listed(client: &Client, directory: &FileHandle, count: u32) -> BTreeMap
 }
 
 #[tokio::test]
-async fn listings_tell_every_name_once_however_they_are_cut() {
+async fn listings_return_each_name_once_at_any_reply_size() {
     let lab = Lab::default();
     std::fs::create_dir(lab.path("dir")).unwrap();
     let files: Vec<String> = (0..300).map(|number| format!("a rather long name of file {number}")).collect();
@@ -184,7 +184,7 @@ async fn listings_tell_every_name_once_however_they_are_cut() {
         }
         assert_eq!(seen.len(), files.len());
         let (last, handle) = &seen[seen.len() - 1];
-        assert_eq!(&read(&client, handle, 0, 100).await.data[..], &last[..], "its handle is good for everything");
+        assert_eq!(&read(&client, handle, 0, 100).await.data[..], &last[..], "the listed filehandle is usable");
     }
     let stale = ReadDirArgs { directory: dir.clone(), cookie: 9, verifier: [1; 8], count: 4096 };
     assert_eq!(status(client.ask::<ReadDir>(stale).await), Status::BadCookie);
@@ -193,7 +193,7 @@ async fn listings_tell_every_name_once_however_they_are_cut() {
 }
 
 #[tokio::test]
-async fn a_change_that_is_sent_again_on_another_connection_is_not_made_again() {
+async fn mutation_retransmitted_on_another_connection_executes_once() {
     let lab = Lab::default();
     let running = lab.start().await;
     let (first, again) = (client(&running, 0).await, client(&running, 0).await);
@@ -202,15 +202,15 @@ async fn a_change_that_is_sent_again_on_another_connection_is_not_made_again() {
     let gone = place(&root, "file");
     assert_eq!(status(first.send::<Remove>(900, &gone).await), Status::Ok);
     std::fs::write(lab.path("file"), "another").unwrap();
-    assert_eq!(status(again.send::<Remove>(900, &gone).await), Status::Ok, "told what it was");
-    assert!(lab.path("file").exists(), "and not done");
-    assert_eq!(status(again.send::<Remove>(901, &gone).await), Status::Ok, "another call is another call");
+    assert_eq!(status(again.send::<Remove>(900, &gone).await), Status::Ok, "the cached reply is replayed");
+    assert!(lab.path("file").exists(), "the retransmission is not executed");
+    assert_eq!(status(again.send::<Remove>(901, &gone).await), Status::Ok, "a new XID is a new call");
     assert!(!lab.path("file").exists());
 
     let exclusive = |verifier| CreateArgs { place: place(&root, "new"), how: CreateHow::Exclusive(verifier) };
     let made = first.ask::<Create>(exclusive([7; 8])).await.unwrap().file;
-    assert_eq!(again.ask::<Create>(exclusive([7; 8])).await.unwrap().file, made, "the one it made");
-    assert_eq!(status(again.ask::<Create>(exclusive([8; 8])).await), Status::Exist, "somebody else's");
+    assert_eq!(again.ask::<Create>(exclusive([7; 8])).await.unwrap().file, made, "the same verifier finds the file");
+    assert_eq!(status(again.ask::<Create>(exclusive([8; 8])).await), Status::Exist, "another verifier conflicts");
     let unchecked = CreateArgs { place: place(&root, "new"), how: CreateHow::Unchecked(Sattr::default()) };
     assert_eq!(again.ask::<Create>(unchecked).await.unwrap().file, made);
 }
@@ -236,7 +236,7 @@ async fn clients_of_both_versions_see_each_others_changes() {
 }
 
 #[tokio::test]
-async fn an_export_is_as_strict_as_with_nfs_4() {
+async fn export_options_apply_to_nfs3() {
     let only = |network: &str| ExportOptions { clients: vec![network.parse().unwrap()], ..trusting() };
     let lab = Lab::new(vec![
         ("/data", trusting()),
@@ -299,7 +299,7 @@ async fn an_export_is_as_strict_as_with_nfs_4() {
 }
 
 #[tokio::test]
-async fn a_node_without_it_refuses_it() {
+async fn nfs3_and_mount_are_refused_when_disabled() {
     let running = Lab::default().options(|options| ServerOptions { nfs3: false, ..options }).start().await;
     let connection = running.connection(0).await;
     for (program, expected) in [

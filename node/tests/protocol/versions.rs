@@ -9,7 +9,7 @@ use forebay_proto::{
 use crate::common::{Lab, credential};
 
 #[tokio::test]
-async fn other_programs_versions_procedures_and_flavours_are_refused_in_rpc_words() {
+async fn unsupported_programs_versions_procedures_and_flavours_get_rpc_errors() {
     let running = Lab::default().start().await;
     let connection = running.connection(0).await;
     let mismatch = AcceptStatus::ProgramMismatch { low: 3, high: 4 };
@@ -42,7 +42,7 @@ async fn other_programs_versions_procedures_and_flavours_are_refused_in_rpc_word
 }
 
 #[tokio::test]
-async fn a_caller_of_nfs_4_0_or_4_3_is_told_the_minor_version() {
+async fn unsupported_minor_version_gets_minor_vers_mismatch() {
     let running = Lab::default().start().await;
     let connection = running.connection(0).await;
     for minor in [0, 3, u32::MAX] {

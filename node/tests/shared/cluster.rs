@@ -142,7 +142,7 @@ impl Control for Wire {
             // A delivered request is processed even if its sender stops waiting.
             let from = self.me;
             let answering = tokio::spawn(async move { answerer.answer(from, message).await });
-            let answer = answering.await.ok().flatten().expect("our own messages are understood");
+            let answer = answering.await.ok().flatten().expect("peer messages should decode");
             if is_heartbeat && self.net.loses_lease_renewals.load(Ordering::Relaxed) {
                 return Err(CallError::Unknown("lost".into()));
             }
@@ -198,7 +198,7 @@ impl ChunkPeers for Wire {
         match chunks.want(caller, fetch, how, Box::new(|| {})).await {
             Provided::Data { bytes, .. } => PeerFetch::Here(bytes),
             Provided::Stale(_) => PeerFetch::Elsewhere,
-            Provided::Miss => panic!("it knows how"),
+            Provided::Miss => panic!("a want request must fill the chunk, not miss"),
             _ => PeerFetch::Gone,
         }
     }
@@ -282,7 +282,7 @@ impl MetadataStore {
     }
 
     fn view(&self, me: NodeId) -> View {
-        View::news(&self.state, (me, self.epochs[&me]), None).expect("nothing is known yet")
+        View::news(&self.state, (me, self.epochs[&me]), None).expect("the first view is always new")
     }
 }
 
@@ -454,7 +454,7 @@ impl Cluster {
             if all {
                 return;
             }
-            assert!(Instant::now() < deadline, "ring {epoch} of {members:?} does not settle");
+            assert!(Instant::now() < deadline, "ring {epoch} of {members:?} did not converge");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }

@@ -49,7 +49,7 @@ impl Control for Asked {
     async fn call(&self, to: NodeId, topic: Topic, message: Bytes, _within: Duration) -> Result<Bytes, CallError> {
         let answerer = self.0.lock().unwrap().get(&to).and_then(|answerers| answerers.find(topic as u32));
         let answerer = answerer.ok_or_else(|| CallError::NotSent("nobody answers on this topic yet".into()))?;
-        Ok(answerer.answer(to, message).await.expect("our own messages are understood"))
+        Ok(answerer.answer(to, message).await.expect("peer messages should decode"))
     }
 }
 

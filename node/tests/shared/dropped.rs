@@ -20,7 +20,7 @@ const SOON: Duration = Duration::from_secs(5);
 
 /// A mutation that is cancelled at any stage blocks neither later mutations nor a node that takes over files.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dropped_changes_hold_nobody_up() {
+async fn cancelled_mutations_do_not_block_others() {
     let mut cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     let by = superuser();
     cluster.net.delay_us.store(4_000, Ordering::Relaxed);
@@ -48,7 +48,7 @@ async fn dropped_changes_hold_nobody_up() {
         let found = member.cached.lookup(&by, &member.root, format!("file{file}").as_bytes()).await.unwrap();
         let began = Instant::now();
         member.cached.write(&by, &found, 0, Bytes::from_static(b"2222"), true).await.unwrap();
-        assert!(began.elapsed() < SOON, "a change took {:?}", began.elapsed());
+        assert!(began.elapsed() < SOON, "a mutation took {:?}", began.elapsed());
     }
 }
 
@@ -71,7 +71,7 @@ async fn rename_for_long(cached: Arc<CachedSource>, dirs: [Arc<CachedFile>; 2], 
 /// A rename registers up to four write intents at as many file owners. If one of them fails, the others wait until all
 /// its grants have expired.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_of_several_things_do_not_wait_for_each_other_when_a_node_dies() {
+async fn renames_do_not_deadlock_when_node_fails() {
     let mut cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     let (by, until) = (superuser(), Instant::now() + Duration::from_secs(12));
     let mut renaming = Vec::new();
@@ -112,7 +112,7 @@ async fn write_for_long(cached: Arc<CachedSource>, file: Arc<CachedFile>, until:
 /// A frozen process accepts connections and messages but never answers. Requests to it proceed once its files have new
 /// owners.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_that_stands_still_is_not_waited_for_when_it_owns_nothing_any_more() {
+async fn frozen_file_owner_stops_blocking_writes_after_ring_change() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     let (by, until) = (superuser(), Instant::now() + Duration::from_secs(12));
     let mut writing = Vec::new();
@@ -135,7 +135,7 @@ async fn an_owner_that_stands_still_is_not_waited_for_when_it_owns_nothing_any_m
 
 /// Once a node has announced its graceful shutdown, mutations do not wait for its grants.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_said_goodbye_is_not_waited_for() {
+async fn mutations_do_not_wait_for_grants_of_drained_node() {
     let mut cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     let by = superuser();
     let names: Vec<String> = (0..20).map(|file| format!("file{file}")).collect();
@@ -160,7 +160,7 @@ async fn who_has_said_goodbye_is_not_waited_for() {
 /// A node that restarts within its lease is never marked as failed. Its old write intents must not last longer than if
 /// it had been.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_process_was_changing_is_over_when_another_has_its_place() {
+async fn write_intents_of_restarted_node_expire_promptly() {
     let mut cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     let by = superuser();
     let names: Vec<String> = (0..12).map(|file| format!("file{file}")).collect();
@@ -191,7 +191,7 @@ async fn what_a_process_was_changing_is_over_when_another_has_its_place() {
 
 /// The source loses one WRITE of a file. Concurrent WRITEs to the same file are still acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_is_stuck_keeps_no_other_of_its_file() {
+async fn stalled_write_does_not_block_other_writes_to_same_file() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     let by = superuser();
     cluster.write_file("file", b"0000");

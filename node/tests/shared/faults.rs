@@ -64,7 +64,7 @@ const LATE: Duration = Duration::from_millis(600);
 const MEANWHILE: Duration = Duration::from_millis(150);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_page_that_changes_overtook_is_not_kept() {
+async fn directory_page_overtaken_by_mutations_is_not_cached() {
     let cluster = with_files(Consistency::Scratch).await;
     let by = superuser();
     let [owner, reader, writer] = roles(&cluster);
@@ -78,13 +78,13 @@ async fn a_page_that_changes_overtook_is_not_kept() {
     };
     tokio::join!(names(reader), change);
     let listed = names(reader).await;
-    assert!(listed.iter().any(|name| name == "new"), "the answered create is not seen: {listed:?}");
-    assert!(!listed.iter().any(|name| name == "file3"), "the answered remove is not seen: {listed:?}");
+    assert!(listed.iter().any(|name| name == "new"), "the acknowledged create is not visible: {listed:?}");
+    assert!(!listed.iter().any(|name| name == "file3"), "the acknowledged remove is not visible: {listed:?}");
     assert!(reader.cached.lookup(&by, &reader.root, b"file3").await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_that_a_rename_overtook_is_not_kept() {
+async fn lookup_overtaken_by_rename_is_not_cached() {
     let cluster = with_files(Consistency::CloseToOpen).await;
     let by = superuser();
     let [owner, reader, writer] = roles(&cluster);
@@ -96,11 +96,11 @@ async fn a_name_that_a_rename_overtook_is_not_kept() {
         reader.cached.attributes(&by, &reader.root).await.unwrap();
     };
     let (before, ()) = tokio::join!(reader.cached.lookup(&by, &reader.root, b"file3"), change);
-    assert!(before.is_ok(), "the answer was to be made before the rename");
+    assert!(before.is_ok(), "the lookup must execute before the rename");
     for wait in [0_u64, 200, 3_000] {
         tokio::time::sleep(Duration::from_millis(wait)).await;
         let after = reader.cached.lookup(&by, &reader.root, b"file3").await;
-        assert!(after.is_err(), "the answered rename is not seen {wait} ms later");
+        assert!(after.is_err(), "the acknowledged rename is not visible {wait} ms later");
     }
 }
 
@@ -154,7 +154,7 @@ async fn a_change_under_way(policy: Policy, seconds_ago: i64) {
     change_unseen(&cluster, b"bbbbbbbb");
     quick.release(Some(&attributes_of(&cluster.upstream, &id))).await;
     for node in 1..=3 {
-        assert_eq!(read(&cluster, &files, node).await, b"bbbbbbbb", "at node {node}, one change was answered");
+        assert_eq!(read(&cluster, &files, node).await, b"bbbbbbbb", "at node {node}, after the first mutation");
     }
     change_unseen(&cluster, b"cccccccc");
     slow.release(None).await;
@@ -167,19 +167,19 @@ async fn a_change_under_way(policy: Policy, seconds_ago: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_read_while_a_change_is_under_way_is_not_kept_for_good() {
+async fn data_read_during_mutation_is_not_cached_as_stable() {
     a_change_under_way(Policy::preset(Consistency::CloseToOpen), 0).await;
     a_change_under_way(Policy::preset(Consistency::CloseToOpen), 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_may_be_told_by_those_who_are_cut_off_is_not_told_by_others() {
+async fn on_partition_serve_does_not_let_connected_nodes_serve_stale_data() {
     let policy = Policy { on_partition: OnPartition::Serve, ..Policy::preset(Consistency::CloseToOpen) };
     a_change_under_way(policy, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_owner_does_not_go_on_with_what_it_knew_before() {
+async fn new_file_owner_discards_previously_cached_state() {
     let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
     let (files, [owner, one, other]) = known_file(&cluster).await;
     let (id, key) = (files[&1].id(), files[&1].cluster_key());
@@ -203,11 +203,11 @@ async fn a_new_owner_does_not_go_on_with_what_it_knew_before() {
         }
         is_taken_over |= [one, other].iter().any(|node| cluster.node(*node).coherence.route(key) == Route::Mine);
     }
-    assert!(is_taken_over, "nobody owns the file after its owner left");
+    assert!(is_taken_over, "the file has no new file owner after its owner left");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_have_an_export_from_different_sources_do_not_ask_each_other() {
+async fn file_owner_refuses_request_for_export_with_different_source() {
     let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
     let (files, [owner, one, _]) = known_file(&cluster).await;
     let (owner, one, id) = (cluster.node(owner), cluster.node(one), files[&1].id());
@@ -225,7 +225,7 @@ async fn nodes_that_have_an_export_from_different_sources_do_not_ask_each_other(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_another_may_not_read_is_read_by_who_may() {
+async fn denied_read_does_not_fail_concurrent_read_by_permitted_user() {
     let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
     let (files, [_, one, other]) = known_file(&cluster).await;
     // Use the stripe owner and one other node.
@@ -253,7 +253,7 @@ async fn what_another_may_not_read_is_read_by_who_may() {
 /// While a node's WRITE is in flight, other nodes take over its files and cache their attributes. The WRITE must not be
 /// acknowledged until they know of it, although its write intent was valid when it began.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_outlasts_its_nodes_lease_is_answered_when_others_know_of_it() {
+async fn write_outlasting_node_lease_is_acknowledged_only_after_invalidation() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     let by = superuser();
     cluster.write_file("file", b"before");
@@ -279,9 +279,9 @@ async fn a_write_that_outlasts_its_nodes_lease_is_answered_when_others_know_of_i
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert_eq!(&told[..], b"first!", "the source has not made the change yet");
+    assert_eq!(&told[..], b"first!", "the source has not executed the write yet");
     tokio::time::sleep(Duration::from_millis(1500)).await;
-    assert!(!write.is_finished(), "nobody else knows of it");
+    assert!(!write.is_finished(), "the write must wait until other nodes are invalidated");
     cluster.net.heal();
     write.await.unwrap().unwrap();
     let (bytes, _) = owner.cached.read(&by, owners_file, 0, 100).await.unwrap();

@@ -65,7 +65,7 @@ fn begin_reading(
 /// Thirty readers run at three nodes while one node joins and another leaves gracefully. The leaving node answers until
 /// they finish.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_byte_once_while_nodes_come_and_go() {
+async fn each_byte_is_fetched_once_during_ring_changes() {
     const READERS: usize = 10;
     let mib =
         std::env::var("FOREBAY_SHARED_MIB").map_or(160, |mib| mib.parse().expect("FOREBAY_SHARED_MIB is a number"));
@@ -107,7 +107,7 @@ async fn three_nodes_read_each_byte_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_joins_asks_who_was_there_before_it() {
+async fn joining_node_fetches_chunks_from_previous_stripe_owners() {
     let mut cluster = Cluster::start(2, options(Consistency::CloseToOpen)).await;
     let length = 40 * MIB;
     let names = ["a", "b", "c", "d"];
@@ -124,7 +124,7 @@ async fn a_node_that_joins_asks_who_was_there_before_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_dead_node_had_is_read_from_the_source_without_delay() {
+async fn stripes_of_failed_node_are_read_from_source_without_delay() {
     let mut cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
     let length = 70 * MIB;
     cluster.write_file("large", &content(length));

@@ -231,7 +231,7 @@ impl Client {
                 self.histories.lock().unwrap().entry(Register::Name(number)).or_default().push(op);
             }
             Err(SourceError::Errno(libc::ENOENT)) => {
-                panic!("{name} is always there; node {:?} says it is not", self.node)
+                panic!("{name} always exists, but node {:?} returned ENOENT", self.node)
             }
             Err(_) => {}
         }
@@ -409,20 +409,20 @@ pub fn environment(name: &str) -> Option<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn histories_under_trouble_are_linearizable() {
+async fn histories_under_faults_are_linearizable() {
     let seconds = environment("FOREBAY_SHARED_SECONDS").unwrap_or(25);
     let seed = environment("FOREBAY_SHARED_SEED").unwrap_or_else(|| u64::from(std::process::id()));
     let outcome = run(seed, (Duration::from_secs(seconds), OPERATIONS), false, true).await;
     println!("{} operations in {seconds} s, {} of them reads by layouts", outcome.operations, outcome.straight);
     assert_eq!(outcome.fault, None, "seed {seed}");
     assert!(outcome.operations >= OPERATIONS, "{}", outcome.operations);
-    assert!(outcome.straight >= OPERATIONS / 100, "{} reads by layouts", outcome.straight);
+    assert!(outcome.straight >= OPERATIONS / 100, "{} pNFS reads", outcome.straight);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn recalls_that_are_not_made_are_noticed() {
+async fn checker_detects_dropped_invalidations() {
     let outcome = run(7, (Duration::from_secs(3), 0), true, false).await;
     println!("{:?}\nby layouts: {:?}", outcome.fault, outcome.straight_fault);
     assert!(outcome.fault.is_some(), "{} operations", outcome.operations);
-    assert!(outcome.straight_fault.is_some(), "{} reads by layouts", outcome.straight);
+    assert!(outcome.straight_fault.is_some(), "{} pNFS reads", outcome.straight);
 }

@@ -326,18 +326,18 @@ async fn run(seed: u64, length: Duration, lies: bool) -> Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_clients_keep_is_as_good_as_what_they_are_told() {
+async fn histories_with_delegations_are_linearizable() {
     let seconds = environment("FOREBAY_SHARED_SECONDS").unwrap_or(20);
     let seed = environment("FOREBAY_SHARED_SEED").unwrap_or_else(|| u64::from(std::process::id()));
     let outcome = run(seed, Duration::from_secs(seconds), false).await;
     let Outcome { fault, writes, reads_alone, writes_alone } = outcome;
     println!("{reads_alone} things done without asking, {writes_alone} of them writes; {writes} writes in all");
     assert_eq!(fault, None, "seed {seed}");
-    assert!(reads_alone > 5_000 && writes_alone > 500 && writes > writes_alone as usize, "it must also work");
+    assert!(reads_alone > 5_000 && writes_alone > 500 && writes > writes_alone as usize, "too few local operations");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_client_that_believes_on_is_noticed() {
+async fn checker_detects_client_that_uses_returned_delegation() {
     let outcome = run(7, Duration::from_secs(3), true).await;
     println!("{:?}", outcome.fault);
     assert!(outcome.fault.is_some(), "{} writes", outcome.writes);
@@ -345,7 +345,7 @@ async fn a_client_that_believes_on_is_noticed() {
 
 /// A client keeps the data that it cached before it got a delegation, unless the file was mutated in between.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_to_keep_a_file_hears_whether_it_was_changed_a_moment_before() {
+async fn delegation_registration_reports_recent_mutation() {
     const FILES: u64 = 24;
     let (everybody, cluster) = start(6, false).await;
     let (home, door) = (&cluster.node(1).coherence, Door::of(cluster.node(1), 0).await);
@@ -381,7 +381,7 @@ async fn whoever_is_to_keep_a_file_hears_whether_it_was_changed_a_moment_before(
 
 /// A node is rolled back to a release that would mutate files without recalling delegations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn beside_a_node_that_would_not_ask_nobody_keeps_anything() {
+async fn no_delegations_are_granted_while_old_release_is_in_ring() {
     const OLD: NodeId = NodeId(3);
     // Enough nodes that the old one is not a registry replica of every file.
     let (everybody, cluster) = start(5, false).await;
@@ -410,8 +410,12 @@ async fn beside_a_node_that_would_not_ask_nobody_keeps_anything() {
     let ring = home.ring().unwrap();
     let is_its = |file: &FileKey| ring.file_owner(*file) == OLD;
     assert!(files.clone().filter(is_its).count() > 5);
-    assert_eq!(client().held.keys().filter(|file| is_its(file)).count(), 0, "they are asked back before it owns them");
-    assert!(!client().held.is_empty(), "the others are as they were");
+    assert_eq!(
+        client().held.keys().filter(|file| is_its(file)).count(),
+        0,
+        "delegations are recalled before the old node owns their files"
+    );
+    assert!(!client().held.is_empty(), "other delegations are unaffected");
     for file in files {
         assert_eq!(home.keep(file, 0, Bytes::new(), false).await, None);
     }

@@ -78,7 +78,7 @@ pub fn fault(history: &[Op]) -> Option<String> {
 }
 
 #[test]
-fn what_is_linearizable_passes_and_what_is_not_does_not() {
+fn checker_accepts_only_linearizable_histories() {
     let op = |begin, end, value, is_write| Op { begin, end, value, is_write, node: 0, is_straight: false };
     let first = op(0, 1, 0, true);
     // Sequential operations.

@@ -21,7 +21,7 @@ use crate::cluster::{Cluster, Member, options, superuser};
 
 /// After a mutation is acknowledged, every node serves the new state, whatever it had cached.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_an_answered_change_every_node_tells_it() {
+async fn acknowledged_mutation_is_visible_at_every_node() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     let by = superuser();
     for number in 0..20_u32 {
@@ -84,7 +84,7 @@ async fn after_an_answered_change_every_node_tells_it() {
 
 /// A grant holder serves the file without any request until the grant is invalidated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_granted_costs_no_further_question() {
+async fn valid_grant_avoids_request_to_owner() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     let by = superuser();
     cluster.write_file("file", b"12345678");
@@ -105,18 +105,18 @@ async fn what_was_granted_costs_no_further_question() {
     assert_eq!(cluster.upstream.calls(), 0);
     let asked = cluster.net.calls.load(Ordering::Relaxed);
     cluster.node(1).cached.write(&by, &files[0], 0, Bytes::from_static(b"abcdefgh"), true).await.unwrap();
-    assert!(cluster.net.calls.load(Ordering::Relaxed) > asked, "others were told to forget it");
+    assert!(cluster.net.calls.load(Ordering::Relaxed) > asked, "the write must invalidate the other nodes' grants");
     let known = (1..=3).filter(|node| {
         let told = cluster.node(*node).cached.attributes_now(&files[*node as usize - 1]);
         told.is_some_and(|told| told.change != 0)
     });
-    assert!(known.count() <= 1, "only the owner may know");
+    assert!(known.count() <= 1, "only the file owner may still have valid attributes");
 }
 
 /// The file owner's attribute timeout grows while a file is unchanged. Grant holders must inherit it, or they would
 /// query the file owner on every access until it revalidates.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_an_owner_has_believed_for_long_others_believe_too() {
+async fn grant_holders_inherit_attribute_timeout_of_file_owner() {
     let first = Duration::from_millis(200);
     let policy = Policy { acregmin: first, acregmax: Duration::from_secs(60), ..Policy::preset(Consistency::Scratch) };
     let cluster = Cluster::start(3, CachedOptions { policy, ..CachedOptions::default() }).await;
@@ -144,7 +144,7 @@ async fn what_an_owner_has_believed_for_long_others_believe_too() {
 
 /// Concurrent WRITEs to a file share a write intent. Once they are acknowledged, all nodes serve them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_that_come_together_are_held_together() {
+async fn concurrent_writes_share_one_write_intent() {
     const WRITES: u64 = 16;
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     let by = superuser();
@@ -171,7 +171,7 @@ async fn writes_that_come_together_are_held_together() {
 
 /// Sequential WRITEs share one write intent, and every node serves each write as soon as it is acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_that_follow_each_other_are_held_once() {
+async fn sequential_writes_share_one_write_intent() {
     const WRITES: u64 = 200;
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     let by = superuser();
@@ -188,7 +188,7 @@ async fn writes_that_follow_each_other_are_held_once() {
             // A client sends GETATTR in the same COMPOUND.
             let told = writer.cached.attributes_since(file, began).unwrap();
             assert_eq!(told.size, 8);
-            assert_eq!(writer.cached.attributes_since(file, Instant::now()), None, "a later call asks");
+            assert_eq!(writer.cached.attributes_since(file, Instant::now()), None, "a later call must revalidate");
             if number % 50 == 0 {
                 for (reader, file) in &files {
                     let (bytes, _) = reader.cached.read(&by, file, 0, 100).await.unwrap();
@@ -229,7 +229,7 @@ async fn list(member: &Member) -> BTreeMap<Bytes, i64> {
 
 /// Names and attributes in listings reflect every acknowledged mutation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn listings_are_as_after_every_answered_change() {
+async fn listings_reflect_every_acknowledged_mutation() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     let by = superuser();
     for number in 0..50 {
@@ -256,7 +256,7 @@ async fn listings_are_as_after_every_answered_change() {
 /// Every node serves a frequently listed directory from RAM, whichever nodes own its files, and refreshes it after a
 /// mutation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_directory_that_is_listed_often_costs_the_source_nothing() {
+async fn frequently_listed_directory_is_served_without_source_calls() {
     const FILES: usize = 3000;
     let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
     for number in 0..FILES {
@@ -286,7 +286,7 @@ async fn a_large_directory_that_is_listed_often_costs_the_source_nothing() {
 
 /// A node that reaches neither its peers nor the source serves cached data only if the export allows it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_cut_off_tells_what_it_knows_only_if_it_is_to() {
+async fn partitioned_node_serves_cached_data_only_if_configured() {
     for (on_partition, serves) in [(OnPartition::Refuse, false), (OnPartition::Serve, true)] {
         let base = options(Consistency::CloseToOpen);
         let policy = Policy { on_partition, ..base.policy };
@@ -303,7 +303,7 @@ async fn a_node_that_is_cut_off_tells_what_it_knows_only_if_it_is_to() {
         assert_eq!(read.is_ok(), serves, "{on_partition:?}: {read:?}");
         cluster.upstream.down.store(false, Ordering::Relaxed);
         let read = member.cached.read(&by, &file, 0, 8).await.unwrap();
-        assert_eq!(&read.0[..], b"12345678", "the source alone is enough to read");
+        assert_eq!(&read.0[..], b"12345678", "a reachable source suffices for reads");
         cluster.net.heal();
     }
 }
@@ -311,7 +311,7 @@ async fn a_node_that_is_cut_off_tells_what_it_knows_only_if_it_is_to() {
 /// The state that a LOOKUP needs is fetched once, whichever nodes own the directory and its files, and however many
 /// lookups run concurrently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn names_that_were_asked_for_together_are_told_from_memory_afterwards() {
+async fn concurrent_lookups_are_cached_at_every_node() {
     const FILES: usize = 300;
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     let by = superuser();

@@ -22,7 +22,7 @@ use crate::cluster::{Cluster, NAME, options, superuser};
 const SOON: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_not_the_owner_asks_nobody_and_a_question_ends_with_its_ring() {
+async fn non_owner_refuses_request_and_ring_change_cancels_it() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     cluster.write_file("file", b"content");
     let first = cluster.node(1);
@@ -41,7 +41,7 @@ async fn who_is_not_the_owner_asks_nobody_and_a_question_ends_with_its_ring() {
         let answer = asker.question(NodeId(asked), NAME, look()).await;
         match (asked == owner, answer) {
             (true, Ok(Answer::Seen(_))) | (false, Ok(Answer::Refused(Refusal::NotOwner))) => {}
-            (_, answer) => panic!("node {asked} of a file of node {owner}: {answer:?}"),
+            (_, answer) => panic!("node {asked}, for a file owned by node {owner}: {answer:?}"),
         }
     }
 
@@ -51,7 +51,7 @@ async fn who_is_not_the_owner_asks_nobody_and_a_question_ends_with_its_ring() {
     let question = look();
     let asking = tokio::spawn(async move { coherence.question_to_owner(NodeId(owner), NAME, question).await });
     tokio::time::sleep(Duration::from_millis(200)).await;
-    assert!(!asking.is_finished(), "nobody can have answered");
+    assert!(!asking.is_finished(), "the partitioned file owner cannot have responded");
     let began = Instant::now();
     cluster.leave(NodeId(third));
     assert_eq!(asking.await.unwrap(), None);
