@@ -301,10 +301,10 @@ mod tests {
     #[test]
     fn commands_are_shorthands_for_parts_of_the_report() {
         let parse = |words: &str| Cli::try_parse_from(words.split(' ')).expect(words).command;
-        let Command::All(all) = parse("forebay-benches all") else { panic!("another command") };
+        let Command::All(all) = parse("forebay-benches all") else { panic!("wrong subcommand") };
         assert_eq!(all.plan().only, Name::ALL);
         let Command::Compare(compare) = parse("forebay-benches compare --works lookup --seconds 0.5 --quick") else {
-            panic!("another command")
+            panic!("wrong subcommand")
         };
         let plan = compare.plan().unwrap();
         assert_eq!((plan.compare.works, plan.compare.rounds), (vec![Kind::Lookup], 1));

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_are_over_one_metrics_labels_only() {
+    fn sum_matches_exact_metric_name_and_labels() {
         let text = "HTTP/1.1 200 OK\n\na_total{x=\"1\"} 2\na_total{x=\"2\"} 3\na_total_more{x=\"1\"} 100\nb 7\n";
         let counted = Counted(text.into());
         assert_eq!((counted.sum("a_total", ""), counted.sum("a_total", "x=\"2\"")), (5.0, 3.0));

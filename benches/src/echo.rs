@@ -189,7 +189,7 @@ mod tests {
     use crate::pace::Rhythm;
 
     #[test]
-    fn it_answers_whatever_is_due() {
+    fn echo_server_replies_to_paced_and_unpaced_requests() {
         let mut echo = Echo::start(3, 4, 200, 4096).unwrap();
         let time = Duration::from_millis(50);
         let paced = echo.run(time, Some(Schedule::new(Rhythm::Even, 2000.0, 1))).unwrap();

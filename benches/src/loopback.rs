@@ -169,14 +169,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exchange_takes_as_long_as_its_wire() {
+    fn round_trip_includes_emulated_link_delay() {
         let slow = exchange(Some((Duration::from_millis(20), 0)), 100, 4096, 3).unwrap();
         let direct = exchange(None, 100, 4096, 3).unwrap();
         assert!(slow >= Duration::from_millis(20) && direct < slow, "{slow:?} {direct:?}");
     }
 
     #[test]
-    fn two_threads_move_bytes() {
+    fn loopback_throughput_is_measured_with_two_threads() {
         let rate = Loopback::Threads.measure(2, Duration::from_millis(50)).unwrap();
         assert!(rate > 1e6, "{rate}");
     }

@@ -69,14 +69,14 @@ mod tests {
     }
 
     #[test]
-    fn an_even_rhythm_has_one_distance_and_does_not_drift() {
+    fn even_schedule_has_constant_intervals_without_drift() {
         let due = first(Rhythm::Even, 1_000_001);
         assert_eq!(due[..3], [0.0, 0.001, 0.002]);
         assert!((due[1_000_000] - 1000.0).abs() < 1e-4, "{}", due[1_000_000]);
     }
 
     #[test]
-    fn a_random_rhythm_has_the_rate_and_the_spread_of_a_poisson_process() {
+    fn random_schedule_is_a_poisson_process() {
         let due = first(Rhythm::Random, 100_001);
         assert!((due[100_000] - 100.0).abs() < 1.5, "{}", due[100_000]);
         let distances: Vec<f64> = due.windows(2).map(|pair| pair[1] - pair[0]).collect();

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_cut_of_a_file_is_recognised_and_any_changed_byte_is_found() {
+    fn pattern_verifies_any_range_and_detects_changed_bytes() {
         let mut file = vec![0; 3 * PAGE];
         fill(5, &mut file);
         let base = 5 * PAGE as u64;

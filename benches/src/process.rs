@@ -226,11 +226,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn our_own_figures_can_be_read() {
+    fn own_memory_and_cpu_time_are_readable() {
         let own = std::process::id();
         assert!(resident_bytes(own).unwrap() > 4096);
         let before = process_cpu(own).unwrap();
         assert!((0..1 << 20).map(std::hint::black_box).sum::<u64>() > 0);
-        assert!(process_cpu(own).unwrap() > before, "counted finer than in ticks");
+        assert!(process_cpu(own).unwrap() > before, "CPU time is finer than clock ticks");
     }
 }

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_go_to_servers_in_turn_past_those_that_are_gone_and_end_with_them() {
+    fn proxy_balances_round_robin_skips_dead_servers_and_forwards_close() {
         let listeners: Vec<TcpListener> =
             (0..3).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()).collect();
         let addresses: Vec<SocketAddr> = listeners.iter().map(|listener| listener.local_addr().unwrap()).collect();
@@ -188,6 +188,6 @@ mod tests {
         assert_eq!(seen, ["hello"; 4]);
         proxy.lead_to(&[]);
         let mut client = TcpStream::connect(proxy.address).unwrap();
-        assert!(matches!(client.read(&mut [0; 8]), Ok(0) | Err(_)), "nobody is there");
+        assert!(matches!(client.read(&mut [0; 8]), Ok(0) | Err(_)), "no server is available");
     }
 }

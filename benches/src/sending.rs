@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_ways_send_the_same_bytes() {
+    fn all_send_methods_send_the_same_bytes() {
         let file = tempfile::NamedTempFile::new().unwrap();
         write_file(file.path(), 3 << 20).unwrap();
         let memory = std::fs::read(file.path()).unwrap();

@@ -42,7 +42,7 @@ mod tests {
     }
 
     #[test]
-    fn shares() {
+    fn unfairness_is_largest_share_over_mean() {
         assert_eq!(unfairness(&[5, 5, 5, 5]), Some(1.0));
         assert_eq!(unfairness(&[0, 0, 0, 8]), Some(4.0));
         assert_eq!(unfairness(&[6, 4, 5]), Some(1.2));

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_operations_and_missing_names_are_counted_wherever_the_stream_is_cut() {
+    fn calls_operations_and_failed_lookups_are_counted_across_stream_splits() {
         let record = |words: &[u32]| {
             let mark = 1 << 31 | (4 * words.len() as u32);
             [&[mark], words].concat().into_iter().flat_map(u32::to_be_bytes).collect::<Vec<_>>()

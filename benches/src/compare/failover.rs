@@ -262,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_ended_after_the_kill_counts_and_each_client_has_one_wait() {
+    fn stall_is_each_clients_longest_wait_after_the_kill() {
         let one =
             |client, kind, begun_us, took_us, outcome| Operation { client, kind, outcome, begun_us, took_us, bytes: 0 };
         let operations = [

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn ratios_are_made_pair_by_pair() {
+    fn ratios_are_computed_per_round() {
         // The machine was slow in the third round, which affects both servers.
         let rounds = vec![round(20.0, 10.0), round(22.0, 10.0), round(2.0, 1.0)];
         let results = summarise(Kind::SequentialRead, 8, rounds, BTreeMap::new()).unwrap();
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn who_fails_has_no_figures_and_the_others_have_theirs() {
+    fn failed_server_is_omitted_from_results() {
         let mut rounds = vec![round(20.0, 10.0), round(22.0, 10.0)];
         rounds[1].sides.remove(REFERENCE);
         let failures = BTreeMap::from([(REFERENCE, "READ: NFS4ERR_IO (5)".to_owned())]);

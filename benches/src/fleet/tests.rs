@@ -15,7 +15,7 @@ const GROWN: f64 = (LARGE / SMALL) as f64 * ROOM;
 fn fleet(nodes: u64, seed: u64) -> World {
     let work = Work { files: 100_000, hot: 2_000, rate: 2_000, changes: 10 };
     let mut world = World::new(nodes, 10 * nodes, work, seed);
-    world.run_until_owned(PATIENCE).expect("it comes to rest");
+    world.run_until_owned(PATIENCE).expect("the cluster converges");
     world
 }
 
@@ -54,7 +54,7 @@ fn what_a_node_says_grows_no_faster_than_the_fleet() {
     let most = 4.0 * (LARGE - 1) as f64 + 10.0;
     assert!(messages(&large.0) <= most, "{} messages a second where {most} will do", messages(&large.0));
     assert_eq!(grows_too_fast(&small.1, &large.1), None, "under load");
-    assert!(large.1.tally.operations > 4_000, "it works: {:?}", large.1.tally);
+    assert!(large.1.tally.operations > 4_000, "too few operations completed: {:?}", large.1.tally);
 }
 
 /// Applies the same event to a small and a large cluster under load, and returns both results.
@@ -83,7 +83,7 @@ fn whoever_comes_or_goes_costs_each_node_no_more_than_the_fleet_has_grown() {
 }
 
 #[test]
-fn a_third_goes_at_once_and_others_come() {
+fn cluster_recovers_from_losing_and_replacing_a_third_of_its_nodes() {
     let mut world = fleet(LARGE, 3);
     world.put_to_work();
     world.run(5_000);
@@ -96,13 +96,13 @@ fn a_third_goes_at_once_and_others_come() {
     let back = turn(&mut world, |world| (0..LARGE / 3).for_each(|node| world.boot(node * 100)));
     let back = back.expect("files have owners again");
     assert_eq!((back.phase.nodes, back.rings), (LARGE, LARGE / 3));
-    assert!(back.phase.seconds < 3.0, "they are let in as they come: {} s", back.phase.seconds);
-    assert_eq!(back.phase.tally.left_out, 0, "nobody takes all files for moved");
+    assert!(back.phase.seconds < 3.0, "nodes are admitted without delay: {} s", back.phase.seconds);
+    assert_eq!(back.phase.tally.left_out, 0, "no node treats all files as moved");
     assert!(back.phase.tally.longest_ms < 4_000, "{back:?}");
 }
 
 #[test]
-fn a_run_is_its_seed() {
+fn simulation_is_deterministic_for_a_seed() {
     let run = |seed| {
         let mut world = fleet(SMALL, seed);
         world.put_to_work();
@@ -114,7 +114,7 @@ fn a_run_is_its_seed() {
 
 /// The check detects quadratic traffic, in which each node sends each peer a message about every node.
 #[test]
-fn what_grows_too_fast_is_found() {
+fn quadratic_traffic_is_detected() {
     let watched = |nodes, gossips| {
         let happens = |world: &mut World| {
             for _ in 0..10 {

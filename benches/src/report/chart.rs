@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn axes_are_marked_at_round_values_that_enclose_everything() {
+    fn axis_ticks_are_round_and_enclose_all_values() {
         let linear = Axis::linear("x");
         assert_eq!(linear.span(&[3.0, 17.0], 5), (0.0, 20.0, vec![0.0, 5.0, 10.0, 15.0, 20.0]));
         assert_eq!(linear.span(&[0.0], 5).2.len(), 2);
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn few_values_are_marked_themselves() {
+    fn few_values_become_the_axis_ticks() {
         let log = Axis::log("x");
         assert_eq!(log.span_at(&[16.0, 1.0, 4.0, 4.0]).unwrap().2, [1.0, 4.0, 16.0]);
         assert_eq!(Axis::linear("x").span_at(&[1.0, 2.0, 6.0]).unwrap().0, 1.0);

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cells_stay_cells_and_headings_can_be_linked() {
+    fn table_cells_are_escaped_and_headings_have_anchors() {
         let mut table = Table::new("a | b", &["x", "y"]);
         table.row(["1|2".into(), "3\n4".into()]);
         let mut text = String::new();

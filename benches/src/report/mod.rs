@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_on_a_terminal_has_straight_columns() {
+    fn terminal_table_has_aligned_columns() {
         let mut table = Table::new("rates", &["work", "1 node", "p99 µs"]);
         table.row(["read".into(), "12".into(), "3".into()]);
         table.row(["a long work".into(), "1,200,000".into(), "40".into()]);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn the_report_has_every_part_that_was_ever_published_there() {
+    fn report_includes_all_published_parts() {
         let home = tempfile::tempdir().unwrap();
         fs::write(home.path().join("other.json"), "{\"not\": \"a part\"}").unwrap();
         let target = |reached| Target { what: "quick".into(), measured: "12 µs".into(), reached };

@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn bars_are_as_long_as_their_values_and_all_is_labelled() {
+    fn bars_are_proportional_and_labelled() {
         let bars = vec![bar("one", Some(10.0)), bar("two", Some(5.0)), bar("none to be had", None)];
         let svg = svg(&chart(vec![Panel::Bars(Bars { title: "rates, GB/s".into(), bars })])).unwrap();
         let (texts, rectangles) = read(&svg);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_have_names_units_and_ends_even_where_points_cannot_be_shown() {
+    fn line_chart_is_labelled_even_with_unplottable_points() {
         for points in [vec![], vec![(1.0, 5.0)], vec![(1.0, 1e3), (10.0, 0.0), (f64::NAN, 2.0), (500.0, 1e6)]] {
             let many = points.len() > 1;
             let line = Line { label: "three nodes".into(), hue: Hue::Forebay, points };

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn three_digits_and_the_unit_that_suits() {
+    fn numbers_have_three_significant_digits_and_a_scaled_unit() {
         for (value, expected) in [
             (0.0, "0"),
             (0.012_345, "0.0123"),

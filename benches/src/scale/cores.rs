@@ -124,7 +124,7 @@ fn show(part: &mut Part, steps: &[Step]) {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn processors_double_and_end_with_all() {
+    fn cpu_counts_double_up_to_the_total() {
         let counts = |all| super::counts(all).collect::<Vec<_>>();
         assert_eq!([counts(1), counts(2), counts(12)], [vec![1], vec![1, 2], vec![1, 2, 4, 8, 12]]);
     }

@@ -319,7 +319,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_was_listed_is_known_and_nothing_else() {
+    async fn lookups_hit_only_in_listed_directories() {
         let (cached, root) = empty(3).await.unwrap();
         assert_eq!(list(&cached, &root).await.unwrap(), 3);
         let mut all = Vec::new();

@@ -278,7 +278,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_generator_proves_nothing() {
+    fn latency_verdict_is_inconclusive_if_the_generator_is_late() {
         let step = Step {
             whom: Whom::Node,
             load: 0.7,
@@ -292,13 +292,17 @@ mod tests {
         };
         let quick = Step { p50_us: 50.0, p99_us: 100.0, ..step };
         assert_eq!(verdict(&step, &quick), Some(true));
-        assert_eq!(verdict(&Step { late_p50_us: 80.0, ..step }, &quick), None, "most of the median was its own");
-        assert_eq!(verdict(&Step { held_up: 0.5, late_p99_us: 9.0, ..step }, &step), Some(false), "nobody keeps up");
+        assert_eq!(verdict(&Step { late_p50_us: 80.0, ..step }, &quick), None, "generator delay dominates the median");
+        assert_eq!(
+            verdict(&Step { held_up: 0.5, late_p99_us: 9.0, ..step }, &step),
+            Some(false),
+            "the server cannot sustain the rate"
+        );
         let slow = Step { p99_us: 400.0, ..step };
         assert_eq!(verdict(&slow, &step), Some(false));
-        assert_eq!(verdict(&Step { late_p99_us: 390.0, ..slow }, &step), None, "the slowest were its own");
-        assert_eq!(verdict(&slow, &Step { p99_us: 330.0, ..step }), None, "the machine is too restless");
-        assert_eq!(verdict(&slow, &Step { p99_us: 340.0, ..step }), Some(true), "nobody could be much quicker");
+        assert_eq!(verdict(&Step { late_p99_us: 390.0, ..slow }, &step), None, "generator delay dominates p99");
+        assert_eq!(verdict(&slow, &Step { p99_us: 330.0, ..step }), None, "the baseline is too noisy");
+        assert_eq!(verdict(&slow, &Step { p99_us: 340.0, ..step }), Some(true), "latency is close to the baseline");
         let rounds = [3.0, 1.0, 2.0].map(|times| Step { p99_us: 100.0 * times, ..step });
         assert_eq!(middle(&rounds).unwrap().p99_us, 200.0);
     }

@@ -91,7 +91,7 @@ mod tests {
     use forebay_proto::{nfs4::SessionId, rpc::Credential};
 
     #[test]
-    fn a_slot_knows_its_own_transaction_id_only() {
+    fn slot_matches_only_its_outstanding_xid() {
         let head = Head::new(&Credential::None, 1, SessionId([0; 16]), 3);
         let mut calls = Calls::new(head, 0, vec![4, 0, 0], Arc::from([]));
         calls.send(2, 0, &[]);

@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_come_out_and_the_end_is_none() {
+    fn cursor_reads_items_and_returns_none_past_the_end() {
         let bytes = [0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0, 3, b'a', b'b', b'c', 0, 0, 0, 0, 1, 1, 1, 1, 1];
         let mut cursor = Cursor::new(&bytes, 0).unwrap();
         assert_eq!((cursor.u32(), cursor.u64(), cursor.opaque()), (Some(9), Some(5), Some(&b"abc"[..])));

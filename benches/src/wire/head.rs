@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn the_marker_counts_a_payload_sent_from_elsewhere() {
+    fn record_marker_includes_external_payload() {
         let head = Head::new(&Credential::None, 1, SessionId([0; 16]), 1);
         let mut out = Vec::new();
         let start = head.begin(&mut out, 1, 0, 1, 0);

@@ -133,7 +133,7 @@ mod tests {
         while !rest.is_empty() {
             let space = input.space();
             let count = step.min(rest.len()).min(space.len());
-            assert!(count > 0, "no room to receive to");
+            assert!(count > 0, "no buffer space to receive into");
             space[..count].copy_from_slice(&rest[..count]);
             rest = &rest[count..];
             input.received(count);
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn records_come_out_however_they_arrive() {
+    fn records_are_reassembled_from_any_read_size() {
         let lengths = [40_usize, 0, 300, READ_DATA, 5000, 41, 1000, 4];
         let mut stream = Vec::new();
         let mut expected = Vec::new();
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn fragments_and_giants_are_refused() {
+    fn fragmented_and_oversized_records_are_rejected() {
         for marker in [0x0000_0010_u32, 0xffff_ffff] {
             let mut input = Input::new(64, 64);
             input.space()[..4].copy_from_slice(&marker.to_be_bytes());

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_go_out_in_order_however_little_is_taken() {
+    fn partial_writes_preserve_byte_order() {
         let payload: Arc<[u8]> = (0..50).collect();
         for step in 1..120 {
             let mut output = Output::new(payload.clone());

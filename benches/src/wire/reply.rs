@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_is_found_where_it_should_be() {
+    fn read_data_is_at_the_expected_offset() {
         let data: Vec<u8> = (0..97).collect();
         let read = OpReply::Read(Ok(ReadOk { eof: true, data: Opaque::new(data.clone()).unwrap() }));
         let record = record(42, Status::Ok, &[sequence(), OpReply::PutFh(Ok(())), read]);

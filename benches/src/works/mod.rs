@@ -248,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn regions_cover_everything_once() {
+    fn regions_partition_the_range() {
         for (count, of) in [(512, 1), (512, 3), (7, 4), (2, 4)] {
             let all: Vec<u64> = (0..of).flat_map(|index| region(count, (index, of))).collect();
             assert_eq!(all, (0..count).collect::<Vec<_>>());

@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stateid_and_handle_are_found_behind_every_kind_of_no_delegation() {
+    fn open_reply_is_parsed_for_every_kind_of_no_delegation() {
         let kinds = [
             OpenDelegation::None,
             OpenDelegation::NoneExtended(NoDelegation::NotWanted),
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn putfh_by_hand_is_putfh_encoded() {
+    fn hand_encoded_putfh_matches_the_codec() {
         for length in [0, 1, 27, 28, 128] {
             let handle = FileHandle::new(vec![6; length]).unwrap();
             let mut bytes = Vec::new();

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_are_counted_and_the_last_cookie_kept() {
+    fn readdir_parser_counts_entries_and_returns_the_last_cookie() {
         let attributes = Attributes { size: Some(7), ..Attributes::default() };
         let fattr = attributes.to_fattr(&Bitmap::of(&[Attr::Size]));
         let entries: Vec<Entry> = (1..=5_u64)
