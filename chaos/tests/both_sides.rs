@@ -55,7 +55,7 @@ fn a_kernel_server_changed_on_both_sides() -> Result<()> {
     println!("--- the client:\n{}--- the source:\n{}", here.output, there.output);
     ensure!(here.status == 0, "the client's checks failed");
     let (there, here) = (digests(&there.output), digests(&here.output));
-    ensure!(there.len() >= 4, "only {} files are no test", there.len());
+    ensure!(there.len() >= 4, "too few files to compare: {}", there.len());
     ensure!(there == here, "at the source:\n{}\nthrough the cache:\n{}", there.join("\n"), here.join("\n"));
     server.terminate()?;
     Ok(())

@@ -15,7 +15,7 @@ const VERSION3: &str = include_str!("guest/version3.sh");
 const STALLED: &str = include_str!("guest/stalled.sh");
 
 #[test]
-fn a_writer_outlives_the_source_of_its_cache() -> Result<()> {
+fn writer_survives_source_restart() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
@@ -36,13 +36,16 @@ fn a_writer_outlives_the_source_of_its_cache() -> Result<()> {
     let lines = outcome.output.lines().filter(|line| line.starts_with("acked ")).count();
     judge("writer", outcome)?;
     let expected: String = (0..lines).map(|number| format!("line {number}\n")).collect();
-    ensure!(fs::read_to_string(data.join("ledger"))? == expected, "the source has other lines than were acknowledged");
+    ensure!(
+        fs::read_to_string(data.join("ledger"))? == expected,
+        "the source's content differs from the acknowledged lines"
+    );
     server.terminate()?;
     Ok(())
 }
 
 #[test]
-fn a_source_that_speaks_version_3() -> Result<()> {
+fn nfs4_client_works_with_nfs3_source() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
@@ -54,7 +57,7 @@ fn a_source_that_speaks_version_3() -> Result<()> {
 }
 
 #[test]
-fn a_source_that_stalls_is_waited_for_where_nothing_is_cached() -> Result<()> {
+fn stalled_source_blocks_only_uncached_reads() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;

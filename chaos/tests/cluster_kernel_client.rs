@@ -41,7 +41,7 @@ fn two_clients_of_two_nodes_lock_and_share_a_database() -> Result<()> {
 
 /// Linux 6.12 closes files unflushed under write delegations. A reader at another node must see them complete.
 #[test]
-fn what_a_client_has_closed_another_reads_at_another_node() -> Result<()> {
+fn closed_file_with_write_delegation_is_complete_on_another_node() -> Result<()> {
     const FILES: usize = 40;
     let net = Net::create()?;
     let tree = Tree::create()?;
@@ -62,7 +62,7 @@ fn what_a_client_has_closed_another_reads_at_another_node() -> Result<()> {
     judge("the reader", reader.wait()?)?;
     let recalled: u64 =
         (0..NODES).map(|node| server.counter(node, "forebay_delegations_recalled_total")).sum::<Result<_>>()?;
-    ensure!(recalled >= FILES as u64 / 2, "it had sent nearly all before: {recalled} were asked back");
+    ensure!(recalled >= FILES as u64 / 2, "most files were flushed before any recall: {recalled} recalls");
     server.terminate()?;
     Ok(())
 }
@@ -87,7 +87,7 @@ fn write_delegations_survive_a_failover() -> Result<()> {
     writer.wait_for("MARK written")?;
     let held = server.counter(0, "forebay_delegations{kind=\"write\"}")?;
     ensure!(held > FILES as u64, "the writer has only {held} write delegations");
-    ensure!(fs::read(data.join("held"))?.is_empty(), "the writer has nothing unsent");
+    ensure!(fs::read(data.join("held"))?.is_empty(), "the writer has no dirty data");
     server.kill9()?;
     switch.turn(server.companion_address(1));
     writer.signal("killed")?;
@@ -100,13 +100,13 @@ fn write_delegations_survive_a_failover() -> Result<()> {
     let count = |name| (1..NODES).map(|node| server.counter(node, name)).sum::<Result<u64>>();
     ensure!(count("forebay_delegations_recalled_total")? >= FILES as u64, "the delegations did not follow the writer");
     ensure!(count("forebay_delegations_revoked_total")? == 0, "the writer has lost a delegation");
-    ensure!(fs::read_to_string(data.join("held"))? == "unsent\nalso unsent\n", "unsent data is missing at the source");
+    ensure!(fs::read_to_string(data.join("held"))? == "unsent\nalso unsent\n", "dirty data did not reach the source");
     Ok(())
 }
 
 /// A balancer may send a client's next connection to any node. The home node must send callbacks through that node.
 #[test]
-fn a_client_returns_files_through_whatever_node_it_is_connected_to() -> Result<()> {
+fn delegation_recall_reaches_client_through_any_relaying_node() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o777)?;
@@ -135,8 +135,8 @@ fn a_client_returns_files_through_whatever_node_it_is_connected_to() -> Result<(
     }
     judge("the reader", reader.wait()?)?;
     judge("the writer", writer.wait()?)?;
-    ensure!(count("forebay_delegations_recalled_total")? >= 2, "it had not both files");
-    ensure!(count("forebay_delegations_revoked_total")? == 0, "it has lost a delegation");
+    ensure!(count("forebay_delegations_recalled_total")? >= 2, "the reader did not have both delegations");
+    ensure!(count("forebay_delegations_revoked_total")? == 0, "the reader has lost a delegation");
     server.terminate()?;
     Ok(())
 }
@@ -144,7 +144,7 @@ fn a_client_returns_files_through_whatever_node_it_is_connected_to() -> Result<(
 /// An export is added, made read-only and removed while a kernel has the root mounted. Changes made at one node must
 /// take effect at the mounted node.
 #[test]
-fn exports_come_change_and_go_under_a_mounted_root() -> Result<()> {
+fn exports_are_added_changed_and_removed_under_a_mounted_root() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o777)?;
@@ -180,7 +180,7 @@ fn exports_come_change_and_go_under_a_mounted_root() -> Result<()> {
 
 /// With pNFS, a large file is read directly from its stripe owners, and almost none is proxied by the mounted node.
 #[test]
-fn a_large_file_is_read_straight_from_its_owners() -> Result<()> {
+fn pnfs_reads_large_file_directly_from_stripe_owners() -> Result<()> {
     const SIZE: u64 = 320 << 20;
     let net = Net::create()?;
     let tree = Tree::create()?;
@@ -200,11 +200,15 @@ fn a_large_file_is_read_straight_from_its_owners() -> Result<()> {
     let (read, straight) = (count("forebay_nfs_read_bytes_total")?, count("forebay_pnfs_read_bytes_total")?);
     let sent = carried.bytes()?;
     println!("read of each node: {read:?}, straight: {straight:?}, sent: {sent:?}\n{}", guest.console());
-    ensure!(straight.iter().sum::<u64>() >= SIZE / 100 * 95, "straight from the nodes: {straight:?}");
-    ensure!(straight.iter().filter(|bytes| **bytes > 0).count() > 1, "from one alone: {straight:?}");
-    ensure!(read[0] - straight[0] <= SIZE / 100 * 5, "{} bytes through the node it mounted", read[0] - straight[0]);
+    ensure!(straight.iter().sum::<u64>() >= SIZE / 100 * 95, "too few bytes read with pNFS: {straight:?}");
+    ensure!(straight.iter().filter(|bytes| **bytes > 0).count() > 1, "pNFS reads used only one node: {straight:?}");
+    ensure!(
+        read[0] - straight[0] <= SIZE / 100 * 5,
+        "{} bytes were proxied by the mounted node",
+        read[0] - straight[0]
+    );
     // Confirm with packet counters that the mounted node sends little more than its own stripes.
-    ensure!(sent[0] <= straight[0] + SIZE / 100 * 5, "the node that it mounted sent {} bytes", sent[0]);
+    ensure!(sent[0] <= straight[0] + SIZE / 100 * 5, "the mounted node sent {} bytes", sent[0]);
     ensure!(sent.iter().sum::<u64>() >= SIZE, "the file was read, and {sent:?} bytes were sent");
     guest.signal("changed")?;
     judge("straight", guest.wait()?)?;
@@ -221,7 +225,7 @@ fn latest_copy(tree: &Path) -> Result<std::path::PathBuf> {
 /// All nodes and disks are lost while a client writes under a lock. After a restore from the backup on the source, the
 /// client continues with its old filehandles and reclaims its lock, without remounting.
 #[test]
-fn a_client_outlives_the_whole_fleet() -> Result<()> {
+fn client_survives_restore_after_loss_of_all_nodes() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
@@ -243,7 +247,7 @@ fn a_client_outlives_the_whole_fleet() -> Result<()> {
     let expected: String = (0..lines).map(|number| format!("line {number}\n")).collect();
     ensure!(fs::read_to_string(data.join("ledger"))? == expected, "the file is not the {lines} acknowledged lines");
     let seen = server.admin_get("/status")?;
-    ensure!(seen.contains("\"grace_clients_expected\":0"), "grace is over: {seen}");
+    ensure!(seen.contains("\"grace_clients_expected\":0"), "the grace period has not ended: {seen}");
     server.terminate()?;
     Ok(())
 }

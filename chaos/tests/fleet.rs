@@ -28,7 +28,7 @@ const HOOK_SECONDS: u32 = 60;
 const NOTICE: Duration = Duration::from_secs(120);
 
 #[test]
-fn instances_come_serve_through_troubles_and_go() -> Result<()> {
+fn instances_launch_serve_through_aws_errors_and_terminate() -> Result<()> {
     let net = Net::create()?;
     // Use the Terraform module's node policy, so that the test fails if it lacks a permission.
     let policy = Path::new("../deploy/terraform/node-policy.json").to_owned();
@@ -103,7 +103,7 @@ fn serve_through_troubles(fleet: &Fleet<'_>) -> Result<()> {
         // The failure is not logged for every retry.
         let told =
             fleet.log(node).lines().filter(|line| line.contains("AWS call failed") && line.contains(reason)).count();
-        ensure!((1..=3).contains(&told), "node {node} told {told} times:\n{}", fleet.log(node));
+        ensure!((1..=3).contains(&told), "node {node} logged the failure {told} times:\n{}", fleet.log(node));
     }
     Ok(())
 }
@@ -153,7 +153,7 @@ fn go(fleet: &mut Fleet<'_>, node: usize, notice: Option<Duration>) -> Result<()
         took.as_secs_f64(),
         events.iter().map(|event| format!("{:.1} {}", event.seconds, event.what)).collect::<Vec<_>>()
     );
-    ensure!(began.elapsed() < NOTICE, "too late");
+    ensure!(began.elapsed() < NOTICE, "shutdown took longer than the notice period");
     all_serve(fleet)
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use forebay_chaos::history::{Options, run};
 
 #[test]
-fn history_keeps_the_documented_guarantees() -> Result<()> {
+fn history_satisfies_the_documented_guarantees() -> Result<()> {
     let seed = std::env::var("FOREBAY_CHAOS_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
     let report = run(&Options::new(seed, Duration::from_secs(45)), None)?;
     println!("{report}");

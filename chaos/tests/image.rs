@@ -32,7 +32,7 @@ const FILES: usize = 8;
 
 #[test]
 #[ignore = "makes an image and boots it four times, in some minutes: make test-fleet"]
-fn an_image_becomes_a_node_and_stays_one() -> Result<()> {
+fn image_boots_as_node_and_survives_reboot_power_loss_and_new_disks() -> Result<()> {
     let began = Instant::now();
     let (image, user_data) = image()?;
     println!("the image is made after {:.0} s", began.elapsed().as_secs_f64());
@@ -101,7 +101,7 @@ fn for_this_lab(user_data: &str, fleet: &Fleet<'_>) -> Result<String> {
     let mut told = user_data.to_owned();
     let endpoint = format!("AWS_ENDPOINT_URL={}\n    AWS_REGION=", fleet.group()?.endpoint());
     for (here, there) in [(r#"cluster = "farm""#, r#"cluster = "chaos""#), ("AWS_REGION=", endpoint.as_str())] {
-        ensure!(told.matches(here).count() == 1, "the user data has {here} not once:\n{told}");
+        ensure!(told.matches(here).count() == 1, "the user data must contain {here} exactly once:\n{told}");
         told = told.replace(here, there);
     }
     Ok(told)

@@ -37,7 +37,7 @@ fn done(guest: &Guest<'_>, user: &str) -> usize {
 }
 
 #[test]
-fn two_users_read_what_is_theirs_and_go_on_when_a_node_dies() -> Result<()> {
+fn kerberos_users_are_isolated_and_survive_failover() -> Result<()> {
     let net = Net::create()?;
     let kdc = realm(&net)?;
     let keytab = kdc.keytab("nfs", &[])?;
@@ -81,18 +81,22 @@ fn two_users_read_what_is_theirs_and_go_on_when_a_node_dies() -> Result<()> {
     guest.signal("stop")?;
     let outcome = guest.wait()?;
     outcome.output.lines().filter(|line| !line.starts_with("did ")).for_each(|line| println!("{line}"));
-    ensure!(outcome.status == 0 && outcome.output.contains("finished, 0 failed"), "it ended with {}", outcome.status);
-    ensure!(!outcome.output.contains("FAIL"), "somebody did not go on");
+    ensure!(
+        outcome.status == 0 && outcome.output.contains("finished, 0 failed"),
+        "the guest exited with {}",
+        outcome.status
+    );
+    ensure!(!outcome.output.contains("FAIL"), "a user's workload failed");
     // The client destroys its session with the machine credential. If that fails, DESTROY_CLIENTID finds it busy.
     for node in fleet.running() {
         let metrics = fleet.ask(fleet.address(node), "/metrics")?;
         let relayed = metrics.lines().find(|line| line.starts_with("forebay_nfs_relayed_total "));
         println!("node {node}: {}", relayed.unwrap_or_default());
         let fine = "forebay_nfs_operation_errors_total{operation=\"DESTROY_CLIENTID\"} 0";
-        ensure!(metrics.lines().any(|line| line == fine), "node {node} keeps a client that has left");
+        ensure!(metrics.lines().any(|line| line == fine), "node {node} failed to destroy the client ID");
     }
-    ensure!(wire.shows("spoken to all"), "the listener is deaf");
-    ensure!(wire.bytes() > large.len(), "it heard only {} bytes", wire.bytes());
-    ensure!(!wire.shows("unheard"), "names or bytes of files crossed the network readably");
+    ensure!(wire.shows("spoken to all"), "the capture missed plaintext traffic");
+    ensure!(wire.bytes() > large.len(), "only {} bytes were captured", wire.bytes());
+    ensure!(!wire.shows("unheard"), "file names or data crossed the network in plaintext");
     Ok(())
 }

@@ -139,7 +139,7 @@ fn two_clients_lock_and_share_a_database() -> Result<()> {
 }
 
 #[test]
-fn what_one_client_does_to_files_of_another() -> Result<()> {
+fn open_files_survive_changes_by_another_client() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o777)?;
@@ -178,7 +178,7 @@ fn calls_since(server: &Server<'_>, before: &BTreeMap<String, u64>) -> Result<BT
 
 /// Under read delegations, rereading a thousand files needs no RPC until another client changes one.
 #[test]
-fn files_that_were_opened_before_cost_no_call() -> Result<()> {
+fn read_delegations_avoid_rpcs_on_reopen() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
@@ -200,7 +200,7 @@ fn files_that_were_opened_before_cost_no_call() -> Result<()> {
     guest.wait_for("MARK read")?;
     let made = calls_since(&server, &before)?;
     println!("the first time {before:?}, the second {made:?}");
-    ensure!(made.is_empty(), "the second time: {made:?}");
+    ensure!(made.is_empty(), "the second pass sent RPCs: {made:?}");
     // Disconnect the client for longer than its lease, so that it may lose its delegations.
     let before = calls(&server)?;
     guest.cut_off(Duration::from_secs(u64::from(lease_seconds) + 10))?;
@@ -209,7 +209,7 @@ fn files_that_were_opened_before_cost_no_call() -> Result<()> {
     let made = calls_since(&server, &before)?;
     println!("after the lease was lost: {made:?}");
     let asked = made.get("TEST_STATEID").copied().unwrap_or(0);
-    ensure!(asked <= 2 * 1000, "it asks about each of a thousand files {asked} times in all");
+    ensure!(asked <= 2 * 1000, "{asked} TEST_STATEID calls for a thousand files");
     guest.signal("change")?;
     judge("delegations", guest.wait()?)?;
     server.terminate()?;
@@ -263,7 +263,7 @@ pub(crate) fn pair_at(net: &Net, ports: [u16; 2], increments: usize) -> Result<(
 }
 
 #[test]
-fn a_writer_outlives_its_server() -> Result<()> {
+fn writer_survives_server_crash_and_drain() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
@@ -310,7 +310,7 @@ pub(crate) fn judge(who: &str, outcome: Outcome) -> Result<()> {
     println!("--- {who}, against {:?}\n{}", Kind::from_environment(), outcome.output);
     let failed: Vec<&str> = outcome.output.lines().filter(|line| line.starts_with("FAIL")).collect();
     ensure!(outcome.status == 0 && failed.is_empty(), "{who}: status {}:\n{}", outcome.status, failed.join("\n"));
-    ensure!(outcome.output.contains("finished, 0 failed"), "{who}: the script did not come to its end");
+    ensure!(outcome.output.contains("finished, 0 failed"), "{who}: the script did not finish");
     Ok(())
 }
 
@@ -329,7 +329,7 @@ pub(crate) fn more_acknowledged(guest: &mut Guest, further: usize) -> Result<()>
     while acknowledged(guest) < goal {
         ensure!(
             began.elapsed() < Duration::from_secs(60),
-            "the writer did not go on; its console:\n{}",
+            "the writer made no progress; its console:\n{}",
             guest.console()
         );
         std::thread::sleep(Duration::from_millis(50));

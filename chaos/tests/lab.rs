@@ -7,7 +7,7 @@ use std::fs;
 use std::time::Duration;
 
 #[test]
-fn a_guest_runs_a_script_and_can_be_told_things() -> Result<()> {
+fn guest_runs_a_script_and_receives_variables_and_signals() -> Result<()> {
     let net = Net::create()?;
     let value = "it's $HOME \"and\" `more`";
     let script = "echo \"value: $VALUE\"\nsame guess 1 2\nawait go\nrefused gone 'No such' cat /nothing\nfinish\n";
@@ -26,7 +26,7 @@ fn a_guest_runs_a_script_and_can_be_told_things() -> Result<()> {
 
 /// The User-Mode Linux workaround for CPUs with AMX is harmless on other CPUs.
 #[test]
-fn a_guest_boots_with_all_of_the_processors_state() -> Result<()> {
+fn guest_boots_with_the_xstate_workaround() -> Result<()> {
     let net = Net::create()?;
     let outcome = KernelClient::new("finish\n").whole_state().run(&net)?;
     ensure!(outcome.status == 0, "{outcome:?}");
@@ -34,7 +34,7 @@ fn a_guest_boots_with_all_of_the_processors_state() -> Result<()> {
 }
 
 #[test]
-fn a_guest_out_of_time_is_killed_with_all_its_processes() -> Result<()> {
+fn timed_out_guest_is_killed_with_all_its_processes() -> Result<()> {
     let net = Net::create()?;
     let mut guest = KernelClient::new("echo MARK here\nsleep 1000\n").limit(Duration::from_secs(6)).boot(&net)?;
     guest.wait_for("MARK here")?;

@@ -11,7 +11,7 @@ const SELECTION: &[(&str, u16)] =
     &[("kill-home", 2), ("spot-drain", 1), ("stop-cont", 0), ("partition", 0), ("source-restart", 0)];
 
 #[test]
-fn a_selection_of_scenarios_holds() -> Result<()> {
+fn selected_scenarios_pass() -> Result<()> {
     let seed = std::env::var("FOREBAY_CHAOS_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
     let mut broken = Vec::new();
     for (scenario, kernels) in SELECTION {

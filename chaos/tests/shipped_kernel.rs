@@ -16,12 +16,16 @@ const LEASE_SECONDS: u32 = 10;
 
 fn judge(outcome: &Outcome) -> Result<()> {
     println!("{}", outcome.output);
-    ensure!(outcome.status == 0 && outcome.output.contains("finished, 0 failed"), "it ended with {}", outcome.status);
+    ensure!(
+        outcome.status == 0 && outcome.output.contains("finished, 0 failed"),
+        "the guest exited with {}",
+        outcome.status
+    );
     Ok(())
 }
 
 #[test]
-fn a_users_session_on_linux_6_12() -> Result<()> {
+fn common_file_operations_work_on_linux_6_12() -> Result<()> {
     let net = Net::create()?;
     let home = tempfile::tempdir()?;
     let crowd = home.path().join("crowd");
@@ -37,7 +41,7 @@ fn a_users_session_on_linux_6_12() -> Result<()> {
 
 /// The Linux 6.12 server returns correct data only for the first READ of a COMPOUND.
 #[test]
-fn small_files_of_a_linux_6_12_file_server() -> Result<()> {
+fn small_files_are_read_correctly_from_a_linux_6_12_source() -> Result<()> {
     let net = Net::create()?;
     let guest = |role: &str| {
         let guest = KernelClient::new(SMALL_FILES).variable("SERVER", net.server_address()).variable("ROLE", role);

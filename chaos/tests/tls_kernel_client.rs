@@ -44,7 +44,7 @@ const LARGE_LINES: usize = 120_000;
 const LAYOUT_LINES: usize = 200_000;
 
 #[test]
-fn a_client_that_encrypts() -> Result<()> {
+fn tls_mounts_encrypt_traffic_and_check_certificates() -> Result<()> {
     let net = Net::create()?;
     let home = tempfile::tempdir()?;
     let data = home.path().join("data");
@@ -82,7 +82,7 @@ fn a_client_that_encrypts() -> Result<()> {
     let diagnosis = server.admin_get("/v1/doctor?interval=0.5")?;
     ensure!(
         diagnosis.contains("clients mount this node as stranger.example,"),
-        "it misses the name that was mounted: {diagnosis}"
+        "the diagnosis lacks the mounted name: {diagnosis}"
     );
     server.terminate()?;
     server.restart_with(arguments("required")?)?;
@@ -91,11 +91,11 @@ fn a_client_that_encrypts() -> Result<()> {
 
     for security in ["tls", "mtls"] {
         let copy = fs::read_to_string(unheard.join(format!("large-{security}")))?;
-        ensure!(copy == large, "{security}: the server has other bytes than the client wrote");
+        ensure!(copy == large, "{security}: the server's data differs from what the client wrote");
     }
     // Confirm that the capture does see plaintext traffic.
-    ensure!(wire.shows("spoken to all"), "the listener is deaf");
-    ensure!(wire.bytes() > 4 * large.len(), "it heard only {} bytes", wire.bytes());
+    ensure!(wire.shows("spoken to all"), "the capture missed plaintext traffic");
+    ensure!(wire.bytes() > 4 * large.len(), "only {} bytes were captured", wire.bytes());
     ensure!(!wire.shows("unheard"), "names or bytes of files crossed the network in the clear");
     let log = server.log();
     for reason in ["UnknownIssuer", "certificate expired"] {
@@ -108,7 +108,7 @@ fn a_client_that_encrypts() -> Result<()> {
 
 /// Neither a layout nor a second mount may cause a TLS mount's data to be sent in plaintext.
 #[test]
-fn a_client_that_encrypts_is_not_led_astray() -> Result<()> {
+fn tls_mount_in_a_cluster_never_reads_in_plaintext() -> Result<()> {
     let net = Net::create()?;
     let home = tempfile::tempdir()?;
     let data = home.path().join("data");
@@ -126,7 +126,7 @@ fn a_client_that_encrypts_is_not_led_astray() -> Result<()> {
     let heard = ["layout", "beside"].map(|file| (file, wire.shows(&format!("{SECRET} {file}"))));
     println!("what crossed the network in the clear: {heard:?}");
     judge(&outcome)?;
-    ensure!(wire.shows("spoken to all"), "the listener is deaf");
+    ensure!(wire.shows("spoken to all"), "the capture missed plaintext traffic");
     ensure!(heard.iter().all(|(_, is_heard)| !is_heard), "bytes of files crossed the network in the clear: {heard:?}");
     server.terminate()?;
     Ok(())
@@ -134,7 +134,7 @@ fn a_client_that_encrypts_is_not_led_astray() -> Result<()> {
 
 /// The host kernel may lack kTLS, so the node also runs in a guest.
 #[test]
-fn a_node_whose_kernel_encrypts() -> Result<()> {
+fn node_serves_with_kernel_tls() -> Result<()> {
     let net = Net::create()?;
     let farm = Authority::create("the farm")?;
     let identity = farm.issue(&["cache.example"], SystemTime::now() + 30 * DAY)?;
@@ -176,7 +176,7 @@ async fn parts(stream: std::net::TcpStream, authority: &Authority, wants_keys: b
     stream.write_all(&[&marker(call.len())[..], &call.to_bytes()].concat()).await?;
     let mut answer = [0; 28];
     stream.read_exact(&mut answer).await?;
-    ensure!(answer[4..8] == 7_u32.to_be_bytes(), "another answer: {answer:?}");
+    ensure!(answer[4..8] == 7_u32.to_be_bytes(), "unexpected reply: {answer:?}");
     if wants_keys {
         stream.get_mut().1.refresh_traffic_keys()?;
         stream.flush().await?;
@@ -185,7 +185,7 @@ async fn parts(stream: std::net::TcpStream, authority: &Authority, wants_keys: b
     }
     // The node closes the connection without close_notify, so an error is acceptable too.
     let end = stream.read(&mut answer).await;
-    ensure!(!matches!(end, Ok(1..)), "it says more: {end:?}");
+    ensure!(!matches!(end, Ok(1..)), "unexpected data instead of a close: {end:?}");
     Ok(())
 }
 
@@ -221,6 +221,10 @@ fn with_identity(guest: KernelClient, name: &str, identity: &Identity) -> Kernel
 
 fn judge(outcome: &Outcome) -> Result<()> {
     println!("{}", outcome.output);
-    ensure!(outcome.status == 0 && outcome.output.contains("finished, 0 failed"), "it ended with {}", outcome.status);
+    ensure!(
+        outcome.status == 0 && outcome.output.contains("finished, 0 failed"),
+        "the guest exited with {}",
+        outcome.status
+    );
     Ok(())
 }

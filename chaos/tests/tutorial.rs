@@ -42,7 +42,7 @@ fn commands(tutorial: &str) -> String {
 }
 
 #[test]
-fn a_newcomer_gets_through_the_tutorial() -> Result<()> {
+fn tutorial_commands_succeed() -> Result<()> {
     let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/tutorial.md"))?;
     // Reduce the sizes, because a guest has a slow CPU and only tmpfs for disks.
     let mut script = commands(&text);
@@ -54,7 +54,7 @@ fn a_newcomer_gets_through_the_tutorial() -> Result<()> {
     let guest = KernelClient::new(MACHINE).file("tutorial", &script).program("forebay", &forebay_binary()?);
     let outcome = guest.memory_mb(2048).limit(Duration::from_secs(400)).run(&net)?;
     println!("{}", outcome.output);
-    ensure!(outcome.status == 0 && outcome.output.contains("\nDONE"), "it ended with {}", outcome.status);
+    ensure!(outcome.status == 0 && outcome.output.contains("\nDONE"), "the guest exited with {}", outcome.status);
     let last = |what: &str| -> Result<f64> {
         let told = outcome.output.lines().rev().find_map(|line| line.strip_prefix(what));
         Ok(told.with_context(|| format!("it does not tell {what}"))?.trim().parse()?)

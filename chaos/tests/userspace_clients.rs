@@ -77,7 +77,7 @@ async fn tree_through_nfs_rs(lab: &Lab, version: &str) -> Result<()> {
         let written = nfs_rs::write_all(&*mount, made.fh.clone(), 0, content.clone()).await?;
         mount.close(made.fh).await?;
         ensure!(written == content.len() as u64, "{path}: {written} bytes written");
-        ensure!(fs::read(directory.join(format!("file-{number}")))? == content, "{path} as the server has it");
+        ensure!(fs::read(directory.join(format!("file-{number}")))? == content, "{path} differs at the server");
     }
     // The client must also see a file created directly on the server.
     fs::write(directory.join("from-the-server"), "told by nobody")?;
@@ -133,7 +133,7 @@ fn the_package_nfs4fs_writes_and_reads_a_tree() -> Result<()> {
         for line in told.lines() {
             let (_, path) = line.split_once(' ').context("a digest and a path")?;
             let found = run(Command::new("sha256sum").arg(lab.data.path().join(path)))?;
-            ensure!(found.split(' ').next() == line.split(' ').next(), "{path} as the server has it");
+            ensure!(found.split(' ').next() == line.split(' ').next(), "{path} differs at the server");
         }
     }
     server.terminate()?;

@@ -154,7 +154,7 @@ fn spread(stage: &mut Stage<'_>) -> Result<String> {
         if is_even {
             return Ok(told);
         }
-        ensure!(began.elapsed() < EVEN_WITHIN, "clients do not spread over new nodes: {told}");
+        ensure!(began.elapsed() < EVEN_WITHIN, "clients are not rebalanced to the new nodes: {told}");
     }
 }
 

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_stall_and_slow_others_are_found() {
+    fn long_stall_and_slowdown_of_other_clients_are_detected() {
         let allowed =
             Allowed { stall_seconds: 6.0, others: Some(2.0), reclaims: false, source_factor: 1.0, patience: 1.0 };
         let fault = Fault { from_us: 20_000_000, until_us: None, what: "kill node 0".into(), concerned: [1].into() };

@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_fileid_or_handle_is_found() {
+    fn changed_fileid_handle_or_fsid_is_detected() {
         let file = Identity { path: "a".into(), fsid: (1, 2), fileid: 3, handle: "04".into() };
         let with = |other| {
             let identities = [file.clone(), other].into();

@@ -17,7 +17,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_that_hangs_is_found() {
+    fn hung_client_is_detected() {
         let mut record = Record { roll_calls: 1, ..Record::default() };
         assert!(!judge(&record).is_broken());
         record.silent.push((1_000_000, 17));

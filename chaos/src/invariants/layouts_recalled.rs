@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_ignores_a_recall_is_found() {
+    fn missing_or_late_layout_recall_is_detected() {
         assert!(matches!(run(60, &[(19, 1), (21, 2)]), Verdict::Holds(_)));
         // The node that adopted the client sends the recall.
         assert!(matches!(run(60, &[(20, 1), (35, 2)]), Verdict::Holds(_)));

@@ -24,7 +24,7 @@ mod tests {
     use crate::record::{Kind, Recorder};
 
     #[test]
-    fn an_error_and_a_lost_lock_are_found() {
+    fn application_error_and_lost_lock_are_detected() {
         let recorder = Recorder::default();
         drop(recorder.begin(1, Kind::Read));
         let mut record = recorder.take();

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leak_is_found() {
+    fn descriptor_and_memory_leaks_are_detected() {
         let with = |descriptors: u32, kib: u64| {
             let sample = |second: u32| Sample {
                 at_us: u64::from(second) * 1_000_000,

@@ -20,7 +20,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_short_a_damaged_and_a_long_log_are_found() {
+    fn truncated_corrupt_and_overlong_logs_are_detected() {
         let well = Ledger { client: 1, acked: 100, attempted: 150, found: 120, wrong_at: None };
         let with = |ledger| Record { ledgers: vec![well.clone(), ledger], ..Record::default() };
         assert!(!judge(&with(well.clone())).is_broken());

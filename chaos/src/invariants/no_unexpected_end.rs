@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_crash_is_found() {
+    fn node_crash_is_detected() {
         let record = Record { unexpected_ends: vec!["node 0 ended with signal 11".into()], ..Record::default() };
         assert!(judge(&record).is_broken());
     }

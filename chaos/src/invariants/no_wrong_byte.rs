@@ -22,7 +22,7 @@ mod tests {
     use crate::{record::WrongBlock, workload::block};
 
     #[test]
-    fn a_flipped_bit_and_an_old_version_are_found() {
+    fn flipped_bit_and_stale_version_are_detected() {
         let mut record = Record { blocks_checked: 2, ..Record::default() };
         assert!(!judge(&record).is_broken());
         let mut flipped = block::make(1, 2, 0).to_vec();

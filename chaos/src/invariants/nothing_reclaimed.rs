@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_that_had_to_begin_anew_is_found() {
+    fn reclaim_instead_of_adoption_is_detected() {
         let told =
             Recovery { at_us: 0, took_us: 9, client: 1, was_adopted: true, opens: 0, locks: 0, refused: Vec::new() };
         let with = |told, may| judge(&Record { recoveries: vec![told], ..Record::default() }, may);

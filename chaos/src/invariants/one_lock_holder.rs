@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_holders_at_once_are_found() {
+    fn overlapping_lock_holders_are_detected() {
         let hold = |client, range, from_us, until_us| Hold { client, range, from_us, until_us };
         let with = |holds: &[Hold]| judge(&Record { holds: holds.to_vec(), ..Record::default() });
         assert!(!with(&[hold(1, 0, 10, 20), hold(2, 0, 20, 30), hold(2, 1, 15, 16)]).is_broken());

@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fetching_twice_is_found() {
+    fn duplicate_source_reads_are_detected() {
         let with = |read| judge(&Record { source_bytes: Some((read, 1000)), ..Record::default() }, 1.5);
         assert!(!with(1100).is_broken());
         assert!(with(2000).is_broken());

@@ -364,7 +364,7 @@ impl<'net> Fleet<'net> {
     /// # Errors
     /// Fails unless [`Options::clocks`] is set.
     pub fn set_clock(&self, node: usize, seconds: i64) -> Result<()> {
-        ensure!(self.options.clocks, "these nodes go by the machine's clock");
+        ensure!(self.options.clocks, "these nodes use the host's clock");
         fs::write(self.clock(node), format!("{seconds:+}\n")).context("the node's clock")
     }
 

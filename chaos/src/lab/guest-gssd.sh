@@ -1,7 +1,7 @@
-# Begins rpc.gssd, which proves for the guest's kernel who its users are (RFC 2203). The machine's own key is in /run/lab/machine.
+# Starts rpc.gssd, which authenticates users for the guest's kernel (RFC 2203). The machine keytab is /run/lab/machine.
 mkdir -p /run/gss/pipes /run/gss/tickets
 export KRB5_CONFIG=/run/lab/krb5.conf
-# The kernel asks for ciphers itself, and would look for them among this machine's modules.
+# The kernel loads cipher modules on demand, and would search the host's modules for them.
 printf '#!/bin/sh\nexec modprobe -d /run/kmod "$@"\n' >/run/gss/modprobe
 chmod +x /run/gss/modprobe
 echo /run/gss/modprobe >/proc/sys/kernel/modprobe
@@ -9,11 +9,11 @@ modprobe -d /run/kmod rpcsec_gss_krb5
 { cat /etc/hosts; echo "$SERVER cache.example"; echo "$(ip -4 -o address show eth0 | sed 's/.* inet \([0-9.]*\).*/\1/') $(hostname).example $(hostname)"; } >/run/gss/hosts
 mount --bind /run/gss/hosts /etc/hosts
 mount -t rpc_pipefs none /run/gss/pipes
-# Nobody else's keys are looked for.
+# Do not search for other users' keys.
 install -m 600 /run/lab/machine /run/gss/machine
 rpc.gssd -f -vv -p /run/gss/pipes -k /run/gss/machine -d /run/gss/tickets:/tmp >/run/gss/log 2>&1 &
 
-# ticket USER: one for the user of this machine that is called so. His key is in /run/lab/users.
+# ticket USER: obtains a ticket for that local user, whose key is in /run/lab/users.
 ticket() {
 	_id=$(id -u "$1")
 	install -m 600 -o "$_id" /run/lab/users "/run/gss/$1"

@@ -1,6 +1,6 @@
 #!/bin/sh
-# The first process of a guest. Everything it is told comes as LAB_… words on the kernel's command line, which the kernel puts into
-# its environment. It mounts what a script may write to, brings the network up, runs the script and powers the guest off.
+# The init process of a guest. Its parameters are LAB_… words on the kernel command line, which the kernel passes as
+# environment variables. It mounts the writable directories, brings up the network, runs the script and powers off.
 PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8
 export PATH HOME LANG
 mount -t proc none /proc
@@ -8,12 +8,12 @@ mount -t sysfs none /sys
 mount -t tmpfs none /run
 mkdir -p /run/lab /run/kmod/lib
 if [ "$LAB_SHARE" ]; then
-	# An emulated machine. What its test tells it must be seen at once, so nothing of that is cached.
+	# An emulated machine. Signals from the test must be visible immediately, so the share is not cached.
 	mkdir /run/kmod/lib/modules
 	mount -t 9p -o "$LAB_SHARE,cache=loose,ro" modules /run/kmod/lib/modules
 	mount -t 9p -o "$LAB_SHARE,cache=none,ro" lab /run/lab
 else
-	# The machine's own /tmp is about to be hidden, and what was prepared for this guest may lie there.
+	# The host's /tmp is about to be covered, and may contain the files prepared for this guest.
 	mount --bind "$LAB_DIR" /run/lab
 	ln -s /usr/lib/uml/modules /run/kmod/lib/modules
 fi
@@ -27,12 +27,12 @@ hostname "$LAB_NAME"
 ip link set lo up
 ip address add "$LAB_ADDRESS/24" dev eth0
 ip link set eth0 up
-# Nodes behind a balancer, which clients with layouts go to themselves.
+# A route to the nodes behind the balancer, which pNFS clients contact directly.
 ip route add default via "${LAB_ADDRESS%.*}.1"
 cd /root || exit 1
 echo LAB-OUTPUT-BEGINS
 sh /run/lab/script 2>&1
 echo "LAB-OUTPUT-ENDS $?"
-# An emulated machine that is to start again ends.
+# For an emulated machine, a reboot makes the emulator exit.
 if [ "$LAB_SHARE" ]; then echo b; else echo o; fi >/proc/sysrq-trigger
 sleep 60

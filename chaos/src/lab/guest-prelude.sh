@@ -1,10 +1,10 @@
-# What every guest script starts with. A check prints one line, `ok NAME` or `FAIL NAME: why`, and `finish` exits with the number of
-# failed checks. dash and coreutils only.
+# The prelude of every guest script. A check prints one line, `ok NAME` or `FAIL NAME: why`, and `finish` exits with the
+# number of failed checks. It uses only dash and coreutils.
 failures=0
 LC_ALL=C
 export LC_ALL
 
-# With the guest's uptime: where a check took long, one sees it.
+# Includes the guest's uptime, to show which checks are slow.
 ok() {
 	read -r _up _ </proc/uptime
 	echo "ok $1 @$_up"
@@ -24,7 +24,7 @@ check() {
 	if _said=$("$@" 2>&1); then ok "$_name"; else bad "$_name" "'$*' exited with $?: $(echo "$_said" | tail -n 5 | tr '\n' ' ')"; fi
 }
 
-# refused NAME PATTERN COMMAND…: the command must fail, and say why in words that match PATTERN.
+# refused NAME PATTERN COMMAND…: the command must fail with a message that matches PATTERN.
 refused() {
 	_name=$1 _pattern=$2
 	shift 2
@@ -54,7 +54,7 @@ as() {
 	setpriv --reuid "$_id" --regid "$_id" --clear-groups -- "$@"
 }
 
-# mount_nfs VERSION EXPORT DIRECTORY [OPTIONS]; without the mount nothing else makes sense, so it ends the script.
+# mount_nfs VERSION EXPORT DIRECTORY [OPTIONS]: exits the script if the mount fails.
 mount_nfs() {
 	mkdir -p "$3"
 	_more=${4:+,$4}
@@ -70,7 +70,7 @@ await() {
 	while [ ! -e "/run/lab/$1" ]; do sleep 0.05; done
 }
 
-# finish: the only good way to end; a script that stops earlier lacks this line, and the test wants it.
+# finish: ends the script with a summary line. The test requires that line, to detect a script that exits early.
 finish() {
 	echo "finished, $failures failed"
 	exit "$failures"

@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_tells_those_with_a_token_that_is_still_good() {
+    fn metadata_is_served_only_with_a_valid_token() {
         let service = Imds { shared: Arc::default(), thread: None };
         let ask = |token: &str, item: &str| {
             let question =

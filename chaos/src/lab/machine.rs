@@ -98,7 +98,7 @@ impl<'net> Machine<'net> {
     /// # Errors
     /// Fails if the machine is running.
     pub fn renew_disks(&self) -> Result<()> {
-        ensure!(self.child.is_none(), "a machine that runs keeps its disks");
+        ensure!(self.child.is_none(), "cannot replace the disks of a running machine");
         (0..DISKS).try_for_each(|disk| Ok(File::create(self.disk(disk))?.set_len(DISK_BYTES)?))
     }
 

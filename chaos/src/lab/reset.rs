@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_the_kernels_is_read() {
+    fn conntrack_line_is_parsed() {
         let line = "ipv4     2 tcp      6 349 ESTABLISHED src=10.1.0.2 dst=10.1.0.1 sport=54704 dport=2049 src=10.2.0.11 dst=10.1.0.2 sport=2049 dport=54704 [ASSURED] mark=0";
         let client = SocketAddrV4::new(Ipv4Addr::new(10, 1, 0, 2), 54704);
         let flow = Flow { client, target: Ipv4Addr::new(10, 2, 0, 11), port: 2049, is_direct: false, stands: true };
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_checksum_with_its_own_value_is_zero() {
+    fn checksum_over_data_and_its_checksum_is_zero() {
         let bytes = [0x45, 0, 0, 40, 1, 2, 3, 4];
         let sum = checksum(&bytes).to_be_bytes();
         assert_eq!(checksum(&[&bytes[..], &sum].concat()), 0);

@@ -1,7 +1,8 @@
 /* Preloaded into linux.uml on processors with AMX.
  *
- * Kernels before 6.13 keep 2,696 bytes of a guest process's extended registers and write those back. Where a processor's state is longer,
- * ptrace refuses a part of it, and the guest dies at its first process. So what the guest leaves out is read, and written back with the rest.
+ * Kernels before 6.13 save and restore 2,696 bytes of a guest process's extended registers. If the CPU's state is
+ * larger, ptrace rejects the partial write and the guest crashes at its first process. This library reads the omitted
+ * part and writes it back with the rest.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>

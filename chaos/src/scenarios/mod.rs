@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unknown_name_is_answered_with_the_known_ones() {
+    fn unknown_scenario_error_lists_valid_names() {
         let told = Scenario::named("kill-hme").unwrap_err().to_string();
         assert!(told.contains("did you mean kill-home?") && told.contains("soak"), "{told}");
         assert!(ALL.iter().all(|scenario| Scenario::named(scenario.name).is_ok()));

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_is_itself_and_no_other() {
+    fn block_check_rejects_wrong_file_offset_version_or_content() {
         let block = make(7, 3, 8192);
         assert_eq!(judge(&block, 7, 8192, 3..=3), Ok(()));
         assert!(judge(&block, 8, 8192, 3..=3).unwrap_err().contains("of file 7"));

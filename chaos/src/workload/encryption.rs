@@ -21,7 +21,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 
 /// The name that clients compare with a node's certificate.
 pub fn name() -> ServerName<'static> {
-    ServerName::try_from(NAME).expect("it is a name")
+    ServerName::try_from(NAME).expect("a valid server name")
 }
 
 /// Writes a certificate and key into `home`. Returns the node options and a client configuration that trusts them.

@@ -1,9 +1,9 @@
-# A real Linux client of a fleet. It mounts hard and works until it is told to stop: see the program below.
+# A Linux client of a cluster. It uses a hard mount and runs the program below until it is signalled to stop.
 mkdir -p /mnt/data
-# As docs/pnfs.md has it for kernels before 6.3: a node that says nothing is given up after three seconds, not after sixty.
+# As docs/pnfs.md recommends before Linux 6.3: time out an unresponsive node after three seconds instead of sixty.
 mountpoint -q /sys || mount -t sysfs none /sys
 echo 30 >/sys/module/nfs_layout_flexfiles/parameters/dataserver_timeo || echo "the module takes no timeout"
-# The first connection may be refused while the balancer learns of its targets.
+# The first connection may be refused while the balancer discovers its targets.
 for _try in 1 2 3 4 5; do
 	mount -t nfs -o "vers=4.2,proto=tcp,hard,noresvport,timeo=600,retrans=2,nconnect=$NCONNECT" "$SERVER:/data" /mnt/data && break
 	sleep 1

@@ -1,5 +1,5 @@
-# What applications of a real Linux client do in a run: append to a log of their own under a lock that is held all along, and read files
-# of blocks and compare them. After each operation a line `did KIND BEGUN SECONDS BYTES`, or `failed KIND BEGUN SECONDS WHY`.
+# The workload of a Linux client: it appends to its own log under a long-held lock, and reads and verifies files of
+# blocks. After each operation it prints `did KIND BEGUN SECONDS BYTES` or `failed KIND BEGUN SECONDS WHY`.
 import errno, fcntl, os, random, struct, threading, time
 
 import kernel_jobs
@@ -28,12 +28,12 @@ def block(file, offset):
 
 
 def read(file, places=4):
-    """Reads and compares eight blocks, in one of so many places."""
+    """Reads and verifies eight blocks at one of the given number of positions."""
     path = f"/mnt/data/blocks/file-{file}"
     fd = timed("open", 0, lambda: os.open(path, os.O_RDONLY))
     if fd is None:
         return
-    # What this kernel has cached says nothing about the fleet.
+    # Reads from this kernel's page cache would not test the cluster.
     os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
     offset = random.randrange(places) * 8 * BLOCK
     data = timed("read", 8 * BLOCK, lambda: os.pread(fd, 8 * BLOCK, offset))
@@ -64,7 +64,7 @@ jobs.start()
 while not told_to_stop():
     acked = append(log, acked)
     read(random.randrange(FIRST, END))
-    # Large files come straight from the nodes that have them.
+    # Large files are read directly from their stripe owners.
     read(random.randrange(1_000_000, 1_000_003), 256)
     time.sleep(0.1)
 jobs.join()

@@ -1,13 +1,14 @@
-# Whole applications of a real Linux client, one after the other beside what kernel_client.py times: a database that several kernels write, a
-# repository, the frames of a render farm, an upload in parts through several kernels. Each says `error JOB: WHY` when it fails; `jobs` are those
-# that ended well, and `spoilt` counts bytes of theirs that the fleet may have to read from the source again.
+# Applications that a Linux client runs in turn, alongside the operations that kernel_client.py times: a shared
+# database, a git repository, a render job, and a multipart upload from several clients. A failed job prints
+# `error JOB: WHY`. `jobs` counts successful jobs, and `spoilt` counts bytes that the cluster may have to read from the
+# source again.
 import hashlib, os, sqlite3, struct, subprocess, time
 
 NUMBER, PLACE, KERNELS = (int(os.environ[name]) for name in ("NUMBER", "PLACE", "KERNELS"))
 HOME = "/mnt/data/jobs"
 PART = 256 << 10
 PARTS = 8
-# A lock on a file of a node that is gone comes back within this.
+# The time within which a lock must be available again after a node has failed.
 PATIENCE = 120
 
 
@@ -23,7 +24,7 @@ def run(*command):
 
 
 class Database:
-    """Kernels in pairs count in one table; at the end it has every row that any of them was told of."""
+    """Pairs of clients insert into one table, which must finally contain every committed row."""
 
     def __init__(self):
         self.path, self.rows = f"{HOME}/database-{PLACE // 2}", 0
@@ -83,7 +84,7 @@ class Repository:
 
 
 class Frames:
-    """Every kernel reads the same scene, whole, as renderers do when a shot begins."""
+    """Every client reads the same scene in full, as renderers do at the start of a shot."""
 
     FILES = 24
 
@@ -99,7 +100,7 @@ class Frames:
         for file in range(self.FILES):
             path = f"{self.scene}/texture-{file}"
             if not os.path.exists(path):
-                # Others may be making it too: whoever is last gives the same.
+                # Other clients may create it concurrently, with the same content.
                 with open(f"{path}.{NUMBER}", "wb") as part:
                     part.write(self.texture(file))
                 os.rename(f"{path}.{NUMBER}", path)
@@ -117,7 +118,7 @@ class Frames:
 
 
 class Upload:
-    """Each kernel writes its parts of one file; whoever sees that all are there reads the whole."""
+    """Each client writes its parts of one file, and reads the whole file once all parts are present."""
 
     def __init__(self):
         self.round = 0
@@ -137,7 +138,7 @@ class Upload:
         return PARTS * PART
 
     def check(self):
-        """The last round of which all kernels have done their parts."""
+        """The last round for which all clients have written their parts."""
         names = set(os.listdir(HOME))
         for last in range(self.round - 1, -1, -1):
             if all(f"upload-{last}.done-{place}" in names for place in range(KERNELS)):
@@ -148,7 +149,7 @@ class Upload:
 
 
 def work(stop):
-    """Does all in turn until told to stop, and then looks whether everything is there."""
+    """Runs the jobs in turn until signalled to stop, and then verifies their results."""
     jobs, done, spoilt = (Database(), Repository(), Frames(), Upload()), 0, 0
 
     def attempt(step, job):

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_kernel_s_applications_meet_is_noted() {
+    fn guest_job_counts_and_errors_are_recorded() {
         let recorder = Recorder::default();
         note(3, "jobs 7 4096\nerror Database: disk I/O error", &recorder);
         let record = recorder.take();

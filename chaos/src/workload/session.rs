@@ -123,7 +123,7 @@ impl Session {
         (0..)
             .map(|step| (start + step) % self.slots.len())
             .find_map(|place| self.slots[place].try_lock().ok().map(|guard| (place as u32, guard)))
-            .expect("the permit says that a slot is free")
+            .expect("a permit guarantees a free slot")
     }
 }
 

@@ -15,7 +15,7 @@ server, minor = sys.argv[1], int(sys.argv[2])
 
 
 def port_mapper():
-    """The client asks port 111 where NFS is, which NFSv4 needs nobody to say. Answers GETPORT and GETADDR alike."""
+    """The client queries the portmapper, although NFSv4 does not need it. Replies to GETPORT and GETADDR."""
     listening = socket.create_server((server, 111))
     while True:
         asking, _ = listening.accept()

@@ -1,4 +1,4 @@
-# One client makes files and closes them; another, at another node, reads them as soon as it is told. ROLE says which this is.
+# One client creates and closes files, and a client of another node reads them when signalled. ROLE selects the side.
 mount_nfs 4.2 /data /mnt/data
 cd /mnt/data || exit 98
 

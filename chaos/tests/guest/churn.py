@@ -1,5 +1,5 @@
-# Changes a directory at random, as others do at the same time: churn.py DIRECTORY SEED CHANGES. What is gone or in the way is nothing to
-# complain of; anything else is.
+# Mutates a directory at random, concurrently with other processes: churn.py DIRECTORY SEED CHANGES. Missing and
+# conflicting names are expected; any other error is a failure.
 import errno, os, random, sys
 
 directory, seed, changes = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])

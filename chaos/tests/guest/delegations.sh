@@ -1,14 +1,14 @@
-# A client that opens the same thousand files again, whose contents together are DIGEST.
-# Who asks for the time of last access, as cat does, would have it from the server after each first reading.
+# A client that reopens the same thousand files, whose combined digest is DIGEST. Without noatime, a program that
+# requests atime, as cat does, would fetch it from the server after each first read.
 mount_nfs 4.2 /data /mnt/data noatime
 cd /mnt/data || exit 98
-# By their numbers: to list a directory is a call of its own.
+# Generate the names, because listing the directory would cost an RPC.
 files=$(seq -f 'set/%g' 0 999)
 read_all() { cat $files | md5sum | cut -d ' ' -f 1; }
 same "the first time" "$DIGEST" "$(read_all)"
-# On a busy machine that took longer than a client keeps what it does not open again.
+# On a busy machine, the first pass takes so long that the client returns unused delegations.
 same "once more" "$DIGEST" "$(read_all)"
-# From now on the client knows the directories too.
+# This caches the directories on the client too.
 same "their number" 1000 "$(ls -l set | grep -c '^-')"
 echo "MARK known"
 await again
@@ -20,7 +20,7 @@ same "once the lease was lost" "$DIGEST" "$(read_all)"
 sleep 5
 echo "MARK back"
 await change
-# By another client, as far as the server can tell.
+# To the server, this mount is another client.
 PORT=$OTHER_PORT mount_nfs 3 /data /mnt/three
 begin=$(date +%s%N)
 printf changed >/mnt/three/set/500

@@ -1,4 +1,4 @@
-# The root is mounted, and exports below it come, change and go. The test tells when (await), and reads what is said (MARK).
+# Exports are added, changed and removed below a mounted root. `await` and MARK lines synchronise with the test.
 mount_nfs 4.2 / /mnt/root actimeo=1
 same "what is served" data "$(ls /mnt/root)"
 echo "MARK ready"
@@ -17,7 +17,7 @@ await read-only
 sleep 2
 refused "ro: a new file" "Read-only file system" touch new
 refused "ro: an old file" "Read-only file system" sh -c 'echo x >>file'
-# What is written through an open from before fails at fsync or close.
+# A write through an earlier open fails at fsync or close.
 sh -c 'echo second >&9; exec sync file' >/tmp/said 2>&1
 check "ro: an open from before" grep -q "Read-only file system" /tmp/said
 same "ro: it is read on" "$(printf 'inside\nfirst')" "$(head -2 file)"

@@ -1,4 +1,5 @@
-# One client, with each of VERSIONS beside the others: what a file, a directory and their attributes must do. SERVER is the server's address.
+# Checks files, directories and attributes on one client, with each of VERSIONS in parallel. SERVER is the server's
+# address.
 
 # counted OPERATION DIRECTORY: how often this mount has sent that operation.
 counted() {
@@ -11,7 +12,7 @@ used() {
 	if [ "${_count:-0}" -gt 0 ]; then ok "$1"; else bad "$1" "the client sent no $2"; fi
 }
 
-# fsid DIRECTORY: what the server said of the file system mounted there.
+# fsid DIRECTORY: the fsid that the server reported for that mount.
 fsid() {
 	awk -v device="$(mountpoint -d "$1")" '$4 == device { print $5 }' /proc/fs/nfsfs/volumes
 }
@@ -99,7 +100,7 @@ attributes() {
 	same "$v times come back exactly" "2001-02-03 04:05:06.123456789 +0000" "$(TZ=UTC stat -c %y owned)"
 	touch -a -d '1999-12-31 23:59:59.000000001' owned
 	same "$v the two times are apart" "1999-12-31 23:59:59.000000001 +0000|2001-02-03 04:05:06.123456789 +0000" "$(TZ=UTC stat -c '%x|%y' owned)"
-	if [ "$v" != 3 ]; then # which has no such times
+	if [ "$v" != 3 ]; then # NFSv3 has no such timestamps
 		check "$v a time before 1970" touch -d '1960-01-01 00:00:00.5' owned
 		same "$v it comes back" "1960-01-01 00:00:00.500000000 +0000" "$(TZ=UTC stat -c %y owned)"
 	fi
@@ -178,7 +179,7 @@ permissions() {
 	refused "$v a file one may not execute" "denied" as 1001 ./execute
 }
 
-# What came with 4.2.
+# NFSv4.2 features.
 extensions() {
 	/usr/bin/python3 >/tmp/sparse 2>&1 <<-'PYTHON'
 		import os, errno
@@ -250,7 +251,7 @@ extensions() {
 	refused "4.2 only the user namespace" "not supported|not permitted" setfattr -n trusted.mine -v 1 labelled
 }
 
-# Another kind of export each.
+# Exports with different options.
 exports() {
 	mount_nfs 4.2 /squash /mnt/squash
 	echo x >/mnt/squash/by-root
@@ -296,7 +297,7 @@ below() {
 	same "$v dot dot leads out" "$(stat -c %i "$top")" "$(stat -c %i "$top/below/..")"
 }
 
-# Old versions must be turned away at once, and the client must be told why in words a person can use.
+# Old versions must be rejected immediately, with a useful error message.
 old_versions() {
 	_began=$(date +%s)
 	refused "vers=4.0 is refused" "not supported|incorrect mount option" timeout 30 mount -t nfs -o vers=4.0 "$SERVER:/data" /mnt/ro

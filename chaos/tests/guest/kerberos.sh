@@ -1,5 +1,5 @@
-# Two users of one machine, who prove who they are, at a fleet that dies under them. /sealed takes krb5p and less. What may not cross the
-# network readably is called `unheard`.
+# Two users of one machine authenticate with Kerberos to a cluster in which a node fails. /sealed accepts krb5p, krb5i
+# and krb5. Data that must not cross the network in plaintext contains `unheard`.
 . /run/lab/gssd.sh
 trap '[ $? = 0 ] || tail -n 100 /run/gss/log' EXIT
 address=$SERVER SERVER=cache.example
@@ -10,7 +10,7 @@ refused "who does not prove it stays out" "not permitted|denied" mount -t nfs -o
 mount_nfs 4.2 /sealed /mnt/found
 check "a mount finds out what is wanted" grep -q "/mnt/found .*sec=krb5p," /proc/mounts
 umount /mnt/found
-# Several connections, which the balancer leads to several nodes: those send on what is another's. Only krb5p is for what nobody is to hear.
+# The balancer spreads the connections over several nodes, which relay to the home node. Only krb5p reads secret data.
 for security in krb5 krb5i krb5p; do
 	mount_nfs 4.1 /sealed /mnt/many "sec=$security,nconnect=4"
 	for turn in 1 2 3 4; do
@@ -33,8 +33,8 @@ refused "nor what was written" "denied" as 2 cat /mnt/sealed/of-daemon
 refused "root has no ticket, and is nobody" "denied" cat /mnt/sealed/daemon
 refused "who has no ticket reads nothing" "denied" as 5 cat /mnt/sealed/all
 
-# goes_on COMMAND...: until it is done, for ten seconds at most. Whoever makes a user's context anew is led to a node by the balancer: if that has
-# just died, Linux denies the user what he wanted. Nothing else may go wrong.
+# goes_on COMMAND...: retries a denied command for up to ten seconds. If the balancer sends the creation of a user's GSS
+# context to a node that has just failed, Linux denies access. Any other error is a failure.
 goes_on() {
 	tries=0
 	until refusal=$("$@" 2>&1 >/dev/null); do
@@ -43,7 +43,7 @@ goes_on() {
 		sleep 0.1
 	done
 }
-# work USER: writes a line, and reads what there is, again and again.
+# work USER: repeatedly writes a line and reads the files.
 work() {
 	id=$(id -u "$1") count=0
 	while [ ! -e /run/lab/stop ]; do

@@ -1,5 +1,5 @@
-# A real kernel NFS server, v4.1 and v4.2, with the directories that the checks want, on ext4: places in a directory of tmpfs shift when
-# names come and go. TASK is what it does beside serving.
+# A kernel NFS server, v4.1 and v4.2, with the directories that the checks need. It uses ext4, because tmpfs directory
+# offsets shift when entries are added or removed. TASK selects what it does besides serving.
 modprobe -d /run/kmod -a nfsd loop "$DISK" || exit 97
 mount -t nfsd nfsd /proc/fs/nfsd
 mount -t tmpfs tmpfs /var/lib/nfs
@@ -50,7 +50,7 @@ fi
 
 exportfs -o rw,sync,no_root_squash,fsid=0,crossmnt '*:/mnt/vol'
 exportfs -o rw,sync,no_root_squash,fsid=1 '*:/mnt/vol/data/below'
-# Debian's mountd asks this machine's user database for groups, and forgets those that the client sends.
+# Debian's mountd looks up groups in the local user database, and ignores those that the client sends.
 echo >/tmp/nfs.conf && mount --bind /tmp/nfs.conf /etc/nfs.conf
 rpc.mountd -V 4 2>/dev/null
 echo 2 >/proc/fs/nfsd/nfsv4gracetime
@@ -59,7 +59,7 @@ serve() { rpc.nfsd -N 3 -V 4.1 -V 4.2 4; }
 serve
 echo "MARK total $(($(stat -f -c '%b * %S' data)))"
 
-# Names come and go in the directory of many until the test ends.
+# Create and remove entries in the large directory until the test ends.
 crowd() {
 	turn=0
 	while [ ! -e /run/lab/end ]; do
@@ -70,7 +70,7 @@ crowd() {
 	echo "$turn times 50 names came and went"
 }
 
-# Twice the server forgets everybody: no thread, no session, no open stays.
+# Restart the server twice, losing all threads, sessions and opens.
 restart() {
 	for turn in 1 2; do
 		await "restart-$turn"

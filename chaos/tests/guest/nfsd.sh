@@ -1,4 +1,4 @@
-# A real kernel NFS server: a tmpfs as the root of its exports, v4.1 and v4.2. It then waits to be told what to do beside its clients.
+# A kernel NFS server, v4.1 and v4.2, that exports a tmpfs. On signals from the test it makes out-of-band changes.
 modprobe -d /run/kmod nfsd || exit 97
 mount -t nfsd nfsd /proc/fs/nfsd
 mount -t tmpfs tmpfs /var/lib/nfs
@@ -6,7 +6,7 @@ mkdir -p /var/lib/nfs/v4recovery /mnt/vol
 touch /var/lib/nfs/etab /var/lib/nfs/rmtab
 mount -t tmpfs tmpfs /mnt/vol -o size=128M
 chmod 777 /mnt/vol
-# `secure`, as kernel servers export: clients must come from a port below 1024.
+# `secure`, the default of kernel servers: clients must use a source port below 1024.
 exportfs -o rw,sync,no_root_squash,fsid=0 '*:/mnt/vol'
 rpc.mountd -V 4 2>/dev/null
 echo 2 >/proc/fs/nfsd/nfsv4gracetime

@@ -1,9 +1,9 @@
-# What one client does to files that another has open, and how new objects come to their modes and names. Two clients in one kernel: to the server
-# 4.2 and 4.1 are different ones. OTHER_PORT is where the second finds the server.
+# Checks changes to files that another client has open, and the modes and names of new objects. The 4.2 and 4.1 mounts
+# of one kernel are different clients to the server. OTHER_PORT is the server port for the second mount.
 mount_nfs 4.2 /data /mnt/a
 PORT=$OTHER_PORT
 mount_nfs 4.1 /data /mnt/b
-# A client believes attributes for three seconds itself.
+# The client itself caches attributes for three seconds.
 own_window() { sleep 4; }
 
 head -c 3000000 /dev/urandom >/mnt/a/open
@@ -61,7 +61,7 @@ same "it is listed" 4 "$(ls /mnt/b/names | grep -ac '^caf')"
 check "and removed" rm -r "/mnt/b/names/$latin" "/mnt/b/names/$latin.d"
 cd / || exit 98
 
-# A waiter asks again by itself after one second, then two, then four: the lock is free between the last two.
+# A waiter retries after one second, then two, then four. The lock is released between the last two attempts.
 : >/mnt/a/lock
 ls /mnt/b >/dev/null
 flock /mnt/a/lock sh -c 'sleep 4.2; date +%s%N >/run/free' &

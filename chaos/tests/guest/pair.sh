@@ -1,8 +1,8 @@
-# Two clients on one directory; ROLE is a or b. The test tells each when it is its turn (await), and reads what they say (MARK).
+# Two clients share one directory; ROLE is a or b. `await` and MARK lines synchronise with the test.
 mount_nfs "$VERSION" /data /mnt/data
 cd /mnt/data || exit 98
 
-# A process that takes, tries and drops record locks as it is told, one word a line; it answers each with a line.
+# A process that takes, tests and releases record locks. It reads one command per line and replies with one line.
 cat >/tmp/locker <<'PYTHON'
 import fcntl, os, sys
 fd = os.open("/mnt/data/records", os.O_RDWR | os.O_CREAT, 0o666)

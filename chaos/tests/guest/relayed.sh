@@ -1,4 +1,4 @@
-# A client whose connections break, and lead to another node each time, has a delegation that another client's change must wait for.
+# A client with a delegation reconnects to a different node each time. Another client's write must wait for the recall.
 mount_nfs 4.2 /data /mnt/data
 if [ "$ROLE" = writer ]; then
 	echo "MARK ready"
@@ -15,7 +15,7 @@ for round in 1 2; do
 	same "file $round at first" before "$(cat "/mnt/data/file$round")"
 	echo "MARK read $round"
 	await "broken$round"
-	# With an answer it is told to bind its connection.
+	# A reply prompts the client to bind its new connection to the session.
 	for _ in 1 2 3; do stat -f /mnt/data >/dev/null && sleep 0.2; done
 	echo "MARK connected $round"
 	await "changed$round"

@@ -1,4 +1,4 @@
-# A user's day on one mount: what people do with files, each with what must come of it. SERVER has /data, with a directory `crowd` of 10,000 names in it.
+# Checks common file operations on one mount. SERVER exports /data, with a directory `crowd` of 10,000 entries.
 mount_nfs 4.2 /data /mnt/new
 mount_nfs 4.1 /data /mnt/old
 cold() { echo 3 >/proc/sys/vm/drop_caches; }

@@ -1,4 +1,4 @@
-# A directory of many small files: ROLE is `source`, the kernel server that has them, or `client`, which reads them through the cache.
+# Many small files in a directory. ROLE is `source`, the kernel server, or `client`, which reads through the cache.
 if [ "$ROLE" = source ]; then
 	modprobe -d /run/kmod nfsd || exit 97
 	mount -t nfsd nfsd /proc/fs/nfsd
@@ -18,7 +18,7 @@ if [ "$ROLE" = source ]; then
 	finish
 fi
 mount_nfs 4.2 /data /mnt/data
-# Whoever opens files in the order of their listing has the next ones brought along, many at a time.
+# Opening files in listing order makes the cache prefetch the next ones in batches.
 ls -l /mnt/data/set >/dev/null
 wrong=''
 for number in $(ls -U /mnt/data/set); do

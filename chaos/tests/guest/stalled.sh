@@ -1,4 +1,4 @@
-# A client of a cache whose source stops answering and comes back.
+# A client of a cache whose source stops responding and then recovers.
 mount_nfs 4.2 /data /mnt/data
 cd /mnt/data || exit 98
 same "a file is read" "known" "$(cat known)"

@@ -1,4 +1,4 @@
-# A client of one node of a cluster, whose other nodes have parts of a large file: it reads them there. DIGEST is the file's.
+# A client mounts one node and reads a large file from its stripe owners with pNFS. DIGEST is the file's digest.
 mount_nfs 4.2 /data /mnt/data
 same "what is read is the file" "$DIGEST" "$(sha256sum </mnt/data/large | cut -d ' ' -f 1)"
 same "a small file too" small "$(cat /mnt/data/small)"

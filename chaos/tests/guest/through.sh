@@ -1,4 +1,4 @@
-# A client of a cache in front of a kernel NFS server, which others change beside it.
+# A client of a cache whose source, a kernel NFS server, also changes out of band.
 mount_nfs 4.2 /data /mnt/data "actimeo=1"
 cd /mnt/data || exit 98
 mkdir shared
@@ -18,7 +18,7 @@ number=0
 while [ "$number" -lt 20 ]; do
 	number=$((number + 1))
 	await "made-$number"
-	# Nobody has asked for this name before: it is there at once.
+	# This name has no negative dentry, so it is visible immediately.
 	same "a file just made at the source, $number" "content $number" "$(cat "fresh-$number")"
 	echo "MARK seen-$number"
 done

@@ -1,4 +1,4 @@
-# A client of a cluster that encrypts. SERVER has /data with `layout` and `beside`, files so large that parts of them may be read from other nodes.
+# A TLS client of a cluster. SERVER exports /data with `layout` and `beside`, which are large enough for pNFS reads.
 . /run/lab/tlshd.sh
 named cache.example
 believe farm

@@ -1,4 +1,4 @@
-# A node whose kernel has TLS. It says after each signal how many connections that kernel encrypts.
+# A node with kernel TLS. After each signal it reports how many connections the kernel encrypts.
 printf '#!/bin/sh\nexec modprobe -d /run/kmod "$@"\n' >/run/modprobe
 chmod +x /run/modprobe
 echo /run/modprobe >/proc/sys/kernel/modprobe

@@ -1,4 +1,4 @@
-# A client of a node whose kernel encrypts, over one connection.
+# A client with one connection to a node that uses kernel TLS.
 . /run/lab/tlshd.sh
 named cache.example
 believe farm

@@ -1,12 +1,13 @@
-# A client that encrypts, at a server that offers it, and from `await required` on wants it. SERVER has /data, /sealed for those who encrypt and
-# /farm for certificates of *.farm.example. What may cross the network in the clear is called `spoken`, what may not `unheard`.
+# A TLS client of a server that offers TLS, and requires it from `await required` on. SERVER exports /data, /sealed for
+# TLS clients, and /farm for certificates of *.farm.example. Data that may cross the network in plaintext contains
+# `spoken`, and data that must not contains `unheard`.
 . /run/lab/tlshd.sh
 named cache.example stranger.example
 address=$SERVER
 mkdir -p /mnt/none
 cold() { echo 3 >/proc/sys/vm/drop_caches; }
 
-# A client shares connections among mounts of a server, so whoever is to be refused comes while nothing is mounted.
+# Mounts of one server share connections, so mounts that must be rejected are tried while nothing is mounted.
 # stays_out NAME PATTERN WHAT OPTIONS
 stays_out() { refused "$1" "$2" timeout 40 mount -t nfs -o "vers=4.2,proto=tcp,timeo=50,retrans=2,$4" "$3" /mnt/none; }
 

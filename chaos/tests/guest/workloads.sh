@@ -16,8 +16,8 @@ thread = threading.Thread(target=churn)
 thread.start()
 problem, turn, began_all = None, 0, time.time()
 try:
-    # Often enough that names come and go during listings. Those of this client go slowly: the kernel keeps a directory locked while it
-    # waits for a page of it, which may be all of it.
+    # Repeat often enough that entries change during listings. This client's own changes are slow, because the kernel
+    # locks a directory while it waits for a READDIR page, which may be the whole directory.
     while not problem and (turn < 6 or made[0] < 200 and time.time() - began_all < 30):
         turn += 1
         with open("/proc/sys/vm/drop_caches", "w") as f: f.write("3\n")

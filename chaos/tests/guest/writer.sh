@@ -1,5 +1,5 @@
-# One client that appends numbered lines, each made durable before it counts as written, while its server comes and goes. It says
-# `acked N` after each line. It holds a record lock all along: a client that cannot reclaim its lock gets EIO from the next write.
+# A client appends numbered lines while its server restarts, and prints `acked N` once a line is durable. It holds a
+# record lock throughout: a client that cannot reclaim its lock gets EIO from the next write.
 mount_nfs "$VERSION" /data /mnt/data
 cat >/tmp/writer <<'PYTHON'
 import fcntl, os, time
