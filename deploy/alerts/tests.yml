@@ -1,4 +1,4 @@
-# Each alert with figures that must raise it, and its neighbour with figures that must not. Run by `promtool test rules`.
+# Tests each alert with series that must fire it and similar series that must not. Run by `promtool test rules`.
 rule_files: [forebay.yml]
 evaluation_interval: 1m
 
@@ -54,7 +54,7 @@ tests:
   - name: what the cache is good for
     interval: 1m
     input_series:
-      # 20 and 5 MB/s; 20 and 80; and a little of which all is new.
+      # From the source and from RAM: 20 and 5 MB/s; 20 and 80 MB/s; and light traffic with only misses.
       - { series: 'forebay_read_bytes_total{instance="misses",tier="source"}', values: "0+1200000000x60" }
       - { series: 'forebay_read_bytes_total{instance="misses",tier="ram"}', values: "0+300000000x60" }
       - { series: 'forebay_read_bytes_total{instance="hits",tier="source"}', values: "0+1200000000x60" }

@@ -1,4 +1,4 @@
-# The image of a node: Debian 12, the forebay binary, and what makes an instance a node when it boots.
+# The node image: Debian 12, the forebay binary, and the units that start a node at boot.
 
 variable "region" {
   type        = string

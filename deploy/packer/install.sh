@@ -1,13 +1,14 @@
 #!/bin/bash
-# Makes a Debian 12 machine a Forebay node of an Auto Scaling group. Packer runs it; so may anybody on a machine that is to be an image.
-#   install.sh files [ROOT]   puts files where they belong, below ROOT
-#   install.sh all            packages as well, and has everything start at boot. $SSM_AGENT: where Session Manager's agent is, if not at AWS
-# The binary is beside this script, as `forebay`; the rest is as in the repository.
+# Sets up a Debian 12 machine as a Forebay node for an Auto Scaling group. Packer runs it, but it also works by hand.
+#   install.sh files [ROOT]   installs the files below ROOT
+#   install.sh all            also installs packages and enables the services
+# $SSM_AGENT overrides the URL of the Session Manager agent. The binary must be next to this script, as `forebay`, and
+# the other files laid out as in the repository.
 set -euo pipefail
 here=$(dirname "$(readlink -f "$0")")
 
 packages=(
-	mdadm  # local disks as one
+	mdadm  # RAID over the local disks
 	awscli # secrets at boot
 	ca-certificates curl
 	nfs-common # the source is mounted for `forebay restore`
@@ -25,7 +26,7 @@ files() {
 	install -D -m 0644 "$here/session-manager.conf" "$root/etc/systemd/system/amazon-ssm-agent.service.d/60-forebay.conf"
 }
 
-# Else it would be found out once instances don't start. An ELF file has its machine in bytes 18 and 19.
+# Detect a wrong architecture before instances fail to start. Bytes 18 and 19 of an ELF file are its machine type.
 fits() {
 	local made_for
 	case $(od -An -tx1 -N20 "$here/forebay" | tr -d ' \n') in
@@ -44,14 +45,14 @@ all() {
 	apt-get -q update
 	apt-get -q install -y --no-install-recommends "${packages[@]}"
 	files
-	# Session Manager instead of SSH. Debian does not have its agent; AWS does.
+	# Session Manager replaces SSH. Its agent is not in Debian, so it is downloaded from AWS.
 	local agents=https://s3.$AWS_REGION.amazonaws.com/amazon-ssm-$AWS_REGION/latest
 	curl -sSf -o /tmp/agent.deb "${SSM_AGENT:-$agents/debian_$(dpkg --print-architecture)/amazon-ssm-agent.deb}"
 	dpkg -i /tmp/agent.deb
 	rm /tmp/agent.deb
 	systemctl enable forebay-disks forebay-secrets forebay amazon-ssm-agent
 	systemctl preset ssh.service ssh.socket rpcbind.service rpcbind.socket e2scrub_reap.service
-	# What is this machine's alone must not be in the image.
+	# Remove machine-specific state from the image.
 	rm -rf /var/lib/forebay
 	cloud-init clean --logs --machine-id
 }

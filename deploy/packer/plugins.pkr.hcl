@@ -1,4 +1,4 @@
-# In a file of its own: versions of Packer that had the builder inside do not know this.
+# A separate file, because Packer versions with a built-in Amazon builder do not support this block.
 packer {
   required_plugins {
     amazon = {

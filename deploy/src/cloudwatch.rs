@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_become_a_form() {
+    fn metrics_are_encoded_as_a_put_metric_data_form() {
         let publisher = Publisher { namespace: "Files/Forebay".into(), cluster: "farm".into() };
         let data = [Datum { name: "Throughput", unit: "Bytes/Second", value: 1.5 }];
         let expected = "Action=PutMetricData&Version=2010-08-01&Namespace=Files%2FForebay\
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_why() {
+    fn error_response_yields_reason_and_message() {
         let status = |code| StatusCode::try_from(code).expect("a status");
         assert_eq!(judge(status(200), ""), Ok(()));
         let body =

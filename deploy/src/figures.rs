@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_known_is_not_told() {
+    fn unknown_metrics_are_not_published() {
         let before = Figures { sent_bytes: 1e6, hits: 10.0, misses: 10.0, ..Figures::default() };
         let after = Figures {
             connections: 7.0,

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn the_step_follows_from_the_node_and_the_group() {
+    fn hook_step_follows_from_node_stage_and_lifecycle_state() {
         let hooks = [hook("up", true), hook("down", false)];
         let [up, down] = &hooks;
         let now = Instant::now() + Duration::from_secs(1_000);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn somebody_elses_hook_is_left_alone() {
+    fn unrelated_lifecycle_hooks_are_not_completed() {
         let waits = Some(Place::Terminating { waits: true });
         let ours = [hook("logs", false), hook("farm-forebay-terminate", false)];
         assert_eq!(last_step(waits, &[]), Step::Finished);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_looked_often_only_while_something_happens() {
+    fn polling_is_frequent_only_during_transitions() {
         let seen = |stage, state| Seen {
             stage,
             place: Some(Place::parse(state)),

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_of_a_machine_decides_whether_its_node_ends() {
+    fn termination_signals_decide_whether_the_node_shuts_down() {
         let at = SystemTime::UNIX_EPOCH + Duration::from_secs(1_505_722_920);
         let target = |state: &str| Some(state.to_owned());
         let table = [
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_notice_says_when() {
+    fn spot_notice_yields_the_interruption_time() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_505_722_800);
         let told = r#"{"action": "terminate", "time": "2017-09-18T08:22:00Z"}"#;
         for (notice, seconds) in [(told, 120), (r#"{"action": "stop", "time": "soon"}"#, 120), ("", 120)] {
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_spot_instance_does_not_vote() {
+    fn only_spot_instances_are_non_voters() {
         for (life_cycle, votes) in [("on-demand", true), ("spot", false), ("capacity-block", true), ("", true)] {
             let machine = Machine { life_cycle: life_cycle.into(), ..Machine::default() };
             assert_eq!(machine.may_vote(), votes, "{life_cycle}");

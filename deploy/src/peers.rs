@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instances_are_found_by_their_resource_names() {
+    fn seeds_are_the_resource_names_of_instances() {
         for (region, expected) in [
             ("us-east-1", "i-1.ec2.internal"),
             ("us-east-2", "i-1.us-east-2.compute.internal"),

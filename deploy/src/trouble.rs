@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_has_a_reason() {
+    fn aws_errors_are_classified_by_code_and_status() {
         for (code, status, expected) in [
             (Some("Throttling"), Some(400), Reason::Throttled),
             (Some("ThrottlingException"), Some(400), Reason::Throttled),
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trouble_lasts_until_the_call_works() {
+    fn failure_is_listed_until_the_call_succeeds() {
         let troubles = Troubles::default();
         let failure = |reason| Failure { reason, why: "because".into() };
         let _ = troubles.note::<()>("Describe", Err(failure(Reason::Throttled)));

@@ -1,4 +1,4 @@
-# What somebody should look at. README.md says what to do about each.
+# CloudWatch alarms. README.md describes the response to each.
 
 locals {
   of_cluster = { Cluster = var.name }
@@ -15,7 +15,7 @@ locals {
       comparison  = "LessThanThreshold"
       threshold   = var.alarm_budget_hours
       minutes     = 15
-      # It is published only while a budget drains.
+      # The metric is published only while a budget drains.
       missing = "notBreaching"
     }
     hit-ratio = {
@@ -34,11 +34,11 @@ locals {
       comparison  = "LessThanThreshold"
       threshold   = 1
       minutes     = 2
-      # No node says anything at all.
+      # Missing data means that no node is publishing.
       missing = "breaching"
     }
     node-loss = {
-      # Each of the balancer's own nodes counts, and one that has just come has seen few.
+      # Each load balancer node reports its own count, and a new one has not yet checked all targets.
       description = "Fewer than ${var.min_size} nodes are healthy"
       metric      = "HealthyHostCount"
       statistic   = "Maximum"

@@ -1,4 +1,4 @@
-# One address for all nodes. Any connection may reach any node: nodes share sessions, so nothing has to stick.
+# One address for all nodes. Any node can serve any connection, so no stickiness is needed.
 
 resource "aws_lb" "nfs" {
   #checkov:skip=CKV_AWS_91:A Network Load Balancer logs only connections with TLS; these are plain TCP. Flow logs of the VPC have them.
@@ -7,14 +7,14 @@ resource "aws_lb" "nfs" {
   internal           = true
   load_balancer_type = "network"
   subnets            = var.subnet_ids
-  # Nodes have IPv4 among themselves; clients may have either.
+  # Nodes use IPv4 between themselves. Clients may use IPv4 or IPv6.
   ip_address_type = anytrue([for cidr in var.client_cidrs : local.is_ipv6[cidr]]) ? "dualstack" : "ipv4"
-  # They can only be given at creation.
+  # Security groups can only be attached at creation.
   security_groups = [aws_security_group.balancer.id]
 
-  # Without it a zone's clients reach only the nodes of that zone, and none once those are gone.
+  # Otherwise clients reach only the nodes in their own zone, and none if those fail.
   enable_cross_zone_load_balancing = true
-  # Clients are told the address in their own zone, as long as there is one: a way between zones is paid for.
+  # DNS returns the address in the client's zone if there is one, because traffic between zones is charged.
   dns_record_client_routing_policy = "availability_zone_affinity"
   enable_deletion_protection       = var.deletion_protection
   tags                             = local.tags
@@ -26,21 +26,21 @@ resource "aws_lb_target_group" "nfs" {
   protocol = "TCP"
   vpc_id   = var.vpc_id
 
-  # Exports may be for certain networks; and without it 55,000 connections are the most that a node can have.
+  # Exports may be restricted to client networks. Without this, a node is also limited to 55,000 connections.
   preserve_client_ip = true
 
-  # The termination hook is called only after this, and a Spot instance has two minutes in all. A node closes its connections itself, long
-  # before.
+  # The termination hook starts only after this delay, and a Spot instance has two minutes in total. A node closes its
+  # connections itself much earlier.
   deregistration_delay   = 30
   connection_termination = true
 
-  # It would send all clients behind one NAT to one node, and turns passive health checks off.
+  # Stickiness would send all clients behind one NAT to one node, and disable passive health checks.
   stickiness {
     type    = "source_ip"
     enabled = false
   }
 
-  # A dead node is out after 10 to 15 s, one that drains as well.
+  # A failed or draining node is removed after 10 to 15 s.
   health_check {
     protocol            = "HTTP"
     port                = "9049"
@@ -52,7 +52,7 @@ resource "aws_lb_target_group" "nfs" {
     unhealthy_threshold = 2
   }
 
-  # Clients of a dead node are told so at once, and do not wait for their own timeouts.
+  # Reset the connections to a failed node immediately, so that clients do not wait for their own timeouts.
   target_health_state {
     enable_unhealthy_connection_termination = true
   }
@@ -65,7 +65,7 @@ resource "aws_lb_listener" "nfs" {
   port              = 2049
   protocol          = "TCP"
 
-  # Linux clients give a sign of life each minute and close connections that were idle for five.
+  # Linux clients send a keepalive every minute, and close connections after five idle minutes.
   tcp_idle_timeout_seconds = 350
 
   default_action {

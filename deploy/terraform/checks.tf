@@ -1,5 +1,5 @@
-# What can be found out about the given network, image and types before anything is made. Keys are positions, so that subnets
-# made in the same run may be given.
+# Validates the network, image and instance types before anything is created. Keys are list indices, so that subnets
+# created in the same run can be passed.
 
 data "aws_region" "current" {}
 data "aws_partition" "current" {}
@@ -17,7 +17,7 @@ data "aws_subnet" "given" {
   }
 }
 
-# A subnet without a table of its own goes by the VPC's main one.
+# A subnet without its own route table uses the VPC's main one.
 data "aws_route_tables" "own" {
   count  = length(var.subnet_ids)
   vpc_id = var.vpc_id

@@ -1,4 +1,4 @@
-# The fleet at a glance. Each node's own figures are Prometheus's (deploy/dashboards).
+# A CloudWatch overview of the fleet. Per-node metrics are in Prometheus (deploy/dashboards).
 
 locals {
   # Title, unit's label, and metrics as [name, statistic].

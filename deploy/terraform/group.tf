@@ -4,7 +4,7 @@ locals {
   tags       = merge(var.tags, { "forebay:cluster" = var.name })
   proxy_port = var.https_proxy == null ? 443 : tonumber(regex("[0-9]+$", var.https_proxy))
 
-  # Strings of JSON are strings of TOML. Whatever is a secret is not here: nodes fetch those themselves.
+  # JSON strings are valid TOML strings. Secrets are not included, because nodes fetch them at boot.
   node_config = join("\n", concat([
     for key, value in {
       cluster           = var.name
@@ -26,7 +26,7 @@ locals {
     for export in terraform_data.first_exports.input : join("\n", concat(["", "[[export]]"], [for key, value in export : "${key} = ${jsonencode(value)}"]))
   ], [""]))
 
-  # Read by systemd, for the units that come before the node, and the node.
+  # The systemd environment of the node and of the units that run before it.
   environment = join("\n", concat([
     "AWS_REGION=${data.aws_region.current.region}",
     "FOREBAY_SECRETS=/forebay/${var.name}",
@@ -46,7 +46,7 @@ locals {
   user_data = "#cloud-config\n${yamlencode(local.cloud_config)}"
 }
 
-# Exports count when the cluster begins, and are kept as they were then: told anew they would replace every node and change nothing.
+# Exports apply only at bootstrap, so later changes are ignored: they would replace every node without any effect.
 resource "terraform_data" "first_exports" {
   input = var.exports
 
@@ -74,7 +74,7 @@ resource "aws_launch_template" "node" {
     security_groups             = [aws_security_group.node.id]
   }
 
-  # Nodes find each other under the names of their instances.
+  # Nodes find each other by the resource names of their instances.
   private_dns_name_options {
     hostname_type                     = "resource-name"
     enable_resource_name_dns_a_record = true
@@ -86,7 +86,7 @@ resource "aws_launch_template" "node" {
     http_put_response_hop_limit = 1
   }
 
-  # The system, and the plane's log. Cached data is on the local disks, which encrypt by themselves.
+  # The operating system and the metadata store. Cached data is on the local disks, which are encrypted in hardware.
   block_device_mappings {
     device_name = data.aws_ami.given.root_device_name
 
@@ -118,15 +118,15 @@ resource "aws_autoscaling_group" "nodes" {
   vpc_zone_identifier = var.subnet_ids
   target_group_arns   = [aws_lb_target_group.nfs.arn]
 
-  # The balancer asks each node whether it serves; the group must not act on it. Without a majority no node serves changes, so all would be
-  # "unhealthy", and a group that replaced them would throw away the very disks that bring the majority back.
+  # The group must ignore the load balancer's health check. Without a quorum all nodes report unhealthy, and replacing
+  # them would discard the disks that are needed to restore the quorum.
   health_check_type         = "EC2"
   health_check_grace_period = 300
   default_instance_warmup   = 120
   wait_for_capacity_timeout = "20m"
   enabled_metrics           = ["GroupDesiredCapacity", "GroupInServiceInstances"]
 
-  # A replacement is there before the instance at risk ends.
+  # Launch a replacement before an instance at risk is interrupted.
   capacity_rebalance = true
 
   mixed_instances_policy {
@@ -153,8 +153,8 @@ resource "aws_autoscaling_group" "nodes" {
     }
   }
 
-  # A part of the group, so that its first instances wait for them too. A node completes the first once it serves, and the second once its
-  # clients are elsewhere; it finds them by their names if you add hooks of your own.
+  # The hooks are part of the group, so that they apply to its first instances too. A node completes the first once it
+  # serves, and the second once it has drained. If you add other hooks, it identifies its own by name.
   initial_lifecycle_hook {
     name                 = "forebay-serves"
     lifecycle_transition = "autoscaling:EC2_INSTANCE_LAUNCHING"
@@ -169,14 +169,14 @@ resource "aws_autoscaling_group" "nodes" {
     default_result       = "CONTINUE"
   }
 
-  # Whatever replaces instances starts new ones first.
+  # Launch replacements before terminating instances.
   instance_maintenance_policy {
     min_healthy_percentage = 100
     max_healthy_percentage = 110
   }
 
-  # A change of the launch template, a new image for example, goes through the fleet by itself. No auto_rollback: Terraform tells the group of
-  # the new version before the refresh begins, so that it would "go back" to that very version.
+  # A change of the launch template, such as a new image, starts an instance refresh. There is no auto_rollback:
+  # Terraform sets the new version before the refresh starts, so a rollback would return to that same version.
   instance_refresh {
     strategy = "Rolling"
 

@@ -1,6 +1,6 @@
-# What a node may do: look at its own group, answer its hooks, read its secrets and make them if nobody has, publish figures. And be logged
-# in to by Session Manager, for which AmazonSSMManagedInstanceCore would be too much: that policy lets a node read every parameter of the
-# account.
+# A node may describe its own group, complete its hooks, read its secrets or create missing ones, and publish metrics.
+# It also accepts Session Manager logins. AmazonSSMManagedInstanceCore is too broad for that, because it allows reading
+# every parameter in the account.
 
 locals {
   arn_prefix = "arn:${data.aws_partition.current.partition}"

@@ -1,5 +1,5 @@
-# Nodes are added when either figure is above its target, and taken away when both are well below, one step at a time. Whoever is taken away
-# drains: the termination hook holds the instance until its clients are elsewhere.
+# The group scales out when either metric is above its target, and in, one step at a time, when both are well below. The
+# termination hook delays a scale-in until the node has drained.
 
 locals {
   targets = {
@@ -17,7 +17,7 @@ resource "aws_autoscaling_policy" "load" {
   target_tracking_configuration {
     target_value = each.value
 
-    # Each node publishes its own, so the average is a node's.
+    # Each node publishes its own value, so the average is per node.
     customized_metric_specification {
       namespace   = "Forebay"
       metric_name = each.key

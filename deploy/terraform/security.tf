@@ -1,5 +1,6 @@
-# Who may talk to whom. Clients reach the balancer alone, unless `direct_reads` lets them read from nodes; nodes reach each other by their own addresses, since a balancer does not lead back
-# to where a connection comes from. Amazon's DNS, its clock and the metadata service need no rule.
+# Security groups. Clients reach only the load balancer, unless `direct_reads` lets them read from nodes. Nodes connect
+# to each other directly, because the load balancer does not support hairpinning. Amazon's DNS, time and metadata
+# services need no rule.
 
 locals {
   # NFS (also relayed for clients of other nodes), chunks, control.
@@ -44,7 +45,7 @@ resource "aws_vpc_security_group_egress_rule" "balancer" {
   referenced_security_group_id = aws_security_group.node.id
 }
 
-# What comes through the balancer counts as coming from its group, though clients' addresses are kept.
+# Traffic through the load balancer matches its security group, although client addresses are preserved.
 resource "aws_vpc_security_group_ingress_rule" "balancer" {
   for_each                     = local.from_balancer
   security_group_id            = aws_security_group.node.id
@@ -55,7 +56,7 @@ resource "aws_vpc_security_group_ingress_rule" "balancer" {
   referenced_security_group_id = aws_security_group.balancer.id
 }
 
-# Clients that read large files where they are. Nodes have IPv4 addresses.
+# pNFS clients read large files directly from the nodes, which have IPv4 addresses.
 resource "aws_vpc_security_group_ingress_rule" "direct_reads" {
   for_each          = toset([for cidr in var.client_cidrs : cidr if var.direct_reads && !local.is_ipv6[cidr]])
   security_group_id = aws_security_group.node.id
@@ -108,7 +109,8 @@ resource "aws_vpc_security_group_egress_rule" "sources" {
   cidr_ipv6         = local.is_ipv6[each.value.cidr] ? each.value.cidr : null
 }
 
-# A VPC may have DNS servers of its own, wherever they are. Amazon's resolves any name as well, so this lets out nothing that could not get out.
+# A VPC may use its own DNS servers, at any address. Amazon's resolver also resolves any name, so this rule opens no new
+# path for data to leave.
 resource "aws_vpc_security_group_egress_rule" "dns" {
   for_each          = toset(["udp", "tcp"])
   security_group_id = aws_security_group.node.id
@@ -119,7 +121,7 @@ resource "aws_vpc_security_group_egress_rule" "dns" {
   cidr_ipv4         = "0.0.0.0/0"
 }
 
-# Auto Scaling, Elastic Load Balancing, SSM and CloudWatch have no addresses that could be listed.
+# Auto Scaling, Elastic Load Balancing, SSM and CloudWatch have no fixed addresses.
 resource "aws_vpc_security_group_egress_rule" "aws" {
   security_group_id = aws_security_group.node.id
   description       = "To AWS"

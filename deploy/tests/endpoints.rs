@@ -48,7 +48,7 @@ fn refuse(_: &str) -> String {
 }
 
 #[test]
-fn aws_is_asked_in_its_partition_and_through_the_proxy() {
+fn aws_calls_use_the_regions_partition_and_the_proxy() {
     let (service, _) = serve(metadata);
     let (proxy, through) = serve(refuse);
     // SAFETY: no other thread of this process reads the environment, here or below.
@@ -72,7 +72,7 @@ fn aws_is_asked_in_its_partition_and_through_the_proxy() {
     }
     assert_eq!(reasons(service, "eu-central-1", "amazonaws.com"), [Reason::Denied; 2]);
     assert_eq!(directly.try_iter().collect::<Vec<_>>(), ["POST / HTTP/1.1"; 2]);
-    assert_eq!(through.try_iter().count(), 0, "the proxy was not to be asked");
+    assert_eq!(through.try_iter().count(), 0, "NO_PROXY must bypass the proxy");
 }
 
 /// Returns the failure reasons of one SDK call and one CloudWatch call made without the SDK.

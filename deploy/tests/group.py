@@ -36,7 +36,7 @@ from werkzeug.serving import make_server
 
 REGION = "eu-west-1"
 GROUP = "farm"
-# Between leaving the balancer and the termination hook.
+# The delay between deregistration from the load balancer and the termination hook.
 DEREGISTRATION_SECONDS = 3
 
 TROUBLES = {
@@ -48,7 +48,7 @@ TROUBLES = {
 
 
 class Journey:
-    """Instances on their way into the group and out of it."""
+    """The launch and termination lifecycle of instances."""
 
     def __init__(self):
         self.began = time.monotonic()
@@ -118,7 +118,7 @@ class Journey:
         threading.Timer(DEREGISTRATION_SECONDS, self.wait_in, hook).start()
 
     def watch(self):
-        """Hooks that nobody completes run out."""
+        """Times out hooks that are not completed."""
         while True:
             time.sleep(0.2)
             with self.lock:
@@ -141,7 +141,7 @@ def record_lifecycle_action_heartbeat(self):
 
 
 def opinion_by_health_check(addresses):
-    """The balancer asks the instance, as the real one does."""
+    """Health-checks the instance, as a real load balancer does."""
     known = balancer.FakeTargetGroup.health_for
 
     def health_for(self, target, ec2_backend):
@@ -159,7 +159,7 @@ def opinion_by_health_check(addresses):
 
 
 class Port:
-    """What tests ask, what is in trouble, and everything else for moto."""
+    """Handles test requests and injected errors, and passes everything else to moto."""
 
     def __init__(self, moto):
         self.moto = moto
@@ -222,7 +222,7 @@ def launch(url, addresses, life):
 
 
 def credentials(url, instance, policy):
-    """What the metadata service tells the instance of its role."""
+    """The role credentials that the metadata service returns to the instance."""
     client = lambda service: boto3.client(service, REGION, endpoint_url=url, aws_access_key_id="x", aws_secret_access_key="x")
     iam, role = client("iam"), f"node-{instance}"
     instances = {"Effect": "Allow", "Principal": {"Service": "ec2.amazonaws.com"}, "Action": "sts:AssumeRole"}
@@ -253,8 +253,8 @@ def main():
     arguments = parser.parse_args()
     with open(arguments.policy, encoding="utf-8") as file:
         policy = json.load(file)
-    # moto knows no ARNs and no conditions of requests: it can only be asked which actions are allowed. And it calls CloudWatch's by the name
-    # that requests are signed for.
+    # moto ignores ARNs and request conditions, so it can only check which actions are allowed. It names CloudWatch's
+    # actions after the service's signing name.
     for statement in policy["Statement"]:
         actions = statement["Action"] if isinstance(statement["Action"], list) else [statement["Action"]]
         statement["Action"] = [action.replace("cloudwatch:", "monitoring:") for action in actions]
@@ -275,7 +275,7 @@ def main():
     keep(url, arguments.secret)
     for instance in instances:
         JOURNEY.wait_in(instance, "Pending:Wait", "LAUNCHING")
-    # From now on nobody may do what his role does not let him.
+    # From here on, requests are authorised against the role's policy.
     urllib.request.urlopen(urllib.request.Request(f"{url}/moto-api/reset-auth", b"0", {"Content-Type": "text/plain"})).close()
     print(json.dumps({"region": REGION, "group": GROUP, "instances": [
         {"id": instance, "address": address, "role": roles[instance]} for instance, address in instances.items()]}), flush=True)

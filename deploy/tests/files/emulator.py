@@ -1,4 +1,4 @@
-"""moto_server, but for one thing that AWS does otherwise: an Auto Scaling group keeps its mix of instances when something else is changed."""
+"""moto_server with one fix: as on AWS, updating an Auto Scaling group preserves its mixed instances policy."""
 
 from moto.autoscaling.models import FakeAutoScalingGroup
 from moto.server import main

@@ -1,4 +1,4 @@
-"""Checks of deploy/packer and deploy/systemd: what becomes an image, and an instance of it that boots."""
+"""Checks of deploy/packer and deploy/systemd: the files of the image, and the boot of an instance."""
 
 import os
 import pathlib
@@ -7,8 +7,8 @@ import subprocess
 
 from tools import AWS, DEBIAN, DEPLOY, TOOLS, must_fail, run
 
-# systemd's measure of what a service could do to the machine if it were taken over, times ten: 0 nothing, 100 everything. A node acts for
-# its clients' users, serves disks and makes device files, which alone is 30.
+# systemd's exposure score times ten, from 0 (confined) to 100 (unconfined). Acting as the clients' users, accessing
+# disks and creating device files alone account for 30.
 EXPOSURE = {"forebay.service": 35, "forebay-secrets.service": 20, "forebay-disks.service": 30}
 
 
@@ -22,7 +22,7 @@ def installed(place: pathlib.Path, forebay: pathlib.Path) -> pathlib.Path:
 
 
 def binary_fits(place: pathlib.Path) -> None:
-    """An image with another machine's binary would be noticed when its instances don't start."""
+    """A binary for the wrong architecture would otherwise be noticed only when instances fail to start."""
     shutil.copytree(DEPLOY / "packer", place / "packer")
     header = bytearray(b"\x7fELF" + bytes(60))
     for machine, name in {0x28: "an unsupported architecture", 0xB7 if os.uname().machine == "x86_64" else 0x3E: "is for"}.items():
@@ -35,7 +35,7 @@ def binary_fits(place: pathlib.Path) -> None:
 def packer_accepts(place: pathlib.Path) -> None:
     packer = DEBIAN / "usr/bin/packer"
     run(packer, "fmt", "-check", "-diff", DEPLOY / "packer")
-    # This version has the builder inside, and does not know how newer ones are told to fetch it.
+    # This Packer version has the builder built in, and does not support the plugin declaration.
     for part in ("packer", "systemd"):
         shutil.copytree(DEPLOY / part, place / part, ignore=shutil.ignore_patterns("plugins.pkr.hcl"))
     (place / "forebay").touch()
@@ -46,12 +46,12 @@ def packer_accepts(place: pathlib.Path) -> None:
 
 
 def units_are_right(image: pathlib.Path) -> str:
-    """Without a word: systemd-analyze takes an unknown key for a warning."""
+    """The output must be empty, because systemd-analyze only warns about an unknown key."""
     units = sorted((image / "etc/systemd/system").glob("forebay*.service"))
     assert {unit.name for unit in units} == EXPOSURE.keys(), units
 
     def verified(unit: pathlib.Path) -> None:
-        # Programs that are not on this machine are looked for in the image.
+        # Programs that the host lacks are looked up in the image.
         text = unit.read_text().replace("ExecStart=/usr/", f"ExecStart={image}/usr/")
         copy = image.parent / unit.name
         copy.write_text(text)
@@ -76,7 +76,7 @@ def kernel_settings_exist(image: pathlib.Path) -> str:
 
 
 def secrets_are_made_once(place: pathlib.Path, image: pathlib.Path, files: dict[str, str]) -> list[str]:
-    """Two machines start at once, and are of one cluster. What they say has no secret in it. Returns the secrets."""
+    """Two machines that start concurrently must get the same secrets and log none of them. Returns the secrets."""
     environment = dict(line.split("=", 1) for line in files["/etc/forebay/environment"].splitlines())
     environment |= {**os.environ, **AWS, "AWS_ENDPOINT_URL": "http://127.0.0.1:5000", "PATH": f"{TOOLS}/bin:{os.environ['PATH']}"}
 
@@ -91,7 +91,7 @@ def secrets_are_made_once(place: pathlib.Path, image: pathlib.Path, files: dict[
         return said
 
     said = [ended(process) for process in [started("first"), started("second")]]
-    # By now all are there, and asked for at once.
+    # All secrets now exist, and are fetched in one request.
     said.append(ended(started("later")))
     names = ["admin-token", "join-token", "recovery-key"]
     secrets = [[(place / machine / name).read_text().strip() for name in names] for machine in ("first", "second", "later")]
@@ -125,7 +125,7 @@ def boots(place: pathlib.Path, image: pathlib.Path, files: dict[str, str]) -> st
         with (place / disk).open("wb") as file:
             file.truncate(200 << 20)
 
-    # Without it the guest dies on processors with AMX; on others it does nothing.
+    # Without this the guest crashes on CPUs with AMX. It has no effect on others.
     run("gcc", "-O2", "-shared", "-fPIC", "-o", place / "xstate.so", DEPLOY.parent / "chaos/src/lab/xstate.c")
     run("ip", "tuntap", "add", "dev", "guest", "mode", "tap")
     run("ip", "address", "add", "10.79.0.1/24", "dev", "guest")
@@ -158,5 +158,5 @@ def boots(place: pathlib.Path, image: pathlib.Path, files: dict[str, str]) -> st
 
 
 def metadata_service() -> subprocess.Popen:
-    """An instance's, at the address where it always is."""
+    """Starts an emulated instance metadata service at the standard address."""
     return subprocess.Popen([TOOLS / "bin/python", pathlib.Path(__file__).with_name("instance.py"), "169.254.169.254", "80"])

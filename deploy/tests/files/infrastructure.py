@@ -1,4 +1,4 @@
-"""Checks of deploy/terraform: its form, provider 6's schema, and its life against an emulator of AWS."""
+"""Checks of deploy/terraform: formatting, validity for provider 6, and its lifecycle against an AWS emulator."""
 
 import base64
 import json
@@ -20,7 +20,7 @@ MODULE = DEPLOY / "terraform"
 EMULATOR = "http://127.0.0.1:5000"
 SERVICES = ["ec2", "autoscaling", "elb", "iam", "ssm", "cloudwatch", "sts"]
 
-# Every example's variables; each takes what it has.
+# The variables of all examples. Each example uses those that it declares.
 GIVEN = {
     "region": REGION,
     "client_cidrs": ["10.0.0.0/8", "fd00:10::/32"],
@@ -35,7 +35,7 @@ def formatted() -> None:
 
 
 def valid_for_provider_6() -> str:
-    """The files as they are. A copy with mistakes must be refused, each of them by name."""
+    """Validates the unmodified files. In a copy with injected mistakes, each mistake must be reported."""
     used = {found for path in MODULE.rglob("*.tf") for found in re.findall(r'(?m)^(resource|data) "(aws_\w+)"', path.read_text())}
     plugin, environment = schema.serve(used)
     with tempfile.TemporaryDirectory() as place:
@@ -52,7 +52,7 @@ def valid_for_provider_6() -> str:
             "  role   = aws_iam_role.node.id\n": "",
             "health_check {": "health_checks {",
         }
-        # Each in another resource, and none in what another needs: that one would not be looked at.
+        # The mistakes are in independent resources, because Terraform skips the dependants of an invalid one.
         for path in copy.glob("*.tf"):
             text = path.read_text()
             for right, wrong in mistakes.items():
@@ -72,13 +72,13 @@ def valid_for_provider_6() -> str:
 
 
 def nothing_careless() -> str:
-    """checkov's findings. What is skipped has its reason beside it."""
+    """Checks checkov's findings. Every skipped check must state a reason."""
     command = [TOOLS / "bin/checkov", "-d", MODULE, "--framework", "terraform", "--skip-download", "--quiet", "--compact"]
     report = json.loads(run(*command, "--soft-fail", "-o", "json", environment={"LOG_LEVEL": "ERROR"}))
     summary = report["summary"]
     failed = [f"{check['check_id']} {check['resource']}: {check['check_name']}" for check in report["results"]["failed_checks"]]
     assert not failed, "\n".join(failed)
-    # What it cannot read it does not check.
+    # checkov skips files that it cannot parse.
     assert summary["passed"] > 100 and not summary["parsing_errors"], summary
     reasonless = [line for path in MODULE.rglob("*.tf") for line in re.findall(r"checkov:skip=[^:\n]*:?\s*$", path.read_text(), re.M)]
     assert not reasonless, f"skipped without a reason: {reasonless}"
@@ -86,7 +86,7 @@ def nothing_careless() -> str:
 
 
 class Emulator:
-    """AWS, as moto has it, with a network of three zones."""
+    """AWS as emulated by moto, with a network of three zones."""
 
     def __init__(self, place: pathlib.Path):
         self.log = place / "emulator.log"
@@ -147,9 +147,9 @@ class Example:
 
 
 def lives(place: pathlib.Path, emulator: Emulator, name: str, while_it_is_there=lambda example: None) -> str:
-    """Applied, planned again without a change, and destroyed to the last thing.
+    """Applies the example, checks that a second plan is empty, and destroys every resource.
 
-    Most of its time the provider waits for a balancer that is there already.
+    The provider spends most of the time waiting for a load balancer that already exists.
     """
     example = Example(place, emulator, name)
     added = re.search(r"Resources: (\d+) added", example("apply", "-auto-approve", "-input=false"))[1]
@@ -163,7 +163,7 @@ def lives(place: pathlib.Path, emulator: Emulator, name: str, while_it_is_there=
 
 
 def planned_user_data(place: pathlib.Path, emulator: Emulator) -> str:
-    """What the minimal example's instances will be told, before there is any."""
+    """The user data of the minimal example, computed without creating instances."""
     example = Example(place, emulator, "minimal")
     example("plan", "-input=false", "-out=planned")
     resources = json.loads(example("show", "-json", "planned"))["planned_values"]["root_module"]["child_modules"][0]["resources"]
@@ -172,7 +172,7 @@ def planned_user_data(place: pathlib.Path, emulator: Emulator) -> str:
 
 
 def as_meant(emulator: Emulator, user_data: str) -> None:
-    """What AWS has of the minimal example, where a mistake would cost clients."""
+    """Checks the minimal example's settings in AWS that clients depend on."""
     group = emulator.client("autoscaling").describe_auto_scaling_groups(AutoScalingGroupNames=["farm"])["AutoScalingGroups"][0]
     spread = group["MixedInstancesPolicy"]["InstancesDistribution"]
     assert (spread["OnDemandBaseCapacity"], spread["OnDemandPercentageAboveBaseCapacity"]) == (3, 0), spread
@@ -203,12 +203,12 @@ def as_meant(emulator: Emulator, user_data: str) -> None:
 
 
 def exports_replace_no_node(example: Example) -> None:
-    """Other exports are no other user data: that would send every node away, and change nothing that is served."""
+    """Changing the exports must not change the user data, which would replace every node without any effect."""
     example("plan", "-detailed-exitcode", "-input=false", "-var", "source_url=nfs://10.20.0.11/vol/other")
 
 
 def no_secrets(example: Example, user_data: str, secrets: list[str]) -> None:
-    """Neither Terraform nor the emulator's log has seen those that a node made; and nothing in user data looks like one."""
+    """Secrets must not appear in Terraform's files, the emulator's log or the user data."""
     files = [path for path in example.directory.rglob("*") if path.is_file() and ".terraform" not in path.parts]
     texts = {str(path): path.read_text(errors="replace") for path in files} | {"user data": user_data}
     assert any(name.endswith("terraform.tfstate") for name in texts), "there is no state to look at"
@@ -218,14 +218,14 @@ def no_secrets(example: Example, user_data: str, secrets: list[str]) -> None:
 
 
 def refusals(place: pathlib.Path, emulator: Emulator) -> str:
-    """Wrong values are refused before anything is made, with what would be accepted."""
+    """Invalid values are rejected before anything is created, with a message that names the valid ones."""
     example = Example(place, emulator, "minimal")
     main = example.directory / "main.tf"
     text = main.read_text()
 
     def refused(arguments: str, *sentences: str) -> int:
         main.write_text(re.sub(r"(?m)^  exports  .*\n", lambda line: line[0] + arguments, text))
-        # Lines are broken wherever the screen would end.
+        # Terraform wraps its output at the terminal width.
         said = " ".join(re.sub(r"[│╷╵]", " ", example("plan", "-input=false", status=1)).split())
         for sentence in sentences:
             assert sentence in said, f"nothing says {sentence!r}:\n{said[-3000:]}"
@@ -259,7 +259,7 @@ def refusals(place: pathlib.Path, emulator: Emulator) -> str:
 
 
 def user_data_is_cloud_config(place: pathlib.Path, user_data: str) -> dict[str, str]:
-    """By cloud-init's own schema. Returns the files that it writes."""
+    """Validates the user data against cloud-init's schema. Returns the files that it writes."""
     assert len(user_data) < 12 * 1024, "user data may have 16 KiB with its encoding"
     path = place / "user-data"
     path.write_text(user_data)

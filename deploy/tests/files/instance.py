@@ -1,4 +1,4 @@
-"""The metadata service of an EC2 instance, version 2, as far as a booting node asks it. Usage: instance.py ADDRESS PORT"""
+"""The parts of EC2's metadata service (IMDSv2) that a booting node uses. Usage: instance.py ADDRESS PORT"""
 
 import http.server
 import secrets
@@ -21,7 +21,7 @@ class Service(http.server.BaseHTTPRequestHandler):
     def answer(self, status: int, text: str = "") -> None:
         self.send_response(status)
         self.send_header("Content-Length", str(len(text)))
-        # The SDK wants to hear it.
+        # The SDK requires this header.
         self.send_header("X-aws-ec2-metadata-token-ttl-seconds", "60")
         self.end_headers()
         self.wfile.write(text.encode())

@@ -1,4 +1,4 @@
-"""Checks of deploy/kubernetes: what Kubernetes says to it, and the node that it configures."""
+"""Checks of deploy/kubernetes: the validity of the manifests, and the node that they configure."""
 
 import pathlib
 
@@ -14,7 +14,7 @@ def manifests() -> list[dict]:
 
 
 def accepts() -> str:
-    """By the schemas that it publishes; unknown fields are errors."""
+    """Validates against the published Kubernetes schemas. Unknown fields are errors."""
     latest = kubernetes_validate.latest_version()
     checked = manifests()
     for manifest in checked:
@@ -23,7 +23,7 @@ def accepts() -> str:
 
 
 def configured(place: pathlib.Path, forebay: pathlib.Path) -> None:
-    """All of the settings are understood: the first thing that is missed is the secret."""
+    """The node accepts all settings, so its first error is the missing secret."""
     settings = next(manifest["data"]["forebay.toml"] for manifest in manifests() if manifest["kind"] == "ConfigMap")
     (place / "forebay.toml").write_text(settings.replace("/etc/forebay/secret", str(place)))
     said = run(forebay, "serve", "--config", place / "forebay.toml", status=1)

@@ -1,4 +1,4 @@
-"""Checks of deploy/alerts and deploy/dashboards, the latter on a real Prometheus that asks real nodes."""
+"""Checks of deploy/alerts, and of deploy/dashboards against a real Prometheus that scrapes real nodes."""
 
 import json
 import pathlib
@@ -42,7 +42,7 @@ def within(seconds: float, what: str, holds) -> None:
 
 
 def start_nodes(place: pathlib.Path, forebay: pathlib.Path, started: list) -> list[int]:
-    """A node that serves a directory, and a cluster of two before it, with something read through them. Returns their admin ports."""
+    """Starts a source node and a two-node cluster in front of it, and reads some data. Returns their admin ports."""
 
     def start(name: str, *arguments) -> None:
         log = (place / f"{name}.log").open("w")
@@ -105,7 +105,7 @@ def expressions() -> list[tuple[str, str]]:
 
 
 def dashboard_shows(place: pathlib.Path, forebay: pathlib.Path) -> str:
-    """Every expression has something to show of a cluster at work."""
+    """Every expression returns data for a cluster under load."""
     started: list[subprocess.Popen] = []
     try:
         ports = start_nodes(place, forebay, started)

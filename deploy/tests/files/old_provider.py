@@ -1,8 +1,8 @@
-"""What is taken out of, or written otherwise in, a copy of the Terraform files so that provider 3.39 runs them.
+"""Rewrites a copy of the Terraform files so that provider 3.39 can run them.
 
-The files are written for provider 6, which cannot be had offline. What provider 6 takes is checked by its schema (schema.py); that
-planning, applying and destroying work is shown with provider 3.39 against an emulator. The difference between the two is this file and
-nothing else. Each rule must apply somewhere, or the check fails: so no rule outlives its reason.
+The files are written for provider 6, which is not available offline. schema.py validates them against its schema, while
+plan, apply and destroy are tested with provider 3.39 against an emulator. This file contains every difference between
+the two. A rule that matches nothing fails the check, so obsolete rules are removed.
 """
 
 import pathlib
@@ -19,15 +19,15 @@ ARGUMENTS = [
     "skip_matching",
 ]
 
-# (what is there, what takes its place)
+# (pattern, replacement)
 TEXTS = [
-    # A region's name was its name.
+    # The attribute `region` used to be called `name`.
     (r"aws_region\.current\.region", "aws_region.current.name"),
     (r"(?m)^      version = \">= 6\.0, < 7\.0\"$", '      version = "3.39.0"'),
     (r'(?m)^(data "aws_ami" "given" \{)$', r'\1\n  owners = ["self", "amazon"]'),
-    # Spot: the next best that it knew.
+    # The closest Spot allocation strategy that it supports.
     (r'"price-capacity-optimized"', '"capacity-optimized"'),
-    # Rules of security groups were one resource.
+    # Ingress and egress rules used to be one resource type.
     (
         r'(?m)^resource "aws_vpc_security_group_(ingress|egress)_rule" "(\w+)" \{$',
         r'resource "aws_security_group_rule" "\1_\2" {\n  type = "\1"',
@@ -37,14 +37,14 @@ TEXTS = [
     (r"(?m)^  cidr_ipv4 +=(.*)$", r"  cidr_blocks = compact([\1])"),
     (r"(?m)^  cidr_ipv6 +=(.*)$", r"  ipv6_cidr_blocks = compact([\1])"),
     (r"(?m)^  referenced_security_group_id ", "  source_security_group_id "),
-    # Not the provider's doing: the emulator tells a launch template's own tags as if they were for what is launched, so a second plan would
-    # take them away.
+    # An emulator bug: it reports a launch template's own tags as tags for launched instances, so a second plan would
+    # remove them.
     (r'(?ms)^(resource "aws_launch_template" .*?)^  tags = local\.tags\n', r"\1"),
 ]
 
 
 def without_block(text: str, name: str) -> tuple[str, int]:
-    """Files are formatted, so a block ends at the first closing brace that is indented as it is."""
+    """The files are formatted, so a block ends at the first closing brace with the same indentation."""
     return re.subn(rf"(?ms)^( *){name} \{{$.*?^\1\}}\n", "", text)
 
 

@@ -18,7 +18,7 @@ from tools import TOOLS, run
 
 
 class Report:
-    """What was checked so far."""
+    """The results of the checks so far."""
 
     def __init__(self, word: str):
         self.word = word
@@ -26,11 +26,11 @@ class Report:
         self.failed = 0
 
     def check(self, name: str, function, *arguments):
-        """One line; what the function returns, or None if it failed."""
+        """Runs a check and prints one line. Returns the function's result, or None if it failed."""
         started = time.monotonic()
         try:
             result = function(*arguments)
-        except Exception as error:  # Whatever it is, the others are still to run.
+        except Exception as error:  # Any failure must let the other checks run.
             self.failed += 1
             print(f"FAILED {name} ({time.monotonic() - started:.0f} s): {type(error).__name__}: {error}", flush=True)
             return None
@@ -40,7 +40,7 @@ class Report:
         return result if result is not None else True
 
     def chain(self, name: str, function, *arguments) -> None:
-        """Checks of which one needs another's result."""
+        """Checks that depend on each other's results."""
         if self.word not in name:
             return
         try:
@@ -51,7 +51,7 @@ class Report:
 
 
 def on_its_own(report: Report, place: pathlib.Path, forebay: pathlib.Path) -> None:
-    """What needs no emulator."""
+    """Checks that need no emulator."""
     report.check("terraform fmt", infrastructure.formatted)
     report.check("terraform validate, provider 6", infrastructure.valid_for_provider_6)
     report.check("checkov", infrastructure.nothing_careless)
@@ -67,7 +67,7 @@ def on_its_own(report: Report, place: pathlib.Path, forebay: pathlib.Path) -> No
 
 
 def in_aws(report: Report, place: pathlib.Path, forebay: pathlib.Path) -> None:
-    """Three fleets' lives against the emulator, and meanwhile a machine that boots with what Terraform has for it."""
+    """Runs the lifecycles of three fleets against the emulator, while a guest boots with Terraform's user data."""
     emulator = infrastructure.Emulator(place)
     instance = image.metadata_service()
     booted: concurrent.futures.Future = concurrent.futures.Future()
@@ -82,7 +82,7 @@ def in_aws(report: Report, place: pathlib.Path, forebay: pathlib.Path) -> None:
         there = directory(place, "boot")
         user_data = report.check("what a machine is told", infrastructure.planned_user_data, there, emulator)
         files = report.check("cloud-init schema", infrastructure.user_data_is_cloud_config, there, user_data)
-        # The machine that boots a whole image is told the same: chaos/tests/image.rs.
+        # chaos/tests/image.rs boots a whole image with the same user data.
         (TOOLS / "user-data").write_text(user_data)
         installed = image.installed(there, forebay)
         secrets = report.check("secrets are made once", image.secrets_are_made_once, there, installed, files)
@@ -114,7 +114,7 @@ def main() -> int:
         with concurrent.futures.ThreadPoolExecutor(2) as pool:
             for name, function in {"aws": in_aws, "files": on_its_own}.items():
                 pool.submit(report.chain, name, function, directory(pathlib.Path(place), name), forebay)
-    # As cargo says it, so that whoever adds up its lines has this one too.
+    # Use cargo's format, so that scripts that sum test results include this line.
     verdict = "FAILED" if report.failed else "ok"
     print(
         f"test result: {verdict}. {report.passed} passed; {report.failed} failed; the fleet's files, finished in {time.monotonic() - started:.0f}s"
@@ -131,6 +131,6 @@ if __name__ == "__main__":
         sys.exit(main())
     apart = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
     os.environ["FOREBAY_FLEET_APART"] = "yes"
-    # The tools keep what they compile of themselves; these files (-B) do not.
+    # The tools may cache their bytecode; these files (-B) do not.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     os.execvp(apart[0], [*apart, str(TOOLS / "bin/python"), "-B", *sys.argv])

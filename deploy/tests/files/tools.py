@@ -1,4 +1,4 @@
-"""Where things are, and running them."""
+"""Paths of the tools, and helpers that run them."""
 
 import os
 import pathlib
@@ -9,13 +9,16 @@ DEPLOY = pathlib.Path(__file__).resolve().parents[2]
 TOOLS = pathlib.Path(sys.prefix)
 DEBIAN = TOOLS / "debian"
 
-# Nobody's credentials: the emulator takes any.
+# Dummy credentials: the emulator accepts any.
 REGION = "eu-west-1"
 AWS = {"AWS_ACCESS_KEY_ID": "example", "AWS_SECRET_ACCESS_KEY": "example", "AWS_DEFAULT_REGION": REGION}
 
 
 def run(*command, environment=None, cwd=None, status=0, seconds=120) -> str:
-    """What a command printed, to either output. It must end with that status (None: any), or the check fails with the end of it."""
+    """Returns a command's stdout and stderr.
+
+    Fails with the end of the output unless it exits with `status` (None: any).
+    """
     done = subprocess.run(
         [str(word) for word in command],
         env={**os.environ, "TF_CLI_CONFIG_FILE": "/dev/null", "CHECKPOINT_DISABLE": "1", **(environment or {})},
@@ -38,7 +41,7 @@ def terraform(directory, *arguments, **options) -> str:
 
 
 def must_fail(what: str, check) -> None:
-    """A check that finds no planted mistake proves nothing."""
+    """A check must detect an injected mistake to prove that it works."""
     try:
         check()
     except AssertionError:

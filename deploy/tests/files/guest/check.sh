@@ -1,7 +1,7 @@
-# An instance's first boot, as root in the guest, with the user data of the minimal example; then a machine that is nobody's instance. Says
-# `ok NAME` or `FAIL NAME: why`.
+# Runs as root in the guest. Checks an instance's first boot with the user data of the minimal example, and then a
+# machine outside EC2. Prints `ok NAME` or `FAIL NAME: why`.
 
-# With the seconds since the guest began.
+# Includes the guest's uptime in seconds.
 ok() { echo "ok $1 @$(cut -d. -f1 /proc/uptime)"; }
 bad() { echo "FAIL $1: $(echo "$2" | tail -n 4 | tr '\n' ' ')"; }
 # check NAME COMMAND…
@@ -37,7 +37,7 @@ dd if=/run/data of=/dev/md/forebay conv=fsync 2>/dev/null
 check "the array can be stopped" mdadm --stop /dev/md/forebay
 check "after a reboot" systemctl restart forebay-disks
 check "it has what was on it" cmp -n 1000000 /run/data /dev/md/forebay
-# Names of instances change, and udev finds arrays before anybody asks for them; one of an older image tells who made it.
+# Host names change, and udev assembles arrays early. An array from an older image records the host that created it.
 again_as() {
 	hostname "$1"
 	for disk in a b; do mdadm --incremental "/dev/ubd$disk"; done
@@ -52,14 +52,14 @@ check "and it is there" systemctl restart forebay-disks
 
 check "secrets are root's alone" sh -c '[ "$(stat -c %a%U /run/forebay /run/forebay/* | tr "\n" " ")" = "700root 600root 600root 600root " ]'
 check "no secret is in the journal" sh -c '! journalctl -q --no-pager | grep -qF -e "$(cat /run/forebay/join-token)" -e "$(cat /run/forebay/recovery-key)" -e "$(cat /run/forebay/admin-token)"'
-# Alone it cannot serve: three begin together. But it must wait for them, and not refuse its settings.
+# The node cannot serve until three nodes bootstrap together. It must accept its configuration and wait for them.
 systemctl start forebay
 sleep 5
 check "a node starts with these settings, and stays" sh -c 'systemctl is-active forebay && [ "$(systemctl show -p NRestarts --value forebay)" = 0 ]'
 log forebay | tail -n 5
 systemctl stop forebay
 
-# A machine like any other: a directory is served, with the disk as a cache, by the same unit.
+# Outside EC2, the same unit serves a directory with the disk as its cache.
 mount -t tmpfs none /srv
 mkdir -p /srv/data /mnt/data
 chmod 1777 /srv/data

@@ -1,7 +1,7 @@
 #!/bin/sh
-# The first process of a guest: a kernel of its own over this machine's files. What is changed is in its memory, and gone with it. Its
-# systemd runs what deploy/packer puts into an image, and nothing that this machine has beside. The kernel's command line says GUEST_DIR,
-# which is shared with the test, and TOOLS.
+# The init process of a guest that runs its own kernel over the host's files, with all changes in memory. Its systemd
+# runs only what deploy/packer installs in an image. The kernel command line sets TOOLS, and GUEST_DIR, which is shared
+# with the test.
 PATH=/usr/sbin:/usr/bin:/sbin:/bin
 export PATH
 mount -t proc none /proc
@@ -15,7 +15,7 @@ root=/run/root
 mount -t hostfs none -o "$GUEST_DIR/image" /run/image
 mount -t overlay none -o lowerdir=/run/image:/,upperdir=/run/changes,workdir=/run/work "$root"
 
-# Nothing of this machine's own services and data.
+# Hide the host's services and data.
 rm -rf "$root"/var/lib/forebay "$root"/etc/fstab "$root"/etc/machine-id "$root"/etc/systemd/system
 cp -a /run/image/etc/systemd/system "$root/etc/systemd/"
 mkdir -p "$root/guest" "$root/opt/tools"
@@ -26,7 +26,7 @@ ip link set lo up
 ip address add 10.79.0.2/24 dev eth0
 ip link set eth0 up
 ip route add default via 10.79.0.1
-# So there is nothing to wait for.
+# The network is already up.
 ln -sf /dev/null "$root/etc/systemd/system/systemd-networkd-wait-online.service"
 umount /proc
 exec chroot "$root" /lib/systemd/systemd --unit=guest.target --log-target=null --show-status=no
