@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_copy_makes_a_plane_that_answers_as_the_old_one() {
+    async fn restored_store_matches_the_backup() {
         let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let plane = full(old.path()).await;
         let mark = plane.copy_mark();
@@ -260,17 +260,17 @@ mod tests {
             assert_eq!((now.secrets.secret("mine"), now.secrets.secret("other")), (None, Some([1].as_slice())));
             let row = |key: &[u8]| plane.row(Table::Handles, key).unwrap();
             assert_eq!(row(&[&7_u32.to_be_bytes()[..], &[9; 12]].concat()), Some(vec![9; 128]));
-            assert_eq!(row(&[255; 16]), None, "told after the copy");
+            assert_eq!(row(&[255; 16]), None, "registered after the backup");
             let next = plane.propose(Command::AssignFsid(FsidKey::new("s", 100))).await.unwrap();
             assert_eq!(next, Reply::Fsid(101 + FSIDS_SKIPPED as u32));
             plane.close().await;
         }
-        let again = revive(new.path(), Beginning::Alone, || Ok(None)).expect_err("there is one");
+        let again = revive(new.path(), Beginning::Alone, || Ok(None)).expect_err("a store already exists");
         assert!(matches!(again, ReviveError::Exists(_)), "{again}");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn of_a_copy_that_is_not_whole_nothing_is_made() {
+    async fn incomplete_backup_restores_nothing() {
         let old = tempfile::tempdir().unwrap();
         let plane = full(old.path()).await;
         let copy = copied(&plane).await;

@@ -195,7 +195,7 @@ mod tests {
                 Some(Step::RemoveLearner(id)) => assert!(group.learners.remove(&id)),
             }
         }
-        panic!("no end: {group:?}");
+        panic!("voter selection does not converge: {group:?}");
     }
 
     #[test]
@@ -207,11 +207,11 @@ mod tests {
         let pair = cluster(&[("a", true), ("b", true)]);
         let mut two = super::tests::group(&[1], &[]);
         settle(&pair, &mut two, 1);
-        assert_eq!(two.voters, ids(&[1]), "two voters survive less than one");
+        assert_eq!(two.voters, ids(&[1]), "two voters are less available than one");
     }
 
     #[test]
-    fn a_spot_instance_that_leads_gives_way_too() {
+    fn spot_leader_is_replaced_by_on_demand_voters() {
         let state = cluster(&[("a", false), ("a", true), ("b", true), ("c", true)]);
         let mut whole = group(&[1, 2, 3], &[4]);
         settle(&state, &mut whole, 1);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_behind_does_not_vote_yet() {
+    fn lagging_learner_is_not_promoted() {
         let state = cluster(&[("a", true), ("b", true), ("c", true)]);
         let mut group = group(&[1], &[2, 3]);
         group.lag.insert(NodeId(3), LAG_MAX + 1);
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_voter_is_replaced_once_and_only_by_somebody() {
+    fn unresponsive_voter_is_replaced_only_if_a_candidate_exists() {
         let state = cluster(&[("a", true), ("b", true), ("c", true), ("c", false)]);
         let mut group = group(&[1, 2, 3], &[4]);
         group.silent_ms.insert(NodeId(3), 4_000);
@@ -246,17 +246,17 @@ mod tests {
         assert_eq!(group.voters, ids(&[1, 2, 3]), "it may be restarting");
         group.silent_ms.insert(NodeId(3), 6_000);
         settle(&state, &mut group, 1);
-        assert_eq!(group.voters, ids(&[1, 2, 4]), "better a Spot instance than nobody");
+        assert_eq!(group.voters, ids(&[1, 2, 4]), "a Spot instance is better than an unresponsive voter");
         group.silent_ms.insert(NodeId(2), 6_000);
         settle(&state, &mut group, 1);
-        assert_eq!(group.voters, ids(&[1, 2, 4]), "nobody is there to take its place");
+        assert_eq!(group.voters, ids(&[1, 2, 4]), "there is no replacement");
         group.silent_ms.clear();
         settle(&state, &mut group, 1);
         assert_eq!(group.voters, ids(&[1, 2, 3]), "an On-Demand instance is back");
     }
 
     #[test]
-    fn a_change_that_a_leader_left_half_done_is_ended() {
+    fn interrupted_membership_change_is_completed() {
         let state = cluster(&[("a", true), ("b", true), ("c", true)]);
         let mut group = GroupView { is_changing: true, ..group(&[1, 2, 3], &[]) };
         let step = next_step(&state.nodes, &group, NodeId(2), VoterPolicy::default());
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn who_drains_or_left_does_not_vote() {
+    fn draining_and_departed_nodes_are_not_voters() {
         let mut state = cluster(&[("a", true), ("b", true), ("c", true), ("b", true)]);
         let mut group = group(&[1, 2, 3], &[4]);
         state.apply(&Command::StartEpoch { node: NodeId(2) }, &mut Changes::default());
@@ -278,11 +278,15 @@ mod tests {
             state.apply(&Command::Leave { node: NodeId(gone) }, &mut Changes::default());
         }
         settle(&state, &mut group, 1);
-        assert_eq!((&group.voters, group.learners.len()), (&ids(&[1]), 1), "of two one votes; who left is no member");
+        assert_eq!(
+            (&group.voters, group.learners.len()),
+            (&ids(&[1]), 1),
+            "two nodes have one voter, and departed nodes are not members"
+        );
     }
 
     #[test]
-    fn a_leader_that_drains_gives_up_its_vote_once_another_stands_ready() {
+    fn draining_leader_is_demoted_only_if_a_replacement_exists() {
         let mut state = cluster(&[("a", true), ("b", true), ("c", true), ("a", true)]);
         state.apply(&Command::StartEpoch { node: NodeId(1) }, &mut Changes::default());
         let drain = Command::SetNodeState { node: NodeId(1), epoch: 1, state: NodeState::Draining };
@@ -293,11 +297,11 @@ mod tests {
         state.apply(&Command::Leave { node: NodeId(4) }, &mut Changes::default());
         let mut alone = group(&[1, 2, 3], &[]);
         settle(&state, &mut alone, 1);
-        assert_eq!(alone.voters, ids(&[1, 2, 3]), "nobody takes its place, so it stays until it is gone");
+        assert_eq!(alone.voters, ids(&[1, 2, 3]), "without a replacement it stays a voter until it leaves");
     }
 
     #[test]
-    fn whatever_happens_it_settles_with_an_odd_number_of_members() {
+    fn voter_selection_converges_to_an_odd_number_of_voters() {
         for seed in 1..2_000_u64 {
             let mut random = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
             let mut next = |below: u64| {
@@ -323,10 +327,10 @@ mod tests {
                 settle(&state, &mut group, 1);
                 assert!(group.voters.len() % 2 == 1 && group.voters.len() <= 3, "seed {seed}: {group:?}");
                 let leads_on = group.voters.contains(&NodeId(1)) || !kinds[0].1;
-                assert!(leads_on, "seed {seed}: a leader that may vote goes on voting");
+                assert!(leads_on, "seed {seed}: an eligible leader stays a voter");
                 assert!(
                     group.voters.len() >= before.len(),
-                    "seed {seed}: silence alone costs no vote: {before:?} {group:?}"
+                    "seed {seed}: unresponsiveness alone does not reduce the voters: {before:?} {group:?}"
                 );
             }
         }

@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn few_lost_nodes_have_four_hours_to_come_back() {
+    fn failed_node_is_removed_after_four_hours() {
         let (mut state, group) = (State::default(), GroupView::default());
         let node = join(&mut state, true);
         pass(&mut state, NODE_LEASE_MS);
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fleet_that_is_replaced_again_and_again_does_not_fill_the_table() {
+    fn node_table_stays_bounded_under_churn() {
         let (mut state, group) = (State::default(), GroupView::default());
         // Every twenty minutes, 300 short-lived nodes join.
         for _ in 0..20 {
@@ -88,11 +88,11 @@ mod tests {
             }
             assert!(state.nodes.iter().count() <= KNOWN_MAX);
         }
-        assert!(state.nodes.iter().count() > KNOWN_MAX - 300, "the latest stay for their four hours");
+        assert!(state.nodes.iter().count() > KNOWN_MAX - 300, "recently failed nodes are retained for four hours");
     }
 
     #[test]
-    fn nobody_is_forgotten_whose_clients_may_still_go_on() {
+    fn failed_node_is_not_removed_while_its_clients_may_fail_over() {
         let (mut state, group) = (State::default(), GroupView::default());
         for _ in 0..=KNOWN_MAX {
             join(&mut state, true);
@@ -116,12 +116,12 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_never_began_does_not_stay_for_ever() {
+    fn node_that_never_started_is_eventually_removed() {
         let (mut state, mut group) = (State::default(), GroupView::default());
         let node = join(&mut state, false);
         pass(&mut state, 2 * FORGET_AFTER_MS);
         group.silent_ms.insert(node, FORGET_AFTER_MS - 1);
-        assert_eq!(next(&state, &group), None, "it may be taking in what was said before it came");
+        assert_eq!(next(&state, &group), None, "it may still be catching up on the log");
         group.silent_ms.insert(node, FORGET_AFTER_MS);
         assert_eq!(next(&state, &group), Some(node));
     }

@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn everything_proposed_is_there_after_a_restart() {
+    async fn proposals_survive_a_restart() {
         let directory = tempfile::tempdir().unwrap();
         let plane = open(directory.path()).await;
         for fsid in 0..100 {
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_directory_is_one_process_s_and_a_former_one_is_not_read() {
+    async fn open_rejects_locked_directory_and_legacy_journal() {
         let directory = tempfile::tempdir().unwrap();
         let plane = open(directory.path()).await;
         let identity = || Identity { cluster: "other".into(), handle_key: [4; 16] };

@@ -114,13 +114,13 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_durable_leaves() {
+    fn only_durable_entries_are_evicted() {
         let mut tail = Tail::default();
         for index in 10..30 {
             tail.push(entry(index, 1 << 20));
         }
         tail.durable(10);
-        assert_eq!(tail.first(), Some(10), "nothing is durable, so all of it stays, more than is to be kept");
+        assert_eq!(tail.first(), Some(10), "entries that are not durable stay, even above the size limit");
         tail.durable(30);
         assert!(tail.first().is_some_and(|first| (14..=15).contains(&first)), "{:?}", tail.first());
         assert_eq!(indices(&tail, 0, 17).last(), Some(&16));
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ends_can_go() {
+    fn tail_supports_truncation_and_purge() {
         let mut tail = Tail::default();
         for index in 0..10 {
             tail.push(entry(index, 1));
@@ -143,6 +143,6 @@ mod tests {
         assert_eq!(tail.bytes, 0);
         tail.push(entry(101, 1));
         tail.push(entry(103, 1));
-        assert_eq!(indices(&tail, 0, 200), [103], "a jump leaves nothing before it");
+        assert_eq!(indices(&tail, 0, 200), [103], "a gap discards earlier entries");
     }
 }

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_said_as_they_always_were() {
+    fn message_encoding_is_stable() {
         check("raft-messages.bin", &messages());
         check("raft-answers.bin", &answers());
     }

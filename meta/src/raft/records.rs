@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_kept_in_the_form_that_they_always_had() {
+    fn entry_encoding_is_stable() {
         let mut bytes = Vec::new();
         for entry in entries() {
             let record = encode(&entry_key(entry.log_id.index), &entry);
@@ -251,14 +251,14 @@ mod tests {
         for entry in entries() {
             let (length, tail) = rest.split_first_chunk::<4>().expect("a length");
             let (record, tail) = tail.split_at(u32::from_le_bytes(*length) as usize);
-            read.push(decode::<Entry>(&entry_key(entry.log_id.index), record).expect("readable for ever"));
+            read.push(decode::<Entry>(&entry_key(entry.log_id.index), record).expect("existing records stay readable"));
             rest = tail;
         }
         assert_eq!(read, entries());
     }
 
     #[test]
-    fn votes_and_the_applied_state_are_kept_in_the_form_that_they_always_had() {
+    fn vote_and_applied_state_encodings_are_stable() {
         let vote = Vote { leader_id: LeaderId { term: 700, node_id: 3 }, committed: true };
         let golden_vote = golden("raft-vote.bin", &encode(b"vote", &vote));
         assert_eq!(decode::<Vote>(b"vote", &golden_vote), Ok(vote));
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_was_altered_is_believed() {
+    fn corrupt_truncated_and_misplaced_records_are_rejected() {
         for entry in entries() {
             let key = entry_key(entry.log_id.index);
             let record = encode(&key, &entry);
@@ -285,7 +285,7 @@ mod tests {
                 }
                 decode::<Entry>(&key, &record[..at]).expect_err("cut short");
             }
-            decode::<Entry>(&entry_key(entry.log_id.index + 1), &record).expect_err("in another's place");
+            decode::<Entry>(&entry_key(entry.log_id.index + 1), &record).expect_err("stored under the wrong key");
             assert_eq!(decode::<Entry>(&key, &record), Ok(entry));
         }
     }

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_sent_in_the_form_that_it_always_had() {
+    fn snapshot_encoding_is_stable() {
         let rows: Vec<OwnedRow> = vec![
             (1, b"".to_vec(), b"an empty key".to_vec()),
             (1, b"k".to_vec(), b"".to_vec()),
@@ -297,7 +297,7 @@ mod tests {
         assert_eq!(encode(&applied(), &[large.clone(), a.clone()]).len(), 4);
         decode(&encode(&applied(), &[large, a])).expect_err("out of order");
         let (mut encoder, _) = ChunkEncoder::new(&applied());
-        encoder.row(1, b"", &vec![0; MAX_ROW_BYTES]).expect("as large as can be");
+        encoder.row(1, b"", &vec![0; MAX_ROW_BYTES]).expect("the maximum size fits");
         encoder.row(2, b"k", &vec![0; MAX_ROW_BYTES]).expect_err("too large");
     }
 
@@ -305,7 +305,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(24))]
 
         #[test]
-        fn what_was_encoded_comes_out(
+        fn snapshot_round_trips(
             rows in prop::collection::btree_map((any::<u8>(), prop::collection::vec(any::<u8>(), 0..40)), prop::collection::vec(any::<u8>(), 0..200_000), 0..12)
         ) {
             let rows: Vec<OwnedRow> = rows.into_iter().map(|((table, key), value)| (table, key, value)).collect();
@@ -315,7 +315,7 @@ mod tests {
         }
 
         #[test]
-        fn whatever_comes_is_an_error_and_no_panic(
+        fn arbitrary_bytes_are_rejected_without_panic(
             bytes in prop::collection::vec(any::<u8>(), 0..100), number in 0_u32..3, kind in 0_u8..4
         ) {
             // Use a valid checksum, so that the body is parsed.

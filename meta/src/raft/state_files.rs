@@ -6,7 +6,7 @@
 //! state/N/        a database: rows and how far they are applied
 //! snapshots/N/    a checkpoint of it, hard links mostly
 //! incoming/N/     a database that a snapshot is being built into
-//! LOCK            locked by whoever has any of it open
+//! LOCK            locked by the process that has the directory open
 //! ```
 //! Invariants: the lock is taken before any database is touched, because RocksDB renames files before it checks its own
 //! lock. The database that `CURRENT` names is complete and durable. All other state and snapshot directories are

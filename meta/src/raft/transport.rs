@@ -262,7 +262,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_comes_is_an_error_or_a_message_and_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        fn arbitrary_frames_do_not_panic_the_decoder(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
             let frame = Frame { version: VERSION, node: 1, payload: bytes.into() };
             // Either result is acceptable: the test is that decoding does not panic.
             let _ = read::<Rpc>(&frame);
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_votes_or_leads_in_another_s_name() {
+    fn peer_cannot_vote_or_lead_as_another_node() {
         use openraft::raft::VoteRequest;
         let vote = || Vote::new(7, 2);
         let speaks = |message: &Rpc| {
@@ -284,14 +284,17 @@ mod tests {
         assert!(!speaks(&Rpc::PreVote(VoteRequest::new(vote(), None))));
         assert!(!speaks(&Rpc::Transfer { from: vote(), to: 3, last: None }));
         assert!(speaks(&Rpc::Vote(VoteRequest::new(Vote::new(7, 3), None))));
-        assert!(speaks(&Rpc::Forward(super::super::network::Request::ReadIndex)), "anybody may ask the leader");
-        assert!(Server::may_say(None, Some(2)).is_ok(), "nothing is proved on such a wire");
+        assert!(
+            speaks(&Rpc::Forward(super::super::network::Request::ReadIndex)),
+            "any peer may send requests to the leader"
+        );
+        assert!(Server::may_say(None, Some(2)).is_ok(), "an unauthenticated transport is not checked");
     }
 
     #[test]
-    fn a_message_with_something_after_it_is_refused() {
+    fn message_with_trailing_bytes_is_rejected() {
         let message = Rpc::Forward(super::super::network::Request::ReadIndex);
-        let mut whole = frame(1, &message).expect("it has a form");
+        let mut whole = frame(1, &message).expect("the message encodes");
         assert!(read::<Rpc>(&whole).is_ok());
         whole.payload = [&whole.payload[..], b"x"].concat().into();
         assert!(read::<Rpc>(&whole).is_err());

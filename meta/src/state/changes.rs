@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tables_have_their_numbers() {
+    fn table_numbers_round_trip() {
         for table in Table::ALL {
             assert_eq!(Table::from_number(table as u8), Some(table));
         }

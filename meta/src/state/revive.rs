@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_cluster_has_the_old_one_s_identity_and_gives_out_nothing_twice() {
+    fn restored_cluster_has_the_same_identity_and_reuses_no_ids() {
         let secrets = vec![("authority.key".to_owned(), b"new".to_vec())];
         let beginning = Beginning::Cluster { public_key: b"new".to_vec(), secrets, reclaim_ms: 1_000 };
         let (mut state, revived) = revive(beginning);
@@ -301,10 +301,10 @@ mod tests {
         assert_eq!(
             apply(Command::AdmitNode { key: b"one".as_slice().into() }),
             Reply::Node(NodeId(revived.founder.0 + 1)),
-            "whoever has an old key is another node"
+            "an old key gets a new node ID"
         );
         let fsid = apply(Command::AssignFsid(FsidKey::new("t", 8)));
-        assert_eq!(fsid, Reply::Fsid(2 + FSIDS_SKIPPED as u32), "a number that was told after the copy is no other's");
+        assert_eq!(fsid, Reply::Fsid(2 + FSIDS_SKIPPED as u32), "an fsid assigned after the backup is not reused");
         let epoch = apply(Command::StartEpoch { node: revived.founder });
         assert_eq!(epoch, Reply::Epoch(1 + EPOCHS_SKIPPED + 1));
         let reclaims = |state: &State| state.clients.reclaiming();
@@ -312,11 +312,11 @@ mod tests {
         state.apply(&Command::Tick { now_ms: 5_999 }, &mut Changes::default());
         assert_eq!(reclaims(&state), 1);
         state.apply(&Command::Tick { now_ms: 6_000 }, &mut Changes::default());
-        assert!(reclaims(&state) == 0 && state.clients.is_empty(), "who did not come back has nothing any more");
+        assert!(reclaims(&state) == 0 && state.clients.is_empty(), "clients that did not reclaim are removed");
     }
 
     #[test]
-    fn a_node_on_its_own_goes_on_as_after_a_restart() {
+    fn standalone_restore_behaves_like_a_restart() {
         let (state, revived) = revive(Beginning::Alone);
         let record = state.clients.of_owner(b"owner").unwrap();
         assert_eq!((record.home.node, record.reclaim_until_ms), (NodeId(1), None));
@@ -324,13 +324,13 @@ mod tests {
     }
 
     #[test]
-    fn rows_that_no_copy_has_are_refused() {
+    fn unexpected_rows_in_a_backup_are_rejected() {
         let mut revival = Revival::new(Beginning::Alone);
         for table in [Table::Nodes as u8, Table::Locks as u8, 200] {
             assert_eq!(revival.row(table, b"k", b"v"), Err(NotRevived::Foreign(table)));
         }
         revival.row(Table::Handles as u8, &[1; 15], b"v").expect_err("a short key");
-        revival.row(Table::Facts as u8, b"epoch", &[1, 0xff]).expect_err("no number");
-        assert_eq!(Revival::new(Beginning::Alone).finish().expect_err("nothing"), NotRevived::Nobody);
+        revival.row(Table::Facts as u8, b"epoch", &[1, 0xff]).expect_err("an invalid number");
+        assert_eq!(Revival::new(Beginning::Alone).finish().expect_err("an empty backup"), NotRevived::Nobody);
     }
 }

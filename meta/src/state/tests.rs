@@ -46,7 +46,7 @@ fn lock(clientid: u64, exclusive: bool) -> ByteRangeLock {
 }
 
 #[test]
-fn a_transcript() {
+fn identity_fsid_and_client_record_lifecycle() {
     let mut state = State::default();
     let identity = Identity { cluster: "c".into(), handle_key: [7; 16] };
     let other = Identity { cluster: "d".into(), handle_key: [8; 16] };
@@ -69,12 +69,12 @@ fn a_transcript() {
     assert_eq!(
         (late, state.clients.is_recorded(2 << 32)),
         (Reply::Absent, true),
-        "an earlier one does not take its place"
+        "an earlier incarnation does not replace it"
     );
     apply(&mut state, Command::ForgetUnreclaimed { home: home(1, 2) });
     assert!(!state.clients.may_reclaim(b"a") && state.clients.may_reclaim(b"b"));
     assert_eq!(apply(&mut state, Command::ForgetClient { clientid: (1 << 32) + 1 }), Reply::Absent);
-    assert!(state.clients.may_reclaim(b"b"), "an old clientid of the same owner forgets nothing");
+    assert!(state.clients.may_reclaim(b"b"), "an old client ID of the same owner removes nothing");
     apply(&mut state, Command::ForgetClient { clientid: 2 << 32 });
     assert!(state.clients.is_empty());
 }
@@ -101,20 +101,24 @@ fn restarted() -> State {
 }
 
 #[test]
-fn what_a_client_held_is_reserved_for_it_over_its_servers_restart() {
+fn locks_are_reserved_for_reclaim_after_a_server_restart() {
     let mut state = restarted();
     let (old, stranger, new) = (1 << 32, (1 << 32) + 1, 2 << 32);
     let record = Command::RecordClient(client("a", new, home(1, 2)));
     for _ in 0..2 {
-        assert_eq!(apply(&mut state, record.clone()), Reply::Inherits { clientid: old }, "also when it is told again");
+        assert_eq!(
+            apply(&mut state, record.clone()),
+            Reply::Inherits { clientid: old },
+            "also when the command is repeated"
+        );
     }
     let refused = |reply: &Reply| matches!(reply, Reply::NotGranted(_));
-    assert!(refused(&take(&mut state, stranger, 5, 5)), "nobody else takes it");
+    assert!(refused(&take(&mut state, stranger, 5, 5)), "another client cannot take the lock");
     let other =
         ByteRangeLock { owner: StateOwner { clientid: new, name: Bytes(b"another".to_vec()) }, ..lock(new, true) };
     assert!(
         refused(&apply(&mut state, Command::Lock { file: FILE, lock: other, waits: false })),
-        "nor another process"
+        "nor can another lock-owner"
     );
     assert_eq!(take(&mut state, new, 0, 4), Reply::Done);
     let open =
@@ -124,14 +128,14 @@ fn what_a_client_held_is_reserved_for_it_over_its_servers_restart() {
     assert_eq!(apply(&mut state, open(new, 1, 2)), Reply::Done);
     assert!(refused(&take(&mut state, stranger, 9, 9)), "the rest is reserved still");
     assert_eq!(apply(&mut state, Command::ReclaimComplete { clientid: new }), Reply::Done);
-    assert_eq!(take(&mut state, stranger, 5, 9), Reply::Done, "what it did not want goes");
+    assert_eq!(take(&mut state, stranger, 5, 9), Reply::Done, "unreclaimed ranges are released");
     assert!(refused(&take(&mut state, stranger, 4, 4)) && refused(&apply(&mut state, open(stranger, 2, 0))));
     apply(&mut state, Command::ForgetClients { clientids: vec![new, stranger] });
     assert!(state.locks.is_empty() && state.clients.is_empty());
 }
 
 #[test]
-fn a_node_forgets_only_clients_of_its_own() {
+fn node_removes_only_its_own_clients() {
     let mut state = State::default();
     let (stays, goes) = (1 << 32, (1 << 32) + 1);
     for (owner, clientid) in [("a", stays), ("b", goes)] {
@@ -151,7 +155,7 @@ fn a_node_forgets_only_clients_of_its_own() {
 }
 
 #[test]
-fn who_was_restarted_itself_or_is_another_inherits_nothing() {
+fn rebooted_client_or_other_principal_inherits_no_locks() {
     for change in [0, 1] {
         let mut state = restarted();
         let mut record = client("a", 2 << 32, home(1, 2));
@@ -172,11 +176,11 @@ fn who_was_restarted_itself_or_is_another_inherits_nothing() {
     );
     let mut state = restarted();
     apply(&mut state, Command::ForgetUnreclaimed { home: home(1, 2) });
-    assert!(state.locks.is_empty() && state.clients.is_empty(), "nobody came back in time");
+    assert!(state.locks.is_empty() && state.clients.is_empty(), "no client reclaimed in time");
 }
 
 #[test]
-fn what_a_client_of_a_lost_node_holds_stays_until_its_deadline() {
+fn locks_of_a_failed_nodes_client_last_until_the_reclaim_deadline() {
     let mut state = State::default();
     for node in [1, 2] {
         apply(&mut state, Command::Join { node: NodeId(node), description: description(1) });
@@ -205,13 +209,13 @@ fn what_a_client_of_a_lost_node_holds_stays_until_its_deadline() {
 }
 
 #[test]
-fn a_node_owns_what_it_serves_until_its_lease_is_over() {
+fn serving_node_stays_in_the_ring_until_its_lease_expires() {
     let mut state = State::default();
     for node in [1, 2] {
         apply(&mut state, Command::Join { node: NodeId(node), description: description(1024) });
         apply(&mut state, Command::StartEpoch { node: NodeId(node) });
     }
-    assert!(state.nodes.ring().members.is_empty(), "nobody serves yet");
+    assert!(state.nodes.ring().members.is_empty(), "no node serves yet");
     let serve = |node, epoch| Command::SetNodeState { node: NodeId(node), epoch, state: NodeState::Serving };
     assert_eq!(apply(&mut state, serve(1, 2)), Reply::Absent, "that is the other node's epoch");
     assert_eq!(apply(&mut state, serve(1, 1)), Reply::Done);
@@ -229,11 +233,11 @@ fn a_node_owns_what_it_serves_until_its_lease_is_over() {
     apply(&mut state, Command::Tick { now_ms: 2_000 });
     assert_eq!(state.now_ms, 3_000, "time does not go back");
     apply(&mut state, renew(&[(1, 1), (2, 2)], 4_000));
-    assert_eq!(state.nodes.ring().members, vec![(NodeId(1), 1024)], "too late by its own call");
+    assert_eq!(state.nodes.ring().members, vec![(NodeId(1), 1024)], "the renewal came after the lease expired");
     assert_eq!(state.nodes.node(NodeId(2)).map(|node| node.state), Some(NodeState::Lost));
-    assert_eq!(state.nodes.previous_ring().members.len(), 2, "it may still have the bytes");
+    assert_eq!(state.nodes.previous_ring().members.len(), 2, "the failed node may still have cached data");
     apply(&mut state, serve(2, 2));
-    assert_eq!(state.nodes.ring().epoch, 4, "it comes back");
+    assert_eq!(state.nodes.ring().epoch, 4, "the node rejoins the ring");
     apply(&mut state, Command::SetNodeState { node: NodeId(1), epoch: 1, state: NodeState::Draining });
     assert_eq!(state.nodes.ring().members, vec![(NodeId(2), 1024)]);
     apply(&mut state, Command::Leave { node: NodeId(1) });
@@ -242,11 +246,11 @@ fn a_node_owns_what_it_serves_until_its_lease_is_over() {
     apply(&mut state, Command::Join { node: NodeId(2), description: description(2048) });
     assert_eq!(state.nodes.ring().epoch, epoch, "a description alone changes no ring");
     apply(&mut state, Command::StartEpoch { node: NodeId(2) });
-    assert!(state.nodes.ring().members.is_empty(), "a new process owns nothing of the old one's");
+    assert!(state.nodes.ring().members.is_empty(), "a restarted node owns nothing until it serves");
     let now_ms = state.now_ms + NODE_LEASE_MS;
     apply(&mut state, Command::Tick { now_ms });
     let dead = state.nodes.node(NodeId(2)).map(|node| node.state);
-    assert_eq!(dead, Some(NodeState::Lost), "one that ends before it serves is not waited for");
+    assert_eq!(dead, Some(NodeState::Lost), "a node that exits before serving is marked as failed");
 }
 
 fn put(name: &str, source: &str, option: &str) -> Command {
@@ -256,7 +260,7 @@ fn put(name: &str, source: &str, option: &str) -> Command {
 
 /// Of two conflicting exports added concurrently, every node rejects the second.
 #[test]
-fn exports_make_a_tree_and_keep_their_sources() {
+fn exports_cannot_nest_or_change_their_source() {
     let mut state = State::default();
     for (name, source, served) in [
         ("/a/b", "s", true),
@@ -280,11 +284,11 @@ fn exports_make_a_tree_and_keep_their_sources() {
 }
 
 #[test]
-fn what_a_client_holds_goes_with_it() {
+fn locks_follow_a_client_and_are_released_with_its_record() {
     let mut state = State::default();
     let file = FileKey { fsid: 1, fileid: 2 };
     let exclusive = |clientid| Command::Lock { file, lock: lock(clientid, true), waits: false };
-    assert_eq!(apply(&mut state, exclusive(9)), Reply::Absent, "nobody knows the client");
+    assert_eq!(apply(&mut state, exclusive(9)), Reply::Absent, "the client is not recorded");
     apply(&mut state, Command::RecordClient(client("a", 9, home(1, 1))));
     apply(&mut state, Command::RecordClient(client("b", 10, home(2, 2))));
     assert_eq!(apply(&mut state, exclusive(9)), Reply::Done);
@@ -302,7 +306,7 @@ fn what_a_client_holds_goes_with_it() {
     assert_eq!(
         apply(&mut state, Command::ReclaimComplete { clientid: 10 }),
         Reply::Absent,
-        "who is adopted has nothing to reclaim"
+        "an adopted client has nothing to reclaim"
     );
     apply(&mut state, Command::OpenReclaim { home: home(2, 2), until_ms: 5_000 });
     assert_eq!(apply(&mut state, Command::ReclaimComplete { clientid: 10 }), Reply::Done);
@@ -310,21 +314,21 @@ fn what_a_client_holds_goes_with_it() {
     apply(&mut state, Command::Tick { now_ms: 3_999 });
     assert_eq!(state.clients.len(), 2);
     apply(&mut state, Command::Tick { now_ms: 4_000 });
-    assert_eq!(state.clients.len(), 1, "9 did not come back in the time that was told first");
+    assert_eq!(state.clients.len(), 1, "client 9 missed its first deadline");
     assert_eq!(apply(&mut state, exclusive(10)), Reply::Done, "and its lock is free");
     apply(&mut state, Command::RecordClient(ClientRecord { verifier: [2; 8], ..client("b", 11, home(2, 3)) }));
     assert!(state.locks.is_empty(), "the client has restarted");
 }
 
 #[test]
-fn of_two_incarnations_that_met_different_nodes_the_one_that_knew_of_the_other_is_the_later() {
+fn client_record_is_replaced_only_by_an_incarnation_that_observed_it() {
     let mut state = State::default();
     let after = |clientid, node, known| Command::RecordClientAfter {
         record: ClientRecord { verifier: [node as u8; 8], ..client("a", clientid, home(node, node as u32)) },
         known,
     };
     assert_eq!(apply(&mut state, after(7 << 32, 7, None)), Reply::Done);
-    assert_eq!(apply(&mut state, after(7 << 32, 7, None)), Reply::Done, "told again");
+    assert_eq!(apply(&mut state, after(7 << 32, 7, None)), Reply::Done, "the command is idempotent");
     // The client moves to a node with an earlier boot epoch, which issues smaller client IDs.
     assert_eq!(apply(&mut state, after(3 << 32, 3, Some(7 << 32))), Reply::Replaced { clientid: 7 << 32 });
     // Delayed commands from its former nodes arrive.
@@ -332,7 +336,7 @@ fn of_two_incarnations_that_met_different_nodes_the_one_that_knew_of_the_other_i
     assert_eq!(apply(&mut state, after(5 << 32, 5, None)), Reply::Absent);
     assert_eq!(state.clients.of_owner(b"a").map(|record| record.clientid), Some(3 << 32));
     apply(&mut state, Command::ForgetClient { clientid: 3 << 32 });
-    assert_eq!(apply(&mut state, after(2 << 32, 2, Some(3 << 32))), Reply::Done, "who is forgotten is in nobody's way");
+    assert_eq!(apply(&mut state, after(2 << 32, 2, Some(3 << 32))), Reply::Done, "a removed record does not conflict");
 }
 
 fn at_home(locking: Locking) -> Command {
@@ -342,7 +346,7 @@ fn at_home(locking: Locking) -> Command {
 /// A paused node resumes and proposes a stale unlock. The client has since unlocked and relocked the range through
 /// another node.
 #[test]
-fn what_a_former_home_still_had_to_say_does_nothing() {
+fn stale_unlock_from_a_former_home_node_is_ignored() {
     let mut state = State::default();
     let file = FileKey { fsid: 3, fileid: 300 };
     apply(&mut state, Command::RecordClient(client("o", 5, home(1, 4))));
@@ -413,7 +417,7 @@ fn every_command() -> Vec<Command> {
 }
 
 #[test]
-fn the_bytes_of_commands_never_change() {
+fn command_encoding_is_stable() {
     let golden = include_str!("../../testdata/commands-v1.txt");
     let lines = every_command().into_iter().map(|command| {
         let bytes = command.encode();
@@ -424,12 +428,12 @@ fn the_bytes_of_commands_never_change() {
     if let Some(path) = std::env::var_os("FOREBAY_WRITE_GOLDEN") {
         std::fs::write(path, &text).unwrap();
     }
-    assert!(text.starts_with(golden), "commands that exist keep their bytes; new ones come after them:\n{text}");
-    assert_eq!(text.lines().count(), golden.lines().count(), "a new command's line belongs into the file");
+    assert!(text.starts_with(golden), "existing commands must not change, and new ones are appended:\n{text}");
+    assert_eq!(text.lines().count(), golden.lines().count(), "add the new command to the golden file");
 }
 
 #[test]
-fn other_bytes_are_no_command() {
+fn malformed_commands_are_rejected() {
     assert_eq!(Command::decode(&[]), Err(NotEncoded::Damaged("it is empty".into())));
     assert_eq!(Command::decode(&[2, 0]), Err(NotEncoded::Version(2)));
     for command in every_command() {
@@ -504,12 +508,16 @@ fn any_command() -> impl Strategy<Value = Command> {
 fn validate(state: &State) {
     let names: Vec<&str> = state.exports.iter().map(|(name, _)| name).collect();
     for pair in [("/", "/a"), ("/", "/a/b"), ("/", "/ab"), ("/a", "/a/b")] {
-        assert!(!names.contains(&pair.0) || !names.contains(&pair.1), "{names:?} make no tree");
+        assert!(!names.contains(&pair.0) || !names.contains(&pair.1), "{names:?} are nested");
     }
     let ring = state.nodes.ring();
     let serving = state.nodes.iter().filter(|(_, node)| node.state == NodeState::Serving);
     let serving: Vec<NodeId> = serving.map(|(id, _)| id).collect();
-    assert_eq!(ring.members.iter().map(|member| member.0).collect::<Vec<_>>(), serving, "the ring is who serves");
+    assert_eq!(
+        ring.members.iter().map(|member| member.0).collect::<Vec<_>>(),
+        serving,
+        "the ring consists of the serving nodes"
+    );
     for fsid in 1..3 {
         for fileid in 1..3 {
             let file = FileKey { fsid, fileid };
@@ -519,8 +527,8 @@ fn validate(state: &State) {
                 state.clients.is_recorded(heir)
             };
             for held in locks.ranges() {
-                assert!(state.locks.conflict(file, &held).is_none(), "{held:?} excludes another");
-                assert!(is_somebodys(held.owner.clientid), "{held:?} is nobody's");
+                assert!(state.locks.conflict(file, &held).is_none(), "{held:?} conflicts with another lock");
+                assert!(is_somebodys(held.owner.clientid), "{held:?} has no client");
             }
             for share in locks.shares() {
                 assert!(state.locks.share_conflict(file, &share).is_none() && is_somebodys(share.owner.clientid));
@@ -535,7 +543,7 @@ fn validate(state: &State) {
 proptest! {
     /// For any commands, the stored rows equal the state, the invariants hold, and a second replica agrees.
     #[test]
-    fn rows_are_the_state(commands in prop::collection::vec(any_command(), 0..200)) {
+    fn stored_rows_match_the_state_for_any_commands(commands in prop::collection::vec(any_command(), 0..200)) {
         let (mut state, mut replica) = (State::default(), State::default());
         let mut disk = std::collections::BTreeMap::new();
         for command in &commands {
@@ -546,7 +554,7 @@ proptest! {
                 // No change was reported, so the state must be unchanged.
                 let mut unchanged = disk_state(&disk);
                 unchanged.now_ms = state.now_ms;
-                prop_assert_eq!(&unchanged, &state, "{:?} changed rows and did not tell", command);
+                prop_assert_eq!(&unchanged, &state, "{:?} changed rows without reporting it", command);
             }
             for Change { table, key, value } in changes.take() {
                 match value {
@@ -567,7 +575,7 @@ proptest! {
 fn disk_state(disk: &std::collections::BTreeMap<(u8, Vec<u8>), Vec<u8>>) -> State {
     let mut state = State::default();
     for ((table, key), value) in disk {
-        state.load(*table, key, value).expect("rows that the state made");
+        state.load(*table, key, value).expect("rows written by the state machine load");
     }
     state
 }

@@ -144,7 +144,7 @@ impl Cluster {
             if least == most && most == last {
                 return;
             }
-            assert!(Instant::now() < until, "waited a minute for everybody to have everything: {now:#?}");
+            assert!(Instant::now() < until, "waited a minute for all nodes to catch up: {now:#?}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }

@@ -23,7 +23,7 @@ fn cluster() -> Cluster {
 }
 
 #[test]
-fn any_node_takes_proposals_and_reads_what_was_acknowledged() {
+fn any_node_accepts_proposals_and_serves_linearizable_reads() {
     let cluster = cluster().begun(3, 4);
     for serial in 0..40_u32 {
         let here = cluster.node(u64::from(serial % 4) + 1).unwrap();
@@ -43,7 +43,7 @@ fn any_node_takes_proposals_and_reads_what_was_acknowledged() {
 }
 
 #[test]
-fn a_group_begins_once() {
+fn group_can_be_initialised_only_once() {
     let cluster = cluster().begun(3, 3);
     // Replicate an entry first: a node that has received nothing cannot know that the group exists.
     block_on(cluster.node(1).unwrap().propose(&append(1, 0, 0))).unwrap();
@@ -65,7 +65,7 @@ fn a_group_begins_once() {
 }
 
 #[test]
-fn what_is_too_large_is_refused_and_what_just_fits_is_done() {
+fn command_size_limit_is_enforced() {
     let cluster = cluster().begun(3, 3);
     let keep = |bytes| Command::Keep { key: b"k".to_vec(), value: vec![7; bytes] };
     let node = cluster.node(3).unwrap();
@@ -75,17 +75,17 @@ fn what_is_too_large_is_refused_and_what_just_fits_is_done() {
 }
 
 #[test]
-fn a_command_that_the_leader_does_not_know_is_refused_before_it_is_in_the_log() {
+fn leader_rejects_unknown_command_before_appending_it() {
     let cluster = cluster().begun(3, 3);
     let leader = cluster.node(cluster.leader()).unwrap();
     let stranger = Request::Propose(CommandBytes(vec![200, 1, 2].into()));
     let answer = block_on(leader.answer(Rpc::Forward(stranger))).unwrap();
     assert!(matches!(answer, RpcReply::Forward(RequestOutcome::Refused(_))), "{answer:?}");
-    assert_eq!(block_on(leader.propose(&append(1, 0, 0))), Ok(Reply::Position(0)), "all go on");
+    assert_eq!(block_on(leader.propose(&append(1, 0, 0))), Ok(Reply::Position(0)), "the group still accepts proposals");
 }
 
 #[test]
-fn a_node_whose_log_is_damaged_stops_and_the_others_go_on() {
+fn node_with_corrupt_log_fails_to_start_and_others_continue() {
     let after = SnapshotAfter { entries: u64::MAX, bytes: u64::MAX };
     let cluster = Cluster::new(Arc::new(Fair), after, PATIENCE).begun(3, 3);
     let victim = cluster.leader() % 3 + 1;
@@ -99,13 +99,13 @@ fn a_node_whose_log_is_damaged_stops_and_the_others_go_on() {
     drop(database);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let refused = runtime.block_on(cluster.begin(victim));
-    assert!(matches!(refused, Err(StartError::Open(_))), "it began with a damaged log");
+    assert!(matches!(refused, Err(StartError::Open(_))), "the node started with a corrupt log");
     let other = cluster.node(victim % 3 + 1).unwrap();
     assert_eq!(block_on(other.propose(&append(1, 0, 1))), Ok(Reply::Position(1)));
 }
 
 #[test]
-fn a_leaders_death_stalls_writes_for_a_moment_only() {
+fn leader_failure_stalls_writes_only_briefly() {
     let cluster = cluster().begun(3, 3);
     let mut longest = Duration::ZERO;
     for round in 0..3 {
@@ -125,7 +125,7 @@ fn a_leaders_death_stalls_writes_for_a_moment_only() {
 }
 
 #[test]
-fn without_a_majority_nothing_is_done_and_all_heals_by_itself() {
+fn proposals_fail_without_quorum_and_resume_with_it() {
     let cluster = Cluster::new(Arc::new(Fair), SnapshotAfter::default(), Duration::from_millis(1500)).begun(3, 3);
     let node = cluster.node(1).unwrap();
     block_on(node.propose(&append(1, 0, 0))).unwrap();
@@ -136,14 +136,14 @@ fn without_a_majority_nothing_is_done_and_all_heals_by_itself() {
     assert!(matches!(lonely, Err(ProposeError::NoLeader | ProposeError::Unknown(_))), "{lonely:?}");
     let read = block_on(node.read_linearizable(|_| ()));
     assert_eq!(read, Err(ReadError::NotNow));
-    assert_eq!(node.read_local(|core| core.all().count()), 1, "what is here can be looked at");
+    assert_eq!(node.read_local(|core| core.all().count()), 1, "local reads still work");
     cluster.start(2);
     cluster.start(3);
     wait_for("the group to heal", || block_on(node.propose(&append(1, 0, 2))).ok());
 }
 
 #[test]
-fn several_newcomers_are_one_entry_of_the_log() {
+fn adding_several_learners_takes_one_log_entry() {
     let cluster = Cluster::new(Arc::new(Fair), SnapshotAfter::default(), PATIENCE).begun(3, 3);
     let node = cluster.node(cluster.leader()).unwrap();
     block_on(node.propose(&append(2, 0, 1))).unwrap();
@@ -160,7 +160,7 @@ fn several_newcomers_are_one_entry_of_the_log() {
 }
 
 #[test]
-fn a_newcomer_gets_a_snapshot_when_the_log_is_purged() {
+fn new_learner_receives_a_snapshot_if_the_log_is_purged() {
     let after = SnapshotAfter { entries: 100, bytes: 1 << 30 };
     let cluster = Cluster::new(Arc::new(Fair), after, PATIENCE).begun(3, 3);
     let leader = cluster.leader();
@@ -193,7 +193,7 @@ fn a_newcomer_gets_a_snapshot_when_the_log_is_purged() {
 }
 
 #[test]
-fn leadership_goes_where_it_is_asked_to() {
+fn leadership_is_transferred_on_request() {
     let cluster = cluster().begun(3, 3);
     let leader = cluster.leader();
     let other = leader % 3 + 1;

@@ -25,7 +25,7 @@ async fn indices(log: &mut LogStore) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn everything_is_there_after_a_restart() {
+async fn log_and_vote_survive_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(directory.path()).unwrap();
     log.save_vote(&Vote::new(7, 3)).await.unwrap();
@@ -46,7 +46,7 @@ async fn everything_is_there_after_a_restart() {
 }
 
 #[tokio::test]
-async fn what_has_left_memory_is_read_from_the_disk() {
+async fn entries_evicted_from_memory_are_read_from_disk() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(directory.path()).unwrap();
     let large = |index| Entry {
@@ -69,7 +69,7 @@ async fn what_has_left_memory_is_read_from_the_disk() {
 }
 
 #[tokio::test]
-async fn what_comes_together_is_synced_together() {
+async fn concurrent_appends_share_a_sync() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(directory.path()).unwrap();
     let mut told = Vec::new();
@@ -98,7 +98,7 @@ fn key(index: u64) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn damage_is_found_at_start() {
+async fn corruption_is_detected_at_startup() {
     let flip = |database: &rocksdb::DB, key: &[u8], at: usize| {
         let mut record = database.get(key).unwrap().unwrap();
         record[at] ^= 1;
@@ -132,7 +132,7 @@ async fn damage_is_found_at_start() {
 }
 
 #[tokio::test]
-async fn damage_is_found_while_running() {
+async fn corruption_is_detected_on_read() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(directory.path()).unwrap();
     log.blocking_append(entries(0, 10)).await.unwrap();
@@ -165,7 +165,7 @@ async fn damage_is_found_while_running() {
 }
 
 #[tokio::test]
-async fn a_log_is_one_nodes_and_one_processs() {
+async fn log_rejects_a_second_opener_and_another_node_id() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(directory.path()).unwrap();
     assert!(matches!(open(directory.path()), Err(OpenError::InUse(_))));
@@ -184,7 +184,7 @@ fn write_ahead_log(directory: &Path) -> (std::path::PathBuf, u64) {
 
 /// A power failure loses unsynced data: possibly all of the state, but no acknowledged log entry.
 #[tokio::test]
-async fn a_power_cut_takes_nothing_that_was_acknowledged() {
+async fn power_failure_loses_no_acknowledged_entry() {
     let directory = tempfile::tempdir().unwrap();
     let state_path = directory.path();
     let mut state = StateMachine::<Ledger>::open(state_path, SnapshotAfter::default()).unwrap();
@@ -207,7 +207,7 @@ async fn a_power_cut_takes_nothing_that_was_acknowledged() {
     file.set_len(durable + 7).unwrap();
     let mut state = StateMachine::<Ledger>::open(state_path, SnapshotAfter::default()).unwrap();
     let (applied, _) = state.applied_state().await.unwrap();
-    assert_eq!(applied, Some(at(1, 59)), "what the purge made durable, and no more");
+    assert_eq!(applied, Some(at(1, 59)), "only the state that the purge synced survives");
     let mut log = LogStore::open(&state_path.join("log"), 1, Arc::new(|| Ok(()))).unwrap();
     let mut helper = openraft::StorageHelper::new(&mut log, &mut state).with_id(1);
     helper.get_initial_state().await.unwrap();
@@ -257,10 +257,10 @@ fn fill(directory: &Path) {
         let mut index = 0;
         while log.blocking_append(large(index)).await.is_ok() {
             index += 1;
-            assert!(index < 1000, "the limit is not in force");
+            assert!(index < 1000, "the file size limit has no effect");
         }
         log.blocking_append(large(index + 1)).await.expect_err("after a failed write nothing is written");
-        log.save_vote(&Vote::new(9, 1)).await.expect_err("a vote neither");
+        log.save_vote(&Vote::new(9, 1)).await.expect_err("saving a vote fails too");
         println!("\nacknowledged {index}");
     });
 }

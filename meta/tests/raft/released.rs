@@ -18,7 +18,7 @@ fn options(directory: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_released_nodes_plane_opens_and_could_go_back() {
+fn released_data_directory_opens_and_allows_rollback() {
     let home = tempfile::tempdir().unwrap();
     let plane = home.path().join("plane");
     copy(Path::new(RELEASED), &plane);

@@ -263,7 +263,7 @@ fn compare(seed: u64, cluster: &Cluster, history: &BTreeMap<Mark, Told>, count: 
     let done = told(|told| matches!(told, Told::Done { .. }));
     let unknown = told(|told| *told == Told::Unknown);
     println!("seed {seed}: {done} acknowledged, {unknown} unknown, of {}", history.len());
-    assert!(done > 30, "seed {seed}: too little happened to tell anything");
+    assert!(done > 30, "seed {seed}: too few operations completed");
     let everything = |replica: &forebay_meta::raft::Replica<Ledger>| {
         let mut rows = Vec::new();
         replica.rows(0, u8::MAX, |table, key, value| rows.push((table, key.to_vec(), value.to_vec()))).unwrap();
@@ -276,7 +276,7 @@ fn compare(seed: u64, cluster: &Cluster, history: &BTreeMap<Mark, Told>, count: 
         panic!("seed {seed}: {wrong}");
     }
     for (id, node) in &nodes[1..] {
-        assert!(everything(node.replica()) == first, "seed {seed}: node {id} has another state than node 1");
+        assert!(everything(node.replica()) == first, "seed {seed}: the state of node {id} differs from node 1");
     }
     drop(nodes);
     for id in 1..=count {
@@ -289,7 +289,7 @@ fn compare(seed: u64, cluster: &Cluster, history: &BTreeMap<Mark, Told>, count: 
                 Err(error) => panic!("seed {seed}: node {id}: {error}"),
             }
         });
-        assert!(everything(&state.replica()) == first, "seed {seed}: node {id} has another state after a restart");
+        assert!(everything(&state.replica()) == first, "seed {seed}: the state of node {id} differs after a restart");
     }
 }
 
@@ -313,7 +313,7 @@ fn five_nodes_under_faults() {
 
 /// The checker detects deliberately injected violations.
 #[test]
-fn planted_violations_are_found() {
+fn injected_violations_are_detected() {
     let (a, b, c) = (Mark { client: 0, serial: 0 }, Mark { client: 0, serial: 1 }, Mark { client: 0, serial: 2 });
     let done = |position| Told::Done { list: 0, position };
     let history = BTreeMap::from([(a, done(0)), (b, Told::Unknown), (c, Told::NotDone)]);

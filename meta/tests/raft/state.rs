@@ -72,7 +72,7 @@ async fn receive(state: &State, chunks: &[Bytes]) -> std::io::Result<SnapshotFil
 }
 
 #[tokio::test]
-async fn a_restart_finds_the_state() {
+async fn state_survives_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let mut state = open(directory.path());
     apply(&mut state, story(0, 1000)).await;
@@ -87,7 +87,7 @@ async fn a_restart_finds_the_state() {
 }
 
 #[tokio::test]
-async fn a_command_that_nobody_knows_stops_the_node() {
+async fn unknown_command_stops_the_node() {
     let directory = tempfile::tempdir().unwrap();
     let mut state = open(directory.path());
     let mut unknown = entry(1, 0, &append(0, 0, 0));
@@ -96,11 +96,11 @@ async fn a_command_that_nobody_knows_stops_the_node() {
     }
     let error = state.apply(futures_util::stream::iter([Ok((unknown, None))])).await.unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
-    assert_eq!(everything(&state).1, [], "nothing of it is kept");
+    assert_eq!(everything(&state).1, [], "nothing was applied");
 }
 
 #[tokio::test]
-async fn a_snapshot_goes_over_in_chunks_and_replaces_everything() {
+async fn chunked_snapshot_replaces_the_whole_state() {
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut state = open(here.path());
     apply(&mut state, story(0, 30_000)).await;
@@ -120,7 +120,7 @@ async fn a_snapshot_goes_over_in_chunks_and_replaces_everything() {
     assert_eq!(folders(there.path(), "incoming").len(), 0);
     assert_eq!(folders(there.path(), "state").len(), 1, "the old database is gone");
     let current = other.get_current_snapshot().await.unwrap().unwrap();
-    assert_eq!(chunks(&current.snapshot).await, sent, "what it sends on is the same, byte for byte");
+    assert_eq!(chunks(&current.snapshot).await, sent, "the installed snapshot encodes identically");
     apply(&mut other, story(30_000, 31_000)).await;
     assert_eq!(everything(&other), everything(&state));
     drop((other, current));
@@ -130,7 +130,7 @@ async fn a_snapshot_goes_over_in_chunks_and_replaces_everything() {
 }
 
 #[tokio::test]
-async fn a_snapshot_that_is_not_whole_changes_nothing() {
+async fn incomplete_or_corrupt_snapshot_changes_nothing() {
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut state = open(here.path());
     apply(&mut state, story(0, 30_000)).await;
@@ -166,7 +166,7 @@ async fn a_snapshot_that_is_not_whole_changes_nothing() {
         assert!(receive(&other, &chunks).await.is_err(), "{what} was not noticed");
     }
     assert_eq!(everything(&other), before);
-    assert_eq!(folders(there.path(), "incoming").len(), 0, "what arrived is removed");
+    assert_eq!(folders(there.path(), "incoming").len(), 0, "received data is removed");
     let received = receive(&other, &sent).await.unwrap();
     other.install_snapshot(&snapshot.meta(), received).await.unwrap();
     assert_eq!(everything(&other), everything(&state));
@@ -208,25 +208,25 @@ pub fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn a_directory_is_one_processs() {
+async fn state_directory_is_locked_while_open() {
     let directory = tempfile::tempdir().unwrap();
     let mut state = open(directory.path());
     apply(&mut state, story(0, 100)).await;
     let snapshot = build(&mut state).await;
     let second = State::open(directory.path(), SnapshotAfter::default());
     assert!(matches!(second, Err(OpenError::InUse(_))));
-    assert!(!chunks(&snapshot).await.is_empty(), "whoever came second removed nothing");
+    assert!(!chunks(&snapshot).await.is_empty(), "the failed open removed nothing");
 }
 
 #[tokio::test]
-async fn so_much_was_applied_that_a_snapshot_is_due() {
+async fn snapshot_is_due_after_the_entry_threshold() {
     let directory = tempfile::tempdir().unwrap();
     let after = SnapshotAfter { entries: 100, bytes: 1 << 30 };
     let mut state: State = StateMachine::open(directory.path(), after).unwrap();
     let replica = state.replica();
     apply(&mut state, story(0, 99)).await;
     let waiting = tokio::time::timeout(std::time::Duration::from_millis(50), replica.snapshot_due());
-    assert!(waiting.await.is_err(), "not yet");
+    assert!(waiting.await.is_err(), "no snapshot is due yet");
     apply(&mut state, story(99, 100)).await;
     replica.snapshot_due().await;
 }

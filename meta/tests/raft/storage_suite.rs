@@ -24,6 +24,6 @@ impl StoreBuilder<Types, LogStore, StateMachine<Ledger>, TempDir> for Builder {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_librarys_own_suite_passes() {
+async fn openraft_storage_suite_passes() {
     Suite::test_all(Builder).await.unwrap();
 }

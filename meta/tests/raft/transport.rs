@@ -89,7 +89,7 @@ async fn until(what: &str, mut look: impl FnMut() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_over_grpc() {
+async fn group_replicates_and_fails_over_with_grpc() {
     let directory = tempfile::tempdir().unwrap();
     let mut nodes = BTreeMap::new();
     for id in 1..=3 {
@@ -160,7 +160,7 @@ impl Endpoint for Answers {
 }
 
 #[tokio::test]
-async fn what_certainly_did_not_arrive_is_told_from_what_may_have() {
+async fn transport_distinguishes_unsent_from_possibly_delivered() {
     let within = Duration::from_secs(5);
     let done = RpcReply::Forward(RequestOutcome::NotDone(Some(3)));
     let (address, server) = serve(1, Arc::new(Answers(Ok(done)))).await;
@@ -169,10 +169,10 @@ async fn what_certainly_did_not_arrive_is_told_from_what_may_have() {
     let answer = grpc.call(&peer(1), propose(), within).await.unwrap();
     assert!(matches!(answer, RpcReply::Forward(RequestOutcome::NotDone(Some(3)))));
     let another = grpc.call(&peer(2), propose(), within).await;
-    assert!(matches!(another, Err(WireError::NotSent(_))), "an address that is another node's now: {another:?}");
+    assert!(matches!(another, Err(WireError::NotSent(_))), "the address now belongs to another node: {another:?}");
     let vote = Rpc::Vote(VoteRequest::new(Vote::new(1, 1), None));
     let astray = grpc.call(&peer(1), vote, within).await.unwrap();
-    assert!(matches!(astray, RpcReply::Forward(_)), "what the answer is to is looked at by who asked");
+    assert!(matches!(astray, RpcReply::Forward(_)), "the caller validates the reply type");
 
     let (sender, chunks) = mpsc::channel(4);
     for chunk in ["a", "b"] {

@@ -76,12 +76,12 @@ fn ranges_agree_with_a_byte_by_byte_model() {
         for who in 0..3 {
             locks.release_client(who, &mut changes);
         }
-        assert!(locks == Locks::default(), "seed {seed}: nothing is left of nobody");
+        assert!(locks == Locks::default(), "seed {seed}: no state remains after all clients are released");
     }
 }
 
 #[test]
-fn who_waits_is_served_in_order_until_silent() {
+fn waiters_are_served_in_order_until_they_expire() {
     let (mut locks, mut changes) = (Locks::default(), Changes::default());
     let whole = |who| held(who, 0, 9, true);
     let mut ask =
@@ -93,14 +93,14 @@ fn who_waits_is_served_in_order_until_silent() {
     assert!(!ask(&mut locks, 3, true, 1_020), "2 was first");
     assert!(ask(&mut locks, 2, true, 1_030));
     locks.release_owner(FILE, &owner(2), &mut Changes::default());
-    assert!(ask(&mut locks, 4, false, 1_040), "who only tries takes what is free");
+    assert!(ask(&mut locks, 4, false, 1_040), "a non-blocking request bypasses the queue");
     locks.release_owner(FILE, &owner(4), &mut Changes::default());
     assert!(!ask(&mut locks, 5, true, 1_050), "3 still waits");
-    assert!(ask(&mut locks, 5, true, 10_000), "3 has been silent for too long");
+    assert!(ask(&mut locks, 5, true, 10_000), "waiter 3 has expired");
 }
 
 #[test]
-fn shares_exclude_each_other_both_ways() {
+fn share_reservations_conflict_in_both_directions() {
     let (mut locks, mut changes) = (Locks::default(), Changes::default());
     let share = |who, access, deny| Share { owner: owner(who), access, deny };
     assert!(locks.share(FILE, &share(1, 1, 2), &mut changes).is_ok());
@@ -109,7 +109,7 @@ fn shares_exclude_each_other_both_ways() {
         "1 denies writers"
     );
     assert!(locks.share(FILE, &share(2, 1, 0), &mut changes).is_ok());
-    assert!(locks.share(FILE, &share(3, 1, 1), &mut changes).is_err(), "two read already");
+    assert!(locks.share(FILE, &share(3, 1, 1), &mut changes).is_err(), "two readers exist");
     assert!(locks.share(FILE, &share(1, 1, 0), &mut changes).is_ok(), "its own open downgraded");
     assert!(locks.share(FILE, &share(2, 3, 0), &mut changes).is_ok());
     locks.unshare(FILE, &owner(1), &mut changes);
@@ -119,10 +119,10 @@ fn shares_exclude_each_other_both_ways() {
 }
 
 #[test]
-fn rows_are_as_many_as_a_step_changes() {
+fn lock_operation_writes_only_the_rows_it_changes() {
     let (mut locks, mut changes) = (Locks::default(), Changes::default());
     let mut rows = |locks: &mut Locks, lock: ByteRangeLock| {
-        locks.lock(FILE, &lock, false, 0, &mut changes).expect("nothing is in the way");
+        locks.lock(FILE, &lock, false, 0, &mut changes).expect("there is no conflict");
         changes.take().len()
     };
     // The number of rows written does not grow with the number of lock-owners or of ranges.
@@ -130,13 +130,13 @@ fn rows_are_as_many_as_a_step_changes() {
         assert_eq!(rows(&mut locks, held(who, 10 * who, 10 * who + 3, true)), 1);
         assert_eq!(rows(&mut locks, held(9_999, 10 * who + 5, 10 * who + 5, false)), 1);
     }
-    assert_eq!(rows(&mut locks, held(9_999, 4, 4, false)), 2, "two pieces become one");
+    assert_eq!(rows(&mut locks, held(9_999, 4, 4, false)), 2, "two ranges are merged");
     locks.unlock(FILE, &owner(9_999), Range { first: 5, last: 5 }, &mut changes);
-    assert_eq!(changes.take().len(), 1, "and shorter");
+    assert_eq!(changes.take().len(), 1, "the range shrinks");
 }
 
 #[test]
-fn a_client_s_limit_is_its_own() {
+fn lock_limit_is_per_client() {
     let (mut locks, mut changes) = (Locks::default(), Changes::default());
     let mut granted = 0;
     let refused = loop {
@@ -151,21 +151,21 @@ fn a_client_s_limit_is_its_own() {
     assert!(granted as usize > CLIENT_MAX - 3 && granted as usize <= CLIENT_MAX);
     let share = Share { owner: owner(1), access: 1, deny: 1 };
     assert_eq!(locks.share(FILE, &share, &mut changes), Err(LockRefused::Limit));
-    assert!(locks.lock(FILE, &held(2, 0, 0, true), false, 0, &mut changes).is_ok(), "others have room");
+    assert!(locks.lock(FILE, &held(2, 0, 0, true), false, 0, &mut changes).is_ok(), "other clients are not limited");
     locks.unlock(FileKey { fsid: 1, fileid: 0 }, &owner(1), Range { first: 0, last: 99 }, &mut changes);
-    assert!(locks.lock(FILE, &held(1, 1, 1, true), false, 0, &mut changes).is_ok(), "what it gives up it has again");
+    assert!(locks.lock(FILE, &held(1, 1, 1, true), false, 0, &mut changes).is_ok(), "unlocking frees quota");
 }
 
 #[test]
-fn silent_ones_stay_in_the_queue_while_nobody_else_waits() {
+fn expired_waiter_stays_queued_until_another_arrives() {
     let (mut locks, mut changes) = (Locks::default(), Changes::default());
     let mut ask = |locks: &mut Locks, who, now_ms| locks.lock(FILE, &held(who, 0, 9, true), true, now_ms, &mut changes);
     ask(&mut locks, 1, 0).expect("it is free");
     let waiters = |locks: &Locks| locks.file(FILE).map_or(0, |file| file.waiters.len());
     assert!(ask(&mut locks, 2, 0).is_err() && ask(&mut locks, 2, 500_000).is_err());
-    assert_eq!(waiters(&locks), 1, "the same one");
+    assert_eq!(waiters(&locks), 1, "the same waiter is queued once");
     assert!(ask(&mut locks, 3, 900_000).is_err());
-    assert_eq!(waiters(&locks), 1, "whoever comes sends the silent one away");
+    assert_eq!(waiters(&locks), 1, "a new waiter evicts the expired one");
     locks.release_client(3, &mut Changes::default());
     locks.release_client(1, &mut Changes::default());
     assert_eq!(locks, Locks::default());
