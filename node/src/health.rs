@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_balancer_is_whoever_goes_on_asking() {
+    fn only_sustained_polling_counts_as_a_load_balancer() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
         let mut asked = Asked::default();

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn whose_keys_are_there_is_told() {
+    fn keytab_principals_are_listed() {
         let nfs = entry(&["FARM.EXAMPLE", "nfs", "cache.example"]);
         let hole = [&(-5_i32).to_be_bytes()[..], b"\0gone"].concat();
         let keytab = [&[5, 2][..], &nfs, &hole, &nfs, &entry(&["FARM.EXAMPLE", "ann"]), &[0; 4], b"rest"].concat();

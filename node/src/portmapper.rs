@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_is_told_and_told_when_it_is_over_but_other_servers_stay() {
+    async fn registers_and_unregisters_without_touching_other_servers() {
         let (mapper, mappings) = mapper(&[(mount::PROGRAM, 20_048)]).await;
         let stop = CancellationToken::new();
         let task = tokio::spawn(register_at(mapper, 2049, stop.clone()));
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_process_before_this_one_may_have_told_it() {
+    async fn existing_registration_is_recognised() {
         let (mapper, mappings) = mapper(&[(nfs3::PROGRAM, 2049)]).await;
         assert_eq!(tell(mapper, SERVED[0], 2049).await, Some(Told::Known));
         assert_eq!(tell(mapper, SERVED[0], 2050).await, Some(Told::Taken(2049)));

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_may_act() {
+    fn actions_are_authorised_by_header_origin_and_token() {
         let open = Access::default();
         let closed = Access::new(Some(&Token("0123456789abcdef".into()))).unwrap();
         let [meant, host] = [(HEADER, "1"), ("host", "10.0.0.1:9049")];

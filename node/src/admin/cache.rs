@@ -360,7 +360,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_keep_to_one_level_unless_they_say_otherwise() {
+    fn globs_cross_directories_only_with_double_star() {
         for (pattern, path, matches) in [
             ("*.bin", "a.bin", true),
             ("*.bin", "d/a.bin", false),
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_read_back_as_they_were_written() {
+    fn progress_lines_round_trip() {
         let totals = Totals { files: 3, ..Totals::default() };
         let row = FileRow { path: "/x/f".into(), size: 9, ram_bytes: 9, nvme_bytes: 0 };
         for line in [

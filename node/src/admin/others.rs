@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn questions_fit_and_read_back() {
+    fn requests_fit_the_size_limit_and_round_trip() {
         for question in
             [Question::Live { into_ms: u64::MAX }, Question::Doctor { interval_ms: u64::MAX }, Question::Drain]
         {

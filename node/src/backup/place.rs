@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_whole_copies_stay() {
+    async fn only_the_latest_complete_backups_are_retained() {
         let home = tempfile::tempdir().unwrap();
         let place = Place::Directory(home.path().join("copies"));
         let names = || {
@@ -312,7 +312,7 @@ mod tests {
         assert_eq!(names(), [ours(3), ours(4), ours(5)]);
         let failed = place.write(&head(OURS, 6), pieces(vec![Ok(vec![1; 10]), Err("the disk".into())])).await;
         assert_eq!(failed, Err("the disk".into()));
-        assert_eq!(names(), [ours(3), ours(4), ours(5)], "of what is not whole nothing stays");
+        assert_eq!(names(), [ours(3), ours(4), ours(5)], "an incomplete backup leaves nothing behind");
         fs::write(home.path().join("copies").join(unfinished_name(&head(OURS, 6))), "left by a dead process").unwrap();
         fs::write(home.path().join("copies/other"), "somebody's").unwrap();
         place.write(&head(OURS, 7), pieces(vec![Ok(vec![0; 9])])).await.unwrap();
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn copies_of_another_cluster_are_never_touched() {
+    async fn backups_of_another_cluster_are_never_removed() {
         let home = tempfile::tempdir().unwrap();
         let place = Place::Directory(home.path().to_owned());
         let key = crate::backup::RecoveryKey::new("a recovery key that only the test knows").unwrap();

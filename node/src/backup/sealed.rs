@@ -299,20 +299,20 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sealed_comes_out_and_nothing_of_it_shows() {
+    fn backup_round_trips_and_contains_no_plaintext() {
         let copy = sealed(&[b"the first secret chunk", &[9; 100_000], b"x"]);
         assert_eq!(read(&copy, &key()).unwrap(), [b"the first secret chunk".as_slice(), &[9; 100_000], b"x"]);
         assert!(!copy.windows(6).any(|window| window == b"secret" || window == [9; 6]));
         assert!(is_ended(&copy) && !is_ended(&copy[..copy.len() - 1]));
         let mut again = Sealer::begin(&key(), &head()).unwrap().1;
-        assert_ne!(again, Sealer::begin(&key(), &head()).unwrap().1, "each copy has a salt of its own");
+        assert_ne!(again, Sealer::begin(&key(), &head()).unwrap().1, "each backup has its own salt");
         again.extend(Sealer::end());
         assert_eq!(read(&again, &key()).unwrap(), Vec::<Bytes>::new());
     }
 
     /// The encoding must never change, or existing backups become unreadable.
     #[test]
-    fn the_form_is_what_it_was() {
+    fn backup_encoding_is_stable() {
         let digest = ring::digest::digest(&ring::digest::SHA256, &sealed(&[b"one", b"two"]));
         let told: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(told, GOLDEN);
@@ -321,7 +321,7 @@ mod tests {
     const GOLDEN: &str = "e79a9e7ff9594378cab444c2caa65b7153e2cc53069a3142f19d2ce2d3fe5ef5";
 
     #[test]
-    fn another_key_is_told_from_damage() {
+    fn wrong_key_is_distinguished_from_other_errors() {
         let other = RecoveryKey::new("another key that has as many bytes as it must").unwrap();
         assert!(matches!(read(&sealed(&[b"chunk"]), &other), Err(SealError::Key)));
         assert!(matches!(read(b"not a copy at all, but long enough to be", &key()), Err(SealError::NoCopy)));
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_was_altered_cut_or_put_together_otherwise_is_believed() {
+    fn altered_truncated_or_spliced_backup_is_rejected() {
         let copy = sealed(&[b"one chunk", b"another one", b"the last"]);
         for at in 0..copy.len() {
             for bit in 0..8 {
@@ -345,7 +345,7 @@ mod tests {
             let removed = [&copy[..at], &copy[at + 1..]].concat();
             read(&removed, &key()).expect_err("a byte is missing");
         }
-        read(&[copy.as_slice(), b"x"].concat(), &key()).expect_err("more than all");
+        read(&[copy.as_slice(), b"x"].concat(), &key()).expect_err("trailing bytes");
         let chunk = 4 + 9 + TAG_BYTES;
         let begin = copy.len() - 12 - (4 + 8 + TAG_BYTES) - (4 + 11 + TAG_BYTES) - chunk;
         let twice = [&copy[..begin + chunk], &copy[begin..]].concat();
@@ -354,7 +354,9 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn whatever_comes_is_an_error_and_no_panic(tail in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_are_rejected_without_panic(
+            tail in proptest::collection::vec(proptest::prelude::any::<u8>(), 0..200)
+        ) {
             let begin = Sealer::salted(&key(), &head(), &[7; SALT_BYTES]).unwrap().1;
             proptest::prop_assert!(read(&tail, &key()).is_err());
             proptest::prop_assert!(read(&[begin, tail].concat(), &key()).is_err());

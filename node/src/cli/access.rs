@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_reason_is_told() {
+    fn access_decision_states_its_reason() {
         let shown = |names: &[&str]| Some(Shown::new(names));
         for (options, shown, told) in [
             ("ro", None, "yes: read only; client-supplied user IDs (sec=sys), root squashed to 65534:65534"),

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_says_how_much_is_where() {
+    fn row_shows_cached_bytes_per_tier() {
         let totals = Totals { files: 3, bytes: 4 << 20, ram_bytes: 1 << 20, nvme_bytes: 2 << 20, ..Totals::default() };
         let text = row(&Line::Path { path: "/x".into(), totals });
         assert_eq!(

@@ -63,7 +63,7 @@ mod tests {
     use crate::backup::{RecoveryKey, sealed::Sealer};
 
     #[test]
-    fn the_latest_copy_is_found_unless_there_are_several_clusters() {
+    fn latest_backup_is_selected_unless_there_are_several_clusters() {
         let home = tempfile::tempdir().unwrap();
         let directory = home.path().join(".forebay");
         fs::create_dir(&directory).unwrap();
@@ -90,6 +90,6 @@ mod tests {
             "{several}"
         );
         let absent = home.path().join("absent");
-        assert_eq!(latest(&absent).unwrap(), absent, "whoever opens it says so");
+        assert_eq!(latest(&absent).unwrap(), absent, "a missing path is reported when it is opened");
     }
 }

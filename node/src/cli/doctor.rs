@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_diagnosis_is_told_in_sentences() {
+    fn diagnosis_is_rendered_as_text() {
         let finding = Finding {
             severity: Severity::Warning,
             what: "cpu".into(),

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_arguments_are_named_with_what_would_do() {
+    fn invalid_arguments_yield_errors_with_valid_alternatives() {
         for (line, part) in [
             ("forebay export set /a=nfs://filer/b ro", "cannot be changed"),
             ("forebay export set /a nfs://filer/b", "cannot be changed"),
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn outcomes_name_nodes() {
+    fn outcome_names_the_nodes() {
         let applied = |node, state, why: Option<&str>| Applied { node, state, why: why.map(Into::into) };
         let mut changed = Changed { name: "/a".into(), ..Changed::default() };
         changed.nodes = vec![applied(1, AppliedState::Applied, None), applied(2, AppliedState::Applied, None)];
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_readable() {
+    fn export_list_is_rendered_in_columns() {
         let export = |name: &str, options: &[&str], failed: Option<&str>| ListedExport {
             name: name.into(),
             source: "nfs://filer/x".into(),

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_says_why() {
+    fn http_error_reports_the_body_or_status() {
         assert!(obeyed(200, &b"{}"[..]).is_ok());
         assert_eq!(obeyed(403, &b" it wants a token\n"[..]).unwrap_err().to_string(), "it wants a token");
         assert_eq!(obeyed(500, &b"\n"[..]).unwrap_err().to_string(), "the node returned HTTP 500");

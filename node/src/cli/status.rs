@@ -139,7 +139,7 @@ mod tests {
     use crate::admin::fleet::TroubleStatus;
 
     #[test]
-    fn a_status_is_readable() {
+    fn status_is_rendered_as_text() {
         let export = |name: &str| crate::admin::ExportStatus {
             name: name.into(),
             source: "file:///srv".into(),

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_long_and_fits_into_a_header() {
+    fn token_must_be_long_and_valid_in_a_header() {
         assert_eq!(check("0123456789abcdef").unwrap().0.len(), 16);
         for wrong in ["", "0123456789abcde", "0123456789 abcdef", "0123456789abcdefü"] {
             assert!(check(wrong).unwrap_err().0.contains("at least 16"), "{wrong}");

@@ -61,11 +61,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn invalid_backup_options_yield_specific_errors() {
         let resolve = |flags| BackupConfig::resolve(BackupFlags::default(), flags);
-        let none = resolve(BackupFlags::default()).expect("nothing is wrong");
+        let none = resolve(BackupFlags::default()).expect("the flags are valid");
         assert_eq!((none.key, none.to_sources, none.every.as_secs()), (None, true, 10));
-        let error = |flags| resolve(flags).expect_err("it is wrong").0;
+        let error = |flags| resolve(flags).expect_err("the flags are invalid").0;
         let unsealed = BackupFlags { backup_to: Some("/b".into()), ..BackupFlags::default() };
         assert!(error(unsealed).contains("requires a recovery key"));
         assert!(error(BackupFlags { backup: Some("maybe".into()), ..BackupFlags::default() }).contains("on or off"));

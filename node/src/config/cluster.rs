@@ -270,15 +270,15 @@ mod tests {
     }
 
     fn refused(flags: ClusterFlags) -> String {
-        flags.resolve(ClusterFlags::default()).expect_err("it is wrong").0
+        flags.resolve(ClusterFlags::default()).expect_err("the flags are invalid").0
     }
 
     #[test]
-    fn what_is_missing_or_wrong_is_named() {
+    fn missing_or_invalid_cluster_options_yield_specific_errors() {
         assert_eq!(ClusterFlags::default().resolve(ClusterFlags::default()), Ok(None));
-        let config = flags().resolve(ClusterFlags::default()).expect("it is right").expect("a cluster");
+        let config = flags().resolve(ClusterFlags::default()).expect("the flags are valid").expect("a cluster");
         assert_eq!((config.voters, config.may_vote, config.token.0.len()), (3, None, 16));
-        assert!(!format!("{config:?}").contains("0123"), "nobody reads a token in a log");
+        assert!(!format!("{config:?}").contains("0123"), "Debug output omits the token");
         assert!(refused(ClusterFlags { cluster: None, ..flags() }).contains("--cluster"));
         assert!(refused(ClusterFlags { cluster: Some("a b".into()), ..flags() }).contains("letters"));
         assert!(refused(ClusterFlags { join: vec![], ..flags() }).contains("--join"));
@@ -288,7 +288,7 @@ mod tests {
         let imds = || Some("http://169.254.169.254/".to_owned());
         for (join, expected) in [("asg", Some(2051)), ("asg:2151", Some(2151)), ("asg.example:2051", None)] {
             let said = ClusterFlags { join: vec![join.into()], imds: imds(), ..flags() };
-            let config = said.resolve(ClusterFlags::default()).expect("it is right").expect("a cluster");
+            let config = said.resolve(ClusterFlags::default()).expect("the flags are valid").expect("a cluster");
             assert_eq!((config.group, config.seeds.is_empty()), (expected, expected.is_some()), "{join}");
         }
         assert!(refused(ClusterFlags { join: vec!["asg".into()], ..flags() }).contains("--imds"));

@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn exports_as_given() {
+    fn export_options_are_parsed() {
         let one = export("/data=file:///srv/a%2Cb,ro,async,all_squash,anonuid=7,anongid=8,groups=server,filehandles=table,backup=off,nfs3=off,pnfs=off,delegations=on,sec=krb5p:krb5i,10.0.0.0/8,clients=fd00::1,tls=required,certificate=*.Farm.example")
             .unwrap();
         assert_eq!((one.name.as_str(), one.source), ("/data", SourceConfig::Local("/srv/a,b".into())));
@@ -542,7 +542,11 @@ mod tests {
         let far = export(far).unwrap();
         let server = Server { host: "fd00::2".into(), port: Some(2050), path: "/vol/a".into() };
         assert_eq!(far.source, SourceConfig::Nfs4(server));
-        assert_eq!(far.network.cached.policy.acregmin, Duration::from_secs(1), "a policy does not undo a knob");
+        assert_eq!(
+            far.network.cached.policy.acregmin,
+            Duration::from_secs(1),
+            "a policy does not override an explicit option"
+        );
         assert_eq!(far.network.cached.policy.acregmax, Duration::from_secs(3600));
         assert_eq!((far.network.quota, far.network.slots), (Some(1 << 40), 16));
         assert_eq!(export("/=file:///x").unwrap().name, "/");
@@ -568,7 +572,7 @@ mod tests {
     }
 
     #[test]
-    fn options_given_anew_take_the_place_of_what_they_exclude() {
+    fn new_options_replace_conflicting_ones() {
         for (before, given, after) in [
             ("", "ro", "ro"),
             ("ro,async", "rw", "async,rw"),
@@ -584,7 +588,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_what_would_do() {
+    fn invalid_exports_yield_errors_with_valid_alternatives() {
         for (text, part) in [
             ("data=file:///x", "absolute path"),
             ("/data", "expected /NAME=URL"),

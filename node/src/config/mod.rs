@@ -387,7 +387,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_read_and_an_unknown_key_is_named_with_its_line() {
+    fn config_file_is_parsed_and_unknown_keys_are_reported_with_their_line() {
         let text = "listen = \"127.0.0.1:2050\"\nlease_seconds = 30\n\n[[export]]\nname = \"/d\"\nsource = \"file:///d\"\n\
                     options = [\"ro\"]\n";
         let config = Config::resolve(FileConfig::parse(text).unwrap(), Overrides::default()).unwrap();

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_read_however_it_was_saved() {
+    fn utf8_and_utf16_are_decoded_with_or_without_bom() {
         let text = "name = \"größe\"\n";
         let wide = |order: fn(u16) -> [u8; 2], mark: &str| -> Vec<u8> {
             format!("{mark}{text}").encode_utf16().flat_map(order).collect()
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_named_with_its_line() {
+    fn invalid_encoding_is_reported_with_its_line() {
         let told = decode(b"# one\nname = \"gr\xf6\xdfe\"\n".to_vec()).unwrap_err();
         assert!(told.contains("line 2") && told.contains("0xf6") && told.contains("iconv"), "{told}");
         assert!(decode(b"\xff\xfe\x00\xd8".to_vec()).unwrap_err().contains("UTF-16"));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn what_looks_like_something_else_is_named() {
+    fn lookalike_characters_are_reported() {
         for (line, what) in [
             ("listen\u{a0}= \"[::]:2049\"", "looks like a space"),
             ("listen = “[::]:2049”", "quotation"),

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_enough_to_offer_it() {
+    fn certificate_and_key_enable_tls_by_default() {
         let resolve = |tls: Option<&str>, files: [bool; 3], export: &str| {
             let path = |given: bool, name: &str| given.then(|| PathBuf::from(name));
             let flags = TlsFlags {
@@ -100,7 +100,7 @@ mod tests {
             (None, [false; 3], ",tls=required", "--tls-certificate"),
             (None, [true, true, false], ",certificate=*.farm.example", "--tls-clients"),
         ] {
-            let error = resolve(tls, files, export).expect_err("it is wrong").0;
+            let error = resolve(tls, files, export).expect_err("the flags are invalid").0;
             assert!(error.contains(named), "{error}");
         }
     }

@@ -51,7 +51,7 @@ mod tests {
             TraceFlags { otlp: otlp.map(Into::into), trace_ratio }.resolve(TraceFlags::default())
         };
         assert_eq!(resolve(None, None), Ok(None));
-        let some = resolve(Some("http://c:4317"), None).expect("nothing is wrong");
+        let some = resolve(Some("http://c:4317"), None).expect("the flags are valid");
         assert_eq!(some, Some(TraceConfig { to: "http://c:4317".into(), ratio: DEFAULT_RATIO }));
         for (otlp, ratio, named) in [
             (None, Some(0.5), "--otlp"),
@@ -60,7 +60,7 @@ mod tests {
             (Some("http://c:4317"), Some(1.5), "0 to 1"),
             (Some("http://c:4317"), Some(f64::NAN), "0 to 1"),
         ] {
-            let error = resolve(otlp, ratio).expect_err("it is wrong").0;
+            let error = resolve(otlp, ratio).expect_err("the flags are invalid").0;
             assert!(error.contains(named), "{error}");
         }
     }

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_told_of_while_there_is_time() {
+    fn certificate_expiry_is_reported_in_advance() {
         for (left_hours, whole_days, expected) in [
             (31 * 24, 365, None),
             (29 * 24, 365, Some((Severity::Info, "in 29 days, on 2027-02-13"))),
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn what_keeps_clients_out_is_named_with_its_exports() {
+    fn tls_problems_are_reported_with_the_affected_exports() {
         let of = |change: fn(&mut CertificateSample)| {
             let mut sample = sample(24 * 300, 365);
             sample.serves("/all", &ExportOptions::default());

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_comes_first_whichever_node_has_it() {
+    fn findings_of_all_nodes_are_sorted_by_severity() {
         let diagnosis = |findings| Ok(Diagnosis { findings, ..Diagnosis::default() });
         let told = BTreeMap::from([
             (1, diagnosis(vec![finding(Severity::Warning, "cpu"), finding(Severity::Info, "ram")])),
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_missed_by_what_they_were() {
+    fn missing_node_finding_depends_on_state_and_role() {
         let silent = BTreeMap::from([(2, "refused".to_owned())]);
         type Said = Option<(&'static str, Severity)>;
         let table: &[(&str, &str, Said)] = &[

@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernels_files_are_read_as_they_are_written() {
+    fn proc_files_are_parsed() {
         let stat = "17 (a (b) c) S 1 17 17 0 -1 4194560 1 2 3 4 250 150 0 0 20 0 5 0 99 1 2";
         assert_eq!(cpu_seconds(stat) * rustix::param::clock_ticks_per_second() as f64, 400.0);
         assert_eq!(kilobytes("Name:\tx\nVmRSS:\t  2048 kB\n", "VmRSS:"), 2 << 20);

@@ -208,7 +208,7 @@ mod tests {
     type Change = fn(&mut Scene);
 
     #[test]
-    fn each_change_is_one_event_with_its_sentence() {
+    fn each_state_change_yields_one_event() {
         let table: &[(Change, &[&str])] = &[
             (|_| {}, &[]),
             (
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_over_begins_again() {
+    fn recoveries_yield_events_and_storms_have_hysteresis() {
         let mut before = scene();
         (before.store_failed, before.is_stormy) = (true, true);
         before.nodes.insert(2, (NodeState::Lost, 5));
@@ -310,14 +310,14 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_come_one_after_the_other_are_told_of_together() {
+    fn consecutive_failovers_are_reported_together() {
         let mut settling = Settling::default();
         let told: Vec<u64> = [0, 1, 4, 4, 9, 9, 9, 9, 9, 10].map(|now| settling.record(now)).into();
         assert_eq!(told, [0, 0, 0, 0, 0, 0, 0, 9, 9, 9]);
     }
 
     #[test]
-    fn the_log_is_bounded_and_tells_the_latest_first() {
+    fn event_log_is_bounded_and_newest_first() {
         let mut log = Log::default();
         for number in 0..500 {
             let event =

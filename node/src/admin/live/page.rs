@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_is_in_the_page_and_nothing_comes_from_elsewhere() {
+    fn page_is_self_contained() {
         let page = document("abc");
         assert!(!page.contains("{nonce}") && !page.contains("{style}") && !page.contains("{script}"));
         assert_eq!(page.matches("nonce=\"abc\"").count(), 2, "a style and a script");

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_even_however_unevenly_samples_came() {
+    fn history_is_even_despite_irregular_samples() {
         // One sample per second, with some late, some missing, and a gap of five seconds.
         let ticks = (0..700_u64).filter(|second| second % 97 != 0 && !(600..605).contains(second));
         let recorder = steady(1_000_000, ticks.map(|second| second * 1000 + second * 37 % 400));
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_young_node_has_served_nothing_before_its_start() {
+    fn history_is_zero_before_the_node_started() {
         let recorder = steady(500, (1..=20).map(|second| second * 1000));
         let steps = recorder.history(20_000, 2_000).served.ram;
         assert_eq!(steps[..116], [0; 116]);
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn exports_come_and_go_and_the_total_only_grows() {
+    fn total_is_monotonic_as_exports_are_added_and_removed() {
         let mut exports = Exports::default();
         let all = |rows: &[(&str, u64, u64)]| {
             rows.iter().map(|(name, ram, source)| ((*name).to_owned(), served(*ram, *source))).collect()

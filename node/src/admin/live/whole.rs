@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nodes_tell_adds_up() {
+    fn node_reports_are_summed_and_merged() {
         let told = Answered::from([(1, Ok(told(1))), (2, Ok(told(2))), (3, Err("connection refused".to_owned()))]);
         let shares = BTreeMap::from([(1, 0.4), (2, 0.35), (3, 0.25)]);
         let all = whole(1, Some(&Members::example(&["serving"; 3])), &shares, told);
@@ -256,18 +256,22 @@ mod tests {
     }
 
     #[test]
-    fn a_node_on_its_own_is_all_there_is() {
+    fn standalone_node_is_the_whole_view() {
         let alone = whole(1, None, &BTreeMap::new(), Answered::from([(1, Ok(told(1)))]));
         assert_eq!((alone.nodes.len(), alone.nodes[0].share, alone.cluster.is_none()), (1, 1.0, true));
         assert_eq!(alone.troubles, []);
-        assert_eq!(whole(1, None, &BTreeMap::new(), Answered::new()).nodes.len(), 1, "whatever it tells");
+        assert_eq!(whole(1, None, &BTreeMap::new(), Answered::new()).nodes.len(), 1, "even without a report");
         let coming = Answered::from([(1, Ok(told(1))), (2, Err("not yet".to_owned()))]);
         let all = whole(1, Some(&Members::example(&["serving", "joining"])), &BTreeMap::new(), coming);
-        assert_eq!((&all.nodes[1].silence, all.troubles.len()), (&None, 0), "one that joins is not missed");
+        assert_eq!(
+            (&all.nodes[1].silence, all.troubles.len()),
+            (&None, 0),
+            "a joining node is not reported as missing"
+        );
     }
 
     #[test]
-    fn troubles_say_whose_they_are() {
+    fn problems_name_the_affected_node() {
         type Change = fn(&mut Told);
         type Said = &'static [(&'static str, Option<u64>)];
         let table: &[(Change, Said)] = &[
@@ -290,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_one_only_if_they_are_near_in_time() {
+    fn events_are_merged_only_if_close_in_time() {
         let with = |events| Told { events, ..Told::default() };
         let told = [
             with(vec![event(1_000, "node 2 leads", &[]), event(60_000, "node 2 leads", &[])]),

@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_choose_scroll_pause_and_end() {
+    fn keys_select_panes_scroll_pause_and_quit() {
         let mut state = State::new(Whole::default());
         let none = KeyModifiers::NONE;
         for (key, pane) in [

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn eighty_by_twenty_four_has_all_that_matters() {
+    fn all_essentials_fit_in_80_by_24() {
         let mut state = State::new(farm());
         let screen = drawn(80, 24, &mut state);
         for part in [
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn any_size_and_any_answer_can_be_drawn() {
+    fn any_terminal_size_and_response_can_be_drawn() {
         let mut many = farm();
         many.nodes = (0..200).map(|node| crate::admin::live::view::NodeRow { node, ..Default::default() }).collect();
         for whole in [Whole::default(), farm(), many] {

@@ -378,7 +378,7 @@ pub mod tests {
     }
 
     #[test]
-    fn numbers_are_short() {
+    fn numbers_are_abbreviated() {
         let counts = [0.4, 9_999.0, 10_000.0, 1_234_567.0].map(count);
         assert_eq!(counts, ["0", "9999", "10.0 k", "1.2 M"]);
         let sizes = [0.0, 999.0, 1000.0, 1024.0, 10_230.0, 102_400.0, 1e18].map(bytes);

@@ -66,7 +66,7 @@ fn found(change: Change) -> Vec<Finding> {
 }
 
 #[test]
-fn each_bottleneck_is_named_and_no_other() {
+fn each_bottleneck_yields_exactly_its_finding() {
     let rows: [(&str, Severity, &str, Change); 25] = [
         ("source-down", Severity::Critical, "does not respond", |after| after.sources[0].up = false),
         ("served-stale", Severity::Warning, "7 times", |after| after.sources[0].stale = 7),
@@ -128,7 +128,7 @@ fn each_bottleneck_is_named_and_no_other() {
 }
 
 #[test]
-fn nothing_is_found_where_nothing_is_wrong() {
+fn healthy_node_has_no_findings() {
     let rows: [(&str, Change); 13] = [
         ("moderate work", |_| {}),
         ("idle", |after| *after = Sample { at_s: 12.0, ..well().0 }),
@@ -156,7 +156,7 @@ fn nothing_is_found_where_nothing_is_wrong() {
 }
 
 #[test]
-fn the_worst_comes_first_and_old_damage_is_no_new_one() {
+fn findings_are_sorted_by_severity_and_old_corruption_is_informational() {
     let found = found(|after| {
         after.process.cpu_s = 8.0;
         after.sources[0].up = false;
@@ -171,7 +171,7 @@ fn the_worst_comes_first_and_old_damage_is_no_new_one() {
 }
 
 #[test]
-fn figures_are_rates() {
+fn counters_are_reported_as_rates() {
     let (before, after) = well();
     let figures = figures(&before, &after);
     assert_eq!((figures.seconds, figures.operations, figures.reads, figures.metadata), (2.0, 4500.0, 750.0, 750.0));
