@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_stands_for_what_was_said_last() {
+    fn dentry_resolves_to_the_latest_value() {
         let mut names = DentryCache::new(DentryBudget::new(10));
         assert_eq!(names.get(b"a"), None);
         assert!(names.set(b"a", key(1)) && names.set(b"b", None) && names.set(b"", key(3)));
@@ -172,11 +172,11 @@ mod tests {
     }
 
     #[test]
-    fn all_directories_together_remember_no_more_than_there_is_room_for() {
+    fn dentry_limit_is_shared_by_all_directories() {
         let room = DentryBudget::new(3);
         let (mut one, mut other) = (DentryCache::new(room.clone()), DentryCache::new(room.clone()));
         assert!(one.set(b"a", key(1)) && one.set(b"b", key(2)) && other.set(b"a", key(3)));
-        assert!(!other.set(b"b", key(4)) && other.set(b"a", key(5)), "a known one may always be set");
+        assert!(!other.set(b"b", key(4)) && other.set(b"a", key(5)), "an existing dentry can always be updated");
         one.remove(b"a");
         assert!(other.set(b"b", key(4)) && !one.set(b"a", key(1)));
         drop(other);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_takes_the_memory_that_is_counted() {
+    fn dentry_size_matches_its_accounting() {
         // The table's load factor is at most seven eighths, and half of that after it has grown.
         assert_eq!(size_of::<Name>(), 24);
         let full = (size_of::<Name>() + 1) as f64 * 8.0 / 7.0;

@@ -236,11 +236,11 @@ mod tests {
     }
 
     #[test]
-    fn who_opens_a_page_s_last_files_has_the_next_page_s_first_ones_fetched() {
+    fn sequential_open_prefetch_crosses_page_boundaries() {
         let (first, second, other) = (page(1..51), page(51..91), page(91..100));
-        let latest = Listing::add(&Weak::new(), 0, &first).expect("it begins one");
+        let latest = Listing::add(&Weak::new(), 0, &first).expect("the first page starts a listing");
         assert!(Listing::add(&latest, 50, &second).is_none());
-        assert!(Listing::add(&latest, 50, &other).is_some(), "what followed there is known already");
+        assert!(Listing::add(&latest, 50, &other).is_some(), "that cookie already has a successor page");
         let (now, mut fetched) = (Instant::now(), Vec::new());
         for (page, place) in (0..50).map(|place| (&first, place)).chain((0..40).map(|place| (&second, place))) {
             fetched.extend(page.on_open(place, false, || now));
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_takes_no_more_than_its_parts() {
+    fn cached_entry_is_24_bytes() {
         assert_eq!(size_of::<CachedDirEntry>(), 24);
     }
 }

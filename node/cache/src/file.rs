@@ -775,13 +775,13 @@ mod tests {
     use crate::policy::tests::attributes;
 
     #[test]
-    fn a_known_file_takes_little_memory() {
+    fn cached_file_fits_its_size_class() {
         // With the two counts of an `Arc` this is 320 bytes, a size class of the allocator. Eight more would cost 64.
         assert!(size_of::<CachedFile>() <= 304, "{} bytes", size_of::<CachedFile>());
     }
 
     #[test]
-    fn a_stable_version_has_one_number_whatever_its_owner_calls_it() {
+    fn stable_version_id_is_independent_of_the_file_owners_id() {
         let told = attributes(FileKind::Regular, 100);
         let by = |is_stable| RequestStamp {
             at: Instant::now(),

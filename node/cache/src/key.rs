@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_the_same_after_it_was_stored() {
+    fn key_round_trips() {
         for key in [0, 1, 0x0102_0304_0506_0708_090a_0b0c, (1 << 96) - 1] {
             assert_eq!(u128::from(Key::from(key)), key);
         }

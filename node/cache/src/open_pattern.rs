@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_walk_in_order_has_every_file_fetched_once_and_ahead_of_it() {
+    fn sequential_opens_prefetch_each_file_once_in_advance() {
         for (late, pace, reach) in [(false, 1, REACH), (true, 1, REACH_MAX), (true, 20, REACH)] {
             let fetched = walk(0..2000, 2000, Duration::from_millis(pace), late);
             assert_eq!(fetched.iter().map(|(_, file)| *file).collect::<Vec<_>>(), (2..2000).collect::<Vec<_>>());
@@ -131,19 +131,19 @@ mod tests {
     }
 
     #[test]
-    fn the_first_files_are_few_since_the_walk_waits_for_them() {
+    fn first_prefetch_batch_is_small() {
         let fetched = walk(0..3, 2000, Duration::ZERO, false);
         assert_eq!(fetched.iter().filter(|(place, _)| *place == 1).count(), FIRST);
     }
 
     #[test]
-    fn walks_that_jump_about_fetch_nothing() {
+    fn random_opens_prefetch_nothing() {
         let fetched = walk((0..200).map(|step| step * 7919 % 5000), 5000, Duration::ZERO, false);
         assert_eq!(fetched, []);
     }
 
     #[test]
-    fn a_walk_a_little_out_of_order_is_one() {
+    fn slightly_reordered_opens_count_as_sequential() {
         let fetched = walk((0..100).map(|step| step ^ 3), 100, Duration::ZERO, false);
         let fetched: Vec<usize> = fetched.into_iter().map(|(_, file)| file).collect();
         let mut once = fetched.clone();

@@ -215,7 +215,7 @@ pub(super) mod tests {
 
     /// The expected values are the version IDs of release 0.1.0.
     #[test]
-    fn what_an_older_release_kept_is_found_again_unless_it_may_be_wrong() {
+    fn version_ids_match_release_0_1_except_for_small_files() {
         let same = [
             (FileKind::Regular, 262_145, 0xdece_53d8_3aca_f15d),
             (FileKind::Regular, 0, 0xbe70_e49e_cba7_652b),
@@ -230,7 +230,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_window_doubles_while_nothing_changes_and_falls_back_when_something_does() {
+    fn attribute_timeout_doubles_while_unchanged_and_resets_on_change() {
         let policy = Policy::preset(Consistency::CloseToOpen);
         let mut window = policy.first_window(FileKind::Regular);
         let mut seen = vec![window.as_secs()];
@@ -244,7 +244,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_told_late_is_believed_no_longer_than_by_who_tells_it() {
+    fn aged_attributes_expire_no_later_than_at_the_sender() {
         let policy = Policy::preset(Consistency::CloseToOpen);
         let beyond = |window, age| {
             let (window, age) = (Duration::from_secs(window), Duration::from_secs(age));
@@ -252,11 +252,11 @@ pub(super) mod tests {
         };
         assert_eq!([beyond(3, 0), beyond(3, 2), beyond(3, 3), beyond(3, 11), beyond(3, 59)], [3, 3, 6, 12, 60]);
         assert_eq!(beyond(24, 5), 24, "it has not changed for longer than that");
-        assert_eq!(beyond(3, 1000), 60, "nobody believes it any more");
+        assert_eq!(beyond(3, 1000), 60, "the timeout is capped at the maximum");
     }
 
     #[test]
-    fn strict_believes_nothing_for_any_time() {
+    fn strict_policy_has_zero_timeouts() {
         let policy = Policy::preset(Consistency::Strict);
         assert_eq!(policy.window_beyond(FileKind::Regular, Duration::ZERO, Duration::from_secs(1)), Duration::ZERO);
         assert_eq!(policy.next_window(FileKind::Regular, Duration::from_secs(9)), Duration::ZERO);

@@ -191,7 +191,7 @@ mod tests {
     const HUGE: Extent = Extent { size: 1 << 40, chunk: MIB, limit: 64 };
 
     #[test]
-    fn a_sequential_reader_is_led_further_each_time_and_nothing_is_suggested_twice() {
+    fn sequential_reads_prefetch_each_chunk_once() {
         let mut reads = Reads::default();
         let mut suggested = Vec::new();
         for index in 0..100 {
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_strided_reader_gets_what_lies_on_its_path() {
+    fn strided_reads_prefetch_along_the_stride() {
         let mut reads = Reads::default();
         let mut suggested = Vec::new();
         for index in 0..10 {
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn a_random_reader_gets_nothing() {
+    fn random_reads_prefetch_almost_nothing() {
         let mut reads = Reads::default();
         let mut seed = 7_u64;
         let mut suggested = 0;

@@ -70,7 +70,7 @@ mod tests {
     use crate::policy::tests::attributes;
 
     #[test]
-    fn a_version_is_tentative_until_its_attributes_can_be_no_other_s() {
+    fn version_switches_between_tentative_and_stable() {
         let attributes = attributes(FileKind::Regular, 100);
         let mut version = Version::tentative(7);
         version.renumber(8);

@@ -657,14 +657,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_written_part_lies_over_what_was_there_and_holes_are_zero() {
+    fn write_overlays_cached_chunk_and_zero_fills_holes() {
         let chunk = |bytes: &[u8]| Some(Bytes::copy_from_slice(bytes));
         let part = |bytes: &[u8]| Bytes::copy_from_slice(bytes);
         assert_eq!(overlay(chunk(b"abcdef"), part(b"XY"), 2, 6, false), chunk(b"abXYef"));
         assert_eq!(overlay(chunk(b"abc"), part(b"XY"), 5, 7, false), chunk(b"abc\0\0XY"));
         assert_eq!(overlay(None, part(b"XY"), 0, 2, true), chunk(b"XY"));
         assert_eq!(overlay(None, part(b"XY"), 0, 2, false), chunk(b"XY"), "all of it was written");
-        assert_eq!(overlay(None, part(b"XY"), 1, 3, false), None, "the rest is not known");
+        assert_eq!(overlay(None, part(b"XY"), 1, 3, false), None, "the rest is not cached");
         assert_eq!(overlay(None, part(b"XY"), 0, 3, true), chunk(b"XY\0"));
         assert_eq!(overlay(None, part(b"XY"), 1, 3, true), None);
     }

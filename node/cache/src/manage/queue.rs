@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_like_size_come_together_and_no_call_brings_too_much() {
+    fn batches_group_similar_sizes_within_limits() {
         let mut queue = Queue::default();
         let sizes = (0..5000_u64).map(|number| number * 7919 % (2 * SMALL));
         let mut left = 0;
@@ -140,7 +140,7 @@ mod tests {
                     assert!(found.attributes.size > SMALL);
                     left -= 1;
                 }
-                _ => panic!("nothing else was put in"),
+                _ => panic!("no other jobs were queued"),
             }
         }
         assert_eq!(left, 0);

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_bounded_in_wide_and_in_deep_trees_and_each_directory_is_listed_once() {
+    fn walk_lists_each_directory_once_with_a_bounded_queue() {
         for (fanout, all) in [
             (vec![1_000_000], 1_000_001),
             (vec![3000, 300, 1], 1 + 3000 + 2 * 900_000),

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endless_tree_is_listed_only_as_far_as_the_user_pays() {
+    fn endless_tree_is_listed_only_within_the_users_credit() {
         let (mut walk, mut listed) = (Walk::new(Instant::now()), HashSet::new());
         walk.on_step(100, Instant::now());
         walk.expect([Key::from(1), Key::from(1)].into_iter());
