@@ -120,12 +120,12 @@ mod tests {
     }
 
     #[test]
-    fn universal_addresses_are_read_and_what_is_none_is_refused() {
+    fn universal_addresses_are_parsed_and_invalid_ones_rejected() {
         assert_eq!(told_at("10.0.0.7.8.1", 3), "10.0.0.7:2049".parse().ok());
         assert_eq!(told_at("fd00::7.8.1", 3), "[fd00::7]:2049".parse().ok());
         for none in ["", "10.0.0.7", "10.0.0.7.8", "10.0.0.7.8.256", "10.0.0.7.8.1.1", "a.8.1", "\u{fe}.8.1"] {
             assert_eq!(told_at(none, 3), None, "{none}");
         }
-        assert_eq!(told_at("10.0.0.7.8.1", 4), None, "a connection more to the server that is mounted");
+        assert_eq!(told_at("10.0.0.7.8.1", 4), None, "NFSv4 data servers are not supported");
     }
 }
