@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_machines_own_name_does_not_have_others_look_for_it_in_themselves() {
+    async fn seed_hostname_never_yields_a_loopback_advertised_address() {
         let any = Ipv4Addr::UNSPECIFIED.into();
         let told = |seed: &str| {
             let seeds = [seed.to_owned()];
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_said_holds() {
+    async fn configured_address_takes_precedence_over_listen_address() {
         let (said, listened) = (Ipv4Addr::new(10, 0, 0, 7).into(), Ipv4Addr::new(10, 0, 0, 8).into());
         assert_eq!(to_tell(Some(said), listened, &[]).await.unwrap(), said);
         assert_eq!(to_tell(None, listened, &[]).await.unwrap(), listened);

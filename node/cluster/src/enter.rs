@@ -737,7 +737,7 @@ mod tests {
 
     /// A restarting member briefly cannot admit nodes. It must not vote to bootstrap another cluster in that time.
     #[test]
-    fn who_belongs_to_a_cluster_promises_nothing() {
+    fn member_never_votes_to_bootstrap() {
         let directory = tempfile::tempdir().unwrap();
         let files = Files::open(directory.path()).unwrap();
         let key = files.key().unwrap();
@@ -746,7 +746,7 @@ mod tests {
         assert!(before.promise([1; 16], 5) && !before.promise([2; 16], 6) && before.release([1; 16], 5));
         assert!(
             before.promise([1; 16], 7) && !before.release([1; 16], 5),
-            "a release that comes late takes no later promise back"
+            "a late release does not cancel a newer vote"
         );
         assert!(before.release([1; 16], 7));
         let membership = Membership {
@@ -760,7 +760,7 @@ mod tests {
             known: BTreeMap::new(),
         };
         before.belong(&membership).unwrap();
-        assert!(!before.promise([1; 16], 8), "from the moment on that it belongs");
+        assert!(!before.promise([1; 16], 8), "a member does not vote");
         assert!(!gate().promise([1; 16], 9), "and after a restart");
     }
 }

@@ -535,7 +535,7 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId([7; 16]);
 
     #[test]
-    fn a_certificate_is_that_of_one_node_of_one_cluster() {
+    fn certificate_identifies_one_node_of_one_cluster() {
         let authority = ClusterAuthority::create(CLUSTER, SystemTime::now()).unwrap();
         let key = NodeKey::create().unwrap();
         let certificate = authority.issue(NodeId(3), key.public_key(), SystemTime::now()).unwrap();
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewed_certificate_is_shown_wherever_the_identity_went() {
+    fn renewed_certificate_is_presented_by_clones_of_the_identity() {
         let authority = ClusterAuthority::create(CLUSTER, SystemTime::now()).unwrap();
         let key = NodeKey::create().unwrap();
         let issue = |node| authority.issue(NodeId(node), key.public_key(), SystemTime::now()).unwrap();
@@ -574,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_kept_is_the_same_again() {
+    fn ca_and_node_key_are_restored_from_their_secrets() {
         let authority = ClusterAuthority::create(CLUSTER, SystemTime::now()).unwrap();
         let again = ClusterAuthority::restore(CLUSTER, &authority.secret_key(), authority.certificate()).unwrap();
         let key = NodeKey::restore(&NodeKey::create().unwrap().secret_key()).unwrap();
@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_public_key_is_refused() {
+    fn invalid_public_key_is_rejected() {
         let authority = ClusterAuthority::create(CLUSTER, SystemTime::now()).unwrap();
         for bytes in [&[][..], &[4; 64], &[3; 65], &[4; 66]] {
             let refused = authority.issue(NodeId(1), bytes, SystemTime::now());
@@ -595,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_reads_a_secret_in_a_log() {
+    fn debug_output_omits_secret_keys() {
         let authority = ClusterAuthority::create(CLUSTER, SystemTime::now()).unwrap();
         let told = format!("{authority:?} {:?}", NodeKey::create().unwrap());
         assert!(told.len() < 200, "{told}");

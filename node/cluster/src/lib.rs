@@ -112,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leases_that_are_renewed_are_no_news() {
+    fn lease_renewal_does_not_change_the_view() {
         let mut state = State::default();
         let apply = |state: &mut State, command| drop(state.apply(&command, &mut Changes::default()));
         let (node, me) = (NodeId(1), (NodeId(2), 5));
@@ -120,7 +120,7 @@ mod tests {
         let description = NodeDescription { nfs, peer, control, zone, weight: 64, may_vote: true };
         apply(&mut state, Command::Join { node, description: description.clone() });
         apply(&mut state, Command::StartEpoch { node });
-        let known = View::news(&state, me, None).expect("nothing is known");
+        let known = View::news(&state, me, None).expect("there is no previous view");
         assert_eq!((known.me, known.epoch), me);
         apply(&mut state, Command::RenewLeases { nodes: vec![(node, 1)], now_ms: 100 });
         assert_ne!(known.nodes[&node], *state.nodes.node(node).expect("it joined"));

@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_node_is_not_looked_for_where_another_may_be() {
+    fn failed_nodes_have_no_peer_address() {
         let node = |id: u64, state| {
             let [nfs, peer, control, zone] = ["127.0.0.1:2049", "127.0.0.1:2050", "", ""].map(str::to_owned);
             let description = NodeDescription { nfs, peer, control, zone, weight: 64, may_vote: true };

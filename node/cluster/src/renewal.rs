@@ -68,12 +68,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_renewed_at_two_thirds_of_its_life() {
+    fn certificate_is_renewed_at_two_thirds_of_its_validity() {
         let issued = 1_700_000_000;
         let after = |days: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(issued + days * DAY);
         let life = NODE_LIFE.as_secs() / DAY;
         assert!(!is_due(issued, after(life / 3 * 2 - 1)) && is_due(issued, after(life / 3 * 2 + 1)));
-        assert!(is_due(0, after(0)), "one of release 0.1.0, which did not say when it was made");
+        assert!(is_due(0, after(0)), "a certificate of release 0.1.0 has no issue time");
         assert_eq!([days_left(issued, after(0)), days_left(issued, after(life + 9))], [life, 0]);
         // The clock was wrong when the certificate was issued.
         assert!(!is_due(issued, SystemTime::UNIX_EPOCH));

@@ -621,7 +621,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_machine_s_handshakes_leave_room_for_others() {
+    fn handshakes_are_limited_per_address_and_in_total() {
         let handshakes = Arc::new(Handshakes::default());
         let at = |last: u8| IpAddr::from([10, 0, 0, last]);
         let mut mine: Vec<_> = (0..HANDSHAKES).filter_map(|_| handshakes.begin(at(1))).collect();

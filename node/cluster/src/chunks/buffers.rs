@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chunk_s_memory_comes_back_empty_when_nobody_has_any_of_it() {
+    fn buffer_returns_to_the_pool_empty_after_its_last_reference() {
         let mut buffer = take(CHUNK_BYTES);
         buffer.extend_from_slice(b"content");
         let place = buffer.as_ptr();
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shorter_than_a_chunk_is_not_kept() {
+    fn small_buffers_are_not_pooled() {
         let mut buffer = take(100);
         assert!(buffer.capacity() < CHUNK_BYTES);
         buffer.extend_from_slice(b"content");

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn little_says_nothing_and_extremes_fit() {
+    fn quantiles_need_enough_samples_and_accept_extremes() {
         let latency = Latency::default();
         assert_eq!((latency.mean(), latency.quantile(0.5)), (None, None));
         (0..15).for_each(|_| latency.record(Duration::ZERO));
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_long_ago_is_forgotten() {
+    fn old_samples_decay() {
         let latency = Latency::default();
         (0..500).for_each(|_| latency.record(MS * 100));
         (0..2_000).for_each(|_| latency.record(MS));
