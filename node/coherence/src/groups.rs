@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_run_together_but_for_those_of_one_name() {
+    fn mutations_run_concurrently_unless_they_share_a_name() {
         let (mut owner, mut groups) = (owner(), Groups::default());
         let Entered::Member(first, None) = groups.enter(&mut owner, &request(&["a"]), 10_001) else { panic!() };
         let Entered::Member(second, None) = groups.enter(&mut owner, &request(&["b"]), 10_002) else { panic!() };
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_joins_before_all_have_forgotten_and_a_lease_that_ends_is_told() {
+    fn joining_waits_for_invalidation_and_lease_expiry_is_reported() {
         let (mut owner, mut groups) = (owner(), Groups::default());
         let holder = NodeId(2);
         let heartbeat = super::super::Heartbeat { from: holder, incarnation: None, epoch: 1 };
@@ -165,6 +165,6 @@ mod tests {
         assert_eq!(groups.may_proceed(&owner, KEY, 10_005), Some(true));
         let Entered::Member(second, None) = groups.enter(&mut owner, &request(&[]), 10_005) else { panic!() };
         assert!(groups.leave(&mut owner, KEY, first, 10_006));
-        assert!(!groups.leave(&mut owner, KEY, second, 99_999), "the node lease is over");
+        assert!(!groups.leave(&mut owner, KEY, second, 99_999), "the node lease has expired");
     }
 }

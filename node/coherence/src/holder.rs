@@ -267,19 +267,23 @@ mod tests {
     const OTHER: NodeId = NodeId(2);
 
     #[test]
-    fn whatever_may_make_it_forget_something_moves_its_numbers_on() {
+    fn coherence_stamp_changes_on_every_possible_invalidation() {
         let mut holder = Holder::new(ME, 0);
         assert_eq!(holder.since(0), None, "there is no ring");
         holder.ring_changed(Ring { epoch: 1, members: [ME, OTHER].into(), placement: Arc::new(|_| Some(OTHER)) });
-        assert_eq!(holder.since(0), None, "the other has not said that it may be believed");
+        assert_eq!(holder.since(0), None, "there is no peer lease yet");
         let lease = |incarnation| HeartbeatReply::Lease { incarnation, valid_ms: 100 };
         holder.heartbeat_answered(OTHER, 0, lease(7));
-        let first = holder.since(99).expect("it is paired");
+        let first = holder.since(99).expect("there is a peer lease");
         let file = FileKey { fsid: 1, fileid: 2 };
-        let ask = holder.ask(file).expect("nothing is changed");
+        let ask = holder.ask(file).expect("no mutation is in flight");
         assert!(holder.asked(ask, Some((OTHER, 7))));
         holder.heartbeat_answered(OTHER, 50, lease(7));
-        assert_eq!((holder.since(100), holder.since(150)), (Some(first), None), "as long as its lease lasts");
+        assert_eq!(
+            (holder.since(100), holder.since(150)),
+            (Some(first), None),
+            "valid only while the peer lease lasts"
+        );
         holder.recall(file);
         let recalled = holder.since(100);
         assert!(recalled.is_some() && recalled != Some(first));
@@ -287,6 +291,6 @@ mod tests {
         let changed = holder.since(100);
         assert!(changed.is_some() && changed != recalled);
         holder.heartbeat_answered(OTHER, 60, lease(8));
-        assert!(holder.since(100).is_some() && holder.since(100) != changed, "the other may have forgotten it");
+        assert!(holder.since(100).is_some() && holder.since(100) != changed, "the peer may have lost its grants");
     }
 }

@@ -673,7 +673,7 @@ mod tests {
 
     /// Nodes of two releases exchange these responses during an upgrade.
     #[test]
-    fn answers_keep_their_numbers() {
+    fn response_variant_numbers_are_stable() {
         let kept = Answer::Kept { kept: Vec::new(), is_whole: true, are_written: false, number: 0 };
         let all =
             [Answer::Done, Answer::Refused, Answer::NotHere, kept, Answer::Written(Vec::new()), Answer::Unchanged(0)];

@@ -388,9 +388,9 @@ mod tests {
     }
 
     #[test]
-    fn what_was_given_anew_is_kept_though_the_first_was_returned() {
+    fn regranted_delegation_survives_return_of_the_earlier_one() {
         let mut files = KeptFiles::default();
-        assert!(files.put(kept(1, 5)) && files.next_number() > 5, "whatever node gave it");
+        assert!(files.put(kept(1, 5)) && files.next_number() > 5, "numbers advance past those of other nodes");
         files.returned(returned(1, 4), 0);
         assert_eq!(files.of_file(file(1)), [kept(1, 5)]);
         files.returned(returned(1, 5), 0);
@@ -401,14 +401,14 @@ mod tests {
     }
 
     #[test]
-    fn who_writes_a_file_keeps_it_alone() {
+    fn write_delegation_is_exclusive() {
         let mut files = KeptFiles::default();
         let written = files.written();
         let (to_read, to_write) = (kept(1, 1), DelegationRecord { is_to_write: true, ..kept(1, 1) });
         let others = |kept: &DelegationRecord| DelegationRecord { client: CLIENT + 1, ..kept.clone() };
         assert!(files.put(to_read.clone()));
         assert!(files.may_be_kept(&others(&to_read), 0) && !files.may_be_kept(&others(&to_write), 0));
-        assert!(files.may_be_kept(&to_write, 0), "it is the same client's");
+        assert!(files.may_be_kept(&to_write, 0), "the same client may upgrade");
         assert!(files.put(DelegationRecord { number: 2, ..to_write }) && !files.may_be_kept(&others(&to_read), 0));
         let writers = |files: &KeptFiles, by| (files.writers(file(1), by).count(), written.load(Ordering::Relaxed));
         assert_eq!((writers(&files, None), writers(&files, Some(CLIENT))), ((1, 1), (0, 1)));
@@ -416,16 +416,16 @@ mod tests {
         assert_eq!(writers(&files, None), (0, 0));
         let late =
             [1_000, 1_000 + SENT_MS - 1, 1_000 + SENT_MS].map(|now| files.is_written_of_late(file(1), None, now));
-        assert_eq!(late, [true, true, false], "whom the source told something before may not have heard of it yet");
+        assert_eq!(late, [true, true, false], "an earlier reply of the source may predate the flush");
     }
 
     #[test]
-    fn who_is_not_answered_for_loses_the_file_and_its_next_home_hears_so() {
+    fn orphaned_delegation_is_revoked_and_reported_to_the_next_home_node() {
         let mut files = KeptFiles::default();
         files.put(kept(1, 1));
         let is_given_up = |files: &mut KeptFiles, now| files.revoke_if_overdue(file(1), CLIENT, 60_000, now);
         assert!(!is_given_up(&mut files, 1_000));
-        assert!(!is_given_up(&mut files, 99_000), "it may have been there meanwhile");
+        assert!(!is_given_up(&mut files, 99_000), "the client may have been reachable in between");
         for since in 1..PATIENCE_MS / 1_000 {
             assert!(!is_given_up(&mut files, 99_000 + since * 1_000));
         }
@@ -434,7 +434,7 @@ mod tests {
             assert!(!is_given_up(&mut files, 114_000 + since * 1_000));
         }
         assert!(is_given_up(&mut files, 114_000 + PATIENCE_MS));
-        assert!(!files.revoke_if_overdue(file(2), CLIENT, 60_000, 0), "others may know of it, and wait");
+        assert!(!files.revoke_if_overdue(file(2), CLIENT, 60_000, 0), "other replicas may have the record");
         assert_eq!(files.of_file(file(1)), []);
         let claimed = files.claim(CLIENT, OTHER, None, 9);
         assert_eq!(claimed, [DelegationRecord { home: OTHER, is_revoked: true, ..kept(1, 1) }]);
@@ -449,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_go_on_where_they_ended() {
+    fn claim_pages_resume_after_the_last_file() {
         let mut files = KeptFiles::default();
         (0..10).for_each(|fileid| assert!(files.put(kept(fileid, fileid + 1))));
         files.put(DelegationRecord { client: CLIENT + 1, ..kept(3, 1) });
@@ -462,15 +462,15 @@ mod tests {
         }
         assert_eq!(told, (0..10).collect::<Vec<_>>());
         let homes: Vec<NodeId> = files.of_file(file(3)).iter().map(|kept| kept.home).collect();
-        assert_eq!(homes, [OTHER, HOME], "the other client is where it was");
+        assert_eq!(homes, [OTHER, HOME], "the other client's home node is unchanged");
         files.forget_clients(|client| client != CLIENT);
-        assert_eq!(files.len(), 11, "it may have come just now");
+        assert_eq!(files.len(), 11, "the client may have just registered");
         files.forget_clients(|client| client != CLIENT);
         assert_eq!(files.len(), 1);
     }
 
     #[test]
-    fn what_a_node_is_told_again_it_does_not_forget_for_an_earlier_ring() {
+    fn re_received_record_survives_cleanup_for_an_earlier_ring() {
         let mut files = KeptFiles::default();
         [1, 2].into_iter().for_each(|fileid| assert!(files.put(kept(fileid, 1))));
         let (places, told) = files.places();
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_begins_anew_is_told_though_it_was_never_seen_to_leave() {
+    fn restarted_replica_receives_records_without_a_ring_change() {
         let (ring, files) = (ring(&[1, 2, 3]), [1, 2, 3, 4, 5, 6, 7, 8].map(|fileid| (CLIENT, file(fileid))));
         let moved = |anew: &[u64]| {
             let anew = anew.iter().copied().map(NodeId).collect();
@@ -493,7 +493,7 @@ mod tests {
 
     /// Whichever nodes fail or join, every record ends up at exactly its replicas if all nodes carry out the handover.
     #[test]
-    fn a_ring_that_turns_leaves_all_who_are_to_know_of_each_file() {
+    fn ring_change_hands_each_record_to_exactly_its_replicas() {
         let turns: [&[u64]; 5] = [&[1, 2, 3], &[1, 3], &[1, 3, 4], &[1, 3, 4, 5, 6], &[3, 4, 5, 6]];
         let mut nodes: BTreeMap<u64, KeptFiles> = (1..=6).map(|node| (node, KeptFiles::default())).collect();
         let first = ring(turns[0]);

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_back_and_what_is_out_of_bounds_does_not() {
+    fn messages_round_trip_and_malformed_ones_are_rejected() {
         let hold = |names| of(Question::Hold { object: object(), number: 5, hold: 6, names });
         let good = hold(vec![Bytes::from_static(b"a"), Bytes::from(vec![b'x'; NAME_MAX])]);
         assert_eq!(Message::decode(&good.encode()), Some(good.clone()));

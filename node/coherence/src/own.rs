@@ -130,15 +130,15 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_is_released_when_the_source_has_made_what_a_lost_owner_held() {
+    fn handoff_waits_for_mutations_registered_at_a_failed_owner() {
         let mut owner = owner();
         owner.change_goes_out(1, (FILE, Vec::new()), OTHER, 10_000);
-        assert!(owner.has_released(10_001), "its owner knows of it");
+        assert!(owner.has_released(10_001), "the file owner has the write intent");
         owner.ring_changed(ring(2, ME), &BTreeSet::new());
         assert!(!owner.has_released(10_002));
         owner.tick(10_003);
         assert!(!owner.is_settled(), "this node waits for itself too");
-        assert!(owner.has_released(10_000 + HOLD_MAX_MS), "not for ever");
+        assert!(owner.has_released(10_000 + HOLD_MAX_MS), "the wait is bounded");
         owner.change_is_made(1);
         assert!(owner.has_released(10_004));
         owner.tick(10_004);
@@ -147,7 +147,7 @@ mod tests {
 
     /// An intent covers one mutation after another, as long as no other node can have become the file owner.
     #[test]
-    fn a_hold_serves_again_until_another_may_own_the_object() {
+    fn write_intent_is_reusable_until_the_file_owner_may_have_changed() {
         let taken = |now| {
             let mut owner = owner();
             owner.change_goes_out(1, (FILE, Vec::new()), OTHER, now);
@@ -158,17 +158,17 @@ mod tests {
         let serves = |owner: &mut Owner, now| (owner.change_is_held(1, now), owner.change_goes_out_again(1, now));
         let mut owner = taken(10_000);
         assert_eq!(serves(&mut owner, 12_999), (true, true));
-        assert_eq!(serves(&mut owner, 13_000), (false, false), "without a lease nobody waits for this node");
+        assert_eq!(serves(&mut owner, 13_000), (false, false), "without a node lease, no peer waits for this node");
         owner.leased(12_500, 3_000);
-        assert_eq!(serves(&mut owner, 13_000), (true, true), "the lease never was over");
+        assert_eq!(serves(&mut owner, 13_000), (true, true), "the lease never expired");
         owner.leased(15_500, 3_000);
-        assert_eq!(serves(&mut owner, 15_501), (false, false), "it was, and owners have given the change up");
+        assert_eq!(serves(&mut owner, 15_501), (false, false), "the lease expired, so file owners dropped the intent");
 
         let mut owner = taken(10_000);
         assert!(owner.change_goes_out_again(1, 10_001));
         owner.ring_changed(ring(2, ME), &BTreeSet::new());
         assert_eq!(serves(&mut owner, 10_002), (false, false));
-        assert!(!owner.has_released(10_003), "the second change is under way");
+        assert!(!owner.has_released(10_003), "the second mutation is in flight");
         owner.change_is_made(1);
         assert!(owner.has_released(10_004));
 
@@ -177,11 +177,15 @@ mod tests {
             owner.leased(sent, 3_000);
         }
         assert_eq!(serves(&mut owner, 10_000 + HOLD_MAX_MS - DRIFT_MS - 1), (true, true));
-        assert_eq!(serves(&mut owner, 10_000 + HOLD_MAX_MS - DRIFT_MS), (false, false), "its owner may give it up");
+        assert_eq!(
+            serves(&mut owner, 10_000 + HOLD_MAX_MS - DRIFT_MS),
+            (false, false),
+            "the file owner may expire the intent"
+        );
     }
 
     #[test]
-    fn what_owners_have_given_up_is_not_shown_until_they_know_of_it_again() {
+    fn orphaned_mutation_blocks_serving_until_it_is_reported_to_the_owner() {
         let mut owner = owner();
         owner.change_goes_out(1, (FILE, Vec::new()), OTHER, 10_000);
         owner.change_goes_out(2, (DIR, vec![Bytes::from_static(b"name")]), OTHER, 10_000);
@@ -190,15 +194,15 @@ mod tests {
             [owner.may_show(FILE, None, now), name(b"name"), name(b"other"), owner.may_show(DIR, None, now)]
         };
         assert_eq!(shown(&owner, 12_999), [true; 4]);
-        assert_eq!(shown(&owner, 13_000), [false, false, true, true], "the lease is over");
+        assert_eq!(shown(&owner, 13_000), [false, false, true, true], "the lease has expired");
         owner.leased(12_500, 3_000);
-        assert_eq!(shown(&owner, 13_000), [true; 4], "it never was");
+        assert_eq!(shown(&owner, 13_000), [true; 4], "the lease never expired");
         owner.leased(15_500, 3_000);
         owner.change_is_made(1);
         assert_eq!(
             shown(&owner, 15_501),
             [false, false, true, true],
-            "it was, and owners have not heard of the change since"
+            "the lease expired, and file owners have not been notified since"
         );
         owner.change_is_known(1);
         assert_eq!(shown(&owner, 15_502), [true, false, true, true]);
@@ -206,6 +210,6 @@ mod tests {
         for sent in [18_000, 20_500, 23_000] {
             owner.leased(sent, 3_000);
         }
-        assert!(owner.may_show(FILE, None, 25_599) && !owner.may_show(FILE, None, 25_600), "it takes too long");
+        assert!(owner.may_show(FILE, None, 25_599) && !owner.may_show(FILE, None, 25_600), "the intent has timed out");
     }
 }

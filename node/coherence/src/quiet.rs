@@ -48,7 +48,7 @@ mod tests {
     const FILE: FileKey = FileKey { fsid: 3, fileid: 7 };
 
     #[test]
-    fn a_file_is_quiet_since_it_was_changed_or_others_may_have_owned_it() {
+    fn unchanged_time_resets_on_mutation_and_ring_change() {
         let mut quiet = Quiet::default();
         quiet.ring_changed();
         assert_eq!(quiet.lasts(FILE, 1_000), 0);

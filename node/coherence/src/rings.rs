@@ -187,7 +187,7 @@ mod tests {
         join(&mut state, ME);
         for joins in [0, more] {
             (0..joins).for_each(|other| join(&mut state, NodeId(2 + other)));
-            let view = View::news(&state, (ME, 1), None).expect("nothing is known");
+            let view = View::news(&state, (ME, 1), None).expect("there is no previous view");
             let turned = Rings::turned(owner.epoch(), &view, Rings::make);
             rings.follow(&view, turned, &mut owner, &mut holder);
             owner.tick(0);
@@ -199,18 +199,18 @@ mod tests {
     }
 
     #[test]
-    fn what_stayed_through_rings_that_turned_quickly_is_still_known() {
+    fn ownership_is_tracked_across_rapid_ring_changes() {
         let (rings, owner, began) = after(3);
         assert_eq!(owner.epoch(), 4);
         let files: Vec<_> = (0..FILES).map(|fileid| FileKey { fsid: 1, fileid }).collect();
         let mine: Vec<_> = files.iter().filter(|file| rings.owner_of(**file) == Some(ME)).collect();
         assert!(mine.len() > 20 && mine.len() < 100, "a quarter");
         assert!(mine.iter().all(|file| rings.mine_since(ME, **file) == Some(began)));
-        assert_eq!(rings.former_owners(files[0], Stripe(0)).count(), 3, "each of them is asked for data");
+        assert_eq!(rings.former_owners(files[0], Stripe(0)).count(), 3, "each former owner is queried for data");
     }
 
     #[test]
-    fn who_missed_more_rings_than_are_known_takes_all_files_for_moved() {
+    fn all_files_count_as_moved_if_ring_history_is_exceeded() {
         let (rings, owner, _) = after(20);
         assert_eq!(owner.epoch(), 21);
         let mine = (0..FILES).map(|fileid| FileKey { fsid: 1, fileid });

@@ -381,7 +381,7 @@ impl World {
             Message::ReadReply { ask, read, answer } => {
                 let grant = answer.and_then(|(_, incarnation)| Some((from, incarnation?)));
                 if node.holder.asked(ask, grant) {
-                    node.cache.insert(ask.file, answer.expect("a grant comes with an answer").0);
+                    node.cache.insert(ask.file, answer.expect("a grant comes with a response").0);
                 }
                 if let Some((version, _)) = answer {
                     self.read_ended(to, read, version);
@@ -611,7 +611,7 @@ fn simulate(seed: u64, fault: Fault) -> World {
 }
 
 #[test]
-fn nobody_is_told_what_was_before() {
+fn reads_are_never_stale() {
     let seeds = std::env::var("FOREBAY_RING_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(200);
     let mut answered = (0, 0, 0);
     let first = std::env::var("FOREBAY_RING_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1);
@@ -622,11 +622,11 @@ fn nobody_is_told_what_was_before() {
         answered = (answered.0 + believed, answered.1 + read, answered.2 + written);
     }
     println!("{} reads, {} of them without asking, {} writes", answered.1, answered.0, answered.2);
-    assert!(answered.0 * 10 > answered.1 && answered.2 > seeds * 50, "it must also work: {answered:?}");
+    assert!(answered.0 * 10 > answered.1 && answered.2 > seeds * 50, "too few grant hits or writes: {answered:?}");
 }
 
 #[test]
-fn the_simulation_finds_what_is_planted() {
+fn simulation_detects_injected_faults() {
     for fault in [Fault::NoRecall, Fault::LongPairs, Fault::NoSettling] {
         let found = (1..=200).find(|seed| simulate(*seed, fault).wrong.is_some());
         println!("{fault:?}: found by seed {found:?}");
