@@ -27,7 +27,7 @@ fn agree(who: &str) -> (forebay_gss::Accepted, Context) {
 
 #[test]
 #[ignore = "with_a_realm runs it"]
-fn both_ends_know_who_speaks_and_nobody_changes_what_is_said() {
+fn context_authenticates_signs_encrypts_and_survives_export() {
     for (who, local) in [("root", Some("root")), ("host/render7.example", None)] {
         let (accepted, client) = agree(who);
         assert_eq!((accepted.principal, accepted.local.as_deref()), (format!("{who}@{}", kdc::REALM), local));
@@ -55,7 +55,7 @@ fn both_ends_know_who_speaks_and_nobody_changes_what_is_said() {
 
 #[test]
 #[ignore = "with_a_realm runs it"]
-fn what_is_no_ticket_is_refused_with_a_reason() {
+fn invalid_ticket_is_rejected_with_a_reason() {
     let acceptor = Acceptor::new(&keytab("nfs"), "nfs").unwrap();
     for token in [&b""[..], b"no token", &[0x60, 0x82, 0xff, 0xff], &[0; 4096]] {
         assert!(matches!(acceptor.accept(token), Err(GssError::Refused { .. })));
@@ -74,7 +74,7 @@ fn what_is_no_ticket_is_refused_with_a_reason() {
 
 #[test]
 #[ignore = "with_a_realm runs it"]
-fn what_thousands_of_contexts_take() {
+fn memory_per_context_is_bounded() {
     let memory = || {
         let status = std::fs::read_to_string("/proc/self/statm").unwrap();
         status.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4096
