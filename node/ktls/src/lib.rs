@@ -242,7 +242,7 @@ mod tests {
 
     /// The sizes are checked against libc's definitions of the C structures.
     #[test]
-    fn keys_lie_as_the_kernel_reads_them() {
+    fn key_layout_matches_the_kernel_structures() {
         let (key, nonce): (Vec<u8>, Vec<u8>) = ((100..132).collect(), (1..13).collect());
         let expected = |nonce: &[u8], key: &[u8], salt: &[u8]| [nonce, key, salt, &[0, 0, 0, 0, 0, 0, 1, 2]].concat();
         for (cipher, key, length, rest) in [
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_close_is_a_close_and_all_else_is_told() {
+    fn close_notify_is_eof_and_other_control_records_are_errors() {
         assert_eq!(meant(Some(ALERT), &[1, CLOSE_NOTIFY]).unwrap(), 0);
         let why = |kind, body: &[u8]| meant(kind, body).unwrap_err().to_string();
         assert!(why(Some(ALERT), &[2, 20]).contains("alert 20"));
