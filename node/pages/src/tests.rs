@@ -49,7 +49,7 @@ fn sent_whole(parts: &[&[u8]]) -> Vec<u8> {
 }
 
 #[test]
-fn what_a_socket_still_has_stays_as_it_was_when_its_memory_is_used_again() {
+fn queued_socket_data_is_unaffected_by_buffer_reuse() {
     let _alone = ALONE.lock();
     let (socket, other) = connection();
     let first = freeze(&pattern(MIB)).unwrap();
@@ -63,7 +63,7 @@ fn what_a_socket_still_has_stays_as_it_was_when_its_memory_is_used_again() {
 }
 
 #[test]
-fn nothing_but_frozen_memory_is_lent() {
+fn only_frozen_memory_is_spliced() {
     let _alone = ALONE.lock();
     let (plain, frozen) = (pattern(MIB), freeze(&pattern(MIB)).unwrap());
     assert!(is_frozen(&frozen[7..]) && !is_frozen(&plain) && Piped::of_frozen(&plain).is_none());
@@ -71,7 +71,7 @@ fn nothing_but_frozen_memory_is_lent() {
 }
 
 #[test]
-fn lent_and_copied_bytes_come_in_order_also_when_no_pipe_is_free() {
+fn spliced_and_copied_bytes_stay_in_order_even_without_a_free_pipe() {
     let _alone = ALONE.lock();
     let (plain, frozen) = (pattern(3 * WORTH), freeze(&pattern(MIB)).unwrap());
     let parts = [b"head", &frozen[..], &frozen[5..WORTH + 6], &plain, &frozen[..9], &frozen[1..], b"tail"];
@@ -84,7 +84,7 @@ fn lent_and_copied_bytes_come_in_order_also_when_no_pipe_is_free() {
 }
 
 #[test]
-fn a_files_pages_are_sent_though_it_is_emptied_meanwhile() {
+fn spliced_file_pages_are_sent_after_truncation() {
     let _alone = ALONE.lock();
     let (mut file, (socket, other)) = (tempfile::tempfile().unwrap(), connection());
     file.write_all(&pattern(2 * MIB)).unwrap();
