@@ -76,7 +76,7 @@ impl Answerer for Answers {
                     server.files.of(file).opened_against(file, (ClientId(clientid), &owner), access.into(), deny.into())
                 };
                 let mut holder = find();
-                // Drop the opens of clients that have since registered anew at another node.
+                // Drop the opens of clients that have since re-registered at another node.
                 let is_gone = |holder: &ClientId| !self.plane.read(|state| state.clients.is_recorded(holder.0));
                 while let Some(gone) = holder.filter(is_gone) {
                     server.supersede(gone);

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_a_fifth_from_the_mean_at_most_or_a_few() {
+    fn imbalance_tolerance_is_a_fifth_of_the_mean_or_a_few_clients() {
         for (all, expected) in [
             (vec![3, 0, 0], Spread::Even),
             (vec![5, 0, 0], Spread::TooMany),
@@ -191,25 +191,28 @@ mod tests {
     }
 
     #[test]
-    fn clients_spread_evenly_whatever_the_balancer_draws() {
+    fn clients_spread_evenly_with_a_random_balancer() {
         for seed in 0..200 {
             let (went, even) = play(vec![70, 65, 65, 0, 0, 0], 6, 300, seed);
             assert!(
                 even.is_some_and(|second| second < 120) && went < 400,
-                "seed {seed}: {went} went, even at {even:?}"
+                "seed {seed}: {went} clients moved, balanced at {even:?}"
             );
             let (went, even) = play(vec![150, 150, 0], 3, 600, seed);
             assert!(
                 even.is_some_and(|second| second < 300) && went < 600,
-                "seed {seed}: {went} went, even at {even:?}"
+                "seed {seed}: {went} clients moved, balanced at {even:?}"
             );
         }
     }
 
     #[test]
-    fn a_node_that_the_balancer_passes_over_is_given_up_on() {
+    fn rebalancing_stops_if_the_balancer_skips_a_node() {
         let (in_an_hour, _) = play(vec![100, 100, 0], 2, 3_600, 1);
         let (in_a_day, even) = play(vec![100, 100, 0], 2, 86_400, 1);
-        assert!(in_an_hour == in_a_day && in_a_day <= 500 && even.is_none(), "{in_an_hour} and {in_a_day} went");
+        assert!(
+            in_an_hour == in_a_day && in_a_day <= 500 && even.is_none(),
+            "{in_an_hour} and {in_a_day} clients moved"
+        );
     }
 }

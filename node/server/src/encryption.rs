@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_kinds_of_connections_have_one_name() {
+    fn client_owner_names_differ_by_tls_identity() {
         let many: Vec<String> = (0..64).map(|number| format!("machine-{number}.farm.example")).collect();
         let none: [&str; 0] = [];
         let kinds = [

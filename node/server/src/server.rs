@@ -523,7 +523,7 @@ impl Server {
         asked.map_err(|_| Status::Delay)
     }
 
-    /// Whether a client still has its record. It may have registered anew at another node.
+    /// Whether a client still has its record. It may have re-registered at another node.
     ///
     /// # Errors
     ///

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slowest_of_ten_minutes_are_told_and_older_ones_forgotten() {
+    fn slowest_operations_are_listed_for_ten_minutes() {
         let mut minutes = Minutes::default();
         // Each minute a hundred operations, of 1 to 100 ms in a mixed order, and one of a second in the third.
         for minute in 0..30 {
@@ -194,12 +194,12 @@ mod tests {
             assert_eq!((all.len(), all[0].took_ms), (ROWS, expected), "minute {minute}");
             assert!(all.is_sorted_by(|one, next| one.took_ms >= next.took_ms) && minutes.0.len() <= 12);
         }
-        assert_eq!(minutes.turn(30 * MINUTE_MS), Duration::ZERO, "a new minute begins anew");
+        assert_eq!(minutes.turn(30 * MINUTE_MS), Duration::ZERO, "a new minute resets the threshold");
         assert!(minutes.all(60 * MINUTE_MS).is_empty());
     }
 
     #[test]
-    fn what_is_fast_asks_nobody_who_it_was() {
+    fn fast_operation_does_not_look_up_its_caller() {
         let slowest = Slowest::default();
         let asker = || slow(0, 0).asker;
         for millis in 1..=100 {

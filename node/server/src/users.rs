@@ -279,7 +279,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     #[tokio::test]
-    async fn all_who_ask_at_once_wait_for_one_answer_and_later_nobody_does() {
+    async fn concurrent_lookups_are_coalesced_and_cached() {
         let (says, users) = slow(LONG);
         let who = Who::Uid(7);
         assert_eq!(users.now(&who), None);
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_service_that_hangs_delays_each_user_once_and_known_ones_never() {
+    async fn hung_name_service_delays_each_uncached_user_once() {
         let (says, users) = slow(Duration::from_millis(20));
         says.send(Ok(Some(user(&[1])))).unwrap();
         while users.find(&Who::Uid(7)).await == Known::Unsaid {}
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_said_holds_while_it_is_asked_again_and_if_that_fails() {
+    fn stale_entry_is_served_during_refresh_and_after_a_failure() {
         let begin = Instant::now();
         let after = |seconds| begin + Duration::from_secs(seconds);
         let mut memory = Memory::new(begin);
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn this_machine_knows_root_and_not_everybody() {
+    fn system_name_service_finds_root_but_not_unknown_users() {
         let root = system::System.find(&Who::Uid(0)).unwrap().unwrap();
         assert_eq!((root.uid, root.gid, root.groups.contains(&0)), (0, 0, true));
         assert_eq!(system::System.find(&Who::Name("root".into())).unwrap(), Some(root));

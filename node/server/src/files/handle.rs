@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_handle_with_any_bit_changed_or_any_byte_cut_is_bad() {
+    fn altered_or_truncated_filehandle_is_rejected() {
         let codec = HandleCodec::new(&[9; 16]);
         let inline = Parsed::Inline(3, SourceHandle::new(&[5; INLINE_MAX]).unwrap());
         for parsed in [Parsed::Pseudo(77), inline, Parsed::Table(4, [6; 16])] {
@@ -168,7 +168,7 @@ mod tests {
         for parsed in [short, key] {
             let leave = codec.to_read(&parsed, 700).unwrap();
             assert_eq!(codec.decode_to_read(leave.as_bytes()), Some((parsed.clone(), 700)));
-            assert_eq!(codec.decode(leave.as_bytes()), Err(Status::BadHandle), "good for reading alone");
+            assert_eq!(codec.decode(leave.as_bytes()), Err(Status::BadHandle), "valid only for pNFS reads");
             assert_eq!(codec.decode_to_read(codec.encode(&parsed).unwrap().as_bytes()), None);
             for bit in 0..leave.len() * 8 {
                 let mut altered = leave.to_vec();

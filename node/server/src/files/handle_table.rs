@@ -185,11 +185,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn keys_stay_and_are_known_after_a_restart() {
+    async fn keys_are_stable_and_survive_a_restart() {
         let plane = plane();
         let first = HandleTable::new(plane.clone(), &[1; 16]);
         let keys: Vec<_> = (0..10_000).map(|number| first.tell(1, &handle(number)).unwrap()).collect();
-        assert!(first.has_pending() && first.find(&keys[0]).is_err(), "nothing is known before it is in the plane");
+        assert!(
+            first.has_pending() && first.find(&keys[0]).is_err(),
+            "a key resolves only once it is in the metadata store"
+        );
         first.registered().await.unwrap();
         assert!(!first.has_pending());
         assert_eq!(first.find(&keys[9_999]), Ok(handle(9_999)));
@@ -199,12 +202,12 @@ mod tests {
         for number in [0, 7, 9_999_u32] {
             assert_eq!(second.tell(1, &handle(number)), Ok(keys[number as usize]), "keys never change");
         }
-        assert!(!second.has_pending(), "the plane knew them all");
+        assert!(!second.has_pending(), "all keys were already in the metadata store");
         assert_eq!(second.find(&[9; 16]), Err(Status::Stale));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn whoever_waits_finds_what_it_told_in_the_plane() {
+    async fn concurrent_registrations_are_stored_before_they_complete() {
         let table = Arc::new(HandleTable::new(plane(), &[1; 16]));
         let tasks = (0..16_u32).map(|task| {
             let table = table.clone();
@@ -225,7 +228,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn more_than_may_wait_is_told_later() {
+    async fn full_pending_queue_returns_delay() {
         let table = HandleTable::new(plane(), &[1; 16]);
         let full = (0..).find(|&number| table.tell(1, &handle(number)) == Err(Status::Delay));
         assert_eq!(full, Some(PENDING_MAX as u32));

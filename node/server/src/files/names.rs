@@ -21,7 +21,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names() {
+    fn file_names_are_validated() {
         let long = [b'a'; NAME_MAX + 1];
         for (name, result) in [
             (&b"file"[..], Ok(())),

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_export_takes_what_it_says_and_nothing_weaker_or_stronger() {
+    fn export_accepts_exactly_its_listed_flavours() {
         let by = |service| Credential::Vouched(Vouched { service, principal: Opaque::default(), user: None });
         let all = [Credential::None, by(GssService::None), by(GssService::Integrity), by(GssService::Privacy)];
         for (text, taken) in [

@@ -210,7 +210,7 @@ mod tests {
     use crate::files::attributes::of_told;
 
     #[test]
-    fn the_short_way_writes_the_same_bytes() {
+    fn fast_encoder_matches_the_general_encoder() {
         let identity = Identity { cluster: "c".into(), handle_key: [1; 16] };
         let namespace = Namespace::new(Vec::new(), MetadataStore::in_memory(identity.clone()), &identity).unwrap();
         let mut random = 0x9E37_79B9_7F4A_7C15_u64;
@@ -259,6 +259,6 @@ mod tests {
                 assert_eq!(telling.of_told(fsid, &id, &told).unwrap(), long);
             }
         }
-        assert!(!is_all(&Bitmap::of(&[Attr::Size, Attr::LeaseTime])), "not known here");
+        assert!(!is_all(&Bitmap::of(&[Attr::Size, Attr::LeaseTime])), "not supported by the fast encoder");
     }
 }

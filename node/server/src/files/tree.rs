@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn exports_that_make_no_tree_are_refused() {
+    fn nested_and_duplicate_exports_are_rejected() {
         let place = place();
         for (names, fits) in [
             (&["/a", "/b", "/c/d", "/c/e", "/ab"][..], true),
@@ -262,7 +262,7 @@ mod tests {
 
     /// A listing that resumes in another snapshot neither skips nor repeats a name that existed throughout.
     #[test]
-    fn ids_and_cookies_stay_and_change_attributes_move() {
+    fn ids_and_cookies_are_stable_while_change_attributes_track_exports() {
         let place = place();
         let before = place.tree(&["/a", "/c/d", "/c/e/f"]).unwrap();
         let after = place.tree(&["/b", "/a", "/c/e/g", "/c/d"]).unwrap();
@@ -286,11 +286,11 @@ mod tests {
             assert!(directory.children.is_sorted_by_key(|entry| entry.cookie));
             assert!(directory.children.iter().all(|entry| (COOKIE_MIN..COOKIE_MAX).contains(&entry.cookie)));
         }
-        assert!(before.directory(directory_id("/a")).is_none(), "an export is no pseudo directory");
+        assert!(before.directory(directory_id("/a")).is_none(), "an export is not a pseudo directory");
     }
 
     #[test]
-    fn what_only_some_may_see_is_seen_to_change() {
+    fn changing_allowed_clients_updates_the_change_attribute() {
         let place = place();
         let export = place.export("/a");
         let before = Tree::new(vec![export.clone()]).unwrap();

@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn output_goes_out_in_order_however_it_is_cut() {
+    fn partial_writes_preserve_output_order() {
         for step in (1..40).chain([COPY_MAX, 2 * COPY_MAX, 3 * COPY_MAX + 1]) {
             let mut output = Output::default();
             let mut expected = Vec::new();

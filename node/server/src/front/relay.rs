@@ -5,7 +5,7 @@
 //! relaying node proves its membership with an HMAC over a fresh challenge, and names the client. An export's rules for
 //! the client's address therefore apply through any node.
 //!
-//! Invariants: a relayed call is never relayed again. It is either run or refused, and then the sender routes it anew.
+//! Invariants: a relayed call is never relayed again. It is either run or refused, and then the sender reroutes it.
 //! If a link breaks, the call is resent with the same slot and sequence ID, so it runs at most once while its home node
 //! lives.
 

@@ -134,12 +134,12 @@ mod tests {
     }
 
     #[test]
-    fn the_first_operation_tells_whose_it_is() {
+    fn first_operation_determines_the_route() {
         let session = [7; 16];
         for number in [OpNumber::Sequence, OpNumber::BindConnToSession, OpNumber::DestroySession] {
             let read = operation(number, &session);
             assert_eq!(Subject::read(&read), Some(Subject::Session(SessionId(session))));
-            assert_eq!(Subject::read(&read[..19]), None, "cut short: whoever runs it says so");
+            assert_eq!(Subject::read(&read[..19]), None, "a truncated call is left to the decoder to reject");
         }
         let client = operation(OpNumber::CreateSession, &[0, 0, 0, 2, 0, 0, 0, 1, 9]);
         assert_eq!(Subject::read(&client), Some(Subject::Client(ClientId(0x2_0000_0001))));

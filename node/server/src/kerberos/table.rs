@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_used_goes_and_nobody_drives_others_out() {
+    fn eviction_is_lru_and_limited_per_address() {
         let now = Instant::now();
         let (one, other) = ("10.0.0.1".parse().unwrap(), "10.0.0.2".parse().unwrap());
         let mut table = Table::new(64, 32);
@@ -124,7 +124,7 @@ mod tests {
             assert!(table.find(&handle(100), now).is_some(), "it is used all the time");
             assert!(table.len() <= 20 + 32);
         }
-        assert!((0..20).all(|number| table.find(&handle(number), now).is_some()), "another address has its own");
+        assert!((0..20).all(|number| table.find(&handle(number), now).is_some()), "the limit is per address");
         assert!(table.find(&handle(999), now).is_some() && table.find(&handle(900), now).is_none());
         for number in 1000..2000 {
             add(&mut table, [10, 0, (number >> 8) as u8, number as u8].into(), number);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_over_is_not_found_and_makes_room_first() {
+    fn expired_contexts_are_not_found_and_are_evicted_first() {
         let (now, address) = (Instant::now(), "fd00::1".parse().unwrap());
         let mut table = Table::new(32, 32);
         let ends = |number: u32| now + Duration::from_secs(if number < 10 { 1 } else { 100 });

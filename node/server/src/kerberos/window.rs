@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_number_counts_once_and_the_first_may_be_any() {
+    fn sequence_number_is_accepted_once_from_any_start() {
         for first in [0, 1, 5, WINDOW, u32::MAX - 1] {
             let mut window = Window::default();
             assert!(window.take(first), "{first}");
@@ -63,7 +63,7 @@ mod tests {
 
     /// Compares the window with a set of all numbers seen.
     #[test]
-    fn whatever_the_order_nothing_comes_twice() {
+    fn replays_are_rejected_in_any_order() {
         let mut random = 0x9e37_79b9_7f4a_7c15_u64;
         let mut next = |below: u32| {
             random ^= random << 13;

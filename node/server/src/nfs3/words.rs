@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_status_has_a_word_that_clients_know() {
+    fn every_nfs4_status_maps_to_a_known_nfs3_status() {
         for &four in nfs4::Status::NAMED {
             let three = status(four);
             assert!(!matches!(three, nfs3::Status::Unknown(_)), "{four:?}");
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn times_beyond_what_fits_are_the_nearest_that_do() {
+    fn out_of_range_times_are_clamped() {
         let at = |seconds, nanoseconds| time(Some(nfs4::NfsTime { seconds, nanoseconds }));
         assert_eq!(at(7, 8), NfsTime { seconds: 7, nanoseconds: 8 });
         assert_eq!(at(-7, 8), NfsTime { seconds: 0, nanoseconds: 0 });

@@ -34,7 +34,7 @@ pub async fn run(cx: &Context<'_>, args: &ExchangeIdArgs) -> Result<ExchangeIdOk
     let on_record = server.on_record(owner).await?;
     let known = on_record.as_ref().map(|record| record.clientid);
     if let Some(here) = here.filter(|here| Some(here.0) != known) {
-        // The client has since registered anew at another node.
+        // The client has since re-registered at another node.
         server.supersede(here);
     }
     let was_here = |then: Home| then.node == server.home().node && then.epoch < server.home().epoch;
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_kernels_that_lose_gracefully_write_ahead() {
+    fn write_delegations_and_delegated_timestamps_depend_on_kernel_version() {
         let of = |name: &str| {
             let (domain, name) =
                 (LimitedOpaque::new("kernel.org").unwrap(), LimitedOpaque::new(name.to_owned()).unwrap());
@@ -135,7 +135,7 @@ mod tests {
         ] {
             assert_eq!(of(&format!("Linux {release}")), Ahead { data, times }, "{release}");
         }
-        assert_eq!(of("macOS 15"), Ahead { data: true, times: true }, "not one of them");
-        assert_eq!(may_keep(&[]), Ahead::default(), "nobody knows what it is");
+        assert_eq!(of("macOS 15"), Ahead { data: true, times: true }, "not a Linux client");
+        assert_eq!(may_keep(&[]), Ahead::default(), "the implementation is unknown");
     }
 }

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_system_that_keeps_less_or_has_another_clock_is_noticed() {
+    fn coarse_timestamps_and_clock_skew_are_detected() {
         let now = Time { seconds: 1_800_000_000, nanoseconds: 123_456_789 };
         let mark = Mark::new(*b"verifier", 7);
         let times = mark.times(now);
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_right_and_tell_files_apart() {
+    fn verifier_timestamps_are_recent_and_distinguish_files() {
         let since = |now: Time, then: Time| {
             (now.seconds - then.seconds) * i64::from(SECOND) + i64::from(now.nanoseconds) - i64::from(then.nanoseconds)
         };

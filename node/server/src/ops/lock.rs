@@ -135,7 +135,7 @@ async fn lock_for_all(
                 }
                 if status == Status::BadStateid && cx.server.is_on_record(client).await == Ok(false) {
                     // A client without a record would be refused forever. Drop it, so that its retry makes it register
-                    // anew.
+                    // again.
                     cx.server.supersede(client);
                     return Err(Status::Delay.into());
                 }

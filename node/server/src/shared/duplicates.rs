@@ -284,12 +284,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_remembered_for_a_while_and_not_without_end() {
+    fn entries_expire_and_are_bounded() {
         let (began, call) = (Instant::now(), |digest| Call { client: 1, digest });
         let mut begun = Begun::default();
         begun.add(call(1), 7, began);
         assert!(begun.has(call(1), 8, began + KEPT));
-        assert!(!begun.has(call(1), 7, began), "the asker itself");
+        assert!(!begun.has(call(1), 7, began), "the caller's own entry");
         assert!(!begun.has(call(1), 8, began + KEPT + Duration::from_millis(1)));
         assert!(!begun.has(call(2), 8, began) && !begun.has(Call { client: 2, digest: 1 }, 8, began));
         (0..CALLS_MAX as u64).for_each(|digest| begun.add(call(digest + 10), 7, began));
@@ -301,7 +301,7 @@ mod tests {
         assert!(begun.has(call(2), 9, began), "another process' call");
         begun.add(call(2), 7, began + KEPT * 2);
         begun.forget(&[call(2), call(3)], 7);
-        assert!(begun.has(call(2), 9, began), "it has begun again");
+        assert!(begun.has(call(2), 9, began), "the call was started again");
         begun.forget(&[call(2)], 7);
         assert!(!begun.has(call(2), 9, began));
     }

@@ -270,9 +270,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_answer_reaches_who_asked_and_strangers_answers_nobody() {
+    async fn callback_reply_reaches_its_caller_and_unsolicited_replies_do_not() {
         let (callbacks, mut queued) = Callbacks::new();
-        assert!(!callbacks.answered(Bytes::from_static(&[0, 0, 0, 1, 0, 0, 0, 1])), "nothing was asked");
+        assert!(!callbacks.answered(Bytes::from_static(&[0, 0, 0, 1, 0, 0, 0, 1])), "no callback is outstanding");
         let asking = tokio::spawn({
             let callbacks = callbacks.clone();
             async move { callbacks.call(|xid| encode(xid, (7, &usual_caller()), 1, &[])).await }
@@ -281,7 +281,7 @@ mod tests {
         let answer = Bytes::from([&sent[..4], &[0, 0, 0, 1]].concat());
         assert!(callbacks.answered(answer.clone()));
         assert_eq!(asking.await.unwrap(), Some(answer.clone()));
-        assert!(callbacks.answered(answer), "a late one is no fault");
+        assert!(callbacks.answered(answer), "a late reply is not an error");
         drop(queued);
         assert!(!callbacks.is_open());
         assert_eq!(callbacks.call(|xid| encode(xid, (7, &usual_caller()), 1, &[])).await, None);
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_that_was_not_taken_is_made_again_with_the_same_sequence() {
+    async fn unaccepted_callback_is_retried_with_the_same_sequence_id() {
         let ok = (Status::Ok, true);
         assert_eq!(sequences(&[ok, ok, ok]).await, (vec![1, 2, 3], vec![true; 3]));
         // While the client changes its session.

@@ -753,7 +753,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_that_is_being_asked_for_its_layouts_is_not_asked_again_until_that_fails() {
+    fn layout_recall_is_not_repeated_until_it_fails() {
         let (mut clients, now) = (Clients::new(1), Now(5));
         let principal = ClientPrincipal { flavor: 1, uid: 7 };
         for owner in [b"a", b"b"] {
@@ -772,16 +772,18 @@ mod tests {
         }
         let asked = |clients: &Clients| clients.asked_for_layouts(now).len();
         clients.recall_layouts();
-        assert_eq!(asked(&clients), 0, "none has any");
+        assert_eq!(asked(&clients), 0, "no client has layouts");
         assert!(clients.clients.values().all(|client| client.shared.next_layout() == 1));
         clients.recall_layouts();
-        let [(silent, tries), (_, _)] = &clients.asked_for_layouts(now)[..] else { panic!("both have some") };
+        let [(silent, tries), (_, _)] = &clients.asked_for_layouts(now)[..] else {
+            panic!("both clients have layouts")
+        };
         assert_eq!((*tries, asked(&clients)), (RECALLS, 0));
         silent.recall_again(1);
         assert_eq!(clients.asked_for_layouts(now).iter().map(|(_, tries)| *tries).collect::<Vec<_>>(), [1]);
         silent.recall_again(0);
-        assert_eq!(asked(&clients), 0, "often enough");
+        assert_eq!(asked(&clients), 0, "retries are exhausted");
         clients.recall_layouts();
-        assert_eq!(asked(&clients), 2, "the ring has turned while one was silent");
+        assert_eq!(asked(&clients), 2, "the ring changed while a client was unresponsive");
     }
 }

@@ -104,14 +104,14 @@ mod tests {
     }
 
     #[test]
-    fn what_one_owner_holds_excludes_others_and_goes_with_it() {
+    fn locks_conflict_between_owners_until_released() {
         let (mut ranges, all) = (Ranges::default(), Range { first: 0, last: u64::MAX });
         let range = |first, last| Range { first, last };
         ranges.lock(&owner(1), range(0, 9), false);
         ranges.lock(&owner(2), range(5, 19), false);
         let against = |ranges: &Ranges, who, range, write| ranges.conflict(&owner(who), range, write);
         assert_eq!(against(&ranges, 3, all, false), None, "readers share");
-        assert_eq!(against(&ranges, 1, range(0, 4), true), None, "nobody is in his own way");
+        assert_eq!(against(&ranges, 1, range(0, 4), true), None, "an owner does not conflict with itself");
         let held = Held { range: range(5, 19), write: false, owner: owner(2) };
         assert_eq!(against(&ranges, 1, range(0, 9), true), Some(held));
         ranges.give_way(&owner(1), range(0, 9), true);

@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn grace_ends_with_the_last_client_or_in_time() {
+    fn grace_ends_after_the_last_reclaim_or_on_timeout() {
         let mut nobody = Recovery::new([], Now(100));
         assert!(!nobody.in_grace() && !nobody.tick(Now(200)));
         let mut two = Recovery::new([vec![1], vec![2]], Now(100));

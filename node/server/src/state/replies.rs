@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_call_that_is_sent_again_while_it_runs_or_afterwards_is_not_run_again() {
+    async fn retransmission_is_not_executed_twice() {
         let replies = Replies::default();
         let slowly = async {
             tokio::task::yield_now().await;
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_are_kept_for_a_while_and_not_without_end() {
+    fn cached_replies_expire_and_are_bounded() {
         let (mut kept, began) = (Kept::default(), Instant::now());
         let first = kept.of(call(0), began);
         assert!(Arc::ptr_eq(&first, &kept.of(call(0), began + KEPT)));

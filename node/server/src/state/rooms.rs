@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_free_is_asked_again_after_a_while() {
+    fn cached_free_space_expires() {
         let rooms = Rooms::default();
         rooms.learn(1, 77, Now(10));
         assert_eq!(rooms.free(1, Now(10 + VALID_MS - 1)), Some(77));

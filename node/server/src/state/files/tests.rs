@@ -18,7 +18,7 @@ fn lock_owner(client: u64, owner: &'static str) -> LockOwner {
 }
 
 #[test]
-fn share_reservations_exclude_others_and_not_oneself() {
+fn share_reservations_conflict_only_with_other_open_owners() {
     for (first, second, fits) in [
         ((1, 0), (1, 0), true),
         ((1, 1), (2, 0), true),
@@ -35,7 +35,7 @@ fn share_reservations_exclude_others_and_not_oneself() {
     }
     let mut table = table();
     table.open(FILE, request(1, "a", 1, 3)).unwrap();
-    assert!(table.open(FILE, request(1, "a", 3, 0)).is_ok(), "one's own deny does not bind");
+    assert!(table.open(FILE, request(1, "a", 3, 0)).is_ok(), "an owner's own deny mode does not conflict");
 }
 
 #[test]
@@ -47,13 +47,13 @@ fn an_open_upgrades_downgrades_and_closes() {
     let client = ClientId(1);
     assert_eq!(table.granted(FILE, client, &read), Err(Status::OldStateid));
     assert_eq!(table.granted(FILE, client, &Stateid { seqid: 9, ..both }), Err(Status::BadStateid));
-    assert_eq!(table.granted(FILE, ClientId(2), &both), Err(Status::BadStateid), "a stranger's stateid");
+    assert_eq!(table.granted(FILE, ClientId(2), &both), Err(Status::BadStateid), "another client's stateid");
     assert_eq!(table.granted(FileKey(71), client, &both), Err(Status::BadStateid), "another file's stateid");
     assert_eq!(table.granted(FILE, client, &both).unwrap().access, 3);
     assert_eq!(table.downgrade(FILE, client, &both, 1, 2), Err(Status::Inval), "no open had deny alone");
     let down = table.downgrade(FILE, client, &both, 1, 0).unwrap();
     assert_eq!(table.granted(FILE, client, &down).unwrap().access, 1);
-    assert_eq!(table.downgrade(FILE, client, &down, 2, 2), Err(Status::Inval), "what was given up is gone");
+    assert_eq!(table.downgrade(FILE, client, &down, 2, 2), Err(Status::Inval), "downgraded access cannot be regained");
     assert_eq!(table.free(client, &down), Err(Status::LocksHeld));
     table.close(FILE, client, &Stateid { seqid: 0, ..down }).unwrap();
     assert_eq!(table.close(FILE, client, &down).err(), Some(Status::BadStateid));
@@ -61,7 +61,7 @@ fn an_open_upgrades_downgrades_and_closes() {
 }
 
 #[test]
-fn locks_need_an_open_of_their_kind_and_go_with_it() {
+fn locks_need_a_matching_open_and_are_released_on_close() {
     let mut table = table();
     let all = Range { first: 0, last: u64::MAX };
     let read = table.open(FILE, request(1, "a", 1, 0)).unwrap();
@@ -80,7 +80,11 @@ fn locks_need_an_open_of_their_kind_and_go_with_it() {
     assert_eq!((unlocked.other, unlocked.seqid), (first.other, 2));
     assert!(table.lock_new(FILE, &write, lock_owner(2, "q"), half, true).is_ok());
     table.close(FILE, ClientId(1), &read).unwrap();
-    assert_eq!(table.granted(FILE, ClientId(1), &unlocked), Err(Status::BadStateid), "locks go with the open");
+    assert_eq!(
+        table.granted(FILE, ClientId(1), &unlocked),
+        Err(Status::BadStateid),
+        "locks are released with the open"
+    );
     let more = table.lock_new(FILE, &write, lock_owner(2, "q"), all, true).unwrap();
     assert_eq!(more.seqid, 2, "one stateid per owner and open");
     table.release_client(ClientId(2));
@@ -88,7 +92,7 @@ fn locks_need_an_open_of_their_kind_and_go_with_it() {
 }
 
 #[test]
-fn stateids_of_a_home_that_is_gone_go_on() {
+fn stateids_survive_failover() {
     let mut before = table();
     let opened = before.open(FILE, request(1, "a", 3, 0)).unwrap();
     let locked = before.lock_new(FILE, &opened, lock_owner(1, "p"), Range { first: 0, last: 9 }, true).unwrap();
@@ -102,8 +106,8 @@ fn stateids_of_a_home_that_is_gone_go_on() {
             now.take_in((FILE, 1), client, &Stateid { seqid: 0, ..stateid }, names);
             now.take_in((FILE, 1), client, &stateid, names);
             let granted = now.granted(FILE, client, &stateid).unwrap();
-            assert_eq!((granted.access, granted.uid), (3, NOBODY), "its permissions are asked for anew");
-            assert_eq!(now.granted(FILE, ClientId(2), &stateid), Err(Status::BadStateid), "a stranger's");
+            assert_eq!((granted.access, granted.uid), (3, NOBODY), "permissions are checked again");
+            assert_eq!(now.granted(FILE, ClientId(2), &stateid), Err(Status::BadStateid), "another client's stateid");
         }
         assert_eq!(*now.lock_owner(FILE, client, &locked, Some(true)).unwrap(), lock_owner(1, "p"));
         let unlocked = now.unlock(FILE, client, &locked, Range { first: 0, last: 9 }).unwrap();
@@ -115,7 +119,7 @@ fn stateids_of_a_home_that_is_gone_go_on() {
 }
 
 #[test]
-fn what_is_on_a_file_system_goes_with_it() {
+fn releasing_a_file_system_drops_its_opens_and_locks() {
     let files = Files::new(1);
     let (stays, goes) = (FileKey(1), FileKey(1 + SHARDS as u128));
     let all = Range { first: 0, last: 9 };
@@ -138,7 +142,7 @@ fn what_is_on_a_file_system_goes_with_it() {
 }
 
 #[test]
-fn who_may_have_ranges_though_nobody_knows_gives_them_up_with_the_open() {
+fn in_doubt_locks_are_released_with_the_open() {
     let mut table = FileTable::new(0, 1);
     let all = Range { first: 0, last: 9 };
     let mine = table.open(FILE, request(1, "a", 3, 0)).unwrap();
@@ -150,7 +154,7 @@ fn who_may_have_ranges_though_nobody_knows_gives_them_up_with_the_open() {
     table.lock_new(FILE, &mine, lock_owner(1, "q"), all, true).unwrap();
     let other = table.open(FILE, request(1, "c", 3, 0)).unwrap();
     let (_, _, lockers) = table.of_open(FILE, ClientId(1), &other).unwrap();
-    assert_eq!(lockers, [Arc::new(lock_owner(1, "p"))], "whoever holds by another open goes on");
+    assert_eq!(lockers, [Arc::new(lock_owner(1, "p"))], "a lock-owner with another open is unaffected");
     drop(table.close(FILE, ClientId(1), &other).unwrap());
     let (_, _, lockers) = table.of_open(FILE, ClientId(1), &mine).unwrap();
     assert_eq!(lockers, [Arc::new(lock_owner(1, "q"))]);
