@@ -330,7 +330,7 @@ mod tests {
     const READ_MIB: Charge = Charge { read: 1 << 20, reads: 1, ..NONE };
 
     #[test]
-    fn requests_are_metered_at_their_least_size_and_reads_at_a_third() {
+    fn metering_applies_minimum_sizes_and_counts_reads_at_a_third() {
         let bursting = BudgetMode::Bursting { stored: GIB };
         for (mode, charge, expected) in [
             (bursting, Charge::default(), 4.0 * KIB),
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_balance_holds_more_for_larger_file_systems() {
+    fn maximum_balance_grows_with_file_system_size() {
         for (stored, most) in [(GIB, 2.1 * TIB), (TIB, 2.1 * TIB), (10.0 * TIB, 21.0 * TIB)] {
             let mut budget = Budget::new(BudgetMode::Bursting { stored }, None, 0.0);
             assert_eq!(budget.outlook(1e9).balance, Some(most), "{stored}");
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_hours_of_metadata_eat_half_of_a_small_file_systems_floor() {
+    fn ten_hours_of_metadata_use_half_of_the_minimum_baseline() {
         // 4.24 million requests in ten hours: 16.2 GiB, 0.46 MiB a second, where the floor is 1 MiB a second.
         let mut budget = Budget::new(BudgetMode::Bursting { stored: GIB }, Some(10 << 30), 0.0);
         let requests = 4_240_000;
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_drains_the_balance_and_then_the_baseline_is_all_there_is() {
+    fn burst_drains_the_balance_and_is_then_limited_to_the_baseline() {
         let mut budget = Budget::new(BudgetMode::Bursting { stored: 100.0 * GIB }, Some(1 << 30), 0.0);
         let (mut now, mut waited) = (0.0, 0.0);
         let mut moved = 0.0;
@@ -397,18 +397,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_ahead_is_given_up_before_anybody_waits() {
+    fn read_ahead_is_refused_before_clients_are_delayed() {
         let mut budget = Budget::new(BudgetMode::Provisioned { rate: MIB }, None, 0.0);
         while budget.admit(READ_MIB, Purpose::Client, 0.0) == Verdict::After(Duration::ZERO) {}
         assert_eq!(budget.admit(READ_MIB, Purpose::Ahead, 0.0), Verdict::Refused);
         let counted = budget.metered().total();
         assert!(matches!(budget.admit(READ_MIB, Purpose::Client, 0.0), Verdict::After(wait) if wait > Duration::ZERO));
         assert!(budget.metered().total() > counted);
-        assert_eq!(budget.admit(READ_MIB, Purpose::Ahead, 60.0), Verdict::After(Duration::ZERO), "time heals");
+        assert_eq!(budget.admit(READ_MIB, Purpose::Ahead, 60.0), Verdict::After(Duration::ZERO), "the budget refills");
     }
 
     #[test]
-    fn hours_to_empty_are_those_of_the_slope() {
+    fn hours_to_empty_follow_from_the_slope() {
         let mut budget = Budget::new(BudgetMode::Bursting { stored: GIB }, Some(100 << 30), 0.0);
         for second in 0..7200 {
             for _ in 0..3 {
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn without_limits_everything_goes_and_is_counted() {
+    fn elastic_budget_admits_and_meters_everything() {
         let mut budget = Budget::new(BudgetMode::Elastic, None, 0.0);
         for _ in 0..1000 {
             assert_eq!(budget.admit(READ_MIB, Purpose::Ahead, 0.0), Verdict::After(Duration::ZERO));

@@ -309,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_counted_is_told_and_rendered_once_per_source() {
+    fn counters_are_reported_and_rendered_once_per_source() {
         let (one, two) = (SourceCounters::new("nfs://a/\"x\""), SourceCounters::new("nfs://b/"));
         one.sent(Kind::Read, Duration::from_micros(3));
         one.replied(Kind::Read, Duration::from_micros(70));

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_is_made_from_a_reserved_port_where_one_may() {
+    async fn connection_uses_a_reserved_port_if_permitted() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let found = addresses("127.0.0.1", address.port(), None).await.unwrap();

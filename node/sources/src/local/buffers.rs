@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slab_is_used_again_only_when_its_last_reader_is_gone() {
+    fn slab_is_reused_only_after_its_last_reader_is_dropped() {
         let mut first = take(SLAB);
         first.extend_from_slice(&[1; 8]);
         let place = first.as_ptr();

@@ -102,7 +102,7 @@ mod tests {
     const LATER: Time = Time { seconds: 1_700_000_001, nanoseconds: 4_000_000 };
 
     #[test]
-    fn every_recorded_change_within_a_tick_differs_and_stays() {
+    fn changes_within_a_tick_get_distinct_stable_values() {
         let changes = CoarseChanges::new();
         let mut seen = std::collections::HashSet::new();
         for _ in 0..1_000 {
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_lost_never_repeats_an_earlier_value() {
+    fn lost_entry_never_repeats_an_earlier_value() {
         let changes = CoarseChanges::new();
         changes.record(1, TICK);
         let before = changes.value(1, TICK, TICK);
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn while_the_tick_lasts_an_unknown_object_never_gets_one_value_twice() {
+    fn untracked_object_gets_unique_values_within_the_tick() {
         let changes = CoarseChanges::new();
         assert_ne!(changes.value(1, TICK, TICK), changes.value(1, TICK, TICK));
         let second = Time { seconds: 5, nanoseconds: 0 };

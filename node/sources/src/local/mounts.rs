@@ -316,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_mounts_below_the_root_are_taken() {
+    fn only_mounts_below_the_root_are_included() {
         let line = b"36 35 98:0 / /srv/x\\040y/mnt rw,noatime master:1 - ext3 /dev/root rw";
         let parsed = MountLine::parse(line, b"/srv/x y").expect("below");
         assert_eq!((parsed.id, parsed.relative.as_bytes()), (36, &b"mnt"[..]));

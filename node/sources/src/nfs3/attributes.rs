@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_that_cannot_be_said_are_refused_and_others_are_said_as_they_are() {
+    fn out_of_range_times_are_rejected_and_others_preserved() {
         let set = |seconds| SetAttributes {
             modified: Some(SetTime::To(Time { seconds, nanoseconds: 7 })),
             ..SetAttributes::default()

@@ -459,7 +459,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn all_connections_lead_to_one_address() {
+    async fn all_connections_use_one_address() {
         let engine = Engine::new(Nfs3Options::new("filer", "/"), Arc::new(SourceCounters::new("filer")));
         let mut far_ends = Vec::new();
         let mut connect = |place: usize, address: &str| {

@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_source_says_comes_back_out_of_our_own_front_as_it_was() {
+    fn source_statuses_reach_clients_unchanged() {
         for (status, front) in [
             (Status::Perm, "PERM"),
             (Status::NoEnt, "NOENT"),

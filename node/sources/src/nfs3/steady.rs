@@ -129,24 +129,24 @@ mod tests {
                 return (told.changed.seconds, place + 1);
             }
         }
-        panic!("no judgement after {after:?}");
+        panic!("no result after {after:?}");
     }
 
     #[test]
-    fn what_did_not_change_is_told_at_once() {
+    fn unchanged_attributes_need_one_call() {
         assert_eq!(run(Some(5), 0, &[Some(5)]), (5, 1));
         assert_eq!(run(None, 5, &[Some(5)]), (5, 1));
     }
 
     #[test]
-    fn what_changed_is_asked_for_again_and_in_the_end_the_older_is_told() {
+    fn changed_attributes_cause_retries_then_the_older_ones_are_returned() {
         assert_eq!(run(Some(1), 0, &[Some(5), Some(5)]), (5, 2));
         assert_eq!(run(None, 1, &[Some(2), Some(3), Some(4)]), (3, 3));
         assert_eq!(run(Some(0), 0, &[Some(2), Some(3), Some(4), Some(4)]), (3, 3));
     }
 
     #[test]
-    fn what_is_only_remembered_is_never_told() {
+    fn cached_attributes_are_never_returned_unconfirmed() {
         // The replies have no attributes, and the cached ones may be old.
         assert_eq!(run(Some(1), 7, &[None, None]), (7, 2));
         assert_eq!(run(None, 7, &[None]), (7, 1));

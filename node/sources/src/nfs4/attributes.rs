@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_source_does_not_have_has_a_stand_in_and_what_it_must_have_does_not() {
+    async fn optional_attributes_have_defaults_and_required_ones_do_not() {
         let identities = Identities::default();
         let fattr = Attributes { fileid: Some(7), ..least() }.to_fattr(&Attributes::NAMED);
         let found = object(&identities, &fattr).await.unwrap();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn file_systems_that_differ_in_either_half_differ() {
+    fn fsids_that_differ_in_major_or_minor_stay_distinct() {
         let all = [(0, 0), (0, 1), (1, 0), (1, 1), (u64::MAX, 0), (0, u64::MAX), (2, 1), (1, 2)];
         let folded: std::collections::HashSet<_> =
             all.iter().map(|&(major, minor)| fsid(Fsid { major, minor })).collect();

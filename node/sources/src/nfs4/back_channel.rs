@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_callback_gets_its_first_answer_and_a_wrong_sequence_none() {
+    fn retransmitted_callback_gets_the_cached_reply_and_misordered_one_fails() {
         let back = BackChannel::default();
         back.reset();
         assert!(matches!(back.sequence(&args(1, 0)), Sequenced::Run(_)));

@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_source_says_comes_back_out_of_our_own_front_as_it_was() {
+    fn source_statuses_reach_clients_unchanged() {
         for status in [
             Status::Perm,
             Status::NoEnt,
@@ -123,6 +123,6 @@ mod tests {
         ] {
             assert_eq!(Status::from(source_error(status)), status);
         }
-        assert_eq!(Status::from(source_error(Status::Moved)), Status::Io, "nobody waits for what has moved away");
+        assert_eq!(Status::from(source_error(Status::Moved)), Status::Io, "a referral is an error and is not retried");
     }
 }

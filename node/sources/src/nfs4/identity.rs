@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn numbers_are_as_told_and_names_are_this_systems() {
+    async fn numeric_ids_pass_through_and_names_are_resolved_locally() {
         let identities = Identities::default();
         let name = |name: &'static str| Principal::Name(Opaque::new(name).unwrap());
         assert_eq!(identities.number(Table::Users, Some(&Principal::Id(7))).await, 7);

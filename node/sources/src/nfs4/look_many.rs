@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_needs_no_more_than_was_granted_and_every_place_is_in_one() {
+    fn batches_respect_session_limits_and_cover_every_target() {
         let seed = 0x1001_u64;
         println!("seed {seed:#x}");
         let mut state = seed;

@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_used_for_longest_goes_first() {
+    fn least_recently_used_open_is_evicted_first() {
         let opens = Opens::default();
         let stateid = |number: u16| Stateid { seqid: 0, other: [number as u8 | 1; 12] };
         for number in 0..OPENS_MAX as u16 {
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_held_stays_and_goes_with_its_last_holder() {
+    fn pinned_open_is_not_evicted_and_closes_with_its_last_holder() {
         let opens = Opens::default();
         let stateid = Stateid { seqid: 0, other: [9; 12] };
         opens.table.lock().held.insert(key(0), Holding { holders: 2, stateid: None });

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sequence_moves_only_when_the_server_moved_it() {
+    fn sequence_id_advances_only_if_the_server_advanced_it() {
         let mut slots = Slots::new(2);
         let one = slots.take().unwrap();
         assert_eq!((one, slots.take().unwrap().slot, slots.take()), (Taken { slot: 0, sequence: 1 }, 1, None));

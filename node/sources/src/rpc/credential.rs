@@ -55,13 +55,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_many_groups_the_lowest_are_told_and_the_primary_one_once() {
+    fn excess_groups_are_truncated_to_the_lowest_without_the_primary() {
         let told = |gid, groups: std::ops::Range<u32>| {
             let user = Credentials { uid: 1, gid, groups: groups.collect() };
             let Credential::Sys(sys) = credential("test", &user) else { panic!("AUTH_SYS") };
             (sys.gid, sys.groups.to_vec())
         };
-        assert_eq!(told(3, 1..17), (3, (1..17).collect()), "as they came");
+        assert_eq!(told(3, 1..17), (3, (1..17).collect()), "16 groups are sent unchanged");
         assert_eq!(told(3, 1..41), (3, (1..18).filter(|gid| *gid != 3).collect()));
     }
 }

@@ -118,25 +118,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_asks_a_source_that_is_down_waits_for_it_once_and_not_each_time() {
+    async fn outage_delays_only_the_first_call() {
         let (outage, long) = (Outage::new(), Duration::from_secs(60));
-        assert!(!outage.set(true), "it is no news, and does not begin anew");
+        assert!(!outage.set(true), "a repeated report does not restart the outage");
         assert!(given_up(&outage, long).await > DOWN_PATIENCE / 2);
         let began = Instant::now();
         for _ in 0..100 {
             given_up(&outage, long).await;
         }
         assert!(began.elapsed() < DOWN_PATIENCE * 20, "{:?}", began.elapsed());
-        assert_eq!(asking(std::future::ready(Ok(7)), &outage, long, || ()).await, Ok(7), "what is there is told");
+        assert_eq!(asking(std::future::ready(Ok(7)), &outage, long, || ()).await, Ok(7), "a ready result is returned");
         assert!(outage.set(false) && !outage.is_on());
         let short = DOWN_PATIENCE / 4;
-        assert!(given_up(&outage, short).await >= short, "it is up, but says nothing");
+        assert!(given_up(&outage, short).await >= short, "the source is up but does not respond");
         let (took, ()) = tokio::join!(given_up(&outage, long), async {
             outage.set(true);
             sleep(DOWN_PATIENCE / 2).await;
             outage.set(false);
             outage.set(true);
         });
-        assert!(took >= DOWN_PATIENCE * 3 / 2, "it was back in between: {took:?}");
+        assert!(took >= DOWN_PATIENCE * 3 / 2, "the source recovered in between: {took:?}");
     }
 }

@@ -14,7 +14,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_cover_everything_once_in_as_few_as_there_must_be() {
+    fn pieces_partition_the_range_with_few_calls() {
         for (count, most) in [
             (1, 1),
             (4096, 65_536),

@@ -28,14 +28,14 @@ fn change(export: &Export) -> u64 {
 }
 
 #[test]
-fn a_change_is_atomic_if_others_make_none_meanwhile() {
+fn change_info_is_atomic_without_concurrent_mutations() {
     on_each(|export| {
         let mut known = make(export, "first").after;
         for number in 0..50 {
             let told = make(export, &format!("own {number}"));
             assert!(
                 told.atomic && told.before == known && told.after != known,
-                "{number}: {told:?}, {known} was known"
+                "{number}: {told:?}, expected before = {known}"
             );
             known = told.after;
         }
@@ -59,7 +59,7 @@ fn a_change_is_atomic_if_others_make_none_meanwhile() {
 
 /// Own mutations never cause a touch: the reported change attribute is the one that GETATTR returns afterwards.
 #[test]
-fn no_change_of_ours_is_taken_for_anothers() {
+fn own_mutations_are_not_mistaken_for_out_of_band_changes() {
     on_each(|export| {
         let source = &export.source;
         let root = source.root();
@@ -87,7 +87,7 @@ fn no_change_of_ours_is_taken_for_anothers() {
 
 /// This must hold even within one tick of a coarse clock.
 #[test]
-fn what_others_change_just_after_it_is_seen() {
+fn out_of_band_change_right_after_a_mutation_is_detected() {
     on_each(|export| {
         for number in 0..200 {
             let told = make(export, &format!("own {number}"));
@@ -126,7 +126,7 @@ fn names(export: &Export) -> BTreeSet<String> {
 }
 
 #[test]
-fn whoever_believes_it_knows_all_names_while_others_work_in_the_same_directory() {
+fn dentry_cache_based_on_change_info_stays_complete_under_concurrency() {
     on_each(|export| {
         let mut client = Believer { export, change: 0, names: BTreeSet::new(), asked: 0 };
         for round in 0..40 {
@@ -149,6 +149,6 @@ fn whoever_believes_it_knows_all_names_while_others_work_in_the_same_directory()
             }
         }
         println!("it asked for all names {} times", client.asked);
-        assert!(client.asked < 500, "it never believed anything");
+        assert!(client.asked < 500, "the cached names were never valid");
     });
 }

@@ -8,7 +8,7 @@ use forebay_vfs::{Advice, NewObject, SeekWhat, XattrSet};
 use super::*;
 
 #[test]
-fn reads_and_writes_and_the_end_of_the_file() {
+fn reads_and_writes_handle_end_of_file() {
     on_each(|export| {
         let source = &export.source;
         let file = export.file(&root(), "f");
@@ -44,7 +44,7 @@ fn reads_and_writes_and_the_end_of_the_file() {
 }
 
 #[test]
-fn every_change_is_seen() {
+fn every_mutation_updates_the_change_attribute() {
     on_each(|export| {
         let source = &export.source;
         let file = export.file(&root(), "f");
@@ -115,7 +115,7 @@ fn holes_space_and_copies() {
 }
 
 #[test]
-fn copies_between_file_systems_go_by_hand() {
+fn copy_works_across_file_systems() {
     let disk = export_at("/var/tmp", LocalOptions::default());
     let memory = export_at("/dev/shm", LocalOptions::default());
     let from = disk.file(&root(), "from");

@@ -7,7 +7,7 @@ use forebay_vfs::{FileKind, SOURCE_HANDLE_MAX, SourceFsid, SourceHandle};
 use super::*;
 
 #[test]
-fn a_rename_keeps_the_handle_and_a_restart_finds_it() {
+fn handle_survives_rename_and_restart() {
     on_each(|export| {
         let source = &export.source;
         let file = export.file(&root(), "a");
@@ -57,7 +57,7 @@ fn a_removed_file_is_stale_unless_pinned() {
 }
 
 #[test]
-fn files_deleted_behind_the_sources_back_are_let_go() {
+fn files_deleted_out_of_band_are_released() {
     on_each(|export| {
         let file = export.file(&root(), "f");
         fs::remove_file(export.path("f")).expect("there");
@@ -109,7 +109,7 @@ fn few_descriptors_are_enough_for_many_files() {
 }
 
 #[test]
-fn opening_says_what_is_wrong() {
+fn open_errors_name_the_cause() {
     let file = tempfile::NamedTempFile::new().expect("temporary");
     let error = LocalSource::open(file.path(), LocalOptions::default()).expect_err("a file").to_string();
     assert!(error.contains("not a directory"), "{error}");

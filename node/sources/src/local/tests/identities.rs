@@ -63,7 +63,7 @@ fn kernel_access(cred: &Credentials, file: &LocalFile) -> AccessMask {
 }
 
 #[test]
-fn what_is_decided_here_is_what_the_kernel_says() {
+fn access_checks_match_the_kernel() {
     on_each(|export| {
         let source = &export.source;
         let rest = SetAttributes::default();
@@ -126,7 +126,7 @@ fn what_is_decided_here_is_what_the_kernel_says() {
 }
 
 #[test]
-fn supplementary_groups_count_and_do_not_stay() {
+fn supplementary_groups_apply_to_one_call_only() {
     on_each(|export| {
         let source = &export.source;
         let file = export.file(&root(), "team");
@@ -156,7 +156,7 @@ fn a_write_clears_suid_unless_root_writes() {
 }
 
 #[test]
-fn an_open_for_write_outlives_the_mode() {
+fn open_for_write_can_truncate_after_chmod_to_read_only() {
     on_each(|export| {
         let source = &export.source;
         let alice = user(ALICE, &[]);
@@ -173,7 +173,7 @@ fn an_open_for_write_outlives_the_mode() {
 }
 
 #[test]
-fn times_modes_and_owners_are_set_as_asked() {
+fn times_modes_and_owners_are_set_as_requested() {
     on_each(|export| {
         let source = &export.source;
         let alice = user(ALICE, &[44]);
@@ -191,7 +191,7 @@ fn times_modes_and_owners_are_set_as_asked() {
         assert_eq!(source.attributes(&file).map(|a| a.modified), Ok(time));
         assert_eq!(source.set_attributes(&user(BOB, &[]), &file, &set, false), Err(errno(libc::EPERM)));
         let now = SetAttributes { modified: Some(SetTime::Now), ..SetAttributes::default() };
-        source.set_attributes(&user(BOB, &[]), &file, &now, false).expect("who may write may touch");
+        source.set_attributes(&user(BOB, &[]), &file, &now, false).expect("write permission allows touch");
         assert!(source.attributes(&file).expect("there").modified > time);
         let bad = SetTime::To(Time { seconds: 0, nanoseconds: u32::MAX });
         let bad = SetAttributes { accessed: Some(bad), uid: None, ..SetAttributes::default() };
@@ -200,14 +200,14 @@ fn times_modes_and_owners_are_set_as_asked() {
         assert_eq!(source.set_attributes(&root(), &file, &nobody, false), Err(errno(libc::EINVAL)));
         let refused = SetAttributes { uid: Some(BOB), ..SetAttributes::default() };
         assert!(source.create(&alice, &source.root(), b"g", 0o644, true, &refused).is_err());
-        assert!(!export.path("g").exists(), "a file that could not be finished is taken back");
+        assert!(!export.path("g").exists(), "a partially created file is removed");
         let sub = source.make(&alice, &source.root(), b"s", &NewObject::Directory, 0o3775, &SetAttributes::default());
         assert_eq!(sub.and_then(|sub| source.attributes(&sub)).map(|a| a.mode), Ok(0o3775));
     });
 }
 
 #[test]
-fn one_identity_at_a_time_and_root_again_after() {
+fn identities_do_not_nest_and_root_is_restored() {
     let alice = user(ALICE, &[3]);
     {
         let _identity = Identity::assume(&alice).expect("root may");

@@ -30,14 +30,14 @@ fn list(source: &LocalSource, cred: &Credentials) -> Listed {
             if taken == 150 {
                 return ControlFlow::Break(());
             }
-            let told = match entry.file.expect("asked for").expect("there") {
+            let told = match entry.file.expect("requested").expect("there") {
                 EntryObject::Told { id, attributes } => (id, attributes),
                 EntryObject::Open(file) => (file.id(), source.attributes(&file).expect("there")),
             };
             taken += 1;
             cookie = entry.cookie;
             let twice = all.insert(String::from_utf8(entry.name.to_vec()).expect("ours"), told);
-            assert!(twice.is_none(), "one entry is told once");
+            assert!(twice.is_none(), "each entry is listed once");
             ControlFlow::Continue(())
         };
         end = source.read_directory(cred, &source.root(), start, usize::MAX, true, &mut take).expect("a directory");
@@ -158,7 +158,7 @@ fn every_change_is_in_the_very_next_listing() {
 }
 
 #[test]
-fn lost_events_and_a_queue_that_is_let_go_leave_nothing_believed() {
+fn overflowed_or_closed_inotify_queue_invalidates_cached_entries() {
     let export = export_at("/var/tmp", LocalOptions::default());
     settled_files(&export, 256);
     list_often(&export.source);
@@ -186,13 +186,13 @@ fn lost_events_and_a_queue_that_is_let_go_leave_nothing_believed() {
 
     export.source.release_deleted();
     export.source.release_deleted();
-    assert!(export.source.watches.queue().is_none(), "nobody has listed between two sweeps");
+    assert!(export.source.watches.queue().is_none(), "no listing occurred between two sweeps");
     fs::write(export.path("f6"), b"nobody watches").unwrap();
     assert_same(&list(&export.source, &root()), &list_afresh(&export), "without a queue");
 }
 
 #[test]
-fn what_the_kernel_does_not_tell_of_is_believed_for_a_second() {
+fn changes_without_inotify_events_appear_within_a_second() {
     let export = export_at("/var/tmp", LocalOptions::default());
     settled_files(&export, 10);
     let file = File::options().read(true).write(true).open(export.path("f3")).unwrap();
@@ -211,7 +211,7 @@ fn what_the_kernel_does_not_tell_of_is_believed_for_a_second() {
 }
 
 #[test]
-fn who_may_not_read_a_directory_learns_nothing_from_memory() {
+fn cached_listing_requires_read_permission() {
     let export = export_at("/var/tmp", LocalOptions::default());
     settled_files(&export, 10);
     list_often(&export.source);
@@ -221,14 +221,14 @@ fn who_may_not_read_a_directory_learns_nothing_from_memory() {
         std::thread::sleep(Duration::from_millis(30));
         list_often(&export.source);
         assert!(believed(&export.source) >= 10);
-        let mut refuse = |_: forebay_vfs::DirectoryEntry<_>| panic!("told");
+        let mut refuse = |_: forebay_vfs::DirectoryEntry<_>| panic!("an entry was returned");
         let told = export.source.read_directory(&user(ALICE, &[]), &export.source.root(), 0, 99, true, &mut refuse);
         assert_eq!(told, Err(errno(libc::EACCES)), "mode {mode:o}");
     }
 }
 
 #[test]
-fn who_changes_a_file_finds_it_changed_whoever_else_is_listing() {
+fn change_is_visible_despite_concurrent_listings() {
     let export = export_at("/var/tmp", LocalOptions::default());
     settled_files(&export, 700);
     let over = std::sync::atomic::AtomicBool::new(false);

@@ -44,7 +44,7 @@ fn list(export: &Export, mut cookie: u64, step: usize, want_files: bool) -> Vec<
 }
 
 #[test]
-fn ten_thousand_entries_are_seen_once_while_others_come_and_go() {
+fn stable_entries_are_listed_once_while_the_directory_changes() {
     for (parent, want_files) in [("/var/tmp", false), ("/dev/shm", false), ("/var/tmp", true)] {
         let export = export_at(parent, LocalOptions::default());
         for n in 0..10_000 {
@@ -77,7 +77,7 @@ fn ten_thousand_entries_are_seen_once_while_others_come_and_go() {
 }
 
 #[test]
-fn a_listing_goes_on_from_any_cookie_also_after_a_restart() {
+fn listing_resumes_from_any_cookie_even_after_a_restart() {
     on_each(|export| {
         for n in 0..2_000 {
             fs::write(export.path(&format!("f{n}")), b"").expect("space");
@@ -136,7 +136,7 @@ fn max_entries_and_empty_directories() {
 }
 
 #[test]
-fn handle_and_attributes_of_an_entry_are_of_one_object_while_names_change_places() {
+fn entry_handle_and_attributes_match_during_renames() {
     on_each(|export| {
         let source = &export.source;
         let path = export.directory.path();
@@ -179,7 +179,7 @@ fn handle_and_attributes_of_an_entry_are_of_one_object_while_names_change_places
 fn objects(source: &LocalSource) -> BTreeMap<Vec<u8>, (ObjectId, u64)> {
     let mut all = BTreeMap::new();
     let end = source.read_directory(&root(), &source.root(), 0, usize::MAX, true, &mut |entry| {
-        let object = match entry.file.expect("asked for").expect("there") {
+        let object = match entry.file.expect("requested").expect("there") {
             EntryObject::Told { id, attributes } => (id, attributes.size),
             EntryObject::Open(file) => (file.id(), source.attributes(&file).expect("there").size),
         };
@@ -191,7 +191,7 @@ fn objects(source: &LocalSource) -> BTreeMap<Vec<u8>, (ObjectId, u64)> {
 }
 
 #[test]
-fn a_listing_is_what_is_there_however_often_it_was_told_before() {
+fn repeated_listings_match_a_fresh_listing() {
     on_each(|export| {
         let mut random = 0x9E37_79B9_7F4A_7C15_u64;
         let mut below = |limit: u64| {

@@ -29,7 +29,7 @@ fn mounts_are_crossed_and_found_again_after_a_restart() {
 }
 
 #[test]
-fn who_asks_soon_hears_that_a_file_system_cannot_be_written_to_any_more() {
+fn read_only_remount_is_detected_promptly() {
     in_own_mounts(|| {
         let export = export_at("/var/tmp", LocalOptions::default());
         fs::create_dir(export.path("mnt")).expect("new");
@@ -82,8 +82,8 @@ fn cross(parent: &str) {
 
     let mut fileids = Vec::new();
     let listed = source.read_directory(&root(), &d, 0, 10, true, &mut |entry| {
-        let EntryObject::Open(file) = entry.file.expect("asked for").expect("there") else {
-            panic!("a mount point is another file system's: it has to be opened");
+        let EntryObject::Open(file) = entry.file.expect("requested").expect("there") else {
+            panic!("a mount point belongs to another file system and must be opened");
         };
         fileids.push((entry.fileid, file.id()));
         ControlFlow::Continue(())

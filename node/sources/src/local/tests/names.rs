@@ -8,7 +8,7 @@ use forebay_vfs::{FileKind, NewObject};
 use super::*;
 
 #[test]
-fn what_is_not_one_component_is_refused() {
+fn invalid_name_components_are_rejected() {
     on_each(|export| {
         let source = &export.source;
         let dir = source.root();
@@ -92,7 +92,7 @@ fn hard_links_renames_and_removals() {
 }
 
 #[test]
-fn nobody_climbs_out_of_the_export() {
+fn parent_lookup_cannot_escape_the_export() {
     on_each(|export| {
         let outside = tempfile::tempdir_in(export.directory.path().parent().expect("not /")).expect("temporary");
         open_to_all(outside.path());
@@ -119,7 +119,7 @@ fn nobody_climbs_out_of_the_export() {
 
 /// A lookup of a name that is atomically replaced never fails.
 #[test]
-fn a_name_that_is_replaced_again_and_again_is_always_there() {
+fn lookup_never_fails_during_atomic_replacement() {
     on_each(|export| {
         let (stop, cred) = (std::sync::atomic::AtomicBool::new(false), root());
         std::fs::write(export.path("name"), "x").expect("a new file");
