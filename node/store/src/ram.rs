@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_is_frozen_once_it_has_been_sent_often_in_large_pieces() {
+    fn chunk_is_frozen_after_repeated_large_sends() {
         let (ram, key) = (Arc::new(Ram::new(64 << 20, || 1)), ChunkKey { file: 1, version: 1, index: 0 });
         let content: Bytes = (0..2 * WORTH).map(|at| (at % 251) as u8).collect();
         ram.settle(ram.insert(key, content.clone(), Some(9)));
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn one_chunk_is_frozen_at_a_time_and_none_comes_back_by_it() {
+    fn freezing_is_serial_and_does_not_restore_removed_chunks() {
         let ram = Arc::new(Ram::new(64 << 20, || 1));
         let [first, second] = [0, 1].map(|index| ChunkKey { file: 1, version: 1, index });
         (0..2).for_each(|index| put(&ram, 1, index));
@@ -313,7 +313,7 @@ mod tests {
 
     /// This must hold even if the cache is full of hot chunks.
     #[test]
-    fn what_was_read_ahead_is_there_when_its_reader_comes() {
+    fn read_ahead_chunks_are_not_evicted_before_use() {
         for mib in [256_u64, 300, 512, 1 << 10, 2 << 10, 5 << 10, 16 << 10, 64 << 10] {
             let ram = Ram::new(mib << 20, || 1);
             let all = u32::try_from((mib << 20) / weight_of(1 << 20)).unwrap() + 100;

@@ -37,7 +37,7 @@ async fn ram_only_chunks_never_reach_the_device() {
 }
 
 #[tokio::test]
-async fn ram_accounts_for_no_more_than_it_was_given() {
+async fn ram_usage_stays_within_its_limit() {
     for ram_bytes in [0, 1, 5000, 1 << 20, 3 << 20, 300 << 20] {
         let cache = Cache::open(CacheOptions::ram(ram_bytes)).unwrap();
         for index in 0..600 {
@@ -141,7 +141,7 @@ async fn an_export_over_its_quota_loses_its_own_oldest_chunks() {
 }
 
 #[tokio::test]
-async fn a_quota_that_is_given_later_holds_for_what_was_there_before() {
+async fn new_quota_applies_to_existing_chunks() {
     let device = formatted(&superblock(64, 64));
     let cache = without_ram(&device);
     let mut next = 0;
@@ -157,13 +157,13 @@ async fn a_quota_that_is_given_later_holds_for_what_was_there_before() {
     cache.set_quota(5, Some(30 * 12_288));
     assert_eq!(fill(1).await, 30);
     cache.set_quota(5, Some(10 * 12_288));
-    assert_eq!(fill(1).await, 10, "what was passed over under the larger one goes too");
+    assert_eq!(fill(1).await, 10, "chunks spared under the larger quota are evicted too");
     cache.set_quota(5, None);
     assert_eq!(fill(20).await, 30);
 }
 
 #[tokio::test]
-async fn what_is_pinned_of_one_export_is_not_any_more() {
+async fn unpinning_an_export_affects_only_its_chunks() {
     let device = formatted(&superblock(64, 64));
     let cache = without_ram(&device);
     for (file, export) in [(1, 5), (2, 6), (3, 5)] {
@@ -176,14 +176,14 @@ async fn what_is_pinned_of_one_export_is_not_any_more() {
     assert_eq!(cache.stats().pinned_bytes, 3 * 12_288);
     cache.unpin_export(5).await;
     assert_eq!(cache.stats().pinned_bytes, 12_288);
-    assert_eq!(cache.stats().nvme.chunks, 3, "it is kept until the room is needed");
+    assert_eq!(cache.stats().nvme.chunks, 3, "unpinned chunks stay until eviction");
     cache.flush().await.unwrap();
     drop(cache);
     assert_eq!(without_ram(&device).stats().pinned_bytes, 12_288, "after a restart as well");
 }
 
 #[tokio::test]
-async fn pinned_chunks_stay_and_too_many_are_refused() {
+async fn pinned_chunks_are_not_evicted_and_are_limited() {
     let shape = superblock(64, 16);
     let device = formatted(&shape);
     let cache = without_ram(&device);
@@ -224,7 +224,7 @@ async fn pinned_chunks_stay_and_too_many_are_refused() {
 }
 
 #[tokio::test]
-async fn chunks_that_are_read_survive_those_that_are_not() {
+async fn eviction_spares_recently_read_chunks() {
     let device = formatted(&superblock(64, 16));
     let cache = without_ram(&device);
     for index in 0..1500 {
@@ -277,7 +277,7 @@ async fn insertions_wait_for_a_slow_device_and_nothing_is_dropped() {
         most = most.max(cache.stats().queued_bytes);
     }
     assert!(most <= 300_000, "{most} bytes were queued");
-    assert!(started.elapsed() > Duration::from_millis(300), "nobody waited");
+    assert!(started.elapsed() > Duration::from_millis(300), "insertions did not wait");
     cache.flush().await.unwrap();
     assert_eq!(cache.stats().nvme.chunks, 100);
     for index in 0..100 {
@@ -286,7 +286,7 @@ async fn insertions_wait_for_a_slow_device_and_nothing_is_dropped() {
 }
 
 #[tokio::test]
-async fn an_insertion_given_up_while_it_waits_leaves_nothing_behind() {
+async fn cancelled_insertion_leaves_nothing_behind() {
     let device = formatted(&superblock(1024, 8));
     device.write_delay_ms.store(100, Ordering::Relaxed);
     let cache = cache_on(&device, &CacheOptions { queue_bytes: 200_000, ..options(1) });
@@ -302,7 +302,7 @@ async fn an_insertion_given_up_while_it_waits_leaves_nothing_behind() {
 }
 
 #[test]
-fn the_index_costs_little() {
+fn index_memory_per_chunk_is_bounded() {
     let mut index = crate::store::index::Index::default();
     for file in 0..100_000_u32 {
         let chunk = crate::store::index::Chunk::new(0, file + 16, 100, false, 0);

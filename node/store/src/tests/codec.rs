@@ -31,7 +31,7 @@ fn record() -> Record {
 }
 
 #[test]
-fn what_is_encoded_is_decoded() {
+fn structures_round_trip() {
     let shape = superblock(16_384, 100);
     assert_eq!(Superblock::decode(&shape.encode()), Ok(shape));
     let header = SegmentHeader { sequence: 9, first_record: 77, tag: 5, free: true };
@@ -52,7 +52,7 @@ fn what_is_encoded_is_decoded() {
 }
 
 #[test]
-fn fields_are_where_the_document_says() {
+fn field_offsets_match_the_documentation() {
     let bytes = record().encode(UUID, 9, 0x55, false);
     let u64_at = |at: usize| u64::from_le_bytes(*bytes[at..].first_chunk().unwrap());
     let u32_at = |at: usize| u32::from_le_bytes(*bytes[at..].first_chunk().unwrap());
@@ -76,7 +76,7 @@ fn every_flipped_bit_of_a_header_is_noticed() {
 }
 
 #[test]
-fn versions_and_bounds_are_refused() {
+fn unknown_versions_and_out_of_range_values_are_rejected() {
     let mut bytes = superblock(16_384, 100).encode();
     bytes[8] = 2;
     assert_eq!(Superblock::decode(&bytes), Err(DecodeError::Version(2)));
@@ -175,7 +175,7 @@ async fn the_golden_store_is_written_as_it_was_and_can_be_read() {
         std::fs::write(golden_path(), &written).unwrap();
     }
     let golden = std::fs::read(golden_path()).unwrap();
-    assert!(written == golden, "the store is written otherwise than before: is it a new format version?");
+    assert!(written == golden, "the store's encoding has changed: does it need a new format version?");
 
     let device = Arc::new(TestDevice::new(unfold(&golden, usize::try_from(shape.blocks()).unwrap() * BLOCK)));
     let cache = cache_on(&device, &options(1));

@@ -13,7 +13,7 @@ async fn eventually(mut holds: impl FnMut() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("it never came true");
+    panic!("timed out waiting for the condition");
 }
 
 #[tokio::test]
@@ -60,7 +60,7 @@ async fn a_failed_read_is_a_miss_and_the_chunk_is_there_when_reads_work_again() 
 }
 
 #[tokio::test]
-async fn a_store_that_is_no_longer_where_it_was_is_given_up() {
+async fn missing_device_degrades_the_store_until_it_returns() {
     let device = formatted(&superblock(256, 8));
     let cache = without_ram(&device);
     device.gone.store(true, Ordering::Relaxed);

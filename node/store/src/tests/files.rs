@@ -26,7 +26,7 @@ pub fn at(path: &Path, bytes: u64) -> CacheOptions {
 }
 
 #[tokio::test]
-async fn a_store_in_a_directory_is_made_found_again_and_grown() {
+async fn directory_store_is_created_reopened_and_grown() {
     let dir = tempfile::tempdir().unwrap();
     for bytes in [32 << 20, 32 << 20, 64 << 20] {
         let cache = Cache::open(at(dir.path(), bytes)).unwrap();
@@ -52,7 +52,7 @@ async fn a_store_is_locked_while_it_is_open() {
 }
 
 #[test]
-fn what_is_not_ours_is_not_touched() {
+fn foreign_data_is_not_overwritten() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join(FILE_NAME);
     let mut ext4 = vec![0_u8; 1 << 20];
@@ -75,7 +75,7 @@ fn what_is_not_ours_is_not_touched() {
 }
 
 #[test]
-fn unusable_paths_are_errors_that_say_so() {
+fn unusable_paths_yield_specific_errors() {
     let dir = tempfile::tempdir().unwrap();
     let missing = Cache::open(at(&dir.path().join("missing"), 32 << 20)).unwrap_err();
     assert!(matches!(missing, OpenError::Missing { .. }), "{missing}");

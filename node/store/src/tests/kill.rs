@@ -35,7 +35,7 @@ async fn child_that_writes_until_it_is_killed() {
 }
 
 #[tokio::test]
-async fn a_killed_process_loses_only_what_was_not_flushed() {
+async fn killed_process_loses_only_unflushed_chunks() {
     let dir = tempfile::tempdir().unwrap();
     for round in 0..3 {
         let mut child = Command::new(std::env::current_exe().unwrap())

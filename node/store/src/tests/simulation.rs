@@ -187,7 +187,7 @@ fn assert_usage(cache: &Arc<Cache>) {
 }
 
 #[tokio::test]
-async fn nothing_wrong_is_ever_returned_through_crashes_and_damage() {
+async fn wrong_data_is_never_returned_after_crashes_or_corruption() {
     let base: u64 = std::env::var("FOREBAY_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     let seeds: u64 = std::env::var("FOREBAY_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(24);
     let (mut hits, mut failures, mut evictions) = (0, 0, 0);
