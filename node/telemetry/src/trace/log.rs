@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_a_call_say_so_in_both_forms() {
+    fn log_lines_carry_the_call_id_in_text_and_json() {
         let lines = Lines::default();
         let written = lines.clone();
         let form = WithCall { form: format().json().flatten_event(true), format: LogFormat::Json };

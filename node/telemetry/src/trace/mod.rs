@@ -171,10 +171,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_piece_of_work_knows_its_own_call() {
+    async fn each_task_sees_its_own_call_context() {
         let one = |yields: u32| {
             call(IpAddr::from([127, 0, 0, 1]), async move {
-                let mine = now().expect("a call is worked on");
+                let mine = now().expect("a call is in progress");
                 for _ in 0..yields {
                     tokio::task::yield_now().await;
                     assert_eq!(now(), Some(mine));
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_leaves_nothing_behind() {
+    async fn panic_clears_the_call_context() {
         let mut work = Box::pin(call(IpAddr::from([127, 0, 0, 1]), async { panic!("on purpose") }));
         let polled = poll_fn(|context| {
             let polled = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| work.as_mut().poll(context)));
@@ -201,13 +201,13 @@ mod tests {
     }
 
     #[test]
-    fn what_others_send_is_read_with_care() {
+    fn malformed_trace_context_from_a_peer_is_ignored() {
         let bytes: Vec<u8> = (1..=24).collect();
-        let call = Call::of_other(7, &bytes).expect("it is one");
+        let call = Call::of_other(7, &bytes).expect("the context is valid");
         assert_eq!(call.carried(), (7, bytes.clone().into()));
         assert!(Call::of_other(0, &bytes).is_none());
         for none in [&bytes[..23], &[0; 24], &[], &[1; 25]] {
-            assert_eq!(Call::of_other(7, none).expect("its number is good").carried(), (7, Bytes::new()));
+            assert_eq!(Call::of_other(7, none).expect("the call ID is valid").carried(), (7, Bytes::new()));
         }
     }
 }
