@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_and_times_as_people_write_them() {
+    fn sizes_and_durations_are_parsed_with_units() {
         for (text, bytes) in [("0", 0), ("4096", 4096), ("64KiB", 65_536), ("1.5G", 3 << 29), ("2TiB", 1 << 41)] {
             assert_eq!(size(text), Ok(bytes), "{text}");
         }
