@@ -14,7 +14,7 @@ const BYTES_PER_BYTE: usize = 128;
 const BYTES_AT_LEAST: usize = 16 << 10;
 
 #[test]
-fn every_decoder_holds_its_properties_in_bounded_memory() {
+fn every_decoder_satisfies_its_properties_in_bounded_memory() {
     let setting = |name: &str, default| std::env::var(name).map_or(default, |text| text.parse().expect("a number"));
     let (seed, rounds) = (setting("FOREBAY_FUZZ_SEED", 1), setting("FOREBAY_FUZZ_ROUNDS", ROUNDS));
     println!("FOREBAY_FUZZ_SEED={seed} FOREBAY_FUZZ_ROUNDS={rounds}");

@@ -31,7 +31,7 @@ struct Pair {
 }
 
 #[test]
-fn what_linux_sends_and_is_sent_decodes_to_its_end_and_encodes_to_the_same_bytes() {
+fn captured_linux_traffic_round_trips() {
     let files = golden();
     assert!(files.len() > 60, "{} files", files.len());
     for (name, bytes) in &files {
@@ -176,7 +176,7 @@ const KNOWN: &[Known] = &[
 ];
 
 #[test]
-fn operations_hold_what_the_client_was_told_to_do() {
+fn captured_operations_have_the_expected_values() {
     let mut seen = BTreeMap::new();
     for (file, bytes) in golden() {
         let (version, operation) = file.split_once('-').unwrap();

@@ -24,7 +24,7 @@ struct Pair {
 }
 
 #[test]
-fn every_record_decodes_to_its_end_and_encodes_to_the_same_bytes() {
+fn captured_records_round_trip() {
     let files = golden();
     assert!(files.len() > 30, "{} files", files.len());
     for (name, pair) in files {
@@ -57,7 +57,7 @@ fn every_record_decodes_to_its_end_and_encodes_to_the_same_bytes() {
 }
 
 #[test]
-fn every_procedure_of_nfs_is_there_and_refusals_are_what_their_names_say() {
+fn captures_cover_every_procedure_with_the_named_status() {
     let mut seen = std::collections::BTreeSet::new();
     for (name, pair) in golden() {
         if pair.call.header.program != nfs3::PROGRAM {
@@ -81,7 +81,7 @@ fn every_procedure_of_nfs_is_there_and_refusals_are_what_their_names_say() {
 }
 
 #[test]
-fn records_hold_what_was_done() {
+fn captured_records_have_the_expected_values() {
     let (Call::GetAttr(_), Reply::GetAttr(Ok(root))) = nfs("GETATTR") else { panic!() };
     assert_eq!((root.kind, root.uid), (FileType::Directory, 0));
     let (Call::Lookup(args), Reply::Lookup(Ok(found))) = nfs("LOOKUP") else { panic!() };
@@ -116,7 +116,7 @@ fn records_hold_what_was_done() {
 }
 
 #[test]
-fn mount_and_the_port_mapper_hold_what_was_asked() {
+fn captured_mount_and_portmap_records_have_the_expected_values() {
     let files = golden();
     let pair = &files["MOUNT-MNT"];
     let Some(Ok(mount::Call::Mnt(path))) = mount::Call::decode(1, &mut pair.call.arguments.clone()) else { panic!() };
@@ -139,7 +139,7 @@ fn mount_and_the_port_mapper_hold_what_was_asked() {
 }
 
 #[test]
-fn a_call_is_the_header_and_the_arguments() {
+fn call_record_is_header_plus_arguments() {
     let pair = &golden()["NULL"];
     let header = &pair.call.header;
     assert!(matches!(header.credential, Credential::Sys(_)));

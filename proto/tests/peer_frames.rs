@@ -94,14 +94,14 @@ fn check<T: Xdr + PartialEq + std::fmt::Debug>(pick: u8, named: Vec<(&'static st
 }
 
 #[test]
-fn frames_are_what_they_were() {
+fn frame_encoding_is_stable() {
     check(0, greetings());
     check(1, requests());
     check(2, replies());
 }
 
 #[test]
-fn half_a_frame_is_none_yet() {
+fn partial_frame_is_not_consumed() {
     let whole = frame(&requests()[0].1);
     for length in 0..whole.len() {
         let mut input = BytesMut::from(&whole[..length]);
@@ -111,10 +111,10 @@ fn half_a_frame_is_none_yet() {
 }
 
 #[test]
-fn what_is_out_of_bounds_is_an_error() {
+fn oversized_and_malformed_frames_are_rejected() {
     let error = |bytes: &[u8]| take_head::<Request>(&mut BytesMut::from(bytes)).unwrap_err();
     assert_eq!(error(&(HEAD_MAX as u32 + 1).to_be_bytes()), FrameError::TooLong(HEAD_MAX as u32 + 1));
-    assert_eq!(error(b"\x16\x03\x01\x02\x00"), FrameError::TooLong(0x1603_0102), "TLS where none is spoken");
+    assert_eq!(error(b"\x16\x03\x01\x02\x00"), FrameError::TooLong(0x1603_0102), "TLS on a plaintext connection");
     assert_eq!(error(b"GET / HTTP/1.1"), FrameError::TooLong(u32::from_be_bytes(*b"GET ")));
     assert_eq!(error(&[0, 0, 0, 0]), FrameError::Head(XdrError::Truncated));
     let mut longer = frame(&requests()[1].1).to_vec();
@@ -134,7 +134,7 @@ fn what_is_out_of_bounds_is_an_error() {
 }
 
 #[test]
-fn versions_are_agreed_upon() {
+fn highest_common_version_is_negotiated() {
     let agreed = |mine: (u32, u32), theirs: (u32, u32)| hello(mine.0, mine.1).version_with(&hello(theirs.0, theirs.1));
     assert_eq!(agreed((1, 1), (1, 1)), Ok(1));
     assert_eq!((agreed((1, 2), (2, 3)), agreed((2, 3), (1, 2))), (Ok(2), Ok(2)));
@@ -143,7 +143,7 @@ fn versions_are_agreed_upon() {
 }
 
 #[test]
-fn payloads_come_whole_however_they_are_cut() {
+fn payloads_are_reassembled_from_any_split() {
     let sent: Vec<u8> = (0..10_000_u32).map(|number| (number % 251) as u8).collect();
     let length = PayloadLength::new(sent.len()).unwrap();
     for early in [0, 1, 4096, 9_999, 10_000] {

@@ -36,7 +36,7 @@ fn loads(ring: &Ring, keys: u64) -> BTreeMap<NodeId, u64> {
 }
 
 #[test]
-fn placements_are_what_they_were() {
+fn placements_are_stable() {
     let memberships: &[&[(u64, u32)]] = &[
         &[(1, 64)],
         &[(1, 64), (2, 64), (3, 64)],
@@ -90,7 +90,7 @@ fn load_is_spread_evenly() {
 /// Sequential file IDs are the common case. If node and file hashes are correlated, one node receives thousands of
 /// extra consecutive files.
 #[test]
-fn files_made_one_after_the_other_are_spread_evenly() {
+fn sequential_file_ids_are_spread_evenly() {
     let ring = usual(1..=100);
     for fsid in 0..4 {
         let mut loads = BTreeMap::new();
@@ -126,7 +126,7 @@ fn weights_are_respected() {
 }
 
 #[test]
-fn what_moves_is_what_must() {
+fn membership_change_moves_only_the_minimal_share() {
     let mut worst: f64 = 0.0;
     for nodes in [3, 4, 5, 8, 16, 30, 60, 100] {
         let old = usual(1..=nodes);
@@ -143,7 +143,7 @@ fn what_moves_is_what_must() {
             worst = worst.max(off);
             for number in 0..20_000 {
                 let (before, after) = (old.file_owner(key(number)), new.file_owner(key(number)));
-                assert!(before == after || after == NodeId(joins), "a key moved from one that stays to one that stays");
+                assert!(before == after || after == NodeId(joins), "a key moved between two remaining nodes");
             }
         }
     }
@@ -151,7 +151,7 @@ fn what_moves_is_what_must() {
 }
 
 #[test]
-fn the_moved_share_is_what_keys_show() {
+fn computed_moved_share_matches_sampled_keys() {
     let (old, new) = (usual(1..=9), usual((1..=11).filter(|node| *node != 4)));
     let counted = (0..KEYS).filter(|number| old.file_owner(key(*number)) != new.file_owner(key(*number))).count();
     let (counted, told) = (counted as f64 / KEYS as f64, moved(&old, &new));
@@ -163,12 +163,12 @@ fn the_moved_share_is_what_keys_show() {
 }
 
 #[test]
-fn the_next_in_order_owns_what_the_owner_leaves() {
+fn successor_takes_over_when_the_file_owner_leaves() {
     let ring = usual(1..=7);
     for number in 0..2_000 {
         let key = key(number);
         let order: Vec<_> = ring.preference(key, Stripe(0)).collect();
-        assert_eq!(order.iter().collect::<std::collections::BTreeSet<_>>().len(), 7, "everybody once");
+        assert_eq!(order.iter().collect::<std::collections::BTreeSet<_>>().len(), 7, "each node appears once");
         assert!(ring.successors(key).eq(order[1..].iter().copied()));
         if number % 100 == 0 {
             let without = usual((1..=7).filter(|node| NodeId(*node) != order[0]));
@@ -189,7 +189,7 @@ fn stripes_of_a_file_are_owned_by_many_and_the_first_by_the_files_owner() {
 }
 
 #[test]
-fn members_that_make_no_ring_are_refused() {
+fn invalid_member_lists_are_rejected() {
     let standard = |node| (NodeId(node), Weight::STANDARD);
     let refused = |members: &[_]| Ring::new(RingEpoch(1), members).map(|_| ()).unwrap_err();
     assert_eq!(refused(&[]), RingError::Empty);

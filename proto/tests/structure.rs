@@ -183,7 +183,7 @@ fn circles(imports: &BTreeMap<Vec<String>, BTreeSet<Vec<String>>>) -> BTreeSet<S
 }
 
 #[test]
-fn no_module_imports_itself_over_others() {
+fn modules_have_no_import_cycles() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the workspace is above");
     let mut found = Vec::new();
     let mut crates: Vec<PathBuf> =
@@ -202,7 +202,7 @@ fn no_module_imports_itself_over_others() {
 }
 
 #[test]
-fn a_circle_is_found_through_what_others_pass_on() {
+fn import_cycle_through_a_re_export_is_detected() {
     let circles_of = |text: &str| {
         let mut modules = Modules::default();
         modules.add(syn::parse_str::<syn::File>(text).expect("it is Rust").items, Path::new(""), Vec::new());

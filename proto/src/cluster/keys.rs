@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_the_cache_come_back() {
+    fn file_keys_and_version_ids_round_trip() {
         for key in [FileKey { fsid: 0, fileid: 0 }, FileKey { fsid: u32::MAX, fileid: u64::MAX }] {
             assert_eq!(FileKey::from_u128(key.to_u128()), Some(key));
         }
@@ -154,13 +154,13 @@ mod tests {
     }
 
     #[test]
-    fn stripes_begin_where_they_should() {
+    fn offsets_map_to_stripes() {
         let stripes = [(0, 0), (STRIPE_BYTES - 1, 0), (STRIPE_BYTES, 1), (u64::MAX, u32::MAX)];
         stripes.into_iter().for_each(|(offset, stripe)| assert_eq!(Stripe::of(offset), Stripe(stripe)));
     }
 
     #[test]
-    fn weights_follow_the_cache_within_their_bounds() {
+    fn weight_follows_cache_size_within_bounds() {
         let tib = 1_u64 << 40;
         let cases = [(0, 1), (tib, 64), (tib / 2, 32), (3 * tib, 192), (tib / 64 / 3, 1), (u64::MAX, 1024)];
         cases.into_iter().for_each(|(bytes, units)| assert_eq!(Weight::of_cache(bytes, tib).units(), units));

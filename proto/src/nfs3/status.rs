@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_come_back_as_the_same_status() {
+    fn status_numbers_round_trip() {
         for &status in Status::NAMED {
             assert_eq!(Status::from(status.number()), status);
         }

@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn numeric_owners_are_digits_and_nothing_else_is_a_number() {
+    fn only_canonical_decimal_owners_are_numeric() {
         for id in [0, 7, 65_534, u32::MAX] {
             let bytes = Principal::Id(id).to_bytes();
             assert_eq!(&bytes[4..4 + id.to_string().len()], id.to_string().as_bytes());

@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_recall_is_what_rfc_8881_draws() {
+    fn cb_recall_encoding_matches_rfc_8881() {
         let stateid = Stateid { seqid: 1, other: [2; 12] };
         let op =
             CallbackOp::Recall(CbRecallArgs { stateid, truncate: true, handle: Opaque::new("fh").unwrap_or_default() });
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn callbacks_come_back_as_they_were_sent() {
+    fn callbacks_round_trip() {
         let session = SessionId([9; 16]);
         let call = ReferringCalls {
             session,

@@ -77,7 +77,7 @@ mod tests {
     use crate::xdr::Xdr;
 
     #[test]
-    fn a_layout_is_what_rfc_8435_draws() {
+    fn layout_encoding_matches_rfc_8435() {
         let server = DataServer {
             device: [1; 16],
             efficiency: 2,

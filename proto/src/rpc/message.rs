@@ -263,7 +263,7 @@ mod tests {
     };
 
     #[test]
-    fn a_call_header_comes_back_as_it_was_sent() {
+    fn call_header_round_trips() {
         let sys = AuthSys {
             stamp: 7,
             machine_name: Opaque::new("host").unwrap(),
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn every_reply_header_comes_back_as_it_was_sent() {
+    fn every_reply_header_round_trips() {
         let accepted = [
             AcceptStatus::Success,
             AcceptStatus::ProgramUnavailable,
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answer_that_begins_tls_is_what_rfc_9289_draws() {
+    fn starttls_reply_matches_rfc_9289() {
         let bytes = begin_tls(9).to_bytes();
         let words = [9, 1, 0, 0, 8].map(u32::to_be_bytes).concat();
         assert_eq!(bytes[..], [&words[..], b"STARTTLS", &[0; 4]].concat());
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn seventeen_groups_are_a_bad_credential_and_a_wrong_version_is_told() {
+    fn seventeen_groups_and_wrong_rpc_version_are_rejected() {
         let mut writer = Writer::new();
         [5, 0, 2, 100_003, 4, 1, 1, 4 * (4 + 18)].into_iter().for_each(|word| writer.u32(word));
         [0, 0, 0, 0, 17].into_iter().chain(0..17).for_each(|word| writer.u32(word));

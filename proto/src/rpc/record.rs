@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn records_come_out_whole_however_the_stream_is_cut() {
+    fn records_are_reassembled_from_any_stream_split() {
         let whole =
             stream(&[(b"one", true), (b"tw", false), (b"", false), (b"o", true), (b"", true), (b"three", true)]);
         for step in 1..whole.len() {
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_record_stays_where_its_beginning_was_put() {
+    fn long_record_is_received_without_reallocation() {
         let whole = stream(&[(&[7; 10_000], true)]);
         for step in [4, 9, 99, 100] {
             let (mut reader, mut input) = (RecordReader::new(10_000), BytesMut::from(&whole[..step]));
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_hold_over_fragments() {
+    fn limits_apply_across_fragments() {
         let mut reader = RecordReader::new(4);
         assert!(matches!(reader.next_record(&mut stream(&[(b"12345", true)])), Err(RecordError::TooLong { .. })));
         let mut reader = RecordReader::new(4);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn missing_tells_what_completes_the_fragment() {
+    fn missing_returns_the_bytes_needed_to_complete_the_fragment() {
         let reader = RecordReader::new(64);
         let whole = stream(&[(b"12345678", true)]);
         assert_eq!(reader.missing(&BytesMut::new()), 4);

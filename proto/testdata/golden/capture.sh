@@ -1,5 +1,5 @@
 #!/bin/bash
-# Captures a Linux kernel client at work and takes one call and its reply of each operation out of it: see README.md.
+# Captures the traffic of a Linux kernel client and extracts one call and reply per operation; see README.md.
 # usage: capture.sh DIRECTORY-FOR-THE-RESULT   (as root, after `cargo build -p forebay-node -p forebay-chaos --examples --bins`)
 set -euo pipefail
 result=$(readlink -f "$1")

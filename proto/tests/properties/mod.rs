@@ -192,7 +192,7 @@ macro_rules! procedures_decode_to_themselves {
             let mut writer = Writer::new();
             value.encode(&mut writer);
             let bytes = writer.finish().to_bytes();
-            assert_eq!(bytes.len(), input.position(), "XDR has one form, padding aside");
+            assert_eq!(bytes.len(), input.position(), "XDR has one encoding, apart from padding");
             let mut again = Reader::new(bytes);
             let same = <$type>::decode($procedure, &mut again).expect("as before").expect("what was decoded encodes");
             assert_eq!((same, again.remaining()), (value, 0));
