@@ -214,7 +214,7 @@ async fn open_rename_target_is_silly_renamed_even_without_dentry() {
 }
 
 #[tokio::test]
-async fn getattr_of_expired_attributes_returns_while_source_is_down() {
+async fn expired_attributes_are_not_served_without_serve_stale() {
     let mut options = CachedOptions { policy: Policy::preset(Consistency::CloseToOpen), ..Default::default() };
     (options.policy.acregmin, options.policy.acregmax) = (ms(50), ms(50));
     options.policy.serve_stale = ms(0);
@@ -224,8 +224,8 @@ async fn getattr_of_expired_attributes_returns_while_source_is_down() {
     let file = bench.open("a").await.unwrap();
     bench.upstream.down.store(true, Ordering::Relaxed);
     tokio::time::sleep(ms(200)).await;
-    println!("{:?}", bench.cached.attributes(&superuser(), &file).await.map(|a| a.size));
-    // `serve_stale` adds 300 ms to an attribute timeout of 400 ms.
+    let size = bench.cached.attributes(&superuser(), &file).await.map(|attributes| attributes.size);
+    assert_eq!(size, Err(forebay_node::source::SourceError::Unavailable));
 }
 
 #[tokio::test]
