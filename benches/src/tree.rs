@@ -89,7 +89,7 @@ impl Tree {
         for (directory, count, bytes) in [("names", sizes.names, PAGE as u64), ("entries", sizes.entries, 0)] {
             fs::create_dir(root.join(directory))?;
             for number in 0..count {
-                write_file(&root.join(directory).join(format!("file-{number:06}.dat")), bytes)?;
+                write_file(&root.join(directory).join(name(number)), bytes)?;
             }
         }
         Ok(Self { scratch, place })
@@ -110,6 +110,11 @@ pub fn path_of(kind: Kind) -> String {
         Kind::Readdir => "entries",
     };
     format!("{EXPORT}/{name}")
+}
+
+/// The name of a file in the directories of small files.
+pub fn name(number: u32) -> String {
+    format!("file-{number:06}.dat")
 }
 
 /// Writes a file filled with [`pattern`].

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow};
 use serde::Serialize;
 
+use super::nfs3::Nfs3Clients;
 use crate::{
     crowd::Crowd,
     load::Plan,
@@ -18,13 +19,20 @@ use crate::{
     works::Kind,
 };
 
-const WORKS: [(Kind, Hue); 2] = [(Kind::Getattr, Hue::Forebay), (Kind::RandomRead, Hue::ForebayThird)];
+/// Each workload with its NFS version.
+const WORKS: [(Kind, u8, Hue); 4] = [
+    (Kind::Getattr, 4, Hue::Forebay),
+    (Kind::RandomRead, 4, Hue::ForebayThird),
+    (Kind::Getattr, 3, Hue::ForebayToo),
+    (Kind::RandomRead, 3, Hue::Other),
+];
 /// Calls in flight per client. With fewer, the generator needs as much CPU as the node.
 const DEPTH: u32 = 8;
 
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Step {
     work: &'static str,
+    nfs_version: u8,
     processors: usize,
     /// Generator threads with a dedicated CPU. If 0, one thread shares the node's CPUs.
     generators: usize,
@@ -51,16 +59,20 @@ pub fn run(quick: bool) -> Result<Part> {
         let node = Server::cache(&CacheSetup { source: source.address, ram: "512MiB", store: None, options: "" })?;
         apart.for_load()?;
         let generators = (all - processors).min(processors);
-        for (work, _) in WORKS {
-            let plan = Plan::new(node.address, path_of(work), work, time);
-            let plan = Plan { connections: clients, depth: Some(DEPTH), verify: false, ..plan };
-            let mut crowds = Crowd::gather(&plan)?.split(generators.max(1));
-            // Warm the cache.
-            measure(&node, &mut crowds, time)?;
-            let rounds = (0..rounds).map(|_| measure(&node, &mut crowds, time)).collect::<Result<Vec<_>>>()?;
-            crowds.into_iter().try_for_each(Crowd::disperse)?;
-            let [per_second, node_us] = [0, 1].map(|at| median(rounds.iter().map(|one| one[at])).unwrap_or(f64::NAN));
-            steps.push(Step { work: work.name(), processors, generators, per_second, node_us });
+        for (work, nfs_version, _) in WORKS {
+            let [per_second, node_us] = if nfs_version == 3 {
+                let mut clients = Nfs3Clients::connect(node.address, work, Sizes::QUICK, clients, DEPTH)?;
+                measure(&node, rounds, || clients.run(time))?
+            } else {
+                let plan = Plan::new(node.address, path_of(work), work, time);
+                let plan = Plan { connections: clients, depth: Some(DEPTH), verify: false, ..plan };
+                let mut crowds = Crowd::gather(&plan)?.split(generators.max(1));
+                let measured = measure(&node, rounds, || Ok((run_all(&mut crowds, time)?, time)))?;
+                crowds.into_iter().try_for_each(Crowd::disperse)?;
+                measured
+            };
+            let generators = if nfs_version == 3 { generators.min(1) } else { generators };
+            steps.push(Step { work: work.name(), nfs_version, processors, generators, per_second, node_us });
         }
     }
     show(&mut part, &steps);
@@ -76,16 +88,29 @@ fn counts(all: usize) -> impl Iterator<Item = usize> {
     (0..).map(|power| 1 << power).take_while(move |count| *count < all).chain([all])
 }
 
-/// Returns operations per second, and the node's CPU microseconds per operation.
-fn measure(node: &Server, crowds: &mut [Crowd], time: Duration) -> Result<[f64; 2]> {
-    let before = process_cpu(node.pid())?;
-    let done = std::thread::scope(|scope| {
+/// Returns the medians of operations per second, and of the node's CPU microseconds per operation. `round` returns its
+/// operations and their time.
+fn measure(node: &Server, rounds: u32, mut round: impl FnMut() -> Result<(u64, Duration)>) -> Result<[f64; 2]> {
+    // Warm the cache.
+    round()?;
+    let mut all = Vec::new();
+    for _ in 0..rounds {
+        let before = process_cpu(node.pid())?;
+        let (done, time) = round()?;
+        let cpu = process_cpu(node.pid())? - before;
+        all.push([done as f64 / time.as_secs_f64(), cpu.as_secs_f64() * 1e6 / done as f64]);
+    }
+    Ok([0, 1].map(|at| median(all.iter().map(|one| one[at])).unwrap_or(f64::NAN)))
+}
+
+/// Runs each crowd on a thread of its own, and returns the number of operations.
+fn run_all(crowds: &mut [Crowd], time: Duration) -> Result<u64> {
+    std::thread::scope(|scope| {
         let threads: Vec<_> =
             crowds.iter_mut().map(|crowd| scope.spawn(move || crowd.run(usize::MAX, time, None))).collect();
         let joined = threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a generator panicked"))?);
-        joined.map(|outcome| Ok(outcome?.tally.units)).sum::<Result<u64>>()
-    })? as f64;
-    Ok([done / time.as_secs_f64(), (process_cpu(node.pid())? - before).as_secs_f64() * 1e6 / done])
+        joined.map(|outcome| Ok(outcome?.tally.units)).sum()
+    })
 }
 
 fn show(part: &mut Part, steps: &[Step]) {
@@ -94,7 +119,7 @@ fn show(part: &mut Part, steps: &[Step]) {
     for step in steps {
         let generators = if step.generators == 0 { "the same".into() } else { step.generators.to_string() };
         table.row([
-            step.work.into(),
+            format!("{}, NFSv{}", step.work, step.nfs_version),
             step.processors.to_string(),
             generators,
             amount(step.per_second),
@@ -103,10 +128,10 @@ fn show(part: &mut Part, steps: &[Step]) {
     }
     part.tables.push(table);
     let panel = |title: &str, unit, of: fn(&Step) -> f64| {
-        let line = |(work, hue): (Kind, Hue)| {
-            let points = steps.iter().filter(|step| step.work == work.name());
+        let line = |(work, version, hue): (Kind, u8, Hue)| {
+            let points = steps.iter().filter(|step| (step.work, step.nfs_version) == (work.name(), version));
             Line {
-                label: work.name().into(),
+                label: format!("{}, NFSv{version}", work.name()),
                 hue,
                 points: points.map(|step| (step.processors as f64, of(step))).collect(),
             }

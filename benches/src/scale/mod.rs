@@ -5,6 +5,7 @@ pub mod connections;
 pub mod cores;
 pub mod entries;
 pub mod latency;
+mod nfs3;
 pub mod nodes;
 mod synthetic;
 
