@@ -17,16 +17,17 @@ use std::{
 
 use bytes::Bytes;
 use forebay_meta::state::FileKey;
-use forebay_vfs::{Credentials, FileAttributes, FileKind, ObjectId, SourceFsid, SourceHandle, remote::AttributeSource};
+use forebay_vfs::{Credentials, FileAttributes, FileKind, ObjectId, SourceFsid, SourceHandle};
 use parking_lot::{Mutex, MutexGuard};
 
 pub(crate) use self::marks::Needs;
+pub use self::request::{AnsweredBy, RequestStamp};
 pub use self::rights::{Stamp, digest};
 use self::{marks::Marks, rights::Rights};
 use super::{
     dentries::DentryCache,
     dir_page::{CachedDirPage, Listing},
-    policy::{Consistency, OPEN_SHARE, Policy, REFRESH_SHARE, SMALL, is_stable, version_of},
+    policy::{Consistency, OPEN_SHARE, Policy, REFRESH_SHARE, SMALL, version_of},
     readahead::Reads,
     single_flight::Flight,
     version::Version,
@@ -35,6 +36,7 @@ use super::{
 mod marks;
 mod names;
 mod prefetched;
+mod request;
 mod rights;
 
 /// A cached object of a remote source. There can be millions, so rare and short-lived state is boxed.
@@ -56,79 +58,6 @@ pub enum Freshness {
     Window,
     /// Fresh enough for an OPEN.
     Open,
-}
-
-/// The origin of a reply with attributes: an [`AttributeSource`], with the details of the file owner's grant.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AnsweredBy {
-    Source,
-    /// The source, while a mutation of the object may be in flight.
-    Tentative,
-    /// The file owner, in a cluster.
-    Owner {
-        /// The owner's version ID.
-        content: u64,
-        is_stable: bool,
-        /// The request number under which the grant was issued.
-        number: u64,
-        /// A lower bound on the time since the owner revalidated at the source.
-        age: Duration,
-    },
-    /// A node that does not own the object. The attributes must not be served from the cache.
-    Unverified,
-}
-
-/// When a request was sent, and where its reply came from.
-#[derive(Clone, Copy, Debug)]
-pub struct RequestStamp {
-    /// A time no later than the sending of the request.
-    pub at: Instant,
-    /// The same moment by the wall clock, in nanoseconds since 1970.
-    pub wall: i128,
-    /// When the reply arrived.
-    pub received: Instant,
-    /// The cache's mutation sequence number when the request was sent.
-    pub epoch: u64,
-    pub answered_by: AnsweredBy,
-}
-
-impl RequestStamp {
-    /// Records the origin of the reply. A file owner's reply is backdated by the age that it reports.
-    pub fn told_by(self, source: &AttributeSource) -> Self {
-        match source {
-            AttributeSource::Source => self,
-            AttributeSource::Tentative => Self { answered_by: AnsweredBy::Tentative, ..self },
-            AttributeSource::Unverified => Self { answered_by: AnsweredBy::Unverified, ..self },
-            AttributeSource::Owner(grant) => {
-                let at = self.at.checked_sub(grant.age()).unwrap_or(self.at);
-                let (content, is_stable, number) = (grant.content(), grant.is_stable(), grant.number());
-                Self { at, answered_by: AnsweredBy::Owner { content, is_stable, number, age: grant.age() }, ..self }
-            }
-        }
-    }
-
-    /// The version that these attributes describe. `nonce` becomes its ID if it is tentative and no owner has assigned
-    /// one.
-    fn version(&self, attributes: &FileAttributes, nonce: u64) -> Version {
-        match self.answered_by {
-            // The owner's ID is not used: release 0.1.0 computes another for small files, and may have cached zeros
-            // under it.
-            AnsweredBy::Owner { is_stable: true, .. } => Version::stable(attributes),
-            AnsweredBy::Owner { content, .. } => Version::tentative(content),
-            _ if self.is_stable(attributes) => Version::stable(attributes),
-            _ => Version::tentative(nonce),
-        }
-    }
-
-    /// Whether the reply shows that these attributes are current, and describe a stable version.
-    pub(crate) fn proves_stable(&self, attributes: &FileAttributes) -> bool {
-        self.answered_by != AnsweredBy::Unverified && self.version(attributes, 0).is_stable()
-    }
-
-    /// Whether the source's reply shows that no later version can have the same attributes.
-    fn is_stable(&self, attributes: &FileAttributes) -> bool {
-        self.answered_by != AnsweredBy::Tentative && is_stable(attributes, self.wall)
-    }
 }
 
 /// Attributes that may be returned to the call that requested them.
@@ -497,8 +426,7 @@ impl FileState {
             if asked.at.saturating_duration_since(self.window_since) >= self.window {
                 self.grow_window(asked.at, policy);
             }
-            let who = |told: &FileAttributes| (told.mode, told.uid, told.gid);
-            if who(attributes) != who(&self.attributes) {
+            if !self.has_permissions_of(attributes) {
                 self.forget_rights();
             }
             match self.version {
@@ -533,14 +461,19 @@ impl FileState {
     /// Renews the validity of a stable version that the source has returned again. The grant, if any, remains.
     pub(crate) fn confirm(&mut self, attributes: &FileAttributes, asked: RequestStamp, policy: &Policy) -> bool {
         let is_same = self.version == Version::stable(attributes) && asked.is_stable(attributes);
-        let Some(known) = self.asked.filter(|_| is_same && self.epoch <= asked.epoch && !self.gone) else {
-            return false;
-        };
+        let is_usable = is_same && self.has_permissions_of(attributes) && self.epoch <= asked.epoch && !self.gone;
+        let Some(known) = self.asked.filter(|_| is_usable) else { return false };
         if asked.at.saturating_duration_since(self.window_since) >= self.window {
             self.grow_window(asked.at, policy);
         }
-        self.asked = Some(known.max(asked.at));
+        if asked.at >= known {
+            (self.asked, self.attributes) = (Some(asked.at), attributes.clone());
+        }
         true
+    }
+
+    fn has_permissions_of(&self, other: &FileAttributes) -> bool {
+        (self.attributes.mode, self.attributes.uid, self.attributes.gid) == (other.mode, other.uid, other.gid)
     }
 
     /// Begins the next attribute timeout of an unchanged object.
@@ -597,8 +530,7 @@ impl FileState {
             return is_same;
         }
         self.gone = false;
-        let who = |told: &FileAttributes| (told.mode, told.uid, told.gid);
-        if who(attributes) != who(&self.attributes) {
+        if !self.has_permissions_of(attributes) {
             self.forget_rights();
         }
         if is_same {

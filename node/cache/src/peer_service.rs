@@ -37,6 +37,7 @@ use parking_lot::RwLock;
 
 use crate::{
     CachedFile, CachedSource,
+    cluster::source::PREFETCH_MARK,
     data::{NotPulled, Stale, WantedChunk},
     directory::{FetchedPage, KnownName},
     file::{ChangeEnded, Freshness, digest},
@@ -173,9 +174,11 @@ impl CachedSource {
         }
         // Read before the lookup, because its result must not be older than the attributes that are sent with it.
         let before = dir.state().attributes.clone();
-        let found = match is_uncached && dir.kind() == FileKind::Directory {
-            true => self.directories.lookup_uncached(user, &dir, name).await,
-            false => self.lookup(user, &dir, name).await,
+        let (found, before) = if is_uncached && dir.kind() == FileKind::Directory {
+            let (found, with_name) = self.directories.lookup_uncached(user, &dir, name).await;
+            (found, with_name.unwrap_or(before))
+        } else {
+            (self.lookup(user, &dir, name).await, before)
         };
         let key = match &found {
             Ok(file) => Some(file.key()),
@@ -202,7 +205,13 @@ impl CachedSource {
         places: Vec<(LookupTarget, u64)>,
         want: LookupOptions,
     ) -> Answer {
-        if let Err(error) = self.refresh_many(user, &places, want).await {
+        let is_marked = !want.access && want.read == PREFETCH_MARK;
+        let want = if is_marked { LookupOptions { read: 0, ..want } } else { want };
+        // With ACCESS, only the prefetcher sends batches, or requests data without an open.
+        let is_prefetch = is_marked || want.access && (places.len() > 1 || want.read > 0 && !want.open);
+        if (is_prefetch || places.len() > 1)
+            && let Err(error) = self.refresh_many(user, &places, want, is_prefetch).await
+        {
             return Answer::Seen(places.iter().map(|_| Err(error)).collect());
         }
         let all = places.into_iter().map(|(place, number)| async move {
@@ -234,12 +243,8 @@ impl CachedSource {
         user: &Credentials,
         places: &[(LookupTarget, u64)],
         want: LookupOptions,
+        is_prefetch: bool,
     ) -> Result<(), SourceError> {
-        if places.len() < 2 && (want.open || want.read == 0 || !want.access) {
-            return Ok(());
-        }
-        // The message has no priority, but only the prefetcher requests permissions or validates for opens in a batch.
-        let is_prefetch = want.access || want.open;
         let by = if is_prefetch { crate::speculative(user) } else { for_client(user) };
         let (need, policy, now) = (need_of(want), self.policy(), Instant::now());
         // The objects that need a request: with their data, and without.

@@ -1,7 +1,7 @@
 //! Detection of sequential, strided and scattered reads, which selects the chunks to read ahead.
 //!
 //! The module tracks a few streams for each file and does no I/O. Invariants: a selected chunk lies inside the file, is
-//! within the limit of its stream, and is selected once for that stream.
+//! within the limit of its stream, and is selected once for that stream unless it is put back.
 
 use std::time::{Duration, Instant};
 
@@ -108,6 +108,15 @@ impl Reads {
             stream.window = before.max(window);
         }
         if stream.window > before { stream.next_in_order(file) } else { Vec::new() }
+    }
+
+    /// Records that read-ahead has stopped before this chunk, so that a sequential stream selects it again.
+    pub(crate) fn put_back(&mut self, index: u64, chunk: u64) {
+        let is_own =
+            |stream: &&mut Stream| stream.stride == 0 && (stream.last / chunk + 1..stream.ahead).contains(&index);
+        if let Some(stream) = self.streams.iter_mut().rev().find(is_own) {
+            stream.ahead = index;
+        }
     }
 
     /// Discounts the reads of an earlier version.
@@ -257,6 +266,15 @@ mod tests {
             now += round_trip + per_chunk * in_flight;
         }
         assert!(per_chunk * in_flight >= 2 * round_trip, "{in_flight} chunks in flight");
+    }
+
+    #[test]
+    fn chunks_that_were_not_fetched_are_selected_again() {
+        let mut reads = Reads::default();
+        reads.on_read(0, MIB, HUGE.size, MIB, 8);
+        assert_eq!(reads.on_read(MIB, MIB, HUGE.size, MIB, 8), [2, 3, 4, 5]);
+        reads.put_back(4, MIB);
+        assert_eq!(reads.on_read(2 * MIB, MIB, HUGE.size, MIB, 8), (4..11).collect::<Vec<_>>());
     }
 
     #[test]

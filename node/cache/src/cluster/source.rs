@@ -27,8 +27,8 @@ use forebay_vfs::{
     FileAttributes, NewObject, ObjectId, SeekWhat, SetAttributes, SourceError, SpaceAttributes, XattrSet,
     remote::{
         AttributeSource, Committed, CreateResult, Data, DataRead, DirectoryChange, Health, LookupOptions, LookupResult,
-        LookupTarget, ObjectInfo, OpenPin, OwnerGrant, Page, PageEntry, RemoteSource, RequestContext, SourceLoad,
-        WccData, Written,
+        LookupTarget, ObjectInfo, OpenPin, OwnerGrant, Page, PageEntry, Purpose, RemoteSource, RequestContext,
+        SourceLoad, WccData, Written,
     },
 };
 
@@ -44,6 +44,10 @@ const SHOW_WAIT: Duration = Duration::from_secs(4);
 /// A file that has not changed for this long is assumed not to be cached anywhere in an earlier version. It is the
 /// longest attribute timeout of any preset, and is used only when the file owner is unreachable.
 const RECENT: Duration = Duration::from_secs(3_600);
+
+/// A lookup message has no priority. One without ACCESS marks a prefetch by this read length, which an earlier release
+/// takes for a harmless request.
+pub(crate) const PREFETCH_MARK: u32 = 1;
 
 /// A [`RemoteSource`] that adds the coherence protocol to a direct one.
 pub struct ClusterSource {
@@ -199,7 +203,12 @@ impl ClusterSource {
             asked.push((*at, (*place).clone(), Arc::new(asking)));
         }
         let places = asked.iter().map(|(_, place, asking)| (place.clone(), asking.number)).collect();
-        let question = Question::Look { user: by.user.clone(), places, want };
+        let read = match want.read {
+            0 if !want.access && by.purpose == Purpose::Ahead => PREFETCH_MARK,
+            PREFETCH_MARK if !want.access => PREFETCH_MARK + 1,
+            read => read,
+        };
+        let question = Question::Look { user: by.user.clone(), places, want: LookupOptions { read, ..want } };
         match self.coherence.question_to_owner(node, &self.name, question).await {
             Some(Ok(Answer::Seen(replies))) if replies.len() == asked.len() => {
                 let all = asked.into_iter().zip(replies);

@@ -76,6 +76,7 @@ impl DataCache {
                 continue;
             }
             let Ok(permit) = self.ahead.clone().try_acquire_owned() else {
+                file.state().more_mut().reads.put_back(index, CHUNK);
                 return self.context.counters.ahead_dropped.increment(tier.is_none().into());
             };
             if tier.is_none() {

@@ -89,16 +89,17 @@ impl DirectoryCache {
                 return answer;
             }
         }
-        self.lookup_uncached(user, dir, name).await
+        self.lookup_uncached(user, dir, name).await.0
     }
 
-    /// Resolves a name with a request, which also revalidates the directory.
+    /// Resolves a name with a request, which also revalidates the directory. Returns the directory's attributes too, if
+    /// the reply has them.
     pub(crate) async fn lookup_uncached(
         &self,
         user: &Credentials,
         dir: &Arc<CachedFile>,
         name: &[u8],
-    ) -> Result<Arc<CachedFile>, SourceError> {
+    ) -> (Result<Arc<CachedFile>, SourceError>, Option<FileAttributes>) {
         self.context.counters.name_misses.increment(1);
         let asked = self.attributes.stamp_request();
         let place = LookupTarget::Name(dir.id(), Bytes::copy_from_slice(name));
@@ -107,13 +108,11 @@ impl DirectoryCache {
             .remote
             .lookup_attributes(&for_client(user), &place, LookupOptions { access: true, ..LookupOptions::default() })
             .await;
-        let seen = match seen {
-            Err(SourceError::Unavailable) => return self.lookup_stale(user, dir, name),
-            Err(error) => return Err(self.attributes.mark_if_stale(dir, error)),
-            Ok(seen) => seen,
-        };
-        let found = self.note_name(user, dir, name, &seen, asked).await;
-        found.map(|(file, _)| file)
+        match seen {
+            Ok(seen) => (self.note_name(user, dir, name, &seen, asked).await.map(|(file, _)| file), seen.directory),
+            Err(SourceError::Unavailable) => (self.lookup_stale(user, dir, name), None),
+            Err(error) => (Err(self.attributes.mark_if_stale(dir, error)), None),
+        }
     }
 
     /// Resolves a name from a stale dentry while the source is unreachable, if the policy allows it.

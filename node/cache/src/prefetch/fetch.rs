@@ -30,6 +30,8 @@ const FILES_PER_REQUEST: usize = 32;
 /// A directory is listed again for at least this many objects. `RELIST_SHARE` of its entries cost as much as one object.
 const RELIST_MIN: usize = 3;
 const RELIST_SHARE: usize = 8;
+/// This many entries fit in one page.
+const RELIST_MAX: usize = 800;
 const LISTING_COST: u32 = 2 * CALL_COST;
 /// Files of up to this size may be stored in their inode. A larger one without blocks is sparse or on tape.
 const INLINE_MAX: u64 = 4 << 10;
@@ -50,6 +52,7 @@ impl Drop for Claim {
 type Want = (Arc<CachedFile>, Needs);
 
 /// An object whose attributes or permissions are to be prefetched.
+#[derive(Clone)]
 struct Revalidation {
     file: Arc<CachedFile>,
     needs: Needs,
@@ -145,15 +148,7 @@ impl Prefetcher {
             }
         }
         self.relist(&user, mechanism, &mut metadata);
-        // Deducted in the order of the predictions, so that the nearest opens are served first.
-        metadata.retain(|it| !it.is_for_open(mechanism) || self.context.ledger.take_validations(1));
-        // A request has one set of options, so the objects that need ACCESS go together.
-        metadata.sort_by_key(|it| !it.lacking.has(Needs::ACCESS));
-        let sorted: Vec<_> = metadata.into_iter().map(|it| (it.file, it.needs)).collect();
-        for wants in sorted.chunks(OBJECTS_PER_REQUEST) {
-            let Some(permit) = self.admit(if self.context.is_nfs3 { wants.len() } else { 1 }).await else { return };
-            self.send(&user, mechanism, wants, permit);
-        }
+        self.revalidate(&user, mechanism, metadata).await;
         for (dir, needs) in listings {
             tokio::spawn(self.clone().fetch_listing(user.clone(), mechanism, dir, needs, 1));
         }
@@ -166,18 +161,31 @@ impl Prefetcher {
         }
     }
 
+    /// Requests attributes and permissions in batches.
+    async fn revalidate(self: &Arc<Self>, user: &Credentials, mechanism: Mechanism, mut due: Vec<Revalidation>) {
+        // Deducted in the order of the predictions, so that the nearest opens are served first.
+        due.retain(|it| !it.is_for_open(mechanism) || self.context.ledger.take_validations(1));
+        // A request has one set of options, so the objects that need ACCESS go together.
+        due.sort_by_key(|it| !it.lacking.has(Needs::ACCESS));
+        let sorted: Vec<_> = due.into_iter().map(|it| (it.file, it.needs)).collect();
+        for wants in sorted.chunks(OBJECTS_PER_REQUEST) {
+            let Some(permit) = self.admit(if self.context.is_nfs3 { wants.len() } else { 1 }).await else { return };
+            self.send(user, mechanism, wants, permit);
+        }
+    }
+
     /// Lists directories again where that is cheaper than revalidating their objects, and removes those from `due`.
     ///
     /// That pays for an NFSv3 source, which needs a call for each object. It also pays for opens, whose validations
     /// expire too soon to be predicted singly. In a cluster a listing brings no grants, so it revalidates only
-    /// objects that need none or have one.
+    /// stable versions that need none or have one.
     fn relist(self: &Arc<Self>, user: &Credentials, mechanism: Mechanism, due: &mut Vec<Revalidation>) {
         let directory_of = |it: &Revalidation| {
             let is_candidate = !it.lacking.has(Needs::ACCESS) && (self.context.is_nfs3 || it.is_for_open(mechanism));
             let state = it.file.state();
             state
                 .listed()
-                .filter(|_| is_candidate && self.attributes.is_coherent(&it.file, &state))
+                .filter(|_| is_candidate && state.version.is_stable() && self.attributes.is_coherent(&it.file, &state))
                 .map(|(page, _)| page.dir)
         };
         let mut by_directory = HashMap::<Key, Vec<&Revalidation>>::new();
@@ -187,7 +195,10 @@ impl Prefetcher {
         let mut listed = HashSet::new();
         for (key, objects) in by_directory {
             let Some(dir) = self.attributes.table.peek(key.into()) else { continue };
-            let Some(page) = self.directories.first_page(&dir).filter(|page| page.eof) else { continue };
+            let Some(page) = self.directories.first_page(&dir).filter(|page| page.eof && page.len() <= RELIST_MAX)
+            else {
+                continue;
+            };
             let cost = (page.len() / RELIST_SHARE).max(RELIST_MIN);
             let is_for_open = objects.iter().any(|it| it.is_for_open(mechanism));
             if objects.len() < cost
@@ -200,10 +211,14 @@ impl Prefetcher {
             // The listing bears the cost.
             let claim = |it: &&Revalidation| self.claim(&it.file, Item::Metadata(it.file.key().into()), mechanism, 0);
             let claims: Vec<_> = objects.iter().filter_map(claim).collect();
-            let listing = self.clone().fetch_listing(user.clone(), mechanism, dir, Needs::FRESH, 1);
+            let (this, user) = (self.clone(), user.clone());
+            let mut rest: Vec<_> = objects.into_iter().cloned().collect();
             tokio::spawn(async move {
-                listing.await;
-                claims.iter().for_each(|claim| claim.file.marks.reset());
+                this.clone().fetch_listing(user.clone(), mechanism, dir, Needs::FRESH, 1).await;
+                claims.into_iter().for_each(|claim| claim.file.marks.reset());
+                // The listing may have been refused, or may have come without attributes.
+                rest.retain(|it| !this.lacking(&user, &it.file, it.lacking, Duration::ZERO).is_empty());
+                this.revalidate(&user, mechanism, rest).await;
             });
         }
         due.retain(|it| !listed.contains(&it.file.key()));

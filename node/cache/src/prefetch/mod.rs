@@ -191,6 +191,12 @@ impl Prefetcher {
             }
             (state.listed(), state.attributes.size)
         };
+        if let Some((page, _)) =
+            listed.as_ref().filter(|_| prefetched_by.is_some() && file.kind() != FileKind::Directory)
+        {
+            // A listing may have revalidated the file, and an open by filehandle does not use the directory.
+            ledger.record_use([Item::Listing(page.dir)]);
+        }
         let Some(acting) = self.acting_user(user) else { return };
         if is_expiring && !earlier.is_empty() {
             self.refresh_soon(&acting, file, earlier);
