@@ -10,7 +10,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use forebay_proto::{
     nfs3::{self, FileHandle, Procedure},
-    rpc::{AuthSys, Credential, Reply, record::marker},
+    rpc::{AuthSys, Credential, Reply, marker},
     xdr::{List, Opaque, Reader, Xdr},
 };
 
