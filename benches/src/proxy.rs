@@ -141,6 +141,8 @@ fn forward(
             let rate = bytes_per_s.load(Ordering::Relaxed);
             let mut begins = due;
             if rate > 0 {
+                // A reservation in the future would block the link for other connections' bytes that are due earlier.
+                std::thread::sleep(due.saturating_duration_since(Instant::now()));
                 let mut free = free_at.lock().unwrap_or_else(PoisonError::into_inner);
                 begins = due.max(*free);
                 *free = begins + Duration::from_secs_f64(bytes.len() as f64 / rate as f64);
@@ -166,6 +168,23 @@ fn forward(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn delayed_bytes_of_one_connection_do_not_hold_up_another() {
+        const DELAY: Duration = Duration::from_secs(3);
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let proxy = Proxy::start(&[listener.local_addr().unwrap()]).unwrap();
+        let connect = || (TcpStream::connect(proxy.address).unwrap(), listener.accept().unwrap().0);
+        let ((_slow_client, mut slow), (mut client, mut server)) = (connect(), connect());
+        proxy.set(DELAY, 1 << 30);
+        slow.write_all(b"late").unwrap();
+        std::thread::sleep(Duration::from_millis(100));
+        proxy.set(Duration::ZERO, 1 << 30);
+        let began = Instant::now();
+        server.write_all(b"soon").unwrap();
+        client.read_exact(&mut [0; 4]).unwrap();
+        assert!(began.elapsed() < DELAY * 3 / 4, "{:?}", began.elapsed());
+    }
 
     #[test]
     fn proxy_balances_round_robin_skips_dead_servers_and_forwards_close() {

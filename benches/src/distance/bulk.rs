@@ -22,6 +22,8 @@ use crate::{
 /// A version is tentative until it is two seconds old.
 const SETTLE: Duration = Duration::from_millis(2_500);
 const MEASURED: Duration = Duration::from_secs(6);
+/// The progress line divides the measurement into this many intervals.
+const STEPS: u32 = 24;
 const CREATORS: usize = 100;
 
 fn nodes(link: &Proxy, count: usize) -> Result<Vec<Server>> {
@@ -35,8 +37,15 @@ fn nodes(link: &Proxy, count: usize) -> Result<Vec<Server>> {
 async fn steady_rate(warm_up: Duration, count: &Cell<u64>, work: impl Future<Output = Result<()>>) -> Result<f64> {
     let measure = async {
         tokio::time::sleep(warm_up).await;
-        let (began, before) = (Instant::now(), count.get());
-        tokio::time::sleep(MEASURED).await;
+        let (began, before, mut steps) = (Instant::now(), count.get(), Vec::new());
+        for _ in 0..STEPS {
+            let last = count.get();
+            tokio::time::sleep(MEASURED / STEPS).await;
+            steps.push(count.get() - last);
+        }
+        let mean = (count.get() - before) as f64 / f64::from(STEPS);
+        let profile: Vec<_> = steps.iter().map(|step| format!("{:.1}", *step as f64 / mean)).collect();
+        eprintln!("    rate over time, relative to the mean: {}", profile.join(" "));
         (count.get() - before) as f64 / began.elapsed().as_secs_f64()
     };
     tokio::select! {
