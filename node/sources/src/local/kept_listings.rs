@@ -4,7 +4,10 @@
 //! and after the entry's watch was created.
 
 use std::{
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -23,7 +26,11 @@ pub(super) const AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Batches by directory and the position after which the batch begins.
 #[derive(Debug)]
-pub(super) struct KeptListings(Cache<(u128, u64), Arc<Batch>, Weight>);
+pub(super) struct KeptListings {
+    batches: Cache<(u128, u64), Arc<Batch>, Weight>,
+    /// [`AGE_MAX`] in milliseconds, except in tests.
+    age_max_ms: AtomicU64,
+}
 
 /// Entries that were listed together.
 #[derive(Debug)]
@@ -63,21 +70,32 @@ impl Weighter<(u128, u64), Arc<Batch>> for Weight {
 
 impl KeptListings {
     pub(super) fn new() -> Self {
-        Self(Cache::with_weighter(BYTES_MAX as usize / BATCH_BYTES, BYTES_MAX, Weight))
+        let batches = Cache::with_weighter(BYTES_MAX as usize / BATCH_BYTES, BYTES_MAX, Weight);
+        Self { batches, age_max_ms: AtomicU64::new(AGE_MAX.as_millis() as u64) }
+    }
+
+    /// The age at which a batch expires.
+    pub(super) fn age_max(&self) -> Duration {
+        Duration::from_millis(self.age_max_ms.load(Ordering::Relaxed))
+    }
+
+    #[cfg(test)]
+    pub(super) fn set_age_max(&self, age: Duration) {
+        self.age_max_ms.store(age.as_millis() as u64, Ordering::Relaxed);
     }
 
     /// The batch after `position`, if it is still valid.
     pub(super) fn find(&self, directory: u128, position: u64, changed: Time, epoch: u64) -> Option<Arc<Batch>> {
         self.last(directory, position)
-            .filter(|batch| batch.changed == changed && batch.epoch == epoch && batch.asked.elapsed() < AGE_MAX)
+            .filter(|batch| batch.changed == changed && batch.epoch == epoch && batch.asked.elapsed() < self.age_max())
     }
 
     /// The batch most recently stored for `position`, valid or not.
     pub(super) fn last(&self, directory: u128, position: u64) -> Option<Arc<Batch>> {
-        self.0.get(&(directory, position))
+        self.batches.get(&(directory, position))
     }
 
     pub(super) fn keep(&self, directory: u128, position: u64, batch: Batch) {
-        self.0.insert((directory, position), Arc::new(batch));
+        self.batches.insert((directory, position), Arc::new(batch));
     }
 }

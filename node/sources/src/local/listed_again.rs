@@ -107,7 +107,7 @@ impl LocalSource {
         batch: &[RawEntry],
         told: &mut [Told],
     ) -> Option<Watched> {
-        if last.changed != changed || last.asked.elapsed() > AGE_MAX * 2 {
+        if last.changed != changed || last.asked.elapsed() > self.kept_listings.age_max() * 2 {
             return None;
         }
         let queue = self.watches.queue_or_new()?;

@@ -83,8 +83,10 @@ fn list_often(source: &LocalSource) -> Listed {
     list(source, &root())
 }
 
-/// Creates files and waits until they are old enough to be watched.
+/// Creates files and waits until they are old enough to be watched. Cached listings no longer expire, so only an event
+/// can invalidate them.
 fn settled_files(export: &Export, count: usize) {
+    export.source.kept_listings.set_age_max(Duration::from_secs(3_600));
     for number in 0..count {
         fs::write(export.path(&format!("f{number}")), b"content").expect("space");
     }
@@ -206,6 +208,7 @@ fn changes_without_inotify_events_appear_within_a_second() {
         page.cast::<u8>().write_volatile(b'X');
         libc::munmap(page, 4096);
     }
+    export.source.kept_listings.set_age_max(crate::local::kept_listings::AGE_MAX);
     std::thread::sleep(Duration::from_millis(1_050));
     assert_same(&list(&export.source, &root()), &list_afresh(&export), "after a second");
 }
