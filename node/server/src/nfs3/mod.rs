@@ -105,7 +105,7 @@ pub(crate) async fn answer_on(
     }
     whole.update(&xid.to_le_bytes());
     let sent = WithoutSession { call: whole.digest(), may_repeat: sender.is_new };
-    server.replies.try_once(call, run(context(server, &caller, origin, Some(sent)), xid, work)).await
+    server.replies.try_once(call, Box::pin(run(context(server, &caller, origin, Some(sent)), xid, work))).await
 }
 
 /// A call of either program.
@@ -147,7 +147,7 @@ async fn run(mut cx: Context<'_>, xid: u32, work: Work) -> Option<Encoded> {
     let mut writer = Writer::new();
     ReplyHeader::Accepted(AcceptStatus::Success).encode(xid, &mut writer);
     match work {
-        Work::Mounts(call) => mount::run(&mut cx, call).await.encode(&mut writer),
+        Work::Mounts(call) => Box::pin(mount::run(&mut cx, call)).await.encode(&mut writer),
         Work::Files(call) => {
             let (mut watch, operation) = (Stopwatch::started(cx.began), operation(&call));
             let (reply, status) = patiently(&mut cx, &call).await?;
@@ -229,28 +229,29 @@ async fn procedure(cx: &mut Context<'_>, call: &Call) -> (Reply, Status) {
             (Reply::$name(results), status)
         }};
     }
+    // This future is moved for every call, so the large futures of the less frequent procedures are boxed.
     match call {
         Call::Null(()) => (Reply::Null(()), Status::Ok),
         Call::GetAttr(file) => told!(GetAttr, reading::getattr(cx, file).await),
-        Call::SetAttr(args) => told!(SetAttr, changing::set_attr(cx, args).await),
+        Call::SetAttr(args) => told!(SetAttr, Box::pin(changing::set_attr(cx, args)).await),
         Call::Lookup(args) => told!(Lookup, reading::lookup(cx, args).await),
         Call::Access(args) => told!(Access, reading::access(cx, args).await),
-        Call::ReadLink(link) => told!(ReadLink, reading::read_link(cx, link).await),
+        Call::ReadLink(link) => told!(ReadLink, Box::pin(reading::read_link(cx, link)).await),
         Call::Read(args) => told!(Read, reading::read(cx, args).await),
-        Call::Write(args) => told!(Write, changing::write(cx, args).await),
-        Call::Create(args) => told!(Create, changing::create(cx, args).await),
-        Call::Mkdir(args) => told!(Mkdir, changing::mkdir(cx, args).await),
-        Call::Symlink(args) => told!(Symlink, changing::symlink(cx, args).await),
-        Call::Mknod(args) => told!(Mknod, changing::mknod(cx, args).await),
-        Call::Remove(args) => told!(Remove, changing::remove(cx, args, false).await),
-        Call::Rmdir(args) => told!(Rmdir, changing::remove(cx, args, true).await),
-        Call::Rename(args) => told!(Rename, changing::rename(cx, args).await),
-        Call::Link(args) => told!(Link, changing::link(cx, args).await),
-        Call::ReadDir(args) => told!(ReadDir, listing::read_dir(cx, args).await),
-        Call::ReadDirPlus(args) => told!(ReadDirPlus, listing::read_dir_plus(cx, args).await),
-        Call::FsStat(root) => told!(FsStat, reading::fs_stat(cx, root).await),
-        Call::FsInfo(root) => told!(FsInfo, reading::fs_info(cx, root).await),
-        Call::PathConf(file) => told!(PathConf, reading::path_conf(cx, file).await),
-        Call::Commit(args) => told!(Commit, changing::commit(cx, args).await),
+        Call::Write(args) => told!(Write, Box::pin(changing::write(cx, args)).await),
+        Call::Create(args) => told!(Create, Box::pin(changing::create(cx, args)).await),
+        Call::Mkdir(args) => told!(Mkdir, Box::pin(changing::mkdir(cx, args)).await),
+        Call::Symlink(args) => told!(Symlink, Box::pin(changing::symlink(cx, args)).await),
+        Call::Mknod(args) => told!(Mknod, Box::pin(changing::mknod(cx, args)).await),
+        Call::Remove(args) => told!(Remove, Box::pin(changing::remove(cx, args, false)).await),
+        Call::Rmdir(args) => told!(Rmdir, Box::pin(changing::remove(cx, args, true)).await),
+        Call::Rename(args) => told!(Rename, Box::pin(changing::rename(cx, args)).await),
+        Call::Link(args) => told!(Link, Box::pin(changing::link(cx, args)).await),
+        Call::ReadDir(args) => told!(ReadDir, Box::pin(listing::read_dir(cx, args)).await),
+        Call::ReadDirPlus(args) => told!(ReadDirPlus, Box::pin(listing::read_dir_plus(cx, args)).await),
+        Call::FsStat(root) => told!(FsStat, Box::pin(reading::fs_stat(cx, root)).await),
+        Call::FsInfo(root) => told!(FsInfo, Box::pin(reading::fs_info(cx, root)).await),
+        Call::PathConf(file) => told!(PathConf, Box::pin(reading::path_conf(cx, file)).await),
+        Call::Commit(args) => told!(Commit, Box::pin(changing::commit(cx, args)).await),
     }
 }
