@@ -18,6 +18,8 @@ const MIB: u64 = 1 << 20;
 const WINDOW_MIN: u64 = 2 * MIB;
 const WINDOW_INITIAL: u64 = 4 * MIB;
 const WINDOW_MAX: u64 = 256 * MIB;
+/// The factor by which the window grows at most in one round trip.
+const GROWTH_MAX: f64 = 5.0;
 /// Bounds of the latency target. The upper one is half of the default call timeout.
 const TARGET_MIN: Duration = Duration::from_secs(1);
 const TARGET_MAX: Duration = Duration::from_secs(5);
@@ -63,11 +65,11 @@ impl Controller {
     }
 
     /// Adjusts the window for a completed READ. `load` is what was in flight when it was sent, including itself. Over
-    /// one round trip the adjustments scale the window by `target / latency`, and at most triple it.
+    /// one round trip the adjustments scale the window by `target / latency`, and at most by [`GROWTH_MAX`].
     fn sample(&mut self, bytes: u64, latency: Duration, load: u64) {
         self.base_latency = if load <= WINDOW_MIN { latency } else { self.base_latency.min(latency) };
         self.last_latency = Some(latency);
-        let gain = (self.target().as_secs_f64() / latency.as_secs_f64().max(1e-6) - 1.0).min(2.0);
+        let gain = (self.target().as_secs_f64() / latency.as_secs_f64().max(1e-6)).min(GROWTH_MAX) - 1.0;
         // A window that is not used proves nothing about a larger one.
         if gain < 0.0 || load.max(self.in_flight + self.queued) * 2 >= self.window {
             let window = self.window as f64 + bytes as f64 * gain;

@@ -41,7 +41,7 @@ use crate::{
 /// How long a client's READ waits for a fetch. The fetch continues, and the client's retry joins it.
 const READ_WAIT: Duration = Duration::from_secs(8);
 /// The maximum number of read-ahead chunks in flight for one export.
-const AHEAD_MAX: u64 = 64;
+const AHEAD_MAX: u64 = 96;
 /// Read-ahead in flight takes at most `1 / AHEAD_SHARE` of the RAM for data.
 const AHEAD_SHARE: u64 = 32;
 /// The lower bound of the read-ahead limit, however little RAM there is.
