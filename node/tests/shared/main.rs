@@ -17,5 +17,6 @@ mod histories;
 mod keeping;
 mod linear;
 mod outside_writers;
+mod prefetch;
 mod telling;
 mod turning;

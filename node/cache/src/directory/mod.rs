@@ -15,7 +15,7 @@ use forebay_vfs::{
     volume::{EntrySink, ListLimits, Object},
 };
 
-pub(crate) use self::lookup::KnownName;
+pub(crate) use self::{lookup::KnownName, speculation::relisting_cost};
 use crate::{
     attributes::AttributeCache,
     context::Context,

@@ -8,16 +8,39 @@ use forebay_vfs::{
     remote::{LookupOptions, LookupTarget, RequestContext},
 };
 
-use super::{DirectoryCache, KnownName, PAGE_BYTES};
+use super::{DirectoryCache, KnownName, PAGE_BYTES, Unknown};
 use crate::{
     LookupCache,
     dir_page::CachedDirPage,
-    file::{CachedFile, Needs, digest},
+    file::{CachedFile, FileState, Needs, digest},
     resolved::ResolvedPage,
     single_flight::Flight,
 };
 
+/// A directory is listed again for at least this many objects. `RELIST_SHARE` of its entries cost as much as one object.
+const RELIST_MIN: usize = 3;
+const RELIST_SHARE: usize = 8;
+
+/// The number of single revalidations that cost as much as listing a page of this many entries again.
+pub(crate) fn relisting_cost(entries: usize) -> usize {
+    (entries / RELIST_SHARE).max(RELIST_MIN)
+}
+
 impl DirectoryCache {
+    /// Whether a listing from the source would revalidate an object. In a cluster a listing brings no grants, so it
+    /// revalidates only stable versions that need none or have one.
+    pub(crate) fn is_revalidated_by_listing(&self, file: &CachedFile, state: &FileState) -> bool {
+        state.version.is_stable() && self.attributes.is_coherent(file, state)
+    }
+
+    /// Whether listing a page again is cheaper than revalidating its `expired` entries at their file owners.
+    fn is_worth_relisting(&self, page: &ResolvedPage, expired: &Unknown) -> bool {
+        let is_revalidated = |(place, file): &(usize, &Arc<CachedFile>)| {
+            expired.places.binary_search(place).is_ok() && self.is_revalidated_by_listing(file, &file.state())
+        };
+        page.files().filter(is_revalidated).count() >= relisting_cost(page.page.len())
+    }
+
     /// The first page of the directory's cached version, without validation.
     pub(crate) fn first_page(&self, dir: &CachedFile) -> Option<Arc<CachedDirPage>> {
         let content = dir.state().content();
@@ -53,23 +76,23 @@ impl DirectoryCache {
             needs.has(Needs::FRESH) || needs.has(Needs::ALL_NAMES) && !dir.state().has_all_names(digest(&by.user));
         let cached = self.page_now(dir, cookie).map(|(page, _)| page).filter(|_| !needs_own);
         let unknown =
-            |page: &ResolvedPage| if needs.has(Needs::LISTING) { self.unknown(page).files } else { Vec::new() };
+            |page: &ResolvedPage| if needs.has(Needs::LISTING) { self.unknown(page) } else { Unknown::default() };
         let next = |page: &CachedDirPage| (!page.eof).then_some(page.last);
         let cached = cached.map(|page| (unknown(&page), page));
-        if let Some((_, page)) = cached.as_ref().filter(|(invalid, _)| invalid.is_empty()) {
+        if let Some((_, page)) = cached.as_ref().filter(|(invalid, _)| invalid.files.is_empty()) {
             return Ok(next(&page.page));
         }
         if !may_send() {
             return Ok(None);
         }
         let (invalid, page) = match cached {
-            Some(cached) => cached,
-            None => {
-                let page = self.page(by, dir, (cookie, PAGE_BYTES), true, needs_own).await?.page;
+            Some((invalid, page)) if !self.is_worth_relisting(&page, &invalid) => (invalid, page),
+            cached => {
+                let page = self.page(by, dir, (cookie, PAGE_BYTES), true, needs_own || cached.is_some()).await?.page;
                 (unknown(&page), page)
             }
         };
-        self.news_of(by, &invalid).await;
+        self.news_of(by, &invalid.files).await;
         dir.marks.reset();
         Ok(next(&page.page))
     }

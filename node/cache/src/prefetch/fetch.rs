@@ -15,6 +15,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::Prefetcher;
 use crate::{
+    directory::relisting_cost,
     file::{CachedFile, Freshness, Needs, digest},
     key::Key,
     ledger::{CALL_COST, Item, Mechanism, QUEUE_MAX},
@@ -27,9 +28,6 @@ use crate::{
 const OBJECTS_PER_REQUEST: usize = 32;
 /// The small files in one request. Each takes a call.
 const FILES_PER_REQUEST: usize = 32;
-/// A directory is listed again for at least this many objects. `RELIST_SHARE` of its entries cost as much as one object.
-const RELIST_MIN: usize = 3;
-const RELIST_SHARE: usize = 8;
 /// This many entries fit in one page.
 const RELIST_MAX: usize = 800;
 const LISTING_COST: u32 = 2 * CALL_COST;
@@ -177,15 +175,14 @@ impl Prefetcher {
     /// Lists directories again where that is cheaper than revalidating their objects, and removes those from `due`.
     ///
     /// That pays for an NFSv3 source, which needs a call for each object. It also pays for opens, whose validations
-    /// expire too soon to be predicted singly. In a cluster a listing brings no grants, so it revalidates only
-    /// stable versions that need none or have one.
+    /// expire too soon to be predicted singly.
     fn relist(self: &Arc<Self>, user: &Credentials, mechanism: Mechanism, due: &mut Vec<Revalidation>) {
         let directory_of = |it: &Revalidation| {
             let is_candidate = !it.lacking.has(Needs::ACCESS) && (self.context.is_nfs3 || it.is_for_open(mechanism));
             let state = it.file.state();
             state
                 .listed()
-                .filter(|_| is_candidate && state.version.is_stable() && self.attributes.is_coherent(&it.file, &state))
+                .filter(|_| is_candidate && self.directories.is_revalidated_by_listing(&it.file, &state))
                 .map(|(page, _)| page.dir)
         };
         let mut by_directory = HashMap::<Key, Vec<&Revalidation>>::new();
@@ -199,7 +196,7 @@ impl Prefetcher {
             else {
                 continue;
             };
-            let cost = (page.len() / RELIST_SHARE).max(RELIST_MIN);
+            let cost = relisting_cost(page.len());
             let is_for_open = objects.iter().any(|it| it.is_for_open(mechanism));
             if objects.len() < cost
                 || !self.may_list(user, &dir)

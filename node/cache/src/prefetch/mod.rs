@@ -32,7 +32,7 @@ use tokio::sync::Semaphore;
 use self::{
     activity::{Activity, Probe},
     history::{History, Outcome, Use},
-    tree::Walk,
+    tree::{Step, Walk},
 };
 use crate::{
     CachedOptions, Consistency,
@@ -53,9 +53,6 @@ const DIRECTORIES_MAX: usize = 4_096;
 const USERS_MAX: usize = 256;
 const PROBED_NAMES_MAX: usize = 64;
 const WALKS_MAX: usize = 16;
-/// How many listings a step of a tree walk pays for. A search is weaker evidence of a walk than a listing.
-const LISTINGS_PER_LISTING: usize = 8;
-const LISTINGS_PER_SEARCH: usize = 4;
 /// How long refreshes are collected, so that they share a call.
 const REFRESH_DELAY: Duration = Duration::from_millis(10);
 
@@ -208,8 +205,9 @@ impl Prefetcher {
             return;
         }
         if file.kind() == FileKind::Directory && needs.has(Needs::LISTING | Needs::SEARCH) {
-            let is_ahead = prefetched_by == Some(Mechanism::Tree);
-            return self.follow_walk(&acting, file, needs.has(Needs::LISTING), is_ahead, now);
+            let step =
+                Step { is_listing: needs.has(Needs::LISTING), is_predicted: prefetched_by == Some(Mechanism::Tree) };
+            return self.follow_walk(&acting, file, step, now);
         }
         // Siblings are likely to be used in all the ways in which this file was.
         let needs = needs | self.satisfiable(earlier & Needs::OPEN);
@@ -271,18 +269,11 @@ impl Prefetcher {
         }
     }
 
-    /// Records that a user has listed or searched a directory. `is_ahead` means that a walk has prefetched it.
-    fn follow_walk(
-        self: &Arc<Self>,
-        user: &Credentials,
-        dir: &CachedFile,
-        is_listing: bool,
-        is_ahead: bool,
-        now: Instant,
-    ) {
+    /// Records that a user has listed or searched a directory.
+    fn follow_walk(self: &Arc<Self>, user: &Credentials, dir: &CachedFile, step: Step, now: Instant) {
         let (key, parent) = (Key::from(dir.key()), dir.state().listed().map(|(page, _)| page));
         let mut state = self.state.lock();
-        let mut is_walking = is_ahead;
+        let Step { is_listing, is_predicted: mut is_walking } = step;
         if is_listing {
             state.activity(key, now, Activity::on_listing);
         }
@@ -300,7 +291,7 @@ impl Prefetcher {
             return;
         }
         let walk = state.walks.entry(digest(user)).or_insert_with(|| Walk::new(now));
-        walk.on_step(if is_listing { LISTINGS_PER_LISTING } else { LISTINGS_PER_SEARCH }, now);
+        walk.on_step(step, now);
         let siblings = parent.as_ref().map_or(&[][..], |page| &page.subdirectories);
         let (before, from) = siblings.split_at(siblings.iter().position(|sibling| *sibling == key).unwrap_or(0));
         let children = own.iter().flat_map(|page| &page.subdirectories);

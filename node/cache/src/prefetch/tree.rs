@@ -12,9 +12,23 @@ const IDLE: Duration = Duration::from_secs(10);
 /// The maximum number of listings in flight, and of listings that a walk may be ahead of its user.
 const RUNNING_MAX: usize = 48;
 const ALLOWANCE_MAX: usize = 512;
+/// How many listings a step pays for. A search is weaker evidence of a walk than a listing.
+const LISTINGS_PER_LISTING: usize = 8;
+const LISTINGS_PER_SEARCH: usize = 4;
+/// Once this many listings are unused, a search that the walk did not predict pays for only one.
+const UNUSED_MAX: usize = 96;
 /// Memory limits.
 const FRONTIER_MAX: usize = 4_096;
 const VISITED_MAX: usize = 16_384;
+
+/// A user's entry into a directory.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Step {
+    /// The user has listed the directory, and not only searched it.
+    pub(super) is_listing: bool,
+    /// The walk has prefetched the directory.
+    pub(super) is_predicted: bool,
+}
 
 #[derive(Debug)]
 pub(super) struct Walk {
@@ -23,21 +37,29 @@ pub(super) struct Walk {
     visited: HashSet<Key>,
     /// How many more directories may be listed.
     allowance: usize,
+    /// The directories that were listed and that the user has not entered.
+    unused: usize,
     running: usize,
     last: Instant,
 }
 
 impl Walk {
     pub(super) fn new(now: Instant) -> Self {
-        Self { frontier: VecDeque::new(), visited: HashSet::new(), allowance: 0, running: 0, last: now }
+        Self { frontier: VecDeque::new(), visited: HashSet::new(), allowance: 0, unused: 0, running: 0, last: now }
     }
 
     pub(super) fn is_over(&self, now: Instant) -> bool {
         now.saturating_duration_since(self.last) > IDLE
     }
 
-    /// Records a step of the user, which pays for this many listings.
-    pub(super) fn on_step(&mut self, listings: usize, now: Instant) {
+    /// Records a step of the user, which pays for further listings.
+    pub(super) fn on_step(&mut self, step: Step, now: Instant) {
+        self.unused = self.unused.saturating_sub(step.is_predicted.into());
+        let listings = match step {
+            Step { is_listing: true, .. } => LISTINGS_PER_LISTING,
+            Step { is_predicted: false, .. } if self.unused >= UNUSED_MAX => 1,
+            Step { .. } => LISTINGS_PER_SEARCH,
+        };
         (self.allowance, self.last) = ((self.allowance + listings).min(ALLOWANCE_MAX), now);
     }
 
@@ -62,6 +84,7 @@ impl Walk {
             due.extend(self.visited.insert(key).then_some(key));
         }
         (self.running, self.allowance) = (self.running + due.len(), self.allowance - due.len());
+        self.unused += due.len();
         due
     }
 
@@ -78,7 +101,7 @@ mod tests {
     #[test]
     fn endless_tree_is_listed_only_within_the_users_credit() {
         let (mut walk, mut listed) = (Walk::new(Instant::now()), HashSet::new());
-        walk.on_step(100, Instant::now());
+        (0..10).for_each(|_| walk.on_step(Step { is_listing: true, is_predicted: false }, Instant::now()));
         walk.expect([Key::from(1), Key::from(1)].into_iter());
         while let due @ [_, ..] = &walk.take_due()[..] {
             assert!(due.len() <= RUNNING_MAX);
@@ -87,6 +110,21 @@ mod tests {
                 walk.on_listed((0..10).map(|child| Key::from(u128::from(key) * 10 + child)));
             }
         }
-        assert_eq!(listed.len(), 100);
+        assert_eq!(listed.len(), 10 * LISTINGS_PER_LISTING);
+    }
+
+    #[test]
+    fn searches_that_use_no_listing_pay_for_one_each() {
+        let (mut walk, mut next) = (Walk::new(Instant::now()), 0..);
+        let mut search = |is_predicted| {
+            walk.on_step(Step { is_listing: false, is_predicted }, Instant::now());
+            walk.expect(next.by_ref().take(10).map(Key::from));
+            let due = walk.take_due();
+            due.iter().for_each(|_| walk.on_listed(std::iter::empty()));
+            due.len()
+        };
+        let listed: usize = (0..1_000).map(|_| search(false)).sum();
+        assert!((1_000..1_000 + UNUSED_MAX).contains(&listed), "{listed}");
+        assert_eq!(search(true), LISTINGS_PER_SEARCH, "a used listing restores the rate");
     }
 }

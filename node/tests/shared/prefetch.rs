@@ -1,0 +1,70 @@
+//! Prefetching on a cluster node, where most objects have other file owners.
+
+use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, time::Duration};
+
+use forebay_node::source::{
+    DirectoryEntry, FileKind,
+    cached::{CachedOptions, CachedVolume, Consistency, Policy},
+};
+use forebay_vfs::{
+    EntryObject,
+    volume::{Object, Volume},
+};
+use tokio::time::sleep;
+
+use crate::cluster::{Cluster, Member, superuser};
+
+const TIMEOUT: Duration = Duration::from_secs(6);
+const DIRECTORIES: u64 = 40;
+const FILES: u64 = 12;
+
+/// Lists the whole tree with attributes, as `du` does. Returns the size of each file by name.
+async fn walk(member: &Member) -> BTreeMap<String, u64> {
+    let (volume, user) = (CachedVolume(member.cached.clone()), superuser());
+    let (mut stack, mut sizes) = (vec![member.root.clone() as Arc<dyn Object>], BTreeMap::new());
+    while let Some(dir) = stack.pop() {
+        let mut subdirectories = Vec::new();
+        let mut sink = |entry: DirectoryEntry<Arc<dyn Object>>| {
+            match entry.file {
+                _ if entry.kind == Some(FileKind::Directory) => subdirectories.push(entry.name),
+                Some(Ok(EntryObject::Told { attributes, .. })) => {
+                    sizes.insert(entry.name.escape_ascii().to_string(), attributes.size);
+                }
+                _ => {}
+            }
+            ControlFlow::Continue(())
+        };
+        assert!(volume.read_directory(&user, &dir, 0, (1_000, 1 << 20).into(), true, &mut sink).await.unwrap());
+        for name in subdirectories.iter().rev() {
+            stack.push(volume.lookup(&user, &dir, name).await.unwrap());
+        }
+        // The prefetcher runs while a client handles the reply.
+        sleep(Duration::from_millis(20)).await;
+    }
+    sizes
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_tree_is_revalidated_by_listings_and_shows_out_of_band_changes() {
+    let (acregmin, acregmax, acdirmin, acdirmax) = (TIMEOUT, TIMEOUT, TIMEOUT, TIMEOUT);
+    let policy = Policy { acregmin, acregmax, acdirmin, acdirmax, ..Policy::preset(Consistency::Scratch) };
+    let cluster = Cluster::start(3, CachedOptions { policy, ..CachedOptions::default() }).await;
+    for dir in 0..DIRECTORIES {
+        std::fs::create_dir(cluster.home.path().join(dir.to_string())).unwrap();
+        (0..FILES).for_each(|file| cluster.write_file(&format!("{dir}/{dir}-{file}"), b"old"));
+    }
+    // The root's cached attributes predate the directories.
+    sleep(TIMEOUT).await;
+    assert_eq!(walk(cluster.node(1)).await.len() as u64, DIRECTORIES * FILES);
+    (0..DIRECTORIES).for_each(|dir| cluster.write_file(&format!("{dir}/{dir}-0"), b"changed"));
+    sleep(TIMEOUT + Duration::from_secs(1)).await;
+    cluster.upstream.take_calls();
+
+    let sizes = walk(cluster.node(1)).await;
+    assert_eq!(sizes.len() as u64, DIRECTORIES * FILES);
+    for (name, size) in sizes {
+        assert_eq!(size, if name.ends_with("-0") { 7 } else { 3 }, "{name}");
+    }
+    let calls = cluster.upstream.take_calls();
+    assert!(calls.get("readdir_ahead").is_some_and(|listings| *listings >= DIRECTORIES / 2), "{calls:?}");
+}
