@@ -20,18 +20,22 @@ use crate::ledger::Ledger;
 pub type Node = Group<Ledger>;
 
 /// Short timeouts, so that a test sees many elections.
-pub const TIMING: Timing = Timing {
+const TIMING: Timing = Timing {
     heartbeat: Duration::from_millis(100),
     election: Duration::from_millis(300),
     election_step: Duration::from_millis(60),
     snapshot_stall: Duration::from_secs(2),
 };
 
+/// For tests that rely on one leader: it keeps its lease and its leadership while a thread stalls for two seconds.
+pub const STABLE_TIMING: Timing = Timing { election: Duration::from_secs(2), ..TIMING };
+
 pub struct Cluster {
     directory: TempDir,
     network: InProcess,
     snapshot_after: SnapshotAfter,
     patience: Duration,
+    timing: Timing,
     running: RwLock<HashMap<NodeId, (Runtime, Node)>>,
 }
 
@@ -39,7 +43,13 @@ impl Cluster {
     pub fn new(weather: Arc<dyn Weather>, snapshot_after: SnapshotAfter, patience: Duration) -> Self {
         let network = InProcess::new(weather);
         let directory = tempfile::tempdir().unwrap();
-        Self { directory, network, snapshot_after, patience, running: RwLock::default() }
+        Self { directory, network, snapshot_after, patience, timing: TIMING, running: RwLock::default() }
+    }
+
+    /// Selects [`STABLE_TIMING`] for the nodes that start from now on.
+    pub fn with_stable_leader(mut self) -> Self {
+        self.timing = STABLE_TIMING;
+        self
     }
 
     /// Starts nodes 1 to `count`, of which the first `voters` vote, and waits for a leader.
@@ -68,7 +78,7 @@ impl Cluster {
         let options = Options {
             id,
             directory: self.path(id),
-            timing: TIMING,
+            timing: self.timing,
             snapshot_after: self.snapshot_after,
             patience: self.patience,
         };

@@ -19,7 +19,7 @@ use crate::{
 const PATIENCE: Duration = Duration::from_secs(10);
 
 fn cluster() -> Cluster {
-    Cluster::new(Arc::new(Fair), SnapshotAfter::default(), PATIENCE)
+    Cluster::new(Arc::new(Fair), SnapshotAfter::default(), PATIENCE).with_stable_leader()
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn leader_rejects_unknown_command_before_appending_it() {
 #[test]
 fn node_with_corrupt_log_fails_to_start_and_others_continue() {
     let after = SnapshotAfter { entries: u64::MAX, bytes: u64::MAX };
-    let cluster = Cluster::new(Arc::new(Fair), after, PATIENCE).begun(3, 3);
+    let cluster = Cluster::new(Arc::new(Fair), after, PATIENCE).with_stable_leader().begun(3, 3);
     let victim = cluster.leader() % 3 + 1;
     block_on(cluster.node(victim).unwrap().propose(&append(1, 0, 0))).unwrap();
     cluster.settle();
@@ -106,7 +106,7 @@ fn node_with_corrupt_log_fails_to_start_and_others_continue() {
 
 #[test]
 fn leader_failure_stalls_writes_only_briefly() {
-    let cluster = cluster().begun(3, 3);
+    let cluster = Cluster::new(Arc::new(Fair), SnapshotAfter::default(), PATIENCE).begun(3, 3);
     let mut longest = Duration::ZERO;
     for round in 0..3 {
         let leader = cluster.leader();
@@ -128,15 +128,18 @@ fn leader_failure_stalls_writes_only_briefly() {
 fn proposals_fail_without_quorum_and_resume_with_it() {
     let cluster = Cluster::new(Arc::new(Fair), SnapshotAfter::default(), Duration::from_millis(1500)).begun(3, 3);
     let node = cluster.node(1).unwrap();
-    block_on(node.propose(&append(1, 0, 0))).unwrap();
+    // The short timeout can expire during the first election, and such a proposal may still be committed.
+    wait_for("a first proposal", || block_on(node.propose(&append(1, 0, 0))).ok());
     cluster.settle();
+    let committed = node.read_local(|core| core.all().count());
+    assert!(committed > 0);
     cluster.kill(2);
     cluster.kill(3);
     let lonely = block_on(node.propose(&append(1, 0, 1)));
     assert!(matches!(lonely, Err(ProposeError::NoLeader | ProposeError::Unknown(_))), "{lonely:?}");
     let read = block_on(node.read_linearizable(|_| ()));
     assert_eq!(read, Err(ReadError::NotNow));
-    assert_eq!(node.read_local(|core| core.all().count()), 1, "local reads still work");
+    assert_eq!(node.read_local(|core| core.all().count()), committed, "local reads still work");
     cluster.start(2);
     cluster.start(3);
     wait_for("the group to heal", || block_on(node.propose(&append(1, 0, 2))).ok());
@@ -144,7 +147,7 @@ fn proposals_fail_without_quorum_and_resume_with_it() {
 
 #[test]
 fn adding_several_learners_takes_one_log_entry() {
-    let cluster = Cluster::new(Arc::new(Fair), SnapshotAfter::default(), PATIENCE).begun(3, 3);
+    let cluster = cluster().begun(3, 3);
     let node = cluster.node(cluster.leader()).unwrap();
     block_on(node.propose(&append(2, 0, 1))).unwrap();
     let before = node.status().last;
@@ -162,7 +165,7 @@ fn adding_several_learners_takes_one_log_entry() {
 #[test]
 fn new_learner_receives_a_snapshot_if_the_log_is_purged() {
     let after = SnapshotAfter { entries: 100, bytes: 1 << 30 };
-    let cluster = Cluster::new(Arc::new(Fair), after, PATIENCE).begun(3, 3);
+    let cluster = Cluster::new(Arc::new(Fair), after, PATIENCE).with_stable_leader().begun(3, 3);
     let leader = cluster.leader();
     let node = cluster.node(leader).unwrap();
     for serial in 0..450 {

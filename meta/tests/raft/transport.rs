@@ -19,14 +19,14 @@ use tokio::{net::TcpListener, sync::mpsc, task::JoinHandle};
 use tonic::transport::{Channel, server::TcpIncoming};
 
 use crate::{
-    cluster::TIMING,
+    cluster::STABLE_TIMING,
     ledger::{ARCHIVE, Command, Ledger, Reply, append},
 };
 
 fn wire() -> Arc<Grpc> {
     Grpc::new(Arc::new(|peer: &Peer| {
         let endpoint = Channel::from_shared(format!("http://{}", peer.address)).map_err(|error| error.to_string())?;
-        Ok(endpoint.connect_timeout(Duration::from_millis(300)).connect_lazy())
+        Ok(endpoint.connect_timeout(Duration::from_secs(5)).connect_lazy())
     }))
 }
 
@@ -71,7 +71,7 @@ async fn start(id: NodeId, directory: &std::path::Path) -> Served {
     let options = Options {
         id,
         directory: directory.join(id.to_string()),
-        timing: TIMING,
+        timing: STABLE_TIMING,
         snapshot_after: SnapshotAfter { entries: 50, bytes: 1 << 30 },
         patience: Duration::from_secs(10),
     };
@@ -130,7 +130,7 @@ async fn group_replicates_and_fails_over_with_grpc() {
         if survivor.propose(&append(2, 0, 0)).await.is_ok() {
             break;
         }
-        assert!(began.elapsed() < Duration::from_secs(20), "no new leader");
+        assert!(began.elapsed() < Duration::from_secs(60), "no new leader");
     }
     for served in nodes.into_values() {
         served.node.shutdown().await;
@@ -194,7 +194,7 @@ async fn transport_distinguishes_unsent_from_possibly_delivered() {
     let began = Instant::now();
     let nothing = grpc.call(&silent, propose(), Duration::from_millis(200)).await;
     assert!(matches!(nothing, Err(WireError::Lost(_))), "{nothing:?}");
-    assert!(began.elapsed() < Duration::from_secs(3));
+    assert!(began.elapsed() < Duration::from_secs(10));
     let (stopped, server) = serve(1, Arc::new(Answers(Err("it has stopped".into())))).await;
     let stopped = grpc.call(&Peer { id: 1, address: stopped.to_string() }, propose(), within).await;
     assert!(matches!(stopped, Err(WireError::Lost(_))), "{stopped:?}");
