@@ -60,9 +60,12 @@ async fn ram_usage_stays_within_its_limit() {
 async fn small_chunks_are_packed() {
     let device = formatted(&superblock(512, 16));
     let cache = without_ram(&device);
+    // A writer thread that keeps up with the insertions has nothing to batch.
+    device.block_writes.store(true, Ordering::Relaxed);
     for index in 0..500_u32 {
         cache.insert(key(u128::from(index), 0), content(u64::from(index), 100), durable()).await.unwrap();
     }
+    device.block_writes.store(false, Ordering::Relaxed);
     cache.flush().await.unwrap();
     assert_eq!(cache.stats().nvme.bytes, 500 * 4096);
     let writes = device.writes.load(Ordering::Relaxed);
@@ -288,13 +291,15 @@ async fn insertions_wait_for_a_slow_device_and_nothing_is_dropped() {
 #[tokio::test]
 async fn cancelled_insertion_leaves_nothing_behind() {
     let device = formatted(&superblock(1024, 8));
-    device.write_delay_ms.store(100, Ordering::Relaxed);
     let cache = cache_on(&device, &CacheOptions { queue_bytes: 200_000, ..options(1) });
+    device.block_writes.store(true, Ordering::Relaxed);
     for index in 0..2 {
         cache.insert(key(1, index), content(1, 90_000), durable()).await.unwrap();
     }
     let third = cache.insert(key(1, 2), content(1, 90_000), durable());
-    assert!(tokio::time::timeout(Duration::from_millis(10), third).await.is_err());
+    let third = tokio::time::timeout(Duration::from_millis(10), third).await;
+    device.block_writes.store(false, Ordering::Relaxed);
+    assert!(third.is_err());
     assert_eq!(cache.contains(&key(1, 2)), None);
     cache.flush().await.unwrap();
     assert_eq!(cache.stats().nvme.chunks, 2);

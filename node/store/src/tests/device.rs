@@ -25,6 +25,8 @@ pub struct TestDevice {
     pub fail_writes: AtomicBool,
     pub fail_reads: AtomicBool,
     pub gone: AtomicBool,
+    /// Blocks writes while it is set. Clear it before the cache is dropped, which waits for the writer thread.
+    pub block_writes: AtomicBool,
     pub write_delay_ms: AtomicU64,
     pub writes: AtomicU64,
     pub sessions: AtomicU64,
@@ -85,6 +87,9 @@ impl Device for TestDevice {
     }
 
     fn write(&self, block: u64, bytes: &[u8]) -> io::Result<()> {
+        while self.block_writes.load(Ordering::Relaxed) {
+            std::thread::sleep(Duration::from_millis(1));
+        }
         let delay = self.write_delay_ms.load(Ordering::Relaxed);
         if delay > 0 {
             std::thread::sleep(Duration::from_millis(delay));

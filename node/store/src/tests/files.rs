@@ -5,9 +5,12 @@ use std::{
     fs::{self, File},
     os::unix::fs::FileExt,
     path::Path,
+    process::Command,
     sync::Arc,
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 use super::{Dice, content, durable, key, now};
 use crate::{
@@ -20,6 +23,21 @@ use crate::{
     },
 };
 
+/// Locked while a test starts a process. Until its exec, the child shares the files of all tests, and their locks.
+pub static SPAWNING: Mutex<()> = Mutex::new(());
+
+/// Opens a store that was open before, once no child process can hold its lock.
+fn reopen(options: CacheOptions) -> Arc<Cache> {
+    drop(SPAWNING.lock());
+    Cache::open(options).unwrap()
+}
+
+/// Runs a command and returns whether it succeeded.
+fn run(command: &mut Command) -> bool {
+    let _spawning = SPAWNING.lock();
+    command.status().is_ok_and(|status| status.success())
+}
+
 pub fn at(path: &Path, bytes: u64) -> CacheOptions {
     let store = StoreOptions { bytes: Some(bytes), ..StoreOptions::at(path) };
     CacheOptions { store: Some(store), ..CacheOptions::ram(1) }
@@ -29,7 +47,7 @@ pub fn at(path: &Path, bytes: u64) -> CacheOptions {
 async fn directory_store_is_created_reopened_and_grown() {
     let dir = tempfile::tempdir().unwrap();
     for bytes in [32 << 20, 32 << 20, 64 << 20] {
-        let cache = Cache::open(at(dir.path(), bytes)).unwrap();
+        let cache = reopen(at(dir.path(), bytes));
         assert!(cache.stats().nvme.capacity > bytes / 10 * 8 && cache.stats().nvme.capacity <= bytes);
         let before = cache.get(&key(1, 0)).await;
         assert_eq!(before.is_some(), cache.stats().nvme.chunks > 0);
@@ -37,8 +55,7 @@ async fn directory_store_is_created_reopened_and_grown() {
         cache.flush().await.unwrap();
         cache.close().await;
     }
-    let cache =
-        Cache::open(CacheOptions { store: Some(StoreOptions::at(dir.path())), ..CacheOptions::ram(1) }).unwrap();
+    let cache = reopen(CacheOptions { store: Some(StoreOptions::at(dir.path())), ..CacheOptions::ram(1) });
     assert_eq!(cache.stats().nvme.chunks, 3);
 }
 
@@ -48,7 +65,7 @@ async fn a_store_is_locked_while_it_is_open() {
     let cache = Cache::open(at(dir.path(), 32 << 20)).unwrap();
     assert!(matches!(Cache::open(at(dir.path(), 32 << 20)), Err(OpenError::Locked { .. })));
     drop(cache);
-    Cache::open(at(dir.path(), 32 << 20)).unwrap();
+    reopen(at(dir.path(), 32 << 20));
 }
 
 #[test]
@@ -96,7 +113,7 @@ async fn a_shortened_store_starts_empty() {
     cache.close().await;
     drop(cache);
     File::options().write(true).open(dir.path().join(FILE_NAME)).unwrap().set_len(9 << 20).unwrap();
-    let cache = Cache::open(at(dir.path(), 32 << 20)).unwrap();
+    let cache = reopen(at(dir.path(), 32 << 20));
     assert_eq!(cache.stats().nvme.chunks, 0);
     cache.insert(key(1, 0), content(1, 1 << 20), durable()).await.unwrap();
     cache.flush().await.unwrap();
@@ -143,15 +160,14 @@ async fn a_full_file_system_degrades_the_store() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let status =
-        std::process::Command::new("mount").args(["-t", "tmpfs", "-o", "size=24m", "tmpfs"]).arg(dir.path()).status();
-    if !status.is_ok_and(|status| status.success()) {
+    if !run(Command::new("mount").args(["-t", "tmpfs", "-o", "size=24m", "tmpfs"]).arg(dir.path())) {
         println!("skipped: tmpfs cannot be mounted here");
         return;
     }
     let reserved = Cache::open(at(dir.path(), 40 << 20)).unwrap_err();
     assert!(matches!(reserved, OpenError::NoSpace { .. }), "{reserved}");
-    let cache = open_impatient(&at(dir.path(), 21 << 20));
+    // The default retry interval keeps the store degraded until the assertions.
+    let cache = reopen(at(dir.path(), 21 << 20));
     // Punch a hole in the store's file and let another file take the space, so that the hole cannot be filled.
     let file = File::options().write(true).open(dir.path().join(FILE_NAME)).unwrap();
     let hole = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
@@ -164,7 +180,7 @@ async fn a_full_file_system_degrades_the_store() {
     assert!(cache.flush().await.is_err());
     assert!(cache.stats().degraded && cache.stats().store_errors > 0);
     drop((cache, file, other));
-    assert!(std::process::Command::new("umount").arg(dir.path()).status().unwrap().success());
+    assert!(run(Command::new("umount").arg(dir.path())));
 }
 
 /// Flips one bit in a million across a 200 MiB store. No wrong data is returned, and nearly all intact chunks are still
@@ -197,7 +213,7 @@ async fn flipped_bits_are_misses() {
     }
     file.sync_all().unwrap();
     drop(file);
-    let cache = Cache::open(options).unwrap();
+    let cache = reopen(options);
     let mut found = HashMap::from([(1_u32, 0), (2, 0)]);
     for index in 0..CHUNKS {
         if let Some((read, _)) = cache.get(&key(1, index)).await {
