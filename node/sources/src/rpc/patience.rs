@@ -117,7 +117,7 @@ mod tests {
         began.elapsed()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn outage_delays_only_the_first_call() {
         let (outage, long) = (Outage::new(), Duration::from_secs(60));
         assert!(!outage.set(true), "a repeated report does not restart the outage");
