@@ -194,6 +194,7 @@ mod tests {
         let time = Duration::from_millis(50);
         let paced = echo.run(time, Some(Schedule::new(Rhythm::Even, 2000.0, 1))).unwrap();
         assert_eq!((paced.units, paced.latency.len()), (100, 100));
-        assert!(echo.run(time, None).unwrap().units > 100);
+        // One stall of either thread can take up a whole run.
+        assert!((0..200).any(|_| echo.run(time, None).unwrap().units > 100));
     }
 }

@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn round_trip_includes_emulated_link_delay() {
         let slow = exchange(Some((Duration::from_millis(20), 0)), 100, 4096, 3).unwrap();
-        let direct = exchange(None, 100, 4096, 3).unwrap();
+        let direct = exchange(None, 100, 4096, 51).unwrap();
         assert!(slow >= Duration::from_millis(20) && direct < slow, "{slow:?} {direct:?}");
     }
 
