@@ -29,8 +29,10 @@ fn one(mut stream: TcpStream, answer: fn(&str) -> String, asked: &Sender<String>
     let mut lines = BufReader::new(stream.try_clone().unwrap()).lines().map_while(Result::ok);
     let first = lines.next().unwrap_or_default();
     lines.find(String::is_empty);
-    let _ = stream.write_all(answer(&first).as_bytes());
+    let response = answer(&first);
+    // Report the request first, because the test reads the channel as soon as the client has the response.
     let _ = asked.send(first);
+    let _ = stream.write_all(response.as_bytes());
 }
 
 fn metadata(request: &str) -> String {

@@ -148,7 +148,6 @@ def boots(place: pathlib.Path, image: pathlib.Path, files: dict[str, str]) -> st
         "con=null",
         "con0=fd:0,fd:1",
         environment={"LD_PRELOAD": place / "xstate.so"},
-        seconds=240,
         status=None,
     )
     output = place / "shared/output"

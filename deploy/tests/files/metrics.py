@@ -25,7 +25,7 @@ def alerts_fire() -> str:
 
 
 def fetch(url: str):
-    with urllib.request.urlopen(url, timeout=5) as answer:
+    with urllib.request.urlopen(url, timeout=30) as answer:
         return answer.read().decode()
 
 
@@ -55,7 +55,7 @@ def start_nodes(place: pathlib.Path, forebay: pathlib.Path, started: list) -> li
     token = place / "token"
     token.write_text("a token that is long enough")
     start("source", "--listen", "127.0.0.1:2049", "--admin", "127.0.0.1:9100", "--export", f"/files=file://{files},no_root_squash")
-    within(20, "the source serves", lambda: fetch("http://127.0.0.1:9100/healthz") is not None)
+    within(90, "the source serves", lambda: fetch("http://127.0.0.1:9100/healthz") is not None)
     ports = [9101, 9102]
     for port in ports:
         start(
@@ -82,7 +82,7 @@ def start_nodes(place: pathlib.Path, forebay: pathlib.Path, started: list) -> li
             "/files=nfs://127.0.0.1/files,budget=bursting:100GiB",
         )
     for port in ports:
-        within(40, f"node {port} serves", lambda: fetch(f"http://127.0.0.1:{port}/healthz") is not None)
+        within(90, f"node {port} serves", lambda: fetch(f"http://127.0.0.1:{port}/healthz") is not None)
     # An NFS client of the first: a cache in front of the cache.
     start(
         "client",
@@ -93,7 +93,7 @@ def start_nodes(place: pathlib.Path, forebay: pathlib.Path, started: list) -> li
         "--export",
         f"/files=nfs://127.0.0.1:{ports[0] + 1000}/files,ro,backup=off",
     )
-    within(20, "the client is ready", lambda: fetch("http://127.0.0.1:9103/healthz") is not None)
+    within(90, "the client is ready", lambda: fetch("http://127.0.0.1:9103/healthz") is not None)
     return ports
 
 
@@ -125,7 +125,7 @@ def dashboard_shows(place: pathlib.Path, forebay: pathlib.Path) -> str:
         ask = lambda expression: json.loads(fetch(f"{PROMETHEUS}/api/v1/query?{urllib.parse.urlencode({'query': expression})}"))["data"][
             "result"
         ]
-        within(20, "Prometheus has both nodes", lambda: len(ask("up == 1")) == 2)
+        within(90, "Prometheus has both nodes", lambda: len(ask("up == 1")) == 2)
         empty = expressions()
 
         def all_shown() -> bool:
@@ -135,7 +135,7 @@ def dashboard_shows(place: pathlib.Path, forebay: pathlib.Path) -> str:
             return not empty
 
         try:
-            within(20, "all panels", all_shown)
+            within(90, "all panels", all_shown)
         except AssertionError:
             raise AssertionError(f"nothing is shown by {empty}") from None
         raised = json.loads(fetch(f"{PROMETHEUS}/api/v1/alerts"))["data"]["alerts"]

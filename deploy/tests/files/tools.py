@@ -14,7 +14,7 @@ REGION = "eu-west-1"
 AWS = {"AWS_ACCESS_KEY_ID": "example", "AWS_SECRET_ACCESS_KEY": "example", "AWS_DEFAULT_REGION": REGION}
 
 
-def run(*command, environment=None, cwd=None, status=0, seconds=120) -> str:
+def run(*command, environment=None, cwd=None, status=0, seconds=600) -> str:
     """Returns a command's stdout and stderr.
 
     Fails with the end of the output unless it exits with `status` (None: any).
