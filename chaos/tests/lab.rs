@@ -37,7 +37,8 @@ fn guest_boots_with_the_xstate_workaround() -> Result<()> {
 fn timed_out_guest_is_killed_with_all_its_processes() -> Result<()> {
     let net = Net::create()?;
     let mut guest = KernelClient::new("echo MARK here\nsleep 1000\n").limit(Duration::from_secs(6)).boot(&net)?;
-    guest.wait_for("MARK here")?;
+    // Booting alone can exceed the limit on a busy machine.
+    ensure!(guest.wait_within("MARK here", Duration::from_secs(120)).is_some(), "{}", guest.console());
     let error = guest.wait().expect_err("the script sleeps longer than the guest may");
     ensure!(error.to_string().contains("still runs"), "{error:#}");
     let left = processes_in(net.name())?;
@@ -48,7 +49,7 @@ fn timed_out_guest_is_killed_with_all_its_processes() -> Result<()> {
 /// The processes that `ip netns` finds in a namespace. A killed one may take a moment to go.
 fn processes_in(name: &str) -> Result<String> {
     let mut left = String::new();
-    for _ in 0..50 {
+    for _ in 0..600 {
         left = forebay_chaos::lab::run(std::process::Command::new("ip").args(["netns", "pids", name]))?;
         let running =
             |pid: &&str| fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));

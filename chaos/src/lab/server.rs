@@ -454,7 +454,7 @@ impl<'net> Server<'net> {
     }
 
     fn admin_get_at(&self, at: SocketAddr, path: &str) -> Result<String> {
-        let mut stream = self.net.connect(at, Duration::from_secs(2))?;
+        let mut stream = self.net.connect(at, Duration::from_secs(10))?;
         write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer)?;

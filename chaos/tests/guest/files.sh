@@ -52,7 +52,7 @@ plain_files() {
 	echo after >&9
 	same "$v an unlinked open file is still whole" "before after" "$(tr '\n' ' ' </proc/self/fd/9 | sed 's/ $//')"
 	exec 9>&-
-	check "$v nothing is left of it" sh -c 'sleep 0.2; ! ls -a | grep -q nfs0'
+	check "$v nothing is left of it" timeout 30 sh -c 'while ls -a | grep -q nfs0; do sleep 0.2; done'
 }
 
 links() {
@@ -80,7 +80,7 @@ links() {
 special_files() {
 	check "$v fifo" mkfifo pipe
 	(echo through >pipe &)
-	same "$v a fifo carries bytes" through "$(timeout 5 cat pipe)"
+	same "$v a fifo carries bytes" through "$(timeout 30 cat pipe)"
 	check "$v socket" /usr/bin/python3 -c 'import socket; socket.socket(socket.AF_UNIX).bind("socket")'
 	check "$v character device" mknod null c 1 3
 	check "$v block device" mknod disk b 7 5

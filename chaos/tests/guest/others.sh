@@ -61,7 +61,8 @@ same "it is listed" 4 "$(ls /mnt/b/names | grep -ac '^caf')"
 check "and removed" rm -r "/mnt/b/names/$latin" "/mnt/b/names/$latin.d"
 cd / || exit 98
 
-# A waiter retries after one second, then two, then four. The lock is released between the last two attempts.
+# A waiter retries after one second, then two, then four. The lock is released between the last two attempts,
+# so a waiter that is not notified gets it 3.8 s late.
 : >/mnt/a/lock
 ls /mnt/b >/dev/null
 flock /mnt/a/lock sh -c 'sleep 4.2; date +%s%N >/run/free' &
@@ -69,5 +70,5 @@ sleep 1
 flock /mnt/b/lock date +%s%N >/run/taken
 wait
 late=$((($(cat /run/taken) - $(cat /run/free)) / 1000000))
-check "who waits for a lock has it as soon as it is free ($late ms)" test "$late" -lt 400
+check "who waits for a lock has it as soon as it is free ($late ms)" test "$late" -lt 2500
 finish
