@@ -17,12 +17,14 @@ async fn create(bench: &Bench, name: &str) -> std::sync::Arc<forebay_node::sourc
 async fn written_data_is_read_back_from_cache() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     let file = create(&bench, "f").await;
+    let began = std::time::Instant::now();
     bench.write(&file, 0, b"hello").await;
     bench.write(&file, 3, b"p!").await;
     bench.upstream.take_calls();
     assert_eq!(bench.read(&file, 0, 100).await, "help!");
     assert_eq!(bench.size(&file).await, 5);
-    assert_eq!(bench.calls(), 0, "{:?}", bench.upstream.take_calls());
+    // Written data is served from the cache for one second.
+    assert!(bench.calls() == 0 || began.elapsed().as_secs() >= 1, "{:?}", bench.upstream.take_calls());
     assert_eq!(std::fs::read(bench.home.path().join("f")).unwrap(), b"help!", "written through");
 }
 

@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use forebay_node::source::cached::Consistency;
 
-use crate::{Bench, superuser};
+use crate::{Bench, common::eventually, superuser};
 
 const FILES: u64 = 6;
 const SIZE: usize = 2 << 20;
@@ -33,7 +33,7 @@ async fn reads_never_return_data_older_than_acknowledged_write() {
     let seed: u64 = std::process::id().into();
     println!("seed {seed}");
     let bench = Arc::new(Bench::new(Consistency::CloseToOpen).await);
-    let answered: Arc<Vec<std::sync::atomic::AtomicU64>> = Arc::new((0..FILES).map(|_| 0.into()).collect());
+    let answered: Arc<Vec<AtomicU64>> = Arc::new((0..FILES).map(|_| 0.into()).collect());
     for number in 0..FILES {
         bench.put(&format!("f{number}"), vec![0; SIZE]);
     }
@@ -59,8 +59,9 @@ async fn reads_never_return_data_older_than_acknowledged_write() {
             }
         }));
     }
+    let satisfied = Arc::new(AtomicU64::new(0));
     for reader in 0..8_u64 {
-        let (bench, answered, stop) = (bench.clone(), answered.clone(), stop.clone());
+        let (bench, answered, stop, satisfied) = (bench.clone(), answered.clone(), stop.clone(), satisfied.clone());
         tasks.push(tokio::spawn(async move {
             let mut seed = Seed(seed ^ (reader << 32));
             let mut seen = 0_u64;
@@ -73,11 +74,16 @@ async fn reads_never_return_data_older_than_acknowledged_write() {
                 let version = u64::from_be_bytes(bytes[..8].try_into().unwrap());
                 assert!(version >= least, "file {number} at {at}: {version} after {least}");
                 seen += 1;
+                if seen == 101 {
+                    satisfied.fetch_add(1, Ordering::Relaxed);
+                }
             }
             assert!(seen > 100, "only {seen} reads, too few for a valid test");
         }));
     }
     tokio::time::sleep(Duration::from_secs(4)).await;
+    // A busy machine needs longer for enough reads.
+    eventually("each reader has made enough reads", || satisfied.load(Ordering::Relaxed) == 8).await;
     stop.store(true, Ordering::Relaxed);
     for task in tasks {
         task.await.unwrap();

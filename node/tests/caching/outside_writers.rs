@@ -97,16 +97,13 @@ async fn replies_that_overtake_each_other_do_not_bring_an_old_version_back() {
         *bench.upstream.queued.lock().unwrap() = Some(("getattr", Duration::from_millis(200)));
         let earlier = bench.cached.resolve(&who, id.fsid, &id.handle);
         let later = async {
-            sleep(Duration::from_millis(20)).await;
             if later_is_answered_last {
                 *bench.upstream.late.lock().unwrap() = Some(("getattr", Duration::from_millis(400)));
             }
             bench.cached.resolve(&who, id.fsid, &id.handle).await
         };
-        let outside = async {
-            sleep(Duration::from_millis(100)).await;
-            bench.put("f", "the new one");
-        };
+        // `join!` first polls these in order, so the write follows the later request and precedes the queued one.
+        let outside = async { bench.put("f", "the new one") };
         let (earlier, later, ()) = tokio::join!(earlier, later, outside);
         assert!(earlier.is_ok() && later.is_ok());
         assert_eq!(bench.size(&file).await, 11, "{later_is_answered_last}");

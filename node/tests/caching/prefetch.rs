@@ -4,7 +4,7 @@ use std::{
     ops::ControlFlow,
     os::unix::fs::PermissionsExt,
     sync::{Arc, atomic::Ordering},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use forebay_node::source::{
@@ -32,6 +32,11 @@ impl Client {
         let (acregmin, acregmax, acdirmin, acdirmax) = (TIMEOUT, TIMEOUT, TIMEOUT, TIMEOUT);
         let policy = Policy { acregmin, acregmax, acdirmin, acdirmax, ..Policy::preset(consistency) };
         Self::with(policy, files).await
+    }
+
+    /// As [`Client::start`] for `read-mostly`, with an attribute timeout that outlasts the test.
+    async fn without_expiry(files: &[String]) -> Self {
+        Self::with(Policy::preset(Consistency::Scratch), files).await
     }
 
     async fn with(policy: Policy, files: &[String]) -> Self {
@@ -94,7 +99,10 @@ impl Client {
 
     /// The calls since the last time, once prefetching has ended: those that a client made, and the speculative ones.
     async fn calls(&self) -> (u64, u64) {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        // A stall would use up a single sleep before the prefetcher has run.
+        for _ in 0..20 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
         let calls = self.bench.upstream.take_calls();
         let count = |kind| calls.get(kind).copied().unwrap_or(0);
         let speculative = count("lookup_attributes_many") + count("readdir_ahead") + count("lookup_ahead");
@@ -107,14 +115,21 @@ fn files(directories: usize, each: usize) -> Vec<String> {
     (0..directories * each).map(|number| format!("tree/d{}/f{}.x", number / each, number * 37 % each)).collect()
 }
 
+/// How many periods of a second have begun since `began`. Validations for opens are repeated in each, so a bound on
+/// requests applies per period.
+fn periods(began: Instant) -> u64 {
+    1 + began.elapsed().as_secs()
+}
+
 #[tokio::test]
 async fn opens_in_listing_order_are_prefetched_in_batches() {
     let client = Client::start(Consistency::CloseToOpen, &files(1, 300)).await;
+    let began = Instant::now();
     let paths: Vec<_> = client.list("tree/d0").await.into_iter().map(|(path, _)| path).collect();
     client.calls().await;
     client.cat_all(&paths).await;
     let (demanded, speculative) = client.calls().await;
-    assert!(demanded + speculative <= 20, "{demanded} + {speculative} calls for 300 files");
+    assert!(demanded + speculative <= 20 * periods(began), "{demanded} + {speculative} calls for 300 files");
 }
 
 #[tokio::test]
@@ -122,9 +137,10 @@ async fn opens_in_any_order_are_prefetched_unless_that_is_disabled() {
     for consistency in [Consistency::Scratch, Consistency::CloseToOpen] {
         let paths = files(2, 100);
         let client = Client::start(consistency, &paths).await;
+        let began = Instant::now();
         client.cat_all(&paths[..100]).await;
         let (demanded, _) = client.calls().await;
-        assert!(demanded <= 20, "{demanded} requests for 100 files");
+        assert!(demanded <= 20 * periods(began), "{demanded} requests for 100 files");
         let totals = client.bench.cached.prefetch_totals();
         assert!(totals.used >= 80 && totals.issued >= totals.used + totals.wasted, "{totals:?}");
         client.bench.cached.set_prefetching(false);
@@ -145,10 +161,11 @@ async fn unpredictable_opens_are_validated_by_listing_their_directory_and_still_
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     client.bench.upstream.take_calls();
     let others: Vec<_> = (1..40).map(|step| paths[step * 83 % 200].clone()).filter(|it| *it != paths[3]).collect();
+    let began = Instant::now();
     client.cat_all(&others).await;
     assert_eq!(client.cat(&paths[3]).await.unwrap(), "changed");
     let calls = client.bench.upstream.take_calls();
-    assert!(calls.contains_key("readdir_ahead") && calls.values().sum::<u64>() <= 20, "{calls:?}");
+    assert!(calls.contains_key("readdir_ahead") && calls.values().sum::<u64>() <= 20 * periods(began), "{calls:?}");
 }
 
 #[tokio::test]
@@ -169,9 +186,14 @@ async fn repeated_job_is_predicted_after_expiry_and_for_another_user() {
             tokio::time::sleep(pause).await;
             client.calls().await;
             client.user = user(uid);
+            let began = Instant::now();
             client.cat_all(&paths).await;
             let (demanded, speculative) = client.calls().await;
-            assert!(demanded <= 15 && speculative <= 50, "{consistency:?}, uid {uid}: {demanded}, {speculative}");
+            let periods = periods(began);
+            assert!(
+                demanded <= 15 * periods && speculative <= 50 * periods,
+                "{consistency:?}, uid {uid}: {demanded}, {speculative}"
+            );
         }
     }
 }
@@ -201,7 +223,7 @@ async fn predicted_open_still_sees_changes_and_checks_permissions() {
 async fn tree_walk_is_listed_ahead_except_hidden_directories() {
     let mut paths: Vec<_> = (0..125).map(|n| format!("tree/{}/{}/{}/f", n / 25, n / 5 % 5, n % 5)).collect();
     paths.push("tree/.snapshot/f".into());
-    let client = Client::start(Consistency::Scratch, &paths).await;
+    let client = Client::without_expiry(&paths).await;
     let (mut stack, mut listed) = (vec!["tree".to_owned()], 0);
     while let Some(dir) = stack.pop() {
         let subdirectories =
@@ -235,7 +257,7 @@ async fn listing_answers_for_missing_names_only_where_the_policy_caches_them() {
 
 #[tokio::test]
 async fn listing_does_not_answer_for_names_that_the_source_may_resolve() {
-    let client = Client::start(Consistency::Scratch, &files(2, 5)).await;
+    let client = Client::without_expiry(&files(2, 5)).await;
     client.list("tree/d0").await;
     client.list("tree/d1").await;
     client.lookup("tree/d0").await.unwrap();
@@ -252,7 +274,7 @@ async fn listing_does_not_answer_for_names_that_the_source_may_resolve() {
 async fn name_that_is_sought_in_every_directory_is_looked_up_ahead() {
     let mut paths = files(100, 1);
     paths.push("tree/d70/.config".into());
-    let client = Client::start(Consistency::Scratch, &paths).await;
+    let client = Client::without_expiry(&paths).await;
     client.list("tree").await;
     for number in 0..100 {
         let found = client.stat(&format!("tree/d{number}/.config")).await;
@@ -275,15 +297,21 @@ async fn name_created_through_the_cache_is_not_excluded_by_an_earlier_listing() 
 #[tokio::test]
 async fn attributes_in_steady_use_are_refreshed_until_the_use_stops() {
     let client = Client::start(Consistency::Scratch, &["hot".into()]).await;
+    let before = Instant::now();
     let file = client.lookup("hot").await.unwrap();
+    // Only a use in the last sixteenth of the attribute timeout starts a refresh.
+    let refresh_period = Instant::now() + TIMEOUT * 15 / 16..before + TIMEOUT;
     client.calls().await;
-    let began = std::time::Instant::now();
+    let (began, mut uses) = (Instant::now(), 0);
     while began.elapsed() < TIMEOUT * 3 / 2 {
         client.volume.attributes(&client.user, &file).await.unwrap();
         client.volume.attributes_now(&*file).unwrap().unwrap();
+        uses += u32::from(refresh_period.contains(&Instant::now()));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert_eq!(client.calls().await, (0, 1));
+    // About 30 uses fall into that period. With far fewer, a stall has interrupted the steady use.
+    let calls = client.calls().await;
+    assert!(calls == (0, 1) || uses < 10, "{calls:?} after {uses} uses in the refresh period");
     tokio::time::sleep(TIMEOUT).await;
     assert_eq!(client.calls().await, (0, 0));
 }

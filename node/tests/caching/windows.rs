@@ -55,13 +55,14 @@ async fn attribute_timeout_grows_while_file_is_unchanged() {
 
 #[tokio::test]
 async fn open_revalidates_within_attribute_timeout() {
-    let bench = Bench::new(Consistency::CloseToOpen).await;
+    let policy = Policy { acregmin: Duration::from_secs(60), ..Policy::preset(Consistency::CloseToOpen) };
+    let bench = Bench::with(CachedOptions { policy, ..CachedOptions::default() }).await;
     bench.put("f", "one");
     assert_eq!(bench.cat("f").await, "one");
     tokio::time::sleep(Duration::from_millis(1100)).await;
     bench.put("f", "two!");
     let file = bench.lookup("f").await.unwrap();
-    assert_eq!(bench.size(&file).await, 3, "without an open, the attribute timeout of 3 s applies");
+    assert_eq!(bench.size(&file).await, 3, "without an open, the attribute timeout applies");
     assert_eq!(bench.cat("f").await, "two!");
 }
 
@@ -70,9 +71,9 @@ async fn opens_within_one_second_share_one_revalidation() {
     let bench = Bench::new(Consistency::CloseToOpen).await;
     bench.put("f", vec![1; 4096]);
     bench.settle().await;
+    let began = std::time::Instant::now();
     assert_eq!(bench.cat("f").await.len(), 4096);
     bench.upstream.take_calls();
-    let began = std::time::Instant::now();
     for _ in 0..20 {
         bench.cat("f").await;
     }

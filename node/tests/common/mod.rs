@@ -285,6 +285,15 @@ pub async fn done(session: &Session, ops: impl IntoIterator<Item = Op>) -> Vec<O
     replies
 }
 
+/// Polls until `holds` is true, and fails after 20 s.
+pub async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+    let begun = std::time::Instant::now();
+    while !holds() {
+        assert!(begun.elapsed() < Duration::from_secs(20), "not within 20 s: {what}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
 /// Records panics of all threads for [`no_panics`]. A panic in a server task would otherwise go unnoticed.
 pub fn watch_panics() {
     let usual = std::panic::take_hook();
