@@ -152,7 +152,8 @@ async fn mutations_do_not_wait_for_grants_of_drained_node() {
     for name in &names {
         let file = member.cached.lookup(&by, &member.root, name.as_bytes()).await.unwrap();
         let began = Instant::now();
-        member.cached.write(&by, &file, 0, Bytes::from_static(b"1111"), true).await.unwrap();
+        // An unstable write, so that the bound does not include an fsync.
+        member.cached.write(&by, &file, 0, Bytes::from_static(b"1111"), false).await.unwrap();
         assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
     }
 }

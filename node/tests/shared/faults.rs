@@ -25,7 +25,7 @@ use forebay_node::{
 
 use crate::{
     cluster::{Cluster, Member, NAME, options, superuser},
-    common::upstream::attributes_of,
+    common::{eventually, upstream::attributes_of},
 };
 
 /// The file owner of the root, followed by the two other nodes.
@@ -90,6 +90,7 @@ async fn lookup_overtaken_by_rename_is_not_cached() {
     let [owner, reader, writer] = roles(&cluster);
     *cluster.upstream.late.lock().unwrap() = Some(("lookup", LATE));
     let change = async {
+        eventually("the lookup is executed", || cluster.upstream.late.lock().unwrap().is_none()).await;
         tokio::time::sleep(MEANWHILE).await;
         writer.cached.rename(&by, (&writer.root, b"file3"), (&writer.root, b"moved"), None).await.unwrap();
         owner.cached.attributes(&by, &owner.root).await.unwrap();
@@ -242,6 +243,8 @@ async fn denied_read_does_not_fail_concurrent_read_by_permitted_user() {
     cluster.upstream.delay_us.store(300_000, Ordering::Relaxed);
     let first = cluster.node(peer).cached.read(&refused, &files[&peer], 0, 8);
     let second = async {
+        let is_sent = || cluster.upstream.most_under_way.load(Ordering::Relaxed) > 0;
+        eventually("the first read reaches the source", is_sent).await;
         tokio::time::sleep(Duration::from_millis(100)).await;
         cluster.node(data_owner).cached.read(&superuser(), &files[&data_owner], 0, 8).await
     };
@@ -264,17 +267,22 @@ async fn write_outlasting_node_lease_is_acknowledged_only_after_invalidation() {
     let (writer, file) = files.iter().find(|file| !is_owner(file)).unwrap();
     // A completed write leaves its shared write intent in place.
     writer.cached.write(&by, file, 0, Bytes::from_static(b"first!"), true).await.unwrap();
-    *cluster.upstream.made_late.lock().unwrap() = Some(Duration::from_secs(6));
+    let (sent, delay) = (Instant::now(), Duration::from_secs(6));
+    *cluster.upstream.made_late.lock().unwrap() = Some(delay);
     let write = {
         let (cached, by, file) = (writer.cached.clone(), by.clone(), file.clone());
         tokio::spawn(async move { cached.write(&by, &file, 0, Bytes::from_static(b"after!"), true).await })
     };
+    eventually("the write reaches the source", || cluster.upstream.made_late.lock().unwrap().is_none()).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     cluster.net.cut_off(writer.id);
     let until = Instant::now() + Duration::from_secs(5);
     let mut told = Bytes::new();
     while Instant::now() < until {
-        if let Ok((bytes, _)) = owner.cached.read(&by, owners_file, 0, 100).await {
+        // After a stall, a read may end when the source has executed the write.
+        if let Ok((bytes, _)) = owner.cached.read(&by, owners_file, 0, 100).await
+            && sent.elapsed() < delay
+        {
             told = bytes;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;

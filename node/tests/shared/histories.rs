@@ -364,8 +364,9 @@ async fn run(seed: u64, (length, least): (Duration, usize), forget_recalls: bool
     let cluster = Arc::new(tokio::sync::Mutex::new(cluster));
     let trace = std::env::var_os("FOREBAY_SHARED_TRACE").map(|_| began);
     let recorded = || histories.lock().unwrap().values().map(Vec::len).sum::<usize>();
-    // A busy machine needs longer to record enough operations.
-    while began.elapsed() < length || (recorded() < least && began.elapsed() < 4 * length) {
+    // A busy machine needs longer for the setup, which therefore does not count, and to record enough operations.
+    let started = Instant::now();
+    while started.elapsed() < length || (recorded() < least && started.elapsed() < 4 * length) {
         if with_trouble {
             trouble(&cluster, &mut random, trace).await;
         }

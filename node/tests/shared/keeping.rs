@@ -38,6 +38,9 @@ const FILES: u64 = 300;
 const WRITTEN: u64 = 3;
 const KEEPERS: u64 = 12;
 const WRITERS: u64 = 3;
+/// A valid run has more local operations than this, and more local writes.
+const LOCAL_OPERATIONS: u64 = 5_000;
+const LOCAL_WRITES: u64 = 500;
 
 struct World {
     everybody: Arc<Everybody>,
@@ -288,7 +291,12 @@ async fn run(seed: u64, length: Duration, lies: bool) -> Outcome {
             }
         });
     }
-    while world.began.elapsed() < length {
+    // A busy machine needs longer to record enough operations.
+    let has_too_few = || {
+        world.everybody.reads_alone.load(Ordering::Relaxed) <= LOCAL_OPERATIONS
+            || world.everybody.writes_alone.load(Ordering::Relaxed) <= LOCAL_WRITES
+    };
+    while world.began.elapsed() < length || (!lies && has_too_few() && world.began.elapsed() < 4 * length) {
         if !lies {
             trouble(&world, &mut cluster, &mut random).await;
         }
@@ -333,7 +341,10 @@ async fn histories_with_delegations_are_linearizable() {
     let Outcome { fault, writes, reads_alone, writes_alone } = outcome;
     println!("{reads_alone} things done without asking, {writes_alone} of them writes; {writes} writes in all");
     assert_eq!(fault, None, "seed {seed}");
-    assert!(reads_alone > 5_000 && writes_alone > 500 && writes > writes_alone as usize, "too few local operations");
+    assert!(
+        reads_alone > LOCAL_OPERATIONS && writes_alone > LOCAL_WRITES && writes > writes_alone as usize,
+        "too few local operations"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]

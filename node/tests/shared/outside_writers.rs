@@ -4,7 +4,7 @@
 use std::{
     ops::ControlFlow,
     sync::{Arc, atomic::Ordering},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -105,6 +105,7 @@ async fn listing_revalidates_granted_files_and_leaves_them_subject_to_invalidati
         open(&name).await;
     }
     sleep(Duration::from_millis(1100)).await;
+    let began = Instant::now();
     let mut sink = |_| ControlFlow::Continue(());
     lister.cached.read_directory(&user, &lister.root, 0, (100, MIB), true, &mut sink).await.unwrap();
     cluster.upstream.take_calls();
@@ -112,7 +113,8 @@ async fn listing_revalidates_granted_files_and_leaves_them_subject_to_invalidati
         open(&name).await;
     }
     let calls = cluster.upstream.take_calls();
-    assert!(calls.values().sum::<u64>() <= 2, "{calls:?} for {FILES} opens");
+    // The listing validates opens for one second.
+    assert!(calls.values().sum::<u64>() <= 2 || began.elapsed().as_secs() >= 1, "{calls:?} for {FILES} opens");
     for name in names() {
         let (writer, file) = cluster.looked_up(name.as_bytes()).await.remove(2);
         writer.cached.write(&user, &file, 0, Bytes::from_static(b"new"), true).await.unwrap();
@@ -156,7 +158,15 @@ async fn report_that_is_lost_is_repeated() {
     lister.cached.read_directory(&superuser(), &lister.root, 0, (100, MIB), true, &mut sink).await.unwrap();
     cluster.net.loses_reports.store(false, Ordering::Relaxed);
     sleep(Duration::from_secs(1)).await;
+    // Well within the attribute timeout, so that only the repeated report can make the change visible.
+    let deadline = Instant::now() + Duration::from_secs(10);
     for name in names() {
+        for (member, file) in cluster.looked_up(name.as_bytes()).await {
+            while member.cached.attributes(&superuser(), &file).await.unwrap().size == 3 {
+                assert!(Instant::now() < deadline, "{name} is not invalidated at {:?}", member.id);
+                sleep(Duration::from_millis(20)).await;
+            }
+        }
         assert_all_nodes_serve(&cluster, &name, b"new and longer").await;
     }
 }

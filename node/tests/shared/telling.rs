@@ -153,13 +153,15 @@ async fn concurrent_writes_share_one_write_intent() {
         let member = cluster.node(writer);
         let file = member.cached.lookup(&by, &member.root, b"file").await.unwrap();
         let (byte, before) = (b'0' + writer as u8, cluster.net.calls.load(Ordering::Relaxed));
+        let began = Instant::now();
         let writes = (0..WRITES).map(|at| member.cached.write(&by, &file, at, Bytes::copy_from_slice(&[byte]), true));
         for written in futures_util::future::join_all(writes).await {
             assert_eq!(written.unwrap().count, 1);
         }
         // Two messages per write would be twice this bound, not counting invalidations and heartbeats.
         let asked = cluster.net.calls.load(Ordering::Relaxed) - before;
-        assert!(asked < WRITES, "{asked} messages between nodes");
+        let beats = 10 * began.elapsed().as_secs();
+        assert!(asked < WRITES + beats, "{asked} messages between nodes");
         for node in 1..=3 {
             let member = cluster.node(node);
             let file = member.cached.lookup(&by, &member.root, b"file").await.unwrap();
@@ -203,9 +205,15 @@ async fn sequential_writes_share_one_write_intent() {
     }
     // After the writes stop, nodes obtain grants again.
     tokio::time::sleep(Duration::from_millis(400)).await;
+    // Shorter than the 10 s after which an unreleased write intent expires.
+    let deadline = Instant::now() + Duration::from_secs(5);
     for (reader, file) in &files {
         reader.cached.attributes(&by, file).await.unwrap();
-        assert!(reader.cached.attributes_now(file).is_some(), "at {:?}", reader.id);
+        while reader.cached.attributes_now(file).is_none() {
+            assert!(Instant::now() < deadline, "no grant at {:?}", reader.id);
+            tokio::time::sleep(Duration::from_millis(20)).await;
+            reader.cached.attributes(&by, file).await.unwrap();
+        }
     }
 }
 
@@ -258,7 +266,9 @@ async fn listings_reflect_every_acknowledged_mutation() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frequently_listed_directory_is_served_without_source_calls() {
     const FILES: usize = 3000;
-    let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
+    // On a busy machine the listings take longer than the default attribute timeout.
+    let policy = Policy { acregmin: Duration::from_secs(60), ..Policy::preset(Consistency::CloseToOpen) };
+    let cluster = Cluster::start(3, CachedOptions { policy, ..CachedOptions::default() }).await;
     for number in 0..FILES {
         cluster.write_file(&format!("file{number:04}"), b"x");
     }
