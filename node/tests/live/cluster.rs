@@ -124,5 +124,7 @@ fn admin_actions_require_token() {
     farm.wait("it has left", || {
         live(admin).events.iter().any(|event| event.text == format!("node {drained} has left"))
     });
-    assert!(farm.log(2).contains("drain requested") && farm.log(2).contains("drained"), "{}", farm.log(2));
+    // A node leaves the cluster before it closes its stores.
+    farm.wait("the drain is complete", || farm.log(2).contains("drained"));
+    assert!(farm.log(2).contains("drain requested"), "{}", farm.log(2));
 }

@@ -176,7 +176,8 @@ async fn failover_turns_a_refusal_into_success_only_with_proof() {
         assert_eq!(patiently(&session, || poll.clone()).await.last().unwrap().status(), refusal, "{poll:?}");
     }
     assert_eq!(patiently(&session, || at(ops::remove("once"))).await.last().unwrap().status(), Status::Ok);
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    // Records reach the witness in the background.
+    tokio::time::sleep(Duration::from_secs(1)).await;
     farm.kill(0);
     let again = Session::again(&options(&farm, 2, "a"), session.clientid, session.sequence + 1).await.unwrap();
     for (poll, refusal) in polls() {
@@ -498,7 +499,9 @@ async fn spot_notice_drains_node() {
     let session = farm.client(0, "a").await;
     warned.store(true, std::sync::atomic::Ordering::Relaxed);
     farm.wait("the node has ended", || farm.metrics(0).is_empty());
-    assert!(farm.log(0).contains("Spot interruption notice") && farm.log(0).contains("drained"), "{}", farm.log(0));
+    // The admin port closes before the drain is complete.
+    farm.wait("the drain is complete", || farm.log(0).contains("drained"));
+    assert!(farm.log(0).contains("Spot interruption notice"), "{}", farm.log(0));
     let again = Session::again(&options(&farm, 1, "a"), session.clientid, session.sequence + 1).await.unwrap();
     assert_eq!(patiently(&again, || ops::at("/tree/file")).await.last().unwrap().status(), Status::Ok);
 }

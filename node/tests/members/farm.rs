@@ -215,7 +215,7 @@ impl Farm {
     }
 
     pub fn ask(&self, admin: SocketAddr, path: &str) -> Option<String> {
-        let asked = minreq::get(format!("http://{admin}{path}")).with_timeout(2).send().ok()?;
+        let asked = minreq::get(format!("http://{admin}{path}")).with_timeout(10).send().ok()?;
         (asked.status_code == 200).then(|| asked.as_str().unwrap_or_default().to_owned())
     }
 

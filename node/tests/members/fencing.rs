@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use crate::{
-    common::{credential, ops, patiently, three::Client},
+    common::{credential, eventually, ops, patiently, three::Client},
     farm::Farm,
 };
 
@@ -118,6 +118,8 @@ async fn write_of_a_failed_node_does_not_overwrite_later_writes() {
         }
         let (session, client) = (session.clone(), Client::connect(farm.nfs(0), credential(0)).await);
         tokio::spawn(async move { write3(&client, export, by_v3, &text(by_v3, 2)).await });
+        // The calls that precede this WRITE must not queue behind the other one.
+        eventually("the NFSv3 WRITE is sent", || !path.markers.lock().unwrap().contains(&text(by_v3, 2))).await;
         sleep(Duration::from_millis(300)).await;
         tokio::spawn(async move { write4(&session, export, by_v4, &text(by_v4, 2)).await });
     }
