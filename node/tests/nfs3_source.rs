@@ -32,6 +32,9 @@ use forebay_node::source::{
 };
 use server::Server;
 
+/// The default call timeout of the tests. A call that fails sooner has not waited for it.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// A server and a source connected to it.
 struct Bench {
     server: Server,
@@ -64,7 +67,7 @@ impl Bench {
 fn connect(port: u16, change: impl FnOnce(&mut Nfs3Options)) -> Arc<Nfs3Source> {
     let mut options = Nfs3Options::new("127.0.0.1", "/data");
     (options.port, options.mount_port) = (Some(port), Some(port));
-    options.call_timeout = Duration::from_secs(3);
+    options.call_timeout = CALL_TIMEOUT;
     options.reserved_port = false;
     change(&mut options);
     Nfs3Source::connect(options, Arc::new(SourceCounters::new("nfs3://x/data")))

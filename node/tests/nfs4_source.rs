@@ -29,6 +29,9 @@ use forebay_node::source::{
 };
 use proxy::Proxy;
 
+/// The default call timeout of the tests. A call that fails sooner has not waited for it.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// A server, a proxy in front of it, and the NFSv4 source as its client.
 struct Bench {
     lab: Lab,
@@ -77,7 +80,7 @@ fn connect(proxy: &Proxy, change: impl FnOnce(&mut Nfs4Options)) -> Arc<Nfs4Sour
 
 fn connect_to(address: SocketAddr, change: impl FnOnce(&mut Nfs4Options)) -> Arc<Nfs4Source> {
     let mut options = Nfs4Options::new("127.0.0.1", address.port(), "/data", "forebay test nfs://x/data");
-    options.call_timeout = Duration::from_secs(3);
+    options.call_timeout = CALL_TIMEOUT;
     options.reserved_port = false;
     change(&mut options);
     Nfs4Source::connect(options, Arc::new(SourceCounters::new("nfs://x/data")))

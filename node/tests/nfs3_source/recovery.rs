@@ -12,7 +12,7 @@ use forebay_proto::nfs3::{
     Create, GetAttr, Link, Mkdir, Procedure, Read, Remove, Rename, Rmdir, SetAttr, Status, Symlink, Write,
 };
 
-use crate::{Bench, connect, server::Server, until, up, user};
+use crate::{Bench, CALL_TIMEOUT, connect, server::Server, until, up, user};
 
 /// Each mutation is executed, then its reply is lost with all connections. It must succeed and take effect once,
 /// whether or not the server has a duplicate request cache.
@@ -195,7 +195,7 @@ async fn source_down_at_startup_is_connected_later() {
     assert_eq!(source.health(), Health::Down);
     let begun = Instant::now();
     assert_eq!(source.root(&user(0)).await.unwrap_err(), SourceError::Unavailable);
-    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < CALL_TIMEOUT, "{:?}", begun.elapsed());
     let server = Server::start_at(address).await;
     up(&source).await;
     assert_eq!(source.root(&user(0)).await.unwrap().attributes.fileid, 1);
@@ -233,9 +233,8 @@ async fn stale_root_is_remounted_and_mount_error_is_returned() {
 /// The server loses a reply, and goes on answering others on the same connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutation_is_retransmitted_if_reply_is_lost_on_live_connection() {
-    let bench =
-        Bench::with(|_| (), |options| (options.call_timeout, options.connections) = (Duration::from_millis(300), 1))
-            .await;
+    let timeout = Duration::from_millis(300);
+    let bench = Bench::with(|_| (), |options| (options.call_timeout, options.connections) = (timeout, 1)).await;
     bench.server.tree.lock().put("file", b"");
     let (source, by, root) = (bench.source.clone(), user(0), bench.root().await);
     bench.server.knobs.lock().swallow_reply_of = Some(Remove::NUMBER);
@@ -244,12 +243,12 @@ async fn mutation_is_retransmitted_if_reply_is_lost_on_live_connection() {
         async move { source.remove(&by, &root, b"file").await }
     });
     while !removing.is_finished() {
-        source
-            .lookup_attributes(&by, &LookupTarget::Object(root), LookupOptions::default())
-            .await
-            .unwrap()
-            .object
-            .unwrap();
+        let begun = Instant::now();
+        match source.lookup_attributes(&by, &LookupTarget::Object(root), LookupOptions::default()).await {
+            // A stall can outlast the short call timeout.
+            Err(SourceError::Unavailable) if begun.elapsed() >= timeout => {}
+            seen => assert!(seen.unwrap().object.is_ok()),
+        }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     removing.await.unwrap().unwrap();

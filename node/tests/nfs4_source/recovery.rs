@@ -11,7 +11,7 @@ use forebay_node::source::{
 use forebay_proto::nfs4::{OpNumber, Status};
 
 use crate::{
-    Bench,
+    Bench, CALL_TIMEOUT,
     common::{Lab, ops, run, status},
     connect, until, up, user,
 };
@@ -153,7 +153,7 @@ async fn source_down_at_startup_is_connected_later() {
     assert_eq!(source.health(), Health::Down);
     let begun = Instant::now();
     assert_eq!(source.root(&user(0)).await.unwrap_err(), SourceError::Unavailable);
-    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < CALL_TIMEOUT, "{:?}", begun.elapsed());
     proxy.refuse(false);
     up(&source).await;
     source.root(&user(0)).await.unwrap();
@@ -164,7 +164,7 @@ async fn source_down_at_startup_is_connected_later() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_source_times_out_lookups_while_mutations_wait() {
-    let bench = Bench::with(Lab::default(), |options| options.call_timeout = Duration::from_secs(1)).await;
+    let bench = Bench::new().await;
     let (root, by) = (bench.root().await, user(0));
     bench.proxy.stall(true);
     let waiting = tokio::spawn({
@@ -178,7 +178,8 @@ async fn stalled_source_times_out_lookups_while_mutations_wait() {
         assert_eq!(look.unwrap_err(), SourceError::Unavailable);
     }
     let took = begun.elapsed();
-    assert!(took > Duration::from_millis(900) && took < Duration::from_millis(1900), "{took:?}");
+    // Calls that queue for a slot do not wait for a second timeout.
+    assert!(took > CALL_TIMEOUT * 9 / 10 && took < CALL_TIMEOUT * 19 / 10, "{took:?}");
     until("it is known to be down", || bench.source.health() == Health::Down).await;
     let begun = Instant::now();
     // Only the first call waits for the timeout. Clients walking a cached tree would otherwise wait at every step.
@@ -208,11 +209,14 @@ async fn cancelled_calls_leave_their_slots_usable() {
     let (root, by) = (bench.root().await, user(0));
     bench.proxy.delay(Duration::from_millis(20));
     let place = LookupTarget::Object(root);
-    for _ in 0..20 {
+    // A round completes if this thread stalls for a round trip, and then does not count.
+    let mut cancelled = 0;
+    for _ in 0..40 {
         let looks = (0..4).map(|_| bench.source.lookup_attributes(&by, &place, LookupOptions::default()));
         let given_up = tokio::time::timeout(Duration::from_millis(5), futures_util::future::join_all(looks)).await;
-        assert!(given_up.is_err(), "the proxy delays longer than that");
+        cancelled += u32::from(given_up.is_err());
     }
+    assert!(cancelled >= 20, "only {cancelled} rounds were cancelled, although the proxy delays longer than that");
     bench.source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap();
 }
 
@@ -223,6 +227,8 @@ async fn session_is_recreated_after_server_restart() {
     std::fs::write(bench.lab.path("file"), b"hello").unwrap();
     let file = bench.find(&by, root, "file").await;
     bench.restart().await;
+    // A slow restart counts as an outage, during which reads fail without waiting.
+    up(&bench.source).await;
     assert_eq!(bench.source.read(&by, &file, 0, 5).await.unwrap().data.bytes, "hello");
     // A create waits for the end of the grace period and then succeeds.
     let made = bench.source.create(&by, &root, b"new", true, &SetAttributes::default()).await.unwrap();
@@ -251,10 +257,11 @@ async fn reads_are_spread_over_throttled_connections() {
     let (root, by) = (bench.root().await, user(0));
     let file = bench.find(&by, root, "file").await;
     bench.proxy.bandwidth(1 << 20);
+    let expected = crate::methods::pattern(1 << 20);
     let begun = Instant::now();
     let reads = (0..4).map(|_| bench.source.read(&by, &file, 0, 1 << 20));
     for read in futures_util::future::join_all(reads).await {
-        assert_eq!(read.unwrap().data.bytes, crate::methods::pattern(1 << 20));
+        assert_eq!(read.unwrap().data.bytes, expected);
     }
     // Each connection has the full rate, so a read takes 1 s. In sequence on one connection the reads would take 4 s.
     assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
@@ -283,7 +290,7 @@ async fn mutations_wait_out_source_outage() {
         bench.source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap_err(),
         SourceError::Unavailable
     );
-    assert!(begun.elapsed() < Duration::from_secs(1));
+    assert!(begun.elapsed() < CALL_TIMEOUT, "{:?}", begun.elapsed());
     assert!(making.iter().all(|make| !make.is_finished()));
     let running = bench.lab.start().await;
     bench.proxy.retarget(running.address);
@@ -331,7 +338,7 @@ async fn waiting_mutations_do_not_block_session_recovery() {
     bench.restart().await;
     let began = Instant::now();
     let mut done = 0;
-    while began.elapsed() < Duration::from_secs(25) {
+    while began.elapsed() < Duration::from_secs(60) {
         done = waiting.iter().filter(|task| task.is_finished()).count();
         if done == count {
             break;

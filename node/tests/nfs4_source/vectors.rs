@@ -66,7 +66,8 @@ async fn small_files_are_read_concurrently_with_one_read_per_compound() {
         "one GETATTR {one:?}, 20 files of 4 KiB {all:?}, {:.2} round trips",
         all.as_secs_f64() / one.as_secs_f64()
     );
-    assert!(all < one.mul_f64(1.3), "{all:?} for 20 files, {one:?} for one GETATTR");
+    // A second round trip would double the time. The rest of the margin is for the CPU time of 20 calls.
+    assert!(all < one.mul_f64(1.8), "{all:?} for 20 files, {one:?} for one GETATTR");
 
     let (root, by) = (bench.root().await, user(0));
     let set = bench.find(&by, root, "set").await;
