@@ -40,7 +40,7 @@ use forebay_server::{
 
 use super::slots::sequence;
 use crate::common::{
-    Lab, credential, done,
+    Lab, credential, done, eventually,
     holder::{Holder, LONG_AGO, Manner, give_back},
     ops::*,
     run, status, three, trusting,
@@ -140,7 +140,8 @@ async fn declined_delegation_reports_reason() {
 /// Covers each way in which a client can mutate a delegated file without opening it.
 #[tokio::test]
 async fn conflicting_mutation_waits_for_delegation_return() {
-    let lab = lab(Delegations::Read);
+    // With this lease, a revocation would take at least 15 s.
+    let lab = lab(Delegations::Read).lease(Duration::from_secs(60));
     let running = lab.start().await;
     let other = running.client("b").await;
     type Change = fn(&str) -> Vec<Op>;
@@ -176,7 +177,7 @@ async fn conflicting_mutation_waits_for_delegation_return() {
         let took = begun.elapsed();
         let asked = holder.was_asked();
         assert!(matches!(&asked[..], [CallbackOp::Recall(args)] if args.stateid == stateid), "{what}: {asked:?}");
-        let waits = Duration::from_millis(20)..Duration::from_secs(1);
+        let waits = Duration::from_millis(20)..Duration::from_secs(5);
         assert!(waits.contains(&took), "{what} took {took:?}");
         assert_eq!(running.server.files.delegations(), (0, 0), "{what}");
     }
@@ -305,10 +306,11 @@ async fn unreturned_delegation_is_revoked() {
         });
         tokio::time::sleep(Duration::from_millis(50)).await;
         done(&other, at_then("data/unrelated", [setattr(Stateid::ANONYMOUS, &mode(0o600))])).await;
-        assert!(begun.elapsed() < Duration::from_millis(500), "mutations of other files do not wait");
+        // Waiting for the revocation would take the lease of 4 s.
+        assert!(begun.elapsed() < Duration::from_secs(3), "mutations of other files do not wait");
         if manner == Manner::Keeps {
             // The client renews its lease.
-            tokio::time::sleep(Duration::from_secs(2)).await;
+            tokio::time::sleep_until((begun + Duration::from_secs(2)).into()).await;
             assert_eq!(flags(&holder.session).await, 0);
         }
         let took = changing.await.unwrap() - begun;
@@ -427,7 +429,7 @@ async fn failed_cb_getattr_recalls_write_delegation() {
 
 #[tokio::test]
 async fn out_of_band_change_recalls_read_delegation() {
-    let lab = lab(Delegations::Read);
+    let lab = lab(Delegations::Read).lease(Duration::from_secs(120));
     std::fs::write(lab.path("file"), "one").unwrap();
     std::fs::write(lab.path("removed"), "one").unwrap();
     let running = lab.start().await;
@@ -443,8 +445,7 @@ async fn out_of_band_change_recalls_read_delegation() {
         let asked = tokio::time::timeout(Duration::from_secs(6), holder.asked.recv()).await;
         assert!(matches!(asked, Ok(Some(CallbackOp::Recall(_)))), "{asked:?}");
     }
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(running.server.files.delegations(), (0, 0), "the removed file's delegation is gone too");
+    eventually("the removed file's delegation is gone too", || running.server.files.delegations() == (0, 0)).await;
     watching.abort();
 }
 
@@ -584,7 +585,9 @@ async fn delegations_of_expired_client_cause_no_delay() {
     for file in files {
         done(&other, at_then(&format!("data/{file}"), [setattr(Stateid::ANONYMOUS, &mode(0o600))])).await;
     }
-    assert!(begun.elapsed() < Duration::from_millis(900), "{:?}", begun.elapsed());
+    // An unanswered recall would end in a revocation, after a second for each file.
+    assert_eq!(running.server.metrics.delegations.revoked.sum(), 0);
+    assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
     assert_eq!(running.server.files.delegations(), (0, 0));
 }
 
@@ -625,7 +628,8 @@ async fn calls_waiting_for_recall_do_not_exhaust_slots() {
     assert!(matches!(holder.asked.recv().await, Some(CallbackOp::Recall(_))));
     let begun = Instant::now();
     done(&other, at_then("data/unrelated", [getattr(&[Attr::Size])])).await;
-    assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
+    // Waiting for the revocation would take the lease of 4 s.
+    assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
     for one in waiting {
         assert!(matches!(one.await.unwrap(), Status::Ok | Status::Delay));
     }
@@ -649,7 +653,7 @@ async fn delegation_unknown_to_client_is_dropped_without_revocation() {
 /// The write delegation of a removed file is returned with a stale filehandle, or never.
 #[tokio::test]
 async fn write_delegation_is_recalled_when_file_is_removed_or_delegations_are_disabled() {
-    let lab = lab(Delegations::On);
+    let lab = lab(Delegations::On).lease(Duration::from_secs(120));
     let running = lab.start().await;
     let watching = tokio::spawn(forebay_server::ops::recalls::watch(running.server.clone()));
     let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
@@ -661,8 +665,7 @@ async fn write_delegation_is_recalled_when_file_is_removed_or_delegations_are_di
     std::fs::remove_file(lab.path("goes")).unwrap();
     let asked = tokio::time::timeout(Duration::from_secs(7), holder.asked.recv()).await;
     assert!(matches!(asked, Ok(Some(CallbackOp::Recall(_)))), "{asked:?}");
-    tokio::time::sleep(Duration::from_millis(100)).await;
-    assert_eq!(running.server.files.delegations(), (0, 1));
+    eventually("one delegation is left", || running.server.files.delegations() == (0, 1)).await;
     // The holder's own write causes no recall.
     done(&holder.session, at_then("data/stays", [write(Stateid::ANONYMOUS, 0, "more")])).await;
     tokio::time::sleep(Duration::from_secs(5)).await;

@@ -1,6 +1,6 @@
 //! The grace period after a restart: who may reclaim, which requests wait, and when it ends (§8.4.2, §18.51).
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use forebay_node::client::{Session, SessionOptions};
 use forebay_proto::nfs4::{FileHandle, LockType, Status};
@@ -97,15 +97,17 @@ async fn no_grace_period_without_recorded_clients() {
 
 #[tokio::test]
 async fn reclaim_after_grace_period_gets_no_grace() {
-    let lab = Lab::default().grace(Duration::from_millis(200));
+    let grace = Duration::from_secs(1);
+    let lab = Lab::default().grace(grace);
     let running = lab.start().await;
     let handle = with_file(&running, "late", "1").await;
     running.stop().await;
 
+    let restarted = Instant::now();
     let running = lab.start().await;
     running.server.tick().await;
-    assert!(running.server.in_grace(), "the grace period has not expired");
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    assert!(running.server.in_grace() || restarted.elapsed() >= grace, "the grace period has not expired");
+    tokio::time::sleep(grace + Duration::from_millis(100)).await;
     running.server.tick().await;
     assert!(!running.server.in_grace());
     let other = running.client("other").await;

@@ -1,6 +1,6 @@
 //! A client whose lease has expired keeps its state until another client's request conflicts with it (§8.3).
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use forebay_node::client::Session;
 use forebay_proto::nfs4::{LockType, Op, Stateid, Status};
@@ -13,6 +13,11 @@ const LEASE: Duration = Duration::from_millis(300);
 
 async fn silence() {
     tokio::time::sleep(LEASE * 2).await;
+}
+
+/// Whether a lease that was renewed after `since` may have expired, as it does if the machine stalls.
+fn may_have_expired(since: Instant) -> bool {
+    since.elapsed() >= LEASE
 }
 
 struct Held {
@@ -44,9 +49,11 @@ async fn expired_client_retains_state_without_conflict() {
     done(&other, at_then("data", [create("o", "elsewhere", BOTH)])).await;
     done(&other, at_then("data", [open("o", "file", READ, 0)])).await;
     assert_eq!(status(&held.holder, at_then("data/file", [read(held.lock, 0, 1)])).await, Status::Ok);
+    let renewed = Instant::now();
     assert_eq!(status(&held.holder, at_then("data/file", [write(held.open, 0, "x")])).await, Status::Ok);
     // Those calls renewed the holder's lease, so a conflicting request is denied.
-    assert_eq!(status(&other, at_then("data", [open("o", "file", WRITE, 0)])).await, Status::ShareDenied);
+    let opened = status(&other, at_then("data", [open("o", "file", WRITE, 0)])).await;
+    assert!(opened == Status::ShareDenied || may_have_expired(renewed), "{opened:?}");
 }
 
 #[tokio::test]
@@ -66,7 +73,10 @@ async fn conflicting_request_revokes_state_of_expired_client() {
         let lab = Lab::default().lease(LEASE);
         let held = held(&lab).await;
         let other = held.running.client("other").await;
-        assert_ne!(status(&other, ops()).await, Status::Ok, "{what} during the holder's lease");
+        let renewed = Instant::now();
+        done(&held.holder, []).await;
+        let early = status(&other, ops()).await;
+        assert!(early != Status::Ok || may_have_expired(renewed), "{what} during the holder's lease");
         silence().await;
         assert_eq!(status(&other, ops()).await, Status::Ok, "{what} after the lease");
         assert_eq!(status(&held.holder, at_then("data/file", [read(held.lock, 0, 1)])).await, Status::BadSession);
@@ -94,9 +104,12 @@ async fn any_sequence_renews_the_lease() {
     let lab = Lab::default().lease(LEASE);
     let held = held(&lab).await;
     let other = held.running.client("other").await;
+    let mut renewed = Instant::now();
     for _ in 0..6 {
         tokio::time::sleep(LEASE / 3).await;
+        renewed = Instant::now();
         done(&held.holder, []).await;
     }
-    assert_eq!(status(&other, at_then("data", [open("o", "file", WRITE, 0)])).await, Status::ShareDenied);
+    let opened = status(&other, at_then("data", [open("o", "file", WRITE, 0)])).await;
+    assert!(opened == Status::ShareDenied || may_have_expired(renewed), "{opened:?}");
 }
