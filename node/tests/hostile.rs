@@ -105,8 +105,9 @@ async fn stalled_peers_are_cut_off(running: &Running) {
         ("a fragment that is not the last", &unfinished[..]),
     ] {
         let mut peer = TcpStream::connect(running.address).await.unwrap();
-        peer.write_all(stream).await.unwrap();
+        // The server's timer may start before the write returns.
         let began = Instant::now();
+        peer.write_all(stream).await.unwrap();
         assert!(closed(&mut peer).await, "{what}");
         assert!(began.elapsed() >= STALL && began.elapsed() < STALL * 8, "{what} after {:?}", began.elapsed());
     }

@@ -16,7 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use common::{Lab, Running, ram_cache, upstream::Upstream};
+use common::{Lab, Running, eventually, ram_cache, upstream::Upstream};
 use forebay_meta::state::Identity;
 use forebay_node::{
     admin::{
@@ -480,16 +480,17 @@ async fn warm_is_cancelled_when_requester_disconnects() {
         body.len()
     );
     let admin = desk.admin;
-    let began = tokio::task::spawn_blocking(move || {
+    let requesting = tokio::task::spawn_blocking(move || {
         let mut connection = std::net::TcpStream::connect(admin).unwrap();
         connection.write_all((head + &body).as_bytes()).unwrap();
         let mut some = [0; 64];
         assert!(connection.read(&mut some).unwrap() > 0);
-        std::thread::sleep(Duration::from_millis(700));
-        // The requester disconnects here.
-        Instant::now()
+        connection
     });
-    let gone = began.await.unwrap();
+    let connection = requesting.await.unwrap();
+    eventually("the job has read ten files", || desk.read_bytes() >= 10 * 300_000).await;
+    drop(connection);
+    let gone = Instant::now();
     assert!(desk.upstream().take_calls()["read"] > 5);
     let mut idle = 0;
     while idle < 10 {
@@ -511,7 +512,7 @@ async fn warm_waits_out_source_outage() {
     desk.cached().root(&superuser()).await.unwrap();
     desk.upstream().delay_us.store(20_000, Ordering::Relaxed);
     let (report, ()) = tokio::join!(desk.lines("warm", json!({ "paths": ["/data"], "parallel": 4 })), async {
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        eventually("the job has begun to read", || desk.read_bytes() > 0).await;
         desk.upstream().down.store(true, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(1500)).await;
         desk.upstream().down.store(false, Ordering::Relaxed);

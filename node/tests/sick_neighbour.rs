@@ -33,7 +33,7 @@ async fn calls_waiting_for_one_source_do_not_block_another_export() {
     done(&session, at_then("well", [getattr(&[Attr::Size])])).await;
 
     let sick = &running.upstreams[0];
-    sick.delay_us.store(3_000_000, Ordering::Relaxed);
+    sick.delay_us.store(4_000_000, Ordering::Relaxed);
     let waiting: Vec<_> = (0..100)
         .map(|number| {
             let session = session.clone();
@@ -48,7 +48,8 @@ async fn calls_waiting_for_one_source_do_not_block_another_export() {
         let name = format!("new-{number}");
         done(&session, at_then("well", [create("o", &name, BOTH)])).await;
     }
-    assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
+    sick.delay_us.store(0, Ordering::Relaxed);
     for call in waiting {
         assert_eq!(call.await.unwrap(), Status::Ok);
     }

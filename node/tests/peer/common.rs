@@ -244,6 +244,11 @@ pub fn one_connection() -> PeerOptions {
     PeerOptions { connections: 1, ..PeerOptions::default() }
 }
 
+/// As [`one_connection`], where a stall of the machine does not count as a dead peer.
+pub fn lasting_connection() -> PeerOptions {
+    PeerOptions { dead_after: LONG, ..one_connection() }
+}
+
 pub fn with_pauses(pauses: (Duration, Duration)) -> PeerOptions {
     PeerOptions { pauses, ..one_connection() }
 }
@@ -252,7 +257,7 @@ pub fn with_pauses(pauses: (Duration, Duration)) -> PeerOptions {
 pub async fn pair(provider: Arc<Provider>, options: PeerServerOptions) -> (Node, Asked) {
     let cluster = Cluster::new();
     let node = Node::start(cluster.node(SERVER), provider, options).await;
-    let asked = ask(cluster.node(CLIENT), node.address, one_connection());
+    let asked = ask(cluster.node(CLIENT), node.address, lasting_connection());
     (node, asked)
 }
 

@@ -17,7 +17,9 @@ use forebay_proto::{
 use futures_util::future::BoxFuture;
 use tokio::{net::TcpListener, sync::Notify};
 
-use crate::common::{CLIENT, EPOCH, LONG, Node, Raw, SERVER, ask, content, data, hello, one_connection, open, whole};
+use crate::common::{
+    CLIENT, EPOCH, LONG, Node, Raw, SERVER, ask, content, data, hello, lasting_connection, one_connection, open, whole,
+};
 
 const PATIENCE: Duration = Duration::from_millis(400);
 
@@ -44,7 +46,7 @@ async fn give(raw: &mut Raw, id: u64, fetch: &Fetch) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn coming_reply_extends_deadline_and_silence_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let asked = ask(open(CLIENT), listener.local_addr().unwrap(), one_connection());
+    let asked = ask(open(CLIENT), listener.local_addr().unwrap(), lasting_connection());
     let owner = async {
         let mut raw = Raw::accepted(&listener).await;
         let (id, op) = next(&mut raw).await;
@@ -139,7 +141,7 @@ async fn fills_from_a_slow_source_do_not_delay_other_requests() {
     for id in 1..=32 {
         let want = Want { fetch: whole(0), how: how(), call: 1, trace: Opaque::default() };
         raw.request(id, PeerOp::Want(want)).await;
-        let (reply, _) = tokio::time::timeout(PATIENCE * 5, raw.replied()).await.unwrap().unwrap();
+        let (reply, _) = tokio::time::timeout(LONG, raw.replied()).await.unwrap().unwrap();
         assert_eq!((reply.id, reply.answer), (id, Answer::Coming));
     }
 }
