@@ -2,6 +2,7 @@
 
 mod bulk;
 mod jobs;
+mod names;
 mod profile;
 mod report;
 mod route;
@@ -32,12 +33,14 @@ enum Section {
     Stream,
     /// A hundred clients that create files in one directory
     Creates,
+    /// Lookups in a directory of a million names
+    Names,
 }
 
 /// The options of `forebay-benches distance`.
 #[derive(Debug, Args)]
 pub struct Options {
-    #[arg(long, value_delimiter = ',', default_value = "jobs,stream,creates")]
+    #[arg(long, value_delimiter = ',', default_value = "jobs,stream,creates,names")]
     only: Vec<Section>,
     #[arg(long, value_delimiter = ',', default_value = "import,compile,status,walk,copy,render")]
     jobs: Vec<Job>,
@@ -94,6 +97,9 @@ pub fn run(options: &Options) -> Result<()> {
     }
     if options.only.contains(&Section::Creates) {
         bulk::creates()?.publish(&options.out)?;
+    }
+    if options.only.contains(&Section::Names) {
+        names::measure()?.publish(&options.out)?;
     }
     if options.only.contains(&Section::Jobs) {
         measure_jobs(options)?.publish(&options.out)?;
