@@ -71,6 +71,7 @@ pub(super) fn measure() -> Result<Part> {
     part.targets.push(Target::new("one lookup costs one call", calls.to_string(), calls == 1));
     let what = format!("a file in use takes less than {BYTES_MAX} bytes");
     part.targets.push(Target::new(&what, format!("{bytes} bytes"), bytes < BYTES_MAX));
-    part.how.push(format!("Memory is the growth of the node's resident set while a client looks up {USED} of the files."));
+    part.how
+        .push(format!("Memory is the growth of the node's resident set while a client looks up {USED} of the files."));
     Ok(part)
 }

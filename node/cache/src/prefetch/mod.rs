@@ -205,8 +205,11 @@ impl Prefetcher {
             return;
         }
         if file.kind() == FileKind::Directory && needs.has(Needs::LISTING | Needs::SEARCH) {
-            let step =
-                Step { is_listing: needs.has(Needs::LISTING), is_predicted: prefetched_by == Some(Mechanism::Tree) };
+            let step = Step {
+                dir: key,
+                is_listing: needs.has(Needs::LISTING),
+                is_predicted: prefetched_by == Some(Mechanism::Tree),
+            };
             return self.follow_walk(&acting, file, step, now);
         }
         // Siblings are likely to be used in all the ways in which this file was.
@@ -271,9 +274,9 @@ impl Prefetcher {
 
     /// Records that a user has listed or searched a directory.
     fn follow_walk(self: &Arc<Self>, user: &Credentials, dir: &CachedFile, step: Step, now: Instant) {
-        let (key, parent) = (Key::from(dir.key()), dir.state().listed().map(|(page, _)| page));
+        let parent = dir.state().listed().map(|(page, _)| page);
         let mut state = self.state.lock();
-        let Step { is_listing, is_predicted: mut is_walking } = step;
+        let Step { dir: key, is_listing, is_predicted: mut is_walking } = step;
         if is_listing {
             state.activity(key, now, Activity::on_listing);
         }

@@ -24,6 +24,7 @@ const VISITED_MAX: usize = 16_384;
 /// A user's entry into a directory.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
+    pub(super) dir: Key,
     /// The user has listed the directory, and not only searched it.
     pub(super) is_listing: bool,
     /// The walk has prefetched the directory.
@@ -35,6 +36,8 @@ pub(super) struct Walk {
     /// The directories to list, the most urgent first.
     frontier: VecDeque<Key>,
     visited: HashSet<Key>,
+    /// The directories that the user has entered.
+    entered: HashSet<Key>,
     /// How many more directories may be listed.
     allowance: usize,
     /// The directories that were listed and that the user has not entered.
@@ -45,7 +48,8 @@ pub(super) struct Walk {
 
 impl Walk {
     pub(super) fn new(now: Instant) -> Self {
-        Self { frontier: VecDeque::new(), visited: HashSet::new(), allowance: 0, unused: 0, running: 0, last: now }
+        let (visited, entered) = (HashSet::new(), HashSet::new());
+        Self { frontier: VecDeque::new(), visited, entered, allowance: 0, unused: 0, running: 0, last: now }
     }
 
     pub(super) fn is_over(&self, now: Instant) -> bool {
@@ -55,8 +59,14 @@ impl Walk {
     /// Records a step of the user, which pays for further listings.
     pub(super) fn on_step(&mut self, step: Step, now: Instant) {
         self.unused = self.unused.saturating_sub(step.is_predicted.into());
+        if self.entered.len() >= VISITED_MAX {
+            self.entered.clear();
+        }
+        let is_new = self.entered.insert(step.dir);
         let listings = match step {
             Step { is_listing: true, .. } => LISTINGS_PER_LISTING,
+            // A program that searches a path list returns to the same directories, and walks nowhere.
+            Step { .. } if !is_new => 0,
             Step { is_predicted: false, .. } if self.unused >= UNUSED_MAX => 1,
             Step { .. } => LISTINGS_PER_SEARCH,
         };
@@ -101,7 +111,9 @@ mod tests {
     #[test]
     fn endless_tree_is_listed_only_within_the_users_credit() {
         let (mut walk, mut listed) = (Walk::new(Instant::now()), HashSet::new());
-        (0..10).for_each(|_| walk.on_step(Step { is_listing: true, is_predicted: false }, Instant::now()));
+        (0..10).for_each(|dir| {
+            walk.on_step(Step { dir: Key::from(dir), is_listing: true, is_predicted: false }, Instant::now())
+        });
         walk.expect([Key::from(1), Key::from(1)].into_iter());
         while let due @ [_, ..] = &walk.take_due()[..] {
             assert!(due.len() <= RUNNING_MAX);
@@ -116,15 +128,16 @@ mod tests {
     #[test]
     fn searches_that_use_no_listing_pay_for_one_each() {
         let (mut walk, mut next) = (Walk::new(Instant::now()), 0..);
-        let mut search = |is_predicted| {
-            walk.on_step(Step { is_listing: false, is_predicted }, Instant::now());
+        let mut search = |dir: u128, is_predicted| {
+            walk.on_step(Step { dir: dir.into(), is_listing: false, is_predicted }, Instant::now());
             walk.expect(next.by_ref().take(10).map(Key::from));
             let due = walk.take_due();
             due.iter().for_each(|_| walk.on_listed(std::iter::empty()));
             due.len()
         };
-        let listed: usize = (0..1_000).map(|_| search(false)).sum();
+        let listed: usize = (0..1_000).map(|dir| search(dir, false)).sum();
         assert!((1_000..1_000 + UNUSED_MAX).contains(&listed), "{listed}");
-        assert_eq!(search(true), LISTINGS_PER_SEARCH, "a used listing restores the rate");
+        assert_eq!(search(0, false), 0, "a repeated search");
+        assert_eq!(search(1_000, true), LISTINGS_PER_SEARCH, "a used listing restores the rate");
     }
 }
