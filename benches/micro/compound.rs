@@ -114,9 +114,9 @@ fn compounds(criterion: &mut Criterion) {
         });
     }
     let attributes = attributes();
-    let wanted = mask.union(&Bitmap::of(&[Attr::RawDev]));
+    let requested = mask.union(&Bitmap::of(&[Attr::RawDev]));
     group.bench_function("GETATTR encode", |bencher| {
-        bencher.iter(|| reply(OpReply::GetAttr(Ok(black_box(&attributes).to_fattr(&wanted)))));
+        bencher.iter(|| reply(OpReply::GetAttr(Ok(black_box(&attributes).to_fattr(&requested)))));
     });
     group.finish();
 }

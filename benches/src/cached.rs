@@ -13,22 +13,22 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 use crate::{
-    counted::Counted,
     load::{self, Plan},
     pattern::PAGE,
     process::{Scratch, resident_bytes},
     proxy::Proxy,
+    server_metrics::ServerMetrics,
     servers::{CacheSetup, ClusterSetup, EXPORT, Server},
     summary::median,
     tree::write_file,
-    works::Kind,
+    workloads::Kind,
 };
 
 /// The benchmark names that `--only` accepts.
 pub const ALL: [&str; 7] = ["cold", "stream", "write", "ram", "nvme", "tree", "memory"];
 
 /// Delay after creating files, so that their versions are stable.
-const SETTLE: Duration = Duration::from_millis(2500);
+const STABLE_VERSION_DELAY: Duration = Duration::from_millis(2500);
 /// Rounds of paired measurements.
 const ROUNDS: usize = 5;
 
@@ -44,7 +44,7 @@ struct Sizes {
 struct Bench {
     sizes: Sizes,
     source: Server,
-    wire: Proxy,
+    link: Proxy,
     disk: Scratch,
     tree: Scratch,
 }
@@ -81,15 +81,15 @@ impl Bench {
         for number in 0..sizes.files {
             write_file(&tree.path().join(format!("names/file-{number:06}.c")), PAGE as u64)?;
         }
-        std::thread::sleep(SETTLE);
+        std::thread::sleep(STABLE_VERSION_DELAY);
         let source = Server::forebay(tree.path())?;
-        let wire = Proxy::start(&[source.address])?;
+        let link = Proxy::start(&[source.address])?;
         let disk = Scratch::new(Path::new("/var/tmp"))?;
-        Ok(Self { sizes, source, wire, disk, tree })
+        Ok(Self { sizes, source, link, disk, tree })
     }
 
     fn setup(&self, ram: &'static str) -> CacheSetup {
-        CacheSetup { source: self.wire.address, ram, store: None, options: "" }
+        CacheSetup { source: self.link.address, ram, store: None, options: "" }
     }
 
     /// Creates an empty directory for an NVMe store.
@@ -100,27 +100,27 @@ impl Bench {
         Ok(store)
     }
 
-    fn plan(&self, server: &Server, name: &str, work: Kind) -> Plan {
-        Plan::new(server.address, format!("{EXPORT}/{name}"), work, self.sizes.time)
+    fn plan(&self, server: &Server, name: &str, workload: Kind) -> Plan {
+        Plan::new(server.address, format!("{EXPORT}/{name}"), workload, self.sizes.time)
     }
 
     /// Reads a 10 MiB file over a 5 ms, 20 MB/s link: cold, warm, in 4 KiB pages, and after SIGKILL and a restart.
     fn cold(&self) -> Result<()> {
-        self.wire.set(Duration::from_millis(5), 20_000_000);
+        self.link.configure(Duration::from_millis(5), 20_000_000);
         let store = self.store()?;
         let setup = CacheSetup { store: Some(store), ..self.setup("256MiB") };
         let cache = Server::cache(&setup)?;
         let plan = self.plan(&cache, "ten", Kind::SequentialRead);
         let cold = load::once(&plan)?.elapsed;
         let warm = (0..ROUNDS).map(|_| Ok(load::once(&plan)?.elapsed.as_secs_f64()));
-        let warm = middle(warm.collect::<Result<_>>()?);
+        let warm = median_or_nan(warm.collect::<Result<_>>()?);
         let ratio = cold.as_secs_f64() / warm;
         println!("cold 10 MiB over 5 ms, 20 MB/s   {:8.1} ms", cold.as_secs_f64() * 1e3);
         println!("the same from RAM                {:8.2} ms   {ratio:.0}x (held to: 50x)", warm * 1e3);
-        let before = counted(&cache)?;
+        let before = metrics(&cache)?;
         let random = load::run(&self.plan(&cache, "ten", Kind::RandomRead))?;
         let calls =
-            counted(&cache)?.sum("forebay_source_calls_total", "") - before.sum("forebay_source_calls_total", "");
+            metrics(&cache)?.sum("forebay_source_calls_total", "") - before.sum("forebay_source_calls_total", "");
         println!(
             "4 KiB reads of it                {:8.1} us at the median, {} reads, {calls} source calls",
             random.latency.value_at_quantile(0.5) as f64 / 1e3,
@@ -131,71 +131,71 @@ impl Bench {
         drop(cache);
         let cache = Server::cache(&setup)?;
         let restarted = load::once(&self.plan(&cache, "ten", Kind::SequentialRead))?.elapsed;
-        let after = counted(&cache)?;
+        let after = metrics(&cache)?;
         println!(
             "after kill -9 and a new start    {:8.2} ms   {} source data bytes, {} from NVMe (held to: 0)",
             restarted.as_secs_f64() * 1e3,
             after.sum("forebay_source_read_bytes_total", ""),
             after.sum("forebay_read_bytes_total", "nvme"),
         );
-        self.wire.set(Duration::ZERO, 0);
+        self.link.configure(Duration::ZERO, 0);
         Ok(())
     }
 
     /// Compares cold sequential reads through the cache with direct reads, in paired rounds.
     fn stream(&self) -> Result<()> {
-        for (delay, rate, what) in [
+        for (delay, rate, label) in [
             (0, 0, "a wire without bounds   "),
             (1, 0, "1 ms                    "),
             (1, 250_000_000, "1 ms, 250 MB/s          "),
             (5, 100_000_000, "5 ms, 100 MB/s          "),
         ] {
-            self.wire.set(Duration::from_millis(delay), rate);
+            self.link.configure(Duration::from_millis(delay), rate);
             let mut ratios = Vec::new();
             for _ in 0..ROUNDS {
                 let cache = Server::cache(&self.setup("1GiB"))?;
-                let through = load::once(&self.plan(&cache, "stream", Kind::SequentialRead))?;
+                let cached = load::once(&self.plan(&cache, "stream", Kind::SequentialRead))?;
                 let mut plan = self.plan(&self.source, "stream", Kind::SequentialRead);
-                plan.servers = vec![self.wire.address];
+                plan.servers = vec![self.link.address];
                 let direct = load::once(&plan)?;
-                ratios.push(direct.elapsed.as_secs_f64() / through.elapsed.as_secs_f64());
+                ratios.push(direct.elapsed.as_secs_f64() / cached.elapsed.as_secs_f64());
             }
-            let ratio = middle(ratios);
-            println!("cold sequential, {what} {ratio:8.2} of the source itself (held to: 0.9)");
+            let ratio = median_or_nan(ratios);
+            println!("cold sequential, {label} {ratio:8.2} of the source itself (held to: 0.9)");
         }
-        self.wire.set(Duration::ZERO, 0);
+        self.link.configure(Duration::ZERO, 0);
         Ok(())
     }
 
     /// Compares sequential writes through one node and through three with direct writes, in paired rounds.
     fn write(&self) -> Result<()> {
         write_file(&self.tree.path().join("written"), self.sizes.stream / 2)?;
-        for (rate, what) in [(125_000_000, "1 ms, 125 MB/s"), (250_000_000, "1 ms, 250 MB/s"), (0, "1 ms")] {
-            self.wire.set(Duration::from_millis(1), rate);
-            self.wire.bound_calls(rate);
+        for (rate, label) in [(125_000_000, "1 ms, 125 MB/s"), (250_000_000, "1 ms, 250 MB/s"), (0, "1 ms")] {
+            self.link.configure(Duration::from_millis(1), rate);
+            self.link.limit_calls(rate);
             let cache = Server::cache(&self.setup("1GiB"))?;
-            let nodes = Server::cluster(&ClusterSetup::new(self.wire.address), &[1 << 30; 3])?;
+            let nodes = Server::cluster(&ClusterSetup::new(self.link.address), &[1 << 30; 3])?;
             let plan = Plan { verify: false, ..self.plan(&cache, "written", Kind::SequentialWrite) };
             let seconds = |server| -> Result<f64> {
                 Ok(load::once(&Plan { servers: vec![server], ..plan.clone() })?.elapsed.as_secs_f64())
             };
             let (mut one, mut three) = (Vec::new(), Vec::new());
             for node in nodes.iter().cycle().take(ROUNDS) {
-                let direct = seconds(self.wire.address)?;
+                let direct = seconds(self.link.address)?;
                 one.push(direct / seconds(cache.address)?);
                 three.push(direct / seconds(node.address)?);
             }
-            let (one, three) = (middle(one), middle(three));
-            println!("written, {what:<23} {one:8.2} of the source itself, three nodes {three:.2} (held to: 0.9)");
+            let (one, three) = (median_or_nan(one), median_or_nan(three));
+            println!("written, {label:<23} {one:8.2} of the source itself, three nodes {three:.2} (held to: 0.9)");
         }
-        self.wire.set(Duration::ZERO, 0);
+        self.link.configure(Duration::ZERO, 0);
         Ok(())
     }
 
     /// Compares RAM cache hits with a Forebay that serves a local directory, in paired rounds.
     fn ram(&self) -> Result<()> {
         let cache = Server::cache(&self.setup("1GiB"))?;
-        for (work, name, what) in [
+        for (workload, name, label) in [
             (Kind::SequentialRead, "stream", "sequential from RAM"),
             (Kind::RandomRead, "ten", "4 KiB from RAM"),
             (Kind::Getattr, "names", "GETATTR"),
@@ -204,14 +204,14 @@ impl Bench {
         ] {
             let (mut rates, mut medians) = (Vec::new(), Vec::new());
             for _ in 0..ROUNDS {
-                let through = load::run(&self.plan(&cache, name, work))?;
-                let direct = load::run(&self.plan(&self.source, name, work))?;
-                rates.push(through.units_per_s / direct.units_per_s);
-                let p50 = |measured: &load::Measured| measured.latency.value_at_quantile(0.5) as f64;
-                medians.push(p50(&through) / p50(&direct));
+                let cached = load::run(&self.plan(&cache, name, workload))?;
+                let direct = load::run(&self.plan(&self.source, name, workload))?;
+                rates.push(cached.units_per_s / direct.units_per_s);
+                let p50 = |measured: &load::Measurement| measured.latency.value_at_quantile(0.5) as f64;
+                medians.push(p50(&cached) / p50(&direct));
             }
-            let (rate, p50) = (middle(rates), middle(medians));
-            println!("{what:<32} {rate:8.2} of a local directory's rate, median time {p50:.2} of its");
+            let (rate, p50) = (median_or_nan(rates), median_or_nan(medians));
+            println!("{label:<32} {rate:8.2} of a local directory's rate, median time {p50:.2} of its");
         }
         Ok(())
     }
@@ -227,22 +227,22 @@ impl Bench {
         let mut ratios = Vec::new();
         let mut last = (0.0, 0.0);
         for _ in 0..ROUNDS {
-            let before = counted(&cache)?;
-            let tally = load::once(&Plan { verify: false, ..plan.clone() })?;
-            let after = counted(&cache)?;
-            let sourced =
+            let before = metrics(&cache)?;
+            let totals = load::once(&Plan { verify: false, ..plan.clone() })?;
+            let after = metrics(&cache)?;
+            let from_source =
                 after.sum("forebay_source_read_bytes_total", "") - before.sum("forebay_source_read_bytes_total", "");
-            if sourced > 0.0 {
-                eprintln!("{sourced} bytes came from the source: not all was on the disk yet");
+            if from_source > 0.0 {
+                eprintln!("{from_source} bytes came from the source: not all was on the disk yet");
             }
-            let rate = tally.bytes as f64 / tally.elapsed.as_secs_f64();
+            let rate = totals.bytes as f64 / totals.elapsed.as_secs_f64();
             let fio = fio(&self.disk.path().join("fio"), self.sizes.stream)?;
             ratios.push(rate / fio);
             last = (rate, fio);
         }
         println!(
             "sequential from NVMe             {:8.2} of fio (last: {:.0} and {:.0} MiB/s) (held to: 0.8)",
-            middle(ratios),
+            median_or_nan(ratios),
             last.0 / f64::from(1 << 20),
             last.1 / f64::from(1 << 20)
         );
@@ -256,9 +256,9 @@ impl Bench {
             let cache = Server::cache(&CacheSetup { options, ..self.setup("1GiB") })?;
             let plan = self.plan(&cache, "names", Kind::OpenReadClose);
             for pass in ["cold", "warm", "warm again"] {
-                let before = counted(&cache)?;
-                let tally = load::once(&plan)?;
-                let after = counted(&cache)?;
+                let before = metrics(&cache)?;
+                let totals = load::once(&plan)?;
+                let after = metrics(&cache)?;
                 let calls = after.sum("forebay_source_calls_total", "") - before.sum("forebay_source_calls_total", "");
                 let trips = after.sum("forebay_source_round_trips_total", "")
                     - before.sum("forebay_source_round_trips_total", "");
@@ -266,7 +266,7 @@ impl Bench {
                     "{policy:<14} {pass:<11} {} files   {calls:7.0} source calls, {trips:7.0} round trips, {:.3} a file; {:.2} s",
                     self.sizes.files,
                     calls / files,
-                    tally.elapsed.as_secs_f64()
+                    totals.elapsed.as_secs_f64()
                 );
             }
         }
@@ -278,14 +278,14 @@ impl Bench {
         let ram = if self.is_quick() { 64_u64 } else { 512 };
         write_file(&self.tree.path().join("large"), (10 * ram) << 20)?;
         write_file(&self.tree.path().join("written"), 64 << 20)?;
-        std::thread::sleep(SETTLE);
+        std::thread::sleep(STABLE_VERSION_DELAY);
         let cache = Server::cache(&CacheSetup {
             store: Some(self.store()?),
             ..self.setup(if self.is_quick() { "64MiB" } else { "512MiB" })
         })?;
         let idle = resident_bytes(cache.pid())?;
         let end = Instant::now() + Duration::from_secs_f64(minutes * 60.0);
-        let (mut most, mut rounds) = (0, 0);
+        let (mut peak, mut rounds) = (0, 0);
         while rounds == 0 || Instant::now() < end {
             std::thread::scope(|scope| {
                 let large = scope
@@ -295,7 +295,7 @@ impl Bench {
                     load::once(&Plan { verify: false, ..self.plan(&cache, "written", Kind::SequentialWrite) })
                 });
                 while !(large.is_finished() && names.is_finished() && write.is_finished()) {
-                    most = most.max(resident_bytes(cache.pid())?);
+                    peak = peak.max(resident_bytes(cache.pid())?);
                     std::thread::sleep(Duration::from_millis(50));
                 }
                 for thread in [large, names, write] {
@@ -309,9 +309,9 @@ impl Bench {
         println!(
             "resident, {rounds} rounds over ten times the RAM: idle {} MiB, at most {} MiB with {} MiB of RAM cache: {:.2} (held to: 1.20)",
             mib(idle),
-            mib(most),
+            mib(peak),
             mib(ram),
-            most as f64 / ram as f64
+            peak as f64 / ram as f64
         );
         fs::remove_file(self.tree.path().join("large"))?;
         Ok(())
@@ -322,11 +322,11 @@ impl Bench {
     }
 }
 
-fn counted(server: &Server) -> Result<Counted> {
-    Counted::read(server.admin.context("only Forebay counts")?)
+fn metrics(server: &Server) -> Result<ServerMetrics> {
+    ServerMetrics::read(server.admin.context("only Forebay counts")?)
 }
 
-fn middle(values: Vec<f64>) -> f64 {
+fn median_or_nan(values: Vec<f64>) -> f64 {
     median(values).unwrap_or(f64::NAN)
 }
 

@@ -5,7 +5,7 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use crate::{cached, compare, distance, fleet, parts, peer, report::Name, works::Kind};
+use crate::{cached, compare, distance, peer, report::Name, simulation, suites, workloads::Kind};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -62,7 +62,7 @@ pub enum Command {
         clients: usize,
     },
     /// A fleet of hundreds in virtual time: what its nodes say to each other, the leader's load, what happens when a third goes.
-    Fleet(fleet::Options),
+    Fleet(simulation::Options),
     /// The replicated plane: three nodes in this process, each with its log on the disk.
     Raft {
         /// Where the nodes' directories are: the disk that is measured [default: the system's temporary directory]
@@ -136,7 +136,7 @@ pub enum Command {
     #[command(hide = true)]
     PeerNode {
         #[arg(long)]
-        way: peer::Way,
+        way: peer::Transport,
         #[arg(long)]
         home: PathBuf,
     },
@@ -194,7 +194,7 @@ pub struct CompareArgs {
     #[arg(long)]
     seconds: Option<f64>,
     /// The works that running servers are measured with
-    #[arg(long, value_delimiter = ',', default_values_t = Kind::ALL.map(Kind::name).map(String::from), value_parser = known_work)]
+    #[arg(long, value_delimiter = ',', default_values_t = Kind::ALL.map(Kind::name).map(String::from), value_parser = parse_workload)]
     works: Vec<String>,
     /// Connections, each with a session and a thread of its own
     #[arg(long, default_value_t = 1)]
@@ -232,45 +232,45 @@ pub struct LoadArgs {
     pub server_pid: Option<u32>,
 }
 
-fn known_work(name: &str) -> Result<String, String> {
+fn parse_workload(name: &str) -> Result<String, String> {
     <Kind as ValueEnum>::from_str(name, false).map(|kind| kind.name().into())
 }
 
 impl Common {
-    fn plan(&self, only: &[Name]) -> parts::Plan {
+    fn plan(&self, only: &[Name]) -> suites::Plan {
         let compare = compare::Options {
             rounds: if self.quick { 1 } else { 3 },
             time: Duration::from_millis(if self.quick { 300 } else { 1500 }),
-            works: Kind::ALL.to_vec(),
+            workloads: Kind::ALL.to_vec(),
             connections: 1,
             depth: None,
             quick: self.quick,
             skip_ganesha: self.skip_ganesha,
         };
-        parts::Plan { only: only.to_vec(), out: self.out.clone(), targets_only: false, compare }
+        suites::Plan { only: only.to_vec(), out: self.out.clone(), targets_only: false, compare }
     }
 
     /// Returns a plan for only those measurements that have targets.
-    pub fn targets(&self) -> parts::Plan {
-        parts::Plan { targets_only: true, ..self.plan(&[Name::Latency, Name::Clients, Name::Entries]) }
+    pub fn targets(&self) -> suites::Plan {
+        suites::Plan { targets_only: true, ..self.plan(&[Name::Latency, Name::Clients, Name::Entries]) }
     }
 
     /// Returns a plan for the `published` part.
-    pub fn published(&self) -> parts::Plan {
+    pub fn published(&self) -> suites::Plan {
         self.plan(&[Name::Published])
     }
 }
 
 impl AllArgs {
     /// Returns the plan that the arguments select.
-    pub fn plan(&self) -> parts::Plan {
+    pub fn plan(&self) -> suites::Plan {
         self.common.plan(&self.only)
     }
 }
 
 impl ScaleArgs {
     /// Returns the plan that the arguments select.
-    pub fn plan(&self) -> parts::Plan {
+    pub fn plan(&self) -> suites::Plan {
         self.common.plan(&self.only)
     }
 }
@@ -280,11 +280,11 @@ impl CompareArgs {
     ///
     /// # Errors
     /// Fails if `--seconds` is not a valid duration or a workload is unknown.
-    pub fn plan(&self) -> Result<parts::Plan> {
+    pub fn plan(&self) -> Result<suites::Plan> {
         let mut plan = self.common.plan(&self.only);
-        let works = self.works.iter().map(|name| <Kind as ValueEnum>::from_str(name, false));
+        let workloads = self.works.iter().map(|name| <Kind as ValueEnum>::from_str(name, false));
         let options = &mut plan.compare;
-        options.works = works.collect::<Result<_, _>>().map_err(anyhow::Error::msg)?;
+        options.workloads = workloads.collect::<Result<_, _>>().map_err(anyhow::Error::msg)?;
         options.rounds = self.rounds.unwrap_or(options.rounds).max(1);
         if let Some(seconds) = self.seconds {
             options.time = Duration::try_from_secs_f64(seconds)?;
@@ -300,16 +300,16 @@ mod tests {
 
     #[test]
     fn commands_are_shorthands_for_parts_of_the_report() {
-        let parse = |words: &str| Cli::try_parse_from(words.split(' ')).expect(words).command;
+        let parse = |line: &str| Cli::try_parse_from(line.split(' ')).expect(line).command;
         let Command::All(all) = parse("forebay-benches all") else { panic!("wrong subcommand") };
         assert_eq!(all.plan().only, Name::ALL);
         let Command::Compare(compare) = parse("forebay-benches compare --works lookup --seconds 0.5 --quick") else {
             panic!("wrong subcommand")
         };
         let plan = compare.plan().unwrap();
-        assert_eq!((plan.compare.works, plan.compare.rounds), (vec![Kind::Lookup], 1));
+        assert_eq!((plan.compare.workloads, plan.compare.rounds), (vec![Kind::Lookup], 1));
         assert_eq!((plan.compare.time, plan.only), (Duration::from_millis(500), Name::COMPARE.to_vec()));
-        let wrong = Cli::try_parse_from(["forebay-benches", "all", "--only", "speed"]).unwrap_err().to_string();
-        assert!(wrong.contains("latency") && wrong.contains("entries"), "{wrong}");
+        let error = Cli::try_parse_from(["forebay-benches", "all", "--only", "speed"]).unwrap_err().to_string();
+        assert!(error.contains("latency") && error.contains("entries"), "{error}");
     }
 }

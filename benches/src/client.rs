@@ -39,22 +39,22 @@ use crate::wire::{decode, failure};
 /// The NFSv4 minor version, which is the one that Linux tries first.
 pub const MINOR_VERSION: u32 = 2;
 /// Reply timeout.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Allowance for COMPOUND overhead around a maximum-size payload.
-const FRAME: u32 = 4096;
+const COMPOUND_OVERHEAD: u32 = 4096;
 
 /// A file or directory found during set-up.
 #[derive(Clone, Debug)]
-pub struct Found {
+pub struct FileInfo {
     /// Its name in its directory.
     pub name: Component,
     pub handle: FileHandle,
-    /// The attributes in [`found_attributes`].
+    /// The attributes in [`info_attributes`].
     pub attributes: Attributes,
 }
 
 /// The attributes that set-up requests for each file.
-fn found_attributes() -> Bitmap {
+fn info_attributes() -> Bitmap {
     Bitmap::of(&[Attr::Type, Attr::Size, Attr::FileHandle, Attr::FileId])
 }
 
@@ -95,7 +95,7 @@ impl Client {
             sequence: 0,
             xid: 1,
         };
-        client.make_session(owner)?;
+        client.create_session(owner)?;
         Ok(client)
     }
 
@@ -117,7 +117,7 @@ impl Client {
         })
     }
 
-    fn make_session(&mut self, owner: &str) -> Result<()> {
+    fn create_session(&mut self, owner: &str) -> Result<()> {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let owner = LimitedOpaque::new(owner.as_bytes().to_vec()).ok_or_else(|| anyhow!("owner too long"))?;
         let exchange = ExchangeIdArgs {
@@ -126,15 +126,15 @@ impl Client {
             state_protect: StateProtectArgs::None,
             implementation: List::default(),
         };
-        let OpReply::ExchangeId(Ok(exchanged)) = self.alone(Op::ExchangeId(exchange))? else {
+        let OpReply::ExchangeId(Ok(exchanged)) = self.call_without_session(Op::ExchangeId(exchange))? else {
             bail!("EXCHANGE_ID: not its result");
         };
         self.clientid = exchanged.clientid;
         let channel = ChannelAttributes {
             header_pad_size: 0,
-            max_request_size: IO_MAX + FRAME,
-            max_response_size: IO_MAX + FRAME,
-            max_response_size_cached: FRAME,
+            max_request_size: IO_MAX + COMPOUND_OVERHEAD,
+            max_response_size: IO_MAX + COMPOUND_OVERHEAD,
+            max_response_size_cached: COMPOUND_OVERHEAD,
             max_operations: 16,
             max_requests: self.slots,
             rdma_ird: List::default(),
@@ -144,11 +144,16 @@ impl Client {
             sequence: exchanged.sequence,
             flags: 0,
             fore: channel.clone(),
-            back: ChannelAttributes { max_request_size: FRAME, max_response_size: FRAME, max_requests: 1, ..channel },
+            back: ChannelAttributes {
+                max_request_size: COMPOUND_OVERHEAD,
+                max_response_size: COMPOUND_OVERHEAD,
+                max_requests: 1,
+                ..channel
+            },
             callback_program: 0x4000_0000,
             callback_security: List::default(),
         };
-        let OpReply::CreateSession(Ok(created)) = self.alone(Op::CreateSession(create))? else {
+        let OpReply::CreateSession(Ok(created)) = self.call_without_session(Op::CreateSession(create))? else {
             bail!("CREATE_SESSION: not its result");
         };
         self.session = created.session;
@@ -173,14 +178,14 @@ impl Client {
             highest_slot: self.highest_slot,
             cache_this: false,
         };
-        let mut all = vec![Op::Sequence(args)];
-        all.extend(ops);
-        let mut replies = self.compound(&all)?;
+        let mut compound = vec![Op::Sequence(args)];
+        compound.extend(ops);
+        let mut replies = self.compound(&compound)?;
         replies.remove(0);
         Ok(replies)
     }
 
-    fn alone(&mut self, op: Op) -> Result<OpReply> {
+    fn call_without_session(&mut self, op: Op) -> Result<OpReply> {
         self.compound(&[op])?.pop().ok_or_else(|| anyhow!("a COMPOUND without results"))
     }
 
@@ -209,41 +214,41 @@ impl Client {
     }
 
     /// Resolves a path from the pseudo-root.
-    pub fn walk(&mut self, path: &str) -> Result<Found> {
+    pub fn resolve(&mut self, path: &str) -> Result<FileInfo> {
         let mut ops = vec![Op::PutRootFh(())];
         let mut name = Component::default();
         for part in path.split('/').filter(|part| !part.is_empty()) {
             name = Component::new(part.as_bytes().to_vec()).ok_or_else(|| anyhow!("a name too long"))?;
             ops.push(Op::Lookup(LookupArgs { name: name.clone() }));
         }
-        ops.push(Op::GetAttr(GetAttrArgs { attributes: found_attributes() }));
+        ops.push(Op::GetAttr(GetAttrArgs { attributes: info_attributes() }));
         let replies = self.call(ops).with_context(|| format!("finding {path}"))?;
         let Some(OpReply::GetAttr(Ok(fattr))) = replies.last() else { bail!("GETATTR: not its result") };
-        found(name, fattr)
+        file_info(name, fattr)
     }
 
     /// Lists a directory.
-    pub fn list(&mut self, directory: &FileHandle) -> Result<Vec<Found>> {
-        let (mut cookie, mut verifier, mut all) = (0, [0; 8], Vec::new());
+    pub fn list(&mut self, directory: &FileHandle) -> Result<Vec<FileInfo>> {
+        let (mut cookie, mut verifier, mut entries) = (0, [0; 8], Vec::new());
         loop {
             let args = ReadDirArgs {
                 cookie,
                 verifier,
                 directory_count: 64 << 10,
                 max_count: 64 << 10,
-                attributes: found_attributes(),
+                attributes: info_attributes(),
             };
-            let replies = self.call(vec![put(directory), Op::ReadDir(args)])?;
+            let replies = self.call(vec![putfh(directory), Op::ReadDir(args)])?;
             let Some(OpReply::ReadDir(Ok(listed))) = replies.into_iter().nth(1) else {
                 bail!("READDIR: not its result")
             };
             verifier = listed.verifier;
             cookie = listed.entries.last().map_or(cookie, |entry| entry.cookie);
             for entry in listed.entries {
-                all.push(found(entry.name, &entry.attributes)?);
+                entries.push(file_info(entry.name, &entry.attributes)?);
             }
             if listed.eof {
-                return Ok(all);
+                return Ok(entries);
             }
         }
     }
@@ -252,7 +257,7 @@ impl Client {
     pub fn open(&mut self, directory: &FileHandle, name: &Component, share_access: u32) -> Result<Stateid> {
         // Use one open-owner per connection, since connections of a session open and close the same file independently.
         let owner = owner(self.clientid, u32::MAX - self.first_slot);
-        let replies = self.call(vec![put(directory), open_op(owner, name, share_access)])?;
+        let replies = self.call(vec![putfh(directory), open_op(owner, name, share_access)])?;
         match replies.get(1) {
             Some(OpReply::Open(Ok(opened))) => Ok(opened.stateid),
             _ => bail!("OPEN: not its result"),
@@ -261,16 +266,16 @@ impl Client {
 
     /// Closes what [`Client::open`] opened.
     pub fn close(&mut self, handle: &FileHandle, stateid: Stateid) -> Result<()> {
-        self.call(vec![put(handle), Op::Close(CloseArgs { seqid: 0, stateid })]).map(drop)
+        self.call(vec![putfh(handle), Op::Close(CloseArgs { seqid: 0, stateid })]).map(drop)
     }
 
     /// Destroys the session and the client ID. All files must be closed.
-    pub fn end(mut self) -> Result<()> {
-        self.alone(Op::DestroySession(DestroySessionArgs { session: self.session }))?;
-        self.alone(Op::DestroyClientid(DestroyClientidArgs { clientid: self.clientid })).map(drop)
+    pub fn destroy(mut self) -> Result<()> {
+        self.call_without_session(Op::DestroySession(DestroySessionArgs { session: self.session }))?;
+        self.call_without_session(Op::DestroyClientid(DestroyClientidArgs { clientid: self.clientid })).map(drop)
     }
 
-    /// Returns a duplicate of the socket, which is usable until [`Client::end`].
+    /// Returns a duplicate of the socket, which is usable until [`Client::destroy`].
     pub fn socket(&self) -> Result<socket2::Socket> {
         Ok(self.socket.try_clone()?.into())
     }
@@ -279,11 +284,11 @@ impl Client {
 fn connect(server: SocketAddr) -> Result<TcpStream> {
     let socket = TcpStream::connect(server).with_context(|| format!("connecting to {server}"))?;
     socket.set_nodelay(true)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
     Ok(socket)
 }
 
-pub fn put(handle: &FileHandle) -> Op {
+pub fn putfh(handle: &FileHandle) -> Op {
     Op::PutFh(PutFhArgs { handle: handle.clone() })
 }
 
@@ -305,8 +310,8 @@ pub fn owner(clientid: ClientId, number: u32) -> StateOwner {
     StateOwner { clientid, owner: LimitedOpaque::new(owner).unwrap_or_default() }
 }
 
-fn found(name: Component, fattr: &forebay_proto::nfs4::Fattr) -> Result<Found> {
+fn file_info(name: Component, fattr: &forebay_proto::nfs4::Fattr) -> Result<FileInfo> {
     let attributes = Attributes::from_fattr(fattr).map_err(|status| anyhow!("attributes: {}", status.name()))?;
     let handle = attributes.filehandle.clone().ok_or_else(|| anyhow!("no filehandle among the attributes"))?;
-    Ok(Found { name, handle, attributes })
+    Ok(FileInfo { name, handle, attributes })
 }

@@ -10,24 +10,24 @@ use std::{path::Path, time::Duration};
 use anyhow::{Context, Result, ensure};
 
 use crate::{
-    counted::Counted,
     load::{self, Plan},
     process::{Scratch, process_cpu},
+    server_metrics::ServerMetrics,
     servers::{ClusterSetup, EXPORT, Server},
     tree::write_file,
-    works::Kind,
+    workloads::Kind,
 };
 
 /// Delay after creating files, so that their versions are stable.
-const SETTLE: Duration = Duration::from_millis(2500);
+const STABLE_VERSION_DELAY: Duration = Duration::from_millis(2500);
 /// File size. A file fits in one stripe, so it has one stripe owner.
-const FILE: u64 = 32 << 20;
+const FILE_BYTES: u64 = 32 << 20;
 /// The fraction of all files that fits in the measured node's RAM.
-const OWN_SHARE: f64 = 0.3;
+const LOCAL_FRACTION: f64 = 0.3;
 /// Upper bound on the RAM used per cached byte.
-const WEIGHT: f64 = 1.2;
+const RAM_PER_BYTE: f64 = 1.2;
 /// Extra RAM on the measured node for chunks from peers.
-const ROOM: u64 = 64 << 20;
+const PEER_CHUNK_BYTES: u64 = 64 << 20;
 
 /// Runs the benchmark with and without chunk encryption, and prints the results.
 ///
@@ -44,13 +44,14 @@ pub fn run(files: usize, rounds: usize) -> Result<()> {
 fn measure(files: usize, rounds: usize, encrypt: bool) -> Result<()> {
     let tree = Scratch::new(Path::new("/dev/shm"))?;
     let names: Vec<String> = (0..files).map(|file| format!("file-{file:03}")).collect();
-    names.iter().try_for_each(|name| write_file(&tree.path().join(name), FILE))?;
-    std::thread::sleep(SETTLE);
+    names.iter().try_for_each(|name| write_file(&tree.path().join(name), FILE_BYTES))?;
+    std::thread::sleep(STABLE_VERSION_DELAY);
     let source = Server::forebay(tree.path())?;
-    let all = files as u64 * FILE;
-    let (plenty, little) = (2 * all + (256 << 20), (all as f64 * OWN_SHARE * WEIGHT) as u64 + ROOM);
+    let total = files as u64 * FILE_BYTES;
+    let (large, small) =
+        (2 * total + (256 << 20), (total as f64 * LOCAL_FRACTION * RAM_PER_BYTE) as u64 + PEER_CHUNK_BYTES);
     let setup = ClusterSetup { encrypt, ..ClusterSetup::new(source.address) };
-    let nodes = Server::cluster(&setup, &[plenty, little, plenty])?;
+    let nodes = Server::cluster(&setup, &[large, small, large])?;
     let plan = |node: &Server, name: &str| Plan {
         verify: false,
         ..Plan::new(node.address, format!("{EXPORT}/{name}"), Kind::SequentialRead, Duration::from_secs(1))
@@ -58,42 +59,42 @@ fn measure(files: usize, rounds: usize, encrypt: bool) -> Result<()> {
     for name in &names {
         load::once(&plan(&nodes[0], name))?;
     }
-    let (mut local, mut remote, mut neither) = (Vec::new(), Vec::new(), 0);
+    let (mut local, mut remote, mut mixed) = (Vec::new(), Vec::new(), 0);
     // Round 0 warms up memory and is discarded.
     for round in 0..=rounds {
         for name in &names {
             // The first read usually comes from the stripe owner, and the second from local RAM.
             for _ in 0..2 {
-                let (one, peer, given) = read_once(&nodes, &source, &plan(&nodes[1], name))?;
+                let (sample, peer, from_source) = read_once(&nodes, &source, &plan(&nodes[1], name))?;
                 // Allow a margin, since a few bytes may be piggybacked on an OPEN.
-                match (round, peer, given) {
+                match (round, peer, from_source) {
                     (0, ..) => {}
-                    (_, peer, 0.0) if peer > 0.9 => remote.push(one),
-                    (_, peer, 0.0) if peer < 0.1 => local.push(one),
-                    _ => neither += 1,
+                    (_, peer, 0.0) if peer > 0.9 => remote.push(sample),
+                    (_, peer, 0.0) if peer < 0.1 => local.push(sample),
+                    _ => mixed += 1,
                 }
             }
         }
     }
     ensure!(!local.is_empty() && !remote.is_empty(), "{} local and {} remote files", local.len(), remote.len());
     let gib = f64::from(1 << 30);
-    let (own, far) = (summed(&mut local), summed(&mut remote));
+    let (local_stats, remote_stats) = (summarize(&mut local), summarize(&mut remote));
     println!(
-        "{} reads of 32 MiB that were in this node's memory, {} that came from other nodes', {neither} of both kinds or from the source",
+        "{} reads of 32 MiB that were in this node's memory, {} that came from other nodes', {mixed} of both kinds or from the source",
         local.len(),
         remote.len()
     );
     println!(
         "sequential read   own {:6.2} GiB/s   other nodes' {:6.2} GiB/s   {:.2} (held to: 0.6)",
-        own.0 / gib,
-        far.0 / gib,
-        far.0 / own.0
+        local_stats.0 / gib,
+        remote_stats.0 / gib,
+        remote_stats.0 / local_stats.0
     );
     println!(
         "CPU of all nodes  own {:6.2} s/GiB   other nodes' {:6.2} s/GiB   {:.2} (held to: {:.1})",
-        own.1 * gib,
-        far.1 * gib,
-        far.1 / own.1,
+        local_stats.1 * gib,
+        remote_stats.1 * gib,
+        remote_stats.1 / local_stats.1,
         if encrypt { 2.0 } else { 1.5 }
     );
     Ok(())
@@ -102,10 +103,10 @@ fn measure(files: usize, rounds: usize, encrypt: bool) -> Result<()> {
 /// Reads a file at the second node. Returns the rate and all nodes' CPU time per byte, the fraction of the file that
 /// came from peers, and the bytes read from the source.
 fn read_once(nodes: &[Server], source: &Server, plan: &Plan) -> Result<((f64, f64), f64, f64)> {
-    let (peer, given, cpu) = (from_peers(&nodes[1])?, read_bytes(source)?, cpu(nodes)?);
-    let tally = load::once(plan)?;
-    let one = (tally.bytes as f64 / tally.elapsed.as_secs_f64(), cpu_since(nodes, cpu)? / tally.bytes as f64);
-    Ok((one, (from_peers(&nodes[1])? - peer) / FILE as f64, read_bytes(source)? - given))
+    let (peer, from_source, cpu) = (from_peers(&nodes[1])?, read_bytes(source)?, cpu(nodes)?);
+    let totals = load::once(plan)?;
+    let sample = (totals.bytes as f64 / totals.elapsed.as_secs_f64(), cpu_since(nodes, cpu)? / totals.bytes as f64);
+    Ok((sample, (from_peers(&nodes[1])? - peer) / FILE_BYTES as f64, read_bytes(source)? - from_source))
 }
 
 fn cpu(nodes: &[Server]) -> Result<f64> {
@@ -116,20 +117,20 @@ fn cpu_since(nodes: &[Server], before: f64) -> Result<f64> {
     Ok(cpu(nodes)? - before)
 }
 
-fn counted(server: &Server) -> Result<Counted> {
-    Counted::read(server.admin.context("a Forebay has an admin port")?)
+fn metrics(server: &Server) -> Result<ServerMetrics> {
+    ServerMetrics::read(server.admin.context("a Forebay has an admin port")?)
 }
 
 fn from_peers(node: &Server) -> Result<f64> {
-    Ok(counted(node)?.sum("forebay_read_bytes_total", "tier=\"peer\""))
+    Ok(metrics(node)?.sum("forebay_read_bytes_total", "tier=\"peer\""))
 }
 
 fn read_bytes(source: &Server) -> Result<f64> {
-    Ok(counted(source)?.sum("forebay_nfs_read_bytes_total", ""))
+    Ok(metrics(source)?.sum("forebay_nfs_read_bytes_total", ""))
 }
 
 /// Returns the median rate and the mean CPU time. The mean includes the nodes' background work.
-fn summed(measured: &mut [(f64, f64)]) -> (f64, f64) {
+fn summarize(measured: &mut [(f64, f64)]) -> (f64, f64) {
     measured.sort_by(|a, b| a.0.total_cmp(&b.0));
     let cpu = measured.iter().map(|(_, cpu)| cpu).sum::<f64>() / measured.len() as f64;
     (measured[measured.len() / 2].0, cpu)

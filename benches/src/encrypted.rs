@@ -25,7 +25,8 @@ use crate::{
 const FILE: &str = "file";
 const BYTES: u64 = 256 << 20;
 /// Each workload's name, read size, queue depth, and target ratio to the plaintext rate.
-const WORKS: [(&str, u32, usize, f64); 2] = [("1 MiB in order", 1 << 20, 4, 0.4), ("4 KiB at random", 4096, 32, 0.85)];
+const WORKLOADS: [(&str, u32, usize, f64); 2] =
+    [("1 MiB in order", 1 << 20, 4, 0.4), ("4 KiB at random", 4096, 32, 0.85)];
 
 /// Runs the benchmark and prints the results.
 ///
@@ -39,35 +40,36 @@ pub fn run(time: Duration, rounds: usize) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
         let options = |owner: &str| SessionOptions::new(server.address, owner, 0, 0);
-        let clear = Arc::new(Session::open(&options("in the clear")).await?);
+        let plaintext = Arc::new(Session::open(&options("in the clear")).await?);
         let encrypted = options("encrypted");
         let connecting = Connection::encrypted(server.address, encrypted.credential.clone(), config, name());
         let encrypted = Arc::new(Session::over(connecting.await?, &encrypted).await?);
-        let handle = find(&clear).await?;
-        for (work, size, depth, goal) in WORKS {
+        let handle = find(&plaintext).await?;
+        for (workload, size, depth, target) in WORKLOADS {
             let (mut ratios, mut all) = (Vec::new(), Vec::new());
             for round in 0..=rounds {
-                let one = measure(&server, &clear, &handle, (size, depth), time).await?;
-                let other = measure(&server, &encrypted, &handle, (size, depth), time).await?;
+                let plain = measure(&server, &plaintext, &handle, (size, depth), time).await?;
+                let tls = measure(&server, &encrypted, &handle, (size, depth), time).await?;
                 // Round 0 warms up memory and is discarded.
                 if round > 0 {
-                    ratios.push(other.0 / one.0);
-                    all.push((one, other));
+                    ratios.push(tls.0 / plain.0);
+                    all.push((plain, tls));
                 }
             }
-            let middle = |of: &dyn Fn(&(Measured, Measured)) -> f64| median(all.iter().map(of)).unwrap_or(f64::NAN);
-            println!("{work}, {depth} under way");
+            let median_of =
+                |metric: &dyn Fn(&(Measured, Measured)) -> f64| median(all.iter().map(metric)).unwrap_or(f64::NAN);
+            println!("{workload}, {depth} under way");
             println!(
                 "  in the clear {:8.0} MiB/s   server {:.2} s/GiB",
-                middle(&|all| all.0.0),
-                middle(&|all| all.0.1)
+                median_of(&|all| all.0.0),
+                median_of(&|all| all.0.1)
             );
             println!(
                 "  encrypted    {:8.0} MiB/s   server {:.2} s/GiB",
-                middle(&|all| all.1.0),
-                middle(&|all| all.1.1)
+                median_of(&|all| all.1.0),
+                median_of(&|all| all.1.1)
             );
-            println!("  {:.2} of the rate (held to: {goal})", median(ratios).unwrap_or(f64::NAN));
+            println!("  {:.2} of the rate (held to: {target})", median(ratios).unwrap_or(f64::NAN));
         }
         Ok(())
     })
@@ -96,16 +98,16 @@ async fn measure(
     (size, depth): (u32, usize),
     time: Duration,
 ) -> Result<Measured> {
-    let (began, cpu) = (Instant::now(), process_cpu(server.pid())?);
+    let (started, cpu) = (Instant::now(), process_cpu(server.pid())?);
     let readers = (0..depth as u64).map(|reader| {
         let (session, handle) = (session.clone(), handle.clone());
         tokio::spawn(async move {
-            let (places, mut bytes, mut place) = (BYTES / u64::from(size), 0_u64, reader);
-            while began.elapsed() < time {
+            let (blocks, mut bytes, mut block) = (BYTES / u64::from(size), 0_u64, reader);
+            while started.elapsed() < time {
                 // Large reads interleave into one sequential stream. Small reads are scattered by a prime stride.
                 let step = if size == 4096 { 7919 } else { depth as u64 };
-                place = (place + step) % places;
-                let read = ReadArgs { stateid: Stateid::ANONYMOUS, offset: place * u64::from(size), count: size };
+                block = (block + step) % blocks;
+                let read = ReadArgs { stateid: Stateid::ANONYMOUS, offset: block * u64::from(size), count: size };
                 let replies =
                     session.call(vec![Op::PutFh(PutFhArgs { handle: handle.clone() }), Op::Read(read)]).await?;
                 let Some(OpReply::Read(Ok(read))) = replies.last() else { anyhow::bail!("{replies:?}") };
@@ -119,7 +121,7 @@ async fn measure(
     for reader in try_join_all(readers).await? {
         bytes += reader?;
     }
-    let (took, cpu) = (began.elapsed().as_secs_f64(), (process_cpu(server.pid())? - cpu).as_secs_f64());
+    let (elapsed, cpu) = (started.elapsed().as_secs_f64(), (process_cpu(server.pid())? - cpu).as_secs_f64());
     let mebibytes = bytes as f64 / f64::from(1 << 20);
-    Ok((mebibytes / took, cpu / (mebibytes / 1024.0)))
+    Ok((mebibytes / elapsed, cpu / (mebibytes / 1024.0)))
 }

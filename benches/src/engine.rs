@@ -1,7 +1,7 @@
 //! Drives one connection from one thread, with one call in flight per slot. Calls and replies are batched, and the
 //! clock is read once per batch.
 //!
-//! A connection either has its own thread ([`Engine::run`]) or shares a thread that polls it (`crowd`). A [`Work`]
+//! A connection either has its own thread ([`Engine::run`]) or shares one (`multiplexer`). A [`Workload`]
 //! supplies the calls and interprets the replies. A slot is always either free or waiting for exactly one reply.
 
 use std::{
@@ -15,10 +15,10 @@ use hdrhistogram::Histogram;
 use socket2::Socket;
 
 use crate::{
-    client::PATIENCE,
+    client::REPLY_TIMEOUT,
     process::thread_cpu,
     wire::{Calls, Event, Input, Reply, decode, xid},
-    works::{Done, Issue, Work},
+    workloads::{Completion, Issue, Workload},
 };
 
 /// The largest latency that the histogram records, with three significant digits.
@@ -34,7 +34,7 @@ pub enum Until {
 
 /// The totals of one run.
 #[derive(Debug)]
-pub struct Tally {
+pub struct Totals {
     /// Operations or directory entries.
     pub units: u64,
     /// Payload bytes.
@@ -56,15 +56,15 @@ pub struct Engine {
     input: Input,
     depth: usize,
     free: Vec<u32>,
-    began: Vec<Instant>,
-    long: Option<Long>,
+    started: Vec<Instant>,
+    long_reply: Option<LongReply>,
 }
 
 /// A large reply that is being received in pieces.
 #[derive(Debug)]
-struct Long {
+struct LongReply {
     slot: u32,
-    done: Done,
+    done: Completion,
     position: u64,
 }
 
@@ -72,49 +72,49 @@ impl Engine {
     /// Drives `depth` slots over `socket`.
     pub fn new(socket: Socket, calls: Calls, input: Input, depth: u32) -> Self {
         let free = (0..depth).rev().collect();
-        let began = vec![Instant::now(); depth as usize];
-        Self { socket, calls, input, depth: depth as usize, free, began, long: None }
+        let started = vec![Instant::now(); depth as usize];
+        Self { socket, calls, input, depth: depth as usize, free, started, long_reply: None }
     }
 
-    /// Runs `work` until the limit, then drains the calls in flight without counting them. `checking` verifies every
+    /// Runs `workload` until the limit, then drains the calls in flight without counting them. `verify` checks every
     /// reply in full.
     ///
     /// # Errors
     /// Fails if an operation fails, or a reply is wrong or missing.
-    pub fn run(&mut self, work: &mut dyn Work, until: Until, checking: bool) -> Result<Tally> {
+    pub fn run(&mut self, workload: &mut dyn Workload, until: Until, verify: bool) -> Result<Totals> {
         let (start, cpu) = (Instant::now(), thread_cpu());
-        let mut tally = Tally::new()?;
-        let mut uncounted = tally.clone_empty();
+        let mut totals = Totals::new()?;
+        let mut uncounted = totals.clone_empty();
         let mut now = start;
         let mut ending = false;
         loop {
             let reached = match until {
-                Until::Units(units) => tally.units >= units,
+                Until::Units(units) => totals.units >= units,
                 Until::Time(end) => now >= end,
             };
             if reached && !ending {
                 ending = true;
-                tally.elapsed = now - start;
-                tally.cpu = thread_cpu() - cpu;
+                totals.elapsed = now - start;
+                totals.cpu = thread_cpu() - cpu;
             }
-            self.issue(work, now, !ending);
+            self.issue(workload, now, !ending);
             if self.free.len() == self.depth {
                 if ending {
-                    return Ok(tally);
+                    return Ok(totals);
                 }
                 bail!("no slot has anything to do");
             }
             self.exchange()?;
             now = Instant::now();
-            self.take(work, now, if ending { &mut uncounted } else { &mut tally }, checking)?;
+            self.process_replies(workload, now, if ending { &mut uncounted } else { &mut totals }, verify)?;
         }
     }
 
     /// Starts one operation that was due at `due`. Returns `false` if no slot can take it.
-    pub fn begin(&mut self, work: &mut dyn Work, due: Instant) -> bool {
+    pub fn start(&mut self, workload: &mut dyn Workload, due: Instant) -> bool {
         let Some(slot) = self.free.pop() else { return false };
-        if work.next(slot, true, &mut self.calls) == Issue::Begun {
-            self.began[slot as usize] = due;
+        if workload.next(slot, true, &mut self.calls) == Issue::Started {
+            self.started[slot as usize] = due;
             return true;
         }
         self.free.push(slot);
@@ -135,8 +135,8 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if the system call fails.
-    pub fn set_nonblocking(&self, is_so: bool) -> Result<()> {
-        self.socket.set_nonblocking(is_so).context("a socket's mode")
+    pub fn set_nonblocking(&self, enable: bool) -> Result<()> {
+        self.socket.set_nonblocking(enable).context("a socket's mode")
     }
 
     /// Sends queued calls without blocking. Returns `false` if some data remains.
@@ -154,7 +154,7 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if an operation fails, a reply is wrong, or the connection is lost.
-    pub fn receive(&mut self, work: &mut dyn Work, tally: &mut Tally) -> Result<()> {
+    pub fn receive(&mut self, workload: &mut dyn Workload, totals: &mut Totals) -> Result<()> {
         match (&self.socket).read(self.input.space()) {
             Ok(0) => bail!("the server closed the connection"),
             Ok(count) => self.input.received(count),
@@ -162,19 +162,19 @@ impl Engine {
             Err(error) => return Err(error).context("receiving replies"),
         }
         let now = Instant::now();
-        self.take(work, now, tally, false)?;
-        self.issue(work, now, false);
+        self.process_replies(workload, now, totals, false)?;
+        self.issue(workload, now, false);
         Ok(())
     }
 
-    /// Queues the workload's next call on every free slot. New operations start only if `fresh`.
-    pub fn issue(&mut self, work: &mut dyn Work, now: Instant, fresh: bool) {
+    /// Queues the workload's next call on every free slot. New operations start only if `may_start`.
+    pub fn issue(&mut self, workload: &mut dyn Workload, now: Instant, may_start: bool) {
         let mut at = self.free.len();
         while at > 0 {
             at -= 1;
             let slot = self.free[at];
-            match work.next(slot, fresh, &mut self.calls) {
-                Issue::Begun => self.began[slot as usize] = now,
+            match workload.next(slot, may_start, &mut self.calls) {
+                Issue::Started => self.started[slot as usize] = now,
                 Issue::Continued => {}
                 Issue::Nothing => continue,
             }
@@ -191,39 +191,45 @@ impl Engine {
             Ok(0) => bail!("the server closed the connection"),
             Ok(count) => self.input.received(count),
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) if error.kind() == ErrorKind::WouldBlock => bail!("no reply within {PATIENCE:?}"),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => bail!("no reply within {REPLY_TIMEOUT:?}"),
             Err(error) => return Err(error).context("receiving replies"),
         }
         Ok(())
     }
 
     /// Passes the received replies to the workload.
-    fn take(&mut self, work: &mut dyn Work, now: Instant, tally: &mut Tally, checking: bool) -> Result<()> {
+    fn process_replies(
+        &mut self,
+        workload: &mut dyn Workload,
+        now: Instant,
+        totals: &mut Totals,
+        verify: bool,
+    ) -> Result<()> {
         while let Some(event) = self.input.next_event()? {
             match event {
                 Event::Reply(record) => {
-                    let (slot, done) = answered(&self.calls, work, record)?;
-                    if checking {
-                        work.check(slot, &decode(record)?.1[1..])?;
+                    let (slot, done) = handle_reply(&self.calls, workload, record)?;
+                    if verify {
+                        workload.check(slot, &decode(record)?.1[1..])?;
                     }
-                    tally.add(done, now - self.began[slot as usize])?;
+                    totals.add(done, now - self.started[slot as usize])?;
                     self.free.push(slot);
                 }
                 Event::Start(record) => {
-                    let (slot, done) = answered(&self.calls, work, record)?;
-                    self.long = Some(Long { slot, done, position: 0 });
+                    let (slot, done) = handle_reply(&self.calls, workload, record)?;
+                    self.long_reply = Some(LongReply { slot, done, position: 0 });
                 }
                 Event::Data(bytes) => {
-                    let Some(long) = &mut self.long else { bail!("data outside a reply") };
-                    if checking {
-                        work.check_data(long.slot, long.position, bytes)?;
+                    let Some(long_reply) = &mut self.long_reply else { bail!("data outside a reply") };
+                    if verify {
+                        workload.check_data(long_reply.slot, long_reply.position, bytes)?;
                     }
-                    long.position += bytes.len() as u64;
+                    long_reply.position += bytes.len() as u64;
                 }
                 Event::End => {
-                    let Some(long) = self.long.take() else { bail!("the end of no reply") };
-                    tally.add(long.done, now - self.began[long.slot as usize])?;
-                    self.free.push(long.slot);
+                    let Some(long_reply) = self.long_reply.take() else { bail!("the end of no reply") };
+                    totals.add(long_reply.done, now - self.started[long_reply.slot as usize])?;
+                    self.free.push(long_reply.slot);
                 }
             }
         }
@@ -231,8 +237,8 @@ impl Engine {
     }
 }
 
-impl Tally {
-    /// Creates an empty tally.
+impl Totals {
+    /// Creates empty totals.
     ///
     /// # Errors
     /// Never fails, since the histogram parameters are valid constants.
@@ -246,7 +252,7 @@ impl Tally {
         Self { units: 0, bytes: 0, elapsed, cpu, latency: Histogram::new_from(&self.latency) }
     }
 
-    fn add(&mut self, done: Done, latency: Duration) -> Result<()> {
+    fn add(&mut self, done: Completion, latency: Duration) -> Result<()> {
         self.units += done.units;
         self.bytes += done.bytes;
         if done.finished {
@@ -256,19 +262,19 @@ impl Tally {
     }
 }
 
-fn answered(calls: &Calls, work: &mut dyn Work, record: &[u8]) -> Result<(u32, Done)> {
+fn handle_reply(calls: &Calls, workload: &mut dyn Workload, record: &[u8]) -> Result<(u32, Completion)> {
     let Some(slot) = xid(record).and_then(|xid| calls.slot_of(xid)) else { bail!("a reply to no call") };
     let reply = Reply::parse(record, calls.operations(slot))?;
-    Ok((slot, work.reply(slot, &reply)?))
+    Ok((slot, workload.reply(slot, &reply)?))
 }
 
 /// Waits until the socket is readable or writable, and returns whether it is readable.
 fn readable(socket: &Socket) -> Result<bool> {
     let mut poll = libc::pollfd { fd: socket.as_raw_fd(), events: libc::POLLIN | libc::POLLOUT, revents: 0 };
     // SAFETY: one pollfd, which lives until poll returns.
-    let ready = unsafe { libc::poll(&mut poll, 1, PATIENCE.as_millis() as i32) };
+    let ready = unsafe { libc::poll(&mut poll, 1, REPLY_TIMEOUT.as_millis() as i32) };
     if ready == 0 {
-        bail!("the server neither takes calls nor answers for {PATIENCE:?}");
+        bail!("the server neither takes calls nor answers for {REPLY_TIMEOUT:?}");
     }
     Ok(poll.revents & !libc::POLLOUT != 0)
 }

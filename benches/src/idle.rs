@@ -14,23 +14,23 @@ use crate::{
 
 /// Target for node memory per client, in bytes.
 const CLIENT_MAX: f64 = 64.0 * 1024.0;
-const PLANE_MAX: f64 = 2.0 * 1024.0;
+const METADATA_MAX: f64 = 2.0 * 1024.0;
 /// Clients mounted before the baseline, so that one-time allocations are excluded.
-const WARM: usize = 60;
+const WARM_UP_CLIENTS: usize = 60;
 /// Number of slots that Linux requests.
 const SLOTS: u32 = 64;
 /// Delay for the next backup, which is written a second after the metadata store changes.
-const SETTLE: Duration = Duration::from_secs(4);
+const BACKUP_DELAY: Duration = Duration::from_secs(4);
 
 /// Mounts `count` clients evenly across the nodes and prints the cost per client.
 ///
 /// # Errors
 /// Fails if a node does not start or refuses a client, or if usage did not grow, which invalidates the measurement.
 pub fn run(count: usize) -> Result<()> {
-    let (tree, copies) = (Scratch::new(&std::env::temp_dir())?, Scratch::new(&std::env::temp_dir())?);
+    let (tree, backups) = (Scratch::new(&std::env::temp_dir())?, Scratch::new(&std::env::temp_dir())?);
     write_file(&tree.path().join("file"), 4096)?;
     let source = Server::forebay(tree.path())?;
-    let setup = ClusterSetup { copies: Some(copies.path().to_owned()), ..ClusterSetup::new(source.address) };
+    let setup = ClusterSetup { backup_dir: Some(backups.path().to_owned()), ..ClusterSetup::new(source.address) };
     let nodes = Server::cluster(&setup, &[64 << 20; 3])?;
     let mount = |number: usize| {
         let mut client = Client::connect(
@@ -38,28 +38,31 @@ pub fn run(count: usize) -> Result<()> {
             &format!("Linux NFSv4.2 render-node-{number:05}.example"),
             SLOTS,
         )?;
-        client.walk(&format!("{EXPORT}/file"))?;
+        client.resolve(&format!("{EXPORT}/file"))?;
         anyhow::Ok(client)
     };
-    let first = (0..WARM).map(mount).collect::<Result<Vec<_>>>()?;
-    std::thread::sleep(SETTLE);
-    let before = (resident(&nodes)?, copied(copies.path())?);
-    let rest = (WARM..WARM + count).map(mount).collect::<Result<Vec<_>>>()?;
-    std::thread::sleep(SETTLE);
-    let after = (resident(&nodes)?, copied(copies.path())?);
+    let first = (0..WARM_UP_CLIENTS).map(mount).collect::<Result<Vec<_>>>()?;
+    std::thread::sleep(BACKUP_DELAY);
+    let before = (resident(&nodes)?, backup_bytes(backups.path())?);
+    let rest = (WARM_UP_CLIENTS..WARM_UP_CLIENTS + count).map(mount).collect::<Result<Vec<_>>>()?;
+    std::thread::sleep(BACKUP_DELAY);
+    let after = (resident(&nodes)?, backup_bytes(backups.path())?);
     ensure!(
         after.0 > before.0 && after.1 > before.1,
         "{before:?} became {after:?} with {count} clients: this measures nothing"
     );
-    let each = |before: u64, after: u64| (after - before) as f64 / count as f64;
-    let (memory, plane) = (each(before.0, after.0), each(before.1, after.1));
+    let per_client = |before: u64, after: u64| (after - before) as f64 / count as f64;
+    let (memory, metadata) = (per_client(before.0, after.0), per_client(before.1, after.1));
     println!("{count} clients that have {EXPORT} mounted at one of three nodes, and are idle");
     println!(
         "memory of all nodes, each client: {:7.1} KiB  at most 64 KiB: {}",
         memory / 1024.0,
         verdict(memory, CLIENT_MAX)
     );
-    println!("in the plane, each client:        {plane:7.0} bytes  at most 2,048 bytes: {}", verdict(plane, PLANE_MAX));
+    println!(
+        "in the plane, each client:        {metadata:7.0} bytes  at most 2,048 bytes: {}",
+        verdict(metadata, METADATA_MAX)
+    );
     drop((first, rest));
     Ok(())
 }
@@ -69,7 +72,7 @@ fn resident(nodes: &[Server]) -> Result<u64> {
 }
 
 /// Returns the size of the latest backup, which contains the whole encoded metadata store.
-fn copied(directory: &Path) -> Result<u64> {
+fn backup_bytes(directory: &Path) -> Result<u64> {
     let files = fs::read_dir(directory)?.map(|entry| entry?.metadata()).collect::<std::io::Result<Vec<_>>>()?;
     let last = files.iter().filter(|file| file.is_file()).max_by_key(|file| file.modified().ok());
     Ok(last.context("no node has copied the plane")?.len())

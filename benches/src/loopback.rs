@@ -13,8 +13,8 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail};
 
 use crate::{
-    client::PATIENCE,
-    process::{Guard, Scratch},
+    client::REPLY_TIMEOUT,
+    process::{ChildGuard, Scratch},
     proxy::Proxy,
     servers::free_address,
     summary::median,
@@ -58,11 +58,11 @@ impl Loopback {
 }
 
 fn iperf3(program: &PathBuf, connections: u32, time: Duration) -> Result<f64> {
-    let home = Scratch::new(&std::env::temp_dir())?;
+    let dir = Scratch::new(&std::env::temp_dir())?;
     let port = free_address()?.port().to_string();
     let mut serve = Command::new(program);
     serve.args(["-s", "-1", "-B", "127.0.0.1", "-p", &port]);
-    let _server = Guard::start(serve, &home.path().join("server"))?;
+    let _server = ChildGuard::start(serve, &dir.path().join("server"))?;
     let started = Instant::now();
     loop {
         let mut send = Command::new(program);
@@ -70,12 +70,12 @@ fn iperf3(program: &PathBuf, connections: u32, time: Duration) -> Result<f64> {
         // iperf3 accepts only whole seconds.
         send.args(["-t", &time.as_secs_f64().ceil().to_string()]);
         let output = send.output()?;
-        let told: serde_json::Value = serde_json::from_slice(&output.stdout).context("what it printed")?;
-        if let Some(bits) = told.pointer("/end/sum_received/bits_per_second").and_then(|bits| bits.as_f64()) {
+        let report: serde_json::Value = serde_json::from_slice(&output.stdout).context("what it printed")?;
+        if let Some(bits) = report.pointer("/end/sum_received/bits_per_second").and_then(|bits| bits.as_f64()) {
             return Ok(bits / 8.0);
         }
         if started.elapsed() > Duration::from_secs(5) {
-            bail!("{}", told.get("error").map_or_else(|| "no result".into(), ToString::to_string));
+            bail!("{}", report.get("error").map_or_else(|| "no result".into(), ToString::to_string));
         }
         // Its server was not listening yet.
         std::thread::sleep(Duration::from_millis(50));
@@ -125,42 +125,42 @@ fn receive(mut stream: TcpStream) -> Result<f64> {
 }
 
 /// Returns the median time of `times` plain TCP exchanges of `request` and `reply` bytes, which is a lower bound for an
-/// RPC of that size. `wire` adds an emulated link with this delay and bytes per second.
+/// RPC of that size. `link` adds an emulated link with this delay and bytes per second.
 ///
 /// # Errors
 /// Fails if the connection fails.
-pub fn exchange(wire: Option<(Duration, u64)>, request: usize, reply: usize, times: usize) -> Result<Duration> {
+pub fn exchange(link: Option<(Duration, u64)>, request: usize, reply: usize, times: usize) -> Result<Duration> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let mut address = listener.local_addr()?;
     // Use a private link, since other processes might still connect through a shared one.
-    if let Some((delay, bytes_per_s)) = wire {
-        let wire = Proxy::start(&[address])?;
-        wire.set(delay, bytes_per_s);
-        address = wire.address;
+    if let Some((delay, bytes_per_s)) = link {
+        let link = Proxy::start(&[address])?;
+        link.configure(delay, bytes_per_s);
+        address = link.address;
     }
-    let mut asking = TcpStream::connect(address)?;
-    asking.set_nodelay(true)?;
-    asking.set_read_timeout(Some(PATIENCE))?;
-    let (mut answering, _) = listener.accept()?;
-    answering.set_nodelay(true)?;
+    let mut client = TcpStream::connect(address)?;
+    client.set_nodelay(true)?;
+    client.set_read_timeout(Some(REPLY_TIMEOUT))?;
+    let (mut server, _) = listener.accept()?;
+    server.set_nodelay(true)?;
     std::thread::scope(|scope| {
         scope.spawn(move || {
-            let (mut heard, said) = (vec![0; request], vec![7; reply]);
+            let (mut received, payload) = (vec![0; request], vec![7; reply]);
             // The loop ends when the connection closes.
-            while answering.read_exact(&mut heard).is_ok() && answering.write_all(&said).is_ok() {}
+            while server.read_exact(&mut received).is_ok() && server.write_all(&payload).is_ok() {}
         });
-        let (said, mut heard) = (vec![7; request], vec![0; reply]);
+        let (payload, mut received) = (vec![7; request], vec![0; reply]);
         let mut once = || {
-            let began = Instant::now();
-            asking.write_all(&said)?;
-            asking.read_exact(&mut heard)?;
-            anyhow::Ok(began.elapsed().as_secs_f64())
+            let started = Instant::now();
+            client.write_all(&payload)?;
+            client.read_exact(&mut received)?;
+            anyhow::Ok(started.elapsed().as_secs_f64())
         };
         // The first exchange is a warm-up.
-        let all = (0..=times).map(|_| once()).collect::<Result<Vec<_>>>();
-        asking.shutdown(Shutdown::Both)?;
-        let middle = median(all?.into_iter().skip(1)).context("no exchange")?;
-        Ok(Duration::from_secs_f64(middle))
+        let samples = (0..=times).map(|_| once()).collect::<Result<Vec<_>>>();
+        client.shutdown(Shutdown::Both)?;
+        let seconds = median(samples?.into_iter().skip(1)).context("no exchange")?;
+        Ok(Duration::from_secs_f64(seconds))
     })
 }
 

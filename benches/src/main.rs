@@ -7,21 +7,17 @@ mod cli;
 mod client;
 mod cluster;
 mod compare;
-mod counted;
-mod crowd;
 mod distance;
 mod echo;
 mod encrypted;
 mod engine;
-mod fleet;
 mod handles;
 mod idle;
 mod load;
 mod loopback;
 mod memory;
+mod multiplexer;
 mod operations;
-mod pace;
-mod parts;
 mod pattern;
 mod peer;
 mod process;
@@ -30,14 +26,18 @@ mod published;
 mod raft;
 mod report;
 mod scale;
+mod schedule;
 mod sending;
+mod server_metrics;
 mod servers;
+mod simulation;
 mod slow_source;
+mod suites;
 mod summary;
 mod traffic;
 mod tree;
 mod wire;
-mod works;
+mod workloads;
 
 use std::time::Duration;
 
@@ -53,11 +53,11 @@ fn main() -> Result<()> {
     let cli = Cli::parse();
     process::clean_up_on_signals();
     match cli.command {
-        Command::All(args) => parts::run(&args.plan()),
-        Command::Compare(args) => parts::run(&args.plan()?),
-        Command::Scale(args) => parts::run(&args.plan()),
-        Command::Targets(args) => parts::run(&args.targets()),
-        Command::Published(args) => parts::run(&args.published()),
+        Command::All(args) => suites::run(&args.plan()),
+        Command::Compare(args) => suites::run(&args.plan()?),
+        Command::Scale(args) => suites::run(&args.plan()),
+        Command::Targets(args) => suites::run(&args.targets()),
+        Command::Published(args) => suites::run(&args.published()),
         Command::Load(args) => load(&args),
         Command::Cached { quick, only, minutes } => cached::run(quick, &only, minutes),
         Command::Memory { files } => memory::run(files),
@@ -65,7 +65,7 @@ fn main() -> Result<()> {
         Command::Distance(options) => distance::run(&options),
         Command::Handles { files } => handles::run(files),
         Command::Idle { clients } => idle::run(clients),
-        Command::Fleet(args) => fleet::run(&args),
+        Command::Fleet(args) => simulation::run(&args),
         Command::Raft { directory, seconds, handles } => {
             raft::run(directory, Duration::try_from_secs_f64(seconds)?, handles)
         }
@@ -97,17 +97,17 @@ fn load(args: &LoadArgs) -> Result<()> {
     for (name, quantile) in [("p50", 0.5), ("p99", 0.99)] {
         println!("{name} {:.1} µs", measured.latency.value_at_quantile(quantile) as f64 / 1000.0);
     }
-    let per = |cpu: f64| match measured.bytes {
-        0 => format!("{:.3} s per 100,000 {unit}", cpu / measured.units as f64 * compare::MANY),
+    let format_cpu = |cpu: f64| match measured.bytes {
+        0 => format!("{:.3} s per 100,000 {unit}", cpu / measured.units as f64 * compare::CPU_UNIT_OPS),
         bytes => format!(
             "{:.3} s per GiB, {:.3} s per 100,000 {unit}",
             cpu / bytes as f64 * compare::GIB,
-            cpu / measured.units as f64 * compare::MANY
+            cpu / measured.units as f64 * compare::CPU_UNIT_OPS
         ),
     };
-    println!("own CPU {busy:.2} processors: {}", per(measured.client_cpu_s));
+    println!("own CPU {busy:.2} processors: {}", format_cpu(measured.client_cpu_s));
     if let Some(cpu) = measured.server_cpu_s {
-        println!("server CPU {:.2} processors: {}", cpu / measured.elapsed.as_secs_f64(), per(cpu));
+        println!("server CPU {:.2} processors: {}", cpu / measured.elapsed.as_secs_f64(), format_cpu(cpu));
     }
     println!("{} slots in use on each of {} connections", measured.depth, args.connections.max(1));
     Ok(())

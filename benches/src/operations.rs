@@ -26,15 +26,15 @@ pub fn component(name: &str) -> Component {
 
 /// Runs a COMPOUND, and retries DELAY with the backoff of Linux.
 pub async fn call(session: &Session, ops: Vec<Op>) -> Result<Vec<OpReply>> {
-    let mut pause = Duration::from_millis(100);
+    let mut backoff = Duration::from_millis(100);
     loop {
         let replies = session.try_call(ops.clone()).await?;
         match replies.last().map_or(Status::Ok, OpReply::status) {
             Status::Ok => return Ok(replies),
-            Status::Delay | Status::Grace => tokio::time::sleep(pause).await,
+            Status::Delay | Status::Grace => tokio::time::sleep(backoff).await,
             status => bail!("NFS4ERR_{}", status.name()),
         }
-        pause = (pause * 2).min(Duration::from_secs(15));
+        backoff = (backoff * 2).min(Duration::from_secs(15));
     }
 }
 
@@ -62,7 +62,7 @@ pub async fn create(session: &Session, directory: &Op, name: &str) -> Result<()>
 }
 
 /// Reads a file to its end, 1 MiB at a time. `received` gets the length of each reply.
-pub async fn read_in_order(session: &Session, file: &Op, received: impl Fn(u64)) -> Result<()> {
+pub async fn read_sequentially(session: &Session, file: &Op, received: impl Fn(u64)) -> Result<()> {
     let mut offset = 0;
     loop {
         let read = Op::Read(ReadArgs { stateid: Stateid::ANONYMOUS, offset, count: 1 << 20 });

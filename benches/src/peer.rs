@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     compare::GIB,
-    process::{Guard, Scratch, process_cpu},
+    process::{ChildGuard, Scratch, process_cpu},
 };
 
 const CLUSTER: ClusterId = ClusterId(*b"forebay measures");
@@ -43,11 +43,11 @@ const CHUNK: usize = 1 << 20;
 /// Name of the file in which the serving process publishes its address.
 const ADDRESS: &str = "address";
 /// Timeout for process start-up and for fetches, generous enough for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How bytes go from one process to the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Way {
+pub enum Transport {
     /// The peer protocol over mutual TLS: the kernel's, if it has one.
     Tls,
     /// The same, encrypted by the processes.
@@ -58,7 +58,7 @@ pub enum Way {
     Raw,
 }
 
-impl Way {
+impl Transport {
     const ALL: [Self; 4] = [Self::Raw, Self::Plain, Self::Tls, Self::Rustls];
 
     fn name(self) -> &'static str {
@@ -102,75 +102,77 @@ pub fn run(plan: &Plan) -> Result<()> {
         "{:<6} {:>8} {:>18} {:>18} {:>14} {:>12}",
         "", "GiB/s", "server CPU s/GiB", "client CPU s/GiB", "both", "mean"
     );
-    let mut samples: Vec<Vec<Sample>> = Way::ALL.map(|_| Vec::new()).into();
+    let mut samples: Vec<Vec<Sample>> = Transport::ALL.map(|_| Vec::new()).into();
     // Interleave the transports, so that background noise affects all equally.
     for _ in 0..plan.rounds.max(1) {
-        for (way, samples) in Way::ALL.into_iter().zip(&mut samples) {
-            samples.push(measure(way, plan, scratch.path())?);
+        for (transport, samples) in Transport::ALL.into_iter().zip(&mut samples) {
+            samples.push(measure(transport, plan, scratch.path())?);
         }
     }
-    for (way, samples) in Way::ALL.into_iter().zip(&samples) {
-        let median = |figure: fn(&Sample) -> f64| {
-            let mut figures: Vec<_> = samples.iter().map(figure).collect();
-            figures.sort_by(f64::total_cmp);
-            figures[figures.len() / 2]
+    for (transport, samples) in Transport::ALL.into_iter().zip(&samples) {
+        let median = |metric: fn(&Sample) -> f64| {
+            let mut values: Vec<_> = samples.iter().map(metric).collect();
+            values.sort_by(f64::total_cmp);
+            values[values.len() / 2]
         };
         let (server, client) = (median(|sample| sample.server_cpu), median(|sample| sample.client_cpu));
         let both = median(|sample| sample.server_cpu + sample.client_cpu);
         let latency = median(|sample| sample.latency.as_secs_f64() * 1e3);
         let rate = median(|sample| sample.rate);
-        println!("{:<6} {rate:>8.2} {server:>18.3} {client:>18.3} {both:>14.3} {latency:>9.2} ms", way.name());
+        println!("{:<6} {rate:>8.2} {server:>18.3} {client:>18.3} {both:>14.3} {latency:>9.2} ms", transport.name());
     }
     Ok(())
 }
 
-fn make_identities(home: &Path) -> Result<()> {
-    let authority = ClusterAuthority::create(CLUSTER, SystemTime::now())?;
-    fs::write(home.join("authority"), authority.certificate())?;
+fn make_identities(dir: &Path) -> Result<()> {
+    let ca = ClusterAuthority::create(CLUSTER, SystemTime::now())?;
+    fs::write(dir.join("authority"), ca.certificate())?;
     for node in [SERVER, CLIENT] {
         let key = NodeKey::create()?;
-        let certificate = authority.issue(node, key.public_key(), SystemTime::now())?;
-        fs::write(home.join(format!("certificate-{}", node.0)), certificate)?;
-        fs::write(home.join(format!("key-{}", node.0)), key.secret_key())?;
+        let certificate = ca.issue(node, key.public_key(), SystemTime::now())?;
+        fs::write(dir.join(format!("certificate-{}", node.0)), certificate)?;
+        fs::write(dir.join(format!("key-{}", node.0)), key.secret_key())?;
     }
     Ok(())
 }
 
-fn identity(way: Way, node: NodeId, home: &Path) -> Result<PeerIdentity> {
-    if !matches!(way, Way::Tls | Way::Rustls) {
+fn identity(transport: Transport, node: NodeId, dir: &Path) -> Result<PeerIdentity> {
+    if !matches!(transport, Transport::Tls | Transport::Rustls) {
         return Ok(PeerIdentity::open(CLUSTER, node));
     }
-    let read = |name: String| fs::read(home.join(&name)).context(name);
+    let read = |name: String| fs::read(dir.join(&name)).context(name);
     let certificate = read(format!("certificate-{}", node.0))?;
     let key = NodeKey::restore(&read(format!("key-{}", node.0))?)?;
     let identity = PeerIdentity::mutual(CLUSTER, node, &read("authority".into())?, &certificate, &key)?;
-    Ok(if way == Way::Rustls { identity.without_kernel_tls() } else { identity })
+    Ok(if transport == Transport::Rustls { identity.without_kernel_tls() } else { identity })
 }
 
-fn measure(way: Way, plan: &Plan, home: &Path) -> Result<Sample> {
-    let said = home.join(ADDRESS);
-    let _ = fs::remove_file(&said);
+fn measure(transport: Transport, plan: &Plan, dir: &Path) -> Result<Sample> {
+    let address_file = dir.join(ADDRESS);
+    let _ = fs::remove_file(&address_file);
     let mut command = Command::new(std::env::current_exe()?);
-    command.arg("peer-node").arg("--way").arg(way.name()).arg("--home").arg(home);
-    let mut server = Guard::start(command, &home.join("log"))?;
-    let began = Instant::now();
+    command.arg("peer-node").arg("--way").arg(transport.name()).arg("--home").arg(dir);
+    let mut server = ChildGuard::start(command, &dir.join("log"))?;
+    let started = Instant::now();
     let address: SocketAddr = loop {
-        match fs::read_to_string(&said).ok().and_then(|text| text.parse().ok()) {
+        match fs::read_to_string(&address_file).ok().and_then(|text| text.parse().ok()) {
             Some(address) => break address,
-            None if server.ended()?.is_some() || began.elapsed() > PATIENCE => bail!("no node: {}", server.log()),
+            None if server.try_wait()?.is_some() || started.elapsed() > TIMEOUT => bail!("no node: {}", server.log()),
             None => std::thread::sleep(Duration::from_millis(5)),
         }
     };
     let used =
         || -> Result<(Duration, Duration)> { Ok((process_cpu(server.pid())?, process_cpu(std::process::id())?)) };
-    let count = match way {
-        Way::Raw => Counting::raw(address)?,
-        Way::Tls | Way::Rustls | Way::Plain => Counting::peer(identity(way, CLIENT, home)?, address, plan)?,
+    let fetcher = match transport {
+        Transport::Raw => Fetcher::raw(address)?,
+        Transport::Tls | Transport::Rustls | Transport::Plain => {
+            Fetcher::peer(identity(transport, CLIENT, dir)?, address, plan)?
+        }
     };
-    let (started, before, at_first) = (Instant::now(), used()?, count.chunks());
+    let (started, before, initial) = (Instant::now(), used()?, fetcher.chunks());
     std::thread::sleep(plan.time);
-    let (elapsed, after, chunks) = (started.elapsed(), used()?, count.chunks() - at_first);
-    count.end()?;
+    let (elapsed, after, chunks) = (started.elapsed(), used()?, fetcher.chunks() - initial);
+    fetcher.stop()?;
     ensure!(chunks > 0, "nothing came");
     let gib = chunks as f64 * CHUNK as f64 / GIB;
     Ok(Sample {
@@ -182,33 +184,33 @@ fn measure(way: Way, plan: &Plan, home: &Path) -> Result<Sample> {
 }
 
 /// A background thread that fetches and counts chunks until it is cancelled.
-struct Counting {
+struct Fetcher {
     chunks: Arc<AtomicU64>,
-    end: CancellationToken,
+    stop: CancellationToken,
     thread: std::thread::JoinHandle<Result<()>>,
 }
 
-impl Counting {
+impl Fetcher {
     fn chunks(&self) -> u64 {
         self.chunks.load(Ordering::Relaxed)
     }
 
-    fn end(self) -> Result<()> {
-        self.end.cancel();
+    fn stop(self) -> Result<()> {
+        self.stop.cancel();
         self.thread.join().map_err(|_| anyhow::anyhow!("the measuring thread failed"))?
     }
 
-    fn new(work: impl FnOnce(&AtomicU64, &CancellationToken) -> Result<()> + Send + 'static) -> Self {
-        let (chunks, end) = (Arc::new(AtomicU64::new(0)), CancellationToken::new());
-        let (counted, ended) = (chunks.clone(), end.clone());
-        Self { chunks, end, thread: std::thread::spawn(move || work(&counted, &ended)) }
+    fn new(run: impl FnOnce(&AtomicU64, &CancellationToken) -> Result<()> + Send + 'static) -> Self {
+        let (chunks, stop) = (Arc::new(AtomicU64::new(0)), CancellationToken::new());
+        let (counter, token) = (chunks.clone(), stop.clone());
+        Self { chunks, stop, thread: std::thread::spawn(move || run(&counter, &token)) }
     }
 
     fn raw(address: SocketAddr) -> Result<Self> {
         let mut stream = TcpStream::connect(address)?;
-        Ok(Self::new(move |chunks, end| {
+        Ok(Self::new(move |chunks, stop| {
             let mut buffer = vec![0; CHUNK];
-            while !end.is_cancelled() {
+            while !stop.is_cancelled() {
                 stream.read_exact(&mut buffer)?;
                 chunks.fetch_add(1, Ordering::Relaxed);
             }
@@ -221,16 +223,16 @@ impl Counting {
         let runtime = runtime()?;
         let options = PeerOptions { connections, ..PeerOptions::default() };
         let peer = {
-            let _inside = runtime.enter();
+            let _guard = runtime.enter();
             Arc::new(Peer::new(identity, SERVER, address, options, Arc::new(PeerMetrics::default())))
         };
-        runtime.block_on(look_once(&peer))?;
-        Ok(Self::new(move |chunks, end| {
+        runtime.block_on(verify_chunks(&peer))?;
+        Ok(Self::new(move |chunks, stop| {
             runtime.block_on(async {
-                let asking = |first| ask(&peer, first, chunks, end);
-                let done = join_all((0..depth).map(asking)).await;
+                let fetcher = |first| fetch_loop(&peer, first, chunks, stop);
+                let results = join_all((0..depth).map(fetcher)).await;
                 peer.close().await;
-                done.into_iter().collect()
+                results.into_iter().collect()
             })
         }))
     }
@@ -241,20 +243,23 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
 }
 
 /// Fetches every chunk once and verifies its contents.
-async fn look_once(peer: &Peer) -> Result<()> {
+async fn verify_chunks(peer: &Peer) -> Result<()> {
     for chunk in 0..CHUNKS {
-        let told = peer.fetch(EPOCH, whole(chunk), PATIENCE).await?;
-        ensure!(matches!(&told, Fetched::Data { bytes, .. } if *bytes == content(chunk)), "chunk {chunk} is another");
+        let fetched = peer.fetch(EPOCH, whole_chunk(chunk), TIMEOUT).await?;
+        ensure!(
+            matches!(&fetched, Fetched::Data { bytes, .. } if *bytes == content(chunk)),
+            "chunk {chunk} is another"
+        );
     }
     Ok(())
 }
 
-async fn ask(peer: &Peer, first: usize, chunks: &AtomicU64, end: &CancellationToken) -> Result<()> {
+async fn fetch_loop(peer: &Peer, first: usize, chunks: &AtomicU64, stop: &CancellationToken) -> Result<()> {
     for chunk in (0..CHUNKS).cycle().skip(first % CHUNKS as usize) {
-        if end.is_cancelled() {
+        if stop.is_cancelled() {
             break;
         }
-        match peer.fetch(EPOCH, whole(chunk), PATIENCE).await {
+        match peer.fetch(EPOCH, whole_chunk(chunk), TIMEOUT).await {
             Ok(Fetched::Data { bytes, .. }) if bytes.len() == CHUNK => chunks.fetch_add(1, Ordering::Relaxed),
             Ok(other) => bail!("not a chunk: {other:?}"),
             Err(error @ (PeerError::Down | PeerError::Lost | PeerError::Deadline)) => return Err(error.into()),
@@ -263,13 +268,13 @@ async fn ask(peer: &Peer, first: usize, chunks: &AtomicU64, end: &CancellationTo
     Ok(())
 }
 
-fn whole(chunk: u32) -> Fetch {
-    let (file, version) = (FileKey { fsid: 1, fileid: 1 }, Version::from_content(1));
+fn whole_chunk(chunk: u32) -> Fetch {
+    let (file, version) = (FileKey { fsid: 1, fileid: 1 }, Version::from_id(1));
     Fetch { file, version, chunk, range: ChunkRange::WHOLE, priority: Priority::Reader }
 }
 
 fn content(chunk: u32) -> Bytes {
-    (0..CHUNK).map(|place| (place * 7 + place / 4096 + chunk as usize * 13) as u8).collect::<Vec<_>>().into()
+    (0..CHUNK).map(|offset| (offset * 7 + offset / 4096 + chunk as usize * 13) as u8).collect::<Vec<_>>().into()
 }
 
 /// A chunk provider that serves from memory.
@@ -288,19 +293,19 @@ impl ChunkProvider for Memory {
     }
 }
 
-/// Runs the serving process, which writes its address to a file in `home` and serves until it is killed.
+/// Runs the serving process, which writes its address to a file in `dir` and serves until it is killed.
 ///
 /// # Errors
 /// Fails on an I/O error, or if its identity cannot be loaded.
-pub fn node(way: Way, home: &Path) -> Result<()> {
-    let say = |address: SocketAddr| -> Result<()> {
-        fs::write(home.join("said"), address.to_string())?;
-        Ok(fs::rename(home.join("said"), home.join(ADDRESS))?)
+pub fn node(transport: Transport, dir: &Path) -> Result<()> {
+    let publish = |address: SocketAddr| -> Result<()> {
+        fs::write(dir.join("said"), address.to_string())?;
+        Ok(fs::rename(dir.join("said"), dir.join(ADDRESS))?)
     };
     let chunks: Vec<_> = (0..CHUNKS).map(content).collect();
-    if way == Way::Raw {
+    if transport == Transport::Raw {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        say(listener.local_addr()?)?;
+        publish(listener.local_addr()?)?;
         let (mut stream, _) = listener.accept()?;
         for chunk in chunks.iter().cycle() {
             stream.write_all(chunk)?;
@@ -308,8 +313,8 @@ pub fn node(way: Way, home: &Path) -> Result<()> {
     }
     runtime()?.block_on(async {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-        say(listener.local_addr()?)?;
-        let identity = identity(way, SERVER, home)?;
+        publish(listener.local_addr()?)?;
+        let identity = identity(transport, SERVER, dir)?;
         let (metrics, options) = (Arc::new(PeerMetrics::default()), PeerServerOptions::default());
         server::serve(identity, Arc::new(Memory(chunks)), metrics, options, listener, CancellationToken::new()).await;
         Ok(())

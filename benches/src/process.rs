@@ -16,7 +16,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 /// Children and directories to clean up if a signal terminates this process.
-static LEFT_BEHIND: Mutex<(Vec<u32>, Vec<PathBuf>)> = Mutex::new((Vec::new(), Vec::new()));
+static CLEANUP_LIST: Mutex<(Vec<u32>, Vec<PathBuf>)> = Mutex::new((Vec::new(), Vec::new()));
 
 /// Returns the user and system CPU time of the calling thread.
 pub fn thread_cpu() -> Duration {
@@ -31,13 +31,13 @@ pub fn thread_cpu() -> Duration {
 /// Partitions the CPUs between the servers and the load generator, so that results do not measure their contention for
 /// a CPU. Dropping it restores the calling thread's affinity.
 #[derive(Debug)]
-pub struct Apart {
+pub struct CpuPartition {
     all: CpuSet,
     /// The load generator's CPUs, or `None` if the servers have all of them.
-    own: Option<CpuSet>,
+    load: Option<CpuSet>,
 }
 
-impl Apart {
+impl CpuPartition {
     /// Gives servers started from now on all CPUs but one.
     ///
     /// # Errors
@@ -49,29 +49,29 @@ impl Apart {
     /// Gives servers started from now on this many CPUs, and reserves the rest for the load.
     ///
     /// # Errors
-    /// See [`Apart::for_servers`].
+    /// See [`CpuPartition::for_servers`].
     pub fn with_servers_on(processors: usize) -> Result<Self> {
         let all = sched_getaffinity(None)?;
-        let (mut theirs, mut own) = (CpuSet::new(), all);
+        let (mut servers, mut load) = (CpuSet::new(), all);
         for processor in (0..CpuSet::MAX_CPU).filter(|processor| all.is_set(*processor)).take(processors) {
-            theirs.set(processor);
-            own.unset(processor);
+            servers.set(processor);
+            load.unset(processor);
         }
-        sched_setaffinity(None, &theirs)?;
-        Ok(Self { all, own: (own.count() > 0).then_some(own) })
+        sched_setaffinity(None, &servers)?;
+        Ok(Self { all, load: (load.count() > 0).then_some(load) })
     }
 
     /// Moves the calling thread to the reserved CPUs, once the servers have started. Returns whether there are any.
     ///
     /// # Errors
-    /// See [`Apart::for_servers`].
-    pub fn for_load(&self) -> Result<bool> {
-        self.own.iter().try_for_each(|own| sched_setaffinity(None, own))?;
-        Ok(self.own.is_some())
+    /// See [`CpuPartition::for_servers`].
+    pub fn pin_load(&self) -> Result<bool> {
+        self.load.iter().try_for_each(|load| sched_setaffinity(None, load))?;
+        Ok(self.load.is_some())
     }
 }
 
-impl Drop for Apart {
+impl Drop for CpuPartition {
     fn drop(&mut self) {
         // This should not fail, since it restores the earlier affinity.
         let _ = sched_setaffinity(None, &self.all);
@@ -86,9 +86,9 @@ pub fn process_cpu(pid: u32) -> Result<Duration> {
     let id = libc::pid_t::try_from(pid).context("a process id")?;
     let (mut clock, mut used) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
     // SAFETY: both calls write only to local variables that outlive them.
-    let is_told =
+    let succeeded =
         unsafe { libc::clock_getcpuclockid(id, &mut clock) == 0 && libc::clock_gettime(clock, &mut used) == 0 };
-    ensure!(is_told, "no processor time of process {pid}: it does not run");
+    ensure!(succeeded, "no processor time of process {pid}: it does not run");
     Ok(Duration::new(used.tv_sec.try_into()?, used.tv_nsec.try_into()?))
 }
 
@@ -106,12 +106,12 @@ pub fn resident_bytes(pid: u32) -> Result<u64> {
 /// A child process that is killed on drop. If this process gets SIGKILL, the kernel kills the child too, unless the
 /// child has changed its credentials. A server that impersonates its callers does that, and must be killed manually.
 #[derive(Debug)]
-pub struct Guard {
+pub struct ChildGuard {
     child: Child,
     log: PathBuf,
 }
 
-impl Guard {
+impl ChildGuard {
     /// Starts a command with its output in the file `log`. Call it on the main thread.
     ///
     /// # Errors
@@ -132,7 +132,7 @@ impl Guard {
             });
         }
         let child = command.spawn().with_context(|| format!("starting {:?}", command.get_program()))?;
-        remember(|(children, _)| children.push(child.id()));
+        update_cleanup_list(|(children, _)| children.push(child.id()));
         Ok(Self { child, log: log.to_owned() })
     }
 
@@ -145,7 +145,7 @@ impl Guard {
     ///
     /// # Errors
     /// Fails if the status cannot be read.
-    pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
+    pub fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
         Ok(self.child.try_wait()?)
     }
 
@@ -156,10 +156,10 @@ impl Guard {
     }
 }
 
-impl Drop for Guard {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let pid = self.child.id();
-        remember(|(children, _)| children.retain(|child| *child != pid));
+        update_cleanup_list(|(children, _)| children.retain(|child| *child != pid));
         // `kill` sends no signal if the child has already been reaped.
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -178,7 +178,7 @@ impl Scratch {
     pub fn new(parent: &Path) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("forebay-benches-").tempdir_in(parent);
         let directory = directory.with_context(|| format!("a directory in {}", parent.display()))?;
-        remember(|(_, directories)| directories.push(directory.path().to_owned()));
+        update_cleanup_list(|(_, directories)| directories.push(directory.path().to_owned()));
         Ok(Self(directory))
     }
 
@@ -204,7 +204,7 @@ pub fn clean_up_on_signals() {
         let mut signal = 0;
         // SAFETY: both outlive the call.
         unsafe { libc::sigwait(&signals, &mut signal) };
-        remember(|(children, directories)| {
+        update_cleanup_list(|(children, directories)| {
             for child in children.iter() {
                 // SAFETY: kill takes numbers; a child is taken off the list before it is reaped.
                 unsafe { libc::kill(*child as libc::pid_t, libc::SIGKILL) };
@@ -217,8 +217,8 @@ pub fn clean_up_on_signals() {
     });
 }
 
-fn remember(change: impl FnOnce(&mut (Vec<u32>, Vec<PathBuf>))) {
-    change(&mut LEFT_BEHIND.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
+fn update_cleanup_list(change: impl FnOnce(&mut (Vec<u32>, Vec<PathBuf>))) {
+    change(&mut CLEANUP_LIST.lock().unwrap_or_else(std::sync::PoisonError::into_inner));
 }
 
 #[cfg(test)]
@@ -227,10 +227,10 @@ mod tests {
 
     #[test]
     fn own_memory_and_cpu_time_are_readable() {
-        let own = std::process::id();
-        assert!(resident_bytes(own).unwrap() > 4096);
-        let before = process_cpu(own).unwrap();
+        let pid = std::process::id();
+        assert!(resident_bytes(pid).unwrap() > 4096);
+        let before = process_cpu(pid).unwrap();
         assert!((0..1 << 20).map(std::hint::black_box).sum::<u64>() > 0);
-        assert!(process_cpu(own).unwrap() > before, "CPU time is finer than clock ticks");
+        assert!(process_cpu(pid).unwrap() > before, "CPU time is finer than clock ticks");
     }
 }

@@ -21,7 +21,7 @@ use anyhow::Result;
 use crate::traffic::{Records, Traffic};
 
 /// Maximum number of queued buffers per direction. At up to 64 KiB each, this is 64 MiB.
-const ON_THE_WAY: usize = 1024;
+const MAX_QUEUED_BUFFERS: usize = 1024;
 
 /// An emulated link to one or more servers.
 #[derive(Debug)]
@@ -58,22 +58,22 @@ impl Proxy {
         let address = listener.local_addr()?;
         let servers = Arc::new(Mutex::new(servers.to_vec()));
         let (delay_us, bytes_per_s) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-        let wire = (delay_us.clone(), bytes_per_s.clone(), Arc::new(Mutex::new(Instant::now())));
+        let link = (delay_us.clone(), bytes_per_s.clone(), Arc::new(Mutex::new(Instant::now())));
         let call_bytes_per_s = Arc::new(AtomicU64::new(0));
-        let calls: Wire = (Arc::default(), call_bytes_per_s.clone(), Arc::new(Mutex::new(Instant::now())));
+        let calls: Link = (Arc::default(), call_bytes_per_s.clone(), Arc::new(Mutex::new(Instant::now())));
         let (targets, reply_bytes) = (servers.clone(), Arc::new(AtomicU64::new(0)));
         let (counter, counts) = (reply_bytes.clone(), traffic.clone());
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
                 // If no server accepts, close the client's connection.
-                let Some(far) = connect_to_next(&targets) else { continue };
-                let _ = (client.set_nodelay(true), far.set_nodelay(true));
-                let (Ok(client_in), Ok(far_in)) = (client.try_clone(), far.try_clone()) else { continue };
+                let Some(server) = connect_to_next(&targets) else { continue };
+                let _ = (client.set_nodelay(true), server.set_nodelay(true));
+                let (Ok(client_in), Ok(server_in)) = (client.try_clone(), server.try_clone()) else { continue };
                 let calls = (calls.1.load(Ordering::Relaxed) > 0 || counts.is_some()).then(|| calls.clone());
-                let (of_calls, of_replies) = (counts.clone(), counts.clone());
-                std::thread::spawn(move || forward(client_in, far, calls, Arc::default(), of_calls));
-                let (wire, counter) = (wire.clone(), counter.clone());
-                std::thread::spawn(move || forward(far_in, client, Some(wire), counter, of_replies));
+                let (call_traffic, reply_traffic) = (counts.clone(), counts.clone());
+                std::thread::spawn(move || forward(client_in, server, calls, Arc::default(), call_traffic));
+                let (link, counter) = (link.clone(), counter.clone());
+                std::thread::spawn(move || forward(server_in, client, Some(link), counter, reply_traffic));
             }
         });
         Ok(Self { address, servers, delay_us, bytes_per_s, call_bytes_per_s, reply_bytes, traffic })
@@ -91,17 +91,17 @@ impl Proxy {
     }
 
     /// Sets the servers for new connections.
-    pub fn lead_to(&self, servers: &[SocketAddr]) {
+    pub fn set_servers(&self, servers: &[SocketAddr]) {
         *self.servers.lock().unwrap_or_else(PoisonError::into_inner) = servers.to_vec();
     }
 
     /// Limits the total bandwidth of calls on connections made from now on. 0 means unlimited.
-    pub fn bound_calls(&self, bytes_per_s: u64) {
+    pub fn limit_calls(&self, bytes_per_s: u64) {
         self.call_bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
     }
 
     /// Sets the delay of replies and their total bandwidth across all connections. A bandwidth of 0 means unlimited.
-    pub fn set(&self, delay: Duration, bytes_per_s: u64) {
+    pub fn configure(&self, delay: Duration, bytes_per_s: u64) {
         self.delay_us.store(delay.as_micros() as u64, Ordering::Relaxed);
         self.bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
     }
@@ -121,33 +121,33 @@ fn connect_to_next(servers: &Mutex<Vec<SocketAddr>>) -> Option<TcpStream> {
 }
 
 /// The delay in microseconds, the bytes per second, and when the shared link is next idle.
-type Wire = (Arc<AtomicU64>, Arc<AtomicU64>, Arc<Mutex<Instant>>);
+type Link = (Arc<AtomicU64>, Arc<AtomicU64>, Arc<Mutex<Instant>>);
 
 fn forward(
     mut from: TcpStream,
     mut to: TcpStream,
-    wire: Option<Wire>,
+    link: Option<Link>,
     forwarded: Arc<AtomicU64>,
     traffic: Option<Arc<Mutex<Traffic>>>,
 ) {
-    let Some((delay_us, bytes_per_s, free_at)) = wire else {
+    let Some((delay_us, bytes_per_s, free_at)) = link else {
         let _ = std::io::copy(&mut from, &mut to);
         let _ = to.shutdown(std::net::Shutdown::Write);
         return;
     };
-    let (sender, receiver) = mpsc::sync_channel::<(Instant, Vec<u8>)>(ON_THE_WAY);
+    let (sender, receiver) = mpsc::sync_channel::<(Instant, Vec<u8>)>(MAX_QUEUED_BUFFERS);
     std::thread::spawn(move || {
         for (due, bytes) in receiver {
             let rate = bytes_per_s.load(Ordering::Relaxed);
-            let mut begins = due;
+            let mut start = due;
             if rate > 0 {
                 // A reservation in the future would block the link for other connections' bytes that are due earlier.
                 std::thread::sleep(due.saturating_duration_since(Instant::now()));
                 let mut free = free_at.lock().unwrap_or_else(PoisonError::into_inner);
-                begins = due.max(*free);
-                *free = begins + Duration::from_secs_f64(bytes.len() as f64 / rate as f64);
+                start = due.max(*free);
+                *free = start + Duration::from_secs_f64(bytes.len() as f64 / rate as f64);
             }
-            std::thread::sleep(begins.saturating_duration_since(Instant::now()));
+            std::thread::sleep(start.saturating_duration_since(Instant::now()));
             forwarded.fetch_add(bytes.len() as u64, Ordering::Relaxed);
             if to.write_all(&bytes).is_err() {
                 return;
@@ -176,10 +176,10 @@ mod tests {
         let proxy = Proxy::start(&[listener.local_addr().unwrap()]).unwrap();
         let connect = || (TcpStream::connect(proxy.address).unwrap(), listener.accept().unwrap().0);
         let ((_slow_client, mut slow), (mut client, mut server)) = (connect(), connect());
-        proxy.set(DELAY, 1 << 30);
+        proxy.configure(DELAY, 1 << 30);
         slow.write_all(b"late").unwrap();
         std::thread::sleep(Duration::from_millis(100));
-        proxy.set(Duration::ZERO, 1 << 30);
+        proxy.configure(Duration::ZERO, 1 << 30);
         let began = Instant::now();
         server.write_all(b"soon").unwrap();
         client.read_exact(&mut [0; 4]).unwrap();
@@ -193,19 +193,19 @@ mod tests {
         let addresses: Vec<SocketAddr> = listeners.iter().map(|listener| listener.local_addr().unwrap()).collect();
         let proxy = Proxy::start(&addresses).unwrap();
         let mut listeners = listeners.into_iter();
-        let (first, _gone, third) = (listeners.next().unwrap(), drop(listeners.next()), listeners.next().unwrap());
-        let mut seen = Vec::new();
+        let (first, _closed, third) = (listeners.next().unwrap(), drop(listeners.next()), listeners.next().unwrap());
+        let mut replies = Vec::new();
         for listener in [&first, &third, &third, &first] {
             let mut client = TcpStream::connect(proxy.address).unwrap();
             let (mut server, _) = listener.accept().unwrap();
             server.write_all(b"hello").unwrap();
             drop(server);
-            let mut heard = String::new();
-            client.read_to_string(&mut heard).unwrap();
-            seen.push(heard);
+            let mut reply = String::new();
+            client.read_to_string(&mut reply).unwrap();
+            replies.push(reply);
         }
-        assert_eq!(seen, ["hello"; 4]);
-        proxy.lead_to(&[]);
+        assert_eq!(replies, ["hello"; 4]);
+        proxy.set_servers(&[]);
         let mut client = TcpStream::connect(proxy.address).unwrap();
         assert!(matches!(client.read(&mut [0; 8]), Ok(0) | Err(_)), "no server is available");
     }

@@ -26,25 +26,25 @@ use crate::{
     servers::{CacheSetup, EXPORT, Server},
     summary::median,
     tree::write_file,
-    works::Kind,
+    workloads::Kind,
 };
 
 /// Latency of the slow source. With `BYTES_PER_S`, it models one stream from an elastic file system.
 const DELAY: Duration = Duration::from_millis(5);
 const BYTES_PER_S: u64 = 20_000_000;
 /// Network latency between a client and its server.
-const NEAR: Duration = Duration::from_millis(1);
-const TEN: u64 = 10 << 20;
-const SET: u64 = 500 << 20;
+const LAN_DELAY: Duration = Duration::from_millis(1);
+const LARGE_FILE_BYTES: u64 = 10 << 20;
+const WORKING_SET_BYTES: u64 = 500 << 20;
 const FILES: usize = 20;
 /// Timeout for the vector benchmark, which normally takes two seconds.
-const VECTORS_MAX: Duration = Duration::from_secs(60);
+const VECTOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// Repetitions of short measurements.
-const TIMES: usize = 15;
+const REPETITIONS: usize = 15;
 /// Approximate size of a call without data.
-const CALL: usize = 250;
+const CALL_BYTES: usize = 250;
 /// Target speed-up of a cached read over a cold read of a 10 MB file.
-const COLD_MIN: f64 = 50.0;
+const MIN_SPEEDUP: f64 = 50.0;
 
 /// One result, with plain TCP's time or rate for the same bytes.
 #[derive(Clone, Debug, Serialize)]
@@ -74,10 +74,10 @@ impl Row {
 pub fn run(quick: bool) -> Result<Part> {
     let mut part = Part::new("published", "Measurements that other systems are known by", quick);
     let mut rows = cold_and_cached(&mut part, quick)?;
-    rows.push(again_and_again(quick)?);
+    rows.push(repeated_read(quick)?);
     rows.extend(nconnect(quick)?);
     rows.extend(vectors(&mut part)?);
-    show(&mut part, &rows);
+    render(&mut part, &rows);
     part.figures = serde_json::to_value(&rows)?;
     Ok(part)
 }
@@ -88,45 +88,45 @@ fn cold_and_cached(part: &mut Part, quick: bool) -> Result<Vec<Row>> {
     let rounds = if quick { 1 } else { 3 };
     let tree = Scratch::new(Path::new("/dev/shm"))?;
     for round in 0..rounds {
-        write_file(&tree.path().join(format!("ten-{round}")), TEN)?;
+        write_file(&tree.path().join(format!("ten-{round}")), LARGE_FILE_BYTES)?;
         fs::create_dir(tree.path().join(format!("small-{round}")))?;
         write_file(&tree.path().join(format!("small-{round}/file")), PAGE as u64)?;
     }
     std::thread::sleep(Duration::from_millis(2500));
     let source = Server::forebay(tree.path())?;
-    let wire = Proxy::start(&[source.address])?;
-    wire.set(DELAY, BYTES_PER_S);
-    let cache = Server::cache(&CacheSetup { source: wire.address, ram: "256MiB", store: None, options: "" })?;
-    let once = |name: &str, round: usize, work| {
-        let plan = Plan::new(cache.address, format!("{EXPORT}/{name}-{round}"), work, Duration::ZERO);
+    let link = Proxy::start(&[source.address])?;
+    link.configure(DELAY, BYTES_PER_S);
+    let cache = Server::cache(&CacheSetup { source: link.address, ram: "256MiB", store: None, options: "" })?;
+    let once = |name: &str, round: usize, workload| {
+        let plan = Plan::new(cache.address, format!("{EXPORT}/{name}-{round}"), workload, Duration::ZERO);
         // Read small files one at a time.
-        let depth = (work == Kind::OpenReadClose).then_some(1);
+        let depth = (workload == Kind::OpenReadClose).then_some(1);
         anyhow::Ok(load::once(&Plan { depth, ..plan })?.elapsed.as_secs_f64())
     };
-    let middle = |name: &str, work| -> Result<(f64, f64)> {
-        let cold = (0..rounds).map(|round| once(name, round, work)).collect::<Result<Vec<_>>>()?;
-        let warm = (0..TIMES).map(|time| once(name, time % rounds, work)).collect::<Result<Vec<_>>>()?;
+    let medians = |name: &str, workload| -> Result<(f64, f64)> {
+        let cold = (0..rounds).map(|round| once(name, round, workload)).collect::<Result<Vec<_>>>()?;
+        let warm = (0..REPETITIONS).map(|time| once(name, time % rounds, workload)).collect::<Result<Vec<_>>>()?;
         Ok((median(cold).context("no round")?, median(warm).context("no round")?))
     };
-    let ten = middle("ten", Kind::SequentialRead)?;
-    let small = middle("small", Kind::OpenReadClose)?;
-    let cold = |bytes: usize| exchange(Some((DELAY, BYTES_PER_S)), CALL, bytes, 3);
-    let warm = |bytes: usize| exchange(None, CALL, bytes, TIMES);
-    let times = ten.0 / ten.1;
+    let large = medians("ten", Kind::SequentialRead)?;
+    let small = medians("small", Kind::OpenReadClose)?;
+    let cold = |bytes: usize| exchange(Some((DELAY, BYTES_PER_S)), CALL_BYTES, bytes, 3);
+    let warm = |bytes: usize| exchange(None, CALL_BYTES, bytes, REPETITIONS);
+    let speedup = large.0 / large.1;
     let what = "a 10 MB file over a slow source: cold at least 50 times cached";
-    part.targets.push(Target::new(what, ratio(times), times >= COLD_MIN));
+    part.targets.push(Target::new(what, ratio(speedup), speedup >= MIN_SPEEDUP));
     Ok(vec![
-        Row::time("10 MB file, cold", "55 ms", ten.0, cold(TEN as usize)?),
-        Row::time("10 MB file, cached", "2 ms", ten.1, warm(TEN as usize)?),
+        Row::time("10 MB file, cold", "55 ms", large.0, cold(LARGE_FILE_BYTES as usize)?),
+        Row::time("10 MB file, cached", "2 ms", large.1, warm(LARGE_FILE_BYTES as usize)?),
         Row::time("4 KiB file, cold", "1.75 ms", small.0, cold(PAGE)?),
         Row::time("4 KiB file, cached", "1.5 ms", small.1, warm(PAGE)?),
     ])
 }
 
 /// Repeatedly reads a large file without client-side caching, as when the working set exceeds the client's memory.
-fn again_and_again(quick: bool) -> Result<Row> {
+fn repeated_read(quick: bool) -> Result<Row> {
     progress("published: a working set above the client's memory");
-    let (bytes, passes) = if quick { (SET / 10, 2) } else { (SET, 5) };
+    let (bytes, passes) = if quick { (WORKING_SET_BYTES / 10, 2) } else { (WORKING_SET_BYTES, 5) };
     let tree = Scratch::new(Path::new("/dev/shm"))?;
     write_file(&tree.path().join("set"), bytes)?;
     std::thread::sleep(Duration::from_millis(2500));
@@ -135,8 +135,8 @@ fn again_and_again(quick: bool) -> Result<Row> {
     let plan = Plan::new(cache.address, format!("{EXPORT}/set"), Kind::SequentialRead, Duration::ZERO);
     load::once(&plan)?;
     let pass = || {
-        let tally = load::once(&Plan { verify: false, ..plan.clone() })?;
-        anyhow::Ok(tally.bytes as f64 / tally.elapsed.as_secs_f64())
+        let totals = load::once(&Plan { verify: false, ..plan.clone() })?;
+        anyhow::Ok(totals.bytes as f64 / totals.elapsed.as_secs_f64())
     };
     let rates = (0..passes).map(|_| pass()).collect::<Result<Vec<_>>>()?;
     let limit = Loopback::find().measure(1, Duration::from_secs(1))?;
@@ -149,10 +149,10 @@ fn nconnect(quick: bool) -> Result<Vec<Row>> {
     let steps = connections::sweep(&[1, 4, 16], time, 64 << 20)?;
     let published = ["619 MB/s", "–", "184 MB/s"];
     let rows = steps.iter().zip(published).flat_map(|(step, published)| {
-        let row = |place: &str, published, here| {
+        let row = |label: &str, published, here| {
             Row::rate(
                 format!(
-                    "{}, {place}",
+                    "{}, {label}",
                     if step.connections == 1 {
                         "1 connection".into()
                     } else {
@@ -164,8 +164,8 @@ fn nconnect(quick: bool) -> Result<Vec<Row>> {
                 step.loopback,
             )
         };
-        let elsewhere = if step.connections == 16 { "livelock" } else { "–" };
-        let three = (step.connections > 1).then(|| row("three nodes", elsewhere, step.three_nodes));
+        let published_three = if step.connections == 16 { "livelock" } else { "–" };
+        let three = (step.connections > 1).then(|| row("three nodes", published_three, step.three_nodes));
         std::iter::once(row("one node", published, step.one_node)).chain(three)
     });
     Ok(rows.collect())
@@ -176,20 +176,20 @@ fn vectors(part: &mut Part) -> Result<Vec<Row>> {
     progress("published: many small files in one call");
     let tree = Scratch::new(Path::new("/dev/shm"))?;
     let server = Server::forebay(tree.path())?;
-    let wire = Proxy::start(&[server.address])?;
-    wire.set(NEAR, 0);
+    let link = Proxy::start(&[server.address])?;
+    link.configure(LAN_DELAY, 0);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // Without a timeout, the client would retry a dead server forever.
-    let times = async { tokio::time::timeout(VECTORS_MAX, vector_times(wire.address.port())).await };
+    let times = async { tokio::time::timeout(VECTOR_TIMEOUT, vector_times(link.address.port())).await };
     let times =
-        runtime.block_on(times).with_context(|| format!("no end within {VECTORS_MAX:?}: {}", server.log()))??;
+        runtime.block_on(times).with_context(|| format!("no end within {VECTOR_TIMEOUT:?}: {}", server.log()))??;
     let data = FILES * PAGE;
-    let near = Some((NEAR, 0));
-    let (read, write) = (exchange(near, CALL, data, TIMES)?, exchange(near, data, CALL, TIMES)?);
+    let lan = Some((LAN_DELAY, 0));
+    let (read, write) = (exchange(lan, CALL_BYTES, data, REPETITIONS)?, exchange(lan, data, CALL_BYTES, REPETITIONS)?);
     part.how.push(format!(
         "Small files through the project's own vector client, over a wire of {} ms. One after the other means one round trip a file, which is already a third of \
          what OPEN, READ and CLOSE take.",
-        NEAR.as_millis()
+        LAN_DELAY.as_millis()
     ));
     let [write_one, write_each, read_one, read_each] = times;
     Ok(vec![
@@ -203,7 +203,7 @@ fn vectors(part: &mut Part) -> Result<Vec<Row>> {
 /// Returns the median seconds for a batched write, single writes, a batched read and single reads.
 async fn vector_times(port: u16) -> Result<[f64; 4]> {
     let user = Credentials { uid: 0, gid: 0, groups: [].into() };
-    let client = VectorClient::connect("127.0.0.1", port, EXPORT, user).await.map_err(failed)?;
+    let client = VectorClient::connect("127.0.0.1", port, EXPORT, user).await.map_err(client_error)?;
     let path = |file: usize| format!("small-{file:02}");
     let data = Bytes::from(vec![7; PAGE]);
     let write = |file| WriteAt { path: path(file), offset: 0, data: data.clone(), create: Some(0o644), sync: false };
@@ -211,49 +211,49 @@ async fn vector_times(port: u16) -> Result<[f64; 4]> {
     let reads: Vec<ReadAt> =
         (0..FILES).map(|file| ReadAt { path: path(file), offset: 0, count: PAGE as u32 }).collect();
     let mut all = [const { Vec::new() }; 4];
-    for _ in 0..TIMES {
-        for (at_once, times) in [(FILES, 0), (1, 1)] {
-            let began = Instant::now();
-            for some in writes.chunks(at_once) {
-                for wrote in client.writev(some).await.map_err(failed)? {
-                    wrote.map_err(failed)?;
+    for _ in 0..REPETITIONS {
+        for (batch_size, times) in [(FILES, 0), (1, 1)] {
+            let started = Instant::now();
+            for batch in writes.chunks(batch_size) {
+                for result in client.writev(batch).await.map_err(client_error)? {
+                    result.map_err(client_error)?;
                 }
             }
-            all[times].push(began.elapsed().as_secs_f64());
+            all[times].push(started.elapsed().as_secs_f64());
         }
-        for (at_once, times) in [(FILES, 2), (1, 3)] {
-            let began = Instant::now();
-            for some in reads.chunks(at_once) {
-                for read in client.readv(some).await.map_err(failed)? {
-                    anyhow::ensure!(read.map_err(failed)?.bytes == data, "a file that is not what was written");
+        for (batch_size, times) in [(FILES, 2), (1, 3)] {
+            let started = Instant::now();
+            for batch in reads.chunks(batch_size) {
+                for read in client.readv(batch).await.map_err(client_error)? {
+                    anyhow::ensure!(read.map_err(client_error)?.bytes == data, "a file that is not what was written");
                 }
             }
-            all[times].push(began.elapsed().as_secs_f64());
+            all[times].push(started.elapsed().as_secs_f64());
         }
     }
     client.close().await;
     Ok(all.map(|times| median(times).unwrap_or(f64::NAN)))
 }
 
-fn failed(error: SourceError) -> anyhow::Error {
+fn client_error(error: SourceError) -> anyhow::Error {
     anyhow!("the vector client: {error}")
 }
 
-fn show(part: &mut Part, rows: &[Row]) {
-    let words = |row: &Row, value| if row.is_rate { rate(value) } else { time(value) };
+fn render(part: &mut Part, rows: &[Row]) {
+    let format = |row: &Row, value| if row.is_rate { rate(value) } else { time(value) };
     let columns = ["what", "published, elsewhere", "here", "plain TCP, the same bytes", "÷ plain TCP"];
     let mut table = Table::new("Measured elsewhere, and here", &columns);
     for row in rows {
-        let cells = [row.published.into(), words(row, row.here), words(row, row.limit), ratio(row.here / row.limit)];
+        let cells = [row.published.into(), format(row, row.here), format(row, row.limit), ratio(row.here / row.limit)];
         table.row(std::iter::once(row.what.clone()).chain(cells));
     }
     part.tables.push(table);
-    let panel = |title: &str, of: &dyn Fn(&Row) -> bool| {
+    let panel = |title: &str, filter: &dyn Fn(&Row) -> bool| {
         let bar = |row: &Row| {
             let hue = if row.what.contains("three nodes") { Hue::ForebayThird } else { Hue::ForebayToo };
-            Bar { label: row.what.clone(), hue, value: Some(row.here), text: words(row, row.here) }
+            Bar { label: row.what.clone(), hue, value: Some(row.here), text: format(row, row.here) }
         };
-        let bars = rows.iter().filter(|row| of(row)).map(bar).collect();
+        let bars = rows.iter().filter(|row| filter(row)).map(bar).collect();
         Panel::Bars(Bars { title: title.into(), bars })
     };
     let panels = vec![

@@ -18,7 +18,7 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use forebay_meta::raft::{
     Changes, Core, Damaged, Group, NodeId, Options, Peer, SnapshotAfter, StateMachine, Timing,
-    in_process::{Fair, InProcess},
+    in_process::{InProcess, NoFaults},
 };
 use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
@@ -127,7 +127,7 @@ pub fn run(directory: Option<PathBuf>, time: Duration, handles: u64) -> Result<(
 }
 
 async fn measure(directory: &Path, time: Duration, handles: u64) -> Result<()> {
-    let network = InProcess::new(Arc::new(Fair));
+    let network = InProcess::new(Arc::new(NoFaults));
     let mut nodes = BTreeMap::new();
     for id in 1..=3 {
         nodes.insert(id, start(directory, id, &network).await?);
@@ -139,11 +139,15 @@ async fn measure(directory: &Path, time: Duration, handles: u64) -> Result<()> {
 
     for (name, node) in [("at the leader", &first), ("at a follower", &follower)] {
         let serial = load(node, 1, time).await?;
-        println!("serial commits {name}: {}", tell(&serial));
-        let before = first.log_figures().batches.load(Ordering::Relaxed);
-        let many = load(node, CALLERS, time).await?;
-        let syncs = first.log_figures().batches.load(Ordering::Relaxed) - before;
-        println!("{CALLERS} at a time {name}: {}, {:.1} commits a sync", tell(&many), many.0 as f64 / syncs as f64);
+        println!("serial commits {name}: {}", summary(&serial));
+        let before = first.log_stats().batches.load(Ordering::Relaxed);
+        let concurrent = load(node, CALLERS, time).await?;
+        let syncs = first.log_stats().batches.load(Ordering::Relaxed) - before;
+        println!(
+            "{CALLERS} at a time {name}: {}, {:.1} commits a sync",
+            summary(&concurrent),
+            concurrent.0 as f64 / syncs as f64
+        );
     }
     if handles > 0 {
         large(directory, &network, &first, handles).await?;
@@ -156,7 +160,7 @@ async fn measure(directory: &Path, time: Duration, handles: u64) -> Result<()> {
 
 /// Measures the filehandle registration rate, memory use, a new learner's catch-up time, lookups and restart time.
 async fn large(directory: &Path, network: &InProcess, leader: &Group<Bench>, handles: u64) -> Result<()> {
-    let (next, began) = (Arc::new(AtomicU64::new(0)), Instant::now());
+    let (next, started) = (Arc::new(AtomicU64::new(0)), Instant::now());
     let mut callers = JoinSet::new();
     for _ in 0..4 {
         let (next, node) = (next.clone(), leader.clone());
@@ -170,39 +174,39 @@ async fn large(directory: &Path, network: &InProcess, leader: &Group<Bench>, han
             }
         });
     }
-    while let Some(done) = callers.join_next().await {
-        done??;
+    while let Some(result) = callers.join_next().await {
+        result??;
     }
-    let took = began.elapsed();
-    println!("{handles} handles registered: {:.0} handles/s", handles as f64 / took.as_secs_f64());
+    let elapsed = started.elapsed();
+    println!("{handles} handles registered: {:.0} handles/s", handles as f64 / elapsed.as_secs_f64());
     println!("memory of this process with three nodes: {} MiB", memory_mib()?);
 
     leader.snapshot_now().await?;
-    let began = Instant::now();
-    let newcomer = start(directory, 4, network).await?;
+    let started = Instant::now();
+    let learner = start(directory, 4, network).await?;
     leader.add_learner(Peer { id: 4, address: "4".into() }).await?;
-    let wanted = leader.status().last;
-    while newcomer.status().applied < wanted {
+    let target = leader.status().last;
+    while learner.status().applied < target {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    println!("a newcomer has everything after {:.2} s", began.elapsed().as_secs_f64());
-    let last = newcomer.row_local(HANDLES, &key(handles - 1))?;
+    println!("a newcomer has everything after {:.2} s", started.elapsed().as_secs_f64());
+    let last = learner.row_local(HANDLES, &key(handles - 1))?;
     last.ok_or_else(|| anyhow!("the newcomer lacks a handle"))?;
-    let (began, mut sample) = (Instant::now(), 0);
+    let (started, mut sample) = (Instant::now(), 0);
     for number in (0..handles).step_by((handles / 20_000).max(1) as usize) {
-        newcomer.row_local(HANDLES, &key(number))?.context("a handle is missing")?;
+        learner.row_local(HANDLES, &key(number))?.context("a handle is missing")?;
         sample += 1;
     }
-    println!("a handle is looked up in {:.1} µs", began.elapsed().as_secs_f64() * 1e6 / f64::from(sample));
+    println!("a handle is looked up in {:.1} µs", started.elapsed().as_secs_f64() * 1e6 / f64::from(sample));
     leader.change_voters(BTreeSet::from([1, 2, 3]), false).await?;
     network.disconnect(4);
-    newcomer.shutdown().await;
-    drop(newcomer);
+    learner.shutdown().await;
+    drop(learner);
     // Wait for the last request handlers to release the database.
     tokio::time::sleep(Duration::from_millis(200)).await;
-    let began = Instant::now();
+    let started = Instant::now();
     let state = StateMachine::<Bench>::open(&directory.join("4"), SnapshotAfter::default())?;
-    println!("its state is open again after {:.2} s", began.elapsed().as_secs_f64());
+    println!("its state is open again after {:.2} s", started.elapsed().as_secs_f64());
     drop(state);
     Ok(())
 }
@@ -230,19 +234,19 @@ async fn leader(nodes: &BTreeMap<NodeId, Group<Bench>>) -> NodeId {
 }
 
 /// Commits, their latencies in nanoseconds, and how long it took.
-type Measured = (u64, Histogram<u64>, Duration);
+type Measurement = (u64, Histogram<u64>, Duration);
 
-async fn load(node: &Group<Bench>, callers: usize, time: Duration) -> Result<Measured> {
-    let began = Instant::now();
+async fn load(node: &Group<Bench>, callers: usize, time: Duration) -> Result<Measurement> {
+    let started = Instant::now();
     let mut tasks = JoinSet::new();
     for _ in 0..callers {
         let node = node.clone();
         tasks.spawn(async move {
             let mut latencies = Histogram::<u64>::new(3)?;
-            while began.elapsed() < time {
-                let asked = Instant::now();
+            while started.elapsed() < time {
+                let sent = Instant::now();
                 node.propose(&Command::Count).await?;
-                latencies.record(asked.elapsed().as_nanos() as u64)?;
+                latencies.record(sent.elapsed().as_nanos() as u64)?;
             }
             Ok::<_, anyhow::Error>(latencies)
         });
@@ -251,10 +255,10 @@ async fn load(node: &Group<Bench>, callers: usize, time: Duration) -> Result<Mea
     while let Some(latencies) = tasks.join_next().await {
         all.add(latencies??)?;
     }
-    Ok((all.len(), all, began.elapsed()))
+    Ok((all.len(), all, started.elapsed()))
 }
 
-fn tell((commits, latencies, elapsed): &Measured) -> String {
+fn summary((commits, latencies, elapsed): &Measurement) -> String {
     let at = |quantile| latencies.value_at_quantile(quantile) as f64 / 1e6;
     let rate = *commits as f64 / elapsed.as_secs_f64();
     format!("{rate:.0} commits/s, p50 {:.3} ms, p99 {:.3} ms", at(0.5), at(0.99))
@@ -265,9 +269,9 @@ fn sync_time(directory: &Path) -> Result<Duration> {
     let mut times = Vec::new();
     for _ in 0..200 {
         file.write_all(&[1; 200])?;
-        let began = Instant::now();
+        let started = Instant::now();
         file.sync_data()?;
-        times.push(began.elapsed());
+        times.push(started.elapsed());
     }
     times.sort_unstable();
     Ok(times[times.len() / 2])
@@ -280,8 +284,8 @@ fn disk(path: &Path) -> String {
         let mut fields = line.split_whitespace();
         Some((fields.next()?, fields.next()?, fields.next()?))
     });
-    let under = fields.filter(|(_, mount, _)| path.starts_with(mount)).max_by_key(|(_, mount, _)| mount.len());
-    under.map_or_else(|| "an unknown disk".into(), |(device, _, kind)| format!("{kind} on {device}"))
+    let best = fields.filter(|(_, mount, _)| path.starts_with(mount)).max_by_key(|(_, mount, _)| mount.len());
+    best.map_or_else(|| "an unknown disk".into(), |(device, _, kind)| format!("{kind} on {device}"))
 }
 
 fn memory_mib() -> Result<u64> {

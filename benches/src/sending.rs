@@ -37,10 +37,10 @@ const RECEIVE_BYTES: usize = 256 << 10;
 const SO_ZEROCOPY: libc::c_int = 60;
 
 /// A send method. Its arguments after the sender are an offset and a length.
-type Way = fn(&mut Sender<'_>, usize, usize) -> io::Result<()>;
+type SendMethod = fn(&mut Sender<'_>, usize, usize) -> io::Result<()>;
 
 /// The methods, of which the first is the baseline.
-const WAYS: [(&str, Way); 5] = [
+const METHODS: [(&str, SendMethod); 5] = [
     ("memory, write", write),
     ("memory, MSG_ZEROCOPY", zero_copy),
     ("memory, vmsplice and splice", memory_by_pipe),
@@ -77,17 +77,18 @@ pub fn run(time: Duration, rounds: usize) -> Result<()> {
     let mut table = Table::new("Bytes onto a socket, over loopback", &columns);
     for size in SIZES {
         progress(&format!("sending: {} at once", bytes(size as f64)));
-        let each = |(name, way): &(&'static str, Way)| measure(*way, &memory, &file, size, time).context(*name);
-        let all = (0..rounds).map(|_| WAYS.iter().map(each).collect()).collect::<Result<Vec<Vec<_>>>>()?;
-        for (way, (name, _)) in WAYS.iter().enumerate() {
-            let middle = |of: &dyn Fn(&Vec<Sample>) -> f64| median(all.iter().map(of)).unwrap_or(f64::NAN);
+        let each =
+            |(name, method): &(&'static str, SendMethod)| measure(*method, &memory, &file, size, time).context(*name);
+        let all = (0..rounds).map(|_| METHODS.iter().map(each).collect()).collect::<Result<Vec<Vec<_>>>>()?;
+        for (method, (name, _)) in METHODS.iter().enumerate() {
+            let median_of = |metric: &dyn Fn(&Vec<Sample>) -> f64| median(all.iter().map(metric)).unwrap_or(f64::NAN);
             table.row([
                 (*name).to_owned(),
                 bytes(size as f64),
-                rate(middle(&|round| round[way].bytes_per_s)),
-                ratio(middle(&|round| round[way].bytes_per_s / round[0].bytes_per_s)),
-                amount(middle(&|round| round[way].sender)),
-                amount(middle(&|round| round[way].receiver)),
+                rate(median_of(&|round| round[method].bytes_per_s)),
+                ratio(median_of(&|round| round[method].bytes_per_s / round[0].bytes_per_s)),
+                amount(median_of(&|round| round[method].sender)),
+                amount(median_of(&|round| round[method].receiver)),
             ]);
         }
     }
@@ -95,18 +96,18 @@ pub fn run(time: Duration, rounds: usize) -> Result<()> {
     Ok(())
 }
 
-fn measure(way: Way, memory: &[u8], file: &File, size: usize, time: Duration) -> Result<Sample> {
+fn measure(method: SendMethod, memory: &[u8], file: &File, size: usize, time: Duration) -> Result<Sample> {
     let (mut sender, mut other) = Sender::connect(memory, file)?;
     let receiver = std::thread::spawn(move || {
-        let (mut buffer, mut all) = (vec![0; RECEIVE_BYTES], 0);
+        let (mut buffer, mut received) = (vec![0; RECEIVE_BYTES], 0);
         while let Ok(count @ 1..) = other.read(&mut buffer) {
-            all += count;
+            received += count;
         }
-        (all, thread_cpu())
+        (received, thread_cpu())
     });
-    let (began, before, mut sent) = (Instant::now(), thread_cpu(), 0);
-    while began.elapsed() < time {
-        way(&mut sender, sent % memory.len(), size)?;
+    let (started, before, mut sent) = (Instant::now(), thread_cpu(), 0);
+    while started.elapsed() < time {
+        method(&mut sender, sent % memory.len(), size)?;
         sent += size;
     }
     let sending = thread_cpu() - before;
@@ -114,7 +115,7 @@ fn measure(way: Way, memory: &[u8], file: &File, size: usize, time: Duration) ->
     let (received, receiving) = receiver.join().map_err(|_| anyhow!("the receiving thread panicked"))?;
     ensure!(received == sent, "{received} bytes came of {sent}");
     let per_gib = |cpu: Duration| cpu.as_secs_f64() * GIB / sent as f64;
-    let bytes_per_s = sent as f64 / began.elapsed().as_secs_f64();
+    let bytes_per_s = sent as f64 / started.elapsed().as_secs_f64();
     Ok(Sample { bytes_per_s, sender: per_gib(sending), receiver: per_gib(receiving) })
 }
 
@@ -152,9 +153,9 @@ fn write(sender: &mut Sender<'_>, at: usize, size: usize) -> io::Result<()> {
 }
 
 fn zero_copy(sender: &mut Sender<'_>, at: usize, size: usize) -> io::Result<()> {
-    let (socket, mut left) = (SockRef::from(&sender.socket), &sender.memory[at..at + size]);
-    while !left.is_empty() {
-        left = &left[socket.send_with_flags(left, libc::MSG_ZEROCOPY)?..];
+    let (socket, mut remaining) = (SockRef::from(&sender.socket), &sender.memory[at..at + size]);
+    while !remaining.is_empty() {
+        remaining = &remaining[socket.send_with_flags(remaining, libc::MSG_ZEROCOPY)?..];
         // Drain the zero-copy completion notifications.
         while socket.recv_with_flags(&mut [], libc::MSG_ERRQUEUE).is_ok() {}
     }
@@ -163,9 +164,9 @@ fn zero_copy(sender: &mut Sender<'_>, at: usize, size: usize) -> io::Result<()> 
 
 fn memory_by_pipe(sender: &mut Sender<'_>, at: usize, size: usize) -> io::Result<()> {
     sender.by_pipe(size, |sent| {
-        let left = IoSliceRaw::from_slice(&sender.memory[at + sent..at + size]);
+        let remaining = IoSliceRaw::from_slice(&sender.memory[at + sent..at + size]);
         // SAFETY: on a pipe's write end, the kernel only reads the memory, which is never modified.
-        unsafe { vmsplice(&sender.pipe_in, &[left], SpliceFlags::empty()) }
+        unsafe { vmsplice(&sender.pipe_in, &[remaining], SpliceFlags::empty()) }
     })
 }
 
@@ -191,10 +192,10 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         write_file(file.path(), 3 << 20).unwrap();
         let memory = std::fs::read(file.path()).unwrap();
-        for (name, way) in WAYS {
+        for (name, method) in METHODS {
             let (mut sender, other) = Sender::connect(&memory, file.as_file()).unwrap();
             let receiver = std::thread::spawn(move || io::BufReader::new(other).bytes().flatten().collect::<Vec<_>>());
-            way(&mut sender, 1 << 20, 2 << 20).unwrap();
+            method(&mut sender, 1 << 20, 2 << 20).unwrap();
             drop(sender);
             assert!(receiver.join().unwrap() == memory[1 << 20..], "{name}");
         }

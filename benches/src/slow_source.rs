@@ -11,7 +11,7 @@ use forebay_proto::nfs4::Op;
 use futures_util::future::try_join_all;
 
 use crate::{
-    operations::{putfh_of, read_in_order},
+    operations::{putfh_of, read_sequentially},
     process::Scratch,
     proxy::Proxy,
     servers::{CacheSetup, ClusterSetup, Server},
@@ -22,7 +22,7 @@ const DELAY: Duration = Duration::from_millis(20);
 /// More than any reader gets in a run. The files are sparse.
 const FILE_BYTES: u64 = 8 << 30;
 /// A version is tentative until it is two seconds old.
-const SETTLE: Duration = Duration::from_millis(2_500);
+const STABLE_VERSION_DELAY: Duration = Duration::from_millis(2_500);
 
 /// Measures and prints.
 ///
@@ -32,17 +32,17 @@ pub fn run(duration: Duration, readers: usize) -> Result<()> {
     let tree = Scratch::new(Path::new("/dev/shm"))?;
     (0..readers)
         .try_for_each(|reader| std::fs::File::create(tree.path().join(reader.to_string()))?.set_len(FILE_BYTES))?;
-    std::thread::sleep(SETTLE);
+    std::thread::sleep(STABLE_VERSION_DELAY);
     let source = Server::forebay(tree.path())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     println!("{readers} readers for {} s, behind a wire of {} ms", duration.as_secs(), DELAY.as_millis());
     for (rate, count) in RATES.into_iter().flat_map(|rate| [(rate, 1), (rate, 3)]) {
-        let wire = Proxy::start(&[source.address])?;
+        let link = Proxy::start(&[source.address])?;
         let nodes = match count {
-            1 => vec![Server::cache(&CacheSetup { source: wire.address, ram: "2GiB", store: None, options: "" })?],
-            _ => Server::cluster(&ClusterSetup::new(wire.address), &vec![2 << 30; count])?,
+            1 => vec![Server::cache(&CacheSetup { source: link.address, ram: "2GiB", store: None, options: "" })?],
+            _ => Server::cluster(&ClusterSetup::new(link.address), &vec![2 << 30; count])?,
         };
-        let (received, sent) = runtime.block_on(measure(&nodes, (&wire, rate), readers, duration))?;
+        let (received, sent) = runtime.block_on(measure(&nodes, (&link, rate), readers, duration))?;
         println!(
             "{:2} MB/s, {count} node(s): the source sent {:5.0} MB, readers got {:.3} of it, the link was {:.3} busy",
             rate / 1_000_000,
@@ -57,7 +57,7 @@ pub fn run(duration: Duration, readers: usize) -> Result<()> {
 /// Returns the bytes that the readers received and the bytes that the link carried.
 async fn measure(
     nodes: &[Server],
-    (wire, rate): (&Proxy, u64),
+    (link, rate): (&Proxy, u64),
     readers: usize,
     duration: Duration,
 ) -> Result<(f64, f64)> {
@@ -67,13 +67,13 @@ async fn measure(
         let file = putfh_of(&session, &reader.to_string()).await?;
         clients.push((session, file));
     }
-    wire.set(DELAY, rate);
-    let (before, received) = (wire.reply_bytes(), Cell::new(0));
+    link.configure(DELAY, rate);
+    let (before, received) = (link.reply_bytes(), Cell::new(0));
     let read = async |(session, file): &(Session, Op)| {
-        read_in_order(session, file, |bytes| received.set(received.get() + bytes)).await
+        read_sequentially(session, file, |bytes| received.set(received.get() + bytes)).await
     };
-    if let Ok(ended) = tokio::time::timeout(duration, try_join_all(clients.iter().map(read))).await {
-        ended?;
+    if let Ok(result) = tokio::time::timeout(duration, try_join_all(clients.iter().map(read))).await {
+        result?;
     }
-    Ok((received.into_inner() as f64, (wire.reply_bytes() - before) as f64))
+    Ok((received.into_inner() as f64, (link.reply_bytes() - before) as f64))
 }

@@ -14,8 +14,8 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> Option<f64> {
 
 /// Returns the largest share divided by the mean, which is 1 for equal shares, or `None` if all are zero.
 pub fn unfairness(shares: &[u64]) -> Option<f64> {
-    let (most, all) = (*shares.iter().max()?, shares.iter().sum::<u64>());
-    (all > 0).then(|| most as f64 * shares.len() as f64 / all as f64)
+    let (max, total) = (*shares.iter().max()?, shares.iter().sum::<u64>());
+    (total > 0).then(|| max as f64 * shares.len() as f64 / total as f64)
 }
 
 /// Assigns the shares round-robin to `groups`. Returns the largest group mean divided by the mean over groups, and the

@@ -60,7 +60,7 @@ impl fmt::Display for Traffic {
 pub struct Records {
     mark: Vec<u8>,
     /// Bytes left of the current fragment.
-    left: usize,
+    remaining: usize,
     is_last: bool,
     head: Vec<u8>,
 }
@@ -69,19 +69,19 @@ impl Records {
     pub fn feed(&mut self, mut bytes: &[u8], traffic: &Mutex<Traffic>) {
         while !bytes.is_empty() {
             let taken;
-            if self.left == 0 {
+            if self.remaining == 0 {
                 (taken, bytes) = bytes.split_at(bytes.len().min(4 - self.mark.len()));
                 self.mark.extend(taken);
                 if let Ok(mark) = self.mark[..].try_into().map(u32::from_be_bytes) {
-                    (self.left, self.is_last) = ((mark & !(1 << 31)) as usize, mark >> 31 == 1);
+                    (self.remaining, self.is_last) = ((mark & !(1 << 31)) as usize, mark >> 31 == 1);
                     self.mark.clear();
                 }
                 continue;
             }
-            (taken, bytes) = bytes.split_at(bytes.len().min(self.left));
+            (taken, bytes) = bytes.split_at(bytes.len().min(self.remaining));
             self.head.extend(&taken[..taken.len().min(HEAD_MAX - self.head.len())]);
-            self.left -= taken.len();
-            if self.left == 0 && self.is_last {
+            self.remaining -= taken.len();
+            if self.remaining == 0 && self.is_last {
                 traffic.lock().unwrap_or_else(PoisonError::into_inner).count(&self.head);
                 self.head.clear();
             }

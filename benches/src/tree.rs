@@ -12,14 +12,14 @@ use crate::{
     pattern::{self, PAGE},
     process::Scratch,
     servers::EXPORT,
-    works::Kind,
+    workloads::Kind,
 };
 
 /// A tmpfs directory.
 const MEMORY: &str = "/dev/shm";
 
 /// Returns the directory in `FOREBAY_BENCH_TREE`, an override for servers that cannot export a tmpfs.
-fn chosen() -> Option<PathBuf> {
+fn custom_dir() -> Option<PathBuf> {
     std::env::var_os("FOREBAY_BENCH_TREE").map(PathBuf::from)
 }
 
@@ -28,7 +28,7 @@ fn chosen() -> Option<PathBuf> {
 /// # Errors
 /// Fails if the directory cannot be created.
 pub fn small() -> Result<Scratch> {
-    Scratch::new(&chosen().unwrap_or_else(|| MEMORY.into()))
+    Scratch::new(&custom_dir().unwrap_or_else(|| MEMORY.into()))
 }
 
 /// The sizes and counts of the generated files.
@@ -60,7 +60,7 @@ impl Sizes {
 pub struct Tree {
     scratch: Scratch,
     /// The tree's location as text for the report, such as "in memory".
-    pub place: String,
+    pub location: String,
 }
 
 impl Tree {
@@ -70,15 +70,15 @@ impl Tree {
     /// # Errors
     /// Fails if the chosen location has too little space.
     pub fn generate(sizes: Sizes) -> Result<Self> {
-        let (memory, chosen) = (Path::new(MEMORY), chosen());
-        let in_memory = chosen.is_none() && room(memory).is_some_and(|room| room > 2 * sizes.bytes());
-        let parent = chosen.unwrap_or_else(|| if in_memory { memory.into() } else { std::env::temp_dir() });
-        let place = if in_memory {
+        let (memory, custom) = (Path::new(MEMORY), custom_dir());
+        let in_memory = custom.is_none() && free_bytes(memory).is_some_and(|free| free > 2 * sizes.bytes());
+        let parent = custom.unwrap_or_else(|| if in_memory { memory.into() } else { std::env::temp_dir() });
+        let location = if in_memory {
             "in memory, so that no disk is measured".into()
         } else {
             format!("in {}", parent.display())
         };
-        if room(&parent).is_some_and(|room| room < sizes.bytes()) {
+        if free_bytes(&parent).is_some_and(|free| free < sizes.bytes()) {
             bail!("{} has no room for {} MiB", parent.display(), sizes.bytes() >> 20);
         }
         let scratch = Scratch::new(&parent)?;
@@ -92,7 +92,7 @@ impl Tree {
                 write_file(&root.join(directory).join(name(number)), bytes)?;
             }
         }
-        Ok(Self { scratch, place })
+        Ok(Self { scratch, location })
     }
 
     pub fn path(&self) -> &Path {
@@ -134,11 +134,11 @@ pub fn write_file(path: &Path, bytes: u64) -> Result<()> {
 }
 
 /// Returns the bytes available in the file system of `path`.
-fn room(path: &Path) -> Option<u64> {
+fn free_bytes(path: &Path) -> Option<u64> {
     let path = std::ffi::CString::new(path.as_os_str().as_encoded_bytes()).ok()?;
     // SAFETY: `statvfs` contains only integers, so all zeros is a valid value.
-    let mut found: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the path is NUL-terminated and `found` is a valid place to write to.
-    let result = unsafe { libc::statvfs(path.as_ptr(), &mut found) };
-    (result == 0).then_some(found.f_bavail * found.f_frsize)
+    let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
+    // SAFETY: the path is NUL-terminated and `stats` is a valid place to write to.
+    let result = unsafe { libc::statvfs(path.as_ptr(), &mut stats) };
+    (result == 0).then_some(stats.f_bavail * stats.f_frsize)
 }

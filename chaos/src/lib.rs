@@ -4,6 +4,7 @@
 //! It is not a benchmark, and it touches only the processes, interfaces and mounts that it created.
 
 pub mod faults;
+pub mod harness;
 pub mod history;
 pub mod invariants;
 pub mod lab;
@@ -12,7 +13,6 @@ pub mod random;
 pub mod record;
 pub mod report;
 pub mod scenarios;
-pub mod stage;
 pub mod workload;
 
 pub use report::timeline;

@@ -45,9 +45,9 @@ pub struct Operation {
     pub client: u16,
     pub kind: Kind,
     pub outcome: Outcome,
-    pub begun_us: u64,
+    pub start_us: u64,
     /// How long the application waited.
-    pub took_us: u64,
+    pub latency_us: u64,
     /// File data transferred.
     pub bytes: u32,
 }
@@ -115,7 +115,7 @@ pub struct Recovery {
 
 /// An event on a client's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Line {
+pub enum ConnectionEvent {
     /// A connection was established.
     Connected,
     /// A connection attempt failed.
@@ -173,8 +173,8 @@ pub struct Record {
     /// Blocks that failed verification.
     pub wrong_blocks: Vec<WrongBlock>,
     /// Locks held.
-    pub holds: Vec<Hold>,
-    pub refusals: Vec<Refusal>,
+    pub lock_holds: Vec<Hold>,
+    pub errors: Vec<Refusal>,
     /// Every identity that was ever seen.
     pub identities: BTreeSet<Identity>,
     /// Sessions lost.
@@ -184,26 +184,26 @@ pub struct Record {
     /// Time and client of each layout recall.
     pub recalls: Vec<(u64, u16)>,
     /// For each ring change, the times of the polls before and after it.
-    pub turns: Vec<(u64, u64)>,
+    pub ring_changes: Vec<(u64, u64)>,
     /// Reads by pNFS clients: those served by data servers, and those that fell back to the mounted node.
-    pub straight_reads: (u64, u64),
+    pub pnfs_reads: (u64, u64),
     /// Files that light clients read from their own cache under a delegation.
-    pub kept_reads: u64,
+    pub delegated_reads: u64,
     /// Files that light clients closed with unflushed data under a write delegation.
-    pub kept_writes: u64,
+    pub delegated_writes: u64,
     /// Connection events, with time and client.
-    pub lines: Vec<(u64, u16, Line)>,
+    pub connection_events: Vec<(u64, u16, ConnectionEvent)>,
     /// Append logs, once the run is over.
     pub ledgers: Vec<Ledger>,
     /// Resource samples, taken every few seconds.
     pub samples: Vec<Sample>,
     pub faults: Vec<Fault>,
     /// Number of liveness checks of all clients.
-    pub roll_calls: u32,
+    pub liveness_checks: u32,
     /// Time and client of each failed liveness check.
-    pub silent: Vec<(u64, u16)>,
+    pub hung_clients: Vec<(u64, u16)>,
     /// Processes that exited unexpectedly.
-    pub unexpected_ends: Vec<String>,
+    pub unexpected_exits: Vec<String>,
     /// Bytes read from the source, and unique bytes available to read.
     pub source_bytes: Option<(u64, u64)>,
 }
@@ -211,51 +211,51 @@ pub struct Record {
 /// The shared, thread-safe [`Record`] and clock of a run.
 #[derive(Debug)]
 pub struct Recorder {
-    began: Instant,
-    began_epoch: f64,
+    started: Instant,
+    start_unix_s: f64,
     record: Mutex<Record>,
 }
 
 impl Default for Recorder {
     fn default() -> Self {
-        let began_epoch = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
-        Self { began: Instant::now(), began_epoch, record: Mutex::default() }
+        let start_unix_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
+        Self { started: Instant::now(), start_unix_s, record: Mutex::default() }
     }
 }
 
 impl Recorder {
     /// Microseconds since the run began.
     pub fn now_us(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_micros()).expect("a run is shorter than 500,000 years")
+        u64::try_from(self.started.elapsed().as_micros()).expect("a run is shorter than 500,000 years")
     }
 
     /// Converts a Unix time in seconds, such as a guest's, to microseconds since the run began.
     pub fn us_at(&self, epoch_seconds: f64) -> u64 {
-        let since = epoch_seconds - self.began_epoch;
+        let since = epoch_seconds - self.start_unix_s;
         (since.max(0.0) * 1e6) as u64
     }
 
-    pub fn note<Out>(&self, note: impl FnOnce(&mut Record) -> Out) -> Out {
-        note(&mut self.record.lock())
+    pub fn with_record<Out>(&self, f: impl FnOnce(&mut Record) -> Out) -> Out {
+        f(&mut self.record.lock())
     }
 
-    /// Starts timing an operation. Its outcome is unknown unless [`Running::end`] is called.
-    pub fn begin(&self, client: u16, kind: Kind) -> Running<'_> {
+    /// Starts timing an operation. Its outcome is unknown unless [`OperationTimer::end`] is called.
+    pub fn begin(&self, client: u16, kind: Kind) -> OperationTimer<'_> {
         let operation =
-            Operation { client, kind, outcome: Outcome::Unknown, begun_us: self.now_us(), took_us: 0, bytes: 0 };
-        Running { recorder: self, operation }
+            Operation { client, kind, outcome: Outcome::Unknown, start_us: self.now_us(), latency_us: 0, bytes: 0 };
+        OperationTimer { recorder: self, operation }
     }
 
     /// Records a connection event.
-    pub fn line(&self, client: u16, line: Line) {
+    pub fn record_event(&self, client: u16, event: ConnectionEvent) {
         let now = self.now_us();
-        self.note(|record| record.lines.push((now, client, line)));
+        self.with_record(|record| record.connection_events.push((now, client, event)));
     }
 
     /// Records an error that an application saw.
-    pub fn refused(&self, client: u16, what: String) {
+    pub fn record_error(&self, client: u16, what: String) {
         let at_us = self.now_us();
-        self.note(|record| record.refusals.push(Refusal { at_us, client, what }));
+        self.with_record(|record| record.errors.push(Refusal { at_us, client, what }));
     }
 
     /// Returns the record and leaves an empty one.
@@ -266,12 +266,12 @@ impl Recorder {
 
 /// An operation in flight, which is recorded on drop.
 #[derive(Debug)]
-pub struct Running<'recorder> {
+pub struct OperationTimer<'recorder> {
     recorder: &'recorder Recorder,
     operation: Operation,
 }
 
-impl Running<'_> {
+impl OperationTimer<'_> {
     /// Records the operation with its outcome and the bytes transferred.
     pub fn end(mut self, outcome: Outcome, bytes: usize) {
         self.operation.outcome = outcome;
@@ -279,10 +279,10 @@ impl Running<'_> {
     }
 }
 
-impl Drop for Running<'_> {
+impl Drop for OperationTimer<'_> {
     fn drop(&mut self) {
-        self.operation.took_us = self.recorder.now_us() - self.operation.begun_us;
+        self.operation.latency_us = self.recorder.now_us() - self.operation.start_us;
         let operation = self.operation;
-        self.recorder.note(|record| record.operations.push(operation));
+        self.recorder.with_record(|record| record.operations.push(operation));
     }
 }

@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 use forebay_chaos::lab::kernel_client::{Guest, KernelClient};
 use forebay_chaos::lab::net::Net;
-use forebay_chaos::lab::server::{Behind, Export, Server};
+use forebay_chaos::lab::server::{Export, Server, SourceKind};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -16,26 +16,26 @@ const CHANGES: u32 = 300;
 /// Attribute timeouts short enough to wait out. No stale data may be visible afterwards.
 const OPTIONS: &str = "acregmin=1,acregmax=2,acdirmin=1,acdirmax=2";
 /// The client's and the cache's attribute timeouts, plus the source's timestamp granularity.
-const WINDOWS: Duration = Duration::from_secs(8);
+const CACHE_EXPIRY: Duration = Duration::from_secs(8);
 
 #[test]
 fn a_kernel_server_changed_on_both_sides() -> Result<()> {
     let net = Net::create()?;
-    let limit = Duration::from_secs(240);
+    let timeout = Duration::from_secs(240);
     let changes = std::env::var("FOREBAY_LAB_CHANGES").ok().and_then(|text| text.parse().ok()).unwrap_or(CHANGES);
     let boot = |guest: KernelClient, memory| {
         let guest = guest.variable("SERVER", net.server_address()).variable("CHANGES", changes);
-        guest.file("churn.py", CHURN).memory_mb(memory).limit(limit).boot(&net)
+        guest.file("churn.py", CHURN).memory_mb(memory).timeout(timeout).boot(&net)
     };
-    let mut source = boot(KernelClient::new(NFSD).serves(), 320)?;
+    let mut source = boot(KernelClient::new(NFSD).file_server(), 320)?;
     source.wait_for("MARK serving")?;
-    let behind = Behind::At(SocketAddr::from((source.address(), 2049)));
+    let source_kind = SourceKind::Root(SocketAddr::from((source.address(), 2049)));
     let export = Export { name: "/data", directory: "/".into(), options: "rw,no_root_squash" };
-    let mut server = Server::start_behind(&net, vec![export], 10, behind, OPTIONS)?;
+    let mut server = Server::start_with_source(&net, vec![export], 10, source_kind, OPTIONS)?;
     let mut client = boot(KernelClient::new(THROUGH), 256)?;
     client.wait_for("MARK ready")?;
 
-    both(&mut source, &mut client, "churn", "churned")?;
+    signal_both(&mut source, &mut client, "churn", "churned")?;
     source.signal("fresh")?;
     client.signal("fresh")?;
     for number in 1..=20 {
@@ -44,26 +44,31 @@ fn a_kernel_server_changed_on_both_sides() -> Result<()> {
         client.wait_for(&format!("MARK seen-{number}"))?;
         source.signal(&format!("seen-{number}"))?;
     }
-    std::thread::sleep(WINDOWS);
-    both(&mut source, &mut client, "digest", "digested")?;
+    std::thread::sleep(CACHE_EXPIRY);
+    signal_both(&mut source, &mut client, "digest", "digested")?;
     source.signal("end")?;
 
-    let (there, here) = (source.wait()?, client.wait()?);
+    let (at_source, at_client) = (source.wait()?, client.wait()?);
     let digests = |output: &str| -> Vec<String> {
         output.lines().filter(|line| line.starts_with("DIGEST")).map(str::to_owned).collect()
     };
-    println!("--- the client:\n{}--- the source:\n{}", here.output, there.output);
-    ensure!(here.status == 0, "the client's checks failed");
-    let (there, here) = (digests(&there.output), digests(&here.output));
-    ensure!(there.len() >= 4, "too few files to compare: {}", there.len());
-    ensure!(there == here, "at the source:\n{}\nthrough the cache:\n{}", there.join("\n"), here.join("\n"));
+    println!("--- the client:\n{}--- the source:\n{}", at_client.output, at_source.output);
+    ensure!(at_client.status == 0, "the client's checks failed");
+    let (at_source, at_client) = (digests(&at_source.output), digests(&at_client.output));
+    ensure!(at_source.len() >= 4, "too few files to compare: {}", at_source.len());
+    ensure!(
+        at_source == at_client,
+        "at the source:\n{}\nthrough the cache:\n{}",
+        at_source.join("\n"),
+        at_client.join("\n")
+    );
     server.terminate()?;
     Ok(())
 }
 
-fn both(source: &mut Guest, client: &mut Guest, order: &str, done: &str) -> Result<()> {
-    source.signal(order)?;
-    client.signal(order)?;
+fn signal_both(source: &mut Guest, client: &mut Guest, command: &str, done: &str) -> Result<()> {
+    source.signal(command)?;
+    client.signal(command)?;
     source.wait_for(&format!("MARK {done}"))?;
     client.wait_for(&format!("MARK {done}"))?;
     Ok(())

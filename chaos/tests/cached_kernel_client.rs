@@ -8,8 +8,10 @@ mod kernel_server;
 use std::{fs, time::Duration};
 
 use anyhow::{Result, ensure};
-use checks::{Tree, WRITER, acknowledged, client, judge, more_acknowledged, plain_export, start, start_behind};
-use forebay_chaos::lab::{net::Net, server::Behind};
+use checks::{
+    Tree, WRITER, acknowledged, check_outcome, client, plain_export, start, start_with_source, wait_for_acks,
+};
+use forebay_chaos::lab::{net::Net, server::SourceKind};
 
 const VERSION3: &str = include_str!("guest/version3.sh");
 const STALLED: &str = include_str!("guest/stalled.sh");
@@ -20,21 +22,21 @@ fn writer_survives_source_restart() -> Result<()> {
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
     let mut server = start(&net, plain_export(&data))?;
-    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").limit(Duration::from_secs(240)).boot(&net)?;
-    more_acknowledged(&mut guest, 20)?;
+    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").timeout(Duration::from_secs(240)).boot(&net)?;
+    wait_for_acks(&mut guest, 20)?;
     for _ in 0..2 {
         server.kill9_source()?;
         std::thread::sleep(Duration::from_secs(2));
         let before = acknowledged(&guest);
         server.launch_source()?;
-        more_acknowledged(&mut guest, 20)?;
+        wait_for_acks(&mut guest, 20)?;
         let in_file = fs::read_to_string(data.join("ledger"))?.lines().count();
         ensure!(in_file >= before, "{before} lines were acknowledged, {in_file} are in the file");
     }
     guest.signal("stop")?;
     let outcome = guest.wait()?;
     let lines = outcome.output.lines().filter(|line| line.starts_with("acked ")).count();
-    judge("writer", outcome)?;
+    check_outcome("writer", outcome)?;
     let expected: String = (0..lines).map(|number| format!("line {number}\n")).collect();
     ensure!(
         fs::read_to_string(data.join("ledger"))? == expected,
@@ -49,8 +51,8 @@ fn nfs4_client_works_with_nfs3_source() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
-    let mut server = start_behind(&net, plain_export(&data), Behind::Ganesha3)?;
-    judge("client", client(&net, VERSION3).limit(Duration::from_secs(240)).run(&net)?)?;
+    let mut server = start_with_source(&net, plain_export(&data), SourceKind::Ganesha3)?;
+    check_outcome("client", client(&net, VERSION3).timeout(Duration::from_secs(240)).run(&net)?)?;
     ensure!(fs::metadata(data.join("log"))?.len() == 5, "written through");
     server.terminate()?;
     Ok(())
@@ -65,14 +67,14 @@ fn stalled_source_blocks_only_uncached_reads() -> Result<()> {
     fs::write(data.join("unknown"), "unknown\n")?;
     std::thread::sleep(Duration::from_millis(2200));
     let mut server = start(&net, plain_export(&data))?;
-    let mut guest = client(&net, STALLED).limit(Duration::from_secs(240)).boot(&net)?;
+    let mut guest = client(&net, STALLED).timeout(Duration::from_secs(240)).boot(&net)?;
     guest.wait_for("MARK read")?;
     server.stall_source(true)?;
     guest.signal("stalled")?;
     guest.wait_for("MARK waiting")?;
     server.stall_source(false)?;
     guest.signal("going")?;
-    judge("client", guest.wait()?)?;
+    check_outcome("client", guest.wait()?)?;
     server.terminate()?;
     Ok(())
 }

@@ -8,14 +8,14 @@ mod checks;
 use std::{fs, io::Read as _, path::Path, time::Duration};
 
 use anyhow::{Context, Result, ensure};
-use checks::{Tree, WRITER, acknowledged, client, judge, more_acknowledged, pair_at, plain_export};
+use checks::{Tree, WRITER, acknowledged, check_outcome, client, pair_at, plain_export, wait_for_acks};
 use forebay_chaos::lab::{
-    carried::Carried,
     kernel::Kernel,
     net::Net,
     run,
-    server::{Behind, Export, NODES, Server},
+    server::{Export, NODES, Server, SourceKind},
     switch::Switch,
+    traffic_counter::TrafficCounter,
 };
 
 /// An export whose clients may close files without a flush.
@@ -31,8 +31,8 @@ fn two_clients_of_two_nodes_lock_and_share_a_database() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o777)?;
-    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 0)?;
-    let ports = [server.companion_address(0).port(), server.companion_address(1).port()];
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, SourceKind::Forebay, 0)?;
+    let ports = [server.nfs_address_of(0).port(), server.nfs_address_of(1).port()];
     let increments = std::env::var("FOREBAY_INCREMENTS").ok().and_then(|text| text.parse().ok()).unwrap_or(40);
     pair_at(&net, ports, increments)?;
     server.terminate()?;
@@ -46,11 +46,11 @@ fn closed_file_with_write_delegation_is_complete_on_another_node() -> Result<()>
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o777)?;
-    let mut server = Server::start_in_cluster(&net, export_without_quotas(&data), 10, Behind::Forebay, 0)?;
+    let mut server = Server::start_in_cluster(&net, export_without_quotas(&data), 10, SourceKind::Forebay, 0)?;
     let boot = |role: &str, kernel: Kernel| {
         let guest = client(&net, include_str!("guest/ahead.sh")).variable("ROLE", role).variable("FILES", FILES);
-        let port = server.companion_address(usize::from(role == "reader")).port();
-        guest.variable("PORT", port).kernel(kernel).limit(Duration::from_secs(300)).boot(&net)
+        let port = server.nfs_address_of(usize::from(role == "reader")).port();
+        guest.variable("PORT", port).kernel(kernel).timeout(Duration::from_secs(300)).boot(&net)
     };
     let (mut writer, mut reader) = (boot("writer", Kernel::V6_12)?, boot("reader", Kernel::UserMode)?);
     reader.wait_for("MARK ready")?;
@@ -58,8 +58,8 @@ fn closed_file_with_write_delegation_is_complete_on_another_node() -> Result<()>
     reader.signal("closed")?;
     reader.wait_for("MARK changed")?;
     writer.signal("changed")?;
-    judge("the writer", writer.wait()?)?;
-    judge("the reader", reader.wait()?)?;
+    check_outcome("the writer", writer.wait()?)?;
+    check_outcome("the reader", reader.wait()?)?;
     let recalled: u64 =
         (0..NODES).map(|node| server.counter(node, "forebay_delegations_recalled_total")).sum::<Result<_>>()?;
     ensure!(recalled >= FILES as u64 / 2, "most files were flushed before any recall: {recalled} recalls");
@@ -74,29 +74,29 @@ fn write_delegations_survive_a_failover() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o777)?;
-    let mut server = Server::start_in_cluster(&net, export_without_quotas(&data), 60, Behind::Forebay, 0)?;
-    let switch = Switch::start(&net, server.companion_address(0))?;
+    let mut server = Server::start_in_cluster(&net, export_without_quotas(&data), 60, SourceKind::Forebay, 0)?;
+    let switch = Switch::start(&net, server.nfs_address_of(0))?;
     let boot = |role: &str, kernel: Kernel, port: u16| {
         let guest =
             client(&net, include_str!("guest/ahead-failover.sh")).variable("ROLE", role).variable("FILES", FILES);
-        guest.variable("PORT", port).kernel(kernel).limit(Duration::from_secs(300)).boot(&net)
+        guest.variable("PORT", port).kernel(kernel).timeout(Duration::from_secs(300)).boot(&net)
     };
     let mut writer = boot("writer", Kernel::V6_12, switch.port)?;
-    let mut reader = boot("reader", Kernel::UserMode, server.companion_address(2).port())?;
+    let mut reader = boot("reader", Kernel::UserMode, server.nfs_address_of(2).port())?;
     reader.wait_for("MARK ready")?;
     writer.wait_for("MARK written")?;
     let held = server.counter(0, "forebay_delegations{kind=\"write\"}")?;
     ensure!(held > FILES as u64, "the writer has only {held} write delegations");
     ensure!(fs::read(data.join("held"))?.is_empty(), "the writer has no dirty data");
     server.kill9()?;
-    switch.turn(server.companion_address(1));
+    switch.set_target(server.nfs_address_of(1));
     writer.signal("killed")?;
     writer.wait_for("MARK closed")?;
     reader.signal("closed")?;
     reader.wait_for("MARK changed")?;
     writer.signal("changed")?;
-    judge("the writer", writer.wait()?)?;
-    judge("the reader", reader.wait()?)?;
+    check_outcome("the writer", writer.wait()?)?;
+    check_outcome("the reader", reader.wait()?)?;
     let count = |name| (1..NODES).map(|node| server.counter(node, name)).sum::<Result<u64>>();
     ensure!(count("forebay_delegations_recalled_total")? >= FILES as u64, "the delegations did not follow the writer");
     ensure!(count("forebay_delegations_revoked_total")? == 0, "the writer has lost a delegation");
@@ -113,19 +113,19 @@ fn delegation_recall_reaches_client_through_any_relaying_node() -> Result<()> {
     for round in 1..=2 {
         fs::write(data.join(format!("file{round}")), "before\n")?;
     }
-    let mut server = Server::start_in_cluster(&net, plain_export(&data), 60, Behind::Forebay, 0)?;
-    let switch = Switch::start(&net, server.companion_address(0))?;
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 60, SourceKind::Forebay, 0)?;
+    let switch = Switch::start(&net, server.nfs_address_of(0))?;
     let boot = |role: &str, port: u16| {
         let guest = client(&net, include_str!("guest/relayed.sh")).variable("ROLE", role).variable("PORT", port);
-        guest.limit(Duration::from_secs(200)).boot(&net)
+        guest.timeout(Duration::from_secs(200)).boot(&net)
     };
     let count = |name| (0..NODES).map(|node| server.counter(node, name)).sum::<Result<u64>>();
-    let mut writer = boot("writer", server.companion_address(2).port())?;
+    let mut writer = boot("writer", server.nfs_address_of(2).port())?;
     writer.wait_for("MARK ready")?;
     let mut reader = boot("reader", switch.port)?;
     for round in 1..=2 {
         reader.wait_for(&format!("MARK read {round}"))?;
-        switch.turn(server.companion_address(round));
+        switch.set_target(server.nfs_address_of(round));
         reader.signal(&format!("broken{round}"))?;
         reader.wait_for(&format!("MARK connected {round}"))?;
         writer.signal(&format!("connected{round}"))?;
@@ -133,8 +133,8 @@ fn delegation_recall_reaches_client_through_any_relaying_node() -> Result<()> {
         reader.signal(&format!("changed{round}"))?;
         ensure!(server.counter(round, "forebay_nfs_relayed_total")? > 0, "node {round} has relayed nothing");
     }
-    judge("the reader", reader.wait()?)?;
-    judge("the writer", writer.wait()?)?;
+    check_outcome("the reader", reader.wait()?)?;
+    check_outcome("the writer", writer.wait()?)?;
     ensure!(count("forebay_delegations_recalled_total")? >= 2, "the reader did not have both delegations");
     ensure!(count("forebay_delegations_revoked_total")? == 0, "the reader has lost a delegation");
     server.terminate()?;
@@ -148,19 +148,19 @@ fn exports_are_added_changed_and_removed_under_a_mounted_root() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o777)?;
-    let more = tree.directory("data/more", 0o777)?;
-    std::fs::write(more.join("file"), "inside\n")?;
+    let extra = tree.directory("data/more", 0o777)?;
+    std::fs::write(extra.join("file"), "inside\n")?;
     std::fs::write(data.join("other"), "other\n")?;
-    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 1)?;
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, SourceKind::Forebay, 1)?;
     let change = |arguments: &[&str]| -> Result<()> {
-        let (is_done, said) = server.export(arguments)?;
-        println!("{said}");
-        ensure!(is_done, "{arguments:?}: {said}");
+        let (succeeded, output) = server.export(arguments)?;
+        println!("{output}");
+        ensure!(succeeded, "{arguments:?}: {output}");
         Ok(())
     };
     let guest = client(&net, include_str!("guest/exports.sh"));
-    let guest = guest.variable("PORT", server.companion_address(0).port());
-    let mut guest = guest.limit(Duration::from_secs(200)).boot(&net)?;
+    let guest = guest.variable("PORT", server.nfs_address_of(0).port());
+    let mut guest = guest.timeout(Duration::from_secs(200)).boot(&net)?;
     guest.wait_for("MARK ready")?;
     change(&["add", &format!("/more={},no_root_squash", server.source_url("/data/more"))])?;
     guest.signal("added")?;
@@ -173,7 +173,7 @@ fn exports_are_added_changed_and_removed_under_a_mounted_root() -> Result<()> {
     guest.wait_for("MARK closed")?;
     change(&["rm", "/more", "--force"])?;
     guest.signal("removed")?;
-    judge("exports", guest.wait()?)?;
+    check_outcome("exports", guest.wait()?)?;
     server.terminate()?;
     Ok(())
 }
@@ -191,35 +191,34 @@ fn pnfs_reads_large_file_directly_from_stripe_owners() -> Result<()> {
     fs::write(data.join("small"), "small")?;
     let digest = run(std::process::Command::new("sha256sum").arg(&large))?;
     let digest = digest.split(' ').next().context("a digest")?;
-    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 0)?;
-    let carried = Carried::count(&net, (0..NODES).map(|node| server.address_for_clients(node)).collect())?;
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, SourceKind::Forebay, 0)?;
+    let traffic = TrafficCounter::start(&net, (0..NODES).map(|node| server.pnfs_address_of(node)).collect())?;
     let guest = client(&net, include_str!("guest/straight.sh")).variable("DIGEST", digest);
-    let mut guest = guest.limit(Duration::from_secs(300)).boot(&net)?;
+    let mut guest = guest.timeout(Duration::from_secs(300)).boot(&net)?;
     guest.wait_for("MARK read")?;
     let count = |name| (0..NODES).map(|node| server.counter(node, name)).collect::<Result<Vec<u64>>>();
-    let (read, straight) = (count("forebay_nfs_read_bytes_total")?, count("forebay_pnfs_read_bytes_total")?);
-    let sent = carried.bytes()?;
-    println!("read of each node: {read:?}, straight: {straight:?}, sent: {sent:?}\n{}", guest.console());
-    ensure!(straight.iter().sum::<u64>() >= SIZE / 100 * 95, "too few bytes read with pNFS: {straight:?}");
-    ensure!(straight.iter().filter(|bytes| **bytes > 0).count() > 1, "pNFS reads used only one node: {straight:?}");
-    ensure!(
-        read[0] - straight[0] <= SIZE / 100 * 5,
-        "{} bytes were proxied by the mounted node",
-        read[0] - straight[0]
-    );
+    let (read, pnfs) = (count("forebay_nfs_read_bytes_total")?, count("forebay_pnfs_read_bytes_total")?);
+    let sent = traffic.bytes()?;
+    println!("read of each node: {read:?}, straight: {pnfs:?}, sent: {sent:?}\n{}", guest.console());
+    ensure!(pnfs.iter().sum::<u64>() >= SIZE / 100 * 95, "too few bytes read with pNFS: {pnfs:?}");
+    ensure!(pnfs.iter().filter(|bytes| **bytes > 0).count() > 1, "pNFS reads used only one node: {pnfs:?}");
+    ensure!(read[0] - pnfs[0] <= SIZE / 100 * 5, "{} bytes were proxied by the mounted node", read[0] - pnfs[0]);
     // Confirm with packet counters that the mounted node sends little more than its own stripes.
-    ensure!(sent[0] <= straight[0] + SIZE / 100 * 5, "the mounted node sent {} bytes", sent[0]);
+    ensure!(sent[0] <= pnfs[0] + SIZE / 100 * 5, "the mounted node sent {} bytes", sent[0]);
     ensure!(sent.iter().sum::<u64>() >= SIZE, "the file was read, and {sent:?} bytes were sent");
     guest.signal("changed")?;
-    judge("straight", guest.wait()?)?;
+    check_outcome("straight", guest.wait()?)?;
     server.terminate()?;
     Ok(())
 }
 
-fn latest_copy(tree: &Path) -> Result<std::path::PathBuf> {
-    let copies = fs::read_dir(tree.join(".forebay")).context("copies on the source")?;
-    let copies = copies.filter_map(|entry| Some(entry.ok()?.path()));
-    copies.filter(|path| path.extension().is_some_and(|is| is == "copy")).max().context("a copy on the source")
+fn latest_backup(tree: &Path) -> Result<std::path::PathBuf> {
+    let backups = fs::read_dir(tree.join(".forebay")).context("copies on the source")?;
+    let backups = backups.filter_map(|entry| Some(entry.ok()?.path()));
+    backups
+        .filter(|path| path.extension().is_some_and(|extension| extension == "copy"))
+        .max()
+        .context("a copy on the source")
 }
 
 /// All nodes and disks are lost while a client writes under a lock. After a restore from the backup on the source, the
@@ -229,25 +228,25 @@ fn client_survives_restore_after_loss_of_all_nodes() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
-    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 1)?;
-    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").limit(Duration::from_secs(300)).boot(&net)?;
-    more_acknowledged(&mut guest, 20)?;
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, SourceKind::Forebay, 1)?;
+    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").timeout(Duration::from_secs(300)).boot(&net)?;
+    wait_for_acks(&mut guest, 20)?;
     // Wait for a backup that includes the client record, which is written a second or two after the mount.
     std::thread::sleep(Duration::from_secs(5));
-    let copy = latest_copy(&data)?;
+    let backup = latest_backup(&data)?;
     let before = acknowledged(&guest);
-    server.lose_everything_and_restore(&copy)?;
-    more_acknowledged(&mut guest, 20)?;
+    server.wipe_and_restore(&backup)?;
+    wait_for_acks(&mut guest, 20)?;
     let in_file = fs::read_to_string(data.join("ledger"))?.lines().count();
     ensure!(in_file >= before + 20, "{before} lines were acknowledged before, {in_file} are in the file");
     guest.signal("stop")?;
     let outcome = guest.wait()?;
     let lines = outcome.output.lines().filter(|line| line.starts_with("acked ")).count();
-    judge("writer", outcome)?;
+    check_outcome("writer", outcome)?;
     let expected: String = (0..lines).map(|number| format!("line {number}\n")).collect();
     ensure!(fs::read_to_string(data.join("ledger"))? == expected, "the file is not the {lines} acknowledged lines");
-    let seen = server.admin_get("/status")?;
-    ensure!(seen.contains("\"grace_clients_expected\":0"), "the grace period has not ended: {seen}");
+    let status = server.admin_get("/status")?;
+    ensure!(status.contains("\"grace_clients_expected\":0"), "the grace period has not ended: {status}");
     server.terminate()?;
     Ok(())
 }

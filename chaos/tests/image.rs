@@ -13,8 +13,8 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use forebay_chaos::lab::{
-    fleet::{Fleet, Options},
-    group,
+    auto_scaling,
+    cluster::{Cluster, Options},
     kernel_client::KernelClient,
     machine::Machine,
     net::Net,
@@ -24,21 +24,21 @@ use forebay_chaos::lab::{
 use forebay_node::admin::Status;
 
 /// Boot timeout, including cloud-init and Debian's services.
-const BOOT: Duration = Duration::from_secs(300);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for a command in the machine.
-const SOON: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const TOKEN: &str = "a token for the laboratory";
 const FILES: usize = 8;
 
 #[test]
 #[ignore = "makes an image and boots it four times, in some minutes: make test-fleet"]
 fn image_boots_as_node_and_survives_reboot_power_loss_and_new_disks() -> Result<()> {
-    let began = Instant::now();
-    let (image, user_data) = image()?;
-    println!("the image is made after {:.0} s", began.elapsed().as_secs_f64());
+    let started = Instant::now();
+    let (image, user_data) = build_image()?;
+    println!("the image is made after {:.0} s", started.elapsed().as_secs_f64());
     let net = Net::create()?;
     let secret = |name: &str, value: &str| (format!("/forebay/farm/{name}"), value.to_owned());
-    let group = group::Options {
+    let group = auto_scaling::Options {
         life_cycles: vec!["on-demand"; 4],
         hook_seconds: 300,
         policy: Path::new("../deploy/terraform/node-policy.json").to_owned(),
@@ -48,87 +48,88 @@ fn image_boots_as_node_and_survives_reboot_power_loss_and_new_disks() -> Result<
             secret("admin-token", "an-admin-token-for-the-laboratory"),
         ],
     };
-    let fleet = Fleet::start(&net, Options { group: Some(group), other_instances: 1, ..Options::default() })?;
+    let fleet = Cluster::start(&net, Options { group: Some(group), other_instances: 1, ..Options::default() })?;
     for file in 0..FILES {
         fs::write(fleet.tree().join(format!("file-{file}")), vec![file as u8; 500_000])?;
     }
-    let user_data = for_this_lab(&user_data, &fleet)?;
+    let user_data = adapt_user_data(&user_data, &fleet)?;
     let address = fleet.group()?.instances()[3].address;
     let mut machine = Machine::new(&fleet, address, &image, &user_data)?;
 
-    serves_after(&fleet, &mut machine, "its first boot")?;
-    is_in_order(&machine)?;
+    boot_and_wait(&fleet, &mut machine, "its first boot")?;
+    check_system(&machine)?;
     read_all(&fleet, &machine)?;
-    let kept = cached(&fleet, &machine)?;
-    ensure!(kept > 0, "nothing is on the machine's disks");
+    let before = cached_bytes(&fleet, &machine)?;
+    ensure!(before > 0, "nothing is on the machine's disks");
 
     // The reboot may close the session before the command returns.
-    let _ = machine.run("systemctl reboot", SOON);
-    machine.wait_for_end(BOOT)?;
-    serves_after(&fleet, &mut machine, "a reboot")?;
-    let there = cached(&fleet, &machine)?;
-    ensure!(there == kept, "after a reboot {there} bytes are cached, not {kept}");
+    let _ = machine.run("systemctl reboot", COMMAND_TIMEOUT);
+    machine.wait_for_exit(BOOT_TIMEOUT)?;
+    boot_and_wait(&fleet, &mut machine, "a reboot")?;
+    let after = cached_bytes(&fleet, &machine)?;
+    ensure!(after == before, "after a reboot {after} bytes are cached, not {before}");
     read_all(&fleet, &machine)?;
 
-    machine.cut();
-    serves_after(&fleet, &mut machine, "a power cut")?;
-    ensure!(cached(&fleet, &machine)? > 0, "a power cut emptied the cache");
+    machine.cut_power();
+    boot_and_wait(&fleet, &mut machine, "a power cut")?;
+    ensure!(cached_bytes(&fleet, &machine)? > 0, "a power cut emptied the cache");
     read_all(&fleet, &machine)?;
 
-    machine.cut();
-    machine.renew_disks()?;
-    serves_after(&fleet, &mut machine, "a start on new disks")?;
-    ensure!(cached(&fleet, &machine)? == 0, "new disks are not empty");
+    machine.cut_power();
+    machine.replace_disks()?;
+    boot_and_wait(&fleet, &mut machine, "a start on new disks")?;
+    ensure!(cached_bytes(&fleet, &machine)? == 0, "new disks are not empty");
     read_all(&fleet, &machine)?;
-    is_in_order(&machine)
+    check_system(&machine)
 }
 
 /// Builds the disk image. Returns its path and the user data that Terraform generates.
-fn image() -> Result<(PathBuf, String)> {
-    let (forebay, tools) = (forebay_binary()?, group::tools()?);
-    let told = tools.join("user-data");
-    let told = fs::read_to_string(&told).with_context(|| format!("{}: make test-fleet makes it", told.display()))?;
-    let place = tools.with_file_name("image");
-    fs::create_dir_all(&place)?;
-    let (stripped, disk) = (place.join("forebay"), place.join("disk"));
+fn build_image() -> Result<(PathBuf, String)> {
+    let (forebay, tools) = (forebay_binary()?, auto_scaling::tools()?);
+    let path = tools.join("user-data");
+    let user_data =
+        fs::read_to_string(&path).with_context(|| format!("{}: make test-fleet makes it", path.display()))?;
+    let dir = tools.with_file_name("image");
+    fs::create_dir_all(&dir)?;
+    let (stripped, disk) = (dir.join("forebay"), dir.join("disk"));
     run(Command::new("strip").arg("-o").arg(&stripped).arg(forebay))?;
-    run(Command::new("../deploy/tests/machine/image").arg(stripped).arg(place.join("base")).arg(&disk))?;
-    Ok((disk, told))
+    run(Command::new("../deploy/tests/machine/image").arg(stripped).arg(dir.join("base")).arg(&disk))?;
+    Ok((disk, user_data))
 }
 
 /// Adapts the user data to the test's cluster name and AWS endpoint.
-fn for_this_lab(user_data: &str, fleet: &Fleet<'_>) -> Result<String> {
-    let mut told = user_data.to_owned();
+fn adapt_user_data(user_data: &str, fleet: &Cluster<'_>) -> Result<String> {
+    let mut adapted = user_data.to_owned();
     let endpoint = format!("AWS_ENDPOINT_URL={}\n    AWS_REGION=", fleet.group()?.endpoint());
-    for (here, there) in [(r#"cluster = "farm""#, r#"cluster = "chaos""#), ("AWS_REGION=", endpoint.as_str())] {
-        ensure!(told.matches(here).count() == 1, "the user data must contain {here} exactly once:\n{told}");
-        told = told.replace(here, there);
+    for (from, to) in [(r#"cluster = "farm""#, r#"cluster = "chaos""#), ("AWS_REGION=", endpoint.as_str())] {
+        ensure!(adapted.matches(from).count() == 1, "the user data must contain {from} exactly once:\n{adapted}");
+        adapted = adapted.replace(from, to);
     }
-    Ok(told)
+    Ok(adapted)
 }
 
-fn serves_after(fleet: &Fleet<'_>, machine: &mut Machine<'_>, what: &str) -> Result<()> {
-    let began = Instant::now();
+fn boot_and_wait(fleet: &Cluster<'_>, machine: &mut Machine<'_>, event: &str) -> Result<()> {
+    let started = Instant::now();
     machine.start()?;
-    let serves = || {
-        let status: Status = serde_json::from_str(&fleet.ask(machine.address(), "/status").ok()?).ok()?;
-        let (members, of_others) = (status.members?, fleet.members(0)?);
-        (members.ring_members == 4 && members.ring_epoch == of_others.ring_epoch).then_some(())
+    let is_serving = || {
+        let status: Status = serde_json::from_str(&fleet.admin_get(machine.address(), "/status").ok()?).ok()?;
+        let (members, peer_view) = (status.members?, fleet.members(0)?);
+        (members.ring_members == 4 && members.ring_epoch == peer_view.ring_epoch).then_some(())
     };
-    while serves().is_none() {
-        if began.elapsed() > BOOT {
-            let log = machine.run("journalctl -b --no-pager -o cat -u 'forebay*' | tail -n 30", SOON);
-            let log = log.map_or_else(|error| format!("{error:#}"), |(said, _)| said);
-            anyhow::bail!("no node within {BOOT:?} after {what}; its console:\n{}\n{log}", machine.console());
+    while is_serving().is_none() {
+        if started.elapsed() > BOOT_TIMEOUT {
+            let log = machine.run("journalctl -b --no-pager -o cat -u 'forebay*' | tail -n 30", COMMAND_TIMEOUT);
+            let log = log.map_or_else(|error| format!("{error:#}"), |(output, _)| output);
+            anyhow::bail!("no node within {BOOT_TIMEOUT:?} after {event}; its console:\n{}\n{log}", machine.console());
         }
         std::thread::sleep(Duration::from_millis(200));
     }
-    println!("a node {:.0} s after {what}", began.elapsed().as_secs_f64());
+    println!("a node {:.0} s after {event}", started.elapsed().as_secs_f64());
     Ok(())
 }
 
 /// Checks the machine's services, listening ports and journal.
-fn is_in_order(machine: &Machine<'_>) -> Result<()> {
+fn check_system(machine: &Machine<'_>) -> Result<()> {
     for (line, expected) in [
         ("systemctl --failed --plain --no-legend", ""),
         ("systemctl show -p NRestarts --value forebay", "0\n"),
@@ -137,14 +138,14 @@ fn is_in_order(machine: &Machine<'_>) -> Result<()> {
         ("command -v mount.nfs mdadm", "/usr/sbin/mount.nfs\n/usr/sbin/mdadm\n"),
         ("journalctl -b -q --no-pager -p warning -o cat -u forebay-disks -u forebay-secrets", ""),
     ] {
-        let (said, _) = machine.run(line, SOON)?;
-        ensure!(said == expected, "{line}: {said:?}, not {expected:?}");
+        let (output, _) = machine.run(line, COMMAND_TIMEOUT)?;
+        ensure!(output == expected, "{line}: {output:?}, not {expected:?}");
     }
     Ok(())
 }
 
 /// Mounts the machine from a kernel client and compares every file with the source.
-fn read_all(fleet: &Fleet<'_>, machine: &Machine<'_>) -> Result<()> {
+fn read_all(fleet: &Cluster<'_>, machine: &Machine<'_>) -> Result<()> {
     let script = r#"
 ip route add default via "$GATEWAY"
 mount -t nfs -o vers=4.2,rsize=1048576 "$NODE:/data" /mnt || exit 1
@@ -161,10 +162,10 @@ umount /mnt
 }
 
 /// Returns the bytes in the NVMe store once its write queue is empty.
-fn cached(fleet: &Fleet<'_>, machine: &Machine<'_>) -> Result<u64> {
-    let began = Instant::now();
+fn cached_bytes(fleet: &Cluster<'_>, machine: &Machine<'_>) -> Result<u64> {
+    let started = Instant::now();
     loop {
-        let metrics = fleet.ask(machine.address(), "/metrics")?;
+        let metrics = fleet.admin_get(machine.address(), "/metrics")?;
         let value = |name: &str| -> Result<u64> {
             let line = metrics.lines().find_map(|line| line.strip_prefix(name)).with_context(|| metrics.clone())?;
             Ok(line.trim().parse()?)
@@ -172,7 +173,7 @@ fn cached(fleet: &Fleet<'_>, machine: &Machine<'_>) -> Result<u64> {
         if value("forebay_cache_write_queue_bytes ")? == 0 {
             return value(r#"forebay_cache_bytes{tier="nvme"} "#);
         }
-        ensure!(began.elapsed() < SOON, "the cache is not written:\n{metrics}");
+        ensure!(started.elapsed() < COMMAND_TIMEOUT, "the cache is not written:\n{metrics}");
         std::thread::sleep(Duration::from_millis(200));
     }
 }

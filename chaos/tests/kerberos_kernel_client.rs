@@ -11,12 +11,12 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use forebay_chaos::lab::{
-    fleet::{Fleet, Options},
-    kerberos::{realm, with_gssd},
+    cluster::{Cluster, Options},
+    kerberos::{start_realm, with_gssd},
     kernel_client::{Guest, KernelClient},
     net::Net,
+    packet_capture::PacketCapture,
     run,
-    wire::Wire,
 };
 
 const GUEST: &str = include_str!("guest/kerberos.sh");
@@ -31,7 +31,7 @@ fn write(file: &Path, text: &str, (owner, mode): (u32, u32)) -> Result<()> {
 }
 
 /// Counts the iterations that a user has completed.
-fn done(guest: &Guest<'_>, user: &str) -> usize {
+fn iterations(guest: &Guest<'_>, user: &str) -> usize {
     let mark = format!("did {user} ");
     guest.console().lines().filter(|line| line.starts_with(&mark)).count()
 }
@@ -39,15 +39,15 @@ fn done(guest: &Guest<'_>, user: &str) -> usize {
 #[test]
 fn kerberos_users_are_isolated_and_survive_failover() -> Result<()> {
     let net = Net::create()?;
-    let kdc = realm(&net)?;
+    let kdc = start_realm(&net)?;
     let keytab = kdc.keytab("nfs", &[])?;
     let node_options = vec![
         format!("--keytab={}", keytab.display()),
         "--export=/sealed=nfs://10.72.0.2:2049/data,sec=krb5p:krb5i:krb5".to_owned(),
     ];
     let environment = vec![("KRB5_CONFIG", kdc.config())];
-    let mut fleet = Fleet::start(&net, Options { node_options, environment, ..Options::default() })?;
-    let tree = fleet.tree();
+    let mut cluster = Cluster::start(&net, Options { node_options, environment, ..Options::default() })?;
+    let tree = cluster.tree();
     fs::set_permissions(&tree, fs::Permissions::from_mode(0o1777))?;
     for (name, uid) in USERS {
         write(&tree.join(name), &format!("{name}'s unheard words\n"), (uid, 0o600))?;
@@ -57,19 +57,19 @@ fn kerberos_users_are_isolated_and_survive_failover() -> Result<()> {
     write(&tree.join("large"), &large, (1, 0o600))?;
     let digest = run(Command::new("sh").args(["-c", "md5sum <\"$0\" | cut -d' ' -f1"]).arg(tree.join("large")))?;
 
-    let wire = Wire::listen_but(&net, Some(fleet.source_address()))?;
+    let capture = PacketCapture::start_excluding(&net, Some(cluster.source_address()))?;
     let guest = KernelClient::new(GUEST).variable("SERVER", net.server_address()).variable("DIGEST", digest.trim());
-    let guest = with_gssd(guest.limit(Duration::from_secs(200)), &kdc, &USERS.map(|(name, _)| name))?;
+    let guest = with_gssd(guest.timeout(Duration::from_secs(200)), &kdc, &USERS.map(|(name, _)| name))?;
     let mut guest = guest.boot(&net)?;
     guest.wait_for("MARK works")?;
     for user in ["daemon", "bin"] {
         guest.wait_for(&format!("did {user} 5"))?;
     }
-    let serves = |node: &usize| fleet.balancer().clients_of(&[fleet.address(*node)]).contains(&guest.address());
-    let home = fleet.running().into_iter().find(serves).context("no node serves the guest")?;
-    fleet.kill_node(home);
+    let is_home = |node: &usize| cluster.balancer().clients_of(&[cluster.address(*node)]).contains(&guest.address());
+    let home = cluster.running().into_iter().find(is_home).context("no node serves the guest")?;
+    cluster.kill_node(home);
     let killed = Instant::now();
-    let before = USERS.map(|(user, _)| (user, done(&guest, user)));
+    let before = USERS.map(|(user, _)| (user, iterations(&guest, user)));
     // Wait for two iterations first, since one may already have been in flight.
     for more in [2, 20] {
         for (user, before) in before {
@@ -88,15 +88,15 @@ fn kerberos_users_are_isolated_and_survive_failover() -> Result<()> {
     );
     ensure!(!outcome.output.contains("FAIL"), "a user's workload failed");
     // The client destroys its session with the machine credential. If that fails, DESTROY_CLIENTID finds it busy.
-    for node in fleet.running() {
-        let metrics = fleet.ask(fleet.address(node), "/metrics")?;
+    for node in cluster.running() {
+        let metrics = cluster.admin_get(cluster.address(node), "/metrics")?;
         let relayed = metrics.lines().find(|line| line.starts_with("forebay_nfs_relayed_total "));
         println!("node {node}: {}", relayed.unwrap_or_default());
-        let fine = "forebay_nfs_operation_errors_total{operation=\"DESTROY_CLIENTID\"} 0";
-        ensure!(metrics.lines().any(|line| line == fine), "node {node} failed to destroy the client ID");
+        let no_errors = "forebay_nfs_operation_errors_total{operation=\"DESTROY_CLIENTID\"} 0";
+        ensure!(metrics.lines().any(|line| line == no_errors), "node {node} failed to destroy the client ID");
     }
-    ensure!(wire.shows("spoken to all"), "the capture missed plaintext traffic");
-    ensure!(wire.bytes() > large.len(), "only {} bytes were captured", wire.bytes());
-    ensure!(!wire.shows("unheard"), "file names or data crossed the network in plaintext");
+    ensure!(capture.contains("spoken to all"), "the capture missed plaintext traffic");
+    ensure!(capture.bytes() > large.len(), "only {} bytes were captured", capture.bytes());
+    ensure!(!capture.contains("unheard"), "file names or data crossed the network in plaintext");
     Ok(())
 }

@@ -19,7 +19,7 @@ use forebay_chaos::lab::{
     kernel_client::{Guest, KernelClient, Outcome},
     net::Net,
     run,
-    server::{Behind, Export, Kind, NODES, Server},
+    server::{Export, Kind, NODES, Server, SourceKind},
 };
 
 pub(crate) const FILES: &str = include_str!("guest/files.sh");
@@ -35,7 +35,7 @@ const LEASE_SECONDS: u32 = 10;
 
 /// Starts a server. In `cached_kernel_client`, it is a cache of NFS-Ganesha.
 pub(crate) fn start(net: &Net, exports: Vec<Export>) -> Result<Server<'_>> {
-    start_behind(net, exports, Behind::Ganesha)
+    start_with_source(net, exports, SourceKind::Ganesha)
 }
 
 fn is_cached() -> bool {
@@ -43,26 +43,26 @@ fn is_cached() -> bool {
 }
 
 /// Like [`start`], with the given source in the suites that use one.
-pub(crate) fn start_behind(net: &Net, exports: Vec<Export>, source: Behind) -> Result<Server<'_>> {
+pub(crate) fn start_with_source(net: &Net, exports: Vec<Export>, source: SourceKind) -> Result<Server<'_>> {
     start_with_lease(net, exports, source, LEASE_SECONDS)
 }
 
-fn start_with_lease(net: &Net, exports: Vec<Export>, source: Behind, lease_seconds: u32) -> Result<Server<'_>> {
+fn start_with_lease(net: &Net, exports: Vec<Export>, source: SourceKind, lease_seconds: u32) -> Result<Server<'_>> {
     if is_cluster() {
         // Vary whether the mounted node starts first or joins later.
         static NEXT: AtomicUsize = AtomicUsize::new(0);
-        let told = std::env::var(PLACE).ok().map(|place| place.parse::<usize>());
-        let place = told.transpose().with_context(|| format!("{PLACE} is 0, 1 or 2"))?;
-        let place = place.unwrap_or_else(|| NEXT.fetch_add(1, Ordering::Relaxed)) % NODES;
-        let source = if matches!(source, Behind::Ganesha) { Behind::Forebay } else { source };
-        return Server::start_in_cluster(net, exports, lease_seconds, source, place);
+        let fixed = std::env::var(NODE_INDEX_VARIABLE).ok().map(|index| index.parse::<usize>());
+        let index = fixed.transpose().with_context(|| format!("{NODE_INDEX_VARIABLE} is 0, 1 or 2"))?;
+        let index = index.unwrap_or_else(|| NEXT.fetch_add(1, Ordering::Relaxed)) % NODES;
+        let source = if matches!(source, SourceKind::Ganesha) { SourceKind::Forebay } else { source };
+        return Server::start_in_cluster(net, exports, lease_seconds, source, index);
     }
-    let behind = if is_cached() { source } else { Behind::Directories };
-    Server::start_behind(net, exports, lease_seconds, behind, "")
+    let source_kind = if is_cached() { source } else { SourceKind::Directories };
+    Server::start_with_source(net, exports, lease_seconds, source_kind, "")
 }
 
 /// The variable that selects the mounted cluster node. If it is unset, the node varies between tests.
-const PLACE: &str = "FOREBAY_CLUSTER_PLACE";
+const NODE_INDEX_VARIABLE: &str = "FOREBAY_CLUSTER_PLACE";
 
 fn is_cluster() -> bool {
     module_path!().starts_with("cluster")
@@ -97,8 +97,8 @@ fn files_and_their_attributes() -> Result<()> {
     let versions = if is_cached() || is_cluster() { "3 4.2" } else { "3 4.1 4.2" };
     let guest = client(&net, FILES).variable("HOST_TOTAL", total_bytes(&data)?).variable("XATTRS", xattrs);
     let guest = guest.variable("VERSIONS", versions);
-    let outcome = guest.limit(Duration::from_secs(400)).run(&net)?;
-    judge("files", outcome)?;
+    let outcome = guest.timeout(Duration::from_secs(400)).run(&net)?;
+    check_outcome("files", outcome)?;
     server.terminate()?;
     Ok(())
 }
@@ -108,19 +108,19 @@ fn directories_git_and_fio() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
-    let crowd = tree.directory("data/crowd", 0o755)?;
+    let large_dir = tree.directory("data/crowd", 0o755)?;
     for number in 0..10_000 {
-        fs::write(crowd.join(format!("stay-{number:05}")), "")?;
+        fs::write(large_dir.join(format!("stay-{number:05}")), "")?;
     }
     make_repository(tree.path(), &data.join("origin.git"))?;
     // Use Forebay as the source, because NFS-Ganesha 4.3 omits thousands of entries when listing a changing directory.
-    let mut server = start_behind(&net, plain_export(&data), Behind::Forebay)?;
+    let mut server = start_with_source(&net, plain_export(&data), SourceKind::Forebay)?;
 
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        scope.spawn(|| churn(&crowd, &over));
+        scope.spawn(|| churn(&large_dir, &stop));
         let result = workloads(&net, commits());
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         result
     })?;
     server.terminate()?;
@@ -147,33 +147,33 @@ fn open_files_survive_changes_by_another_client() -> Result<()> {
     // Default ACL: u::rwx g::rwx o::r-x.
     let acl = "0x0200000001000700ffffffff04000700ffffffff20000500ffffffff";
     run(Command::new("setfattr").args(["-n", "system.posix_acl_default", "-v", acl]).arg(&inherits))?;
-    let mut server = start_behind(&net, plain_export(&data), Behind::Forebay)?;
+    let mut server = start_with_source(&net, plain_export(&data), SourceKind::Forebay)?;
     // In a cluster, the two mounts use different nodes.
-    let ports = (0..NODES).map(|node| server.companion_address(node).port()).filter(|port| *port != 2049);
+    let ports = (0..NODES).map(|node| server.nfs_address_of(node).port()).filter(|port| *port != 2049);
     let other = ports.max().filter(|_| is_cluster()).unwrap_or(2049);
-    let guest = client(&net, OTHERS).variable("OTHER_PORT", other).limit(Duration::from_secs(120));
-    judge("others", guest.run(&net)?)?;
+    let guest = client(&net, OTHERS).variable("OTHER_PORT", other).timeout(Duration::from_secs(120));
+    check_outcome("others", guest.run(&net)?)?;
     server.terminate()?;
     Ok(())
 }
 
 /// Returns the server's NFSv4 operation counts, excluding session overhead.
-fn calls(server: &Server<'_>) -> Result<BTreeMap<String, u64>> {
-    const ABOUT_THE_SESSION: [&str; 3] = ["SEQUENCE", "PUTFH", "RECLAIM_COMPLETE"];
+fn operation_counts(server: &Server<'_>) -> Result<BTreeMap<String, u64>> {
+    const SESSION_OPERATIONS: [&str; 3] = ["SEQUENCE", "PUTFH", "RECLAIM_COMPLETE"];
     let metrics = server.admin_get("/metrics")?;
     let counts = metrics.lines().filter_map(|line| {
         let (operation, count) =
             line.strip_prefix("forebay_nfs_operation_seconds_count{operation=\"")?.split_once("\"} ")?;
         Some((operation.to_owned(), count.parse().ok()?))
     });
-    Ok(counts.filter(|(operation, _)| !ABOUT_THE_SESSION.contains(&operation.as_str())).collect())
+    Ok(counts.filter(|(operation, _)| !SESSION_OPERATIONS.contains(&operation.as_str())).collect())
 }
 
 /// Returns the operation counts since `before`.
-fn calls_since(server: &Server<'_>, before: &BTreeMap<String, u64>) -> Result<BTreeMap<String, u64>> {
-    let more = |(operation, count)| (before.get(&operation).map_or(count, |before| count - before), operation);
-    let made = calls(server)?.into_iter().map(more).filter(|(count, _)| *count > 0);
-    Ok(made.map(|(count, operation)| (operation, count)).collect())
+fn operation_counts_since(server: &Server<'_>, before: &BTreeMap<String, u64>) -> Result<BTreeMap<String, u64>> {
+    let delta = |(operation, count)| (before.get(&operation).map_or(count, |before| count - before), operation);
+    let sent = operation_counts(server)?.into_iter().map(delta).filter(|(count, _)| *count > 0);
+    Ok(sent.map(|(count, operation)| (operation, count)).collect())
 }
 
 /// Under read delegations, rereading a thousand files needs no RPC until another client changes one.
@@ -189,29 +189,29 @@ fn read_delegations_avoid_rpcs_on_reopen() -> Result<()> {
     let exports = vec![Export { name: "/data", directory: data, options: "rw,no_root_squash,delegations=read" }];
     // Linux returns a delegation that has been unused for two thirds of a lease.
     let lease_seconds = 3 * LEASE_SECONDS;
-    let mut server = start_with_lease(&net, exports, Behind::Forebay, lease_seconds)?;
+    let mut server = start_with_lease(&net, exports, SourceKind::Forebay, lease_seconds)?;
     let guest = client(&net, DELEGATIONS).variable("DIGEST", digest.split(' ').next().context("a digest")?);
     // In a cluster, the writer uses another node.
-    let guest = guest.variable("OTHER_PORT", if is_cluster() { server.companion_address(0).port() } else { 2049 });
-    let mut guest = guest.limit(Duration::from_secs(200)).boot(&net)?;
+    let guest = guest.variable("OTHER_PORT", if is_cluster() { server.nfs_address_of(0).port() } else { 2049 });
+    let mut guest = guest.timeout(Duration::from_secs(200)).boot(&net)?;
     guest.wait_for("MARK known")?;
-    let before = calls(&server)?;
+    let before = operation_counts(&server)?;
     guest.signal("again")?;
     guest.wait_for("MARK read")?;
-    let made = calls_since(&server, &before)?;
-    println!("the first time {before:?}, the second {made:?}");
-    ensure!(made.is_empty(), "the second pass sent RPCs: {made:?}");
+    let sent = operation_counts_since(&server, &before)?;
+    println!("the first time {before:?}, the second {sent:?}");
+    ensure!(sent.is_empty(), "the second pass sent RPCs: {sent:?}");
     // Disconnect the client for longer than its lease, so that it may lose its delegations.
-    let before = calls(&server)?;
-    guest.cut_off(Duration::from_secs(u64::from(lease_seconds) + 10))?;
+    let before = operation_counts(&server)?;
+    guest.disconnect(Duration::from_secs(u64::from(lease_seconds) + 10))?;
     guest.signal("lost")?;
     guest.wait_for("MARK back")?;
-    let made = calls_since(&server, &before)?;
-    println!("after the lease was lost: {made:?}");
-    let asked = made.get("TEST_STATEID").copied().unwrap_or(0);
-    ensure!(asked <= 2 * 1000, "{asked} TEST_STATEID calls for a thousand files");
+    let sent = operation_counts_since(&server, &before)?;
+    println!("after the lease was lost: {sent:?}");
+    let tests = sent.get("TEST_STATEID").copied().unwrap_or(0);
+    ensure!(tests <= 2 * 1000, "{tests} TEST_STATEID calls for a thousand files");
     guest.signal("change")?;
-    judge("delegations", guest.wait()?)?;
+    check_outcome("delegations", guest.wait()?)?;
     server.terminate()?;
     Ok(())
 }
@@ -220,7 +220,7 @@ fn read_delegations_avoid_rpcs_on_reopen() -> Result<()> {
 pub(crate) fn workloads(net: &Net, commits: usize) -> Result<()> {
     let version = if is_cached() || is_cluster() { "4.2" } else { "3" };
     let guest = client(net, WORKLOADS).variable("VERSION", version).variable("COMMITS", commits).memory_mb(256);
-    judge("workloads", guest.limit(Duration::from_secs(400)).run(net)?)
+    check_outcome("workloads", guest.timeout(Duration::from_secs(400)).run(net)?)
 }
 
 /// Two clients lock, wait for each other and share a database.
@@ -231,11 +231,11 @@ pub(crate) fn pair(net: &Net) -> Result<()> {
 /// Like [`pair`], with a separate server port for each client.
 pub(crate) fn pair_at(net: &Net, ports: [u16; 2], increments: usize) -> Result<()> {
     // Each transaction waits for the other client's, which can take most of a second on a busy machine.
-    let limit = Duration::from_secs(360 + increments as u64);
+    let timeout = Duration::from_secs(360 + increments as u64);
     let boot = |role: &str, version: &str| {
         let client = client(net, PAIR).variable("ROLE", role).variable("VERSION", version);
         let client = client.variable("PORT", ports[usize::from(role == "b")]);
-        client.variable("INCREMENTS", increments).limit(limit).boot(net)
+        client.variable("INCREMENTS", increments).timeout(timeout).boot(net)
     };
     // Use different minor versions, since locks must conflict across them.
     let (mut a, mut b) = (boot("a", "4.2")?, boot("b", "4.1")?);
@@ -258,8 +258,8 @@ pub(crate) fn pair_at(net: &Net, ports: [u16; 2], increments: usize) -> Result<(
         a.signal(next)?;
         b.signal(next)?;
     }
-    judge("client a", a.wait()?)?;
-    judge("client b", b.wait()?)
+    check_outcome("client a", a.wait()?)?;
+    check_outcome("client b", b.wait()?)
 }
 
 #[test]
@@ -268,15 +268,15 @@ fn writer_survives_server_crash_and_drain() -> Result<()> {
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
     let mut server = start(&net, plain_export(&data))?;
-    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").limit(Duration::from_secs(240)).boot(&net)?;
-    more_acknowledged(&mut guest, 20)?;
+    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").timeout(Duration::from_secs(240)).boot(&net)?;
+    wait_for_acks(&mut guest, 20)?;
 
     for _ in 0..2 {
         server.kill9()?;
         std::thread::sleep(Duration::from_secs(1));
         let before_restart = acknowledged(&guest);
         server.restart()?;
-        more_acknowledged(&mut guest, 20)?;
+        wait_for_acks(&mut guest, 20)?;
         let in_file = fs::read_to_string(data.join("ledger"))?.lines().count();
         ensure!(in_file >= before_restart, "{before_restart} lines were acknowledged, {in_file} are in the file");
     }
@@ -284,12 +284,12 @@ fn writer_survives_server_crash_and_drain() -> Result<()> {
     let drained_in = server.terminate().context("SIGTERM with a client mounted and writing")?;
     println!("drained in {drained_in:?}");
     server.restart()?;
-    more_acknowledged(&mut guest, 20)?;
+    wait_for_acks(&mut guest, 20)?;
 
     guest.signal("stop")?;
     let outcome = guest.wait()?;
     let acknowledged = outcome.output.lines().filter(|line| line.starts_with("acked ")).count();
-    judge("writer", outcome)?;
+    check_outcome("writer", outcome)?;
     let ledger = fs::read_to_string(data.join("ledger"))?;
     let expected: String = (0..acknowledged).map(|number| format!("line {number}\n")).collect();
     ensure!(ledger == expected, "the server's file is not the {acknowledged} acknowledged lines");
@@ -306,11 +306,11 @@ pub(crate) fn plain_export(directory: &Path) -> Vec<Export> {
 }
 
 /// Prints a guest's output, and fails if a check failed or the script did not finish.
-pub(crate) fn judge(who: &str, outcome: Outcome) -> Result<()> {
-    println!("--- {who}, against {:?}\n{}", Kind::from_environment(), outcome.output);
+pub(crate) fn check_outcome(name: &str, outcome: Outcome) -> Result<()> {
+    println!("--- {name}, against {:?}\n{}", Kind::from_environment(), outcome.output);
     let failed: Vec<&str> = outcome.output.lines().filter(|line| line.starts_with("FAIL")).collect();
-    ensure!(outcome.status == 0 && failed.is_empty(), "{who}: status {}:\n{}", outcome.status, failed.join("\n"));
-    ensure!(outcome.output.contains("finished, 0 failed"), "{who}: the script did not finish");
+    ensure!(outcome.status == 0 && failed.is_empty(), "{name}: status {}:\n{}", outcome.status, failed.join("\n"));
+    ensure!(outcome.output.contains("finished, 0 failed"), "{name}: the script did not finish");
     Ok(())
 }
 
@@ -321,14 +321,14 @@ pub(crate) fn acknowledged(guest: &Guest) -> usize {
     last.and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 
-/// Waits for `further` more acknowledged lines. A client retries after 10 s and the grace period is one lease, so a
+/// Waits for `count` more acknowledged lines. A client retries after 10 s and the grace period is one lease, so a
 /// minute is ample.
-pub(crate) fn more_acknowledged(guest: &mut Guest, further: usize) -> Result<()> {
-    let goal = acknowledged(guest) + further;
-    let began = Instant::now();
+pub(crate) fn wait_for_acks(guest: &mut Guest, count: usize) -> Result<()> {
+    let goal = acknowledged(guest) + count;
+    let started = Instant::now();
     while acknowledged(guest) < goal {
         ensure!(
-            began.elapsed() < Duration::from_secs(60),
+            started.elapsed() < Duration::from_secs(60),
             "the writer made no progress; its console:\n{}",
             guest.console()
         );
@@ -337,15 +337,15 @@ pub(crate) fn more_acknowledged(guest: &mut Guest, further: usize) -> Result<()>
     Ok(())
 }
 
-/// Creates and removes names out of band until `over` is set.
-fn churn(directory: &Path, over: &AtomicBool) {
-    let mut turn = 0;
-    while !over.load(Ordering::Relaxed) {
-        let names: Vec<PathBuf> = (0..50).map(|number| directory.join(format!("host-{turn}-{number}"))).collect();
+/// Creates and removes names out of band until `stop` is set.
+fn churn(directory: &Path, stop: &AtomicBool) {
+    let mut round = 0;
+    while !stop.load(Ordering::Relaxed) {
+        let names: Vec<PathBuf> = (0..50).map(|number| directory.join(format!("host-{round}-{number}"))).collect();
         names.iter().for_each(|name| fs::write(name, "").expect("the directory is the test's own"));
         std::thread::sleep(Duration::from_millis(5));
         names.iter().for_each(|name| fs::remove_file(name).expect("nobody else removes it"));
-        turn += 1;
+        round += 1;
     }
 }
 

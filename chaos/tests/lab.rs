@@ -18,9 +18,9 @@ fn guest_runs_a_script_and_receives_variables_and_signals() -> Result<()> {
     ensure!(outcome.status == 1, "{outcome:?}");
     let expected = format!("value: {value}\nFAIL guess: expected '1', found '2'\nok gone\nfinished, 1 failed\n");
     // A passing check ends with a timestamp, which is stripped here.
-    let timeless: String =
+    let stripped: String =
         outcome.output.lines().map(|line| format!("{}\n", line.split(" @").next().unwrap_or(line))).collect();
-    ensure!(timeless == expected, "{outcome:?}");
+    ensure!(stripped == expected, "{outcome:?}");
     Ok(())
 }
 
@@ -28,7 +28,7 @@ fn guest_runs_a_script_and_receives_variables_and_signals() -> Result<()> {
 #[test]
 fn guest_boots_with_the_xstate_workaround() -> Result<()> {
     let net = Net::create()?;
-    let outcome = KernelClient::new("finish\n").whole_state().run(&net)?;
+    let outcome = KernelClient::new("finish\n").xstate_workaround().run(&net)?;
     ensure!(outcome.status == 0, "{outcome:?}");
     Ok(())
 }
@@ -36,28 +36,28 @@ fn guest_boots_with_the_xstate_workaround() -> Result<()> {
 #[test]
 fn timed_out_guest_is_killed_with_all_its_processes() -> Result<()> {
     let net = Net::create()?;
-    let mut guest = KernelClient::new("echo MARK here\nsleep 1000\n").limit(Duration::from_secs(6)).boot(&net)?;
+    let mut guest = KernelClient::new("echo MARK here\nsleep 1000\n").timeout(Duration::from_secs(6)).boot(&net)?;
     // Booting alone can exceed the limit on a busy machine.
-    ensure!(guest.wait_within("MARK here", Duration::from_secs(120)).is_some(), "{}", guest.console());
+    ensure!(guest.wait_for_timeout("MARK here", Duration::from_secs(120)).is_some(), "{}", guest.console());
     let error = guest.wait().expect_err("the script sleeps longer than the guest may");
     ensure!(error.to_string().contains("still runs"), "{error:#}");
-    let left = processes_in(net.name())?;
-    ensure!(left.is_empty(), "processes {left:?} are left in the namespace");
+    let remaining = processes_in(net.name())?;
+    ensure!(remaining.is_empty(), "processes {remaining:?} are left in the namespace");
     Ok(())
 }
 
 /// The processes that `ip netns` finds in a namespace. A killed one may take a moment to go.
 fn processes_in(name: &str) -> Result<String> {
-    let mut left = String::new();
+    let mut remaining = String::new();
     for _ in 0..600 {
-        left = forebay_chaos::lab::run(std::process::Command::new("ip").args(["netns", "pids", name]))?;
+        remaining = forebay_chaos::lab::run(std::process::Command::new("ip").args(["netns", "pids", name]))?;
         let running =
             |pid: &&str| fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
-        left = left.split_whitespace().filter(running).collect::<Vec<_>>().join(" ");
-        if left.is_empty() {
+        remaining = remaining.split_whitespace().filter(running).collect::<Vec<_>>().join(" ");
+        if remaining.is_empty() {
             break;
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    Ok(left)
+    Ok(remaining)
 }

@@ -30,15 +30,15 @@ fn selected_scenarios_pass() -> Result<()> {
             old: None,
         };
         let report = run(&plan, None)?;
-        let told = report.markdown();
-        if report.is_green() {
+        let markdown = report.markdown();
+        if report.passed() {
             // Print one line for a pass, so that failures stand out.
-            println!("{}", told.lines().next().unwrap_or_default());
+            println!("{}", markdown.lines().next().unwrap_or_default());
             continue;
         }
-        println!("{told}");
-        let because = report.verdicts.iter().filter(|(_, verdict)| verdict.is_broken());
-        broken.extend(because.map(|(property, verdict)| format!("{scenario}: {property}: {verdict:?}")));
+        println!("{markdown}");
+        let violations = report.verdicts.iter().filter(|(_, verdict)| verdict.is_broken());
+        broken.extend(violations.map(|(property, verdict)| format!("{scenario}: {property}: {verdict:?}")));
     }
     ensure!(broken.is_empty(), "with seed {seed}, see above:\n{}", broken.join("\n"));
     Ok(())

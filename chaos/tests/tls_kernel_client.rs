@@ -13,12 +13,12 @@ use forebay_chaos::{
         kernel::Kernel,
         kernel_client::{KernelClient, Outcome},
         net::Net,
+        packet_capture::PacketCapture,
         run,
-        server::{Behind, Export, Server, forebay_binary},
-        tls::{Authority, Identity, with_tlshd},
-        wire::Wire,
+        server::{Export, Server, SourceKind, forebay_binary},
+        tls::{CertificateAuthority, Identity, with_tlshd},
     },
-    workload::encryption::trusting,
+    workload::encryption::client_config,
 };
 use forebay_node::client::encrypted;
 use forebay_proto::{
@@ -46,19 +46,19 @@ const LAYOUT_LINES: usize = 200_000;
 #[test]
 fn tls_mounts_encrypt_traffic_and_check_certificates() -> Result<()> {
     let net = Net::create()?;
-    let home = tempfile::tempdir()?;
-    let data = home.path().join("data");
-    let unheard = data.join("unheard");
-    fs::create_dir_all(&unheard)?;
+    let dir = tempfile::tempdir()?;
+    let data = dir.path().join("data");
+    let secret_dir = data.join("unheard");
+    fs::create_dir_all(&secret_dir)?;
     fs::write(data.join("spoken"), "spoken to all\n")?;
-    fs::write(unheard.join("of"), "unheard of\n")?;
+    fs::write(secret_dir.join("of"), "unheard of\n")?;
     let large = secrets(LARGE_LINES);
-    fs::write(unheard.join("large"), &large)?;
-    let digest = run(Command::new("sh").args(["-c", "md5sum <\"$0\""]).arg(unheard.join("large")))?;
+    fs::write(secret_dir.join("large"), &large)?;
+    let digest = run(Command::new("sh").args(["-c", "md5sum <\"$0\""]).arg(secret_dir.join("large")))?;
 
-    let (farm, stranger) = (Authority::create("the farm")?, Authority::create("a stranger")?);
-    let later = SystemTime::now() + 30 * DAY;
-    let arguments = |tls| server_arguments(home.path(), tls, &farm);
+    let (farm_ca, other_ca) = (CertificateAuthority::create("the farm")?, CertificateAuthority::create("a stranger")?);
+    let expiry = SystemTime::now() + 30 * DAY;
+    let arguments = |tls| server_arguments(dir.path(), tls, &farm_ca);
     let export = |name, options| Export { name, directory: data.clone(), options };
     let exports = vec![
         export("/data", "rw,no_root_squash"),
@@ -67,16 +67,16 @@ fn tls_mounts_encrypt_traffic_and_check_certificates() -> Result<()> {
     ];
     let mut server = Server::start_with(&net, exports, LEASE_SECONDS, arguments("offered")?)?;
 
-    let wire = Wire::listen(&net)?;
+    let capture = PacketCapture::start(&net)?;
     let guest = [
-        ("render7", farm.issue(&["render7.farm.example"], later)?),
-        ("desktop", farm.issue(&["desktop.example"], later)?),
-        ("expired", farm.issue(&["render8.farm.example"], SystemTime::now() - DAY)?),
-        ("unknown", stranger.issue(&["render9.farm.example"], later)?),
+        ("render7", farm_ca.issue(&["render7.farm.example"], expiry)?),
+        ("desktop", farm_ca.issue(&["desktop.example"], expiry)?),
+        ("expired", farm_ca.issue(&["render8.farm.example"], SystemTime::now() - DAY)?),
+        ("unknown", other_ca.issue(&["render9.farm.example"], expiry)?),
     ]
     .into_iter()
-    .fold(client(&net, TLS, &farm)?, |guest, (name, identity)| with_identity(guest, name, &identity));
-    let guest = guest.variable("DIGEST", digest.trim()).file("stranger.pem", &stranger.certificate());
+    .fold(client(&net, TLS, &farm_ca)?, |guest, (name, identity)| with_identity(guest, name, &identity));
+    let guest = guest.variable("DIGEST", digest.trim()).file("stranger.pem", &other_ca.certificate());
     let mut guest = guest.boot(&net)?;
     guest.wait_for("MARK offered")?;
     let diagnosis = server.admin_get("/v1/doctor?interval=0.5")?;
@@ -87,20 +87,20 @@ fn tls_mounts_encrypt_traffic_and_check_certificates() -> Result<()> {
     server.terminate()?;
     server.restart_with(arguments("required")?)?;
     guest.signal("required")?;
-    judge(&guest.wait()?)?;
+    check_outcome(&guest.wait()?)?;
 
     for security in ["tls", "mtls"] {
-        let copy = fs::read_to_string(unheard.join(format!("large-{security}")))?;
+        let copy = fs::read_to_string(secret_dir.join(format!("large-{security}")))?;
         ensure!(copy == large, "{security}: the server's data differs from what the client wrote");
     }
     // Confirm that the capture does see plaintext traffic.
-    ensure!(wire.shows("spoken to all"), "the capture missed plaintext traffic");
-    ensure!(wire.bytes() > 4 * large.len(), "only {} bytes were captured", wire.bytes());
-    ensure!(!wire.shows("unheard"), "names or bytes of files crossed the network in the clear");
+    ensure!(capture.contains("spoken to all"), "the capture missed plaintext traffic");
+    ensure!(capture.bytes() > 4 * large.len(), "only {} bytes were captured", capture.bytes());
+    ensure!(!capture.contains("unheard"), "names or bytes of files crossed the network in the clear");
     let log = server.log();
     for reason in ["UnknownIssuer", "certificate expired"] {
-        let told = log.lines().find(|line| line.contains("TLS handshake failed") && line.contains(reason));
-        println!("{}", told.with_context(|| format!("the node does not say {reason}:\n{log}"))?);
+        let logged = log.lines().find(|line| line.contains("TLS handshake failed") && line.contains(reason));
+        println!("{}", logged.with_context(|| format!("the node does not say {reason}:\n{log}"))?);
     }
     server.terminate()?;
     Ok(())
@@ -110,24 +110,27 @@ fn tls_mounts_encrypt_traffic_and_check_certificates() -> Result<()> {
 #[test]
 fn tls_mount_in_a_cluster_never_reads_in_plaintext() -> Result<()> {
     let net = Net::create()?;
-    let home = tempfile::tempdir()?;
-    let data = home.path().join("data");
+    let dir = tempfile::tempdir()?;
+    let data = dir.path().join("data");
     fs::create_dir(&data)?;
     fs::write(data.join("spoken"), "spoken to all\n")?;
     for file in ["layout", "beside"] {
         fs::write(data.join(file), secrets(LAYOUT_LINES).replace('\n', &format!(" {file}\n")))?;
     }
-    let farm = Authority::create("the farm")?;
+    let farm_ca = CertificateAuthority::create("the farm")?;
     let exports = vec![Export { name: "/data", directory: data, options: "rw,no_root_squash" }];
-    let arguments = server_arguments(home.path(), "offered", &farm)?;
-    let mut server = Server::start_in_cluster_with(&net, exports, LEASE_SECONDS, Behind::Forebay, 0, arguments)?;
-    let wire = Wire::listen(&net)?;
-    let outcome = client(&net, TLS_IN_CLUSTER, &farm)?.run(&net)?;
-    let heard = ["layout", "beside"].map(|file| (file, wire.shows(&format!("{SECRET} {file}"))));
-    println!("what crossed the network in the clear: {heard:?}");
-    judge(&outcome)?;
-    ensure!(wire.shows("spoken to all"), "the capture missed plaintext traffic");
-    ensure!(heard.iter().all(|(_, is_heard)| !is_heard), "bytes of files crossed the network in the clear: {heard:?}");
+    let arguments = server_arguments(dir.path(), "offered", &farm_ca)?;
+    let mut server = Server::start_in_cluster_with(&net, exports, LEASE_SECONDS, SourceKind::Forebay, 0, arguments)?;
+    let capture = PacketCapture::start(&net)?;
+    let outcome = client(&net, TLS_IN_CLUSTER, &farm_ca)?.run(&net)?;
+    let leaked = ["layout", "beside"].map(|file| (file, capture.contains(&format!("{SECRET} {file}"))));
+    println!("what crossed the network in the clear: {leaked:?}");
+    check_outcome(&outcome)?;
+    ensure!(capture.contains("spoken to all"), "the capture missed plaintext traffic");
+    ensure!(
+        leaked.iter().all(|(_, is_leaked)| !is_leaked),
+        "bytes of files crossed the network in the clear: {leaked:?}"
+    );
     server.terminate()?;
     Ok(())
 }
@@ -136,22 +139,22 @@ fn tls_mount_in_a_cluster_never_reads_in_plaintext() -> Result<()> {
 #[test]
 fn node_serves_with_kernel_tls() -> Result<()> {
     let net = Net::create()?;
-    let farm = Authority::create("the farm")?;
-    let identity = farm.issue(&["cache.example"], SystemTime::now() + 30 * DAY)?;
-    let node = KernelClient::new(TLS_NODE).serves().memory_mb(1024).limit(Duration::from_secs(300));
+    let farm_ca = CertificateAuthority::create("the farm")?;
+    let identity = farm_ca.issue(&["cache.example"], SystemTime::now() + 30 * DAY)?;
+    let node = KernelClient::new(TLS_NODE).file_server().memory_mb(1024).timeout(Duration::from_secs(300));
     let node = with_identity(node, "node", &identity).program("forebay", &forebay_binary()?);
     let mut node = node.boot(&net)?;
     let served = node.wait_for("MARK serves ")?;
     let digest = served.trim_start_matches("MARK serves ");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    for wants_keys in [false, true] {
+    for key_update in [false, true] {
         let stream = net.connect((node.address(), 2049).into(), Duration::from_secs(20))?;
         runtime.block_on(async {
-            tokio::time::timeout(Duration::from_secs(60), parts(stream, &farm, wants_keys)).await?
+            tokio::time::timeout(Duration::from_secs(60), check_close(stream, &farm_ca, key_update)).await?
         })?;
     }
 
-    let client = client(&net, TLS_TO_NODE, &farm)?.variable("SERVER", node.address()).variable("DIGEST", digest);
+    let client = client(&net, TLS_TO_NODE, &farm_ca)?.variable("SERVER", node.address()).variable("DIGEST", digest);
     let mut client = client.boot(&net)?;
     client.wait_for("MARK mounted")?;
     node.signal("mounted")?;
@@ -159,32 +162,32 @@ fn node_serves_with_kernel_tls() -> Result<()> {
     client.signal("looked")?;
     let outcome = client.wait()?;
     node.signal("left")?;
-    judge(&node.wait()?)?;
-    judge(&outcome)
+    check_outcome(&node.wait()?)?;
+    check_outcome(&outcome)
 }
 
-/// Makes a call over TLS, then sends close_notify or, if `wants_keys`, KeyUpdate. The node must close the connection.
-async fn parts(stream: std::net::TcpStream, authority: &Authority, wants_keys: bool) -> Result<()> {
+/// Makes a call over TLS, then sends close_notify or, if `key_update`, KeyUpdate. The node must close the connection.
+async fn check_close(stream: std::net::TcpStream, ca: &CertificateAuthority, key_update: bool) -> Result<()> {
     stream.set_nonblocking(true)?;
     let (stream, name) = (TcpStream::from_std(stream)?, "cache.example".try_into()?);
-    let mut stream = encrypted::begin(stream, (PROGRAM, VERSION), trusting(authority)?, name).await?;
+    let mut stream = encrypted::upgrade(stream, (PROGRAM, VERSION), client_config(ca)?, name).await?;
     let credential = Credential::None;
     let header = CallHeader { xid: 7, program: PROGRAM, version: VERSION, procedure: PROC_NULL, credential };
     let mut call = Writer::new();
     header.encode(&mut call);
     let call = call.finish();
     stream.write_all(&[&marker(call.len())[..], &call.to_bytes()].concat()).await?;
-    let mut answer = [0; 28];
-    stream.read_exact(&mut answer).await?;
-    ensure!(answer[4..8] == 7_u32.to_be_bytes(), "unexpected reply: {answer:?}");
-    if wants_keys {
+    let mut reply = [0; 28];
+    stream.read_exact(&mut reply).await?;
+    ensure!(reply[4..8] == 7_u32.to_be_bytes(), "unexpected reply: {reply:?}");
+    if key_update {
         stream.get_mut().1.refresh_traffic_keys()?;
         stream.flush().await?;
     } else {
         stream.shutdown().await?;
     }
     // The node closes the connection without close_notify, so an error is acceptable too.
-    let end = stream.read(&mut answer).await;
+    let end = stream.read(&mut reply).await;
     ensure!(!matches!(end, Ok(1..)), "unexpected data instead of a close: {end:?}");
     Ok(())
 }
@@ -193,16 +196,14 @@ fn secrets(lines: usize) -> String {
     (0..lines).map(|number| format!("{number} {SECRET}\n")).collect()
 }
 
-/// Writes a server certificate, key and CA into `home`, and returns the server's TLS arguments.
-fn server_arguments(home: &Path, tls: &str, authority: &Authority) -> Result<Vec<String>> {
-    let server = authority.issue(&["cache.example"], SystemTime::now() + 30 * DAY)?;
+/// Writes a server certificate, key and CA into `dir`, and returns the server's TLS arguments.
+fn server_arguments(dir: &Path, tls: &str, ca: &CertificateAuthority) -> Result<Vec<String>> {
+    let server = ca.issue(&["cache.example"], SystemTime::now() + 30 * DAY)?;
     let mut arguments = vec!["--tls".to_owned(), tls.to_owned()];
-    for (option, text) in [
-        ("--tls-certificate", server.certificate),
-        ("--tls-key", server.key),
-        ("--tls-clients", authority.certificate()),
-    ] {
-        let file = home.join(option.trim_start_matches('-'));
+    for (option, text) in
+        [("--tls-certificate", server.certificate), ("--tls-key", server.key), ("--tls-clients", ca.certificate())]
+    {
+        let file = dir.join(option.trim_start_matches('-'));
         fs::write(&file, text)?;
         arguments.extend([option.to_owned(), file.display().to_string()]);
     }
@@ -210,16 +211,16 @@ fn server_arguments(home: &Path, tls: &str, authority: &Authority) -> Result<Vec
 }
 
 /// Creates a TLS-capable guest with the CA certificate in `farm.pem`.
-fn client(net: &Net, script: &str, authority: &Authority) -> Result<KernelClient> {
+fn client(net: &Net, script: &str, ca: &CertificateAuthority) -> Result<KernelClient> {
     let guest = KernelClient::new(script).kernel(Kernel::V6_12).variable("SERVER", net.server_address());
-    with_tlshd(guest.memory_mb(512).file("farm.pem", &authority.certificate()))
+    with_tlshd(guest.memory_mb(512).file("farm.pem", &ca.certificate()))
 }
 
 fn with_identity(guest: KernelClient, name: &str, identity: &Identity) -> KernelClient {
     guest.file(&format!("{name}.pem"), &identity.certificate).file(&format!("{name}.key"), &identity.key)
 }
 
-fn judge(outcome: &Outcome) -> Result<()> {
+fn check_outcome(outcome: &Outcome) -> Result<()> {
     println!("{}", outcome.output);
     ensure!(
         outcome.status == 0 && outcome.output.contains("finished, 0 failed"),

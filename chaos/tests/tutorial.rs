@@ -13,7 +13,7 @@ PATH=/usr/local/bin:$PATH exec bash /run/lab/tutorial
 ";
 
 /// Prints the number of hedged reads across all nodes. It runs before the tutorial's clean-up.
-const PASSED_OVER: &str = "for n in 1 2 3; do curl -s 127.0.0.1$n:9049/metrics; done |
+const PRINT_HEDGED: &str = "for n in 1 2 3; do curl -s 127.0.0.1$n:9049/metrics; done |
 awk '/^forebay_peer_hedged_total/ { sum += $2 } END { print \"PASSED OVER\", sum + 0 }'
 ";
 
@@ -31,7 +31,7 @@ fn commands(tutorial: &str) -> String {
                 if let Some(title) = line.strip_prefix("## ") {
                     part = title;
                     if part.starts_with("6.") {
-                        script += PASSED_OVER;
+                        script += PRINT_HEDGED;
                     }
                     script += &format!("echo \"PART {title} @$(cut -d' ' -f1 /proc/uptime)\"\n");
                 }
@@ -46,18 +46,18 @@ fn tutorial_commands_succeed() -> Result<()> {
     let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/tutorial.md"))?;
     // Reduce the sizes, because a guest has a slow CPU and only tmpfs for disks.
     let mut script = commands(&text);
-    for (theirs, ours) in [("500M", "50M"), ("--cache-size 4GiB", "--cache-size 256MiB")] {
-        ensure!(script.contains(theirs), "the tutorial has no {theirs} any more");
-        script = script.replace(theirs, ours);
+    for (from, to) in [("500M", "50M"), ("--cache-size 4GiB", "--cache-size 256MiB")] {
+        ensure!(script.contains(from), "the tutorial has no {from} any more");
+        script = script.replace(from, to);
     }
     let net = Net::create()?;
     let guest = KernelClient::new(MACHINE).file("tutorial", &script).program("forebay", &forebay_binary()?);
-    let outcome = guest.memory_mb(2048).limit(Duration::from_secs(400)).run(&net)?;
+    let outcome = guest.memory_mb(2048).timeout(Duration::from_secs(400)).run(&net)?;
     println!("{}", outcome.output);
     ensure!(outcome.status == 0 && outcome.output.contains("\nDONE"), "the guest exited with {}", outcome.status);
-    let last = |what: &str| -> Result<f64> {
-        let told = outcome.output.lines().rev().find_map(|line| line.strip_prefix(what));
-        Ok(told.with_context(|| format!("it does not tell {what}"))?.trim().parse()?)
+    let last = |prefix: &str| -> Result<f64> {
+        let value = outcome.output.lines().rev().find_map(|line| line.strip_prefix(prefix));
+        Ok(value.with_context(|| format!("it does not tell {prefix}"))?.trim().parse()?)
     };
     // A guest is slow enough to cause hedged reads, and each fetches one extra chunk.
     let (read, chunks) = (last("forebay_nfs_read_bytes_total ")?, last("PASSED OVER ")?);

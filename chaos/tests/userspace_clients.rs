@@ -41,7 +41,7 @@ fn the_crate_nfs_rs_writes_and_reads_a_tree() -> Result<()> {
     let lab = Lab::create()?;
     let mut server = lab.serve()?;
     // With 4.2, nfs-rs sends an EXCHANGE_ID flag that the Linux server also rejects. See docs/decisions/0006.
-    inside(&lab.net, || {
+    in_namespace(&lab.net, || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(tree_through_nfs_rs(&lab, "4.1"))
     })?;
@@ -50,7 +50,7 @@ fn the_crate_nfs_rs_writes_and_reads_a_tree() -> Result<()> {
 }
 
 /// Runs `work` on a thread that sees the lab's network.
-fn inside(net: &Net, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
+fn in_namespace(net: &Net, work: impl FnOnce() -> Result<()> + Send) -> Result<()> {
     let namespace = File::open(format!("/run/netns/{}", net.name()))?;
     std::thread::scope(|scope| {
         let worker = scope.spawn(|| {
@@ -73,9 +73,9 @@ async fn tree_through_nfs_rs(lab: &Lab, version: &str) -> Result<()> {
     mount.mkdir_path(&base, 0o755).await?;
     for number in 0..40_usize {
         let (path, content) = (format!("{base}/file-{number}"), content(number));
-        let made = mount.create_path(&path, Some(0o640)).await?;
-        let written = nfs_rs::write_all(&*mount, made.fh.clone(), 0, content.clone()).await?;
-        mount.close(made.fh).await?;
+        let created = mount.create_path(&path, Some(0o640)).await?;
+        let written = nfs_rs::write_all(&*mount, created.fh.clone(), 0, content.clone()).await?;
+        mount.close(created.fh).await?;
         ensure!(written == content.len() as u64, "{path}: {written} bytes written");
         ensure!(fs::read(directory.join(format!("file-{number}")))? == content, "{path} differs at the server");
     }
@@ -100,22 +100,22 @@ async fn tree_through_nfs_rs(lab: &Lab, version: &str) -> Result<()> {
 
 /// Returns test data of 0 to about 2 MB, which is more than one WRITE carries.
 fn content(number: usize) -> Bytes {
-    (0..number.pow(2) * 1400).map(|place| (place / 7 + number) as u8).collect()
+    (0..number.pow(2) * 1400).map(|offset| (offset / 7 + number) as u8).collect()
 }
 
 async fn read_whole(mount: &dyn Mount, path: &str) -> Result<Bytes> {
     const CHUNK: u32 = 1 << 20;
     let opened = mount.open_path(path, nfs_rs::OPEN_READ).await?;
-    let mut whole = Vec::new();
+    let mut data = Vec::new();
     loop {
-        let piece = mount.read(opened.fh.clone(), whole.len() as u64, CHUNK).await?;
+        let piece = mount.read(opened.fh.clone(), data.len() as u64, CHUNK).await?;
         if piece.is_empty() {
             break;
         }
-        whole.extend_from_slice(&piece);
+        data.extend_from_slice(&piece);
     }
     mount.close(opened.fh).await?;
-    Ok(whole.into())
+    Ok(data.into())
 }
 
 #[test]
@@ -128,9 +128,9 @@ fn the_package_nfs4fs_writes_and_reads_a_tree() -> Result<()> {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", lab.net.name()]).arg(&python).arg(script);
         command.arg(lab.net.server_address().to_string()).arg(minor);
-        let told = run(&mut command).with_context(|| format!("minor version {minor}"))?;
-        ensure!(told.lines().count() == 62, "{told}");
-        for line in told.lines() {
+        let output = run(&mut command).with_context(|| format!("minor version {minor}"))?;
+        ensure!(output.lines().count() == 62, "{output}");
+        for line in output.lines() {
             let (_, path) = line.split_once(' ').context("a digest and a path")?;
             let found = run(Command::new("sha256sum").arg(lab.data.path().join(path)))?;
             ensure!(found.split(' ').next() == line.split(' ').next(), "{path} differs at the server");

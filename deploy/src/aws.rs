@@ -21,25 +21,25 @@ use aws_smithy_runtime_api::client::{
 };
 
 use crate::{
-    around_one,
     cloudwatch::Publisher,
-    figures::Datum,
+    errors::{Failure, Reason},
     imds::Imds,
-    life::Hook,
+    jitter,
+    lifecycle::Hook,
+    metrics::Datum,
     peers::Instance,
     role::Role,
-    trouble::{Failure, Reason},
 };
 
 /// Connection timeout.
-const CONNECT: Duration = Duration::from_secs(3);
-const TRY: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Total timeout of an API call, including retries. It can be short because callers poll again.
-const CALL: Duration = Duration::from_secs(12);
+const CALL_TIMEOUT: Duration = Duration::from_secs(12);
 /// Maximum attempts per call, with jittered backoff.
-const TRIES: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 /// Backoff before the second attempt of a call made without the SDK. It doubles before the third.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The AWS default heartbeat timeout, assumed for a hook that reports none.
 const HOOK_SECONDS: i32 = 3_600;
 
@@ -83,9 +83,9 @@ impl Aws {
 
     /// Returns the instance's group and lifecycle state, or `None` if it is in no group.
     pub async fn membership(&self, instance: &str) -> Result<Option<Membership>, Failure> {
-        let told =
+        let response =
             self.scaling.describe_auto_scaling_instances().instance_ids(instance).send().await.map_err(failure)?;
-        let found = told.auto_scaling_instances.unwrap_or_default().into_iter().next();
+        let found = response.auto_scaling_instances.unwrap_or_default().into_iter().next();
         Ok(found.and_then(|found| {
             Some(Membership { group: found.auto_scaling_group_name?, state: found.lifecycle_state.unwrap_or_default() })
         }))
@@ -93,8 +93,8 @@ impl Aws {
 
     /// Describes a group. The result is empty if the group does not exist.
     pub async fn group(&self, name: &str) -> Result<Group, Failure> {
-        let told = self.scaling.describe_auto_scaling_groups().auto_scaling_group_names(name).send().await;
-        let found = told.map_err(failure)?.auto_scaling_groups.unwrap_or_default().into_iter().next();
+        let response = self.scaling.describe_auto_scaling_groups().auto_scaling_group_names(name).send().await;
+        let found = response.map_err(failure)?.auto_scaling_groups.unwrap_or_default().into_iter().next();
         Ok(found.map_or_else(Group::default, |group| {
             let state = |state: Option<aws_sdk_autoscaling::types::LifecycleState>| {
                 state.map(|state| state.as_str().to_owned()).unwrap_or_default()
@@ -107,8 +107,8 @@ impl Aws {
     }
 
     pub async fn hooks(&self, group: &str) -> Result<Vec<Hook>, Failure> {
-        let told = self.scaling.describe_lifecycle_hooks().auto_scaling_group_name(group).send().await;
-        let hooks = told.map_err(failure)?.lifecycle_hooks.unwrap_or_default().into_iter();
+        let response = self.scaling.describe_lifecycle_hooks().auto_scaling_group_name(group).send().await;
+        let hooks = response.map_err(failure)?.lifecycle_hooks.unwrap_or_default().into_iter();
         let hook = |hook: aws_sdk_autoscaling::types::LifecycleHook| {
             let seconds = u64::try_from(hook.heartbeat_timeout.unwrap_or(HOOK_SECONDS)).unwrap_or_default();
             Some(Hook {
@@ -127,24 +127,24 @@ impl Aws {
     }
 
     /// Sends a heartbeat, which restarts the hook's timeout.
-    pub async fn beat(&self, group: &str, hook: &str, instance: &str) -> Result<(), Failure> {
+    pub async fn heartbeat(&self, group: &str, hook: &str, instance: &str) -> Result<(), Failure> {
         let call = self.scaling.record_lifecycle_action_heartbeat().auto_scaling_group_name(group);
         call.lifecycle_hook_name(hook).instance_id(instance).send().await.map_err(failure).map(drop)
     }
 
     /// Publishes metrics to CloudWatch. `domain` is the service domain of this AWS partition.
     pub async fn publish(&self, publisher: &Publisher, domain: &str, data: &[Datum]) -> Result<(), Failure> {
-        let mut tries = 1;
+        let mut attempts = 1;
         loop {
             let put = publisher.put(&self.config, &self.connector, domain, data);
-            let put = tokio::time::timeout(CALL, put).await;
+            let put = tokio::time::timeout(CALL_TIMEOUT, put).await;
             let why = || "timed out".to_owned();
             let put = put.unwrap_or_else(|_| Err(Failure { reason: Reason::Unreachable, why: why() }));
-            let is_passing = |reason| matches!(reason, Reason::Unreachable | Reason::Throttled | Reason::Failing);
+            let is_transient = |reason| matches!(reason, Reason::Unreachable | Reason::Throttled | Reason::Failing);
             match put {
-                Err(failure) if tries < TRIES && is_passing(failure.reason) => {
-                    tokio::time::sleep((AGAIN * tries).mul_f64(around_one())).await;
-                    tries += 1;
+                Err(failure) if attempts < ATTEMPTS_MAX && is_transient(failure.reason) => {
+                    tokio::time::sleep((RETRY_DELAY * attempts).mul_f64(jitter())).await;
+                    attempts += 1;
                 }
                 put => return put,
             }
@@ -156,8 +156,8 @@ impl Aws {
     pub async fn target(&self, target_group: &str, instance: &str) -> Result<Option<String>, Failure> {
         let target = aws_sdk_elasticloadbalancingv2::types::TargetDescription::builder().id(instance).build();
         let call = self.balancing.describe_target_health().target_group_arn(target_group).targets(target);
-        let told = call.send().await.map_err(failure)?.target_health_descriptions.unwrap_or_default();
-        Ok(told.into_iter().find_map(|target| {
+        let response = call.send().await.map_err(failure)?.target_health_descriptions.unwrap_or_default();
+        Ok(response.into_iter().find_map(|target| {
             let health = target.target_health?;
             let state = health.state?.as_str().to_owned();
             Some(health.reason.map_or_else(|| state.clone(), |reason| format!("{state}: {}", reason.as_str())))
@@ -166,22 +166,25 @@ impl Aws {
 }
 
 async fn configuration(endpoint: &str, region: &str, connector: &SharedHttpConnector) -> SdkConfig {
-    let times =
-        TimeoutConfig::builder().connect_timeout(CONNECT).operation_attempt_timeout(TRY).operation_timeout(CALL);
+    let timeouts = TimeoutConfig::builder()
+        .connect_timeout(CONNECT_TIMEOUT)
+        .operation_attempt_timeout(ATTEMPT_TIMEOUT)
+        .operation_timeout(CALL_TIMEOUT);
     let loader = aws_config::defaults(BehaviorVersion::latest())
         .region(Region::new(region.to_owned()))
         .http_client(client(connector.clone()))
         .credentials_provider(Role(Imds::new(endpoint)))
-        .timeout_config(times.build())
-        .retry_config(RetryConfig::standard().with_max_attempts(TRIES));
+        .timeout_config(timeouts.build())
+        .retry_config(RetryConfig::standard().with_max_attempts(ATTEMPTS_MAX));
     loader.load().await
 }
 
 /// Builds the shared connection pool, with the same TLS provider as the rest of the program.
 fn connector() -> SharedHttpConnector {
-    let times = HttpConnectorSettings::builder().connect_timeout(CONNECT).read_timeout(TRY).build();
+    let timeouts =
+        HttpConnectorSettings::builder().connect_timeout(CONNECT_TIMEOUT).read_timeout(ATTEMPT_TIMEOUT).build();
     let connector = Connector::builder()
-        .connector_settings(times)
+        .connector_settings(timeouts)
         .proxy_config(ProxyConfig::from_env())
         .tls_provider(Provider::Rustls(CryptoMode::Ring))
         .build();
@@ -196,14 +199,14 @@ fn failure<E>(error: SdkError<E, HttpResponse>) -> Failure
 where
     E: ProvideErrorMetadata + Error + 'static,
 {
-    if let Some(why) = sources(&error).find(|source| source.is::<CredentialsError>()) {
-        return Failure { reason: Reason::Credentials, why: deepest(why) };
+    if let Some(cause) = sources(&error).find(|source| source.is::<CredentialsError>()) {
+        return Failure { reason: Reason::Credentials, why: root_cause(cause) };
     }
     let status = error.raw_response().map(|response| response.status().as_u16());
     let reason = Reason::of(error.code(), status);
     let why = match (error.code(), error.message()) {
         (Some(code), Some(message)) => format!("{code}: {message}"),
-        _ => status.map_or_else(|| deepest(&error), |status| format!("HTTP {status}")),
+        _ => status.map_or_else(|| root_cause(&error), |status| format!("HTTP {status}")),
     };
     Failure { reason, why }
 }
@@ -216,6 +219,6 @@ fn sources<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dy
 }
 
 /// Returns the root cause, because the outer errors only say that a call failed.
-fn deepest(error: &(dyn Error + 'static)) -> String {
+fn root_cause(error: &(dyn Error + 'static)) -> String {
     sources(error).last().map(ToString::to_string).unwrap_or_default()
 }

@@ -22,8 +22,8 @@ use aws_smithy_runtime_api::{
 use aws_smithy_types::{body::SdkBody, byte_stream::ByteStream};
 
 use crate::{
-    figures::Datum,
-    trouble::{Failure, Reason},
+    errors::{Failure, Reason},
+    metrics::Datum,
 };
 
 /// The namespace and dimension under which metrics are published.
@@ -62,23 +62,23 @@ impl Publisher {
         data: &[Datum],
     ) -> Result<(), Failure> {
         let region = config.region().map(ToString::to_string).unwrap_or_default();
-        let own = || format!("https://monitoring.{region}.{domain}");
-        let endpoint = config.endpoint_url().map_or_else(own, ToOwned::to_owned);
+        let regional = || format!("https://monitoring.{region}.{domain}");
+        let endpoint = config.endpoint_url().map_or_else(regional, ToOwned::to_owned);
         let url = format!("{}/", endpoint.trim_end_matches('/'));
-        let provider = config.credentials_provider().ok_or_else(|| unsigned("no AWS credentials"))?;
-        let credentials = provider.provide_credentials().await.map_err(unsigned)?;
+        let provider = config.credentials_provider().ok_or_else(|| signing_failure("no AWS credentials"))?;
+        let credentials = provider.provide_credentials().await.map_err(signing_failure)?;
         let request = request(&url, &region, &credentials.into(), self.form(data))?;
-        let answer = connector.call(request).await;
-        let answer =
-            answer.map_err(|error| Failure { reason: Reason::Unreachable, why: format!("{url}: {error:?}") })?;
-        let status = answer.status();
-        let told = ByteStream::new(answer.into_body()).collect().await.map(|body| body.to_vec()).unwrap_or_default();
-        judge(status, &String::from_utf8_lossy(&told))
+        let response = connector.call(request).await;
+        let response =
+            response.map_err(|error| Failure { reason: Reason::Unreachable, why: format!("{url}: {error:?}") })?;
+        let status = response.status();
+        let bytes = ByteStream::new(response.into_body()).collect().await.map(|body| body.to_vec()).unwrap_or_default();
+        check_response(status, &String::from_utf8_lossy(&bytes))
     }
 }
 
-fn unsigned(why: impl ToString) -> Failure {
-    Failure { reason: Reason::Credentials, why: why.to_string() }
+fn signing_failure(error: impl ToString) -> Failure {
+    Failure { reason: Reason::Credentials, why: error.to_string() }
 }
 
 fn request(url: &str, region: &str, identity: &Identity, form: String) -> Result<HttpRequest, Failure> {
@@ -89,12 +89,12 @@ fn request(url: &str, region: &str, identity: &Identity, form: String) -> Result
         .name("monitoring")
         .time(SystemTime::now())
         .settings(SigningSettings::default());
-    let params = params.build().map_err(unsigned)?.into();
+    let params = params.build().map_err(signing_failure)?.into();
     let signable = SignableRequest::new("POST", url, std::iter::once(TYPE), SignableBody::Bytes(form.as_bytes()));
-    let (signature, _) = sign(signable.map_err(unsigned)?, &params).map_err(unsigned)?.into_parts();
+    let (signature, _) = sign(signable.map_err(signing_failure)?, &params).map_err(signing_failure)?.into_parts();
     let mut request = HttpRequest::new(SdkBody::from(form));
-    request.set_method("POST").map_err(unsigned)?;
-    request.set_uri(url).map_err(unsigned)?;
+    request.set_method("POST").map_err(signing_failure)?;
+    request.set_uri(url).map_err(signing_failure)?;
     request.headers_mut().insert(TYPE.0, TYPE.1);
     for (name, value) in signature.headers() {
         request.headers_mut().insert(name.to_owned(), value.to_owned());
@@ -103,7 +103,7 @@ fn request(url: &str, region: &str, identity: &Identity, form: String) -> Result
 }
 
 /// Converts a response into a result.
-fn judge(status: StatusCode, body: &str) -> Result<(), Failure> {
+fn check_response(status: StatusCode, body: &str) -> Result<(), Failure> {
     if status.is_success() {
         return Ok(());
     }
@@ -142,11 +142,11 @@ mod tests {
     #[test]
     fn error_response_yields_reason_and_message() {
         let status = |code| StatusCode::try_from(code).expect("a status");
-        assert_eq!(judge(status(200), ""), Ok(()));
+        assert_eq!(check_response(status(200), ""), Ok(()));
         let body =
             "<ErrorResponse><Error><Code>AccessDenied</Code><Message>it may not</Message></Error></ErrorResponse>";
         let failure = |reason, why: &str| Err(Failure { reason, why: why.into() });
-        assert_eq!(judge(status(403), body), failure(Reason::Denied, "AccessDenied: it may not"));
-        assert_eq!(judge(status(503), "busy"), failure(Reason::Failing, "HTTP 503"));
+        assert_eq!(check_response(status(403), body), failure(Reason::Denied, "AccessDenied: it may not"));
+        assert_eq!(check_response(status(503), "busy"), failure(Reason::Failing, "HTTP 503"));
     }
 }

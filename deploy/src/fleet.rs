@@ -1,6 +1,6 @@
 //! The fleet controller: polls the instance and its Auto Scaling group, and handles the lifecycle hooks.
 //!
-//! [`crate::life`] and [`crate::machine`] make the decisions, and the caller drains the node. AWS APIs are called only
+//! [`crate::lifecycle`] and [`crate::machine`] decide, and the caller drains the node. AWS APIs are called only
 //! once the instance metadata service has identified the instance, and only if it is in a group or the caller requests
 //! peers or publishes metrics.
 
@@ -9,51 +9,51 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use metrics::counter;
+use ::metrics::counter;
 use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    around_one,
     aws::{Aws, Membership},
     cloudwatch::Publisher,
-    figures::{self, Figures},
+    errors::{FailingCall, FailingCalls, Failure, Reason},
     imds::{Imds, ImdsError},
-    life::{Place, Seen, Stage, Step},
-    machine::{End, Machine, Signals},
+    jitter,
+    lifecycle::{LifecycleState, Observation, Stage, Step},
+    machine::{Machine, Signals, Termination},
+    metrics::{self, MetricSample},
     peers,
-    trouble::{Failure, Reason, Trouble, Troubles},
 };
 
 /// Polling interval for instance metadata. A Spot interruption notice gives two minutes' warning.
-const LISTEN: Duration = Duration::from_secs(5);
+const IMDS_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long startup waits for instance metadata if it is optional. The node then starts as ineligible to vote.
-const FIRST: Duration = Duration::from_secs(10);
+const IMDS_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Polling interval for the group during a lifecycle transition.
-const LOOK_SOON: Duration = Duration::from_secs(2);
+const FAST_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Polling interval otherwise. All nodes of an account share one API rate limit.
-const LOOK: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Polling interval while waiting for the node to serve.
-const GLANCE: Duration = Duration::from_millis(250);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the list of peers is cached.
-const PEERS_KNOWN: Duration = Duration::from_secs(5);
+const PEERS_TTL: Duration = Duration::from_secs(5);
 /// How long the list of target groups is cached. It seldom changes.
-const TARGETS_KNOWN: Duration = Duration::from_secs(600);
+const TARGETS_TTL: Duration = Duration::from_secs(600);
 /// How long the load balancer may take to mark a draining node unhealthy: three checks ten seconds apart.
-const OUT_MAX: Duration = Duration::from_secs(30);
+const OUT_OF_ROTATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The part of a Spot interruption's notice period that is reserved for completing the hook after the drain.
-const HOOK_TIME: Duration = Duration::from_secs(6);
+const HOOK_RESERVE: Duration = Duration::from_secs(6);
 /// How long a drained node waits for its termination hook. Target deregistration can take up to an hour.
-const LINGER: Duration = Duration::from_secs(3_660);
+const HOOK_WAIT_TIMEOUT: Duration = Duration::from_secs(3_660);
 /// Publishing interval. CloudWatch stores one value per minute.
-const PUBLISH: Duration = Duration::from_secs(60);
+const PUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The controller's interface to the node.
 pub trait Node: Send + Sync + 'static {
     /// Whether the node's `/healthz` returns 200.
     fn serves(&self) -> bool;
-    fn figures(&self) -> Figures;
+    fn figures(&self) -> MetricSample;
 }
 
 /// The controller's status, for display.
@@ -67,7 +67,7 @@ pub struct View {
     pub target: Option<String>,
     pub signals: Signals,
     /// The calls that are currently failing.
-    pub troubles: Vec<Trouble>,
+    pub troubles: Vec<FailingCall>,
 }
 
 /// The cached result of the last peer lookup, with its time.
@@ -79,12 +79,12 @@ pub struct Fleet {
     machine: OnceLock<Machine>,
     aws: OnceCell<Aws>,
     node: OnceLock<Arc<dyn Node>>,
-    troubles: Troubles,
+    failing: FailingCalls,
     /// `None` until the instance metadata service first responds.
     signals: watch::Sender<Option<Signals>>,
     /// [`Stage::Starting`] until the drain begins. Before that, the node itself reports whether it is serving.
-    leaving: watch::Sender<Stage>,
-    seen: Mutex<(Option<Membership>, Option<String>)>,
+    drain_stage: watch::Sender<Stage>,
+    observed: Mutex<(Option<Membership>, Option<String>)>,
     targets: Mutex<Option<(Instant, Vec<String>)>>,
     peers: tokio::sync::Mutex<Peers>,
     finished: CancellationToken,
@@ -98,42 +98,42 @@ impl std::fmt::Debug for Fleet {
 
 impl Fleet {
     /// Starts polling the instance metadata service at `endpoint`. Returns after its first response or, if
-    /// `can_do_without`, after at most `FIRST`.
-    pub async fn begin(endpoint: &str, can_do_without: bool) -> Arc<Self> {
+    /// `is_optional`, after at most `IMDS_STARTUP_TIMEOUT`.
+    pub async fn start(endpoint: &str, is_optional: bool) -> Arc<Self> {
         let fleet = Arc::new(Self {
             imds: Imds::new(endpoint),
             machine: OnceLock::new(),
             aws: OnceCell::new(),
             node: OnceLock::new(),
-            troubles: Troubles::default(),
+            failing: FailingCalls::default(),
             signals: watch::Sender::new(None),
-            leaving: watch::Sender::new(Stage::Starting),
-            seen: Mutex::default(),
+            drain_stage: watch::Sender::new(Stage::Starting),
+            observed: Mutex::default(),
             targets: Mutex::default(),
             peers: tokio::sync::Mutex::default(),
             finished: CancellationToken::new(),
         });
-        fleet.run(Self::listen);
-        fleet.run(Self::attend);
-        let mut heard = fleet.signals.subscribe();
-        let answered = heard.wait_for(Option::is_some);
-        if can_do_without {
+        fleet.spawn(Self::poll_imds);
+        fleet.spawn(Self::poll_group);
+        let mut signals = fleet.signals.subscribe();
+        let first_response = signals.wait_for(Option::is_some);
+        if is_optional {
             // A late response is still used, but by then the node has registered whether it may vote.
-            let _ = tokio::time::timeout(FIRST, answered).await;
+            let _ = tokio::time::timeout(IMDS_STARTUP_TIMEOUT, first_response).await;
         } else {
             // This cannot fail, because `fleet` owns the sender.
-            let _ = answered.await;
+            let _ = first_response.await;
         }
         fleet
     }
 
     /// Spawns a task that runs until the controller finishes.
-    fn run<F: Future<Output = ()> + Send>(self: &Arc<Self>, part: impl FnOnce(Arc<Self>) -> F + Send + 'static) {
+    fn spawn<F: Future<Output = ()> + Send>(self: &Arc<Self>, task: impl FnOnce(Arc<Self>) -> F + Send + 'static) {
         let fleet = self.clone();
         tokio::spawn(async move {
             let finished = fleet.finished.clone();
             tokio::select! {
-                () = part(fleet) => {}
+                () = task(fleet) => {}
                 () = finished.cancelled() => {}
             }
         });
@@ -145,34 +145,34 @@ impl Fleet {
     }
 
     /// Whether the instance metadata service has ever responded.
-    pub fn is_heard(&self) -> bool {
+    pub fn has_imds_responded(&self) -> bool {
         self.signals.borrow().is_some()
     }
 
     pub fn view(&self) -> View {
-        let (membership, target) = self.seen.lock().clone();
+        let (membership, target) = self.observed.lock().clone();
         View {
             machine: self.machine().cloned(),
             membership,
             target,
             signals: self.signals.borrow().clone().unwrap_or_default(),
-            troubles: self.troubles.list(),
+            troubles: self.failing.list(),
         }
     }
 
     /// Waits for a termination notice. Returns the time available for draining, if there is a deadline.
-    pub async fn told_to_end(&self) -> Option<Duration> {
+    pub async fn until_terminating(&self) -> Option<Duration> {
         let mut signals = self.signals.subscribe();
-        let end = |signals: &Option<Signals>| signals.as_ref().and_then(Signals::end);
+        let end = |signals: &Option<Signals>| signals.as_ref().and_then(Signals::termination);
         if signals.wait_for(|signals| end(signals).is_some()).await.is_err() {
             return std::future::pending().await;
         }
         let end = end(&signals.borrow());
         match end {
-            Some(End::Taken(at)) => {
+            Some(Termination::Taken(at)) => {
                 let left = at.duration_since(SystemTime::now()).unwrap_or_default();
                 tracing::warn!(seconds = left.as_secs(), "Spot interruption notice received");
-                Some(if self.is_in_group() { left.saturating_sub(HOOK_TIME) } else { left })
+                Some(if self.is_in_group() { left.saturating_sub(HOOK_RESERVE) } else { left })
             }
             _ => {
                 tracing::info!("the Auto Scaling group is releasing this instance");
@@ -187,32 +187,32 @@ impl Fleet {
     /// Fails if the instance is not listed in a group or AWS cannot be queried, and there is no earlier result.
     pub async fn peers(&self, port: u16) -> Result<Vec<String>, Failure> {
         // Holding the lock coalesces concurrent lookups.
-        let mut known = self.peers.lock().await;
-        if let Some((asked, told)) = &*known
-            && asked.elapsed() < PEERS_KNOWN.mul_f64(around_one())
+        let mut cached = self.peers.lock().await;
+        if let Some((fetched, result)) = &*cached
+            && fetched.elapsed() < PEERS_TTL.mul_f64(jitter())
         {
-            return told.clone();
+            return result.clone();
         }
-        let told = match (self.ask_for_peers(port).await, &*known) {
+        let result = match (self.fetch_peers(port).await, &*cached) {
             // Fall back to the previous list, whose nodes may still admit this one.
             (Err(_), Some((_, Ok(before)))) => Ok(before.clone()),
-            (told, _) => told,
+            (result, _) => result,
         };
-        *known = Some((Instant::now(), told.clone()));
-        told
+        *cached = Some((Instant::now(), result.clone()));
+        result
     }
 
-    async fn ask_for_peers(&self, port: u16) -> Result<Vec<String>, Failure> {
+    async fn fetch_peers(&self, port: u16) -> Result<Vec<String>, Failure> {
         let (aws, machine) = self.aws().await?;
-        let known = self.seen.lock().0.clone();
-        let membership = match known {
+        let cached = self.observed.lock().0.clone();
+        let membership = match cached {
             Some(membership) => membership,
-            None => self.ask_for_membership(aws, machine).await?.ok_or_else(|| Failure {
+            None => self.fetch_membership(aws, machine).await?.ok_or_else(|| Failure {
                 reason: Reason::Refused,
                 why: format!("{} is not in an Auto Scaling group", machine.instance),
             })?,
         };
-        let group = self.troubles.note("DescribeAutoScalingGroups", aws.group(&membership.group).await)?;
+        let group = self.failing.record("DescribeAutoScalingGroups", aws.group(&membership.group).await)?;
         peers::seeds(&group.instances, machine, port).ok_or_else(|| Failure {
             reason: Reason::Refused,
             why: format!("Auto Scaling group {} does not list {} yet", membership.group, machine.instance),
@@ -220,41 +220,41 @@ impl Fleet {
     }
 
     /// Registers the started node for monitoring, and publishes its metrics if there is a `publisher`.
-    pub fn attend_to(self: &Arc<Self>, node: Arc<dyn Node>, publisher: Option<Publisher>) {
+    pub fn monitor(self: &Arc<Self>, node: Arc<dyn Node>, publisher: Option<Publisher>) {
         // This is called once per process.
         let _ = self.node.set(node);
         if let Some(publisher) = publisher {
-            self.run(async move |fleet| fleet.publish(&publisher).await);
+            self.spawn(async move |fleet| fleet.publish(&publisher).await);
         }
     }
 
     /// Records that the node has begun to drain.
-    pub fn leave(&self) {
-        self.leaving.send_replace(Stage::Draining);
+    pub fn mark_draining(&self) {
+        self.drain_stage.send_replace(Stage::Draining);
     }
 
-    /// Waits until the load balancer stops routing to this node. Gives up after `OUT_MAX` or if the query fails.
-    pub async fn until_out(&self) {
+    /// Waits until the load balancer stops routing here, the query fails, or `OUT_OF_ROTATION_TIMEOUT` passes.
+    pub async fn until_out_of_rotation(&self) {
         let out = async {
-            while let Ok(Some(state)) = self.look_at_target().await
+            while let Ok(Some(state)) = self.fetch_target_health().await
                 && (state.starts_with("healthy") || state.starts_with("initial"))
             {
-                tokio::time::sleep(LOOK_SOON).await;
+                tokio::time::sleep(FAST_POLL_INTERVAL).await;
             }
         };
-        if self.is_in_group() && tokio::time::timeout(OUT_MAX, out).await.is_err() {
+        if self.is_in_group() && tokio::time::timeout(OUT_OF_ROTATION_TIMEOUT, out).await.is_err() {
             tracing::warn!("timed out waiting for the load balancer to stop routing to this node");
         }
     }
 
     /// Records that the drain is complete. If the group is terminating the instance, waits until its hook is completed
     /// or the time limit passes.
-    pub async fn gone(&self) {
-        self.leaving.send_replace(Stage::Gone);
-        let end = self.signals.borrow().as_ref().and_then(Signals::end);
+    pub async fn finish(&self) {
+        self.drain_stage.send_replace(Stage::Gone);
+        let end = self.signals.borrow().as_ref().and_then(Signals::termination);
         let limit = match end {
-            Some(End::Taken(at)) => at.duration_since(SystemTime::now()).unwrap_or_default(),
-            Some(End::Released) => LINGER,
+            Some(Termination::Taken(at)) => at.duration_since(SystemTime::now()).unwrap_or_default(),
+            Some(Termination::Released) => HOOK_WAIT_TIMEOUT,
             None => Duration::ZERO,
         };
         if self.is_in_group() && tokio::time::timeout(limit, self.finished.cancelled()).await.is_err() && end.is_some()
@@ -265,18 +265,18 @@ impl Fleet {
     }
 
     fn is_in_group(&self) -> bool {
-        let is_said = self.signals.borrow().as_ref().is_some_and(|signals| signals.target.is_some());
-        self.machine().is_some() && (is_said || self.seen.lock().0.is_some())
+        let has_target_state = self.signals.borrow().as_ref().is_some_and(|signals| signals.target.is_some());
+        self.machine().is_some() && (has_target_state || self.observed.lock().0.is_some())
     }
 
-    async fn listen(self: Arc<Self>) {
+    async fn poll_imds(self: Arc<Self>) {
         loop {
-            let heard = self.hear().await.map_err(|error| Failure {
+            let result = self.read_signals().await.map_err(|error| Failure {
                 reason: if matches!(error, ImdsError::Refused(..)) { Reason::Refused } else { Reason::Unreachable },
                 why: error.to_string(),
             });
-            if let Ok(signals) = self.troubles.note("imds", heard) {
-                let was_at_risk = self.signals.borrow().as_ref().is_some_and(|known| known.is_at_risk);
+            if let Ok(signals) = self.failing.record("imds", result) {
+                let was_at_risk = self.signals.borrow().as_ref().is_some_and(|previous| previous.is_at_risk);
                 if signals.is_at_risk && !was_at_risk {
                     counter!("forebay_fleet_rebalance_recommendations_total").increment(1);
                     tracing::info!(
@@ -286,11 +286,11 @@ impl Fleet {
                 }
                 self.signals.send_replace(Some(signals));
             }
-            tokio::time::sleep(LISTEN).await;
+            tokio::time::sleep(IMDS_POLL_INTERVAL).await;
         }
     }
 
-    async fn hear(&self) -> Result<Signals, ImdsError> {
+    async fn read_signals(&self) -> Result<Signals, ImdsError> {
         if self.machine().is_none()
             && let Some(machine) = Machine::read(&self.imds).await?
         {
@@ -316,67 +316,67 @@ impl Fleet {
     }
 
     fn stage(&self) -> Stage {
-        match *self.leaving.borrow() {
+        match *self.drain_stage.borrow() {
             Stage::Starting if self.node.get().is_some_and(|node| node.serves()) => Stage::Serving,
             stage => stage,
         }
     }
 
     /// Polls the group and handles its lifecycle hooks.
-    async fn attend(self: Arc<Self>) {
-        let (mut beaten, mut failures) = (None, 0);
-        let mut leaving = self.leaving.subscribe();
+    async fn poll_group(self: Arc<Self>) {
+        let (mut last_heartbeat, mut failures) = (None, 0);
+        let mut drain_stage = self.drain_stage.subscribe();
         loop {
             let stage = self.stage();
-            let pause = if !self.is_in_group() {
-                LOOK_SOON
+            let delay = if !self.is_in_group() {
+                FAST_POLL_INTERVAL
             } else if stage == Stage::Starting {
-                GLANCE
+                STARTUP_POLL_INTERVAL
             } else {
-                match self.step(stage, &mut beaten).await {
-                    Ok(is_moving) => {
+                match self.step(stage, &mut last_heartbeat).await {
+                    Ok(in_transition) => {
                         failures = 0;
-                        if is_moving { LOOK_SOON } else { LOOK }
+                        if in_transition { FAST_POLL_INTERVAL } else { POLL_INTERVAL }
                     }
                     Err(_) => {
                         failures += 1;
-                        LOOK_SOON * 2_u32.pow(failures.min(3))
+                        FAST_POLL_INTERVAL * 2_u32.pow(failures.min(3))
                     }
                 }
             };
             tokio::select! {
-                () = tokio::time::sleep(pause.mul_f64(around_one())) => {}
-                _ = leaving.changed() => {}
+                () = tokio::time::sleep(delay.mul_f64(jitter())) => {}
+                _ = drain_stage.changed() => {}
             }
         }
     }
 
     /// Polls the group once and acts on the result. Returns whether to poll again soon.
-    async fn step(&self, stage: Stage, beaten: &mut Option<Instant>) -> Result<bool, Failure> {
+    async fn step(&self, stage: Stage, last_heartbeat: &mut Option<Instant>) -> Result<bool, Failure> {
         let (aws, machine) = self.aws().await?;
-        let membership = self.ask_for_membership(aws, machine).await?;
-        let place = membership.as_ref().map(|membership| Place::parse(&membership.state));
+        let membership = self.fetch_membership(aws, machine).await?;
+        let state = membership.as_ref().map(|membership| LifecycleState::parse(&membership.state));
         let group = membership.map(|membership| membership.group).unwrap_or_default();
-        let seen = Seen { stage, place, hooks: &[], beaten: *beaten, now: Instant::now() };
-        if !seen.is_moving() {
-            self.look_at_target().await?;
+        let observation = Observation { stage, place: state, hooks: &[], beaten: *last_heartbeat, now: Instant::now() };
+        if !observation.in_transition() {
+            self.fetch_target_health().await?;
             return Ok(false);
         }
-        let hooks = match place {
-            Some(_) => self.troubles.note("DescribeLifecycleHooks", aws.hooks(&group).await)?,
+        let hooks = match state {
+            Some(_) => self.failing.record("DescribeLifecycleHooks", aws.hooks(&group).await)?,
             None => Vec::new(),
         };
-        match (Seen { hooks: &hooks, ..seen }).step() {
+        match (Observation { hooks: &hooks, ..observation }).step() {
             Step::Wait => {}
             Step::Finished => self.finished.cancel(),
             Step::Beat(hook) => {
-                let told = aws.beat(&group, &hook.name, &machine.instance).await;
-                self.troubles.note("RecordLifecycleActionHeartbeat", told)?;
-                *beaten = Some(Instant::now());
+                let result = aws.heartbeat(&group, &hook.name, &machine.instance).await;
+                self.failing.record("RecordLifecycleActionHeartbeat", result)?;
+                *last_heartbeat = Some(Instant::now());
             }
             Step::Complete(hook) => {
-                let told = aws.complete(&group, &hook.name, &machine.instance).await;
-                self.troubles.note("CompleteLifecycleAction", told)?;
+                let result = aws.complete(&group, &hook.name, &machine.instance).await;
+                self.failing.record("CompleteLifecycleAction", result)?;
                 tracing::info!(hook = hook.name, "lifecycle hook completed");
                 if stage == Stage::Gone {
                     self.finished.cancel();
@@ -386,29 +386,29 @@ impl Fleet {
                 let why =
                     "the group has several hooks for this transition; exactly one must have `forebay` in its name"
                         .to_owned();
-                self.troubles.note("CompleteLifecycleAction", Err(Failure { reason: Reason::Refused, why }))?;
+                self.failing.record("CompleteLifecycleAction", Err(Failure { reason: Reason::Refused, why }))?;
             }
         }
         Ok(true)
     }
 
-    async fn ask_for_membership(&self, aws: &Aws, machine: &Machine) -> Result<Option<Membership>, Failure> {
-        let told = aws.membership(&machine.instance).await;
-        let membership = self.troubles.note("DescribeAutoScalingInstances", told)?;
-        self.seen.lock().0.clone_from(&membership);
+    async fn fetch_membership(&self, aws: &Aws, machine: &Machine) -> Result<Option<Membership>, Failure> {
+        let result = aws.membership(&machine.instance).await;
+        let membership = self.failing.record("DescribeAutoScalingInstances", result)?;
+        self.observed.lock().0.clone_from(&membership);
         Ok(membership)
     }
 
     /// Returns this node's target health. With several target groups, the first state other than `healthy` wins.
-    async fn look_at_target(&self) -> Result<Option<String>, Failure> {
+    async fn fetch_target_health(&self) -> Result<Option<String>, Failure> {
         let (aws, machine) = self.aws().await?;
-        let known = self.targets.lock().clone().filter(|(asked, _)| asked.elapsed() < TARGETS_KNOWN);
-        let membership = self.seen.lock().0.clone();
-        let targets = match (known, membership) {
+        let cached = self.targets.lock().clone().filter(|(fetched, _)| fetched.elapsed() < TARGETS_TTL);
+        let membership = self.observed.lock().0.clone();
+        let targets = match (cached, membership) {
             (Some((_, targets)), _) => targets,
             (None, Some(membership)) => {
-                let told = aws.group(&membership.group).await;
-                let targets = self.troubles.note("DescribeAutoScalingGroups", told)?.target_groups;
+                let result = aws.group(&membership.group).await;
+                let targets = self.failing.record("DescribeAutoScalingGroups", result)?.target_groups;
                 *self.targets.lock() = Some((Instant::now(), targets.clone()));
                 targets
             }
@@ -416,12 +416,12 @@ impl Fleet {
         };
         let mut worst = None::<String>;
         for target in &targets {
-            let told = self.troubles.note("DescribeTargetHealth", aws.target(target, &machine.instance).await)?;
-            if worst.as_deref().is_none_or(|known| known == "healthy") {
-                worst = told.or(worst);
+            let health = self.failing.record("DescribeTargetHealth", aws.target(target, &machine.instance).await)?;
+            if worst.as_deref().is_none_or(|state| state == "healthy") {
+                worst = health.or(worst);
             }
         }
-        if worst != std::mem::replace(&mut self.seen.lock().1, worst.clone()) {
+        if worst != std::mem::replace(&mut self.observed.lock().1, worst.clone()) {
             tracing::info!(
                 target = worst.as_deref().unwrap_or("not registered"),
                 "load balancer target health changed"
@@ -434,16 +434,16 @@ impl Fleet {
         let Some(node) = self.node.get() else { return };
         let (mut before, mut since) = (node.figures(), Instant::now());
         loop {
-            tokio::time::sleep(PUBLISH).await;
+            tokio::time::sleep(PUBLISH_INTERVAL).await;
             let now = node.figures();
-            let data = figures::data(&before, &now, since.elapsed().as_secs_f64());
+            let data = metrics::data(&before, &now, since.elapsed().as_secs_f64());
             (before, since) = (now, Instant::now());
             let put = async {
                 let (aws, machine) = self.aws().await?;
                 aws.publish(publisher, &machine.domain, &data).await
             };
             // A failure is recorded but not retried here, since newer metrics follow in a minute.
-            let _ = self.troubles.note("PutMetricData", put.await);
+            let _ = self.failing.record("PutMetricData", put.await);
         }
     }
 }

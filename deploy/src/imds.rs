@@ -46,33 +46,33 @@ impl Imds {
     ///
     /// # Errors
     /// Fails if the service does not respond, or returns a status other than 200 or 404.
-    pub async fn ask(&self, item: &str) -> Result<Option<String>, ImdsError> {
-        let (asked, url) = (self.clone(), format!("{}/latest/meta-data/{item}", self.endpoint));
-        tokio::task::spawn_blocking(move || asked.ask_now(&url)).await.map_err(|_| ImdsError::GivenUp)?
+    pub async fn fetch(&self, item: &str) -> Result<Option<String>, ImdsError> {
+        let (client, url) = (self.clone(), format!("{}/latest/meta-data/{item}", self.endpoint));
+        tokio::task::spawn_blocking(move || client.fetch_blocking(&url)).await.map_err(|_| ImdsError::GivenUp)?
     }
 
-    fn ask_now(&self, url: &str) -> Result<Option<String>, ImdsError> {
-        let known = self.token.lock().clone();
-        let is_fresh = known.is_none();
-        let token = known.map_or_else(|| self.new_token(), Ok)?;
+    fn fetch_blocking(&self, url: &str) -> Result<Option<String>, ImdsError> {
+        let cached = self.token.lock().clone();
+        let is_fresh = cached.is_none();
+        let token = cached.map_or_else(|| self.new_token(), Ok)?;
         match get(url, &token)? {
             // The token has expired or is no longer known to the service.
             (401, _) if !is_fresh => {
                 let token = self.new_token()?;
                 read(url, get(url, &token)?)
             }
-            answer => read(url, answer),
+            response => read(url, response),
         }
     }
 
     fn new_token(&self) -> Result<String, ImdsError> {
         *self.token.lock() = None;
         let url = format!("{}/latest/api/token", self.endpoint);
-        let asked = minreq::put(&url)
+        let response = minreq::put(&url)
             .with_header("X-aws-ec2-metadata-token-ttl-seconds", TOKEN_SECONDS)
             .with_timeout(TIMEOUT_SECONDS)
             .send()?;
-        let token = read(&url, (asked.status_code, asked.as_str()?.to_owned()))?;
+        let token = read(&url, (response.status_code, response.as_str()?.to_owned()))?;
         let token = token.ok_or(ImdsError::Refused(404, url))?;
         *self.token.lock() = Some(token.clone());
         Ok(token)
@@ -80,8 +80,9 @@ impl Imds {
 }
 
 fn get(url: &str, token: &str) -> Result<(i32, String), ImdsError> {
-    let asked = minreq::get(url).with_header("X-aws-ec2-metadata-token", token).with_timeout(TIMEOUT_SECONDS).send()?;
-    Ok((asked.status_code, asked.as_str()?.to_owned()))
+    let response =
+        minreq::get(url).with_header("X-aws-ec2-metadata-token", token).with_timeout(TIMEOUT_SECONDS).send()?;
+    Ok((response.status_code, response.as_str()?.to_owned()))
 }
 
 fn read(url: &str, (status, body): (i32, String)) -> Result<Option<String>, ImdsError> {

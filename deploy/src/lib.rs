@@ -1,29 +1,33 @@
 //! Integration of a node with an AWS Auto Scaling group.
 //!
 //! The instance metadata service ([`imds`], [`machine`]) identifies the instance and announces its termination. The AWS
-//! APIs ([`aws`]) provide the group, its lifecycle hooks and the target health. [`life`], [`peers`] and [`figures`]
+//! APIs ([`aws`]) provide the group, its lifecycle hooks and target health. [`lifecycle`], [`peers`] and [`metrics`]
 //! hold the decision logic, without I/O or clocks, and [`fleet`] executes it.
 //!
-//! Invariant: no failure here stops a node from serving. Failed calls are recorded in [`trouble`] and retried.
+//! Invariant: no failure here stops a node from serving. Failed calls are recorded in [`errors`] and retried.
 
 use std::hash::{BuildHasher, RandomState};
 
 pub mod aws;
 pub mod cloudwatch;
-pub mod figures;
+mod compat;
+pub mod errors;
 pub mod fleet;
 pub mod imds;
-pub mod life;
+pub mod lifecycle;
 pub mod machine;
+pub mod metrics;
 pub mod peers;
 mod role;
-pub mod trouble;
 
 pub use cloudwatch::Publisher;
-pub use figures::Figures;
 pub use fleet::{Fleet, Node};
+pub use metrics::MetricSample;
+
+#[doc(hidden)]
+pub use crate::compat::root::*;
 
 /// Returns a jitter factor from 0.8 to 1.2, so that nodes that started together do not poll together.
-pub(crate) fn around_one() -> f64 {
+pub(crate) fn jitter() -> f64 {
     0.8 + 0.4 * (RandomState::new().hash_one(0) % 1_000) as f64 / 1_000.0
 }

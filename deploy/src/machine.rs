@@ -10,6 +10,9 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use crate::imds::{Imds, ImdsError};
 
+#[doc(hidden)]
+pub use crate::compat::machine::*;
+
 /// Facts that are constant for the life of the instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
@@ -33,21 +36,21 @@ impl Machine {
     /// # Errors
     /// Fails if a metadata request fails.
     pub async fn read(imds: &Imds) -> Result<Option<Self>, ImdsError> {
-        let (Some(instance), Some(region)) = (imds.ask("instance-id").await?, imds.ask("placement/region").await?)
+        let (Some(instance), Some(region)) = (imds.fetch("instance-id").await?, imds.fetch("placement/region").await?)
         else {
             return Ok(None);
         };
-        let address = match imds.ask("local-ipv4").await? {
+        let address = match imds.fetch("local-ipv4").await? {
             Some(address) => Some(address),
-            None => imds.ask("ipv6").await?,
+            None => imds.fetch("ipv6").await?,
         };
         Ok(Some(Self {
             instance,
             region,
-            zone: imds.ask("placement/availability-zone").await?.unwrap_or_default(),
+            zone: imds.fetch("placement/availability-zone").await?.unwrap_or_default(),
             address: address.and_then(|address| address.trim().parse().ok()),
-            life_cycle: imds.ask("instance-life-cycle").await?.unwrap_or_default(),
-            domain: imds.ask("services/domain").await?.unwrap_or_else(|| "amazonaws.com".into()),
+            life_cycle: imds.fetch("instance-life-cycle").await?.unwrap_or_default(),
+            domain: imds.fetch("services/domain").await?.unwrap_or_else(|| "amazonaws.com".into()),
         }))
     }
 
@@ -69,7 +72,7 @@ pub struct Signals {
 
 /// The reason why a node must shut down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
+pub enum Termination {
     /// A Spot interruption at this time.
     Taken(SystemTime),
     /// The group is scaling in or replacing the instance.
@@ -87,25 +90,25 @@ impl Signals {
     /// # Errors
     /// Fails if a metadata request fails.
     pub async fn read(imds: &Imds) -> Result<Self, ImdsError> {
-        let notice = imds.ask("spot/instance-action").await?;
+        let notice = imds.fetch("spot/instance-action").await?;
         Ok(Self {
-            taken_at: notice.map(|notice| taken_at(&notice, SystemTime::now())),
-            is_at_risk: imds.ask("events/recommendations/rebalance").await?.is_some(),
-            target: imds.ask("autoscaling/target-lifecycle-state").await?.map(|state| state.trim().to_owned()),
+            taken_at: notice.map(|notice| interruption_time(&notice, SystemTime::now())),
+            is_at_risk: imds.fetch("events/recommendations/rebalance").await?.is_some(),
+            target: imds.fetch("autoscaling/target-lifecycle-state").await?.map(|state| state.trim().to_owned()),
         })
     }
 
     /// Returns the reason to shut down, if there is one. A rebalance recommendation is not a reason. With Capacity
     /// Rebalancing, the group first launches a replacement and then sets the target state. Without it, shutting down
     /// would only lose a node.
-    pub fn end(&self) -> Option<End> {
+    pub fn termination(&self) -> Option<Termination> {
         let is_released = self.target.as_deref() == Some("Terminated");
-        self.taken_at.map(End::Taken).or(is_released.then_some(End::Released))
+        self.taken_at.map(Termination::Taken).or(is_released.then_some(Termination::Released))
     }
 }
 
 /// Parses the time of an interruption notice. Assumes the standard two minutes if it cannot be parsed.
-fn taken_at(notice: &str, now: SystemTime) -> SystemTime {
+fn interruption_time(notice: &str, now: SystemTime) -> SystemTime {
     let time = serde_json::from_str::<Action>(notice).ok();
     let time = time.and_then(|action| OffsetDateTime::parse(&action.time, &Rfc3339).ok());
     time.map_or(now + Duration::from_secs(120), SystemTime::from)
@@ -124,25 +127,25 @@ mod tests {
             (None, true, target("InService"), None),
             (None, false, target("InService"), None),
             (None, false, target("Standby"), None),
-            (None, true, target("Terminated"), Some(End::Released)),
-            (Some(at), false, None, Some(End::Taken(at))),
+            (None, true, target("Terminated"), Some(Termination::Released)),
+            (Some(at), false, None, Some(Termination::Taken(at))),
             // A Spot interruption takes precedence, because it has the earlier deadline.
-            (Some(at), true, target("Terminated"), Some(End::Taken(at))),
+            (Some(at), true, target("Terminated"), Some(Termination::Taken(at))),
         ];
         for (taken_at, is_at_risk, target, expected) in table {
             let signals = Signals { taken_at, is_at_risk, target };
-            assert_eq!(signals.end(), expected, "{signals:?}");
+            assert_eq!(signals.termination(), expected, "{signals:?}");
         }
     }
 
     #[test]
     fn spot_notice_yields_the_interruption_time() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_505_722_800);
-        let told = r#"{"action": "terminate", "time": "2017-09-18T08:22:00Z"}"#;
-        for (notice, seconds) in [(told, 120), (r#"{"action": "stop", "time": "soon"}"#, 120), ("", 120)] {
-            assert_eq!(taken_at(notice, now), now + Duration::from_secs(seconds), "{notice}");
+        let json = r#"{"action": "terminate", "time": "2017-09-18T08:22:00Z"}"#;
+        for (notice, seconds) in [(json, 120), (r#"{"action": "stop", "time": "soon"}"#, 120), ("", 120)] {
+            assert_eq!(interruption_time(notice, now), now + Duration::from_secs(seconds), "{notice}");
         }
-        assert_eq!(taken_at(&told.replace("08:22", "08:21"), now), now + Duration::from_secs(60));
+        assert_eq!(interruption_time(&json.replace("08:22", "08:21"), now), now + Duration::from_secs(60));
     }
 
     #[test]

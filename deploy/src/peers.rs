@@ -7,7 +7,7 @@
 use crate::machine::Machine;
 
 /// Lifecycle states of instances that have left the group.
-const ABSENT: [&str; 3] = ["Terminated", "Detached", "Terminating:Proceed"];
+const DEPARTED_STATES: [&str; 3] = ["Terminated", "Detached", "Terminating:Proceed"];
 
 /// An instance as listed by its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,8 +30,8 @@ pub fn name(instance: &str, region: &str) -> String {
 /// only one and bootstrap a second cluster.
 pub fn seeds(instances: &[Instance], me: &Machine, port: u16) -> Option<Vec<String>> {
     instances.iter().find(|instance| instance.id == me.instance)?;
-    let there = instances.iter().filter(|instance| !ABSENT.contains(&instance.state.as_str()));
-    Some(there.map(|instance| format!("{}:{port}", name(&instance.id, &me.region))).collect())
+    let present = instances.iter().filter(|instance| !DEPARTED_STATES.contains(&instance.state.as_str()));
+    Some(present.map(|instance| format!("{}:{port}", name(&instance.id, &me.region))).collect())
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ pub(crate) struct Role(pub Imds);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Told {
+struct RoleCredentials {
     access_key_id: String,
     secret_access_key: String,
     token: String,
@@ -30,18 +30,19 @@ struct Told {
 }
 
 impl Role {
-    async fn ask(&self) -> Result<Credentials, CredentialsError> {
+    async fn fetch(&self) -> Result<Credentials, CredentialsError> {
         let none = || CredentialsError::not_loaded("the instance has no IAM role");
-        let ask = async |item: &str| self.0.ask(item).await.map_err(CredentialsError::provider_error)?.ok_or_else(none);
-        let role = ask(ROLES).await?;
-        let told = ask(&format!("{ROLES}{}", role.trim())).await?;
+        let fetch =
+            async |item: &str| self.0.fetch(item).await.map_err(CredentialsError::provider_error)?.ok_or_else(none);
+        let role = fetch(ROLES).await?;
+        let json = fetch(&format!("{ROLES}{}", role.trim())).await?;
         // Drop the parse error, which could contain secrets.
-        let told: Told = serde_json::from_str(&told).map_err(|_| {
+        let parsed: RoleCredentials = serde_json::from_str(&json).map_err(|_| {
             CredentialsError::provider_error("cannot parse credentials from the instance metadata service")
         })?;
-        let until = OffsetDateTime::parse(&told.expiration, &Rfc3339).map_err(CredentialsError::provider_error)?;
-        let until = Some(SystemTime::from(until));
-        Ok(Credentials::new(told.access_key_id, told.secret_access_key, Some(told.token), until, "role"))
+        let expiry = OffsetDateTime::parse(&parsed.expiration, &Rfc3339).map_err(CredentialsError::provider_error)?;
+        let expiry = Some(SystemTime::from(expiry));
+        Ok(Credentials::new(parsed.access_key_id, parsed.secret_access_key, Some(parsed.token), expiry, "role"))
     }
 }
 
@@ -50,6 +51,6 @@ impl ProvideCredentials for Role {
     where
         Self: 'a,
     {
-        future::ProvideCredentials::new(self.ask())
+        future::ProvideCredentials::new(self.fetch())
     }
 }

@@ -4,19 +4,22 @@
 //! Invariant: a change is on disk before it is acknowledged.
 
 #[cfg(feature = "replicated")]
-pub mod copy;
+pub mod backup;
+mod compat;
 pub mod errors;
-pub mod keeper;
-pub mod lost;
 #[cfg(feature = "replicated")]
 mod member;
 mod metadata_store;
+pub mod node_expiry;
 #[cfg(feature = "replicated")]
 pub mod raft;
 #[cfg(feature = "replicated")]
 mod replicated;
 pub mod state;
+pub mod voters;
 
+#[doc(hidden)]
+pub use compat::root::*;
 #[cfg(feature = "replicated")]
 pub use member::OpenError;
 pub use metadata_store::{MetadataError, MetadataStore};

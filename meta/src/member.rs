@@ -16,8 +16,8 @@ use tokio::sync::mpsc;
 use crate::{
     metadata_store::{Backend, MetadataStore},
     raft::{
-        self, ChangeError, Group, Options, Peer, Rpc, RpcReply, SnapshotAfter, StartError, Timing, Vote, Wire,
-        WireError,
+        self, ChangeError, Group, Options, Peer, Rpc, RpcReply, SnapshotAfter, StartError, Timing, Transport,
+        TransportError, Vote,
     },
     state::{Command, Identity, LATEST_VERSION, NodeId, State},
 };
@@ -27,15 +27,15 @@ pub(crate) const DIRECTORY: &str = "plane";
 /// The journal file of development versions that predate Raft.
 const JOURNAL: &str = "meta.journal";
 /// The node ID of a standalone node.
-const ALONE: NodeId = NodeId(1);
+const STANDALONE_ID: NodeId = NodeId(1);
 /// Timeout for a proposal. It is shorter than a client's retransmission timeout.
-const PATIENCE: Duration = Duration::from_secs(8);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long to wait for another process to release the directory.
-const OVERLAP: Duration = Duration::from_secs(3);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long an unresponsive disk may delay shutdown.
-const CLOSING: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error from opening the metadata store.
 #[derive(Debug, thiserror::Error)]
@@ -71,38 +71,38 @@ impl MetadataStore {
         let directory = directory.join(DIRECTORY);
         private_directory(&directory).map_err(|error| OpenError::Io { path: directory.clone(), error })?;
         let options = Options {
-            id: ALONE.0,
+            id: STANDALONE_ID.0,
             directory,
-            timing: alone(),
+            timing: standalone_timing(),
             snapshot_after: SnapshotAfter::default(),
-            patience: PATIENCE,
+            patience: PROPOSE_TIMEOUT,
         };
-        let group = begin(&options, Arc::new(Nobody)).await?;
-        match group.initialise(BTreeMap::from([(ALONE.0, String::new())])).await {
+        let group = start_group(&options, Arc::new(NoTransport)).await?;
+        match group.initialise(BTreeMap::from([(STANDALONE_ID.0, String::new())])).await {
             Ok(()) | Err(ChangeError::Initialised) => {}
             Err(error) => {
                 group.shutdown().await;
                 return Err(OpenError::Begin(error.to_string()));
             }
         }
-        let plane = MetadataStore(Backend::Replicated(group.clone()));
+        let store = MetadataStore(Backend::Replicated(group.clone()));
         // A linearizable read waits until the whole log is applied, so the state is complete.
-        let began = match group.read_linearizable(|replica| replica.read(|state| state.identity.is_some())).await {
+        let result = match group.read_linearizable(|replica| replica.read(|state| state.identity.is_some())).await {
             Ok(true) => Ok(()),
             Ok(false) => {
                 // A new store has no earlier release to roll back to.
-                let first = async {
-                    plane.propose(Command::Finalize { version: LATEST_VERSION, checked: Vec::new() }).await?;
-                    plane.propose(Command::Initialise(identity())).await
+                let bootstrap = async {
+                    store.propose(Command::Finalize { version: LATEST_VERSION, checked: Vec::new() }).await?;
+                    store.propose(Command::Initialise(identity())).await
                 };
-                first.await.map(drop).map_err(|error| error.to_string())
+                bootstrap.await.map(drop).map_err(|error| error.to_string())
             }
             Err(error) => Err(error.to_string()),
         };
-        match began {
-            Ok(()) => Ok(plane),
+        match result {
+            Ok(()) => Ok(store),
             Err(error) => {
-                plane.close().await;
+                store.close().await;
                 Err(OpenError::Begin(error))
             }
         }
@@ -113,7 +113,11 @@ impl MetadataStore {
     ///
     /// # Errors
     /// As [`MetadataStore::open`].
-    pub async fn member(directory: &Path, id: NodeId, wire: Arc<dyn Wire>) -> Result<MetadataStore, OpenError> {
+    pub async fn member(
+        directory: &Path,
+        id: NodeId,
+        transport: Arc<dyn Transport>,
+    ) -> Result<MetadataStore, OpenError> {
         let directory = directory.join(DIRECTORY);
         private_directory(&directory).map_err(|error| OpenError::Io { path: directory.clone(), error })?;
         let options = Options {
@@ -121,13 +125,13 @@ impl MetadataStore {
             directory,
             timing: Timing::default(),
             snapshot_after: SnapshotAfter::default(),
-            patience: PATIENCE,
+            patience: PROPOSE_TIMEOUT,
         };
-        Ok(MetadataStore(Backend::Replicated(begin(&options, wire).await?)))
+        Ok(MetadataStore(Backend::Replicated(start_group(&options, transport).await?)))
     }
 
     /// Whether the data directory contains a metadata store.
-    pub fn is_there(directory: &Path) -> bool {
+    pub fn exists(directory: &Path) -> bool {
         directory.join(DIRECTORY).exists()
     }
 
@@ -142,17 +146,17 @@ impl MetadataStore {
         }
     }
 
-    /// Bootstraps a cluster, which happens once and on one node, and proposes the commands in `first`. If the Raft
+    /// Bootstraps a cluster, which happens once and on one node, and proposes `commands`. If the Raft
     /// group is already initialised, only the commands are proposed.
     ///
     /// # Errors
     /// Fails if the group cannot be initialised or a proposal fails.
-    pub async fn found(&self, id: NodeId, address: String, first: Vec<Command>) -> Result<(), OpenError> {
+    pub async fn bootstrap(&self, id: NodeId, address: String, commands: Vec<Command>) -> Result<(), OpenError> {
         match self.group().initialise(BTreeMap::from([(id.0, address)])).await {
             Ok(()) | Err(ChangeError::Initialised) => {}
             Err(error) => return Err(OpenError::Begin(error.to_string())),
         }
-        for command in first {
+        for command in commands {
             self.propose(command).await.map_err(|error| OpenError::Begin(error.to_string()))?;
         }
         Ok(())
@@ -175,20 +179,20 @@ impl MetadataStore {
         }
     }
 
-    /// Shuts down the Raft member and waits up to `CLOSING` for its log to close. Call this before the process exits.
+    /// Shuts down the Raft member and waits up to `CLOSE_TIMEOUT` for its log to close. Call this before exiting.
     pub async fn close(&self) {
         let Backend::Replicated(group) = &self.0 else { return };
-        if tokio::time::timeout(CLOSING, group.shutdown()).await.is_err() {
+        if tokio::time::timeout(CLOSE_TIMEOUT, group.shutdown()).await.is_err() {
             tracing::error!("timed out closing the metadata store; acknowledged updates are on disk");
         }
     }
 }
 
 /// Starts the Raft member, retrying while an exiting process still holds the directory lock.
-async fn begin(options: &Options, wire: Arc<dyn Wire>) -> Result<Group<State>, OpenError> {
-    let deadline = tokio::time::Instant::now() + OVERLAP;
+async fn start_group(options: &Options, transport: Arc<dyn Transport>) -> Result<Group<State>, OpenError> {
+    let deadline = tokio::time::Instant::now() + LOCK_TIMEOUT;
     loop {
-        match Group::start(options.clone(), wire.clone()).await {
+        match Group::start(options.clone(), transport.clone()).await {
             Err(StartError::Open(raft::OpenError::InUse(_))) if tokio::time::Instant::now() < deadline => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -204,7 +208,7 @@ pub(crate) fn private_directory(directory: &Path) -> std::io::Result<()> {
 }
 
 /// Short timeouts for a standalone node, which has no peers to wait for.
-fn alone() -> Timing {
+fn standalone_timing() -> Timing {
     Timing {
         heartbeat: Duration::from_millis(60),
         election: Duration::from_millis(130),
@@ -214,12 +218,12 @@ fn alone() -> Timing {
 }
 
 /// The transport of a standalone node. Every call fails.
-struct Nobody;
+struct NoTransport;
 
 #[async_trait]
-impl Wire for Nobody {
-    async fn call(&self, to: &Peer, _message: Rpc, _within: Duration) -> Result<RpcReply, WireError> {
-        Err(WireError::NotSent(format!("a standalone node cannot contact node {}", to.id)))
+impl Transport for NoTransport {
+    async fn call(&self, to: &Peer, _message: Rpc, _timeout: Duration) -> Result<RpcReply, TransportError> {
+        Err(TransportError::NotSent(format!("a standalone node cannot contact node {}", to.id)))
     }
 
     async fn snapshot(
@@ -227,9 +231,9 @@ impl Wire for Nobody {
         to: &Peer,
         _vote: Vote,
         _chunks: mpsc::Receiver<std::io::Result<Bytes>>,
-        _within: Duration,
-    ) -> Result<Vote, WireError> {
-        Err(WireError::NotSent(format!("a standalone node cannot contact node {}", to.id)))
+        _timeout: Duration,
+    ) -> Result<Vote, TransportError> {
+        Err(TransportError::NotSent(format!("a standalone node cannot contact node {}", to.id)))
     }
 }
 
@@ -245,36 +249,36 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn proposals_survive_a_restart() {
         let directory = tempfile::tempdir().unwrap();
-        let plane = open(directory.path()).await;
+        let store = open(directory.path()).await;
         for fsid in 0..100 {
-            let reply = plane.propose(Command::AssignFsid(FsidKey::new("s", fsid))).await.unwrap();
+            let reply = store.propose(Command::AssignFsid(FsidKey::new("s", fsid))).await.unwrap();
             assert_eq!(reply, Reply::Fsid(fsid as u32 + 1));
         }
-        plane.propose(Command::RegisterHandles(vec![([7; 16], Bytes(vec![1; 128]))])).await.unwrap();
-        plane.propose(Command::StartEpoch { node: NodeId(1) }).await.unwrap();
-        let before = plane.read(State::clone);
+        store.propose(Command::RegisterHandles(vec![([7; 16], Bytes(vec![1; 128]))])).await.unwrap();
+        store.propose(Command::StartEpoch { node: NodeId(1) }).await.unwrap();
+        let before = store.read(State::clone);
         assert_eq!((before.epoch, before.fsids.len()), (1, 100));
-        plane.close().await;
-        drop(plane);
+        store.close().await;
+        drop(store);
         for _ in 0..2 {
-            let plane = open(directory.path()).await;
-            assert_eq!(plane.read(State::clone), before);
-            assert_eq!(plane.row(Table::Handles, &[7; 16]).unwrap(), Some(vec![1; 128]));
-            assert_eq!(plane.row(Table::Handles, &[8; 16]).unwrap(), None);
-            plane.close().await;
+            let store = open(directory.path()).await;
+            assert_eq!(store.read(State::clone), before);
+            assert_eq!(store.row(Table::Handles, &[7; 16]).unwrap(), Some(vec![1; 128]));
+            assert_eq!(store.row(Table::Handles, &[8; 16]).unwrap(), None);
+            store.close().await;
         }
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn open_rejects_locked_directory_and_legacy_journal() {
         let directory = tempfile::tempdir().unwrap();
-        let plane = open(directory.path()).await;
+        let store = open(directory.path()).await;
         let identity = || Identity { cluster: "other".into(), handle_key: [4; 16] };
         let error = MetadataStore::open(directory.path(), identity).await.expect_err("it is in use");
         assert!(error.to_string().contains("in use"), "{error}");
-        plane.close().await;
-        let former = tempfile::tempdir().unwrap();
-        std::fs::write(former.path().join(JOURNAL), "").unwrap();
-        assert!(matches!(MetadataStore::open(former.path(), identity).await, Err(OpenError::Former(_))));
+        store.close().await;
+        let legacy = tempfile::tempdir().unwrap();
+        std::fs::write(legacy.path().join(JOURNAL), "").unwrap();
+        assert!(matches!(MetadataStore::open(legacy.path(), identity).await, Err(OpenError::Former(_))));
     }
 }

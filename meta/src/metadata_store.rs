@@ -63,21 +63,21 @@ impl std::fmt::Debug for MetadataStore {
 impl MetadataStore {
     /// Creates a non-persistent store for tests.
     pub fn in_memory(identity: Identity) -> Self {
-        let mut kept = InMemory::default();
-        kept.apply(&Command::Initialise(identity));
-        kept.apply(&Command::Finalize { version: LATEST_VERSION, checked: Vec::new() });
-        Self(Backend::InMemory(Arc::new(Mutex::new(kept))))
+        let mut memory = InMemory::default();
+        memory.apply(&Command::Initialise(identity));
+        memory.apply(&Command::Finalize { version: LATEST_VERSION, checked: Vec::new() });
+        Self(Backend::InMemory(Arc::new(Mutex::new(memory))))
     }
 
-    /// Calls `look` on a state that includes every command acknowledged on any node before this call.
+    /// Calls `f` on a state that includes every command acknowledged on any node before this call.
     ///
     /// # Errors
     /// Fails if there is no leader or this node does not catch up in time.
-    pub async fn read_linearizable<R>(&self, look: impl FnOnce(&State) -> R) -> Result<R, ReadError> {
+    pub async fn read_linearizable<R>(&self, f: impl FnOnce(&State) -> R) -> Result<R, ReadError> {
         match &self.0 {
             #[cfg(feature = "replicated")]
-            Backend::Replicated(group) => group.read_linearizable(|replica| replica.read(look)).await,
-            Backend::InMemory(kept) => Ok(look(&kept.lock().state)),
+            Backend::Replicated(group) => group.read_linearizable(|replica| replica.read(f)).await,
+            Backend::InMemory(memory) => Ok(f(&memory.lock().state)),
         }
     }
 
@@ -101,16 +101,16 @@ impl MetadataStore {
         match &self.0 {
             #[cfg(feature = "replicated")]
             Backend::Replicated(group) => Ok(group.propose(&command).await?),
-            Backend::InMemory(kept) => Ok(kept.lock().apply(&command)),
+            Backend::InMemory(memory) => Ok(memory.lock().apply(&command)),
         }
     }
 
-    /// Calls `look` on the local replica's state, which may be stale.
-    pub fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
+    /// Calls `f` on the local replica's state, which may be stale.
+    pub fn read<R>(&self, f: impl FnOnce(&State) -> R) -> R {
         match &self.0 {
             #[cfg(feature = "replicated")]
-            Backend::Replicated(group) => group.read_local(look),
-            Backend::InMemory(kept) => look(&kept.lock().state),
+            Backend::Replicated(group) => group.read_local(f),
+            Backend::InMemory(memory) => f(&memory.lock().state),
         }
     }
 
@@ -124,7 +124,8 @@ impl MetadataStore {
             Backend::Replicated(group) => group.replica().rows_from(table as u8, start, limit),
             Backend::InMemory(memory) => {
                 let memory = memory.lock();
-                let rows = memory.rows.range((table, start.to_vec())..).take_while(|((of, _), _)| *of == table);
+                let rows =
+                    memory.rows.range((table, start.to_vec())..).take_while(|((row_table, _), _)| *row_table == table);
                 Ok(rows.take(limit).map(|((_, key), value)| (key.clone(), value.clone())).collect())
             }
         }
@@ -138,7 +139,7 @@ impl MetadataStore {
         match &self.0 {
             #[cfg(feature = "replicated")]
             Backend::Replicated(group) => group.row_local(table as u8, key),
-            Backend::InMemory(kept) => Ok(kept.lock().rows.get(&(table, key.to_vec())).cloned()),
+            Backend::InMemory(memory) => Ok(memory.lock().rows.get(&(table, key.to_vec())).cloned()),
         }
     }
 }

@@ -11,8 +11,8 @@ impl From<state::Damaged> for raft::Damaged {
     }
 }
 
-impl From<state::NotEncoded> for raft::Damaged {
-    fn from(error: state::NotEncoded) -> Self {
+impl From<state::DecodeError> for raft::Damaged {
+    fn from(error: state::DecodeError) -> Self {
         raft::Damaged::new(error.to_string())
     }
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use forebay_cluster::{identity::provider, life::Cluster};
+use forebay_cluster::{identity::provider, membership::Cluster};
 use forebay_server::{
     encryption::{Encryption, Links, WrongNames},
     kernel_tls,
@@ -25,25 +25,28 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use crate::config::{TlsConfig, text};
 
+#[doc(hidden)]
+pub use crate::compat::encryption::*;
+
 /// The ALPN identifier of RPC-with-TLS (RFC 9289 §5.1).
 const ALPN: &[u8] = b"sunrpc";
 /// Interval between checks for changed files.
-pub const LOOK: Duration = Duration::from_secs(10);
+pub const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Enables TLS for clients. If TLS is optional and the files are unusable, the node serves without it until [`follow`]
+/// Enables TLS for clients. If TLS is optional and the files are unusable, it stays off until [`reload_on_change`]
 /// finds valid ones.
 ///
 /// # Errors
 /// TLS is required and a file is unusable, so the node could serve no client.
-pub fn begin(server: &Server, config: &TlsConfig) -> Result<Arc<Encryption>> {
+pub fn enable(server: &Server, config: &TlsConfig) -> Result<Arc<Encryption>> {
     let wrong_names = Arc::new(WrongNames::default());
     let tls = match load(config, &wrong_names) {
         Err(error) if config.is_required => return Err(error),
         tls => tls.ok(),
     };
-    if let (Some(_), Ok(life)) = (&tls, Life::read(config)) {
-        life.publish();
-        let by = if kernel_tls::is_there() { "the kernel" } else { "this process (kernel TLS is unavailable)" };
+    if let (Some(_), Ok(validity)) = (&tls, Validity::read(config)) {
+        validity.publish();
+        let by = if kernel_tls::is_available() { "the kernel" } else { "this process (kernel TLS is unavailable)" };
         tracing::info!(by, "TLS enabled for clients");
     }
     let encryption = Arc::new(Encryption::new(tls, config.is_required, wrong_names));
@@ -55,10 +58,10 @@ pub fn begin(server: &Server, config: &TlsConfig) -> Result<Arc<Encryption>> {
 ///
 /// # Errors
 /// The file contains no valid CA certificate.
-pub fn of_sources(authorities: Option<&Path>) -> Result<Arc<ClientConfig>> {
+pub fn source_config(authorities: Option<&Path>) -> Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     match authorities {
-        Some(path) => roots_of(path, &mut roots)?,
+        Some(path) => load_roots(path, &mut roots)?,
         None => drop(roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs)),
     }
     let builder = ClientConfig::builder_with_provider(Arc::new(provider())).with_protocol_versions(&[&TLS13])?;
@@ -67,7 +70,7 @@ pub fn of_sources(authorities: Option<&Path>) -> Result<Arc<ClientConfig>> {
     Ok(Arc::new(config))
 }
 
-fn roots_of(path: &Path, roots: &mut RootCertStore) -> Result<()> {
+fn load_roots(path: &Path, roots: &mut RootCertStore) -> Result<()> {
     for authority in certificates(path)? {
         roots.add(authority).with_context(|| format!("{}: invalid CA certificate", path.display()))?;
     }
@@ -82,25 +85,25 @@ pub fn links(cluster: &Cluster) -> Option<Links> {
 }
 
 /// Reloads the certificates when their files change. Unusable files leave the current configuration in place.
-pub async fn follow(encryption: Arc<Encryption>, config: TlsConfig, every: Duration) {
+pub async fn reload_on_change(encryption: Arc<Encryption>, config: TlsConfig, interval: Duration) {
     let (now, is_offered) = (stamps(&config), encryption.config().is_some());
-    let (mut seen, mut refused) = if is_offered { (now, Vec::new()) } else { (Vec::new(), now) };
-    let mut ticks = tokio::time::interval(every);
+    let (mut loaded, mut rejected) = if is_offered { (now, Vec::new()) } else { (Vec::new(), now) };
+    let mut ticks = tokio::time::interval(interval);
     loop {
         ticks.tick().await;
         let now = stamps(&config);
-        if now == seen {
+        if now == loaded {
             continue;
         }
-        match renewed(&config, &encryption.wrong_names) {
+        match reload(&config, &encryption.wrong_names) {
             Ok(config) => {
-                seen = now;
+                loaded = now;
                 encryption.renew(config);
                 tracing::info!("TLS certificates reloaded");
             }
             // Log once, but keep retrying, because a fix of the permissions changes neither `mtime` nor size.
-            Err(error) if now != refused => {
-                refused = now;
+            Err(error) if now != rejected => {
+                rejected = now;
                 tracing::warn!("cannot reload TLS certificates; keeping the current configuration: {error:#}");
             }
             Err(_) => {}
@@ -121,15 +124,15 @@ fn stamps(config: &TlsConfig) -> Vec<Option<(SystemTime, u64)>> {
 /// # Errors
 /// A file is unusable, or the certificate has expired.
 pub fn read(config: &TlsConfig) -> Result<Arc<ServerConfig>> {
-    renewed(config, &Arc::default())
+    reload(config, &Arc::default())
 }
 
 /// Like `load`, but rejects an expired certificate, so that it cannot replace a valid one.
-fn renewed(config: &TlsConfig, wrong_names: &Arc<WrongNames>) -> Result<Arc<ServerConfig>> {
-    let (path, life) = (config.certificate.display(), Life::read(config)?);
-    ensure!(UnixTime::now() <= life.ends, "{path}: the certificate expired on {}", life.last_day());
+fn reload(config: &TlsConfig, wrong_names: &Arc<WrongNames>) -> Result<Arc<ServerConfig>> {
+    let (path, validity) = (config.certificate.display(), Validity::read(config)?);
+    ensure!(UnixTime::now() <= validity.ends, "{path}: the certificate expired on {}", validity.expiry_date());
     let server = load(config, wrong_names)?;
-    life.publish();
+    validity.publish();
     Ok(server)
 }
 
@@ -137,7 +140,7 @@ fn load(config: &TlsConfig, wrong_names: &Arc<WrongNames>) -> Result<Arc<ServerC
     let provider = Arc::new(provider());
     let chain = certificates(&config.certificate)?;
     let key = text::read(&config.key).map_err(anyhow::Error::msg)?;
-    let key = PrivateKeyDer::from_pem_slice(text::with_usual_lines(key).as_bytes());
+    let key = PrivateKeyDer::from_pem_slice(text::normalize_newlines(key).as_bytes());
     let key = key.with_context(|| format!("{}: expected a private key in PEM", config.key.display()))?;
     let (certificate, key_file) = (config.certificate.display(), config.key.display());
     let pair = CertifiedKey::from_der(chain, key, &provider);
@@ -147,14 +150,14 @@ fn load(config: &TlsConfig, wrong_names: &Arc<WrongNames>) -> Result<Arc<ServerC
         None => builder.with_no_client_auth(),
         Some(path) => {
             let mut roots = RootCertStore::empty();
-            roots_of(path, &mut roots)?;
+            load_roots(path, &mut roots)?;
             let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
             // A client certificate is optional here. Exports decide whether it is required.
             builder.with_client_cert_verifier(verifier.allow_unauthenticated().build()?)
         }
     };
-    let mut server =
-        builder.with_cert_resolver(Arc::new(Shows { pair: pair.into(), wrong_names: wrong_names.clone() }));
+    let mut server = builder
+        .with_cert_resolver(Arc::new(CertificateResolver { pair: pair.into(), wrong_names: wrong_names.clone() }));
     server.alpn_protocols = vec![ALPN.to_vec()];
     // The Linux client does not use session tickets.
     server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -167,28 +170,28 @@ fn load(config: &TlsConfig, wrong_names: &Arc<WrongNames>) -> Result<Arc<ServerC
 /// Presents the same certificate to every client, and records SNI names that it does not cover. Linux sends the mounted
 /// host name, and requires it in the certificate.
 #[derive(Debug)]
-struct Shows {
+struct CertificateResolver {
     pair: Arc<CertifiedKey>,
     wrong_names: Arc<WrongNames>,
 }
 
-impl ResolvesServerCert for Shows {
+impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        if let Some(name) = hello.server_name().filter(|name| !is_called(&self.pair.cert[0], name)) {
+        if let Some(name) = hello.server_name().filter(|name| !covers_name(&self.pair.cert[0], name)) {
             self.wrong_names.add(name);
         }
         Some(self.pair.clone())
     }
 }
 
-fn is_called(certificate: &CertificateDer<'_>, name: &str) -> bool {
+fn covers_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
     let name = ServerName::try_from(name).ok();
     let parsed = EndEntityCert::try_from(certificate).ok();
     parsed.zip(name).is_some_and(|(parsed, name)| parsed.verify_is_valid_for_subject_name(&name).is_ok())
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let text = text::with_usual_lines(text::read(path).map_err(anyhow::Error::msg)?);
+    let text = text::normalize_newlines(text::read(path).map_err(anyhow::Error::msg)?);
     let certificates = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
     let certificates = certificates.with_context(|| format!("{}: invalid PEM", path.display()))?;
     ensure!(
@@ -201,12 +204,12 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>> {
 
 /// A certificate's validity period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Life {
+pub struct Validity {
     pub begins: UnixTime,
     pub ends: UnixTime,
 }
 
-impl Life {
+impl Validity {
     fn read(config: &TlsConfig) -> Result<Self> {
         let path = &config.certificate;
         Self::of(&certificates(path)?[0]).with_context(|| format!("{}: not a valid server certificate", path.display()))
@@ -215,15 +218,15 @@ impl Life {
     /// Extracts the validity period from the errors of verifying the certificate in the far future and the far past.
     fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let parsed = EndEntityCert::try_from(certificate).ok()?;
-        let judged = |at| {
+        let error_at = |at| {
             let at = UnixTime::since_unix_epoch(Duration::from_secs(at));
             parsed.verify_for_usage(&[], &[], &[], at, KeyUsage::server_auth(), None, None).err()
         };
-        let ends = match judged(u64::MAX)? {
+        let ends = match error_at(u64::MAX)? {
             webpki::Error::CertExpired { not_after, .. } => not_after,
             _ => return None,
         };
-        let begins = match judged(0)? {
+        let begins = match error_at(0)? {
             webpki::Error::CertNotValidYet { not_before, .. } => not_before,
             _ => UnixTime::since_unix_epoch(Duration::ZERO),
         };
@@ -234,7 +237,7 @@ impl Life {
         gauge!("forebay_tls_certificate_expires_timestamp_seconds").set(self.ends.as_secs() as f64);
     }
 
-    pub fn last_day(&self) -> String {
+    pub fn expiry_date(&self) -> String {
         let ends = time::OffsetDateTime::from_unix_timestamp(self.ends.as_secs().cast_signed());
         ends.map_or_else(|_| "a date in the far future".into(), |ends| ends.date().to_string())
     }
@@ -242,20 +245,21 @@ impl Life {
 
 /// The state of the certificate files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Examined {
+pub struct CertificateStatus {
     /// TLS is available, possibly with files that were loaded earlier.
     pub is_offered: bool,
     /// The validity period, or why the files are unusable.
-    pub life: Result<Life, String>,
+    pub life: Result<Validity, String>,
     /// Names that clients requested and the certificate does not cover.
     pub wrong_names: Vec<String>,
 }
 
 /// Checks the files without changing the active configuration.
-pub fn examine(config: &TlsConfig, encryption: &Encryption) -> Examined {
-    let life = load(config, &Arc::default()).and_then(|_| Life::read(config)).map_err(|error| format!("{error:#}"));
+pub fn examine(config: &TlsConfig, encryption: &Encryption) -> CertificateStatus {
+    let validity =
+        load(config, &Arc::default()).and_then(|_| Validity::read(config)).map_err(|error| format!("{error:#}"));
     let certificate = certificates(&config.certificate).ok().and_then(|chain| chain.into_iter().next());
-    let is_wrong = |name: &str| certificate.as_ref().is_some_and(|certificate| !is_called(certificate, name));
+    let is_uncovered = |name: &str| certificate.as_ref().is_some_and(|certificate| !covers_name(certificate, name));
     let is_offered = encryption.config().is_some();
-    Examined { is_offered, life, wrong_names: encryption.wrong_names.lately(is_wrong) }
+    CertificateStatus { is_offered, life: validity, wrong_names: encryption.wrong_names.recent(is_uncovered) }
 }

@@ -14,9 +14,9 @@ use anyhow::Context as _;
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cluster::{
-    control::{Answerer, Control, MESSAGE_MAX, Topic},
-    form::{decode, encode},
-    life::Cluster,
+    codec::{decode, encode},
+    control::{Control, Handler, MESSAGE_MAX, Topic},
+    membership::Cluster,
 };
 use forebay_meta::{
     MetadataStore,
@@ -29,31 +29,31 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     config::{ExportConfig, SourceConfig, refuse_local},
-    source::{Source, network::Network},
+    source::{Source, network::RemoteSources},
 };
 
 /// Interval between polls of the export table.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often an export that cannot be served is tried again.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for a committed change to be applied.
-const APPLY_MAX: Duration = Duration::from_secs(5);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a peer's response.
-const ASK_MAX: Duration = Duration::from_secs(7);
+const RPC_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A request between nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Question {
+enum Request {
     /// Waits until this record, or the removal for `None`, is applied.
-    InForce { name: String, record: Option<ExportRecord> },
+    Applied { name: String, record: Option<ExportRecord> },
     /// Requests the number of opens in the export.
     Opens { name: String },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Answer {
+enum Response {
     /// The change is applied, with the error if the export cannot be served.
-    InForce(Option<String>),
+    Applied(Option<String>),
     Behind,
     Opens(u64),
 }
@@ -81,28 +81,28 @@ pub enum AppliedState {
 }
 
 #[derive(Clone, Debug)]
-struct InForce {
+struct ActiveExport {
     record: ExportRecord,
     outcome: Result<Arc<Export>, Failed>,
 }
 
 #[derive(Clone, Debug)]
 struct Failed {
-    why: String,
+    reason: String,
     at: Instant,
 }
 
 /// The exports of a cluster node.
 pub struct Exports {
-    plane: MetadataStore,
+    metadata: MetadataStore,
     me: NodeId,
     control: Arc<dyn Control>,
     server: Arc<Server>,
-    network: Arc<Network>,
+    network: Arc<RemoteSources>,
     /// The applied exports by name. Only `refresh` changes them.
-    in_force: Mutex<BTreeMap<String, InForce>>,
+    active: Mutex<BTreeMap<String, ActiveExport>>,
     /// Serialises this node's export changes, each of which is a read-modify-write.
-    pub(crate) changing: tokio::sync::Mutex<()>,
+    pub(crate) change_lock: tokio::sync::Mutex<()>,
 }
 
 impl std::fmt::Debug for Exports {
@@ -112,72 +112,72 @@ impl std::fmt::Debug for Exports {
 }
 
 impl Exports {
-    /// Applies the exports in this node's replica of the metadata store. Run [`Exports::follow`] afterwards.
-    pub fn begin(cluster: &Cluster, server: Arc<Server>, network: Arc<Network>) -> Arc<Self> {
+    /// Applies the exports in this node's replica of the metadata store. Run [`Exports::run`] afterwards.
+    pub fn start(cluster: &Cluster, server: Arc<Server>, network: Arc<RemoteSources>) -> Arc<Self> {
         let exports = Arc::new(Self {
-            plane: cluster.plane.clone(),
+            metadata: cluster.plane.clone(),
             me: cluster.me,
             control: cluster.control.clone(),
             server,
             network,
-            in_force: Mutex::default(),
-            changing: tokio::sync::Mutex::default(),
+            active: Mutex::default(),
+            change_lock: tokio::sync::Mutex::default(),
         });
         exports.refresh();
-        cluster.register(Topic::Exports, Arc::new(Answers(Arc::downgrade(&exports))));
+        cluster.register(Topic::Exports, Arc::new(ExportsHandler(Arc::downgrade(&exports))));
         exports
     }
 
     /// Polls the metadata store and applies changes. Never returns.
-    pub async fn follow(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             self.refresh();
         }
     }
 
-    pub fn plane(&self) -> &MetadataStore {
-        &self.plane
+    pub fn metadata(&self) -> &MetadataStore {
+        &self.metadata
     }
 
     /// Why an export in the metadata store is not served here.
     pub fn failure(&self, name: &str) -> Option<String> {
-        let in_force = self.in_force.lock();
-        in_force.get(name)?.outcome.as_ref().err().map(|failed| failed.why.clone())
+        let active = self.active.lock();
+        active.get(name)?.outcome.as_ref().err().map(|failed| failed.reason.clone())
     }
 
     /// Applies pending changes of the export table.
     fn refresh(&self) {
-        let Some(wanted) = self.news() else { return };
-        let before = self.in_force.lock().clone();
-        let mut now: BTreeMap<String, InForce> = BTreeMap::new();
+        let Some(wanted) = self.pending_table() else { return };
+        let before = self.active.lock().clone();
+        let mut now: BTreeMap<String, ActiveExport> = BTreeMap::new();
         for (name, record) in wanted {
-            let known = before.get(&name).filter(|known| known.record.source == record.source);
-            let above = now.keys().find(|above| is_inside(&name, above));
-            let in_force = match above {
+            let current = before.get(&name).filter(|current| current.record.source == record.source);
+            let parent = now.keys().find(|parent| is_inside(&name, parent));
+            let active = match parent {
                 // The metadata store now rejects nested exports, but an earlier release may have accepted one.
-                Some(above) => {
-                    let failed = Failed { why: format!("it is nested in export {above}"), at: Instant::now() };
-                    InForce { record, outcome: Err(failed) }
+                Some(parent) => {
+                    let failed = Failed { reason: format!("it is nested in export {parent}"), at: Instant::now() };
+                    ActiveExport { record, outcome: Err(failed) }
                 }
-                None => self.put_in_force(&name, record, known),
+                None => self.activate(&name, record, current),
             };
-            now.insert(name, in_force);
+            now.insert(name, active);
         }
         let is_served = |name: &str, export: &Export| {
             now.get(name).is_some_and(|now| now.outcome.as_ref().is_ok_and(|other| other.id() == export.id()))
         };
-        let served = before.iter().filter_map(|(name, known)| Some((name, known.outcome.as_ref().ok()?)));
-        let gone: Vec<_> = served.filter(|(name, export)| !is_served(name, export)).map(|(name, _)| name).collect();
-        let exports = now.values().filter_map(|known| known.outcome.as_ref().ok().cloned()).collect();
+        let served = before.iter().filter_map(|(name, current)| Some((name, current.outcome.as_ref().ok()?)));
+        let removed: Vec<_> = served.filter(|(name, export)| !is_served(name, export)).map(|(name, _)| name).collect();
+        let exports = now.values().filter_map(|current| current.outcome.as_ref().ok().cloned()).collect();
         match self.server.namespace.replace(exports) {
-            Ok(fsids) if !fsids.is_empty() || !gone.is_empty() => {
+            Ok(fsids) if !fsids.is_empty() || !removed.is_empty() => {
                 let freed = self.server.files.release_file_systems(&fsids.into_iter().collect());
                 let opens: usize = freed.iter().map(|file| file.opens).sum();
                 let server = self.server.clone();
                 // Release in the background, since many opens take a while. Their stateids are already invalid.
-                tokio::spawn(async move { server.give_up_freed(&freed).await });
-                for name in gone {
+                tokio::spawn(async move { server.release_freed(&freed).await });
+                for name in removed {
                     // A replacement of the same name already has its own source, which must stay.
                     if !now.contains_key(name) {
                         self.network.remove(name);
@@ -188,41 +188,44 @@ impl Exports {
             Ok(_) => {}
             Err(error) => tracing::error!(%error, "cannot update the namespace; exports are unchanged (this is a bug)"),
         }
-        *self.in_force.lock() = now;
+        *self.active.lock() = now;
     }
 
     /// The export table, if it differs from what is applied or a failed export is due for a retry.
-    fn news(&self) -> Option<Vec<(String, ExportRecord)>> {
-        let in_force = self.in_force.lock();
-        let is_due = |known: &InForce| known.outcome.as_ref().is_err_and(|failed| failed.at.elapsed() >= AGAIN);
-        self.plane.read(|state| {
-            let same = state.exports.iter().eq(in_force.iter().map(|(name, known)| (name.as_str(), &known.record)));
+    fn pending_table(&self) -> Option<Vec<(String, ExportRecord)>> {
+        let active = self.active.lock();
+        let is_due = |current: &ActiveExport| {
+            current.outcome.as_ref().is_err_and(|failed| failed.at.elapsed() >= RETRY_INTERVAL)
+        };
+        self.metadata.read(|state| {
+            let same = state.exports.iter().eq(active.iter().map(|(name, current)| (name.as_str(), &current.record)));
             let wanted = || state.exports.iter().map(|(name, record)| (name.to_owned(), record.clone())).collect();
-            (!same || in_force.values().any(is_due)).then(wanted)
+            (!same || active.values().any(is_due)).then(wanted)
         })
     }
 
-    fn put_in_force(&self, name: &str, record: ExportRecord, known: Option<&InForce>) -> InForce {
-        let outcome = match known {
-            Some(known) if known.record == record && known.outcome.is_ok() => known.outcome.clone(),
-            Some(InForce { outcome: Ok(export), .. }) => self.reshape(name, &record, export),
+    fn activate(&self, name: &str, record: ExportRecord, current: Option<&ActiveExport>) -> ActiveExport {
+        let outcome = match current {
+            Some(current) if current.record == record && current.outcome.is_ok() => current.outcome.clone(),
+            Some(ActiveExport { outcome: Ok(export), .. }) => self.reconfigure(name, &record, export),
             _ => self.open(name, &record),
         };
         if let Err(failed) = &outcome {
-            let is_known = known.is_some_and(|known| known.outcome.as_ref().is_err_and(|old| old.why == failed.why));
-            if !is_known {
-                tracing::error!(%name, why = failed.why, "cannot serve export on this node; retrying");
+            let is_logged =
+                current.is_some_and(|current| current.outcome.as_ref().is_err_and(|old| old.reason == failed.reason));
+            if !is_logged {
+                tracing::error!(%name, why = failed.reason, "cannot serve export on this node; retrying");
             }
         }
-        InForce { record, outcome }
+        ActiveExport { record, outcome }
     }
 
     /// Applies new options to an export. If they cannot be parsed, as may happen with another release's, the old ones
     /// stay.
-    fn reshape(&self, name: &str, record: &ExportRecord, export: &Arc<Export>) -> Result<Arc<Export>, Failed> {
+    fn reconfigure(&self, name: &str, record: &ExportRecord, export: &Arc<Export>) -> Result<Arc<Export>, Failed> {
         match ExportConfig::of_record(name, record) {
             Ok(config) => {
-                self.network.reshape(&config);
+                self.network.reconfigure(&config);
                 tracing::info!(%name, options = record.options.join(","), "export options changed");
                 Ok(Arc::new(export.with_options(config.options)))
             }
@@ -234,7 +237,7 @@ impl Exports {
     }
 
     fn open(&self, name: &str, record: &ExportRecord) -> Result<Arc<Export>, Failed> {
-        let failed = |why: String| Failed { why, at: Instant::now() };
+        let failed = |reason: String| Failed { reason, at: Instant::now() };
         let config = ExportConfig::of_record(name, record).map_err(|error| failed(error.to_string()))?;
         refuse_local(std::slice::from_ref(&config)).map_err(|error| failed(error.to_string()))?;
         // Remove the source that previously had this name.
@@ -248,22 +251,22 @@ impl Exports {
     }
 
     /// Waits until a change is applied on this node.
-    async fn applied_here(&self, name: &str, record: Option<&ExportRecord>) -> Answer {
-        let begun = Instant::now();
+    async fn wait_until_applied(&self, name: &str, record: Option<&ExportRecord>) -> Response {
+        let started = Instant::now();
         loop {
-            let now = self.in_force.lock().get(name).cloned();
-            if now.as_ref().map(|known| &known.record) == record {
-                return Answer::InForce(now.and_then(|known| known.outcome.err()).map(|failed| failed.why));
+            let now = self.active.lock().get(name).cloned();
+            if now.as_ref().map(|current| &current.record) == record {
+                return Response::Applied(now.and_then(|current| current.outcome.err()).map(|failed| failed.reason));
             }
-            if begun.elapsed() > APPLY_MAX {
-                return Answer::Behind;
+            if started.elapsed() > APPLY_TIMEOUT {
+                return Response::Behind;
             }
-            tokio::time::sleep(LOOK / 4).await;
+            tokio::time::sleep(POLL_INTERVAL / 4).await;
         }
     }
 
-    fn opens_here(&self, name: &str) -> u64 {
-        let export = self.in_force.lock().get(name).and_then(|known| known.outcome.as_ref().ok().cloned());
+    fn local_opens(&self, name: &str) -> u64 {
+        let export = self.active.lock().get(name).and_then(|current| current.outcome.as_ref().ok().cloned());
         let Some(export) = export else { return 0 };
         let fsids = self.server.namespace.indices(&export).into_iter().collect();
         self.server.files.opens_on(&fsids) as u64
@@ -271,58 +274,58 @@ impl Exports {
 
     /// The state of a committed change on every node that has not failed. `record` is `None` for a removal.
     pub async fn applied(&self, name: &str, record: Option<&ExportRecord>) -> Vec<Applied> {
-        let question = Question::InForce { name: name.to_owned(), record: record.cloned() };
-        let answers = self.ask_all(&question).await;
-        let applied = |(node, answer): (NodeId, Option<Answer>)| {
-            let (state, why) = match answer {
-                Some(Answer::InForce(None)) => (AppliedState::Applied, None),
-                Some(Answer::InForce(why)) => (AppliedState::Failed, why),
-                Some(Answer::Behind) => (AppliedState::Behind, None),
-                Some(Answer::Opens(_)) | None => (AppliedState::Silent, None),
+        let request = Request::Applied { name: name.to_owned(), record: record.cloned() };
+        let responses = self.call_all(&request).await;
+        let applied = |(node, response): (NodeId, Option<Response>)| {
+            let (state, reason) = match response {
+                Some(Response::Applied(None)) => (AppliedState::Applied, None),
+                Some(Response::Applied(reason)) => (AppliedState::Failed, reason),
+                Some(Response::Behind) => (AppliedState::Behind, None),
+                Some(Response::Opens(_)) | None => (AppliedState::Silent, None),
             };
-            Applied { node: node.0, state, why }
+            Applied { node: node.0, state, why: reason }
         };
-        answers.into_iter().map(applied).collect()
+        responses.into_iter().map(applied).collect()
     }
 
     /// The number of opens in an export, by node; `None` for a node that does not respond.
     pub async fn opens(&self, name: &str) -> Vec<(u64, Option<u64>)> {
-        let answers = self.ask_all(&Question::Opens { name: name.to_owned() }).await;
-        let opens = |answer| if let Some(Answer::Opens(opens)) = answer { Some(opens) } else { None };
-        answers.into_iter().map(|(node, answer)| (node.0, opens(answer))).collect()
+        let responses = self.call_all(&Request::Opens { name: name.to_owned() }).await;
+        let opens = |response| if let Some(Response::Opens(opens)) = response { Some(opens) } else { None };
+        responses.into_iter().map(|(node, response)| (node.0, opens(response))).collect()
     }
 
-    async fn ask_all(&self, question: &Question) -> Vec<(NodeId, Option<Answer>)> {
-        let nodes: Vec<NodeId> = self.plane.read(|state| {
-            let there = state.nodes.iter().filter(|(_, node)| node.state != NodeState::Lost);
-            there.map(|(id, _)| id).collect()
+    async fn call_all(&self, request: &Request) -> Vec<(NodeId, Option<Response>)> {
+        let nodes: Vec<NodeId> = self.metadata.read(|state| {
+            let live = state.nodes.iter().filter(|(_, node)| node.state != NodeState::Lost);
+            live.map(|(id, _)| id).collect()
         });
-        let ask = async |node: NodeId| {
+        let call = async |node: NodeId| {
             if node == self.me {
-                return (node, Some(self.answer(question.clone()).await));
+                return (node, Some(self.handle(request.clone()).await));
             }
-            let asked = self.control.call(node, Topic::Exports, encode(question), ASK_MAX).await;
-            (node, asked.ok().and_then(|answer| decode(&answer, MESSAGE_MAX)))
+            let result = self.control.call(node, Topic::Exports, encode(request), RPC_TIMEOUT).await;
+            (node, result.ok().and_then(|response| decode(&response, MESSAGE_MAX)))
         };
-        futures_util::future::join_all(nodes.into_iter().map(ask)).await
+        futures_util::future::join_all(nodes.into_iter().map(call)).await
     }
 
-    async fn answer(&self, question: Question) -> Answer {
-        match question {
-            Question::InForce { name, record } => self.applied_here(&name, record.as_ref()).await,
-            Question::Opens { name } => Answer::Opens(self.opens_here(&name)),
+    async fn handle(&self, request: Request) -> Response {
+        match request {
+            Request::Applied { name, record } => self.wait_until_applied(&name, record.as_ref()).await,
+            Request::Opens { name } => Response::Opens(self.local_opens(&name)),
         }
     }
 }
 
 /// Handles requests from peers.
-struct Answers(Weak<Exports>);
+struct ExportsHandler(Weak<Exports>);
 
 #[async_trait]
-impl Answerer for Answers {
+impl Handler for ExportsHandler {
     async fn answer(&self, _from: NodeId, message: Bytes) -> Option<Bytes> {
-        let question = decode(&message, MESSAGE_MAX)?;
-        Some(encode(&self.0.upgrade()?.answer(question).await))
+        let request = decode(&message, MESSAGE_MAX)?;
+        Some(encode(&self.0.upgrade()?.handle(request).await))
     }
 }
 
@@ -330,7 +333,7 @@ impl Answerer for Answers {
 ///
 /// # Errors
 /// The local directory cannot be served, or there is no cache for a remote source.
-pub fn open(config: &ExportConfig, network: &Network) -> anyhow::Result<Export> {
+pub fn open(config: &ExportConfig, network: &RemoteSources) -> anyhow::Result<Export> {
     let source = match &config.source {
         SourceConfig::Local(path) => {
             let source = LocalSource::open(path, LocalOptions::default());

@@ -14,31 +14,31 @@ use tokio_util::sync::CancellationToken;
 /// Number of intervals between checks that are recorded. A load balancer checks from several places independently.
 const GAPS: usize = 4;
 /// Tolerance for a late check.
-const LATE: Duration = Duration::from_secs(1);
+const LATE_TOLERANCE: Duration = Duration::from_secs(1);
 /// Failed checks after which a load balancer has removed the node. Its usual threshold is two.
-const REFUSALS: u32 = 3;
+const FAILED_CHECKS: u32 = 3;
 /// Polling interval while waiting for those checks.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A node's health as reported to load balancers.
 #[derive(Debug, Default)]
 pub struct Health {
-    is_over: AtomicBool,
-    asked: Mutex<Asked>,
-    refused: AtomicU32,
+    is_draining: AtomicBool,
+    checks: Mutex<CheckHistory>,
+    failed: AtomicU32,
     drain: CancellationToken,
 }
 
 /// The timing of recent health checks.
 #[derive(Debug, Default)]
-struct Asked {
+struct CheckHistory {
     last: Option<Instant>,
     gaps: [Duration; GAPS],
     count: usize,
 }
 
-impl Asked {
-    fn again(&mut self, now: Instant) {
+impl CheckHistory {
+    fn record(&mut self, now: Instant) {
         if let Some(last) = self.last.replace(now) {
             self.gaps[self.count % GAPS] = now.duration_since(last);
             self.count += 1;
@@ -46,48 +46,48 @@ impl Asked {
     }
 
     /// Whether checks arrive regularly and have not stopped.
-    fn goes_on(&self, now: Instant) -> bool {
+    fn is_polling(&self, now: Instant) -> bool {
         let longest = self.gaps.iter().max().copied().unwrap_or_default();
-        self.count >= GAPS && self.last.is_some_and(|last| now.duration_since(last) < longest * 2 + LATE)
+        self.count >= GAPS && self.last.is_some_and(|last| now.duration_since(last) < longest * 2 + LATE_TOLERANCE)
     }
 }
 
 impl Health {
     /// Whether clients may be sent here.
-    pub fn serves(&self) -> bool {
-        !self.is_over.load(Ordering::Acquire)
+    pub fn is_serving(&self) -> bool {
+        !self.is_draining.load(Ordering::Acquire)
     }
 
     /// Fails all further health checks.
-    pub fn refuse(&self) {
-        self.is_over.store(true, Ordering::Release);
+    pub fn mark_draining(&self) {
+        self.is_draining.store(true, Ordering::Release);
     }
 
-    /// Records a health check and returns its result. `able`: whether the node can serve.
-    pub(super) fn answer(&self, able: bool) -> bool {
-        self.asked.lock().again(Instant::now());
-        let serves = self.serves();
-        if !serves {
+    /// Records a health check and returns its result. `can_serve`: whether the node can serve.
+    pub(super) fn check(&self, can_serve: bool) -> bool {
+        self.checks.lock().record(Instant::now());
+        let is_serving = self.is_serving();
+        if !is_serving {
             // Count only failures due to the drain, not earlier ones due to a missing node lease.
-            self.refused.fetch_add(1, Ordering::Relaxed);
+            self.failed.fetch_add(1, Ordering::Relaxed);
         }
-        serves && able
+        is_serving && can_serve
     }
 
     /// Waits until the load balancer has seen enough failed checks. Returns at once if nothing is polling.
-    pub async fn until_heard(&self) {
-        while self.asked.lock().goes_on(Instant::now()) && self.refused.load(Ordering::Relaxed) < REFUSALS {
-            tokio::time::sleep(LOOK).await;
+    pub async fn until_out_of_rotation(&self) {
+        while self.checks.lock().is_polling(Instant::now()) && self.failed.load(Ordering::Relaxed) < FAILED_CHECKS {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Requests that the node drain and exit.
-    pub fn ask_to_drain(&self) {
+    pub fn request_drain(&self) {
         self.drain.cancel();
     }
 
     /// Waits for a drain request.
-    pub async fn asked_to_drain(&self) {
+    pub async fn drain_requested(&self) {
         self.drain.cancelled().await;
     }
 }
@@ -100,13 +100,13 @@ mod tests {
     fn only_sustained_polling_counts_as_a_load_balancer() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
-        let mut asked = Asked::default();
-        assert!(!asked.goes_on(at(0)));
+        let mut checks = CheckHistory::default();
+        assert!(!checks.is_polling(at(0)));
         // A script polls until the node has started, and then stops.
-        (0..20).for_each(|time| asked.again(at(time * 50)));
-        assert!(asked.goes_on(at(1_500)) && !asked.goes_on(at(2_200)));
+        (0..20).for_each(|time| checks.record(at(time * 50)));
+        assert!(checks.is_polling(at(1_500)) && !checks.is_polling(at(2_200)));
         // Two checkers that each poll every five seconds.
-        (0..8).for_each(|round| asked.again(at(10_000 + round / 2 * 5_000 + round % 2 * 100)));
-        assert!(asked.goes_on(at(34_000)) && !asked.goes_on(at(36_000)));
+        (0..8).for_each(|round| checks.record(at(10_000 + round / 2 * 5_000 + round % 2 * 100)));
+        assert!(checks.is_polling(at(34_000)) && !checks.is_polling(at(36_000)));
     }
 }

@@ -5,21 +5,25 @@ use std::{fs, path::Path, sync::Arc};
 use anyhow::{Context as _, Result, anyhow, bail};
 use forebay_server::{kerberos::Kerberos, server::Server};
 
+#[doc(hidden)]
+pub use crate::compat::kerberos::*;
+
 /// Enables Kerberos for clients.
 ///
 /// # Errors
 /// The keytab is unusable, or the GSS library is missing. The message gives the remedy.
-pub fn begin(server: &Server, keytab: &Path) -> Result<Arc<Kerberos>> {
+pub fn enable(server: &Server, keytab: &Path) -> Result<Arc<Kerberos>> {
     let file = keytab.display();
     let bytes = fs::read(keytab).with_context(|| format!("cannot read the keytab {file}"))?;
     let Some(names) = principals(&bytes) else {
         bail!("{file} is not a keytab; create one with ktutil or kadmin's ktadd")
     };
     if !names.iter().any(|name| name.starts_with("nfs/")) {
-        let has = if names.is_empty() { "is empty".into() } else { format!("has keys only for {}", names.join(", ")) };
-        let wanted = "it needs a key for nfs/NAME, where NAME is the host name that clients mount: kadmin -q 'ktadd \
+        let contents =
+            if names.is_empty() { "is empty".into() } else { format!("has keys only for {}", names.join(", ")) };
+        let remedy = "it needs a key for nfs/NAME, where NAME is the host name that clients mount: kadmin -q 'ktadd \
             -k FILE nfs/NAME'";
-        bail!("the keytab {file} {has}; {wanted}");
+        bail!("the keytab {file} {contents}; {remedy}");
     }
     let kerberos =
         Kerberos::new(keytab, server.home().epoch).map_err(|error| anyhow!("cannot use the keytab {file}: {error}"))?;

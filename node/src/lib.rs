@@ -6,6 +6,7 @@ pub mod admin;
 pub mod backup;
 pub mod cli;
 pub mod cluster;
+mod compat;
 pub mod config;
 pub mod drain;
 pub mod encryption;
@@ -31,8 +32,11 @@ pub mod client {
 
 /// Chunk transfer between nodes.
 pub mod peer {
+    #[doc(hidden)]
+    #[allow(deprecated)]
+    pub use forebay_cluster::identity::NODE_LIFE;
     pub use forebay_cluster::{
         chunks::*,
-        identity::{self, ClusterAuthority, IdentityError, NODE_LIFE, NodeKey, PeerIdentity},
+        identity::{self, ClusterAuthority, IdentityError, NODE_VALIDITY, NodeKey, PeerIdentity},
     };
 }

@@ -19,81 +19,83 @@ use forebay_proto::{
 use tokio_util::sync::CancellationToken;
 
 /// Interval between registrations, because a restarted port mapper has lost its mappings.
-const AGAIN: Duration = Duration::from_secs(60);
+const REGISTER_INTERVAL: Duration = Duration::from_secs(60);
 /// Call timeout. The port mapper is local.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
-const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), portmap::PORT);
-const SERVED: [(u32, u32); 2] = [(nfs3::PROGRAM, nfs3::VERSION), (mount::PROGRAM, mount::VERSION)];
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const LOCAL_MAPPER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), portmap::PORT);
+const PROGRAMS: [(u32, u32); 2] = [(nfs3::PROGRAM, nfs3::VERSION), (mount::PROGRAM, mount::VERSION)];
 
 /// Keeps `nfs` registered until `stop`. A loopback address is not registered, since no other host can reach it.
 pub async fn register(nfs: SocketAddr, stop: CancellationToken) {
     if !nfs.ip().is_loopback() {
-        register_at(HERE, nfs.port(), stop).await;
+        register_at(LOCAL_MAPPER, nfs.port(), stop).await;
     }
 }
 
 /// Like [`register`], with the port mapper at `mapper`.
 pub async fn register_at(mapper: SocketAddr, port: u16, stop: CancellationToken) {
-    let mut was_told = false;
+    let mut has_warned = false;
     loop {
-        for program in SERVED {
-            match tell(mapper, program, port).await {
-                Some(Told::Registered) => tracing::info!(program = program.0, port, "registered with the port mapper"),
-                Some(Told::Taken(other)) if !was_told => {
+        for program in PROGRAMS {
+            match register_program(mapper, program, port).await {
+                Some(Registration::Registered) => {
+                    tracing::info!(program = program.0, port, "registered with the port mapper")
+                }
+                Some(Registration::Taken(other)) if !has_warned => {
                     tracing::warn!(
                         program = program.0,
                         port = other,
                         "another server is registered with the port mapper; clients must mount with `port=` and \
                          `mountport=`"
                     );
-                    was_told = true;
+                    has_warned = true;
                 }
                 _ => {}
             }
         }
         tokio::select! {
-            () = tokio::time::sleep(AGAIN) => {}
+            () = tokio::time::sleep(REGISTER_INTERVAL) => {}
             () = stop.cancelled() => break,
         }
     }
-    for program in SERVED {
-        if ask::<GetPort>(mapper, program, 0).await == Some(port.into()) {
-            ask::<Unset>(mapper, program, 0).await;
+    for program in PROGRAMS {
+        if call::<GetPort>(mapper, program, 0).await == Some(port.into()) {
+            call::<Unset>(mapper, program, 0).await;
         }
     }
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Told {
+enum Registration {
     Registered,
     /// This port was already registered, by this or an earlier process.
-    Known,
+    AlreadyRegistered,
     Taken(u32),
 }
 
 /// Registers a program unless it has a mapping. `None`: there is no port mapper, or it refuses.
-async fn tell(mapper: SocketAddr, program: (u32, u32), port: u16) -> Option<Told> {
-    match ask::<GetPort>(mapper, program, 0).await? {
-        0 => ask::<Set>(mapper, program, port).await?.then_some(Told::Registered),
-        known if known == u32::from(port) => Some(Told::Known),
-        other => Some(Told::Taken(other)),
+async fn register_program(mapper: SocketAddr, program: (u32, u32), port: u16) -> Option<Registration> {
+    match call::<GetPort>(mapper, program, 0).await? {
+        0 => call::<Set>(mapper, program, port).await?.then_some(Registration::Registered),
+        mapped if mapped == u32::from(port) => Some(Registration::AlreadyRegistered),
+        other => Some(Registration::Taken(other)),
     }
 }
 
-async fn ask<P: Procedure<Arguments = Mapping>>(
+async fn call<P: Procedure<Arguments = Mapping>>(
     mapper: SocketAddr,
     (program, version): (u32, u32),
     port: u16,
 ) -> Option<P::Reply> {
-    let asking = async {
+    let exchange = async {
         let connection = Connection::connect(mapper, Credential::None).await.ok()?;
         let mapping = Mapping { program, version, protocol: portmap::TCP, port: port.into() };
         let record = call_record::<P>(connection.next_xid(), &Credential::None, &mapping);
         let mut reply = Reply::decode(Reader::new(connection.raw(record).await.ok()?)).ok()?;
-        let is_answer = reply.header == ReplyHeader::Accepted(AcceptStatus::Success);
-        is_answer.then(|| P::Reply::decode(&mut reply.results).ok()).flatten()
+        let is_success = reply.header == ReplyHeader::Accepted(AcceptStatus::Success);
+        is_success.then(|| P::Reply::decode(&mut reply.results).ok()).flatten()
     };
-    tokio::time::timeout(ANSWERS_WITHIN, asking).await.ok().flatten()
+    tokio::time::timeout(CALL_TIMEOUT, exchange).await.ok().flatten()
 }
 
 #[cfg(test)]
@@ -126,14 +128,14 @@ mod tests {
             let mut mappings = mappings.lock().unwrap();
             match portmap::Call::decode(header.procedure, &mut arguments)?.ok()? {
                 portmap::Call::Null(()) => portmap::Reply::Null(()),
-                portmap::Call::Set(wanted) => {
-                    let is_free = !mappings.contains_key(&wanted.program);
-                    mappings.entry(wanted.program).or_insert(wanted.port);
+                portmap::Call::Set(mapping) => {
+                    let is_free = !mappings.contains_key(&mapping.program);
+                    mappings.entry(mapping.program).or_insert(mapping.port);
                     portmap::Reply::Set(is_free)
                 }
-                portmap::Call::Unset(gone) => portmap::Reply::Unset(mappings.remove(&gone.program).is_some()),
-                portmap::Call::GetPort(asked) => {
-                    portmap::Reply::GetPort(mappings.get(&asked.program).copied().unwrap_or(0))
+                portmap::Call::Unset(mapping) => portmap::Reply::Unset(mappings.remove(&mapping.program).is_some()),
+                portmap::Call::GetPort(mapping) => {
+                    portmap::Reply::GetPort(mappings.get(&mapping.program).copied().unwrap_or(0))
                 }
             }
         };
@@ -144,8 +146,8 @@ mod tests {
         stream.write_all(&[&marker(reply.len())[..], &reply].concat()).await.ok()
     }
 
-    async fn mapper(known: &[(u32, u32)]) -> (SocketAddr, Mappings) {
-        let mappings: Mappings = Arc::new(Mutex::new(known.iter().copied().collect()));
+    async fn mapper(initial: &[(u32, u32)]) -> (SocketAddr, Mappings) {
+        let mappings: Mappings = Arc::new(Mutex::new(initial.iter().copied().collect()));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, served) = (listener.local_addr().unwrap(), mappings.clone());
         tokio::spawn(async move {
@@ -174,9 +176,9 @@ mod tests {
     #[tokio::test]
     async fn existing_registration_is_recognised() {
         let (mapper, mappings) = mapper(&[(nfs3::PROGRAM, 2049)]).await;
-        assert_eq!(tell(mapper, SERVED[0], 2049).await, Some(Told::Known));
-        assert_eq!(tell(mapper, SERVED[0], 2050).await, Some(Told::Taken(2049)));
-        assert_eq!(tell(mapper, SERVED[1], 2049).await, Some(Told::Registered));
+        assert_eq!(register_program(mapper, PROGRAMS[0], 2049).await, Some(Registration::AlreadyRegistered));
+        assert_eq!(register_program(mapper, PROGRAMS[0], 2050).await, Some(Registration::Taken(2049)));
+        assert_eq!(register_program(mapper, PROGRAMS[1], 2049).await, Some(Registration::Registered));
         assert_eq!(mappings.lock().unwrap().len(), 2);
     }
 }

@@ -16,13 +16,13 @@ use forebay_node::{
 /// The workspace root. Cargo runs tests in their package's directory.
 const ROOT: &str = "..";
 
-fn files(directory: &Path, ending: &str, found: &mut Vec<PathBuf>) {
+fn files(directory: &Path, extension: &str, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         if path.is_dir() && !name.starts_with('.') && !["target", "node_modules"].contains(&name.as_str()) {
-            files(&path, ending, found);
-        } else if name.ends_with(ending) {
+            files(&path, extension, found);
+        } else if name.ends_with(extension) {
             found.push(path);
         }
     }
@@ -34,8 +34,8 @@ fn text(path: &str) -> String {
 
 /// The link anchor of a heading: lowercase letters, digits, hyphens and underscores.
 fn anchor(heading: &str) -> String {
-    let kept = heading.trim().chars().filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
-    kept.collect::<String>().to_lowercase().replace(' ', "-")
+    let letters = heading.trim().chars().filter(|letter| letter.is_alphanumeric() || " -_".contains(*letter));
+    letters.collect::<String>().to_lowercase().replace(' ', "-")
 }
 
 /// The lines outside code fences.
@@ -62,13 +62,13 @@ fn markdown_links_resolve() {
         let from = fs::read_to_string(page).unwrap();
         for link in links(&from).iter().filter(|link| !link.contains("://")) {
             count += 1;
-            let (path, place) = link.split_once('#').unwrap_or((link, ""));
+            let (path, fragment) = link.split_once('#').unwrap_or((link, ""));
             let target = if path.is_empty() { page.clone() } else { page.parent().unwrap().join(path) };
-            let has_place = || {
+            let has_anchor = || {
                 let text = fs::read_to_string(&target).unwrap_or_default();
-                prose(&text).any(|line| line.starts_with('#') && anchor(line.trim_start_matches('#')) == place)
+                prose(&text).any(|line| line.starts_with('#') && anchor(line.trim_start_matches('#')) == fragment)
             };
-            if !target.exists() || !(place.is_empty() || has_place()) {
+            if !target.exists() || !(fragment.is_empty() || has_anchor()) {
                 broken.push(format!("{}: {link}", page.display()));
             }
         }
@@ -98,10 +98,10 @@ fn every_option_and_key_is_in_the_reference() {
 fn every_export_option_is_in_the_reference() {
     let options = text("docs/options.md");
     let refused = "/x=nfs://filer/x,no_such_option=1".parse::<ExportConfig>().unwrap_err().0;
-    let known = refused.split_once("Valid names: ").unwrap().1.split_once(", or a client network").unwrap().0;
-    let known: Vec<_> = known.split(", ").collect();
-    let missing: Vec<_> = known.iter().filter(|option| !options.contains(&format!("`{option}"))).collect();
-    assert!(known.len() > 25 && missing.is_empty(), "docs/options.md does not mention {missing:?} of {known:?}");
+    let valid = refused.split_once("Valid names: ").unwrap().1.split_once(", or a client network").unwrap().0;
+    let valid: Vec<_> = valid.split(", ").collect();
+    let missing: Vec<_> = valid.iter().filter(|option| !options.contains(&format!("`{option}"))).collect();
+    assert!(valid.len() > 25 && missing.is_empty(), "docs/options.md does not mention {missing:?} of {valid:?}");
 }
 
 #[test]
@@ -130,8 +130,8 @@ fn every_metric_is_in_the_reference() {
             |text: &&str| text.chars().all(|letter| letter.is_ascii_lowercase() || "_0123456789".contains(letter));
         names.extend(quoted.filter(is_name).filter(|name| name.matches('_').count() > 1).map(str::to_owned));
     }
-    let told = text("docs/metrics.md");
-    let missing: Vec<_> = names.iter().filter(|name| !told.contains(name.as_str())).collect();
+    let page = text("docs/metrics.md");
+    let missing: Vec<_> = names.iter().filter(|name| !page.contains(name.as_str())).collect();
     assert!(names.len() > 60 && missing.is_empty(), "of {} metrics, docs/metrics.md lacks {missing:?}", names.len());
 }
 
@@ -143,7 +143,7 @@ fn every_crate_that_ships_is_in_the_list_of_licences() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let tree = String::from_utf8(output.stdout).unwrap();
     let names: BTreeSet<_> = tree.lines().filter_map(|line| line.split_whitespace().next()).collect();
-    let told = text("docs/licenses.md");
-    let missing: Vec<_> = names.iter().filter(|name| !told.contains(&format!("| {name} |"))).collect();
+    let page = text("docs/licenses.md");
+    let missing: Vec<_> = names.iter().filter(|name| !page.contains(&format!("| {name} |"))).collect();
     assert!(names.len() > 100 && missing.is_empty(), "{missing:?} of {}: run `make licenses`", names.len());
 }

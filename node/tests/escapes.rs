@@ -6,7 +6,7 @@ mod common;
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
-use common::{Lab, done, ops::*, status, trusting};
+use common::{Lab, done, no_squash, ops::*, status};
 use forebay_node::{client::Session, files::ExportOptions};
 use forebay_proto::nfs4::{
     Op, OpReply, Stateid, Status,
@@ -24,7 +24,7 @@ fn secret(lab: &Lab, mode: u32) {
 #[tokio::test]
 async fn root_export_enforces_client_networks() {
     let clients = vec!["10.0.0.0/8".parse().unwrap()];
-    let lab = Lab::new(vec![("/", ExportOptions { clients, ..trusting() })]);
+    let lab = Lab::new(vec![("/", ExportOptions { clients, ..no_squash() })]);
     let running = lab.start().await;
     let session = running.client("a").await;
     for root in [Op::PutRootFh(()), Op::PutPubFh(())] {
@@ -98,7 +98,7 @@ async fn reclaim_checks_file_permissions() {
 
 #[tokio::test]
 async fn setattr_on_sync_export_works_for_fifo_socket_and_directory() {
-    let lab = Lab::new(vec![("/data", ExportOptions { sync: true, ..trusting() })]);
+    let lab = Lab::new(vec![("/data", ExportOptions { sync: true, ..no_squash() })]);
     let running = lab.start().await;
     let session = running.client("a").await;
     for kind in [CreateType::Fifo, CreateType::Socket, CreateType::Directory] {

@@ -26,9 +26,9 @@ use tokio::{
 };
 
 /// The server's stall timeout. A stalled connection must be closed within a few multiples of it.
-const STALL: Duration = Duration::from_millis(400);
+const STALL_TIMEOUT: Duration = Duration::from_millis(400);
 /// The timeout for a reply or a close.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit on cached descriptors of files that no client has open, and of directories being listed.
 const OPEN_FILES_MAX: usize = 128;
 const MUTATIONS: usize = 4000;
@@ -40,7 +40,7 @@ const MEGABYTE: usize = 1 << 20;
 #[tokio::test(flavor = "multi_thread")]
 async fn hostile_clients_cause_no_panic_or_resource_leak() {
     watch_panics();
-    let lab = Lab::default().stall(STALL).open_files(OPEN_FILES_MAX / 2);
+    let lab = Lab::default().stall(STALL_TIMEOUT).open_files(OPEN_FILES_MAX / 2);
     std::fs::write(lab.path("file"), vec![7; MEGABYTE]).unwrap();
     let running = lab.start().await;
     let session = running.client("witness").await;
@@ -89,7 +89,7 @@ async fn wrong_streams_are_closed(running: &Running) {
 
 /// Whether the server closes or resets the connection without sending anything.
 async fn closed(peer: &mut TcpStream) -> bool {
-    let read = tokio::time::timeout(PATIENCE, peer.read(&mut [0; 64])).await;
+    let read = tokio::time::timeout(TIMEOUT, peer.read(&mut [0; 64])).await;
     matches!(read, Ok(Ok(0) | Err(_)))
 }
 
@@ -109,7 +109,11 @@ async fn stalled_peers_are_cut_off(running: &Running) {
         let began = Instant::now();
         peer.write_all(stream).await.unwrap();
         assert!(closed(&mut peer).await, "{what}");
-        assert!(began.elapsed() >= STALL && began.elapsed() < STALL * 8, "{what} after {:?}", began.elapsed());
+        assert!(
+            began.elapsed() >= STALL_TIMEOUT && began.elapsed() < STALL_TIMEOUT * 8,
+            "{what} after {:?}",
+            began.elapsed()
+        );
     }
     // A client so fast that the server busy-polls for its next call.
     let mut quick = TcpStream::connect(running.address).await.unwrap();
@@ -119,12 +123,12 @@ async fn stalled_peers_are_cut_off(running: &Running) {
     }
     quick.write_all(&call[..30]).await.unwrap();
     let began = Instant::now();
-    assert!(closed(&mut quick).await && began.elapsed() < STALL * 8, "{:?}", began.elapsed());
+    assert!(closed(&mut quick).await && began.elapsed() < STALL_TIMEOUT * 8, "{:?}", began.elapsed());
     let drips = [call[..call.len() - 8].to_vec(), unfinished];
     let drips = drips.into_iter().map(|stream| drip(running, stream));
-    let reader = takes_no_replies(running);
+    let reader = never_read_replies(running);
     let (drips, ()) = tokio::join!(futures_util::future::join_all(drips), reader);
-    assert!(drips.iter().all(|lasted| *lasted < STALL * 20), "{drips:?}");
+    assert!(drips.iter().all(|lasted| *lasted < STALL_TIMEOUT * 20), "{drips:?}");
     // A connection without a partial call may stay idle indefinitely.
     idle.write_all(&call).await.unwrap();
     assert!(matches!(idle.read(&mut [0; 64]).await, Ok(1..)));
@@ -139,10 +143,10 @@ async fn drip(running: &Running, stream: Vec<u8>) -> Duration {
     let announced = (MEGABYTE as u32).to_be_bytes();
     peer.write_all(&announced).await.unwrap();
     for byte in endless {
-        tokio::time::sleep(STALL / 8).await;
-        let mut answer = [0; 1];
-        let over = matches!(peer.try_read(&mut answer), Ok(0)) || peer.write_all(&[byte]).await.is_err();
-        if over || began.elapsed() > STALL * 40 {
+        tokio::time::sleep(STALL_TIMEOUT / 8).await;
+        let mut buffer = [0; 1];
+        let over = matches!(peer.try_read(&mut buffer), Ok(0)) || peer.write_all(&[byte]).await.is_err();
+        if over || began.elapsed() > STALL_TIMEOUT * 40 {
             break;
         }
     }
@@ -150,7 +154,7 @@ async fn drip(running: &Running, stream: Vec<u8>) -> Duration {
 }
 
 /// Requests 100 MB and reads no replies. The server must buffer little and close the connection.
-async fn takes_no_replies(running: &Running) {
+async fn never_read_replies(running: &Running) {
     let session = running.client("takes-nothing").await;
     let mut peer = TcpStream::connect(running.address).await.unwrap();
     let before = resident();
@@ -160,11 +164,11 @@ async fn takes_no_replies(running: &Running) {
             break;
         }
     }
-    tokio::time::sleep(STALL * 6).await;
+    tokio::time::sleep(STALL_TIMEOUT * 6).await;
     let held = resident().saturating_sub(before);
     assert!(held < 64 * MEGABYTE, "{} MiB held for one peer", held / MEGABYTE);
     let mut taken = Vec::new();
-    let end = tokio::time::timeout(PATIENCE, peer.read_to_end(&mut taken)).await;
+    let end = tokio::time::timeout(TIMEOUT, peer.read_to_end(&mut taken)).await;
     assert!(end.is_ok(), "the server must close the connection");
     assert!(taken.len() < 40 * MEGABYTE, "the server must not send all replies");
 }
@@ -185,23 +189,25 @@ async fn mutated_calls_are_answered_or_the_connection_is_closed(running: &Runnin
     let mut random = Random(seed);
     let mut session = running.client("mutant").await;
     let mut peer = TcpStream::connect(running.address).await.unwrap();
-    let (mut sequence, mut answered, mut closes, mut ran) = (1, 0, 0, 0);
+    let (mut sequence, mut replied, mut closes, mut ran) = (1, 0, 0, 0);
     let calls = calls();
     for round in 0..MUTATIONS {
         let ops = sequenced(&session, SLOT, sequence, calls[round % calls.len()].clone());
         let record = mutated(&compound_record(9, &credential(0), 2, &ops).to_bytes(), &mut random);
-        let answer = match peer.write_all(&framed(&record)).await {
+        let reply = match peer.write_all(&framed(&record)).await {
             Ok(()) => next_record(&mut peer).await,
             Err(_) => None,
         };
-        let Some(answer) = answer else {
+        let Some(reply) = reply else {
             closes += 1;
             peer = TcpStream::connect(running.address).await.unwrap();
             continue;
         };
-        answered += 1;
-        match results(answer).first() {
-            Some(OpReply::Sequence(Ok(told))) if told.slot == SLOT => (sequence, ran) = (told.sequence + 1, ran + 1),
+        replied += 1;
+        match results(reply).first() {
+            Some(OpReply::Sequence(Ok(result))) if result.slot == SLOT => {
+                (sequence, ran) = (result.sequence + 1, ran + 1)
+            }
             // A mutated call may have destroyed the session or advanced the slot's sequence ID.
             Some(OpReply::Sequence(Err(_))) if round % 8 == 0 => {
                 session = running.client(&format!("mutant-{round}")).await;
@@ -210,13 +216,13 @@ async fn mutated_calls_are_answered_or_the_connection_is_closed(running: &Runnin
             _ => {}
         }
     }
-    println!("{answered} answered, {ran} of them ran, {closes} connections closed");
+    println!("{replied} answered, {ran} of them ran, {closes} connections closed");
     assert!(ran > MUTATIONS / 4 && closes > 10, "the mutations must reach every layer");
 }
 
 /// Decodes a reply, which must be well-formed for any call. The result is empty if the call was not executed.
-fn results(answer: Bytes) -> Vec<OpReply> {
-    let mut reply = Reply::decode(Reader::new(answer)).unwrap();
+fn results(reply: Bytes) -> Vec<OpReply> {
+    let mut reply = Reply::decode(Reader::new(reply)).unwrap();
     if reply.results.remaining() == 0 {
         return Vec::new();
     }
@@ -233,7 +239,7 @@ async fn next_record(peer: &mut TcpStream) -> Option<Bytes> {
         peer.read_exact(&mut record).await.ok()?;
         Some(Bytes::from(record))
     };
-    tokio::time::timeout(PATIENCE, read).await.expect("no reply or close before the timeout")
+    tokio::time::timeout(TIMEOUT, read).await.expect("no reply or close before the timeout")
 }
 
 /// COMPOUNDs that cover every kind of file operation except ALLOCATE, where a mutated length could fill the disk.
@@ -271,14 +277,14 @@ fn mutated(record: &[u8], random: &mut Random) -> Vec<u8> {
     let mut bytes = record.to_vec();
     for _ in 0..=random.below(3) {
         let from = if random.below(8) > 0 { AFTER_SEQUENCE.min(bytes.len()) } else { 0 };
-        let place = from + random.below(bytes.len() - from);
-        let word = (place & !3).min(bytes.len().saturating_sub(4));
+        let offset = from + random.below(bytes.len() - from);
+        let word = (offset & !3).min(bytes.len().saturating_sub(4));
         match random.below(5) {
-            0 | 1 if place < bytes.len() => bytes[place] ^= 1 << random.below(8),
-            2 => bytes.truncate(place),
+            0 | 1 if offset < bytes.len() => bytes[offset] ^= 1 << random.below(8),
+            2 => bytes.truncate(offset),
             3 if bytes.len() >= 4 => {
-                let lies = [0, 1, 4, 255, 256, 1025, 65_537, 1 << 20, 0x7fff_ffff, u32::MAX];
-                bytes[word..word + 4].copy_from_slice(&lies[random.below(lies.len())].to_be_bytes());
+                let bad_lengths = [0, 1, 4, 255, 256, 1025, 65_537, 1 << 20, 0x7fff_ffff, u32::MAX];
+                bytes[word..word + 4].copy_from_slice(&bad_lengths[random.below(bad_lengths.len())].to_be_bytes());
             }
             _ => bytes.extend((0..random.below(64)).map(|_| 0xee)),
         }
@@ -310,7 +316,7 @@ async fn announced_records_take_no_memory(running: &Running) {
         peer.write_all(&[0; 100]).await.unwrap();
         peers.push(peer);
     }
-    tokio::time::sleep(STALL / 2).await;
+    tokio::time::sleep(STALL_TIMEOUT / 2).await;
     let held = resident().saturating_sub(before);
     assert!(held < 64 * MEGABYTE, "{} MiB for 200 announcements", held / MEGABYTE);
 }
@@ -319,7 +325,7 @@ async fn announced_records_take_no_memory(running: &Running) {
 async fn settle(before: usize) {
     let began = Instant::now();
     while descriptors().sockets > before {
-        assert!(began.elapsed() < PATIENCE, "{} sockets, {before} before", descriptors().sockets);
+        assert!(began.elapsed() < TIMEOUT, "{} sockets, {before} before", descriptors().sockets);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -39,7 +39,7 @@ use forebay_node::{
         },
         local::{LocalOptions, LocalSource},
         metered::MeteredSource,
-        network::Network,
+        network::RemoteSources,
     },
 };
 use serde_json::json;
@@ -48,20 +48,20 @@ use tokio_util::sync::CancellationToken;
 const MIB: usize = 1 << 20;
 
 /// A node whose export `/data` is cached, and its admin port.
-struct Desk {
+struct Node {
     lab: Lab,
     running: Running,
     admin: SocketAddr,
     stop: CancellationToken,
 }
 
-impl Drop for Desk {
+impl Drop for Node {
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
-impl Desk {
+impl Node {
     async fn new() -> Self {
         Self::with(ram_cache()).await
     }
@@ -70,13 +70,13 @@ impl Desk {
         let options = CachedOptions { policy: Policy::preset(Consistency::CloseToOpen), ..CachedOptions::default() };
         let lab = Lab::default().cached(options);
         let running = lab.start_with(cache).await;
-        Self::around(lab, running).await
+        Self::with_server(lab, running).await
     }
 
-    async fn around(lab: Lab, running: Running) -> Self {
+    async fn with_server(lab: Lab, running: Running) -> Self {
         let identity = Identity { cluster: "test".into(), handle_key: *b"a fixed test key" };
         let config = CacheConfig { ram: 1 << 20, store: None, store_bytes: None };
-        let network = Arc::new(Network::open(&[], &config, &identity, None).await.unwrap());
+        let network = Arc::new(RemoteSources::open(&[], &config, &identity, None).await.unwrap());
         let state = AdminState {
             cluster: None,
             exports: None,
@@ -139,7 +139,7 @@ impl Desk {
         (lines, report)
     }
 
-    async fn done(&self, verb: &str, body: serde_json::Value) -> Totals {
+    async fn totals(&self, verb: &str, body: serde_json::Value) -> Totals {
         let (_, report) = self.lines(verb, body).await;
         assert_eq!(report.failures, [], "{report:?}");
         report.totals
@@ -178,7 +178,7 @@ fn superuser() -> Credentials {
 }
 
 fn pattern(seed: usize, length: usize) -> Vec<u8> {
-    (0..length).map(|place| (seed + place * 7 + place / 251) as u8).collect()
+    (0..length).map(|index| (seed + index * 7 + index / 251) as u8).collect()
 }
 
 /// A cache with this much RAM and a store of 64 MiB.
@@ -193,15 +193,15 @@ fn stderr(output: &Output) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn warm_batches_small_files_and_fetches_each_byte_once() {
-    let desk = Desk::new().await;
+    let node = Node::new().await;
     for number in 0..300 {
-        desk.put(&format!("d/small-{number}"), pattern(number, 2000 + number));
+        node.put(&format!("d/small-{number}"), pattern(number, 2000 + number));
     }
-    desk.put("d/large", pattern(7, 5 * MIB + 4321));
-    desk.settle().await;
-    desk.upstream().take_calls();
-    let totals = desk.done("warm", json!({ "paths": ["/data/d"] })).await;
-    let calls = desk.upstream().take_calls();
+    node.put("d/large", pattern(7, 5 * MIB + 4321));
+    node.settle().await;
+    node.upstream().take_calls();
+    let totals = node.totals("warm", json!({ "paths": ["/data/d"] })).await;
+    let calls = node.upstream().take_calls();
     println!("{calls:?}");
     assert!(calls["lookup_attributes_many"] <= 4, "{calls:?}");
     assert_eq!(calls["read"], 6, "{calls:?}");
@@ -209,48 +209,48 @@ async fn warm_batches_small_files_and_fetches_each_byte_once() {
     let bytes = (0..300).map(|number| 2000 + number).sum::<u64>() + 5 * (1 << 20) + 4321;
     assert_eq!((totals.files, totals.fetched_files, totals.fetched_bytes), (301, 301, bytes));
     assert_eq!((totals.done_files, totals.done_bytes, totals.bytes), (301, bytes, bytes));
-    let read = desk.read_bytes();
+    let read = node.read_bytes();
     assert_eq!(read, bytes, "every byte leaves the source once");
     for number in (0..300).step_by(17) {
-        assert_eq!(desk.cat(&format!("d/small-{number}")).await, pattern(number, 2000 + number));
+        assert_eq!(node.cat(&format!("d/small-{number}")).await, pattern(number, 2000 + number));
     }
-    assert_eq!(desk.cat("d/large").await, pattern(7, 5 * MIB + 4321));
-    assert_eq!(desk.read_bytes(), read);
-    let again = desk.done("warm", json!({ "paths": ["/data/d"] })).await;
+    assert_eq!(node.cat("d/large").await, pattern(7, 5 * MIB + 4321));
+    assert_eq!(node.read_bytes(), read);
+    let again = node.totals("warm", json!({ "paths": ["/data/d"] })).await;
     assert_eq!((again.present_files, again.present_bytes, again.fetched_bytes), (301, bytes, 0));
-    assert_eq!(desk.read_bytes(), read);
+    assert_eq!(node.read_bytes(), read);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn warm_refetches_only_changed_files() {
-    let desk = Desk::new().await;
+    let node = Node::new().await;
     for number in 0..20 {
-        desk.put(&format!("f{number}"), pattern(number, 10_000));
+        node.put(&format!("f{number}"), pattern(number, 10_000));
     }
-    desk.put("large", pattern(1, 3 * MIB));
-    desk.settle().await;
-    desk.done("warm", json!({ "paths": ["/data"] })).await;
-    desk.put("f3", pattern(99, 10_000));
-    desk.put("large", pattern(2, 3 * MIB));
+    node.put("large", pattern(1, 3 * MIB));
+    node.settle().await;
+    node.totals("warm", json!({ "paths": ["/data"] })).await;
+    node.put("f3", pattern(99, 10_000));
+    node.put("large", pattern(2, 3 * MIB));
     // The attribute timeout has not expired, and the source's clock has not advanced.
-    let totals = desk.done("warm", json!({ "paths": ["/data"] })).await;
+    let totals = node.totals("warm", json!({ "paths": ["/data"] })).await;
     assert_eq!((totals.present_files, totals.fetched_files), (19, 2), "{totals:?}");
-    let read = desk.read_bytes();
+    let read = node.read_bytes();
     tokio::time::sleep(Duration::from_secs(4)).await;
-    assert_eq!(desk.cat("f3").await, pattern(99, 10_000));
-    assert_eq!(desk.cat("large").await, pattern(2, 3 * MIB));
-    assert_eq!(desk.read_bytes(), read, "recently modified files stay cached after warming");
+    assert_eq!(node.cat("f3").await, pattern(99, 10_000));
+    assert_eq!(node.cat("large").await, pattern(2, 3 * MIB));
+    assert_eq!(node.read_bytes(), read, "recently modified files stay cached after warming");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn match_pattern_selects_files_and_symlinks_are_not_followed() {
-    let desk = Desk::new().await;
+    let node = Node::new().await;
     for name in ["a.bin", "a.txt", "d/b.bin", "d/e/c.bin", "d/e/c.txt"] {
-        desk.put(name, name);
+        node.put(name, name);
     }
-    std::os::unix::fs::symlink("..", desk.lab.path("d/up")).unwrap();
-    std::os::unix::fs::symlink("/etc", desk.lab.path("d/out")).unwrap();
-    desk.settle().await;
+    std::os::unix::fs::symlink("..", node.lab.path("d/up")).unwrap();
+    std::os::unix::fs::symlink("/etc", node.lab.path("d/out")).unwrap();
+    node.settle().await;
     for (glob, paths, files) in [
         (Some("*.bin"), vec!["/data"], 1),
         (Some("**/*.bin"), vec!["/data"], 3),
@@ -264,42 +264,42 @@ async fn match_pattern_selects_files_and_symlinks_are_not_followed() {
         if let Some(glob) = glob {
             body["match"] = json!(glob);
         }
-        let totals = desk.done("check", body).await;
+        let totals = node.totals("check", body).await;
         assert_eq!(totals.files, files, "{glob:?} {paths:?}");
     }
-    assert_eq!(desk.done("check", json!({ "paths": ["/data"] })).await.others, 2);
-    for (path, said) in [
+    assert_eq!(node.totals("check", json!({ "paths": ["/data"] })).await.others, 2);
+    for (path, message) in [
         ("/data/d/up/a.bin", "/d/up is a symbolic link"),
         ("/data/d/out", "/d/out is a symbolic link"),
         ("/data/../data", "`..`"),
         ("/data/missing/x", "/missing: No such file"),
         ("/data/a.bin/x", "Not a directory"),
     ] {
-        let (_, report) = desk.lines("warm", json!({ "paths": [path] })).await;
+        let (_, report) = node.lines("warm", json!({ "paths": [path] })).await;
         assert_eq!(report.totals.failed, 1);
-        assert!(report.failures[0].reason.contains(said), "{report:?}");
+        assert!(report.failures[0].reason.contains(message), "{report:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn warm_tolerates_files_removed_concurrently() {
-    let desk = Desk::new().await;
+    let node = Node::new().await;
     for number in 0..50 {
-        desk.put(&format!("d/f{number}"), pattern(number, 5000));
+        node.put(&format!("d/f{number}"), pattern(number, 5000));
     }
-    desk.put("d/large", pattern(1, 3 * MIB));
-    desk.settle().await;
-    desk.upstream().take_calls();
-    desk.upstream().delay_us.store(300_000, Ordering::Relaxed);
-    let (report, ()) = tokio::join!(desk.lines("warm", json!({ "paths": ["/data"] })), async {
+    node.put("d/large", pattern(1, 3 * MIB));
+    node.settle().await;
+    node.upstream().take_calls();
+    node.upstream().delay_us.store(300_000, Ordering::Relaxed);
+    let (report, ()) = tokio::join!(node.lines("warm", json!({ "paths": ["/data"] })), async {
         let mut calls: BTreeMap<&str, u64> = BTreeMap::new();
         while !calls.contains_key("lookup_attributes_many") || !calls.contains_key("lookup_attributes") {
-            calls.extend(desk.upstream().take_calls());
+            calls.extend(node.upstream().take_calls());
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         // The files have been listed and requested, but the source has not yet executed the requests.
         for name in ["d/f3", "d/f17", "d/large"] {
-            std::fs::remove_file(desk.lab.path(name)).unwrap();
+            std::fs::remove_file(node.lab.path(name)).unwrap();
         }
     });
     let totals = report.1.totals;
@@ -308,16 +308,16 @@ async fn warm_tolerates_files_removed_concurrently() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn check_walks_deep_and_wide_tree_completely() {
-    let desk = Desk::new().await;
+    let node = Node::new().await;
     let deep: String = (0..100).map(|level| format!("l{level}/")).collect();
-    desk.put(&format!("deep/{deep}bottom"), "x");
+    node.put(&format!("deep/{deep}bottom"), "x");
     for number in 0..5000 {
-        desk.put(&format!("wide/f{number}"), "");
+        node.put(&format!("wide/f{number}"), "");
     }
     for number in 0..300 {
-        desk.put(&format!("many/d{number}/e/f"), "12");
+        node.put(&format!("many/d{number}/e/f"), "12");
     }
-    let (lines, report) = desk.lines("check", json!({ "paths": ["/data/deep", "/data"], "files": true })).await;
+    let (lines, report) = node.lines("check", json!({ "paths": ["/data/deep", "/data"], "files": true })).await;
     assert_eq!(report.failures, []);
     let mut paths: Vec<&str> = lines
         .iter()
@@ -338,91 +338,91 @@ async fn check_walks_deep_and_wide_tree_completely() {
 #[tokio::test(flavor = "multi_thread")]
 async fn check_reports_bytes_per_tier_without_reading_data() {
     let home = tempfile::tempdir().unwrap();
-    let desk = Desk::with(with_store(home.path(), 3 << 20)).await;
+    let node = Node::with(with_store(home.path(), 3 << 20)).await;
     for number in 0..10 {
-        desk.put(&format!("warm/f{number}"), pattern(number, MIB));
+        node.put(&format!("warm/f{number}"), pattern(number, MIB));
     }
-    desk.put("warm/large", pattern(3, 2 * MIB + 100));
-    desk.put("cold/f", pattern(3, 50_000));
-    desk.settle().await;
-    desk.done("warm", json!({ "paths": ["/data/warm"] })).await;
-    desk.cached().cache().flush().await.unwrap();
-    let read = desk.read_bytes();
-    let (lines, report) = desk.lines("check", json!({ "paths": ["/data/warm", "/data/cold"] })).await;
+    node.put("warm/large", pattern(3, 2 * MIB + 100));
+    node.put("cold/f", pattern(3, 50_000));
+    node.settle().await;
+    node.totals("warm", json!({ "paths": ["/data/warm"] })).await;
+    node.cached().cache().flush().await.unwrap();
+    let read = node.read_bytes();
+    let (lines, report) = node.lines("check", json!({ "paths": ["/data/warm", "/data/cold"] })).await;
     let all = 12 * (1 << 20) + 100;
     let [Line::Path { totals: warm, .. }, Line::Path { totals: cold, .. }] = &lines[..] else { panic!("{lines:?}") };
     assert_eq!((warm.files, warm.bytes, warm.ram_bytes + warm.nvme_bytes), (11, all, all), "{warm:?}");
     assert!(warm.ram_bytes > 0 && warm.ram_bytes <= 3 << 20, "{warm:?}");
     assert_eq!((cold.files, cold.bytes, cold.ram_bytes, cold.nvme_bytes), (1, 50_000, 0, 0));
     assert_eq!(report.totals.bytes, all + 50_000);
-    assert_eq!(desk.read_bytes(), read);
-    desk.upstream().take_calls();
-    desk.done("check", json!({ "paths": ["/data/warm"] })).await;
-    assert_eq!(desk.upstream().take_calls(), BTreeMap::new(), "cached metadata needs no source calls");
+    assert_eq!(node.read_bytes(), read);
+    node.upstream().take_calls();
+    node.totals("check", json!({ "paths": ["/data/warm"] })).await;
+    assert_eq!(node.upstream().take_calls(), BTreeMap::new(), "cached metadata needs no source calls");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn evicted_files_are_fetched_from_source_again() {
     let home = tempfile::tempdir().unwrap();
-    let desk = Desk::with(with_store(home.path(), 64 << 20)).await;
+    let node = Node::with(with_store(home.path(), 64 << 20)).await;
     for name in ["d/a", "d/b", "d/large", "other"] {
-        desk.put(name, pattern(name.len(), if name == "d/large" { 3 * MIB } else { 20_000 }));
+        node.put(name, pattern(name.len(), if name == "d/large" { 3 * MIB } else { 20_000 }));
     }
-    desk.settle().await;
-    desk.done("warm", json!({ "paths": ["/data"] })).await;
-    let totals = desk.done("evict", json!({ "paths": ["/data/d"] })).await;
+    node.settle().await;
+    node.totals("warm", json!({ "paths": ["/data"] })).await;
+    let totals = node.totals("evict", json!({ "paths": ["/data/d"] })).await;
     assert_eq!((totals.files, totals.removed_chunks, totals.removed_bytes), (3, 5, 3 * (1 << 20) + 40_000));
-    let left = desk.done("check", json!({ "paths": ["/data"] })).await;
-    assert_eq!(left.ram_bytes + left.nvme_bytes, 20_000, "`other` stays");
-    desk.done("evict", json!({ "paths": ["/data/d"] })).await;
-    let (read, _) = (desk.read_bytes(), desk.upstream().take_calls());
-    assert_eq!(desk.cat("d/large").await, pattern(7, 3 * MIB));
-    assert_eq!(desk.cat("d/a").await, pattern(3, 20_000));
-    let came = desk.read_bytes() - read;
+    let cached = node.totals("check", json!({ "paths": ["/data"] })).await;
+    assert_eq!(cached.ram_bytes + cached.nvme_bytes, 20_000, "`other` stays");
+    node.totals("evict", json!({ "paths": ["/data/d"] })).await;
+    let (read, _) = (node.read_bytes(), node.upstream().take_calls());
+    assert_eq!(node.cat("d/large").await, pattern(7, 3 * MIB));
+    assert_eq!(node.cat("d/a").await, pattern(3, 20_000));
+    let fetched = node.read_bytes() - read;
     // The OPEN of a file that is not known to be large also fetches its first bytes.
     let beginning = 32 << 10;
-    assert_eq!(came, 3 * (1 << 20) + 20_000 + beginning);
-    let calls = desk.upstream().take_calls();
+    assert_eq!(fetched, 3 * (1 << 20) + 20_000 + beginning);
+    let calls = node.upstream().take_calls();
     assert!(calls.contains_key("lookup"), "evicted names are looked up again: {calls:?}");
-    let read = desk.read_bytes();
-    let one = desk.done("evict", json!({ "paths": ["/data/other"] })).await;
+    let read = node.read_bytes();
+    let one = node.totals("evict", json!({ "paths": ["/data/other"] })).await;
     assert_eq!((one.files, one.removed_chunks), (1, 1));
-    assert_eq!(desk.cat("other").await, pattern(5, 20_000));
-    assert_eq!(desk.read_bytes() - read, 20_000);
+    assert_eq!(node.cat("other").await, pattern(5, 20_000));
+    assert_eq!(node.read_bytes() - read, 20_000);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pinned_files_survive_eviction_and_pin_limit_is_enforced() {
     let home = tempfile::tempdir().unwrap();
-    let desk = Desk::with(with_store(home.path(), 2 << 20)).await;
+    let node = Node::with(with_store(home.path(), 2 << 20)).await;
     for number in 0..5 {
-        desk.put(&format!("pinned/f{number}"), pattern(number, MIB));
+        node.put(&format!("pinned/f{number}"), pattern(number, MIB));
     }
     for number in 0..100 {
-        desk.put(&format!("fill/f{number}"), pattern(number, MIB));
+        node.put(&format!("fill/f{number}"), pattern(number, MIB));
     }
-    desk.settle().await;
-    let totals = desk.done("pin", json!({ "paths": ["/data/pinned"] })).await;
+    node.settle().await;
+    let totals = node.totals("pin", json!({ "paths": ["/data/pinned"] })).await;
     assert_eq!((totals.pinned_files, totals.fetched_bytes), (5, 5 << 20), "{totals:?}");
-    let (_, report) = desk.lines("warm", json!({ "paths": ["/data/fill"] })).await;
+    let (_, report) = node.lines("warm", json!({ "paths": ["/data/fill"] })).await;
     assert!(report.evicted_chunks > 30, "{report:?}");
-    let left = desk.done("check", json!({ "paths": ["/data/pinned"] })).await;
-    assert_eq!(left.ram_bytes + left.nvme_bytes, 5 << 20, "{left:?}");
+    let cached = node.totals("check", json!({ "paths": ["/data/pinned"] })).await;
+    assert_eq!(cached.ram_bytes + cached.nvme_bytes, 5 << 20, "{cached:?}");
     // These files exceed the pin limit, which is 80 % of the store's guaranteed capacity.
-    let (_, report) = desk.lines("warm", json!({ "paths": ["/data/fill"], "pin": true })).await;
+    let (_, report) = node.lines("warm", json!({ "paths": ["/data/fill"], "pin": true })).await;
     assert!(report.totals.failed > 30 && report.totals.pinned_files > 10, "{report:?}");
     assert!(report.failures[0].reason.starts_with("cannot pin "), "{report:?}");
-    assert_eq!(desk.done("unpin", json!({ "paths": ["/data"] })).await.pinned_files, 105);
-    let pinned = desk.cached().cache().stats().pinned_bytes;
+    assert_eq!(node.totals("unpin", json!({ "paths": ["/data"] })).await.pinned_files, 105);
+    let pinned = node.cached().cache().stats().pinned_bytes;
     assert_eq!(pinned, 0);
-    let (_, report) = desk.lines("pin", json!({ "paths": ["/data/pinned"], "no_warm": true })).await;
+    let (_, report) = node.lines("pin", json!({ "paths": ["/data/pinned"], "no_warm": true })).await;
     assert_eq!((report.totals.pinned_files, report.totals.fetched_bytes), (5, 0), "{report:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_requests_are_rejected_with_explanation() {
-    let desk = Desk::new().await;
-    for (verb, body, status, said) in [
+    let node = Node::new().await;
+    for (verb, body, status, message) in [
         ("warm", json!({ "paths": ["/nope/x"] }), 404, "/nope/x is not in any export; exports: /data"),
         ("warm", json!({ "paths": ["/dataset"] }), 404, "exports: /data"),
         ("warm", json!({ "paths": ["data"] }), 400, "expected a path that begins with an export name"),
@@ -433,22 +433,22 @@ async fn invalid_requests_are_rejected_with_explanation() {
         ("warm", json!({ "paths": ["/data"], "pin": true }), 409, "no NVMe store"),
         ("warm", json!({ "paths": ["/data"], "mtach": "x" }), 422, "unknown field `mtach`"),
     ] {
-        let (got, text) = desk.post(verb, body.clone()).await;
+        let (got, text) = node.post(verb, body.clone()).await;
         assert_eq!(got, status, "{verb} {body}: {text}");
-        assert!(text.contains(said), "{verb} {body}: {text}");
+        assert!(text.contains(message), "{verb} {body}: {text}");
     }
     let local = Lab::default();
     let running = local.start().await;
-    let desk = Desk::around(local, running).await;
-    let (status, text) = desk.post("warm", json!({ "paths": ["/data"] })).await;
+    let node = Node::with_server(local, running).await;
+    let (status, text) = node.post("warm", json!({ "paths": ["/data"] })).await;
     assert_eq!(status, 409);
     assert!(text.contains("is a local directory") && text.contains("is not cached"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cross_site_requests_are_rejected() {
-    let desk = Desk::new().await;
-    let url = format!("http://{}/v1/evict", desk.admin);
+    let node = Node::new().await;
+    let url = format!("http://{}/v1/evict", node.admin);
     let body = json!({ "paths": ["/data"] }).to_string();
     let send = |headers: &'static [(&'static str, &'static str)]| {
         let (url, body) = (url.clone(), body.clone());
@@ -468,18 +468,18 @@ async fn cross_site_requests_are_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn warm_is_cancelled_when_requester_disconnects() {
-    let desk = Desk::new().await;
+    let node = Node::new().await;
     for number in 0..200 {
-        desk.put(&format!("f{number}"), pattern(number, 300_000));
+        node.put(&format!("f{number}"), pattern(number, 300_000));
     }
-    desk.settle().await;
-    desk.upstream().delay_us.store(50_000, Ordering::Relaxed);
+    node.settle().await;
+    node.upstream().delay_us.store(50_000, Ordering::Relaxed);
     let body = json!({ "paths": ["/data"], "parallel": 2 }).to_string();
     let head = format!(
         "POST /v1/warm HTTP/1.1\r\nHost: x\r\nX-Forebay: 1\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n",
         body.len()
     );
-    let admin = desk.admin;
+    let admin = node.admin;
     let requesting = tokio::task::spawn_blocking(move || {
         let mut connection = std::net::TcpStream::connect(admin).unwrap();
         connection.write_all((head + &body).as_bytes()).unwrap();
@@ -488,34 +488,34 @@ async fn warm_is_cancelled_when_requester_disconnects() {
         connection
     });
     let connection = requesting.await.unwrap();
-    eventually("the job has read ten files", || desk.read_bytes() >= 10 * 300_000).await;
+    eventually("the job has read ten files", || node.read_bytes() >= 10 * 300_000).await;
     drop(connection);
     let gone = Instant::now();
-    assert!(desk.upstream().take_calls()["read"] > 5);
+    assert!(node.upstream().take_calls()["read"] > 5);
     let mut idle = 0;
     while idle < 10 {
         tokio::time::sleep(Duration::from_millis(50)).await;
-        idle = if desk.upstream().take_calls().is_empty() { idle + 1 } else { 0 };
+        idle = if node.upstream().take_calls().is_empty() { idle + 1 } else { 0 };
         assert!(gone.elapsed() < Duration::from_secs(4), "the job was not cancelled");
     }
-    let read = desk.read_bytes();
+    let read = node.read_bytes();
     assert!(read < 200 * 300_000 / 2, "{read}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn warm_waits_out_source_outage() {
-    let desk = Desk::new().await;
+    let node = Node::new().await;
     for number in 0..40 {
-        desk.put(&format!("f{number}"), pattern(number, 400_000));
+        node.put(&format!("f{number}"), pattern(number, 400_000));
     }
-    desk.settle().await;
-    desk.cached().root(&superuser()).await.unwrap();
-    desk.upstream().delay_us.store(20_000, Ordering::Relaxed);
-    let (report, ()) = tokio::join!(desk.lines("warm", json!({ "paths": ["/data"], "parallel": 4 })), async {
-        eventually("the job has begun to read", || desk.read_bytes() > 0).await;
-        desk.upstream().down.store(true, Ordering::Relaxed);
+    node.settle().await;
+    node.cached().root(&superuser()).await.unwrap();
+    node.upstream().delay_us.store(20_000, Ordering::Relaxed);
+    let (report, ()) = tokio::join!(node.lines("warm", json!({ "paths": ["/data"], "parallel": 4 })), async {
+        eventually("the job has begun to read", || node.read_bytes() > 0).await;
+        node.upstream().down.store(true, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_millis(1500)).await;
-        desk.upstream().down.store(false, Ordering::Relaxed);
+        node.upstream().down.store(false, Ordering::Relaxed);
     });
     let totals = report.1.totals;
     assert_eq!((totals.failed, totals.fetched_files), (0, 40), "{totals:?}");
@@ -553,35 +553,35 @@ async fn exhausted_budget_delays_warm_without_failures() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_report_results_and_exit_codes() {
-    let desk = Desk::new().await;
+    let node = Node::new().await;
     for number in 0..3 {
-        desk.put(&format!("d/f{number}"), pattern(number, MIB));
+        node.put(&format!("d/f{number}"), pattern(number, MIB));
     }
-    desk.settle().await;
-    let warm = desk.forebay(&["warm", "/data/d", "--parallel", "4"]).await;
+    node.settle().await;
+    let warm = node.forebay(&["warm", "/data/d", "--parallel", "4"]).await;
     assert!(warm.status.success(), "{}", stderr(&warm));
     assert!(
         stderr(&warm).contains("3 files, 3.0 MiB: 0 files (0 B) already cached, 3 files (3.0 MiB) fetched"),
         "{}",
         stderr(&warm)
     );
-    let check = desk.forebay(&["check", "/data/d", "--files"]).await;
+    let check = node.forebay(&["check", "/data/d", "--files"]).await;
     let table = String::from_utf8_lossy(&check.stdout).into_owned();
     assert_eq!(table.lines().filter(|line| line.contains("100%")).count(), 4, "{table}");
-    let evict = desk.forebay(&["evict", "/data/d", "--match", "f[01]"]).await;
+    let evict = node.forebay(&["evict", "/data/d", "--match", "f[01]"]).await;
     assert!(stderr(&evict).contains("2 files: 2 chunks, 2.0 MiB evicted"), "{}", stderr(&evict));
-    let check = desk.forebay(&["check", "/data/d", "--json"]).await;
+    let check = node.forebay(&["check", "/data/d", "--json"]).await;
     let text = String::from_utf8_lossy(&check.stdout).into_owned();
     let last: Line = serde_json::from_str(text.lines().last().unwrap()).unwrap();
     assert!(matches!(last, Line::Report(report) if report.totals.ram_bytes == 1 << 20), "{text}");
-    let unknown = desk.forebay(&["warm", "/nope"]).await;
+    let unknown = node.forebay(&["warm", "/nope"]).await;
     assert_eq!(unknown.status.code(), Some(1));
     assert_eq!(stderr(&unknown).trim(), "forebay: /nope is not in any export; exports: /data");
-    let missing = desk.forebay(&["warm", "/data/d", "/data/missing"]).await;
+    let missing = node.forebay(&["warm", "/data/d", "/data/missing"]).await;
     assert_eq!(missing.status.code(), Some(1));
     assert!(stderr(&missing).contains("/data/missing: /missing: No such file"), "{}", stderr(&missing));
-    assert_eq!(desk.forebay(&["warm"]).await.status.code(), Some(2));
-    let doctor = desk.forebay(&["doctor", "--interval", "0.5"]).await;
+    assert_eq!(node.forebay(&["warm"]).await.status.code(), Some(2));
+    let doctor = node.forebay(&["doctor", "--interval", "0.5"]).await;
     let text = String::from_utf8_lossy(&doctor.stdout).into_owned();
     assert!(
         doctor.status.success() && text.ends_with("No bottleneck found: the node is idle.\n"),
@@ -594,8 +594,8 @@ async fn commands_report_results_and_exit_codes() {
 /// explanation.
 #[tokio::test(flavor = "multi_thread")]
 async fn standalone_node_lists_exports_and_rejects_changes() {
-    let desk = Desk::new().await;
-    let list = desk.forebay(&["export", "list"]).await;
+    let node = Node::new().await;
+    let list = node.forebay(&["export", "list"]).await;
     let text = String::from_utf8_lossy(&list.stdout).into_owned();
     assert_eq!(text, "Exports of this node, from its configuration:\n/data  nfs://filer/data  ro\n");
     for arguments in [
@@ -603,13 +603,13 @@ async fn standalone_node_lists_exports_and_rejects_changes() {
         &["export", "set", "/data", "rw"],
         &["export", "rm", "/data", "--force"],
     ] {
-        let refused = desk.forebay(arguments).await;
+        let refused = node.forebay(arguments).await;
         assert_eq!(refused.status.code(), Some(1));
         assert!(stderr(&refused).contains("exports of a standalone node"), "{}", stderr(&refused));
     }
-    let (code, text) = desk.post("exports/rm", json!({ "name": "/data", "forse": true })).await;
+    let (code, text) = node.post("exports/rm", json!({ "name": "/data", "forse": true })).await;
     assert_eq!(code, 422, "{text}");
-    let url = format!("http://{}/v1/exports/rm", desk.admin);
+    let url = format!("http://{}/v1/exports/rm", node.admin);
     let send = |header: (&'static str, &'static str)| {
         let request = minreq::post(url.clone()).with_header("Content-Type", "application/json");
         let request = request.with_header(header.0, header.1).with_body(json!({ "name": "/data" }).to_string());

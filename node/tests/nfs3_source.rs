@@ -46,11 +46,11 @@ impl Bench {
         Self::with(|_| (), |_| ()).await
     }
 
-    async fn with(manners: impl FnOnce(&mut tree::Manners), change: impl FnOnce(&mut Nfs3Options)) -> Self {
+    async fn with(behavior: impl FnOnce(&mut tree::Behavior), change: impl FnOnce(&mut Nfs3Options)) -> Self {
         let server = Server::start().await;
-        manners(&mut server.tree.lock().manners);
+        behavior(&mut server.tree.lock().behavior);
         let source = connect(server.address.port(), change);
-        up(&source).await;
+        wait_until_up(&source).await;
         Self { server, source }
     }
 
@@ -59,8 +59,8 @@ impl Bench {
     }
 
     async fn find(&self, dir: ObjectId, name: &str) -> ObjectId {
-        let place = LookupTarget::Name(dir, name.as_bytes().to_vec().into());
-        self.source.lookup_attributes(&user(0), &place, LookupOptions::default()).await.unwrap().object.unwrap().id
+        let target = LookupTarget::Name(dir, name.as_bytes().to_vec().into());
+        self.source.lookup_attributes(&user(0), &target, LookupOptions::default()).await.unwrap().object.unwrap().id
     }
 }
 
@@ -83,13 +83,13 @@ fn pattern(length: usize) -> Vec<u8> {
     (0..length as u32).flat_map(|number| number.wrapping_mul(2_654_435_761).to_be_bytes()).take(length).collect()
 }
 
-async fn up(source: &Nfs3Source) {
+async fn wait_until_up(source: &Nfs3Source) {
     until("the source is up", || source.health() == Health::Up).await;
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     for _ in 0..1000 {
-        if holds() {
+        if condition() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;

@@ -49,7 +49,7 @@ impl Bench {
         let running = lab.start().await;
         let proxy = Proxy::start(running.address).await;
         let source = connect(&proxy, change);
-        up(&source).await;
+        wait_until_up(&source).await;
         Self { lab, running: Some(running), proxy, source }
     }
 
@@ -69,8 +69,8 @@ impl Bench {
     }
 
     async fn find(&self, by: &RequestContext, dir: ObjectId, name: &str) -> ObjectId {
-        let place = LookupTarget::Name(dir, name.as_bytes().to_vec().into());
-        self.source.lookup_attributes(by, &place, LookupOptions::default()).await.unwrap().object.unwrap().id
+        let target = LookupTarget::Name(dir, name.as_bytes().to_vec().into());
+        self.source.lookup_attributes(by, &target, LookupOptions::default()).await.unwrap().object.unwrap().id
     }
 }
 
@@ -91,13 +91,13 @@ fn user(uid: u32) -> RequestContext {
     RequestContext { user: Credentials { uid, gid: uid, groups: [].into() }, purpose: Purpose::Client }
 }
 
-async fn up(source: &Nfs4Source) {
+async fn wait_until_up(source: &Nfs4Source) {
     until("the source is up", || source.health() == Health::Up).await;
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     for _ in 0..1000 {
-        if holds() {
+        if condition() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -111,15 +111,15 @@ async fn source_that_requires_tls_is_accessed_over_tls() {
     let (lab, authority) = (Lab::default(), Authority::new());
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
-    forebay_node::encryption::begin(&running.server, &authority.files("127.0.0.1", true)).unwrap();
-    let (clear, stranger) = (connect_to(running.address, |_| ()), Authority::new().client(None));
-    let deceived = connect_to(running.address, |options| options.encrypts = Some(stranger));
+    forebay_node::encryption::enable(&running.server, &authority.files("127.0.0.1", true)).unwrap();
+    let (clear, other_ca) = (connect_to(running.address, |_| ()), Authority::new().client(None));
+    let distrusting = connect_to(running.address, |options| options.encrypts = Some(other_ca));
     let source = connect_to(running.address, |options| options.encrypts = Some(authority.client(None)));
-    up(&source).await;
+    wait_until_up(&source).await;
     let root = source.root(&user(0)).await.unwrap().id;
-    let place = LookupTarget::Name(root, b"file".to_vec().into());
-    let found = source.lookup_attributes(&user(0), &place, LookupOptions::default()).await.unwrap();
+    let target = LookupTarget::Name(root, b"file".to_vec().into());
+    let found = source.lookup_attributes(&user(0), &target, LookupOptions::default()).await.unwrap();
     assert!(found.object.is_ok());
     assert_ne!(clear.health(), Health::Up);
-    assert_ne!(deceived.health(), Health::Up);
+    assert_ne!(distrusting.health(), Health::Up);
 }

@@ -37,20 +37,20 @@ async fn s3(root: &Path) -> SocketAddr {
 }
 
 /// Sends a request that must succeed, and returns the response body.
-async fn ask(method: &'static str, url: String, body: Bytes) -> String {
-    let asked = tokio::task::spawn_blocking(move || {
+async fn request(method: &'static str, url: String, body: Bytes) -> String {
+    let response = tokio::task::spawn_blocking(move || {
         let request = minreq::Request::new(minreq::Method::Custom(method.into()), &url);
         request.with_body(body.to_vec()).with_timeout(60).send().unwrap()
     });
-    let reply = asked.await.unwrap();
+    let reply = response.await.unwrap();
     let text = String::from_utf8_lossy(reply.as_bytes()).into_owned();
     assert!((200..300).contains(&reply.status_code), "{method}: {} {text}", reply.status_code);
     text
 }
 
 async fn get(url: String) -> Bytes {
-    let asked = tokio::task::spawn_blocking(move || minreq::get(&url).with_timeout(60).send().unwrap());
-    let reply = asked.await.unwrap();
+    let response = tokio::task::spawn_blocking(move || minreq::get(&url).with_timeout(60).send().unwrap());
+    let reply = response.await.unwrap();
     assert_eq!(reply.status_code, 200);
     reply.into_bytes().into()
 }
@@ -89,27 +89,27 @@ async fn s3_writes_are_visible_through_cache_and_vice_versa() {
     // One object, whose name was looked up and found missing just before.
     let missing = client.getattrsv(&["bucket/one"]).await.unwrap().remove(0);
     assert!(missing.is_err());
-    ask("PUT", url("one"), pattern(1, 100_000)).await;
+    request("PUT", url("one"), pattern(1, 100_000)).await;
     assert!(cat(&client, "bucket/one", 100_000).await == pattern(1, 100_000));
 
     // A multipart upload of 50 MB.
     let large = pattern(2, 50_000_000);
-    let begun = ask("POST", url("large?uploads"), Bytes::new()).await;
+    let begun = request("POST", url("large?uploads"), Bytes::new()).await;
     let id = begun.split("<UploadId>").nth(1).unwrap().split('<').next().unwrap().to_owned();
     let mut parts = String::new();
     for (number, part) in large.chunks(10 << 20).enumerate() {
         let number = number + 1;
         let part = Bytes::copy_from_slice(part);
-        ask("PUT", url(&format!("large?partNumber={number}&uploadId={id}")), part).await;
+        request("PUT", url(&format!("large?partNumber={number}&uploadId={id}")), part).await;
         parts += &format!("<Part><PartNumber>{number}</PartNumber><ETag>\"{number}\"</ETag></Part>");
     }
     let complete = format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>");
-    ask("POST", url(&format!("large?uploadId={id}")), complete.into()).await;
+    request("POST", url(&format!("large?uploadId={id}")), complete.into()).await;
     assert!(cat(&client, "bucket/large", large.len()).await == large);
 
     // A batch of 50, read in as few round trips as the server allows.
     for number in 0..50 {
-        ask("PUT", url(&format!("batch-{number}")), pattern(100 + number, 4096)).await;
+        request("PUT", url(&format!("batch-{number}")), pattern(100 + number, 4096)).await;
     }
     let reads: Vec<_> =
         (0..50).map(|number| ReadAt { path: format!("bucket/batch-{number}"), offset: 0, count: 4096 }).collect();

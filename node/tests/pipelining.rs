@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 const MEGABYTE: u32 = 1 << 20;
 
 /// A stall in the connection's loop would last until its watchdog timer fires, many seconds later.
-const AT_ONCE: Duration = Duration::from_secs(8);
+const DEADLINE: Duration = Duration::from_secs(8);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_burst_of_large_reads_never_stalls() {
@@ -40,7 +40,7 @@ async fn a_burst_of_large_reads_never_stalls() {
         session.call(vec![Op::PutRootFh(()), name("x"), name("large"), read])
     };
     for _ in 0..20 {
-        let replies = tokio::time::timeout(AT_ONCE, join_all((0..64).map(read))).await.expect("no stall");
+        let replies = tokio::time::timeout(DEADLINE, join_all((0..64).map(read))).await.expect("no stall");
         for reply in replies {
             match reply.unwrap().pop() {
                 Some(OpReply::Read(Ok(read))) => assert_eq!(read.data.len(), MEGABYTE as usize),

@@ -16,11 +16,11 @@ use forebay_node::{
 };
 use forebay_proto::nfs4::{Attr, Status};
 
-use common::{Lab, done, ops::*, status, trusting};
+use common::{Lab, done, no_squash, ops::*, status};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn calls_waiting_for_one_source_do_not_block_another_export() {
-    let exports = vec![("/sick", trusting()), ("/well", trusting())];
+    let exports = vec![("/sick", no_squash()), ("/well", no_squash())];
     let lab = Lab::new(exports).cached(CachedOptions::default());
     for number in 0..100 {
         std::fs::write(lab.path(&format!("file-{number}")), "x").unwrap();

@@ -20,14 +20,16 @@ fn a_dead_leader_is_replaced_within_seconds() {
     let leader = farm.members(node).unwrap().me;
     farm.kill(node);
     let died = Instant::now();
-    let left = farm.running();
+    let survivors = farm.running();
     farm.wait("another leader", || {
-        left.iter().all(|node| farm.members(*node).is_some_and(|seen| seen.leader.is_some_and(|now| now != leader)))
+        survivors
+            .iter()
+            .all(|node| farm.members(*node).is_some_and(|status| status.leader.is_some_and(|now| now != leader)))
     });
     let took = died.elapsed();
     println!("another leader after {took:?}");
     assert!(took < Duration::from_secs(3), "{took:?}");
     farm.start(node);
     farm.wait_for_ring();
-    assert!(farm.source_is_there());
+    assert!(farm.source_is_running());
 }

@@ -34,9 +34,9 @@ fn main() {
         let Some(names) = operations(&call, &reply) else { continue };
         let pair = [&marker(call.len())[..], &call, &marker(reply.len()), &reply].concat();
         for name in names {
-            let known = best.entry(name).or_insert_with(|| pair.clone());
-            if pair.len() < known.len() {
-                known.clone_from(&pair);
+            let shortest = best.entry(name).or_insert_with(|| pair.clone());
+            if pair.len() < shortest.len() {
+                shortest.clone_from(&pair);
             }
         }
     }
@@ -118,8 +118,8 @@ fn records(segments: &BTreeMap<u32, Vec<u8>>) -> Vec<Bytes> {
     let mut next = segments.keys().next().copied().unwrap_or_default();
     for (&sequence, data) in segments {
         // Skip retransmitted bytes.
-        let Some(known) = next.checked_sub(sequence) else { break };
-        let Some(fresh) = data.get(known as usize..) else { continue };
+        let Some(overlap) = next.checked_sub(sequence) else { break };
+        let Some(fresh) = data.get(overlap as usize..) else { continue };
         input.extend_from_slice(fresh);
         next += fresh.len() as u32;
         while let Ok(Some(record)) = reader.next_record(&mut input) {

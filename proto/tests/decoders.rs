@@ -20,15 +20,15 @@ fn every_decoder_satisfies_its_properties_in_bounded_memory() {
     println!("FOREBAY_FUZZ_SEED={seed} FOREBAY_FUZZ_ROUNDS={rounds}");
     for &(name, property) in properties::TARGETS {
         let corpus = corpus(name);
-        corpus.iter().for_each(|input| judge(name, property, input));
+        corpus.iter().for_each(|input| check(name, property, input));
         let mut random = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
         for _ in 0..rounds {
-            judge(name, property, &mutation(&corpus, &mut random));
+            check(name, property, &mutation(&corpus, &mut random));
         }
     }
 }
 
-fn judge(name: &str, property: fn(&[u8]), input: &[u8]) {
+fn check(name: &str, property: fn(&[u8]), input: &[u8]) {
     let (outcome, peak) = allocation::peak_of(|| std::panic::catch_unwind(|| property(input)));
     assert!(outcome.is_ok(), "{name} fails for {input:02x?}");
     let allowed = BYTES_AT_LEAST + BYTES_PER_BYTE * input.len();
@@ -63,14 +63,14 @@ impl Random {
 fn mutation(corpus: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     let mut input = corpus[random.below(corpus.len())].clone();
     for _ in 0..=random.below(4) {
-        let place = random.below(input.len());
-        let word = place & !3;
+        let offset = random.below(input.len());
+        let word = offset & !3;
         match random.below(6) {
-            0 if !input.is_empty() => input[place] ^= 1 << random.below(8),
-            1 => input.truncate(place),
+            0 if !input.is_empty() => input[offset] ^= 1 << random.below(8),
+            1 => input.truncate(offset),
             2 if word + 4 <= input.len() => {
-                let lies = [0, 1, 3, 17, 255, 256, 1024, 65_536, 0x7fff_ffff, u32::MAX];
-                input[word..word + 4].copy_from_slice(&lies[random.below(lies.len())].to_be_bytes());
+                let lengths = [0, 1, 3, 17, 255, 256, 1024, 65_536, 0x7fff_ffff, u32::MAX];
+                input[word..word + 4].copy_from_slice(&lengths[random.below(lengths.len())].to_be_bytes());
             }
             3 => {
                 let end = (word + 4 * random.below(8)).min(input.len());

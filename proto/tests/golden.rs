@@ -60,12 +60,12 @@ fn captured_linux_traffic_round_trips() {
 }
 
 /// An operation's name and a check of its arguments and result against the captured workload.
-type Known = (&'static str, fn(&Op, &OpReply) -> bool);
+type Expectation = (&'static str, fn(&Op, &OpReply) -> bool);
 
 /// A row applies to both minor versions if both have the operation.
-const KNOWN: &[Known] = &[
+const EXPECTATIONS: &[Expectation] = &[
     ("ACCESS", |op, reply| match (op, reply) {
-        (Op::Access(args), OpReply::Access(Ok(told))) => args.access != 0 && told.access & !told.supported == 0,
+        (Op::Access(args), OpReply::Access(Ok(ok))) => args.access != 0 && ok.access & !ok.supported == 0,
         _ => false,
     }),
     ("ALLOCATE", |op, _| matches!(op, Op::Allocate(args) if (args.offset, args.length) == (0, 8192))),
@@ -83,39 +83,39 @@ const KNOWN: &[Known] = &[
         _ => false,
     }),
     ("CREATE_SESSION", |op, reply| match (op, reply) {
-        (Op::CreateSession(args), OpReply::CreateSession(Ok(told))) => {
-            args.sequence == told.sequence && told.fore.max_operations <= args.fore.max_operations
+        (Op::CreateSession(args), OpReply::CreateSession(Ok(ok))) => {
+            args.sequence == ok.sequence && ok.fore.max_operations <= args.fore.max_operations
         }
         _ => false,
     }),
     ("DEALLOCATE", |op, _| matches!(op, Op::Deallocate(args) if (args.offset, args.length) == (0, 4096))),
     ("EXCHANGE_ID", |op, reply| match (op, reply) {
-        (Op::ExchangeId(args), OpReply::ExchangeId(Ok(told))) => {
-            args.owner.owner.starts_with(b"Linux NFSv4.") && told.implementation[0].name.starts_with(b"forebay")
+        (Op::ExchangeId(args), OpReply::ExchangeId(Ok(ok))) => {
+            args.owner.owner.starts_with(b"Linux NFSv4.") && ok.implementation[0].name.starts_with(b"forebay")
         }
         _ => false,
     }),
     ("GETATTR", |op, reply| match (op, reply) {
-        (Op::GetAttr(args), OpReply::GetAttr(Ok(told))) => {
-            told.mask.is_subset_of(&args.attributes) && Attributes::from_fattr(told).is_ok()
+        (Op::GetAttr(args), OpReply::GetAttr(Ok(ok))) => {
+            ok.mask.is_subset_of(&args.attributes) && Attributes::from_fattr(ok).is_ok()
         }
         _ => false,
     }),
-    ("GETFH", |_, reply| matches!(reply, OpReply::GetFh(Ok(told)) if told.handle.len() <= 64)),
+    ("GETFH", |_, reply| matches!(reply, OpReply::GetFh(Ok(ok)) if ok.handle.len() <= 64)),
     ("GETXATTR", |op, reply| match (op, reply) {
-        (Op::GetXattr(args), OpReply::GetXattr(Ok(told))) => (&args.name[..], &told.value[..]) == (b"one", b"value"),
+        (Op::GetXattr(args), OpReply::GetXattr(Ok(ok))) => (&args.name[..], &ok.value[..]) == (b"one", b"value"),
         _ => false,
     }),
     ("LINK", |op, _| matches!(op, Op::Link(args) if &args.name[..] == b"h")),
     ("LISTXATTRS", |_, reply| match reply {
-        OpReply::ListXattrs(Ok(told)) => told.eof && told.names.iter().all(|name| &name[..] == b"one"),
+        OpReply::ListXattrs(Ok(ok)) => ok.eof && ok.names.iter().all(|name| &name[..] == b"one"),
         _ => false,
     }),
     ("LOCK", |op, reply| match (op, reply) {
-        (Op::Lock(args), OpReply::Lock(LockReply::Ok(told))) => {
+        (Op::Lock(args), OpReply::Lock(LockReply::Ok(ok))) => {
             let new = matches!(&args.locker, Locker::New(_));
             let write = matches!(args.kind, LockType::Write | LockType::WriteWait);
-            new && write && (args.offset, args.length) == (0, 10) && told.seqid == 1
+            new && write && (args.offset, args.length) == (0, 10) && ok.seqid == 1
         }
         _ => false,
     }),
@@ -123,25 +123,23 @@ const KNOWN: &[Known] = &[
     ("LOCKU", |op, _| matches!(op, Op::LockU(args) if args.offset == 0)),
     ("LOOKUP", |op, _| matches!(op, Op::Lookup(args) if !args.name.is_empty())),
     ("OPEN", |op, reply| match (op, reply) {
-        (Op::Open(args), OpReply::Open(Ok(told))) => {
+        (Op::Open(args), OpReply::Open(Ok(ok))) => {
             let named = matches!(&args.claim, OpenClaim::Null(_) | OpenClaim::FileHandle);
-            let made = matches!(
+            let is_expected_mode = matches!(
                 &args.how,
                 OpenHow::NoCreate | OpenHow::Create(CreateHow::Exclusive41(_) | CreateHow::Unchecked(_))
             );
-            named && made && told.stateid.seqid > 0
+            named && is_expected_mode && ok.stateid.seqid > 0
         }
         _ => false,
     }),
     ("OPEN_DOWNGRADE", |op, _| matches!(op, Op::OpenDowngrade(args) if args.share_access & 3 != 3)),
-    ("READ", |_, reply| matches!(reply, OpReply::Read(Ok(told)) if told.eof && told.data.len() < 4096)),
+    ("READ", |_, reply| matches!(reply, OpReply::Read(Ok(ok)) if ok.eof && ok.data.len() < 4096)),
     ("READDIR", |_, reply| match reply {
-        OpReply::ReadDir(Ok(told)) => {
-            told.entries.iter().all(|entry| Attributes::from_fattr(&entry.attributes).is_ok())
-        }
+        OpReply::ReadDir(Ok(ok)) => ok.entries.iter().all(|entry| Attributes::from_fattr(&entry.attributes).is_ok()),
         _ => false,
     }),
-    ("READLINK", |_, reply| matches!(reply, OpReply::ReadLink(Ok(told)) if &told.target[..] == b"f")),
+    ("READLINK", |_, reply| matches!(reply, OpReply::ReadLink(Ok(ok)) if &ok.target[..] == b"f")),
     ("RECLAIM_COMPLETE", |op, _| matches!(op, Op::ReclaimComplete(args) if !args.one_fs)),
     ("REMOVE", |op, _| matches!(op, Op::Remove(args) if args.name.len() < 5)),
     ("REMOVEXATTR", |op, _| matches!(op, Op::RemoveXattr(args) if &args.name[..] == b"one")),
@@ -149,17 +147,17 @@ const KNOWN: &[Known] = &[
         Op::Rename(args) => (&args.old_name[..], &args.new_name[..]) == (b"h", b"m"),
         _ => false,
     }),
-    ("SECINFO_NO_NAME", |_, reply| matches!(reply, OpReply::SecInfoNoName(Ok(told)) if !told.flavors.is_empty())),
+    ("SECINFO_NO_NAME", |_, reply| matches!(reply, OpReply::SecInfoNoName(Ok(ok)) if !ok.flavors.is_empty())),
     ("SEEK", |op, _| matches!(op, Op::Seek(args) if matches!(args.what, SeekContent::Data | SeekContent::Hole))),
     ("SEQUENCE", |op, reply| match (op, reply) {
-        (Op::Sequence(args), OpReply::Sequence(Ok(told))) => {
-            (args.session, args.sequence, args.slot) == (told.session, told.sequence, told.slot)
+        (Op::Sequence(args), OpReply::Sequence(Ok(ok))) => {
+            (args.session, args.sequence, args.slot) == (ok.session, ok.sequence, ok.slot)
         }
         _ => false,
     }),
     ("SETATTR", |op, reply| match (op, reply) {
-        (Op::SetAttr(args), OpReply::SetAttr(told)) => {
-            Attributes::from_fattr(&args.attributes).is_ok() && told.attributes_set == args.attributes.mask
+        (Op::SetAttr(args), OpReply::SetAttr(ok)) => {
+            Attributes::from_fattr(&args.attributes).is_ok() && ok.attributes_set == args.attributes.mask
         }
         _ => false,
     }),
@@ -168,8 +166,8 @@ const KNOWN: &[Known] = &[
         _ => false,
     }),
     ("WRITE", |op, reply| match (op, reply) {
-        (Op::Write(args), OpReply::Write(Ok(told))) => {
-            args.data.len() == told.count as usize && told.committed >= StableHow::Unstable
+        (Op::Write(args), OpReply::Write(Ok(ok))) => {
+            args.data.len() == ok.count as usize && ok.committed >= StableHow::Unstable
         }
         _ => false,
     }),
@@ -180,24 +178,24 @@ fn captured_operations_have_the_expected_values() {
     let mut seen = BTreeMap::new();
     for (file, bytes) in golden() {
         let (version, operation) = file.split_once('-').unwrap();
-        let pair = take_apart(&bytes);
+        let pair = decode_pair(&bytes);
         assert_eq!(format!("4.{}", pair.minor_version), version);
         let found = pair.ops.iter().zip(&pair.replies).find(|(op, _)| op.number().name() == operation);
         let (op, reply) = found.unwrap_or_else(|| panic!("no {operation} in {file}"));
-        if let Some((name, holds)) = KNOWN.iter().find(|(name, _)| *name == operation) {
-            assert!(holds(op, reply), "{file}: {op:?} {reply:?}");
+        if let Some((name, check)) = EXPECTATIONS.iter().find(|(name, _)| *name == operation) {
+            assert!(check(op, reply), "{file}: {op:?} {reply:?}");
             *seen.entry(name).or_insert(0) += 1;
         }
     }
-    for (name, _) in KNOWN {
+    for (name, _) in EXPECTATIONS {
         assert!(seen.contains_key(name), "no golden {name}");
     }
 }
 
 #[test]
 fn owners_in_attributes_are_digits() {
-    let owners = golden().into_values().flat_map(|bytes| take_apart(&bytes).replies).filter_map(|reply| match reply {
-        OpReply::GetAttr(Ok(told)) if told.mask.has(Attr::Owner) => Attributes::from_fattr(&told).unwrap().owner,
+    let owners = golden().into_values().flat_map(|bytes| decode_pair(&bytes).replies).filter_map(|reply| match reply {
+        OpReply::GetAttr(Ok(ok)) if ok.mask.has(Attr::Owner) => Attributes::from_fattr(&ok).unwrap().owner,
         _ => None,
     });
     let owners: Vec<_> = owners.collect();
@@ -220,7 +218,7 @@ fn records(bytes: &Bytes) -> (Bytes, Bytes) {
     pair
 }
 
-fn take_apart(bytes: &Bytes) -> Pair {
+fn decode_pair(bytes: &Bytes) -> Pair {
     let (call, reply) = records(bytes);
     let (header, ops) = call_parts(&call);
     Pair { minor_version: header.minor_version, ops, replies: reply_parts(&reply).2 }

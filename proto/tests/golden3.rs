@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use forebay_proto::{
     limits::RECORD_MAX,
     nfs3::{
-        self, Answer, Call, CreateHow, FileType, NfsTime, Null, Procedure, Reply, SetTime, StableHow, Status,
+        self, Call, CreateHow, FileType, NfsTime, Null, Procedure, ProcedureResult, Reply, SetTime, StableHow, Status,
         call_record, mount, portmap,
     },
     rpc::{self, Credential, RecordReader, ReplyHeader},
@@ -98,16 +98,16 @@ fn captured_records_have_the_expected_values() {
     assert_eq!(failed.status, Status::NotSync);
     let (Call::Create(args), Reply::Create(Ok(_))) = nfs("CREATE") else { panic!() };
     assert!(matches!(args.how, CreateHow::Exclusive(_) | CreateHow::Guarded(_)));
-    let (Call::Symlink(args), Reply::Symlink(Ok(made))) = nfs("SYMLINK") else { panic!() };
-    assert_eq!((&args.target[..], made.attributes.unwrap().kind), (&b"a/b"[..], FileType::Symlink));
+    let (Call::Symlink(args), Reply::Symlink(Ok(created))) = nfs("SYMLINK") else { panic!() };
+    assert_eq!((&args.target[..], created.attributes.unwrap().kind), (&b"a/b"[..], FileType::Symlink));
     let (Call::ReadLink(_), Reply::ReadLink(Ok(link))) = nfs("READLINK") else { panic!() };
     assert_eq!(&link.target[..], b"a/b");
     let (Call::Rename(args), Reply::Rename(Ok(wcc))) = nfs("RENAME") else { panic!() };
     assert_eq!((&args.from.name[..], &args.to.name[..]), (&b"link"[..], &b"moved"[..]));
     assert!(wcc.from.before.unwrap().changed <= wcc.from.after.unwrap().changed);
     let (Call::ReadDirPlus(_), Reply::ReadDirPlus(Ok(page))) = nfs("READDIRPLUS") else { panic!() };
-    let whole = page.entries.0.iter().filter(|entry| entry.attributes.is_some() && entry.file.is_some());
-    assert!(whole.count() > 5 && page.directory.is_some());
+    let complete = page.entries.0.iter().filter(|entry| entry.attributes.is_some() && entry.file.is_some());
+    assert!(complete.count() > 5 && page.directory.is_some());
     let (Call::ReadDir(args), Reply::ReadDir(Ok(page))) = nfs("READDIR") else { panic!() };
     assert_eq!((args.cookie, args.count), (0, 4096));
     assert!(page.entries.0.iter().any(|entry| &entry.name[..] == b"."));
@@ -120,22 +120,25 @@ fn captured_mount_and_portmap_records_have_the_expected_values() {
     let files = golden();
     let pair = &files["MOUNT-MNT"];
     let Some(Ok(mount::Call::Mnt(path))) = mount::Call::decode(1, &mut pair.call.arguments.clone()) else { panic!() };
-    let Some(Ok(mount::Reply::Mnt(Ok(told)))) = mount::Reply::decode(1, &mut pair.reply.results.clone()) else {
+    let Some(Ok(mount::Reply::Mnt(Ok(mounted)))) = mount::Reply::decode(1, &mut pair.reply.results.clone()) else {
         panic!()
     };
     assert_eq!(&path[..], b"/srv");
-    assert!(!told.root.is_empty() && told.flavors.contains(&1));
+    assert!(!mounted.root.is_empty() && mounted.flavors.contains(&1));
     let exports = mount::Reply::decode(5, &mut files["MOUNT-EXPORT"].reply.results.clone());
     let Some(Ok(mount::Reply::Export(exports))) = exports else { panic!() };
     assert!(exports.0.iter().any(|export| &export.path[..] == b"/srv"));
     let pair = &files["PORTMAP-GETPORT"];
-    let Some(Ok(portmap::Call::GetPort(asked))) = portmap::Call::decode(3, &mut pair.call.arguments.clone()) else {
+    let Some(Ok(portmap::Call::GetPort(mapping))) = portmap::Call::decode(3, &mut pair.call.arguments.clone()) else {
         panic!()
     };
     let Some(Ok(portmap::Reply::GetPort(port))) = portmap::Reply::decode(3, &mut pair.reply.results.clone()) else {
         panic!()
     };
-    assert_eq!((asked.protocol, port), (portmap::TCP, if asked.program == nfs3::PROGRAM { 12_049 } else { 12_048 }));
+    assert_eq!(
+        (mapping.protocol, port),
+        (portmap::TCP, if mapping.program == nfs3::PROGRAM { 12_049 } else { 12_048 })
+    );
 }
 
 #[test]

@@ -11,8 +11,8 @@ use forebay_proto::{
     cluster::{
         ClusterId, FileKey, NodeId, RingEpoch, Version,
         frame::{
-            Answer, ChunkRange, Data, Fetch, FrameError, Greeting, GreetingRefusal, HEAD_MAX, Hello, Magic,
-            PAYLOAD_MAX, Payload, PayloadLength, PeerOp, Priority, Refusal, Reply, Request, Want, frame, take_head,
+            ChunkRange, Data, Fetch, FrameError, Greeting, GreetingRefusal, HEAD_MAX, Hello, Magic, PAYLOAD_MAX,
+            Payload, PayloadLength, PeerOp, Priority, Refusal, Reply, ReplyBody, Request, Want, frame, take_head,
         },
     },
     xdr::{Opaque, Xdr, XdrError},
@@ -58,14 +58,14 @@ fn replies() -> Vec<(&'static str, Reply)> {
     let reply = |answer| Reply { id: 7, answer };
     let data = Data { length: PayloadLength::new(65_536).unwrap(), eof: true };
     vec![
-        ("data", reply(Answer::Data(data))),
-        ("miss", reply(Answer::Miss)),
-        ("stale", reply(Answer::Stale(RingEpoch(18)))),
-        ("busy", reply(Answer::Busy)),
-        ("refused", reply(Answer::Refused(Refusal::OutOfRange))),
-        ("cancelled", reply(Answer::Cancelled)),
-        ("pong", reply(Answer::Pong(RingEpoch(17)))),
-        ("coming", reply(Answer::Coming)),
+        ("data", reply(ReplyBody::Data(data))),
+        ("miss", reply(ReplyBody::Miss)),
+        ("stale", reply(ReplyBody::Stale(RingEpoch(18)))),
+        ("busy", reply(ReplyBody::Busy)),
+        ("refused", reply(ReplyBody::Refused(Refusal::OutOfRange))),
+        ("cancelled", reply(ReplyBody::Cancelled)),
+        ("pong", reply(ReplyBody::Pong(RingEpoch(17)))),
+        ("coming", reply(ReplyBody::Coming)),
     ]
 }
 
@@ -135,7 +135,8 @@ fn oversized_and_malformed_frames_are_rejected() {
 
 #[test]
 fn highest_common_version_is_negotiated() {
-    let agreed = |mine: (u32, u32), theirs: (u32, u32)| hello(mine.0, mine.1).version_with(&hello(theirs.0, theirs.1));
+    let agreed =
+        |local: (u32, u32), remote: (u32, u32)| hello(local.0, local.1).version_with(&hello(remote.0, remote.1));
     assert_eq!(agreed((1, 1), (1, 1)), Ok(1));
     assert_eq!((agreed((1, 2), (2, 3)), agreed((2, 3), (1, 2))), (Ok(2), Ok(2)));
     assert_eq!(agreed((1, 1), (2, 3)), Err(GreetingRefusal::Version));
@@ -150,22 +151,22 @@ fn payloads_are_reassembled_from_any_split() {
         for step in [1, 1000, 20_000] {
             // Bytes after the payload must not be consumed.
             let mut input = BytesMut::from(&sent[..early]);
-            let mut payload = Payload::keep(length);
+            let mut payload = Payload::receive(length);
             let mut done = payload.take(&mut input);
             let mut rest = &sent[early..];
             while !done {
-                let mut room = payload.room().expect("it is not complete");
-                let count = step.min(room.remaining_mut()).min(rest.len());
-                room.put_slice(&rest[..count]);
+                let mut unfilled = payload.unfilled().expect("it is not complete");
+                let count = step.min(unfilled.remaining_mut()).min(rest.len());
+                unfilled.put_slice(&rest[..count]);
                 rest = &rest[count..];
                 done = payload.filled(count);
             }
-            assert!(payload.room().is_none());
+            assert!(payload.unfilled().is_none());
             assert_eq!(payload.into_buffer().unwrap(), sent);
         }
         let mut input = BytesMut::from(&[&sent[..], b"next"].concat()[..]);
         let mut skipped = Payload::skip(length);
-        assert!(skipped.room().is_none() && skipped.take(&mut input));
+        assert!(skipped.unfilled().is_none() && skipped.take(&mut input));
         assert_eq!((&input[..], skipped.into_buffer()), (&b"next"[..], None));
     }
 }

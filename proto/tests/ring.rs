@@ -20,7 +20,7 @@ fn ring(members: impl IntoIterator<Item = (u64, u32)>) -> Ring {
     Ring::new(RingEpoch(1), &members).unwrap()
 }
 
-fn usual(nodes: impl IntoIterator<Item = u64>) -> Ring {
+fn standard_ring(nodes: impl IntoIterator<Item = u64>) -> Ring {
     ring(nodes.into_iter().map(|node| (node, Weight::STANDARD.units())))
 }
 
@@ -43,30 +43,30 @@ fn placements_are_stable() {
         &[(1, 1), (7, 1024), (u64::MAX, 300), (1 << 40, 64)],
         &[(11, 64), (12, 64), (13, 32), (14, 128), (15, 64), (16, 64), (17, 96)],
     ];
-    let mut told =
+    let mut text =
         String::from("# members (node:weight), then: fsid fileid offset = owner, then the others in order\n");
     for members in memberships {
         let list: Vec<_> = members.iter().map(|(node, weight)| format!("{node}:{weight}")).collect();
-        writeln!(told, "members {}", list.join(" ")).unwrap();
+        writeln!(text, "members {}", list.join(" ")).unwrap();
         let ring = ring(members.iter().copied());
         for number in 0..24_u64 {
             let fileid = number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> (number % 5 * 12);
             let (key, offset) = (FileKey { fsid: (number % 4) as u32, fileid }, number % 3 * (STRIPE_BYTES + 1));
             let order: Vec<_> = ring.preference(key, Stripe::of(offset)).map(|node| node.0.to_string()).collect();
             assert_eq!(order[0], ring.data_owner(key, offset).0.to_string());
-            writeln!(told, "{} {} {offset} = {}", key.fsid, key.fileid, order.join(" ")).unwrap();
+            writeln!(text, "{} {} {offset} = {}", key.fsid, key.fileid, order.join(" ")).unwrap();
         }
     }
     let path = Path::new("testdata/ring-v1.txt");
     if std::env::var_os("FOREBAY_WRITE_GOLDEN").is_some() {
-        std::fs::write(path, &told).unwrap();
+        std::fs::write(path, &text).unwrap();
     }
-    assert_eq!(told, std::fs::read_to_string(path).unwrap(), "placements changed");
+    assert_eq!(text, std::fs::read_to_string(path).unwrap(), "placements changed");
 }
 
 #[test]
 fn the_order_of_members_makes_no_difference() {
-    let (one, other) = (usual([5, 3, 9, 1]), usual([1, 9, 3, 5]));
+    let (one, other) = (standard_ring([5, 3, 9, 1]), standard_ring([1, 9, 3, 5]));
     (0..10_000).for_each(|number| assert_eq!(one.file_owner(key(number)), other.file_owner(key(number))));
     assert_eq!(moved(&one, &other), 0.0);
 }
@@ -76,13 +76,13 @@ fn load_is_spread_evenly() {
     for nodes in [3, 4, 5, 8, 13, 21, 34, 55, 100] {
         // Real node IDs have gaps and differ between clusters.
         for first in [1, 1_000_003] {
-            let ring = usual((0..nodes).map(|node| first + node * 3));
+            let ring = standard_ring((0..nodes).map(|node| first + node * 3));
             let loads = loads(&ring, KEYS);
             let mean = KEYS as f64 / nodes as f64;
-            let (least, most) = (loads.values().min().unwrap(), loads.values().max().unwrap());
-            let (least, most) = (*least as f64 / mean, *most as f64 / mean);
-            println!("{nodes:3} nodes from {first}: max/mean {most:.3}, min/mean {least:.3} over {KEYS} keys");
-            assert!(most <= SPREAD_MAX, "{nodes} nodes: {most}");
+            let (min, max) = (loads.values().min().unwrap(), loads.values().max().unwrap());
+            let (min, max) = (*min as f64 / mean, *max as f64 / mean);
+            println!("{nodes:3} nodes from {first}: max/mean {max:.3}, min/mean {min:.3} over {KEYS} keys");
+            assert!(max <= SPREAD_MAX, "{nodes} nodes: {max}");
         }
     }
 }
@@ -91,14 +91,14 @@ fn load_is_spread_evenly() {
 /// extra consecutive files.
 #[test]
 fn sequential_file_ids_are_spread_evenly() {
-    let ring = usual(1..=100);
+    let ring = standard_ring(1..=100);
     for fsid in 0..4 {
         let mut loads = BTreeMap::new();
         let files = (0..100_000).map(|fileid| FileKey { fsid, fileid });
         files.for_each(|file| *loads.entry(ring.file_owner(file)).or_insert(0_u64) += 1);
-        let most = *loads.values().max().unwrap() as f64 / 1e3;
-        println!("fsid {fsid}: max/mean {most:.3} of 100 nodes over the first 100,000 files");
-        assert!(loads.len() == 100 && most <= SPREAD_MAX);
+        let max = *loads.values().max().unwrap() as f64 / 1e3;
+        println!("fsid {fsid}: max/mean {max:.3} of 100 nodes over the first 100,000 files");
+        assert!(loads.len() == 100 && max <= SPREAD_MAX);
     }
 }
 
@@ -129,9 +129,9 @@ fn weights_are_respected() {
 fn membership_change_moves_only_the_minimal_share() {
     let mut worst: f64 = 0.0;
     for nodes in [3, 4, 5, 8, 16, 30, 60, 100] {
-        let old = usual(1..=nodes);
+        let old = standard_ring(1..=nodes);
         for joins in [nodes + 1, nodes + 2, 4711, 1 << 33] {
-            let new = usual((1..=nodes).chain([joins]));
+            let new = standard_ring((1..=nodes).chain([joins]));
             // A join and a leave compare the same two rings, so this covers both.
             let (share, ideal) = (new.share(NodeId(joins)), 1.0 / (nodes + 1) as f64);
             let off = (share / ideal - 1.0).abs();
@@ -152,26 +152,26 @@ fn membership_change_moves_only_the_minimal_share() {
 
 #[test]
 fn computed_moved_share_matches_sampled_keys() {
-    let (old, new) = (usual(1..=9), usual((1..=11).filter(|node| *node != 4)));
+    let (old, new) = (standard_ring(1..=9), standard_ring((1..=11).filter(|node| *node != 4)));
     let counted = (0..KEYS).filter(|number| old.file_owner(key(*number)) != new.file_owner(key(*number))).count();
-    let (counted, told) = (counted as f64 / KEYS as f64, moved(&old, &new));
-    println!("one of 9 leaves and two join: {told:.4} moves, {counted:.4} by keys");
-    assert!((counted - told).abs() < 0.002 && told == moved(&new, &old));
-    assert_eq!(moved(&usual([1]), &usual([2])), 1.0);
-    let joined = usual((1..=9).chain([77]));
+    let (counted, computed) = (counted as f64 / KEYS as f64, moved(&old, &new));
+    println!("one of 9 leaves and two join: {computed:.4} moves, {counted:.4} by keys");
+    assert!((counted - computed).abs() < 0.002 && computed == moved(&new, &old));
+    assert_eq!(moved(&standard_ring([1]), &standard_ring([2])), 1.0);
+    let joined = standard_ring((1..=9).chain([77]));
     assert!((moved(&old, &joined) - joined.share(NodeId(77))).abs() < 1e-9);
 }
 
 #[test]
 fn successor_takes_over_when_the_file_owner_leaves() {
-    let ring = usual(1..=7);
+    let ring = standard_ring(1..=7);
     for number in 0..2_000 {
         let key = key(number);
         let order: Vec<_> = ring.preference(key, Stripe(0)).collect();
         assert_eq!(order.iter().collect::<std::collections::BTreeSet<_>>().len(), 7, "each node appears once");
         assert!(ring.successors(key).eq(order[1..].iter().copied()));
         if number % 100 == 0 {
-            let without = usual((1..=7).filter(|node| NodeId(*node) != order[0]));
+            let without = standard_ring((1..=7).filter(|node| NodeId(*node) != order[0]));
             assert_eq!(without.file_owner(key), order[1]);
         }
     }
@@ -179,7 +179,7 @@ fn successor_takes_over_when_the_file_owner_leaves() {
 
 #[test]
 fn stripes_of_a_file_are_owned_by_many_and_the_first_by_the_files_owner() {
-    let ring = usual(1..=5);
+    let ring = standard_ring(1..=5);
     let file = FileKey { fsid: 1, fileid: 99 };
     assert_eq!(ring.data_owner(file, 0), ring.file_owner(file));
     assert_eq!(ring.data_owner(file, STRIPE_BYTES - 1), ring.file_owner(file));
@@ -198,6 +198,6 @@ fn invalid_member_lists_are_rejected() {
     assert_eq!(refused(&many), RingError::TooManyMembers(4097));
     let heavy: Vec<_> = (0..129).map(|node| (NodeId(node), Weight::MAX)).collect();
     assert_eq!(refused(&heavy), RingError::TooHeavy(129 * 65_536));
-    let one = usual([7]);
+    let one = standard_ring([7]);
     assert_eq!((one.share(NodeId(7)), one.successors(key(1)).count(), one.contains(NodeId(8))), (1.0, 0, false));
 }

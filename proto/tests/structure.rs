@@ -15,7 +15,7 @@ struct Module {
     children: BTreeSet<String>,
     items: BTreeSet<String>,
     /// Re-exports as (local name, original path). The name `*` denotes a glob.
-    passed_on: Vec<(String, Vec<String>)>,
+    re_exports: Vec<(String, Vec<String>)>,
     names: Vec<Vec<String>>,
 }
 
@@ -35,15 +35,17 @@ impl Visit<'_> for Paths<'_> {
     }
 }
 
-fn leaves(tree: &UseTree, above: &[String], leaf: &mut impl FnMut(String, Vec<String>)) {
-    let below = |name: &syn::Ident| [above, &[name.to_string()]].concat();
+fn leaves(tree: &UseTree, prefix: &[String], leaf: &mut impl FnMut(String, Vec<String>)) {
+    let child = |name: &syn::Ident| [prefix, &[name.to_string()]].concat();
     match tree {
-        UseTree::Path(path) => leaves(&path.tree, &below(&path.ident), leaf),
-        UseTree::Group(group) => group.items.iter().for_each(|tree| leaves(tree, above, leaf)),
-        UseTree::Glob(_) => leaf("*".into(), above.to_vec()),
-        UseTree::Name(name) if name.ident == "self" => leaf(above.last().cloned().unwrap_or_default(), above.to_vec()),
-        UseTree::Name(name) => leaf(name.ident.to_string(), below(&name.ident)),
-        UseTree::Rename(name) => leaf(name.rename.to_string(), below(&name.ident)),
+        UseTree::Path(path) => leaves(&path.tree, &child(&path.ident), leaf),
+        UseTree::Group(group) => group.items.iter().for_each(|tree| leaves(tree, prefix, leaf)),
+        UseTree::Glob(_) => leaf("*".into(), prefix.to_vec()),
+        UseTree::Name(name) if name.ident == "self" => {
+            leaf(prefix.last().cloned().unwrap_or_default(), prefix.to_vec())
+        }
+        UseTree::Name(name) => leaf(name.ident.to_string(), child(&name.ident)),
+        UseTree::Rename(name) => leaf(name.rename.to_string(), child(&name.ident)),
     }
 }
 
@@ -81,17 +83,17 @@ impl Modules {
         for item in items {
             module.items.extend(name_of(&item));
             match item {
-                Item::Mod(below) if !is_test(&below.attrs) => {
-                    let name = below.ident.to_string();
+                Item::Mod(child) if !is_test(&child.attrs) => {
+                    let name = child.ident.to_string();
                     let path = [&path[..], std::slice::from_ref(&name)].concat();
-                    let folder_below = folder.join(&name);
+                    let child_folder = folder.join(&name);
                     module.children.insert(name.clone());
-                    match below.content {
-                        Some((_, items)) => self.add(items, &folder_below, path),
+                    match child.content {
+                        Some((_, items)) => self.add(items, &child_folder, path),
                         None => {
                             let beside = folder.join(format!("{name}.rs"));
-                            let file = if beside.exists() { beside } else { folder_below.join("mod.rs") };
-                            self.read(&file, &folder_below, path);
+                            let file = if beside.exists() { beside } else { child_folder.join("mod.rs") };
+                            self.read(&file, &child_folder, path);
                         }
                     }
                 }
@@ -102,7 +104,7 @@ impl Modules {
                         if is_private {
                             module.names.push(to.clone());
                         }
-                        module.passed_on.push((name, to));
+                        module.re_exports.push((name, to));
                     });
                 }
                 item => Paths(&mut module.names).visit_item(&item),
@@ -134,8 +136,8 @@ impl Modules {
             } else if depth == 0 {
                 return None;
             } else {
-                let named = module.passed_on.iter().find(|(name, _)| name == next);
-                let all = module.passed_on.iter().filter(|(name, _)| name == "*");
+                let named = module.re_exports.iter().find(|(name, _)| name == next);
+                let all = module.re_exports.iter().filter(|(name, _)| name == "*");
                 let mut to = named
                     .map(|(_, to)| to.clone())
                     .into_iter()
@@ -148,23 +150,23 @@ impl Modules {
     }
 
     fn imports(&self) -> BTreeMap<Vec<String>, BTreeSet<Vec<String>>> {
-        let of = |(path, module): (&Vec<String>, &Module)| {
+        let imports_of = |(path, module): (&Vec<String>, &Module)| {
             let found = module.names.iter().filter_map(|name| self.find(path, name, 8));
             (path.clone(), found.filter(|to| to != path).collect())
         };
-        self.0.iter().map(of).collect()
+        self.0.iter().map(imports_of).collect()
     }
 }
 
 /// Finds import cycles among sibling modules. Each module is treated as one unit with its descendants.
-fn circles(imports: &BTreeMap<Vec<String>, BTreeSet<Vec<String>>>) -> BTreeSet<String> {
+fn cycles(imports: &BTreeMap<Vec<String>, BTreeSet<Vec<String>>>) -> BTreeSet<String> {
     let mut neighbours: BTreeMap<&[String], BTreeSet<&[String]>> = BTreeMap::new();
-    let mut why = Vec::new();
+    let mut edges = Vec::new();
     for (module, to) in imports.iter().flat_map(|(module, all)| all.iter().map(move |to| (module, to))) {
         let shared = module.iter().zip(to).take_while(|(one, other)| one == other).count();
         if let (Some(from), Some(other)) = (module.get(..=shared), to.get(..=shared)) {
             neighbours.entry(from).or_default().insert(other);
-            why.push((from, other, format!("{} imports {}", module.join("::"), to.join("::"))));
+            edges.push((from, other, format!("{} imports {}", module.join("::"), to.join("::"))));
         }
     }
     let reaches = |from: &[String], to: &[String]| {
@@ -179,7 +181,7 @@ fn circles(imports: &BTreeMap<Vec<String>, BTreeSet<Vec<String>>>) -> BTreeSet<S
         }
         false
     };
-    why.into_iter().filter(|(from, to, _)| reaches(to, from)).map(|(.., why)| why).collect()
+    edges.into_iter().filter(|(from, to, _)| reaches(to, from)).map(|(.., edges)| edges).collect()
 }
 
 #[test]
@@ -188,28 +190,28 @@ fn modules_have_no_import_cycles() {
     let mut found = Vec::new();
     let mut crates: Vec<PathBuf> =
         vec!["proto".into(), "meta".into(), "node".into(), "deploy".into(), "chaos".into(), "benches".into()];
-    let below = fs::read_dir(root.join("node")).expect("the node's crates").flatten();
-    crates.extend(below.filter(|entry| entry.path().join("Cargo.toml").exists()).map(|entry| entry.path()));
+    let entries = fs::read_dir(root.join("node")).expect("the node's crates").flatten();
+    crates.extend(entries.filter(|entry| entry.path().join("Cargo.toml").exists()).map(|entry| entry.path()));
     assert!(crates.len() > 12, "{crates:?}");
     for folder in crates {
         let source = root.join(&folder).join("src");
         let top = ["lib.rs", "main.rs"].map(|name| source.join(name)).into_iter().find(|file| file.exists());
         let mut modules = Modules::default();
         modules.read(&top.expect("a crate has a root"), &source, Vec::new());
-        found.extend(circles(&modules.imports()).into_iter().map(|circle| format!("{}: {circle}", source.display())));
+        found.extend(cycles(&modules.imports()).into_iter().map(|cycle| format!("{}: {cycle}", source.display())));
     }
     assert!(found.is_empty(), "modules that import each other:\n{}", found.join("\n"));
 }
 
 #[test]
 fn import_cycle_through_a_re_export_is_detected() {
-    let circles_of = |text: &str| {
+    let cycles_of = |text: &str| {
         let mut modules = Modules::default();
         modules.add(syn::parse_str::<syn::File>(text).expect("it is Rust").items, Path::new(""), Vec::new());
-        circles(&modules.imports())
+        cycles(&modules.imports())
     };
     let named = "pub use b::B; mod a { use super::B; pub struct A; } mod b { pub struct B(super::a::A); }";
-    assert_eq!(circles_of(named).len(), 2, "{:?}", circles_of(named));
+    assert_eq!(cycles_of(named).len(), 2, "{:?}", cycles_of(named));
     let tree = "mod a { pub struct A; mod below { use super::A; } } mod b { use super::a::A; }";
-    assert!(circles_of(tree).is_empty(), "{:?}", circles_of(tree));
+    assert!(cycles_of(tree).is_empty(), "{:?}", cycles_of(tree));
 }

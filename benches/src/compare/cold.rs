@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, time::Duration};
 use anyhow::{Context, Result};
 use serde::Serialize;
 
-use super::sides::Sides;
+use super::candidates::Candidates;
 use crate::{
     load::{self, Plan},
     pattern::PAGE,
@@ -14,7 +14,7 @@ use crate::{
     servers::EXPORT,
     summary::median,
     tree::{self, write_file},
-    works::Kind,
+    workloads::Kind,
 };
 
 /// The link's delay for each reply.
@@ -22,7 +22,7 @@ const DELAY: Duration = Duration::from_millis(1);
 /// The link's bandwidth.
 const BYTES_PER_S: u64 = 250_000_000;
 /// Delay after creating files, so that their versions are stable.
-const SETTLE: Duration = Duration::from_millis(2500);
+const STABLE_VERSION_DELAY: Duration = Duration::from_millis(2500);
 
 /// One server's rates: bytes/s for the large file, and files/s for the small ones.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -49,22 +49,24 @@ pub fn run(quick: bool, skip_ganesha: bool) -> Result<Part> {
             write_file(&tree.path().join(format!("small-{round}/file-{file:04}")), PAGE as u64)?;
         }
     }
-    std::thread::sleep(SETTLE);
+    std::thread::sleep(STABLE_VERSION_DELAY);
     progress("cold: starting servers");
-    let wire = Proxy::start(&[])?;
-    let sides = Sides::start(tree.path(), Some(&wire), skip_ganesha)?;
-    wire.set(DELAY, BYTES_PER_S);
+    let link = Proxy::start(&[])?;
+    let candidates = Candidates::start(tree.path(), Some(&link), skip_ganesha)?;
+    link.configure(DELAY, BYTES_PER_S);
     let mut all: Passes = BTreeMap::new();
     for round in 0..rounds {
         progress(&format!("cold: round {} of {rounds}", round + 1));
-        let source = [("source", vec![wire.address])];
-        let others = sides.all.iter().map(|side| (side.key, side.addresses(round)));
+        let source = [("source", vec![link.address])];
+        let others = candidates.all.iter().map(|candidate| (candidate.key, candidate.addresses(round)));
         for (key, servers) in source.into_iter().chain(others) {
             let pass = || read(&servers, round);
             match pass().and_then(|first| Ok([first, pass()?])) {
                 Ok(passes) => all.entry(key).or_default().push(passes),
-                Err(error) if sides.all.iter().any(|side| side.key == key && side.is_other()) => {
-                    let failed = format!("{} failed: {error:#}", sides.label(key));
+                Err(error)
+                    if candidates.all.iter().any(|candidate| candidate.key == key && candidate.is_third_party()) =>
+                {
+                    let failed = format!("{} failed: {error:#}", candidates.label(key));
                     eprintln!("{failed}");
                     part.how.push(failed);
                 }
@@ -72,7 +74,7 @@ pub fn run(quick: bool, skip_ganesha: bool) -> Result<Part> {
             }
         }
     }
-    show(&mut part, &all, &sides);
+    render(&mut part, &all, &candidates);
     part.how.push(format!(
         "{rounds} rounds, each with files of its own: {} MiB in order with eight reads under way, and {files} files of 4 KiB opened, read and closed \
          one after the other. The wire to the source delays each reply by {} ms and carries {}.",
@@ -80,15 +82,15 @@ pub fn run(quick: bool, skip_ganesha: bool) -> Result<Part> {
         DELAY.as_millis(),
         rate(BYTES_PER_S as f64)
     ));
-    part.how.extend(sides.notes.iter().cloned());
+    part.how.extend(candidates.notes.iter().cloned());
     part.figures = serde_json::to_value(&all)?;
     Ok(part)
 }
 
 fn read(servers: &[std::net::SocketAddr], round: usize) -> Result<Pass> {
-    let plan = |name: &str, work| Plan {
+    let plan = |name: &str, workload| Plan {
         servers: servers.to_vec(),
-        ..Plan::new(servers[0], format!("{EXPORT}/{name}-{round}"), work, Duration::ZERO)
+        ..Plan::new(servers[0], format!("{EXPORT}/{name}-{round}"), workload, Duration::ZERO)
     };
     let large = load::once(&plan("large", Kind::SequentialRead))?;
     let small = load::once(&Plan { depth: Some(1), ..plan("small", Kind::OpenReadClose) })?;
@@ -98,32 +100,33 @@ fn read(servers: &[std::net::SocketAddr], round: usize) -> Result<Pass> {
     })
 }
 
-fn show(part: &mut Part, all: &Passes, sides: &Sides) {
-    type Figure = (&'static str, fn(&[Pass; 2]) -> f64, fn(f64) -> String);
+fn render(part: &mut Part, all: &Passes, candidates: &Candidates) {
+    type Metric = (&'static str, fn(&[Pass; 2]) -> f64, fn(f64) -> String);
     let files: fn(f64) -> String = |value| format!("{}/s", amount(value));
-    let figures: [Figure; 4] = [
+    let metrics: [Metric; 4] = [
         ("Large file, first time", |passes| passes[0].large, rate),
         ("Large file, again", |passes| passes[1].large, rate),
         ("Small files a second, first time", |passes| passes[0].small, files),
         ("Small files a second, again", |passes| passes[1].small, files),
     ];
     let source = ("source", "the source itself", Hue::Limit);
-    let servers: Vec<_> =
-        std::iter::once(source).chain(sides.all.iter().map(|side| (side.key, side.label, side.hue))).collect();
-    let columns: Vec<&str> = std::iter::once("server").chain(figures.iter().map(|(title, ..)| *title)).collect();
+    let servers: Vec<_> = std::iter::once(source)
+        .chain(candidates.all.iter().map(|candidate| (candidate.key, candidate.label, candidate.hue)))
+        .collect();
+    let columns: Vec<&str> = std::iter::once("server").chain(metrics.iter().map(|(title, ..)| *title)).collect();
     let mut table = Table::new("Rates over a slow wire", &columns);
     for (key, label, _) in &servers {
-        let cells = figures.iter().map(|(_, figure, words)| {
-            let value = all.get(key).and_then(|rounds| median(rounds.iter().map(figure)));
-            value.map_or_else(|| "failed".into(), words)
+        let cells = metrics.iter().map(|(_, metric, format)| {
+            let value = all.get(key).and_then(|rounds| median(rounds.iter().map(metric)));
+            value.map_or_else(|| "failed".into(), format)
         });
         table.row(std::iter::once((*label).to_owned()).chain(cells));
     }
     part.tables.push(table);
-    let panels = figures.iter().map(|(title, figure, words)| {
+    let panels = metrics.iter().map(|(title, metric, format)| {
         let bars = servers.iter().map(|(key, label, hue)| {
-            let value = all.get(key).and_then(|rounds| median(rounds.iter().map(figure)));
-            let text = value.map_or_else(|| "failed; see the report".into(), words);
+            let value = all.get(key).and_then(|rounds| median(rounds.iter().map(metric)));
+            let text = value.map_or_else(|| "failed; see the report".into(), format);
             Bar { label: (*label).into(), hue: *hue, value, text }
         });
         Panel::Bars(Bars { title: (*title).into(), bars: bars.collect() })

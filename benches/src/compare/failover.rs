@@ -14,19 +14,19 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use forebay_chaos::{
     record::{Kind, Operation, Outcome, Recorder},
-    workload::{Way, client::Client},
+    workload::{ConnectOptions, client::Client},
 };
 use forebay_proto::nfs4::{Op, open, ops::read::ReadArgs};
 use serde::Serialize;
 use tokio::runtime::Runtime;
 
 use crate::{
-    client::put,
-    counted::page,
+    client::putfh,
     pattern::PAGE,
     proxy::Proxy,
     report::{Bar, Bars, Chart, Hue, Panel, Part, Table, progress, time},
-    servers::{CacheSetup, ClusterSetup, GaneshaSetup, Layer, Server, find_ganesha, wait_until_whole},
+    server_metrics::admin_get,
+    servers::{CacheSetup, ClusterSetup, Fsal, GaneshaSetup, Server, find_ganesha, wait_until_converged},
     tree::{self, write_file},
 };
 
@@ -37,11 +37,11 @@ const READS: u64 = 8;
 /// The client lease, which must match the servers'.
 const LEASE: Duration = Duration::from_secs(60);
 /// A client's pause between two files.
-const REST: Duration = Duration::from_millis(2);
+const THINK_TIME: Duration = Duration::from_millis(2);
 /// The fault-free period before each kill.
-const CALM: Duration = Duration::from_secs(2);
+const WARM_UP: Duration = Duration::from_secs(2);
 /// A client that waits this long counts as hung.
-const LIMIT: Duration = Duration::from_secs(180);
+const HANG_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// The effect of one kill: each client's maximum READ and OPEN latency, in seconds.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -73,7 +73,7 @@ pub fn run(quick: bool, skip_ganesha: bool) -> Result<Part> {
 
     progress("failover: a node on its own");
     let cache = CacheSetup { source: source.address, ram: "64MiB", store: None, options: "" };
-    let stall = kill_and_start_again(Server::cache(&cache)?)?;
+    let stall = kill_and_restart(Server::cache(&cache)?)?;
     all.push(("Forebay, 1 node: killed, started again", Hue::ForebayToo, vec![stall]));
 
     if skip_ganesha {
@@ -81,13 +81,13 @@ pub fn run(quick: bool, skip_ganesha: bool) -> Result<Part> {
     } else {
         find_ganesha()?;
         progress("failover: NFS-Ganesha");
-        let ganesha = GaneshaSetup { layer: Layer::Vfs(tree.path().to_owned()), has_grace: true, mount_port: None };
-        let stall = kill_and_start_again(Server::ganesha(&ganesha)?)?;
+        let ganesha = GaneshaSetup { fsal: Fsal::Vfs(tree.path().to_owned()), has_grace: true, mount_port: None };
+        let stall = kill_and_restart(Server::ganesha(&ganesha)?)?;
         all.push(("Ganesha: killed, started again", Hue::Other, vec![stall]));
     }
-    show(&mut part, &all);
-    let figures: BTreeMap<&str, &Vec<Stall>> = all.iter().map(|(label, _, stalls)| (*label, stalls)).collect();
-    part.figures = serde_json::to_value(figures)?;
+    render(&mut part, &all);
+    let results: BTreeMap<&str, &Vec<Stall>> = all.iter().map(|(label, _, stalls)| (*label, stalls)).collect();
+    part.figures = serde_json::to_value(results)?;
     Ok(part)
 }
 
@@ -102,18 +102,18 @@ struct Load {
 }
 
 impl Load {
-    fn begin(server: SocketAddr) -> Result<Self> {
+    fn start(server: SocketAddr) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let (runtime, recorder) = (runtime.context("a thread for clients")?, Arc::new(Recorder::default()));
         for number in 0..CLIENTS {
-            let way = Way {
+            let options = ConnectOptions {
                 server,
-                own: Ipv4Addr::LOCALHOST,
-                patience: Duration::from_secs(60),
-                longest_pause: LEASE / 2,
-                encrypts: None,
+                local_address: Ipv4Addr::LOCALHOST,
+                timeout: Duration::from_secs(60),
+                max_backoff: LEASE / 2,
+                tls: None,
             };
-            runtime.spawn(work(number, way, recorder.clone()));
+            runtime.spawn(run_client(number, options, recorder.clone()));
         }
         let load = Self { recorder, _runtime: runtime };
         load.wait_for_all(0)?;
@@ -122,60 +122,64 @@ impl Load {
 
     /// Waits until every client has completed an open and a read that began after `since_us`.
     fn wait_for_all(&self, since_us: u64) -> Result<()> {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
-            let silent = self.recorder.note(|record| {
-                let answered = |client, kind| {
+            let pending = self.recorder.with_record(|record| {
+                let has_reply = |client, kind| {
                     let mut operations = record.operations.iter().rev();
-                    operations.any(|one| one.client == client && one.kind == kind && one.begun_us >= since_us)
+                    operations.any(|op| op.client == client && op.kind == kind && op.start_us >= since_us)
                 };
-                (0..CLIENTS).filter(|client| !answered(*client, Kind::Open) || !answered(*client, Kind::Read)).count()
+                (0..CLIENTS).filter(|client| !has_reply(*client, Kind::Open) || !has_reply(*client, Kind::Read)).count()
             });
-            if silent == 0 {
+            if pending == 0 {
                 return Ok(());
             }
-            ensure!(began.elapsed() < LIMIT, "{silent} of {CLIENTS} clients had no answer for {LIMIT:?}");
+            ensure!(
+                started.elapsed() < HANG_TIMEOUT,
+                "{pending} of {CLIENTS} clients had no answer for {HANG_TIMEOUT:?}"
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
     /// Calls `kill` and measures the resulting stall.
-    fn watch(&self, kill: impl FnOnce() -> Result<()>) -> Result<Stall> {
-        std::thread::sleep(CALM);
+    fn measure_stall(&self, kill: impl FnOnce() -> Result<()>) -> Result<Stall> {
+        std::thread::sleep(WARM_UP);
         self.recorder.take();
         let killed_us = self.recorder.now_us();
         kill()?;
         self.wait_for_all(killed_us)?;
-        Ok(judge(&self.recorder.take().operations, killed_us))
+        Ok(compute_stall(&self.recorder.take().operations, killed_us))
     }
 }
 
 /// Finds each client's maximum latency among the operations that ended after the kill.
-fn judge(operations: &[Operation], killed_us: u64) -> Stall {
-    let later = || operations.iter().filter(|one| one.begun_us + one.took_us >= killed_us);
+fn compute_stall(operations: &[Operation], killed_us: u64) -> Stall {
+    let later = || operations.iter().filter(|op| op.start_us + op.latency_us >= killed_us);
     let longest = |kind| {
-        let of = |client| later().filter(|one| one.client == client && one.kind == kind).map(|one| one.took_us).max();
-        (0..CLIENTS).filter_map(of).map(|took_us| took_us as f64 / 1e6).collect()
+        let longest_of =
+            |client| later().filter(|op| op.client == client && op.kind == kind).map(|op| op.latency_us).max();
+        (0..CLIENTS).filter_map(longest_of).map(|latency_us| latency_us as f64 / 1e6).collect()
     };
-    let errors = later().filter(|one| one.outcome == Outcome::Failed).count();
+    let errors = later().filter(|op| op.outcome == Outcome::Failed).count();
     Stall { read: longest(Kind::Read), open: longest(Kind::Open), errors, led: false }
 }
 
 /// Opens one file after the other and reads it.
-async fn work(number: u16, way: Way, recorder: Arc<Recorder>) {
-    let client = Client::mount(number, way, LEASE, recorder).await;
-    for turn in u32::from(number).. {
-        if let Ok(open) = client.open(&format!("bench/{}", name(turn % FILES)), open::ACCESS_READ, false).await {
+async fn run_client(number: u16, options: ConnectOptions, recorder: Arc<Recorder>) {
+    let client = Client::mount(number, options, LEASE, recorder).await;
+    for round in u32::from(number).. {
+        if let Ok(open) = client.open(&format!("bench/{}", name(round % FILES)), open::ACCESS_READ, false).await {
             for page in 0..READS {
                 let read = || {
                     let (offset, count) = (page * PAGE as u64, PAGE as u32);
-                    vec![put(&open.handle), Op::Read(ReadArgs { stateid: open.stateid(), offset, count })]
+                    vec![putfh(&open.handle), Op::Read(ReadArgs { stateid: open.stateid(), offset, count })]
                 };
                 client.call(Kind::Read, Some(&open), read).await;
             }
             client.close(open).await;
         }
-        tokio::time::sleep(REST).await;
+        tokio::time::sleep(THINK_TIME).await;
     }
 }
 
@@ -183,56 +187,58 @@ async fn work(number: u16, way: Way, recorder: Arc<Recorder>) {
 fn kill_each(nodes: &mut [Server], kills: usize) -> Result<Vec<Stall>> {
     let addresses: Vec<SocketAddr> = nodes.iter().map(|node| node.address).collect();
     let balancer = Proxy::start(&addresses)?;
-    let load = Load::begin(balancer.address)?;
+    let load = Load::start(balancer.address)?;
     let mut stalls = Vec::new();
     for node in 0..kills {
         progress(&format!("failover: node {} of {} is killed", node + 1, nodes.len()));
-        let mut led = false;
-        let stall = load.watch(|| {
-            led = leads(&nodes[node])?;
+        let mut was_leader = false;
+        let stall = load.measure_stall(|| {
+            was_leader = is_leader(&nodes[node])?;
             nodes[node].kill();
             Ok(())
         })?;
-        stalls.push(Stall { led, ..stall });
+        stalls.push(Stall { led: was_leader, ..stall });
         if node + 1 < kills {
-            nodes[node].start_again()?;
-            wait_until_whole(nodes)?;
+            nodes[node].respawn()?;
+            wait_until_converged(nodes)?;
         }
     }
     Ok(stalls)
 }
 
-fn kill_and_start_again(mut server: Server) -> Result<Stall> {
-    let load = Load::begin(server.address)?;
-    load.watch(|| {
+fn kill_and_restart(mut server: Server) -> Result<Stall> {
+    let load = Load::start(server.address)?;
+    load.measure_stall(|| {
         server.kill();
-        server.start_again()
+        server.respawn()
     })
 }
 
 /// Whether a node reports itself as the Raft leader.
-fn leads(node: &Server) -> Result<bool> {
-    let answer = page(node.admin.context("a Forebay has an admin port")?, "/status")?;
-    let (_, body) = answer.split_once("\r\n\r\n").context("an answer without an end to its head")?;
+fn is_leader(node: &Server) -> Result<bool> {
+    let response = admin_get(node.admin.context("a Forebay has an admin port")?, "/status")?;
+    let (_, body) = response.split_once("\r\n\r\n").context("an answer without an end to its head")?;
     let status: serde_json::Value = serde_json::from_str(body)?;
     let cluster = &status["cluster"];
     Ok(cluster["leader"].is_u64() && cluster["leader"] == cluster["me"])
 }
 
-fn show(part: &mut Part, all: &[(&str, Hue, Vec<Stall>)]) {
+fn render(part: &mut Part, all: &[(&str, Hue, Vec<Stall>)]) {
     let columns = ["what happens", "clients that waited over 1 s", "READ: longest", "OPEN or CLOSE: longest", "errors"];
     let mut table = Table::new(&format!("{CLIENTS} clients, and the longest that one of them waited"), &columns);
     let mut panels =
         [("Longest wait for a READ of an open file", Vec::new()), ("Longest wait for an OPEN or CLOSE", Vec::new())];
     for (label, hue, stalls) in all {
         for stall in stalls {
-            let what = if stall.led { format!("{label}, the leader") } else { (*label).to_owned() };
+            let name = if stall.led { format!("{label}, the leader") } else { (*label).to_owned() };
             let waited = (stall.read.iter().zip(&stall.open)).filter(|(read, open)| read.max(**open) > 1.0).count();
             let longest = [time(longest(&stall.read)), time(longest(&stall.open))];
-            table.row([what, waited.to_string()].into_iter().chain(longest).chain([stall.errors.to_string()]));
+            table.row([name, waited.to_string()].into_iter().chain(longest).chain([stall.errors.to_string()]));
         }
-        let of = |waits: fn(&Stall) -> &Vec<f64>| stalls.iter().map(|stall| longest(waits(stall))).fold(0.0, f64::max);
-        for (value, (_, bars)) in [of(|stall| &stall.read), of(|stall| &stall.open)].into_iter().zip(&mut panels) {
+        let worst =
+            |waits: fn(&Stall) -> &Vec<f64>| stalls.iter().map(|stall| longest(waits(stall))).fold(0.0, f64::max);
+        for (value, (_, bars)) in [worst(|stall| &stall.read), worst(|stall| &stall.open)].into_iter().zip(&mut panels)
+        {
             bars.push(Bar { label: (*label).into(), hue: *hue, value: Some(value), text: time(value) });
         }
     }
@@ -263,16 +269,22 @@ mod tests {
 
     #[test]
     fn stall_is_each_clients_longest_wait_after_the_kill() {
-        let one =
-            |client, kind, begun_us, took_us, outcome| Operation { client, kind, outcome, begun_us, took_us, bytes: 0 };
+        let op = |client, kind, start_us, latency_us, outcome| Operation {
+            client,
+            kind,
+            outcome,
+            start_us,
+            latency_us,
+            bytes: 0,
+        };
         let operations = [
-            one(0, Kind::Read, 0, 900, Outcome::Acked),
-            one(0, Kind::Read, 900, 3_000_000, Outcome::Acked),
-            one(0, Kind::Read, 4_000_000, 10, Outcome::Acked),
-            one(1, Kind::Read, 2000, 500_000, Outcome::Failed),
-            one(1, Kind::Open, 2000, 1_000_000, Outcome::Acked),
+            op(0, Kind::Read, 0, 900, Outcome::Acked),
+            op(0, Kind::Read, 900, 3_000_000, Outcome::Acked),
+            op(0, Kind::Read, 4_000_000, 10, Outcome::Acked),
+            op(1, Kind::Read, 2000, 500_000, Outcome::Failed),
+            op(1, Kind::Open, 2000, 1_000_000, Outcome::Acked),
         ];
-        let stall = judge(&operations, 1000);
+        let stall = compute_stall(&operations, 1000);
         assert_eq!((stall.read, stall.open, stall.errors), (vec![3.0, 0.5], vec![1.0], 1));
     }
 }

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
-use super::{GIB, MANY, sides::REFERENCE};
+use super::{CPU_UNIT_OPS, GIB, candidates::REFERENCE};
 use crate::{
-    load::Measured,
+    load::Measurement,
     report::{amount, rate},
     summary::median,
-    works::Kind,
+    workloads::Kind,
 };
 
 /// One server in one round.
@@ -41,7 +41,7 @@ pub struct Round {
 
 /// Medians of one server.
 #[derive(Clone, Debug, Serialize)]
-pub struct Figures {
+pub struct Medians {
     /// Throughput in the workload's unit.
     pub rate: f64,
     /// Median of the per-round throughput ratios to Ganesha on local files.
@@ -72,7 +72,7 @@ pub struct Results {
     /// The unit of CPU times.
     pub cpu_unit: &'static str,
     /// By the servers' keys.
-    pub sides: BTreeMap<&'static str, Figures>,
+    pub sides: BTreeMap<&'static str, Medians>,
     /// The error of each server that failed.
     pub failures: BTreeMap<&'static str, String>,
     /// Median loopback TCP throughput in bytes per second.
@@ -86,17 +86,17 @@ pub struct Results {
 
 impl Results {
     /// Formats a rate with its unit.
-    pub fn words(&self, value: f64) -> String {
+    pub fn format_rate(&self, value: f64) -> String {
         if self.unit == "bytes/s" { rate(value) } else { format!("{}/s", amount(value)) }
     }
 }
 
 /// Converts a measurement to the workload's units.
-pub fn sample(work: Kind, connections: u32, measured: &Measured) -> Sample {
-    let (rate, amount) = if work.counts_bytes() {
+pub fn sample(workload: Kind, connections: u32, measured: &Measurement) -> Sample {
+    let (rate, amount) = if workload.counts_bytes() {
         (measured.bytes_per_s, measured.bytes as f64 / GIB)
     } else {
-        (measured.units_per_s, measured.units as f64 / MANY)
+        (measured.units_per_s, measured.units as f64 / CPU_UNIT_OPS)
     };
     // The histogram may be empty if operations are long.
     let quantile = |quantile| match measured.latency.len() {
@@ -115,35 +115,35 @@ pub fn sample(work: Kind, connections: u32, measured: &Measured) -> Sample {
 
 /// Computes the medians over rounds. Returns `None` if there are no rounds.
 pub fn summarise(
-    work: Kind,
+    workload: Kind,
     depth: u32,
     rounds: Vec<Round>,
     failures: BTreeMap<&'static str, String>,
 ) -> Option<Results> {
     let keys: Vec<&'static str> = rounds.first()?.sides.keys().copied().collect();
-    let figures = |key: &'static str| {
-        let of =
-            |figure: fn(&Sample) -> f64| median(rounds.iter().filter_map(|round| round.sides.get(key).map(figure)));
-        let over = |figure: fn(&Sample) -> f64| {
+    let medians = |key: &'static str| {
+        let median_of =
+            |metric: fn(&Sample) -> f64| median(rounds.iter().filter_map(|round| round.sides.get(key).map(metric)));
+        let ratio_of = |metric: fn(&Sample) -> f64| {
             let pairs = rounds.iter().filter_map(|round| Some((round.sides.get(key)?, round.sides.get(REFERENCE)?)));
-            median(pairs.map(|(this, other)| figure(this) / figure(other)))
+            median(pairs.map(|(this, other)| metric(this) / metric(other)))
         };
         let share = rounds.iter().filter_map(|round| Some(round.sides.get(key)?.rate / round.loopback?));
-        Some(Figures {
-            rate: of(|sample| sample.rate)?,
-            ratio: over(|sample| sample.rate),
-            cpu_ratio: over(|sample| sample.server_cpu),
+        Some(Medians {
+            rate: median_of(|sample| sample.rate)?,
+            ratio: ratio_of(|sample| sample.rate),
+            cpu_ratio: ratio_of(|sample| sample.server_cpu),
             share: median(share),
-            server_cpu: of(|sample| sample.server_cpu).unwrap_or(f64::NAN),
-            client_cpu: of(|sample| sample.client_cpu).unwrap_or(f64::NAN),
-            client_busy: of(|sample| sample.client_busy).unwrap_or(f64::NAN),
-            p50_us: of(|sample| sample.p50_us).unwrap_or(f64::NAN),
-            p99_us: of(|sample| sample.p99_us).unwrap_or(f64::NAN),
+            server_cpu: median_of(|sample| sample.server_cpu).unwrap_or(f64::NAN),
+            client_cpu: median_of(|sample| sample.client_cpu).unwrap_or(f64::NAN),
+            client_busy: median_of(|sample| sample.client_busy).unwrap_or(f64::NAN),
+            p50_us: median_of(|sample| sample.p50_us).unwrap_or(f64::NAN),
+            p99_us: median_of(|sample| sample.p99_us).unwrap_or(f64::NAN),
         })
     };
     let sides = keys.into_iter().filter(|key| !failures.contains_key(key));
-    let sides = sides.filter_map(|key| Some((key, figures(key)?))).collect();
-    let (unit, cpu_unit) = match (work.counts_bytes(), work.unit()) {
+    let sides = sides.filter_map(|key| Some((key, medians(key)?))).collect();
+    let (unit, cpu_unit) = match (workload.counts_bytes(), workload.unit()) {
         (true, _) => ("bytes/s", "s/GiB"),
         (false, "entries") => ("entries/s", "s/100k entries"),
         (false, _) => ("operations/s", "s/100k operations"),

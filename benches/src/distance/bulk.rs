@@ -12,7 +12,7 @@ use futures_util::future::try_join_all;
 
 use super::LINK_RATE;
 use crate::{
-    operations::{create, putfh_of, read_in_order},
+    operations::{create, putfh_of, read_sequentially},
     process::Scratch,
     proxy::Proxy,
     report::{Part, Table, Target, rate},
@@ -20,8 +20,8 @@ use crate::{
 };
 
 /// A version is tentative until it is two seconds old.
-const SETTLE: Duration = Duration::from_millis(2_500);
-const MEASURED: Duration = Duration::from_secs(6);
+const STABLE_VERSION_DELAY: Duration = Duration::from_millis(2_500);
+const MEASUREMENT_TIME: Duration = Duration::from_secs(6);
 /// The progress line divides the measurement into this many intervals.
 const STEPS: u32 = 24;
 const CREATORS: usize = 100;
@@ -33,24 +33,24 @@ fn nodes(link: &Proxy, count: usize) -> Result<Vec<Server>> {
     }
 }
 
-/// The growth per second of `count` while `work` runs, after `warm_up`.
-async fn steady_rate(warm_up: Duration, count: &Cell<u64>, work: impl Future<Output = Result<()>>) -> Result<f64> {
+/// The growth per second of `count` while `workload` runs, after `warm_up`.
+async fn steady_rate(warm_up: Duration, count: &Cell<u64>, workload: impl Future<Output = Result<()>>) -> Result<f64> {
     let measure = async {
         tokio::time::sleep(warm_up).await;
-        let (began, before, mut steps) = (Instant::now(), count.get(), Vec::new());
+        let (started, before, mut steps) = (Instant::now(), count.get(), Vec::new());
         for _ in 0..STEPS {
             let last = count.get();
-            tokio::time::sleep(MEASURED / STEPS).await;
+            tokio::time::sleep(MEASUREMENT_TIME / STEPS).await;
             steps.push(count.get() - last);
         }
         let mean = (count.get() - before) as f64 / f64::from(STEPS);
         let profile: Vec<_> = steps.iter().map(|step| format!("{:.1}", *step as f64 / mean)).collect();
         eprintln!("    rate over time, relative to the mean: {}", profile.join(" "));
-        (count.get() - before) as f64 / began.elapsed().as_secs_f64()
+        (count.get() - before) as f64 / started.elapsed().as_secs_f64()
     };
     tokio::select! {
         rate = measure => Ok(rate),
-        ended = work => ended.and(Err(anyhow::anyhow!("the work ended before its measurement"))),
+        result = workload => result.and(Err(anyhow::anyhow!("the work ended before its measurement"))),
     }
 }
 
@@ -59,19 +59,19 @@ pub(super) fn stream() -> Result<Part> {
     let mut table = Table::new("Share of the link's rate", &["round trip", "1 node", "3 nodes"]);
     let tree = Scratch::new(Path::new("/dev/shm"))?;
     std::fs::File::create(tree.path().join("file"))?.set_len(64 << 30)?;
-    std::thread::sleep(SETTLE);
+    std::thread::sleep(STABLE_VERSION_DELAY);
     let source = Server::forebay(tree.path())?;
     let (runtime, mut worst) = (tokio::runtime::Builder::new_current_thread().enable_all().build()?, f64::MAX);
     for delay in [20, 70, 200].map(Duration::from_millis) {
         let mut row = vec![format!("{} ms", delay.as_millis())];
         for count in [1, 3] {
             let (link, received) = (Proxy::start(&[source.address])?, Cell::new(0));
-            link.set(delay, LINK_RATE);
+            link.configure(delay, LINK_RATE);
             let nodes = nodes(&link, count)?;
             let bytes_per_s = runtime.block_on(async {
                 let session = Session::open(&SessionOptions::new(nodes[0].address, "reader", 0, 0)).await?;
                 let file = putfh_of(&session, "file").await?;
-                let reader = read_in_order(&session, &file, |bytes| received.set(received.get() + bytes));
+                let reader = read_sequentially(&session, &file, |bytes| received.set(received.get() + bytes));
                 steady_rate(Duration::from_secs(1).max(5 * delay), &received, reader).await
             })?;
             worst = worst.min(bytes_per_s / LINK_RATE as f64);
@@ -97,7 +97,7 @@ pub(super) fn creates() -> Result<Part> {
         let source = Server::forebay(tree.path())?;
         let (link, created) = (Proxy::start(&[source.address])?, Cell::new(0));
         let nodes = nodes(&link, count)?;
-        link.set(Duration::from_millis(200), LINK_RATE);
+        link.configure(Duration::from_millis(200), LINK_RATE);
         let creator = async |(client, node): (usize, &Server)| -> Result<()> {
             let session = Session::open(&SessionOptions::new(node.address, format!("client {client}"), 0, 0)).await?;
             let directory = putfh_of(&session, "directory").await?;
@@ -109,8 +109,8 @@ pub(super) fn creates() -> Result<Part> {
         };
         let all = async { try_join_all((0..CREATORS).zip(nodes.iter().cycle()).map(creator)).await.map(drop) };
         let per_s = runtime.block_on(steady_rate(Duration::from_secs(3), &created, all))?;
-        let what = format!("{CREATORS} clients create 200 files a second at 200 ms, through {count} node(s)");
-        part.targets.push(Target::new(&what, format!("{per_s:.0} a second"), per_s >= 200.0));
+        let description = format!("{CREATORS} clients create 200 files a second at 200 ms, through {count} node(s)");
+        part.targets.push(Target::new(&description, format!("{per_s:.0} a second"), per_s >= 200.0));
     }
     part.how.push("Each client creates and closes one empty file at a time, all in one directory.".into());
     Ok(part)

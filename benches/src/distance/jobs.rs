@@ -16,7 +16,7 @@ use crate::{report::progress, traffic::Traffic};
 
 const MAKE_TREE: &str = include_str!("make-tree.sh");
 /// Prefetching that outlasts a job is counted for that job.
-const AFTERMATH: Duration = Duration::from_millis(700);
+const PREFETCH_TAIL: Duration = Duration::from_millis(700);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -48,8 +48,8 @@ impl Job {
 
 /// Returns the jobs' file tree, which is built once in the user's cache directory.
 pub(super) fn tree() -> Result<PathBuf> {
-    let home = || Some(Path::new(&std::env::var_os("HOME")?).join(".cache"));
-    let caches = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).or_else(home).context("HOME is not set")?;
+    let default = || Some(Path::new(&std::env::var_os("HOME")?).join(".cache"));
+    let caches = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).or_else(default).context("HOME is not set")?;
     let (tree, recipe) = (caches.join("forebay/distance-tree"), caches.join("forebay/distance-tree.sh"));
     if !tree.is_dir() || std::fs::read_to_string(&recipe).ok().as_deref() != Some(MAKE_TREE) {
         progress(&format!("making {} (1.3 GB)", tree.display()));
@@ -75,14 +75,14 @@ pub(super) fn run(
         .variable("USER_ID", if pass == Pass::OtherUser { 1_001 } else { 1_000 })
         .file("render.py", include_str!("render.py"));
     let mut guest =
-        client.kernel(Kernel::UserMode).memory_mb(1_024).limit(Duration::from_secs(7_200)).boot(&lab.net)?;
+        client.kernel(Kernel::UserMode).memory_mb(1_024).timeout(Duration::from_secs(7_200)).boot(&lab.net)?;
     for (job, name) in jobs.iter().zip(names) {
         guest.wait_for(&format!("MARK ready {name}"))?;
         let before = lab.link.traffic();
         guest.signal(&format!("start-{name}"))?;
         let done = guest.wait_for(&format!("MARK done {name} "))?;
         let milliseconds: f64 = done.rsplit(' ').next().unwrap_or_default().parse()?;
-        std::thread::sleep(AFTERMATH);
+        std::thread::sleep(PREFETCH_TAIL);
         record(*job, milliseconds / 1e3, lab.link.traffic().since(before));
     }
     let outcome = guest.wait()?;

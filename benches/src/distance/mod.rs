@@ -91,7 +91,7 @@ struct Sample {
 /// # Errors
 /// A package is missing, a server does not start, or a job fails.
 pub fn run(options: &Options) -> Result<()> {
-    Machine::now().doubts().iter().for_each(|doubt| eprintln!("{doubt}"));
+    Machine::now().warnings().iter().for_each(|warning| eprintln!("{warning}"));
     if options.only.contains(&Section::Stream) {
         bulk::stream()?.publish(&options.out)?;
     }
@@ -112,7 +112,7 @@ fn measure_jobs(options: &Options) -> Result<Part> {
     let mut samples = Vec::new();
     for &route in &options.through {
         for delay_ms in [0].into_iter().chain(options.delays.iter().copied()) {
-            lab.link.set(Duration::from_millis(delay_ms), if delay_ms == 0 { 0 } else { LINK_RATE });
+            lab.link.configure(Duration::from_millis(delay_ms), if delay_ms == 0 { 0 } else { LINK_RATE });
             let mut cache = lab.start(route, options)?;
             for &pass in route.passes(options) {
                 if pass != Pass::Cold && route.is_forebay() {
@@ -136,7 +136,7 @@ fn measure_jobs(options: &Options) -> Result<Part> {
                     samples.push(Sample { route, delay_ms, pass, job, seconds, traffic, profile });
                 })?;
             }
-            lab.link.set(Duration::ZERO, 0);
+            lab.link.configure(Duration::ZERO, 0);
         }
     }
     report::part(&samples, options)

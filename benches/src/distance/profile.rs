@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt};
 
 use serde::Serialize;
 
-use crate::{counted::Counted, servers::Server};
+use crate::{server_metrics::ServerMetrics, servers::Server};
 
 /// The name of each group of counts, its metric, and the label that divides it.
 const GROUPS: [(&str, &str, &str); 4] = [
@@ -21,9 +21,9 @@ pub(super) struct Profile(BTreeMap<&'static str, BTreeMap<String, u64>>);
 impl Profile {
     pub(super) fn read(nodes: &[Server]) -> Self {
         let mut profile = Self::default();
-        for counted in nodes.iter().filter_map(|node| Counted::read(node.admin?).ok()) {
+        for metrics in nodes.iter().filter_map(|node| ServerMetrics::read(node.admin?).ok()) {
             for (group, metric, key) in GROUPS {
-                for (label, value) in counted.by_label(metric, key) {
+                for (label, value) in metrics.by_label(metric, key) {
                     *profile.0.entry(group).or_default().entry(label.into()).or_default() += value as u64;
                 }
             }
@@ -34,7 +34,8 @@ impl Profile {
     pub(super) fn since(mut self, before: &Self) -> Self {
         for (group, counts) in &mut self.0 {
             counts.retain(|label, count| {
-                *count = count.saturating_sub(before.0.get(group).and_then(|it| it.get(label)).copied().unwrap_or(0));
+                *count = count
+                    .saturating_sub(before.0.get(group).and_then(|counts| counts.get(label)).copied().unwrap_or(0));
                 *count > 0
             });
         }

@@ -16,7 +16,9 @@ struct Samples<'a>(&'a [Sample]);
 
 impl Samples<'_> {
     fn get(&self, route: Route, pass: Pass, job: Job, delay_ms: u64) -> Option<&Sample> {
-        self.0.iter().find(|it| (it.route, it.pass, it.job, it.delay_ms) == (route, pass, job, delay_ms))
+        self.0
+            .iter()
+            .find(|sample| (sample.route, sample.pass, sample.job, sample.delay_ms) == (route, pass, job, delay_ms))
     }
 
     /// The job's time over the link minus its time at 0 ms, in round trips.
@@ -86,17 +88,17 @@ pub(super) fn part(all: &[Sample], options: &Options) -> Result<Part> {
             let wait =
                 worst(&|job| Some(samples.waited(route, pass, job, delay)? / samples.limit(route, pass, job, delay)?));
             let load = worst(&|job| {
-                let ours = samples.get(route, pass, job, delay)?.traffic;
+                let cached = samples.get(route, pass, job, delay)?.traffic;
                 let direct = samples.get(Route::Direct, Pass::Cold, job, delay)?.traffic;
                 Some(
-                    (ours.calls as f64 / direct.calls as f64)
-                        .max(ours.operations as f64 / (2 * direct.operations) as f64),
+                    (cached.calls as f64 / direct.calls as f64)
+                        .max(cached.operations as f64 / (2 * direct.operations) as f64),
                 )
             });
-            for (what, worst) in [("waiting", wait), ("calls and operations at the source", load)] {
+            for (name, worst) in [("waiting", wait), ("calls and operations at the source", load)] {
                 part.targets.extend(worst.map(|(ratio, job)| {
                     let measured = format!("at most {ratio:.2} of the limit: {}", job.title());
-                    Target::new(&format!("{}: {what}", label(route, pass)), measured, ratio <= 1.0)
+                    Target::new(&format!("{}: {name}", label(route, pass)), measured, ratio <= 1.0)
                 }));
             }
         }

@@ -18,7 +18,7 @@ use crate::{
     process::Scratch,
     proxy::Proxy,
     report::Hue,
-    servers::{CacheSetup, ClusterSetup, EXPORT, GaneshaSetup, Layer, Server},
+    servers::{CacheSetup, ClusterSetup, EXPORT, Fsal, GaneshaSetup, Server},
 };
 
 /// Each pass is a new client.
@@ -136,7 +136,7 @@ impl Lab {
             net.server_address()
         );
         lab::run(Command::new("nft").arg(rule)).context("apt-get install nftables")?;
-        let setup = GaneshaSetup { layer: Layer::Vfs(tree.into()), has_grace: false, mount_port: Some(MOUNT_PORT) };
+        let setup = GaneshaSetup { fsal: Fsal::Vfs(tree.into()), has_grace: false, mount_port: Some(MOUNT_PORT) };
         let source = Server::ganesha(&setup)?;
         Ok(Self { link: Proxy::counting(&[source.address])?, _source: source, net })
     }
@@ -163,7 +163,7 @@ impl Lab {
             let guest =
                 source.guest(include_str!("guest-knfsd.sh")).variable("OPTIONS", format!("{KNFSD_OPTIONS},timeo=600"));
             let mut guest =
-                guest.kernel(Kernel::UserMode).memory_mb(3_000).limit(Duration::from_secs(120)).boot(&self.net)?;
+                guest.kernel(Kernel::UserMode).memory_mb(3_000).timeout(Duration::from_secs(120)).boot(&self.net)?;
             guest.wait_for("MARK serving").context("knfsd needs nfs-kernel-server, cachefilesd and e2fsprogs")?;
             let mount = Mount { server: guest.address(), export: "/mnt/export", ..at(2049, "3", MOUNT_PORT) };
             return Ok(Cache { mount, nodes: Vec::new(), _disk: None, _knfsd: Some(guest) });

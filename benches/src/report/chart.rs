@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 /// Minimum distance between tick marks as a fraction of the axis, so that their labels do not overlap.
-const MARK_GAP: f64 = 0.08;
+const TICK_GAP: f64 = 0.08;
 
 /// A grid of panels.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -102,58 +102,62 @@ impl Axis {
     }
 
     /// Maps a value to its linear plot coordinate.
-    pub fn place(&self, value: f64) -> f64 {
+    pub fn coordinate(&self, value: f64) -> f64 {
         if self.is_log { value.log10() } else { value }
     }
 
     /// Whether a value can be shown.
-    pub fn shows(&self, value: f64) -> bool {
+    pub fn can_show(&self, value: f64) -> bool {
         value.is_finite() && (!self.is_log || value > 0.0)
     }
 
     /// Like [`Axis::span`], but with ticks at the values themselves. Returns `None` if they are too close together or
     /// fewer than two.
     pub fn span_at(&self, values: &[f64]) -> Option<(f64, f64, Vec<f64>)> {
-        let mut marks: Vec<f64> = values.iter().copied().filter(|value| self.shows(*value)).collect();
-        marks.sort_by(f64::total_cmp);
-        marks.dedup();
-        let (from, to) = (self.place(*marks.first()?), self.place(*marks.last()?));
-        let mut gaps = marks.windows(2).map(|pair| self.place(pair[1]) - self.place(pair[0]));
-        let is_readable = marks.len() > 1 && gaps.all(|gap| gap >= (to - from) * MARK_GAP);
-        is_readable.then_some((from, to, marks))
+        let mut ticks: Vec<f64> = values.iter().copied().filter(|value| self.can_show(*value)).collect();
+        ticks.sort_by(f64::total_cmp);
+        ticks.dedup();
+        let (from, to) = (self.coordinate(*ticks.first()?), self.coordinate(*ticks.last()?));
+        let mut gaps = ticks.windows(2).map(|pair| self.coordinate(pair[1]) - self.coordinate(pair[0]));
+        let is_readable = ticks.len() > 1 && gaps.all(|gap| gap >= (to - from) * TICK_GAP);
+        is_readable.then_some((from, to, ticks))
     }
 
-    /// Returns the coordinate range that covers `values`, and up to about `most` round tick values.
-    pub fn span(&self, values: &[f64], most: usize) -> (f64, f64, Vec<f64>) {
-        let shown = || values.iter().copied().filter(|value| self.shows(*value));
+    /// Returns the coordinate range that covers `values`, and up to about `max_ticks` round tick values.
+    pub fn span(&self, values: &[f64], max_ticks: usize) -> (f64, f64, Vec<f64>) {
+        let shown = || values.iter().copied().filter(|value| self.can_show(*value));
         let (low, high) = (shown().fold(f64::INFINITY, f64::min), shown().fold(f64::NEG_INFINITY, f64::max));
         if !low.is_finite() {
-            return (self.place(1.0), self.place(10.0), vec![1.0, 10.0]);
+            return (self.coordinate(1.0), self.coordinate(10.0), vec![1.0, 10.0]);
         }
         if self.is_log {
-            let ticks = log_ticks(low, high, most);
+            let ticks = log_ticks(low, high, max_ticks);
             let (first, last) = (ticks[0].min(low), ticks[ticks.len() - 1].max(high));
             return (first.log10(), last.log10(), ticks);
         }
-        let step = round_step((high.max(0.0) - low.min(0.0)).max(f64::MIN_POSITIVE) / most.max(1) as f64);
+        let step = round_step((high.max(0.0) - low.min(0.0)).max(f64::MIN_POSITIVE) / max_ticks.max(1) as f64);
         let (first, last) = ((low.min(0.0) / step).floor() as i64, (high.max(0.0) / step).ceil() as i64);
         let ticks: Vec<f64> = (first..=last.max(first + 1)).map(|tick| tick as f64 * step).collect();
         (ticks[0], ticks[ticks.len() - 1], ticks)
     }
 }
 
-/// 1, 2 or 5 times a power of ten, not below `least`.
-fn round_step(least: f64) -> f64 {
-    let power = 10_f64.powf(least.log10().floor());
-    [1.0, 2.0, 5.0, 10.0].into_iter().map(|factor| factor * power).find(|step| *step >= least * 0.999).unwrap_or(power)
+/// 1, 2 or 5 times a power of ten, not below `min_step`.
+fn round_step(min_step: f64) -> f64 {
+    let power = 10_f64.powf(min_step.log10().floor());
+    [1.0, 2.0, 5.0, 10.0]
+        .into_iter()
+        .map(|factor| factor * power)
+        .find(|step| *step >= min_step * 0.999)
+        .unwrap_or(power)
 }
 
 /// Powers of ten around a range, or 1, 2 and 5 times those if there are few.
-fn log_ticks(low: f64, high: f64, most: usize) -> Vec<f64> {
+fn log_ticks(low: f64, high: f64, max_ticks: usize) -> Vec<f64> {
     let (first, last) = (low.log10().floor() as i32, high.log10().ceil() as i32);
     let decades = (last - first).max(1) as usize;
-    let factors: &[f64] = if decades * 3 <= most { &[1.0, 2.0, 5.0] } else { &[1.0] };
-    let every = decades.div_ceil(most.max(1)).max(1);
+    let factors: &[f64] = if decades * 3 <= max_ticks { &[1.0, 2.0, 5.0] } else { &[1.0] };
+    let every = decades.div_ceil(max_ticks.max(1)).max(1);
     let powers = (first..=last.max(first + 1)).step_by(every);
     let all: Vec<f64> =
         powers.flat_map(|power| factors.iter().map(move |factor| factor * 10_f64.powi(power))).collect();
@@ -167,17 +171,17 @@ fn log_ticks(low: f64, high: f64, most: usize) -> Vec<f64> {
 /// fit, the first ones end up before `from`.
 pub fn spread(heights: &[i32], gap: i32, (from, to): (i32, i32)) -> Vec<i32> {
     let mut order: Vec<usize> = (0..heights.len()).collect();
-    order.sort_by_key(|place| heights[*place]);
+    order.sort_by_key(|index| heights[*index]);
     let mut moved = heights.to_vec();
-    let mut least = from;
-    for place in &order {
-        moved[*place] = moved[*place].max(least);
-        least = moved[*place] + gap;
+    let mut min = from;
+    for index in &order {
+        moved[*index] = moved[*index].max(min);
+        min = moved[*index] + gap;
     }
-    let mut most = to;
-    for place in order.iter().rev() {
-        moved[*place] = moved[*place].min(most);
-        most = moved[*place] - gap;
+    let mut max = to;
+    for index in order.iter().rev() {
+        moved[*index] = moved[*index].min(max);
+        max = moved[*index] - gap;
     }
     moved
 }

@@ -5,7 +5,7 @@ use std::{fs, process::Command, sync::OnceLock};
 use serde::{Deserialize, Serialize};
 
 /// Load average above which other work is assumed to disturb the results.
-const BUSY: f64 = 0.7;
+const BUSY_LOAD_AVERAGE: f64 = 0.7;
 
 /// Where and when something was measured.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -51,18 +51,18 @@ impl Machine {
     }
 
     /// Returns warnings about conditions that make the results unreliable.
-    pub fn doubts(&self) -> Vec<String> {
-        let mut doubts = Vec::new();
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
         if self.debug_build {
-            doubts.push("not built with --release: these figures mean nothing".into());
+            warnings.push("not built with --release: these figures mean nothing".into());
         }
-        if self.load_average > BUSY {
-            doubts.push(format!(
+        if self.load_average > BUSY_LOAD_AVERAGE {
+            warnings.push(format!(
                 "the machine was busy with something else (load {:.1}): do not judge a server by this",
                 self.load_average
             ));
         }
-        doubts
+        warnings
     }
 }
 

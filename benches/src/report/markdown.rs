@@ -2,16 +2,16 @@
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
-use super::{Machine, Part, Table, Target, words};
+use super::{Machine, Part, Table, Target, format};
 
 pub fn report(parts: &[Part]) -> String {
     let mut text = String::from("# Forebay, measured\n\n");
     text.push_str(
         "Made by `forebay-benches`; `benches/README.md` says how each part is measured and how to read it.\n",
     );
-    for (doubt, of) in doubts(parts) {
-        let all = if of.len() == parts.len() { "everything here".into() } else { of.join(", ") };
-        let _ = writeln!(text, "\n> **{doubt}** ({all})");
+    for (warning, names) in warnings(parts) {
+        let scope = if names.len() == parts.len() { "everything here".into() } else { names.join(", ") };
+        let _ = writeln!(text, "\n> **{warning}** ({scope})");
     }
     let targets: Vec<(&Part, &Target)> =
         parts.iter().flat_map(|part| part.targets.iter().map(move |target| (part, target))).collect();
@@ -22,8 +22,8 @@ pub fn report(parts: &[Part]) -> String {
                 Some(false) => format!("**{}**", target.verdict()),
                 _ => target.verdict().into(),
             };
-            let what = format!("[{}](#{})", escaped(&target.what), anchor(&part.title));
-            let _ = writeln!(text, "| {what} | {} | {verdict} |", escaped(&target.measured));
+            let link = format!("[{}](#{})", escaped(&target.what), anchor(&part.title));
+            let _ = writeln!(text, "| {link} | {} | {verdict} |", escaped(&target.measured));
         }
     }
     for part in parts {
@@ -33,15 +33,15 @@ pub fn report(parts: &[Part]) -> String {
 }
 
 /// Returns each warning with the names of the parts that it applies to.
-fn doubts(parts: &[Part]) -> BTreeMap<String, Vec<&str>> {
-    let mut doubts: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+fn warnings(parts: &[Part]) -> BTreeMap<String, Vec<&str>> {
+    let mut warnings: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for part in parts {
         let quick = part.quick.then(|| "small files and short runs (--quick): no figures to quote".to_owned());
-        for doubt in part.machine.doubts().into_iter().chain(quick) {
-            doubts.entry(doubt).or_default().push(&part.name);
+        for warning in part.machine.warnings().into_iter().chain(quick) {
+            warnings.entry(warning).or_default().push(&part.name);
         }
     }
-    doubts
+    warnings
 }
 
 fn section(part: &Part, text: &mut String) {
@@ -56,7 +56,7 @@ fn section(part: &Part, text: &mut String) {
     for paragraph in &part.how {
         let _ = writeln!(text, "- {paragraph}");
     }
-    let _ = writeln!(text, "- {}", place(&part.machine));
+    let _ = writeln!(text, "- {}", describe_machine(&part.machine));
 }
 
 fn write_table(table: &Table, text: &mut String) {
@@ -74,14 +74,14 @@ fn write_table(table: &Table, text: &mut String) {
     text.push('\n');
 }
 
-fn place(machine: &Machine) -> String {
+fn describe_machine(machine: &Machine) -> String {
     let commit = if machine.commit.is_empty() { "unknown" } else { &machine.commit };
     format!(
         "{}; {} processors ({}), {} of memory, Linux {}; Forebay at {commit}; load {:.2} before.",
         machine.when,
         machine.processors,
         machine.model,
-        words::bytes(machine.memory_bytes as f64),
+        format::bytes(machine.memory_bytes as f64),
         machine.kernel,
         machine.load_average,
     )
@@ -94,9 +94,9 @@ fn escaped(text: &str) -> String {
 
 /// Returns the link anchor of a heading.
 fn anchor(title: &str) -> String {
-    let kept = title.to_lowercase();
-    let kept = kept.chars().filter(|character| character.is_alphanumeric() || matches!(character, ' ' | '-' | '_'));
-    kept.map(|character| if character == ' ' { '-' } else { character }).collect()
+    let slug = title.to_lowercase();
+    let slug = slug.chars().filter(|character| character.is_alphanumeric() || matches!(character, ' ' | '-' | '_'));
+    slug.map(|character| if character == ' ' { '-' } else { character }).collect()
 }
 
 #[cfg(test)]

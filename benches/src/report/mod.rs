@@ -4,11 +4,11 @@
 //! parts found there, and states when and how each was measured.
 
 mod chart;
+mod format;
 mod machine;
 mod markdown;
 mod name;
 mod plot;
-mod words;
 
 use std::{
     fs,
@@ -22,9 +22,9 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     chart::{Axis, Bar, Bars, Chart, Hue, Line, Lines, Panel},
+    format::{amount, bytes, rate, ratio, time},
     machine::Machine,
     name::Name,
-    words::{amount, bytes, rate, ratio, time},
 };
 
 /// One section of the report: a benchmark's results and their context.
@@ -160,8 +160,8 @@ fn read_all(directory: &Path) -> Result<Vec<Part>> {
             parts.extend(serde_json::from_slice::<Part>(&fs::read(&path)?));
         }
     }
-    let place = |part: &Part| Name::ALL.iter().position(|name| format!("{name:?}").eq_ignore_ascii_case(&part.name));
-    parts.sort_by_key(|part| (place(part).unwrap_or(usize::MAX), part.name.clone()));
+    let position = |part: &Part| Name::ALL.iter().position(|name| format!("{name:?}").eq_ignore_ascii_case(&part.name));
+    parts.sort_by_key(|part| (position(part).unwrap_or(usize::MAX), part.name.clone()));
     Ok(parts)
 }
 
@@ -170,9 +170,9 @@ fn write(path: &Path, text: &str) -> Result<()> {
 }
 
 /// Prints a progress message to standard error, with the seconds since the first one.
-pub fn progress(what: &str) {
-    static BEGAN: OnceLock<Instant> = OnceLock::new();
-    eprintln!("[{:4} s] {what}", BEGAN.get_or_init(Instant::now).elapsed().as_secs());
+pub fn progress(message: &str) {
+    static STARTED: OnceLock<Instant> = OnceLock::new();
+    eprintln!("[{:4} s] {message}", STARTED.get_or_init(Instant::now).elapsed().as_secs());
 }
 
 #[cfg(test)]
@@ -191,15 +191,15 @@ mod tests {
 
     #[test]
     fn report_includes_all_published_parts() {
-        let home = tempfile::tempdir().unwrap();
-        fs::write(home.path().join("other.json"), "{\"not\": \"a part\"}").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("other.json"), "{\"not\": \"a part\"}").unwrap();
         let target = |reached| Target { what: "quick".into(), measured: "12 µs".into(), reached };
         for (name, reached) in [("one", Some(true)), ("two", Some(false)), ("three", None)] {
             let mut part = Part::new(name, &format!("Part {name}"), true);
             part.targets.push(target(reached));
-            part.publish(home.path()).unwrap();
+            part.publish(dir.path()).unwrap();
         }
-        let report = fs::read_to_string(home.path().join("report.md")).unwrap();
+        let report = fs::read_to_string(dir.path().join("report.md")).unwrap();
         for expected in ["Part one", "Part two", "Part three", "| reached |", "**NOT reached**", "not measured"] {
             assert!(report.contains(expected), "{expected} in {report}");
         }

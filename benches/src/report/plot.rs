@@ -17,7 +17,7 @@ use plotters::{
 
 use super::{
     chart::{Bars, Chart, Hue, Lines, Panel, spread},
-    words,
+    format,
 };
 
 type Area<'text> = DrawingArea<SVGBackend<'text>, Shift>;
@@ -26,32 +26,32 @@ const PANEL_WIDTH: i32 = 470;
 const LINES_HEIGHT: i32 = 310;
 const BAR_STEP: i32 = 22;
 const BAR_HEIGHT: i32 = 14;
-const TITLE: i32 = 26;
+const TITLE_HEIGHT: i32 = 26;
 const MARGIN: i32 = 16;
 /// Room for the labels at the ends of lines.
-const END_LABELS: i32 = 128;
-const TEXT: f64 = 12.5;
+const END_LABEL_WIDTH: i32 = 128;
+const FONT_SIZE: f64 = 12.5;
 /// Height of a line of text.
 const LEADING: i32 = 14;
 
 /// A light-theme colour and its dark-theme counterpart.
 #[derive(Clone, Copy)]
-struct Ink(RGBColor, &'static str);
+struct ThemeColour(RGBColor, &'static str);
 
-const PAPER: Ink = Ink(RGBColor(0xff, 0xff, 0xff), "#0d1117");
-const WORDS: Ink = Ink(RGBColor(0x1f, 0x23, 0x28), "#e6edf3");
-const QUIET: Ink = Ink(RGBColor(0x59, 0x63, 0x6e), "#9aa4af");
-const GRID: Ink = Ink(RGBColor(0xdd, 0xe2, 0xe8), "#30363d");
+const BACKGROUND: ThemeColour = ThemeColour(RGBColor(0xff, 0xff, 0xff), "#0d1117");
+const FOREGROUND: ThemeColour = ThemeColour(RGBColor(0x1f, 0x23, 0x28), "#e6edf3");
+const MUTED: ThemeColour = ThemeColour(RGBColor(0x59, 0x63, 0x6e), "#9aa4af");
+const GRID: ThemeColour = ThemeColour(RGBColor(0xdd, 0xe2, 0xe8), "#30363d");
 const HUES: [Hue; 6] = [Hue::Forebay, Hue::ForebayToo, Hue::ForebayThird, Hue::Other, Hue::OtherToo, Hue::Limit];
 
-fn ink(hue: Hue) -> Ink {
+fn colour_of(hue: Hue) -> ThemeColour {
     match hue {
-        Hue::Forebay => Ink(RGBColor(0x00, 0x4e, 0x8c), "#79c0ff"),
-        Hue::ForebayToo => Ink(RGBColor(0x1a, 0x7f, 0xc4), "#3f95e0"),
-        Hue::ForebayThird => Ink(RGBColor(0x00, 0x7a, 0x6b), "#3fc1ad"),
-        Hue::Other => Ink(RGBColor(0xc2, 0x55, 0x00), "#f0883e"),
-        Hue::OtherToo => Ink(RGBColor(0x9a, 0x4d, 0x7c), "#d89cc0"),
-        Hue::Limit => Ink(RGBColor(0x7b, 0x84, 0x8e), "#7b848f"),
+        Hue::Forebay => ThemeColour(RGBColor(0x00, 0x4e, 0x8c), "#79c0ff"),
+        Hue::ForebayToo => ThemeColour(RGBColor(0x1a, 0x7f, 0xc4), "#3f95e0"),
+        Hue::ForebayThird => ThemeColour(RGBColor(0x00, 0x7a, 0x6b), "#3fc1ad"),
+        Hue::Other => ThemeColour(RGBColor(0xc2, 0x55, 0x00), "#f0883e"),
+        Hue::OtherToo => ThemeColour(RGBColor(0x9a, 0x4d, 0x7c), "#d89cc0"),
+        Hue::Limit => ThemeColour(RGBColor(0x7b, 0x84, 0x8e), "#7b848f"),
     }
 }
 
@@ -65,20 +65,20 @@ pub fn svg(chart: &Chart) -> Result<String> {
     // The title's font is larger and bold.
     let title = width_of(&chart.title) * 7 / 5 + 2 * MARGIN;
     let width = title.max(columns as i32 * (PANEL_WIDTH + MARGIN) + MARGIN);
-    let all = heights.iter().map(|height| height + MARGIN).sum::<i32>() + TITLE + MARGIN;
+    let total_height = heights.iter().map(|height| height + MARGIN).sum::<i32>() + TITLE_HEIGHT + MARGIN;
     let mut text = String::new();
-    let root = SVGBackend::with_string(&mut text, (width as u32, all as u32)).into_drawing_area();
+    let root = SVGBackend::with_string(&mut text, (width as u32, total_height as u32)).into_drawing_area();
     draw(chart, columns, &heights, &root).map_err(|error| anyhow!("{}: {error}", chart.name))?;
     drop(root);
     Ok(themed(&text, &chart.title))
 }
 
-type Drawn = Result<(), Box<dyn std::error::Error>>;
+type DrawResult = Result<(), Box<dyn std::error::Error>>;
 
-fn draw(chart: &Chart, columns: usize, heights: &[i32], root: &Area<'_>) -> Drawn {
-    root.fill(&PAPER.0)?;
-    write(root, &chart.title, (MARGIN, MARGIN), (TEXT + 3.0, WORDS, true), HPos::Left)?;
-    let mut top = TITLE + MARGIN;
+fn draw(chart: &Chart, columns: usize, heights: &[i32], root: &Area<'_>) -> DrawResult {
+    root.fill(&BACKGROUND.0)?;
+    write(root, &chart.title, (MARGIN, MARGIN), (FONT_SIZE + 3.0, FOREGROUND, true), HPos::Left)?;
+    let mut top = TITLE_HEIGHT + MARGIN;
     for (row, height) in chart.panels.chunks(columns).zip(heights) {
         for (panel, column) in row.iter().zip(0..) {
             let corner = (MARGIN + column * (PANEL_WIDTH + MARGIN), top);
@@ -94,52 +94,58 @@ fn draw(chart: &Chart, columns: usize, heights: &[i32], root: &Area<'_>) -> Draw
 
 fn height(panel: &Panel) -> i32 {
     match panel {
-        Panel::Bars(bars) => TITLE + bars.bars.len() as i32 * BAR_STEP,
+        Panel::Bars(bars) => TITLE_HEIGHT + bars.bars.len() as i32 * BAR_STEP,
         Panel::Lines(_) => LINES_HEIGHT,
     }
 }
 
 /// Estimates the width of a text in a generic sans-serif font.
 fn width_of(text: &str) -> i32 {
-    (text.chars().count() as f64 * TEXT * 0.56).ceil() as i32
+    (text.chars().count() as f64 * FONT_SIZE * 0.56).ceil() as i32
 }
 
-fn write(area: &Area<'_>, text: &str, at: (i32, i32), (size, ink, bold): (f64, Ink, bool), side: HPos) -> Drawn {
+fn write(
+    area: &Area<'_>,
+    text: &str,
+    at: (i32, i32),
+    (size, colour, bold): (f64, ThemeColour, bool),
+    align: HPos,
+) -> DrawResult {
     let style = if bold { FontStyle::Bold } else { FontStyle::Normal };
     // plotters divides font sizes by 1.24.
     let font = ("sans-serif", size * 1.24, style).into_font();
-    let style = TextStyle::from(font).color(&ink.0).pos(Pos::new(side, VPos::Center));
+    let style = TextStyle::from(font).color(&colour.0).pos(Pos::new(align, VPos::Center));
     Ok(area.draw_text(text, &style, at)?)
 }
 
-fn draw_bars(bars: &Bars, root: &Area<'_>, (left, top): (i32, i32)) -> Drawn {
-    write(root, &bars.title, (left, top + TITLE / 2 - 2), (TEXT, WORDS, true), HPos::Left)?;
+fn draw_bars(bars: &Bars, root: &Area<'_>, (left, top): (i32, i32)) -> DrawResult {
+    write(root, &bars.title, (left, top + TITLE_HEIGHT / 2 - 2), (FONT_SIZE, FOREGROUND, true), HPos::Left)?;
     let widest = |text: fn(&super::Bar) -> &String| bars.bars.iter().map(|bar| width_of(text(bar))).max().unwrap_or(0);
     let from = left + widest(|bar| &bar.label) + 8;
-    let room = f64::from(PANEL_WIDTH - (from - left) - widest(|bar| &bar.text) - 8);
-    let most = bars.bars.iter().filter_map(|bar| bar.value).fold(f64::MIN_POSITIVE, f64::max);
-    for (bar, place) in bars.bars.iter().zip(0..) {
-        let middle = top + TITLE + place * BAR_STEP + BAR_STEP / 2;
-        write(root, &bar.label, (from - 8, middle), (TEXT, WORDS, false), HPos::Right)?;
+    let max_length = f64::from(PANEL_WIDTH - (from - left) - widest(|bar| &bar.text) - 8);
+    let max = bars.bars.iter().filter_map(|bar| bar.value).fold(f64::MIN_POSITIVE, f64::max);
+    for (bar, index) in bars.bars.iter().zip(0..) {
+        let middle = top + TITLE_HEIGHT + index * BAR_STEP + BAR_STEP / 2;
+        write(root, &bar.label, (from - 8, middle), (FONT_SIZE, FOREGROUND, false), HPos::Right)?;
         let mut end = from;
         if let Some(value) = bar.value {
-            end += ((value / most * room).round() as i32).max(1);
+            end += ((value / max * max_length).round() as i32).max(1);
             let corners = [(from, middle - BAR_HEIGHT / 2), (end, middle + BAR_HEIGHT / 2)];
-            root.draw(&Rectangle::new(corners, ink(bar.hue).0.filled()))?;
+            root.draw(&Rectangle::new(corners, colour_of(bar.hue).0.filled()))?;
         }
-        let ink = if bar.value.is_some() { WORDS } else { QUIET };
-        write(root, &bar.text, (end + 6, middle), (TEXT, ink, false), HPos::Left)?;
+        let colour = if bar.value.is_some() { FOREGROUND } else { MUTED };
+        write(root, &bar.text, (end + 6, middle), (FONT_SIZE, colour, false), HPos::Left)?;
     }
     Ok(())
 }
 
 /// A linear axis with explicit tick marks.
-struct Marked {
+struct TickAxis {
     range: Range<f64>,
-    marks: Vec<f64>,
+    ticks: Vec<f64>,
 }
 
-impl Ranged for Marked {
+impl Ranged for TickAxis {
     type FormatOption = DefaultFormatting;
     type ValueType = f64;
 
@@ -149,7 +155,7 @@ impl Ranged for Marked {
     }
 
     fn key_points<Hint: KeyPointHint>(&self, hint: Hint) -> Vec<f64> {
-        if hint.weight().allow_light_points() { Vec::new() } else { self.marks.clone() }
+        if hint.weight().allow_light_points() { Vec::new() } else { self.ticks.clone() }
     }
 
     fn range(&self) -> Range<f64> {
@@ -161,39 +167,39 @@ impl Ranged for Marked {
 struct EndLabel<'text> {
     height: i32,
     text: &'text str,
-    ink: Ink,
+    colour: ThemeColour,
 }
 
-fn draw_lines(lines: &Lines, root: &Area<'_>, (left, top): (i32, i32)) -> Drawn {
-    write(root, &lines.title, (left, top + TITLE / 2 - 2), (TEXT, WORDS, true), HPos::Left)?;
-    let area = root.clone().shrink((left, top + TITLE), (PANEL_WIDTH, LINES_HEIGHT - TITLE));
-    let shown = |point: &&(f64, f64)| lines.x.shows(point.0) && lines.y.shows(point.1);
-    let points = || lines.lines.iter().flat_map(move |line| line.points.iter().filter(shown));
-    let across: Vec<f64> = points().map(|point| point.0).collect();
-    let (x_from, x_to, x_marks) = lines.x.span_at(&across).unwrap_or_else(|| lines.x.span(&across, 6));
+fn draw_lines(lines: &Lines, root: &Area<'_>, (left, top): (i32, i32)) -> DrawResult {
+    write(root, &lines.title, (left, top + TITLE_HEIGHT / 2 - 2), (FONT_SIZE, FOREGROUND, true), HPos::Left)?;
+    let area = root.clone().shrink((left, top + TITLE_HEIGHT), (PANEL_WIDTH, LINES_HEIGHT - TITLE_HEIGHT));
+    let is_visible = |point: &&(f64, f64)| lines.x.can_show(point.0) && lines.y.can_show(point.1);
+    let points = || lines.lines.iter().flat_map(move |line| line.points.iter().filter(is_visible));
+    let xs: Vec<f64> = points().map(|point| point.0).collect();
+    let (x_from, x_to, x_ticks) = lines.x.span_at(&xs).unwrap_or_else(|| lines.x.span(&xs, 6));
     let heights: Vec<f64> =
         points().map(|point| point.1).chain(lines.limits.iter().map(|(height, _)| *height)).collect();
-    let (y_from, y_to, y_marks) = lines.y.span(&heights, 6);
-    let place = |marks: &[f64], axis: &super::Axis| marks.iter().map(|mark| axis.place(*mark)).collect::<Vec<_>>();
-    let mut plane = ChartBuilder::on(&area)
+    let (y_from, y_to, y_ticks) = lines.y.span(&heights, 6);
+    let coordinates =
+        |ticks: &[f64], axis: &super::Axis| ticks.iter().map(|tick| axis.coordinate(*tick)).collect::<Vec<_>>();
+    let mut plot = ChartBuilder::on(&area)
         .margin_top(8)
-        .margin_right(END_LABELS)
+        .margin_right(END_LABEL_WIDTH)
         .x_label_area_size(40)
         .y_label_area_size(58)
         .build_cartesian_2d(
-            Marked { range: x_from..x_to, marks: place(&x_marks, &lines.x) },
-            Marked { range: y_from..y_to, marks: place(&y_marks, &lines.y) },
+            TickAxis { range: x_from..x_to, ticks: coordinates(&x_ticks, &lines.x) },
+            TickAxis { range: y_from..y_to, ticks: coordinates(&y_ticks, &lines.y) },
         )?;
     let small =
-        |colour: &'static RGBColor| TextStyle::from(("sans-serif", (TEXT - 1.0) * 1.24).into_font()).color(colour);
-    let name = |is_log: bool| move |at: &f64| words::short(if is_log { 10_f64.powf(*at) } else { *at });
-    plane
-        .configure_mesh()
+        |colour: &'static RGBColor| TextStyle::from(("sans-serif", (FONT_SIZE - 1.0) * 1.24).into_font()).color(colour);
+    let name = |is_log: bool| move |at: &f64| format::short(if is_log { 10_f64.powf(*at) } else { *at });
+    plot.configure_mesh()
         .bold_line_style(GRID.0)
         .light_line_style(TRANSPARENT)
-        .axis_style(QUIET.0)
-        .label_style(small(&QUIET.0))
-        .axis_desc_style(small(&WORDS.0))
+        .axis_style(MUTED.0)
+        .label_style(small(&MUTED.0))
+        .axis_desc_style(small(&FOREGROUND.0))
         .x_label_formatter(&name(lines.x.is_log))
         .y_label_formatter(&name(lines.y.is_log))
         .x_desc(&lines.x.name)
@@ -202,29 +208,30 @@ fn draw_lines(lines: &Lines, root: &Area<'_>, (left, top): (i32, i32)) -> Drawn 
 
     let mut labels = Vec::new();
     for (height, text) in &lines.limits {
-        let at = lines.y.place(*height);
-        plane.draw_series(DashedLineSeries::new(
+        let at = lines.y.coordinate(*height);
+        plot.draw_series(DashedLineSeries::new(
             [(x_from, at), (x_to, at)],
             5,
             4,
-            ink(Hue::Limit).0.stroke_width(2),
+            colour_of(Hue::Limit).0.stroke_width(2),
         ))?;
-        labels.push(EndLabel { height: plane.backend_coord(&(x_to, at)).1, text, ink: QUIET });
+        labels.push(EndLabel { height: plot.backend_coord(&(x_to, at)).1, text, colour: MUTED });
     }
     for line in &lines.lines {
-        let ink = ink(line.hue);
-        let placed = line.points.iter().filter(shown).map(|(x, y)| (lines.x.place(*x), lines.y.place(*y)));
-        let placed: Vec<(f64, f64)> = placed.collect();
-        let Some(last) = placed.last() else { continue };
-        labels.push(EndLabel { height: plane.backend_coord(last).1, text: &line.label, ink });
-        plane.draw_series(LineSeries::new(placed.iter().copied(), ink.0.stroke_width(2)))?;
-        plane.draw_series(placed.iter().map(|point| Circle::new(*point, 3, ink.0.filled())))?;
+        let colour = colour_of(line.hue);
+        let plotted =
+            line.points.iter().filter(is_visible).map(|(x, y)| (lines.x.coordinate(*x), lines.y.coordinate(*y)));
+        let plotted: Vec<(f64, f64)> = plotted.collect();
+        let Some(last) = plotted.last() else { continue };
+        labels.push(EndLabel { height: plot.backend_coord(last).1, text: &line.label, colour });
+        plot.draw_series(LineSeries::new(plotted.iter().copied(), colour.0.stroke_width(2)))?;
+        plot.draw_series(plotted.iter().map(|point| Circle::new(*point, 3, colour.0.filled())))?;
     }
-    let wanted: Vec<i32> = labels.iter().map(|label| label.height).collect();
-    let room = (top + TITLE + LEADING, top + LINES_HEIGHT - 40);
-    let right = left + PANEL_WIDTH - END_LABELS + 8;
-    for (label, height) in labels.iter().zip(spread(&wanted, LEADING, room)) {
-        write(root, label.text, (right, height), (TEXT - 0.5, label.ink, false), HPos::Left)?;
+    let preferred: Vec<i32> = labels.iter().map(|label| label.height).collect();
+    let bounds = (top + TITLE_HEIGHT + LEADING, top + LINES_HEIGHT - 40);
+    let right = left + PANEL_WIDTH - END_LABEL_WIDTH + 8;
+    for (label, height) in labels.iter().zip(spread(&preferred, LEADING, bounds)) {
+        write(root, label.text, (right, height), (FONT_SIZE - 0.5, label.colour, false), HPos::Left)?;
     }
     Ok(())
 }
@@ -232,9 +239,9 @@ fn draw_lines(lines: &Lines, root: &Area<'_>, (left, top): (i32, i32)) -> Drawn 
 /// Adds an accessible title and the dark-theme style sheet.
 fn themed(svg: &str, title: &str) -> String {
     let hex = |RGBColor(red, green, blue): RGBColor| format!("#{red:02X}{green:02X}{blue:02X}");
-    let inks = [PAPER, WORDS, QUIET, GRID].into_iter().chain(HUES.map(ink));
-    let rules: String = inks
-        .map(|Ink(light, dark)| {
+    let colours = [BACKGROUND, FOREGROUND, MUTED, GRID].into_iter().chain(HUES.map(colour_of));
+    let rules: String = colours
+        .map(|ThemeColour(light, dark)| {
             let light = hex(light);
             format!("[fill=\"{light}\"]{{fill:{dark}}}[stroke=\"{light}\"]{{stroke:{dark}}}")
         })
@@ -319,8 +326,11 @@ mod tests {
 
     #[test]
     fn every_colour_has_a_counterpart_for_dark_pages() {
-        let mut light: Vec<String> =
-            [PAPER, WORDS, QUIET, GRID].into_iter().chain(HUES.map(ink)).map(|ink| format!("{:?}", ink.0)).collect();
+        let mut light: Vec<String> = [BACKGROUND, FOREGROUND, MUTED, GRID]
+            .into_iter()
+            .chain(HUES.map(colour_of))
+            .map(|colour| format!("{:?}", colour.0))
+            .collect();
         let count = light.len();
         light.sort();
         light.dedup();

@@ -5,21 +5,21 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde::Serialize;
 
-use super::{Fleet, path};
+use super::{Cluster, path};
 use crate::{
-    crowd::{Crowd, Outcome},
     load::Plan,
+    multiplexer::{Multiplexer, Outcome},
     report::{Axis, Chart, Hue, Line, Lines, Panel, Part, Table, Target, amount, progress},
     summary::{unfairness, unfairness_between_and_within},
-    works::Kind,
+    workloads::Kind,
 };
 
 const FILE_BYTES: u64 = 16 << 20;
 /// Reads per client needed to assess fairness. Chance alone then puts the largest of 500 shares at no more than about
 /// 1.15 times the mean.
-const ENOUGH: u64 = 400;
+const MIN_READS: u64 = 400;
 /// Target for the largest share divided by the mean, with all clients active.
-const UNFAIR_MAX: f64 = 1.2;
+const UNFAIRNESS_MAX: f64 = 1.2;
 
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Step {
@@ -37,67 +37,67 @@ struct Step {
     generator_busy: f64,
 }
 
-/// Measures 1 to 500 clients, or only 500 if `only_most`.
+/// Measures 1 to 500 clients, or only 500 if `only_largest`.
 ///
 /// # Errors
 /// Fails if a node does not start or an operation fails.
-pub fn run(quick: bool, only_most: bool) -> Result<Part> {
+pub fn run(quick: bool, only_largest: bool) -> Result<Part> {
     let mut part = Part::new("clients", "More clients at three nodes", quick);
-    let (counts, time): (&[usize], _) = match (quick, only_most) {
+    let (counts, time): (&[usize], _) = match (quick, only_largest) {
         (true, _) => (&[1, 10, 40], Duration::from_millis(500)),
         (false, true) => (&[500], Duration::from_secs(5)),
         (false, false) => (&[1, 10, 50, 100, 200, 500], Duration::from_secs(3)),
     };
-    let most = counts[counts.len() - 1];
+    let max = counts[counts.len() - 1];
     progress("clients: starting a cluster");
-    let fleet = Fleet::start(3, FILE_BYTES)?;
-    progress(&format!("clients: {most} mount"));
+    let cluster = Cluster::start(3, FILE_BYTES)?;
+    progress(&format!("clients: {max} mount"));
     let plan = Plan {
-        servers: fleet.addresses(),
-        connections: most as u32,
+        servers: cluster.addresses(),
+        connections: max as u32,
         depth: Some(1),
         verify: false,
-        ..Plan::new(fleet.nodes[0].address, path(), Kind::RandomRead, time)
+        ..Plan::new(cluster.nodes[0].address, path(), Kind::RandomRead, time)
     };
-    let mut crowd = Crowd::gather(&plan)?;
+    let mut multiplexer = Multiplexer::connect(&plan)?;
     // Warm every node's cache.
-    crowd.run(most, Duration::from_secs(1), None)?;
+    multiplexer.run(max, Duration::from_secs(1), None)?;
     let mut steps = Vec::new();
     for clients in counts {
         progress(&format!("clients: {clients} at work"));
         // Exclude the start-up transient.
-        let first = crowd.run(*clients, time / 10, None)?;
-        let outcome = crowd.run(*clients, long_enough(&first, *clients, time), None)?;
-        let (tally, seconds) = (&outcome.tally, outcome.tally.elapsed.as_secs_f64());
-        let quantile = |quantile| tally.latency.value_at_quantile(quantile) as f64 / 1e3;
-        let shares = unfairness_between_and_within(&outcome.shares, fleet.nodes.len());
+        let first = multiplexer.run(*clients, time / 10, None)?;
+        let outcome = multiplexer.run(*clients, run_time(&first, *clients, time), None)?;
+        let (totals, seconds) = (&outcome.totals, outcome.totals.elapsed.as_secs_f64());
+        let quantile = |quantile| totals.latency.value_at_quantile(quantile) as f64 / 1e3;
+        let shares = unfairness_between_and_within(&outcome.shares, cluster.nodes.len());
         let (between_nodes, within_nodes) = shares.context("no client was served")?;
         steps.push(Step {
             clients: *clients,
-            reads_each: tally.units as f64 / *clients as f64,
-            per_second: tally.units as f64 / seconds,
+            reads_each: totals.units as f64 / *clients as f64,
+            per_second: totals.units as f64 / seconds,
             unfairness: unfairness(&outcome.shares).context("no client was served")?,
             between_nodes,
             within_nodes,
             p50_us: quantile(0.5),
             p99_us: quantile(0.99),
-            generator_busy: tally.cpu.as_secs_f64() / seconds,
+            generator_busy: totals.cpu.as_secs_f64() / seconds,
         });
     }
-    crowd.disperse()?;
-    show(&mut part, &steps);
+    multiplexer.close()?;
+    render(&mut part, &steps);
     part.figures = serde_json::to_value(&steps)?;
     Ok(part)
 }
 
-/// Returns the duration that gives each client [`ENOUGH`] reads, limited to between one and five times `time`.
-fn long_enough(first: &Outcome, clients: usize, time: Duration) -> Duration {
-    let per_second = first.tally.units as f64 / first.tally.elapsed.as_secs_f64();
-    let needed = (clients as u64 * ENOUGH) as f64 * 1.1 / per_second.max(1.0);
+/// Returns the duration that gives each client [`MIN_READS`] reads, limited to between one and five times `time`.
+fn run_time(first: &Outcome, clients: usize, time: Duration) -> Duration {
+    let per_second = first.totals.units as f64 / first.totals.elapsed.as_secs_f64();
+    let needed = (clients as u64 * MIN_READS) as f64 * 1.1 / per_second.max(1.0);
     Duration::from_secs_f64(needed.min(time.as_secs_f64() * 5.0)).max(time)
 }
 
-fn show(part: &mut Part, steps: &[Step]) {
+fn render(part: &mut Part, steps: &[Step]) {
     let columns = [
         "clients",
         "reads/s",
@@ -111,15 +111,15 @@ fn show(part: &mut Part, steps: &[Step]) {
     let mut table = Table::new("Reads of 4 KiB, all clients together", &columns);
     for step in steps {
         let shares = [step.unfairness, step.between_nodes, step.within_nodes];
-        let figures = [step.p50_us, step.p99_us, step.generator_busy];
-        let cells = std::iter::once(step.per_second).chain(shares).chain(figures).map(amount);
+        let values = [step.p50_us, step.p99_us, step.generator_busy];
+        let cells = std::iter::once(step.per_second).chain(shares).chain(values).map(amount);
         table.row(std::iter::once(step.clients.to_string()).chain(cells));
     }
     part.tables.push(table);
-    let line = |label: &str, hue, of: fn(&Step) -> f64| Line {
+    let line = |label: &str, hue, metric: fn(&Step) -> f64| Line {
         label: label.into(),
         hue,
-        points: steps.iter().map(|step| (step.clients as f64, of(step))).collect(),
+        points: steps.iter().map(|step| (step.clients as f64, metric(step))).collect(),
     };
     let x = || Axis::log("clients");
     let panel = |title: &str, y, lines, limits| Panel::Lines(Lines { title: title.into(), x: x(), y, lines, limits });
@@ -134,7 +134,7 @@ fn show(part: &mut Part, steps: &[Step]) {
             "Fairness: the largest share over the mean",
             Axis::linear("share ÷ mean"),
             vec![line("largest share", Hue::ForebayThird, |step| step.unfairness)],
-            vec![(UNFAIR_MAX, "held to: 1.2".into()), (1.0, "all the same".into())],
+            vec![(UNFAIRNESS_MAX, "held to: 1.2".into()), (1.0, "all the same".into())],
         ),
     ];
     let title = "More clients at three nodes".into();
@@ -145,8 +145,8 @@ fn show(part: &mut Part, steps: &[Step]) {
             "{:.2}: {:.2} between nodes, {:.2} between clients of one node",
             last.unfairness, last.between_nodes, last.within_nodes
         );
-        part.targets.push(if last.reads_each >= ENOUGH as f64 {
-            Target::new(&what, measured, last.unfairness <= UNFAIR_MAX)
+        part.targets.push(if last.reads_each >= MIN_READS as f64 {
+            Target::new(&what, measured, last.unfairness <= UNFAIRNESS_MAX)
         } else {
             let few = format!("{:.0} reads each are too few to tell; {measured}", last.reads_each);
             Target { what, measured: few, reached: None }

@@ -5,12 +5,12 @@ use std::{net::SocketAddr, time::Duration};
 use anyhow::Result;
 use serde::Serialize;
 
-use super::{Fleet, path};
+use super::{Cluster, path};
 use crate::{
     load::{self, Plan},
     loopback::Loopback,
     report::{Axis, Chart, Hue, Line, Lines, Panel, Part, Table, progress, rate, ratio},
-    works::Kind,
+    workloads::Kind,
 };
 
 const FILE_BYTES: u64 = 128 << 20;
@@ -49,8 +49,8 @@ pub fn run(quick: bool) -> Result<Part> {
             share,
         ]);
     }
-    let line = |label: &str, hue, of: fn(&Step) -> f64| {
-        let points = steps.iter().map(|step| (f64::from(step.connections), of(step) / 1e9)).collect();
+    let line = |label: &str, hue, metric: fn(&Step) -> f64| {
+        let points = steps.iter().map(|step| (f64::from(step.connections), metric(step) / 1e9)).collect();
         Line { label: label.into(), hue, points }
     };
     let lines = Lines {
@@ -88,28 +88,28 @@ pub fn run(quick: bool) -> Result<Part> {
 /// As [`run`].
 pub fn sweep(counts: &[u32], time: Duration, file_bytes: u64) -> Result<Vec<Step>> {
     progress("connections: starting a cluster");
-    let fleet = Fleet::start(3, file_bytes)?;
+    let cluster = Cluster::start(3, file_bytes)?;
     let loopback = Loopback::find();
-    let one = |servers: Vec<SocketAddr>, connections| {
+    let measure = |servers: Vec<SocketAddr>, connections| {
         let plan = Plan {
             servers,
             connections,
             is_one_client: true,
             verify: false,
-            ..Plan::new(fleet.nodes[0].address, path(), Kind::SequentialRead, time)
+            ..Plan::new(cluster.nodes[0].address, path(), Kind::SequentialRead, time)
         };
         anyhow::Ok(load::run(&plan)?.bytes_per_s)
     };
     // Warm every node's cache first.
-    for node in &fleet.nodes {
+    for node in &cluster.nodes {
         load::once(&Plan::new(node.address, path(), Kind::SequentialRead, time))?;
     }
     let step = |connections: &u32| {
         progress(&format!("connections: {connections}"));
         Ok(Step {
             connections: *connections,
-            one_node: one(vec![fleet.nodes[0].address], *connections)?,
-            three_nodes: one(fleet.addresses(), *connections)?,
+            one_node: measure(vec![cluster.nodes[0].address], *connections)?,
+            three_nodes: measure(cluster.addresses(), *connections)?,
             loopback: loopback.measure(*connections, time)?,
         })
     };

@@ -9,18 +9,18 @@ use serde::Serialize;
 
 use super::nfs3::Nfs3Clients;
 use crate::{
-    crowd::Crowd,
     load::Plan,
-    process::{Apart, process_cpu},
+    multiplexer::Multiplexer,
+    process::{CpuPartition, process_cpu},
     report::{Axis, Chart, Hue, Line, Lines, Panel, Part, Table, amount, progress},
     servers::{CacheSetup, Server},
     summary::median,
     tree::{Sizes, Tree, path_of},
-    works::Kind,
+    workloads::Kind,
 };
 
 /// Each workload with its NFS version.
-const WORKS: [(Kind, u8, Hue); 4] = [
+const WORKLOADS: [(Kind, u8, Hue); 4] = [
     (Kind::Getattr, 4, Hue::Forebay),
     (Kind::RandomRead, 4, Hue::ForebayThird),
     (Kind::Getattr, 3, Hue::ForebayToo),
@@ -55,27 +55,27 @@ pub fn run(quick: bool) -> Result<Part> {
     let mut steps = Vec::new();
     for processors in counts(all) {
         progress(&format!("cores: {processors} of {all}"));
-        let apart = Apart::with_servers_on(processors)?;
+        let partition = CpuPartition::with_servers_on(processors)?;
         let node = Server::cache(&CacheSetup { source: source.address, ram: "512MiB", store: None, options: "" })?;
-        apart.for_load()?;
+        partition.pin_load()?;
         let generators = (all - processors).min(processors);
-        for (work, nfs_version, _) in WORKS {
+        for (workload, nfs_version, _) in WORKLOADS {
             let [per_second, node_us] = if nfs_version == 3 {
-                let mut clients = Nfs3Clients::connect(node.address, work, Sizes::QUICK, clients, DEPTH)?;
+                let mut clients = Nfs3Clients::connect(node.address, workload, Sizes::QUICK, clients, DEPTH)?;
                 measure(&node, rounds, || clients.run(time))?
             } else {
-                let plan = Plan::new(node.address, path_of(work), work, time);
+                let plan = Plan::new(node.address, path_of(workload), workload, time);
                 let plan = Plan { connections: clients, depth: Some(DEPTH), verify: false, ..plan };
-                let mut crowds = Crowd::gather(&plan)?.split(generators.max(1));
-                let measured = measure(&node, rounds, || Ok((run_all(&mut crowds, time)?, time)))?;
-                crowds.into_iter().try_for_each(Crowd::disperse)?;
+                let mut multiplexers = Multiplexer::connect(&plan)?.split(generators.max(1));
+                let measured = measure(&node, rounds, || Ok((run_all(&mut multiplexers, time)?, time)))?;
+                multiplexers.into_iter().try_for_each(Multiplexer::close)?;
                 measured
             };
             let generators = if nfs_version == 3 { generators.min(1) } else { generators };
-            steps.push(Step { work: work.name(), nfs_version, processors, generators, per_second, node_us });
+            steps.push(Step { work: workload.name(), nfs_version, processors, generators, per_second, node_us });
         }
     }
-    show(&mut part, &steps);
+    render(&mut part, &steps);
     part.how = vec![format!(
         "One node with everything in memory, {clients} clients with {DEPTH} calls under way each, medians of {rounds} rounds. The generator has the processors that \
          the node has not. Where it has fewer than the node, the rate is the generator's: look at the time for an operation."
@@ -96,24 +96,26 @@ fn measure(node: &Server, rounds: u32, mut round: impl FnMut() -> Result<(u64, D
     let mut all = Vec::new();
     for _ in 0..rounds {
         let before = process_cpu(node.pid())?;
-        let (done, time) = round()?;
+        let (operations, time) = round()?;
         let cpu = process_cpu(node.pid())? - before;
-        all.push([done as f64 / time.as_secs_f64(), cpu.as_secs_f64() * 1e6 / done as f64]);
+        all.push([operations as f64 / time.as_secs_f64(), cpu.as_secs_f64() * 1e6 / operations as f64]);
     }
-    Ok([0, 1].map(|at| median(all.iter().map(|one| one[at])).unwrap_or(f64::NAN)))
+    Ok([0, 1].map(|at| median(all.iter().map(|sample| sample[at])).unwrap_or(f64::NAN)))
 }
 
-/// Runs each crowd on a thread of its own, and returns the number of operations.
-fn run_all(crowds: &mut [Crowd], time: Duration) -> Result<u64> {
+/// Runs each multiplexer on a thread of its own, and returns the number of operations.
+fn run_all(multiplexers: &mut [Multiplexer], time: Duration) -> Result<u64> {
     std::thread::scope(|scope| {
-        let threads: Vec<_> =
-            crowds.iter_mut().map(|crowd| scope.spawn(move || crowd.run(usize::MAX, time, None))).collect();
+        let threads: Vec<_> = multiplexers
+            .iter_mut()
+            .map(|multiplexer| scope.spawn(move || multiplexer.run(usize::MAX, time, None)))
+            .collect();
         let joined = threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a generator panicked"))?);
-        joined.map(|outcome| Ok(outcome?.tally.units)).sum()
+        joined.map(|outcome| Ok(outcome?.totals.units)).sum()
     })
 }
 
-fn show(part: &mut Part, steps: &[Step]) {
+fn render(part: &mut Part, steps: &[Step]) {
     let columns = ["work", "processors of the node", "of the generator", "operations/s", "node µs each"];
     let mut table = Table::new("All clients together", &columns);
     for step in steps {
@@ -127,17 +129,17 @@ fn show(part: &mut Part, steps: &[Step]) {
         ]);
     }
     part.tables.push(table);
-    let panel = |title: &str, unit, of: fn(&Step) -> f64| {
-        let line = |(work, version, hue): (Kind, u8, Hue)| {
-            let points = steps.iter().filter(|step| (step.work, step.nfs_version) == (work.name(), version));
+    let panel = |title: &str, unit, metric: fn(&Step) -> f64| {
+        let line = |(workload, version, hue): (Kind, u8, Hue)| {
+            let points = steps.iter().filter(|step| (step.work, step.nfs_version) == (workload.name(), version));
             Line {
-                label: format!("{}, NFSv{version}", work.name()),
+                label: format!("{}, NFSv{version}", workload.name()),
                 hue,
-                points: points.map(|step| (step.processors as f64, of(step))).collect(),
+                points: points.map(|step| (step.processors as f64, metric(step))).collect(),
             }
         };
         let (x, y) = (Axis::linear("processors"), Axis::linear(unit));
-        Panel::Lines(Lines { title: title.into(), x, y, lines: WORKS.map(line).into(), limits: Vec::new() })
+        Panel::Lines(Lines { title: title.into(), x, y, lines: WORKLOADS.map(line).into(), limits: Vec::new() })
     };
     let panels = vec![
         panel("Operations a second", "operations/s", |step| step.per_second),

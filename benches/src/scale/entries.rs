@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::synthetic::{FILES, Synthetic, directory_name, file_name, user};
 use crate::{
-    process::{Guard, Scratch, resident_bytes},
+    process::{ChildGuard, Scratch, resident_bytes},
     report::{Axis, Chart, Hue, Line, Lines, Panel, Part, Table, Target, amount, bytes, progress, time},
 };
 
@@ -26,21 +26,21 @@ const BYTES_MAX: f64 = 600.0;
 /// Target for the number of files cached at once.
 const FILES_MAX: u64 = 10_000_000;
 /// Target for the lookup hit rate.
-const USABLE_MIN: f64 = 0.999;
+const HIT_RATE_MIN: f64 = 0.999;
 /// Number of lookups per measurement.
 const LOOKUPS: u64 = 200_000;
 /// Size of a READDIR reply.
-const CALL: usize = 128 << 10;
+const READDIR_BYTES: usize = 128 << 10;
 /// Metadata budget per file. It is a tenth above the accounted size, because the table's shards fill unevenly.
-const OPTION_BYTES: u64 = 660;
+const BUDGET_BYTES: u64 = 660;
 /// Up to this many files may fit in memory that was already resident.
-const FEW: u64 = 1000;
+const NOISE_FILES: u64 = 1000;
 /// Safety factor when checking that the machine has enough free memory.
-const SPARE: f64 = 1.15;
+const HEADROOM: f64 = 1.15;
 
 /// The results for one number of files.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Found {
+pub struct Results {
     files: u64,
     /// Growth of resident memory per file, or `None` if there were too few files to cause any.
     bytes_each: Option<f64>,
@@ -56,31 +56,32 @@ pub struct Found {
     usable: f64,
 }
 
-/// Measures 1,000 to 10,000,000 files, or only 100,000 and 10,000,000 if `only_most`.
+/// Measures 1,000 to 10,000,000 files, or only 100,000 and 10,000,000 if `only_largest`.
 ///
 /// # Errors
 /// Fails if a measuring process fails.
-pub fn run(quick: bool, only_most: bool) -> Result<Part> {
+pub fn run(quick: bool, only_largest: bool) -> Result<Part> {
     let mut part = Part::new("entries", "More files that a node knows", quick);
-    let counts: &[u64] = match (quick, only_most) {
+    let counts: &[u64] = match (quick, only_largest) {
         (true, _) => &[1000, 10_000],
         (false, true) => &[100_000, FILES_MAX],
         (false, false) => &[1000, 10_000, 100_000, 1_000_000, FILES_MAX],
     };
-    let mut all: Vec<Found> = Vec::new();
+    let mut all: Vec<Results> = Vec::new();
     let mut too_many = None;
     for files in counts {
         progress(&format!("entries: {files} files"));
-        let needed = all.last().and_then(|found| found.bytes_each).map_or(0.0, |each| each * *files as f64 * SPARE);
+        let needed =
+            all.last().and_then(|results| results.bytes_each).map_or(0.0, |each| each * *files as f64 * HEADROOM);
         let free = available()?;
         if needed > free {
             too_many = Some(format!("{files} files would need {}, and {} are free", bytes(needed), bytes(free)));
             break;
         }
-        all.push(in_a_process(*files)?);
+        all.push(measure_in_subprocess(*files)?);
     }
-    show(&mut part, &all);
-    judge(&mut part, &all, too_many);
+    render(&mut part, &all);
+    check_targets(&mut part, &all, too_many);
     part.figures = serde_json::to_value(&all)?;
     Ok(part)
 }
@@ -94,13 +95,13 @@ fn available() -> Result<f64> {
 }
 
 /// Measures in a new process, so that no previously freed memory is reused.
-fn in_a_process(files: u64) -> Result<Found> {
-    let home = Scratch::new(&std::env::temp_dir())?;
+fn measure_in_subprocess(files: u64) -> Result<Results> {
+    let dir = Scratch::new(&std::env::temp_dir())?;
     let mut command = Command::new(std::env::current_exe().context("finding this program")?);
     command.args(["known-files", "--files", &files.to_string()]);
-    let mut process = Guard::start(command, &home.path().join("log"))?;
+    let mut process = ChildGuard::start(command, &dir.path().join("log"))?;
     loop {
-        if let Some(status) = process.ended()? {
+        if let Some(status) = process.try_wait()? {
             ensure!(status.success(), "{files} files: {status}:\n{}", process.log());
             return serde_json::from_str(process.log().trim()).with_context(|| format!("it said {}", process.log()));
         }
@@ -114,45 +115,45 @@ fn in_a_process(files: u64) -> Result<Found> {
 /// Fails if the cache returns an error, which indicates a bug.
 pub fn process(files: u64) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    println!("{}", serde_json::to_string(&runtime.block_on(know(files))?)?);
+    println!("{}", serde_json::to_string(&runtime.block_on(measure(files))?)?);
     // Exit without running destructors.
     std::process::exit(0);
 }
 
-async fn know(files: u64) -> Result<Found> {
+async fn measure(files: u64) -> Result<Results> {
     let directories = files.div_ceil(FILES);
-    let (cached, root) = empty(directories + 1).await?;
+    let (cached, root) = empty_cache(directories + 1).await?;
     list(&cached, &root).await?;
     // List an extra directory before the baseline, so that one-time allocations are excluded.
     list(&cached, &directory(&cached, &root, directories).await?).await?;
-    let own = std::process::id();
-    let (before, began) = (resident_bytes(own)?, Instant::now());
-    let mut known = Vec::new();
+    let pid = std::process::id();
+    let (before, started) = (resident_bytes(pid)?, Instant::now());
+    let mut listed = Vec::new();
     for number in 0..directories {
         let directory = directory(&cached, &root, number).await?;
         ensure!(list(&cached, &directory).await? == FILES, "a listing that is not whole");
-        known.push(directory);
+        listed.push(directory);
     }
-    let listing_s = began.elapsed().as_secs_f64();
+    let listing_s = started.elapsed().as_secs_f64();
     let all = directories * FILES;
-    let after = resident_bytes(own)?;
-    let (usable, lookup_s) = look_up(&cached, &known, 0);
-    let lookup_on_all_s = look_up_on_all(&cached, &known)?;
+    let after = resident_bytes(pid)?;
+    let (hit_rate, lookup_s) = look_up(&cached, &listed, 0);
+    let lookup_on_all_s = look_up_in_parallel(&cached, &listed)?;
     let bytes_each = (after > before).then(|| (after - before) as f64 / all as f64);
-    ensure!(bytes_each.is_some() || all <= FEW, "memory went from {before} to {after} bytes over {all} files");
-    Ok(Found {
+    ensure!(bytes_each.is_some() || all <= NOISE_FILES, "memory went from {before} to {after} bytes over {all} files");
+    Ok(Results {
         files: all,
         bytes_each,
         record_bytes: size_of::<CachedFile>(),
         listing_s,
         lookup_s,
         lookup_on_all_s,
-        usable,
+        usable: hit_rate,
     })
 }
 
 /// Creates an empty cache of a synthetic source with this many directories. Returns it and its root.
-async fn empty(directories: u64) -> Result<(Arc<CachedSource>, Arc<CachedFile>)> {
+async fn empty_cache(directories: u64) -> Result<(Arc<CachedSource>, Arc<CachedFile>)> {
     let hour = Duration::from_secs(3600);
     // As with `actimeo=1h`, so that no entry expires while the cache fills.
     let policy = Policy {
@@ -162,21 +163,21 @@ async fn empty(directories: u64) -> Result<(Arc<CachedSource>, Arc<CachedFile>)>
         acdirmax: hour,
         ..Policy::preset(Consistency::CloseToOpen)
     };
-    let metadata_bytes = (directories + 1) * (FILES + 1) * OPTION_BYTES;
+    let metadata_bytes = (directories + 1) * (FILES + 1) * BUDGET_BYTES;
     let options = CachedOptions { policy, metadata_bytes, ..CachedOptions::default() };
     let cache = Cache::open(CacheOptions::ram(64 << 20)).map_err(|error| anyhow!("{error}"))?;
     let source = Arc::new(Synthetic { directories });
     let cached = CachedSource::new(("/bench", "synthetic://"), source, cache, options, 1);
-    let root = cached.root(&user()).await.map_err(failed)?;
+    let root = cached.root(&user()).await.map_err(source_error)?;
     Ok((cached, root))
 }
 
 /// Looks up a directory by name, as a client would.
 async fn directory(cached: &Arc<CachedSource>, root: &Arc<CachedFile>, number: u64) -> Result<Arc<CachedFile>> {
-    cached.lookup(&user(), root, directory_name(number).as_bytes()).await.map_err(failed)
+    cached.lookup(&user(), root, directory_name(number).as_bytes()).await.map_err(source_error)
 }
 
-fn failed(error: SourceError) -> anyhow::Error {
+fn source_error(error: SourceError) -> anyhow::Error {
     anyhow!("the cached source: {error}")
 }
 
@@ -185,18 +186,18 @@ async fn list(cached: &Arc<CachedSource>, directory: &Arc<CachedFile>) -> Result
     let (mut cookie, mut count) = (0, 0);
     loop {
         let from = cookie;
-        let mut room = CALL;
+        let mut remaining = READDIR_BYTES;
         let mut take = |entry: forebay_node::source::DirectoryEntry<forebay_node::source::File>| {
             // The approximate size of an entry in the reply.
-            room = room.saturating_sub(200 + entry.name.len());
-            if room == 0 {
+            remaining = remaining.saturating_sub(200 + entry.name.len());
+            if remaining == 0 {
                 return ControlFlow::Break(());
             }
             (cookie, count) = (entry.cookie, count + 1);
             ControlFlow::Continue(())
         };
-        let is_end = cached.read_directory(&user(), directory, from, (usize::MAX, CALL), true, &mut take).await;
-        if is_end.map_err(failed)? {
+        let eof = cached.read_directory(&user(), directory, from, (usize::MAX, READDIR_BYTES), true, &mut take).await;
+        if eof.map_err(source_error)? {
             return Ok(count);
         }
         ensure!(cookie != from, "a listing that does not get on");
@@ -204,11 +205,11 @@ async fn list(cached: &Arc<CachedSource>, directory: &Arc<CachedFile>) -> Result
 }
 
 /// Runs lookups on all CPUs concurrently, and returns the slowest thread's seconds per lookup.
-fn look_up_on_all(cached: &Arc<CachedSource>, directories: &[Arc<CachedFile>]) -> Result<f64> {
+fn look_up_in_parallel(cached: &Arc<CachedSource>, directories: &[Arc<CachedFile>]) -> Result<f64> {
     let processors = std::thread::available_parallelism()?.get() as u64;
     std::thread::scope(|scope| {
-        let begin = |walk| scope.spawn(move || look_up(cached, directories, walk * LOOKUPS).1);
-        let threads: Vec<_> = (1..=processors).map(begin).collect();
+        let spawn = |thread| scope.spawn(move || look_up(cached, directories, thread * LOOKUPS).1);
+        let threads: Vec<_> = (1..=processors).map(spawn).collect();
         let mut times = threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a thread panicked")));
         times.try_fold(0.0, |slowest: f64, time| Ok(slowest.max(time?)))
     })
@@ -216,24 +217,24 @@ fn look_up_on_all(cached: &Arc<CachedSource>, directories: &[Arc<CachedFile>]) -
 
 /// Looks up a pseudo-random sequence of names, starting at step `first`. Returns the hit rate and seconds per lookup.
 fn look_up(cached: &Arc<CachedSource>, directories: &[Arc<CachedFile>], first: u64) -> (f64, f64) {
-    let who = user();
+    let credentials = user();
     let names: Vec<String> = (0..FILES).map(file_name).collect();
     // Scatter the lookups across all directories and names, to avoid locality.
-    let place = |step: u64| {
+    let target = |step: u64| {
         let scattered = step.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         (&directories[(scattered >> 20) as usize % directories.len()], &names[(scattered >> 44) as usize % names.len()])
     };
-    let began = Instant::now();
-    let is_known = |step: &u64| {
-        let (directory, name) = place(*step);
-        let found = cached.lookup_now(&who, directory, name.as_bytes());
-        found.and_then(Result::ok).is_some_and(|file| cached.attributes_now(&file).is_some())
+    let started = Instant::now();
+    let is_hit = |step: &u64| {
+        let (directory, name) = target(*step);
+        let result = cached.lookup_now(&credentials, directory, name.as_bytes());
+        result.and_then(Result::ok).is_some_and(|file| cached.attributes_now(&file).is_some())
     };
-    let known = (first..first + LOOKUPS).filter(is_known).count();
-    (known as f64 / LOOKUPS as f64, began.elapsed().as_secs_f64() / LOOKUPS as f64)
+    let hits = (first..first + LOOKUPS).filter(is_hit).count();
+    (hits as f64 / LOOKUPS as f64, started.elapsed().as_secs_f64() / LOOKUPS as f64)
 }
 
-fn show(part: &mut Part, all: &[Found]) {
+fn render(part: &mut Part, all: &[Results]) {
     let columns = [
         "files",
         "memory each",
@@ -244,20 +245,21 @@ fn show(part: &mut Part, all: &[Found]) {
         "known when asked for",
     ];
     let mut table = Table::new("What a node knows of files, without their data", &columns);
-    for found in all {
+    for results in all {
         table.row([
-            amount(found.files as f64),
-            found.bytes_each.map_or("too little to see".into(), |each| format!("{} bytes", amount(each))),
-            found.bytes_each.map_or(String::new(), |each| bytes(each * found.files as f64)),
-            time(found.listing_s),
-            time(found.lookup_s),
-            time(found.lookup_on_all_s),
-            format!("{:.2} %", found.usable * 100.0),
+            amount(results.files as f64),
+            results.bytes_each.map_or("too little to see".into(), |each| format!("{} bytes", amount(each))),
+            results.bytes_each.map_or(String::new(), |each| bytes(each * results.files as f64)),
+            time(results.listing_s),
+            time(results.lookup_s),
+            time(results.lookup_on_all_s),
+            format!("{:.2} %", results.usable * 100.0),
         ]);
     }
     part.tables.push(table);
-    let points =
-        |of: fn(&Found) -> Option<f64>| all.iter().filter_map(|found| Some((found.files as f64, of(found)?))).collect();
+    let points = |metric: fn(&Results) -> Option<f64>| {
+        all.iter().filter_map(|results| Some((results.files as f64, metric(results)?))).collect()
+    };
     let panel = |title: &str, y, label: &str, points, limits| {
         let lines = vec![Line { label: label.into(), hue: Hue::ForebayToo, points }];
         Panel::Lines(Lines { title: title.into(), x: Axis::log("files that are known"), y, lines, limits })
@@ -267,20 +269,20 @@ fn show(part: &mut Part, all: &[Found]) {
             "Memory for each file's metadata",
             Axis::linear("bytes"),
             "Forebay",
-            points(|found| found.bytes_each),
+            points(|results| results.bytes_each),
             vec![(BYTES_MAX, "held to: 600".into())],
         ),
         panel(
             "Time to find a file by its name",
             Axis::linear("ns"),
             "Forebay",
-            points(|found| Some(found.lookup_s * 1e9)),
+            points(|results| Some(results.lookup_s * 1e9)),
             Vec::new(),
         ),
     ];
     let title = "More files that a node knows".into();
     part.charts.push(Chart { name: "entries".into(), title, columns: 2, panels });
-    let record = all.last().map_or(0, |found| found.record_bytes);
+    let record = all.last().map_or(0, |results| results.record_bytes);
     part.how = vec![
         format!(
             "The node's own cached source in a process of its own, in front of a source that makes up files in directories of {FILES}; all are listed with their \
@@ -291,12 +293,12 @@ fn show(part: &mut Part, all: &[Found]) {
             "Then {LOOKUPS} names all over the tree are looked up with their attributes, in the process itself: no network, no encoding."
         ),
         format!(
-            "The export's `metadata=` is {OPTION_BYTES} bytes for each file; with 128 MiB a node knows about 220,000."
+            "The export's `metadata=` is {BUDGET_BYTES} bytes for each file; with 128 MiB a node knows about 220,000."
         ),
     ];
 }
 
-fn judge(part: &mut Part, all: &[Found], too_many: Option<String>) {
+fn check_targets(part: &mut Part, all: &[Results], too_many: Option<String>) {
     let Some(last) = all.last() else { return };
     let files = amount(last.files as f64);
     let what = format!("metadata of a cached file: at most 600 bytes of memory ({files} files)");
@@ -306,11 +308,11 @@ fn judge(part: &mut Part, all: &[Found], too_many: Option<String>) {
     });
     let what = "10,000,000 files known at once, and found";
     part.targets.push(match too_many {
-        Some(why) => Target { what: what.into(), measured: why, reached: None },
+        Some(reason) => Target { what: what.into(), measured: reason, reached: None },
         None if last.files < FILES_MAX => {
             Target { what: what.into(), measured: format!("only {files} were tried"), reached: None }
         }
-        None => Target::new(what, format!("{:.2} % of names", last.usable * 100.0), last.usable >= USABLE_MIN),
+        None => Target::new(what, format!("{:.2} % of names", last.usable * 100.0), last.usable >= HIT_RATE_MIN),
     });
 }
 
@@ -320,7 +322,7 @@ mod tests {
 
     #[tokio::test]
     async fn lookups_hit_only_in_listed_directories() {
-        let (cached, root) = empty(3).await.unwrap();
+        let (cached, root) = empty_cache(3).await.unwrap();
         assert_eq!(list(&cached, &root).await.unwrap(), 3);
         let mut all = Vec::new();
         for number in 0..3 {

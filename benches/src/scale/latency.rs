@@ -13,25 +13,25 @@ use serde::Serialize;
 
 use super::{FILE, path};
 use crate::{
-    crowd::{Crowd, Outcome},
     echo::Echo,
-    engine::Tally,
+    engine::Totals,
     load::Plan,
-    pace::{Rhythm, Schedule},
-    process::{Apart, Scratch},
+    multiplexer::{Multiplexer, Outcome},
+    process::{CpuPartition, Scratch},
     report::{Axis, Chart, Hue, Line, Lines, Panel, Part, Table, Target, amount, progress},
+    schedule::{Arrivals, Schedule},
     servers::{CacheSetup, Server},
     summary::median,
     tree::write_file,
-    works::Kind,
+    workloads::Kind,
 };
 
 const FILE_BYTES: u64 = 64 << 20;
 const CONNECTIONS: u32 = 8;
 const DEPTH: u32 = 8;
-/// Approximate size of a COMPOUND with a 4 KiB READ. `ANSWERED_BYTES` is that of its reply.
-const ASKED_BYTES: usize = 200;
-const ANSWERED_BYTES: usize = 4096 + 150;
+/// Approximate size of a COMPOUND with a 4 KiB READ. `REPLY_BYTES` is that of its reply.
+const REQUEST_BYTES: usize = 200;
+const REPLY_BYTES: usize = 4096 + 150;
 /// The fraction of the peak rate at which the target applies.
 const TARGET_LOAD: f64 = 0.7;
 /// Target for p99 divided by p50.
@@ -39,15 +39,15 @@ const SPREAD_MAX: f64 = 3.0;
 /// Alternative target: p99 divided by the echo server's p99.
 const OVER_ECHO_MAX: f64 = 1.2;
 /// Maximum fraction of reads that may find all slots busy.
-const HELD_UP_MAX: f64 = 0.01;
+const BLOCKED_MAX: f64 = 0.01;
 /// Maximum fraction of a latency that may be the generator's own lag.
-const LATE_MAX: f64 = 0.5;
+const LAG_MAX: f64 = 0.5;
 /// Measurements at the target's load.
 const ROUNDS: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Whom {
+enum ServerKind {
     Node,
     Echo,
 }
@@ -55,7 +55,7 @@ enum Whom {
 #[derive(Clone, Copy, Debug, Serialize)]
 struct Step {
     /// Whether the node or the echo server was measured.
-    whom: Whom,
+    whom: ServerKind,
     load: f64,
     random: bool,
     per_second: f64,
@@ -77,7 +77,7 @@ pub fn run(quick: bool, only_target: bool) -> Result<Part> {
     let tree = Scratch::new(Path::new("/dev/shm"))?;
     write_file(&tree.path().join(FILE), FILE_BYTES)?;
     std::thread::sleep(Duration::from_millis(2500));
-    let apart = Apart::for_servers()?;
+    let partition = CpuPartition::for_servers()?;
     let source = Server::forebay(tree.path())?;
     let cache = Server::cache(&CacheSetup { source: source.address, ram: "512MiB", store: None, options: "" })?;
     let time = if quick { Duration::from_millis(300) } else { Duration::from_secs(2) };
@@ -87,35 +87,35 @@ pub fn run(quick: bool, only_target: bool) -> Result<Part> {
         verify: false,
         ..Plan::new(cache.address, path(), Kind::RandomRead, time)
     };
-    let mut echo = Echo::start(CONNECTIONS, DEPTH, ASKED_BYTES, ANSWERED_BYTES)?;
-    let is_apart = apart.for_load()?;
-    let mut crowd = Crowd::gather(&plan)?;
-    let mut node = |time, schedule| crowd.run(CONNECTIONS as usize, time, schedule);
+    let mut echo = Echo::start(CONNECTIONS, DEPTH, REQUEST_BYTES, REPLY_BYTES)?;
+    let is_partitioned = partition.pin_load()?;
+    let mut multiplexer = Multiplexer::connect(&plan)?;
+    let mut node = |time, schedule| multiplexer.run(CONNECTIONS as usize, time, schedule);
     progress("latency: the peak");
     node(time, None)?;
-    let peaks = (0..3).map(|_| Ok(rate(&node(time / 2, None)?.tally))).collect::<Result<Vec<_>>>()?;
+    let peaks = (0..3).map(|_| Ok(rate(&node(time / 2, None)?.totals))).collect::<Result<Vec<_>>>()?;
     let peak = median(peaks).context("no peak")?;
     let mut steps = Vec::new();
     for load in [0.1, 0.3, 0.5, 0.8, 0.9].into_iter().filter(|_| !quick && !only_target) {
         progress(&format!("latency: {:.0} % of {} reads/s", load * 100.0, amount(peak)));
-        steps.push(node_step(load, Rhythm::Even, &node(time, Some(schedule(Rhythm::Even, peak * load)))?));
+        steps.push(node_step(load, Arrivals::Constant, &node(time, Some(schedule(Arrivals::Constant, peak * load)))?));
     }
     let mut rounds = Rounds::default();
     for round in 1..=if quick { 1 } else { ROUNDS } {
         progress(&format!("latency: {:.0} % of the peak, measurement {round} of {ROUNDS}", TARGET_LOAD * 100.0));
-        for (rhythm, of) in [(Rhythm::Even, &mut rounds.even), (Rhythm::Random, &mut rounds.random)] {
-            let due = schedule(rhythm, rate(&node(time / 2, None)?.tally) * TARGET_LOAD);
-            of.push(node_step(TARGET_LOAD, rhythm, &node(time, Some(due))?));
+        for (arrivals, results) in [(Arrivals::Constant, &mut rounds.even), (Arrivals::Poisson, &mut rounds.random)] {
+            let due = schedule(arrivals, rate(&node(time / 2, None)?.totals) * TARGET_LOAD);
+            results.push(node_step(TARGET_LOAD, arrivals, &node(time, Some(due))?));
         }
-        let due = schedule(Rhythm::Even, rate(&echo.run(time / 2, None)?) * TARGET_LOAD);
-        rounds.echo.push(Step::new(Whom::Echo, TARGET_LOAD, Rhythm::Even, &echo.run(time, Some(due))?));
+        let due = schedule(Arrivals::Constant, rate(&echo.run(time / 2, None)?) * TARGET_LOAD);
+        rounds.echo.push(Step::new(ServerKind::Echo, TARGET_LOAD, Arrivals::Constant, &echo.run(time, Some(due))?));
     }
-    crowd.disperse()?;
-    steps.push(middle(&rounds.even).context("no round")?);
+    multiplexer.close()?;
+    steps.push(median_round(&rounds.even).context("no round")?);
     steps.sort_by(|a, b| a.load.total_cmp(&b.load));
-    steps.extend([&rounds.random, &rounds.echo].into_iter().filter_map(|of| middle(of)));
-    judge(&mut part, &rounds);
-    show(&mut part, &steps, peak, is_apart);
+    steps.extend([&rounds.random, &rounds.echo].into_iter().filter_map(|results| median_round(results)));
+    check_target(&mut part, &rounds);
+    render(&mut part, &steps, peak, is_partitioned);
     part.figures = serde_json::json!({ "peak_per_second": peak, "steps": steps, "target": rounds });
     Ok(part)
 }
@@ -128,27 +128,27 @@ struct Rounds {
     echo: Vec<Step>,
 }
 
-fn schedule(rhythm: Rhythm, per_second: f64) -> Schedule {
-    Schedule::new(rhythm, per_second, 7)
+fn schedule(arrivals: Arrivals, per_second: f64) -> Schedule {
+    Schedule::new(arrivals, per_second, 7)
 }
 
-fn rate(tally: &Tally) -> f64 {
-    tally.units as f64 / tally.elapsed.as_secs_f64()
+fn rate(totals: &Totals) -> f64 {
+    totals.units as f64 / totals.elapsed.as_secs_f64()
 }
 
-fn quantile_us(of: &hdrhistogram::Histogram<u64>, quantile: f64) -> f64 {
-    of.value_at_quantile(quantile) as f64 / 1e3
+fn quantile_us(histogram: &hdrhistogram::Histogram<u64>, quantile: f64) -> f64 {
+    histogram.value_at_quantile(quantile) as f64 / 1e3
 }
 
 impl Step {
-    fn new(whom: Whom, load: f64, rhythm: Rhythm, tally: &Tally) -> Self {
+    fn new(server: ServerKind, load: f64, arrivals: Arrivals, totals: &Totals) -> Self {
         Self {
-            whom,
+            whom: server,
             load,
-            random: rhythm == Rhythm::Random,
-            per_second: rate(tally),
-            p50_us: quantile_us(&tally.latency, 0.5),
-            p99_us: quantile_us(&tally.latency, 0.99),
+            random: arrivals == Arrivals::Poisson,
+            per_second: rate(totals),
+            p50_us: quantile_us(&totals.latency, 0.5),
+            p99_us: quantile_us(&totals.latency, 0.99),
             late_p50_us: 0.0,
             late_p99_us: 0.0,
             held_up: 0.0,
@@ -156,24 +156,24 @@ impl Step {
     }
 }
 
-fn node_step(load: f64, rhythm: Rhythm, outcome: &Outcome) -> Step {
+fn node_step(load: f64, arrivals: Arrivals, outcome: &Outcome) -> Step {
     Step {
-        late_p50_us: quantile_us(&outcome.late, 0.5),
-        late_p99_us: quantile_us(&outcome.late, 0.99),
-        held_up: outcome.held_up as f64 / outcome.tally.units.max(1) as f64,
-        ..Step::new(Whom::Node, load, rhythm, &outcome.tally)
+        late_p50_us: quantile_us(&outcome.lag, 0.5),
+        late_p99_us: quantile_us(&outcome.lag, 0.99),
+        held_up: outcome.blocked as f64 / outcome.totals.units.max(1) as f64,
+        ..Step::new(ServerKind::Node, load, arrivals, &outcome.totals)
     }
 }
 
 /// Returns the round with the median ratio of p99 to p50.
-fn middle(rounds: &[Step]) -> Option<Step> {
+fn median_round(rounds: &[Step]) -> Option<Step> {
     let mut sorted = rounds.to_vec();
     sorted.sort_by(|a, b| spread(a).total_cmp(&spread(b)));
     sorted.get(sorted.len() / 2).copied()
 }
 
 /// Returns the lowest ratio of p99 to p50.
-fn calmest(rounds: &[Step]) -> f64 {
+fn lowest_spread(rounds: &[Step]) -> f64 {
     rounds.iter().map(spread).fold(f64::INFINITY, f64::min)
 }
 
@@ -186,18 +186,18 @@ fn spread(step: &Step) -> f64 {
 ///
 /// Generator lag inflates p50, which improves the ratio, and p99, which worsens it.
 fn verdict(step: &Step, echo: &Step) -> Option<bool> {
-    if step.p99_us <= echo.p99_us * OVER_ECHO_MAX && step.held_up < HELD_UP_MAX {
+    if step.p99_us <= echo.p99_us * OVER_ECHO_MAX && step.held_up < BLOCKED_MAX {
         return Some(true);
     }
-    let is_reached = spread(step) <= SPREAD_MAX && step.held_up < HELD_UP_MAX;
-    let (own, all) = if is_reached { (step.late_p50_us, step.p50_us) } else { (step.late_p99_us, step.p99_us) };
+    let is_reached = spread(step) <= SPREAD_MAX && step.held_up < BLOCKED_MAX;
+    let (lag, latency) = if is_reached { (step.late_p50_us, step.p50_us) } else { (step.late_p99_us, step.p99_us) };
     let is_possible = is_reached || spread(echo) <= SPREAD_MAX;
-    (own < all * LATE_MAX && is_possible).then_some(is_reached)
+    (lag < latency * LAG_MAX && is_possible).then_some(is_reached)
 }
 
-fn judge(part: &mut Part, rounds: &Rounds) {
-    let middles = (middle(&rounds.even), middle(&rounds.random), middle(&rounds.echo));
-    let (Some(even), Some(random), Some(echo)) = middles else { return };
+fn check_target(part: &mut Part, rounds: &Rounds) {
+    let medians = (median_round(&rounds.even), median_round(&rounds.random), median_round(&rounds.echo));
+    let (Some(even), Some(random), Some(echo)) = medians else { return };
     let mut measured = format!(
         "{:.1}: {} and {} µs; {:.1} with reads that come at random; {:.1} for a server that only answers: {} and {} µs. In the calmest of {} measurements {:.1}, {:.1} and {:.1}",
         spread(&even),
@@ -208,9 +208,9 @@ fn judge(part: &mut Part, rounds: &Rounds) {
         amount(echo.p50_us),
         amount(echo.p99_us),
         rounds.even.len(),
-        calmest(&rounds.even),
-        calmest(&rounds.random),
-        calmest(&rounds.echo),
+        lowest_spread(&rounds.even),
+        lowest_spread(&rounds.random),
+        lowest_spread(&rounds.echo),
     );
     let reached = verdict(&even, &echo);
     if reached.is_none() {
@@ -220,19 +220,19 @@ fn judge(part: &mut Part, rounds: &Rounds) {
     part.targets.push(Target { what, measured, reached });
 }
 
-fn show(part: &mut Part, steps: &[Step], peak: f64, is_apart: bool) {
+fn render(part: &mut Part, steps: &[Step], peak: f64, is_partitioned: bool) {
     let columns =
         ["load", "reads/s", "p50 µs", "p99 µs", "p99 ÷ p50", "own delay, p50 µs", "own delay, p99 µs", "held up, %"];
     let mut table =
         Table::new(&format!("Reads of 4 KiB out of memory; the peak is {} a second", amount(peak)), &columns);
     for step in steps {
         let kind = match step {
-            Step { whom: Whom::Echo, .. } => ", a server that only answers",
+            Step { whom: ServerKind::Echo, .. } => ", a server that only answers",
             Step { random: true, .. } => ", at random",
             _ => "",
         };
         let load = format!("{:.0} %{kind}", step.load * 100.0);
-        let figures = [
+        let values = [
             step.per_second,
             step.p50_us,
             step.p99_us,
@@ -241,12 +241,12 @@ fn show(part: &mut Part, steps: &[Step], peak: f64, is_apart: bool) {
             step.late_p99_us,
             step.held_up * 100.0,
         ];
-        table.row(std::iter::once(load).chain(figures.map(amount)));
+        table.row(std::iter::once(load).chain(values.map(amount)));
     }
     part.tables.push(table);
-    let line = |label: &str, hue, of: fn(&Step) -> f64| {
-        let even = steps.iter().filter(|step| step.whom == Whom::Node && !step.random);
-        Line { label: label.into(), hue, points: even.map(|step| (step.load * 100.0, of(step))).collect() }
+    let line = |label: &str, hue, metric: fn(&Step) -> f64| {
+        let even = steps.iter().filter(|step| step.whom == ServerKind::Node && !step.random);
+        Line { label: label.into(), hue, points: even.map(|step| (step.load * 100.0, metric(step))).collect() }
     };
     let lines = Lines {
         title: "Time of a cached 4 KiB read, counted from when it was due".into(),
@@ -262,13 +262,13 @@ fn show(part: &mut Part, steps: &[Step], peak: f64, is_apart: bool) {
             "One node with a file of {} MiB in memory; {CONNECTIONS} connections with {DEPTH} slots each, driven by one thread{}. The peak is what they get when \
              each reads again as soon as it is answered. Below it reads fall due at even distances, and in the rows “at random” as a Poisson process has them.",
             FILE_BYTES >> 20,
-            if is_apart { ", which has a processor of its own; the node has the others" } else { "" }
+            if is_partitioned { ", which has a processor of its own; the node has the others" } else { "" }
         ),
         format!(
             "Times count from the moment a read was due until its reply was there, the generator's own delay included. “Held up” are reads \
              that could not be sent when they were due, since the node had not answered enough of those before. At 70 % of the peak the row is \
-             the middle one of {ROUNDS} measurements, each of which has the peak of the moment before. The server that only answers sends {ANSWERED_BYTES} bytes for \
-             {ASKED_BYTES}, to the same generator thread; its 70 % are of its own peak, and its generator's delay is not told apart."
+             the middle one of {ROUNDS} measurements, each of which has the peak of the moment before. The server that only answers sends {REPLY_BYTES} bytes for \
+             {REQUEST_BYTES}, to the same generator thread; its 70 % are of its own peak, and its generator's delay is not told apart."
         ),
     ];
 }
@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn latency_verdict_is_inconclusive_if_the_generator_is_late() {
         let step = Step {
-            whom: Whom::Node,
+            whom: ServerKind::Node,
             load: 0.7,
             random: false,
             per_second: 700.0,
@@ -304,6 +304,6 @@ mod tests {
         assert_eq!(verdict(&slow, &Step { p99_us: 330.0, ..step }), None, "the baseline is too noisy");
         assert_eq!(verdict(&slow, &Step { p99_us: 340.0, ..step }), Some(true), "latency is close to the baseline");
         let rounds = [3.0, 1.0, 2.0].map(|times| Step { p99_us: 100.0 * times, ..step });
-        assert_eq!(middle(&rounds).unwrap().p99_us, 200.0);
+        assert_eq!(median_round(&rounds).unwrap().p99_us, 200.0);
     }
 }

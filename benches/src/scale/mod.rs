@@ -26,13 +26,13 @@ const RAM: u64 = 512 << 20;
 
 /// A cluster in front of a Forebay that has one file.
 #[derive(Debug)]
-struct Fleet {
+struct Cluster {
     nodes: Vec<Server>,
     source: Server,
     _tree: Scratch,
 }
 
-impl Fleet {
+impl Cluster {
     fn start(nodes: usize, file_bytes: u64) -> Result<Self> {
         let tree = Scratch::new(Path::new("/dev/shm"))?;
         write_file(&tree.path().join(FILE), file_bytes)?;

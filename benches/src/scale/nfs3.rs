@@ -15,11 +15,11 @@ use forebay_proto::{
 };
 
 use crate::{
-    client::PATIENCE,
+    client::REPLY_TIMEOUT,
     pattern::PAGE,
     servers::EXPORT,
     tree::{Sizes, path_of},
-    works::Kind,
+    workloads::Kind,
 };
 
 /// An accepted reply with an empty verifier: the XID, REPLY, and then zeros up to and including NFS3_OK.
@@ -34,12 +34,12 @@ pub(super) struct Nfs3Clients {
 }
 
 impl Nfs3Clients {
-    /// Connects `count` clients that do `work`: random reads, or else GETATTR.
-    pub(super) fn connect(server: SocketAddr, work: Kind, sizes: Sizes, count: u32, depth: u32) -> Result<Self> {
+    /// Connects `count` clients that do `workload`: random reads, or else GETATTR.
+    pub(super) fn connect(server: SocketAddr, workload: Kind, sizes: Sizes, count: u32, depth: u32) -> Result<Self> {
         let mut first = Connection::open(server)?;
         let root = first.call::<nfs3::mount::Mnt, _, _>(&Opaque::new(EXPORT).context("the export's name")?)?.root;
-        let object = first.lookup(root, path_of(work).rsplit('/').next().unwrap_or_default())?;
-        let calls = if work == Kind::RandomRead {
+        let object = first.lookup(root, path_of(workload).rsplit('/').next().unwrap_or_default())?;
+        let calls = if workload == Kind::RandomRead {
             let pages = sizes.random_bytes / PAGE as u64;
             // An odd stride visits every page, and is too long to look sequential.
             let offsets = (0..pages).map(|step| step * 2_654_435_761 % pages * PAGE as u64);
@@ -56,7 +56,7 @@ impl Nfs3Clients {
 
     /// Runs for about `time`. Returns the number of calls and the time that they took.
     pub(super) fn run(&mut self, time: Duration) -> Result<(u64, Duration)> {
-        let (began, mut calls, mut batch, mut done) = (Instant::now(), self.calls.iter().cycle(), Vec::new(), 0);
+        let (started, mut calls, mut batch, mut done) = (Instant::now(), self.calls.iter().cycle(), Vec::new(), 0);
         let mut send = |connection: &mut Connection| {
             batch.clear();
             calls.by_ref().take(self.depth).for_each(|call| batch.extend_from_slice(call));
@@ -64,7 +64,7 @@ impl Nfs3Clients {
         };
         self.connections.iter_mut().try_for_each(&mut send)?;
         loop {
-            let is_last = began.elapsed() >= time;
+            let is_last = started.elapsed() >= time;
             for connection in &mut self.connections {
                 for _ in 0..self.depth {
                     let reply = connection.receive()?;
@@ -76,7 +76,7 @@ impl Nfs3Clients {
                 }
             }
             if is_last {
-                return Ok((done, began.elapsed()));
+                return Ok((done, started.elapsed()));
             }
         }
     }
@@ -98,7 +98,7 @@ impl Connection {
     fn open(server: SocketAddr) -> Result<Self> {
         let stream = TcpStream::connect(server).with_context(|| format!("connecting to {server}"))?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(REPLY_TIMEOUT))?;
         Ok(Self { stream: BufReader::with_capacity(64 << 10, stream), reply: Vec::new() })
     }
 

@@ -5,14 +5,14 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde::Serialize;
 
-use super::{Fleet, path};
+use super::{Cluster, path};
 use crate::{
-    counted::Counted,
-    crowd::Crowd,
     load::{self, Plan},
+    multiplexer::Multiplexer,
     process::process_cpu,
     report::{Axis, Chart, Hue, Line, Lines, Panel, Part, Table, amount, progress, ratio},
-    works::Kind,
+    server_metrics::ServerMetrics,
+    workloads::Kind,
 };
 
 const FILE_BYTES: u64 = 64 << 20;
@@ -42,53 +42,53 @@ pub fn run(quick: bool) -> Result<Part> {
         (&[1, 2, 3, 4, 6], FILE_BYTES, Duration::from_secs(2))
     };
     let steps = counts.iter().map(|nodes| measure(*nodes, bytes, time)).collect::<Result<Vec<_>>>()?;
-    show(&mut part, &steps);
+    render(&mut part, &steps);
     part.figures = serde_json::to_value(&steps)?;
     Ok(part)
 }
 
 fn measure(nodes: usize, bytes: u64, time: Duration) -> Result<Step> {
     progress(&format!("nodes: {nodes}"));
-    let fleet = Fleet::start(nodes, bytes)?;
-    let given = || {
-        let admin = fleet.source.admin.context("a Forebay has an admin port")?;
-        anyhow::Ok(Counted::read(admin)?.sum("forebay_nfs_read_bytes_total", ""))
+    let cluster = Cluster::start(nodes, bytes)?;
+    let source_bytes = || {
+        let admin = cluster.source.admin.context("a Forebay has an admin port")?;
+        anyhow::Ok(ServerMetrics::read(admin)?.sum("forebay_nfs_read_bytes_total", ""))
     };
-    let before = given()?;
-    for node in &fleet.nodes {
+    let before = source_bytes()?;
+    for node in &cluster.nodes {
         load::once(&Plan::new(node.address, path(), Kind::SequentialRead, time))?;
     }
-    let source = (given()? - before) / bytes as f64;
+    let source = (source_bytes()? - before) / bytes as f64;
     let plan = Plan {
-        servers: fleet.addresses(),
+        servers: cluster.addresses(),
         connections: CLIENTS,
         depth: Some(DEPTH),
         verify: false,
-        ..Plan::new(fleet.nodes[0].address, path(), Kind::RandomRead, time)
+        ..Plan::new(cluster.nodes[0].address, path(), Kind::RandomRead, time)
     };
-    let mut crowd = Crowd::gather(&plan)?;
+    let mut multiplexer = Multiplexer::connect(&plan)?;
     let all = CLIENTS as usize;
-    crowd.run(all, time / 4, None)?;
-    let cpu = || fleet.pids().into_iter().map(process_cpu).sum::<Result<Duration>>();
-    let began = cpu()?;
-    let outcome = crowd.run(all, time, None)?;
-    let (units, cpu) = (outcome.tally.units as f64, cpu()? - began);
-    crowd.disperse()?;
-    let per_second = units / outcome.tally.elapsed.as_secs_f64();
+    multiplexer.run(all, time / 4, None)?;
+    let cpu = || cluster.pids().into_iter().map(process_cpu).sum::<Result<Duration>>();
+    let cpu_before = cpu()?;
+    let outcome = multiplexer.run(all, time, None)?;
+    let (units, cpu) = (outcome.totals.units as f64, cpu()? - cpu_before);
+    multiplexer.close()?;
+    let per_second = units / outcome.totals.elapsed.as_secs_f64();
     Ok(Step { nodes, source, per_second, cpu: cpu.as_secs_f64() / units * 1e5 })
 }
 
-fn show(part: &mut Part, steps: &[Step]) {
+fn render(part: &mut Part, steps: &[Step]) {
     let columns = ["nodes", "bytes from the source ÷ different bytes", "reads/s", "processor s per 100,000 reads"];
     let mut table = Table::new("A file that every node's clients read, then random pages of it", &columns);
     for step in steps {
         table.row([step.nodes.to_string(), ratio(step.source), amount(step.per_second), amount(step.cpu)]);
     }
     part.tables.push(table);
-    let line = |label: &str, hue, of: fn(&Step) -> f64| Line {
+    let line = |label: &str, hue, metric: fn(&Step) -> f64| Line {
         label: label.into(),
         hue,
-        points: steps.iter().map(|step| (step.nodes as f64, of(step))).collect(),
+        points: steps.iter().map(|step| (step.nodes as f64, metric(step))).collect(),
     };
     let panel = |title: &str, y: &str, lines| {
         let (x, y) = (Axis::linear("nodes"), Axis::linear(y));

@@ -16,13 +16,13 @@ use forebay_node::source::{
 /// Files per directory.
 pub const FILES: u64 = 1000;
 /// Typical filehandle length of the Linux NFS server.
-const HANDLE: usize = 28;
+const HANDLE_BYTES: usize = 28;
 /// Approximate size of a READDIR entry.
-const ENTRY: u32 = 256;
+const ENTRY_BYTES: u32 = 256;
 /// Lower cookies are reserved for `.` and `..`.
 const FIRST_COOKIE: u64 = 3;
 
-type Answer<T> = Result<T, SourceError>;
+type SourceResult<T> = Result<T, SourceError>;
 
 /// The synthetic source.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ impl Object {
     }
 
     fn id(self) -> ObjectId {
-        let mut bytes = [7; HANDLE];
+        let mut bytes = [7; HANDLE_BYTES];
         let [directory, file] = self.words();
         bytes[..8].copy_from_slice(&directory.to_be_bytes());
         bytes[8..16].copy_from_slice(&file.to_be_bytes());
@@ -66,7 +66,7 @@ impl Object {
         ObjectId { fsid: SourceFsid(1), handle }
     }
 
-    fn of(id: &ObjectId) -> Answer<Self> {
+    fn from_id(id: &ObjectId) -> SourceResult<Self> {
         let word = |at: usize| id.handle.as_bytes().get(at..at + 8).and_then(|bytes| bytes.try_into().ok());
         let word = |at| word(at).map(u64::from_be_bytes).ok_or(SourceError::BadHandle);
         Ok(match (word(0)?, word(8)?) {
@@ -101,7 +101,7 @@ impl Object {
         }
     }
 
-    fn seen(self) -> ObjectInfo {
+    fn info(self) -> ObjectInfo {
         let access = Some(AccessMask { read: true, write: true, execute: true });
         ObjectInfo {
             id: self.id(),
@@ -114,7 +114,7 @@ impl Object {
 }
 
 impl Synthetic {
-    fn named(&self, directory: Object, name: &[u8]) -> Answer<Object> {
+    fn child(&self, directory: Object, name: &[u8]) -> SourceResult<Object> {
         let digits = |text: &str| text.chars().filter(char::is_ascii_digit).collect::<String>().parse::<u64>();
         let number = std::str::from_utf8(name).ok().and_then(|name| digits(name).ok());
         let found = match (directory, number) {
@@ -125,19 +125,19 @@ impl Synthetic {
         Ok(found)
     }
 
-    fn look_at(&self, place: &LookupTarget) -> Answer<LookupResult> {
-        let (directory, object) = match place {
-            LookupTarget::Object(id) => (None, Object::of(id)?),
+    fn lookup_target(&self, target: &LookupTarget) -> SourceResult<LookupResult> {
+        let (directory, object) = match target {
+            LookupTarget::Object(id) => (None, Object::from_id(id)?),
             LookupTarget::Name(id, name) => {
-                let directory = Object::of(id)?;
-                (Some(directory.attributes()), self.named(directory, name)?)
+                let directory = Object::from_id(id)?;
+                (Some(directory.attributes()), self.child(directory, name)?)
             }
         };
-        Ok(LookupResult { directory, directory_from: AttributeSource::Source, object: Ok(object.seen()) })
+        Ok(LookupResult { directory, directory_from: AttributeSource::Source, object: Ok(object.info()) })
     }
 }
 
-const REFUSED: SourceError = SourceError::Errno(libc::EROFS);
+const READ_ONLY: SourceError = SourceError::Errno(libc::EROFS);
 
 #[async_trait]
 impl RemoteSource for Synthetic {
@@ -145,30 +145,30 @@ impl RemoteSource for Synthetic {
         Health::Up
     }
 
-    async fn root(&self, _: &RequestContext) -> Answer<ObjectInfo> {
-        Ok(Object::Root.seen())
+    async fn root(&self, _: &RequestContext) -> SourceResult<ObjectInfo> {
+        Ok(Object::Root.info())
     }
 
     async fn lookup_attributes(
         &self,
         _: &RequestContext,
-        place: &LookupTarget,
+        target: &LookupTarget,
         _: LookupOptions,
-    ) -> Answer<LookupResult> {
-        self.look_at(place)
+    ) -> SourceResult<LookupResult> {
+        self.lookup_target(target)
     }
 
     async fn lookup_attributes_many(
         &self,
         _: &RequestContext,
-        places: &[LookupTarget],
+        targets: &[LookupTarget],
         _: LookupOptions,
-    ) -> Answer<Vec<Answer<LookupResult>>> {
-        Ok(places.iter().map(|place| self.look_at(place)).collect())
+    ) -> SourceResult<Vec<SourceResult<LookupResult>>> {
+        Ok(targets.iter().map(|target| self.lookup_target(target)).collect())
     }
 
-    async fn parent(&self, _: &RequestContext, _: &ObjectId) -> Answer<ObjectInfo> {
-        Ok(Object::Root.seen())
+    async fn parent(&self, _: &RequestContext, _: &ObjectId) -> SourceResult<ObjectInfo> {
+        Ok(Object::Root.info())
     }
 
     async fn read_directory(
@@ -178,17 +178,17 @@ impl RemoteSource for Synthetic {
         cookie: u64,
         _: u64,
         bytes: u32,
-    ) -> Answer<Page> {
-        let dir = Object::of(dir)?;
+    ) -> SourceResult<Page> {
+        let dir = Object::from_id(dir)?;
         let count = if dir == Object::Root { self.directories } else { FILES };
         let from = cookie.saturating_sub(FIRST_COOKIE - 1);
-        let to = count.min(from + u64::from(bytes / ENTRY).max(1));
+        let to = count.min(from + u64::from(bytes / ENTRY_BYTES).max(1));
         let entry = |number: u64| {
             let (name, object) = match dir {
                 Object::Directory(directory) => (file_name(number), Object::File(directory, number)),
                 _ => (directory_name(number), Object::Directory(number)),
             };
-            PageEntry { cookie: number + FIRST_COOKIE, name: Bytes::from(name), object: Ok(object.seen()) }
+            PageEntry { cookie: number + FIRST_COOKIE, name: Bytes::from(name), object: Ok(object.info()) }
         };
         Ok(Page {
             directory: dir.attributes(),
@@ -200,28 +200,28 @@ impl RemoteSource for Synthetic {
         })
     }
 
-    async fn space(&self, _: &RequestContext, _: &ObjectId) -> Answer<SpaceAttributes> {
+    async fn space(&self, _: &RequestContext, _: &ObjectId) -> SourceResult<SpaceAttributes> {
         Err(SourceError::UNSUPPORTED)
     }
 
-    async fn read(&self, _: &RequestContext, _: &ObjectId, _: u64, _: u32) -> Answer<DataRead> {
+    async fn read(&self, _: &RequestContext, _: &ObjectId, _: u64, _: u32) -> SourceResult<DataRead> {
         Err(SourceError::UNSUPPORTED)
     }
 
-    async fn read_link(&self, _: &RequestContext, _: &ObjectId) -> Answer<Bytes> {
+    async fn read_link(&self, _: &RequestContext, _: &ObjectId) -> SourceResult<Bytes> {
         Err(SourceError::UNSUPPORTED)
     }
 
-    async fn write(&self, _: &RequestContext, _: &ObjectId, _: u64, _: Bytes, _: bool) -> Answer<Written> {
-        Err(REFUSED)
+    async fn write(&self, _: &RequestContext, _: &ObjectId, _: u64, _: Bytes, _: bool) -> SourceResult<Written> {
+        Err(READ_ONLY)
     }
 
-    async fn commit(&self, _: &RequestContext, _: &ObjectId) -> Answer<Committed> {
-        Err(REFUSED)
+    async fn commit(&self, _: &RequestContext, _: &ObjectId) -> SourceResult<Committed> {
+        Err(READ_ONLY)
     }
 
-    async fn set_attributes(&self, _: &RequestContext, _: &ObjectId, _: &SetAttributes) -> Answer<WccData> {
-        Err(REFUSED)
+    async fn set_attributes(&self, _: &RequestContext, _: &ObjectId, _: &SetAttributes) -> SourceResult<WccData> {
+        Err(READ_ONLY)
     }
 
     async fn create(
@@ -231,8 +231,8 @@ impl RemoteSource for Synthetic {
         _: &[u8],
         _: bool,
         _: &SetAttributes,
-    ) -> Answer<CreateResult> {
-        Err(REFUSED)
+    ) -> SourceResult<CreateResult> {
+        Err(READ_ONLY)
     }
 
     async fn make(
@@ -242,16 +242,16 @@ impl RemoteSource for Synthetic {
         _: &[u8],
         _: &NewObject,
         _: &SetAttributes,
-    ) -> Answer<CreateResult> {
-        Err(REFUSED)
+    ) -> SourceResult<CreateResult> {
+        Err(READ_ONLY)
     }
 
-    async fn link(&self, _: &RequestContext, _: &ObjectId, _: &ObjectId, _: &[u8]) -> Answer<DirectoryChange> {
-        Err(REFUSED)
+    async fn link(&self, _: &RequestContext, _: &ObjectId, _: &ObjectId, _: &[u8]) -> SourceResult<DirectoryChange> {
+        Err(READ_ONLY)
     }
 
-    async fn remove(&self, _: &RequestContext, _: &ObjectId, _: &[u8]) -> Answer<DirectoryChange> {
-        Err(REFUSED)
+    async fn remove(&self, _: &RequestContext, _: &ObjectId, _: &[u8]) -> SourceResult<DirectoryChange> {
+        Err(READ_ONLY)
     }
 
     async fn rename(
@@ -259,8 +259,8 @@ impl RemoteSource for Synthetic {
         _: &RequestContext,
         _: (&ObjectId, &[u8]),
         _: (&ObjectId, &[u8]),
-    ) -> Answer<(DirectoryChange, DirectoryChange)> {
-        Err(REFUSED)
+    ) -> SourceResult<(DirectoryChange, DirectoryChange)> {
+        Err(READ_ONLY)
     }
 }
 

@@ -9,14 +9,14 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 use super::EXPORT;
-use crate::process::Guard;
+use crate::process::ChildGuard;
 
-pub fn start(tree: &Path, home: &Path, listen: SocketAddr, admin: SocketAddr, options: &[String]) -> Result<Guard> {
+pub fn start(tree: &Path, dir: &Path, listen: SocketAddr, admin: SocketAddr, options: &[String]) -> Result<ChildGuard> {
     let mut command = Command::new(binary()?);
     command.args(["serve", "--listen", &listen.to_string(), "--admin", &admin.to_string(), "--lease-seconds", "60"]);
     command.arg("--export").arg(format!("{EXPORT}=file://{},rw,no_root_squash", tree.display()));
-    command.arg("--data-dir").arg(home.join("data")).args(options);
-    Guard::start(command, &home.join("log"))
+    command.arg("--data-dir").arg(dir.join("data")).args(options);
+    ChildGuard::start(command, &dir.join("log"))
 }
 
 /// The recovery key for backups of benchmark clusters.
@@ -41,15 +41,15 @@ fn cached_export(source: SocketAddr, options: &str) -> String {
     format!("{EXPORT}={scheme}://{source}{EXPORT},rw,no_root_squash{options}")
 }
 
-pub fn start_cache(setup: &CacheSetup, home: &Path, listen: SocketAddr, admin: SocketAddr) -> Result<Guard> {
+pub fn start_cache(setup: &CacheSetup, dir: &Path, listen: SocketAddr, admin: SocketAddr) -> Result<ChildGuard> {
     let mut command = Command::new(binary()?);
     command.args(["serve", "--listen", &listen.to_string(), "--admin", &admin.to_string(), "--lease-seconds", "60"]);
     command.arg("--export").arg(cached_export(setup.source, setup.options));
-    command.arg("--data-dir").arg(home.join("data")).args(["--ram-cache", setup.ram]);
+    command.arg("--data-dir").arg(dir.join("data")).args(["--ram-cache", setup.ram]);
     if let Some(store) = &setup.store {
         command.arg("--cache").arg(store).args(["--cache-size", "4GiB"]);
     }
-    Guard::start(command, &home.join("log"))
+    ChildGuard::start(command, &dir.join("log"))
 }
 
 /// What all nodes of a cluster have in common.
@@ -60,7 +60,7 @@ pub struct ClusterSetup {
     /// Whether chunks are encrypted between nodes.
     pub encrypt: bool,
     /// The backup directory, or `None` for no backups.
-    pub copies: Option<PathBuf>,
+    pub backup_dir: Option<PathBuf>,
     /// Extra export options, each preceded by a comma.
     pub options: &'static str,
 }
@@ -68,7 +68,7 @@ pub struct ClusterSetup {
 impl ClusterSetup {
     /// Returns the default configuration.
     pub fn new(source: SocketAddr) -> Self {
-        Self { source, encrypt: true, copies: None, options: "" }
+        Self { source, encrypt: true, backup_dir: None, options: "" }
     }
 }
 
@@ -86,27 +86,27 @@ pub struct ClusterNode {
     pub seeds: Vec<String>,
 }
 
-pub fn start_node(node: &ClusterNode, home: &Path, listen: SocketAddr, admin: SocketAddr) -> Result<Guard> {
-    let token = home.join("token");
+pub fn start_node(node: &ClusterNode, dir: &Path, listen: SocketAddr, admin: SocketAddr) -> Result<ChildGuard> {
+    let token = dir.join("token");
     std::fs::write(&token, "a token for measurements")?;
     let mut command = Command::new(binary()?);
     command.args(["serve", "--listen", &listen.to_string(), "--admin", &admin.to_string(), "--lease-seconds", "60"]);
     command.arg("--export").arg(cached_export(node.setup.source, node.setup.options));
-    command.arg("--data-dir").arg(home.join("data")).args(["--ram-cache", &node.ram.to_string()]);
+    command.arg("--data-dir").arg(dir.join("data")).args(["--ram-cache", &node.ram.to_string()]);
     command.args(["--cluster", "bench", "--join", &node.seeds.join(",")]);
     command.args(["--bootstrap-expect", &node.seeds.len().to_string()]).arg("--token-file").arg(token);
     command.args(["--control", &node.control.to_string(), "--peer", &node.peer.to_string()]);
     command.args(["--encrypt-chunks", &node.setup.encrypt.to_string()]);
-    match &node.setup.copies {
-        Some(copies) => {
+    match &node.setup.backup_dir {
+        Some(backup_dir) => {
             command.env("FOREBAY_RECOVERY_KEY", RECOVERY_KEY);
-            command.arg("--backup-to").arg(copies).args(["--backup", "off", "--backup-seconds", "1"]);
+            command.arg("--backup-to").arg(backup_dir).args(["--backup", "off", "--backup-seconds", "1"]);
         }
         None => {
             command.args(["--backup", "off"]);
         }
     }
-    Guard::start(command, &home.join("log"))
+    ChildGuard::start(command, &dir.join("log"))
 }
 
 /// `FOREBAY_BIN`, or the program beside this one, built if it is not there.
@@ -114,18 +114,18 @@ pub fn binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("FOREBAY_BIN") {
         return Ok(path.into());
     }
-    let here = std::env::current_exe().context("finding this program")?;
-    let beside = here.with_file_name("forebay");
-    if !beside.is_file() {
+    let executable = std::env::current_exe().context("finding this program")?;
+    let sibling = executable.with_file_name("forebay");
+    if !sibling.is_file() {
         eprintln!("no forebay beside this program: building it");
         let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         build.args(["build", "--package", "forebay-node", "--bin", "forebay"]);
         if !cfg!(debug_assertions) {
             build.arg("--release");
         }
-        if !build.status().context("running cargo")?.success() || !beside.is_file() {
-            bail!("no {}: build it in the workspace's directory, or set FOREBAY_BIN", beside.display());
+        if !build.status().context("running cargo")?.success() || !sibling.is_file() {
+            bail!("no {}: build it in the workspace's directory, or set FOREBAY_BIN", sibling.display());
         }
     }
-    Ok(beside)
+    Ok(sibling)
 }

@@ -10,12 +10,12 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 use super::EXPORT;
-use crate::process::Guard;
+use crate::process::ChildGuard;
 
 #[derive(Clone, Debug)]
 pub struct GaneshaSetup {
     /// The FSAL to use.
-    pub layer: Layer,
+    pub fsal: Fsal,
     /// Whether a restart is followed by a grace period, as by default. This does not affect steady-state results.
     pub has_grace: bool,
     /// With a MOUNT port it serves NFSv3 beside NFSv4.1 and 4.2.
@@ -24,13 +24,13 @@ pub struct GaneshaSetup {
 
 /// A Ganesha FSAL (storage backend).
 #[derive(Clone, Debug)]
-pub enum Layer {
+pub enum Fsal {
     Vfs(PathBuf),
     /// PROXY_V4: another server.
     Proxy(SocketAddr),
 }
 
-fn chosen() -> Option<PathBuf> {
+fn custom_binary() -> Option<PathBuf> {
     std::env::var_os("FOREBAY_GANESHA").map(PathBuf::from)
 }
 
@@ -39,7 +39,7 @@ fn chosen() -> Option<PathBuf> {
 /// # Errors
 /// Fails if it is not installed. The error names the packages.
 pub fn find() -> Result<PathBuf> {
-    if let Some(program) = chosen() {
+    if let Some(program) = custom_binary() {
         if !program.is_file() {
             bail!("FOREBAY_GANESHA names {}, which is no program", program.display());
         }
@@ -61,7 +61,7 @@ pub fn find() -> Result<PathBuf> {
 /// Fails if it is not. The error names the package.
 pub fn find_proxy() -> Result<()> {
     find()?;
-    if chosen().is_some() {
+    if custom_binary().is_some() {
         // A custom build locates its own FSALs and reports a missing one.
         return Ok(());
     }
@@ -76,16 +76,16 @@ pub fn find_proxy() -> Result<()> {
 /// Returns Ganesha's version string.
 pub fn version() -> Option<String> {
     let output = Command::new(find().ok()?).arg("-v").output().ok()?;
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said).into_owned();
-    said.lines().find(|line| line.contains("Release")).map(|line| line.trim().to_owned())
+    let output = [output.stdout, output.stderr].concat();
+    let output = String::from_utf8_lossy(&output).into_owned();
+    output.lines().find(|line| line.contains("Release")).map(|line| line.trim().to_owned())
 }
 
-pub fn start(setup: &GaneshaSetup, home: &Path, listen: SocketAddr) -> Result<Guard> {
-    let recovery = home.join("recovery");
+pub fn start(setup: &GaneshaSetup, dir: &Path, listen: SocketAddr) -> Result<ChildGuard> {
+    let recovery = dir.join("recovery");
     fs::create_dir_all(&recovery)?;
-    let configuration = home.join("ganesha.conf");
-    fs::write(&configuration, text(setup, &recovery, listen)).context("its configuration")?;
+    let configuration = dir.join("ganesha.conf");
+    fs::write(&configuration, config_text(setup, &recovery, listen)).context("its configuration")?;
     let mut command = Command::new(find()?);
     if setup.mount_port.is_some() {
         // NFSv3 needs rpcbind. This instance has a private /run and exits with the server.
@@ -94,14 +94,14 @@ pub fn start(setup: &GaneshaSetup, home: &Path, listen: SocketAddr) -> Result<Gu
         command = Command::new("unshare");
         command.args(["--mount-proc", "--pid", "--kill-child", "sh", "-c", START, "sh"]).arg(find()?);
     }
-    command.args(["-F", "-L", "STDOUT", "-N", "NIV_EVENT", "-f"]).arg(&configuration).arg("-p").arg(home.join("pid"));
-    Guard::start(command, &home.join("log"))
+    command.args(["-F", "-L", "STDOUT", "-N", "NIV_EVENT", "-f"]).arg(&configuration).arg("-p").arg(dir.join("pid"));
+    ChildGuard::start(command, &dir.join("log"))
 }
 
-fn text(setup: &GaneshaSetup, recovery: &Path, listen: SocketAddr) -> String {
-    let (path, layer) = match &setup.layer {
-        Layer::Vfs(tree) => (tree.display().to_string(), "Name = VFS;".into()),
-        Layer::Proxy(source) => {
+fn config_text(setup: &GaneshaSetup, recovery: &Path, listen: SocketAddr) -> String {
+    let (path, fsal) = match &setup.fsal {
+        Fsal::Vfs(tree) => (tree.display().to_string(), "Name = VFS;".into()),
+        Fsal::Proxy(source) => {
             (EXPORT.to_owned(), format!("Name = PROXY_V4; Srv_Addr = {}; NFS_Port = {};", source.ip(), source.port()))
         }
     };
@@ -112,7 +112,7 @@ fn text(setup: &GaneshaSetup, recovery: &Path, listen: SocketAddr) -> String {
          NFSv4 {{ Minor_Versions = 1, 2; Graceless = {}; Lease_Lifetime = 60; Only_Numeric_Owners = true; \
          RecoveryRoot = \"{}\"; }}\n\
          EXPORT {{ Export_Id = 1; Path = \"{path}\"; Pseudo = {EXPORT}; Access_Type = RW; Squash = No_Root_Squash; \
-         SecType = sys; Protocols = {protocols}; Transports = TCP; FSAL {{ {layer} }} }}\n",
+         SecType = sys; Protocols = {protocols}; Transports = TCP; FSAL {{ {fsal} }} }}\n",
         listen.ip(),
         listen.port(),
         !setup.has_grace,

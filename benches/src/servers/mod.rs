@@ -18,13 +18,13 @@ use forebay::ClusterNode;
 pub use forebay::{CacheSetup, ClusterSetup};
 pub(crate) use forebay::{RECOVERY_KEY, binary};
 pub use ganesha::{
-    GaneshaSetup, Layer, find as find_ganesha, find_proxy as find_ganesha_proxy, version as ganesha_version,
+    Fsal, GaneshaSetup, find as find_ganesha, find_proxy as find_ganesha_proxy, version as ganesha_version,
 };
 
 use crate::{
     client::Client,
-    counted::{Counted, page},
-    process::{Guard, Scratch},
+    process::{ChildGuard, Scratch},
+    server_metrics::{ServerMetrics, admin_get},
 };
 
 /// The name all servers export the tree under.
@@ -32,9 +32,9 @@ pub const EXPORT: &str = "/bench";
 /// Listening ports, below Linux's ephemeral range.
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
 /// How long a server may take until it serves.
-const START_LIMIT: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a cluster to form.
-const TOGETHER: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A server, running or killed.
 #[derive(Debug)]
@@ -43,14 +43,14 @@ pub struct Server {
     pub address: SocketAddr,
     /// The admin address, which only Forebay has.
     pub admin: Option<SocketAddr>,
-    recipe: Recipe,
-    process: Option<Guard>,
-    home: Scratch,
+    config: ServerConfig,
+    process: Option<ChildGuard>,
+    dir: Scratch,
 }
 
 /// The configuration needed to start or restart a server.
 #[derive(Debug)]
-enum Recipe {
+enum ServerConfig {
     Forebay { tree: std::path::PathBuf, admin: SocketAddr, options: Vec<String> },
     Cache { setup: CacheSetup, admin: SocketAddr },
     Node { node: ClusterNode, admin: SocketAddr },
@@ -58,14 +58,14 @@ enum Recipe {
     Nfsd(std::path::PathBuf),
 }
 
-impl Recipe {
-    fn start(&self, home: &Path, listen: SocketAddr) -> Result<Guard> {
+impl ServerConfig {
+    fn start(&self, dir: &Path, listen: SocketAddr) -> Result<ChildGuard> {
         match self {
-            Self::Forebay { tree, admin, options } => forebay::start(tree, home, listen, *admin, options),
-            Self::Cache { setup, admin } => forebay::start_cache(setup, home, listen, *admin),
-            Self::Node { node, admin } => forebay::start_node(node, home, listen, *admin),
-            Self::Ganesha(setup) => ganesha::start(setup, home, listen),
-            Self::Nfsd(tree) => nfsd::start(tree, home, listen),
+            Self::Forebay { tree, admin, options } => forebay::start(tree, dir, listen, *admin, options),
+            Self::Cache { setup, admin } => forebay::start_cache(setup, dir, listen, *admin),
+            Self::Node { node, admin } => forebay::start_node(node, dir, listen, *admin),
+            Self::Ganesha(setup) => ganesha::start(setup, dir, listen),
+            Self::Nfsd(tree) => nfsd::start(tree, dir, listen),
         }
     }
 
@@ -101,7 +101,8 @@ impl Server {
     /// # Errors
     /// See [`Server::forebay`].
     pub fn forebay_with(tree: &Path, options: Vec<String>) -> Result<Self> {
-        Self::start(Recipe::Forebay { tree: tree.to_owned(), admin: free_address()?, options })?.ready()
+        Self::start(ServerConfig::Forebay { tree: tree.to_owned(), admin: free_address()?, options })?
+            .wait_until_ready()
     }
 
     /// Starts Forebay as a cache.
@@ -109,7 +110,7 @@ impl Server {
     /// # Errors
     /// As [`Server::forebay`].
     pub fn cache(setup: &CacheSetup) -> Result<Self> {
-        Self::start(Recipe::Cache { setup: setup.clone(), admin: free_address()? })?.ready()
+        Self::start(ServerConfig::Cache { setup: setup.clone(), admin: free_address()? })?.wait_until_ready()
     }
 
     /// Starts NFS-Ganesha.
@@ -117,7 +118,7 @@ impl Server {
     /// # Errors
     /// When it is not installed or does not serve.
     pub fn ganesha(setup: &GaneshaSetup) -> Result<Self> {
-        Self::start(Recipe::Ganesha(setup.clone()))?.ready()
+        Self::start(ServerConfig::Ganesha(setup.clone()))?.wait_until_ready()
     }
 
     /// Starts the Linux kernel NFS server on `tree`.
@@ -126,7 +127,7 @@ impl Server {
     /// Fails if nfsd is unavailable or does not serve.
     pub fn nfsd(tree: &Path) -> Result<Self> {
         nfsd::find()?;
-        Self::start(Recipe::Nfsd(tree.to_owned()))?.ready()
+        Self::start(ServerConfig::Nfsd(tree.to_owned()))?.wait_until_ready()
     }
 
     /// Starts a cluster with one node for each RAM cache size in `ram`, and waits until the ring has converged.
@@ -140,17 +141,17 @@ impl Server {
         for (control, ram) in controls.into_iter().zip(ram) {
             let (seeds, peer) = (seeds.clone(), free_address()?);
             let node = ClusterNode { setup: setup.clone(), ram: *ram, control, peer, seeds };
-            nodes.push(Self::start(Recipe::Node { node, admin: free_address()? })?);
+            nodes.push(Self::start(ServerConfig::Node { node, admin: free_address()? })?);
         }
-        let nodes = nodes.into_iter().map(Self::ready).collect::<Result<Vec<_>>>()?;
-        wait_until_whole(&nodes)?;
+        let nodes = nodes.into_iter().map(Self::wait_until_ready).collect::<Result<Vec<_>>>()?;
+        wait_until_converged(&nodes)?;
         Ok(nodes)
     }
 
-    fn start(recipe: Recipe) -> Result<Self> {
-        let (home, address) = (Scratch::new(&std::env::temp_dir())?, free_address()?);
-        let process = Some(recipe.start(home.path(), address)?);
-        Ok(Self { address, admin: recipe.admin(), recipe, process, home })
+    fn start(config: ServerConfig) -> Result<Self> {
+        let (dir, address) = (Scratch::new(&std::env::temp_dir())?, free_address()?);
+        let process = Some(config.start(dir.path(), address)?);
+        Ok(Self { address, admin: config.admin(), config, process, dir })
     }
 
     /// Kills the server with SIGKILL.
@@ -162,46 +163,46 @@ impl Server {
     ///
     /// # Errors
     /// Fails if the process cannot be started.
-    pub fn start_again(&mut self) -> Result<()> {
-        self.process = Some(self.recipe.start(self.home.path(), self.address)?);
+    pub fn respawn(&mut self) -> Result<()> {
+        self.process = Some(self.config.start(self.dir.path(), self.address)?);
         Ok(())
     }
 
     /// Kills the server, starts it again and waits until it serves.
     pub(crate) fn restart(mut self) -> Result<Self> {
         self.kill();
-        self.start_again()?;
-        self.ready()
+        self.respawn()?;
+        self.wait_until_ready()
     }
 
     /// Returns the process ID, or 0 if the server was killed.
     pub fn pid(&self) -> u32 {
-        self.process.as_ref().map_or(0, Guard::pid)
+        self.process.as_ref().map_or(0, ChildGuard::pid)
     }
 
     /// Whether the server runs in the kernel, so that its process's CPU time is meaningless.
     pub fn is_in_kernel(&self) -> bool {
-        matches!(self.recipe, Recipe::Nfsd(_))
+        matches!(self.config, ServerConfig::Nfsd(_))
     }
 
     /// The end of its log.
     pub fn log(&self) -> String {
-        self.process.as_ref().map(Guard::log).unwrap_or_default()
+        self.process.as_ref().map(ChildGuard::log).unwrap_or_default()
     }
 
-    fn ready(mut self) -> Result<Self> {
-        let (started, name) = (Instant::now(), self.recipe.name());
+    fn wait_until_ready(mut self) -> Result<Self> {
+        let (started, name) = (Instant::now(), self.config.name());
         loop {
-            let found = Client::connect(self.address, "forebay-benches ready?", 2).and_then(|mut client| {
-                client.walk(EXPORT)?;
-                client.end()
+            let result = Client::connect(self.address, "forebay-benches ready?", 2).and_then(|mut client| {
+                client.resolve(EXPORT)?;
+                client.destroy()
             });
-            let Err(error) = found else { return Ok(self) };
-            if let Some(status) = self.process.as_mut().map(Guard::ended).transpose()?.flatten() {
+            let Err(error) = result else { return Ok(self) };
+            if let Some(status) = self.process.as_mut().map(ChildGuard::try_wait).transpose()?.flatten() {
                 bail!("{name} ended with {status} before it served:\n{}", self.log());
             }
-            if started.elapsed() > START_LIMIT {
-                return Err(error.context(format!("{name} did not serve in {START_LIMIT:?}:\n{}", self.log())));
+            if started.elapsed() > START_TIMEOUT {
+                return Err(error.context(format!("{name} did not serve in {START_TIMEOUT:?}:\n{}", self.log())));
             }
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -212,16 +213,21 @@ impl Server {
 ///
 /// # Errors
 /// Fails on timeout.
-pub fn wait_until_whole(nodes: &[Server]) -> Result<()> {
-    let (began, all) = (Instant::now(), format!("\"ring_members\":{}", nodes.len()));
+pub fn wait_until_converged(nodes: &[Server]) -> Result<()> {
+    let (started, expected) = (Instant::now(), format!("\"ring_members\":{}", nodes.len()));
     for node in nodes {
         let admin = node.admin.context("a Forebay has an admin port")?;
-        let is_whole = || {
-            let is_settled = Counted::read(admin).is_ok_and(|counted| counted.sum("forebay_ring_settled", "") > 0.0);
-            is_settled && page(admin, "/status").is_ok_and(|status| status.contains(&all))
+        let is_converged = || {
+            let is_settled =
+                ServerMetrics::read(admin).is_ok_and(|metrics| metrics.sum("forebay_ring_settled", "") > 0.0);
+            is_settled && admin_get(admin, "/status").is_ok_and(|status| status.contains(&expected))
         };
-        while !is_whole() {
-            ensure!(began.elapsed() < TOGETHER, "the nodes do not find together; one says:\n{}", node.log());
+        while !is_converged() {
+            ensure!(
+                started.elapsed() < CONVERGENCE_TIMEOUT,
+                "the nodes do not find together; one says:\n{}",
+                node.log()
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
     }

@@ -8,7 +8,7 @@ use std::{fs, net::SocketAddr, path::Path, process::Command};
 use anyhow::{Result, ensure};
 
 use super::EXPORT;
-use crate::process::Guard;
+use crate::process::ChildGuard;
 
 /// The start-up script, which runs in a private mount namespace.
 const SCRIPT: &str = r#"
@@ -39,18 +39,18 @@ const THREADS_MIN: usize = 8;
 /// # Errors
 /// Fails if it is not. The error gives the reason and any remedy.
 pub fn find() -> Result<()> {
-    let has_it = fs::read_to_string("/proc/filesystems")?.split_whitespace().any(|name| name == "nfsd");
-    ensure!(has_it, "this kernel has no nfsd, or its module is not loaded (modprobe nfsd)");
+    let has_nfsd = fs::read_to_string("/proc/filesystems")?.split_whitespace().any(|name| name == "nfsd");
+    ensure!(has_nfsd, "this kernel has no nfsd, or its module is not loaded (modprobe nfsd)");
     ensure!(Path::new("/usr/sbin/rpc.nfsd").is_file(), "rpc.nfsd is not here: apt-get install nfs-kernel-server");
     let is_used = fs::read_to_string("/proc/fs/nfsd/threads").is_ok_and(|threads| threads.trim() != "0");
     ensure!(!is_used, "it serves others on this machine");
     Ok(())
 }
 
-pub fn start(tree: &Path, home: &Path, listen: SocketAddr) -> Result<Guard> {
+pub fn start(tree: &Path, dir: &Path, listen: SocketAddr) -> Result<ChildGuard> {
     let threads = std::thread::available_parallelism()?.get().max(THREADS_MIN);
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-ec", SCRIPT, "nfsd"]).arg(tree).arg(home.join("root")).arg(EXPORT);
+    command.args(["--mount", "sh", "-ec", SCRIPT, "nfsd"]).arg(tree).arg(dir.join("root")).arg(EXPORT);
     command.args([listen.ip().to_string(), listen.port().to_string(), threads.to_string()]);
-    Guard::start(command, &home.join("log"))
+    ChildGuard::start(command, &dir.join("log"))
 }

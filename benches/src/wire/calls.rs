@@ -51,13 +51,13 @@ impl Calls {
         let sequence = &mut self.sequences[slot as usize];
         *sequence = sequence.wrapping_add(1);
         let (head, sequence, slot) = (&self.head, *sequence, self.first_slot + slot);
-        self.output.own(|out| {
+        self.output.push_encoded(|out| {
             let start = head.begin(out, xid, slot, sequence, operations);
             body.iter().for_each(|part| out.extend_from_slice(part));
             Head::end(out, start, payload.len());
         });
         if !payload.is_empty() {
-            self.output.shared(payload);
+            self.output.push_shared(payload);
         }
     }
 

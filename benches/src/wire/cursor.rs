@@ -58,8 +58,8 @@ mod tests {
         assert_eq!((cursor.u32(), cursor.u64(), cursor.opaque()), (Some(9), Some(5), Some(&b"abc"[..])));
         assert_eq!((cursor.skip_words(), cursor.u32()), (Some(()), None));
         assert!(Cursor::new(&bytes, 29).is_none());
-        let lying = [0xff; 8];
-        assert!(Cursor::new(&lying, 0).unwrap().opaque().is_none());
-        assert!(Cursor::new(&lying, 0).unwrap().skip_words().is_none());
+        let oversized = [0xff; 8];
+        assert!(Cursor::new(&oversized, 0).unwrap().opaque().is_none());
+        assert!(Cursor::new(&oversized, 0).unwrap().skip_words().is_none());
     }
 }

@@ -30,13 +30,13 @@ pub struct Input {
     /// Bytes of a long reply still to come; `None` outside one.
     long: Option<usize>,
     /// Longer replies are delivered in pieces.
-    whole_max: usize,
+    buffered_max: usize,
 }
 
 impl Input {
-    /// Creates a buffer of `size` bytes. Replies of up to `whole_max` bytes are delivered whole.
-    pub fn new(size: usize, whole_max: usize) -> Self {
-        Self { buffer: vec![0; size], start: 0, end: 0, long: None, whole_max }
+    /// Creates a buffer of `size` bytes. Replies of up to `buffered_max` bytes are delivered whole.
+    pub fn new(size: usize, buffered_max: usize) -> Self {
+        Self { buffer: vec![0; size], start: 0, end: 0, long: None, buffered_max }
     }
 
     /// Returns the free part of the buffer, to read into.
@@ -60,10 +60,10 @@ impl Input {
     /// # Errors
     /// Fails if a record is fragmented or too long.
     pub fn next_event(&mut self) -> Result<Option<Event<'_>>> {
-        if let Some(left) = self.long {
-            return Ok(self.more_of_long(left));
+        if let Some(remaining) = self.long {
+            return Ok(self.next_piece(remaining));
         }
-        let here = self.end - self.start;
+        let available = self.end - self.start;
         let Some(marker) = self.buffer[self.start..self.end].first_chunk::<4>() else { return Ok(None) };
         let marker = u32::from_be_bytes(*marker);
         let length = (marker & !LAST_FRAGMENT) as usize;
@@ -71,39 +71,39 @@ impl Input {
             bail!("record marker {marker:#x}: replies in fragments, or over {REPLY_MAX} bytes, are not expected");
         }
         let body = self.start + 4;
-        if length > self.whole_max.max(READ_DATA) {
-            if here < 4 + READ_DATA {
+        if length > self.buffered_max.max(READ_DATA) {
+            if available < 4 + READ_DATA {
                 return Ok(None);
             }
             self.start = body + READ_DATA;
             self.long = Some(length - READ_DATA);
             return Ok(Some(Event::Start(&self.buffer[body..self.start])));
         }
-        if here < 4 + length {
-            self.make_room(4 + length);
+        if available < 4 + length {
+            self.reserve(4 + length);
             return Ok(None);
         }
         self.start = body + length;
         Ok(Some(Event::Reply(&self.buffer[body..self.start])))
     }
 
-    fn more_of_long(&mut self, left: usize) -> Option<Event<'_>> {
-        if left == 0 {
+    fn next_piece(&mut self, remaining: usize) -> Option<Event<'_>> {
+        if remaining == 0 {
             self.long = None;
             return Some(Event::End);
         }
-        let step = left.min(self.end - self.start);
+        let step = remaining.min(self.end - self.start);
         if step == 0 {
             return None;
         }
         let from = self.start;
         self.start += step;
-        self.long = Some(left - step);
+        self.long = Some(remaining - step);
         Some(Event::Data(&self.buffer[from..self.start]))
     }
 
     /// Compacts or grows the buffer so that the current record, of `length` bytes, fits.
-    fn make_room(&mut self, length: usize) {
+    fn reserve(&mut self, length: usize) {
         if self.start + length <= self.buffer.len() {
             return;
         }
@@ -121,14 +121,14 @@ mod tests {
     use forebay_proto::rpc::marker;
 
     #[derive(Debug, PartialEq, Eq, Clone)]
-    enum Seen {
+    enum Received {
         Whole(Vec<u8>),
         Long(Vec<u8>),
     }
 
-    fn feed(stream: &[u8], step: usize, size: usize, whole_max: usize) -> Vec<Seen> {
-        let mut input = Input::new(size, whole_max);
-        let (mut seen, mut long) = (Vec::new(), Vec::new());
+    fn feed(stream: &[u8], step: usize, size: usize, buffered_max: usize) -> Vec<Received> {
+        let mut input = Input::new(size, buffered_max);
+        let (mut received, mut long) = (Vec::new(), Vec::new());
         let mut rest = stream;
         while !rest.is_empty() {
             let space = input.space();
@@ -139,13 +139,13 @@ mod tests {
             input.received(count);
             while let Some(event) = input.next_event().expect("a well-formed stream") {
                 match event {
-                    Event::Reply(record) => seen.push(Seen::Whole(record.to_vec())),
+                    Event::Reply(record) => received.push(Received::Whole(record.to_vec())),
                     Event::Start(bytes) | Event::Data(bytes) => long.extend_from_slice(bytes),
-                    Event::End => seen.push(Seen::Long(std::mem::take(&mut long))),
+                    Event::End => received.push(Received::Long(std::mem::take(&mut long))),
                 }
             }
         }
-        seen
+        received
     }
 
     #[test]
@@ -157,7 +157,7 @@ mod tests {
             let record: Vec<u8> = (0..length).map(|at| (at * 7 + number) as u8).collect();
             stream.extend_from_slice(&marker(length));
             stream.extend_from_slice(&record);
-            expected.push(if length > 512 { Seen::Long(record) } else { Seen::Whole(record) });
+            expected.push(if length > 512 { Received::Long(record) } else { Received::Whole(record) });
         }
         for step in [1, 2, 3, 5, 64, 107, 108, 109, 512, 4096, 10_000] {
             for size in [128, 700, 8192] {
@@ -165,7 +165,7 @@ mod tests {
             }
         }
         let whole = feed(&stream, 100, 256, usize::MAX);
-        assert!(whole.iter().all(|seen| matches!(seen, Seen::Whole(_))));
+        assert!(whole.iter().all(|received| matches!(received, Received::Whole(_))));
         assert_eq!(whole.len(), lengths.len());
     }
 

@@ -15,7 +15,7 @@ const SLICES_MAX: usize = 32;
 pub struct Output {
     bytes: Vec<u8>,
     /// Length of the prefix of `bytes` that has been sent.
-    gone: usize,
+    sent: usize,
     pieces: VecDeque<Piece>,
     payload: Arc<[u8]>,
 }
@@ -31,7 +31,7 @@ enum Piece {
 impl Output {
     /// An empty queue whose large parts are slices of `payload`.
     pub fn new(payload: Arc<[u8]>) -> Self {
-        Self { bytes: Vec::with_capacity(64 << 10), gone: 0, pieces: VecDeque::new(), payload }
+        Self { bytes: Vec::with_capacity(64 << 10), sent: 0, pieces: VecDeque::new(), payload }
     }
 
     /// Whether everything has been sent.
@@ -41,7 +41,7 @@ impl Output {
     }
 
     /// Queues the bytes that `write` appends to the buffer.
-    pub fn own(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
+    pub fn push_encoded(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let before = self.bytes.len();
         write(&mut self.bytes);
         let more = self.bytes.len() - before;
@@ -52,7 +52,7 @@ impl Output {
     }
 
     /// Appends a slice of the payload.
-    pub fn shared(&mut self, range: Range<usize>) {
+    pub fn push_shared(&mut self, range: Range<usize>) {
         self.pieces.push_back(Piece::Shared(range));
     }
 
@@ -70,12 +70,12 @@ impl Output {
             }
         }
         self.bytes.clear();
-        self.gone = 0;
+        self.sent = 0;
         Ok(true)
     }
 
     fn fill<'a>(&'a self, slices: &mut [IoSlice<'a>; SLICES_MAX]) -> usize {
-        let mut at = self.gone;
+        let mut at = self.sent;
         let pairs = slices.iter_mut().zip(&self.pieces);
         pairs
             .map(|(slice, piece)| {
@@ -92,10 +92,10 @@ impl Output {
 
     fn advance(&mut self, mut sent: usize) {
         while let Some(piece) = self.pieces.front_mut() {
-            let left = match piece {
+            let remaining = match piece {
                 Piece::Own(length) => {
                     let step = sent.min(*length);
-                    (self.gone, *length, sent) = (self.gone + step, *length - step, sent - step);
+                    (self.sent, *length, sent) = (self.sent + step, *length - step, sent - step);
                     *length
                 }
                 Piece::Shared(range) => {
@@ -104,7 +104,7 @@ impl Output {
                     range.len()
                 }
             };
-            if left > 0 {
+            if remaining > 0 {
                 return;
             }
             self.pieces.pop_front();
@@ -121,11 +121,11 @@ mod tests {
         let payload: Arc<[u8]> = (0..50).collect();
         for step in 1..120 {
             let mut output = Output::new(payload.clone());
-            output.own(|bytes| bytes.extend_from_slice(b"one"));
-            output.own(|bytes| bytes.extend_from_slice(b"two"));
-            output.shared(10..50);
-            output.own(|bytes| bytes.extend_from_slice(b"three"));
-            output.shared(0..1);
+            output.push_encoded(|bytes| bytes.extend_from_slice(b"one"));
+            output.push_encoded(|bytes| bytes.extend_from_slice(b"two"));
+            output.push_shared(10..50);
+            output.push_encoded(|bytes| bytes.extend_from_slice(b"three"));
+            output.push_shared(0..1);
             let expected: Vec<u8> = b"onetwo".iter().copied().chain(10..50).chain(*b"three").chain(0..1).collect();
             let mut taken = Vec::new();
             let mut blocked = true;

@@ -40,9 +40,9 @@ impl<'a> Reply<'a> {
     pub fn parse(record: &'a [u8], operations: u32) -> Result<Self> {
         // Reply, accepted, verifier AUTH_NONE and empty, success; NFS4_OK, no tag.
         const GOOD: [u32; 7] = [1, 0, 0, 0, 0, 0, 0];
-        let Some(mut words) = Cursor::new(record, 4) else { bail!("a reply of {} bytes", record.len()) };
-        let good = GOOD.iter().all(|good| words.u32() == Some(*good));
-        if good && words.u32() == Some(operations + 1) {
+        let Some(mut cursor) = Cursor::new(record, 4) else { bail!("a reply of {} bytes", record.len()) };
+        let good = GOOD.iter().all(|good| cursor.u32() == Some(*good));
+        if good && cursor.u32() == Some(operations + 1) {
             return Ok(Self { record });
         }
         Err(explain(record, operations))
@@ -55,9 +55,9 @@ impl<'a> Reply<'a> {
 
     /// Returns the EOF flag and data length of a READ after SEQUENCE and PUTFH.
     pub fn read(&self) -> Result<(bool, u32)> {
-        let mut words = self.cursor(AFTER_PUTFH + 8)?;
-        let eof = words.u32().ok_or_else(|| anyhow!("READ without a result"))?;
-        let length = words.u32().ok_or_else(|| anyhow!("READ without a length"))?;
+        let mut cursor = self.cursor(AFTER_PUTFH + 8)?;
+        let eof = cursor.u32().ok_or_else(|| anyhow!("READ without a result"))?;
+        let length = cursor.u32().ok_or_else(|| anyhow!("READ without a length"))?;
         Ok((eof != 0, length))
     }
 }

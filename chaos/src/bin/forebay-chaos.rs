@@ -14,8 +14,8 @@ use forebay_chaos::{
     report::Report,
     scenarios::{
         ALL,
+        harness::INTERRUPTED,
         run::{Plan, run},
-        stage::INTERRUPTED,
     },
 };
 
@@ -113,7 +113,7 @@ fn main() -> ExitCode {
         // SAFETY: the handler only stores to an atomic, which is allowed at any time.
         unsafe { libc::signal(signal, handler as libc::sighandler_t) };
     }
-    match obey(Cli::parse().command) {
+    match execute(Cli::parse().command) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -123,11 +123,11 @@ fn main() -> ExitCode {
     }
 }
 
-fn obey(command: Command) -> Result<bool> {
+fn execute(command: Command) -> Result<bool> {
     match command {
         Command::History(arguments) => check_histories(&arguments),
         Command::List => {
-            ALL.iter().for_each(|scenario| println!("{:18} {}", scenario.name, scenario.about));
+            ALL.iter().for_each(|scenario| println!("{:18} {}", scenario.name, scenario.description));
             Ok(true)
         }
         Command::Run(arguments) => {
@@ -150,14 +150,14 @@ fn obey(command: Command) -> Result<bool> {
                 encrypted: arguments.encrypted,
                 old: arguments.old.map(std::fs::canonicalize).transpose().context("the program of --old")?,
             };
-            run_and_tell(&plan, &arguments.out)
+            run_and_report(&plan, &arguments.out)
         }
         Command::Replay { report, out } => {
             let file = if report.is_dir() { report.join("report.json") } else { report };
             let text = std::fs::read(&file).with_context(|| file.display().to_string())?;
             let old: Report = serde_json::from_slice(&text).context("the file is no report")?;
-            let beside = file.parent().unwrap_or(Path::new(".")).join("replay");
-            run_and_tell(&old.plan, &out.unwrap_or(beside))
+            let default_out = file.parent().unwrap_or(Path::new(".")).join("replay");
+            run_and_report(&old.plan, &out.unwrap_or(default_out))
         }
     }
 }
@@ -165,24 +165,24 @@ fn obey(command: Command) -> Result<bool> {
 fn check_histories(arguments: &HistoryArguments) -> Result<bool> {
     let duration = Duration::try_from_secs_f64(arguments.minutes * 60.0).context("--minutes")?;
     let binary = arguments.binary.as_ref().map(std::fs::canonicalize).transpose().context("the program of --binary")?;
-    let mut is_clean = true;
+    let mut passed = true;
     for seed in (arguments.seed..).take(arguments.seeds as usize) {
         let mut options = history::Options::new(seed, duration);
         options.binary.clone_from(&binary);
         let report = history::run(&options, Some(&arguments.out.join(format!("history-{seed}"))));
         let report = report.with_context(|| format!("seed {seed}"))?;
         print!("{report}");
-        is_clean &= report.violations.is_empty();
+        passed &= report.violations.is_empty();
     }
-    Ok(is_clean)
+    Ok(passed)
 }
 
-fn run_and_tell(plan: &Plan, out: &Path) -> Result<bool> {
+fn run_and_report(plan: &Plan, out: &Path) -> Result<bool> {
     eprintln!("{}, seed {}", plan.scenario, plan.seed);
     std::fs::create_dir_all(out).with_context(|| out.display().to_string())?;
     let report = run(plan, Some(out))?;
     report.write(out)?;
     println!("{}", report.markdown());
     println!("in {}", out.display());
-    Ok(report.is_green())
+    Ok(report.passed())
 }

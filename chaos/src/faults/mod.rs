@@ -1,7 +1,7 @@
 //! Fault injection, with one module per kind of target. Each fault is injected, lasts a while and is then undone, and
-//! the [`Stage`] records it.
+//! the [`Harness`] records it.
 //!
-//! Targets and durations come from the stage's seeded generator, so they are reproducible. Expected outcomes are
+//! Targets and durations come from the harness's seeded generator, so they are reproducible. Expected outcomes are
 //! defined in [`crate::invariants`].
 
 pub mod disks;
@@ -11,7 +11,7 @@ pub mod source;
 
 use anyhow::Result;
 
-use crate::stage::Stage;
+use crate::harness::Harness;
 
 /// Injects one fault and returns after undoing it.
-pub type Fault = fn(&mut Stage<'_>) -> Result<()>;
+pub type Fault = fn(&mut Harness<'_>) -> Result<()>;

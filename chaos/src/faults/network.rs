@@ -4,52 +4,52 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use crate::{lab::fleet::Fleet, stage::Stage};
+use crate::{harness::Harness, lab::cluster::Cluster};
 
 /// Drops all packets between one node and its peers.
-pub fn partition(stage: &mut Stage<'_>) -> Result<()> {
-    let node = stage.any_node();
-    let others = others(&stage.fleet, node);
-    let fault = stage.begins("partition:", &[node]);
-    stage.fleet.filter(node, &from_each(&stage.fleet, &others, "drop"))?;
+pub fn partition(harness: &mut Harness<'_>) -> Result<()> {
+    let node = harness.random_node();
+    let others = others(&harness.cluster, node);
+    let fault = harness.begin_fault("partition:", &[node]);
+    harness.cluster.filter(node, &sender_rules(&harness.cluster, &others, "drop"))?;
     for other in &others {
-        stage.fleet.filter(*other, &from_each(&stage.fleet, &[node], "drop"))?;
+        harness.cluster.filter(*other, &sender_rules(&harness.cluster, &[node], "drop"))?;
     }
-    last_and_heal(stage, fault)
+    wait_and_heal(harness, fault)
 }
 
 /// Drops packets from the peers to one node, but not in the other direction.
-pub fn one_way(stage: &mut Stage<'_>) -> Result<()> {
-    let node = stage.any_node();
-    let fault = stage.begins("deaf:", &[node]);
-    let others = others(&stage.fleet, node);
-    stage.fleet.filter(node, &from_each(&stage.fleet, &others, "drop"))?;
-    last_and_heal(stage, fault)
+pub fn one_way(harness: &mut Harness<'_>) -> Result<()> {
+    let node = harness.random_node();
+    let fault = harness.begin_fault("deaf:", &[node]);
+    let others = others(&harness.cluster, node);
+    harness.cluster.filter(node, &sender_rules(&harness.cluster, &others, "drop"))?;
+    wait_and_heal(harness, fault)
 }
 
 /// Drops 20% of the packets that one node receives from its peers.
-pub fn slow_peer(stage: &mut Stage<'_>) -> Result<()> {
-    let node = stage.any_node();
-    let fault = stage.begins("a lossy link to", &[node]);
-    let others = others(&stage.fleet, node);
-    stage.fleet.filter(node, &from_each(&stage.fleet, &others, "numgen random mod 100 < 20 drop"))?;
-    last_and_heal(stage, fault)
+pub fn slow_peer(harness: &mut Harness<'_>) -> Result<()> {
+    let node = harness.random_node();
+    let fault = harness.begin_fault("a lossy link to", &[node]);
+    let others = others(&harness.cluster, node);
+    harness.cluster.filter(node, &sender_rules(&harness.cluster, &others, "numgen random mod 100 < 20 drop"))?;
+    wait_and_heal(harness, fault)
 }
 
-fn others(fleet: &Fleet<'_>, node: usize) -> Vec<usize> {
-    fleet.running().into_iter().filter(|other| *other != node).collect()
+fn others(cluster: &Cluster<'_>, node: usize) -> Vec<usize> {
+    cluster.running().into_iter().filter(|other| *other != node).collect()
 }
 
-fn from_each(fleet: &Fleet<'_>, others: &[usize], fate: &str) -> Vec<String> {
-    others.iter().map(|other| format!("ip saddr {} {fate}", fleet.address(*other))).collect()
+fn sender_rules(cluster: &Cluster<'_>, others: &[usize], action: &str) -> Vec<String> {
+    others.iter().map(|other| format!("ip saddr {} {action}", cluster.address(*other))).collect()
 }
 
-fn last_and_heal(stage: &mut Stage<'_>, fault: usize) -> Result<()> {
-    let length = stage.some_time(Duration::from_secs(8), Duration::from_secs(16));
-    stage.pass(length)?;
-    for node in stage.fleet.running() {
-        stage.fleet.filter(node, &[])?;
+fn wait_and_heal(harness: &mut Harness<'_>, fault: usize) -> Result<()> {
+    let duration = harness.random_duration(Duration::from_secs(8), Duration::from_secs(16));
+    harness.sleep(duration)?;
+    for node in harness.cluster.running() {
+        harness.cluster.filter(node, &[])?;
     }
-    stage.is_over(fault);
+    harness.end_fault(fault);
     Ok(())
 }

@@ -4,27 +4,27 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use crate::stage::Stage;
+use crate::harness::Harness;
 
 /// Kills the source with SIGKILL and restarts it 1 to 5 s later.
-pub fn restart(stage: &mut Stage<'_>) -> Result<()> {
-    stage.source_forgets();
-    let fault = stage.begins("kill -9 of the source", &[]);
-    stage.fleet.kill_source();
-    let away = stage.some_time(Duration::from_secs(1), Duration::from_secs(5));
-    stage.pass(away)?;
-    stage.fleet.start_source()?;
-    stage.is_over(fault);
+pub fn restart(harness: &mut Harness<'_>) -> Result<()> {
+    harness.save_source_counter();
+    let fault = harness.begin_fault("kill -9 of the source", &[]);
+    harness.cluster.kill_source();
+    let downtime = harness.random_duration(Duration::from_secs(1), Duration::from_secs(5));
+    harness.sleep(downtime)?;
+    harness.cluster.start_source()?;
+    harness.end_fault(fault);
     Ok(())
 }
 
 /// Freezes the source for 4 to 12 s.
-pub fn stall(stage: &mut Stage<'_>) -> Result<()> {
-    let length = stage.some_time(Duration::from_secs(4), Duration::from_secs(12));
-    let fault = stage.begins(&format!("the source stalls for {:.1} s", length.as_secs_f64()), &[]);
-    stage.fleet.signal_source(libc::SIGSTOP);
-    stage.pass(length)?;
-    stage.fleet.signal_source(libc::SIGCONT);
-    stage.is_over(fault);
+pub fn stall(harness: &mut Harness<'_>) -> Result<()> {
+    let duration = harness.random_duration(Duration::from_secs(4), Duration::from_secs(12));
+    let fault = harness.begin_fault(&format!("the source stalls for {:.1} s", duration.as_secs_f64()), &[]);
+    harness.cluster.signal_source(libc::SIGSTOP);
+    harness.sleep(duration)?;
+    harness.cluster.signal_source(libc::SIGCONT);
+    harness.end_fault(fault);
     Ok(())
 }

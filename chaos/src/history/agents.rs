@@ -11,12 +11,12 @@ use super::{
     exports::Share,
     log::{Effect, Location, Mutation, NEVER, Observation},
     model::{Cell, RECORD},
-    mount::{LockKind, Mount, Opened, compound, describe, opened, record_bytes, record_of},
+    mount::{LockKind, Mount, Opened, compound, describe_ops, parse_opened, record_bytes, record_of},
     world::{CONTESTED, DELEGATED, Files, PUBLISHED, STRIPED, WORK, World},
 };
 use crate::{
     random::Random,
-    workload::{Way, client::Client, straight::Straight, words},
+    workload::{ConnectOptions, client::Client, ops, pnfs::PnfsReader},
 };
 
 type Result<T> = std::result::Result<T, Status>;
@@ -63,30 +63,30 @@ impl Agent {
         &self,
         location: Location,
         value: Option<u64>,
-        began_us: u64,
+        start_us: u64,
         opened_us: Option<u64>,
     ) -> Observation {
-        let during_us = began_us..self.world.now_us();
+        let during_us = start_us..self.world.now_us();
         Observation { client: self.name.clone(), location, value, during_us, opened_us, is_delegated: false }
     }
 
-    fn observe(&self, location: Location, value: Option<u64>, began_us: u64, opened_us: Option<u64>) {
-        let observation = self.observation(location, value, began_us, opened_us);
+    fn observe(&self, location: Location, value: Option<u64>, start_us: u64, opened_us: Option<u64>) {
+        let observation = self.observation(location, value, start_us, opened_us);
         self.world.log.lock().observations.push(observation);
     }
 
     fn observe_attributes(&self, file: &File) {
-        let began = file.opened_us;
-        self.observe(file.location(Cell::Size), Some(file.opened.size), began, Some(began));
+        let started = file.opened_us;
+        self.observe(file.location(Cell::Size), Some(file.opened.size), started, Some(started));
         if file.share.clock_tick().is_zero() {
-            self.observe(file.location(Cell::Ctime), Some(file.opened.ctime_ns), began, Some(began));
+            self.observe(file.location(Cell::Ctime), Some(file.opened.ctime_ns), started, Some(started));
         }
     }
 
     /// Logs a mutation before it is sent, since it may never be answered.
     async fn mutate(&self, targets: &[(Location, Effect)], call: impl Future<Output = Result<()>>) -> Result<()> {
-        let (began, first) = {
-            let (began, mut log) = (self.world.now_us(), self.world.log.lock());
+        let (started, first) = {
+            let (started, mut log) = (self.world.now_us(), self.world.log.lock());
             let first = log.mutations.len();
             for (location, effect) in targets.iter().cloned() {
                 let client = self.name.clone();
@@ -94,15 +94,15 @@ impl Agent {
                     client,
                     location,
                     effect,
-                    during_us: began..NEVER,
+                    during_us: started..NEVER,
                     is_acknowledged: false,
                 });
             }
-            (began, first)
+            (started, first)
         };
         let result = call.await;
         for mutation in &mut self.world.log.lock().mutations[first..first + targets.len()] {
-            (mutation.during_us, mutation.is_acknowledged) = (began..self.world.now_us(), result.is_ok());
+            (mutation.during_us, mutation.is_acknowledged) = (started..self.world.now_us(), result.is_ok());
         }
         result
     }
@@ -124,9 +124,9 @@ impl Agent {
     }
 
     async fn read(&self, file: &File, offset: u64) -> Result<()> {
-        let began = self.world.now_us();
+        let started = self.world.now_us();
         if let Some(value) = tolerate(self.mount.read(&file.opened.handle, offset).await, &[Status::Stale])? {
-            self.observe(file.location(Cell::Record(offset)), value, began, Some(file.opened_us));
+            self.observe(file.location(Cell::Record(offset)), value, started, Some(file.opened_us));
         }
         Ok(())
     }
@@ -156,7 +156,7 @@ impl Agent {
             let name = files.file(self.random.below(files.count));
             let Some(file) = self.open(files.share, ("files", directory), &name).await? else { continue };
             for _ in 0..2 {
-                let offset = files.any_offset(&mut self.random);
+                let offset = files.random_offset(&mut self.random);
                 self.read(&file, offset).await?;
                 self.pause(0..pause_ms).await;
             }
@@ -165,25 +165,25 @@ impl Agent {
     }
 
     /// Opens the striped file, and reads each stripe at its data server.
-    pub(super) async fn layout_reader(&mut self, way: Way) -> Result<()> {
+    pub(super) async fn layout_reader(&mut self, options: ConnectOptions) -> Result<()> {
         let client = self.client()?;
-        let (mut straight, path) =
-            (Straight::new(client.clone(), way), format!("{}/files/{}", STRIPED.share.path(), STRIPED.file(0)));
+        let (mut pnfs, path) =
+            (PnfsReader::new(client.clone(), options), format!("{}/files/{}", STRIPED.share.path(), STRIPED.file(0)));
         while self.pause(100..700).await {
             let opened_us = self.world.now_us();
             let open = client.open(&path, open::ACCESS_READ, false).await?;
-            let described =
-                compound(&client, [words::putfh(&open.handle)].into_iter().chain(describe()).collect()).await?;
-            let file = File { share: STRIPED.share, opened: opened(&described)?, opened_us };
+            let replies =
+                compound(&client, [ops::putfh(&open.handle)].into_iter().chain(describe_ops()).collect()).await?;
+            let file = File { share: STRIPED.share, opened: parse_opened(&replies)?, opened_us };
             self.observe_attributes(&file);
             for offset in
                 (0..=STRIPED.slots).map(|slot| slot * STRIPED.stride).filter(|offset| *offset < file.opened.size)
             {
-                let began = self.world.now_us();
-                let data = straight.read(&open, offset, RECORD as u32).await.ok_or(Status::Io)?;
-                self.observe(file.location(Cell::Record(offset)), record_of(&data), began, Some(opened_us));
+                let started = self.world.now_us();
+                let data = pnfs.read(&open, offset, RECORD as u32).await.ok_or(Status::Io)?;
+                self.observe(file.location(Cell::Record(offset)), record_of(&data), started, Some(opened_us));
             }
-            straight.turn();
+            pnfs.discard_layout();
             client.close(open).await;
         }
         Ok(())
@@ -192,28 +192,28 @@ impl Agent {
     /// Rereads files from its own cache for as long as it holds their delegations and is in contact.
     pub(super) async fn delegation_reader(&mut self) -> Result<()> {
         let client = self.client()?;
-        let (recalls, mut known) = (&client.transport.recalls, [None, None]);
+        let (callbacks, mut files) = (&client.transport.callbacks, [None, None]);
         while self.pause(50..150).await {
             let number = self.random.below(DELEGATED.count);
-            let slot: &mut Option<File> = &mut known[number as usize];
-            let began = self.world.now_us();
+            let slot: &mut Option<File> = &mut files[number as usize];
+            let started = self.world.now_us();
             let cached = slot.as_ref().filter(|_| client.is_in_contact()).and_then(|file| {
                 let observe = |data: &[bytes::Bytes]| {
-                    self.observation(file.location(Cell::Record(0)), record_of(&data[0]), began, None)
+                    self.observation(file.location(Cell::Record(0)), record_of(&data[0]), started, None)
                 };
-                recalls.with_known(&file.opened.handle, observe)
+                callbacks.with_cached(&file.opened.handle, observe)
             });
             if let Some(observation) = cached {
                 self.world.log.lock().observations.push(Observation { is_delegated: true, ..observation });
                 continue;
             }
             let open =
-                client.open_to_keep(&format!("{}/files/{}", DELEGATED.share.path(), DELEGATED.file(number))).await?;
-            let described =
-                compound(&client, [words::putfh(&open.handle)].into_iter().chain(describe()).collect()).await?;
+                client.open_delegated(&format!("{}/files/{}", DELEGATED.share.path(), DELEGATED.file(number))).await?;
+            let replies =
+                compound(&client, [ops::putfh(&open.handle)].into_iter().chain(describe_ops()).collect()).await?;
             let stamp = self.mount.read(&open.handle, 0).await?.ok_or(Status::Io)?;
-            recalls.knows(&open.handle, vec![record_bytes(stamp)]);
-            *slot = Some(File { share: DELEGATED.share, opened: opened(&described)?, opened_us: began });
+            callbacks.cache_data(&open.handle, vec![record_bytes(stamp)]);
+            *slot = Some(File { share: DELEGATED.share, opened: parse_opened(&replies)?, opened_us: started });
             client.close(open).await;
         }
         Ok(())
@@ -223,7 +223,7 @@ impl Agent {
     pub(super) async fn writer(&mut self, files: Files, number: u64, pause_ms: u64) -> Result<()> {
         let file = self.open_own(&files, number).await?;
         while self.pause(pause_ms / 8..pause_ms).await {
-            let offset = files.any_offset(&mut self.random);
+            let offset = files.random_offset(&mut self.random);
             self.write(&file, offset).await?;
             if self.random.below(3) == 0 {
                 let size = (1 + self.random.below(files.slots)) * RECORD;
@@ -274,7 +274,7 @@ impl Agent {
     /// Polls for locks. Half of them are held at the source for the whole run.
     pub(super) async fn locker(&mut self, share: Share, number: u64) -> Result<()> {
         let (directory, inode) = (self.directory(share, "locks").await?, self.world.directory(share, "locks"));
-        let own = self.mount.open(&directory, &format!("own-{number}")).await?.handle;
+        let own_file = self.mount.open(&directory, &format!("own-{number}")).await?.handle;
         while self.pause(10..120).await {
             let (kind, name) = *self.random.pick(&[
                 (LockKind::Mkdir, "lock-directory"),
@@ -286,7 +286,7 @@ impl Agent {
             ]);
             let target = [(Location { share, inode, cell: Cell::Name(name.into()) }, Effect::Lock)];
             let locked =
-                self.mutate(&target, self.mount.lock(kind, (&directory, name), &own, self.world.stamp())).await;
+                self.mutate(&target, self.mount.lock(kind, (&directory, name), &own_file, self.world.stamp())).await;
             // STALE: the new object was removed as abandoned while the call was stalled.
             if tolerate(locked, &[Status::Exist, Status::Stale])?.is_some() && name.starts_with("lock") {
                 tolerate(self.mount.unlock(kind, (&directory, name)).await, &[Status::NoEnt])?;
@@ -298,14 +298,14 @@ impl Agent {
     /// Creates files, buffers their data as far as a write delegation allows, and has another client read some.
     pub(super) async fn buffering_writer(&mut self, share: Share, other: Mount) -> Result<()> {
         let (client, directory) = (self.client()?, self.directory(share, "output").await?);
-        let recalls = &client.transport.recalls;
+        let callbacks = &client.transport.callbacks;
         while self.pause(300..900).await {
             let (stamp, opened_us) = (self.world.stamp(), self.world.now_us());
             let name = format!("frame-{stamp}");
-            let mut ops = vec![words::putfh(&directory), words::create("w", &name, open::ACCESS_BOTH)];
-            ops.extend(describe().into_iter().chain([words::close(Stateid::CURRENT)]));
+            let mut ops = vec![ops::putfh(&directory), ops::create("w", &name, open::ACCESS_BOTH)];
+            ops.extend(describe_ops().into_iter().chain([ops::close(Stateid::CURRENT)]));
             let replies = compound(&client, ops).await?;
-            let file = File { share, opened: opened(&replies)?, opened_us };
+            let file = File { share, opened: parse_opened(&replies)?, opened_us };
             let delegation = replies.iter().find_map(|reply| match reply {
                 OpReply::Open(Ok(open)) => Some(&open.delegation),
                 _ => None,
@@ -315,26 +315,30 @@ impl Agent {
                 continue;
             };
             let may_buffer = matches!(delegation.space_limit, SpaceLimit::Size(RECORD..));
-            recalls.keeps(file.opened.handle.clone(), delegation.stateid, may_buffer.then(|| record_bytes(stamp)));
+            callbacks.add_delegation(
+                file.opened.handle.clone(),
+                delegation.stateid,
+                may_buffer.then(|| record_bytes(stamp)),
+            );
             if !may_buffer {
                 self.write(&file, 0).await?;
                 continue;
             }
             self.mutate(&[(file.location(Cell::Record(0)), Effect::Buffered(stamp))], async { Ok(()) }).await?;
             match self.random.below(4) {
-                0 => recalls.send_all(),
+                0 => callbacks.flush_all(),
                 1 => {
-                    let seen = other.read(&other.open(&directory, &name).await?.handle, 0).await?;
-                    if seen != Some(stamp) {
+                    let value = other.read(&other.open(&directory, &name).await?.handle, 0).await?;
+                    if value != Some(stamp) {
                         let error =
-                            format!("{}/output/{name}: another client read {seen:?} after the close", share.path());
+                            format!("{}/output/{name}: another client read {value:?} after the close", share.path());
                         self.world.log.lock().errors.push((self.world.now_us(), error));
                     }
                 }
                 _ => {}
             }
         }
-        recalls.send_all();
+        callbacks.flush_all();
         // The flush runs in the background and needs the client.
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
         Ok(())

@@ -31,8 +31,8 @@ fn object(location: &Location) -> Object {
     (location.share as usize, location.inode)
 }
 
-fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
-    one.start < other.end && other.start < one.end
+fn overlap(a: &Range<u64>, b: &Range<u64>) -> bool {
+    a.start < b.end && b.start < a.end
 }
 
 fn seconds(us: u64) -> f64 {
@@ -44,13 +44,14 @@ struct Checker<'a> {
     log: &'a Log,
     mutations: HashMap<Object, Vec<&'a Mutation>>,
     /// For each object, pairs of a time and the oldest version index that matches what a client observed then.
-    shown: HashMap<Object, Vec<(u64, usize)>>,
+    observed: HashMap<Object, Vec<(u64, usize)>>,
     violations: Vec<Violation>,
 }
 
 /// The violations, the earliest first. `models` has one entry for each [`Share`].
 pub(super) fn check(models: &[Model], log: &Log) -> Vec<Violation> {
-    let mut checker = Checker { models, log, mutations: HashMap::new(), shown: HashMap::new(), violations: Vec::new() };
+    let mut checker =
+        Checker { models, log, mutations: HashMap::new(), observed: HashMap::new(), violations: Vec::new() };
     for mutation in &log.mutations {
         checker.mutations.entry(object(&mutation.location)).or_default().push(mutation);
     }
@@ -62,7 +63,7 @@ pub(super) fn check(models: &[Model], log: &Log) -> Vec<Violation> {
         checker.locks(&mutations);
     }
     let errors =
-        log.errors.iter().map(|(at_us, what)| Violation { at_us: *at_us, rule: "no error", detail: what.clone() });
+        log.errors.iter().map(|(at_us, error)| Violation { at_us: *at_us, rule: "no error", detail: error.clone() });
     let mut violations: Vec<_> = checker.violations.into_iter().chain(errors).collect();
     violations.sort_by_key(|violation| violation.at_us);
     violations
@@ -82,71 +83,84 @@ impl<'a> Checker<'a> {
 
     /// Searches backwards through the versions that existed during the call, down to the last change that the call was
     /// required to observe.
-    fn observation(&mut self, seen: &Observation) {
-        let (versions, cell) = (self.versions(&seen.location), &seen.location.cell);
-        let existed = versions.partition_point(|version| version.at_us <= seen.during_us.end);
-        let shown = self.shown.get(&object(&seen.location)).into_iter().flatten();
-        let shown = shown.filter(|(at_us, _)| *at_us < seen.during_us.start).map(|(_, index)| *index).max();
+    fn observation(&mut self, observation: &Observation) {
+        let (versions, cell) = (self.versions(&observation.location), &observation.location.cell);
+        let existed = versions.partition_point(|version| version.at_us <= observation.during_us.end);
+        let observed = self.observed.get(&object(&observation.location)).into_iter().flatten();
+        let observed =
+            observed.filter(|(at_us, _)| *at_us < observation.during_us.start).map(|(_, index)| *index).max();
         let (mut oldest_match, mut missed) = (None, None);
         for index in (0..existed).rev() {
             let version = &versions[index];
-            if version.value(cell) == seen.value {
+            if version.value(cell) == observation.value {
                 oldest_match = Some(index);
             }
             let is_change = index > 0 && versions[index - 1].value(cell) != version.value(cell);
-            if is_change && let Some(rule) = self.obligation(seen, version, shown.is_some_and(|shown| index <= shown)) {
+            if is_change
+                && let Some(rule) =
+                    self.obligation(observation, version, observed.is_some_and(|observed| index <= observed))
+            {
                 missed = Some((rule, version));
                 break;
             }
         }
         let Some(index) = oldest_match else {
-            let was_ever = versions[..existed].iter().any(|version| version.value(cell) == seen.value);
+            let was_ever = versions[..existed].iter().any(|version| version.value(cell) == observation.value);
             let (rule, newer) =
                 missed.filter(|_| was_ever).map_or(("no wrong byte", None), |(rule, newer)| (rule, Some(newer)));
-            let truth = newer.map_or("which the source never had".into(), |newer| {
+            let expected = newer.map_or("which the source never had".into(), |newer| {
                 format!("but it was {:?} since {:.3} s ({:?})", newer.value(cell), seconds(newer.at_us), newer.origin)
             });
-            let (client, began) = (&seen.client, seconds(seen.during_us.start));
-            let detail = format!("{client} got {:?} in a call from {began:.3} s, {truth}", seen.value);
-            return self.report(seen.during_us.end, rule, &seen.location, detail);
+            let (client, started) = (&observation.client, seconds(observation.during_us.start));
+            let detail = format!("{client} got {:?} in a call from {started:.3} s, {expected}", observation.value);
+            return self.report(observation.during_us.end, rule, &observation.location, detail);
         };
         // An unreachable node may miss the notification of a change.
         let is_disturbed =
-            self.log.faults.iter().any(|fault| fault.is_of_node && overlap(&fault.during_us, &seen.during_us));
-        if !seen.is_delegated && !is_disturbed && versions[index].origin != Origin::Hidden && Some(index) > shown {
-            self.shown.entry(object(&seen.location)).or_default().push((seen.during_us.end, index));
+            self.log.faults.iter().any(|fault| fault.targets_node && overlap(&fault.during_us, &observation.during_us));
+        if !observation.is_delegated
+            && !is_disturbed
+            && versions[index].origin != Origin::Hidden
+            && Some(index) > observed
+        {
+            self.observed.entry(object(&observation.location)).or_default().push((observation.during_us.end, index));
         }
     }
 
     /// The rule by which an observation must reflect a version.
-    fn obligation(&self, seen: &Observation, version: &Version, was_shown: bool) -> Option<&'static str> {
-        let (share, began) = (seen.location.share, seen.during_us.start);
+    fn obligation(&self, observation: &Observation, version: &Version, was_observed: bool) -> Option<&'static str> {
+        let (share, started) = (observation.location.share, observation.during_us.start);
         let is_acknowledged = |mutation: &&Mutation| {
             let is_final = mutation.is_acknowledged && matches!(mutation.effect, Effect::Value(_) | Effect::Renamed);
-            is_final && mutation.during_us.contains(&version.at_us) && mutation.during_us.end < began
+            is_final && mutation.during_us.contains(&version.at_us) && mutation.during_us.end < started
         };
         if version.origin == Origin::Cache
-            && self.mutations.get(&object(&seen.location)).is_some_and(|all| all.iter().any(is_acknowledged))
+            && self
+                .mutations
+                .get(&object(&observation.location))
+                .is_some_and(|mutations| mutations.iter().any(is_acknowledged))
         {
             return Some("acknowledged mutations are visible");
         }
-        let is_plain = version.origin == Origin::Outside && !seen.is_delegated;
-        if is_plain && share != Share::Scratch && seen.opened_us.is_some_and(|at| version.at_us + OPEN_SHARING_US < at)
+        let is_plain = version.origin == Origin::Outside && !observation.is_delegated;
+        if is_plain
+            && share != Share::Scratch
+            && observation.opened_us.is_some_and(|at| version.at_us + OPEN_SHARING_US < at)
         {
             return Some("close-to-open");
         }
-        if is_plain && was_shown {
+        if is_plain && was_observed {
             return Some("monotonic reads");
         }
         let mut bound = share.attribute_timeout()?.as_micros() as u64;
         bound += if version.origin == Origin::Outside { 0 } else { TENTATIVE_US };
-        if seen.is_delegated {
-            if self.log.faults.iter().any(|fault| overlap(&fault.during_us, &(version.at_us..began))) {
+        if observation.is_delegated {
+            if self.log.faults.iter().any(|fault| overlap(&fault.during_us, &(version.at_us..started))) {
                 return None;
             }
             bound += RECALL_US;
         }
-        (version.at_us + bound < began).then_some("bounded staleness")
+        (version.at_us + bound < started).then_some("bounded staleness")
     }
 
     /// Compares the WRITEs and truncations of one file with what happened at the source, and with its final content.
@@ -212,15 +226,15 @@ mod tests {
     use std::time::Duration;
 
     use super::{
-        super::model::{Content, Moment, ROOT},
+        super::model::{ChangeContext, Content, ROOT},
         *,
     };
 
     const SECOND: u64 = 1_000_000;
     const FILE: u64 = 2;
 
-    fn at(second: u64, origin: Origin) -> Moment {
-        Moment { at_us: second * SECOND, origin }
+    fn at(second: u64, origin: Origin) -> ChangeContext {
+        ChangeContext { at_us: second * SECOND, origin }
     }
 
     fn location(inode: u64, cell: Cell) -> Location {
@@ -238,13 +252,13 @@ mod tests {
     }
 
     fn read(second: u64, stamp: u64, is_open: bool) -> Observation {
-        let (location, began) = (location(FILE, Cell::Record(0)), second * SECOND + 1);
-        let (client, opened_us) = ("a".into(), is_open.then_some(began));
+        let (location, started) = (location(FILE, Cell::Record(0)), second * SECOND + 1);
+        let (client, opened_us) = ("a".into(), is_open.then_some(started));
         Observation {
             client,
             location,
             value: Some(stamp),
-            during_us: began..began + 9,
+            during_us: started..started + 9,
             opened_us,
             is_delegated: false,
         }
@@ -263,12 +277,12 @@ mod tests {
     #[test]
     fn stale_reads_are_allowed_only_within_the_bounds() {
         let models = model(&[(10, Origin::Outside, 2)]);
-        let of = |observations| rules(&models, observations, Vec::new());
-        assert_eq!(of(vec![read(10, 1, true), read(13, 1, false), read(14, 2, true)]), [""; 0]);
-        assert_eq!(of(vec![read(12, 1, true)]), ["close-to-open"]);
-        assert_eq!(of(vec![read(15, 1, false)]), ["bounded staleness"]);
-        assert_eq!(of(vec![read(11, 2, false), read(12, 1, false)]), ["monotonic reads"]);
-        assert_eq!(of(vec![read(9, 2, false), read(11, 0, false)]), ["no wrong byte"; 2]);
+        let violated = |observations| rules(&models, observations, Vec::new());
+        assert_eq!(violated(vec![read(10, 1, true), read(13, 1, false), read(14, 2, true)]), [""; 0]);
+        assert_eq!(violated(vec![read(12, 1, true)]), ["close-to-open"]);
+        assert_eq!(violated(vec![read(15, 1, false)]), ["bounded staleness"]);
+        assert_eq!(violated(vec![read(11, 2, false), read(12, 1, false)]), ["monotonic reads"]);
+        assert_eq!(violated(vec![read(9, 2, false), read(11, 0, false)]), ["no wrong byte"; 2]);
     }
 
     #[test]

@@ -13,12 +13,12 @@ use super::{
     log::Fault,
     world::World,
 };
-use crate::{lab::fleet::Fleet, random::Random, stage::INTERRUPTED};
+use crate::{harness::INTERRUPTED, lab::cluster::Cluster, random::Random};
 
 /// The delay of a healthy path to the source, in each direction.
-const USUAL_DELAY: Duration = Duration::from_millis(2);
+const NORMAL_DELAY: Duration = Duration::from_millis(2);
 /// Time for peer connections and the ring to converge after a node returns.
-const SETTLING: Duration = Duration::from_secs(2);
+const CONVERGENCE_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -44,15 +44,15 @@ const KINDS: [Kind; 7] = [
 ];
 
 pub(super) struct Faults<'a, 'net> {
-    pub(super) fleet: &'a mut Fleet<'net>,
+    pub(super) cluster: &'a mut Cluster<'net>,
     pub(super) filer: &'a Filer,
     pub(super) world: &'a World,
     pub(super) random: Random,
 }
 
-fn pass(time: Duration) -> Result<()> {
-    let began = Instant::now();
-    while began.elapsed() < time {
+fn sleep(time: Duration) -> Result<()> {
+    let started = Instant::now();
+    while started.elapsed() < time {
         ensure!(!INTERRUPTED.load(Ordering::Relaxed), "interrupted");
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -62,90 +62,91 @@ fn pass(time: Duration) -> Result<()> {
 impl Faults<'_, '_> {
     /// Injects faults for `duration`. Every kind occurs once before any repeats.
     pub(super) fn run(&mut self, duration: Duration) -> Result<()> {
-        let (began, mut deck) = (Instant::now(), Vec::new());
+        let (started, mut remaining) = (Instant::now(), Vec::new());
         self.set_path(|_| ());
         loop {
-            self.pass_ms(3_000, 7_000)?;
-            if began.elapsed() >= duration {
+            self.sleep_ms(3_000, 7_000)?;
+            if started.elapsed() >= duration {
                 return Ok(());
             }
-            if deck.is_empty() {
-                deck.extend(KINDS);
+            if remaining.is_empty() {
+                remaining.extend(KINDS);
             }
-            let kind = deck.swap_remove(self.random.below(deck.len() as u64) as usize);
-            let is_of_node = matches!(kind, Kind::KillNode | Kind::FreezeNode | Kind::PartitionNode);
-            let (node, began_us) = (self.random.below(self.fleet.len() as u64) as usize, self.world.now_us());
+            let kind = remaining.swap_remove(self.random.below(remaining.len() as u64) as usize);
+            let targets_node = matches!(kind, Kind::KillNode | Kind::FreezeNode | Kind::PartitionNode);
+            let (node, start_us) = (self.random.below(self.cluster.len() as u64) as usize, self.world.now_us());
             self.inject(kind, node)?;
             self.set_path(|_| ());
-            if is_of_node {
-                self.fleet.wait_until_whole()?;
+            if targets_node {
+                self.cluster.wait_until_converged()?;
             }
-            let name = if is_of_node { format!("{kind:?} {node}") } else { format!("{kind:?}") };
-            let during_us = began_us..self.world.now_us() + SETTLING.as_micros() as u64;
-            self.world.log.lock().faults.push(Fault { name, during_us, is_of_node });
+            let name = if targets_node { format!("{kind:?} {node}") } else { format!("{kind:?}") };
+            let during_us = start_us..self.world.now_us() + CONVERGENCE_TIME.as_micros() as u64;
+            self.world.log.lock().faults.push(Fault { name, during_us, targets_node });
         }
     }
 
-    fn pass_ms(&mut self, least: u64, most: u64) -> Result<()> {
-        pass(Duration::from_millis(least + self.random.below(most - least)))
+    fn sleep_ms(&mut self, min: u64, max: u64) -> Result<()> {
+        sleep(Duration::from_millis(min + self.random.below(max - min)))
     }
 
     /// Replaces the state of the path by a healthy one with these changes.
     fn set_path(&self, change: impl FnOnce(&mut Path)) {
-        let mut path = Path { delay: USUAL_DELAY, ..Path::default() };
+        let mut path = Path { delay: NORMAL_DELAY, ..Path::default() };
         change(&mut path);
         self.filer.path.send_replace(path);
     }
 
     fn inject(&mut self, kind: Kind, node: usize) -> Result<()> {
-        let address = self.fleet.address(node).into();
+        let address = self.cluster.address(node).into();
         match kind {
             Kind::KillNode => {
                 // Hold back replies, so that the node dies with calls executed but unacknowledged.
-                self.set_path(|path| path.holds_replies = true);
-                self.pass_ms(100, 300)?;
-                self.fleet.kill_node(node);
+                self.set_path(|path| path.blocks_replies = true);
+                self.sleep_ms(100, 300)?;
+                self.cluster.kill_node(node);
                 self.set_path(|_| ());
-                self.pass_ms(1_000, 6_000)?;
-                self.fleet.start_node(node)?;
-                self.pass_ms(1_000, 1_001)
+                self.sleep_ms(1_000, 6_000)?;
+                self.cluster.start_node(node)?;
+                self.sleep_ms(1_000, 1_001)
             }
             Kind::FreezeNode => {
-                self.fleet.signal_node(node, libc::SIGSTOP);
-                let passed = self.pass_ms(1_000, 8_000);
-                self.fleet.signal_node(node, libc::SIGCONT);
-                passed
+                self.cluster.signal_node(node, libc::SIGSTOP);
+                let result = self.sleep_ms(1_000, 8_000);
+                self.cluster.signal_node(node, libc::SIGCONT);
+                result
             }
             Kind::PartitionNode => {
-                self.set_path(|path| path.delays_node = Some(address));
-                self.pass_ms(300, 600)?;
-                let filters = |fleet: &Fleet<'_>, rules: &[String]| {
-                    (0..fleet.len()).try_for_each(|other| fleet.filter(other, rules))
+                self.set_path(|path| path.delayed_node = Some(address));
+                self.sleep_ms(300, 600)?;
+                let filters = |cluster: &Cluster<'_>, rules: &[String]| {
+                    (0..cluster.len()).try_for_each(|other| cluster.filter(other, rules))
                 };
-                filters(self.fleet, &[format!("ip saddr {address} drop")])?;
-                self.fleet.filter(node, &["iif != lo drop".into()])?;
-                self.pass_ms(8_000, 11_000)?;
-                filters(self.fleet, &[])
+                filters(self.cluster, &[format!("ip saddr {address} drop")])?;
+                self.cluster.filter(node, &["iif != lo drop".into()])?;
+                self.sleep_ms(8_000, 11_000)?;
+                filters(self.cluster, &[])
             }
             Kind::SlowSource => {
                 self.set_path(|path| path.delay = Duration::from_millis(120));
-                self.pass_ms(4_000, 8_000)
+                self.sleep_ms(4_000, 8_000)
             }
             Kind::HungSource => {
-                self.set_path(|path| (path.holds_requests, path.holds_replies) = (true, true));
-                self.pass_ms(2_000, 7_000)
+                self.set_path(|path| (path.blocks_requests, path.blocks_replies) = (true, true));
+                self.sleep_ms(2_000, 7_000)
             }
             Kind::RestartSource => {
-                self.set_path(|path| path.holds_replies = true);
-                self.pass_ms(200, 500)?;
+                self.set_path(|path| path.blocks_replies = true);
+                self.sleep_ms(200, 500)?;
                 self.filer.restart()
             }
             Kind::OverQuota => {
-                let set = |world: &World, is_over| world.volume(Share::Coarse).model.lock().is_over_quota = is_over;
+                let set =
+                    |world: &World, is_exceeded| world.volume(Share::Coarse).model.lock().is_over_quota = is_exceeded;
                 set(self.world, true);
-                let passed = self.pass_ms(2_000, 4_000);
+                let result = self.sleep_ms(2_000, 4_000);
                 set(self.world, false);
-                passed
+                result
             }
         }
     }

@@ -37,24 +37,24 @@ use super::{
 use crate::lab::namespace;
 
 /// The path forwards at most this much per delay and connection.
-const SEGMENT: usize = 256 << 10;
+const SEGMENT_BYTES: usize = 256 << 10;
 
 /// The state of the network path.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Path {
     pub(super) delay: Duration,
-    pub(super) holds_requests: bool,
-    pub(super) holds_replies: bool,
+    pub(super) blocks_requests: bool,
+    pub(super) blocks_replies: bool,
     /// This node's NFSv4 requests are delayed, and delivered even if it resets its connections meanwhile. NFSv3 has no
     /// fencing (see `docs/consistency.md`), so its requests are subject to ordinary partitions only.
-    pub(super) delays_node: Option<IpAddr>,
+    pub(super) delayed_node: Option<IpAddr>,
 }
 
 /// One run of the server. Its connections end with it.
 #[derive(Clone, Debug)]
 struct Incarnation {
     address: SocketAddr,
-    ended: CancellationToken,
+    shutdown: CancellationToken,
 }
 
 #[derive(Debug)]
@@ -90,7 +90,7 @@ impl Filer {
     /// Replaces the server by one that has no sessions and no cached replies.
     pub(super) fn restart(&self) -> Result<()> {
         if let Some(old) = self.current.lock().take() {
-            old.ended.cancel();
+            old.shutdown.cancel();
         }
         let export = |(share, volume): (&Share, &Arc<ModelVolume>)| {
             let options = ExportOptions { squash: Squash::None, sync: false, ..ExportOptions::default() };
@@ -106,9 +106,9 @@ impl Filer {
             let options = ServerOptions { grace: Duration::from_secs(1), ..ServerOptions::default() };
             let server = Arc::new(Server::start(exports, store, options, Arc::new(NfsMetrics::new())).await?);
             let socket = listener::bind((Ipv4Addr::LOCALHOST, 0).into())?;
-            let incarnation = Incarnation { address: socket.local_addr()?, ended: CancellationToken::new() };
-            tokio::spawn(listener::serve(server.clone(), socket, incarnation.ended.clone()));
-            tokio::spawn(incarnation.ended.clone().run_until_cancelled_owned(async move {
+            let incarnation = Incarnation { address: socket.local_addr()?, shutdown: CancellationToken::new() };
+            tokio::spawn(listener::serve(server.clone(), socket, incarnation.shutdown.clone()));
+            tokio::spawn(incarnation.shutdown.clone().run_until_cancelled_owned(async move {
                 loop {
                     sleep(Duration::from_millis(200)).await;
                     server.tick().await;
@@ -129,9 +129,9 @@ async fn accept(
     path: watch::Receiver<Path>,
 ) {
     while let Ok((node, address)) = listener.accept().await {
-        let Some(Incarnation { address: server, ended }) = current.lock().clone() else { continue };
+        let Some(Incarnation { address: server, shutdown }) = current.lock().clone() else { continue };
         let delayable = is_nfs4.then_some(address.ip());
-        tokio::spawn(ended.run_until_cancelled_owned(forward(node, server, delayable, path.clone())));
+        tokio::spawn(shutdown.run_until_cancelled_owned(forward(node, server, delayable, path.clone())));
     }
 }
 
@@ -145,10 +145,10 @@ async fn forward(
     node.set_nodelay(true)?;
     server.set_nodelay(true)?;
     let ((from_node, to_node), (from_server, to_server)) = (node.into_split(), server.into_split());
-    let holds_requests = |path: &Path| path.holds_requests || delayable.is_some() && path.delays_node == delayable;
+    let blocks_requests = |path: &Path| path.blocks_requests || delayable.is_some() && path.delayed_node == delayable;
     tokio::join!(
-        pump(from_node, to_server, path.clone(), holds_requests),
-        pump(from_server, to_node, path, |path| path.holds_replies)
+        pump(from_node, to_server, path.clone(), blocks_requests),
+        pump(from_server, to_node, path, |path| path.blocks_replies)
     );
     Ok(())
 }
@@ -158,12 +158,12 @@ async fn pump(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
     mut path: watch::Receiver<Path>,
-    is_held: impl Fn(&Path) -> bool,
+    is_blocked: impl Fn(&Path) -> bool,
 ) {
     let (sender, mut segments) = mpsc::unbounded_channel();
     let receive = async move {
         loop {
-            let mut segment = Vec::with_capacity(SEGMENT);
+            let mut segment = Vec::with_capacity(SEGMENT_BYTES);
             if from.read_buf(&mut segment).await.unwrap_or(0) == 0 || sender.send(segment).is_err() {
                 return;
             }
@@ -173,12 +173,12 @@ async fn pump(
         while let Some(mut segment) = segments.recv().await {
             let delay = path.borrow().delay;
             sleep(delay).await;
-            while segment.len() < SEGMENT
+            while segment.len() < SEGMENT_BYTES
                 && let Ok(more) = segments.try_recv()
             {
                 segment.extend(more);
             }
-            if path.wait_for(|path| !is_held(path)).await.is_err() || to.write_all(&segment).await.is_err() {
+            if path.wait_for(|path| !is_blocked(path)).await.is_err() || to.write_all(&segment).await.is_err() {
                 return;
             }
         }

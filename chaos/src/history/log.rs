@@ -63,5 +63,5 @@ pub(super) struct Log {
 pub(super) struct Fault {
     pub(super) name: String,
     pub(super) during_us: Range<u64>,
-    pub(super) is_of_node: bool,
+    pub(super) targets_node: bool,
 }

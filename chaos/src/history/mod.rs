@@ -5,7 +5,6 @@
 //! saw, and everything that happened at the source, is checked against the guarantees.
 
 mod agents;
-mod cast;
 mod check;
 mod exports;
 mod faults;
@@ -13,7 +12,8 @@ mod filer;
 mod log;
 mod model;
 mod mount;
-mod outside;
+mod out_of_band;
+mod roles;
 mod volume;
 mod world;
 
@@ -30,7 +30,7 @@ pub use check::Violation;
 use self::{exports::Share, faults::Faults, filer::Filer, log::Effect, world::World};
 use crate::{
     lab::{
-        fleet::{self, Fleet},
+        cluster::{self, Cluster},
         namespace,
         net::Net,
     },
@@ -38,9 +38,9 @@ use crate::{
 };
 
 /// After the last fault, every client must finish its call within this time.
-const ANSWER_LIMIT: Duration = Duration::from_secs(60);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of violations that a report prints.
-const PRINTED: usize = 12;
+const MAX_PRINTED: usize = 12;
 
 /// Parameters of a history check.
 #[derive(Clone, Debug)]
@@ -74,10 +74,10 @@ pub struct Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let coverage: Vec<_> = self.coverage.iter().map(|(what, count)| format!("{count} {what}")).collect();
+        let coverage: Vec<_> = self.coverage.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
         writeln!(f, "seed {}: {} violations in {}", self.seed, self.violations.len(), coverage.join(", "))?;
         writeln!(f, "  faults: {}", self.faults.join(", "))?;
-        for Violation { at_us, rule, detail } in self.violations.iter().take(PRINTED) {
+        for Violation { at_us, rule, detail } in self.violations.iter().take(MAX_PRINTED) {
             writeln!(f, "  {:.3} s, {rule}: {detail}", *at_us as f64 / 1e6)?;
         }
         Ok(())
@@ -91,41 +91,40 @@ impl fmt::Display for Report {
 pub fn run(options: &Options, logs: Option<&Path>) -> Result<Report> {
     let (net, world) = (Net::create()?, Arc::new(World::new()));
     let filer = Filer::start(net.name(), world.volumes.clone())?;
-    let exports = Share::ALL.iter().map(|share| share.argument(fleet::NODES_GATEWAY, options.seed));
-    let fleet_options = fleet::Options {
-        lease_seconds: cast::LEASE.as_secs() as u32,
+    let exports = Share::ALL.iter().map(|share| share.argument(cluster::NODES_GATEWAY, options.seed));
+    let cluster_options = cluster::Options {
+        lease_seconds: roles::LEASE.as_secs() as u32,
         node_options: exports.chain(["--client-address=advertised".into()]).collect(),
         binary: options.binary.clone(),
-        ..fleet::Options::default()
+        ..cluster::Options::default()
     };
-    let mut fleet = Fleet::start(&net, fleet_options)?;
-    let namespace = fleet.clients().to_owned();
+    let mut cluster = Cluster::start(&net, cluster_options)?;
+    let namespace = cluster.client_namespace().to_owned();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .on_thread_start(move || namespace::enter(&namespace).expect("the fleet outlives its clients"))
         .build()
         .context("threads for clients")?;
-    let clients = cast::start(&runtime, &fleet, &world, options.seed);
-    outside::start(&filer.runtime, &world, options.seed);
+    let clients = roles::start(&runtime, &cluster, &world, options.seed);
+    out_of_band::start(&filer.runtime, &world, options.seed);
     let random = Random::new(options.seed, u64::MAX);
-    let ran = Faults { fleet: &mut fleet, filer: &filer, world: &world, random }.run(options.duration);
-    world.over.cancel();
+    let result = Faults { cluster: &mut cluster, filer: &filer, world: &world, random }.run(options.duration);
+    world.shutdown.cancel();
     let ended = Instant::now();
-    while ran.is_ok() && ended.elapsed() < ANSWER_LIMIT && clients.iter().any(|(_, task)| !task.is_finished()) {
+    while result.is_ok() && ended.elapsed() < REPLY_TIMEOUT && clients.iter().any(|(_, task)| !task.is_finished()) {
         std::thread::sleep(Duration::from_millis(100));
     }
-    let unanswered =
-        clients.iter().filter(|(_, task)| !task.is_finished()).map(|(name, _)| format!("{name} got no answer"));
-    let errors = unanswered.chain(fleet.unexpected_ends()).map(|error| (world.now_us(), error));
+    let hung = clients.iter().filter(|(_, task)| !task.is_finished()).map(|(name, _)| format!("{name} got no answer"));
+    let errors = hung.chain(cluster.reap_exited()).map(|error| (world.now_us(), error));
     world.log.lock().errors.extend(errors);
     drop(runtime);
     let report = report(options.seed, &world);
-    if let Some(logs) = logs.filter(|_| ran.is_err() || !report.violations.is_empty()) {
+    if let Some(logs) = logs.filter(|_| result.is_err() || !report.violations.is_empty()) {
         std::fs::create_dir_all(logs).with_context(|| logs.display().to_string())?;
-        fleet.keep_logs(logs)?;
+        cluster.save_logs(logs)?;
     }
-    ran.map(|()| report)
+    result.map(|()| report)
 }
 
 fn report(seed: u64, world: &World) -> Report {
@@ -136,8 +135,8 @@ fn report(seed: u64, world: &World) -> Report {
     };
     let coverage = vec![
         ("observations", log.observations.len() as u64),
-        ("delegated reads", log.observations.iter().filter(|seen| seen.is_delegated).count() as u64),
-        ("reads by layout", world.clock.note(|record| record.straight_reads.0)),
+        ("delegated reads", log.observations.iter().filter(|observation| observation.is_delegated).count() as u64),
+        ("reads by layout", world.clock.with_record(|record| record.pnfs_reads.0)),
         ("writes", acknowledged(|effect| matches!(effect, Effect::Value(_)))),
         ("buffered writes", acknowledged(|effect| matches!(effect, Effect::Buffered(_)))),
         ("locks", acknowledged(|effect| effect == Effect::Lock)),

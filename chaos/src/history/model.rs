@@ -101,7 +101,7 @@ pub(super) struct Inode {
     pub(super) accessed: Time,
     pub(super) modified: Time,
     /// An out-of-band write (offset, stamp) to apply just before a node's next READ or WRITE.
-    pub(super) ambush: Option<(u64, u64)>,
+    pub(super) racing_write: Option<(u64, u64)>,
 }
 
 impl Inode {
@@ -112,7 +112,7 @@ impl Inode {
 
 /// When a change is made, and by whom.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Moment {
+pub(super) struct ChangeContext {
     pub(super) at_us: u64,
     pub(super) origin: Origin,
 }
@@ -134,7 +134,7 @@ pub(super) fn time(nanoseconds: u64) -> Time {
 impl Model {
     pub(super) fn new(tick: Duration) -> Self {
         let mut model = Self { inodes: Vec::new(), tick, is_over_quota: false, clock_ns: 0 };
-        model.add(Moment { at_us: 0, origin: Origin::Outside }, String::new(), Content::EMPTY_DIRECTORY);
+        model.add(ChangeContext { at_us: 0, origin: Origin::Outside }, String::new(), Content::EMPTY_DIRECTORY);
         model.inode_mut(ROOT).links = 1;
         model
     }
@@ -151,16 +151,16 @@ impl Model {
         self.inode(directory).current().value(&Cell::Name(name.to_owned()))
     }
 
-    fn version(&mut self, moment: Moment, content: Content) -> Version {
+    fn version(&mut self, context: ChangeContext, content: Content) -> Version {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64;
         self.clock_ns = now.max(self.clock_ns + 1);
         let tick = self.tick.as_nanos().max(1) as u64;
-        let origin = if moment.origin == Origin::Outside && tick > 1 { Origin::Hidden } else { moment.origin };
-        Version { at_us: moment.at_us, origin, content, ctime_ns: self.clock_ns / tick * tick }
+        let origin = if context.origin == Origin::Outside && tick > 1 { Origin::Hidden } else { context.origin };
+        Version { at_us: context.at_us, origin, content, ctime_ns: self.clock_ns / tick * tick }
     }
 
-    fn add(&mut self, moment: Moment, label: String, content: Content) -> u64 {
-        let version = self.version(moment, content);
+    fn add(&mut self, context: ChangeContext, label: String, content: Content) -> u64 {
+        let version = self.version(context, content);
         let now = time(version.ctime_ns);
         self.inodes.push(Inode {
             versions: vec![version],
@@ -168,16 +168,16 @@ impl Model {
             links: 0,
             accessed: now,
             modified: now,
-            ambush: None,
+            racing_write: None,
         });
         self.inodes.len() as u64
     }
 
     /// Makes a new version. The mtime moves only if the content does.
-    pub(super) fn change(&mut self, moment: Moment, number: u64, change: impl FnOnce(&mut Content)) {
+    pub(super) fn change(&mut self, context: ChangeContext, number: u64, change: impl FnOnce(&mut Content)) {
         let mut content = self.inode(number).current().content.clone();
         change(&mut content);
-        let version = self.version(moment, content);
+        let version = self.version(context, content);
         let inode = self.inode_mut(number);
         if version.content != inode.current().content {
             inode.modified = time(version.ctime_ns);
@@ -186,9 +186,9 @@ impl Model {
     }
 
     /// Binds or unbinds names of one directory in one step.
-    pub(super) fn bind(&mut self, moment: Moment, directory: u64, bindings: &[(&str, Option<u64>)]) {
+    pub(super) fn bind(&mut self, context: ChangeContext, directory: u64, bindings: &[(&str, Option<u64>)]) {
         let mut touched = Vec::new();
-        self.change(moment, directory, |content| {
+        self.change(context, directory, |content| {
             let Content::Directory(names) = content else { return };
             for (name, target) in bindings {
                 let before = match target {
@@ -201,25 +201,25 @@ impl Model {
         for (number, difference) in touched {
             let inode = self.inode_mut(number);
             inode.links = inode.links.wrapping_add_signed(difference);
-            self.change(moment, number, |_| ());
+            self.change(context, number, |_| ());
         }
     }
 
     /// Creates an object, which replaces whatever had its name.
-    pub(super) fn create(&mut self, moment: Moment, directory: u64, name: &str, content: Content) -> u64 {
-        let number = self.add(moment, format!("{}/{name}", self.inode(directory).label), content);
-        self.bind(moment, directory, &[(name, Some(number))]);
+    pub(super) fn create(&mut self, context: ChangeContext, directory: u64, name: &str, content: Content) -> u64 {
+        let number = self.add(context, format!("{}/{name}", self.inode(directory).label), content);
+        self.bind(context, directory, &[(name, Some(number))]);
         number
     }
 
     /// Returns `false` if the old name does not exist.
-    pub(super) fn rename(&mut self, moment: Moment, (from, old): (u64, &str), (to, new): (u64, &str)) -> bool {
+    pub(super) fn rename(&mut self, context: ChangeContext, (from, old): (u64, &str), (to, new): (u64, &str)) -> bool {
         let Some(object) = self.lookup(from, old) else { return false };
         if from == to {
-            self.bind(moment, from, &[(new, Some(object)), (old, None)]);
+            self.bind(context, from, &[(new, Some(object)), (old, None)]);
         } else {
-            self.bind(moment, to, &[(new, Some(object))]);
-            self.bind(moment, from, &[(old, None)]);
+            self.bind(context, to, &[(new, Some(object))]);
+            self.bind(context, from, &[(old, None)]);
         }
         true
     }

@@ -20,7 +20,7 @@ use forebay_proto::{
 use super::model::RECORD;
 use crate::{
     record::Recorder,
-    workload::{Way, client::Client, recalls::Recalls, transport::Transport, words},
+    workload::{ConnectOptions, callbacks::Callbacks, client::Client, ops, transport::Transport},
 };
 
 type Result<T> = std::result::Result<T, Status>;
@@ -53,11 +53,11 @@ pub(super) struct Nfs3Client {
 }
 
 impl Nfs3Client {
-    pub(super) fn new(number: u16, way: Way, recorder: Arc<Recorder>) -> Self {
+    pub(super) fn new(number: u16, options: ConnectOptions, recorder: Arc<Recorder>) -> Self {
         let machine_name = Opaque::new(format!("client-{number}")).unwrap_or_default();
         let credential = Credential::Sys(AuthSys { stamp: 0, machine_name, uid: 0, gid: 0, groups: List::default() });
-        let recalls = Recalls::new(number, recorder.clone(), true).0;
-        Self { transport: Transport::new(way, number, recorder, recalls), credential }
+        let callbacks = Callbacks::new(number, recorder.clone(), true).0;
+        Self { transport: Transport::new(options, number, recorder, callbacks), credential }
     }
 
     /// Retransmits under one transaction ID, and retries JUKEBOX under a new one, as Linux does.
@@ -89,7 +89,7 @@ fn v4(handle: nfs3::FileHandle) -> FileHandle {
     FileHandle::new(handle.into_bytes()).unwrap_or_default()
 }
 
-fn place(directory: &FileHandle, name: &str) -> nfs3::DirOpArgs {
+fn dir_op(directory: &FileHandle, name: &str) -> nfs3::DirOpArgs {
     nfs3::DirOpArgs { directory: v3(directory), name: Opaque::new(name.to_owned()).unwrap_or_default() }
 }
 
@@ -104,30 +104,30 @@ pub(super) fn record_of(data: &[u8]) -> Option<u64> {
 
 /// Sends a COMPOUND, retrying after NFS4ERR_DELAY and failovers.
 pub(super) async fn compound(client: &Client, ops: Vec<Op>) -> Result<Vec<OpReply>> {
-    let answer = client.persist(None, || ops.clone()).await;
-    if answer.status() == Status::Ok { Ok(answer.replies) } else { Err(answer.status()) }
+    let reply = client.call_with_retry(None, || ops.clone()).await;
+    if reply.status() == Status::Ok { Ok(reply.replies) } else { Err(reply.status()) }
 }
 
-/// GETFH and GETATTR, as [`opened`] needs them.
-pub(super) fn describe() -> [Op; 2] {
-    [words::getfh(), words::getattr(&[Attr::Size, Attr::FileId, Attr::TimeMetadata])]
+/// GETFH and GETATTR, as [`parse_opened`] needs them.
+pub(super) fn describe_ops() -> [Op; 2] {
+    [ops::getfh(), ops::getattr(&[Attr::Size, Attr::FileId, Attr::TimeMetadata])]
 }
 
-pub(super) fn opened(replies: &[OpReply]) -> Result<Opened> {
-    let describes = |pair: &[OpReply]| {
+pub(super) fn parse_opened(replies: &[OpReply]) -> Result<Opened> {
+    let parse = |pair: &[OpReply]| {
         let [OpReply::GetFh(Ok(found)), OpReply::GetAttr(Ok(attributes))] = pair else { return None };
         let Attributes { fileid, size, time_metadata: ctime, .. } = Attributes::from_fattr(attributes).ok()?;
         let ctime_ns = ctime.map(|time| time.seconds.cast_unsigned() * 1_000_000_000 + u64::from(time.nanoseconds))?;
         Some(Opened { handle: found.handle.clone(), inode: fileid?, size: size?, ctime_ns })
     };
-    replies.windows(2).find_map(describes).ok_or(Status::BadXdr)
+    replies.windows(2).find_map(parse).ok_or(Status::BadXdr)
 }
 
 impl Mount {
     /// The handle of a directory, by its absolute path.
     pub(super) async fn directory(&self, path: &str) -> Result<FileHandle> {
         match self {
-            Self::V4(client) => Ok(opened(&compound(client, words::at_then(path, describe())).await?)?.handle),
+            Self::V4(client) => Ok(parse_opened(&compound(client, ops::at_path(path, describe_ops())).await?)?.handle),
             Self::V3(client) => {
                 let mounted = client.call::<nfs3::mount::Mnt, _, _>(Opaque::new(path.to_owned()).unwrap_or_default());
                 Ok(v4(mounted.await?.root))
@@ -140,12 +140,12 @@ impl Mount {
         match self {
             Self::V4(client) => {
                 let mut ops =
-                    vec![words::putfh(directory), words::open("o", name, open::ACCESS_READ | open::WANT_NO_DELEG)];
-                ops.extend(describe().into_iter().chain([words::close(Stateid::CURRENT)]));
-                opened(&compound(client, ops).await?)
+                    vec![ops::putfh(directory), ops::open("o", name, open::ACCESS_READ | open::WANT_NO_DELEG)];
+                ops.extend(describe_ops().into_iter().chain([ops::close(Stateid::CURRENT)]));
+                parse_opened(&compound(client, ops).await?)
             }
             Self::V3(client) => {
-                let file = client.call::<nfs3::Lookup, _, _>(place(directory, name)).await?.file;
+                let file = client.call::<nfs3::Lookup, _, _>(dir_op(directory, name)).await?.file;
                 let attributes = client.call::<nfs3::GetAttr, _, _>(file.clone()).await?;
                 let ctime_ns =
                     u64::from(attributes.changed.seconds) * 1_000_000_000 + u64::from(attributes.changed.nanoseconds);
@@ -158,7 +158,7 @@ impl Mount {
         let count = RECORD as u32;
         match self {
             Self::V4(client) => {
-                match compound(client, vec![words::putfh(file), words::read(Stateid::ANONYMOUS, offset, count)])
+                match compound(client, vec![ops::putfh(file), ops::read(Stateid::ANONYMOUS, offset, count)])
                     .await?
                     .pop()
                 {
@@ -176,8 +176,8 @@ impl Mount {
         let data = record_bytes(stamp);
         match self {
             Self::V4(client) => {
-                let write = words::write(Stateid::ANONYMOUS, offset, data, StableHow::FileSync);
-                compound(client, vec![words::putfh(file), write]).await.map(drop)
+                let write = ops::write(Stateid::ANONYMOUS, offset, data, StableHow::FileSync);
+                compound(client, vec![ops::putfh(file), write]).await.map(drop)
             }
             Self::V3(client) => {
                 let (data, stable) = (Opaque::new(data).unwrap_or_default(), nfs3::StableHow::FileSync);
@@ -192,7 +192,7 @@ impl Mount {
             Self::V4(client) => {
                 let attributes = Attributes { size: Some(size), ..Attributes::default() }.to_fattr(&Attributes::NAMED);
                 let set = Op::SetAttr(SetAttrArgs { stateid: Stateid::ANONYMOUS, attributes });
-                compound(client, vec![words::putfh(file), set]).await.map(drop)
+                compound(client, vec![ops::putfh(file), set]).await.map(drop)
             }
             Self::V3(client) => {
                 let attributes = nfs3::Sattr { size: Some(size), ..nfs3::Sattr::default() };
@@ -207,35 +207,36 @@ impl Mount {
     pub(super) async fn rename(&self, (from, old): (&FileHandle, &str), (to, new): (&FileHandle, &str)) -> Result<()> {
         match self {
             Self::V4(client) => {
-                let ops = vec![words::putfh(from), Op::SaveFh(()), words::putfh(to), words::rename(old, new)];
+                let ops = vec![ops::putfh(from), Op::SaveFh(()), ops::putfh(to), ops::rename(old, new)];
                 compound(client, ops).await.map(drop)
             }
             Self::V3(client) => client
-                .call::<nfs3::Rename, _, _>(nfs3::RenameArgs { from: place(from, old), to: place(to, new) })
+                .call::<nfs3::Rename, _, _>(nfs3::RenameArgs { from: dir_op(from, old), to: dir_op(to, new) })
                 .await
                 .map(drop),
         }
     }
 
-    /// `own` is the file to link, and `unique` the verifier of an exclusive creation.
+    /// `link_target` is the file to link, and `verifier` the verifier of an exclusive creation.
     pub(super) async fn lock(
         &self,
         kind: LockKind,
         (directory, name): (&FileHandle, &str),
-        own: &FileHandle,
-        unique: u64,
+        link_target: &FileHandle,
+        verifier: u64,
     ) -> Result<()> {
         let client = match self {
             Self::V4(client) => client,
             Self::V3(client) => {
-                let (place, attributes) = (place(directory, name), nfs3::Sattr::default());
+                let (place, attributes) = (dir_op(directory, name), nfs3::Sattr::default());
                 return match kind {
                     LockKind::Mkdir => {
                         client.call::<nfs3::Mkdir, _, _>(nfs3::MkdirArgs { place, attributes }).await.map(drop)
                     }
-                    LockKind::Link => {
-                        client.call::<nfs3::Link, _, _>(nfs3::LinkArgs { file: v3(own), to: place }).await.map(drop)
-                    }
+                    LockKind::Link => client
+                        .call::<nfs3::Link, _, _>(nfs3::LinkArgs { file: v3(link_target), to: place })
+                        .await
+                        .map(drop),
                     LockKind::Exclusive => {
                         let how = nfs3::CreateHow::Guarded(attributes);
                         client.call::<nfs3::Create, _, _>(nfs3::CreateArgs { place, how }).await.map(drop)
@@ -244,29 +245,29 @@ impl Mount {
             }
         };
         let ops = match kind {
-            LockKind::Mkdir => vec![words::putfh(directory), words::mkdir(name)],
+            LockKind::Mkdir => vec![ops::putfh(directory), ops::mkdir(name)],
             LockKind::Link => {
                 vec![
-                    words::putfh(own),
+                    ops::putfh(link_target),
                     Op::SaveFh(()),
-                    words::putfh(directory),
-                    Op::Link(LinkArgs { name: words::component(name) }),
+                    ops::putfh(directory),
+                    Op::Link(LinkArgs { name: ops::component(name) }),
                 ]
             }
             LockKind::Exclusive => {
                 let how = CreateHow::Exclusive41(ExclusiveCreate {
-                    verifier: unique.to_be_bytes(),
+                    verifier: verifier.to_be_bytes(),
                     attributes: Default::default(),
                 });
                 let create = OpenArgs {
                     seqid: 0,
                     share_access: open::ACCESS_WRITE | open::WANT_NO_DELEG,
                     share_deny: 0,
-                    owner: words::state_owner("lock"),
+                    owner: ops::state_owner("lock"),
                     how: OpenHow::Create(how),
-                    claim: OpenClaim::Null(words::component(name)),
+                    claim: OpenClaim::Null(ops::component(name)),
                 };
-                vec![words::putfh(directory), Op::Open(create), words::close(Stateid::CURRENT)]
+                vec![ops::putfh(directory), Op::Open(create), ops::close(Stateid::CURRENT)]
             }
         };
         compound(client, ops).await.map(drop)
@@ -274,13 +275,11 @@ impl Mount {
 
     pub(super) async fn unlock(&self, kind: LockKind, (directory, name): (&FileHandle, &str)) -> Result<()> {
         match (self, kind) {
-            (Self::V4(client), _) => {
-                compound(client, vec![words::putfh(directory), words::remove(name)]).await.map(drop)
-            }
+            (Self::V4(client), _) => compound(client, vec![ops::putfh(directory), ops::remove(name)]).await.map(drop),
             (Self::V3(client), LockKind::Mkdir) => {
-                client.call::<nfs3::Rmdir, _, _>(place(directory, name)).await.map(drop)
+                client.call::<nfs3::Rmdir, _, _>(dir_op(directory, name)).await.map(drop)
             }
-            (Self::V3(client), _) => client.call::<nfs3::Remove, _, _>(place(directory, name)).await.map(drop),
+            (Self::V3(client), _) => client.call::<nfs3::Remove, _, _>(dir_op(directory, name)).await.map(drop),
         }
     }
 }

@@ -9,13 +9,13 @@ use forebay_node::source::{
     SetAttributes, SetTime, SourceError, SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
     remote::DirectoryChange,
     volume::{
-        Created, EntrySink, FileAt, ListLimits, NameIn, NeedsKeeping, Object, PinnedFile, Renamed, Volume, WriteDone,
-        own,
+        Created, EntrySink, FileAt, ListLimits, NameIn, NeedsPin, Object, PinnedFile, Renamed, Volume, WriteDone,
+        downcast,
     },
 };
 use parking_lot::{Mutex, MutexGuard};
 
-use super::model::{Content, Model, Moment, Origin, RECORD, ROOT, time};
+use super::model::{ChangeContext, Content, Model, Origin, RECORD, ROOT, time};
 use crate::record::Recorder;
 
 type Result<T> = std::result::Result<T, SourceError>;
@@ -107,21 +107,21 @@ fn set_times(model: &mut Model, number: u64, set: &SetAttributes) {
 }
 
 impl ModelVolume {
-    pub(super) fn moment(&self, origin: Origin) -> Moment {
-        Moment { at_us: self.clock.now_us(), origin }
+    pub(super) fn context(&self, origin: Origin) -> ChangeContext {
+        ChangeContext { at_us: self.clock.now_us(), origin }
     }
 
     /// Locks the model for an operation on an object that must still have a name.
     fn open(&self, object: &dyn Object) -> Result<(MutexGuard<'_, Model>, u64)> {
-        let (model, number) = (self.model.lock(), u64::from_be_bytes(own::<ModelObject>(object)?.number));
+        let (model, number) = (self.model.lock(), u64::from_be_bytes(downcast::<ModelObject>(object)?.number));
         if model.inode(number).links == 0 { Err(SourceError::Stale) } else { Ok((model, number)) }
     }
 
-    /// Like [`ModelVolume::open`], but first applies any pending out-of-band write (`ambush`).
+    /// Like [`ModelVolume::open`], but first applies any pending out-of-band write (`racing_write`).
     fn open_data(&self, file: &dyn Object) -> Result<(MutexGuard<'_, Model>, u64)> {
         let (mut model, number) = self.open(file)?;
-        if let Some((offset, stamp)) = model.inode_mut(number).ambush.take() {
-            model.change(self.moment(Origin::Hidden), number, |content| content.write(offset, stamp));
+        if let Some((offset, stamp)) = model.inode_mut(number).racing_write.take() {
+            model.change(self.context(Origin::Hidden), number, |content| content.write(offset, stamp));
         }
         Ok((model, number))
     }
@@ -130,7 +130,7 @@ impl ModelVolume {
         let (mut model, directory) = self.open(&**directory)?;
         let (before, existing) = (ctime(&model, directory), model.lookup(directory, text(name)));
         let number = existing.unwrap_or_else(|| {
-            let number = model.create(self.moment(Origin::Cache), directory, text(name), content);
+            let number = model.create(self.context(Origin::Cache), directory, text(name), content);
             set_times(&mut model, number, set);
             number
         });
@@ -236,7 +236,7 @@ impl Volume for ModelVolume {
             if model.is_over_quota {
                 return Err(SourceError::Errno(libc::EDQUOT));
             }
-            model.change(self.moment(Origin::Cache), number, |content| content.write(offset, stamp));
+            model.change(self.context(Origin::Cache), number, |content| content.write(offset, stamp));
         } else if !data.is_empty() {
             return Err(SourceError::Errno(libc::EINVAL));
         }
@@ -251,7 +251,7 @@ impl Volume for ModelVolume {
         let (mut model, number) = self.open(&**object)?;
         if set.size.is_some() || set.modified.is_some() {
             let truncate = |content: &mut Content| content.truncate(set.size.unwrap_or(content.size()));
-            model.change(self.moment(Origin::Cache), number, truncate);
+            model.change(self.context(Origin::Cache), number, truncate);
         }
         set_times(&mut model, number, set);
         Ok(())
@@ -291,28 +291,28 @@ impl Volume for ModelVolume {
             return Err(EXISTS);
         }
         let before = ctime(&model, directory);
-        model.bind(self.moment(Origin::Cache), directory, &[(text(name), Some(file))]);
+        model.bind(self.context(Origin::Cache), directory, &[(text(name), Some(file))]);
         Ok(changed(&model, directory, before))
     }
 
     async fn remove(
         &self,
         _: &Credentials,
-        what: NameIn<'_>,
-        _: NeedsKeeping<'_>,
+        entry: NameIn<'_>,
+        _: NeedsPin<'_>,
     ) -> Result<(DirectoryChange, Option<PinnedFile>)> {
-        let (mut model, directory) = self.open(&**what.directory)?;
-        model.lookup(directory, text(what.name)).ok_or(NO_ENTRY)?;
+        let (mut model, directory) = self.open(&**entry.directory)?;
+        model.lookup(directory, text(entry.name)).ok_or(NO_ENTRY)?;
         let before = ctime(&model, directory);
-        model.bind(self.moment(Origin::Cache), directory, &[(text(what.name), None)]);
+        model.bind(self.context(Origin::Cache), directory, &[(text(entry.name), None)]);
         Ok((changed(&model, directory, before), None))
     }
 
-    async fn rename(&self, _: &Credentials, from: NameIn<'_>, to: NameIn<'_>, _: NeedsKeeping<'_>) -> Result<Renamed> {
+    async fn rename(&self, _: &Credentials, from: NameIn<'_>, to: NameIn<'_>, _: NeedsPin<'_>) -> Result<Renamed> {
         let target = self.open(&**to.directory)?.1;
         let (mut model, source) = self.open(&**from.directory)?;
         let before = (ctime(&model, source), ctime(&model, target));
-        if !model.rename(self.moment(Origin::Cache), (source, text(from.name)), (target, text(to.name))) {
+        if !model.rename(self.context(Origin::Cache), (source, text(from.name)), (target, text(to.name))) {
             return Err(NO_ENTRY);
         }
         Ok(Renamed { from: changed(&model, source, before.0), to: changed(&model, target, before.1), replaced: None })
@@ -343,7 +343,7 @@ impl Volume for ModelVolume {
                     file: want_objects.then_some(Ok(EntryObject::Open(object))),
                 }
             };
-            (3..).zip(names).filter(|(place, _)| *place > cookie).map(entry).collect()
+            (3..).zip(names).filter(|(index, _)| *index > cookie).map(entry).collect()
         };
         Ok(entries.into_iter().all(|entry| sink(entry) == ControlFlow::Continue(())))
     }

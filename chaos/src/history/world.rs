@@ -45,7 +45,7 @@ impl Files {
     }
 
     /// Half of all picks are the first slot, so that it stays cached while others are not.
-    pub(super) fn any_offset(&self, random: &mut Random) -> u64 {
+    pub(super) fn random_offset(&self, random: &mut Random) -> u64 {
         random.below(2) * random.below(self.slots + 1) * self.stride
     }
 }
@@ -74,7 +74,7 @@ pub(super) struct World {
     pub(super) volumes: Vec<Arc<ModelVolume>>,
     pub(super) log: Mutex<Log>,
     pub(super) clock: Arc<Recorder>,
-    pub(super) over: CancellationToken,
+    pub(super) shutdown: CancellationToken,
     stamps: AtomicU64,
 }
 
@@ -85,25 +85,30 @@ impl World {
             Arc::new(ModelVolume { model: Mutex::new(Model::new(share.clock_tick())), clock: clock.clone() })
         };
         let volumes = Share::ALL.iter().map(volume).collect();
-        let world =
-            Self { volumes, log: Mutex::default(), clock, over: CancellationToken::new(), stamps: AtomicU64::new(1) };
+        let world = Self {
+            volumes,
+            log: Mutex::default(),
+            clock,
+            shutdown: CancellationToken::new(),
+            stamps: AtomicU64::new(1),
+        };
         for volume in &world.volumes {
-            let (mut model, moment) = (volume.model.lock(), volume.moment(Origin::Outside));
+            let (mut model, context) = (volume.model.lock(), volume.context(Origin::Outside));
             for name in WORK.into_iter().chain(PUBLISHED) {
-                model.create(moment, ROOT, name, Content::EMPTY_DIRECTORY);
+                model.create(context, ROOT, name, Content::EMPTY_DIRECTORY);
             }
             let [_, _, locks] =
-                ["files", "output", "locks"].map(|name| model.create(moment, ROOT, name, Content::EMPTY_DIRECTORY));
-            model.create(moment, locks, "taken", Content::EMPTY_DIRECTORY);
+                ["files", "output", "locks"].map(|name| model.create(context, ROOT, name, Content::EMPTY_DIRECTORY));
+            model.create(context, locks, "taken", Content::EMPTY_DIRECTORY);
             for name in (0..LOCKERS).map(|locker| format!("own-{locker}")).chain(["taken-file".into()]) {
-                model.create(moment, locks, &name, Content::EMPTY_FILE);
+                model.create(context, locks, &name, Content::EMPTY_FILE);
             }
         }
         for files in SHARED.iter().chain(&OWNED).chain([&STRIPED, &CHUNKED, &CONTESTED, &DELEGATED]) {
             let (volume, directory) = (world.volume(files.share), world.directory(files.share, "files"));
             for number in 0..files.count {
                 volume.model.lock().create(
-                    volume.moment(Origin::Outside),
+                    volume.context(Origin::Outside),
                     directory,
                     &files.file(number),
                     world.content(files),
@@ -141,6 +146,6 @@ impl World {
     /// Sleeps for a random number of milliseconds. Returns whether the run continues.
     pub(super) async fn pause(&self, random: &mut Random, milliseconds: Range<u64>) -> bool {
         let pause = milliseconds.start + random.below(milliseconds.end - milliseconds.start);
-        self.over.run_until_cancelled(tokio::time::sleep(Duration::from_millis(pause))).await.is_some()
+        self.shutdown.run_until_cancelled(tokio::time::sleep(Duration::from_millis(pause))).await.is_some()
     }
 }

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use super::{Verdict, first_few};
 use crate::record::{Identity, Record};
 
-pub fn judge(record: &Record) -> Verdict {
+pub fn check(record: &Record) -> Verdict {
     let mut files: BTreeMap<&str, Vec<&Identity>> = BTreeMap::new();
-    record.identities.iter().for_each(|seen| files.entry(&seen.path).or_default().push(seen));
-    let changed: Vec<&Vec<&Identity>> = files.values().filter(|seen| seen.len() > 1).collect();
+    record.identities.iter().for_each(|identity| files.entry(&identity.path).or_default().push(identity));
+    let changed: Vec<&Vec<&Identity>> = files.values().filter(|identities| identities.len() > 1).collect();
     match (changed.is_empty(), files.len()) {
         (false, _) => Verdict::Broken(format!("files that changed, {}", first_few(&changed))),
         (true, 0) => Verdict::NotJudged("no file was looked at".into()),
@@ -23,13 +23,13 @@ mod tests {
     #[test]
     fn changed_fileid_handle_or_fsid_is_detected() {
         let file = Identity { path: "a".into(), fsid: (1, 2), fileid: 3, handle: "04".into() };
-        let with = |other| {
+        let verdict = |other| {
             let identities = [file.clone(), other].into();
-            judge(&Record { identities, ..Record::default() })
+            check(&Record { identities, ..Record::default() })
         };
-        assert!(!with(Identity { path: "b".into(), ..file.clone() }).is_broken());
-        assert!(with(Identity { fileid: 4, ..file.clone() }).is_broken());
-        assert!(with(Identity { handle: "05".into(), ..file.clone() }).is_broken());
-        assert!(with(Identity { fsid: (1, 3), ..file.clone() }).is_broken());
+        assert!(!verdict(Identity { path: "b".into(), ..file.clone() }).is_broken());
+        assert!(verdict(Identity { fileid: 4, ..file.clone() }).is_broken());
+        assert!(verdict(Identity { handle: "05".into(), ..file.clone() }).is_broken());
+        assert!(verdict(Identity { fsid: (1, 3), ..file.clone() }).is_broken());
     }
 }

@@ -7,7 +7,7 @@ use crate::record::Record;
 
 /// Deadline for the recall, counted from the ring change or from the client's move to another node, which postpones
 /// recalls for a while. It depends on timers, not on the speed of the machine.
-const WITHIN_US: u64 = 12_000_000;
+const RECALL_TIMEOUT_US: u64 = 12_000_000;
 
 /// A client that received no timely recall after a ring change.
 #[derive(Debug)]
@@ -20,47 +20,45 @@ struct Forgotten {
 }
 
 /// Returns the deadline for recalling a client's layouts after a ring change.
-fn deadline(record: &Record, client: u16, (since, turned): (u64, u64)) -> u64 {
-    let own = record.recoveries.iter().filter(|one| one.client == client && one.at_us >= since);
-    own.fold(turned + WITHIN_US, |until, one| {
-        if one.at_us <= until { until.max(one.at_us + one.took_us + WITHIN_US) } else { until }
+fn deadline(record: &Record, client: u16, (since, changed): (u64, u64)) -> u64 {
+    let own = record.recoveries.iter().filter(|recovery| recovery.client == client && recovery.at_us >= since);
+    own.fold(changed + RECALL_TIMEOUT_US, |until, recovery| {
+        if recovery.at_us <= until { until.max(recovery.at_us + recovery.took_us + RECALL_TIMEOUT_US) } else { until }
     })
 }
 
 /// Checks every ring change, ignoring missing recalls whose deadline is after the end of the run.
-pub fn judge(record: &Record) -> Verdict {
-    let end = record.operations.iter().map(|one| one.begun_us + one.took_us).max().unwrap_or(0);
-    let mut first: BTreeMap<u16, u64> = BTreeMap::new();
+pub fn check(record: &Record) -> Verdict {
+    let end = record.operations.iter().map(|op| op.start_us + op.latency_us).max().unwrap_or(0);
+    let mut first_layouts: BTreeMap<u16, u64> = BTreeMap::new();
     for (at, client) in &record.layouts {
-        let known = first.entry(*client).or_insert(*at);
-        *known = (*at).min(*known);
+        let earliest = first_layouts.entry(*client).or_insert(*at);
+        *earliest = (*at).min(*earliest);
     }
-    let (mut asked, mut forgotten, mut longest) = (0, Vec::new(), 0);
-    for (since, turned) in &record.turns {
-        for (client, _) in first.iter().filter(|(_, told)| *told < since) {
-            let until = deadline(record, *client, (*since, *turned));
-            let own = record.recalls.iter().filter(|(at, one)| one == client && at >= since);
-            let asked_us = own.map(|(at, _)| *at).min();
-            match asked_us {
+    let (mut recalled, mut missed, mut longest) = (0, Vec::new(), 0);
+    for (since, changed) in &record.ring_changes {
+        for (client, _) in first_layouts.iter().filter(|(_, granted)| *granted < since) {
+            let until = deadline(record, *client, (*since, *changed));
+            let own = record.recalls.iter().filter(|(at, recalled_client)| recalled_client == client && at >= since);
+            let recalled_us = own.map(|(at, _)| *at).min();
+            match recalled_us {
                 Some(at) if at <= until => {
-                    asked += 1;
-                    longest = longest.max(at.saturating_sub(*turned));
+                    recalled += 1;
+                    longest = longest.max(at.saturating_sub(*changed));
                 }
                 _ if until > end => {}
                 _ => {
-                    forgotten.push(Forgotten { client: *client, turned_us: *turned, asked_us });
+                    missed.push(Forgotten { client: *client, turned_us: *changed, asked_us: recalled_us });
                 }
             }
         }
     }
-    let (straight, mounted) = record.straight_reads;
-    match (forgotten.is_empty(), asked) {
-        (false, _) => {
-            Verdict::Broken(format!("clients that were not asked for their layouts, {}", first_few(&forgotten)))
-        }
+    let (pnfs, mounted) = record.pnfs_reads;
+    match (missed.is_empty(), recalled) {
+        (false, _) => Verdict::Broken(format!("clients that were not asked for their layouts, {}", first_few(&missed))),
         (true, 0) => Verdict::NotJudged("no client had a layout when the ring turned".into()),
-        (true, asked) => Verdict::Holds(format!(
-            "{asked} times, {:.1} s after the ring turned at the latest; {straight} reads by layouts, {mounted} through the node that was mounted",
+        (true, recalled) => Verdict::Holds(format!(
+            "{recalled} times, {:.1} s after the ring turned at the latest; {pnfs} reads by layouts, {mounted} through the node that was mounted",
             longest as f64 / 1e6
         )),
     }
@@ -79,13 +77,13 @@ mod tests {
             client: 1,
             kind: Kind::Read,
             outcome: Outcome::Acked,
-            begun_us: seconds * SECOND,
-            took_us: 0,
+            start_us: seconds * SECOND,
+            latency_us: 0,
             bytes: 0,
         };
         let recalls = recalls.iter().map(|(at, client)| (at * SECOND, *client)).collect();
         let layouts = vec![(SECOND, 1), (2 * SECOND, 2), (19 * SECOND, 3), (30 * SECOND, 1)];
-        let turns = vec![(18 * SECOND, 20 * SECOND)];
+        let ring_changes = vec![(18 * SECOND, 20 * SECOND)];
         let moved = |at_us, client| Recovery {
             at_us: at_us * SECOND,
             took_us: SECOND,
@@ -96,7 +94,7 @@ mod tests {
             refused: Vec::new(),
         };
         let recoveries = vec![moved(5, 1), moved(24, 2), moved(50, 2)];
-        judge(&Record { operations: vec![last], layouts, recalls, turns, recoveries, ..Record::default() })
+        check(&Record { operations: vec![last], layouts, recalls, ring_changes, recoveries, ..Record::default() })
     }
 
     #[test]

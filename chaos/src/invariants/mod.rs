@@ -5,12 +5,12 @@
 
 pub mod bounded_stalls;
 pub mod constant_identity;
-pub mod everybody_is_answered;
 pub mod layouts_recalled;
+pub mod liveness;
 pub mod no_application_error;
 pub mod no_growth;
 pub mod no_lost_write;
-pub mod no_unexpected_end;
+pub mod no_unexpected_exit;
 pub mod no_wrong_byte;
 pub mod nothing_reclaimed;
 pub mod one_lock_holder;
@@ -39,39 +39,39 @@ impl Verdict {
 
 /// The limits that a scenario must stay within.
 #[derive(Clone, Copy, Debug)]
-pub struct Allowed {
+pub struct Limits {
     /// Limit in seconds on the 99th percentile of the affected clients' maximum latencies.
     pub stall_seconds: f64,
     /// Maximum factor by which the other clients' 99th percentile latency may grow. `None` disables the check.
-    pub others: Option<f64>,
+    pub max_slowdown: Option<f64>,
     /// Whether clients may have to reclaim anything.
-    pub reclaims: bool,
+    pub may_reclaim: bool,
     /// Maximum ratio of bytes read from the source to unique bytes.
     pub source_factor: f64,
     /// Multiplier for the latency limits, for slow builds and machines.
-    pub patience: f64,
+    pub time_scale: f64,
 }
 
 /// Checks all invariants and returns the verdicts by name.
-pub fn judge(record: &Record, allowed: &Allowed) -> Vec<(&'static str, Verdict)> {
+pub fn check(record: &Record, limits: &Limits) -> Vec<(&'static str, Verdict)> {
     vec![
-        ("no wrong byte", no_wrong_byte::judge(record)),
-        ("no acknowledged write lost", no_lost_write::judge(record)),
-        ("one lock holder", one_lock_holder::judge(record)),
-        ("no application error", no_application_error::judge(record)),
-        ("everybody is answered", everybody_is_answered::judge(record)),
-        ("layouts recalled", layouts_recalled::judge(record)),
-        ("identities never change", constant_identity::judge(record)),
-        ("nothing reclaimed", nothing_reclaimed::judge(record, allowed.reclaims)),
-        ("bounded stalls", bounded_stalls::judge(record, allowed)),
-        ("source bytes per byte", source_bytes::judge(record, allowed.source_factor)),
-        ("no growth", no_growth::judge(record)),
-        ("no unexpected end", no_unexpected_end::judge(record)),
+        ("no wrong byte", no_wrong_byte::check(record)),
+        ("no acknowledged write lost", no_lost_write::check(record)),
+        ("one lock holder", one_lock_holder::check(record)),
+        ("no application error", no_application_error::check(record)),
+        ("everybody is answered", liveness::check(record)),
+        ("layouts recalled", layouts_recalled::check(record)),
+        ("identities never change", constant_identity::check(record)),
+        ("nothing reclaimed", nothing_reclaimed::check(record, limits.may_reclaim)),
+        ("bounded stalls", bounded_stalls::check(record, limits)),
+        ("source bytes per byte", source_bytes::check(record, limits.source_factor)),
+        ("no growth", no_growth::check(record)),
+        ("no unexpected end", no_unexpected_exit::check(record)),
     ]
 }
 
 /// Formats the length and first three items of a list for a verdict.
 fn first_few<T: std::fmt::Debug>(list: &[T]) -> String {
-    let shown: Vec<String> = list.iter().take(3).map(|one| format!("{one:?}")).collect();
-    format!("{}: {}{}", list.len(), shown.join("; "), if list.len() > 3 { "; …" } else { "" })
+    let items: Vec<String> = list.iter().take(3).map(|item| format!("{item:?}")).collect();
+    format!("{}: {}{}", list.len(), items.join("; "), if list.len() > 3 { "; …" } else { "" })
 }

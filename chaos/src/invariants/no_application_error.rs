@@ -5,11 +5,11 @@ use super::{Verdict, first_few};
 use crate::record::{Record, Recovery};
 
 /// Checks for application errors and for locks lost during recovery.
-pub fn judge(record: &Record) -> Verdict {
+pub fn check(record: &Record) -> Verdict {
     // A failed OPEN reclaim is hidden by reopening the file, but a failed LOCK reclaim loses the lock.
-    let is_lost = |recovery: &&Recovery| recovery.refused.iter().any(|what| what.starts_with("LOCK"));
+    let is_lost = |recovery: &&Recovery| recovery.refused.iter().any(|failure| failure.starts_with("LOCK"));
     let lost: Vec<&Recovery> = record.recoveries.iter().filter(is_lost).collect();
-    match (&record.refusals[..], record.operations.len()) {
+    match (&record.errors[..], record.operations.len()) {
         ([], 0) => Verdict::NotJudged("nothing was asked".into()),
         ([], count) if lost.is_empty() => {
             Verdict::Holds(format!("{count} operations, {} whole applications", record.jobs.0))
@@ -28,12 +28,12 @@ mod tests {
         let recorder = Recorder::default();
         drop(recorder.begin(1, Kind::Read));
         let mut record = recorder.take();
-        assert!(!judge(&record).is_broken());
-        recorder.refused(1, "READ: NFS4ERR_IO".into());
-        assert!(judge(&recorder.take()).is_broken());
+        assert!(!check(&record).is_broken());
+        recorder.record_error(1, "READ: NFS4ERR_IO".into());
+        assert!(check(&recorder.take()).is_broken());
         let refused = vec!["LOCK: NFS4ERR_DENIED".to_owned()];
         let recovery = Recovery { at_us: 0, took_us: 0, client: 1, was_adopted: false, opens: 1, locks: 0, refused };
         record.recoveries.push(recovery);
-        assert!(judge(&record).is_broken());
+        assert!(check(&record).is_broken());
     }
 }

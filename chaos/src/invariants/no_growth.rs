@@ -8,48 +8,50 @@ use super::Verdict;
 use crate::record::{Record, Sample};
 
 /// Warm-up time, in which caches fill and clients connect.
-const WARM_US: u64 = 60_000_000;
+const WARM_UP_US: u64 = 60_000_000;
 /// Number of samples compared at each end.
-const FEW: usize = 5;
+const WINDOW: usize = 5;
 /// Descriptor growth tolerated for connection churn.
-const DESCRIPTORS: u32 = 200;
+const DESCRIPTOR_SLACK: u32 = 200;
 /// Memory growth tolerated for allocator retention, in addition to 50%.
-const KIB: u64 = 64 << 10;
+const MEMORY_SLACK_KIB: u64 = 64 << 10;
 
 /// Checks the resource samples of each node process.
-pub fn judge(record: &Record) -> Verdict {
+pub fn check(record: &Record) -> Verdict {
     let mut processes: BTreeMap<u32, Vec<&Sample>> = BTreeMap::new();
     record.samples.iter().for_each(|sample| processes.entry(sample.process).or_default().push(sample));
-    let (mut grown, mut judged) = (Vec::new(), 0);
+    let (mut grown, mut checked) = (Vec::new(), 0);
     for (process, samples) in processes {
-        let begun = samples[0].at_us;
-        let warm: Vec<&&Sample> = samples.iter().filter(|sample| sample.at_us >= begun + WARM_US).collect();
-        if warm.len() < 2 * FEW {
+        let started = samples[0].at_us;
+        let warm: Vec<&&Sample> = samples.iter().filter(|sample| sample.at_us >= started + WARM_UP_US).collect();
+        if warm.len() < 2 * WINDOW {
             continue;
         }
-        judged += 1;
-        let (early, late) = (&warm[..FEW], &warm[warm.len() - FEW..]);
+        checked += 1;
+        let (early, late) = (&warm[..WINDOW], &warm[warm.len() - WINDOW..]);
         // Compare the early maximum with the late minimum, so that fluctuation does not count.
-        let descriptors = (most(early, |one| one.descriptors.into()), least(late, |one| one.descriptors.into()));
-        let memory = (most(early, |one| one.resident_kib), least(late, |one| one.resident_kib));
-        if descriptors.1 > descriptors.0 + u64::from(DESCRIPTORS) || memory.1 > memory.0 * 3 / 2 + KIB {
+        let descriptors =
+            (max(early, |sample| sample.descriptors.into()), min(late, |sample| sample.descriptors.into()));
+        let memory = (max(early, |sample| sample.resident_kib), min(late, |sample| sample.resident_kib));
+        if descriptors.1 > descriptors.0 + u64::from(DESCRIPTOR_SLACK) || memory.1 > memory.0 * 3 / 2 + MEMORY_SLACK_KIB
+        {
             let node = samples[0].node;
             grown.push(format!("node {node} ({process}): descriptors {descriptors:?}, KiB {memory:?}"));
         }
     }
-    match (grown.is_empty(), judged) {
+    match (grown.is_empty(), checked) {
         (false, _) => Verdict::Broken(grown.join("; ")),
         (true, 0) => Verdict::NotJudged("no process lived for long enough".into()),
-        (true, judged) => Verdict::Holds(format!("{judged} processes")),
+        (true, checked) => Verdict::Holds(format!("{checked} processes")),
     }
 }
 
-fn most(samples: &[&&Sample], of: impl Fn(&Sample) -> u64) -> u64 {
-    samples.iter().map(|sample| of(sample)).max().unwrap_or(0)
+fn max(samples: &[&&Sample], metric: impl Fn(&Sample) -> u64) -> u64 {
+    samples.iter().map(|sample| metric(sample)).max().unwrap_or(0)
 }
 
-fn least(samples: &[&&Sample], of: impl Fn(&Sample) -> u64) -> u64 {
-    samples.iter().map(|sample| of(sample)).min().unwrap_or(0)
+fn min(samples: &[&&Sample], metric: impl Fn(&Sample) -> u64) -> u64 {
+    samples.iter().map(|sample| metric(sample)).min().unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -58,7 +60,7 @@ mod tests {
 
     #[test]
     fn descriptor_and_memory_leaks_are_detected() {
-        let with = |descriptors: u32, kib: u64| {
+        let verdict = |descriptors: u32, kib: u64| {
             let sample = |second: u32| Sample {
                 at_us: u64::from(second) * 1_000_000,
                 node: 0,
@@ -66,10 +68,10 @@ mod tests {
                 descriptors: 50 + second * descriptors,
                 resident_kib: 100_000 + u64::from(second) * kib,
             };
-            judge(&Record { samples: (0..300).map(sample).collect(), ..Record::default() })
+            check(&Record { samples: (0..300).map(sample).collect(), ..Record::default() })
         };
-        assert!(!with(0, 10).is_broken());
-        assert!(with(1, 10).is_broken());
-        assert!(with(0, 1000).is_broken());
+        assert!(!verdict(0, 10).is_broken());
+        assert!(verdict(1, 10).is_broken());
+        assert!(verdict(0, 1000).is_broken());
     }
 }

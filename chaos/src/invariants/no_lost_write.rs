@@ -4,7 +4,7 @@ use super::{Verdict, first_few};
 use crate::record::{Ledger, Record};
 
 /// Checks the append logs.
-pub fn judge(record: &Record) -> Verdict {
+pub fn check(record: &Record) -> Verdict {
     let is_wrong = |log: &&Ledger| log.wrong_at.is_some() || log.found < log.acked || log.found > log.attempted;
     let wrong: Vec<&Ledger> = record.ledgers.iter().filter(is_wrong).collect();
     let acked: u64 = record.ledgers.iter().map(|log| log.acked).sum();
@@ -21,11 +21,11 @@ mod tests {
 
     #[test]
     fn truncated_corrupt_and_overlong_logs_are_detected() {
-        let well = Ledger { client: 1, acked: 100, attempted: 150, found: 120, wrong_at: None };
-        let with = |ledger| Record { ledgers: vec![well.clone(), ledger], ..Record::default() };
-        assert!(!judge(&with(well.clone())).is_broken());
-        assert!(judge(&with(Ledger { found: 99, ..well.clone() })).is_broken());
-        assert!(judge(&with(Ledger { wrong_at: Some(7), ..well.clone() })).is_broken());
-        assert!(judge(&with(Ledger { found: 151, ..well.clone() })).is_broken());
+        let intact = Ledger { client: 1, acked: 100, attempted: 150, found: 120, wrong_at: None };
+        let record = |ledger| Record { ledgers: vec![intact.clone(), ledger], ..Record::default() };
+        assert!(!check(&record(intact.clone())).is_broken());
+        assert!(check(&record(Ledger { found: 99, ..intact.clone() })).is_broken());
+        assert!(check(&record(Ledger { wrong_at: Some(7), ..intact.clone() })).is_broken());
+        assert!(check(&record(Ledger { found: 151, ..intact.clone() })).is_broken());
     }
 }

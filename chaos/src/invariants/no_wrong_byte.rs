@@ -3,11 +3,11 @@
 use super::{Verdict, first_few};
 use crate::record::Record;
 
-pub fn judge(record: &Record) -> Verdict {
+pub fn check(record: &Record) -> Verdict {
     match (&record.wrong_blocks[..], record.blocks_checked) {
         ([], 0) => Verdict::NotJudged("no block was read".into()),
         ([], checked) => {
-            let (read, written) = (record.kept_reads, record.kept_writes);
+            let (read, written) = (record.delegated_reads, record.delegated_writes);
             Verdict::Holds(format!(
                 "{checked} blocks compared, also in {read} files that clients read without asking and {written} that they wrote so"
             ))
@@ -24,13 +24,13 @@ mod tests {
     #[test]
     fn flipped_bit_and_stale_version_are_detected() {
         let mut record = Record { blocks_checked: 2, ..Record::default() };
-        assert!(!judge(&record).is_broken());
-        let mut flipped = block::make(1, 2, 0).to_vec();
+        assert!(!check(&record).is_broken());
+        let mut flipped = block::generate(1, 2, 0).to_vec();
         flipped[999] ^= 1;
-        for (bytes, versions) in [(&flipped[..], 2..=2), (&block::make(1, 2, 0)[..], 3..=4)] {
-            let what = block::judge(bytes, 1, 0, versions).unwrap_err();
+        for (bytes, versions) in [(&flipped[..], 2..=2), (&block::generate(1, 2, 0)[..], 3..=4)] {
+            let what = block::verify(bytes, 1, 0, versions).unwrap_err();
             record.wrong_blocks = vec![WrongBlock { at_us: 0, client: 0, file: 1, offset: 0, what }];
-            assert!(judge(&record).is_broken());
+            assert!(check(&record).is_broken());
         }
     }
 }

@@ -4,19 +4,20 @@
 use super::{Verdict, first_few};
 use crate::record::{Record, Recovery};
 
-pub fn judge(record: &Record, may_reclaim: bool) -> Verdict {
-    let anew: Vec<&Recovery> = record.recoveries.iter().filter(|recovery| !recovery.was_adopted).collect();
-    let adopted = record.recoveries.len() - anew.len();
-    let (opens, locks) = anew.iter().fold((0, 0), |sum, one| (sum.0 + one.opens, sum.1 + one.locks));
-    let refused: Vec<&&Recovery> = anew.iter().filter(|recovery| !recovery.refused.is_empty()).collect();
-    match (anew.is_empty(), may_reclaim) {
+pub fn check(record: &Record, may_reclaim: bool) -> Verdict {
+    let reclaimed: Vec<&Recovery> = record.recoveries.iter().filter(|recovery| !recovery.was_adopted).collect();
+    let adopted = record.recoveries.len() - reclaimed.len();
+    let (opens, locks) =
+        reclaimed.iter().fold((0, 0), |sum, recovery| (sum.0 + recovery.opens, sum.1 + recovery.locks));
+    let refused: Vec<&&Recovery> = reclaimed.iter().filter(|recovery| !recovery.refused.is_empty()).collect();
+    match (reclaimed.is_empty(), may_reclaim) {
         (true, _) => Verdict::Holds(format!("{adopted} sessions made anew, with the old client")),
         (false, true) if refused.is_empty() => Verdict::Holds(format!(
             "{} clients reclaimed {opens} opens and {locks} locks, all that they had",
-            anew.len()
+            reclaimed.len()
         )),
         (false, true) => Verdict::Broken(format!("recoveries that did not get all back, {}", first_few(&refused))),
-        (false, false) => Verdict::Broken(format!("recoveries that began anew, {}", first_few(&anew))),
+        (false, false) => Verdict::Broken(format!("recoveries that began anew, {}", first_few(&reclaimed))),
     }
 }
 
@@ -26,13 +27,14 @@ mod tests {
 
     #[test]
     fn reclaim_instead_of_adoption_is_detected() {
-        let told =
+        let recovery =
             Recovery { at_us: 0, took_us: 9, client: 1, was_adopted: true, opens: 0, locks: 0, refused: Vec::new() };
-        let with = |told, may| judge(&Record { recoveries: vec![told], ..Record::default() }, may);
-        assert!(!with(told.clone(), false).is_broken());
-        let anew = Recovery { was_adopted: false, ..told };
-        assert!(with(anew.clone(), false).is_broken());
-        assert!(!with(anew.clone(), true).is_broken());
-        assert!(with(Recovery { refused: vec!["OPEN: NFS4ERR_NO_GRACE".into()], ..anew }, true).is_broken());
+        let verdict =
+            |recovery, may_reclaim| check(&Record { recoveries: vec![recovery], ..Record::default() }, may_reclaim);
+        assert!(!verdict(recovery.clone(), false).is_broken());
+        let reclaimed = Recovery { was_adopted: false, ..recovery };
+        assert!(verdict(reclaimed.clone(), false).is_broken());
+        assert!(!verdict(reclaimed.clone(), true).is_broken());
+        assert!(verdict(Recovery { refused: vec!["OPEN: NFS4ERR_NO_GRACE".into()], ..reclaimed }, true).is_broken());
     }
 }

@@ -3,14 +3,18 @@
 use super::Verdict;
 use crate::record::Record;
 
-/// Checks that the ratio of bytes read from the source to unique bytes is at most `allowed`.
-pub fn judge(record: &Record, allowed: f64) -> Verdict {
+/// Checks that the ratio of bytes read from the source to unique bytes is at most `max_ratio`.
+pub fn check(record: &Record, max_ratio: f64) -> Verdict {
     let Some((read, unique)) = record.source_bytes.filter(|(_, unique)| *unique > 0) else {
         return Verdict::NotJudged("the source's counters are not known".into());
     };
-    let times = read as f64 / unique as f64;
-    let told = format!("{read} bytes read of {unique}: {times:.2} times");
-    if times > allowed { Verdict::Broken(format!("{told}, more than {allowed}")) } else { Verdict::Holds(told) }
+    let ratio = read as f64 / unique as f64;
+    let summary = format!("{read} bytes read of {unique}: {ratio:.2} times");
+    if ratio > max_ratio {
+        Verdict::Broken(format!("{summary}, more than {max_ratio}"))
+    } else {
+        Verdict::Holds(summary)
+    }
 }
 
 #[cfg(test)]
@@ -19,8 +23,8 @@ mod tests {
 
     #[test]
     fn duplicate_source_reads_are_detected() {
-        let with = |read| judge(&Record { source_bytes: Some((read, 1000)), ..Record::default() }, 1.5);
-        assert!(!with(1100).is_broken());
-        assert!(with(2000).is_broken());
+        let verdict = |read| check(&Record { source_bytes: Some((read, 1000)), ..Record::default() }, 1.5);
+        assert!(!verdict(1100).is_broken());
+        assert!(verdict(2000).is_broken());
     }
 }

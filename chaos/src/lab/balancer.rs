@@ -56,19 +56,19 @@ impl Default for Options {
 struct Target {
     is_healthy: bool,
     /// Consecutive checks that contradicted `is_healthy`.
-    doubts: u32,
+    streak: u32,
     /// When deregistration takes effect.
-    leaves: Option<Instant>,
+    removed_at: Option<Instant>,
 }
 
 #[derive(Debug)]
 struct Shared {
     namespace: String,
-    entrance: SocketAddrV4,
+    frontend: SocketAddrV4,
     admin_port: u16,
     options: Options,
     targets: Mutex<BTreeMap<Ipv4Addr, Target>>,
-    ends: AtomicBool,
+    stop: AtomicBool,
 }
 
 /// A running balancer. Dropping it stops the health checks.
@@ -79,12 +79,12 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    /// Starts a balancer in a namespace that reaches clients and nodes. Clients connect to `entrance`. Targets serve on
+    /// Starts a balancer in a namespace that reaches clients and nodes. Clients connect to `frontend`. Targets serve on
     /// the same port, and serve `/healthz` on `admin_port`.
     ///
     /// # Errors
     /// Fails if nftables rejects the rules.
-    pub fn start(namespace: &str, entrance: SocketAddrV4, admin_port: u16, options: Options) -> Result<Self> {
+    pub fn start(namespace: &str, frontend: SocketAddrV4, admin_port: u16, options: Options) -> Result<Self> {
         for setting in [
             "net.ipv4.ip_forward=1",
             "net.netfilter.nf_conntrack_tcp_timeout_established=350",
@@ -99,35 +99,35 @@ impl Balancer {
         // Exempt the SYN probes of `reset` from connection tracking.
         let probes = format!(
             "add rule ip balancer unseen ip saddr {} tcp sport {} tcp flags & syn == syn notrack\n",
-            entrance.ip(),
-            entrance.port()
+            frontend.ip(),
+            frontend.port()
         );
         nft(namespace, &format!("{tables}{probes}"))?;
         let shared = Arc::new(Shared {
             namespace: namespace.to_owned(),
-            entrance,
+            frontend,
             admin_port,
             options,
             targets: Mutex::default(),
-            ends: AtomicBool::new(false),
+            stop: AtomicBool::new(false),
         });
         let checker = std::thread::Builder::new().name("balancer".into()).spawn({
             let shared = shared.clone();
-            move || shared.check_until_the_end()
+            move || shared.run_health_checks()
         })?;
         Ok(Self { shared, checker: Some(checker) })
     }
 
     /// Adds a target, which receives connections once it is healthy.
     pub fn register(&self, target: Ipv4Addr) {
-        let healthy_soon = Target { is_healthy: false, doubts: 0, leaves: None };
-        self.shared.targets.lock().insert(target, healthy_soon);
+        let initial = Target { is_healthy: false, streak: 0, removed_at: None };
+        self.shared.targets.lock().insert(target, initial);
     }
 
     /// Removes a target after the deregistration delay.
     pub fn deregister(&self, target: Ipv4Addr) {
         if let Some(target) = self.shared.targets.lock().get_mut(&target) {
-            target.leaves = Some(Instant::now() + self.shared.options.deregistration);
+            target.removed_at = Some(Instant::now() + self.shared.options.deregistration);
         }
     }
 
@@ -137,7 +137,7 @@ impl Balancer {
     }
 
     /// Whether there is at least one target and all are healthy.
-    pub fn has_only_healthy(&self) -> bool {
+    pub fn all_healthy(&self) -> bool {
         let targets = self.shared.targets.lock();
         !targets.is_empty() && targets.values().all(|target| target.is_healthy)
     }
@@ -148,7 +148,7 @@ impl Balancer {
     }
 
     /// Returns the addresses of clients connected directly to these targets.
-    pub fn visitors_of(&self, targets: &[Ipv4Addr]) -> Vec<Ipv4Addr> {
+    pub fn direct_clients_of(&self, targets: &[Ipv4Addr]) -> Vec<Ipv4Addr> {
         self.connected_to(targets, true)
     }
 
@@ -158,15 +158,15 @@ impl Balancer {
         let flows = connections
             .lines()
             .filter_map(reset::Flow::parse)
-            .filter(|flow| flow.stands && flow.is_direct == is_direct);
-        let port = self.shared.entrance.port();
+            .filter(|flow| flow.is_established && flow.is_direct == is_direct);
+        let port = self.shared.frontend.port();
         flows.filter(|flow| flow.port == port && targets.contains(&flow.target)).map(|flow| *flow.client.ip()).collect()
     }
 }
 
 impl Drop for Balancer {
     fn drop(&mut self) {
-        self.shared.ends.store(true, Ordering::Relaxed);
+        self.shared.stop.store(true, Ordering::Relaxed);
         if let Some(checker) = self.checker.take() {
             let _ = checker.join();
         }
@@ -174,59 +174,59 @@ impl Drop for Balancer {
 }
 
 impl Shared {
-    fn check_until_the_end(&self) {
+    fn run_health_checks(&self) {
         if let Err(error) = enter(&self.namespace) {
             eprintln!("balancer: {error:#}");
             return;
         }
         let mut rules = String::new();
-        while !self.ends.load(Ordering::Relaxed) {
-            let begun = Instant::now();
-            self.judge_targets();
-            let wanted = self.rules();
-            if wanted != rules {
-                match nft(&self.namespace, &wanted) {
-                    Ok(()) => rules = wanted,
+        while !self.stop.load(Ordering::Relaxed) {
+            let started = Instant::now();
+            self.check_targets();
+            let new_rules = self.rules();
+            if new_rules != rules {
+                match nft(&self.namespace, &new_rules) {
+                    Ok(()) => rules = new_rules,
                     Err(error) => eprintln!("balancer: {error:#}"),
                 }
             }
-            if let Err(error) = self.reset_connections_of_the_unhealthy() {
+            if let Err(error) = self.reset_unhealthy_connections() {
                 eprintln!("balancer: {error:#}");
             }
-            std::thread::sleep(self.options.interval.saturating_sub(begun.elapsed()));
+            std::thread::sleep(self.options.interval.saturating_sub(started.elapsed()));
         }
     }
 
-    fn judge_targets(&self) {
+    fn check_targets(&self) {
         let addresses: Vec<Ipv4Addr> = self.targets.lock().keys().copied().collect();
-        let answers: Vec<(Ipv4Addr, bool)> = std::thread::scope(|scope| {
-            let asked: Vec<_> =
-                addresses.iter().map(|target| (*target, scope.spawn(|| self.is_well(*target)))).collect();
-            asked.into_iter().map(|(target, answer)| (target, answer.join().unwrap_or(false))).collect()
+        let results: Vec<(Ipv4Addr, bool)> = std::thread::scope(|scope| {
+            let probes: Vec<_> =
+                addresses.iter().map(|target| (*target, scope.spawn(|| self.probe(*target)))).collect();
+            probes.into_iter().map(|(target, probe)| (target, probe.join().unwrap_or(false))).collect()
         });
         let mut targets = self.targets.lock();
-        for (address, is_well) in answers {
+        for (address, is_up) in results {
             let Some(target) = targets.get_mut(&address) else { continue };
-            target.doubts = if is_well == target.is_healthy { 0 } else { target.doubts + 1 };
-            let enough = if is_well { self.options.healthy_after } else { self.options.unhealthy_after };
-            if target.doubts >= enough {
-                *target = Target { is_healthy: is_well, doubts: 0, ..*target };
+            target.streak = if is_up == target.is_healthy { 0 } else { target.streak + 1 };
+            let threshold = if is_up { self.options.healthy_after } else { self.options.unhealthy_after };
+            if target.streak >= threshold {
+                *target = Target { is_healthy: is_up, streak: 0, ..*target };
             }
         }
-        targets.retain(|_, target| target.leaves.is_none_or(|leaves| leaves > Instant::now()));
+        targets.retain(|_, target| target.removed_at.is_none_or(|removed_at| removed_at > Instant::now()));
     }
 
-    fn is_well(&self, target: Ipv4Addr) -> bool {
-        let patience = self.options.interval;
-        let ask = || -> Result<bool> {
-            let mut stream = TcpStream::connect_timeout(&SocketAddr::from((target, self.admin_port)), patience)?;
-            stream.set_read_timeout(Some(patience))?;
+    fn probe(&self, target: Ipv4Addr) -> bool {
+        let timeout = self.options.interval;
+        let request = || -> Result<bool> {
+            let mut stream = TcpStream::connect_timeout(&SocketAddr::from((target, self.admin_port)), timeout)?;
+            stream.set_read_timeout(Some(timeout))?;
             stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: target\r\nConnection: close\r\n\r\n")?;
             let mut status = [0; 12];
             stream.read_exact(&mut status)?;
             Ok(status.ends_with(b" 200"))
         };
-        ask().unwrap_or(false)
+        request().unwrap_or(false)
     }
 
     fn rules(&self) -> String {
@@ -237,56 +237,56 @@ impl Shared {
         let chosen = if healthy.is_empty() { targets.keys().collect() } else { healthy };
         let mut rules = String::from("flush chain ip balancer choose\nflush chain ip balancer pass\n");
         if !chosen.is_empty() {
-            let places: Vec<String> =
-                chosen.iter().enumerate().map(|(place, address)| format!("{place} : {address}")).collect();
+            let entries: Vec<String> =
+                chosen.iter().enumerate().map(|(index, address)| format!("{index} : {address}")).collect();
             let _ = writeln!(
                 rules,
                 "add rule ip balancer choose ip daddr {} tcp dport {} dnat to jhash ip saddr . tcp sport mod {} map {{ {} }}",
-                self.entrance.ip(),
-                self.entrance.port(),
-                places.len(),
-                places.join(", ")
+                self.frontend.ip(),
+                self.frontend.port(),
+                entries.len(),
+                entries.join(", ")
             );
         }
         for address in targets.keys().filter(|address| !chosen.contains(address)) {
-            let port = self.entrance.port();
+            let port = self.frontend.port();
             // Reject only client packets sent through the balancer. The target's own packets must still reach clients,
             // in case it closes their connections. Peer traffic, which `bridge-nf-call-iptables` may expose here, must
             // pass.
             let _ = writeln!(
                 rules,
                 "add rule ip balancer pass ip daddr {address} tcp dport {port} ct original ip daddr {} reject with tcp reset",
-                self.entrance.ip()
+                self.frontend.ip()
             );
         }
         rules
     }
 
     /// A client that awaits a reply sends no packet that could be rejected, so this provokes one. See [`reset`].
-    fn reset_connections_of_the_unhealthy(&self) -> Result<()> {
+    fn reset_unhealthy_connections(&self) -> Result<()> {
         let unhealthy: Vec<Ipv4Addr> = {
             let targets = self.targets.lock();
-            let is_any = targets.values().any(|target| !target.is_healthy);
-            if !is_any || targets.values().all(|target| !target.is_healthy) {
+            let any_unhealthy = targets.values().any(|target| !target.is_healthy);
+            if !any_unhealthy || targets.values().all(|target| !target.is_healthy) {
                 return Ok(());
             }
             targets.iter().filter(|(_, target)| !target.is_healthy).map(|(address, _)| *address).collect()
         };
         let connections =
             fs::read_to_string("/proc/thread-self/net/nf_conntrack").context("the kernel's connections")?;
-        let port = self.entrance.port();
+        let port = self.frontend.port();
         let flows = connections.lines().filter_map(reset::Flow::parse);
-        let ended: Vec<reset::Flow> =
+        let doomed: Vec<reset::Flow> =
             flows.filter(|flow| unhealthy.contains(&flow.target) && flow.port == port && !flow.is_direct).collect();
-        if ended.is_empty() {
+        if doomed.is_empty() {
             return Ok(());
         }
         // Stop forwarding these clients' packets. The local stack has no such connection and replies with a reset.
-        let named = ended.iter().map(|flow| format!("{} . {} timeout 20s", flow.client.ip(), flow.client.port()));
-        let named = named.collect::<Vec<_>>().join(", ");
-        nft(&self.namespace, &format!("add element ip balancer ended {{ {named} }}\n"))?;
-        for flow in ended {
-            reset::ask_for_a_sign(self.entrance, flow.client)?;
+        let elements = doomed.iter().map(|flow| format!("{} . {} timeout 20s", flow.client.ip(), flow.client.port()));
+        let elements = elements.collect::<Vec<_>>().join(", ");
+        nft(&self.namespace, &format!("add element ip balancer ended {{ {elements} }}\n"))?;
+        for flow in doomed {
+            reset::provoke_challenge_ack(self.frontend, flow.client)?;
         }
         Ok(())
     }

@@ -15,23 +15,23 @@ impl Disk {
     /// Creates the directory and mounts a tmpfs of `bytes` on it.
     pub fn mount(path: PathBuf, bytes: u64) -> Result<Self> {
         std::fs::create_dir_all(&path)?;
-        let (kind, place) = (c"tmpfs", text(&path)?);
+        let (kind, target) = (c"tmpfs", c_path(&path)?);
         let options = CString::new(format!("size={bytes}")).expect("digits have no NUL");
         // SAFETY: all strings are NUL-terminated and outlive the call.
-        let failed = unsafe { libc::mount(kind.as_ptr(), place.as_ptr(), kind.as_ptr(), 0, options.as_ptr().cast()) };
-        ensure!(failed == 0, "mounting at {}: {}", path.display(), std::io::Error::last_os_error());
+        let result = unsafe { libc::mount(kind.as_ptr(), target.as_ptr(), kind.as_ptr(), 0, options.as_ptr().cast()) };
+        ensure!(result == 0, "mounting at {}: {}", path.display(), std::io::Error::last_os_error());
         Ok(Self(path))
     }
 }
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        let Ok(place) = text(&self.0) else { return };
+        let Ok(target) = c_path(&self.0) else { return };
         // SAFETY: the string is NUL-terminated. With MNT_DETACH, open files remain valid.
-        unsafe { libc::umount2(place.as_ptr(), libc::MNT_DETACH) };
+        unsafe { libc::umount2(target.as_ptr(), libc::MNT_DETACH) };
     }
 }
 
-fn text(path: &Path) -> Result<CString> {
+fn c_path(path: &Path) -> Result<CString> {
     CString::new(path.as_os_str().as_bytes()).context("a path with a NUL")
 }

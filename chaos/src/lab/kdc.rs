@@ -16,21 +16,21 @@ pub const REALM: &str = "FARM.EXAMPLE";
 /// A running KDC, which is killed on drop.
 #[derive(Debug)]
 pub struct Kdc {
-    home: tempfile::TempDir,
+    dir: tempfile::TempDir,
     process: Child,
 }
 
 /// Builds the command for a named program, so that the caller can run the KDC in its clients' network.
-pub type Begin<'a> = &'a dyn Fn(&str) -> Command;
+pub type CommandBuilder<'a> = &'a dyn Fn(&str) -> Command;
 
 impl Kdc {
     /// Starts a KDC for a new, empty realm.
     ///
     /// # Errors
     /// Fails if a program is missing or fails. The error names it and includes its output.
-    pub fn start(begin: Begin<'_>, address: SocketAddr) -> io::Result<Kdc> {
-        let home = tempfile::Builder::new().prefix("forebay-kdc-").tempdir()?;
-        let at = home.path().display();
+    pub fn start(command: CommandBuilder<'_>, address: SocketAddr) -> io::Result<Kdc> {
+        let dir = tempfile::Builder::new().prefix("forebay-kdc-").tempdir()?;
+        let path = dir.path().display();
         // Disable DNS lookups and canonicalization, because tests name principals explicitly.
         let clients = format!(
             "[libdefaults]\n default_realm = {REALM}\n dns_lookup_kdc = false\n dns_lookup_realm = false\n dns_canonicalize_hostname = false\n rdns = false\n\
@@ -38,16 +38,23 @@ impl Kdc {
         );
         let server = format!(
             "[kdcdefaults]\n kdc_listen = {address}\n kdc_tcp_listen = {address}\n\
-             [realms]\n {REALM} = {{\n  database_name = {at}/principals\n  key_stash_file = {at}/stash\n  acl_file = {at}/acl\n }}\n\
-             [logging]\n kdc = FILE:{at}/log\n"
+             [realms]\n {REALM} = {{\n  database_name = {path}/principals\n  key_stash_file = {path}/stash\n  acl_file = {path}/acl\n }}\n\
+             [logging]\n kdc = FILE:{path}/log\n"
         );
-        fs::write(home.path().join("krb5.conf"), clients)?;
-        fs::write(home.path().join("kdc.conf"), server)?;
-        said(configured(begin("kdb5_util"), home.path()).args(["create", "-s", "-r", REALM, "-P", "of this test"]))?;
-        let mut daemon = configured(begin("krb5kdc"), home.path());
+        fs::write(dir.path().join("krb5.conf"), clients)?;
+        fs::write(dir.path().join("kdc.conf"), server)?;
+        run_checked(with_config(command("kdb5_util"), dir.path()).args([
+            "create",
+            "-s",
+            "-r",
+            REALM,
+            "-P",
+            "of this test",
+        ]))?;
+        let mut daemon = with_config(command("krb5kdc"), dir.path());
         daemon.args(["-n", "-r", REALM]).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let process = daemon.spawn().map_err(|error| missing("krb5kdc", error))?;
-        Ok(Kdc { home, process })
+        let process = daemon.spawn().map_err(|error| spawn_error("krb5kdc", error))?;
+        Ok(Kdc { dir, process })
     }
 
     /// Waits until the KDC accepts connections at `address`, which this thread must be able to reach.
@@ -55,10 +62,10 @@ impl Kdc {
     /// # Errors
     /// Fails after 20 s.
     pub fn wait(&self, address: SocketAddr) -> io::Result<()> {
-        let begun = Instant::now();
+        let started = Instant::now();
         while let Err(error) = TcpStream::connect_timeout(&address, Duration::from_secs(1)) {
-            if begun.elapsed() > Duration::from_secs(20) {
-                let log = fs::read_to_string(self.home.path().join("log")).unwrap_or_default();
+            if started.elapsed() > Duration::from_secs(20) {
+                let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
                 return Err(io::Error::other(format!("the KDC does not answer: {error}\n{log}")));
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -68,7 +75,7 @@ impl Kdc {
 
     /// The realm's krb5.conf, for `KRB5_CONFIG`.
     pub fn config(&self) -> PathBuf {
-        self.home.path().join("krb5.conf")
+        self.dir.path().join("krb5.conf")
     }
 
     /// Creates principals with random keys and exports them to the named keytab.
@@ -76,12 +83,14 @@ impl Kdc {
     /// # Errors
     /// Fails if a principal cannot be created.
     pub fn keytab(&self, name: &str, principals: &[&str]) -> io::Result<PathBuf> {
-        let keytab = self.home.path().join(name);
+        let keytab = self.dir.path().join(name);
         for principal in principals {
             for query in
                 [format!("addprinc -randkey {principal}"), format!("ktadd -k {} {principal}", keytab.display())]
             {
-                said(configured(Command::new("kadmin.local"), self.home.path()).args(["-r", REALM, "-q", &query]))?;
+                run_checked(
+                    with_config(Command::new("kadmin.local"), self.dir.path()).args(["-r", REALM, "-q", &query]),
+                )?;
             }
         }
         // The exit status of kadmin.local does not reflect failed queries.
@@ -102,7 +111,7 @@ pub fn run_ignored_tests(keytabs: &[(&str, &[&str])]) -> io::Result<()> {
         kdc.keytab(name, principals)?;
     }
     let mut tests = Command::new(std::env::current_exe()?);
-    tests.args(["--ignored", "--nocapture"]).env("KRB5_CONFIG", kdc.config()).env(KEYTABS, kdc.home.path());
+    tests.args(["--ignored", "--nocapture"]).env("KRB5_CONFIG", kdc.config()).env(KEYTABS, kdc.dir.path());
     if tests.status()?.success() { Ok(()) } else { Err(io::Error::other("a test in the realm has failed")) }
 }
 
@@ -123,18 +132,18 @@ impl Drop for Kdc {
     }
 }
 
-fn configured(mut command: Command, home: &Path) -> Command {
-    command.env("KRB5_CONFIG", home.join("krb5.conf")).env("KRB5_KDC_PROFILE", home.join("kdc.conf"));
+fn with_config(mut command: Command, dir: &Path) -> Command {
+    command.env("KRB5_CONFIG", dir.join("krb5.conf")).env("KRB5_KDC_PROFILE", dir.join("kdc.conf"));
     command
 }
 
-fn missing(program: &str, error: io::Error) -> io::Error {
+fn spawn_error(program: &str, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{program}, of Debian's krb5-kdc or krb5-admin-server: {error}"))
 }
 
-fn said(command: &mut Command) -> io::Result<()> {
+fn run_checked(command: &mut Command) -> io::Result<()> {
     let program = command.get_program().to_string_lossy().into_owned();
-    let output = command.stdin(Stdio::null()).output().map_err(|error| missing(&program, error))?;
+    let output = command.stdin(Stdio::null()).output().map_err(|error| spawn_error(&program, error))?;
     if output.status.success() {
         return Ok(());
     }

@@ -15,7 +15,7 @@ const MACHINE: &str = "host/render7.example";
 ///
 /// # Errors
 /// Fails if the Kerberos programs are missing or fail.
-pub fn realm(net: &Net) -> Result<Kdc> {
+pub fn start_realm(net: &Net) -> Result<Kdc> {
     require(&[("krb5kdc", "krb5-kdc"), ("kadmin.local", "krb5-admin-server"), ("kinit", "krb5-user")])?;
     let address = SocketAddr::from((net.server_address(), 88));
     let kdc = Kdc::start(&|program| in_namespace(net.name(), Path::new(program)), address)?;

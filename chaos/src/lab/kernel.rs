@@ -12,12 +12,12 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 
-use super::{fetched::fetched, in_namespace, require, run};
+use super::{in_namespace, package_cache::fetch_cached, require, run};
 
 const FETCH: &str = include_str!("fetch-kernel.sh");
 const XSTATE: &str = include_str!("xstate.c");
 /// The 9p mount options for host directories in a QEMU guest.
-const SHARE: &str = "trans=virtio,version=9p2000.L,msize=262144";
+const SHARE_OPTIONS: &str = "trans=virtio,version=9p2000.L,msize=262144";
 
 /// A kernel to boot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub(super) struct Boot<'a> {
     pub host: u8,
     pub memory_mb: u32,
     /// Applies the workaround for extended register state (`xstate.c`) even on a CPU without AMX.
-    pub whole_state: bool,
+    pub xstate_workaround: bool,
 }
 
 impl Kernel {
@@ -64,7 +64,7 @@ impl Kernel {
     }
 
     /// Timeout multiplier relative to User-Mode Linux.
-    pub(super) fn patience(self) -> u32 {
+    pub(super) fn timeout_factor(self) -> u32 {
         if self == Kernel::UserMode { 1 } else { 5 }
     }
 
@@ -73,18 +73,18 @@ impl Kernel {
         require(&[("modprobe", "kmod"), ("mount.nfs", "nfs-common")])?;
         match self {
             Kernel::UserMode => user_mode(netns, boot),
-            Kernel::Shipped { package, suite } => emulated(netns, boot, &shipped(package, suite)?),
+            Kernel::Shipped { package, suite } => emulated(netns, boot, &fetch_kernel(package, suite)?),
         }
     }
 
     /// Adds environment variables for the guest's init to the kernel command line.
-    pub(super) fn tell(self, command: &mut Command, words: &[String]) {
+    pub(super) fn add_environment(self, command: &mut Command, variables: &[String]) {
         match self {
-            Kernel::UserMode => command.args(words),
+            Kernel::UserMode => command.args(variables),
             Kernel::Shipped { .. } => {
                 let line = format!(
-                    "console=ttyS0 quiet panic=-1 mitigations=off random.trust_cpu=on LAB_SHARE={SHARE} {}",
-                    words.join(" ")
+                    "console=ttyS0 quiet panic=-1 mitigations=off random.trust_cpu=on LAB_SHARE={SHARE_OPTIONS} {}",
+                    variables.join(" ")
                 );
                 command.args(["-append", &line])
             }
@@ -95,7 +95,7 @@ impl Kernel {
 fn user_mode(netns: &str, boot: &Boot) -> Result<Command> {
     require(&[("linux.uml", "user-mode-linux")])?;
     let mut command = in_namespace(netns, Path::new("linux.uml"));
-    if fs::read_to_string("/proc/cpuinfo")?.contains("amx_tile") || boot.whole_state {
+    if fs::read_to_string("/proc/cpuinfo")?.contains("amx_tile") || boot.xstate_workaround {
         let (source, library) = (boot.dir.join("xstate.c"), boot.dir.join("xstate.so"));
         fs::write(&source, XSTATE)?;
         run(Command::new("gcc").args(["-O2", "-shared", "-fPIC", "-o"]).arg(&library).arg(&source))
@@ -121,8 +121,8 @@ fn user_mode(netns: &str, boot: &Boot) -> Result<Command> {
 }
 
 fn emulated(netns: &str, boot: &Boot, kernel: &Path) -> Result<Command> {
-    let share = |path: &Path, tag: &str, more: &str| {
-        format!("local,path={},mount_tag={tag},security_model=none,multidevs=remap{more}", path.display())
+    let share = |path: &Path, tag: &str, extra: &str| {
+        format!("local,path={},mount_tag={tag},security_model=none,multidevs=remap{extra}", path.display())
     };
     let mut command = in_namespace(netns, Path::new("qemu-system-x86_64"));
     command.args([
@@ -148,7 +148,7 @@ fn emulated(netns: &str, boot: &Boot, kernel: &Path) -> Result<Command> {
 }
 
 /// Returns the directory of a bootable kernel, fetching it if necessary.
-fn shipped(package: &str, suite: &str) -> Result<PathBuf> {
+fn fetch_kernel(package: &str, suite: &str) -> Result<PathBuf> {
     require(&[
         ("qemu-system-x86_64", "qemu-system-x86"),
         ("busybox", "busybox-static"),
@@ -157,5 +157,5 @@ fn shipped(package: &str, suite: &str) -> Result<PathBuf> {
         ("zstd", "zstd"),
     ])?;
     let name = if suite.is_empty() { package.to_owned() } else { format!("{package}-{suite}") };
-    fetched("lab-kernels", &name, FETCH, &[package, suite])
+    fetch_cached("lab-kernels", &name, FETCH, &[package, suite])
 }

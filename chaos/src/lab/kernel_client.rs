@@ -17,18 +17,18 @@ use anyhow::{Context, Result, bail};
 use super::{
     kernel::{Boot, Kernel},
     net::{BRIDGE, Net},
-    ordinal, require, run, signal_group,
+    next_id, require, run, signal_group,
 };
 
 /// Polling interval for a guest's console and process.
-const GLANCE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for a guest to power off after its script ends.
-const POWER_OFF_LIMIT: Duration = Duration::from_secs(5);
+const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shell helpers prepended to every guest script. They print `ok NAME` or `FAIL NAME: why`.
 const PRELUDE: &str = include_str!("guest-prelude.sh");
 const INIT: &str = include_str!("guest-init.sh");
-const BEGINS: &str = "LAB-OUTPUT-BEGINS";
-const ENDS: &str = "LAB-OUTPUT-ENDS ";
+const OUTPUT_START: &str = "LAB-OUTPUT-BEGINS";
+const OUTPUT_END: &str = "LAB-OUTPUT-ENDS ";
 
 #[derive(Debug, Clone)]
 pub struct KernelClient {
@@ -37,10 +37,10 @@ pub struct KernelClient {
     files: Vec<(String, String)>,
     programs: Vec<(String, PathBuf)>,
     memory_mb: u32,
-    limit: Duration,
+    timeout: Duration,
     kernel: Option<Kernel>,
-    serves: bool,
-    whole_state: bool,
+    is_server: bool,
+    xstate_workaround: bool,
 }
 
 impl KernelClient {
@@ -52,10 +52,10 @@ impl KernelClient {
             files: Vec::new(),
             programs: Vec::new(),
             memory_mb: 192,
-            limit: Duration::from_secs(120),
+            timeout: Duration::from_secs(120),
             kernel: None,
-            serves: false,
-            whole_state: false,
+            is_server: false,
+            xstate_workaround: false,
         }
     }
 
@@ -67,14 +67,14 @@ impl KernelClient {
 
     /// Marks the guest as a file server, so that `FOREBAY_LAB_SOURCE_KERNEL` selects its kernel instead of
     /// `FOREBAY_LAB_KERNEL`.
-    pub fn serves(mut self) -> KernelClient {
-        self.serves = true;
+    pub fn file_server(mut self) -> KernelClient {
+        self.is_server = true;
         self
     }
 
     /// Forces the workaround for CPUs with AMX.
-    pub fn whole_state(mut self) -> KernelClient {
-        self.whole_state = true;
+    pub fn xstate_workaround(mut self) -> KernelClient {
+        self.xstate_workaround = true;
         self
     }
 
@@ -103,8 +103,8 @@ impl KernelClient {
     }
 
     /// Overrides the two-minute timeout, which includes booting. It is multiplied by five for a QEMU guest.
-    pub fn limit(mut self, limit: Duration) -> KernelClient {
-        self.limit = limit;
+    pub fn timeout(mut self, timeout: Duration) -> KernelClient {
+        self.timeout = timeout;
         self
     }
 
@@ -114,7 +114,7 @@ impl KernelClient {
     /// Fails if not run as root, if a package is missing, or if the interface or process cannot be created.
     pub fn boot<'net>(&self, net: &'net Net) -> Result<Guest<'net>> {
         require(&[])?;
-        let variable = if self.serves { "FOREBAY_LAB_SOURCE_KERNEL" } else { "FOREBAY_LAB_KERNEL" };
+        let variable = if self.is_server { "FOREBAY_LAB_SOURCE_KERNEL" } else { "FOREBAY_LAB_KERNEL" };
         let kernel = self.kernel.map_or_else(|| Kernel::from_environment(variable), Ok)?;
         let dir = tempfile::Builder::new().prefix("forebay-guest-").tempdir().context("a directory for a guest")?;
         let mut script = String::new();
@@ -128,9 +128,9 @@ impl KernelClient {
             fs::write(dir.path().join(name), text)?;
         }
         for (name, path) in &self.programs {
-            let place = dir.path().join(name);
-            fs::hard_link(path, &place)
-                .or_else(|_| fs::copy(path, &place).map(drop))
+            let target = dir.path().join(name);
+            fs::hard_link(path, &target)
+                .or_else(|_| fs::copy(path, &target).map(drop))
                 .with_context(|| format!("{} for a guest", path.display()))?;
         }
         let init = dir.path().join("init");
@@ -140,22 +140,22 @@ impl KernelClient {
         let console_path = dir.path().join("console");
         let console = File::create(&console_path)?;
         let address = net.next_guest_address();
-        let tap = format!("tap{}", ordinal());
+        let tap = format!("tap{}", next_id());
         net.add_tap(&tap, BRIDGE)?;
-        let (host, memory_mb, whole_state) = (address.octets()[3], self.memory_mb, self.whole_state);
-        let boot = Boot { dir: dir.path(), tap: &tap, host, memory_mb, whole_state };
+        let (host, memory_mb, xstate_workaround) = (address.octets()[3], self.memory_mb, self.xstate_workaround);
+        let boot = Boot { dir: dir.path(), tap: &tap, host, memory_mb, xstate_workaround };
         let child = kernel.command(net.name(), &boot).and_then(|mut command| {
-            let words = [
+            let variables = [
                 format!("LAB_ADDRESS={address}"),
                 format!("LAB_DIR={}", dir.path().display()),
                 format!("LAB_NAME=guest{}", address.octets()[3]),
             ];
-            kernel.tell(&mut command, &words);
+            kernel.add_environment(&mut command, &variables);
             Ok(command.stdin(Stdio::null()).stderr(console.try_clone()?).stdout(console).spawn()?)
         });
         let child = child.inspect_err(|_| net.remove_tap(&tap)).context("booting a guest")?;
-        let limit = self.limit * kernel.patience();
-        Ok(Guest { net, address, tap, dir, child, deadline: Instant::now() + limit, limit })
+        let timeout = self.timeout * kernel.timeout_factor();
+        Ok(Guest { net, address, tap, dir, child, deadline: Instant::now() + timeout, timeout })
     }
 
     /// Boots the guest and waits for its script to end.
@@ -185,7 +185,7 @@ pub struct Guest<'net> {
     dir: tempfile::TempDir,
     child: Child,
     deadline: Instant,
-    limit: Duration,
+    timeout: Duration,
 }
 
 impl Guest<'_> {
@@ -194,30 +194,30 @@ impl Guest<'_> {
         self.address
     }
 
-    /// Waits until the script has printed a line that starts with `start`, and returns that line.
+    /// Waits until the script has printed a line that starts with `prefix`, and returns that line.
     ///
     /// # Errors
     /// Fails if the guest exits or times out first.
-    pub fn wait_for(&mut self, start: &str) -> Result<String> {
+    pub fn wait_for(&mut self, prefix: &str) -> Result<String> {
         loop {
-            let ended = self.child.try_wait()?.is_some();
+            let has_exited = self.child.try_wait()?.is_some();
             // Only whole lines: the last piece may still be growing.
             let console = self.console();
-            let whole = console.rfind('\n').map_or("", |end| &console[..end]);
-            if let Some(line) = whole.lines().find(|line| line.starts_with(start)) {
+            let lines = console.rfind('\n').map_or("", |end| &console[..end]);
+            if let Some(line) = lines.lines().find(|line| line.starts_with(prefix)) {
                 return Ok(line.to_string());
             }
-            if ended {
-                bail!("the guest ended before it printed {start:?}:\n{console}");
+            if has_exited {
+                bail!("the guest ended before it printed {prefix:?}:\n{console}");
             }
-            self.glance(start)?;
+            self.sleep_or_time_out(prefix)?;
         }
     }
 
     /// Like [`Guest::wait_for`], but returns `None` if the line does not appear before the given timeout.
-    pub fn wait_within(&mut self, start: &str, patience: Duration) -> Option<String> {
-        let deadline = std::mem::replace(&mut self.deadline, Instant::now() + patience);
-        let line = self.wait_for(start).ok();
+    pub fn wait_for_timeout(&mut self, prefix: &str, timeout: Duration) -> Option<String> {
+        let deadline = std::mem::replace(&mut self.deadline, Instant::now() + timeout);
+        let line = self.wait_for(prefix).ok();
         self.deadline = deadline;
         line
     }
@@ -234,7 +234,7 @@ impl Guest<'_> {
     ///
     /// # Errors
     /// Fails if the interface does not exist.
-    pub fn cut_off(&self, time: Duration) -> Result<()> {
+    pub fn disconnect(&self, time: Duration) -> Result<()> {
         for state in ["down", "up"] {
             run(Command::new("ip").args(["-n", self.net.name(), "link", "set", &self.tap, state]))?;
             if state == "down" {
@@ -256,17 +256,17 @@ impl Guest<'_> {
     /// When the guest runs out of time or dies without finishing the script; the error shows its console.
     pub fn wait(mut self) -> Result<Outcome> {
         // A kernel may hang while powering off, when its output is already complete.
-        let mut told_all: Option<Instant> = None;
-        while self.child.try_wait()?.is_none() && told_all.is_none_or(|at| at.elapsed() < POWER_OFF_LIMIT) {
-            if told_all.is_none() && self.console().contains(ENDS) {
-                told_all = Some(Instant::now());
+        let mut finished_at: Option<Instant> = None;
+        while self.child.try_wait()?.is_none() && finished_at.is_none_or(|at| at.elapsed() < POWER_OFF_TIMEOUT) {
+            if finished_at.is_none() && self.console().contains(OUTPUT_END) {
+                finished_at = Some(Instant::now());
             }
-            self.glance("the script's end")?;
+            self.sleep_or_time_out("the script's end")?;
         }
         let console = self.console();
-        let (_, script) = console.split_once(&format!("{BEGINS}\n")).unwrap_or(("", ""));
+        let (_, script) = console.split_once(&format!("{OUTPUT_START}\n")).unwrap_or(("", ""));
         // The script's last line may lack its line feed, so the mark is not always at the start of one.
-        let Some((output, end)) = script.rsplit_once(ENDS) else {
+        let Some((output, end)) = script.rsplit_once(OUTPUT_END) else {
             bail!("the guest died before its script ended; its console:\n{console}");
         };
         let status = end.lines().next().unwrap_or_default().trim();
@@ -274,15 +274,15 @@ impl Guest<'_> {
         Ok(Outcome { status, output: output.to_string() })
     }
 
-    fn glance(&self, waiting_for: &str) -> Result<()> {
+    fn sleep_or_time_out(&self, waiting_for: &str) -> Result<()> {
         if Instant::now() > self.deadline {
             bail!(
                 "{:?} are over and the guest still runs, waited for {waiting_for}; its console:\n{}",
-                self.limit,
+                self.timeout,
                 self.console()
             );
         }
-        std::thread::sleep(GLANCE);
+        std::thread::sleep(POLL_INTERVAL);
         Ok(())
     }
 }

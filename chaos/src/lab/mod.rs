@@ -1,16 +1,14 @@
 //! Test infrastructure on one host: network namespaces ([`net`], [`namespace`]), kernel clients ([`kernel_client`]),
-//! servers ([`server`]), clusters ([`fleet`]) behind a load balancer ([`balancer`]), and emulated instances that boot
+//! servers ([`server`]), clusters ([`cluster`]) behind a load balancer ([`balancer`]), and emulated instances that boot
 //! an image ([`machine`]).
 //!
 //! Names are built from the process ID and a counter, so concurrent tests do not collide. Every resource is removed on
 //! drop. A missing tool is an error that names its Debian package, never a skipped test.
 
+pub mod auto_scaling;
 pub mod balancer;
-pub mod carried;
+pub mod cluster;
 mod disk;
-mod fetched;
-pub mod fleet;
-pub mod group;
 pub mod imds;
 pub mod kdc;
 pub mod kerberos;
@@ -19,11 +17,13 @@ pub mod kernel_client;
 pub mod machine;
 pub mod namespace;
 pub mod net;
+mod package_cache;
+pub mod packet_capture;
 mod reset;
 pub mod server;
 pub mod switch;
 pub mod tls;
-pub mod wire;
+pub mod traffic_counter;
 
 use std::{
     os::unix::process::CommandExt,
@@ -35,7 +35,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 /// Returns a number that is unique within this process.
-fn ordinal() -> u32 {
+fn next_id() -> u32 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
@@ -52,13 +52,13 @@ pub fn run(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Fails unless this process is root and each program is installed. `needs` pairs programs with Debian packages.
-fn require(needs: &[(&str, &str)]) -> Result<()> {
+/// Fails unless this process is root and each program is installed. `programs` pairs programs with Debian packages.
+fn require(programs: &[(&str, &str)]) -> Result<()> {
     // SAFETY: geteuid reads a number and cannot fail.
     if unsafe { libc::geteuid() } != 0 {
         bail!("the lab makes network namespaces and boots kernels: run it as root");
     }
-    for (program, package) in needs {
+    for (program, package) in programs {
         let found = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"].iter().any(|dir| Path::new(dir).join(program).exists());
         if !found {
             bail!("{program} is not here: apt-get install {package}");

@@ -5,7 +5,7 @@ use std::{fs::File, net::Ipv4Addr, os::fd::AsRawFd, process::Command};
 
 use anyhow::{Context, Result};
 
-use super::{ordinal, require, run};
+use super::{next_id, require, run};
 
 /// A bridge to attach namespaces to.
 #[derive(Clone, Copy, Debug)]
@@ -30,15 +30,15 @@ impl Namespace {
     /// Fails if not run as root, or if `ip` is missing or fails.
     pub fn create(bridge: Bridge<'_>, address: Ipv4Addr) -> Result<Self> {
         require(&[("ip", "iproute2"), ("nft", "nftables")])?;
-        let number = ordinal();
+        let number = next_id();
         let machine = Self { name: format!("fblab{}-{number}", std::process::id()), address };
         run(Command::new("ip").args(["netns", "add", &machine.name]))?;
-        let (port, with_length) = (format!("port{number}"), format!("{address}/24"));
+        let (port, cidr) = (format!("port{number}"), format!("{address}/24"));
         let peer = ["type", "veth", "peer", "name", "eth0", "netns", &machine.name];
         run(Command::new("ip").args(["-n", bridge.namespace, "link", "add", &port]).args(peer))?;
         run(Command::new("ip").args(["-n", bridge.namespace, "link", "set", &port, "master", bridge.name, "up"]))?;
         machine.ip(&["link", "set", "lo", "up"])?;
-        machine.ip(&["addr", "add", &with_length, "dev", "eth0"])?;
+        machine.ip(&["addr", "add", &cidr, "dev", "eth0"])?;
         machine.ip(&["link", "set", "eth0", "up"])?;
         machine.ip(&["route", "add", "default", "via", &bridge.gateway.to_string()])?;
         Ok(machine)

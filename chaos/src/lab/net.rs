@@ -3,7 +3,7 @@
 //! The namespace has no external route. Every test uses the same addresses, which is safe because no two tests share a
 //! namespace.
 
-use super::{namespace::enter, ordinal, require, run};
+use super::{namespace::enter, next_id, require, run};
 use anyhow::{Context, Result, ensure};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -28,7 +28,7 @@ impl Net {
     /// Fails if not run as root, or if `ip` is missing or fails.
     pub fn create() -> Result<Net> {
         require(&[("ip", "iproute2")])?;
-        let net = Net { name: format!("fblab{}-{}", std::process::id(), ordinal()), next_host: AtomicU8::new(10) };
+        let net = Net { name: format!("fblab{}-{}", std::process::id(), next_id()), next_host: AtomicU8::new(10) };
         run(Command::new("ip").args(["netns", "add", &net.name]))?;
         let address = format!("{}/24", net.server_address());
         for arguments in [
@@ -39,8 +39,8 @@ impl Net {
         ] {
             run(Command::new("ip").args(["-n", &net.name]).args(arguments))?;
         }
-        for more in net.more_addresses() {
-            run(Command::new("ip").args(["-n", &net.name, "addr", "add", &format!("{more}/24"), "dev", BRIDGE]))?;
+        for extra in net.extra_addresses() {
+            run(Command::new("ip").args(["-n", &net.name, "addr", "add", &format!("{extra}/24"), "dev", BRIDGE]))?;
         }
         Ok(net)
     }
@@ -56,7 +56,7 @@ impl Net {
     }
 
     /// Extra addresses of the namespace, for servers that clients must distinguish.
-    pub fn more_addresses(&self) -> [Ipv4Addr; 3] {
+    pub fn extra_addresses(&self) -> [Ipv4Addr; 3] {
         [251, 252, 253].map(|host| Ipv4Addr::new(10, 71, 0, host))
     }
 
@@ -92,12 +92,12 @@ impl Net {
     ///
     /// # Errors
     /// Fails unless the response is 200.
-    pub fn get(&self, at: SocketAddr, path: &str) -> Result<String> {
-        let mut stream = self.connect(at, Duration::from_secs(2))?;
+    pub fn get(&self, address: SocketAddr, path: &str) -> Result<String> {
+        let mut stream = self.connect(address, Duration::from_secs(2))?;
         write!(stream, "GET {path} HTTP/1.1\r\nHost: lab\r\nConnection: close\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        let (head, body) = answer.split_once("\r\n\r\n").context("an answer without an end to its head")?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        let (head, body) = response.split_once("\r\n\r\n").context("an answer without an end to its head")?;
         ensure!(head.starts_with("HTTP/1.1 200"), "{path}: {}", head.lines().next().unwrap_or_default());
         Ok(body.to_owned())
     }
@@ -106,16 +106,16 @@ impl Net {
     ///
     /// # Errors
     /// Fails if the namespace cannot be entered or the connection attempt times out.
-    pub fn connect(&self, to: SocketAddr, patience: Duration) -> Result<TcpStream> {
+    pub fn connect(&self, to: SocketAddr, timeout: Duration) -> Result<TcpStream> {
         // Use a temporary thread, because setns moves the calling thread permanently.
         std::thread::scope(|scope| {
             scope
                 .spawn(|| {
                     enter(&self.name)?;
                     let stream =
-                        TcpStream::connect_timeout(&to, patience).with_context(|| format!("connecting to {to}"))?;
-                    stream.set_read_timeout(Some(patience))?;
-                    stream.set_write_timeout(Some(patience))?;
+                        TcpStream::connect_timeout(&to, timeout).with_context(|| format!("connecting to {to}"))?;
+                    stream.set_read_timeout(Some(timeout))?;
+                    stream.set_write_timeout(Some(timeout))?;
                     Ok(stream)
                 })
                 .join()

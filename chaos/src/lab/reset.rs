@@ -21,7 +21,7 @@ pub(super) struct Flow {
     /// The client connected directly to the target, not to the balancer's address.
     pub is_direct: bool,
     /// The connection is in state ESTABLISHED.
-    pub stands: bool,
+    pub is_established: bool,
 }
 
 impl Flow {
@@ -36,17 +36,23 @@ impl Flow {
         let client = SocketAddrV4::new(values("src=").next()?.parse().ok()?, values("sport=").next()?.parse().ok()?);
         let (target, port) = (values("src=").nth(1)?, values("sport=").nth(1)?.parse().ok()?);
         let is_direct = values("dst=").next()? == target;
-        Some(Self { client, target: target.parse().ok()?, port, is_direct, stands: line.contains(" ESTABLISHED ") })
+        Some(Self {
+            client,
+            target: target.parse().ok()?,
+            port,
+            is_direct,
+            is_established: line.contains(" ESTABLISHED "),
+        })
     }
 }
 
 /// Sends the client a SYN from the balancer's address, to provoke a challenge ACK.
-pub(super) fn ask_for_a_sign(entrance: SocketAddrV4, client: SocketAddrV4) -> Result<()> {
+pub(super) fn provoke_challenge_ack(frontend: SocketAddrV4, client: SocketAddrV4) -> Result<()> {
     const RAW: i32 = 255;
     let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(RAW))).context("a raw socket")?;
-    let (from, to) = (entrance.ip().octets(), client.ip().octets());
+    let (from, to) = (frontend.ip().octets(), client.ip().octets());
     let mut segment = Vec::with_capacity(40);
-    segment.extend_from_slice(&entrance.port().to_be_bytes());
+    segment.extend_from_slice(&frontend.port().to_be_bytes());
     segment.extend_from_slice(&client.port().to_be_bytes());
     // Arbitrary sequence number, no ACK, five header words, SYN, window, checksum and urgent pointer.
     segment.extend_from_slice(&[0, 0, 0, 1, 0, 0, 0, 0, 5 << 4, 2, 4, 0, 0, 0, 0, 0]);
@@ -75,10 +81,11 @@ mod tests {
     fn conntrack_line_is_parsed() {
         let line = "ipv4     2 tcp      6 349 ESTABLISHED src=10.1.0.2 dst=10.1.0.1 sport=54704 dport=2049 src=10.2.0.11 dst=10.1.0.2 sport=2049 dport=54704 [ASSURED] mark=0";
         let client = SocketAddrV4::new(Ipv4Addr::new(10, 1, 0, 2), 54704);
-        let flow = Flow { client, target: Ipv4Addr::new(10, 2, 0, 11), port: 2049, is_direct: false, stands: true };
+        let flow =
+            Flow { client, target: Ipv4Addr::new(10, 2, 0, 11), port: 2049, is_direct: false, is_established: true };
         assert_eq!(Flow::parse(line), Some(flow));
         assert!(Flow::parse(&line.replace("dst=10.1.0.1 ", "dst=10.2.0.11 ")).is_some_and(|flow| flow.is_direct));
-        assert!(Flow::parse(&line.replace("ESTABLISHED", "CLOSE")).is_some_and(|flow| !flow.stands));
+        assert!(Flow::parse(&line.replace("ESTABLISHED", "CLOSE")).is_some_and(|flow| !flow.is_established));
         assert_eq!(Flow::parse(&line.replace("ESTABLISHED", "SYN_SENT")), None);
     }
 

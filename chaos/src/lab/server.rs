@@ -30,10 +30,10 @@ pub const NODES: usize = 3;
 const CONTROL_PORT: u16 = 2051;
 const PEER_PORT: u16 = 2050;
 /// How long a server may take from its start until it serves.
-const START_LIMIT: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a server may take to drain after SIGTERM.
-const DRAIN_LIMIT: Duration = Duration::from_secs(10);
-const GLANCE: Duration = Duration::from_millis(50);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Where a cluster's node is, on the namespace's loopback.
 fn node_address(node: usize) -> Ipv4Addr {
@@ -61,7 +61,7 @@ impl Kind {
 
 /// The source behind a Forebay server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Behind {
+pub enum SourceKind {
     Directories,
     /// NFS-Ganesha over NFSv4.2. Forebay caches in RAM and in a directory.
     Ganesha,
@@ -70,9 +70,9 @@ pub enum Behind {
     /// Another Forebay over NFSv4.2.
     Forebay,
     /// An NFSv4.2 server that the test started. Every export maps to its root.
-    At(SocketAddr),
-    /// Like `At`, but each export maps to the directory of the same name below the root.
-    Below(SocketAddr),
+    Root(SocketAddr),
+    /// Like `Root`, but each export maps to the directory of the same name below the root.
+    Subdirectories(SocketAddr),
 }
 
 /// A directory served under a name.
@@ -92,18 +92,18 @@ pub struct Server<'net> {
     kind: Kind,
     exports: Vec<Export>,
     lease_seconds: u32,
-    home: tempfile::TempDir,
+    dir: tempfile::TempDir,
     child: Option<Child>,
-    behind: Behind,
+    source_kind: SourceKind,
     source: Option<Child>,
     /// Extra options for each export, such as `policy=strict`.
     cache_options: &'static str,
     /// Extra command-line arguments for Forebay.
     arguments: Vec<String>,
     /// The server's index in a cluster of [`NODES`] nodes, or `None` if standalone.
-    place: Option<usize>,
+    index: Option<usize>,
     /// The cluster's other nodes.
-    companions: Vec<Child>,
+    peers: Vec<Child>,
 }
 
 impl<'net> Server<'net> {
@@ -112,7 +112,7 @@ impl<'net> Server<'net> {
     /// # Errors
     /// Fails if the program is missing, exits, or does not serve within 20 s. The error includes its log.
     pub fn start(net: &'net Net, exports: Vec<Export>, lease_seconds: u32) -> Result<Server<'net>> {
-        Self::start_behind(net, exports, lease_seconds, Behind::Directories, "")
+        Self::start_with_source(net, exports, lease_seconds, SourceKind::Directories, "")
     }
 
     /// Like [`Server::start`], but always starts Forebay, with extra arguments.
@@ -125,8 +125,8 @@ impl<'net> Server<'net> {
         lease_seconds: u32,
         arguments: Vec<String>,
     ) -> Result<Server<'net>> {
-        let home = home()?;
-        let mut server = Self::prepare(net, exports, lease_seconds, (Behind::Directories, home, ""), None)?;
+        let dir = create_state_dir()?;
+        let mut server = Self::prepare(net, exports, lease_seconds, (SourceKind::Directories, dir, ""), None)?;
         (server.kind, server.arguments) = (Kind::Forebay, arguments);
         server.launch()?;
         Ok(server)
@@ -136,33 +136,33 @@ impl<'net> Server<'net> {
     ///
     /// # Errors
     /// See [`Server::start`]. Also fails if the source does not serve.
-    pub fn start_behind(
+    pub fn start_with_source(
         net: &'net Net,
         exports: Vec<Export>,
         lease_seconds: u32,
-        behind: Behind,
+        source_kind: SourceKind,
         cache_options: &'static str,
     ) -> Result<Server<'net>> {
-        let home = home()?;
-        let mut server = Self::prepare(net, exports, lease_seconds, (behind, home, cache_options), None)?;
+        let dir = create_state_dir()?;
+        let mut server = Self::prepare(net, exports, lease_seconds, (source_kind, dir, cache_options), None)?;
         server.launch_source()?;
         server.launch()?;
         Ok(server)
     }
 
-    /// Like [`Server::start_behind`], but as node `place` (0 to 2, in start order) of a three-node cluster. See
-    /// [`Server::companion_address`] for the other nodes.
+    /// Like [`Server::start_with_source`], but as node `index` (0 to 2, in start order) of a three-node cluster. See
+    /// [`Server::nfs_address_of`] for the other nodes.
     ///
     /// # Errors
-    /// See [`Server::start_behind`]. Also fails if the cluster does not form.
+    /// See [`Server::start_with_source`]. Also fails if the cluster does not form.
     pub fn start_in_cluster(
         net: &'net Net,
         exports: Vec<Export>,
         lease_seconds: u32,
-        behind: Behind,
-        place: usize,
+        source_kind: SourceKind,
+        index: usize,
     ) -> Result<Server<'net>> {
-        Self::start_in_cluster_with(net, exports, lease_seconds, behind, place, Vec::new())
+        Self::start_in_cluster_with(net, exports, lease_seconds, source_kind, index, Vec::new())
     }
 
     /// Like [`Server::start_in_cluster`], with extra arguments for each node.
@@ -173,24 +173,24 @@ impl<'net> Server<'net> {
         net: &'net Net,
         exports: Vec<Export>,
         lease_seconds: u32,
-        behind: Behind,
-        place: usize,
+        source_kind: SourceKind,
+        index: usize,
         arguments: Vec<String>,
     ) -> Result<Server<'net>> {
-        let home = home()?;
-        fs::write(home.path().join("token"), "a token for the laboratory\n")?;
-        fs::write(home.path().join("recovery"), "a recovery key for the laboratory, and nobody else\n")?;
-        let mut server = Self::prepare(net, exports, lease_seconds, (behind, home, ""), Some(place))?;
+        let dir = create_state_dir()?;
+        fs::write(dir.path().join("token"), "a token for the laboratory\n")?;
+        fs::write(dir.path().join("recovery"), "a recovery key for the laboratory, and nobody else\n")?;
+        let mut server = Self::prepare(net, exports, lease_seconds, (source_kind, dir, ""), Some(index))?;
         server.arguments = arguments;
         server.launch_source()?;
-        for companion in (0..NODES).filter(|companion| *companion < place) {
-            server.launch_companion(companion)?;
+        for peer in (0..NODES).filter(|peer| *peer < index) {
+            server.launch_peer(peer)?;
         }
         let mut main = server.spawn()?;
-        for companion in (0..NODES).filter(|companion| *companion > place) {
-            server.launch_companion(companion)?;
+        for peer in (0..NODES).filter(|peer| *peer > index) {
+            server.launch_peer(peer)?;
         }
-        server.wait_until_it_serves(&mut main)?;
+        server.wait_until_serving(&mut main)?;
         server.child = Some(main);
         server.wait_for_ring()?;
         Ok(server)
@@ -200,74 +200,73 @@ impl<'net> Server<'net> {
         net: &'net Net,
         exports: Vec<Export>,
         lease_seconds: u32,
-        (behind, home, cache_options): (Behind, tempfile::TempDir, &'static str),
-        place: Option<usize>,
+        (source_kind, dir, cache_options): (SourceKind, tempfile::TempDir, &'static str),
+        index: Option<usize>,
     ) -> Result<Server<'net>> {
-        let kind = if place.is_some() { Kind::Forebay } else { Kind::from_environment() };
+        let kind = if index.is_some() { Kind::Forebay } else { Kind::from_environment() };
         Ok(Server {
             net,
             kind,
             exports,
             lease_seconds,
-            home,
+            dir,
             child: None,
-            behind,
+            source_kind,
             source: None,
             cache_options,
             arguments: Vec::new(),
-            place,
-            companions: Vec::new(),
+            index,
+            peers: Vec::new(),
         })
     }
 
     /// The NFS address of a cluster node.
-    pub fn companion_address(&self, companion: usize) -> SocketAddr {
-        if Some(companion) == self.place {
+    pub fn nfs_address_of(&self, node: usize) -> SocketAddr {
+        if Some(node) == self.index {
             return self.nfs_address();
         }
-        SocketAddr::from((self.net.server_address(), NFS_PORT + 100 + companion as u16))
+        SocketAddr::from((self.net.server_address(), NFS_PORT + 100 + node as u16))
     }
 
     /// The address of a cluster node in pNFS layouts.
-    pub fn address_for_clients(&self, node: usize) -> SocketAddr {
-        let ip = if Some(node) == self.place { self.net.server_address() } else { self.net.more_addresses()[node] };
-        SocketAddr::from((ip, self.companion_address(node).port()))
+    pub fn pnfs_address_of(&self, node: usize) -> SocketAddr {
+        let ip = if Some(node) == self.index { self.net.server_address() } else { self.net.extra_addresses()[node] };
+        SocketAddr::from((ip, self.nfs_address_of(node).port()))
     }
 
-    fn launch_companion(&mut self, companion: usize) -> Result<()> {
-        let log =
-            OpenOptions::new().create(true).append(true).open(self.home.path().join(format!("log-{companion}")))?;
-        let admin = SocketAddr::from((node_address(companion), ADMIN.port()));
+    fn launch_peer(&mut self, peer: usize) -> Result<()> {
+        let log = OpenOptions::new().create(true).append(true).open(self.dir.path().join(format!("log-{peer}")))?;
+        let admin = SocketAddr::from((node_address(peer), ADMIN.port()));
         // Listen on all addresses, because clients treat servers with the same IP address as one, whatever the port.
-        let listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.companion_address(companion).port()));
-        let mut command = self.forebay_at(listen, admin, &format!("data-{companion}"))?;
-        self.join(&mut command, companion);
-        command.args(["--advertise", &node_address(companion).to_string()]);
+        let listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.nfs_address_of(peer).port()));
+        let mut command = self.forebay_at(listen, admin, &format!("data-{peer}"))?;
+        self.add_cluster_arguments(&mut command, peer);
+        command.args(["--advertise", &node_address(peer).to_string()]);
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        self.companions.push(command.spawn().with_context(|| format!("starting {command:?}"))?);
+        self.peers.push(command.spawn().with_context(|| format!("starting {command:?}"))?);
         Ok(())
     }
 
-    fn join(&self, command: &mut std::process::Command, node: usize) {
-        let at = |node: usize, port: u16| SocketAddr::from((node_address(node), port)).to_string();
-        let seeds: Vec<String> = (0..NODES).map(|node| at(node, CONTROL_PORT)).collect();
+    fn add_cluster_arguments(&self, command: &mut std::process::Command, node: usize) {
+        let address = |node: usize, port: u16| SocketAddr::from((node_address(node), port)).to_string();
+        let seeds: Vec<String> = (0..NODES).map(|node| address(node, CONTROL_PORT)).collect();
         command.args(["--cluster", "lab", "--bootstrap-expect", &NODES.to_string(), "--join", &seeds.join(",")]);
-        command.arg("--token-file").arg(self.home.path().join("token"));
-        command.args(["--client-address", &self.address_for_clients(node).ip().to_string()]);
+        command.arg("--token-file").arg(self.dir.path().join("token"));
+        command.args(["--client-address", &self.pnfs_address_of(node).ip().to_string()]);
         // Write backups to the source, for disaster recovery tests.
-        command.arg("--recovery-key-file").arg(self.home.path().join("recovery")).args(["--backup-seconds", "1"]);
-        command.args(["--control", &at(node, CONTROL_PORT), "--peer", &at(node, PEER_PORT)]);
+        command.arg("--recovery-key-file").arg(self.dir.path().join("recovery")).args(["--backup-seconds", "1"]);
+        command.args(["--control", &address(node, CONTROL_PORT), "--peer", &address(node, PEER_PORT)]);
     }
 
     /// Waits until all nodes are in the ring.
     fn wait_for_ring(&self) -> Result<()> {
         let started = Instant::now();
-        let all = format!("\"ring_members\":{NODES}");
-        while !self.admin_get("/status").is_ok_and(|status| status.contains(&all)) {
-            if started.elapsed() > START_LIMIT {
+        let expected = format!("\"ring_members\":{NODES}");
+        while !self.admin_get("/status").is_ok_and(|status| status.contains(&expected)) {
+            if started.elapsed() > START_TIMEOUT {
                 bail!("the nodes do not find together; the log:\n{}", self.log());
             }
-            std::thread::sleep(GLANCE);
+            std::thread::sleep(POLL_INTERVAL);
         }
         // New file owners wait for the handoff from the previous ones.
         std::thread::sleep(Duration::from_secs(4));
@@ -300,24 +299,24 @@ impl<'net> Server<'net> {
     /// # Errors
     /// When its program is missing, or it does not serve; the error shows its log.
     pub fn launch_source(&mut self) -> Result<()> {
-        let mut command = match self.behind {
-            Behind::Directories | Behind::At(_) | Behind::Below(_) => return Ok(()),
-            Behind::Ganesha | Behind::Ganesha3 => self.ganesha(SOURCE)?,
-            Behind::Forebay => self.forebay_source()?,
+        let mut command = match self.source_kind {
+            SourceKind::Directories | SourceKind::Root(_) | SourceKind::Subdirectories(_) => return Ok(()),
+            SourceKind::Ganesha | SourceKind::Ganesha3 => self.ganesha(SOURCE)?,
+            SourceKind::Forebay => self.forebay_source()?,
         };
-        let log = OpenOptions::new().create(true).append(true).open(self.home.path().join("source-log"))?;
+        let log = OpenOptions::new().create(true).append(true).open(self.dir.path().join("source-log"))?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let mut child = command.spawn().with_context(|| format!("starting {command:?}"))?;
         let started = Instant::now();
         while self.net.connect(SOURCE, Duration::from_secs(1)).is_err() {
-            let ended = child.try_wait()?;
-            if ended.is_some() || started.elapsed() > START_LIMIT {
+            let exit = child.try_wait()?;
+            if exit.is_some() || started.elapsed() > START_TIMEOUT {
                 signal_group(child.id(), libc::SIGKILL);
                 child.wait()?;
-                let log = fs::read(self.home.path().join("source-log")).unwrap_or_default();
-                bail!("the source did not serve ({ended:?}); its log:\n{}", String::from_utf8_lossy(&log));
+                let log = fs::read(self.dir.path().join("source-log")).unwrap_or_default();
+                bail!("the source did not serve ({exit:?}); its log:\n{}", String::from_utf8_lossy(&log));
             }
-            std::thread::sleep(GLANCE);
+            std::thread::sleep(POLL_INTERVAL);
         }
         self.source = Some(child);
         Ok(())
@@ -326,7 +325,7 @@ impl<'net> Server<'net> {
     fn forebay_source(&self) -> Result<std::process::Command> {
         let mut command = in_namespace(self.net.name(), &forebay_binary()?);
         command.args(["serve", "--listen", &SOURCE.to_string(), "--admin", "127.0.0.1:9650"]);
-        command.arg("--data-dir").arg(self.home.path().join("source-data"));
+        command.arg("--data-dir").arg(self.dir.path().join("source-data"));
         command.args(["--lease-seconds", &self.lease_seconds.to_string()]);
         for export in &self.exports {
             let directory = export.directory.display();
@@ -356,34 +355,34 @@ impl<'net> Server<'net> {
         Ok(())
     }
 
-    /// Kills all nodes, deletes their data and cache directories, restores the backup `copy` on one node, and starts
+    /// Kills all nodes, deletes their data and cache directories, restores `backup` on one node, and starts
     /// the cluster again.
     ///
     /// # Errors
     /// Fails if the backup cannot be restored or the cluster does not form.
-    pub fn lose_everything_and_restore(&mut self, copy: &Path) -> Result<()> {
-        let place = self.place.context("it is no cluster's node")?;
+    pub fn wipe_and_restore(&mut self, backup: &Path) -> Result<()> {
+        let index = self.index.context("it is no cluster's node")?;
         self.kill9()?;
-        for mut companion in self.companions.drain(..) {
-            signal_group(companion.id(), libc::SIGKILL);
-            companion.wait()?;
+        for mut peer in self.peers.drain(..) {
+            signal_group(peer.id(), libc::SIGKILL);
+            peer.wait()?;
         }
-        let data = |node: usize| if node == place { "data".to_owned() } else { format!("data-{node}") };
+        let data = |node: usize| if node == index { "data".to_owned() } else { format!("data-{node}") };
         for node in 0..NODES {
-            for kept in [data(node), format!("cache-{}", data(node))] {
-                fs::remove_dir_all(self.home.path().join(&kept)).with_context(|| format!("removing {kept}"))?;
+            for name in [data(node), format!("cache-{}", data(node))] {
+                fs::remove_dir_all(self.dir.path().join(&name)).with_context(|| format!("removing {name}"))?;
             }
         }
         let mut restore = std::process::Command::new(forebay_binary()?);
-        restore.args(["restore", "--cluster", "lab", "--recovery-key-file"]).arg(self.home.path().join("recovery"));
-        restore.arg("--data-dir").arg(self.home.path().join("data")).arg(copy);
+        restore.args(["restore", "--cluster", "lab", "--recovery-key-file"]).arg(self.dir.path().join("recovery"));
+        restore.arg("--data-dir").arg(self.dir.path().join("data")).arg(backup);
         let restored = restore.output()?;
         if !restored.status.success() {
             bail!("the copy is not restored: {}", String::from_utf8_lossy(&restored.stderr));
         }
         self.launch()?;
-        for companion in (0..NODES).filter(|companion| *companion != place) {
-            self.launch_companion(companion)?;
+        for peer in (0..NODES).filter(|peer| *peer != index) {
+            self.launch_peer(peer)?;
         }
         self.wait_for_ring()
     }
@@ -394,19 +393,19 @@ impl<'net> Server<'net> {
     /// Fails if the exit status is not 0, or after 10 s, in which case the server is killed.
     pub fn terminate(&mut self) -> Result<Duration> {
         let mut child = self.child.take().context("the server does not run")?;
-        let asked = Instant::now();
+        let started = Instant::now();
         // SAFETY: kill takes numbers; the process is our child and has not been reaped.
         unsafe { libc::kill(child.id() as libc::pid_t, libc::SIGTERM) };
-        while asked.elapsed() < DRAIN_LIMIT {
+        while started.elapsed() < DRAIN_TIMEOUT {
             if let Some(status) = child.try_wait()? {
-                self.judge_exit(status)?;
-                return Ok(asked.elapsed());
+                self.check_exit(status)?;
+                return Ok(started.elapsed());
             }
-            std::thread::sleep(GLANCE);
+            std::thread::sleep(POLL_INTERVAL);
         }
         signal_group(child.id(), libc::SIGKILL);
         child.wait()?;
-        bail!("the server still ran {DRAIN_LIMIT:?} after SIGTERM; its log:\n{}", self.log());
+        bail!("the server still ran {DRAIN_TIMEOUT:?} after SIGTERM; its log:\n{}", self.log());
     }
 
     /// Restarts the server with its existing state.
@@ -431,7 +430,7 @@ impl<'net> Server<'net> {
 
     /// Returns the server's log since its first start.
     pub fn log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(self.home.path().join("log")).unwrap_or_default()).into_owned()
+        String::from_utf8_lossy(&fs::read(self.dir.path().join("log")).unwrap_or_default()).into_owned()
     }
 
     /// Sends a GET to the admin port and returns the whole response, including headers.
@@ -447,18 +446,19 @@ impl<'net> Server<'net> {
     /// # Errors
     /// Fails if the node does not respond or has no such metric.
     pub fn counter(&self, node: usize, name: &str) -> Result<u64> {
-        let at = if Some(node) == self.place { ADMIN } else { SocketAddr::from((node_address(node), ADMIN.port())) };
-        let metrics = self.admin_get_at(at, "/metrics")?;
+        let address =
+            if Some(node) == self.index { ADMIN } else { SocketAddr::from((node_address(node), ADMIN.port())) };
+        let metrics = self.admin_get_at(address, "/metrics")?;
         let line = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.and_then(|value| value.parse().ok()).with_context(|| format!("{name} of node {node}"))
     }
 
-    fn admin_get_at(&self, at: SocketAddr, path: &str) -> Result<String> {
-        let mut stream = self.net.connect(at, Duration::from_secs(10))?;
+    fn admin_get_at(&self, address: SocketAddr, path: &str) -> Result<String> {
+        let mut stream = self.net.connect(address, Duration::from_secs(10))?;
         write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer)?;
-        Ok(String::from_utf8_lossy(&answer).into_owned())
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response)?;
+        Ok(String::from_utf8_lossy(&response).into_owned())
     }
 
     /// Runs `forebay export …` against the server, and returns whether it succeeded and its output.
@@ -468,8 +468,8 @@ impl<'net> Server<'net> {
     pub fn export(&self, arguments: &[&str]) -> Result<(bool, String)> {
         let mut command = in_namespace(self.net.name(), &forebay_binary()?);
         let output = command.arg("export").args(arguments).args(["--admin", &ADMIN.to_string()]).output()?;
-        let said = [output.stdout, output.stderr].concat();
-        Ok((output.status.success(), String::from_utf8_lossy(&said).into_owned()))
+        let text = [output.stdout, output.stderr].concat();
+        Ok((output.status.success(), String::from_utf8_lossy(&text).into_owned()))
     }
 
     /// Returns the export URL for a path at the source, if the source is another Forebay.
@@ -481,7 +481,7 @@ impl<'net> Server<'net> {
         SocketAddr::from((self.net.server_address(), NFS_PORT))
     }
 
-    fn judge_exit(&self, status: ExitStatus) -> Result<()> {
+    fn check_exit(&self, status: ExitStatus) -> Result<()> {
         if !status.success() {
             bail!("after SIGTERM the server ended with {status}; its log:\n{}", self.log());
         }
@@ -490,13 +490,13 @@ impl<'net> Server<'net> {
 
     fn launch(&mut self) -> Result<()> {
         let mut child = self.spawn()?;
-        self.wait_until_it_serves(&mut child)?;
+        self.wait_until_serving(&mut child)?;
         self.child = Some(child);
         Ok(())
     }
 
     fn spawn(&mut self) -> Result<Child> {
-        let log = OpenOptions::new().create(true).append(true).open(self.home.path().join("log"))?;
+        let log = OpenOptions::new().create(true).append(true).open(self.dir.path().join("log"))?;
         let mut command = match self.kind {
             Kind::Forebay => self.forebay()?,
             Kind::Ganesha => self.ganesha(self.nfs_address())?,
@@ -505,33 +505,33 @@ impl<'net> Server<'net> {
         command.spawn().with_context(|| format!("starting {command:?}"))
     }
 
-    fn wait_until_it_serves(&self, child: &mut Child) -> Result<()> {
+    fn wait_until_serving(&self, child: &mut Child) -> Result<()> {
         let started = Instant::now();
-        while !self.serves() {
+        while !self.is_serving() {
             if let Some(status) = child.try_wait()? {
                 bail!("the server ended with {status} before it served; its log:\n{}", self.log());
             }
-            if started.elapsed() > START_LIMIT {
+            if started.elapsed() > START_TIMEOUT {
                 signal_group(child.id(), libc::SIGKILL);
                 child.wait()?;
-                bail!("the server did not serve within {START_LIMIT:?}; its log:\n{}", self.log());
+                bail!("the server did not serve within {START_TIMEOUT:?}; its log:\n{}", self.log());
             }
-            std::thread::sleep(GLANCE);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    fn serves(&self) -> bool {
+    fn is_serving(&self) -> bool {
         match self.kind {
-            Kind::Forebay => self.admin_get("/healthz").is_ok_and(|answer| answer.starts_with("HTTP/1.1 200")),
+            Kind::Forebay => self.admin_get("/healthz").is_ok_and(|response| response.starts_with("HTTP/1.1 200")),
             Kind::Ganesha => self.net.connect(self.nfs_address(), Duration::from_secs(1)).is_ok(),
         }
     }
 
     fn forebay(&self) -> Result<std::process::Command> {
         let mut command = self.forebay_at(self.nfs_address(), ADMIN, "data")?;
-        if let Some(place) = self.place {
-            self.join(&mut command, place);
+        if let Some(index) = self.index {
+            self.add_cluster_arguments(&mut command, index);
         }
         Ok(command)
     }
@@ -539,22 +539,24 @@ impl<'net> Server<'net> {
     fn forebay_at(&self, listen: SocketAddr, admin: SocketAddr, data: &str) -> Result<std::process::Command> {
         let mut command = in_namespace(self.net.name(), &forebay_binary()?);
         command.args(["serve", "--listen", &listen.to_string(), "--admin", &admin.to_string()]);
-        command.arg("--data-dir").arg(self.home.path().join(data));
+        command.arg("--data-dir").arg(self.dir.path().join(data));
         command.args(["--lease-seconds", &self.lease_seconds.to_string()]).args(&self.arguments);
-        if self.behind != Behind::Directories {
-            let store = self.home.path().join(format!("cache-{data}"));
+        if self.source_kind != SourceKind::Directories {
+            let store = self.dir.path().join(format!("cache-{data}"));
             command.arg("--cache").arg(store).args(["--cache-size", "512MiB", "--ram-cache", "128MiB"]);
         }
         for export in &self.exports {
-            let (name, options, more) = (export.name, export.options, self.cache_options);
-            let comma = if more.is_empty() { "" } else { "," };
-            let export = match self.behind {
-                Behind::Directories => format!("{name}=file://{},{options}", export.directory.display()),
-                Behind::Ganesha | Behind::Forebay => format!("{name}=nfs://{SOURCE}{name},{options}{comma}{more}"),
-                Behind::Below(source) => format!("{name}=nfs://{source}{name},{options}{comma}{more}"),
-                Behind::At(source) => format!("{name}=nfs://{source}/,{options}{comma}{more}"),
-                Behind::Ganesha3 => {
-                    format!("{name}=nfs3://{SOURCE}{},{options}{comma}{more}", export.directory.display())
+            let (name, options, extra) = (export.name, export.options, self.cache_options);
+            let comma = if extra.is_empty() { "" } else { "," };
+            let export = match self.source_kind {
+                SourceKind::Directories => format!("{name}=file://{},{options}", export.directory.display()),
+                SourceKind::Ganesha | SourceKind::Forebay => {
+                    format!("{name}=nfs://{SOURCE}{name},{options}{comma}{extra}")
+                }
+                SourceKind::Subdirectories(source) => format!("{name}=nfs://{source}{name},{options}{comma}{extra}"),
+                SourceKind::Root(source) => format!("{name}=nfs://{source}/,{options}{comma}{extra}"),
+                SourceKind::Ganesha3 => {
+                    format!("{name}=nfs3://{SOURCE}{},{options}{comma}{extra}", export.directory.display())
                 }
             };
             command.args(["--export", &export]);
@@ -564,19 +566,15 @@ impl<'net> Server<'net> {
 
     fn ganesha(&self, listen: SocketAddr) -> Result<std::process::Command> {
         require(&[("ganesha.nfsd", "nfs-ganesha nfs-ganesha-vfs")])?;
-        let home = self.home.path();
-        let configuration = home.join("ganesha.conf");
-        fs::create_dir_all(home.join("recovery"))?;
-        fs::write(&configuration, self.ganesha_configuration(&home.join("recovery"), listen)?)?;
-        if self.behind == Behind::Ganesha3 {
+        let dir = self.dir.path();
+        let configuration = dir.join("ganesha.conf");
+        fs::create_dir_all(dir.join("recovery"))?;
+        fs::write(&configuration, self.ganesha_configuration(&dir.join("recovery"), listen)?)?;
+        if self.source_kind == SourceKind::Ganesha3 {
             return self.ganesha_with_portmapper(&configuration);
         }
         let mut command = in_namespace(self.net.name(), Path::new("ganesha.nfsd"));
-        command
-            .args(["-F", "-L", "STDOUT", "-N", "NIV_EVENT", "-f"])
-            .arg(configuration)
-            .arg("-p")
-            .arg(home.join("pid"));
+        command.args(["-F", "-L", "STDOUT", "-N", "NIV_EVENT", "-f"]).arg(configuration).arg("-p").arg(dir.join("pid"));
         Ok(command)
     }
 
@@ -587,13 +585,13 @@ impl<'net> Server<'net> {
         const START: &str = "mount -t tmpfs tmpfs /run && mkdir -p /run/rpcbind /run/ganesha && { rpcbind -f & } && sleep 1 && \
              exec ganesha.nfsd -F -L STDOUT -N NIV_EVENT -f \"$0\" -p \"$1\"";
         let mut command = in_namespace(self.net.name(), Path::new("unshare"));
-        command.args(["-m", "sh", "-c", START]).arg(configuration).arg(self.home.path().join("pid"));
+        command.args(["-m", "sh", "-c", START]).arg(configuration).arg(self.dir.path().join("pid"));
         Ok(command)
     }
 
     fn ganesha_configuration(&self, recovery: &Path, listen: SocketAddr) -> Result<String> {
         let is_source = listen == SOURCE;
-        let protocols = if self.behind == Behind::Ganesha3 { "3, 4" } else { "4" };
+        let protocols = if self.source_kind == SourceKind::Ganesha3 { "3, 4" } else { "4" };
         let mut text = format!(
             "NFS_Core_Param {{ Protocols = {protocols}; Bind_addr = {}; NFS_Port = {}; MNT_Port = {MOUNT_PORT}; Enable_NLM = false; \
              Enable_RQUOTA = false; }}\n\
@@ -604,17 +602,17 @@ impl<'net> Server<'net> {
             lease = self.lease_seconds,
         );
         for (number, export) in self.exports.iter().enumerate() {
-            let (mut access, mut squash, mut more) = ("RW", "Root_Squash", String::new());
+            let (mut access, mut squash, mut extra) = ("RW", "Root_Squash", String::new());
             let mut clients = None;
             if is_source || !export.options.contains("anonuid") {
-                more.push_str("Anonymous_Uid = 65534; Anonymous_Gid = 65534; ");
+                extra.push_str("Anonymous_Uid = 65534; Anonymous_Gid = 65534; ");
             }
             // A source behind a cache does not squash, because the cache does.
             let options = if is_source { "rw,no_root_squash" } else { export.options };
             for option in options.split(',') {
                 match option.split_once('=') {
-                    Some(("anonuid", id)) => write!(more, "Anonymous_Uid = {id}; ")?,
-                    Some(("anongid", id)) => write!(more, "Anonymous_Gid = {id}; ")?,
+                    Some(("anonuid", id)) => write!(extra, "Anonymous_Uid = {id}; ")?,
+                    Some(("anongid", id)) => write!(extra, "Anonymous_Gid = {id}; ")?,
                     // The reference server exports only NFSv4.
                     Some(("nfs3", _)) => {}
                     _ => match option {
@@ -636,7 +634,7 @@ impl<'net> Server<'net> {
             writeln!(
                 text,
                 "EXPORT {{ Export_Id = {}; Path = \"{}\"; Pseudo = {}; Squash = {squash}; SecType = sys; Protocols = {protocols}; Transports = TCP; \
-                 {more}FSAL {{ Name = VFS; }} {access} }}",
+                 {extra}FSAL {{ Name = VFS; }} {access} }}",
                 number + 1,
                 export.directory.display(),
                 export.name,
@@ -649,21 +647,21 @@ impl<'net> Server<'net> {
 impl Drop for Server<'_> {
     fn drop(&mut self) {
         let _ = self.kill9();
-        for mut companion in self.companions.drain(..) {
-            signal_group(companion.id(), libc::SIGKILL);
-            let _ = companion.wait();
+        for mut peer in self.peers.drain(..) {
+            signal_group(peer.id(), libc::SIGKILL);
+            let _ = peer.wait();
         }
         let _ = self.kill9_source();
         if std::thread::panicking() {
             let log = self.log();
             let tail = log.len().saturating_sub(16 * 1024);
             eprintln!("the server's log (its end):\n{}", log.get(tail..).unwrap_or(&log));
-            for companion in 0..NODES {
-                if let Ok(log) = fs::read(self.home.path().join(format!("log-{companion}"))) {
-                    eprintln!("node {companion}'s log:\n{}", String::from_utf8_lossy(&log));
+            for peer in 0..NODES {
+                if let Ok(log) = fs::read(self.dir.path().join(format!("log-{peer}"))) {
+                    eprintln!("node {peer}'s log:\n{}", String::from_utf8_lossy(&log));
                 }
             }
-            if let Ok(log) = fs::read(self.home.path().join("source-log")) {
+            if let Ok(log) = fs::read(self.dir.path().join("source-log")) {
                 eprintln!("the source's log:\n{}", String::from_utf8_lossy(&log));
             }
         }
@@ -671,7 +669,7 @@ impl Drop for Server<'_> {
 }
 
 /// Creates the directory for a server's state.
-fn home() -> Result<tempfile::TempDir> {
+fn create_state_dir() -> Result<tempfile::TempDir> {
     tempfile::Builder::new().prefix("forebay-server-").tempdir().context("a directory for the server")
 }
 
@@ -683,13 +681,13 @@ pub fn forebay_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("FOREBAY_BIN") {
         return Ok(path.into());
     }
-    let here = std::env::current_exe().context("finding this executable")?;
+    let executable = std::env::current_exe().context("finding this executable")?;
     // …/debug/deps/test-hash or …/debug/program
-    let found = here.ancestors().skip(1).take(2).map(|dir| dir.join("forebay")).find(|path| path.is_file());
+    let found = executable.ancestors().skip(1).take(2).map(|dir| dir.join("forebay")).find(|path| path.is_file());
     found.with_context(|| {
         format!(
             "no forebay program beside {}: cargo build -p forebay-node --bin forebay, or set FOREBAY_BIN",
-            here.display()
+            executable.display()
         )
     })
 }

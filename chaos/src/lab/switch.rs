@@ -41,7 +41,7 @@ impl Switch {
     }
 
     /// Closes all connections and forwards new ones to `to`.
-    pub fn turn(&self, to: SocketAddr) {
+    pub fn set_target(&self, to: SocketAddr) {
         self.target.send_replace(to);
     }
 }

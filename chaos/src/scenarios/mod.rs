@@ -6,11 +6,11 @@
 pub mod run;
 use anyhow::{Result, anyhow};
 
-pub use crate::stage;
+pub use crate::harness;
 use crate::{
     faults::{Fault, disks, machines, network, source},
-    invariants::Allowed,
-    lab::fleet,
+    invariants::Limits,
+    lab::cluster,
 };
 
 /// A named set of faults with its limits.
@@ -18,56 +18,61 @@ use crate::{
 pub struct Scenario {
     pub name: &'static str,
     /// A one-line description.
-    pub about: &'static str,
+    pub description: &'static str,
     /// The faults, of which each round picks one at random.
     pub faults: &'static [Fault],
     /// Limits on the faults' impact.
-    pub allowed: Allowed,
+    pub limits: Limits,
     /// Whether the last node gets no clients.
-    pub has_mere_owner: bool,
+    pub has_clientless_node: bool,
     /// Whether each node has a settable clock.
     pub has_clocks: bool,
 }
 
-const fn row(name: &'static str, about: &'static str, faults: &'static [Fault], allowed: Allowed) -> Scenario {
-    Scenario { name, about, faults, allowed, has_mere_owner: false, has_clocks: false }
+const fn row(name: &'static str, description: &'static str, faults: &'static [Fault], limits: Limits) -> Scenario {
+    Scenario { name, description, faults, limits, has_clientless_node: false, has_clocks: false }
 }
 
 /// Limits for a crash that the balancer must detect.
-const DEATH: Allowed =
-    Allowed { stall_seconds: 6.0, others: Some(2.0), reclaims: false, source_factor: 2.0, patience: 1.0 };
+const CRASH: Limits =
+    Limits { stall_seconds: 6.0, max_slowdown: Some(2.0), may_reclaim: false, source_factor: 2.0, time_scale: 1.0 };
 /// Limits for a graceful shutdown.
-const DRAIN: Allowed =
-    Allowed { stall_seconds: 1.0, others: Some(2.0), reclaims: false, source_factor: 2.0, patience: 1.0 };
+const DRAIN: Limits =
+    Limits { stall_seconds: 1.0, max_slowdown: Some(2.0), may_reclaim: false, source_factor: 2.0, time_scale: 1.0 };
 /// Limits for a fault that may stall any client for up to `seconds`.
-const fn lasting(seconds: f64) -> Allowed {
-    Allowed { stall_seconds: seconds, others: None, reclaims: false, source_factor: 3.0, patience: 1.0 }
+const fn stall_up_to(seconds: f64) -> Limits {
+    Limits { stall_seconds: seconds, max_slowdown: None, may_reclaim: false, source_factor: 3.0, time_scale: 1.0 }
 }
 
 pub const ALL: &[Scenario] = &[
-    row("kill-home", "kill -9 of a node with clients, which comes back", &[machines::kill_home], DEATH),
+    row("kill-home", "kill -9 of a node with clients, which comes back", &[machines::kill_home], CRASH),
     Scenario {
-        has_mere_owner: true,
+        has_clientless_node: true,
         ..row(
             "kill-owner",
             "kill -9 of a node that owns files and has no clients",
             &[machines::kill_owner],
-            lasting(6.0),
+            stall_up_to(6.0),
         )
     },
-    row("kill-leader", "kill -9 of the node that leads the metadata plane", &[machines::kill_leader], DEATH),
+    row("kill-leader", "kill -9 of the node that leads the metadata plane", &[machines::kill_leader], CRASH),
     row(
         "stop-cont",
         "a node stands still for seconds, or longer than any lease",
         &[machines::stop_and_continue],
-        lasting(8.0),
+        stall_up_to(8.0),
     ),
-    row("partition", "a node and the others hear nothing of each other", &[network::partition], lasting(25.0)),
-    row("one-way-partition", "a node hears nothing of the others, which hear it", &[network::one_way], lasting(25.0)),
-    row("slow-peer", "every fifth packet from node to node is lost", &[network::slow_peer], lasting(25.0)),
+    row("partition", "a node and the others hear nothing of each other", &[network::partition], stall_up_to(25.0)),
+    row(
+        "one-way-partition",
+        "a node hears nothing of the others, which hear it",
+        &[network::one_way],
+        stall_up_to(25.0),
+    ),
+    row("slow-peer", "every fifth packet from node to node is lost", &[network::slow_peer], stall_up_to(25.0)),
     row("spot-drain", "a Spot notice two minutes ahead; a new machine takes the place", &[machines::spot_drain], DRAIN),
     row("spot-short", "a Spot notice 30 s ahead", &[machines::spot_short], DRAIN),
-    row("mass-reclaim", "all nodes but one die at once, and come back", &[machines::mass_reclaim], lasting(40.0)),
+    row("mass-reclaim", "all nodes but one die at once, and come back", &[machines::mass_reclaim], stall_up_to(40.0)),
     row("scale", "twice as many nodes, and back", &[machines::scale], DRAIN),
     row("rolling-upgrade", "one node after the other goes and comes back anew", &[machines::rolling_upgrade], DRAIN),
     row(
@@ -76,15 +81,15 @@ pub const ALL: &[Scenario] = &[
         &[machines::upgrade],
         DRAIN,
     ),
-    row("source-restart", "kill -9 of the source, which comes back", &[source::restart], lasting(25.0)),
-    row("source-stall", "the source says nothing for seconds", &[source::stall], lasting(20.0)),
+    row("source-restart", "kill -9 of the source, which comes back", &[source::restart], stall_up_to(25.0)),
+    row("source-stall", "the source says nothing for seconds", &[source::stall], stall_up_to(20.0)),
     row("disk-full", "the disk under a node's cache is full for a while", &[disks::full], DRAIN),
-    row("bit-rot", "bits of a dead node's cache flip before it comes back", &[disks::bit_rot], DEATH),
+    row("bit-rot", "bits of a dead node's cache flip before it comes back", &[disks::bit_rot], CRASH),
     Scenario {
         has_clocks: true,
         ..row("clock-jump", "a node's wall clock jumps by up to an hour", &[machines::clock_jump], DRAIN)
     },
-    Scenario { has_clocks: true, ..row("soak", "any of these, one after the other", SOAK, lasting(40.0)) },
+    Scenario { has_clocks: true, ..row("soak", "any of these, one after the other", SOAK, stall_up_to(40.0)) },
 ];
 
 /// The faults of the soak test. Those that need a specially configured cluster are excluded.
@@ -112,16 +117,16 @@ impl Scenario {
     /// Fails for an unknown name. The error lists the scenarios and suggests the closest.
     pub fn named(name: &str) -> Result<&'static Self> {
         ALL.iter().find(|scenario| scenario.name == name).ok_or_else(|| {
-            let likeness = |other: &&Scenario| (strsim::jaro_winkler(other.name, name) * 1000.0) as u32;
-            let nearest = ALL.iter().max_by_key(likeness).map_or("", |other| other.name);
+            let similarity = |other: &&Scenario| (strsim::jaro_winkler(other.name, name) * 1000.0) as u32;
+            let nearest = ALL.iter().max_by_key(similarity).map_or("", |other| other.name);
             let names: Vec<&str> = ALL.iter().map(|scenario| scenario.name).collect();
             anyhow!("no scenario {name}; did you mean {nearest}? There are {}", names.join(", "))
         })
     }
 
-    /// Returns the fleet options that the scenario needs.
-    pub fn fleet(&self) -> fleet::Options {
-        fleet::Options { clocks: self.has_clocks, ..fleet::Options::default() }
+    /// Returns the cluster options that the scenario needs.
+    pub fn cluster_options(&self) -> cluster::Options {
+        cluster::Options { clocks: self.has_clocks, ..cluster::Options::default() }
     }
 }
 
@@ -131,8 +136,8 @@ mod tests {
 
     #[test]
     fn unknown_scenario_error_lists_valid_names() {
-        let told = Scenario::named("kill-hme").unwrap_err().to_string();
-        assert!(told.contains("did you mean kill-home?") && told.contains("soak"), "{told}");
+        let message = Scenario::named("kill-hme").unwrap_err().to_string();
+        assert!(message.contains("did you mean kill-home?") && message.contains("soak"), "{message}");
         assert!(ALL.iter().all(|scenario| Scenario::named(scenario.name).is_ok()));
     }
 }

@@ -11,23 +11,23 @@ use anyhow::{Context, Result};
 use super::Scenario;
 pub use crate::plan::Plan;
 use crate::{
-    invariants::{Allowed, judge},
-    lab::{fleet::Fleet, net::Net},
+    harness::Harness,
+    invariants::{Limits, check},
+    lab::{cluster::Cluster, net::Net},
     random::Random,
     record::Recorder,
     report::Report,
-    stage::Stage,
     workload::{
-        crowd::{self, Crowd},
+        client_pool::{self, ClientPool},
         encryption,
-        kernels::Kernels,
+        kernels::KernelClients,
     },
 };
 
 /// The initial fault-free period, which warms the caches and provides a baseline.
-const CALM: Duration = Duration::from_secs(15);
+const WARM_UP: Duration = Duration::from_secs(15);
 /// The pause between two faults.
-const PAUSE: Duration = Duration::from_secs(8);
+const FAULT_INTERVAL: Duration = Duration::from_secs(8);
 
 /// Runs a plan, and copies all process logs to `logs` if given.
 ///
@@ -35,7 +35,7 @@ const PAUSE: Duration = Duration::from_secs(8);
 /// Fails if the harness fails or the cluster does not converge. Invariant violations are in the report instead.
 pub fn run(plan: &Plan, logs: Option<&Path>) -> Result<Report> {
     let scenario = Scenario::named(&plan.scenario)?;
-    let mut options = scenario.fleet();
+    let mut options = scenario.cluster_options();
     options.node_options.clone_from(&plan.node_options);
     options.binary.clone_from(&plan.old);
     if plan.old.is_none() {
@@ -43,79 +43,81 @@ pub fn run(plan: &Plan, logs: Option<&Path>) -> Result<Report> {
         options.node_options.insert(0, "--client-address=advertised".into());
     }
     let files = tempfile::tempdir()?;
-    let mut encrypts = None;
+    let mut tls = None;
     if plan.encrypted {
         let (flags, config) = encryption::prepare(files.path())?;
         options.node_options.extend(flags);
-        encrypts = Some(config);
+        tls = Some(config);
     }
     let lease = Duration::from_secs(options.lease_seconds.into());
     let net = Net::create()?;
-    let fleet = Fleet::start(&net, options)?;
-    if scenario.has_mere_owner {
-        keep_clients_away(&fleet)?;
+    let cluster = Cluster::start(&net, options)?;
+    if scenario.has_clientless_node {
+        deregister_last_node(&cluster)?;
     }
     let recorder = Arc::new(Recorder::default());
     let pause = Duration::from_millis(plan.pause_ms);
-    let crowd_options = crowd::Options { clients: plan.clients, pause, files: 60, changing: 6, lease, encrypts };
-    let for_kernels = crowd_options.changing..crowd_options.files;
-    let crowd = Crowd::gather(&fleet, crowd_options, plan.seed, recorder.clone())?;
-    let kernels = Kernels::boot(fleet.net(), plan, for_kernels)?;
-    let mut stage = Stage {
-        fleet,
-        crowd,
+    let pool_options = client_pool::Options { clients: plan.clients, pause, files: 60, changing: 6, lease, tls };
+    let kernel_files = pool_options.changing..pool_options.files;
+    let pool = ClientPool::start(&cluster, pool_options, plan.seed, recorder.clone())?;
+    let kernels = KernelClients::boot(cluster.net(), plan, kernel_files)?;
+    let mut harness = Harness {
+        cluster,
+        pool,
         kernels,
         random: Random::new(plan.seed, u64::MAX),
         recorder,
-        end: Instant::now() + CALM + Duration::from_secs(plan.seconds),
+        deadline: Instant::now() + WARM_UP + Duration::from_secs(plan.seconds),
         clients: plan.clients,
         ring: None,
         source_read: (0, 0),
     };
-    let done = play(&mut stage, scenario);
-    let report = conclude(stage, plan, scenario, logs)?;
+    let result = inject_faults(&mut harness, scenario);
+    let report = finish(harness, plan, scenario, logs)?;
     // Attach the report to the error, since it is often more informative.
-    done.with_context(|| format!("{}\nin {} with seed {}", report.markdown(), plan.scenario, plan.seed))?;
+    result.with_context(|| format!("{}\nin {} with seed {}", report.markdown(), plan.scenario, plan.seed))?;
     Ok(report)
 }
 
-fn play(stage: &mut Stage<'_>, scenario: &Scenario) -> Result<()> {
-    stage.pass(CALM)?;
-    stage.settle()?;
+fn inject_faults(harness: &mut Harness<'_>, scenario: &Scenario) -> Result<()> {
+    harness.sleep(WARM_UP)?;
+    harness.wait_for_recovery()?;
     loop {
-        let fault = *stage.random.pick(scenario.faults);
-        fault(stage)?;
-        stage.settle()?;
-        stage.pass(PAUSE)?;
-        if Instant::now() >= stage.end {
-            return stage.settle();
+        let fault = *harness.random.pick(scenario.faults);
+        fault(harness)?;
+        harness.wait_for_recovery()?;
+        harness.sleep(FAULT_INTERVAL)?;
+        if Instant::now() >= harness.deadline {
+            return harness.wait_for_recovery();
         }
     }
 }
 
-fn conclude(mut stage: Stage<'_>, plan: &Plan, scenario: &Scenario, logs: Option<&Path>) -> Result<Report> {
-    stage.take_samples();
-    let seconds = stage.recorder.now_us() as f64 / 1e6;
-    let unique = stage.crowd.corpus.bytes();
-    let read = stage.source_read.0 + stage.source_read.1;
-    let tree = stage.fleet.tree();
+fn finish(mut harness: Harness<'_>, plan: &Plan, scenario: &Scenario, logs: Option<&Path>) -> Result<Report> {
+    harness.take_samples();
+    let seconds = harness.recorder.now_us() as f64 / 1e6;
+    let unique = harness.pool.corpus.bytes();
+    let read = harness.source_read.0 + harness.source_read.1;
+    let tree = harness.cluster.tree();
     // Stop the light clients first, because the kernel clients' final verification takes a while.
-    stage.crowd.disperse(&tree);
-    stage.kernels.finish(&stage.recorder, &tree);
+    harness.pool.shutdown(&tree);
+    harness.kernels.finish(&harness.recorder, &tree);
     if let Some(logs) = logs {
-        stage.fleet.keep_logs(logs)?;
+        harness.cluster.save_logs(logs)?;
     }
-    let mut record = stage.recorder.take();
+    let mut record = harness.recorder.take();
     record.source_bytes = Some((read, unique + record.jobs.1));
-    let reclaims = plan.node_options.iter().any(|option| option == "--failover=reclaim");
-    let allowed = Allowed { patience: plan.patience, reclaims, ..scenario.allowed };
-    let verdicts = judge(&record, &allowed);
+    let may_reclaim = plan.node_options.iter().any(|option| option == "--failover=reclaim");
+    let limits = Limits { time_scale: plan.patience, may_reclaim, ..scenario.limits };
+    let verdicts = check(&record, &limits);
     Ok(Report::new(plan, seconds, &record, verdicts))
 }
 
 /// Deregisters the last node from the balancer, so that it gets no clients.
-fn keep_clients_away(fleet: &Fleet<'_>) -> Result<()> {
-    let address = fleet.address(fleet.len() - 1);
-    fleet.balancer().deregister(address);
-    fleet.wait("the balancer sends nobody to the last node", |fleet| !fleet.balancer().healthy().contains(&address))
+fn deregister_last_node(cluster: &Cluster<'_>) -> Result<()> {
+    let address = cluster.address(cluster.len() - 1);
+    cluster.balancer().deregister(address);
+    cluster.wait_until("the balancer sends nobody to the last node", |cluster| {
+        !cluster.balancer().healthy().contains(&address)
+    })
 }

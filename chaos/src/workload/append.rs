@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 
 use super::{
     client::{Client, Open},
-    corpus::rest,
-    words,
+    corpus::jitter,
+    ops,
 };
 use crate::{
     random::Random,
@@ -37,8 +37,8 @@ pub struct Log {
 }
 
 /// The expected byte at an offset of a client's log.
-fn byte(client: u16, place: u64) -> u8 {
-    (place.wrapping_add(u64::from(client) << 40).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8
+fn byte(client: u16, offset: u64) -> u8 {
+    (offset.wrapping_add(u64::from(client) << 40).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56) as u8
 }
 
 impl Log {
@@ -59,10 +59,10 @@ impl Log {
             tokio::time::sleep(pause).await;
         };
         loop {
-            let (end, verifiers) = self.write_some(&client, &open, &mut random, pause).await;
-            let commit = || vec![words::putfh(&open.handle), words::commit()];
-            let answer = client.call(Kind::Write, Some(&open), commit).await;
-            if let Some(OpReply::Commit(Ok(verifier))) = answer.replies.last()
+            let (end, verifiers) = self.write_batch(&client, &open, &mut random, pause).await;
+            let commit = || vec![ops::putfh(&open.handle), ops::commit()];
+            let reply = client.call(Kind::Write, Some(&open), commit).await;
+            if let Some(OpReply::Commit(Ok(verifier))) = reply.replies.last()
                 && verifiers.iter().all(|written| written == verifier)
             {
                 self.progress.lock().acked = end;
@@ -72,7 +72,7 @@ impl Log {
 
     /// Writes a batch from the committed offset, which resends uncommitted data after a verifier change. Returns the
     /// end offset and the write verifiers.
-    async fn write_some(
+    async fn write_batch(
         &self,
         client: &Client,
         open: &Open,
@@ -83,25 +83,25 @@ impl Log {
         let mut verifiers = Vec::new();
         for _ in 0..BATCH {
             let (from, length) = (end, 1 + random.below(6000));
-            let data: Bytes = (from..from + length).map(|place| byte(self.client, place)).collect();
-            self.attempt(from + length);
+            let data: Bytes = (from..from + length).map(|offset| byte(self.client, offset)).collect();
+            self.record_attempt(from + length);
             let write = || {
-                let write = words::write(open.stateid(), from, data.clone(), StableHow::Unstable);
-                vec![words::putfh(&open.handle), write]
+                let write = ops::write(open.stateid(), from, data.clone(), StableHow::Unstable);
+                vec![ops::putfh(&open.handle), write]
             };
-            let answer = client.call(Kind::Write, Some(open), write).await;
-            let Some(OpReply::Write(Ok(wrote))) = answer.replies.last() else { break };
-            verifiers.push(wrote.verifier);
-            end = from + u64::from(wrote.count);
-            if u64::from(wrote.count) < length {
+            let reply = client.call(Kind::Write, Some(open), write).await;
+            let Some(OpReply::Write(Ok(result))) = reply.replies.last() else { break };
+            verifiers.push(result.verifier);
+            end = from + u64::from(result.count);
+            if u64::from(result.count) < length {
                 break;
             }
-            tokio::time::sleep(rest(random, pause)).await;
+            tokio::time::sleep(jitter(random, pause)).await;
         }
         (end, verifiers)
     }
 
-    fn attempt(&self, to: u64) {
+    fn record_attempt(&self, to: u64) {
         let mut progress = self.progress.lock();
         progress.attempted = progress.attempted.max(to);
     }
@@ -110,7 +110,7 @@ impl Log {
     pub fn audit(&self, tree: &Path) -> Ledger {
         let Progress { acked, attempted } = *self.progress.lock();
         let found = fs::read(tree.join(self.path())).unwrap_or_default();
-        let wrong_at = (0..acked).find(|place| found.get(*place as usize) != Some(&byte(self.client, *place)));
+        let wrong_at = (0..acked).find(|offset| found.get(*offset as usize) != Some(&byte(self.client, *offset)));
         Ledger { client: self.client, acked, attempted, found: found.len() as u64, wrong_at }
     }
 }

@@ -11,7 +11,7 @@ const WORDS: usize = BLOCK / 8;
 const MAGIC: u64 = 0x464f_5245_4241_5921;
 
 /// The block at an offset of a file in one of its versions.
-pub fn make(file: u32, version: u64, offset: u64) -> Bytes {
+pub fn generate(file: u32, version: u64, offset: u64) -> Bytes {
     let mut bytes = Vec::with_capacity(BLOCK);
     words(file, version, offset).for_each(|word| bytes.extend_from_slice(&word.to_le_bytes()));
     bytes.into()
@@ -19,28 +19,30 @@ pub fn make(file: u32, version: u64, offset: u64) -> Bytes {
 
 fn words(file: u32, version: u64, offset: u64) -> impl Iterator<Item = u64> {
     let seed = version.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ offset.rotate_left(20) ^ u64::from(file);
-    let rest = (4..WORDS as u64).map(move |place| seed.wrapping_add(place).wrapping_mul(0xbf58_476d_1ce4_e5b9));
+    let rest = (4..WORDS as u64).map(move |index| seed.wrapping_add(index).wrapping_mul(0xbf58_476d_1ce4_e5b9));
     [MAGIC, u64::from(file), version, offset].into_iter().chain(rest)
 }
 
 /// Verifies that a block is intact, belongs at this file and offset, and has one of `versions`.
-pub fn judge(bytes: &[u8], file: u32, offset: u64, versions: RangeInclusive<u64>) -> Result<(), String> {
-    let found = |place: usize| bytes.get(place * 8..place * 8 + 8).and_then(|word| word.try_into().ok());
-    let found = |place| found(place).map(u64::from_le_bytes);
+pub fn verify(bytes: &[u8], file: u32, offset: u64, versions: RangeInclusive<u64>) -> Result<(), String> {
+    let word_at = |index: usize| bytes.get(index * 8..index * 8 + 8).and_then(|word| word.try_into().ok());
+    let word_at = |index| word_at(index).map(u64::from_le_bytes);
     if bytes.len() != BLOCK {
         return Err(format!("{} bytes instead of a block", bytes.len()));
     }
-    let (Some(magic), Some(of), Some(version), Some(at)) = (found(0), found(1), found(2), found(3)) else {
+    let (Some(magic), Some(found_file), Some(version), Some(found_offset)) =
+        (word_at(0), word_at(1), word_at(2), word_at(3))
+    else {
         return Err("no block".into());
     };
-    if (magic, of, at) != (MAGIC, u64::from(file), offset) {
-        return Err(format!("says that it is of file {of} at {at} (magic {magic:#x})"));
+    if (magic, found_file, found_offset) != (MAGIC, u64::from(file), offset) {
+        return Err(format!("says that it is of file {found_file} at {found_offset} (magic {magic:#x})"));
     }
     if !versions.contains(&version) {
         return Err(format!("version {version} instead of one of {versions:?}"));
     }
-    let wrong = words(file, version, offset).enumerate().find(|(place, word)| found(*place) != Some(*word));
-    wrong.map_or(Ok(()), |(place, _)| Err(format!("version {version} is damaged at byte {}", place * 8)))
+    let wrong = words(file, version, offset).enumerate().find(|(index, word)| word_at(*index) != Some(*word));
+    wrong.map_or(Ok(()), |(index, _)| Err(format!("version {version} is damaged at byte {}", index * 8)))
 }
 
 #[cfg(test)]
@@ -49,16 +51,16 @@ mod tests {
 
     #[test]
     fn block_check_rejects_wrong_file_offset_version_or_content() {
-        let block = make(7, 3, 8192);
-        assert_eq!(judge(&block, 7, 8192, 3..=3), Ok(()));
-        assert!(judge(&block, 8, 8192, 3..=3).unwrap_err().contains("of file 7"));
-        assert!(judge(&block, 7, 4096, 3..=3).unwrap_err().contains("at 8192"));
-        assert!(judge(&block, 7, 8192, 4..=9).unwrap_err().contains("version 3"));
-        assert!(judge(&block[..100], 7, 8192, 3..=3).is_err());
-        for place in [0, 9, 17, 32, 4095] {
+        let block = generate(7, 3, 8192);
+        assert_eq!(verify(&block, 7, 8192, 3..=3), Ok(()));
+        assert!(verify(&block, 8, 8192, 3..=3).unwrap_err().contains("of file 7"));
+        assert!(verify(&block, 7, 4096, 3..=3).unwrap_err().contains("at 8192"));
+        assert!(verify(&block, 7, 8192, 4..=9).unwrap_err().contains("version 3"));
+        assert!(verify(&block[..100], 7, 8192, 3..=3).is_err());
+        for index in [0, 9, 17, 32, 4095] {
             let mut damaged = block.to_vec();
-            damaged[place] ^= 0x10;
-            assert!(judge(&damaged, 7, 8192, 0..=100).is_err(), "byte {place}");
+            damaged[index] ^= 0x10;
+            assert!(verify(&damaged, 7, 8192, 0..=100).is_err(), "byte {index}");
         }
     }
 }

@@ -21,10 +21,10 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::{
-    recalls::{GivenBack, Recalls},
-    session::{Answer, Pause, Session},
-    transport::{Transport, Way},
-    words,
+    callbacks::{Callbacks, DelegationReturn},
+    ops,
+    session::{Backoff, CompoundReply, Session},
+    transport::{ConnectOptions, Transport},
 };
 use crate::record::{Kind, Outcome, Recorder};
 
@@ -69,21 +69,27 @@ pub struct Client {
     lease: Duration,
     renewed_us: AtomicU64,
     /// When the lease last expired without renewal, or 0 if it never did.
-    lapsed_us: AtomicU64,
+    expired_us: AtomicU64,
     next_owner: AtomicU64,
-    renews: AtomicBool,
+    is_renewing: AtomicBool,
 }
 
 impl Client {
     /// Mounts, retrying until a session is established.
-    pub async fn mount(number: u16, way: Way, lease: Duration, recorder: Arc<Recorder>) -> Arc<Self> {
-        Self::mount_as(number, way, lease, recorder, false).await
+    pub async fn mount(number: u16, options: ConnectOptions, lease: Duration, recorder: Arc<Recorder>) -> Arc<Self> {
+        Self::mount_with(number, options, lease, recorder, false).await
     }
 
-    /// Like [`Client::mount`]. If `is_deaf`, the client ignores all callbacks.
-    pub async fn mount_as(number: u16, way: Way, lease: Duration, recorder: Arc<Recorder>, is_deaf: bool) -> Arc<Self> {
-        let (recalls, returns) = Recalls::new(number, recorder.clone(), is_deaf);
-        let transport = Transport::new(way, number, recorder.clone(), recalls);
+    /// Like [`Client::mount`]. If `ignores_callbacks`, the client ignores all callbacks.
+    pub async fn mount_with(
+        number: u16,
+        options: ConnectOptions,
+        lease: Duration,
+        recorder: Arc<Recorder>,
+        ignores_callbacks: bool,
+    ) -> Arc<Self> {
+        let (callbacks, returns) = Callbacks::new(number, recorder.clone(), ignores_callbacks);
+        let transport = Transport::new(options, number, recorder.clone(), callbacks);
         let (owner, verifier) = (format!("light client {number}"), u64::from(number).to_be_bytes());
         let session = recovery::first_session(&transport, &owner, verifier).await;
         let client = Arc::new(Self {
@@ -96,82 +102,82 @@ impl Client {
             opens: Mutex::default(),
             lease,
             renewed_us: AtomicU64::new(recorder.now_us()),
-            lapsed_us: AtomicU64::new(0),
+            expired_us: AtomicU64::new(0),
             next_owner: AtomicU64::new(0),
-            renews: AtomicBool::new(true),
+            is_renewing: AtomicBool::new(true),
             recorder,
         });
         tokio::spawn(renew(Arc::downgrade(&client)));
-        tokio::spawn(give_back(Arc::downgrade(&client), returns));
+        tokio::spawn(return_delegations(Arc::downgrade(&client), returns));
         client
     }
 
     /// Stops background lease renewal.
-    pub fn fall_silent(&self) {
-        self.renews.store(false, Ordering::Relaxed);
+    pub fn stop_renewing(&self) {
+        self.is_renewing.store(false, Ordering::Relaxed);
     }
 
     /// Sends one COMPOUND and records it as one operation. Retries after session recovery, DELAY and GRACE, and reopens
-    /// `of` if its stateid is rejected. `build` runs for each attempt, so that it uses the current stateids.
-    pub async fn call(&self, kind: Kind, of: Option<&Open>, build: impl Fn() -> Vec<Op>) -> Answer {
-        let running = self.recorder.begin(self.number, kind);
-        let answer = self.persist(of, build).await;
-        let bytes = answer.replies.iter().map(bytes_moved).sum();
-        match answer.status() {
+    /// `open` if its stateid is rejected. `build` runs for each attempt, so that it uses the current stateids.
+    pub async fn call(&self, kind: Kind, open: Option<&Open>, build: impl Fn() -> Vec<Op>) -> CompoundReply {
+        let timer = self.recorder.begin(self.number, kind);
+        let response = self.call_with_retry(open, build).await;
+        let bytes = response.replies.iter().map(bytes_moved).sum();
+        match response.status() {
             // Applications can expect these errors. The workload decides whether they are correct.
-            Status::Ok | Status::NoEnt | Status::Exist | Status::Denied => running.end(Outcome::Acked, bytes),
+            Status::Ok | Status::NoEnt | Status::Exist | Status::Denied => timer.end(Outcome::Acked, bytes),
             // The first transmission released the stateid. Linux treats this as success.
-            Status::BadStateid if answer.may_be_second && of.is_none() => running.end(Outcome::Acked, bytes),
+            Status::BadStateid if response.was_resent && open.is_none() => timer.end(Outcome::Acked, bytes),
             status => {
-                running.end(Outcome::Failed, bytes);
-                self.refused(&format!("{kind:?}"), status);
+                timer.end(Outcome::Failed, bytes);
+                self.record_error(&format!("{kind:?}"), status);
             }
         }
-        answer
+        response
     }
 
     /// The application saw an error that a hard mount should not show.
-    pub fn refused(&self, what: &str, status: Status) {
-        self.recorder.refused(self.number, format!("{what}: NFS4ERR_{}", status.name()));
+    pub fn record_error(&self, operation: &str, status: Status) {
+        self.recorder.record_error(self.number, format!("{operation}: NFS4ERR_{}", status.name()));
     }
 
-    pub(crate) async fn persist(&self, of: Option<&Open>, build: impl Fn() -> Vec<Op>) -> Answer {
-        let (mut pause, mut may_be_second) = (Pause::default(), false);
+    pub(crate) async fn call_with_retry(&self, open: Option<&Open>, build: impl Fn() -> Vec<Op>) -> CompoundReply {
+        let (mut backoff, mut was_resent) = (Backoff::default(), false);
         loop {
             let ops = build();
-            let session = self.current().await;
-            let asked_us = self.recorder.now_us();
-            let Ok(mut answer) = session.call(&self.transport, &ops, ops.iter().any(changes_state)).await else {
-                may_be_second = true;
+            let session = self.current_session().await;
+            let sent_us = self.recorder.now_us();
+            let Ok(mut response) = session.call(&self.transport, &ops, ops.iter().any(changes_state)).await else {
+                was_resent = true;
                 recovery::recover(self, session.number).await;
                 continue;
             };
-            self.renewed(asked_us);
-            answer.may_be_second |= may_be_second;
-            match (answer.status(), of) {
-                (Status::Delay | Status::Grace, _) => pause.rest().await,
+            self.record_renewal(sent_us);
+            response.was_resent |= was_resent;
+            match (response.status(), open) {
+                (Status::Delay | Status::Grace, _) => backoff.wait().await,
                 (Status::BadStateid | Status::Expired | Status::AdminRevoked | Status::OldStateid, Some(open)) => {
-                    let operation = answer.replies.last().and_then(|reply| OpNumber::from_number(reply.number()));
+                    let operation = response.replies.last().and_then(|reply| OpNumber::from_number(reply.number()));
                     let operation = operation.map_or("an operation", OpNumber::name);
-                    recovery::open_again(self, open, (operation, answer.status())).await;
-                    pause.rest().await;
+                    recovery::reopen(self, open, (operation, response.status())).await;
+                    backoff.wait().await;
                 }
-                _ => return answer,
+                _ => return response,
             }
         }
     }
 
-    async fn current(&self) -> Arc<Session> {
+    async fn current_session(&self) -> Arc<Session> {
         // Like Linux, send no calls during state recovery.
-        let _nobody_recovers = self.recovery.lock().await;
+        let _guard = self.recovery.lock().await;
         self.session.lock().clone()
     }
 
-    fn renewed(&self, asked_us: u64) {
-        let before = self.renewed_us.fetch_max(asked_us, Ordering::Relaxed);
-        let over = before + self.lease.as_micros() as u64;
-        if asked_us > over {
-            self.lapsed_us.store(over, Ordering::Relaxed);
+    fn record_renewal(&self, sent_us: u64) {
+        let before = self.renewed_us.fetch_max(sent_us, Ordering::Relaxed);
+        let expiry = before + self.lease.as_micros() as u64;
+        if sent_us > expiry {
+            self.expired_us.store(expiry, Ordering::Relaxed);
         }
     }
 
@@ -186,67 +192,66 @@ impl Client {
     }
 
     /// Returns the time until which state acquired at `from_us` was certainly held: now, or when the lease expired.
-    pub fn sure_until(&self, from_us: u64) -> u64 {
-        let lapsed = self.lapsed_us.load(Ordering::Relaxed);
-        let over = self.renewed_us.load(Ordering::Relaxed) + self.lease.as_micros() as u64;
-        let until = self.recorder.now_us().min(over);
-        if lapsed > from_us { until.min(lapsed) } else { until }
+    pub fn valid_until(&self, from_us: u64) -> u64 {
+        let expired = self.expired_us.load(Ordering::Relaxed);
+        let expiry = self.renewed_us.load(Ordering::Relaxed) + self.lease.as_micros() as u64;
+        let until = self.recorder.now_us().min(expiry);
+        if expired > from_us { until.min(expired) } else { until }
     }
 
     /// Opens a file for reading and accepts a read delegation.
-    pub async fn open_to_keep(&self, path: &str) -> Result<Arc<Open>, Status> {
-        self.open_as(path, open::ACCESS_READ, false, None).await
+    pub async fn open_delegated(&self, path: &str) -> Result<Arc<Open>, Status> {
+        self.open_with(path, open::ACCESS_READ, false, None).await
     }
 
-    /// Opens a file without a delegation. If `is_made`, creates it when it does not exist.
-    pub async fn open(&self, path: &str, access: u32, is_made: bool) -> Result<Arc<Open>, Status> {
-        self.open_as(path, access | open::WANT_NO_DELEG, is_made, None).await
+    /// Opens a file without a delegation. If `create`, creates it when it does not exist.
+    pub async fn open(&self, path: &str, access: u32, create: bool) -> Result<Arc<Open>, Status> {
+        self.open_with(path, access | open::WANT_NO_DELEG, create, None).await
     }
 
     /// Creates, writes and closes a file, buffering the data if a delegation is granted. Returns whether it succeeded.
-    pub async fn write_ahead(&self, path: &str, data: Bytes) -> bool {
-        let Ok(open) = self.open_as(path, open::ACCESS_BOTH, true, Some(data.clone())).await else { return false };
-        let is_sent = self.transport.recalls.is_unsent(&open.handle) || {
+    pub async fn write_delegated(&self, path: &str, data: Bytes) -> bool {
+        let Ok(open) = self.open_with(path, open::ACCESS_BOTH, true, Some(data.clone())).await else { return false };
+        let succeeded = self.transport.callbacks.is_dirty(&open.handle) || {
             let write =
-                || vec![words::putfh(&open.handle), words::write(open.stateid(), 0, data.clone(), StableHow::FileSync)];
+                || vec![ops::putfh(&open.handle), ops::write(open.stateid(), 0, data.clone(), StableHow::FileSync)];
             self.call(Kind::Write, Some(&open), write).await.status() == Status::Ok
         };
         self.close(open).await;
-        is_sent
+        succeeded
     }
 
     /// Flushes all buffered data and returns those delegations.
-    pub fn send_all(&self) {
-        self.transport.recalls.send_all();
+    pub fn flush_all(&self) {
+        self.transport.callbacks.flush_all();
     }
 
-    async fn open_as(
+    async fn open_with(
         &self,
         path: &str,
         access: u32,
-        is_made: bool,
-        written: Option<Bytes>,
+        create: bool,
+        dirty: Option<Bytes>,
     ) -> Result<Arc<Open>, Status> {
         let owner = format!("open {}", self.next_owner.fetch_add(1, Ordering::Relaxed));
         let (directory, name) = path.rsplit_once('/').unwrap_or(("", path));
-        let answer = self
+        let response = self
             .call(Kind::Open, None, || {
-                let open =
-                    if is_made { words::create(&owner, name, access) } else { words::open(&owner, name, access) };
-                words::at_then(directory, [open, words::getfh()])
+                let open = if create { ops::create(&owner, name, access) } else { ops::open(&owner, name, access) };
+                ops::at_path(directory, [open, ops::getfh()])
             })
             .await;
-        let (mut stateid, mut kept) = (None, None);
-        for reply in &answer.replies {
+        let (mut stateid, mut delegation) = (None, None);
+        for reply in &response.replies {
             match reply {
                 OpReply::Open(Ok(opened)) => {
                     stateid = Some(opened.stateid);
-                    kept = opened.delegation.stateid();
+                    delegation = opened.delegation.stateid();
                 }
                 OpReply::GetFh(Ok(found)) => {
-                    if let Some(kept) = kept {
-                        self.recorder.note(|record| record.kept_writes += u64::from(written.is_some()));
-                        self.transport.recalls.keeps(found.handle.clone(), kept, written.clone());
+                    if let Some(delegation) = delegation {
+                        self.recorder.with_record(|record| record.delegated_writes += u64::from(dirty.is_some()));
+                        self.transport.callbacks.add_delegation(found.handle.clone(), delegation, dirty.clone());
                     }
                     let stateid = Mutex::new(stateid.ok_or(Status::ServerFault)?);
                     let handle = found.handle.clone();
@@ -259,61 +264,60 @@ impl Client {
                 _ => {}
             }
         }
-        Err(answer.status())
+        Err(response.status())
     }
 
     pub async fn close(&self, open: Arc<Open>) {
-        let close = || vec![words::putfh(&open.handle), words::close(open.stateid())];
+        let close = || vec![ops::putfh(&open.handle), ops::close(open.stateid())];
         // If the session is lost meanwhile, the open is reclaimed and then closed.
         self.call(Kind::Open, None, close).await;
     }
 
     /// Tries to take an exclusive lock on a range. Returns `false` on conflict.
     pub async fn try_lock(&self, open: &Open, offset: u64, length: u64) -> Result<bool, Status> {
-        let lock =
-            || vec![words::putfh(&open.handle), words::lock(open.stateid(), &open.owner, (offset, length), false)];
-        let answer = self.call(Kind::Lock, Some(open), lock).await;
-        match answer.replies.last() {
+        let lock = || vec![ops::putfh(&open.handle), ops::lock(open.stateid(), &open.owner, (offset, length), false)];
+        let response = self.call(Kind::Lock, Some(open), lock).await;
+        match response.replies.last() {
             Some(OpReply::Lock(LockReply::Ok(stateid))) => {
                 *open.lock.lock() = Some(Locked { stateid: *stateid, offset, length });
                 Ok(true)
             }
             Some(OpReply::Lock(LockReply::Denied(_))) => Ok(false),
-            _ => Err(answer.status()),
+            _ => Err(response.status()),
         }
     }
 
     /// Releases the lock. Returns `false` if it had already been lost.
     pub async fn unlock(&self, open: &Open) -> Result<bool, Status> {
-        let had = open.lock.lock().is_some();
+        let was_held = open.lock.lock().is_some();
         let unlock = || match *open.lock.lock() {
-            Some(lock) => vec![words::putfh(&open.handle), words::locku(lock.stateid, (lock.offset, lock.length))],
-            None => vec![words::putfh(&open.handle)],
+            Some(lock) => vec![ops::putfh(&open.handle), ops::locku(lock.stateid, (lock.offset, lock.length))],
+            None => vec![ops::putfh(&open.handle)],
         };
-        let answer = self.call(Kind::Lock, None, unlock).await;
-        let kept = open.lock.lock().take().is_some();
-        match answer.status() {
-            Status::Ok => Ok(had && kept),
-            Status::BadStateid if answer.may_be_second => Ok(true),
+        let response = self.call(Kind::Lock, None, unlock).await;
+        let still_held = open.lock.lock().take().is_some();
+        match response.status() {
+            Status::Ok => Ok(was_held && still_held),
+            Status::BadStateid if response.was_resent => Ok(true),
             status => Err(status),
         }
     }
 }
 
 /// Flushes and returns the delegations queued in `returns`.
-async fn give_back(client: Weak<Client>, mut returns: mpsc::UnboundedReceiver<GivenBack>) {
-    while let Some(GivenBack { stateid, handle, unsent }) = returns.recv().await {
+async fn return_delegations(client: Weak<Client>, mut returns: mpsc::UnboundedReceiver<DelegationReturn>) {
+    while let Some(DelegationReturn { stateid, handle, dirty }) = returns.recv().await {
         let Some(client) = client.upgrade() else { return };
-        if let Some(data) = unsent {
-            let write = || vec![words::putfh(&handle), words::write(stateid, 0, data.clone(), StableHow::FileSync)];
-            let written = client.persist(None, write).await.status();
-            if written != Status::Ok {
-                client.refused("WRITE of what was kept", written);
+        if let Some(data) = dirty {
+            let write = || vec![ops::putfh(&handle), ops::write(stateid, 0, data.clone(), StableHow::FileSync)];
+            let status = client.call_with_retry(None, write).await.status();
+            if status != Status::Ok {
+                client.record_error("WRITE of what was kept", status);
             }
         }
-        let returned = client.persist(None, || vec![words::putfh(&handle), words::give_back(stateid)]).await;
+        let returned = client.call_with_retry(None, || vec![ops::putfh(&handle), ops::delegreturn(stateid)]).await;
         if returned.status() == Status::DelegRevoked {
-            client.persist(None, || vec![words::free(stateid)]).await;
+            client.call_with_retry(None, || vec![ops::free_stateid(stateid)]).await;
         }
     }
 }
@@ -321,12 +325,12 @@ async fn give_back(client: Weak<Client>, mut returns: mpsc::UnboundedReceiver<Gi
 /// Renews the lease whenever the client is idle, until the client is dropped.
 async fn renew(client: Weak<Client>) {
     loop {
-        let Some(pause) = client.upgrade().map(|client| client.lease / 3) else { return };
-        tokio::time::sleep(pause).await;
+        let Some(interval) = client.upgrade().map(|client| client.lease / 3) else { return };
+        tokio::time::sleep(interval).await;
         let Some(client) = client.upgrade() else { return };
-        let silent_us = client.recorder.now_us().saturating_sub(client.renewed_us.load(Ordering::Relaxed));
-        if client.renews.load(Ordering::Relaxed) && silent_us >= pause.as_micros() as u64 {
-            client.persist(None, Vec::new).await;
+        let idle_us = client.recorder.now_us().saturating_sub(client.renewed_us.load(Ordering::Relaxed));
+        if client.is_renewing.load(Ordering::Relaxed) && idle_us >= interval.as_micros() as u64 {
+            client.call_with_retry(None, Vec::new).await;
         }
     }
 }
@@ -349,13 +353,13 @@ fn changes_state(op: &Op) -> bool {
 fn bytes_moved(reply: &OpReply) -> usize {
     match reply {
         OpReply::Read(Ok(read)) => read.data.len(),
-        OpReply::Write(Ok(wrote)) => wrote.count as usize,
+        OpReply::Write(Ok(write)) => write.count as usize,
         _ => 0,
     }
 }
 
 /// Updates an open's lock stateid after a reclaim, or drops the lock if `stateid` is `None`.
-pub(crate) fn reclaimed_lock(open: &Open, stateid: Option<Stateid>) {
+pub(crate) fn set_lock_stateid(open: &Open, stateid: Option<Stateid>) {
     let mut lock = open.lock.lock();
     *lock = lock.and_then(|lock| stateid.map(|stateid| Locked { stateid, ..lock }));
 }

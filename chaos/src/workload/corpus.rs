@@ -20,11 +20,11 @@ use bytes::Bytes;
 use forebay_proto::nfs4::{Attr, Attributes, FileHandle, OpReply, StableHow, Status, open};
 
 use super::{
-    block::{BLOCK, judge, make},
+    block::{BLOCK, generate, verify},
     client::{Client, Open},
-    straight::Straight,
-    transport::Way,
-    words,
+    ops,
+    pnfs::PnfsReader,
+    transport::ConnectOptions,
 };
 use crate::{
     random::Random,
@@ -36,18 +36,18 @@ const BLOCKS: u64 = 32;
 /// Numbers of the large files that kernel clients read through pNFS.
 const LARGE: std::ops::Range<u32> = 1_000_000..1_000_003;
 const LARGE_BLOCKS: u64 = 2048;
-/// Number of extra changing files for pNFS. Their blocks follow a hole of `EMPTY` bytes, since only large files get
+/// Number of extra changing files for pNFS. Their blocks follow a hole of `HOLE_BYTES`, since only large files get
 /// layouts.
-const STRAIGHT: u32 = 4;
-const EMPTY: u64 = 4 << 20;
+const PNFS_FILES: u32 = 4;
+const HOLE_BYTES: u64 = 4 << 20;
 /// Blocks that one READ asks for.
-const AT_ONCE: u64 = 8;
+const BLOCKS_PER_READ: u64 = 8;
 
 /// The versions of a block that may be seen: those from the last that was acknowledged to the last that was begun.
 #[derive(Debug, Default)]
 struct Versions {
     acked: AtomicU64,
-    begun: AtomicU64,
+    started: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -56,8 +56,8 @@ pub struct Corpus {
     /// Files numbered below this are rewritten.
     changing: u32,
     /// Files from this number on are read through pNFS, and are also rewritten.
-    straight: u32,
-    contents: AtomicU64,
+    first_pnfs: u32,
+    version_count: AtomicU64,
 }
 
 impl Corpus {
@@ -71,27 +71,27 @@ impl Corpus {
         for file in 0..files {
             write_new(&directory, file, 0, BLOCKS)?;
         }
-        for file in files..files + STRAIGHT {
-            write_new(&directory, file, EMPTY, BLOCKS)?;
+        for file in files..files + PNFS_FILES {
+            write_new(&directory, file, HOLE_BYTES, BLOCKS)?;
         }
         for file in LARGE {
             write_new(&directory, file, 0, LARGE_BLOCKS)?;
         }
         let large = u64::from(LARGE.end - LARGE.start) * LARGE_BLOCKS / BLOCKS;
         let versions = |_| (0..BLOCKS).map(|_| Versions::default()).collect();
-        let (all, straight) = (files + STRAIGHT, files);
-        let contents = AtomicU64::new(u64::from(all) + large);
-        Ok(Self { files: (0..all).map(versions).collect(), changing, straight, contents })
+        let (total, first_pnfs) = (files + PNFS_FILES, files);
+        let version_count = AtomicU64::new(u64::from(total) + large);
+        Ok(Self { files: (0..total).map(versions).collect(), changing, first_pnfs, version_count })
     }
 
     /// Where a file's blocks begin.
-    fn begin(&self, file: u32) -> u64 {
-        if file < self.straight { 0 } else { EMPTY }
+    fn data_offset(&self, file: u32) -> u64 {
+        if file < self.first_pnfs { 0 } else { HOLE_BYTES }
     }
 
     /// Total size of all versions of all files, which a cache may have to fetch.
     pub fn bytes(&self) -> u64 {
-        self.contents.load(Ordering::Relaxed) * BLOCKS * BLOCK as u64
+        self.version_count.load(Ordering::Relaxed) * BLOCKS * BLOCK as u64
     }
 
     /// Opens one file after the other, reads it and compares.
@@ -104,35 +104,35 @@ impl Corpus {
 
     /// Rereads a few files, from the client's own cache while it holds a delegation, and verifies that the data is
     /// current.
-    pub async fn keep(self: Arc<Self>, client: Arc<Client>, mut random: Random, pause: Duration) {
-        let (recalls, mut handles) = (client.transport.recalls.clone(), HashMap::new());
+    pub async fn read_delegated(self: Arc<Self>, client: Arc<Client>, mut random: Random, pause: Duration) {
+        let (callbacks, mut handles) = (client.transport.callbacks.clone(), HashMap::new());
         loop {
-            let file = random.below(u64::from(self.changing * 2).min(self.straight.into())) as u32;
-            let known = handles.get(&file).filter(|_| client.has_lease()).and_then(|handle| {
-                recalls.with_known(handle, |data| {
-                    for (place, bytes) in data.iter().enumerate() {
-                        self.judge(
+            let file = random.below(u64::from(self.changing * 2).min(self.first_pnfs.into())) as u32;
+            let cached = handles.get(&file).filter(|_| client.has_lease()).and_then(|handle| {
+                callbacks.with_cached(handle, |data| {
+                    for (index, bytes) in data.iter().enumerate() {
+                        self.verify_read(
                             &client,
-                            (file, place as u64 * AT_ONCE),
-                            &self.acked(file, place as u64 * AT_ONCE),
+                            (file, index as u64 * BLOCKS_PER_READ),
+                            &self.acked(file, index as u64 * BLOCKS_PER_READ),
                             bytes,
                         );
                     }
                 })
             });
-            if known.is_some() {
-                client.recorder.note(|record| record.kept_reads += 1);
-                tokio::time::sleep(rest(&mut random, pause)).await;
+            if cached.is_some() {
+                client.recorder.with_record(|record| record.delegated_reads += 1);
+                tokio::time::sleep(jitter(&mut random, pause)).await;
                 continue;
             }
-            let Ok(open) = client.open_to_keep(&format!("data/blocks/{}", name(file))).await else { continue };
+            let Ok(open) = client.open_delegated(&format!("data/blocks/{}", name(file))).await else { continue };
             let mut data = Vec::new();
-            for first in (0..BLOCKS).step_by(AT_ONCE as usize) {
-                data.extend(self.compare(&client, &open, (file, first), None).await);
-                tokio::time::sleep(rest(&mut random, pause)).await;
+            for first in (0..BLOCKS).step_by(BLOCKS_PER_READ as usize) {
+                data.extend(self.read_and_verify(&client, &open, (file, first), None).await);
+                tokio::time::sleep(jitter(&mut random, pause)).await;
             }
-            if data.len() as u64 == BLOCKS / AT_ONCE {
-                recalls.knows(&open.handle, data);
+            if data.len() as u64 == BLOCKS / BLOCKS_PER_READ {
+                callbacks.cache_data(&open.handle, data);
             }
             handles.insert(file, open.handle.clone());
             client.close(open).await;
@@ -140,20 +140,20 @@ impl Corpus {
     }
 
     /// Like [`Corpus::read`], for large files through pNFS.
-    pub(super) async fn read_straight(
+    pub(super) async fn read_pnfs(
         self: Arc<Self>,
         client: Arc<Client>,
-        way: Way,
+        options: ConnectOptions,
         mut random: Random,
         pause: Duration,
     ) {
-        let mut straight = Straight::new(client.clone(), way);
+        let mut pnfs = PnfsReader::new(client.clone(), options);
         loop {
-            let file = self.straight + random.below(STRAIGHT.into()) as u32;
-            straight.turn();
+            let file = self.first_pnfs + random.below(PNFS_FILES.into()) as u32;
+            pnfs.discard_layout();
             // Use each layout long enough for faults to hit it.
             for _ in 0..4 {
-                self.read_file(&client, file, Some(&mut straight), &mut random, pause).await;
+                self.read_file(&client, file, Some(&mut pnfs), &mut random, pause).await;
             }
         }
     }
@@ -162,65 +162,65 @@ impl Corpus {
         &self,
         client: &Client,
         file: u32,
-        mut straight: Option<&mut Straight>,
+        mut pnfs: Option<&mut PnfsReader>,
         random: &mut Random,
         pause: Duration,
     ) {
         let path = format!("data/blocks/{}", name(file));
         let Ok(open) = client.open(&path, open::ACCESS_READ, false).await else { return };
-        note_identity(client, &path, &open.handle).await;
-        for first in (0..BLOCKS).step_by(AT_ONCE as usize) {
-            self.compare(client, &open, (file, first), straight.as_deref_mut()).await;
-            tokio::time::sleep(rest(random, pause)).await;
+        record_identity(client, &path, &open.handle).await;
+        for first in (0..BLOCKS).step_by(BLOCKS_PER_READ as usize) {
+            self.read_and_verify(client, &open, (file, first), pnfs.as_deref_mut()).await;
+            tokio::time::sleep(jitter(random, pause)).await;
         }
         client.close(open).await;
     }
 
     /// Returns the last acknowledged version of each block of a READ. Later reads must not return older ones.
     fn acked(&self, file: u32, first: u64) -> Vec<u64> {
-        let blocks = &self.files[file as usize][first as usize..(first + AT_ONCE) as usize];
+        let blocks = &self.files[file as usize][first as usize..(first + BLOCKS_PER_READ) as usize];
         blocks.iter().map(|block| block.acked.load(Ordering::SeqCst)).collect()
     }
 
     /// Reads and verifies some blocks, and records any mismatch.
-    async fn compare(
+    async fn read_and_verify(
         &self,
         client: &Client,
         open: &Open,
         (file, first): (u32, u64),
-        straight: Option<&mut Straight>,
+        pnfs: Option<&mut PnfsReader>,
     ) -> Option<Bytes> {
         let acked = self.acked(file, first);
-        let (offset, count) = (self.begin(file) + first * BLOCK as u64, AT_ONCE as u32 * BLOCK as u32);
-        let data = match straight {
-            Some(straight) => straight.read(open, offset, count).await,
+        let (offset, count) = (self.data_offset(file) + first * BLOCK as u64, BLOCKS_PER_READ as u32 * BLOCK as u32);
+        let data = match pnfs {
+            Some(pnfs) => pnfs.read(open, offset, count).await,
             None => {
-                let read = || vec![words::putfh(&open.handle), words::read(open.stateid(), offset, count)];
+                let read = || vec![ops::putfh(&open.handle), ops::read(open.stateid(), offset, count)];
                 match client.call(Kind::Read, Some(open), read).await.replies.pop() {
                     Some(OpReply::Read(Ok(read))) => Some(read.data.as_bytes().clone()),
                     _ => None,
                 }
             }
         }?;
-        self.judge(client, (file, first), &acked, &data);
+        self.verify_read(client, (file, first), &acked, &data);
         Some(data)
     }
 
     /// Verifies the data of a READ. `acked` holds each block's acknowledged version from before the READ was sent.
-    fn judge(&self, client: &Client, (file, first): (u32, u64), acked: &[u64], data: &[u8]) {
+    fn verify_read(&self, client: &Client, (file, first): (u32, u64), acked: &[u64], data: &[u8]) {
         let mut wrong = Vec::new();
-        for (place, acked) in acked.iter().enumerate() {
-            let block = first + place as u64;
-            let begun = self.files[file as usize][block as usize].begun.load(Ordering::SeqCst);
-            let offset = self.begin(file) + block * BLOCK as u64;
-            let bytes = data.get(place * BLOCK..(place + 1) * BLOCK).unwrap_or_default();
-            if let Err(what) = judge(bytes, file, offset, *acked..=begun) {
+        for (index, acked) in acked.iter().enumerate() {
+            let block = first + index as u64;
+            let started = self.files[file as usize][block as usize].started.load(Ordering::SeqCst);
+            let offset = self.data_offset(file) + block * BLOCK as u64;
+            let bytes = data.get(index * BLOCK..(index + 1) * BLOCK).unwrap_or_default();
+            if let Err(what) = verify(bytes, file, offset, *acked..=started) {
                 let at_us = client.recorder.now_us();
                 wrong.push(WrongBlock { at_us, client: client.number, file, offset, what });
             }
         }
-        client.recorder.note(|record| {
-            record.blocks_checked += AT_ONCE;
+        client.recorder.with_record(|record| {
+            record.blocks_checked += BLOCKS_PER_READ;
             record.wrong_blocks.append(&mut wrong);
         });
     }
@@ -233,8 +233,8 @@ impl Corpus {
         (writer, writers): (u32, u32),
         pause: Duration,
     ) {
-        let all = self.straight + STRAIGHT;
-        let changing = (0..self.changing).chain(self.straight..all);
+        let total = self.first_pnfs + PNFS_FILES;
+        let changing = (0..self.changing).chain(self.first_pnfs..total);
         let own: Vec<u32> = changing.filter(|file| file % writers == writer).collect();
         if own.is_empty() {
             return;
@@ -246,18 +246,18 @@ impl Corpus {
             for _ in 0..4 {
                 let block = random.below(BLOCKS);
                 let versions = &self.files[file as usize][block as usize];
-                let version = versions.begun.fetch_add(1, Ordering::SeqCst) + 1;
-                let offset = self.begin(file) + block * BLOCK as u64;
-                let data = make(file, version, offset);
-                self.contents.fetch_add(1, Ordering::Relaxed);
+                let version = versions.started.fetch_add(1, Ordering::SeqCst) + 1;
+                let offset = self.data_offset(file) + block * BLOCK as u64;
+                let data = generate(file, version, offset);
+                self.version_count.fetch_add(1, Ordering::Relaxed);
                 let write = || {
-                    let write = words::write(open.stateid(), offset, data.clone(), StableHow::FileSync);
-                    vec![words::putfh(&open.handle), write]
+                    let write = ops::write(open.stateid(), offset, data.clone(), StableHow::FileSync);
+                    vec![ops::putfh(&open.handle), write]
                 };
                 if client.call(Kind::Write, Some(&open), write).await.status() == Status::Ok {
                     versions.acked.store(version, Ordering::SeqCst);
                 }
-                tokio::time::sleep(rest(&mut random, pause)).await;
+                tokio::time::sleep(jitter(&mut random, pause)).await;
             }
             client.close(open).await;
         }
@@ -265,7 +265,7 @@ impl Corpus {
 }
 
 fn write_new(directory: &Path, file: u32, from: u64, blocks: u64) -> Result<()> {
-    let blocks: Vec<Bytes> = (0..blocks).map(|block| make(file, 0, from + block * BLOCK as u64)).collect();
+    let blocks: Vec<Bytes> = (0..blocks).map(|block| generate(file, 0, from + block * BLOCK as u64)).collect();
     Ok(fs::File::create_new(directory.join(name(file)))?.write_all_at(&blocks.concat(), from)?)
 }
 
@@ -274,20 +274,20 @@ fn name(file: u32) -> String {
 }
 
 /// Returns `pause` with ±50% jitter.
-pub(super) fn rest(random: &mut Random, pause: Duration) -> Duration {
+pub(super) fn jitter(random: &mut Random, pause: Duration) -> Duration {
     pause / 2 + pause.mul_f64(random.below(1000) as f64 / 1000.0)
 }
 
 /// Records a file's fsid, fileid and filehandle.
-pub(super) async fn note_identity(client: &Client, path: &str, opened: &FileHandle) {
-    let ops = || words::at_then(path, [words::getfh(), words::getattr(&[Attr::Fsid, Attr::FileId])]);
-    let answer = client.call(Kind::Look, None, ops).await;
-    let [.., OpReply::GetFh(Ok(found)), OpReply::GetAttr(Ok(told))] = &answer.replies[..] else { return };
-    let Ok(Attributes { fsid: Some(fsid), fileid: Some(fileid), .. }) = Attributes::from_fattr(told) else { return };
+pub(super) async fn record_identity(client: &Client, path: &str, opened: &FileHandle) {
+    let ops = || ops::at_path(path, [ops::getfh(), ops::getattr(&[Attr::Fsid, Attr::FileId])]);
+    let reply = client.call(Kind::Look, None, ops).await;
+    let [.., OpReply::GetFh(Ok(found)), OpReply::GetAttr(Ok(fattr))] = &reply.replies[..] else { return };
+    let Ok(Attributes { fsid: Some(fsid), fileid: Some(fileid), .. }) = Attributes::from_fattr(fattr) else { return };
     // LOOKUP and OPEN must return the same filehandle.
     for handle in [&found.handle, opened] {
         let handle = handle.iter().map(|byte| format!("{byte:02x}")).collect();
         let identity = Identity { path: path.to_owned(), fsid: (fsid.major, fsid.minor), fileid, handle };
-        client.recorder.note(|record| record.identities.insert(identity));
+        client.recorder.with_record(|record| record.identities.insert(identity));
     }
 }

@@ -1,4 +1,4 @@
-//! TLS configuration for a fleet and its light clients.
+//! TLS configuration for a cluster and its light clients.
 
 use std::{
     fs,
@@ -13,7 +13,7 @@ use rustls::{
     pki_types::{CertificateDer, ServerName, pem::PemObject as _},
 };
 
-use crate::lab::tls::Authority;
+use crate::lab::tls::CertificateAuthority;
 
 /// The name in the certificate that all nodes share.
 const NAME: &str = "fleet.example";
@@ -24,31 +24,31 @@ pub fn name() -> ServerName<'static> {
     ServerName::try_from(NAME).expect("a valid server name")
 }
 
-/// Writes a certificate and key into `home`. Returns the node options and a client configuration that trusts them.
+/// Writes a certificate and key into `dir`. Returns the node options and a client configuration that trusts them.
 ///
 /// # Errors
 /// Fails if the files cannot be written.
-pub fn prepare(home: &Path) -> Result<(Vec<String>, Arc<ClientConfig>)> {
-    let authority = Authority::create("the fleet's")?;
-    let node = authority.issue(&[NAME], SystemTime::now() + DAY)?;
+pub fn prepare(dir: &Path) -> Result<(Vec<String>, Arc<ClientConfig>)> {
+    let ca = CertificateAuthority::create("the fleet's")?;
+    let node = ca.issue(&[NAME], SystemTime::now() + DAY)?;
     let file = |name: &str, text: &str| {
-        let path = home.join(name);
+        let path = dir.join(name);
         fs::write(&path, text).with_context(|| path.display().to_string()).map(|()| path.display().to_string())
     };
     let options = vec![
         format!("--tls-certificate={}", file("certificate.pem", &node.certificate)?),
         format!("--tls-key={}", file("key.pem", &node.key)?),
     ];
-    Ok((options, trusting(&authority)?))
+    Ok((options, client_config(&ca)?))
 }
 
-/// Returns a client configuration that trusts `authority` and presents no certificate.
+/// Returns a client configuration that trusts `ca` and presents no certificate.
 ///
 /// # Errors
 /// Fails if the CA certificate is invalid.
-pub fn trusting(authority: &Authority) -> Result<Arc<ClientConfig>> {
+pub fn client_config(ca: &CertificateAuthority) -> Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(authority.certificate().as_bytes())?)?;
+    roots.add(CertificateDer::from_pem_slice(ca.certificate().as_bytes())?)?;
     // Prefer AES-256 like third-party clients do, unlike a node's connections to its sources, which prefer AES-128.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;

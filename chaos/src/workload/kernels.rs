@@ -17,36 +17,36 @@ use crate::{
 };
 
 /// Timeout for a guest to stop on request.
-const PATIENCE: Duration = Duration::from_secs(180);
+const STOP_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug)]
-pub struct Kernels<'net> {
+pub struct KernelClients<'net> {
     guests: Vec<(u16, Guest<'net>)>,
 }
 
-impl<'net> Kernels<'net> {
+impl<'net> KernelClients<'net> {
     /// Boots the plan's kernel clients to read the corpus files in `files`, and waits until their workload runs.
     ///
     /// # Errors
     /// Fails if a guest does not boot or mount.
     pub fn boot(net: &'net Net, plan: &Plan, files: Range<u32>) -> Result<Self> {
         // A run exceeds its planned duration by the time needed to recover from faults.
-        let limit = Duration::from_secs(plan.seconds * 3 + 900);
+        let timeout = Duration::from_secs(plan.seconds * 3 + 900);
         let mut guests = Vec::new();
-        for place in 0..plan.kernels {
-            let number = plan.clients + place;
+        for index in 0..plan.kernels {
+            let number = plan.clients + index;
             let client = KernelClient::new(include_str!("kernel-client.sh"))
                 .file("work.py", include_str!("kernel_client.py"))
                 .file("kernel_jobs.py", include_str!("kernel_jobs.py"))
                 .variable("SERVER", net.server_address())
                 .variable("NUMBER", number)
-                .variable("PLACE", place)
+                .variable("PLACE", index)
                 .variable("KERNELS", plan.kernels)
                 .variable("NCONNECT", plan.nconnect)
                 .variable("SEED", plan.seed.wrapping_add(number.into()))
                 .variable("FIRST", files.start)
                 .variable("END", files.end);
-            guests.push((number, client.memory_mb(128).limit(limit).boot(net)?));
+            guests.push((number, client.memory_mb(128).timeout(timeout).boot(net)?));
         }
         for (_, guest) in &mut guests {
             guest.wait_for("MARK works")?;
@@ -67,38 +67,38 @@ impl<'net> Kernels<'net> {
             }
         }
         for (number, mut guest) in self.guests {
-            let has_ended = guest.wait_within("acked ", PATIENCE).is_some();
+            let has_stopped = guest.wait_for_timeout("acked ", STOP_TIMEOUT).is_some();
             let console = guest.console();
-            note(number, &console, recorder);
-            if has_ended {
+            record_output(number, &console, recorder);
+            if has_stopped {
                 audit(number, &console, recorder, tree);
             } else {
                 let now = recorder.now_us();
-                recorder.note(|record| record.silent.push((now, number)));
+                recorder.with_record(|record| record.hung_clients.push((now, number)));
             }
         }
     }
 }
 
-fn note(client: u16, console: &str, recorder: &Recorder) {
+fn record_output(client: u16, console: &str, recorder: &Recorder) {
     for line in console.lines() {
         match line.split(' ').collect::<Vec<_>>()[..] {
-            [word @ ("did" | "failed"), kind, begun, took, more] => {
-                let (Ok(begun), Ok(took)) = (begun.parse::<f64>(), took.parse::<f64>()) else { continue };
+            [word @ ("did" | "failed"), kind, start, elapsed, detail] => {
+                let (Ok(start), Ok(elapsed)) = (start.parse::<f64>(), elapsed.parse::<f64>()) else { continue };
                 let kind = match kind {
                     "open" => Kind::Open,
                     "read" => Kind::Read,
                     _ => Kind::Write,
                 };
-                let (begun_us, took_us) = (recorder.us_at(begun), (took * 1e6) as u64);
-                let (is_done, bytes) = (word == "did", more.parse().unwrap_or(0));
-                let outcome = if is_done { Outcome::Acked } else { Outcome::Failed };
-                let operation = Operation { client, kind, outcome, begun_us, took_us, bytes };
-                recorder.note(|record| {
+                let (start_us, latency_us) = (recorder.us_at(start), (elapsed * 1e6) as u64);
+                let (succeeded, bytes) = (word == "did", detail.parse().unwrap_or(0));
+                let outcome = if succeeded { Outcome::Acked } else { Outcome::Failed };
+                let operation = Operation { client, kind, outcome, start_us, latency_us, bytes };
+                recorder.with_record(|record| {
                     record.operations.push(operation);
-                    if !is_done {
-                        let what = format!("a kernel's {kind:?}: {more}");
-                        record.refusals.push(Refusal { at_us: begun_us + took_us, client, what });
+                    if !succeeded {
+                        let what = format!("a kernel's {kind:?}: {detail}");
+                        record.errors.push(Refusal { at_us: start_us + latency_us, client, what });
                     } else if kind == Kind::Read {
                         record.blocks_checked += 8;
                     }
@@ -108,13 +108,14 @@ fn note(client: u16, console: &str, recorder: &Recorder) {
                 let (file, offset) = (file.parse().unwrap_or(0), offset.parse().unwrap_or(0));
                 let what = "a kernel read something else".to_owned();
                 let at_us = recorder.now_us();
-                recorder.note(|record| record.wrong_blocks.push(WrongBlock { at_us, client, file, offset, what }));
+                recorder
+                    .with_record(|record| record.wrong_blocks.push(WrongBlock { at_us, client, file, offset, what }));
             }
-            ["jobs", done, spoilt] => {
-                let (done, spoilt) = (done.parse::<u64>().unwrap_or(0), spoilt.parse::<u64>().unwrap_or(0));
-                recorder.note(|record| record.jobs = (record.jobs.0 + done, record.jobs.1 + spoilt));
+            ["jobs", done, refetched] => {
+                let (done, refetched) = (done.parse::<u64>().unwrap_or(0), refetched.parse::<u64>().unwrap_or(0));
+                recorder.with_record(|record| record.jobs = (record.jobs.0 + done, record.jobs.1 + refetched));
             }
-            ["error", ..] => recorder.refused(client, format!("a kernel: {line}")),
+            ["error", ..] => recorder.record_error(client, format!("a kernel: {line}")),
             _ => {}
         }
     }
@@ -125,12 +126,12 @@ fn audit(client: u16, console: &str, recorder: &Recorder, tree: &Path) {
     let acked = console.lines().find_map(|line| line.strip_prefix("acked ")?.parse::<u64>().ok()).unwrap_or(0);
     let expected: String = (0..acked).map(|line| format!("line {line} of kernel {client}\n")).collect();
     let found = fs::read(tree.join(format!("logs/kernel-{client}"))).unwrap_or_default();
-    let wrong_at = expected.bytes().enumerate().position(|(place, byte)| found.get(place) != Some(&byte));
+    let wrong_at = expected.bytes().enumerate().position(|(offset, byte)| found.get(offset) != Some(&byte));
     let length = expected.len() as u64;
-    let wrong_at = wrong_at.map(|place| place as u64);
+    let wrong_at = wrong_at.map(|offset| offset as u64);
     let ledger =
         crate::record::Ledger { client, acked: length, attempted: length, found: found.len() as u64, wrong_at };
-    recorder.note(|record| record.ledgers.push(ledger));
+    recorder.with_record(|record| record.ledgers.push(ledger));
 }
 
 #[cfg(test)]
@@ -140,9 +141,9 @@ mod tests {
     #[test]
     fn guest_job_counts_and_errors_are_recorded() {
         let recorder = Recorder::default();
-        note(3, "jobs 7 4096\nerror Database: disk I/O error", &recorder);
+        record_output(3, "jobs 7 4096\nerror Database: disk I/O error", &recorder);
         let record = recorder.take();
         assert_eq!(record.jobs, (7, 4096));
-        assert!(record.refusals.iter().any(|refusal| refusal.client == 3 && refusal.what.contains("disk I/O error")));
+        assert!(record.errors.iter().any(|refusal| refusal.client == 3 && refusal.what.contains("disk I/O error")));
     }
 }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use forebay_proto::nfs4::{Status, open};
 
-use super::{client::Client, corpus::rest};
+use super::{client::Client, corpus::jitter};
 use crate::{random::Random, record::Hold};
 
 /// Number of contended ranges.
@@ -25,19 +25,19 @@ pub async fn contend(client: Arc<Client>, mut random: Random, pause: Duration) {
             Ok(true) => {
                 let from_us = client.recorder.now_us();
                 // Sometimes hold the lock long enough to overlap a fault.
-                let kept_for = if random.below(4) == 0 { pause * 20 } else { pause };
-                tokio::time::sleep(kept_for).await;
-                let until_us = client.sure_until(from_us);
-                let was_kept = client.unlock(&open).await;
+                let hold_time = if random.below(4) == 0 { pause * 20 } else { pause };
+                tokio::time::sleep(hold_time).await;
+                let until_us = client.valid_until(from_us);
+                let was_held = client.unlock(&open).await;
                 let hold = Hold { client: client.number, range: range as u32, from_us, until_us };
-                client.recorder.note(|record| record.holds.push(hold));
-                if matches!(was_kept, Ok(false)) {
-                    client.refused("a lock was lost", Status::Io);
+                client.recorder.with_record(|record| record.lock_holds.push(hold));
+                if matches!(was_held, Ok(false)) {
+                    client.record_error("a lock was lost", Status::Io);
                 }
             }
             Ok(false) => {}
-            Err(status) => client.refused("LOCK", status),
+            Err(status) => client.record_error("LOCK", status),
         }
-        tokio::time::sleep(rest(&mut random, pause)).await;
+        tokio::time::sleep(jitter(&mut random, pause)).await;
     }
 }

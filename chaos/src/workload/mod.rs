@@ -4,20 +4,20 @@
 //! Workloads verify only what needs their own state, and record what they observe. [`crate::invariants`] checks the
 //! run.
 
-pub mod ahead;
 pub mod append;
 pub mod block;
+pub(crate) mod callbacks;
 pub mod client;
+pub mod client_pool;
 pub mod corpus;
-pub mod crowd;
 pub mod encryption;
 pub mod kernels;
 pub mod locks;
 pub mod names;
-pub(crate) mod recalls;
+pub(crate) mod ops;
+pub(crate) mod pnfs;
 pub(crate) mod session;
-pub(crate) mod straight;
 pub(crate) mod transport;
-pub(crate) mod words;
+pub mod write_delegations;
 
-pub use transport::Way;
+pub use transport::ConnectOptions;

@@ -6,45 +6,45 @@ use std::{sync::Arc, time::Duration};
 
 use forebay_proto::nfs4::{Op, Status, open};
 
-use super::{client::Client, corpus::rest, words};
+use super::{client::Client, corpus::jitter, ops};
 use crate::{random::Random, record::Kind};
 
 /// Creates, renames and removes files in a loop, and verifies each step with LOOKUP.
 pub async fn churn(client: Arc<Client>, mut random: Random, pause: Duration) {
     let directory = format!("churn-{}", client.number);
-    let inside = format!("data/{directory}");
-    client.call(Kind::Names, None, || words::at_then("data", [words::mkdir(&directory)])).await;
+    let path = format!("data/{directory}");
+    client.call(Kind::Names, None, || ops::at_path("data", [ops::mkdir(&directory)])).await;
     for number in 0_u64.. {
         let (old, new) = (format!("a-{number}"), format!("b-{number}"));
-        if let Ok(open) = client.open(&format!("{inside}/{old}"), open::ACCESS_BOTH, true).await {
+        if let Ok(open) = client.open(&format!("{path}/{old}"), open::ACCESS_BOTH, true).await {
             client.close(open).await;
         }
-        expect(&client, &inside, &old, true).await;
+        expect(&client, &path, &old, true).await;
         let rename = || {
-            let mut ops = words::at_then(&inside, [Op::SaveFh(())]);
-            ops.push(words::rename(&old, &new));
+            let mut ops = ops::at_path(&path, [Op::SaveFh(())]);
+            ops.push(ops::rename(&old, &new));
             ops
         };
-        let answer = client.call(Kind::Names, None, rename).await;
+        let reply = client.call(Kind::Names, None, rename).await;
         // A resent RENAME may fail because the first one succeeded.
-        if answer.status() != Status::Ok && !answer.may_be_second {
-            client.refused("RENAME", answer.status());
+        if reply.status() != Status::Ok && !reply.was_resent {
+            client.record_error("RENAME", reply.status());
         }
-        expect(&client, &inside, &old, false).await;
-        expect(&client, &inside, &new, true).await;
-        let answer = client.call(Kind::Names, None, || words::at_then(&inside, [words::remove(&new)])).await;
-        if answer.status() != Status::Ok && !answer.may_be_second {
-            client.refused("REMOVE", answer.status());
+        expect(&client, &path, &old, false).await;
+        expect(&client, &path, &new, true).await;
+        let reply = client.call(Kind::Names, None, || ops::at_path(&path, [ops::remove(&new)])).await;
+        if reply.status() != Status::Ok && !reply.was_resent {
+            client.record_error("REMOVE", reply.status());
         }
-        expect(&client, &inside, &new, false).await;
-        tokio::time::sleep(rest(&mut random, pause)).await;
+        expect(&client, &path, &new, false).await;
+        tokio::time::sleep(jitter(&mut random, pause)).await;
     }
 }
 
-async fn expect(client: &Client, directory: &str, name: &str, is_there: bool) {
-    let answer = client.call(Kind::Look, None, || words::at_then(directory, [words::lookup(name)])).await;
-    let expected = if is_there { Status::Ok } else { Status::NoEnt };
-    if answer.status() != expected {
-        client.refused(&format!("LOOKUP of {name}, expected NFS4ERR_{}", expected.name()), answer.status());
+async fn expect(client: &Client, directory: &str, name: &str, exists: bool) {
+    let reply = client.call(Kind::Look, None, || ops::at_path(directory, [ops::lookup(name)])).await;
+    let expected = if exists { Status::Ok } else { Status::NoEnt };
+    if reply.status() != expected {
+        client.record_error(&format!("LOOKUP of {name}, expected NFS4ERR_{}", expected.name()), reply.status());
     }
 }

@@ -35,14 +35,14 @@ pub(crate) struct SessionLost;
 
 /// The reply to a COMPOUND.
 #[derive(Debug)]
-pub struct Answer {
+pub struct CompoundReply {
     /// The results of the executed operations, excluding SEQUENCE.
     pub replies: Vec<OpReply>,
     /// The call was resent, so it may have been executed more than once.
-    pub may_be_second: bool,
+    pub was_resent: bool,
 }
 
-impl Answer {
+impl CompoundReply {
     /// The status of the last executed operation.
     pub fn status(&self) -> Status {
         self.replies.last().map_or(Status::Ok, OpReply::status)
@@ -66,7 +66,7 @@ impl Session {
     pub async fn create(transport: &Transport, clientid: ClientId, sequence: u32, number: u64) -> Result<Self, Status> {
         let flags = create_session::CONN_BACK_CHAN;
         let args = CreateSessionArgs { flags, ..create_session_args(clientid, sequence, SLOTS, 16) };
-        match alone(transport, Op::CreateSession(args)).await? {
+        match call_without_session(transport, Op::CreateSession(args)).await? {
             OpReply::CreateSession(Ok(created)) => Ok(Self {
                 number,
                 id: created.session,
@@ -80,38 +80,43 @@ impl Session {
         }
     }
 
-    /// Sends one COMPOUND on a free slot. `is_kept` sets `sa_cachethis`.
-    pub async fn call(&self, transport: &Transport, ops: &[Op], is_kept: bool) -> Result<Answer, SessionLost> {
+    /// Sends one COMPOUND on a free slot. `cache_this` sets `sa_cachethis`.
+    pub async fn call(
+        &self,
+        transport: &Transport,
+        ops: &[Op],
+        cache_this: bool,
+    ) -> Result<CompoundReply, SessionLost> {
         let _permit = self.free.acquire().await.expect("the semaphore is never closed");
         let (slot, mut sequence) = self.take_slot();
         *sequence += 1;
-        let (mut may_be_second, mut pause) = (false, Pause::default());
+        let (mut was_resent, mut backoff) = (false, Backoff::default());
         loop {
             let highest_slot = self.slots.len() as u32 - 1;
-            let args = SequenceArgs { session: self.id, sequence: *sequence, slot, highest_slot, cache_this: is_kept };
-            let all: Vec<Op> = std::iter::once(Op::Sequence(args)).chain(ops.iter().cloned()).collect();
-            let (status, mut replies, was_repeated) = send(transport, &all).await;
-            may_be_second |= was_repeated;
+            let args = SequenceArgs { session: self.id, sequence: *sequence, slot, highest_slot, cache_this };
+            let compound: Vec<Op> = std::iter::once(Op::Sequence(args)).chain(ops.iter().cloned()).collect();
+            let (status, mut replies, resent) = send(transport, &compound).await;
+            was_resent |= resent;
             match replies.first().map_or(status, OpReply::status) {
                 // The server did not cache the reply, so resend as a new request.
                 Status::RetryUncachedRep => *sequence += 1,
                 Status::Ok if status == Status::RetryUncachedRep => *sequence += 1,
                 Status::Ok => {
-                    let begun = replies.remove(0);
-                    let flags = if let OpReply::Sequence(Ok(told)) = begun { told.status_flags } else { 0 };
+                    let first = replies.remove(0);
+                    let flags = if let OpReply::Sequence(Ok(ok)) = first { ok.status_flags } else { 0 };
                     if flags & sequence_status::RECALLABLE_STATE_REVOKED != 0 {
-                        transport.recalls.doubt();
+                        transport.callbacks.return_all();
                     }
                     if flags & PATH_DOWN != 0 {
                         let (session, direction) = (self.id, ChannelFromClient::BackOrBoth);
                         let offer = BindConnArgs { session, direction, use_rdma: false };
                         // If this fails, the server sets the flag again.
-                        let _ = alone(transport, Op::BindConnToSession(offer)).await;
+                        let _ = call_without_session(transport, Op::BindConnToSession(offer)).await;
                     }
-                    return Ok(Answer { replies, may_be_second });
+                    return Ok(CompoundReply { replies, was_resent });
                 }
                 // The original transmission is still executing.
-                Status::Delay => pause.rest().await,
+                Status::Delay => backoff.wait().await,
                 // BADSESSION, DEADSESSION, SEQ_MISORDERED, BADSLOT…: Linux makes a new session for any of them.
                 _ => return Err(SessionLost),
             }
@@ -122,7 +127,7 @@ impl Session {
         let start = self.next.fetch_add(1, Ordering::Relaxed) as usize;
         (0..)
             .map(|step| (start + step) % self.slots.len())
-            .find_map(|place| self.slots[place].try_lock().ok().map(|guard| (place as u32, guard)))
+            .find_map(|index| self.slots[index].try_lock().ok().map(|guard| (index as u32, guard)))
             .expect("a permit guarantees a free slot")
     }
 }
@@ -139,7 +144,7 @@ pub(super) async fn exchange_id(
         state_protect: StateProtectArgs::None,
         implementation: List::new(vec![implementation()]).unwrap_or_default(),
     };
-    match alone(transport, Op::ExchangeId(args)).await? {
+    match call_without_session(transport, Op::ExchangeId(args)).await? {
         OpReply::ExchangeId(Ok(exchanged)) => Ok(exchanged),
         other => Err(other.status()),
     }
@@ -153,31 +158,31 @@ fn implementation() -> ImplementationId {
 }
 
 /// A COMPOUND of one operation that needs no session.
-pub(super) async fn alone(transport: &Transport, op: Op) -> Result<OpReply, Status> {
+pub(super) async fn call_without_session(transport: &Transport, op: Op) -> Result<OpReply, Status> {
     let (status, mut replies, _) = send(transport, &[op]).await;
     replies.pop().ok_or(status)
 }
 
 async fn send(transport: &Transport, ops: &[Op]) -> (Status, Vec<OpReply>, bool) {
     let record = compound_record(transport.next_xid(), transport.credential(), 2, ops);
-    let (reply, was_repeated) = transport.send(&record).await;
+    let (reply, resent) = transport.send(&record).await;
     // Map an undecodable reply to a status that no caller expects.
     let (status, replies) = compound_reply(reply).unwrap_or((Status::BadXdr, Vec::new()));
-    (status, replies, was_repeated)
+    (status, replies, resent)
 }
 
 /// Exponential backoff as in Linux: 100 ms at first, doubling up to 15 s.
 #[derive(Debug)]
-pub(super) struct Pause(Duration);
+pub(super) struct Backoff(Duration);
 
-impl Default for Pause {
+impl Default for Backoff {
     fn default() -> Self {
         Self(Duration::from_millis(100))
     }
 }
 
-impl Pause {
-    pub async fn rest(&mut self) {
+impl Backoff {
+    pub async fn wait(&mut self) {
         tokio::time::sleep(self.0).await;
         self.0 = (self.0 * 2).min(Duration::from_secs(15));
     }

@@ -26,33 +26,33 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use super::{encryption::name, recalls::Recalls};
-use crate::record::{Line, Recorder};
+use super::{callbacks::Callbacks, encryption::name};
+use crate::record::{ConnectionEvent, Recorder};
 
 /// Initial reconnect delay (`XS_TCP_INIT_REEST_TO`), counted from the start of an attempt that received no reply.
-const FIRST_PAUSE: Duration = Duration::from_secs(3);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(3);
 
 /// A client's connection settings.
 #[derive(Clone, Debug)]
-pub struct Way {
+pub struct ConnectOptions {
     pub server: SocketAddr,
     /// The client's own address.
-    pub own: Ipv4Addr,
+    pub local_address: Ipv4Addr,
     /// Reply timeout after which the connection is dropped, like `timeo`.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Maximum reconnect delay, normally half the lease.
-    pub longest_pause: Duration,
+    pub max_backoff: Duration,
     /// The TLS configuration, if the client uses TLS.
-    pub encrypts: Option<Arc<ClientConfig>>,
+    pub tls: Option<Arc<ClientConfig>>,
 }
 
-impl Way {
+impl ConnectOptions {
     /// A connection from the client's own address.
     pub(crate) async fn connect(&self, to: SocketAddr, credential: Credential) -> io::Result<Connection> {
         let socket = TcpSocket::new_v4()?;
-        socket.bind(SocketAddr::from((self.own, 0)))?;
+        socket.bind(SocketAddr::from((self.local_address, 0)))?;
         let stream = socket.connect(to).await?;
-        match &self.encrypts {
+        match &self.tls {
             Some(config) => Connection::encrypted_over(stream, credential, config.clone(), name()).await,
             None => Connection::over(stream, credential),
         }
@@ -60,33 +60,33 @@ impl Way {
 }
 
 #[derive(Debug, Default)]
-struct Wire {
+struct ConnectionState {
     connection: Option<Arc<Connection>>,
-    number: u64,
-    last_try: Option<Instant>,
-    pause: Duration,
+    generation: u64,
+    last_attempt: Option<Instant>,
+    backoff: Duration,
 }
 
 #[derive(Debug)]
 pub(crate) struct Transport {
-    way: Way,
+    options: ConnectOptions,
     client: u16,
     recorder: Arc<Recorder>,
     credential: Credential,
-    line: Mutex<Wire>,
-    has_heard: AtomicBool,
+    state: Mutex<ConnectionState>,
+    got_reply: AtomicBool,
     xid: AtomicU32,
     /// The callback state, shared by successive connections.
-    pub recalls: Arc<Recalls>,
+    pub callbacks: Arc<Callbacks>,
 }
 
 impl Transport {
-    pub fn new(way: Way, client: u16, recorder: Arc<Recorder>, recalls: Arc<Recalls>) -> Self {
+    pub fn new(options: ConnectOptions, client: u16, recorder: Arc<Recorder>, callbacks: Arc<Callbacks>) -> Self {
         let machine_name = Opaque::new("light").expect("five bytes");
         let user = AuthSys { stamp: 0, machine_name, uid: 0, gid: 0, groups: List::default() };
         let credential = Credential::Sys(user);
-        let (has_heard, xid) = (AtomicBool::new(false), AtomicU32::new(1));
-        Self { way, client, recorder, credential, line: Mutex::default(), has_heard, xid, recalls }
+        let (got_reply, xid) = (AtomicBool::new(false), AtomicU32::new(1));
+        Self { options, client, recorder, credential, state: Mutex::default(), got_reply, xid, callbacks }
     }
 
     pub fn credential(&self) -> &Credential {
@@ -99,51 +99,51 @@ impl Transport {
 
     /// Sends an RPC record. Returns the reply and whether the record was resent.
     pub async fn send(&self, record: &Encoded) -> (Bytes, bool) {
-        let mut was_repeated = false;
+        let mut was_resent = false;
         loop {
-            let (number, connection) = self.connected().await;
-            if let Ok(Ok(reply)) = timeout(self.way.patience, connection.raw(record.clone())).await {
+            let (generation, connection) = self.connected().await;
+            if let Ok(Ok(reply)) = timeout(self.options.timeout, connection.raw(record.clone())).await {
                 // A reply resets the reconnect backoff.
-                self.has_heard.store(true, Ordering::Relaxed);
-                return (reply, was_repeated);
+                self.got_reply.store(true, Ordering::Relaxed);
+                return (reply, was_resent);
             }
-            was_repeated = true;
-            let mut line = self.line.lock().await;
-            if line.number == number {
-                line.connection = None;
-                self.note(Line::Lost);
+            was_resent = true;
+            let mut state = self.state.lock().await;
+            if state.generation == generation {
+                state.connection = None;
+                self.record_event(ConnectionEvent::Lost);
             }
         }
     }
 
     async fn connected(&self) -> (u64, Arc<Connection>) {
-        let mut line = self.line.lock().await;
+        let mut state = self.state.lock().await;
         loop {
-            if let Some(connection) = &line.connection {
-                return (line.number, connection.clone());
+            if let Some(connection) = &state.connection {
+                return (state.generation, connection.clone());
             }
-            if self.has_heard.swap(false, Ordering::Relaxed) {
-                line.pause = Duration::ZERO;
+            if self.got_reply.swap(false, Ordering::Relaxed) {
+                state.backoff = Duration::ZERO;
             }
-            if let Some(last) = line.last_try {
-                sleep_until(last + line.pause).await;
+            if let Some(last) = state.last_attempt {
+                sleep_until(last + state.backoff).await;
             }
-            line.last_try = Some(Instant::now());
-            line.pause = (line.pause * 2).clamp(FIRST_PAUSE, self.way.longest_pause.max(FIRST_PAUSE));
-            let connecting = self.way.connect(self.way.server, self.credential.clone());
-            if let Ok(Ok(connection)) = timeout(self.way.patience, connecting).await {
-                line.number += 1;
+            state.last_attempt = Some(Instant::now());
+            state.backoff = (state.backoff * 2).clamp(INITIAL_BACKOFF, self.options.max_backoff.max(INITIAL_BACKOFF));
+            let connecting = self.options.connect(self.options.server, self.credential.clone());
+            if let Ok(Ok(connection)) = timeout(self.options.timeout, connecting).await {
+                state.generation += 1;
                 let connection = Arc::new(connection);
-                tokio::spawn(self.recalls.clone().listen(connection.calls(), Arc::downgrade(&connection)));
-                line.connection = Some(connection);
-                self.note(Line::Connected);
+                tokio::spawn(self.callbacks.clone().listen(connection.calls(), Arc::downgrade(&connection)));
+                state.connection = Some(connection);
+                self.record_event(ConnectionEvent::Connected);
             } else {
-                self.note(Line::Refused);
+                self.record_event(ConnectionEvent::Refused);
             }
         }
     }
 
-    pub fn note(&self, line: Line) {
-        self.recorder.line(self.client, line);
+    pub fn record_event(&self, event: ConnectionEvent) {
+        self.recorder.record_event(self.client, event);
     }
 }

@@ -6,10 +6,10 @@ use anyhow::{Result, ensure};
 use forebay_chaos::lab::{
     kernel_client::{Guest, KernelClient},
     net::Net,
-    server::{Behind, Export, Server},
+    server::{Export, Server, SourceKind},
 };
 
-use super::checks::{COMMITS, FILES, WRITER, client, judge, more_acknowledged, pair, start_behind, workloads};
+use super::checks::{COMMITS, FILES, WRITER, check_outcome, client, pair, start_with_source, wait_for_acks, workloads};
 
 const NFSD_TREE: &str = include_str!("../guest/nfsd-tree.sh");
 
@@ -25,11 +25,11 @@ fn files_and_their_attributes_of_a_kernel_server() -> Result<()> {
         export("/ro", "ro,no_root_squash"),
         export("/elsewhere", "rw,192.0.2.0/24"),
     ];
-    let server = start_behind(&net, exports, below(&source))?;
+    let server = start_with_source(&net, exports, subdirectories_of(&source))?;
     let guest = client(&net, FILES).variable("HOST_TOTAL", total).variable("XATTRS", "yes");
     let guest = guest.variable("VERSIONS", "3 4.2");
-    judge("client", guest.limit(Duration::from_secs(240)).run(&net)?)?;
-    end(server, source).map(drop)
+    check_outcome("client", guest.timeout(Duration::from_secs(240)).run(&net)?)?;
+    shut_down(server, source).map(drop)
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn directories_git_and_fio_of_a_kernel_server() -> Result<()> {
     let (source, _) = boot(&net, "crowd")?;
     let server = serve_data(&net, &source)?;
     workloads(&net, COMMITS)?;
-    end(server, source).map(drop)
+    shut_down(server, source).map(drop)
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn two_clients_lock_and_share_a_database_of_a_kernel_server() -> Result<()> {
     let (source, _) = boot(&net, "share")?;
     let server = serve_data(&net, &source)?;
     pair(&net)?;
-    end(server, source).map(drop)
+    shut_down(server, source).map(drop)
 }
 
 #[test]
@@ -55,26 +55,29 @@ fn a_writer_outlives_its_server_and_the_kernel_server_behind_it() -> Result<()> 
     let net = Net::create()?;
     let (mut source, _) = boot(&net, "restart")?;
     let mut server = serve_data(&net, &source)?;
-    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").limit(Duration::from_secs(240)).boot(&net)?;
-    more_acknowledged(&mut guest, 20)?;
-    for turn in 1..=2 {
-        source.signal(&format!("restart-{turn}"))?;
-        source.wait_for(&format!("MARK down-{turn}"))?;
-        source.signal(&format!("start-{turn}"))?;
-        source.wait_for(&format!("MARK up-{turn}"))?;
-        more_acknowledged(&mut guest, 20)?;
+    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").timeout(Duration::from_secs(240)).boot(&net)?;
+    wait_for_acks(&mut guest, 20)?;
+    for round in 1..=2 {
+        source.signal(&format!("restart-{round}"))?;
+        source.wait_for(&format!("MARK down-{round}"))?;
+        source.signal(&format!("start-{round}"))?;
+        source.wait_for(&format!("MARK up-{round}"))?;
+        wait_for_acks(&mut guest, 20)?;
 
         server.kill9()?;
         std::thread::sleep(Duration::from_secs(1));
         server.restart()?;
-        more_acknowledged(&mut guest, 20)?;
+        wait_for_acks(&mut guest, 20)?;
     }
     guest.signal("stop")?;
     let outcome = guest.wait()?;
     let lines = outcome.output.lines().filter(|line| line.starts_with("acked ")).count();
-    judge("writer", outcome)?;
-    let said = end(server, source)?;
-    ensure!(said.contains(&format!("MARK lines {lines}\n")), "{lines} lines were acknowledged; the source:\n{said}");
+    check_outcome("writer", outcome)?;
+    let output = shut_down(server, source)?;
+    ensure!(
+        output.contains(&format!("MARK lines {lines}\n")),
+        "{lines} lines were acknowledged; the source:\n{output}"
+    );
     Ok(())
 }
 
@@ -82,26 +85,26 @@ fn a_writer_outlives_its_server_and_the_kernel_server_behind_it() -> Result<()> 
 fn boot<'net>(net: &'net Net, task: &str) -> Result<(Guest<'net>, String)> {
     let guest = KernelClient::new(NFSD_TREE).variable("TASK", task).variable("COMMITS", COMMITS);
     let guest = guest.variable("DISK", std::env::var("FOREBAY_LAB_SOURCE_DISK").unwrap_or("ext4".into()));
-    let mut source = guest.serves().memory_mb(384).limit(Duration::from_secs(300)).boot(net)?;
+    let mut source = guest.file_server().memory_mb(384).timeout(Duration::from_secs(300)).boot(net)?;
     let line = source.wait_for("MARK total ")?;
     Ok((source, line.rsplit(' ').next().unwrap_or_default().to_owned()))
 }
 
-fn below(source: &Guest<'_>) -> Behind {
-    Behind::Below(SocketAddr::from((source.address(), 2049)))
+fn subdirectories_of(source: &Guest<'_>) -> SourceKind {
+    SourceKind::Subdirectories(SocketAddr::from((source.address(), 2049)))
 }
 
 fn serve_data<'net>(net: &'net Net, source: &Guest<'_>) -> Result<Server<'net>> {
     let export = Export { name: "/data", directory: "/".into(), options: "rw,no_root_squash" };
-    start_behind(net, vec![export], below(source))
+    start_with_source(net, vec![export], subdirectories_of(source))
 }
 
 /// Stops the cache and then its source, and returns the source's output.
-fn end(mut server: Server<'_>, source: Guest<'_>) -> Result<String> {
+fn shut_down(mut server: Server<'_>, source: Guest<'_>) -> Result<String> {
     server.terminate()?;
     source.signal("end")?;
     let outcome = source.wait()?;
-    let said = outcome.output.clone();
-    judge("source", outcome)?;
-    Ok(said)
+    let output = outcome.output.clone();
+    check_outcome("source", outcome)?;
+    Ok(output)
 }

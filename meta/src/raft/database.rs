@@ -57,7 +57,7 @@ impl OpenError {
 }
 
 /// Converts a RocksDB error to the `io::Error` that openraft expects.
-pub(super) fn broken(error: rocksdb::Error) -> io::Error {
+pub(super) fn io_error(error: rocksdb::Error) -> io::Error {
     let kind = match error.kind() {
         rocksdb::ErrorKind::Corruption => io::ErrorKind::InvalidData,
         _ => io::ErrorKind::Other,
@@ -66,15 +66,15 @@ pub(super) fn broken(error: rocksdb::Error) -> io::Error {
 }
 
 /// Returns an error for corrupt data on disk.
-pub(super) fn damaged(what: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what.to_string())
+pub(super) fn corrupt(reason: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
 }
 
 /// Opens or creates a database.
 pub(super) fn open(options: &Options, path: &Path) -> Result<DB, OpenError> {
     DB::open(options, path).map_err(|error| match error.kind() {
         rocksdb::ErrorKind::IOError if error.to_string().contains("lock") => OpenError::InUse(path.to_owned()),
-        _ => OpenError::at(path)(broken(error)),
+        _ => OpenError::at(path)(io_error(error)),
     })
 }
 
@@ -104,11 +104,11 @@ fn options(cache_bytes: usize) -> Options {
     options.set_log_level(LogLevel::Fatal);
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(1 << 20);
-    options.set_block_based_table_factory(&tables(cache_bytes));
+    options.set_block_based_table_factory(&table_options(cache_bytes));
     options
 }
 
-fn tables(cache_bytes: usize) -> BlockBasedOptions {
+fn table_options(cache_bytes: usize) -> BlockBasedOptions {
     let mut tables = BlockBasedOptions::default();
     // Release 0.1.0 uses RocksDB 7.8, which cannot read later formats. This keeps a rollback possible.
     tables.set_format_version(5);

@@ -19,7 +19,7 @@ use super::{
 };
 
 /// Timeout for a forwarded request, about as long as the sender's own timeout.
-const FORWARDED_WITHIN: Duration = Duration::from_secs(10);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[async_trait]
 impl<C: Core> Endpoint for Group<C> {
@@ -33,13 +33,13 @@ impl<C: Core> Endpoint for Group<C> {
                 let request = TransferLeaderRequest::new(from, to, last);
                 RpcReply::Transfer(raft.handle_transfer_leader(request).await.map_err(stopped)?)
             }
-            Rpc::Forward(request) => RpcReply::Forward(self.inner.do_here(request, FORWARDED_WITHIN).await),
+            Rpc::Forward(request) => RpcReply::Forward(self.inner.execute_locally(request, FORWARD_TIMEOUT).await),
         })
     }
 
     async fn take_snapshot(&self, vote: Vote, chunks: mpsc::Receiver<Bytes>) -> Result<Vote, String> {
         let snapshot = self.inner.replica.receive(chunks).await.map_err(stopped)?;
-        self.plausible(&vote, &snapshot)?;
+        self.validate_snapshot(&vote, &snapshot)?;
         let snapshot = SnapshotOf::<Types, SnapshotFiles> { meta: snapshot.meta(), snapshot };
         Ok(self.inner.raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?.vote)
     }
@@ -47,7 +47,7 @@ impl<C: Core> Endpoint for Group<C> {
 
 impl<C: Core> Group<C> {
     /// Checks that a leader with `vote` could have produced the snapshot, given this node's committed log.
-    fn plausible(&self, vote: &Vote, snapshot: &SnapshotFiles) -> Result<(), String> {
+    fn validate_snapshot(&self, vote: &Vote, snapshot: &SnapshotFiles) -> Result<(), String> {
         let Some(last) = snapshot.meta().last_log_id else { return Err("the snapshot has no last log ID".into()) };
         if last.leader_id > vote.leader_id {
             return Err(format!("the snapshot ends at {last}, which is newer than the sender's vote {vote}"));

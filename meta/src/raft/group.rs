@@ -31,8 +31,8 @@ use super::{
     core::Core,
     database::OpenError,
     log_store::{LogStore, LogWatch},
-    log_writer::LogFigures,
-    network::{Links, Peer, Request, RequestOutcome, Rpc, RpcReply, Wire, WireError},
+    log_writer::LogStats,
+    network::{NetworkFactory, Peer, Request, RequestOutcome, Rpc, RpcReply, Transport, TransportError},
     options::{Options, config},
     state_machine::{Replica, StateMachine},
     types::{CommandBytes, LogIdOf, NodeId, Types},
@@ -44,7 +44,7 @@ const MAX_IN_FLIGHT_BYTES: usize = 64 << 20;
 /// Minimum charge for a command against that limit, to account for its overhead.
 const MIN_COMMAND_BYTES: usize = 1 << 10;
 /// Retry delay when the leader is unknown or did not accept a request. It is a small fraction of an election timeout.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// An error from starting a Raft member.
 #[derive(Debug, thiserror::Error)]
@@ -114,9 +114,9 @@ impl<C: Core> Clone for Group<C> {
 pub(super) struct Inner<C: Core> {
     pub(super) raft: Raft<Types, StateMachine<C>>,
     pub(super) replica: Replica<C>,
-    wire: Arc<dyn Wire>,
+    transport: Arc<dyn Transport>,
     id: NodeId,
-    patience: Duration,
+    timeout: Duration,
     in_flight: Semaphore,
     log: LogWatch,
     _housekeeping: DropGuard,
@@ -124,9 +124,9 @@ pub(super) struct Inner<C: Core> {
 
 impl<C: Core> Group<C> {
     /// Opens or creates the log and state, and starts the Raft member.
-    pub async fn start(options: Options, wire: Arc<dyn Wire>) -> Result<Self, StartError> {
+    pub async fn start(options: Options, transport: Arc<dyn Transport>) -> Result<Self, StartError> {
         let config = config(&options).map_err(StartError::Raft)?;
-        let Options { id, directory, patience, snapshot_after, timing } = options;
+        let Options { id, directory, patience: timeout, snapshot_after, timing } = options;
         let open = move || {
             let state = StateMachine::<C>::open(&directory, snapshot_after)?;
             let replica = state.replica();
@@ -136,15 +136,20 @@ impl<C: Core> Group<C> {
         let opened = tokio::task::spawn_blocking(open).await;
         let (state, log) = opened.map_err(|error| StartError::Raft(error.to_string()))??;
         let (replica, watch) = (state.replica(), log.watch());
-        let raft =
-            Raft::new(id, Arc::new(config), Links { wire: wire.clone(), stall: timing.snapshot_stall }, log, state)
-                .await;
+        let raft = Raft::new(
+            id,
+            Arc::new(config),
+            NetworkFactory { transport: transport.clone(), stall_timeout: timing.snapshot_stall },
+            log,
+            state,
+        )
+        .await;
         let raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
         let stop = CancellationToken::new();
-        tokio::spawn(make_snapshots(raft.clone(), replica.clone(), stop.clone()));
+        tokio::spawn(trigger_snapshots(raft.clone(), replica.clone(), stop.clone()));
         let in_flight = Semaphore::new(MAX_IN_FLIGHT_BYTES);
         let _housekeeping = stop.drop_guard();
-        let inner = Inner { raft, replica, wire, id, patience, in_flight, log: watch, _housekeeping };
+        let inner = Inner { raft, replica, transport, id, timeout, in_flight, log: watch, _housekeeping };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -165,16 +170,18 @@ impl<C: Core> Group<C> {
             return Err(ProposeError::TooLarge(bytes.len()));
         }
         let weight = bytes.len().max(MIN_COMMAND_BYTES) as u32;
-        let deadline = Instant::now() + self.inner.patience;
+        let deadline = Instant::now() + self.inner.timeout;
         let permit = time::timeout_at(deadline, self.inner.in_flight.acquire_many(weight)).await;
         let _permit = permit.map_err(|_| ProposeError::NoLeader)?.expect("the semaphore is never closed");
         let request = Request::Propose(CommandBytes(bytes));
         loop {
-            match self.inner.ask_leader(&request, deadline).await {
+            match self.inner.send_to_leader(&request, deadline).await {
                 RequestOutcome::Reply(reply) => return Ok(C::decode_reply(&reply.0)?),
                 RequestOutcome::Unknown(why) => return Err(ProposeError::Unknown(why)),
                 RequestOutcome::Refused(why) => return Err(ProposeError::Refused(why)),
-                RequestOutcome::NotDone(_) if Instant::now() + PAUSE < deadline => self.inner.pause().await,
+                RequestOutcome::NotDone(_) if Instant::now() + RETRY_DELAY < deadline => {
+                    self.inner.wait_to_retry().await
+                }
                 RequestOutcome::NotDone(_) => return Err(ProposeError::NoLeader),
                 RequestOutcome::ReadAt(_) => {
                     return Err(ProposeError::Unknown("the response does not match the request".into()));
@@ -183,27 +190,27 @@ impl<C: Core> Group<C> {
         }
     }
 
-    /// Calls `look` on a replica that includes every command acknowledged on any node before this call. This needs a
+    /// Calls `f` on a replica that includes every command acknowledged on any node before this call. This needs a
     /// round trip to a quorum.
-    pub async fn read_linearizable<R>(&self, look: impl FnOnce(&Replica<C>) -> R) -> Result<R, ReadError> {
-        let deadline = Instant::now() + self.inner.patience;
+    pub async fn read_linearizable<R>(&self, f: impl FnOnce(&Replica<C>) -> R) -> Result<R, ReadError> {
+        let deadline = Instant::now() + self.inner.timeout;
         loop {
-            match self.inner.ask_leader(&Request::ReadIndex, deadline).await {
+            match self.inner.send_to_leader(&Request::ReadIndex, deadline).await {
                 RequestOutcome::ReadAt(at) => {
                     self.inner.catch_up(at, deadline).await?;
-                    return Ok(look(&self.inner.replica));
+                    return Ok(f(&self.inner.replica));
                 }
                 RequestOutcome::Refused(why) => return Err(ReadError::Stopped(why)),
                 // A read has no side effects, so it is always safe to retry.
-                _ if Instant::now() + PAUSE < deadline => self.inner.pause().await,
+                _ if Instant::now() + RETRY_DELAY < deadline => self.inner.wait_to_retry().await,
                 _ => return Err(ReadError::NotNow),
             }
         }
     }
 
-    /// Calls `look` on the local resident state, which may be stale but contains only committed commands.
-    pub fn read_local<R>(&self, look: impl FnOnce(&C) -> R) -> R {
-        self.inner.replica.read(look)
+    /// Calls `f` on the local resident state, which may be stale but contains only committed commands.
+    pub fn read_local<R>(&self, f: impl FnOnce(&C) -> R) -> R {
+        self.inner.replica.read(f)
     }
 
     /// Looks up a row in the local replica.
@@ -292,8 +299,8 @@ impl<C: Core> Group<C> {
     }
 
     /// Returns the log writer's counters.
-    pub fn log_figures(&self) -> Arc<LogFigures> {
-        self.inner.log.figures()
+    pub fn log_stats(&self) -> Arc<LogStats> {
+        self.inner.log.stats()
     }
 
     /// Shuts down the member and waits until the log is closed. The process must not exit earlier.
@@ -305,7 +312,7 @@ impl<C: Core> Group<C> {
     }
 }
 
-async fn make_snapshots<C: Core>(raft: Raft<Types, StateMachine<C>>, replica: Replica<C>, stop: CancellationToken) {
+async fn trigger_snapshots<C: Core>(raft: Raft<Types, StateMachine<C>>, replica: Replica<C>, stop: CancellationToken) {
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -330,7 +337,7 @@ fn change_error(error: RaftError<Types, ClientWriteError<Types>>) -> ChangeError
 
 impl<C: Core> Inner<C> {
     /// Sends a request to the leader, which may be this node. Makes one attempt.
-    async fn ask_leader(&self, request: &Request, deadline: Instant) -> RequestOutcome {
+    async fn send_to_leader(&self, request: &Request, deadline: Instant) -> RequestOutcome {
         let (leader, stopped) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -338,30 +345,30 @@ impl<C: Core> Inner<C> {
             let leader = metrics.current_leader.and_then(|id| Some(Peer { id, address: address(id)? }));
             (leader, metrics.running_state.as_ref().err().map(ToString::to_string))
         };
-        let within = deadline.saturating_duration_since(Instant::now());
+        let timeout = deadline.saturating_duration_since(Instant::now());
         match (stopped, leader) {
             (Some(why), _) => RequestOutcome::Refused(why),
             (None, None) => RequestOutcome::NotDone(None),
-            (None, Some(peer)) if peer.id == self.id => self.do_here(request.clone(), within).await,
-            (None, Some(peer)) => match self.wire.call(&peer, Rpc::Forward(request.clone()), within).await {
+            (None, Some(peer)) if peer.id == self.id => self.execute_locally(request.clone(), timeout).await,
+            (None, Some(peer)) => match self.transport.call(&peer, Rpc::Forward(request.clone()), timeout).await {
                 Ok(RpcReply::Forward(outcome)) => outcome,
                 Ok(_) => RequestOutcome::Unknown("the response does not match the request".into()),
-                Err(WireError::NotSent(_)) => RequestOutcome::NotDone(None),
-                Err(WireError::Lost(why)) => RequestOutcome::Unknown(why),
+                Err(TransportError::NotSent(_)) => RequestOutcome::NotDone(None),
+                Err(TransportError::Lost(why)) => RequestOutcome::Unknown(why),
             },
         }
     }
 
     /// Executes a request locally if this node is the leader.
-    pub(super) async fn do_here(&self, request: Request, within: Duration) -> RequestOutcome {
+    pub(super) async fn execute_locally(&self, request: Request, timeout: Duration) -> RequestOutcome {
         match request {
-            Request::Propose(command) => match acceptable::<C>(&command) {
-                Ok(()) => self.write(command, within).await,
+            Request::Propose(command) => match validate_command::<C>(&command) {
+                Ok(()) => self.write(command, timeout).await,
                 Err(why) => RequestOutcome::Refused(why),
             },
             Request::ReadIndex => {
                 let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex);
-                match time::timeout(within, linearizer).await {
+                match time::timeout(timeout, linearizer).await {
                     Ok(Ok(linearizer)) => RequestOutcome::ReadAt(*linearizer.read_log_id().log_id()),
                     Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to)))) => {
                         RequestOutcome::NotDone(to.leader_id)
@@ -375,8 +382,8 @@ impl<C: Core> Inner<C> {
         }
     }
 
-    async fn write(&self, command: CommandBytes, within: Duration) -> RequestOutcome {
-        match time::timeout(within, self.raft.client_write(command)).await {
+    async fn write(&self, command: CommandBytes, timeout: Duration) -> RequestOutcome {
+        match time::timeout(timeout, self.raft.client_write(command)).await {
             Ok(Ok(response)) => RequestOutcome::Reply(response.data),
             Ok(Err(error)) => write_outcome(error),
             Err(_) => RequestOutcome::Unknown("timed out".into()),
@@ -385,25 +392,25 @@ impl<C: Core> Inner<C> {
 
     /// Waits until the local state has applied the log up to `at`.
     async fn catch_up(&self, at: LogIdOf, deadline: Instant) -> Result<(), ReadError> {
-        let within = deadline.saturating_duration_since(Instant::now());
+        let timeout = deadline.saturating_duration_since(Instant::now());
         let linearizer = Linearizer::<Types>::new(self.id, ReadLogId::from_log_id(at), self.replica.applied().last);
-        match linearizer.try_await_ready(&self.raft, Some(within)).await {
+        match linearizer.try_await_ready(&self.raft, Some(timeout)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(ReadError::NotNow),
             Err(error) => Err(ReadError::Stopped(error.to_string())),
         }
     }
 
-    /// Waits for `PAUSE` or until the leader or server state changes.
-    async fn pause(&self) {
+    /// Waits for `RETRY_DELAY` or until the leader or server state changes.
+    async fn wait_to_retry(&self) {
         let mut metrics = self.raft.server_metrics();
         // The caller retries whether this times out or not.
-        let _ = time::timeout(PAUSE, metrics.changed()).await;
+        let _ = time::timeout(RETRY_DELAY, metrics.changed()).await;
     }
 }
 
 /// Checks that a command is within the size limit and decodes. Once in the log, an undecodable command stops nodes.
-fn acceptable<C: Core>(command: &CommandBytes) -> Result<(), String> {
+fn validate_command<C: Core>(command: &CommandBytes) -> Result<(), String> {
     if command.0.len() > MAX_COMMAND_BYTES {
         return Err(format!("the command is too large: {} bytes", command.0.len()));
     }

@@ -1,6 +1,6 @@
 //! An in-process transport for tests and benchmarks.
 //!
-//! A [`Weather`] injects faults. A lost request is never delivered; if a reply is lost, its request was delivered.
+//! A [`FaultModel`] injects faults. A lost request is never delivered; if a reply is lost, its request was delivered.
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
@@ -10,21 +10,23 @@ use parking_lot::RwLock;
 use tokio::{sync::mpsc, time};
 
 use super::{
-    network::{Endpoint, Peer, Rpc, RpcReply, Wire, WireError},
+    network::{Endpoint, Peer, Rpc, RpcReply, Transport, TransportError},
     types::{NodeId, Vote},
 };
+#[doc(hidden)]
+pub use crate::compat::in_process::*;
 
 /// A model of network delay and loss.
-pub trait Weather: Send + Sync + 'static {
+pub trait FaultModel: Send + Sync + 'static {
     /// Returns the delay of a request or reply between two nodes, or `None` if it is lost.
     fn passage(&self, from: NodeId, to: NodeId) -> Option<Duration>;
 }
 
 /// A network without delay or loss.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Fair;
+pub struct NoFaults;
 
-impl Weather for Fair {
+impl FaultModel for NoFaults {
     fn passage(&self, _from: NodeId, _to: NodeId) -> Option<Duration> {
         Some(Duration::ZERO)
     }
@@ -36,7 +38,7 @@ pub struct InProcess(Arc<Inner>);
 
 struct Inner {
     endpoints: RwLock<HashMap<NodeId, Arc<dyn Endpoint>>>,
-    weather: Arc<dyn Weather>,
+    faults: Arc<dyn FaultModel>,
 }
 
 /// One node's transport on the network.
@@ -47,12 +49,12 @@ pub struct From {
 
 impl InProcess {
     /// Creates an empty network.
-    pub fn new(weather: Arc<dyn Weather>) -> Self {
-        Self(Arc::new(Inner { endpoints: RwLock::default(), weather }))
+    pub fn new(faults: Arc<dyn FaultModel>) -> Self {
+        Self(Arc::new(Inner { endpoints: RwLock::default(), faults }))
     }
 
     /// Returns the transport for node `id`.
-    pub fn from(&self, id: NodeId) -> Arc<dyn Wire> {
+    pub fn from(&self, id: NodeId) -> Arc<dyn Transport> {
         Arc::new(From { network: self.clone(), id })
     }
 
@@ -69,17 +71,17 @@ impl InProcess {
 
 impl From {
     /// Simulates the transit of a request and returns the destination's endpoint.
-    async fn there(&self, to: NodeId) -> Result<Arc<dyn Endpoint>, WireError> {
-        self.pass(self.id, to).await?;
+    async fn reach(&self, to: NodeId) -> Result<Arc<dyn Endpoint>, TransportError> {
+        self.transit(self.id, to).await?;
         let endpoint = self.network.0.endpoints.read().get(&to).cloned();
-        endpoint.ok_or_else(|| WireError::NotSent(format!("node {to} is unreachable")))
+        endpoint.ok_or_else(|| TransportError::NotSent(format!("node {to} is unreachable")))
     }
 
-    async fn pass(&self, from: NodeId, to: NodeId) -> Result<(), WireError> {
-        match self.network.0.weather.passage(from, to) {
+    async fn transit(&self, from: NodeId, to: NodeId) -> Result<(), TransportError> {
+        match self.network.0.faults.passage(from, to) {
             Some(Duration::ZERO) => Ok(()),
-            Some(takes) => {
-                time::sleep(takes).await;
+            Some(delay) => {
+                time::sleep(delay).await;
                 Ok(())
             }
             // A loss is silent: the caller waits until its timeout.
@@ -88,20 +90,20 @@ impl From {
     }
 }
 
-fn too_late(_: time::error::Elapsed) -> WireError {
-    WireError::Lost("timed out".into())
+fn timed_out(_: time::error::Elapsed) -> TransportError {
+    TransportError::Lost("timed out".into())
 }
 
 #[async_trait]
-impl Wire for From {
-    async fn call(&self, to: &Peer, message: Rpc, within: Duration) -> Result<RpcReply, WireError> {
+impl Transport for From {
+    async fn call(&self, to: &Peer, message: Rpc, timeout: Duration) -> Result<RpcReply, TransportError> {
         let exchange = async {
-            let endpoint = self.there(to.id).await?;
-            let answer = endpoint.answer(message).await.map_err(WireError::Lost)?;
-            self.pass(to.id, self.id).await?;
-            Ok(answer)
+            let endpoint = self.reach(to.id).await?;
+            let reply = endpoint.answer(message).await.map_err(TransportError::Lost)?;
+            self.transit(to.id, self.id).await?;
+            Ok(reply)
         };
-        time::timeout(within, exchange).await.map_err(too_late)?
+        time::timeout(timeout, exchange).await.map_err(timed_out)?
     }
 
     async fn snapshot(
@@ -109,26 +111,26 @@ impl Wire for From {
         to: &Peer,
         vote: Vote,
         mut chunks: mpsc::Receiver<io::Result<Bytes>>,
-        within: Duration,
-    ) -> Result<Vote, WireError> {
+        timeout: Duration,
+    ) -> Result<Vote, TransportError> {
         let exchange = async {
-            let endpoint = self.there(to.id).await?;
+            let endpoint = self.reach(to.id).await?;
             let (sender, receiver) = mpsc::channel(1);
             let sending = async {
                 while let Some(Ok(chunk)) = chunks.recv().await {
-                    self.pass(self.id, to.id).await?;
+                    self.transit(self.id, to.id).await?;
                     if sender.send(chunk).await.is_err() {
                         break;
                     }
                 }
                 drop(sender);
-                Ok::<_, WireError>(())
+                Ok::<_, TransportError>(())
             };
-            let taking = async { endpoint.take_snapshot(vote, receiver).await.map_err(WireError::Lost) };
-            let (_, vote) = tokio::try_join!(sending, taking)?;
-            self.pass(to.id, self.id).await?;
+            let receiving = async { endpoint.take_snapshot(vote, receiver).await.map_err(TransportError::Lost) };
+            let (_, vote) = tokio::try_join!(sending, receiving)?;
+            self.transit(to.id, self.id).await?;
             Ok(vote)
         };
-        time::timeout(within, exchange).await.map_err(too_late)?
+        time::timeout(timeout, exchange).await.map_err(timed_out)?
     }
 }

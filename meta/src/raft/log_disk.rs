@@ -7,7 +7,7 @@ use std::{io, path::Path};
 use rocksdb::{DB, Direction, IteratorMode, ReadOptions};
 
 use super::{
-    database::{OpenError, broken, damaged},
+    database::{OpenError, corrupt, io_error},
     log_tail::{Tail, weight},
     records::{self, Owner, Record},
     types::{Entry, LogIdOf, NodeId, Vote},
@@ -50,7 +50,7 @@ pub(super) fn claim(database: &DB, directory: &Path, node: NodeId) -> Result<(),
             let mut options = rocksdb::WriteOptions::default();
             options.set_sync(true);
             let record = records::encode(OWNER_KEY, &Owner(node));
-            database.put_opt(OWNER_KEY, record, &options).map_err(broken).map_err(&at)
+            database.put_opt(OWNER_KEY, record, &options).map_err(io_error).map_err(&at)
         }
     }
 }
@@ -65,7 +65,7 @@ pub(super) fn read_contents(database: &DB) -> io::Result<Contents> {
         let entry = item?;
         let id = entry.log_id;
         if expected.is_some_and(|expected| expected != id.index) {
-            return Err(damaged(format!("the Raft log has no entry before {}", id.index)));
+            return Err(corrupt(format!("the Raft log has no entry before {}", id.index)));
         }
         expected = Some(id.index + 1);
         last = Some(id);
@@ -77,8 +77,8 @@ pub(super) fn read_contents(database: &DB) -> io::Result<Contents> {
 }
 
 fn read_record<R: Record>(database: &DB, key: &[u8]) -> io::Result<Option<R>> {
-    let record = database.get(key).map_err(broken)?;
-    let damage = |error| damaged(format!("{}: {error}", String::from_utf8_lossy(key)));
+    let record = database.get(key).map_err(io_error)?;
+    let damage = |error| corrupt(format!("{}: {error}", String::from_utf8_lossy(key)));
     record.map(|record| records::decode(key, &record).map_err(damage)).transpose()
 }
 
@@ -90,11 +90,11 @@ fn entries_from(database: &DB, start: u64, end: u64) -> impl Iterator<Item = io:
     });
     let first = entry_key(start);
     database.iterator_opt(IteratorMode::From(&first, Direction::Forward), options).map(|item| {
-        let (key, record) = item.map_err(broken)?;
-        let entry: Entry = records::decode(&key, &record).map_err(|error| damaged(format!("Raft log: {error}")))?;
+        let (key, record) = item.map_err(io_error)?;
+        let entry: Entry = records::decode(&key, &record).map_err(|error| corrupt(format!("Raft log: {error}")))?;
         match key[..] == entry_key(entry.log_id.index) {
             true => Ok(entry),
-            false => Err(damaged("a Raft log entry is stored under the wrong index")),
+            false => Err(corrupt("a Raft log entry is stored under the wrong index")),
         }
     })
 }
@@ -111,7 +111,7 @@ pub(super) fn read_entries(database: &DB, start: u64, end: u64, max_bytes: usize
             return Ok((entries, false));
         }
         if entry.log_id.index != expected {
-            return Err(damaged(format!("the Raft log has no entry {expected}")));
+            return Err(corrupt(format!("the Raft log has no entry {expected}")));
         }
         expected = entry.log_id.index + 1;
         bytes += weight(&entry);
@@ -119,6 +119,6 @@ pub(super) fn read_entries(database: &DB, start: u64, end: u64, max_bytes: usize
     }
     match expected == end {
         true => Ok((entries, true)),
-        false => Err(damaged(format!("the Raft log has no entry {expected}"))),
+        false => Err(corrupt(format!("the Raft log has no entry {expected}"))),
     }
 }

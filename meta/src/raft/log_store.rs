@@ -31,17 +31,17 @@ use super::{
     database::{OpenError, log_options, open},
     log_disk::{Contents, claim, read_contents, read_entries},
     log_tail::weight,
-    log_writer::{Barrier, Done, LogFigures, Write, Writer},
+    log_writer::{Barrier, Done, LogStats, Write, Writer},
     types::{Entry, LogIdOf, NodeId, Types, Vote},
 };
 
 /// Capacity of the writer's queue. Callers wait while it is full.
-const QUEUE: usize = 256;
+const QUEUE_CAPACITY: usize = 256;
 /// Approximate size of a message to a follower, or of a page of entries to apply. A page has at least one entry.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// Polling interval while waiting for the log to close.
-const LOOK_AGAIN: std::time::Duration = std::time::Duration::from_millis(2);
+const CLOSE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(2);
 
 /// A handle to the Raft log. Clones share the same log.
 #[derive(Clone)]
@@ -53,7 +53,7 @@ struct Inner {
     queue: Option<mpsc::Sender<Write>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
-    figures: Arc<LogFigures>,
+    stats: Arc<LogStats>,
     /// Declared after `database`, so that what it holds, such as the directory lock, outlives the database.
     _barrier: Barrier,
     /// Declared last, so that it is dropped after the database is closed.
@@ -78,33 +78,33 @@ impl LogStore {
     }
 
     fn start(database: Arc<DB>, contents: Contents, barrier: Barrier) -> io::Result<Self> {
-        let (sender, queue) = mpsc::channel(QUEUE);
+        let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         let committed_on_disk = contents.committed;
         let contents = Arc::new(Mutex::new(contents));
         let stop = Arc::new(AtomicBool::new(false));
-        let figures = Arc::new(LogFigures::default());
+        let stats = Arc::new(LogStats::default());
         let writer = Writer {
             database: database.clone(),
             contents: contents.clone(),
             queue,
             barrier: barrier.clone(),
             stop: stop.clone(),
-            figures: figures.clone(),
+            stats: stats.clone(),
             committed_on_disk,
         };
         let thread = std::thread::Builder::new().name("raft-log".into()).spawn(move || writer.run())?;
         let (queue, thread, open) = (Some(sender), Some(thread), Arc::new(()));
-        Ok(Self(Arc::new(Inner { database, contents, queue, stop, thread, figures, _barrier: barrier, open })))
+        Ok(Self(Arc::new(Inner { database, contents, queue, stop, thread, stats, _barrier: barrier, open })))
     }
 
     /// Returns the log writer's counters.
-    pub fn figures(&self) -> Arc<LogFigures> {
-        self.0.figures.clone()
+    pub fn stats(&self) -> Arc<LogStats> {
+        self.0.stats.clone()
     }
 
     /// Returns a watcher that detects when the log is closed.
     pub(super) fn watch(&self) -> LogWatch {
-        LogWatch { open: Arc::downgrade(&self.0.open), figures: self.0.figures.clone() }
+        LogWatch { open: Arc::downgrade(&self.0.open), stats: self.0.stats.clone() }
     }
 
     async fn queue(&self, write: Write) -> io::Result<()> {
@@ -113,9 +113,9 @@ impl LogStore {
     }
 
     async fn write(&self, write: impl FnOnce(Done) -> Write) -> io::Result<()> {
-        let (done, told) = oneshot::channel();
+        let (done, result) = oneshot::channel();
         self.queue(write(done)).await?;
-        told.await.map_err(|_| io::Error::other("the Raft log's thread has ended"))?
+        result.await.map_err(|_| io::Error::other("the Raft log's thread has ended"))?
     }
 
     /// Returns the existing entries in `start..end`, limited to about `max_bytes`.
@@ -127,8 +127,8 @@ impl LogStore {
                 // The log was truncated or purged during the read, so a gap need not mean corruption.
                 continue;
             }
-            let (mut entries, whole) = read?;
-            if whole {
+            let (mut entries, is_complete) = read?;
+            if is_complete {
                 entries.append(&mut recent);
             }
             return Ok(entries);
@@ -141,10 +141,10 @@ impl LogStore {
         let start = start.max(contents.first);
         let end = end.min(contents.last.map_or(0, |last| last.index + 1));
         let on_disk_end = contents.tail.first().map_or(end, |first| first.min(end));
-        let mut room = max_bytes;
+        let mut remaining = max_bytes;
         let recent = contents.tail.range(start, end).take_while(|entry| {
-            let fits = room > 0;
-            room = room.saturating_sub(weight(entry));
+            let fits = remaining > 0;
+            remaining = remaining.saturating_sub(weight(entry));
             fits
         });
         let recent = recent.cloned().collect();
@@ -155,19 +155,19 @@ impl LogStore {
 /// Observes whether a log is open, without keeping it open.
 pub(super) struct LogWatch {
     open: Weak<()>,
-    figures: Arc<LogFigures>,
+    stats: Arc<LogStats>,
 }
 
 impl LogWatch {
-    pub(super) fn figures(&self) -> Arc<LogFigures> {
-        self.figures.clone()
+    pub(super) fn stats(&self) -> Arc<LogStats> {
+        self.stats.clone()
     }
 
     /// Waits until the last handle to the log is dropped and the writer thread has exited.
     pub(super) async fn closed(&self) {
         // openraft's tasks exit one by one without notification, so poll.
         while self.open.strong_count() > 0 {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
         }
     }
 }

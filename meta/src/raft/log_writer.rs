@@ -17,7 +17,7 @@ use rocksdb::{DB, WriteBatch, WriteOptions};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    database::broken,
+    database::io_error,
     log_disk::{COMMITTED_KEY, Contents, PURGED_KEY, VOTE_KEY, entry_key},
     log_tail::weight,
     records,
@@ -47,7 +47,7 @@ pub(super) enum Write {
 
 /// Counters of the log writer.
 #[derive(Debug, Default)]
-pub struct LogFigures {
+pub struct LogStats {
     pub batches: AtomicU64,
     pub entries: AtomicU64,
     /// Total size of the entry records written.
@@ -61,7 +61,7 @@ pub(super) struct Writer {
     pub(super) barrier: Barrier,
     /// Set when the store is dropped. Queued writes are then discarded, as in a crash.
     pub(super) stop: Arc<AtomicBool>,
-    pub(super) figures: Arc<LogFigures>,
+    pub(super) stats: Arc<LogStats>,
     pub(super) committed_on_disk: Option<LogIdOf>,
 }
 
@@ -72,7 +72,7 @@ impl Writer {
         let mut options = WriteOptions::default();
         options.set_sync(true);
         while let Some(first) = self.queue.blocking_recv() {
-            let writes = self.gather(first);
+            let writes = self.collect_batch(first);
             if self.stop.load(Ordering::Acquire) {
                 return;
             }
@@ -83,15 +83,15 @@ impl Writer {
                 failure = Some((error.kind(), error.to_string()));
             }
             if failure.is_none() {
-                self.note_durable(&writes);
+                self.mark_durable(&writes);
             }
             for write in writes {
-                tell(write, failure.as_ref());
+                complete(write, failure.as_ref());
             }
         }
     }
 
-    fn gather(&mut self, first: Write) -> Vec<Write> {
+    fn collect_batch(&mut self, first: Write) -> Vec<Write> {
         let mut bytes = size(&first);
         let mut writes = vec![first];
         while bytes < MAX_BATCH_BYTES && writes.len() < MAX_BATCH_WRITES {
@@ -117,9 +117,9 @@ impl Writer {
         {
             batch.put(COMMITTED_KEY, records::encode(COMMITTED_KEY, &position));
         }
-        self.database.write_opt(batch, options).map_err(broken)?;
+        self.database.write_opt(batch, options).map_err(io_error)?;
         self.committed_on_disk = committed;
-        self.figures.batches.fetch_add(1, Ordering::Relaxed);
+        self.stats.batches.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
@@ -133,8 +133,8 @@ impl Writer {
                     bytes += record.len() as u64;
                     batch.put(key, record);
                 }
-                self.figures.entries.fetch_add(entries.len() as u64, Ordering::Relaxed);
-                self.figures.bytes.fetch_add(bytes, Ordering::Relaxed);
+                self.stats.entries.fetch_add(entries.len() as u64, Ordering::Relaxed);
+                self.stats.bytes.fetch_add(bytes, Ordering::Relaxed);
             }
             Write::Vote { vote, .. } => batch.put(VOTE_KEY, records::encode(VOTE_KEY, vote)),
             Write::Truncate { first, end, .. } => batch.delete_range(entry_key(*first), entry_key(*end)),
@@ -145,7 +145,7 @@ impl Writer {
         }
     }
 
-    fn note_durable(&self, writes: &[Write]) {
+    fn mark_durable(&self, writes: &[Write]) {
         let mut contents = self.contents.lock();
         for write in writes {
             match write {
@@ -171,7 +171,7 @@ fn size(write: &Write) -> usize {
     }
 }
 
-fn tell(write: Write, failure: Option<&(io::ErrorKind, String)>) {
+fn complete(write: Write, failure: Option<&(io::ErrorKind, String)>) {
     let result = match failure {
         Some((kind, reason)) => Err(io::Error::new(*kind, reason.clone())),
         None => Ok(()),

@@ -9,193 +9,201 @@ use serde::{Deserialize, Serialize};
 use super::{
     core::Damaged,
     network::{Request, RequestOutcome, Rpc, RpcReply},
-    records::{EntryForm, LogIdForm, Record, VoteForm},
+    records::{EntryRepr, LogIdRepr, Record, VoteRepr},
     types::{CommandBytes, Entry, LogIdOf, ReplyBytes, Types, Vote},
 };
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum MessageForm {
-    Append { vote: VoteForm, before: Option<LogIdForm>, entries: Vec<EntryForm>, committed: Option<LogIdForm> },
-    Vote(AskedForm),
-    PreVote(AskedForm),
-    Transfer { from: VoteForm, to: u64, last: Option<LogIdForm> },
-    Forward(RequestForm),
+pub(super) enum RpcRepr {
+    Append { vote: VoteRepr, prev: Option<LogIdRepr>, entries: Vec<EntryRepr>, committed: Option<LogIdRepr> },
+    Vote(VoteRequestRepr),
+    PreVote(VoteRequestRepr),
+    Transfer { from: VoteRepr, to: u64, last: Option<LogIdRepr> },
+    Forward(RequestRepr),
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct AskedForm {
-    vote: VoteForm,
-    last: Option<LogIdForm>,
+pub(super) struct VoteRequestRepr {
+    vote: VoteRepr,
+    last: Option<LogIdRepr>,
     /// Whether a leadership transfer triggered the election.
     is_transfer: bool,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum RequestForm {
+pub(super) enum RequestRepr {
     Propose(CommandBytes),
     ReadIndex,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum AnswerForm {
-    Append(AppendedForm),
-    Vote(VotedForm),
-    PreVote(VotedForm),
-    Transfer(Result<(), NotTakenForm>),
-    Forward(OutcomeForm),
+pub(super) enum RpcReplyRepr {
+    Append(AppendResponseRepr),
+    Vote(VoteResponseRepr),
+    PreVote(VoteResponseRepr),
+    Transfer(Result<(), TransferErrorRepr>),
+    Forward(OutcomeRepr),
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum AppendedForm {
-    All,
-    Until(Option<LogIdForm>),
+pub(super) enum AppendResponseRepr {
+    Success,
+    PartialSuccess(Option<LogIdRepr>),
     Conflict,
-    HigherVote(VoteForm),
+    HigherVote(VoteRepr),
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct VotedForm {
-    vote: VoteForm,
+pub(super) struct VoteResponseRepr {
+    vote: VoteRepr,
     is_granted: bool,
-    last: Option<LogIdForm>,
+    last: Option<LogIdRepr>,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum NotTakenForm {
-    VoteChanged { expected: VoteForm, actual: VoteForm },
-    NotFlushed { expected: Option<LogIdForm>, actual: Option<LogIdForm> },
+pub(super) enum TransferErrorRepr {
+    VoteChanged { expected: VoteRepr, actual: VoteRepr },
+    NotFlushed { expected: Option<LogIdRepr>, actual: Option<LogIdRepr> },
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum OutcomeForm {
+pub(super) enum OutcomeRepr {
     Reply(ReplyBytes),
-    ReadAt(LogIdForm),
+    ReadAt(LogIdRepr),
     NotDone(Option<u64>),
     Unknown(String),
     Refused(String),
 }
 
-fn form(id: &Option<LogIdOf>) -> Option<LogIdForm> {
-    id.as_ref().map(Record::form)
+fn log_id_repr(id: &Option<LogIdOf>) -> Option<LogIdRepr> {
+    id.as_ref().map(Record::to_repr)
 }
 
-fn log_id(form: Option<LogIdForm>) -> Result<Option<LogIdOf>, Damaged> {
-    form.map(LogIdOf::from_form).transpose()
+fn log_id(repr: Option<LogIdRepr>) -> Result<Option<LogIdOf>, Damaged> {
+    repr.map(LogIdOf::from_repr).transpose()
 }
 
 impl Record for Rpc {
-    type Form = MessageForm;
+    type Repr = RpcRepr;
 
-    fn form(&self) -> MessageForm {
-        let asked = |asked: &VoteRequest<Types>| AskedForm {
-            vote: asked.vote.form(),
-            last: form(&asked.last_log_id),
-            is_transfer: asked.leadership_transfer,
+    fn to_repr(&self) -> RpcRepr {
+        let vote_request = |vote_request: &VoteRequest<Types>| VoteRequestRepr {
+            vote: vote_request.vote.to_repr(),
+            last: log_id_repr(&vote_request.last_log_id),
+            is_transfer: vote_request.leadership_transfer,
         };
         match self {
-            Self::Append(append) => MessageForm::Append {
-                vote: append.vote.form(),
-                before: form(&append.prev_log_id),
-                entries: append.entries.iter().map(Record::form).collect(),
-                committed: form(&append.leader_commit),
+            Self::Append(append) => RpcRepr::Append {
+                vote: append.vote.to_repr(),
+                prev: log_id_repr(&append.prev_log_id),
+                entries: append.entries.iter().map(Record::to_repr).collect(),
+                committed: log_id_repr(&append.leader_commit),
             },
-            Self::Vote(vote) => MessageForm::Vote(asked(vote)),
-            Self::PreVote(vote) => MessageForm::PreVote(asked(vote)),
-            Self::Transfer { from, to, last } => MessageForm::Transfer { from: from.form(), to: *to, last: form(last) },
-            Self::Forward(Request::Propose(command)) => MessageForm::Forward(RequestForm::Propose(command.clone())),
-            Self::Forward(Request::ReadIndex) => MessageForm::Forward(RequestForm::ReadIndex),
+            Self::Vote(vote) => RpcRepr::Vote(vote_request(vote)),
+            Self::PreVote(vote) => RpcRepr::PreVote(vote_request(vote)),
+            Self::Transfer { from, to, last } => {
+                RpcRepr::Transfer { from: from.to_repr(), to: *to, last: log_id_repr(last) }
+            }
+            Self::Forward(Request::Propose(command)) => RpcRepr::Forward(RequestRepr::Propose(command.clone())),
+            Self::Forward(Request::ReadIndex) => RpcRepr::Forward(RequestRepr::ReadIndex),
         }
     }
 
-    fn from_form(form: MessageForm) -> Result<Self, Damaged> {
-        let asked = |asked: AskedForm| -> Result<VoteRequest<Types>, Damaged> {
-            let mut request = VoteRequest::new(Vote::from_form(asked.vote)?, log_id(asked.last)?);
-            request.leadership_transfer = asked.is_transfer;
+    fn from_repr(repr: RpcRepr) -> Result<Self, Damaged> {
+        let vote_request = |vote_request: VoteRequestRepr| -> Result<VoteRequest<Types>, Damaged> {
+            let mut request = VoteRequest::new(Vote::from_repr(vote_request.vote)?, log_id(vote_request.last)?);
+            request.leadership_transfer = vote_request.is_transfer;
             Ok(request)
         };
-        Ok(match form {
-            MessageForm::Append { vote, before, entries, committed } => Self::Append(AppendEntriesRequest {
-                vote: Vote::from_form(vote)?,
-                prev_log_id: log_id(before)?,
-                entries: entries.into_iter().map(Entry::from_form).collect::<Result<_, _>>()?,
+        Ok(match repr {
+            RpcRepr::Append { vote, prev, entries, committed } => Self::Append(AppendEntriesRequest {
+                vote: Vote::from_repr(vote)?,
+                prev_log_id: log_id(prev)?,
+                entries: entries.into_iter().map(Entry::from_repr).collect::<Result<_, _>>()?,
                 leader_commit: log_id(committed)?,
             }),
-            MessageForm::Vote(vote) => Self::Vote(asked(vote)?),
-            MessageForm::PreVote(vote) => Self::PreVote(asked(vote)?),
-            MessageForm::Transfer { from, to, last } => {
-                Self::Transfer { from: Vote::from_form(from)?, to, last: log_id(last)? }
+            RpcRepr::Vote(vote) => Self::Vote(vote_request(vote)?),
+            RpcRepr::PreVote(vote) => Self::PreVote(vote_request(vote)?),
+            RpcRepr::Transfer { from, to, last } => {
+                Self::Transfer { from: Vote::from_repr(from)?, to, last: log_id(last)? }
             }
-            MessageForm::Forward(RequestForm::Propose(command)) => Self::Forward(Request::Propose(command)),
-            MessageForm::Forward(RequestForm::ReadIndex) => Self::Forward(Request::ReadIndex),
+            RpcRepr::Forward(RequestRepr::Propose(command)) => Self::Forward(Request::Propose(command)),
+            RpcRepr::Forward(RequestRepr::ReadIndex) => Self::Forward(Request::ReadIndex),
         })
     }
 }
 
 impl Record for RpcReply {
-    type Form = AnswerForm;
+    type Repr = RpcReplyRepr;
 
-    fn form(&self) -> AnswerForm {
-        let voted = |voted: &VoteResponse<Types>| VotedForm {
-            vote: voted.vote.form(),
-            is_granted: voted.vote_granted,
-            last: form(&voted.last_log_id),
+    fn to_repr(&self) -> RpcReplyRepr {
+        let vote_response = |vote_response: &VoteResponse<Types>| VoteResponseRepr {
+            vote: vote_response.vote.to_repr(),
+            is_granted: vote_response.vote_granted,
+            last: log_id_repr(&vote_response.last_log_id),
         };
         match self {
-            Self::Append(appended) => AnswerForm::Append(match appended {
-                AppendEntriesResponse::Success => AppendedForm::All,
-                AppendEntriesResponse::PartialSuccess(until) => AppendedForm::Until(form(until)),
-                AppendEntriesResponse::Conflict => AppendedForm::Conflict,
-                AppendEntriesResponse::HigherVote(vote) => AppendedForm::HigherVote(vote.form()),
+            Self::Append(response) => RpcReplyRepr::Append(match response {
+                AppendEntriesResponse::Success => AppendResponseRepr::Success,
+                AppendEntriesResponse::PartialSuccess(matched) => {
+                    AppendResponseRepr::PartialSuccess(log_id_repr(matched))
+                }
+                AppendEntriesResponse::Conflict => AppendResponseRepr::Conflict,
+                AppendEntriesResponse::HigherVote(vote) => AppendResponseRepr::HigherVote(vote.to_repr()),
             }),
-            Self::Vote(vote) => AnswerForm::Vote(voted(vote)),
-            Self::PreVote(vote) => AnswerForm::PreVote(voted(vote)),
-            Self::Transfer(taken) => AnswerForm::Transfer(taken.as_ref().copied().map_err(|error| match error {
+            Self::Vote(vote) => RpcReplyRepr::Vote(vote_response(vote)),
+            Self::PreVote(vote) => RpcReplyRepr::PreVote(vote_response(vote)),
+            Self::Transfer(result) => RpcReplyRepr::Transfer(result.as_ref().copied().map_err(|error| match error {
                 TransferLeaderError::VoteChanged { expected, actual } => {
-                    NotTakenForm::VoteChanged { expected: expected.form(), actual: actual.form() }
+                    TransferErrorRepr::VoteChanged { expected: expected.to_repr(), actual: actual.to_repr() }
                 }
                 TransferLeaderError::LogNotFlushed { expected, actual } => {
-                    NotTakenForm::NotFlushed { expected: form(expected), actual: form(actual) }
+                    TransferErrorRepr::NotFlushed { expected: log_id_repr(expected), actual: log_id_repr(actual) }
                 }
             })),
-            Self::Forward(outcome) => AnswerForm::Forward(match outcome {
-                RequestOutcome::Reply(reply) => OutcomeForm::Reply(reply.clone()),
-                RequestOutcome::ReadAt(at) => OutcomeForm::ReadAt(at.form()),
-                RequestOutcome::NotDone(leader) => OutcomeForm::NotDone(*leader),
-                RequestOutcome::Unknown(why) => OutcomeForm::Unknown(why.clone()),
-                RequestOutcome::Refused(why) => OutcomeForm::Refused(why.clone()),
+            Self::Forward(outcome) => RpcReplyRepr::Forward(match outcome {
+                RequestOutcome::Reply(reply) => OutcomeRepr::Reply(reply.clone()),
+                RequestOutcome::ReadAt(at) => OutcomeRepr::ReadAt(at.to_repr()),
+                RequestOutcome::NotDone(leader) => OutcomeRepr::NotDone(*leader),
+                RequestOutcome::Unknown(why) => OutcomeRepr::Unknown(why.clone()),
+                RequestOutcome::Refused(why) => OutcomeRepr::Refused(why.clone()),
             }),
         }
     }
 
-    fn from_form(form: AnswerForm) -> Result<Self, Damaged> {
-        let voted = |voted: VotedForm| -> Result<VoteResponse<Types>, Damaged> {
-            Ok(VoteResponse::new(Vote::from_form(voted.vote)?, log_id(voted.last)?, voted.is_granted))
+    fn from_repr(repr: RpcReplyRepr) -> Result<Self, Damaged> {
+        let vote_response = |vote_response: VoteResponseRepr| -> Result<VoteResponse<Types>, Damaged> {
+            Ok(VoteResponse::new(
+                Vote::from_repr(vote_response.vote)?,
+                log_id(vote_response.last)?,
+                vote_response.is_granted,
+            ))
         };
-        Ok(match form {
-            AnswerForm::Append(appended) => Self::Append(match appended {
-                AppendedForm::All => AppendEntriesResponse::Success,
-                AppendedForm::Until(until) => AppendEntriesResponse::PartialSuccess(log_id(until)?),
-                AppendedForm::Conflict => AppendEntriesResponse::Conflict,
-                AppendedForm::HigherVote(vote) => AppendEntriesResponse::HigherVote(Vote::from_form(vote)?),
+        Ok(match repr {
+            RpcReplyRepr::Append(response) => Self::Append(match response {
+                AppendResponseRepr::Success => AppendEntriesResponse::Success,
+                AppendResponseRepr::PartialSuccess(matched) => AppendEntriesResponse::PartialSuccess(log_id(matched)?),
+                AppendResponseRepr::Conflict => AppendEntriesResponse::Conflict,
+                AppendResponseRepr::HigherVote(vote) => AppendEntriesResponse::HigherVote(Vote::from_repr(vote)?),
             }),
-            AnswerForm::Vote(vote) => Self::Vote(voted(vote)?),
-            AnswerForm::PreVote(vote) => Self::PreVote(voted(vote)?),
-            AnswerForm::Transfer(Ok(())) => Self::Transfer(Ok(())),
-            AnswerForm::Transfer(Err(error)) => Self::Transfer(Err(match error {
-                NotTakenForm::VoteChanged { expected, actual } => TransferLeaderError::VoteChanged {
-                    expected: Vote::from_form(expected)?,
-                    actual: Vote::from_form(actual)?,
+            RpcReplyRepr::Vote(vote) => Self::Vote(vote_response(vote)?),
+            RpcReplyRepr::PreVote(vote) => Self::PreVote(vote_response(vote)?),
+            RpcReplyRepr::Transfer(Ok(())) => Self::Transfer(Ok(())),
+            RpcReplyRepr::Transfer(Err(error)) => Self::Transfer(Err(match error {
+                TransferErrorRepr::VoteChanged { expected, actual } => TransferLeaderError::VoteChanged {
+                    expected: Vote::from_repr(expected)?,
+                    actual: Vote::from_repr(actual)?,
                 },
-                NotTakenForm::NotFlushed { expected, actual } => {
+                TransferErrorRepr::NotFlushed { expected, actual } => {
                     TransferLeaderError::LogNotFlushed { expected: log_id(expected)?, actual: log_id(actual)? }
                 }
             })),
-            AnswerForm::Forward(outcome) => Self::Forward(match outcome {
-                OutcomeForm::Reply(reply) => RequestOutcome::Reply(reply),
-                OutcomeForm::ReadAt(at) => RequestOutcome::ReadAt(LogIdOf::from_form(at)?),
-                OutcomeForm::NotDone(leader) => RequestOutcome::NotDone(leader),
-                OutcomeForm::Unknown(why) => RequestOutcome::Unknown(why),
-                OutcomeForm::Refused(why) => RequestOutcome::Refused(why),
+            RpcReplyRepr::Forward(outcome) => Self::Forward(match outcome {
+                OutcomeRepr::Reply(reply) => RequestOutcome::Reply(reply),
+                OutcomeRepr::ReadAt(at) => RequestOutcome::ReadAt(LogIdOf::from_repr(at)?),
+                OutcomeRepr::NotDone(leader) => RequestOutcome::NotDone(leader),
+                OutcomeRepr::Unknown(why) => RequestOutcome::Unknown(why),
+                OutcomeRepr::Refused(why) => RequestOutcome::Refused(why),
             }),
         })
     }
@@ -237,7 +245,7 @@ mod tests {
         ]
     }
 
-    fn answers() -> Vec<RpcReply> {
+    fn replies() -> Vec<RpcReply> {
         let (vote, at) = (Vote::new(7, 2), log_id(3, 300, 200));
         let changed = TransferLeaderError::VoteChanged { expected: vote, actual: Vote::new_committed(8, 1) };
         let behind = TransferLeaderError::LogNotFlushed { expected: Some(at), actual: None };
@@ -261,20 +269,20 @@ mod tests {
     }
 
     /// The golden files were written by release 0.1.0, which serialised openraft's own types.
-    fn check<R: Record + std::fmt::Debug>(name: &str, said: &[R]) {
+    fn check<R: Record + std::fmt::Debug>(name: &str, messages: &[R]) {
         let mut bytes = Vec::new();
-        for one in said {
-            let form = postcard::to_stdvec(&one.form()).unwrap();
-            bytes.extend_from_slice(&(form.len() as u32).to_le_bytes());
-            bytes.extend_from_slice(&form);
+        for message in messages {
+            let repr = postcard::to_stdvec(&message.to_repr()).unwrap();
+            bytes.extend_from_slice(&(repr.len() as u32).to_le_bytes());
+            bytes.extend_from_slice(&repr);
         }
         let golden = golden(name, &bytes);
         let mut rest = golden.as_slice();
-        for one in said {
+        for message in messages {
             let (length, tail) = rest.split_first_chunk::<4>().unwrap();
-            let (form, tail) = tail.split_at(u32::from_le_bytes(*length) as usize);
-            let heard = R::from_form(postcard::from_bytes(form).unwrap()).unwrap();
-            assert_eq!(format!("{heard:?}"), format!("{one:?}"));
+            let (repr, tail) = tail.split_at(u32::from_le_bytes(*length) as usize);
+            let decoded = R::from_repr(postcard::from_bytes(repr).unwrap()).unwrap();
+            assert_eq!(format!("{decoded:?}"), format!("{message:?}"));
             rest = tail;
         }
     }
@@ -282,6 +290,6 @@ mod tests {
     #[test]
     fn message_encoding_is_stable() {
         check("raft-messages.bin", &messages());
-        check("raft-answers.bin", &answers());
+        check("raft-answers.bin", &replies());
     }
 }

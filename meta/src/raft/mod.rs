@@ -30,11 +30,11 @@ pub use self::{
     database::OpenError,
     group::{ChangeError, Group, MAX_COMMAND_BYTES, ProposeError, ReadError, StartError, Status},
     log_store::LogStore,
-    log_writer::LogFigures,
-    network::{Endpoint, Peer, Request, RequestOutcome, Rpc, RpcReply, Wire, WireError},
+    log_writer::LogStats,
+    network::{Endpoint, Peer, Request, RequestOutcome, Rpc, RpcReply, Transport, TransportError},
     options::{Options, Timing},
     records::Applied,
-    seed::{begun_by, seed},
+    seed::{bootstrap_position, seed},
     snapshot::{ChunkDecoder, ChunkEncoder, Decoded, MAX_CHUNK_BYTES, MAX_ROW_BYTES, Row},
     snapshot_files::SnapshotFiles,
     state_machine::{Replica, SnapshotAfter, SnapshotMaker, StateMachine},
@@ -42,6 +42,8 @@ pub use self::{
         CommandBytes, Entry, LogIdOf, Membership, NodeId, ReplyBytes, SnapshotMeta, StoredMembership, Types, Vote,
     },
 };
+#[doc(hidden)]
+pub use crate::compat::raft::*;
 
 /// Asserts that `bytes` equals a golden file, and returns the file. With `FOREBAY_WRITE_GOLDEN` set, a missing file is
 /// created. An existing file is never replaced, because every format once written must stay readable.

@@ -1,6 +1,6 @@
-//! Raft messages and the transport interface: [`Wire`] on the sender and [`Endpoint`] on the receiver.
+//! Raft messages and the transport interface: [`Transport`] on the sender and [`Endpoint`] on the receiver.
 //!
-//! This module adapts any [`Wire`] to openraft's network traits. A Pre-Vote is always sent to the peer, never assumed
+//! This module adapts any [`Transport`] to openraft's traits. A Pre-Vote is always sent to the peer, never assumed
 //! to be granted. An error states whether the message may have been delivered, because only a message that certainly
 //! was not may be resent.
 
@@ -90,7 +90,7 @@ pub enum RequestOutcome {
 
 /// The reason why an RPC has no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WireError {
+pub enum TransportError {
     /// The message was certainly not delivered.
     #[error("not sent: {0}")]
     NotSent(String),
@@ -101,9 +101,9 @@ pub enum WireError {
 
 /// A transport for messages to other nodes.
 #[async_trait]
-pub trait Wire: Send + Sync + 'static {
-    /// Sends `message` to `to` and waits up to `within` for the response.
-    async fn call(&self, to: &Peer, message: Rpc, within: Duration) -> Result<RpcReply, WireError>;
+pub trait Transport: Send + Sync + 'static {
+    /// Sends `message` to `to` and waits up to `timeout` for the response.
+    async fn call(&self, to: &Peer, message: Rpc, timeout: Duration) -> Result<RpcReply, TransportError>;
 
     /// Sends a snapshot under the leader's vote and returns the receiver's vote. An error in `chunks` aborts the
     /// transfer; the receiver must not install the partial snapshot.
@@ -112,8 +112,8 @@ pub trait Wire: Send + Sync + 'static {
         to: &Peer,
         vote: Vote,
         chunks: mpsc::Receiver<io::Result<Bytes>>,
-        within: Duration,
-    ) -> Result<Vote, WireError>;
+        timeout: Duration,
+    ) -> Result<Vote, TransportError>;
 }
 
 /// The message handler that a transport's server calls.
@@ -126,49 +126,53 @@ pub trait Endpoint: Send + Sync + 'static {
     async fn take_snapshot(&self, vote: Vote, chunks: mpsc::Receiver<Bytes>) -> Result<Vote, String>;
 }
 
-/// Implements openraft's network factory over a [`Wire`].
+/// Implements openraft's network factory over a [`Transport`].
 #[derive(Clone)]
-pub(super) struct Links {
-    pub(super) wire: Arc<dyn Wire>,
+pub(super) struct NetworkFactory {
+    pub(super) transport: Arc<dyn Transport>,
     /// A snapshot transfer is aborted if no chunk is sent for this long.
-    pub(super) stall: Duration,
+    pub(super) stall_timeout: Duration,
 }
 
-/// A [`Wire`] to one node.
-pub(super) struct Link {
-    wire: Arc<dyn Wire>,
+/// A [`Transport`] to one node.
+pub(super) struct PeerClient {
+    transport: Arc<dyn Transport>,
     peer: Peer,
-    stall: Duration,
+    stall_timeout: Duration,
 }
 
-impl RaftNetworkFactory<Types> for Links {
-    type Network = Link;
+impl RaftNetworkFactory<Types> for NetworkFactory {
+    type Network = PeerClient;
 
-    async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Link {
+    async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> PeerClient {
         let peer = Peer { id: target, address: node.addr.clone() };
-        Link { wire: self.wire.clone(), peer, stall: self.stall }
+        PeerClient { transport: self.transport.clone(), peer, stall_timeout: self.stall_timeout }
     }
 }
 
-impl Link {
+impl PeerClient {
     async fn call(&self, message: Rpc, option: &RPCOption) -> Result<RpcReply, RPCError<Types>> {
-        self.wire.call(&self.peer, message, option.hard_ttl()).await.map_err(|error| match error {
-            WireError::NotSent(why) => RPCError::Unreachable(Unreachable::from_string(why)),
-            WireError::Lost(why) => RPCError::Network(NetworkError::from_string(why)),
+        self.transport.call(&self.peer, message, option.hard_ttl()).await.map_err(|error| match error {
+            TransportError::NotSent(why) => RPCError::Unreachable(Unreachable::from_string(why)),
+            TransportError::Lost(why) => RPCError::Network(NetworkError::from_string(why)),
         })
     }
 }
 
 /// Returns the error for a response whose type does not match the request.
-fn astray() -> RPCError<Types> {
+fn mismatched_response() -> RPCError<Types> {
     RPCError::Network(NetworkError::from_string("the response does not match the request"))
 }
 
-/// Feeds chunks to the transport. Returns only on a stall: when no chunk is accepted for `stall`, or `stall` has passed
-/// since the last one.
-async fn feed(mut chunks: mpsc::Receiver<io::Result<Bytes>>, sender: mpsc::Sender<io::Result<Bytes>>, stall: Duration) {
+/// Feeds chunks to the transport. Returns only on a stall, when `stall_timeout` has passed
+/// since a chunk was last accepted.
+async fn feed(
+    mut chunks: mpsc::Receiver<io::Result<Bytes>>,
+    sender: mpsc::Sender<io::Result<Bytes>>,
+    stall_timeout: Duration,
+) {
     while let Some(chunk) = chunks.recv().await {
-        match time::timeout(stall, sender.send(chunk)).await {
+        match time::timeout(stall_timeout, sender.send(chunk)).await {
             Ok(Ok(())) => {}
             // The transport has failed and will report its own error.
             Ok(Err(_)) => break,
@@ -176,10 +180,10 @@ async fn feed(mut chunks: mpsc::Receiver<io::Result<Bytes>>, sender: mpsc::Sende
         }
     }
     drop(sender);
-    time::sleep(stall).await;
+    time::sleep(stall_timeout).await;
 }
 
-impl RaftNetworkV2<Types> for Link {
+impl RaftNetworkV2<Types> for PeerClient {
     type SnapshotData = SnapshotFiles;
 
     async fn append_entries(
@@ -189,7 +193,7 @@ impl RaftNetworkV2<Types> for Link {
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         match self.call(Rpc::Append(rpc), &option).await? {
             RpcReply::Append(response) => Ok(response),
-            _ => Err(astray()),
+            _ => Err(mismatched_response()),
         }
     }
 
@@ -200,7 +204,7 @@ impl RaftNetworkV2<Types> for Link {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         match self.call(Rpc::Vote(rpc), &option).await? {
             RpcReply::Vote(response) => Ok(response),
-            _ => Err(astray()),
+            _ => Err(mismatched_response()),
         }
     }
 
@@ -211,7 +215,7 @@ impl RaftNetworkV2<Types> for Link {
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         match self.call(Rpc::PreVote(rpc), &option).await? {
             RpcReply::PreVote(response) => Ok(response),
-            _ => Err(astray()),
+            _ => Err(mismatched_response()),
         }
     }
 
@@ -223,11 +227,11 @@ impl RaftNetworkV2<Types> for Link {
         option: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let (sender, chunks) = mpsc::channel(1);
-        let sending = self.wire.snapshot(&self.peer, vote, chunks, option.hard_ttl());
+        let sending = self.transport.snapshot(&self.peer, vote, chunks, option.hard_ttl());
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            () = feed(snapshot.snapshot.chunks(), sender, self.stall) => {
-                let why = format!("snapshot transfer to node {} stalled for {:?}", self.peer.id, self.stall);
+            () = feed(snapshot.snapshot.chunks(), sender, self.stall_timeout) => {
+                let why = format!("snapshot transfer to node {} stalled for {:?}", self.peer.id, self.stall_timeout);
                 Err(StreamingError::Unreachable(Unreachable::from_string(why)))
             }
             sent = sending => match sent {
@@ -245,7 +249,7 @@ impl RaftNetworkV2<Types> for Link {
         let (from, to, last) = (*request.from_leader(), *request.to_node_id(), request.last_log_id().copied());
         match self.call(Rpc::Transfer { from, to, last }, &option).await? {
             RpcReply::Transfer(response) => Ok(response),
-            _ => Err(astray()),
+            _ => Err(mismatched_response()),
         }
     }
 }

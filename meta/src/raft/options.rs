@@ -10,13 +10,13 @@ use openraft::{Config, SnapshotPolicy};
 use super::{state_machine::SnapshotAfter, types::NodeId};
 
 /// Snapshot transfer timeout, sufficient for ten million rows over a slow network.
-const SNAPSHOT_WITHIN: Duration = Duration::from_secs(600);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Entries retained in the log after a snapshot, for followers that lag slightly.
-const KEPT_BEHIND_SNAPSHOT: u64 = 10_000;
+const RETAINED_ENTRIES: u64 = 10_000;
 /// Capacity of the channels to openraft's core task: 16 times the requests that a busy node has in flight.
 const CHANNEL_SLOTS: u64 = 2_048;
 /// Maximum entries per message. The log store separately limits their total size.
-const MESSAGE_ENTRIES: u64 = 2048;
+const MAX_MESSAGE_ENTRIES: u64 = 2048;
 /// Number of distinct election timeouts.
 const ELECTION_SLOTS: u64 = 5;
 
@@ -60,20 +60,20 @@ pub struct Options {
 pub(super) fn config(options: &Options) -> Result<Config, String> {
     let millis = |duration: Duration| duration.as_millis() as u64;
     let Timing { heartbeat, election, election_step, .. } = options.timing;
-    let least = election + election_step * (options.id % ELECTION_SLOTS) as u32;
+    let election_min = election + election_step * (options.id % ELECTION_SLOTS) as u32;
     let config = Config {
         cluster_name: "forebay".into(),
         heartbeat_interval: millis(heartbeat),
-        election_timeout_min: millis(least),
-        election_timeout_max: millis(least + election_step),
-        install_snapshot_timeout: millis(SNAPSHOT_WITHIN),
-        max_payload_entries: MESSAGE_ENTRIES,
+        election_timeout_min: millis(election_min),
+        election_timeout_max: millis(election_min + election_step),
+        install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT),
+        max_payload_entries: MAX_MESSAGE_ENTRIES,
         // openraft preallocates these channels at startup.
         api_channel_size: Some(CHANNEL_SLOTS),
         notification_channel_size: Some(CHANNEL_SLOTS),
         // Snapshots are triggered by applied bytes as well as by entry count: see `SnapshotAfter`.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: KEPT_BEHIND_SNAPSHOT.min(options.snapshot_after.entries),
+        max_in_snapshot_log_to_keep: RETAINED_ENTRIES.min(options.snapshot_after.entries),
         enable_pre_vote: Some(true),
         // Applied state is not synced, so a restarted leader must win a new election.
         enable_leader_restore: Some(false),

@@ -22,18 +22,19 @@ const HEADER_BYTES: usize = 9;
 
 /// A type with a stable serialised representation.
 pub(super) trait Record: Sized {
-    type Form: Serialize + DeserializeOwned;
+    type Repr: Serialize + DeserializeOwned;
 
-    fn form(&self) -> Self::Form;
+    fn to_repr(&self) -> Self::Repr;
 
-    fn from_form(form: Self::Form) -> Result<Self, Damaged>;
+    fn from_repr(repr: Self::Repr) -> Result<Self, Damaged>;
 }
 
 /// Encodes `value` as a record to be stored under `key`.
 pub(super) fn encode<R: Record>(key: &[u8], value: &R) -> Vec<u8> {
     let mut bytes = vec![0; HEADER_BYTES];
     bytes[0] = VERSION;
-    let mut bytes = postcard::to_extend(&value.form(), bytes).expect("encoding our own types into a Vec cannot fail");
+    let mut bytes =
+        postcard::to_extend(&value.to_repr(), bytes).expect("encoding our own types into a Vec cannot fail");
     let sum = checksum(key, VERSION, &bytes[HEADER_BYTES..]);
     bytes[1..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
     bytes
@@ -50,11 +51,11 @@ pub(super) fn decode<R: Record>(key: &[u8], record: &[u8]) -> Result<R, Damaged>
     if version != VERSION {
         return Err(Damaged::new(format!("a record has version {version}; this release reads version {VERSION}")));
     }
-    let (form, rest) = postcard::take_from_bytes(body).map_err(|error| Damaged::new(error.to_string()))?;
+    let (repr, rest) = postcard::take_from_bytes(body).map_err(|error| Damaged::new(error.to_string()))?;
     if !rest.is_empty() {
         return Err(Damaged::new("a record has trailing bytes"));
     }
-    R::from_form(form)
+    R::from_repr(repr)
 }
 
 fn checksum(key: &[u8], version: u8, body: &[u8]) -> u64 {
@@ -66,45 +67,45 @@ fn checksum(key: &[u8], version: u8, body: &[u8]) -> u64 {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct LogIdForm {
+pub(super) struct LogIdRepr {
     term: u64,
     node: u64,
     index: u64,
 }
 
 impl Record for LogIdOf {
-    type Form = LogIdForm;
+    type Repr = LogIdRepr;
 
-    fn form(&self) -> LogIdForm {
-        LogIdForm { term: self.leader_id.term, node: self.leader_id.node_id, index: self.index }
+    fn to_repr(&self) -> LogIdRepr {
+        LogIdRepr { term: self.leader_id.term, node: self.leader_id.node_id, index: self.index }
     }
 
-    fn from_form(form: LogIdForm) -> Result<Self, Damaged> {
-        Ok(log_id(form.term, form.node, form.index))
+    fn from_repr(repr: LogIdRepr) -> Result<Self, Damaged> {
+        Ok(log_id(repr.term, repr.node, repr.index))
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct VoteForm {
+pub(super) struct VoteRepr {
     term: u64,
     node: u64,
     committed: bool,
 }
 
 impl Record for Vote {
-    type Form = VoteForm;
+    type Repr = VoteRepr;
 
-    fn form(&self) -> VoteForm {
-        VoteForm { term: self.leader_id.term, node: self.leader_id.node_id, committed: self.committed }
+    fn to_repr(&self) -> VoteRepr {
+        VoteRepr { term: self.leader_id.term, node: self.leader_id.node_id, committed: self.committed }
     }
 
-    fn from_form(form: VoteForm) -> Result<Self, Damaged> {
-        Ok(Self { leader_id: LeaderId { term: form.term, node_id: form.node }, committed: form.committed })
+    fn from_repr(repr: VoteRepr) -> Result<Self, Damaged> {
+        Ok(Self { leader_id: LeaderId { term: repr.term, node_id: repr.node }, committed: repr.committed })
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct MembershipForm {
+pub(super) struct MembershipRepr {
     /// One set of voters, or two during joint consensus.
     voters: Vec<BTreeSet<u64>>,
     /// Every member, voter or learner, and its address.
@@ -112,57 +113,57 @@ pub(super) struct MembershipForm {
 }
 
 impl Record for Membership {
-    type Form = MembershipForm;
+    type Repr = MembershipRepr;
 
-    fn form(&self) -> MembershipForm {
-        MembershipForm {
+    fn to_repr(&self) -> MembershipRepr {
+        MembershipRepr {
             voters: self.get_joint_config().clone(),
             members: self.nodes().map(|(&id, node)| (id, node.addr.clone())).collect(),
         }
     }
 
-    fn from_form(form: MembershipForm) -> Result<Self, Damaged> {
-        if form.voters.is_empty() && form.members.is_empty() {
+    fn from_repr(repr: MembershipRepr) -> Result<Self, Damaged> {
+        if repr.voters.is_empty() && repr.members.is_empty() {
             // The membership is empty before initialisation, which `new` would reject.
             return Ok(Self::default());
         }
-        let members: BTreeMap<_, _> = form.members.into_iter().map(|(id, addr)| (id, BasicNode { addr })).collect();
-        Self::new(form.voters, members).map_err(|error| Damaged::new(format!("invalid membership: {error}")))
+        let members: BTreeMap<_, _> = repr.members.into_iter().map(|(id, addr)| (id, BasicNode { addr })).collect();
+        Self::new(repr.voters, members).map_err(|error| Damaged::new(format!("invalid membership: {error}")))
     }
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum PayloadForm {
+pub(super) enum PayloadRepr {
     Blank,
     Command(Bytes),
-    Membership(MembershipForm),
+    Membership(MembershipRepr),
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct EntryForm {
-    id: LogIdForm,
-    payload: PayloadForm,
+pub(super) struct EntryRepr {
+    id: LogIdRepr,
+    payload: PayloadRepr,
 }
 
 impl Record for Entry {
-    type Form = EntryForm;
+    type Repr = EntryRepr;
 
-    fn form(&self) -> EntryForm {
+    fn to_repr(&self) -> EntryRepr {
         let payload = match &self.payload {
-            EntryPayload::Blank => PayloadForm::Blank,
-            EntryPayload::Normal(command) => PayloadForm::Command(command.0.clone()),
-            EntryPayload::Membership(membership) => PayloadForm::Membership(membership.form()),
+            EntryPayload::Blank => PayloadRepr::Blank,
+            EntryPayload::Normal(command) => PayloadRepr::Command(command.0.clone()),
+            EntryPayload::Membership(membership) => PayloadRepr::Membership(membership.to_repr()),
         };
-        EntryForm { id: self.log_id.form(), payload }
+        EntryRepr { id: self.log_id.to_repr(), payload }
     }
 
-    fn from_form(form: EntryForm) -> Result<Self, Damaged> {
-        let payload = match form.payload {
-            PayloadForm::Blank => EntryPayload::Blank,
-            PayloadForm::Command(command) => EntryPayload::Normal(CommandBytes(command)),
-            PayloadForm::Membership(membership) => EntryPayload::Membership(Membership::from_form(membership)?),
+    fn from_repr(repr: EntryRepr) -> Result<Self, Damaged> {
+        let payload = match repr.payload {
+            PayloadRepr::Blank => EntryPayload::Blank,
+            PayloadRepr::Command(command) => EntryPayload::Normal(CommandBytes(command)),
+            PayloadRepr::Membership(membership) => EntryPayload::Membership(Membership::from_repr(membership)?),
         };
-        Ok(Self { log_id: LogIdOf::from_form(form.id)?, payload })
+        Ok(Self { log_id: LogIdOf::from_repr(repr.id)?, payload })
     }
 }
 
@@ -176,28 +177,28 @@ pub struct Applied {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct AppliedForm {
-    last: Option<LogIdForm>,
-    membership_at: Option<LogIdForm>,
-    membership: MembershipForm,
+pub(super) struct AppliedRepr {
+    last: Option<LogIdRepr>,
+    membership_at: Option<LogIdRepr>,
+    membership: MembershipRepr,
 }
 
 impl Record for Applied {
-    type Form = AppliedForm;
+    type Repr = AppliedRepr;
 
-    fn form(&self) -> AppliedForm {
-        AppliedForm {
-            last: self.last.as_ref().map(Record::form),
-            membership_at: self.membership.log_id().as_ref().map(Record::form),
-            membership: self.membership.membership().form(),
+    fn to_repr(&self) -> AppliedRepr {
+        AppliedRepr {
+            last: self.last.as_ref().map(Record::to_repr),
+            membership_at: self.membership.log_id().as_ref().map(Record::to_repr),
+            membership: self.membership.membership().to_repr(),
         }
     }
 
-    fn from_form(form: AppliedForm) -> Result<Self, Damaged> {
-        let at = form.membership_at.map(LogIdOf::from_form).transpose()?;
+    fn from_repr(repr: AppliedRepr) -> Result<Self, Damaged> {
+        let at = repr.membership_at.map(LogIdOf::from_repr).transpose()?;
         Ok(Self {
-            last: form.last.map(LogIdOf::from_form).transpose()?,
-            membership: StoredMembership::new(at, Membership::from_form(form.membership)?),
+            last: repr.last.map(LogIdOf::from_repr).transpose()?,
+            membership: StoredMembership::new(at, Membership::from_repr(repr.membership)?),
         })
     }
 }
@@ -207,14 +208,14 @@ impl Record for Applied {
 pub(super) struct Owner(pub u64);
 
 impl Record for Owner {
-    type Form = u64;
+    type Repr = u64;
 
-    fn form(&self) -> u64 {
+    fn to_repr(&self) -> u64 {
         self.0
     }
 
-    fn from_form(form: u64) -> Result<Self, Damaged> {
-        Ok(Self(form))
+    fn from_repr(repr: u64) -> Result<Self, Damaged> {
+        Ok(Self(repr))
     }
 }
 

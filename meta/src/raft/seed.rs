@@ -13,17 +13,17 @@ use bytes::Bytes;
 use openraft::BasicNode;
 
 use super::{
-    database::{OpenError, damaged},
+    database::{OpenError, corrupt},
     records::Applied,
     snapshot_files::build_database,
     state_files::Directories,
     types::{Membership, NodeId, StoredMembership, log_id},
 };
 
-/// Returns the applied position of a new group whose only member is `founder`.
-pub fn begun_by(founder: NodeId) -> Result<Applied, super::Damaged> {
-    let members = BTreeMap::from([(founder, BasicNode { addr: String::new() })]);
-    let membership = Membership::new(vec![BTreeSet::from([founder])], members)
+/// Returns the applied position of a new group whose only member is `node`.
+pub fn bootstrap_position(node: NodeId) -> Result<Applied, super::Damaged> {
+    let members = BTreeMap::from([(node, BasicNode { addr: String::new() })]);
+    let membership = Membership::new(vec![BTreeSet::from([node])], members)
         .map_err(|error| super::Damaged::new(format!("invalid membership: {error}")))?;
     let first = log_id(0, 0, 0);
     Ok(Applied { last: Some(first), membership: StoredMembership::new(Some(first), membership) })
@@ -36,8 +36,8 @@ pub fn begun_by(founder: NodeId) -> Result<Applied, super::Damaged> {
 pub fn seed(directory: &Path, next: impl FnMut() -> io::Result<Option<Bytes>>) -> Result<(), OpenError> {
     let (directories, path, exists) = Directories::open(directory)?;
     if exists {
-        return Err(OpenError::at(directory)(damaged("the directory already contains Raft state")));
+        return Err(OpenError::at(directory)(corrupt("the directory already contains Raft state")));
     }
-    let made = build_database(&path, directories.lock(), next).and_then(|_| directories.switch(&path));
-    made.map_err(OpenError::at(&path))
+    let result = build_database(&path, directories.lock(), next).and_then(|_| directories.switch(&path));
+    result.map_err(OpenError::at(&path))
 }

@@ -14,7 +14,7 @@ use rocksdb::{IngestExternalFileOptions, SstFileWriter};
 use tokio::sync::mpsc;
 
 use super::{
-    database::{broken, damaged, state_options},
+    database::{corrupt, io_error, state_options},
     records::{self, Applied},
     snapshot::{ChunkDecoder, ChunkEncoder, Decoded, Row},
     state_files::{APPLIED_KEY, Directories, Lock, StateDatabase, remove, row_key},
@@ -22,7 +22,7 @@ use super::{
 };
 
 /// Number of chunks buffered between the disk and the network.
-pub(super) const CHUNKS_AHEAD: usize = 4;
+pub(super) const BUFFERED_CHUNKS: usize = 4;
 /// Target size of an SST file, the same as RocksDB's default.
 const TABLE_FILE_BYTES: u64 = 64 << 20;
 
@@ -47,8 +47,8 @@ impl Drop for Files {
 
 impl SnapshotFiles {
     /// Creates a checkpoint of `state`. Blocks while the memtables are flushed.
-    pub(super) fn of(directories: &Directories, state: &StateDatabase) -> io::Result<Self> {
-        let path = directories.fresh("snapshots");
+    pub(super) fn checkpoint(directories: &Directories, state: &StateDatabase) -> io::Result<Self> {
+        let path = directories.new_path("snapshots");
         state.checkpoint(&path)?;
         // More entries may have been applied since the call began, so read the position from the checkpoint itself.
         let applied = StateDatabase::open_read_only(path.clone()).and_then(|copy| copy.applied());
@@ -74,12 +74,12 @@ impl SnapshotFiles {
         self.chunks_of(|_| true)
     }
 
-    /// Like [`Self::chunks`], but includes only the rows for which `keep` returns `true`.
-    pub fn chunks_of(&self, keep: impl Fn(&Row<'_>) -> bool + Send + 'static) -> mpsc::Receiver<io::Result<Bytes>> {
-        let (sender, receiver) = mpsc::channel(CHUNKS_AHEAD);
+    /// Like [`Self::chunks`], but includes only the rows for which `filter` returns `true`.
+    pub fn chunks_of(&self, filter: impl Fn(&Row<'_>) -> bool + Send + 'static) -> mpsc::Receiver<io::Result<Bytes>> {
+        let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
         let files = self.clone();
         tokio::task::spawn_blocking(move || {
-            let sent = files.each_chunk(keep, |chunk| {
+            let sent = files.each_chunk(filter, |chunk| {
                 sender.blocking_send(Ok(chunk)).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))
             });
             if let Err(error) = sent {
@@ -92,17 +92,17 @@ impl SnapshotFiles {
 
     fn each_chunk(
         &self,
-        keep: impl Fn(&Row<'_>) -> bool,
+        filter: impl Fn(&Row<'_>) -> bool,
         mut send: impl FnMut(Bytes) -> io::Result<()>,
     ) -> io::Result<()> {
         let state = StateDatabase::open_read_only(self.0.path.clone())?;
         let (mut encoder, first) = ChunkEncoder::new(&self.0.applied);
         send(first)?;
         state.rows(0, u8::MAX, |row| {
-            if !keep(&row) {
+            if !filter(&row) {
                 return Ok(());
             }
-            match encoder.row(row.table, row.key, row.value).map_err(damaged)? {
+            match encoder.row(row.table, row.key, row.value).map_err(corrupt)? {
                 Some(chunk) => send(chunk),
                 None => Ok(()),
             }
@@ -117,7 +117,7 @@ impl SnapshotFiles {
     }
 
     fn build(directories: &Directories, next: impl FnMut() -> io::Result<Option<Bytes>>) -> io::Result<Self> {
-        let path = directories.fresh("incoming");
+        let path = directories.new_path("incoming");
         match build_database(&path, directories.lock(), next) {
             Ok(applied) => Ok(Self(Arc::new(Files { path, applied, received: true }))),
             Err(error) => {
@@ -128,12 +128,12 @@ impl SnapshotFiles {
     }
 
     /// Moves or copies the snapshot's database to `path`, which must not exist.
-    pub(super) fn place(&self, directories: &Directories, path: &Path) -> io::Result<()> {
+    pub(super) fn move_to(&self, directories: &Directories, path: &Path) -> io::Result<()> {
         if self.0.received {
             return fs::rename(&self.0.path, path);
         }
         // This is another store's checkpoint, possibly on another disk, so copy it as a stream of chunks.
-        let (sender, receiver) = std::sync::mpsc::sync_channel(CHUNKS_AHEAD);
+        let (sender, receiver) = std::sync::mpsc::sync_channel(BUFFERED_CHUNKS);
         let files = self.clone();
         std::thread::scope(|scope| {
             let sending = scope.spawn(move || {
@@ -165,7 +165,7 @@ pub(super) fn build_database(
     let mut open: Option<SstFileWriter<'_>> = None;
     let (mut decoder, mut applied) = (ChunkDecoder::default(), None);
     while let Some(chunk) = next()? {
-        match decoder.chunk(&chunk).map_err(damaged)? {
+        match decoder.chunk(&chunk).map_err(corrupt)? {
             Decoded::Start(start) => applied = Some(*start),
             Decoded::Rows(rows) => {
                 for Row { table, key, value } in rows {
@@ -174,33 +174,33 @@ pub(super) fn build_database(
                         None => {
                             files.push(tables.join(format!("{}.sst", files.len())));
                             let writer = open.insert(SstFileWriter::create(&options));
-                            writer.open(&files[files.len() - 1]).map_err(broken)?;
+                            writer.open(&files[files.len() - 1]).map_err(io_error)?;
                             writer
                         }
                     };
-                    writer.put(row_key(table, key), value).map_err(broken)?;
+                    writer.put(row_key(table, key), value).map_err(io_error)?;
                 }
                 if open.as_ref().is_some_and(|writer| writer.file_size() >= TABLE_FILE_BYTES)
                     && let Some(mut full) = open.take()
                 {
-                    full.finish().map_err(broken)?;
+                    full.finish().map_err(io_error)?;
                 }
             }
             Decoded::End => break,
         }
     }
     if let Some(mut last) = open.take() {
-        last.finish().map_err(broken)?;
+        last.finish().map_err(io_error)?;
     }
-    let applied = applied.filter(|_| decoder.ended()).ok_or_else(|| damaged("the snapshot is truncated"))?;
+    let applied = applied.filter(|_| decoder.ended()).ok_or_else(|| corrupt("the snapshot is truncated"))?;
     let state = StateDatabase::open(path.to_owned(), lock).map_err(io::Error::other)?;
     if !files.is_empty() {
         let mut ingest = IngestExternalFileOptions::default();
         ingest.set_move_files(true);
-        state.database().ingest_external_file_opts(&ingest, files).map_err(broken)?;
+        state.database().ingest_external_file_opts(&ingest, files).map_err(io_error)?;
     }
-    state.database().put(APPLIED_KEY, records::encode(APPLIED_KEY, &applied)).map_err(broken)?;
-    state.database().flush().map_err(broken)?;
+    state.database().put(APPLIED_KEY, records::encode(APPLIED_KEY, &applied)).map_err(io_error)?;
+    state.database().flush().map_err(io_error)?;
     drop(state);
     remove(&tables);
     Ok(applied)

@@ -26,7 +26,7 @@ use std::{
 use rocksdb::{DB, Direction, IteratorMode, ReadOptions, WriteBatch, checkpoint::Checkpoint};
 
 use super::{
-    database::{self, OpenError, broken, damaged, state_options, sync_directory},
+    database::{self, OpenError, corrupt, io_error, state_options, sync_directory},
     records::{self, Applied},
     snapshot::Row,
 };
@@ -70,7 +70,7 @@ impl StateDatabase {
 
     /// Opens a database that is no longer written.
     pub(super) fn open_read_only(path: PathBuf) -> io::Result<Self> {
-        let database = DB::open_for_read_only(&state_options(), &path, false).map_err(broken)?;
+        let database = DB::open_for_read_only(&state_options(), &path, false).map_err(io_error)?;
         Ok(Self {
             database: Some(database),
             path,
@@ -86,8 +86,8 @@ impl StateDatabase {
 
     /// Reads the applied position.
     pub(super) fn applied(&self) -> io::Result<Applied> {
-        match self.database().get(APPLIED_KEY).map_err(broken)? {
-            Some(record) => records::decode(APPLIED_KEY, &record).map_err(|error| damaged(format!("state: {error}"))),
+        match self.database().get(APPLIED_KEY).map_err(io_error)? {
+            Some(record) => records::decode(APPLIED_KEY, &record).map_err(|error| corrupt(format!("state: {error}"))),
             None => Ok(Applied::default()),
         }
     }
@@ -103,9 +103,9 @@ impl StateDatabase {
         options.fill_cache(false);
         let start = [ROW, from];
         for item in self.database().iterator_opt(IteratorMode::From(&start, Direction::Forward), options) {
-            let (key, value) = item.map_err(broken)?;
+            let (key, value) = item.map_err(io_error)?;
             let Some((&[_, table], key)) = key.split_first_chunk::<2>() else {
-                return Err(damaged("a row of the state has no table"));
+                return Err(corrupt("a row of the state has no table"));
             };
             each(Row { table, key, value: &value })?;
         }
@@ -126,7 +126,7 @@ impl StateDatabase {
         if self.failed.load(Ordering::Acquire) {
             return Err(io::Error::other("an earlier write of the state failed"));
         }
-        let changed = change(self.database()).map_err(broken);
+        let changed = change(self.database()).map_err(io_error);
         if let Err(error) = &changed {
             tracing::error!(%error, "cannot write the Raft state; stopping this node");
             self.failed.store(true, Ordering::Release);
@@ -136,7 +136,7 @@ impl StateDatabase {
 
     /// Creates a durable checkpoint at `path`, which must not exist. Files are hard-linked, except the write-ahead log.
     pub(super) fn checkpoint(&self, path: &Path) -> io::Result<()> {
-        Checkpoint::new(self.database()).and_then(|checkpoint| checkpoint.create_checkpoint(path)).map_err(broken)
+        Checkpoint::new(self.database()).and_then(|checkpoint| checkpoint.create_checkpoint(path)).map_err(io_error)
     }
 
     /// Marks the directory for deletion when the last reader drops the database.
@@ -184,14 +184,14 @@ impl Directories {
         let lock = lock(root)?;
         let current = root.join("state/CURRENT");
         let number = match fs::read_to_string(&current) {
-            Ok(text) => text.trim().parse().map_err(|_| OpenError::at(&current)(damaged("not a number")))?,
+            Ok(text) => text.trim().parse().map_err(|_| OpenError::at(&current)(corrupt("not a number")))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
             Err(error) => return Err(OpenError::at(&current)(error)),
         };
         let directories = Self { root: root.to_owned(), lock, next: AtomicU64::new(number + 1) };
-        directories.sweep(number).map_err(OpenError::at(root))?;
+        directories.remove_obsolete(number).map_err(OpenError::at(root))?;
         if number == 0 {
-            let path = directories.fresh("state");
+            let path = directories.new_path("state");
             return Ok((directories, path, false));
         }
         let path = root.join("state").join(number.to_string());
@@ -204,7 +204,7 @@ impl Directories {
     }
 
     /// Returns an unused path in `state`, `snapshots` or `incoming`.
-    pub(super) fn fresh(&self, folder: &str) -> PathBuf {
+    pub(super) fn new_path(&self, folder: &str) -> PathBuf {
         self.root.join(folder).join(self.next.fetch_add(1, Ordering::Relaxed).to_string())
     }
 
@@ -221,7 +221,7 @@ impl Directories {
         sync_directory(&folder)
     }
 
-    fn sweep(&self, number: u64) -> io::Result<()> {
+    fn remove_obsolete(&self, number: u64) -> io::Result<()> {
         for folder in ["snapshots", "incoming", "state"] {
             for entry in fs::read_dir(self.root.join(folder))? {
                 let entry = entry?;

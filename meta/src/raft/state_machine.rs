@@ -28,7 +28,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::{
     core::{Changes, Core},
-    database::{OpenError, broken, damaged},
+    database::{OpenError, corrupt, io_error},
     log_tail::weight,
     records::{self, Applied},
     snapshot_files::SnapshotFiles,
@@ -74,7 +74,7 @@ struct Shared<C> {
     current: RwLock<Current<C>>,
     directories: Arc<Directories>,
     snapshot: Mutex<Option<SnapshotFiles>>,
-    after: SnapshotAfter,
+    thresholds: SnapshotAfter,
     entries: AtomicU64,
     bytes: AtomicU64,
     due: Notify,
@@ -95,7 +95,7 @@ impl<C: Core> Current<C> {
         // Each table is a separate key range, so non-resident tables are not read at all.
         for table in (0..=u8::MAX).filter(|&table| C::is_resident(table)) {
             rows.rows(table, table, |row| {
-                let damage = |error| damaged(format!("a row of table {table}: {error}"));
+                let damage = |error| corrupt(format!("a row of table {table}: {error}"));
                 core.load(row.table, row.key, row.value).map_err(damage)
             })?;
         }
@@ -105,15 +105,15 @@ impl<C: Core> Current<C> {
 }
 
 impl<C: Core> Replica<C> {
-    /// Calls `look` on the resident state. It must be quick, because it blocks the application of entries.
-    pub fn read<R>(&self, look: impl FnOnce(&C) -> R) -> R {
-        look(&self.shared.current.read().core)
+    /// Calls `f` on the resident state. It must be quick, because it blocks the application of entries.
+    pub fn read<R>(&self, f: impl FnOnce(&C) -> R) -> R {
+        f(&self.shared.current.read().core)
     }
 
     /// Looks up a row in the state database.
     pub fn row(&self, table: u8, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         let rows = self.shared.current.read().rows.clone();
-        rows.database().get(row_key(table, key)).map_err(broken)
+        rows.database().get(row_key(table, key)).map_err(io_error)
     }
 
     /// Returns up to `limit` rows of a table, starting at key `start`.
@@ -128,7 +128,7 @@ impl<C: Core> Replica<C> {
             found.push((key.to_vec(), value.to_vec()));
             cursor.next();
         }
-        cursor.status().map_err(broken)?;
+        cursor.status().map_err(io_error)?;
         Ok(found)
     }
 
@@ -170,7 +170,9 @@ impl<C: Core> Replica<C> {
     /// Takes a snapshot of the current state without registering it with Raft, for example for a backup.
     pub async fn copy(&self) -> io::Result<SnapshotFiles> {
         let (directories, rows) = (self.shared.directories.clone(), self.shared.current.read().rows.clone());
-        tokio::task::spawn_blocking(move || SnapshotFiles::of(&directories, &rows)).await.map_err(io::Error::other)?
+        tokio::task::spawn_blocking(move || SnapshotFiles::checkpoint(&directories, &rows))
+            .await
+            .map_err(io::Error::other)?
     }
 }
 
@@ -181,7 +183,7 @@ pub struct StateMachine<C> {
 
 impl<C: Core> StateMachine<C> {
     /// Opens or creates the state in `directory`, and loads the resident rows.
-    pub fn open(directory: &Path, after: SnapshotAfter) -> Result<Self, OpenError> {
+    pub fn open(directory: &Path, thresholds: SnapshotAfter) -> Result<Self, OpenError> {
         let (directories, path, exists) = Directories::open(directory)?;
         let current = Current::load(&path, directories.lock()).map_err(OpenError::at(&path))?;
         if !exists {
@@ -191,7 +193,7 @@ impl<C: Core> StateMachine<C> {
             current: RwLock::new(current),
             directories: Arc::new(directories),
             snapshot: Mutex::new(None),
-            after,
+            thresholds,
             entries: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
             due: Notify::new(),
@@ -209,7 +211,7 @@ impl<C: Core> StateMachine<C> {
     // disk cannot keep up.
     fn apply_page(&self, page: Vec<EntryResponder<Types>>) -> io::Result<()> {
         let (mut batch, mut replies) = (WriteBatch::default(), Vec::with_capacity(page.len()));
-        let rows = self.decide(page, &mut batch, &mut replies)?;
+        let rows = self.apply_to_core(page, &mut batch, &mut replies)?;
         rows.write(batch)?;
         for (responder, reply) in replies {
             responder.send(reply);
@@ -217,7 +219,7 @@ impl<C: Core> StateMachine<C> {
         Ok(())
     }
 
-    fn decide(
+    fn apply_to_core(
         &self,
         page: Vec<EntryResponder<Types>>,
         batch: &mut WriteBatch,
@@ -231,10 +233,10 @@ impl<C: Core> StateMachine<C> {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(command) => {
                     let command = C::decode_command(&command.0)
-                        .map_err(|error| damaged(format!("command {}: {error}", entry.log_id.index)))?;
-                    let came_to = current.core.apply(&command, &mut changes);
+                        .map_err(|error| corrupt(format!("command {}: {error}", entry.log_id.index)))?;
+                    let result = current.core.apply(&command, &mut changes);
                     if responder.is_some() {
-                        reply = ReplyBytes(C::encode_reply(&came_to).into());
+                        reply = ReplyBytes(C::encode_reply(&result).into());
                     }
                 }
                 EntryPayload::Membership(membership) => {
@@ -255,11 +257,11 @@ impl<C: Core> StateMachine<C> {
         Ok(current.rows.clone())
     }
 
-    fn count(&self, entries: usize, bytes: usize) {
+    fn count_applied(&self, entries: usize, bytes: usize) {
         let shared = &self.replica.shared;
         let entries = shared.entries.fetch_add(entries as u64, Ordering::Relaxed) + entries as u64;
         let bytes = shared.bytes.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
-        if entries >= shared.after.entries || bytes >= shared.after.bytes {
+        if entries >= shared.thresholds.entries || bytes >= shared.thresholds.bytes {
             shared.entries.store(0, Ordering::Relaxed);
             shared.bytes.store(0, Ordering::Relaxed);
             shared.due.notify_one();
@@ -286,13 +288,13 @@ impl<C: Core> RaftStateMachine<Types> for StateMachine<C> {
             bytes += weight(&item.0);
             page.push(item);
             if page.len() >= PAGE_ENTRIES || bytes >= PAGE_BYTES {
-                self.count(page.len(), bytes);
+                self.count_applied(page.len(), bytes);
                 self.apply_page(std::mem::take(&mut page))?;
                 bytes = 0;
             }
         }
         if !page.is_empty() {
-            self.count(page.len(), bytes);
+            self.count_applied(page.len(), bytes);
             self.apply_page(page)?;
         }
         Ok(())
@@ -304,7 +306,7 @@ impl<C: Core> RaftStateMachine<Types> for StateMachine<C> {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFiles) -> Result<(), io::Error> {
         if snapshot.meta() != *meta {
-            return Err(damaged(format!("snapshot {} does not match its announced metadata {meta}", snapshot.meta())));
+            return Err(corrupt(format!("snapshot {} does not match its announced metadata {meta}", snapshot.meta())));
         }
         let shared = self.replica.shared.clone();
         tokio::task::spawn_blocking(move || install(&shared, &snapshot)).await.map_err(io::Error::other)?
@@ -317,15 +319,15 @@ impl<C: Core> RaftStateMachine<Types> for StateMachine<C> {
 }
 
 fn install<C: Core>(shared: &Shared<C>, snapshot: &SnapshotFiles) -> io::Result<()> {
-    let path = shared.directories.fresh("state");
-    snapshot.place(&shared.directories, &path)?;
-    let fresh = Current::<C>::load(&path, shared.directories.lock())?;
-    if fresh.applied != *snapshot.applied() {
-        return Err(damaged("the snapshot's contents do not match its declared log position"));
+    let path = shared.directories.new_path("state");
+    snapshot.move_to(&shared.directories, &path)?;
+    let new = Current::<C>::load(&path, shared.directories.lock())?;
+    if new.applied != *snapshot.applied() {
+        return Err(corrupt("the snapshot's contents do not match its declared log position"));
     }
     shared.directories.switch(&path)?;
-    let copy = SnapshotFiles::of(&shared.directories, &fresh.rows)?;
-    let old = std::mem::replace(&mut *shared.current.write(), fresh);
+    let copy = SnapshotFiles::checkpoint(&shared.directories, &new.rows)?;
+    let old = std::mem::replace(&mut *shared.current.write(), new);
     old.rows.retire();
     for count in &shared.changed {
         count.fetch_add(1, Ordering::Release);
@@ -345,10 +347,10 @@ impl<C: Core> RaftSnapshotBuilder<Types> for SnapshotMaker<C> {
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let snapshot = self.replica.copy().await?;
         let meta = snapshot.meta();
-        let mut held = self.replica.shared.snapshot.lock();
+        let mut latest = self.replica.shared.snapshot.lock();
         // A snapshot received from the leader in the meantime may be newer.
-        if held.as_ref().is_none_or(|held| held.applied().last <= snapshot.applied().last) {
-            *held = Some(snapshot.clone());
+        if latest.as_ref().is_none_or(|latest| latest.applied().last <= snapshot.applied().last) {
+            *latest = Some(snapshot.clone());
         }
         Ok(Snapshot { meta, snapshot })
     }

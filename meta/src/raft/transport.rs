@@ -4,7 +4,7 @@
 //!
 //! - A frame for another node is rejected, because an address may have been reassigned.
 //! - Invalid input from a peer causes at most an error.
-//! - [`WireError::NotSent`] is returned only if the message was certainly not delivered.
+//! - [`TransportError::NotSent`] is returned only if the message was certainly not delivered.
 
 use std::{collections::HashMap, error::Error, io, sync::Arc, time::Duration};
 
@@ -17,10 +17,10 @@ use tonic::{Code, Request, Response, Status, Streaming, transport::Channel};
 
 use super::{
     group::MAX_COMMAND_BYTES,
-    network::{Endpoint, Peer, Rpc, RpcReply, Wire, WireError},
+    network::{Endpoint, Peer, Rpc, RpcReply, Transport, TransportError},
     records::Record,
     snapshot::MAX_CHUNK_BYTES,
-    snapshot_files::CHUNKS_AHEAD,
+    snapshot_files::BUFFERED_CHUNKS,
     types::{NodeId, Vote},
 };
 
@@ -71,13 +71,13 @@ impl Grpc {
             .max_encoding_message_size(MAX_FRAME_BYTES)
     }
 
-    fn client(&self, peer: &Peer) -> Result<RaftClient<Channel>, WireError> {
+    fn client(&self, peer: &Peer) -> Result<RaftClient<Channel>, TransportError> {
         let mut channels = self.channels.lock();
         let key = (peer.id, peer.address.clone());
         let channel = match channels.get(&key) {
             Some(channel) => channel.clone(),
             None => {
-                let channel = (self.connect)(peer).map_err(WireError::NotSent)?;
+                let channel = (self.connect)(peer).map_err(TransportError::NotSent)?;
                 channels.insert(key, channel.clone());
                 channel
             }
@@ -88,7 +88,7 @@ impl Grpc {
 }
 
 fn frame(node: NodeId, value: &impl Record) -> Result<Frame, String> {
-    let payload = postcard::to_stdvec(&value.form()).map_err(|error| error.to_string())?;
+    let payload = postcard::to_stdvec(&value.to_repr()).map_err(|error| error.to_string())?;
     Ok(Frame { version: VERSION, node, payload: payload.into() })
 }
 
@@ -97,7 +97,7 @@ fn read<R: Record>(frame: &Frame) -> Result<R, String> {
         return Err(format!("the message has version {}; this release supports version {VERSION}", frame.version));
     }
     match postcard::take_from_bytes(&frame.payload) {
-        Ok((form, [])) => R::from_form(form).map_err(|error| error.to_string()),
+        Ok((repr, [])) => R::from_repr(repr).map_err(|error| error.to_string()),
         Ok(_) => Err("the message has trailing bytes".into()),
         Err(error) => Err(format!("cannot decode the message: {error}")),
     }
@@ -116,31 +116,31 @@ pub fn is_unconnected(status: &Status) -> bool {
 }
 
 /// Classifies a failed call by whether it may have been delivered.
-fn wire_error(status: &Status) -> WireError {
+fn transport_error(status: &Status) -> TransportError {
     let why = format!("{:?}: {}", status.code(), status.message());
     if is_unconnected(status) {
-        return WireError::NotSent(why);
+        return TransportError::NotSent(why);
     }
     match status.code() {
         // The server rejected the message without executing it.
-        Code::FailedPrecondition => WireError::NotSent(why),
-        _ => WireError::Lost(why),
+        Code::FailedPrecondition => TransportError::NotSent(why),
+        _ => TransportError::Lost(why),
     }
 }
 
-fn late(_: time::error::Elapsed) -> WireError {
-    WireError::Lost("timed out".into())
+fn timed_out(_: time::error::Elapsed) -> TransportError {
+    TransportError::Lost("timed out".into())
 }
 
 #[async_trait]
-impl Wire for Grpc {
-    async fn call(&self, to: &Peer, message: Rpc, within: Duration) -> Result<RpcReply, WireError> {
+impl Transport for Grpc {
+    async fn call(&self, to: &Peer, message: Rpc, timeout: Duration) -> Result<RpcReply, TransportError> {
         let mut client = self.client(to)?;
-        let mut request = Request::new(frame(to.id, &message).map_err(WireError::NotSent)?);
-        request.set_timeout(within);
-        let answer = time::timeout(within, client.call(request)).await.map_err(late)?;
-        let answer = answer.map_err(|status| wire_error(&status))?.into_inner();
-        read(&answer).map_err(WireError::Lost)
+        let mut request = Request::new(frame(to.id, &message).map_err(TransportError::NotSent)?);
+        request.set_timeout(timeout);
+        let reply = time::timeout(timeout, client.call(request)).await.map_err(timed_out)?;
+        let reply = reply.map_err(|status| transport_error(&status))?.into_inner();
+        read(&reply).map_err(TransportError::Lost)
     }
 
     async fn snapshot(
@@ -148,15 +148,15 @@ impl Wire for Grpc {
         to: &Peer,
         vote: Vote,
         chunks: mpsc::Receiver<io::Result<Bytes>>,
-        within: Duration,
-    ) -> Result<Vote, WireError> {
+        timeout: Duration,
+    ) -> Result<Vote, TransportError> {
         let mut client = self.client(to)?;
-        let begin = SnapshotPart { part: Some(Part::Begin(frame(to.id, &vote).map_err(WireError::NotSent)?)) };
+        let begin = SnapshotPart { part: Some(Part::Begin(frame(to.id, &vote).map_err(TransportError::NotSent)?)) };
         let mut request = Request::new(parts(begin, chunks));
-        request.set_timeout(within);
-        let answer = time::timeout(within, client.snapshot(request)).await.map_err(late)?;
-        let answer = answer.map_err(|status| wire_error(&status))?.into_inner();
-        read(&answer).map_err(WireError::Lost)
+        request.set_timeout(timeout);
+        let reply = time::timeout(timeout, client.snapshot(request)).await.map_err(timed_out)?;
+        let reply = reply.map_err(|status| transport_error(&status))?.into_inner();
+        read(&reply).map_err(TransportError::Lost)
     }
 }
 
@@ -177,7 +177,7 @@ fn parts(
 }
 
 /// Returns the node ID that a message claims as its sender.
-fn claimed(message: &Rpc) -> Option<NodeId> {
+fn claimed_sender(message: &Rpc) -> Option<NodeId> {
     match message {
         Rpc::Append(rpc) => Some(rpc.vote.leader_id.node_id),
         Rpc::Vote(rpc) | Rpc::PreVote(rpc) => Some(rpc.vote.leader_id.node_id),
@@ -193,7 +193,7 @@ pub struct Server {
 }
 
 impl Server {
-    fn check(&self, frame: &Frame) -> Result<(), Status> {
+    fn check_recipient(&self, frame: &Frame) -> Result<(), Status> {
         match frame.node == self.id {
             true => Ok(()),
             false => Err(Status::failed_precondition(format!(
@@ -204,9 +204,9 @@ impl Server {
     }
 
     /// Rejects a sender that impersonates another node. A node may send only its own vote and entries of its own term.
-    fn may_say(proved: Option<SpeaksFor>, claimed: Option<NodeId>) -> Result<(), Status> {
-        match (proved, claimed) {
-            (Some(SpeaksFor(is)), Some(claimed)) if !is(claimed) => {
+    fn check_sender(authenticated: Option<SpeaksFor>, claimed: Option<NodeId>) -> Result<(), Status> {
+        match (authenticated, claimed) {
+            (Some(SpeaksFor(speaks_for)), Some(claimed)) if !speaks_for(claimed) => {
                 tracing::warn!(claimed, "Raft message rejected: the sender claims another node's ID");
                 Err(Status::permission_denied(format!("the sender is not node {claimed}")))
             }
@@ -214,7 +214,7 @@ impl Server {
         }
     }
 
-    fn answer(&self, value: &impl Record) -> Result<Response<Frame>, Status> {
+    fn respond(&self, value: &impl Record) -> Result<Response<Frame>, Status> {
         frame(self.id, value).map(Response::new).map_err(Status::internal)
     }
 }
@@ -222,25 +222,25 @@ impl Server {
 #[async_trait]
 impl Raft for Server {
     async fn call(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
-        let proved = request.extensions().get::<SpeaksFor>().cloned();
+        let authenticated = request.extensions().get::<SpeaksFor>().cloned();
         let frame = request.into_inner();
-        self.check(&frame)?;
+        self.check_recipient(&frame)?;
         let message: Rpc = read(&frame).map_err(Status::failed_precondition)?;
-        Self::may_say(proved, claimed(&message))?;
-        let answer = self.endpoint.answer(message).await.map_err(Status::unavailable)?;
-        self.answer(&answer)
+        Self::check_sender(authenticated, claimed_sender(&message))?;
+        let reply = self.endpoint.answer(message).await.map_err(Status::unavailable)?;
+        self.respond(&reply)
     }
 
     async fn snapshot(&self, request: Request<Streaming<SnapshotPart>>) -> Result<Response<Frame>, Status> {
-        let proved = request.extensions().get::<SpeaksFor>().cloned();
+        let authenticated = request.extensions().get::<SpeaksFor>().cloned();
         let mut parts = request.into_inner();
         let Some(SnapshotPart { part: Some(Part::Begin(begin)) }) = parts.message().await? else {
             return Err(Status::invalid_argument("a snapshot must begin with a vote"));
         };
-        self.check(&begin)?;
+        self.check_recipient(&begin)?;
         let vote: Vote = read(&begin).map_err(Status::failed_precondition)?;
-        Self::may_say(proved, Some(vote.leader_id.node_id))?;
-        let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
+        Self::check_sender(authenticated, Some(vote.leader_id.node_id))?;
+        let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS);
         let receiving = async move {
             // Any failure truncates the chunk stream, which the decoder detects.
             while let Ok(Some(SnapshotPart { part: Some(Part::Chunk(chunk)) })) = parts.message().await {
@@ -249,8 +249,8 @@ impl Raft for Server {
                 }
             }
         };
-        let ((), taken) = tokio::join!(receiving, self.endpoint.take_snapshot(vote, chunks));
-        self.answer(&taken.map_err(Status::aborted)?)
+        let ((), result) = tokio::join!(receiving, self.endpoint.take_snapshot(vote, chunks));
+        self.respond(&result.map_err(Status::aborted)?)
     }
 }
 
@@ -276,27 +276,27 @@ mod tests {
     fn peer_cannot_vote_or_lead_as_another_node() {
         use openraft::raft::VoteRequest;
         let vote = || Vote::new(7, 2);
-        let speaks = |message: &Rpc| {
-            let proved = SpeaksFor(Arc::new(|node| node == 3));
-            Server::may_say(Some(proved), claimed(message)).is_ok()
+        let accepts = |message: &Rpc| {
+            let authenticated = SpeaksFor(Arc::new(|node| node == 3));
+            Server::check_sender(Some(authenticated), claimed_sender(message)).is_ok()
         };
-        assert!(!speaks(&Rpc::Vote(VoteRequest::new(vote(), None))));
-        assert!(!speaks(&Rpc::PreVote(VoteRequest::new(vote(), None))));
-        assert!(!speaks(&Rpc::Transfer { from: vote(), to: 3, last: None }));
-        assert!(speaks(&Rpc::Vote(VoteRequest::new(Vote::new(7, 3), None))));
+        assert!(!accepts(&Rpc::Vote(VoteRequest::new(vote(), None))));
+        assert!(!accepts(&Rpc::PreVote(VoteRequest::new(vote(), None))));
+        assert!(!accepts(&Rpc::Transfer { from: vote(), to: 3, last: None }));
+        assert!(accepts(&Rpc::Vote(VoteRequest::new(Vote::new(7, 3), None))));
         assert!(
-            speaks(&Rpc::Forward(super::super::network::Request::ReadIndex)),
+            accepts(&Rpc::Forward(super::super::network::Request::ReadIndex)),
             "any peer may send requests to the leader"
         );
-        assert!(Server::may_say(None, Some(2)).is_ok(), "an unauthenticated transport is not checked");
+        assert!(Server::check_sender(None, Some(2)).is_ok(), "an unauthenticated transport is not checked");
     }
 
     #[test]
     fn message_with_trailing_bytes_is_rejected() {
         let message = Rpc::Forward(super::super::network::Request::ReadIndex);
-        let mut whole = frame(1, &message).expect("the message encodes");
-        assert!(read::<Rpc>(&whole).is_ok());
-        whole.payload = [&whole.payload[..], b"x"].concat().into();
-        assert!(read::<Rpc>(&whole).is_err());
+        let mut valid = frame(1, &message).expect("the message encodes");
+        assert!(read::<Rpc>(&valid).is_ok());
+        valid.payload = [&valid.payload[..], b"x"].concat().into();
+        assert!(read::<Rpc>(&valid).is_err());
     }
 }

@@ -97,24 +97,24 @@ impl SharedBudget {
     }
 
     /// Bytes per second that the other nodes have spent recently.
-    pub fn usage_of_others(&self, me: NodeId, now_ms: u64) -> f64 {
-        self.demands(now_ms).filter(|(node, _)| *node != me).map(|(_, demand)| demand.usage as f64).sum()
+    pub fn usage_of_others(&self, local: NodeId, now_ms: u64) -> f64 {
+        self.demands(now_ms).filter(|(node, _)| *node != local).map(|(_, demand)| demand.usage as f64).sum()
     }
 
     /// A node's max-min fair fraction of `rate` among `nodes` nodes. The fractions of all nodes add up to 1.
-    pub fn share(&self, me: NodeId, (rate, nodes): (f64, usize), now_ms: u64) -> f64 {
+    pub fn share(&self, local: NodeId, (rate, nodes): (f64, usize), now_ms: u64) -> f64 {
         let claim = |demand: &Demand| if demand.is_limited { 1.0 } else { HEADROOM * demand.usage as f64 / rate };
         let mut claims: Vec<_> = self.demands(now_ms).map(|(node, demand)| (claim(demand), node)).collect();
         claims.sort_by(|one, other| one.0.total_cmp(&other.0));
-        let (mut left, mut mine) = (1.0 - RESERVE, 0.0);
-        for (place, (claim, node)) in claims.iter().enumerate() {
-            let granted = claim.min(left / (claims.len() - place) as f64);
+        let (mut left, mut own_share) = (1.0 - RESERVE, 0.0);
+        for (index, (claim, node)) in claims.iter().enumerate() {
+            let granted = claim.min(left / (claims.len() - index) as f64);
             left -= granted;
-            if *node == me {
-                mine = granted;
+            if *node == local {
+                own_share = granted;
             }
         }
-        mine + (RESERVE + left) / nodes.max(claims.len()).max(1) as f64
+        own_share + (RESERVE + left) / nodes.max(claims.len()).max(1) as f64
     }
 }
 

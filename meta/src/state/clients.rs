@@ -52,9 +52,9 @@ const OPAQUE_MAX: usize = 1_024;
 pub(super) enum Recorded {
     New,
     /// The client was recorded and replaced this client ID, an earlier incarnation of the same client owner.
-    Instead(u64),
+    Replaced(u64),
     /// The client was not recorded, because a possibly later incarnation of the same client owner is.
-    Newer,
+    Superseded,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -118,21 +118,21 @@ impl Clients {
         if earlier.is_none() && self.records.len() >= CLIENTS_MAX && !self.records.contains_key(&record.clientid) {
             return Err("the cluster has reached its limit of 131072 clients");
         }
-        if self.records.get(&record.clientid).is_some_and(|known| known.owner != record.owner) {
+        if self.records.get(&record.clientid).is_some_and(|existing| existing.owner != record.owner) {
             return Err("the client ID belongs to another client owner");
         }
         if earlier.is_some() && earlier != known {
-            return Ok(Recorded::Newer);
+            return Ok(Recorded::Superseded);
         }
         if let Some(clientid) = earlier {
-            self.forget(clientid, changes);
+            self.remove(clientid, changes);
         }
         changes.put(Table::Clients, number_key(record.clientid), &record);
         self.insert(record);
-        Ok(earlier.map_or(Recorded::New, Recorded::Instead))
+        Ok(earlier.map_or(Recorded::New, Recorded::Replaced))
     }
 
-    pub(super) fn forget(&mut self, clientid: u64, changes: &mut Changes) -> bool {
+    pub(super) fn remove(&mut self, clientid: u64, changes: &mut Changes) -> bool {
         let Some(record) = self.records.remove(&clientid) else { return false };
         self.by_owner.remove(&record.owner);
         changes.remove(Table::Clients, number_key(clientid));
@@ -140,9 +140,9 @@ impl Clients {
     }
 
     /// Returns the clients whose home is an earlier process of the same node.
-    pub(super) fn of_earlier(&self, home: Home) -> Vec<u64> {
-        let left = |record: &&ClientRecord| record.home.node == home.node && record.home.epoch < home.epoch;
-        self.records.values().filter(left).map(|record| record.clientid).collect()
+    pub(super) fn of_earlier_epochs(&self, home: Home) -> Vec<u64> {
+        let is_earlier = |record: &&ClientRecord| record.home.node == home.node && record.home.epoch < home.epoch;
+        self.records.values().filter(is_earlier).map(|record| record.clientid).collect()
     }
 
     /// Returns the clients whose home is exactly this process.
@@ -150,30 +150,30 @@ impl Clients {
         self.records.values().filter(|record| record.home == home).map(|record| record.clientid).collect()
     }
 
-    pub(super) fn change(
+    pub(super) fn update(
         &mut self,
         clientid: u64,
         changes: &mut Changes,
-        change: impl FnOnce(&mut ClientRecord) -> bool,
+        update: impl FnOnce(&mut ClientRecord) -> bool,
     ) -> bool {
         let Some(record) = self.records.get_mut(&clientid) else { return false };
-        if !change(record) {
+        if !update(record) {
             return false;
         }
         changes.put(Table::Clients, number_key(clientid), record);
         true
     }
 
-    /// Returns the clients that have a reclaim deadline and whose home satisfies `is_there`.
-    pub(super) fn awaited(&self, is_there: impl Fn(Home) -> bool) -> Vec<u64> {
-        let awaited = |record: &&ClientRecord| record.reclaim_until_ms.is_some() && is_there(record.home);
-        self.records.values().filter(awaited).map(|record| record.clientid).collect()
+    /// Returns the clients that have a reclaim deadline and whose home satisfies `matches_home`.
+    pub(super) fn with_deadline(&self, matches_home: impl Fn(Home) -> bool) -> Vec<u64> {
+        let has_deadline = |record: &&ClientRecord| record.reclaim_until_ms.is_some() && matches_home(record.home);
+        self.records.values().filter(has_deadline).map(|record| record.clientid).collect()
     }
 
     /// Returns the clients whose reclaim deadline has passed.
-    pub(super) fn late(&self, now_ms: u64) -> Vec<u64> {
-        let late = |record: &&ClientRecord| record.reclaim_until_ms.is_some_and(|until| until <= now_ms);
-        self.records.values().filter(late).map(|record| record.clientid).collect()
+    pub(super) fn past_deadline(&self, now_ms: u64) -> Vec<u64> {
+        let is_late = |record: &&ClientRecord| record.reclaim_until_ms.is_some_and(|until| until <= now_ms);
+        self.records.values().filter(is_late).map(|record| record.clientid).collect()
     }
 
     fn insert(&mut self, record: ClientRecord) {

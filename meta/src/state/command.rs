@@ -245,7 +245,7 @@ const VERSION: u8 = 1;
 
 /// An error from decoding a command or reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotEncoded {
+pub enum DecodeError {
     /// The format version is unknown.
     #[error(
         "a command or reply has version {0}, but this release reads version {VERSION}; the leader may run a newer \
@@ -276,7 +276,7 @@ impl Command {
     ///
     /// # Errors
     /// Fails if the version or command is unknown, or the data is corrupt.
-    pub fn decode(bytes: &[u8]) -> Result<Command, NotEncoded> {
+    pub fn decode(bytes: &[u8]) -> Result<Command, DecodeError> {
         decode(bytes)
     }
 }
@@ -291,7 +291,7 @@ impl Reply {
     ///
     /// # Errors
     /// As [`Command::decode`].
-    pub fn decode(bytes: &[u8]) -> Result<Reply, NotEncoded> {
+    pub fn decode(bytes: &[u8]) -> Result<Reply, DecodeError> {
         decode(bytes)
     }
 }
@@ -300,14 +300,14 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_extend(value, vec![VERSION]).expect("encoding our own types into a Vec cannot fail")
 }
 
-fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, NotEncoded> {
-    let (&version, value) = bytes.split_first().ok_or_else(|| NotEncoded::Damaged("it is empty".into()))?;
+fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    let (&version, value) = bytes.split_first().ok_or_else(|| DecodeError::Damaged("it is empty".into()))?;
     if version != VERSION {
-        return Err(NotEncoded::Version(version));
+        return Err(DecodeError::Version(version));
     }
     match postcard::take_from_bytes(value) {
         Ok((value, [])) => Ok(value),
-        Ok((_, rest)) => Err(NotEncoded::Damaged(format!("{} trailing bytes", rest.len()))),
-        Err(error) => Err(NotEncoded::Damaged(error.to_string())),
+        Ok((_, rest)) => Err(DecodeError::Damaged(format!("{} trailing bytes", rest.len()))),
+        Err(error) => Err(DecodeError::Damaged(error.to_string())),
     }
 }

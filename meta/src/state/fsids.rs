@@ -72,8 +72,8 @@ impl Fsids {
     }
 
     pub(super) fn rows(&self, changes: &mut Changes) {
-        for (place, key) in self.keys.iter().enumerate() {
-            changes.put(Table::Fsids, number_key(place as u64 + 1), key);
+        for (index, key) in self.keys.iter().enumerate() {
+            changes.put(Table::Fsids, number_key(index as u64 + 1), key);
         }
     }
 

@@ -13,7 +13,7 @@ mod command;
 mod fsids;
 mod locks;
 mod nodes;
-mod revive;
+mod restore;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -27,19 +27,24 @@ use changes::decode_row;
 pub use changes::{Bytes, Change, Changes, Damaged, Table};
 use clients::Recorded;
 pub use clients::{CLIENTS_MAX, ClientRecord, Clients, Home};
-pub use command::{Command, FORGET_MAX, Locking, NotEncoded, Reply};
+pub use command::{Command, DecodeError, FORGET_MAX, Locking, Reply};
 pub use fsids::{FSIDS_MAX, FsidKey, Fsids};
 pub use locks::{
     ALL_MAX, ByteRangeLock, CLIENT_MAX, FileKey, FileLocks, LockRefused, Locks, Piece, Pieces, Range, Share, StateOwner,
 };
 pub use nodes::{NODE_LEASE_MS, NODES_MAX, NodeDescription, NodeId, NodeRecord, NodeState, Nodes, RingRecord};
-pub use revive::{Beginning, EPOCHS_SKIPPED, FSIDS_SKIPPED, NODES_SKIPPED, NotRevived, Revival, Revived, is_copied};
+pub use restore::{
+    EPOCHS_SKIPPED, FSIDS_SKIPPED, InvalidBackup, NODES_SKIPPED, Restore, RestoreMode, RestoreSummary, is_backed_up,
+};
 use serde::{Deserialize, Serialize};
 pub use tables::{
     EXPORTS_MAX, ExportRecord, Exports, HANDLES_MAX, HandleKey, PINS_MAX, Pins, SECRETS_MAX, SOURCE_HANDLE_MAX,
     Secrets, is_inside,
 };
 pub use version::{FIRST_VERSION, Feature, LATEST_VERSION};
+
+#[doc(hidden)]
+pub use crate::compat::state::*;
 
 /// The cluster's identity. It is set once and never changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,36 +133,36 @@ impl State {
     fn apply_for_clients(&mut self, command: &Command, changes: &mut Changes) -> Reply {
         match command {
             Command::RecordClient(record) => {
-                let newest = self.clients.of_owner(&record.owner.0).map(|known| known.clientid);
+                let newest = self.clients.of_owner(&record.owner.0).map(|existing| existing.clientid);
                 // The client IDs that one node issues increase, so a smaller one is an earlier incarnation.
                 let known = newest.filter(|newest| *newest < record.clientid);
                 self.record_client(record, known, changes)
             }
             Command::RecordClientAfter { record, known } => self.record_client(record, *known, changes),
-            Command::ForgetClient { clientid } => found(self.forget_client(*clientid, changes)),
+            Command::ForgetClient { clientid } => found(self.remove_client(*clientid, changes)),
             Command::ForgetUnreclaimed { home } => {
-                for clientid in self.clients.of_earlier(*home) {
-                    self.forget_client(clientid, changes);
+                for clientid in self.clients.of_earlier_epochs(*home) {
+                    self.remove_client(clientid, changes);
                 }
                 // Clients that did return can no longer reclaim either.
                 for clientid in self.clients.of_home(*home) {
-                    self.locks.settle(clientid, changes);
+                    self.locks.release_unreclaimed(clientid, changes);
                 }
                 Reply::Done
             }
-            Command::MoveClient { clientid, from, to } => found(self.clients.change(*clientid, changes, |record| {
-                let known = record.home == *from;
-                if known {
+            Command::MoveClient { clientid, from, to } => found(self.clients.update(*clientid, changes, |record| {
+                let is_expected = record.home == *from;
+                if is_expected {
                     // The new home adopts the client's state, so there is nothing to reclaim.
                     (record.home, record.reclaim_until_ms) = (*to, None);
                 }
-                known
+                is_expected
             })),
             Command::OpenReclaim { home, until_ms } => {
                 let at_home = self.clients.iter().filter(|record| record.home == *home).map(|record| record.clientid);
                 for clientid in at_home.collect::<Vec<_>>() {
                     // The first deadline stands. Later commands do not extend it.
-                    self.clients.change(clientid, changes, |record| {
+                    self.clients.update(clientid, changes, |record| {
                         let is_first = record.reclaim_until_ms.is_none();
                         record.reclaim_until_ms.get_or_insert(*until_ms);
                         is_first
@@ -166,35 +171,36 @@ impl State {
                 Reply::Done
             }
             Command::ReclaimComplete { clientid } => {
-                let settled = self.locks.settle(*clientid, changes);
-                let told = self.clients.change(*clientid, changes, |record| record.reclaim_until_ms.take().is_some());
-                found(settled || told)
+                let was_reclaiming = self.locks.release_unreclaimed(*clientid, changes);
+                let had_deadline =
+                    self.clients.update(*clientid, changes, |record| record.reclaim_until_ms.take().is_some());
+                found(was_reclaiming || had_deadline)
             }
-            Command::ForgetClients { clientids } => self.forget_clients(clientids, |_| true, changes),
+            Command::ForgetClients { clientids } => self.remove_clients(clientids, |_| true, changes),
             Command::ForgetClientsAt { node, clientids } => {
-                self.forget_clients(clientids, |record| record.home.node == *node, changes)
+                self.remove_clients(clientids, |record| record.home.node == *node, changes)
             }
             Command::AtHome { home, locking } => {
                 let is_elsewhere = |record: &ClientRecord| record.home != *home;
                 match self.clients.client(locking.clientid()) {
                     Some(record) if is_elsewhere(record) => Reply::Absent,
-                    _ => self.locking(locking, changes),
+                    _ => self.apply_locking(locking, changes),
                 }
             }
             Command::Lock { file, lock, waits } => self.lock(*file, lock, *waits, changes),
             Command::Unlock { file, owner, range } => {
-                self.locking(&Locking::Unlock(*file, owner.clone(), *range), changes)
+                self.apply_locking(&Locking::Unlock(*file, owner.clone(), *range), changes)
             }
             Command::ReleaseOwner { file, owner } => {
-                self.locking(&Locking::ReleaseOwner(*file, owner.clone()), changes)
+                self.apply_locking(&Locking::ReleaseOwner(*file, owner.clone()), changes)
             }
             Command::Share { file, share } => self.share(*file, share, changes),
-            Command::Unshare { file, owner } => self.locking(&Locking::Unshare(*file, owner.clone()), changes),
+            Command::Unshare { file, owner } => self.apply_locking(&Locking::Unshare(*file, owner.clone()), changes),
             _ => Reply::Absent,
         }
     }
 
-    fn locking(&mut self, locking: &Locking, changes: &mut Changes) -> Reply {
+    fn apply_locking(&mut self, locking: &Locking, changes: &mut Changes) -> Reply {
         match locking {
             Locking::Lock(file, lock, waits) => return self.lock(*file, lock, *waits, changes),
             Locking::Share(file, share) => return self.share(*file, share, changes),
@@ -206,7 +212,7 @@ impl State {
     }
 
     /// Whether `home` is its node's current process and has not lost its lease.
-    pub fn lives(&self, home: Home) -> bool {
+    pub fn is_alive(&self, home: Home) -> bool {
         let node = self.nodes.node(home.node);
         node.is_some_and(|node| node.epoch == home.epoch && node.state != NodeState::Lost)
     }
@@ -214,11 +220,11 @@ impl State {
     /// Whether any node may adopt the clients of `home`, because it released them or its process has failed. An unknown
     /// node does not qualify: it predates a restore from backup, so its clients' state is incomplete.
     pub fn is_vacant(&self, home: Home) -> bool {
-        home == Home::NONE || (self.nodes.node(home.node).is_some() && !self.lives(home))
+        home == Home::NONE || (self.nodes.node(home.node).is_some() && !self.is_alive(home))
     }
 
     /// Whether clients restored from a backup may still reclaim. The metadata store does not know all of their state.
-    pub fn awaits_strangers(&self) -> bool {
+    pub fn awaits_restored_clients(&self) -> bool {
         self.clients.iter().any(|record| record.reclaim_until_ms.is_some() && !self.is_vacant(record.home))
     }
 
@@ -239,13 +245,13 @@ impl State {
         self.now_ms = now_ms;
         changes.put(Table::Facts, TIME, &now_ms);
         self.nodes.expire(now_ms, changes);
-        for clientid in self.clients.late(now_ms) {
+        for clientid in self.clients.past_deadline(now_ms) {
             let home = self.clients.client(clientid).map(|record| record.home);
-            if home.is_some_and(|home| self.lives(home)) {
+            if home.is_some_and(|home| self.is_alive(home)) {
                 // The client has returned and has a live home; it has only not completed its reclaim yet.
-                self.clients.change(clientid, changes, |record| record.reclaim_until_ms.take().is_some());
+                self.clients.update(clientid, changes, |record| record.reclaim_until_ms.take().is_some());
             } else {
-                self.forget_client(clientid, changes);
+                self.remove_client(clientid, changes);
             }
         }
         Reply::Done
@@ -259,7 +265,7 @@ impl State {
         changes.put(Table::Facts, EPOCH, &epoch);
         self.nodes.start(node, epoch, self.now_ms, changes);
         // The restarted node's own grace period now governs the reclaims of its clients.
-        self.end_deadlines(|home| home.node == node, changes);
+        self.clear_deadlines(|home| home.node == node, changes);
         Reply::Epoch(epoch)
     }
 
@@ -267,31 +273,31 @@ impl State {
         let is_set = self.nodes.set_state(node, epoch, state, self.now_ms, changes);
         if is_set && state == NodeState::Serving {
             // The process is alive after all and manages its clients' leases again.
-            self.end_deadlines(|home| home == Home { node, epoch }, changes);
+            self.clear_deadlines(|home| home == Home { node, epoch }, changes);
         }
         found(is_set)
     }
 
-    fn end_deadlines(&mut self, is_there: impl Fn(Home) -> bool, changes: &mut Changes) {
-        for clientid in self.clients.awaited(is_there) {
-            self.clients.change(clientid, changes, |record| record.reclaim_until_ms.take().is_some());
+    fn clear_deadlines(&mut self, matches_home: impl Fn(Home) -> bool, changes: &mut Changes) {
+        for clientid in self.clients.with_deadline(matches_home) {
+            self.clients.update(clientid, changes, |record| record.reclaim_until_ms.take().is_some());
         }
     }
 
     fn record_client(&mut self, record: &ClientRecord, known: Option<u64>, changes: &mut Changes) -> Reply {
         let may_reclaim = self.clients.of_owner(&record.owner.0).is_some_and(|before| self.may_reclaim(before, record));
         match self.clients.record(record.clone(), known, changes) {
-            Ok(Recorded::New) => match self.locks.inherits(record.clientid) {
+            Ok(Recorded::New) => match self.locks.previous_clientid(record.clientid) {
                 // The command is a duplicate, so repeat the original reply.
                 Some(clientid) => Reply::Inherits { clientid },
                 None => Reply::Done,
             },
-            Ok(Recorded::Newer) => Reply::Absent,
-            Ok(Recorded::Instead(clientid)) if may_reclaim => {
+            Ok(Recorded::Superseded) => Reply::Absent,
+            Ok(Recorded::Replaced(clientid)) if may_reclaim => {
                 self.locks.inherit(clientid, record.clientid, changes);
                 Reply::Inherits { clientid }
             }
-            Ok(Recorded::Instead(clientid)) => {
+            Ok(Recorded::Replaced(clientid)) => {
                 self.locks.release_client(clientid, changes);
                 Reply::Replaced { clientid }
             }
@@ -303,34 +309,34 @@ impl State {
     fn may_reclaim(&self, before: &ClientRecord, now: &ClientRecord) -> bool {
         let is_same = before.verifier == now.verifier && before.principal == now.principal;
         let home = before.home;
-        let is_gone = if home.node == now.home.node { home.epoch < now.home.epoch } else { !self.lives(home) };
+        let is_gone = if home.node == now.home.node { home.epoch < now.home.epoch } else { !self.is_alive(home) };
         is_same && is_gone
     }
 
-    fn forget_clients(
+    fn remove_clients(
         &mut self,
         clientids: &[u64],
-        goes: impl Fn(&ClientRecord) -> bool,
+        filter: impl Fn(&ClientRecord) -> bool,
         changes: &mut Changes,
     ) -> Reply {
         if clientids.len() > FORGET_MAX {
             return Reply::Refused("more than 1024 clients in one command".into());
         }
         for clientid in clientids {
-            if self.clients.client(*clientid).is_some_and(&goes) {
-                self.forget_client(*clientid, changes);
+            if self.clients.client(*clientid).is_some_and(&filter) {
+                self.remove_client(*clientid, changes);
             }
         }
         Reply::Done
     }
 
     /// Removes a client and its state. State under an unrecorded client ID stays: it is reserved for a reclaim.
-    fn forget_client(&mut self, clientid: u64, changes: &mut Changes) -> bool {
-        let is_known = self.clients.forget(clientid, changes);
-        if is_known {
+    fn remove_client(&mut self, clientid: u64, changes: &mut Changes) -> bool {
+        let existed = self.clients.remove(clientid, changes);
+        if existed {
             self.locks.release_client(clientid, changes);
         }
-        is_known
+        existed
     }
 
     /// Acquires a lock for a recorded client only. An unrecorded client's lock would never be released.

@@ -78,20 +78,20 @@ const KEY_MAX: usize = 512;
 const ADDRESS_MAX: usize = 300;
 
 /// Number of rings retained before the two latest.
-const EARLIER: usize = 14;
+const EARLIER_RINGS_MAX: usize = 14;
 
 /// The rings before the two latest that this replica has seen, for readers that missed a ring change. They are neither
 /// replicated nor stored on disk.
 #[derive(Clone, Debug, Default)]
-struct Earlier(VecDeque<Arc<RingRecord>>);
+struct EarlierRings(VecDeque<Arc<RingRecord>>);
 
-impl PartialEq for Earlier {
+impl PartialEq for EarlierRings {
     fn eq(&self, _other: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Earlier {}
+impl Eq for EarlierRings {}
 
 /// The node table and the two latest rings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -99,7 +99,7 @@ pub struct Nodes {
     nodes: BTreeMap<NodeId, NodeRecord>,
     ring: RingRecord,
     previous: RingRecord,
-    earlier: Earlier,
+    earlier: EarlierRings,
     /// IDs of admitted nodes, by public key.
     keys: BTreeMap<Vec<u8>, NodeId>,
     /// The finalised cluster version.
@@ -174,8 +174,8 @@ impl Nodes {
             return Err("the limit of 65536 admitted nodes is reached; run `forebay upgrade finalize` to lift it");
         }
         // The newest key is never removed, so no id is given twice.
-        let taken = self.keys.values().chain(self.nodes.keys()).max();
-        let node = NodeId(taken.map_or(1, |node| node.0 + 1));
+        let highest = self.keys.values().chain(self.nodes.keys()).max();
+        let node = NodeId(highest.map_or(1, |node| node.0 + 1));
         changes.put(Table::NodeKeys, key.0.clone(), &node);
         self.keys.insert(key.0.clone(), node);
         Ok(node)
@@ -189,7 +189,7 @@ impl Nodes {
             // This bounds the grants of an earlier process, even if the new process fails.
             record.lease_until_ms = now_ms.saturating_add(NODE_LEASE_MS);
             self.put(id, changes);
-            self.turn(now_ms, changes);
+            self.update_ring(now_ms, changes);
         }
     }
 
@@ -208,7 +208,7 @@ impl Nodes {
             record.lease_until_ms = now_ms.saturating_add(NODE_LEASE_MS);
         }
         self.put(id, changes);
-        self.turn(now_ms, changes);
+        self.update_ring(now_ms, changes);
         true
     }
 
@@ -225,27 +225,27 @@ impl Nodes {
 
     /// Marks nodes with expired leases as lost and removes them from the ring.
     pub(super) fn expire(&mut self, now_ms: u64, changes: &mut Changes) {
-        let holds = |record: &NodeRecord| record.epoch != 0 && record.state != NodeState::Lost;
-        let over = self.nodes.iter().filter(|(_, record)| holds(record) && record.lease_until_ms <= now_ms);
-        let over: Vec<NodeId> = over.map(|(&id, _)| id).collect();
-        for &id in &over {
+        let has_lease = |record: &NodeRecord| record.epoch != 0 && record.state != NodeState::Lost;
+        let expired = self.nodes.iter().filter(|(_, record)| has_lease(record) && record.lease_until_ms <= now_ms);
+        let expired: Vec<NodeId> = expired.map(|(&id, _)| id).collect();
+        for &id in &expired {
             self.nodes.get_mut(&id).expect("the ID came from this map").state = NodeState::Lost;
             self.put(id, changes);
         }
-        if !over.is_empty() {
-            self.turn(now_ms, changes);
+        if !expired.is_empty() {
+            self.update_ring(now_ms, changes);
         }
     }
 
     pub(super) fn leave(&mut self, id: NodeId, now_ms: u64, changes: &mut Changes) {
         if self.nodes.remove(&id).is_some() {
             changes.remove(Table::Nodes, number_key(id.0));
-            self.turn(now_ms, changes);
+            self.update_ring(now_ms, changes);
         }
     }
 
     /// Starts a new ring epoch if the serving nodes or their weights differ from the current ring.
-    fn turn(&mut self, now_ms: u64, changes: &mut Changes) {
+    fn update_ring(&mut self, now_ms: u64, changes: &mut Changes) {
         let serving = self.nodes.iter().filter(|(_, record)| record.state == NodeState::Serving);
         let members: Vec<_> = serving.map(|(&id, record)| (id, record.description.weight)).collect();
         if members == self.ring.members {
@@ -254,7 +254,7 @@ impl Nodes {
         let epoch = self.ring.epoch + 1;
         let before = std::mem::replace(&mut self.ring, RingRecord { epoch, members, since_ms: now_ms });
         self.earlier.0.push_back(Arc::new(std::mem::replace(&mut self.previous, before)));
-        if self.earlier.0.len() > EARLIER {
+        if self.earlier.0.len() > EARLIER_RINGS_MAX {
             self.earlier.0.pop_front();
         }
         changes.put(Table::Rings, number_key(1), &self.ring);

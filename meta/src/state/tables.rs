@@ -83,8 +83,8 @@ impl Exports {
     /// when commands race.
     pub(super) fn put(&mut self, name: &str, record: &ExportRecord, changes: &mut Changes) -> Result<(), String> {
         match self.records.get(name) {
-            Some(known) if known.source != record.source => {
-                return Err(format!("export {name} already exists with source {}; remove it first", known.source));
+            Some(existing) if existing.source != record.source => {
+                return Err(format!("export {name} already exists with source {}; remove it first", existing.source));
             }
             Some(_) => {}
             None if self.records.len() >= EXPORTS_MAX => {

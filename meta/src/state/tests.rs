@@ -81,7 +81,7 @@ fn identity_fsid_and_client_record_lifecycle() {
 
 const FILE: FileKey = FileKey { fsid: 1, fileid: 7 };
 
-fn take(state: &mut State, clientid: u64, first: u64, last: u64) -> Reply {
+fn try_lock(state: &mut State, clientid: u64, first: u64, last: u64) -> Reply {
     let lock = ByteRangeLock { range: Range { first, last }, ..lock(clientid, true) };
     apply(state, Command::Lock { file: FILE, lock, waits: false })
 }
@@ -93,7 +93,7 @@ fn restarted() -> State {
     for (owner, clientid) in [("a", 1 << 32), ("b", (1 << 32) + 1)] {
         apply(&mut state, Command::RecordClient(client(owner, clientid, home(1, 1))));
     }
-    assert_eq!(take(&mut state, 1 << 32, 0, 9), Reply::Done);
+    assert_eq!(try_lock(&mut state, 1 << 32, 0, 9), Reply::Done);
     let share = Share { owner: owner(1 << 32), access: 1, deny: 2 };
     assert_eq!(apply(&mut state, Command::Share { file: FILE, share }), Reply::Done);
     apply(&mut state, Command::StartEpoch { node: NODE });
@@ -103,7 +103,7 @@ fn restarted() -> State {
 #[test]
 fn locks_are_reserved_for_reclaim_after_a_server_restart() {
     let mut state = restarted();
-    let (old, stranger, new) = (1 << 32, (1 << 32) + 1, 2 << 32);
+    let (old, other_client, new) = (1 << 32, (1 << 32) + 1, 2 << 32);
     let record = Command::RecordClient(client("a", new, home(1, 2)));
     for _ in 0..2 {
         assert_eq!(
@@ -113,42 +113,44 @@ fn locks_are_reserved_for_reclaim_after_a_server_restart() {
         );
     }
     let refused = |reply: &Reply| matches!(reply, Reply::NotGranted(_));
-    assert!(refused(&take(&mut state, stranger, 5, 5)), "another client cannot take the lock");
+    assert!(refused(&try_lock(&mut state, other_client, 5, 5)), "another client cannot take the lock");
     let other =
         ByteRangeLock { owner: StateOwner { clientid: new, name: Bytes(b"another".to_vec()) }, ..lock(new, true) };
     assert!(
         refused(&apply(&mut state, Command::Lock { file: FILE, lock: other, waits: false })),
         "nor can another lock-owner"
     );
-    assert_eq!(take(&mut state, new, 0, 4), Reply::Done);
+    assert_eq!(try_lock(&mut state, new, 0, 4), Reply::Done);
     let open =
         |clientid, access, deny| Command::Share { file: FILE, share: Share { owner: owner(clientid), access, deny } };
-    assert!(refused(&apply(&mut state, open(stranger, 2, 0))), "writing is denied as before");
-    assert_eq!(state.locks.denies(FILE, &owner(new)), 2);
+    assert!(refused(&apply(&mut state, open(other_client, 2, 0))), "writing is denied as before");
+    assert_eq!(state.locks.deny_mode(FILE, &owner(new)), 2);
     assert_eq!(apply(&mut state, open(new, 1, 2)), Reply::Done);
-    assert!(refused(&take(&mut state, stranger, 9, 9)), "the rest is reserved still");
+    assert!(refused(&try_lock(&mut state, other_client, 9, 9)), "the rest is reserved still");
     assert_eq!(apply(&mut state, Command::ReclaimComplete { clientid: new }), Reply::Done);
-    assert_eq!(take(&mut state, stranger, 5, 9), Reply::Done, "unreclaimed ranges are released");
-    assert!(refused(&take(&mut state, stranger, 4, 4)) && refused(&apply(&mut state, open(stranger, 2, 0))));
-    apply(&mut state, Command::ForgetClients { clientids: vec![new, stranger] });
+    assert_eq!(try_lock(&mut state, other_client, 5, 9), Reply::Done, "unreclaimed ranges are released");
+    assert!(
+        refused(&try_lock(&mut state, other_client, 4, 4)) && refused(&apply(&mut state, open(other_client, 2, 0)))
+    );
+    apply(&mut state, Command::ForgetClients { clientids: vec![new, other_client] });
     assert!(state.locks.is_empty() && state.clients.is_empty());
 }
 
 #[test]
 fn node_removes_only_its_own_clients() {
     let mut state = State::default();
-    let (stays, goes) = (1 << 32, (1 << 32) + 1);
-    for (owner, clientid) in [("a", stays), ("b", goes)] {
+    let (moved, removed) = (1 << 32, (1 << 32) + 1);
+    for (owner, clientid) in [("a", moved), ("b", removed)] {
         apply(&mut state, Command::RecordClient(client(owner, clientid, home(1, 1))));
     }
-    take(&mut state, stays, 0, 9);
+    try_lock(&mut state, moved, 0, 9);
     // The client moves after its node has decided to remove it.
-    apply(&mut state, Command::MoveClient { clientid: stays, from: home(1, 1), to: home(2, 2) });
-    apply(&mut state, Command::ForgetClientsAt { node: NODE, clientids: vec![stays, goes] });
-    assert!(state.clients.is_recorded(stays) && !state.clients.is_recorded(goes));
+    apply(&mut state, Command::MoveClient { clientid: moved, from: home(1, 1), to: home(2, 2) });
+    apply(&mut state, Command::ForgetClientsAt { node: NODE, clientids: vec![moved, removed] });
+    assert!(state.clients.is_recorded(moved) && !state.clients.is_recorded(removed));
     assert!(!state.locks.is_empty());
     // The command matches by node, so a restarted process can remove the clients of its predecessors.
-    apply(&mut state, Command::ForgetClientsAt { node: NodeId(2), clientids: vec![stays] });
+    apply(&mut state, Command::ForgetClientsAt { node: NodeId(2), clientids: vec![moved] });
     assert!(state.clients.is_empty() && state.locks.is_empty());
     let many = Command::ForgetClientsAt { node: NODE, clientids: vec![1; FORGET_MAX + 1] };
     assert!(matches!(apply(&mut state, many), Reply::Refused(_)));
@@ -165,13 +167,13 @@ fn rebooted_client_or_other_principal_inherits_no_locks() {
             record.principal = Bytes(b"q".to_vec())
         }
         assert_eq!(apply(&mut state, Command::RecordClient(record)), Reply::Replaced { clientid: 1 << 32 });
-        assert_eq!(take(&mut state, (1 << 32) + 1, 0, 9), Reply::Done);
+        assert_eq!(try_lock(&mut state, (1 << 32) + 1, 0, 9), Reply::Done);
     }
     let mut state = restarted();
     apply(&mut state, Command::Join { node: NodeId(2), description: description(1) });
     apply(&mut state, Command::RecordClient(client("a", 3 << 32, home(2, 9))));
     assert!(
-        !state.locks.is_empty() && state.locks.inherits(3 << 32).is_some(),
+        !state.locks.is_empty() && state.locks.previous_clientid(3 << 32).is_some(),
         "on another node too, if the process is gone"
     );
     let mut state = restarted();
@@ -188,24 +190,24 @@ fn locks_of_a_failed_nodes_client_last_until_the_reclaim_deadline() {
     }
     apply(&mut state, Command::RecordClient(client("a", 1 << 32, home(1, 1))));
     apply(&mut state, Command::RecordClient(client("b", 2 << 32, home(2, 2))));
-    take(&mut state, 1 << 32, 0, 9);
+    try_lock(&mut state, 1 << 32, 0, 9);
     apply(&mut state, Command::Tick { now_ms: 10_000 });
     let reclaim = |until_ms| Command::OpenReclaim { home: home(1, 1), until_ms };
     apply(&mut state, reclaim(20_000));
     apply(&mut state, reclaim(90_000));
     apply(&mut state, Command::Tick { now_ms: 19_999 });
-    assert!(matches!(take(&mut state, 2 << 32, 0, 0), Reply::NotGranted(_)));
+    assert!(matches!(try_lock(&mut state, 2 << 32, 0, 0), Reply::NotGranted(_)));
     let mut later = state.clone();
     apply(&mut later, Command::Tick { now_ms: 20_000 });
-    assert_eq!(take(&mut later, 2 << 32, 0, 0), Reply::Done, "the first deadline counts");
+    assert_eq!(try_lock(&mut later, 2 << 32, 0, 0), Reply::Done, "the first deadline counts");
     // The client reconnects to the other node instead.
     assert_eq!(
         apply(&mut state, Command::RecordClient(client("a", 3 << 32, home(2, 2)))),
         Reply::Inherits { clientid: 1 << 32 }
     );
     apply(&mut state, Command::Tick { now_ms: 50_000 });
-    assert!(matches!(take(&mut state, 2 << 32, 0, 0), Reply::NotGranted(_)));
-    assert_eq!(take(&mut state, 3 << 32, 0, 9), Reply::Done);
+    assert!(matches!(try_lock(&mut state, 2 << 32, 0, 0), Reply::NotGranted(_)));
+    assert_eq!(try_lock(&mut state, 3 << 32, 0, 9), Reply::Done);
 }
 
 #[test]
@@ -434,12 +436,12 @@ fn command_encoding_is_stable() {
 
 #[test]
 fn malformed_commands_are_rejected() {
-    assert_eq!(Command::decode(&[]), Err(NotEncoded::Damaged("it is empty".into())));
-    assert_eq!(Command::decode(&[2, 0]), Err(NotEncoded::Version(2)));
+    assert_eq!(Command::decode(&[]), Err(DecodeError::Damaged("it is empty".into())));
+    assert_eq!(Command::decode(&[2, 0]), Err(DecodeError::Version(2)));
     for command in every_command() {
         let bytes = command.encode();
         for cut in 1..bytes.len() {
-            assert!(matches!(Command::decode(&bytes[..cut]), Err(NotEncoded::Damaged(_))), "{command:?} cut at {cut}");
+            assert!(matches!(Command::decode(&bytes[..cut]), Err(DecodeError::Damaged(_))), "{command:?} cut at {cut}");
         }
         assert!(Command::decode(&[bytes, vec![0]].concat()).is_err(), "{command:?} with a byte more");
     }
@@ -453,7 +455,7 @@ fn any_command() -> impl Strategy<Value = Command> {
     let range = || (0..8_u64, 0..8_u64).prop_map(|(a, b)| Range { first: a, last: b });
     let states = [NodeState::Joining, NodeState::Serving, NodeState::Draining, NodeState::Lost];
     let held = (clientid(), range(), any::<bool>());
-    let held = held.prop_map(|(who, range, exclusive)| ByteRangeLock { range, exclusive, owner: owner(who) });
+    let held = held.prop_map(|(id, range, exclusive)| ByteRangeLock { range, exclusive, owner: owner(id) });
     prop_oneof![
         Just(Command::Initialise(Identity { cluster: "c".into(), handle_key: [9; 16] })),
         (0..20_000_u64).prop_map(|now_ms| Command::Tick { now_ms }),
@@ -466,9 +468,9 @@ fn any_command() -> impl Strategy<Value = Command> {
         node().prop_map(|node| Command::Leave { node }),
         (0..4_u64).prop_map(|fsid| Command::AssignFsid(FsidKey::new("s", fsid))),
         ("[ab]", clientid(), homes())
-            .prop_map(|(who, clientid, home)| Command::RecordClient(client(&who, clientid, home))),
-        ("[ab]", clientid(), homes(), prop::option::of(clientid())).prop_map(|(who, clientid, home, known)| {
-            Command::RecordClientAfter { record: client(&who, clientid, home), known }
+            .prop_map(|(name, clientid, home)| Command::RecordClient(client(&name, clientid, home))),
+        ("[ab]", clientid(), homes(), prop::option::of(clientid())).prop_map(|(name, clientid, home, known)| {
+            Command::RecordClientAfter { record: client(&name, clientid, home), known }
         }),
         clientid().prop_map(|clientid| Command::ForgetClient { clientid }),
         homes().prop_map(|home| Command::ForgetUnreclaimed { home }),
@@ -479,20 +481,20 @@ fn any_command() -> impl Strategy<Value = Command> {
         (node(), prop::collection::vec(clientid(), 0..3))
             .prop_map(|(node, clientids)| Command::ForgetClientsAt { node, clientids }),
         (file(), held, any::<bool>()).prop_map(|(file, lock, waits)| Command::Lock { file, lock, waits }),
-        (file(), clientid(), range()).prop_map(|(file, who, range)| Command::Unlock { file, owner: owner(who), range }),
-        (file(), clientid()).prop_map(|(file, who)| Command::ReleaseOwner { file, owner: owner(who) }),
-        (file(), clientid(), 0..4_u8, 0..4_u8).prop_map(|(file, who, access, deny)| Command::Share {
+        (file(), clientid(), range()).prop_map(|(file, id, range)| Command::Unlock { file, owner: owner(id), range }),
+        (file(), clientid()).prop_map(|(file, id)| Command::ReleaseOwner { file, owner: owner(id) }),
+        (file(), clientid(), 0..4_u8, 0..4_u8).prop_map(|(file, id, access, deny)| Command::Share {
             file,
-            share: Share { owner: owner(who), access, deny },
+            share: Share { owner: owner(id), access, deny },
         }),
-        (file(), clientid()).prop_map(|(file, who)| Command::Unshare { file, owner: owner(who) }),
-        (homes(), file(), clientid(), range(), 0..4_u8).prop_map(|(home, file, who, range, what)| {
-            let exclusive = ByteRangeLock { range, exclusive: true, owner: owner(who) };
-            let locking = match what {
+        (file(), clientid()).prop_map(|(file, id)| Command::Unshare { file, owner: owner(id) }),
+        (homes(), file(), clientid(), range(), 0..4_u8).prop_map(|(home, file, id, range, kind)| {
+            let exclusive = ByteRangeLock { range, exclusive: true, owner: owner(id) };
+            let locking = match kind {
                 0 => Locking::Lock(file, exclusive, true),
-                1 => Locking::Unlock(file, owner(who), range),
-                2 => Locking::Share(file, Share { owner: owner(who), access: 1, deny: 2 }),
-                _ => Locking::ReleaseOwner(file, owner(who)),
+                1 => Locking::Unlock(file, owner(id), range),
+                2 => Locking::Share(file, Share { owner: owner(id), access: 1, deny: 2 }),
+                _ => Locking::ReleaseOwner(file, owner(id)),
             };
             Command::AtHome { home, locking }
         }),
@@ -522,16 +524,16 @@ fn validate(state: &State) {
         for fileid in 1..3 {
             let file = FileKey { fsid, fileid };
             let Some(locks) = state.locks.file(file) else { continue };
-            let is_somebodys = |clientid| {
-                let heir = state.locks.heir(clientid).unwrap_or(clientid);
-                state.clients.is_recorded(heir)
+            let has_client = |clientid| {
+                let reclaimer = state.locks.reclaimer(clientid).unwrap_or(clientid);
+                state.clients.is_recorded(reclaimer)
             };
             for held in locks.ranges() {
                 assert!(state.locks.conflict(file, &held).is_none(), "{held:?} conflicts with another lock");
-                assert!(is_somebodys(held.owner.clientid), "{held:?} has no client");
+                assert!(has_client(held.owner.clientid), "{held:?} has no client");
             }
             for share in locks.shares() {
-                assert!(state.locks.share_conflict(file, &share).is_none() && is_somebodys(share.owner.clientid));
+                assert!(state.locks.share_conflict(file, &share).is_none() && has_client(share.owner.clientid));
             }
         }
     }

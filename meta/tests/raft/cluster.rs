@@ -9,7 +9,7 @@ use std::{
 
 use forebay_meta::raft::{
     Group, NodeId, OpenError, Options, Peer, SnapshotAfter, StartError, Timing,
-    in_process::{InProcess, Weather},
+    in_process::{FaultModel, InProcess},
 };
 use parking_lot::RwLock;
 use tempfile::TempDir;
@@ -34,16 +34,16 @@ pub struct Cluster {
     directory: TempDir,
     network: InProcess,
     snapshot_after: SnapshotAfter,
-    patience: Duration,
+    timeout: Duration,
     timing: Timing,
     running: RwLock<HashMap<NodeId, (Runtime, Node)>>,
 }
 
 impl Cluster {
-    pub fn new(weather: Arc<dyn Weather>, snapshot_after: SnapshotAfter, patience: Duration) -> Self {
-        let network = InProcess::new(weather);
+    pub fn new(faults: Arc<dyn FaultModel>, snapshot_after: SnapshotAfter, timeout: Duration) -> Self {
+        let network = InProcess::new(faults);
         let directory = tempfile::tempdir().unwrap();
-        Self { directory, network, snapshot_after, patience, timing: TIMING, running: RwLock::default() }
+        Self { directory, network, snapshot_after, timeout, timing: TIMING, running: RwLock::default() }
     }
 
     /// Selects [`STABLE_TIMING`] for the nodes that start from now on.
@@ -53,7 +53,7 @@ impl Cluster {
     }
 
     /// Starts nodes 1 to `count`, of which the first `voters` vote, and waits for a leader.
-    pub fn begun(self, voters: u64, count: u64) -> Self {
+    pub fn bootstrap(self, voters: u64, count: u64) -> Self {
         for id in 1..=count {
             self.start(id);
         }
@@ -74,25 +74,25 @@ impl Cluster {
     }
 
     /// Starts a node without connecting it to the cluster.
-    pub async fn begin(&self, id: NodeId) -> Result<Node, StartError> {
+    pub async fn start_detached(&self, id: NodeId) -> Result<Node, StartError> {
         let options = Options {
             id,
             directory: self.path(id),
             timing: self.timing,
             snapshot_after: self.snapshot_after,
-            patience: self.patience,
+            patience: self.timeout,
         };
         Node::start(options, self.network.from(id)).await
     }
 
     pub fn start(&self, id: NodeId) {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let until = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + Duration::from_secs(20);
         let node = loop {
-            match runtime.block_on(self.begin(id)) {
+            match runtime.block_on(self.start_detached(id)) {
                 Ok(node) => break node,
                 // An in-flight call to the killed node still holds its database open.
-                Err(StartError::Open(OpenError::InUse(_))) if Instant::now() < until => {
+                Err(StartError::Open(OpenError::InUse(_))) if Instant::now() < deadline => {
                     std::thread::sleep(Duration::from_millis(5));
                 }
                 Err(error) => panic!("node {id}: {error}"),
@@ -105,8 +105,8 @@ impl Cluster {
     /// Crashes a node. Its queued writes are lost.
     pub fn kill(&self, id: NodeId) {
         self.network.disconnect(id);
-        let gone = self.running.write().remove(&id);
-        if let Some((runtime, node)) = gone {
+        let removed = self.running.write().remove(&id);
+        if let Some((runtime, node)) = removed {
             runtime.shutdown_timeout(Duration::from_secs(10));
             drop(node);
         }
@@ -114,8 +114,8 @@ impl Cluster {
 
     pub fn stop(&self, id: NodeId) {
         self.network.disconnect(id);
-        let gone = self.running.write().remove(&id);
-        if let Some((runtime, node)) = gone {
+        let removed = self.running.write().remove(&id);
+        if let Some((runtime, node)) = removed {
             runtime.block_on(node.shutdown());
             drop(node);
             runtime.shutdown_timeout(Duration::from_secs(10));
@@ -133,28 +133,28 @@ impl Cluster {
     }
 
     /// Returns the node with the highest term among those that consider themselves leader.
-    pub fn leader_now(&self) -> Option<NodeId> {
+    pub fn current_leader(&self) -> Option<NodeId> {
         let statuses = self.nodes().into_iter().map(|(_, node)| node.status());
         statuses.filter(|status| status.leads).max_by_key(|status| status.term).map(|status| status.id)
     }
 
     pub fn leader(&self) -> NodeId {
-        wait_for("a leader", || self.leader_now())
+        wait_for("a leader", || self.current_leader())
     }
 
     /// Waits until all running nodes have the same applied index.
-    pub fn settle(&self) {
+    pub fn wait_for_catch_up(&self) {
         let statuses = || self.nodes().iter().map(|(_, node)| node.status()).collect::<Vec<_>>();
-        let until = Instant::now() + Duration::from_secs(60);
+        let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             let now = statuses();
             let applied = now.iter().map(|status| status.applied);
-            let (least, most) = (applied.clone().min().flatten(), applied.max().flatten());
+            let (min, max) = (applied.clone().min().flatten(), applied.max().flatten());
             let last = now.iter().map(|status| status.last).max().flatten();
-            if least == most && most == last {
+            if min == max && max == last {
                 return;
             }
-            assert!(Instant::now() < until, "waited a minute for all nodes to catch up: {now:#?}");
+            assert!(Instant::now() < deadline, "waited a minute for all nodes to catch up: {now:#?}");
             std::thread::sleep(Duration::from_millis(5));
         }
     }
@@ -173,13 +173,13 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
     Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-pub fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let until = Instant::now() + Duration::from_secs(60);
+pub fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + Duration::from_secs(60);
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
-        assert!(Instant::now() < until, "waited a minute for {what}");
+        assert!(Instant::now() < deadline, "waited a minute for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }

@@ -30,11 +30,11 @@ pub enum Command {
         mark: Mark,
     },
     /// Stores a row in the archive.
-    Keep {
+    Put {
         key: Vec<u8>,
         value: Vec<u8>,
     },
-    Drop {
+    Delete {
         key: Vec<u8>,
     },
 }
@@ -43,8 +43,8 @@ impl Debug for Command {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Append { list, mark } => write!(formatter, "{mark:?} to list {list}"),
-            Self::Keep { key, value } => write!(formatter, "keep {key:?}, {} bytes", value.len()),
-            Self::Drop { key } => write!(formatter, "drop {key:?}"),
+            Self::Put { key, value } => write!(formatter, "keep {key:?}, {} bytes", value.len()),
+            Self::Delete { key } => write!(formatter, "drop {key:?}"),
         }
     }
 }
@@ -82,11 +82,11 @@ impl Core for Ledger {
                 changes.put(LISTS, key, postcard::to_stdvec(mark).unwrap());
                 Reply::Position(position)
             }
-            Command::Keep { key, value } => {
+            Command::Put { key, value } => {
                 changes.put(ARCHIVE, key.clone(), value.clone());
                 Reply::Done
             }
-            Command::Drop { key } => {
+            Command::Delete { key } => {
                 changes.delete(ARCHIVE, key.clone());
                 Reply::Done
             }

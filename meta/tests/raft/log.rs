@@ -72,22 +72,22 @@ async fn entries_evicted_from_memory_are_read_from_disk() {
 async fn concurrent_appends_share_a_sync() {
     let directory = tempfile::tempdir().unwrap();
     let mut log = open(directory.path()).unwrap();
-    let mut told = Vec::new();
+    let mut flushes = Vec::new();
     for index in 0..2000 {
         let (sender, receiver) = Types::oneshot();
         log.append(entries(index, index + 1), IOFlushed::signal(sender)).await.unwrap();
-        told.push(receiver);
+        flushes.push(receiver);
     }
-    for done in told {
+    for done in flushes {
         done.await.unwrap().unwrap();
     }
-    let batches = log.figures().batches.load(Ordering::Relaxed);
+    let batches = log.stats().batches.load(Ordering::Relaxed);
     assert!(batches < 500, "{batches} syncs for 2,000 appends");
-    assert_eq!(log.figures().entries.load(Ordering::Relaxed), 2000);
+    assert_eq!(log.stats().entries.load(Ordering::Relaxed), 2000);
 }
 
 /// Modifies the database directly, bypassing the log store.
-fn meddle(directory: &Path, change: impl FnOnce(&rocksdb::DB)) {
+fn tamper(directory: &Path, change: impl FnOnce(&rocksdb::DB)) {
     let database = rocksdb::DB::open_default(directory).unwrap();
     change(&database);
     database.flush().unwrap();
@@ -125,7 +125,7 @@ async fn corruption_is_detected_at_startup() {
         log.save_vote(&Vote::new(7, 3)).await.unwrap();
         log.blocking_append(entries(0, 10)).await.unwrap();
         drop(log);
-        meddle(directory.path(), damage);
+        tamper(directory.path(), damage);
         let error = open(directory.path()).err().unwrap_or_else(|| panic!("{what} was not noticed"));
         assert!(matches!(&error, OpenError::Io { .. }), "{what}: {error}");
     }
@@ -236,16 +236,16 @@ fn a_full_disk_stops_the_node_and_takes_nothing_that_was_acknowledged() {
         .env(FULL_DISK, directory.path())
         .output()
         .unwrap();
-    let told = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{told}\n{}", String::from_utf8_lossy(&output.stderr));
-    let acknowledged = told.lines().find_map(|line| line.strip_prefix("acknowledged "));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{stdout}\n{}", String::from_utf8_lossy(&output.stderr));
+    let acknowledged = stdout.lines().find_map(|line| line.strip_prefix("acknowledged "));
     let acknowledged: u64 = acknowledged.unwrap().trim().parse().unwrap();
-    assert!(acknowledged > 2, "{told}");
+    assert!(acknowledged > 2, "{stdout}");
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let mut log = open(directory.path()).unwrap();
-    let there = runtime.block_on(indices(&mut log));
-    assert!(there.len() as u64 >= acknowledged, "{acknowledged} were acknowledged and {} are there", there.len());
-    runtime.block_on(log.blocking_append(entries(there.len() as u64, there.len() as u64 + 5))).unwrap();
+    let stored = runtime.block_on(indices(&mut log));
+    assert!(stored.len() as u64 >= acknowledged, "{acknowledged} were acknowledged and {} are there", stored.len());
+    runtime.block_on(log.blocking_append(entries(stored.len() as u64, stored.len() as u64 + 5))).unwrap();
 }
 
 fn fill(directory: &Path) {

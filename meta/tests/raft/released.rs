@@ -20,8 +20,8 @@ fn options(directory: &Path) -> Vec<String> {
 #[test]
 fn released_data_directory_opens_and_allows_rollback() {
     let home = tempfile::tempdir().unwrap();
-    let plane = home.path().join("plane");
-    copy(Path::new(RELEASED), &plane);
+    let store_dir = home.path().join("plane");
+    copy(Path::new(RELEASED), &store_dir);
     for _ in 0..2 {
         let opened = block_on(MetadataStore::open(home.path(), || panic!("it has an identity"))).unwrap();
         let cluster = opened.read(|state| state.identity.clone().unwrap().cluster);
@@ -29,7 +29,7 @@ fn released_data_directory_opens_and_allows_rollback() {
         block_on(opened.close());
     }
     for database in ["log", "state/1"] {
-        let written = options(&plane.join(database));
+        let written = options(&store_dir.join(database));
         assert!(!written.is_empty() && written.iter().all(|options| options.contains(FORMAT)), "{written:?}");
     }
 }

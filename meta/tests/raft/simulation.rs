@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use forebay_meta::raft::{NodeId, OpenError, ProposeError, SnapshotAfter, StateMachine, in_process::Weather};
+use forebay_meta::raft::{NodeId, OpenError, ProposeError, SnapshotAfter, StateMachine, in_process::FaultModel};
 use parking_lot::{Mutex, RwLock};
 
 use crate::{
@@ -25,9 +25,9 @@ const CLIENTS: u32 = 6;
 const LISTS: u64 = 3;
 
 /// A seeded random number generator (splitmix64).
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = self.0;
@@ -42,34 +42,34 @@ impl Dice {
 }
 
 /// Drops and delays messages, and blocks all messages across a partition.
-struct Storm {
-    dice: Mutex<Dice>,
+struct RandomFaults {
+    rng: Mutex<Rng>,
     sides: RwLock<HashMap<NodeId, bool>>,
     lost_permille: AtomicU32,
     slow_permille: AtomicU32,
 }
 
-impl Storm {
+impl RandomFaults {
     fn new(seed: u64) -> Self {
         let zero = || AtomicU32::new(0);
-        Self { dice: Mutex::new(Dice(seed)), sides: RwLock::default(), lost_permille: zero(), slow_permille: zero() }
+        Self { rng: Mutex::new(Rng(seed)), sides: RwLock::default(), lost_permille: zero(), slow_permille: zero() }
     }
 
-    fn split(&self, sides: HashMap<NodeId, bool>) {
+    fn partition(&self, sides: HashMap<NodeId, bool>) {
         *self.sides.write() = sides;
     }
 
-    fn weather(&self, lost_permille: u32, slow_permille: u32) {
+    fn set_rates(&self, lost_permille: u32, slow_permille: u32) {
         self.lost_permille.store(lost_permille, Ordering::Relaxed);
         self.slow_permille.store(slow_permille, Ordering::Relaxed);
     }
 }
 
-impl Weather for Storm {
+impl FaultModel for RandomFaults {
     fn passage(&self, from: NodeId, to: NodeId) -> Option<Duration> {
         let side = |id| self.sides.read().get(&id).copied().unwrap_or(false);
-        let mut dice = self.dice.lock();
-        let (lost, slow, delay) = (dice.below(1000) as u32, dice.below(1000) as u32, dice.below(150));
+        let mut rng = self.rng.lock();
+        let (lost, slow, delay) = (rng.below(1000) as u32, rng.below(1000) as u32, rng.below(150));
         if side(from) != side(to) || lost < self.lost_permille.load(Ordering::Relaxed) {
             return None;
         }
@@ -80,40 +80,40 @@ impl Weather for Storm {
 
 /// The outcome that a client observed for a mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Told {
+enum Outcome {
     Done { list: u8, position: u64 },
     NotDone,
     Unknown,
 }
 
 /// Checks the final lists against the outcomes that clients observed.
-fn judge(history: &BTreeMap<Mark, Told>, ledger: &Ledger) -> Result<(), String> {
-    let mut times: BTreeMap<Mark, u32> = BTreeMap::new();
+fn check_history(history: &BTreeMap<Mark, Outcome>, ledger: &Ledger) -> Result<(), String> {
+    let mut occurrences: BTreeMap<Mark, u32> = BTreeMap::new();
     for mark in ledger.all() {
-        *times.entry(mark).or_default() += 1;
+        *occurrences.entry(mark).or_default() += 1;
         if !history.contains_key(&mark) {
             return Err(format!("{mark:?} is there and nobody asked for it"));
         }
     }
-    for (mark, told) in history {
-        let count = times.get(mark).copied().unwrap_or(0);
-        match told {
-            Told::Done { list, position } => {
-                let there = ledger.lists.get(list).and_then(|marks| marks.get(*position as usize));
-                if count != 1 || there != Some(mark) {
+    for (mark, outcome) in history {
+        let count = occurrences.get(mark).copied().unwrap_or(0);
+        match outcome {
+            Outcome::Done { list, position } => {
+                let stored = ledger.lists.get(list).and_then(|marks| marks.get(*position as usize));
+                if count != 1 || stored != Some(mark) {
                     return Err(format!("{mark:?} was acknowledged at {position} and is there {count} times"));
                 }
             }
-            Told::NotDone if count > 0 => return Err(format!("{mark:?} was said not to be done, and is there")),
-            Told::Unknown if count > 1 => return Err(format!("{mark:?} was done {count} times")),
-            Told::NotDone | Told::Unknown => {}
+            Outcome::NotDone if count > 0 => return Err(format!("{mark:?} was said not to be done, and is there")),
+            Outcome::Unknown if count > 1 => return Err(format!("{mark:?} was done {count} times")),
+            Outcome::NotDone | Outcome::Unknown => {}
         }
     }
     Ok(())
 }
 
-fn client(number: u32, seed: u64, cluster: &Cluster, stop: &AtomicBool) -> BTreeMap<Mark, Told> {
-    let mut dice = Dice(seed ^ (u64::from(number) << 32));
+fn client(number: u32, seed: u64, cluster: &Cluster, stop: &AtomicBool) -> BTreeMap<Mark, Outcome> {
+    let mut rng = Rng(seed ^ (u64::from(number) << 32));
     let mut history = BTreeMap::new();
     for serial in 0.. {
         if stop.load(Ordering::Relaxed) {
@@ -123,23 +123,24 @@ fn client(number: u32, seed: u64, cluster: &Cluster, stop: &AtomicBool) -> BTree
         if nodes.is_empty() {
             continue;
         }
-        let (_, node) = &nodes[dice.below(nodes.len() as u64) as usize];
-        let (list, mark) = (dice.below(LISTS) as u8, Mark { client: number, serial });
-        let told = match block_on(node.propose(&append(list, number, serial))) {
-            Ok(Reply::Position(position)) => Told::Done { list, position },
+        let (_, node) = &nodes[rng.below(nodes.len() as u64) as usize];
+        let (list, mark) = (rng.below(LISTS) as u8, Mark { client: number, serial });
+        let outcome = match block_on(node.propose(&append(list, number, serial))) {
+            Ok(Reply::Position(position)) => Outcome::Done { list, position },
             Ok(Reply::Done) => panic!("the reply is to another command"),
-            Err(ProposeError::NoLeader | ProposeError::TooLarge(_)) => Told::NotDone,
-            Err(ProposeError::Refused(_)) => Told::NotDone,
-            Err(ProposeError::Unknown(_) | ProposeError::Reply(_)) => Told::Unknown,
+            Err(ProposeError::NoLeader | ProposeError::TooLarge(_)) => Outcome::NotDone,
+            Err(ProposeError::Refused(_)) => Outcome::NotDone,
+            Err(ProposeError::Unknown(_) | ProposeError::Reply(_)) => Outcome::Unknown,
         };
-        history.insert(mark, told);
-        if let Told::Done { list, position } = told {
-            let (_, node) = &nodes[dice.below(nodes.len() as u64) as usize];
-            let look = |core: &Ledger| core.lists.get(&list).and_then(|marks| marks.get(position as usize).copied());
-            if let Ok(seen) = block_on(node.read_linearizable(|replica| replica.read(look))) {
+        history.insert(mark, outcome);
+        if let Outcome::Done { list, position } = outcome {
+            let (_, node) = &nodes[rng.below(nodes.len() as u64) as usize];
+            let read_mark =
+                |core: &Ledger| core.lists.get(&list).and_then(|marks| marks.get(position as usize).copied());
+            if let Ok(seen) = block_on(node.read_linearizable(|replica| replica.read(read_mark))) {
                 assert_eq!(seen, Some(mark), "a linearizable read on another node did not see what was acknowledged");
             }
-            let row = Command::Keep { key: serial.to_be_bytes().to_vec(), value: vec![number as u8; 50] };
+            let row = Command::Put { key: serial.to_be_bytes().to_vec(), value: vec![number as u8; 50] };
             // The outcome does not matter. The final check verifies that all nodes agree on it.
             let _ = block_on(node.propose(&row));
         }
@@ -148,22 +149,22 @@ fn client(number: u32, seed: u64, cluster: &Cluster, stop: &AtomicBool) -> BTree
 }
 
 /// Injects or repairs one fault.
-fn happen(dice: &mut Dice, cluster: &Cluster, storm: &Storm, down: &mut Vec<NodeId>, count: u64) -> String {
+fn inject_fault(rng: &mut Rng, cluster: &Cluster, faults: &RandomFaults, down: &mut Vec<NodeId>, count: u64) -> String {
     let minority = (count as usize - 1) / 2;
-    let anyone = dice.below(count) + 1;
-    match dice.below(10) {
+    let random_node = rng.below(count) + 1;
+    match rng.below(10) {
         0 | 1 => {
-            let alone = cluster.leader_now().unwrap_or(anyone);
-            storm.split([(alone, true)].into());
-            format!("node {alone} alone")
+            let isolated = cluster.current_leader().unwrap_or(random_node);
+            faults.partition([(isolated, true)].into());
+            format!("node {isolated} alone")
         }
         2 => {
-            let sides: HashMap<_, _> = (1..=count).map(|id| (id, dice.below(2) == 0)).collect();
-            storm.split(sides.clone());
+            let sides: HashMap<_, _> = (1..=count).map(|id| (id, rng.below(2) == 0)).collect();
+            faults.partition(sides.clone());
             format!("sides {sides:?}")
         }
         3 | 4 => {
-            let victim = if dice.below(2) == 0 { cluster.leader_now().unwrap_or(anyone) } else { anyone };
+            let victim = if rng.below(2) == 0 { cluster.current_leader().unwrap_or(random_node) } else { random_node };
             if down.len() < minority && !down.contains(&victim) {
                 cluster.kill(victim);
                 down.push(victim);
@@ -171,21 +172,21 @@ fn happen(dice: &mut Dice, cluster: &Cluster, storm: &Storm, down: &mut Vec<Node
             format!("node {victim} killed, down are {down:?}")
         }
         5 | 6 => {
-            let back = down.pop();
-            back.into_iter().for_each(|id| cluster.start(id));
-            format!("node {back:?} back")
+            let restarted = down.pop();
+            restarted.into_iter().for_each(|id| cluster.start(id));
+            format!("node {restarted:?} back")
         }
         7 => {
-            let (lost, slow) = (dice.below(100) as u32, dice.below(300) as u32);
-            storm.weather(lost, slow);
+            let (lost, slow) = (rng.below(100) as u32, rng.below(300) as u32);
+            faults.set_rates(lost, slow);
             format!("weather {lost}, {slow}")
         }
         8 if count > 3 => {
             let mut voters: BTreeSet<NodeId> = (1..=count).collect();
-            for _ in 0..dice.below(3) {
-                voters.remove(&(dice.below(count) + 1));
+            for _ in 0..rng.below(3) {
+                voters.remove(&(rng.below(count) + 1));
             }
-            if let Some(leader) = cluster.leader_now().and_then(|id| cluster.node(id)) {
+            if let Some(leader) = cluster.current_leader().and_then(|id| cluster.node(id)) {
                 let change = async {
                     tokio::time::timeout(Duration::from_secs(1), leader.change_voters(voters.clone(), true)).await
                 };
@@ -194,8 +195,8 @@ fn happen(dice: &mut Dice, cluster: &Cluster, storm: &Storm, down: &mut Vec<Node
             format!("voters {voters:?}")
         }
         _ => {
-            storm.split(HashMap::new());
-            storm.weather(0, 0);
+            faults.partition(HashMap::new());
+            faults.set_rates(0, 0);
             "fair weather".into()
         }
     }
@@ -212,11 +213,11 @@ impl Drop for StopOnDrop<'_> {
 
 fn run(seed: u64, count: u64, seconds: u64) {
     println!("seed {seed}, {count} nodes, {seconds} s");
-    let (storm, stop) = (Arc::new(Storm::new(seed)), AtomicBool::new(false));
+    let (faults, stop) = (Arc::new(RandomFaults::new(seed)), AtomicBool::new(false));
     let after = SnapshotAfter { entries: 150, bytes: 1 << 30 };
-    let cluster = Cluster::new(storm.clone(), after, Duration::from_secs(2)).begun(3, count);
-    let mut dice = Dice(!seed);
-    let history: BTreeMap<Mark, Told> = thread::scope(|scope| {
+    let cluster = Cluster::new(faults.clone(), after, Duration::from_secs(2)).bootstrap(3, count);
+    let mut rng = Rng(!seed);
+    let history: BTreeMap<Mark, Outcome> = thread::scope(|scope| {
         let stop_clients = StopOnDrop(&stop);
         let clients: Vec<_> = (0..CLIENTS)
             .map(|number| {
@@ -228,12 +229,12 @@ fn run(seed: u64, count: u64, seconds: u64) {
             .collect();
         let (end, mut down) = (Instant::now() + Duration::from_secs(seconds), Vec::new());
         while Instant::now() < end && !clients.iter().any(|client| client.is_finished()) {
-            thread::sleep(Duration::from_millis(200 + dice.below(500)));
-            let what = happen(&mut dice, &cluster, &storm, &mut down, count);
+            thread::sleep(Duration::from_millis(200 + rng.below(500)));
+            let what = inject_fault(&mut rng, &cluster, &faults, &mut down, count);
             println!("seed {seed}: {what}");
         }
-        storm.split(HashMap::new());
-        storm.weather(0, 0);
+        faults.partition(HashMap::new());
+        faults.set_rates(0, 0);
         down.into_iter().for_each(|id| cluster.start(id));
         drop(stop_clients);
         clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
@@ -246,37 +247,37 @@ fn run(seed: u64, count: u64, seconds: u64) {
         let mark = Mark { client: last.client, serial };
         serial += 1;
         let reply = block_on(cluster.node(1).unwrap().propose(&append(0, mark.client, mark.serial)));
-        let told = match reply {
-            Ok(Reply::Position(position)) => Told::Done { list: 0, position },
-            Err(ProposeError::NoLeader) => Told::NotDone,
-            _ => Told::Unknown,
+        let outcome = match reply {
+            Ok(Reply::Position(position)) => Outcome::Done { list: 0, position },
+            Err(ProposeError::NoLeader) => Outcome::NotDone,
+            _ => Outcome::Unknown,
         };
-        history.insert(mark, told);
-        matches!(told, Told::Done { .. }).then_some(())
+        history.insert(mark, outcome);
+        matches!(outcome, Outcome::Done { .. }).then_some(())
     });
-    cluster.settle();
+    cluster.wait_for_catch_up();
     compare(seed, &cluster, &history, count);
 }
 
-fn compare(seed: u64, cluster: &Cluster, history: &BTreeMap<Mark, Told>, count: u64) {
-    let told = |wanted: fn(&Told) -> bool| history.values().filter(|told| wanted(told)).count();
-    let done = told(|told| matches!(told, Told::Done { .. }));
-    let unknown = told(|told| *told == Told::Unknown);
+fn compare(seed: u64, cluster: &Cluster, history: &BTreeMap<Mark, Outcome>, count: u64) {
+    let count_of = |wanted: fn(&Outcome) -> bool| history.values().filter(|outcome| wanted(outcome)).count();
+    let done = count_of(|outcome| matches!(outcome, Outcome::Done { .. }));
+    let unknown = count_of(|outcome| *outcome == Outcome::Unknown);
     println!("seed {seed}: {done} acknowledged, {unknown} unknown, of {}", history.len());
     assert!(done > 30, "seed {seed}: too few operations completed");
-    let everything = |replica: &forebay_meta::raft::Replica<Ledger>| {
+    let dump = |replica: &forebay_meta::raft::Replica<Ledger>| {
         let mut rows = Vec::new();
         replica.rows(0, u8::MAX, |table, key, value| rows.push((table, key.to_vec(), value.to_vec()))).unwrap();
         (replica.read(Clone::clone), rows)
     };
     let nodes = cluster.nodes();
     assert_eq!(nodes.len() as u64, count);
-    let first = everything(nodes[0].1.replica());
-    if let Err(wrong) = judge(history, &first.0) {
-        panic!("seed {seed}: {wrong}");
+    let first = dump(nodes[0].1.replica());
+    if let Err(violation) = check_history(history, &first.0) {
+        panic!("seed {seed}: {violation}");
     }
     for (id, node) in &nodes[1..] {
-        assert!(everything(node.replica()) == first, "seed {seed}: the state of node {id} differs from node 1");
+        assert!(dump(node.replica()) == first, "seed {seed}: the state of node {id} differs from node 1");
     }
     drop(nodes);
     for id in 1..=count {
@@ -289,7 +290,7 @@ fn compare(seed: u64, cluster: &Cluster, history: &BTreeMap<Mark, Told>, count: 
                 Err(error) => panic!("seed {seed}: node {id}: {error}"),
             }
         });
-        assert!(everything(&state.replica()) == first, "seed {seed}: the state of node {id} differs after a restart");
+        assert!(dump(&state.replica()) == first, "seed {seed}: the state of node {id} differs after a restart");
     }
 }
 
@@ -315,20 +316,20 @@ fn five_nodes_under_faults() {
 #[test]
 fn injected_violations_are_detected() {
     let (a, b, c) = (Mark { client: 0, serial: 0 }, Mark { client: 0, serial: 1 }, Mark { client: 0, serial: 2 });
-    let done = |position| Told::Done { list: 0, position };
-    let history = BTreeMap::from([(a, done(0)), (b, Told::Unknown), (c, Told::NotDone)]);
+    let done = |position| Outcome::Done { list: 0, position };
+    let history = BTreeMap::from([(a, done(0)), (b, Outcome::Unknown), (c, Outcome::NotDone)]);
     let ledger = |marks: &[Mark]| Ledger { lists: [(0, marks.to_vec())].into() };
-    judge(&history, &ledger(&[a])).unwrap();
-    judge(&history, &ledger(&[a, b])).unwrap();
-    let stranger = Mark { client: 9, serial: 9 };
+    check_history(&history, &ledger(&[a])).unwrap();
+    check_history(&history, &ledger(&[a, b])).unwrap();
+    let unrequested = Mark { client: 9, serial: 9 };
     for (what, marks) in [
         ("lost", vec![]),
         ("twice", vec![a, a]),
         ("elsewhere", vec![b, a]),
         ("unknown and twice", vec![a, b, b]),
         ("done though not done", vec![a, c]),
-        ("from nowhere", vec![a, stranger]),
+        ("from nowhere", vec![a, unrequested]),
     ] {
-        judge(&history, &ledger(&marks)).expect_err(what);
+        check_history(&history, &ledger(&marks)).expect_err(what);
     }
 }

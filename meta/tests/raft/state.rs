@@ -19,18 +19,18 @@ fn open(directory: &Path) -> State {
 }
 
 /// Returns the entries `from..to`. Every third stores a row, except that every seventh of those deletes one.
-fn story(from: u64, to: u64) -> Vec<Entry> {
+fn workload(from: u64, to: u64) -> Vec<Entry> {
     let command = |index: u64| match (index % 3, index % 7) {
-        (0, 0) => Command::Drop { key: (index / 2).to_be_bytes().to_vec() },
-        (0, _) => Command::Keep { key: index.to_be_bytes().to_vec(), value: vec![index as u8; 300] },
+        (0, 0) => Command::Delete { key: (index / 2).to_be_bytes().to_vec() },
+        (0, _) => Command::Put { key: index.to_be_bytes().to_vec(), value: vec![index as u8; 300] },
         _ => append((index % 5) as u8, 1, index as u32),
     };
     (from..to).map(|index| entry(1, index, &command(index))).collect()
 }
 
-type Everything = (Ledger, Vec<(u8, Vec<u8>, Vec<u8>)>, forebay_meta::raft::Applied);
+type Dump = (Ledger, Vec<(u8, Vec<u8>, Vec<u8>)>, forebay_meta::raft::Applied);
 
-fn everything(state: &State) -> Everything {
+fn dump(state: &State) -> Dump {
     let replica = state.replica();
     let mut rows = Vec::new();
     replica.rows(0, u8::MAX, |table, key, value| rows.push((table, key.to_vec(), value.to_vec()))).unwrap();
@@ -44,8 +44,8 @@ fn folders(root: &Path, folder: &str) -> Vec<String> {
 }
 
 async fn build(state: &mut State) -> SnapshotFiles {
-    let mut maker = state.try_create_snapshot_builder(true).await.unwrap();
-    maker.build_snapshot().await.unwrap().snapshot
+    let mut builder = state.try_create_snapshot_builder(true).await.unwrap();
+    builder.build_snapshot().await.unwrap().snapshot
 }
 
 async fn chunks(snapshot: &SnapshotFiles) -> Vec<Bytes> {
@@ -75,14 +75,14 @@ async fn receive(state: &State, chunks: &[Bytes]) -> std::io::Result<SnapshotFil
 async fn state_survives_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let mut state = open(directory.path());
-    apply(&mut state, story(0, 1000)).await;
-    let before = everything(&state);
+    apply(&mut state, workload(0, 1000)).await;
+    let before = dump(&state);
     assert_eq!(before.0.all().count(), 666);
-    let kept = state.replica().row(ARCHIVE, &996_u64.to_be_bytes()).unwrap();
-    assert_eq!(kept, Some(vec![996_u64 as u8; 300]));
+    let row = state.replica().row(ARCHIVE, &996_u64.to_be_bytes()).unwrap();
+    assert_eq!(row, Some(vec![996_u64 as u8; 300]));
     drop(state);
     let mut state = open(directory.path());
-    assert_eq!(everything(&state), before);
+    assert_eq!(dump(&state), before);
     assert_eq!(state.applied_state().await.unwrap().0, Some(at(1, 999)));
 }
 
@@ -96,49 +96,49 @@ async fn unknown_command_stops_the_node() {
     }
     let error = state.apply(futures_util::stream::iter([Ok((unknown, None))])).await.unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::InvalidData);
-    assert_eq!(everything(&state).1, [], "nothing was applied");
+    assert_eq!(dump(&state).1, [], "nothing was applied");
 }
 
 #[tokio::test]
 async fn chunked_snapshot_replaces_the_whole_state() {
-    let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let mut state = open(here.path());
-    apply(&mut state, story(0, 30_000)).await;
+    let (source_dir, target_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let mut state = open(source_dir.path());
+    apply(&mut state, workload(0, 30_000)).await;
     let snapshot = build(&mut state).await;
-    let expected = everything(&state);
+    let expected = dump(&state);
     // Entries applied after the snapshot was taken do not appear in it.
-    apply(&mut state, story(30_000, 31_000)).await;
+    apply(&mut state, workload(30_000, 31_000)).await;
     let sent = chunks(&snapshot).await;
     assert!(sent.len() > 3, "{} chunks", sent.len());
     assert!(sent.iter().all(|chunk| chunk.len() < 1_100_000));
 
-    let mut other = open(there.path());
-    apply(&mut other, story(0, 500)).await;
+    let mut other = open(target_dir.path());
+    apply(&mut other, workload(0, 500)).await;
     let received = receive(&other, &sent).await.unwrap();
     other.install_snapshot(&snapshot.meta(), received).await.unwrap();
-    assert_eq!(everything(&other), expected);
-    assert_eq!(folders(there.path(), "incoming").len(), 0);
-    assert_eq!(folders(there.path(), "state").len(), 1, "the old database is gone");
+    assert_eq!(dump(&other), expected);
+    assert_eq!(folders(target_dir.path(), "incoming").len(), 0);
+    assert_eq!(folders(target_dir.path(), "state").len(), 1, "the old database is gone");
     let current = other.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(chunks(&current.snapshot).await, sent, "the installed snapshot encodes identically");
-    apply(&mut other, story(30_000, 31_000)).await;
-    assert_eq!(everything(&other), everything(&state));
+    apply(&mut other, workload(30_000, 31_000)).await;
+    assert_eq!(dump(&other), dump(&state));
     drop((other, current));
-    let other = open(there.path());
-    assert_eq!(everything(&other), everything(&state));
-    assert_eq!(folders(there.path(), "snapshots").len(), 0);
+    let other = open(target_dir.path());
+    assert_eq!(dump(&other), dump(&state));
+    assert_eq!(folders(target_dir.path(), "snapshots").len(), 0);
 }
 
 #[tokio::test]
 async fn incomplete_or_corrupt_snapshot_changes_nothing() {
-    let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let mut state = open(here.path());
-    apply(&mut state, story(0, 30_000)).await;
+    let (source_dir, target_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let mut state = open(source_dir.path());
+    apply(&mut state, workload(0, 30_000)).await;
     let snapshot = build(&mut state).await;
     let sent = chunks(&snapshot).await;
-    let mut other = open(there.path());
-    apply(&mut other, story(0, 500)).await;
-    let before = everything(&other);
+    let mut other = open(target_dir.path());
+    apply(&mut other, workload(0, 500)).await;
+    let before = dump(&other);
 
     let mut damages: Vec<(String, Vec<Bytes>)> = Vec::new();
     for cut in 0..sent.len() {
@@ -165,33 +165,33 @@ async fn incomplete_or_corrupt_snapshot_changes_nothing() {
     for (what, chunks) in damages {
         assert!(receive(&other, &chunks).await.is_err(), "{what} was not noticed");
     }
-    assert_eq!(everything(&other), before);
-    assert_eq!(folders(there.path(), "incoming").len(), 0, "received data is removed");
+    assert_eq!(dump(&other), before);
+    assert_eq!(folders(target_dir.path(), "incoming").len(), 0, "received data is removed");
     let received = receive(&other, &sent).await.unwrap();
     other.install_snapshot(&snapshot.meta(), received).await.unwrap();
-    assert_eq!(everything(&other), everything(&state));
+    assert_eq!(dump(&other), dump(&state));
 }
 
 #[tokio::test]
 async fn a_crash_while_installing_leaves_the_old_state() {
-    let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let mut state = open(here.path());
-    apply(&mut state, story(0, 3000)).await;
+    let (source_dir, target_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let mut state = open(source_dir.path());
+    apply(&mut state, workload(0, 3000)).await;
     let sent = chunks(&build(&mut state).await).await;
-    let mut other = open(there.path());
-    apply(&mut other, story(0, 500)).await;
-    let before = everything(&other);
+    let mut other = open(target_dir.path());
+    apply(&mut other, workload(0, 500)).await;
+    let before = dump(&other);
     // Simulate a crash during installation: the database is built and in place, but `CURRENT` is not yet replaced.
     let received = receive(&other, &sent).await.unwrap();
-    let built = folders(there.path(), "incoming");
-    copy(&there.path().join("incoming").join(&built[0]), &there.path().join("state/900"));
-    std::fs::write(there.path().join("state/CURRENT.new"), "900").unwrap();
+    let built = folders(target_dir.path(), "incoming");
+    copy(&target_dir.path().join("incoming").join(&built[0]), &target_dir.path().join("state/900"));
+    std::fs::write(target_dir.path().join("state/CURRENT.new"), "900").unwrap();
     std::mem::forget(received);
     drop(other);
-    let other = open(there.path());
-    assert_eq!(everything(&other), before);
-    assert_eq!(folders(there.path(), "incoming").len(), 0);
-    assert_eq!(folders(there.path(), "state"), ["1"]);
+    let other = open(target_dir.path());
+    assert_eq!(dump(&other), before);
+    assert_eq!(folders(target_dir.path(), "incoming").len(), 0);
+    assert_eq!(folders(target_dir.path(), "state"), ["1"]);
 }
 
 pub fn copy(from: &Path, to: &Path) {
@@ -211,7 +211,7 @@ pub fn copy(from: &Path, to: &Path) {
 async fn state_directory_is_locked_while_open() {
     let directory = tempfile::tempdir().unwrap();
     let mut state = open(directory.path());
-    apply(&mut state, story(0, 100)).await;
+    apply(&mut state, workload(0, 100)).await;
     let snapshot = build(&mut state).await;
     let second = State::open(directory.path(), SnapshotAfter::default());
     assert!(matches!(second, Err(OpenError::InUse(_))));
@@ -224,9 +224,9 @@ async fn snapshot_is_due_after_the_entry_threshold() {
     let after = SnapshotAfter { entries: 100, bytes: 1 << 30 };
     let mut state: State = StateMachine::open(directory.path(), after).unwrap();
     let replica = state.replica();
-    apply(&mut state, story(0, 99)).await;
+    apply(&mut state, workload(0, 99)).await;
     let waiting = tokio::time::timeout(std::time::Duration::from_millis(50), replica.snapshot_due());
     assert!(waiting.await.is_err(), "no snapshot is due yet");
-    apply(&mut state, story(99, 100)).await;
+    apply(&mut state, workload(99, 100)).await;
     replica.snapshot_due().await;
 }

@@ -10,8 +10,8 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_meta::raft::{
-    Endpoint, Group, NodeId, Options, Peer, Request, RequestOutcome, Rpc, RpcReply, SnapshotAfter, Vote, Wire,
-    WireError, transport::Grpc,
+    Endpoint, Group, NodeId, Options, Peer, Request, RequestOutcome, Rpc, RpcReply, SnapshotAfter, Transport,
+    TransportError, Vote, transport::Grpc,
 };
 use openraft::raft::VoteRequest;
 use parking_lot::Mutex;
@@ -23,7 +23,7 @@ use crate::{
     ledger::{ARCHIVE, Command, Ledger, Reply, append},
 };
 
-fn wire() -> Arc<Grpc> {
+fn grpc_transport() -> Arc<Grpc> {
     Grpc::new(Arc::new(|peer: &Peer| {
         let endpoint = Channel::from_shared(format!("http://{}", peer.address)).map_err(|error| error.to_string())?;
         Ok(endpoint.connect_timeout(Duration::from_secs(5)).connect_lazy())
@@ -40,16 +40,16 @@ async fn serve(id: NodeId, endpoint: Arc<dyn Endpoint>) -> (SocketAddr, JoinHand
 
 /// A node whose address is known before it runs.
 #[derive(Default)]
-struct Late(Mutex<Option<Group<Ledger>>>);
+struct LateEndpoint(Mutex<Option<Group<Ledger>>>);
 
-impl Late {
+impl LateEndpoint {
     fn node(&self) -> Result<Group<Ledger>, String> {
         self.0.lock().clone().ok_or_else(|| "not yet".into())
     }
 }
 
 #[async_trait]
-impl Endpoint for Late {
+impl Endpoint for LateEndpoint {
     async fn answer(&self, message: Rpc) -> Result<RpcReply, String> {
         self.node()?.answer(message).await
     }
@@ -66,8 +66,8 @@ struct Served {
 }
 
 async fn start(id: NodeId, directory: &std::path::Path) -> Served {
-    let late = Arc::new(Late::default());
-    let (address, server) = serve(id, late.clone()).await;
+    let endpoint = Arc::new(LateEndpoint::default());
+    let (address, server) = serve(id, endpoint.clone()).await;
     let options = Options {
         id,
         directory: directory.join(id.to_string()),
@@ -75,14 +75,14 @@ async fn start(id: NodeId, directory: &std::path::Path) -> Served {
         snapshot_after: SnapshotAfter { entries: 50, bytes: 1 << 30 },
         patience: Duration::from_secs(10),
     };
-    let node = Group::start(options, wire()).await.unwrap();
-    *late.0.lock() = Some(node.clone());
+    let node = Group::start(options, grpc_transport()).await.unwrap();
+    *endpoint.0.lock() = Some(node.clone());
     Served { node, address: address.to_string(), server }
 }
 
-async fn until(what: &str, mut look: impl FnMut() -> bool) {
+async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(60);
-    while !look() {
+    while !condition() {
         assert!(Instant::now() < end, "waited a minute for {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -107,30 +107,30 @@ async fn group_replicates_and_fails_over_with_grpc() {
     }
     // Three megabytes make a snapshot of several chunks, and each command is close to the size limit.
     for key in 0..2_u8 {
-        let keep = Command::Keep { key: vec![key], value: vec![key; 1_500_000] };
-        nodes[&3].node.propose(&keep).await.unwrap();
+        let put = Command::Put { key: vec![key], value: vec![key; 1_500_000] };
+        nodes[&3].node.propose(&put).await.unwrap();
     }
     let leader = nodes.values().find(|served| served.node.status().leads).unwrap().node.clone();
     leader.snapshot_now().await.unwrap();
-    until("a purge", || leader.status().purged.is_some_and(|purged| purged > 0)).await;
+    wait_until("a purge", || leader.status().purged.is_some_and(|purged| purged > 0)).await;
     nodes.insert(4, start(4, directory.path()).await);
     leader.add_learner(Peer { id: 4, address: nodes[&4].address.clone() }).await.unwrap();
     let last = leader.status().last;
-    until("the newcomer to have everything", || nodes[&4].node.status().applied >= last).await;
+    wait_until("the newcomer to have everything", || nodes[&4].node.status().applied >= last).await;
     assert!(nodes[&4].node.status().purged.is_some(), "it got no snapshot");
     assert_eq!(nodes[&4].node.row_local(ARCHIVE, &[1]).unwrap(), Some(vec![1; 1_500_000]));
 
     // The leader fails: its connections break and its port refuses new ones.
-    let gone = nodes.remove(&leader.status().id).unwrap();
-    gone.server.abort();
-    gone.node.shutdown().await;
-    let began = Instant::now();
+    let failed = nodes.remove(&leader.status().id).unwrap();
+    failed.server.abort();
+    failed.node.shutdown().await;
+    let start = Instant::now();
     let survivor = nodes.values().next().unwrap().node.clone();
     loop {
         if survivor.propose(&append(2, 0, 0)).await.is_ok() {
             break;
         }
-        assert!(began.elapsed() < Duration::from_secs(60), "no new leader");
+        assert!(start.elapsed() < Duration::from_secs(60), "no new leader");
     }
     for served in nodes.into_values() {
         served.node.shutdown().await;
@@ -138,14 +138,14 @@ async fn group_replicates_and_fails_over_with_grpc() {
     }
 }
 
-fn propose() -> Rpc {
+fn read_index() -> Rpc {
     Rpc::Forward(Request::ReadIndex)
 }
 
-struct Answers(Result<RpcReply, String>);
+struct FixedReply(Result<RpcReply, String>);
 
 #[async_trait]
-impl Endpoint for Answers {
+impl Endpoint for FixedReply {
     async fn answer(&self, _message: Rpc) -> Result<RpcReply, String> {
         self.0.clone()
     }
@@ -161,42 +161,42 @@ impl Endpoint for Answers {
 
 #[tokio::test]
 async fn transport_distinguishes_unsent_from_possibly_delivered() {
-    let within = Duration::from_secs(5);
+    let timeout = Duration::from_secs(5);
     let done = RpcReply::Forward(RequestOutcome::NotDone(Some(3)));
-    let (address, server) = serve(1, Arc::new(Answers(Ok(done)))).await;
+    let (address, server) = serve(1, Arc::new(FixedReply(Ok(done)))).await;
     let peer = |id| Peer { id, address: address.to_string() };
-    let grpc = wire();
-    let answer = grpc.call(&peer(1), propose(), within).await.unwrap();
-    assert!(matches!(answer, RpcReply::Forward(RequestOutcome::NotDone(Some(3)))));
-    let another = grpc.call(&peer(2), propose(), within).await;
-    assert!(matches!(another, Err(WireError::NotSent(_))), "the address now belongs to another node: {another:?}");
+    let grpc = grpc_transport();
+    let reply = grpc.call(&peer(1), read_index(), timeout).await.unwrap();
+    assert!(matches!(reply, RpcReply::Forward(RequestOutcome::NotDone(Some(3)))));
+    let another = grpc.call(&peer(2), read_index(), timeout).await;
+    assert!(matches!(another, Err(TransportError::NotSent(_))), "the address now belongs to another node: {another:?}");
     let vote = Rpc::Vote(VoteRequest::new(Vote::new(1, 1), None));
-    let astray = grpc.call(&peer(1), vote, within).await.unwrap();
-    assert!(matches!(astray, RpcReply::Forward(_)), "the caller validates the reply type");
+    let mismatched = grpc.call(&peer(1), vote, timeout).await.unwrap();
+    assert!(matches!(mismatched, RpcReply::Forward(_)), "the caller validates the reply type");
 
     let (sender, chunks) = mpsc::channel(4);
     for chunk in ["a", "b"] {
         sender.send(Ok(Bytes::from(chunk))).await.unwrap();
     }
     sender.send(Err(std::io::Error::other("the disk"))).await.unwrap();
-    let broken = grpc.snapshot(&peer(1), Vote::new(1, 1), chunks, within).await;
-    assert!(matches!(&broken, Err(WireError::Lost(why)) if why.contains("2 chunks")), "{broken:?}");
+    let broken = grpc.snapshot(&peer(1), Vote::new(1, 1), chunks, timeout).await;
+    assert!(matches!(&broken, Err(TransportError::Lost(why)) if why.contains("2 chunks")), "{broken:?}");
 
     server.abort();
     let _ = server.await;
     let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let nobody = grpc.call(&Peer { id: 1, address: free.to_string() }, propose(), within).await;
-    assert!(matches!(nobody, Err(WireError::NotSent(_))), "{nobody:?}");
+    let refused = grpc.call(&Peer { id: 1, address: free.to_string() }, read_index(), timeout).await;
+    assert!(matches!(refused, Err(TransportError::NotSent(_))), "{refused:?}");
 
     // This peer accepts the connection but never responds.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = Peer { id: 1, address: listener.local_addr().unwrap().to_string() };
-    let began = Instant::now();
-    let nothing = grpc.call(&silent, propose(), Duration::from_millis(200)).await;
-    assert!(matches!(nothing, Err(WireError::Lost(_))), "{nothing:?}");
-    assert!(began.elapsed() < Duration::from_secs(10));
-    let (stopped, server) = serve(1, Arc::new(Answers(Err("it has stopped".into())))).await;
-    let stopped = grpc.call(&Peer { id: 1, address: stopped.to_string() }, propose(), within).await;
-    assert!(matches!(stopped, Err(WireError::Lost(_))), "{stopped:?}");
+    let start = Instant::now();
+    let timed_out = grpc.call(&silent, read_index(), Duration::from_millis(200)).await;
+    assert!(matches!(timed_out, Err(TransportError::Lost(_))), "{timed_out:?}");
+    assert!(start.elapsed() < Duration::from_secs(10));
+    let (stopped, server) = serve(1, Arc::new(FixedReply(Err("it has stopped".into())))).await;
+    let stopped = grpc.call(&Peer { id: 1, address: stopped.to_string() }, read_index(), timeout).await;
+    assert!(matches!(stopped, Err(TransportError::Lost(_))), "{stopped:?}");
     server.abort();
 }

@@ -1,6 +1,19 @@
 //! The names of earlier releases. Each module is re-exported where its items were.
 
-use crate::{CachedOptions, CachedSource};
+use std::{
+    ops::Range,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use forebay_store::Cache;
+use forebay_vfs::{AccessMask, Credentials, FileKind};
+
+use crate::{
+    CachedFile, CachedOptions, CachedSource, ClusterContext, Policy,
+    dir_page::{CachedDirPage, ValidationStamp},
+    file::{CoarseTime, ColdState, FileState, MutationOutcome},
+};
 
 impl CachedSource {
     #[doc(hidden)]
@@ -14,6 +27,132 @@ impl CachedSource {
     pub fn forget_all(&self) {
         self.invalidate_metadata();
     }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `clustered`")]
+    pub fn shared(
+        export: (&str, &str),
+        cluster: ClusterContext,
+        cache: Arc<Cache>,
+        options: CachedOptions,
+        seed: u64,
+    ) -> Arc<Self> {
+        Self::clustered(export, cluster, cache, options, seed)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `touch_atime`")]
+    pub fn tell_access(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>) {
+        self.touch_atime(user, file);
+    }
+}
+
+impl CachedDirPage {
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_validated`")]
+    pub fn is_quiet(&self, indices: &Range<usize>, stamp: ValidationStamp, now: Instant) -> bool {
+        self.is_validated(indices, stamp, now)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `set_validated`")]
+    pub fn set_quiet(&self, indices: Range<usize>, stamp: ValidationStamp, until: Instant) {
+        self.set_validated(indices, stamp, until);
+    }
+}
+
+impl FileState {
+    #[doc(hidden)]
+    #[deprecated(note = "use `version_id`")]
+    pub fn content(&self) -> u64 {
+        self.version_id()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `valid_until`")]
+    pub fn believed_until(&self, policy: &Policy) -> Option<Instant> {
+        self.valid_until(policy)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `cold`")]
+    pub fn more(&self) -> Option<&ColdState> {
+        self.cold()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `cold_mut`")]
+    pub fn more_mut(&mut self) -> &mut ColdState {
+        self.cold_mut()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `clear_metadata`")]
+    pub fn forget(&mut self) {
+        self.clear_metadata();
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `begin_mutation`")]
+    pub fn begin_change(&mut self, ticket: u64) {
+        self.begin_mutation(ticket);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_only_mutation`")]
+    pub fn is_ours_alone(&self, ticket: u64, before: Option<u64>) -> bool {
+        self.is_only_mutation(ticket, before)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `end_mutation`")]
+    pub fn end_change(&mut self, outcome: MutationOutcome<'_>, nonce: u64, policy: &Policy) {
+        self.end_mutation(outcome, nonce, policy);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `remove_name`")]
+    pub fn forget_name(&mut self, name: &[u8]) {
+        self.remove_name(name);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `access`")]
+    pub fn rights(&self, user: u64, since: CoarseTime) -> Option<AccessMask> {
+        self.access(user, since)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `set_access`")]
+    pub fn set_rights(&mut self, user: u64, mask: AccessMask, requested_at: CoarseTime) {
+        self.set_access(user, mask, requested_at);
+    }
+}
+
+impl Policy {
+    #[doc(hidden)]
+    #[deprecated(note = "use `min_timeout`")]
+    pub fn first_window(&self, kind: FileKind) -> Duration {
+        self.min_timeout(kind)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `max_timeout`")]
+    pub fn longest_window(&self, kind: FileKind) -> Duration {
+        self.max_timeout(kind)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `next_timeout`")]
+    pub fn next_window(&self, kind: FileKind, timeout: Duration) -> Duration {
+        self.next_timeout(kind, timeout)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `timeout_beyond`")]
+    pub fn window_beyond(&self, kind: FileKind, timeout: Duration, age: Duration) -> Duration {
+        self.timeout_beyond(kind, timeout, age)
+    }
 }
 
 pub mod root {
@@ -25,6 +164,8 @@ pub mod root {
     pub type SharedChunks = crate::ChunkService;
     #[deprecated(note = "use `SillyRename`")]
     pub type Hidden = crate::SillyRename;
+    #[deprecated(note = "use `SILLY_RENAME_PREFIX`")]
+    pub const HIDDEN: &[u8] = crate::SILLY_RENAME_PREFIX;
 
     pub mod heirs {
         pub use crate::handoff::hand_off as leave;

@@ -77,7 +77,7 @@ impl Context {
     }
 
     /// Whether this node is the file owner or standalone, and so sees all mutations of the object.
-    pub(crate) fn is_mine(&self, key: FileKey) -> bool {
+    pub(crate) fn is_owner(&self, key: FileKey) -> bool {
         self.cluster.as_ref().is_none_or(|cluster| cluster.coherence().route(key) == Route::Mine)
     }
 }

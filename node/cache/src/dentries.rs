@@ -16,7 +16,7 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 use super::{key::Key, listed_names::ListedNames};
 
 /// Approximate memory of one dentry: its slot in a table that is two thirds full.
-pub const NAME_BYTES: u64 = 40;
+pub const DENTRY_BYTES: u64 = 40;
 
 /// The dentry limit and the hash key that all directories of a source share.
 #[derive(Debug)]
@@ -49,9 +49,9 @@ impl DentryBudget {
 /// The dentries of one directory.
 #[derive(Debug)]
 pub struct DentryCache {
-    known: HashTable<Name>,
+    entries: HashTable<Dentry>,
     listed: Option<Box<ListedNames>>,
-    room: Arc<DentryBudget>,
+    budget: Arc<DentryBudget>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,49 +65,49 @@ impl Digest {
 }
 
 #[derive(Debug)]
-struct Name {
+struct Dentry {
     digest: Digest,
     /// [`Key::NONE`] for a negative dentry.
-    stands_for: Key,
+    target: Key,
 }
 
 impl DentryCache {
-    pub fn new(room: Arc<DentryBudget>) -> Self {
-        Self { known: HashTable::new(), listed: None, room }
+    pub fn new(budget: Arc<DentryBudget>) -> Self {
+        Self { entries: HashTable::new(), listed: None, budget }
     }
 
     /// The key that a name resolves to: `None` if it is not cached, `Some(None)` for a negative dentry.
     pub fn get(&self, name: &[u8]) -> Option<Option<u128>> {
-        if self.known.is_empty() {
+        if self.entries.is_empty() {
             return None;
         }
-        let digest = self.room.digest(name);
-        let known = self.known.find(digest.hash(), |known| known.digest == digest)?;
-        Some((known.stands_for != Key::NONE).then(|| known.stands_for.into()))
+        let digest = self.budget.digest(name);
+        let dentry = self.entries.find(digest.hash(), |dentry| dentry.digest == digest)?;
+        Some((dentry.target != Key::NONE).then(|| dentry.target.into()))
     }
 
     /// Caches a dentry. Returns `false` if it is new and the budget is exhausted.
-    pub fn set(&mut self, name: &[u8], stands_for: Option<u128>) -> bool {
-        let stands_for = stands_for.map_or(Key::NONE, Key::from);
-        let digest = self.room.digest(name);
-        match self.known.entry(digest.hash(), |known| known.digest == digest, |known| known.digest.hash()) {
-            Entry::Occupied(mut known) => known.get_mut().stands_for = stands_for,
-            Entry::Vacant(place) => {
-                if self.room.left.fetch_sub(1, Ordering::Relaxed) <= 0 {
-                    self.room.left.fetch_add(1, Ordering::Relaxed);
+    pub fn set(&mut self, name: &[u8], target: Option<u128>) -> bool {
+        let target = target.map_or(Key::NONE, Key::from);
+        let digest = self.budget.digest(name);
+        match self.entries.entry(digest.hash(), |dentry| dentry.digest == digest, |dentry| dentry.digest.hash()) {
+            Entry::Occupied(mut dentry) => dentry.get_mut().target = target,
+            Entry::Vacant(slot) => {
+                if self.budget.left.fetch_sub(1, Ordering::Relaxed) <= 0 {
+                    self.budget.left.fetch_add(1, Ordering::Relaxed);
                     return false;
                 }
-                place.insert(Name { digest, stands_for });
+                slot.insert(Dentry { digest, target });
             }
         }
         true
     }
 
     pub fn remove(&mut self, name: &[u8]) {
-        let digest = self.room.digest(name);
-        if let Ok(known) = self.known.find_entry(digest.hash(), |known| known.digest == digest) {
-            known.remove();
-            self.room.left.fetch_add(1, Ordering::Relaxed);
+        let digest = self.budget.digest(name);
+        if let Ok(dentry) = self.entries.find_entry(digest.hash(), |dentry| dentry.digest == digest) {
+            dentry.remove();
+            self.budget.left.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -120,25 +120,25 @@ impl DentryCache {
         let before = self.listing_charge();
         update(self.listed.get_or_insert_default());
         let growth = self.listing_charge() - before;
-        if self.room.left.fetch_sub(growth, Ordering::Relaxed) < growth {
+        if self.budget.left.fetch_sub(growth, Ordering::Relaxed) < growth {
             self.clear_listing();
         }
     }
 
     pub(crate) fn clear_listing(&mut self) {
-        self.room.grow(self.listing_charge());
+        self.budget.grow(self.listing_charge());
         self.listed = None;
     }
 
     /// The memory of the listed names, in dentries.
     fn listing_charge(&self) -> i64 {
-        self.listed().map_or(0, |listed| (listed.memory() as u64).div_ceil(NAME_BYTES).cast_signed())
+        self.listed().map_or(0, |listed| (listed.memory() as u64).div_ceil(DENTRY_BYTES).cast_signed())
     }
 
     pub fn clear(&mut self) {
         self.clear_listing();
-        self.room.left.fetch_add(self.known.len() as i64, Ordering::Relaxed);
-        self.known = HashTable::new();
+        self.budget.left.fetch_add(self.entries.len() as i64, Ordering::Relaxed);
+        self.entries = HashTable::new();
     }
 }
 
@@ -173,23 +173,23 @@ mod tests {
 
     #[test]
     fn dentry_limit_is_shared_by_all_directories() {
-        let room = DentryBudget::new(3);
-        let (mut one, mut other) = (DentryCache::new(room.clone()), DentryCache::new(room.clone()));
+        let budget = DentryBudget::new(3);
+        let (mut one, mut other) = (DentryCache::new(budget.clone()), DentryCache::new(budget.clone()));
         assert!(one.set(b"a", key(1)) && one.set(b"b", key(2)) && other.set(b"a", key(3)));
         assert!(!other.set(b"b", key(4)) && other.set(b"a", key(5)), "an existing dentry can always be updated");
         one.remove(b"a");
         assert!(other.set(b"b", key(4)) && !one.set(b"a", key(1)));
         drop(other);
         assert!(one.set(b"a", key(1)) && one.set(b"c", key(1)) && !one.set(b"d", key(1)));
-        room.grow(1);
+        budget.grow(1);
         assert!(one.set(b"d", key(1)));
     }
 
     #[test]
     fn dentry_size_matches_its_accounting() {
         // The table's load factor is at most seven eighths, and half of that after it has grown.
-        assert_eq!(size_of::<Name>(), 24);
-        let full = (size_of::<Name>() + 1) as f64 * 8.0 / 7.0;
-        assert!((full..=2.0 * full).contains(&(NAME_BYTES as f64)));
+        assert_eq!(size_of::<Dentry>(), 24);
+        let full = (size_of::<Dentry>() + 1) as f64 * 8.0 / 7.0;
+        assert!((full..=2.0 * full).contains(&(DENTRY_BYTES as f64)));
     }
 }

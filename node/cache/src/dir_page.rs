@@ -10,39 +10,39 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_coherence::Moment;
+use forebay_coherence::CoherenceStamp;
 use forebay_vfs::SourceError;
 use parking_lot::Mutex;
 
 use super::{key::Key, open_pattern::OpenSequence};
 
 /// The prefix of silly-rename names, which are hidden from directory listings.
-pub const HIDDEN: &[u8] = b".nfs.forebay-";
+pub const SILLY_RENAME_PREFIX: &[u8] = b".nfs.forebay-";
 
 /// Cached pages, by directory key, version ID and cookie.
-pub type Pages = quick_cache::sync::Cache<(u128, u64, u64), PagePart, Weight>;
+pub type Pages = quick_cache::sync::Cache<(u128, u64, u64), PagePart, PageWeighter>;
 
 /// Weighs a cached page by the entries that it can serve.
 #[derive(Clone, Debug)]
-pub struct Weight;
+pub struct PageWeighter;
 
-impl quick_cache::Weighter<(u128, u64, u64), PagePart> for Weight {
-    fn weight(&self, _key: &(u128, u64, u64), kept: &PagePart) -> u64 {
+impl quick_cache::Weighter<(u128, u64, u64), PagePart> for PageWeighter {
+    fn weight(&self, _key: &(u128, u64, u64), part: &PagePart) -> u64 {
         // Several parts can keep one page in memory. Each counts the entries from its own start.
         let (entries, names) =
-            (&kept.page.entries[kept.from..], kept.page.names.len() - kept.page.name_start(kept.from));
-        PAGE_RECORD + (size_of_val(entries) + names + size_of_val(&*kept.page.subdirectories)) as u64
+            (&part.page.entries[part.from..], part.page.names.len() - part.page.name_start(part.from));
+        PAGE_OVERHEAD + (size_of_val(entries) + names + size_of_val(&*part.page.subdirectories)) as u64
     }
 }
 
 /// Approximate memory of an empty page.
-const PAGE_RECORD: u64 = 256;
+const PAGE_OVERHEAD: u64 = 256;
 /// The typical size of a page, used to estimate how many fit.
-const PAGE_USUAL: u64 = 16 << 10;
+const TYPICAL_PAGE_BYTES: u64 = 16 << 10;
 
 /// Creates an empty page cache with a capacity of `bytes`.
-pub fn no_pages(bytes: u64) -> Pages {
-    Pages::with_weighter(usize::try_from(bytes / PAGE_USUAL).unwrap_or(usize::MAX), bytes, Weight)
+pub fn new_pages(bytes: u64) -> Pages {
+    Pages::with_weighter(usize::try_from(bytes / TYPICAL_PAGE_BYTES).unwrap_or(usize::MAX), bytes, PageWeighter)
 }
 
 /// A page from index `from` onwards.
@@ -59,7 +59,7 @@ pub struct CachedDirPage {
     pub(crate) dir: Key,
     /// The subdirectories that a tree prefetch may enter.
     pub(crate) subdirectories: Box<[Key]>,
-    pub(super) asked: Instant,
+    pub(super) requested_at: Instant,
     pub(super) entries: Box<[CachedDirEntry]>,
     /// All names, concatenated.
     pub(super) names: Bytes,
@@ -71,7 +71,7 @@ pub struct CachedDirPage {
     /// The source's last cookie, which may belong to a hidden entry.
     pub last: u64,
     /// The entries that need no individual validation.
-    pub(super) quiet: Mutex<Option<ValidatedRange>>,
+    pub(super) validated: Mutex<Option<ValidatedRange>>,
     /// The listing that contains the page, and the index of the page's first entry in it.
     pub(super) listing: OnceLock<(Arc<Mutex<Listing>>, usize)>,
 }
@@ -79,9 +79,9 @@ pub struct CachedDirPage {
 /// A range of a page's entries that were all found valid.
 #[derive(Clone, Debug)]
 pub struct ValidatedRange {
-    pub places: Range<usize>,
+    pub indices: Range<usize>,
     /// The stamp at the time of the validation.
-    pub since: ValidationStamp,
+    pub stamp: ValidationStamp,
     /// When the first of the entries expires.
     pub until: Instant,
 }
@@ -89,9 +89,9 @@ pub struct ValidatedRange {
 /// A value that stays the same as long as no cache entry can have been invalidated, in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ValidationStamp {
-    pub moment: Moment,
+    pub coherence: CoherenceStamp,
     /// The mutation sequence number, which covers mutations through this node and of objects that it owns.
-    pub changes: u64,
+    pub mutation_seq: u64,
     /// The number of cache entries created so far.
     pub admitted: u64,
 }
@@ -125,46 +125,46 @@ impl CachedDirPage {
 
     /// The time since the page was requested.
     pub fn age(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.asked)
+        now.saturating_duration_since(self.requested_at)
     }
 
     /// The key of the object at an index, or the source's error for that entry.
-    pub fn key(&self, place: usize) -> Result<u128, SourceError> {
-        match self.failed.binary_search_by_key(&place, |(place, _)| *place) {
+    pub fn key(&self, index: usize) -> Result<u128, SourceError> {
+        match self.failed.binary_search_by_key(&index, |(index, _)| *index) {
             Ok(found) => Err(self.failed[found].1),
-            Err(_) => Ok(self.entries[place].key.into()),
+            Err(_) => Ok(self.entries[index].key.into()),
         }
     }
 
     /// Whether an earlier validation of these entries still applies.
-    pub fn is_quiet(&self, places: &Range<usize>, since: ValidationStamp, now: Instant) -> bool {
-        self.quiet.lock().as_ref().is_some_and(|quiet| {
-            let are_in = quiet.places.start <= places.start && places.end <= quiet.places.end;
-            are_in && quiet.since == since && now < quiet.until
+    pub fn is_validated(&self, indices: &Range<usize>, stamp: ValidationStamp, now: Instant) -> bool {
+        self.validated.lock().as_ref().is_some_and(|validated| {
+            let is_covered = validated.indices.start <= indices.start && indices.end <= validated.indices.end;
+            is_covered && validated.stamp == stamp && now < validated.until
         })
     }
 
-    /// Records that these entries are valid until `until`, as long as the stamp stays `since`.
-    pub fn set_quiet(&self, places: Range<usize>, since: ValidationStamp, until: Instant) {
-        let mut quiet = self.quiet.lock();
-        let mut news = ValidatedRange { places, since, until };
+    /// Records that these entries are valid until `until`, as long as the stamp stays `stamp`.
+    pub fn set_validated(&self, indices: Range<usize>, stamp: ValidationStamp, until: Instant) {
+        let mut validated = self.validated.lock();
+        let mut merged = ValidatedRange { indices, stamp, until };
         // Clients read a page in parts, so adjacent ranges are merged.
-        if let Some(known) = quiet.as_ref().filter(|known| known.since == since)
-            && known.places.start <= news.places.end
-            && news.places.start <= known.places.end
+        if let Some(old) = validated.as_ref().filter(|old| old.stamp == stamp)
+            && old.indices.start <= merged.indices.end
+            && merged.indices.start <= old.indices.end
         {
-            let places = known.places.start.min(news.places.start)..known.places.end.max(news.places.end);
-            news = ValidatedRange { places, since, until: until.min(known.until) };
+            let indices = old.indices.start.min(merged.indices.start)..old.indices.end.max(merged.indices.end);
+            merged = ValidatedRange { indices, stamp, until: until.min(old.until) };
         }
-        *quiet = Some(news);
+        *validated = Some(merged);
     }
 
     /// Records the open of an entry and returns the keys of the objects to prefetch. See [`OpenSequence::on_open`].
-    pub fn on_open(&self, place: usize, is_late: bool, now: impl FnOnce() -> Instant) -> Vec<u128> {
+    pub fn on_open(&self, index: usize, is_late: bool, now: impl FnOnce() -> Instant) -> Vec<u128> {
         let Some((listing, first)) = self.listing.get() else { return Vec::new() };
         let mut listing = listing.lock();
         let count = listing.len;
-        let wanted = listing.opens.on_open(first + place, count, is_late, now);
+        let wanted = listing.opens.on_open(first + index, count, is_late, now);
         if wanted.is_empty() { Vec::new() } else { listing.keys(&wanted) }
     }
 
@@ -173,12 +173,12 @@ impl CachedDirPage {
         self.listing.get().is_some_and(|(listing, _)| listing.lock().opens.is_in_order())
     }
 
-    pub(crate) fn name(&self, place: usize) -> &[u8] {
-        &self.names[self.name_start(place)..self.entries[place].name_end as usize]
+    pub(crate) fn name(&self, index: usize) -> &[u8] {
+        &self.names[self.name_start(index)..self.entries[index].name_end as usize]
     }
 
-    pub(super) fn name_start(&self, place: usize) -> usize {
-        place.checked_sub(1).map_or(0, |before| self.entries[before].name_end as usize)
+    pub(super) fn name_start(&self, index: usize) -> usize {
+        index.checked_sub(1).map_or(0, |before| self.entries[before].name_end as usize)
     }
 }
 
@@ -186,27 +186,27 @@ impl Listing {
     /// Appends the page after `cookie` to `latest` if it continues that listing. Otherwise starts a new listing and
     /// returns it.
     pub fn add(latest: &Weak<Mutex<Self>>, cookie: u64, page: &Arc<CachedDirPage>) -> Option<Weak<Mutex<Self>>> {
-        let known = latest.upgrade().filter(|listing| cookie != 0 && listing.lock().last == cookie);
-        let (is_new, listing) = (known.is_none(), known.unwrap_or_default());
-        let mut all = listing.lock();
-        let first = all.len;
-        all.pages.push((first, Arc::downgrade(page)));
-        (all.len, all.last) = (first + page.len(), page.last);
-        drop(all);
-        let kept = is_new.then(|| Arc::downgrade(&listing));
+        let continued = latest.upgrade().filter(|listing| cookie != 0 && listing.lock().last == cookie);
+        let (is_new, listing) = (continued.is_none(), continued.unwrap_or_default());
+        let mut locked = listing.lock();
+        let first = locked.len;
+        locked.pages.push((first, Arc::downgrade(page)));
+        (locked.len, locked.last) = (first + page.len(), page.last);
+        drop(locked);
+        let new_listing = is_new.then(|| Arc::downgrade(&listing));
         // This cannot fail, because each page is added once.
         let _ = page.listing.set((listing, first));
-        kept
+        new_listing
     }
 
     /// The keys of the objects at these indices, as far as their pages are still cached.
-    fn keys(&self, places: &Range<usize>) -> Vec<u128> {
-        let begin = self.pages.partition_point(|(first, _)| *first <= places.start).saturating_sub(1);
-        let mut keys = Vec::with_capacity(places.len());
-        for (first, page) in self.pages[begin..].iter().take_while(|(first, _)| *first < places.end) {
+    fn keys(&self, indices: &Range<usize>) -> Vec<u128> {
+        let begin = self.pages.partition_point(|(first, _)| *first <= indices.start).saturating_sub(1);
+        let mut keys = Vec::with_capacity(indices.len());
+        for (first, page) in self.pages[begin..].iter().take_while(|(first, _)| *first < indices.end) {
             let Some(page) = page.upgrade() else { continue };
-            let of_page = places.start.saturating_sub(*first)..(places.end - first).min(page.len());
-            keys.extend(of_page.filter_map(|place| page.key(place).ok()));
+            let in_page = indices.start.saturating_sub(*first)..(indices.end - first).min(page.len());
+            keys.extend(in_page.filter_map(|index| page.key(index).ok()));
         }
         keys
     }
@@ -223,14 +223,14 @@ mod tests {
         Arc::new(CachedDirPage {
             dir: Key::NONE,
             subdirectories: Box::default(),
-            asked: Instant::now(),
+            requested_at: Instant::now(),
             entries,
             names: Bytes::new(),
             failed: Vec::new(),
             eof: false,
             verifier: 0,
             last: cookies.end - 1,
-            quiet: Mutex::default(),
+            validated: Mutex::default(),
             listing: OnceLock::new(),
         })
     }
@@ -242,8 +242,8 @@ mod tests {
         assert!(Listing::add(&latest, 50, &second).is_none());
         assert!(Listing::add(&latest, 50, &other).is_some(), "that cookie already has a successor page");
         let (now, mut fetched) = (Instant::now(), Vec::new());
-        for (page, place) in (0..50).map(|place| (&first, place)).chain((0..40).map(|place| (&second, place))) {
-            fetched.extend(page.on_open(place, false, || now));
+        for (page, index) in (0..50).map(|index| (&first, index)).chain((0..40).map(|index| (&second, index))) {
+            fetched.extend(page.on_open(index, false, || now));
         }
         assert_eq!(fetched, (3..91).collect::<Vec<u128>>());
     }

@@ -20,24 +20,24 @@ use forebay_meta::state::FileKey;
 use forebay_vfs::{Credentials, FileAttributes, FileKind, ObjectId, SourceFsid, SourceHandle};
 use parking_lot::{Mutex, MutexGuard};
 
+pub use self::access::{CoarseTime, digest};
 pub(crate) use self::marks::Needs;
-pub use self::request::{AnsweredBy, RequestStamp};
-pub use self::rights::{Stamp, digest};
-use self::{marks::Marks, rights::Rights};
+pub use self::request::{ReplyOrigin, RequestStamp};
+use self::{access::AccessEntries, marks::Marks};
 use super::{
     dentries::DentryCache,
     dir_page::{CachedDirPage, Listing},
-    policy::{Consistency, OPEN_SHARE, Policy, REFRESH_SHARE, SMALL, version_of},
-    readahead::Reads,
+    policy::{Consistency, OPEN_VALIDITY, Policy, REFRESH_SHARE, SMALL_FILE_MAX, version_of},
+    readahead::ReadStreams,
     single_flight::Flight,
     version::Version,
 };
 
+mod access;
 mod marks;
 mod names;
 mod prefetched;
 mod request;
-mod rights;
 
 /// A cached object of a remote source. There can be millions, so rare and short-lived state is boxed.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ pub struct CachedFile {
 /// How fresh attributes must be for an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    Window,
+    Timeout,
     /// Fresh enough for an OPEN.
     Open,
 }
@@ -70,18 +70,18 @@ pub struct Validated {
     pub is_stale: bool,
 }
 
-/// The outcome of a mutation, for [`FileState::end_change`].
+/// The outcome of a mutation, for [`FileState::end_mutation`].
 #[derive(Clone, Copy, Debug)]
-pub struct ChangeEnded<'a> {
+pub struct MutationOutcome<'a> {
     /// The post-operation attributes; `None` if they are unknown.
     pub after: Option<&'a FileAttributes>,
     pub began: Instant,
     /// The mutation sequence number at its end.
     pub epoch: u64,
     /// The cached content that is valid for the new version, if any.
-    pub kept: Option<KeptContent>,
+    pub carried: Option<CarriedContent>,
     /// No other mutation overlapped with this one.
-    pub is_alone: bool,
+    pub is_exclusive: bool,
 }
 
 /// What [`FileState::observe`] did with a reply.
@@ -160,15 +160,15 @@ pub struct FileState {
     carried_ms: u16,
     provenance: Provenance,
     pre_op_check: PreOpCheck,
-    rights: Option<Box<Rights>>,
-    more: Option<Box<ColdState>>,
+    access: Option<Box<AccessEntries>>,
+    cold: Option<Box<ColdState>>,
 }
 
 /// State that only directories, symbolic links and files that are being read need.
 #[derive(Debug, Default)]
 pub struct ColdState {
     /// The read-ahead streams.
-    pub reads: Reads,
+    pub reads: ReadStreams,
     /// The credentials for read-ahead.
     pub reads_as: Option<Credentials>,
     /// The target of a symbolic link.
@@ -178,13 +178,13 @@ pub struct ColdState {
     /// The directory's latest listing, which the next page may continue.
     pub listing: Weak<Mutex<Listing>>,
     /// A user whose successful lookup in this directory proves search permission without an ACCESS, and its time.
-    pub search_proven: Option<(u64, Stamp)>,
+    pub search_proven: Option<(u64, CoarseTime)>,
     /// Chunks that were fetched before their first read. That read counts as served from the source.
     unread: Vec<u32>,
     /// The file has changed since this state was allocated, and within its current attribute timeout.
     has_changed: bool,
     /// The dentries of a directory.
-    names: Option<DentryCache>,
+    dentries: Option<DentryCache>,
 }
 
 impl CachedFile {
@@ -192,24 +192,24 @@ impl CachedFile {
     pub fn new(
         FileIdentity { id, key, is_root }: FileIdentity,
         attributes: FileAttributes,
-        asked: RequestStamp,
-        names: Option<DentryCache>,
+        stamp: RequestStamp,
+        dentries: Option<DentryCache>,
         nonce: u64,
         policy: &Policy,
     ) -> Self {
         let kind = attributes.kind;
-        let version = asked.version(&attributes, nonce);
-        let (grant, age) = match asked.answered_by {
-            AnsweredBy::Owner { number, age, .. } => (number, age),
+        let version = stamp.version(&attributes, nonce);
+        let (grant, age) = match stamp.origin {
+            ReplyOrigin::Owner { number, age, .. } => (number, age),
             _ => (0, Duration::ZERO),
         };
         let state = FileState {
             version,
             attributes,
             grant,
-            asked: (asked.answered_by != AnsweredBy::Unverified).then_some(asked.at),
-            window: policy.window_beyond(kind, policy.first_window(kind), age),
-            window_since: asked.received,
+            asked: (stamp.origin != ReplyOrigin::Unverified).then_some(stamp.at),
+            window: policy.timeout_beyond(kind, policy.min_timeout(kind), age),
+            window_since: stamp.received,
             epoch: 0,
             changing: 0,
             blurred: false,
@@ -220,8 +220,8 @@ impl CachedFile {
             carried_ms: 0,
             provenance: Provenance::Complete,
             pre_op_check: PreOpCheck::Pending,
-            rights: None,
-            more: names.map(|names| Box::new(ColdState { names: Some(names), ..ColdState::default() })),
+            access: None,
+            cold: dentries.map(|dentries| Box::new(ColdState { dentries: Some(dentries), ..ColdState::default() })),
         };
         let (handle, key) = (id.handle.as_bytes().into(), FileKey::of_digest(key));
         Self { fsid: id.fsid, handle, kind, key, is_root, marks: Marks::default(), state: Mutex::new(state) }
@@ -249,7 +249,7 @@ impl CachedFile {
 
     /// Whether the file is small enough for its data to be piggybacked on an OPEN.
     pub fn is_small(&self) -> bool {
-        self.state().attributes.size <= SMALL
+        self.state().attributes.size <= SMALL_FILE_MAX
     }
 
     pub fn kind(&self) -> FileKind {
@@ -278,7 +278,7 @@ impl CachedFile {
 
 impl FileState {
     /// The version ID under which the current data or names are cached.
-    pub fn content(&self) -> u64 {
+    pub fn version_id(&self) -> u64 {
         self.version.number()
     }
 
@@ -293,7 +293,7 @@ impl FileState {
         // OPEN: they are carried only if the source reports an atomic change.
         let is_directory_open = need == Freshness::Open && self.attributes.kind == FileKind::Directory;
         let now = if self.carried_ms == 0 || is_directory_open { now } else { now + self.carried_for() };
-        self.asked.is_some_and(|asked| self.would_be_fresh(asked, policy, need, now))
+        self.asked.is_some_and(|validated_at| self.would_be_fresh(validated_at, policy, need, now))
     }
 
     pub(super) fn carried_for(&self) -> Duration {
@@ -306,7 +306,8 @@ impl FileState {
     /// Pre-operation attributes are not atomic with the operation, so a write by another machine can hide behind each
     /// of this node's. The limit bounds how long it stays hidden.
     fn carried_until(&self, at: Instant, policy: &Policy) -> Option<u16> {
-        let since = self.asked.filter(|_| self.carried_ms > 0).map(|asked| at.saturating_duration_since(asked));
+        let since =
+            self.asked.filter(|_| self.carried_ms > 0).map(|validated_at| at.saturating_duration_since(validated_at));
         let age = since.unwrap_or_default() + self.carried_for();
         let is_allowed = age < policy.carry_limit(self.attributes.kind) && (self.carried_ms == 0 || since.is_some());
         u16::try_from(age.as_micros().div_ceil(1000).max(1)).ok().filter(|_| is_allowed)
@@ -321,7 +322,7 @@ impl FileState {
     /// with a mutation that was sent since then.
     pub(crate) fn is_valid_for_call(&self, began: Instant) -> bool {
         let post_op = (self.provenance == Provenance::Overlapped).then_some(self.window_since);
-        !self.gone && self.asked.or(post_op).is_some_and(|asked| asked >= began)
+        !self.gone && self.asked.or(post_op).is_some_and(|validated_at| validated_at >= began)
     }
 
     /// The change attribute that a mutation which begins now finds, if it is executed first and no other machine has
@@ -349,64 +350,66 @@ impl FileState {
         self.pre_op_check = match self.pre_op_check {
             PreOpCheck::Pending | PreOpCheck::Mismatch if matches => PreOpCheck::Match,
             PreOpCheck::Pending => PreOpCheck::Mismatch,
-            settled => settled,
+            decided => decided,
         };
     }
 
-    /// When the attributes expire for [`Freshness::Window`]; `None` if they are already invalid.
-    pub fn believed_until(&self, policy: &Policy) -> Option<Instant> {
-        Some(self.asked? + self.window.min(policy.longest_window(self.attributes.kind)))
+    /// When the attributes expire for [`Freshness::Timeout`]; `None` if they are already invalid.
+    pub fn valid_until(&self, policy: &Policy) -> Option<Instant> {
+        Some(self.asked? + self.window.min(policy.max_timeout(self.attributes.kind)))
     }
 
     /// Whether valid attributes are in the last part of their timeout.
     pub(crate) fn is_expiring(&self, now: Instant) -> bool {
-        self.asked
-            .is_some_and(|asked| now.saturating_duration_since(asked) + self.window / REFRESH_SHARE >= self.window)
+        self.asked.is_some_and(|validated_at| {
+            now.saturating_duration_since(validated_at) + self.window / REFRESH_SHARE >= self.window
+        })
     }
 
     /// Whether attributes requested at `asked` would be fresh at `now`.
-    pub fn would_be_fresh(&self, asked: Instant, policy: &Policy, need: Freshness, now: Instant) -> bool {
-        let age = now.saturating_duration_since(asked);
+    pub fn would_be_fresh(&self, requested_at: Instant, policy: &Policy, need: Freshness, now: Instant) -> bool {
+        let age = now.saturating_duration_since(requested_at);
         match (policy.consistency, need) {
-            (Consistency::Strict, _) => asked >= now,
-            (Consistency::CloseToOpen, Freshness::Open) => age < OPEN_SHARE,
-            _ => age < self.window.min(policy.longest_window(self.attributes.kind)),
+            (Consistency::Strict, _) => requested_at >= now,
+            (Consistency::CloseToOpen, Freshness::Open) => age < OPEN_VALIDITY,
+            _ => age < self.window.min(policy.max_timeout(self.attributes.kind)),
         }
     }
 
     /// Whether the attributes may be served after a revalidation has failed.
     pub fn is_servable(&self, policy: &Policy, now: Instant) -> bool {
-        let window = match policy.consistency {
+        let timeout = match policy.consistency {
             Consistency::Strict => Duration::ZERO,
-            _ => self.window.min(policy.longest_window(self.attributes.kind)),
+            _ => self.window.min(policy.max_timeout(self.attributes.kind)),
         };
-        let allowed = window.saturating_add(policy.serve_stale);
-        !policy.serve_stale.is_zero() && self.asked.is_some_and(|asked| now.saturating_duration_since(asked) < allowed)
+        let allowed = timeout.saturating_add(policy.serve_stale);
+        !policy.serve_stale.is_zero()
+            && self.asked.is_some_and(|validated_at| now.saturating_duration_since(validated_at) < allowed)
     }
 
     /// Processes the attributes in a reply.
     pub fn observe(
         &mut self,
         attributes: &FileAttributes,
-        asked: RequestStamp,
+        stamp: RequestStamp,
         nonce: u64,
         policy: &Policy,
     ) -> Observation {
         let current_if = |is_current| if is_current { Observation::Current } else { Observation::Ignored };
-        let overlaps_mutation = self.changing > 0 || self.epoch > asked.epoch;
-        match asked.answered_by {
-            AnsweredBy::Unverified => return Observation::Ignored,
-            AnsweredBy::Owner { number, age, .. } => {
-                return current_if(!overlaps_mutation && self.observe_grant(attributes, asked, number, age, policy));
+        let overlaps_mutation = self.changing > 0 || self.epoch > stamp.epoch;
+        match stamp.origin {
+            ReplyOrigin::Unverified => return Observation::Ignored,
+            ReplyOrigin::Owner { number, age, .. } => {
+                return current_if(!overlaps_mutation && self.observe_grant(attributes, stamp, number, age, policy));
             }
-            AnsweredBy::Source | AnsweredBy::Tentative => {}
+            ReplyOrigin::Source | ReplyOrigin::Tentative => {}
         }
-        let is_stable = asked.is_stable(attributes);
+        let is_stable = stamp.is_stable(attributes);
         let is_same = version_of(attributes) == version_of(&self.attributes);
-        if !is_same && (overlaps_mutation || asked.at < self.window_since) {
+        if !is_same && (overlaps_mutation || stamp.at < self.window_since) {
             if self.changing == 0 {
                 // Further replies with this version are then no conflict, so the entry becomes valid again under load.
-                self.replace_version(attributes, asked, Version::tentative(nonce), policy);
+                self.replace_version(attributes, stamp, Version::tentative(nonce), policy);
                 self.attributes = attributes.clone();
                 self.provenance = Provenance::Incomplete;
             }
@@ -415,7 +418,7 @@ impl FileState {
         if overlaps_mutation {
             return Observation::Ignored;
         }
-        if is_same && self.asked.is_some_and(|known| known > asked.at) {
+        if is_same && self.asked.is_some_and(|validated_at| validated_at > stamp.at) {
             // The cached attributes were requested later. If they came with a grant, equal attributes do not prove that
             // nothing happened in between, because nodes can mutate within one clock tick.
             return current_if(self.grant == 0 && (!self.version.is_stable() || is_stable));
@@ -423,51 +426,49 @@ impl FileState {
         self.gone = false;
         if is_same {
             // The timeout grows only once it has elapsed, however many revalidations happened meanwhile.
-            if asked.at.saturating_duration_since(self.window_since) >= self.window {
-                self.grow_window(asked.at, policy);
+            if stamp.at.saturating_duration_since(self.window_since) >= self.window {
+                self.grow_timeout(stamp.at, policy);
             }
             if !self.has_permissions_of(attributes) {
-                self.forget_rights();
+                self.clear_access();
             }
             match self.version {
                 Version::Tentative(_) if is_stable => {
-                    self.forget_rights();
-                    self.forget_names();
+                    self.clear_access();
+                    self.clear_dentries();
                     self.version.become_stable(attributes);
                     self.carried_ms = 0;
                 }
                 Version::Tentative(_) if self.carried_ms > 0 => {
-                    self.carried_ms = self.carried_until(asked.at, policy).unwrap_or(0);
+                    self.carried_ms = self.carried_until(stamp.at, policy).unwrap_or(0);
                     if self.carried_ms == 0 {
                         self.renew(nonce);
                     }
                 }
                 // The data may already differ. If the attributes stay the same, the version regains its stable ID.
-                Version::Stable(_) if asked.answered_by == AnsweredBy::Tentative => {
-                    self.version.become_tentative(nonce)
-                }
+                Version::Stable(_) if stamp.origin == ReplyOrigin::Tentative => self.version.become_tentative(nonce),
                 Version::Stable(_) | Version::Tentative(_) => {}
             }
         } else {
-            self.replace_version(attributes, asked, asked.version(attributes, nonce), policy);
+            self.replace_version(attributes, stamp, stamp.version(attributes, nonce), policy);
         }
         self.attributes = attributes.clone();
-        self.asked = Some(asked.at);
+        self.asked = Some(stamp.at);
         self.grant = 0;
         self.provenance = Provenance::Complete;
         Observation::Current
     }
 
     /// Renews the validity of a stable version that the source has returned again. The grant, if any, remains.
-    pub(crate) fn confirm(&mut self, attributes: &FileAttributes, asked: RequestStamp, policy: &Policy) -> bool {
-        let is_same = self.version == Version::stable(attributes) && asked.is_stable(attributes);
-        let is_usable = is_same && self.has_permissions_of(attributes) && self.epoch <= asked.epoch && !self.gone;
-        let Some(known) = self.asked.filter(|_| is_usable) else { return false };
-        if asked.at.saturating_duration_since(self.window_since) >= self.window {
-            self.grow_window(asked.at, policy);
+    pub(crate) fn confirm(&mut self, attributes: &FileAttributes, stamp: RequestStamp, policy: &Policy) -> bool {
+        let is_same = self.version == Version::stable(attributes) && stamp.is_stable(attributes);
+        let is_usable = is_same && self.has_permissions_of(attributes) && self.epoch <= stamp.epoch && !self.gone;
+        let Some(validated_at) = self.asked.filter(|_| is_usable) else { return false };
+        if stamp.at.saturating_duration_since(self.window_since) >= self.window {
+            self.grow_timeout(stamp.at, policy);
         }
-        if asked.at >= known {
-            (self.asked, self.attributes) = (Some(asked.at), attributes.clone());
+        if stamp.at >= validated_at {
+            (self.asked, self.attributes) = (Some(stamp.at), attributes.clone());
         }
         true
     }
@@ -477,28 +478,28 @@ impl FileState {
     }
 
     /// Begins the next attribute timeout of an unchanged object.
-    fn grow_window(&mut self, asked: Instant, policy: &Policy) {
-        (self.window, self.window_since) = (policy.next_window(self.attributes.kind, self.window), asked);
+    fn grow_timeout(&mut self, requested_at: Instant, policy: &Policy) {
+        (self.window, self.window_since) = (policy.next_timeout(self.attributes.kind, self.window), requested_at);
         self.set_changed(false);
     }
 
     /// Drops everything that was cached for the previous version.
-    fn replace_version(&mut self, attributes: &FileAttributes, asked: RequestStamp, version: Version, policy: &Policy) {
+    fn replace_version(&mut self, attributes: &FileAttributes, stamp: RequestStamp, version: Version, policy: &Policy) {
         if version_of(attributes) != version_of(&self.attributes) {
             self.set_changed(true);
         }
-        self.window = policy.first_window(attributes.kind);
-        self.window_since = asked.received;
+        self.window = policy.min_timeout(attributes.kind);
+        self.window_since = stamp.received;
         self.version = version;
         self.carried_ms = 0;
         // A request in flight may return the previous version: later calls must not join it.
         self.flight = None;
-        self.forget_names();
-        self.forget_rights();
-        if let Some(more) = &mut self.more {
+        self.clear_dentries();
+        self.clear_access();
+        if let Some(cold) = &mut self.cold {
             // A source that reuses filehandles may have given this one to another symbolic link.
-            more.link = None;
-            more.reads.forget_touched();
+            cold.link = None;
+            cold.reads.clear_touched();
         }
     }
 
@@ -518,68 +519,68 @@ impl FileState {
     fn observe_grant(
         &mut self,
         attributes: &FileAttributes,
-        asked: RequestStamp,
+        stamp: RequestStamp,
         number: u64,
         age: Duration,
         policy: &Policy,
     ) -> bool {
         // No nonce is needed, because the owner supplies the ID of a tentative version.
-        let version = asked.version(attributes, 0);
-        let is_same = version.number() == self.content();
+        let version = stamp.version(attributes, 0);
+        let is_same = version.number() == self.version_id();
         if self.grant > number {
             return is_same;
         }
         self.gone = false;
         if !self.has_permissions_of(attributes) {
-            self.forget_rights();
+            self.clear_access();
         }
         if is_same {
-            if asked.at.saturating_duration_since(self.window_since) >= self.window {
-                self.grow_window(asked.at, policy);
+            if stamp.at.saturating_duration_since(self.window_since) >= self.window {
+                self.grow_timeout(stamp.at, policy);
             }
         } else {
-            self.replace_version(attributes, asked, version, policy);
+            self.replace_version(attributes, stamp, version, policy);
         }
         // Otherwise attributes that the owner has cached for long would arrive expired, and be requested on every call.
-        self.window = policy.window_beyond(attributes.kind, self.window, age);
+        self.window = policy.timeout_beyond(attributes.kind, self.window, age);
         self.version = version;
         self.attributes = attributes.clone();
-        self.asked = Some(asked.at);
+        self.asked = Some(stamp.at);
         self.grant = number;
         self.provenance = Provenance::Complete;
         true
     }
 
-    fn forget_rights(&mut self) {
-        self.rights = None;
-        if let Some(more) = &mut self.more {
-            more.search_proven = None;
+    fn clear_access(&mut self) {
+        self.access = None;
+        if let Some(cold) = &mut self.cold {
+            cold.search_proven = None;
         }
     }
 
-    fn forget_names(&mut self) {
-        if let Some(names) = self.names() {
-            names.clear();
+    fn clear_dentries(&mut self) {
+        if let Some(dentries) = self.dentries() {
+            dentries.clear();
         }
     }
 
     /// The cold state, if it has been allocated.
-    pub fn more(&self) -> Option<&ColdState> {
-        self.more.as_deref()
+    pub fn cold(&self) -> Option<&ColdState> {
+        self.cold.as_deref()
     }
 
     /// The cold state, which is allocated on first use.
-    pub fn more_mut(&mut self) -> &mut ColdState {
-        self.more.get_or_insert_default()
+    pub fn cold_mut(&mut self) -> &mut ColdState {
+        self.cold.get_or_insert_default()
     }
 
     /// The cookie verifier of the source's last page of this directory; 0 if there was none.
     pub fn verifier(&self) -> u64 {
-        self.more().map_or(0, |more| more.verifier)
+        self.cold().map_or(0, |cold| cold.verifier)
     }
 
-    fn names(&mut self) -> Option<&mut DentryCache> {
-        self.more.as_mut()?.names.as_mut()
+    fn dentries(&mut self) -> Option<&mut DentryCache> {
+        self.cold.as_mut()?.dentries.as_mut()
     }
 
     /// The revalidation in flight, and when it began.
@@ -597,27 +598,27 @@ impl FileState {
     }
 
     /// Records the directory page that listed the object, and its index there.
-    pub fn set_listed(&mut self, page: Weak<CachedDirPage>, place: u32) {
-        if let Ok(place) = u16::try_from(place) {
-            (self.listed_in, self.listed_at) = (page, place);
+    pub fn set_listed(&mut self, page: Weak<CachedDirPage>, index: u32) {
+        if let Ok(index) = u16::try_from(index) {
+            (self.listed_in, self.listed_at) = (page, index);
         }
     }
 
     /// Drops the cached metadata, so that the next access revalidates. The version ID stays, because chunks are evicted
     /// separately, by key.
-    pub fn forget(&mut self) {
-        self.forget_names();
-        self.forget_rights();
+    pub fn clear_metadata(&mut self) {
+        self.clear_dentries();
+        self.clear_access();
         self.asked = None;
-        if let Some(more) = &mut self.more {
-            (more.link, more.unread) = (None, Vec::new());
+        if let Some(cold) = &mut self.cold {
+            (cold.link, cold.unread) = (None, Vec::new());
         }
     }
 
     /// Invalidates the entry and replaces its tentative version ID. Used when cached content may belong to another
     /// version with the same attributes.
     pub fn renew(&mut self, nonce: u64) {
-        self.forget_names();
+        self.clear_dentries();
         self.version.renumber(nonce);
         self.carried_ms = 0;
         self.asked = None;
@@ -625,55 +626,55 @@ impl FileState {
     }
 
     /// Records the start of a mutation, whose sequence number is `ticket`.
-    pub fn begin_change(&mut self, ticket: u64) {
+    pub fn begin_mutation(&mut self, ticket: u64) {
         self.changing += 1;
         self.epoch = ticket;
         self.flight = None;
         // Dentries may be carried across the mutation, but a listing no longer shows which names are missing.
-        if let Some(names) = self.names() {
-            names.clear_listing();
+        if let Some(dentries) = self.dentries() {
+            dentries.clear_listing();
         }
     }
 
     /// Whether the mutation `ticket` is the only change since the last validation: no other one overlapped with it, and
     /// the pre-operation change attribute `before` equals the cached one.
-    pub fn is_ours_alone(&self, ticket: u64, before: Option<u64>) -> bool {
+    pub fn is_only_mutation(&self, ticket: u64, before: Option<u64>) -> bool {
         self.changing == 1 && self.epoch == ticket && self.asked.is_some() && before == Some(self.attributes.change)
     }
 
-    pub fn end_change(&mut self, ended: ChangeEnded<'_>, nonce: u64, policy: &Policy) {
-        let ChangeEnded { after, began, epoch, kept, is_alone } = ended;
+    pub fn end_mutation(&mut self, outcome: MutationOutcome<'_>, nonce: u64, policy: &Policy) {
+        let MutationOutcome { after, began, epoch, carried, is_exclusive } = outcome;
         self.changing = self.changing.saturating_sub(1);
         self.set_changed(true);
         self.epoch = epoch;
         self.flight = None;
         self.grant = 0;
-        let carried_ms = kept.and_then(|_| self.carried_until(began, policy));
+        let carried_ms = carried.and_then(|_| self.carried_until(began, policy));
         self.carried_ms = carried_ms.unwrap_or(0);
-        let content = match kept.filter(|_| carried_ms.is_some()) {
-            Some(KeptContent::Same) => self.content(),
-            Some(KeptContent::Under(content)) => content,
+        let version_id = match carried.filter(|_| carried_ms.is_some()) {
+            Some(CarriedContent::Same) => self.version_id(),
+            Some(CarriedContent::NewVersion(version_id)) => version_id,
             None => {
-                self.forget_names();
-                self.forget_rights();
+                self.clear_dentries();
+                self.clear_access();
                 nonce
             }
         };
         // The source's clock may hide another machine's write in the same tick as this mutation.
-        self.version = Version::tentative(content);
-        self.window = policy.first_window(self.attributes.kind);
+        self.version = Version::tentative(version_id);
+        self.window = policy.min_timeout(self.attributes.kind);
         self.window_since = began;
         match after {
             Some(after) => {
-                let same_rights = (after.mode, after.uid, after.gid)
+                let same_permissions = (after.mode, after.uid, after.gid)
                     == (self.attributes.mode, self.attributes.uid, self.attributes.gid);
-                if !same_rights {
-                    self.forget_rights();
+                if !same_permissions {
+                    self.clear_access();
                 }
                 self.attributes = after.clone();
                 // The order in which the source executed overlapping mutations is unknown.
-                self.asked = is_alone.then_some(began);
-                self.provenance = if is_alone { Provenance::Complete } else { Provenance::Overlapped };
+                self.asked = is_exclusive.then_some(began);
+                self.provenance = if is_exclusive { Provenance::Complete } else { Provenance::Overlapped };
             }
             None => self.blurred = true,
         }
@@ -694,11 +695,11 @@ impl FileState {
 
 /// The content that stays cached across a mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeptContent {
+pub enum CarriedContent {
     /// Everything, under the same version ID, because the mutation changed only attributes.
     Same,
     /// The content that was carried over to this new version ID.
-    Under(u64),
+    NewVersion(u64),
 }
 
 #[cfg(test)]
@@ -714,15 +715,15 @@ mod tests {
 
     #[test]
     fn stable_version_id_is_independent_of_the_file_owners_id() {
-        let told = attributes(FileKind::Regular, 100);
-        let by = |is_stable| RequestStamp {
+        let attrs = attributes(FileKind::Regular, 100);
+        let from_owner = |is_stable| RequestStamp {
             at: Instant::now(),
             received: Instant::now(),
             wall: 0,
             epoch: 0,
-            answered_by: AnsweredBy::Owner { content: 7, is_stable, number: 1, age: Duration::ZERO },
+            origin: ReplyOrigin::Owner { version_id: 7, is_stable, number: 1, age: Duration::ZERO },
         };
-        assert_eq!(by(true).version(&told, 3), Version::stable(&told));
-        assert_eq!(by(false).version(&told, 3), Version::tentative(7));
+        assert_eq!(from_owner(true).version(&attrs, 3), Version::stable(&attrs));
+        assert_eq!(from_owner(false).version(&attrs, 3), Version::tentative(7));
     }
 }

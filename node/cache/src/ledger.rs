@@ -1,6 +1,6 @@
 //! The accounts of speculation: what was prefetched, whether clients used it, and how much more may be prefetched.
 //!
-//! Invariant: every issued prefetch is counted once as used or wasted, within [`USE_WITHIN`] and one sweep.
+//! Invariant: every issued prefetch is counted once as used or wasted, within [`USE_TIMEOUT`] and one sweep.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use crate::{file::Needs, key::Key};
 
 /// A prefetch that no client has used for this long is wasted.
-const USE_WITHIN: Duration = Duration::from_secs(60);
+const USE_TIMEOUT: Duration = Duration::from_secs(60);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Costs are in units of one object in a batch of attributes. A call to the source costs this many.
@@ -30,7 +30,7 @@ const VALIDATIONS_PER_OPEN: u32 = 3;
 const VALIDATIONS_MAX: u32 = 512;
 
 /// A prediction that has waited this long for its turn is dropped.
-pub(crate) const QUEUE_MAX: Duration = Duration::from_secs(2);
+pub(crate) const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The cost of a READ of up to a chunk. 64 KiB cost as much as a call.
 pub(crate) fn data_cost(bytes: u64) -> u32 {
@@ -95,7 +95,7 @@ struct Accounts {
     credit: u32,
     /// How many more validations may be prefetched for opens.
     validations: u32,
-    is_swept: bool,
+    is_sweeping: bool,
 }
 
 #[derive(Debug)]
@@ -123,8 +123,12 @@ impl Ledger {
                 wasted: count("forebay_prefetch_wasted_total"),
             }
         });
-        let accounts =
-            Accounts { outstanding: HashMap::new(), credit: CREDIT_MAX, validations: VALIDATIONS_MAX, is_swept: false };
+        let accounts = Accounts {
+            outstanding: HashMap::new(),
+            credit: CREDIT_MAX,
+            validations: VALIDATIONS_MAX,
+            is_sweeping: false,
+        };
         Arc::new(Self { accounts: Mutex::new(accounts), counters })
     }
 
@@ -140,7 +144,7 @@ impl Ledger {
         {
             self.counters[earlier.mechanism as usize].wasted.increment(1);
         }
-        if !std::mem::replace(&mut accounts.is_swept, true) {
+        if !std::mem::replace(&mut accounts.is_sweeping, true) {
             let ledger = self.clone();
             tokio::spawn(async move {
                 while ledger.sweep(Instant::now()) {
@@ -192,17 +196,17 @@ impl Ledger {
     /// Counts overdue prefetches as wasted. Returns whether any remain outstanding.
     fn sweep(&self, now: Instant) -> bool {
         let mut accounts = self.accounts.lock();
-        let is_overdue = |_: &Item, it: &mut Outstanding| now.saturating_duration_since(it.issued) >= USE_WITHIN;
+        let is_overdue = |_: &Item, it: &mut Outstanding| now.saturating_duration_since(it.issued) >= USE_TIMEOUT;
         for (_, overdue) in accounts.outstanding.extract_if(is_overdue) {
             self.counters[overdue.mechanism as usize].wasted.increment(1);
         }
         accounts.outstanding.shrink_to_fit();
-        accounts.is_swept = !accounts.outstanding.is_empty();
-        accounts.is_swept
+        accounts.is_sweeping = !accounts.outstanding.is_empty();
+        accounts.is_sweeping
     }
 
     pub(crate) fn totals(&self) -> PrefetchTotals {
-        let sum = |of: fn(&Outcomes) -> &Count| self.counters.iter().map(|outcomes| of(outcomes).sum()).sum();
+        let sum = |select: fn(&Outcomes) -> &Count| self.counters.iter().map(|outcomes| select(outcomes).sum()).sum();
         PrefetchTotals { issued: sum(|it| &it.issued), used: sum(|it| &it.used), wasted: sum(|it| &it.wasted) }
     }
 }
@@ -224,7 +228,7 @@ mod tests {
         assert_eq!(ledger.record_use(Item::used_by(first, Needs::METADATA)), None, "a stat does not use data");
         assert_eq!(ledger.record_use(Item::used_by(first, Needs::OPEN)), Some(Mechanism::Siblings));
         assert_eq!(issue_all(), 4);
-        assert!(ledger.sweep(Instant::now()) && !ledger.sweep(Instant::now() + USE_WITHIN));
+        assert!(ledger.sweep(Instant::now()) && !ledger.sweep(Instant::now() + USE_TIMEOUT));
         assert_eq!(ledger.totals(), PrefetchTotals { issued: 4_101, used: 1, wasted: 4_100 });
     }
 }

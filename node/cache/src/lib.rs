@@ -62,7 +62,7 @@ use self::{
 pub use self::{
     cluster::context::{ChunkPeers, ChunkRequest, ClusterContext, PeerFetch},
     cluster::{handoff, source::ClusterSource},
-    dir_page::HIDDEN,
+    dir_page::SILLY_RENAME_PREFIX,
     file::CachedFile,
     ledger::PrefetchTotals,
     options::CachedOptions,
@@ -104,17 +104,17 @@ impl CachedSource {
     }
 
     /// As [`CachedSource::new`], for a node of a cluster.
-    pub fn shared(
+    pub fn clustered(
         (name, url): (&str, &str),
-        sharing: ClusterContext,
+        cluster: ClusterContext,
         cache: Arc<Cache>,
         options: CachedOptions,
         seed: u64,
     ) -> Arc<Self> {
-        let (remote, source) = (sharing.source.clone(), sharing.source.clone());
-        let cached = Self::build((name, url), remote, cache, options, seed, Some(sharing));
-        let subject: Arc<dyn forebay_coherence::coherence::Subject> = cached.clone();
-        source.serve(&subject);
+        let (remote, source) = (cluster.source.clone(), cluster.source.clone());
+        let cached = Self::build((name, url), remote, cache, options, seed, Some(cluster));
+        let export_cache: Arc<dyn forebay_coherence::coherence::ExportCache> = cached.clone();
+        source.serve(&export_cache);
         cached
     }
 
@@ -124,9 +124,9 @@ impl CachedSource {
         cache: Arc<Cache>,
         options: CachedOptions,
         seed: u64,
-        shared: Option<ClusterContext>,
+        cluster: Option<ClusterContext>,
     ) -> Arc<Self> {
-        let context = Arc::new(Context::new((name, url), remote, shared, options));
+        let context = Arc::new(Context::new((name, url), remote, cluster, options));
         let attributes = Arc::new(AttributeCache::new(context.clone(), url, seed));
         let data = Arc::new(DataCache::new(context.clone(), attributes.clone(), cache, export_number(name), url));
         let directories = Arc::new(DirectoryCache::new(context.clone(), attributes.clone(), data.clone()));
@@ -150,10 +150,10 @@ impl CachedSource {
 
     /// Applies new options. Cached entries stay as far as the new limits and policy allow.
     pub fn reconfigure(&self, options: CachedOptions) {
-        let before = self.context.set_options(options);
-        self.attributes.reconfigure(&before, &options);
+        let old = self.context.set_options(options);
+        self.attributes.reconfigure(&old, &options);
         self.directories.pages.set_capacity(options.page_bytes_max());
-        self.prefetcher.reconfigure(&before, &options);
+        self.prefetcher.reconfigure(&old, &options);
     }
 
     /// Enables or disables all speculation, including read-ahead. It is enabled at first.
@@ -203,7 +203,7 @@ fn speculative(user: &Credentials) -> RequestContext {
 const NO_ENTRY: SourceError = SourceError::Errno(libc::ENOENT);
 
 /// The wall-clock time, in nanoseconds since 1970.
-fn wall() -> i128 {
+fn wall_clock() -> i128 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     since.as_nanos().try_into().unwrap_or(i128::MAX)
 }

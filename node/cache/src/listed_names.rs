@@ -75,7 +75,7 @@ impl ListedNames {
             names.shrink_to_fit();
             (self.names, self.users) = (names, SmallVec::new());
         }
-        self.users.retain(|known| *known != user);
+        self.users.retain(|other| *other != user);
         self.users.truncate(USERS_MAX - 1);
         self.users.insert(0, user);
     }

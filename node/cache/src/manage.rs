@@ -24,12 +24,12 @@ use tokio::sync::mpsc;
 
 use self::{
     progress::Progress,
-    walk::{Patience, Step, TreeEntry, Walk},
+    walk::{RetryTimer, Step, TreeEntry, Walk},
 };
 use super::{
     CHUNK, CachedFile, CachedSource,
     policy::{is_stable, version_of},
-    wall,
+    wall_clock,
 };
 #[doc(hidden)]
 pub use crate::compat::tally;
@@ -89,7 +89,7 @@ pub fn reason(error: SourceError) -> String {
 }
 
 /// Whether the error means that the object or the name no longer exists.
-fn is_vanished(error: SourceError) -> bool {
+fn is_deleted(error: SourceError) -> bool {
     matches!(error, SourceError::Stale | SourceError::BadHandle | SourceError::Errno(libc::ENOENT))
 }
 
@@ -109,126 +109,125 @@ impl CachedSource {
             Some(root) => Ok(root),
             None => self.root(user).await,
         };
-        let mut here = root.map_err(|error| PathError::Source { at: at.clone(), error })?;
-        let mut above = None;
+        let mut current = root.map_err(|error| PathError::Source { at: at.clone(), error })?;
+        let mut parent = None;
         for name in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty() && *name != b".") {
             if name == b".." {
                 return Err(PathError::Dots);
             }
-            if here.kind() == FileKind::Symlink {
+            if current.kind() == FileKind::Symlink {
                 return Err(PathError::Symlink { at });
             }
             at = [at.as_str(), &String::from_utf8_lossy(name)].join(if at.is_empty() { "" } else { "/" });
-            let found = match self.lookup_now(user, &here, name) {
-                Some(found) => found,
-                None => self.lookup(user, &here, name).await,
+            let child = match self.lookup_now(user, &current, name) {
+                Some(child) => child,
+                None => self.lookup(user, &current, name).await,
             };
-            let found = found.map_err(|error| PathError::Source { at: at.clone(), error })?;
-            above = Some(std::mem::replace(&mut here, found));
+            let child = child.map_err(|error| PathError::Source { at: at.clone(), error })?;
+            parent = Some(std::mem::replace(&mut current, child));
         }
-        match here.kind() {
+        match current.kind() {
             FileKind::Symlink => Err(PathError::Symlink { at }),
-            _ => Ok((here, above)),
+            _ => Ok((current, parent)),
         }
     }
 
     /// A file's version ID and size; `None` if none of its data can be cached.
-    fn content_of(&self, found: &TreeEntry) -> Option<(u64, u64)> {
-        match self.attributes.table.peek(found.key) {
+    fn version_and_size(&self, entry: &TreeEntry) -> Option<(u64, u64)> {
+        match self.attributes.table.peek(entry.key) {
             Some(file) => {
                 let state = file.state();
-                (!state.gone).then_some((state.content(), state.attributes.size))
+                (!state.gone).then_some((state.version_id(), state.attributes.size))
             }
-            None => {
-                is_stable(&found.attributes, wall()).then(|| (version_of(&found.attributes), found.attributes.size))
-            }
+            None => is_stable(&entry.attributes, wall_clock())
+                .then(|| (version_of(&entry.attributes), entry.attributes.size)),
         }
     }
 
     /// Whether a file is completely cached. Reads no data.
-    fn is_present(&self, found: &TreeEntry) -> bool {
-        let size = found.attributes.size;
-        let Some((content, known)) = self.content_of(found) else { return false };
+    fn is_present(&self, entry: &TreeEntry) -> bool {
+        let size = entry.attributes.size;
+        let Some((version_id, cached_size)) = self.version_and_size(entry) else { return false };
         let has = |index: u64| {
             let index = u32::try_from(index).unwrap_or(u32::MAX);
-            self.data.cache.contains(&ChunkKey { file: found.key, version: content, index }).is_some()
+            self.data.cache.contains(&ChunkKey { file: entry.key, version: version_id, index }).is_some()
         };
         let last = size.div_ceil(CHUNK).saturating_sub(1);
-        if size == 0 || known != size || !has(0) || !has(last) {
+        if size == 0 || cached_size != size || !has(0) || !has(last) {
             return size == 0;
         }
         // The chunk list is scanned only for files of more than two chunks.
         last <= 1
-            || self.data.cache.file_presence(found.key, content).map(|chunk| u64::from(chunk.length)).sum::<u64>()
+            || self.data.cache.file_presence(entry.key, version_id).map(|chunk| u64::from(chunk.length)).sum::<u64>()
                 == size
     }
 
     /// A file's bytes in RAM, and its bytes that are only on NVMe.
-    fn presence(&self, found: &TreeEntry) -> (u64, u64) {
-        let Some((content, size)) = self.content_of(found) else { return (0, 0) };
+    fn presence(&self, entry: &TreeEntry) -> (u64, u64) {
+        let Some((version_id, size)) = self.version_and_size(entry) else { return (0, 0) };
         let mut bytes = (0, 0);
         if size <= CHUNK {
-            match self.data.cache.contains(&ChunkKey { file: found.key, version: content, index: 0 }) {
+            match self.data.cache.contains(&ChunkKey { file: entry.key, version: version_id, index: 0 }) {
                 Some(Tier::Ram) => bytes.0 = size,
                 Some(Tier::Nvme) => bytes.1 = size,
                 None => {}
             }
             return bytes;
         }
-        for chunk in self.data.cache.file_presence(found.key, content) {
-            let place = if chunk.tier == Tier::Ram { &mut bytes.0 } else { &mut bytes.1 };
-            *place += u64::from(chunk.length);
+        for chunk in self.data.cache.file_presence(entry.key, version_id) {
+            let counter = if chunk.tier == Tier::Ram { &mut bytes.0 } else { &mut bytes.1 };
+            *counter += u64::from(chunk.length);
         }
         bytes
     }
 
     /// Evicts an object's cache entry. An entry that is in use is cleared instead, so that no second one is created.
-    fn forget_object(&self, key: u128) {
+    fn evict_object(&self, key: u128) {
         if !self.attributes.table.remove_unused(key)
             && let Some(file) = self.attributes.table.peek(key)
         {
-            file.state().forget();
+            file.state().clear_metadata();
         }
     }
 }
 
 impl Target {
     /// Whether an entry is a regular file that matches the pattern.
-    fn is_meant(&self, found: &TreeEntry) -> bool {
-        let path = OsStr::from_bytes(&found.path);
-        found.attributes.kind == FileKind::Regular && self.pattern.as_ref().is_none_or(|glob| glob.is_match(path))
+    fn is_selected(&self, entry: &TreeEntry) -> bool {
+        let path = OsStr::from_bytes(&entry.path);
+        entry.attributes.kind == FileKind::Regular && self.pattern.as_ref().is_none_or(|glob| glob.is_match(path))
     }
 
     /// Converts a path relative to `top` to the path that a client sees.
-    fn shown(&self, below: &[u8]) -> String {
+    fn display_path(&self, relative: &[u8]) -> String {
         let label = self.label.trim_end_matches('/');
-        if self.top.kind() != FileKind::Directory || below.is_empty() {
+        if self.top.kind() != FileKind::Directory || relative.is_empty() {
             return if label.is_empty() { "/".into() } else { label.into() };
         }
-        format!("{label}/{}", String::from_utf8_lossy(below))
+        format!("{label}/{}", String::from_utf8_lossy(relative))
     }
 
     /// Counts a step of the walk in `tally`, and returns its selected files.
-    fn meant(&self, step: Step, tally: &Progress) -> Vec<TreeEntry> {
+    fn select(&self, step: Step, progress: &Progress) -> Vec<TreeEntry> {
         match step {
-            Step::Failed { path, error } if is_vanished(error) => {
-                tracing::debug!(path = %self.shown(&path), "path disappeared during the tree walk");
-                tally.update(|totals| totals.vanished += 1);
+            Step::Failed { path, error } if is_deleted(error) => {
+                tracing::debug!(path = %self.display_path(&path), "path disappeared during the tree walk");
+                progress.update(|totals| totals.vanished += 1);
                 Vec::new()
             }
             Step::Failed { path, error } => {
-                tally.fail(self.shown(&path), reason(error));
+                progress.fail(self.display_path(&path), reason(error));
                 Vec::new()
             }
             Step::Page { path, entries, complete, .. } => {
-                tally.at(self.shown(&path));
-                let (files, others): (Vec<_>, Vec<_>) = entries.into_iter().partition(|found| self.is_meant(found));
-                let others = others.iter().filter(|found| !is_tree(&found.attributes)).count() as u64;
-                tally.update(|totals| {
+                progress.at(self.display_path(&path));
+                let (files, others): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| self.is_selected(entry));
+                let others = others.iter().filter(|entry| !is_dir_or_regular(&entry.attributes)).count() as u64;
+                progress.update(|totals| {
                     totals.directories += u64::from(complete);
                     totals.others += others;
                     totals.files += files.len() as u64;
-                    totals.bytes += files.iter().map(|found| found.attributes.size).sum::<u64>();
+                    totals.bytes += files.iter().map(|entry| entry.attributes.size).sum::<u64>();
                 });
                 files
             }
@@ -236,25 +235,25 @@ impl Target {
     }
 
     fn walk(&self) -> Walk {
-        Walk::new(self, false, Arc::new(Patience::new(Duration::ZERO)))
+        Walk::new(self, false, Arc::new(RetryTimer::new(Duration::ZERO)))
     }
 
     /// Totals how much is cached, and sends one row for each file to `rows`, if given. Metadata that has expired under
     /// the policy is fetched again.
-    pub async fn check(&self, tally: &Progress, rows: Option<&mpsc::Sender<FileRow>>) {
+    pub async fn check(&self, progress: &Progress, rows: Option<&mpsc::Sender<FileRow>>) {
         let mut walk = self.walk();
         while let Some(step) = walk.next().await {
-            for found in self.meant(step, tally) {
-                let (ram_bytes, nvme_bytes) = self.source.presence(&found);
-                tally.update(|totals| {
+            for entry in self.select(step, progress) {
+                let (ram_bytes, nvme_bytes) = self.source.presence(&entry);
+                progress.update(|totals| {
                     totals.done_files += 1;
-                    totals.done_bytes += found.attributes.size;
+                    totals.done_bytes += entry.attributes.size;
                     totals.ram_bytes += ram_bytes;
                     totals.nvme_bytes += nvme_bytes;
                 });
                 if let Some(rows) = rows {
-                    let path = self.shown(&found.path);
-                    let row = FileRow { path, size: found.attributes.size, ram_bytes, nvme_bytes };
+                    let path = self.display_path(&entry.path);
+                    let row = FileRow { path, size: entry.attributes.size, ram_bytes, nvme_bytes };
                     if rows.send(row).await.is_err() {
                         return;
                     }
@@ -266,55 +265,55 @@ impl Target {
     }
 
     /// Evicts the files' data, dentries, attributes and directory pages, and unpins the files.
-    pub async fn evict(&self, tally: &Progress) {
+    pub async fn evict(&self, progress: &Progress) {
         let (mut walk, mut dirs) = (self.walk(), HashSet::new());
         while let Some(step) = walk.next().await {
-            let whole = match &step {
+            let finished_dir = match &step {
                 Step::Page { dir: Some(dir), complete: true, .. } => Some(*dir),
                 _ => None,
             };
-            for found in self.meant(step, tally) {
-                let removed = self.source.data.cache.remove_file(found.key).await;
-                self.source.forget_object(found.key);
-                tally.update(|totals| {
+            for entry in self.select(step, progress) {
+                let removed = self.source.data.cache.remove_file(entry.key).await;
+                self.source.evict_object(entry.key);
+                progress.update(|totals| {
                     totals.done_files += 1;
-                    totals.done_bytes += found.attributes.size;
+                    totals.done_bytes += entry.attributes.size;
                     totals.removed_chunks += removed.chunks;
                     totals.removed_bytes += removed.bytes;
                 });
             }
-            if let Some(dir) = whole {
-                self.source.forget_object(dir);
+            if let Some(dir) = finished_dir {
+                self.source.evict_object(dir);
                 dirs.insert(dir);
             }
-            if dirs.len() >= FORGOTTEN_AT_ONCE {
-                self.source.directories.forget_pages(&std::mem::take(&mut dirs));
+            if dirs.len() >= EVICT_BATCH_DIRS {
+                self.source.directories.evict_pages(&std::mem::take(&mut dirs));
             }
             tokio::task::yield_now().await;
         }
-        if let Some(above) = self.above.as_ref().filter(|_| self.top.kind() != FileKind::Directory) {
-            above.state().forget_name(&self.name);
-            dirs.insert(above.key());
+        if let Some(parent) = self.above.as_ref().filter(|_| self.top.kind() != FileKind::Directory) {
+            parent.state().remove_name(&self.name);
+            dirs.insert(parent.key());
         }
-        self.source.directories.forget_pages(&dirs);
+        self.source.directories.evict_pages(&dirs);
         // Without a flush, a restart could bring evicted data back.
         if let Err(error) = self.source.data.cache.flush().await {
-            tally.fail(self.label.clone(), format!("evicted, but the data may reappear after a restart: {error}"));
+            progress.fail(self.label.clone(), format!("evicted, but the data may reappear after a restart: {error}"));
         }
     }
 
     /// Pins or unpins the files' data, including data that is cached later. Fetches no data.
-    pub async fn pin(&self, pinned: bool, tally: &Progress) {
+    pub async fn pin(&self, pinned: bool, progress: &Progress) {
         let mut walk = self.walk();
         while let Some(step) = walk.next().await {
-            for found in self.meant(step, tally) {
-                match self.source.data.cache.pin_file(found.key, pinned).await {
-                    Ok(()) => tally.update(|totals| totals.pinned_files += 1),
-                    Err(error) => tally.fail(self.shown(&found.path), error.to_string()),
+            for entry in self.select(step, progress) {
+                match self.source.data.cache.pin_file(entry.key, pinned).await {
+                    Ok(()) => progress.update(|totals| totals.pinned_files += 1),
+                    Err(error) => progress.fail(self.display_path(&entry.path), error.to_string()),
                 }
-                tally.update(|totals| {
+                progress.update(|totals| {
                     totals.done_files += 1;
-                    totals.done_bytes += found.attributes.size;
+                    totals.done_bytes += entry.attributes.size;
                 });
             }
             tokio::task::yield_now().await;
@@ -323,8 +322,8 @@ impl Target {
 }
 
 /// The number of directories whose pages are evicted in one scan of the page cache.
-const FORGOTTEN_AT_ONCE: usize = 10_000;
+const EVICT_BATCH_DIRS: usize = 10_000;
 
-fn is_tree(attributes: &FileAttributes) -> bool {
+fn is_dir_or_regular(attributes: &FileAttributes) -> bool {
     matches!(attributes.kind, FileKind::Directory | FileKind::Regular)
 }

@@ -1,7 +1,7 @@
 //! Sequential-open detection: recognises that the files of a listing are opened in order, and selects those to
 //! prefetch.
 //!
-//! The module does no I/O and reads no clock. Invariant: prefetching is at most [`REACH_MAX`] files ahead of a
+//! The module does no I/O and reads no clock. Invariant: prefetching is at most [`DISTANCE_MAX`] files ahead of a
 //! sequence, and selects each file once.
 
 use std::{
@@ -9,22 +9,22 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::policy::OPEN_SHARE;
+use crate::policy::OPEN_VALIDITY;
 
 /// The number of nearly consecutive opens that starts prefetching. An exactly consecutive open counts twice.
 const RUN_MIN: u32 = 3;
 /// How far an open may be out of order, as when several processes share the work on one directory.
 const JITTER: usize = 16;
 /// The size of the first prefetch, which is small because the client waits for it.
-const FIRST: usize = 8;
+const FIRST_BATCH: usize = 8;
 /// The minimum number of files in a later prefetch.
-const STEP: usize = 32;
+const BATCH_MIN: usize = 32;
 /// The prefetch distance for a client that never has to wait.
-const REACH: usize = 2 * STEP;
+const DISTANCE: usize = 2 * BATCH_MIN;
 /// The maximum prefetch distance, for a client that is faster than the source.
-const REACH_MAX: usize = 8 * STEP;
+const DISTANCE_MAX: usize = 8 * BATCH_MIN;
 /// A file that was prefetched longer ago than this may need revalidation when it is opened.
-const AHEAD_MAX: Duration = OPEN_SHARE.checked_div(2).expect("two is not zero");
+const LEAD_TIME_MAX: Duration = OPEN_VALIDITY.checked_div(2).expect("two is not zero");
 
 /// The current sequence of opens in a listing.
 #[derive(Debug, Default)]
@@ -33,59 +33,59 @@ pub struct OpenSequence {
     run: u32,
     /// The last open directly followed the one before it.
     is_in_order: bool,
-    ahead: usize,
+    next_prefetch: usize,
     /// The prefetch distance; 0 until after the first prefetch.
-    reach: usize,
+    distance: usize,
     /// The time of the last prefetch, and the position of the sequence then.
-    fetched: Option<(Instant, usize)>,
+    last_prefetch: Option<(Instant, usize)>,
 }
 
 impl OpenSequence {
-    /// Records an open of the file at index `place` of `count` listed files, and returns the indices to prefetch.
+    /// Records an open of the file at index `index` of `count` listed files, and returns the indices to prefetch.
     /// `is_late` means that the file's own prefetch is still in flight.
     pub fn on_open(
         &mut self,
-        place: usize,
+        index: usize,
         count: usize,
         is_late: bool,
         now: impl FnOnce() -> Instant,
     ) -> Range<usize> {
-        if place == self.last && self.run > 0 {
+        if index == self.last && self.run > 0 {
             return 0..0;
         }
-        let near = place + JITTER >= self.last && place <= self.last + JITTER;
-        let follows = self.run > 0 && place == self.last + 1;
+        let near = index + JITTER >= self.last && index <= self.last + JITTER;
+        let follows = self.run > 0 && index == self.last + 1;
         self.is_in_order = follows;
         self.run = if near { self.run.saturating_add(1 + u32::from(follows)) } else { 1 };
-        self.last = if near { self.last.max(place) } else { place };
+        self.last = if near { self.last.max(index) } else { index };
         if !near {
-            (self.ahead, self.reach, self.fetched) = (0, 0, None);
+            (self.next_prefetch, self.distance, self.last_prefetch) = (0, 0, None);
         }
         if self.run < RUN_MIN {
             return 0..0;
         }
-        let begin = self.ahead.max(self.last + 1);
+        let begin = self.next_prefetch.max(self.last + 1);
         // The next prefetch starts while the previous files are still being read.
-        let is_due = |reach: usize| begin < count && begin + reach.min(STEP) <= self.last + 1 + reach;
-        let mut reach = match self.reach {
-            0 if self.fetched.is_none() => FIRST,
-            0 => REACH,
-            reach if is_late => (2 * reach).min(REACH_MAX),
-            reach => reach,
+        let is_due = |distance: usize| begin < count && begin + distance.min(BATCH_MIN) <= self.last + 1 + distance;
+        let mut distance = match self.distance {
+            0 if self.last_prefetch.is_none() => FIRST_BATCH,
+            0 => DISTANCE,
+            distance if is_late => (2 * distance).min(DISTANCE_MAX),
+            distance => distance,
         };
-        if !is_due(reach) {
+        if !is_due(distance) {
             return 0..0;
         }
         let now = now();
-        if self.is_slow(reach, now) {
-            reach = (reach / 2).max(REACH);
-            if !is_due(reach) {
+        if self.is_slow(distance, now) {
+            distance = (distance / 2).max(DISTANCE);
+            if !is_due(distance) {
                 return 0..0;
             }
         }
-        let end = (self.last + 1 + reach).min(count);
-        (self.ahead, self.fetched) = (end, Some((now, self.last)));
-        self.reach = if reach < REACH { 0 } else { reach };
+        let end = (self.last + 1 + distance).min(count);
+        (self.next_prefetch, self.last_prefetch) = (end, Some((now, self.last)));
+        self.distance = if distance < DISTANCE { 0 } else { distance };
         begin..end
     }
 
@@ -93,12 +93,12 @@ impl OpenSequence {
         self.is_in_order
     }
 
-    /// Whether, at its pace since the last prefetch, the client needs more than [`AHEAD_MAX`] to open `reach` files.
-    fn is_slow(&self, reach: usize, now: Instant) -> bool {
-        let Some((before, place)) = self.fetched else { return false };
-        let steps = u32::try_from(self.last.saturating_sub(place)).unwrap_or(u32::MAX).max(1);
+    /// Whether, at its pace since the last prefetch, the client needs more than [`LEAD_TIME_MAX`] to open `distance` files.
+    fn is_slow(&self, distance: usize, now: Instant) -> bool {
+        let Some((before, index)) = self.last_prefetch else { return false };
+        let steps = u32::try_from(self.last.saturating_sub(index)).unwrap_or(u32::MAX).max(1);
         let each = now.saturating_duration_since(before) / steps;
-        each.saturating_mul(u32::try_from(reach).unwrap_or(u32::MAX)) > AHEAD_MAX
+        each.saturating_mul(u32::try_from(distance).unwrap_or(u32::MAX)) > LEAD_TIME_MAX
     }
 }
 
@@ -106,12 +106,12 @@ impl OpenSequence {
 mod tests {
     use super::*;
 
-    /// Opens `places` at intervals of `pace`, all of them late if `late` is set. Returns each prefetched index, paired
+    /// Opens `indices` at intervals of `pace`, all of them late if `late` is set. Returns each prefetched index, paired
     /// with the open that triggered it.
-    fn walk(places: impl Iterator<Item = usize>, count: usize, pace: Duration, late: bool) -> Vec<(usize, usize)> {
-        let (mut walk, mut now, mut fetched) = (OpenSequence::default(), Instant::now(), Vec::new());
-        for place in places {
-            fetched.extend(walk.on_open(place, count, late, || now).map(|file| (place, file)));
+    fn simulate(indices: impl Iterator<Item = usize>, count: usize, pace: Duration, late: bool) -> Vec<(usize, usize)> {
+        let (mut sequence, mut now, mut fetched) = (OpenSequence::default(), Instant::now(), Vec::new());
+        for index in indices {
+            fetched.extend(sequence.on_open(index, count, late, || now).map(|file| (index, file)));
             now += pace;
         }
         fetched
@@ -119,36 +119,36 @@ mod tests {
 
     #[test]
     fn sequential_opens_prefetch_each_file_once_in_advance() {
-        for (late, pace, reach) in [(false, 1, REACH), (true, 1, REACH_MAX), (true, 20, REACH)] {
-            let fetched = walk(0..2000, 2000, Duration::from_millis(pace), late);
+        for (late, pace, distance) in [(false, 1, DISTANCE), (true, 1, DISTANCE_MAX), (true, 20, DISTANCE)] {
+            let fetched = simulate(0..2000, 2000, Duration::from_millis(pace), late);
             assert_eq!(fetched.iter().map(|(_, file)| *file).collect::<Vec<_>>(), (2..2000).collect::<Vec<_>>());
-            let ahead = |(place, file): &(usize, usize)| file - place;
-            assert!(fetched.iter().all(|fetched| (1..=REACH_MAX).contains(&ahead(fetched))));
+            let lead = |(index, file): &(usize, usize)| file - index;
+            assert!(fetched.iter().all(|fetched| (1..=DISTANCE_MAX).contains(&lead(fetched))));
             // The distance converges to the one that suits the pace.
-            let last = fetched.iter().filter(|(place, _)| (1000..1500).contains(place)).map(ahead).max();
-            assert_eq!(last, Some(reach), "late: {late}, {pace} ms each");
+            let last = fetched.iter().filter(|(index, _)| (1000..1500).contains(index)).map(lead).max();
+            assert_eq!(last, Some(distance), "late: {late}, {pace} ms each");
         }
     }
 
     #[test]
     fn first_prefetch_batch_is_small() {
-        let fetched = walk(0..3, 2000, Duration::ZERO, false);
-        assert_eq!(fetched.iter().filter(|(place, _)| *place == 1).count(), FIRST);
+        let fetched = simulate(0..3, 2000, Duration::ZERO, false);
+        assert_eq!(fetched.iter().filter(|(index, _)| *index == 1).count(), FIRST_BATCH);
     }
 
     #[test]
     fn random_opens_prefetch_nothing() {
-        let fetched = walk((0..200).map(|step| step * 7919 % 5000), 5000, Duration::ZERO, false);
+        let fetched = simulate((0..200).map(|step| step * 7919 % 5000), 5000, Duration::ZERO, false);
         assert_eq!(fetched, []);
     }
 
     #[test]
     fn slightly_reordered_opens_count_as_sequential() {
-        let fetched = walk((0..100).map(|step| step ^ 3), 100, Duration::ZERO, false);
+        let fetched = simulate((0..100).map(|step| step ^ 3), 100, Duration::ZERO, false);
         let fetched: Vec<usize> = fetched.into_iter().map(|(_, file)| file).collect();
-        let mut once = fetched.clone();
-        once.dedup();
-        assert_eq!(once, fetched);
+        let mut unique = fetched.clone();
+        unique.dedup();
+        assert_eq!(unique, fetched);
         assert!(fetched.len() > 80);
     }
 }

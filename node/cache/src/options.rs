@@ -1,7 +1,7 @@
 //! The settings of an export's cache, and how its metadata memory is divided.
 
 use crate::{
-    dentries::NAME_BYTES,
+    dentries::DENTRY_BYTES,
     policy::{Consistency, Policy},
 };
 
@@ -40,7 +40,7 @@ impl CachedOptions {
 
     /// The maximum number of cached dentries.
     pub(crate) fn dentries_max(&self) -> i64 {
-        (self.metadata_bytes / NAMES_SHARE / NAME_BYTES).cast_signed()
+        (self.metadata_bytes / NAMES_SHARE / DENTRY_BYTES).cast_signed()
     }
 
     /// The memory limit for directory pages.

@@ -16,11 +16,14 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use forebay_cluster::chunks::{Caller, ChunkProvider, Coming, Provided};
+use forebay_cluster::chunks::{Caller, ChunkProvider, FillNotifier, Provided};
 use forebay_coherence::{
     Grant, Refusal,
-    coherence::Subject,
-    messages::{Answer, AttributeGrant, Found, Listed, ListedEntry, LookupReply, Message, Named, Question, Validity},
+    coherence::ExportCache,
+    messages::{
+        AttributeGrant, FileRequest, ListedEntry, LookupReply, Message, NameResolution, ObjectReply, PageReply,
+        Response, Validity,
+    },
 };
 use forebay_meta::state::{FileKey, NodeId};
 use forebay_proto::cluster::{
@@ -38,9 +41,9 @@ use parking_lot::RwLock;
 use crate::{
     CachedFile, CachedSource,
     cluster::source::PREFETCH_MARK,
-    data::{NotPulled, Stale, WantedChunk},
-    directory::{FetchedPage, KnownName},
-    file::{ChangeEnded, Freshness, digest},
+    data::{ChunkSpec, FillError, StalePolicy},
+    directory::{CachedName, FetchedPage},
+    file::{Freshness, MutationOutcome, digest},
     for_client,
     policy::version_of,
 };
@@ -48,65 +51,68 @@ use crate::{
 /// The maximum bytes of small-file data that are piggybacked on one reply.
 const DATA_MAX: usize = 2 << 20;
 /// The maximum size of a directory page for a peer, in bytes as the source counts them.
-const LISTED_MAX: u32 = 512 << 10;
+const PAGE_BYTES_MAX: u32 = 512 << 10;
 
 /// The requesting node and its ring epoch.
 #[derive(Clone, Copy, Debug)]
-struct Asker {
+struct Requester {
     node: NodeId,
     epoch: u64,
 }
 
-fn need_of(want: LookupOptions) -> Freshness {
-    if want.open { Freshness::Open } else { Freshness::Window }
+fn freshness_of(options: LookupOptions) -> Freshness {
+    if options.open { Freshness::Open } else { Freshness::Timeout }
 }
 
 impl CachedSource {
-    /// The request context and the chunk of a [`Question::Pull`]; `None` for any other request.
-    fn wanted(&self, question: Question) -> Option<(RequestContext, WantedChunk)> {
-        let Question::Pull { user, object, attributes, content, is_stable, index } = question else { return None };
-        let key = ChunkKey { file: self.attributes.key_of(&object), version: content, index };
-        Some((for_client(&user), WantedChunk { id: object, key, attributes: *attributes, is_stable }))
+    /// The request context and the chunk of a [`FileRequest::Pull`]; `None` for any other request.
+    fn parse_fill(&self, request: FileRequest) -> Option<(RequestContext, ChunkSpec)> {
+        let FileRequest::Pull { user, object, attributes, content: version_id, is_stable, index } = request else {
+            return None;
+        };
+        let key = ChunkKey { file: self.attributes.key_of(&object), version: version_id, index };
+        Some((for_client(&user), ChunkSpec { id: object, key, attributes: *attributes, is_stable }))
     }
 
     /// Whether this node owns every object in a request. Otherwise it would forward the request to the presumed owner,
     /// which may be the requester, and the two would deadlock.
-    async fn owns_what_is_asked(&self, epoch: u64, question: &Question) -> bool {
-        let Some(sharing) = &self.context.cluster else { return true };
+    async fn owns_requested(&self, epoch: u64, request: &FileRequest) -> bool {
+        let Some(cluster) = &self.context.cluster else { return true };
         let key = |object: &ObjectId| FileKey::of_digest(self.attributes.key_of(object));
-        let keys: Vec<FileKey> = match question {
-            Question::Look { places, .. } => {
+        let keys: Vec<FileKey> = match request {
+            FileRequest::Look { places: targets, .. } => {
                 let object =
                     |(LookupTarget::Object(object) | LookupTarget::Name(object, _), _): &(LookupTarget, u64)| {
                         key(object)
                     };
-                places.iter().map(object).collect()
+                targets.iter().map(object).collect()
             }
-            Question::List { dir, .. } => vec![key(&dir.0)],
+            FileRequest::List { dir, .. } => vec![key(&dir.0)],
             _ => return true,
         };
-        sharing.coherence().owns(epoch, keys).await
+        cluster.coherence().owns(epoch, keys).await
     }
 
     /// An object's valid cached attributes, with a grant if one can be issued now.
-    fn grant(&self, asker: Asker, number: u64, file: &CachedFile, need: Freshness) -> Option<AttributeGrant> {
+    fn grant(&self, peer: Requester, number: u64, file: &CachedFile, need: Freshness) -> Option<AttributeGrant> {
         let coherence = self.context.cluster.as_ref()?.coherence();
         let now = Instant::now();
         let state = file.state();
         if state.gone || !self.attributes.is_valid(file, &state, need, now) {
             return None;
         }
-        let validity = match coherence.grant(asker.node, asker.epoch, file.cluster_key(), number) {
+        let validity = match coherence.grant(peer.node, peer.epoch, file.cluster_key(), number) {
             Grant::Believe { incarnation } => Validity::Believe(incarnation),
             Grant::Once => Validity::Once,
             Grant::Refused(_) => return None,
         };
         // Data that was carried across mutations is older than the attributes. Dentries are carried only with proof.
         let carried = if file.kind() == FileKind::Regular { state.carried_for() } else { std::time::Duration::ZERO };
-        let age = state.asked.map_or(0, |asked| (now.saturating_duration_since(asked) + carried).as_millis());
+        let age =
+            state.asked.map_or(0, |validated_at| (now.saturating_duration_since(validated_at) + carried).as_millis());
         Some(AttributeGrant {
             attributes: state.attributes.clone(),
-            content: state.content(),
+            content: state.version_id(),
             is_stable: state.version.is_stable(),
             age_ms: u32::try_from(age).unwrap_or(u32::MAX),
             validity,
@@ -114,69 +120,73 @@ impl CachedSource {
     }
 
     /// Fetches an object's attributes from the source, for a single use without a grant.
-    async fn found_at_source(
+    async fn lookup_at_source(
         &self,
         user: &Credentials,
         id: &ObjectId,
-        want: LookupOptions,
-    ) -> Result<Found, SourceError> {
-        let want = LookupOptions { read: 0, open: true, ..want };
+        options: LookupOptions,
+    ) -> Result<ObjectReply, SourceError> {
+        let options = LookupOptions { read: 0, open: true, ..options };
         // Checked before the request, because the reply fully reflects any mutation that had ended by then.
         let is_changing = self.context.is_changing(FileKey::of_digest(self.attributes.key_of(id)));
-        let seen =
-            self.context.remote.lookup_attributes(&for_client(user), &LookupTarget::Object(*id), want).await?.object?;
+        let info = self
+            .context
+            .remote
+            .lookup_attributes(&for_client(user), &LookupTarget::Object(*id), options)
+            .await?
+            .object?;
         let validity = if is_changing { Validity::Tentative } else { Validity::Once };
-        let grant = AttributeGrant { validity, ..AttributeGrant::once(seen.attributes) };
-        Ok(Found { id: *id, grant, access: seen.access, data: None })
+        let grant = AttributeGrant { validity, ..AttributeGrant::once(info.attributes) };
+        Ok(ObjectReply { id: *id, grant, access: info.access, data: None })
     }
 
     /// Serves a peer's request for an object by filehandle.
     async fn lookup_object_for(
         self: &Arc<Self>,
-        asker: Asker,
+        peer: Requester,
         user: &Credentials,
         (id, number): (ObjectId, u64),
-        want: LookupOptions,
-    ) -> Result<Found, SourceError> {
-        let need = need_of(want);
+        options: LookupOptions,
+    ) -> Result<ObjectReply, SourceError> {
+        let need = freshness_of(options);
         let file = self.attributes.object(user, &id).await?;
-        if want.open && want.access && want.read > 0 {
-            self.data.refresh_opened(user, &file, Stale::Serve).await?;
+        if options.open && options.access && options.read > 0 {
+            self.data.revalidate_for_open(user, &file, StalePolicy::Serve).await?;
         }
         // A request for the access mask also revalidates the attributes.
-        let access = if want.access { Some(self.access(user, &file).await?) } else { None };
-        if !want.access || want.open && want.read == 0 && self.policy().caches_attributes() {
+        let access = if options.access { Some(self.access(user, &file).await?) } else { None };
+        if !options.access || options.open && options.read == 0 && self.policy().caches_attributes() {
             self.attributes.revalidate(user, &file, need).await?;
         }
-        let Some(grant) = self.grant(asker, number, &file, need) else {
-            return self.found_at_source(user, &id, want).await;
+        let Some(grant) = self.grant(peer, number, &file, need) else {
+            return self.lookup_at_source(user, &id, options).await;
         };
         let size = grant.attributes.size;
-        let is_wanted = file.kind() == FileKind::Regular && size > 0 && size <= u64::from(want.read);
+        let is_wanted = file.kind() == FileKind::Regular && size > 0 && size <= u64::from(options.read);
         let data = if is_wanted { self.data.whole_in_ram(&file, grant.content, 0, size) } else { None };
-        Ok(Found { id, grant, access, data })
+        Ok(ObjectReply { id, grant, access, data })
     }
 
     /// Serves a peer's lookup in a directory that this node owns. The object's attributes are unverified, because only
     /// its own file owner can validate them.
     async fn lookup_name_for(
         self: &Arc<Self>,
-        asker: Asker,
+        peer: Requester,
         user: &Credentials,
         (dir, name, number): (ObjectId, &Bytes, u64),
-        want: LookupOptions,
+        options: LookupOptions,
     ) -> Result<LookupReply, SourceError> {
-        let need = need_of(want);
+        let need = freshness_of(options);
         let dir = self.attributes.object(user, &dir).await?;
-        let is_uncached = matches!(self.directories.resolve_name(user, &dir, name), KnownName::Unknown);
-        if want.open && !is_uncached {
+        let is_uncached = matches!(self.directories.resolve_name(user, &dir, name), CachedName::Uncached);
+        if options.open && !is_uncached {
             self.attributes.revalidate(user, &dir, Freshness::Open).await?;
         }
         // Read before the lookup, because its result must not be older than the attributes that are sent with it.
         let before = dir.state().attributes.clone();
         let (found, before) = if is_uncached && dir.kind() == FileKind::Directory {
-            let (found, with_name) = self.directories.lookup_uncached(user, &dir, name).await;
-            (found, with_name.unwrap_or(before))
+            let (found, dir_attributes) = self.directories.lookup_uncached(user, &dir, name).await;
+            (found, dir_attributes.unwrap_or(before))
         } else {
             (self.lookup(user, &dir, name).await, before)
         };
@@ -186,54 +196,54 @@ impl CachedSource {
             Err(error) => return Err(*error),
         };
         // The grant is sent only if the granted version of the directory has exactly this dentry.
-        let grant = self.grant(asker, number, &dir, need).filter(|grant| {
+        let grant = self.grant(peer, number, &dir, need).filter(|grant| {
             let state = dir.state();
-            state.content() == grant.content && state.name(name) == Some(key)
+            state.version_id() == grant.content && state.name(name) == Some(key)
         });
         let directory = grant.unwrap_or_else(|| AttributeGrant::unverified(before));
         let object = found.map(|file| {
             let grant = AttributeGrant::unverified(file.state().attributes.clone());
-            Found { id: file.id(), grant, access: None, data: None }
+            ObjectReply { id: file.id(), grant, access: None, data: None }
         });
         Ok(LookupReply { directory: Some(directory), object })
     }
 
     async fn lookup_all_for(
         self: &Arc<Self>,
-        asker: Asker,
+        peer: Requester,
         user: &Credentials,
-        places: Vec<(LookupTarget, u64)>,
-        want: LookupOptions,
-    ) -> Answer {
-        let is_marked = !want.access && want.read == PREFETCH_MARK;
-        let want = if is_marked { LookupOptions { read: 0, ..want } } else { want };
+        targets: Vec<(LookupTarget, u64)>,
+        options: LookupOptions,
+    ) -> Response {
+        let is_marked = !options.access && options.read == PREFETCH_MARK;
+        let options = if is_marked { LookupOptions { read: 0, ..options } } else { options };
         // With ACCESS, only the prefetcher sends batches, or requests data without an open.
-        let is_prefetch = is_marked || want.access && (places.len() > 1 || want.read > 0 && !want.open);
-        if (is_prefetch || places.len() > 1)
-            && let Err(error) = self.refresh_many(user, &places, want, is_prefetch).await
+        let is_prefetch = is_marked || options.access && (targets.len() > 1 || options.read > 0 && !options.open);
+        if (is_prefetch || targets.len() > 1)
+            && let Err(error) = self.refresh_many(user, &targets, options, is_prefetch).await
         {
-            return Answer::Seen(places.iter().map(|_| Err(error)).collect());
+            return Response::Seen(targets.iter().map(|_| Err(error)).collect());
         }
-        let all = places.into_iter().map(|(place, number)| async move {
-            match place {
+        let lookups = targets.into_iter().map(|(target, number)| async move {
+            match target {
                 LookupTarget::Object(id) => {
-                    let object = self.lookup_object_for(asker, user, (id, number), want).await;
+                    let object = self.lookup_object_for(peer, user, (id, number), options).await;
                     Ok(LookupReply { directory: None, object })
                 }
-                LookupTarget::Name(dir, name) => self.lookup_name_for(asker, user, (dir, &name, number), want).await,
+                LookupTarget::Name(dir, name) => self.lookup_name_for(peer, user, (dir, &name, number), options).await,
             }
         });
-        let mut seen = futures_util::future::join_all(all).await;
+        let mut replies = futures_util::future::join_all(lookups).await;
         // Data that would make the message too long is left out. The peer fetches it as chunks.
         let mut left = DATA_MAX;
-        for found in seen.iter_mut().flatten().filter_map(|reply| reply.object.as_mut().ok()) {
+        for found in replies.iter_mut().flatten().filter_map(|reply| reply.object.as_mut().ok()) {
             let length = found.data.as_ref().map_or(0, Bytes::len);
             match left.checked_sub(length) {
                 Some(rest) => left = rest,
                 None => found.data = None,
             }
         }
-        Answer::Seen(seen)
+        Response::Seen(replies)
     }
 
     /// Revalidates the objects of a request in a batch, which saves round trips when each is served afterwards. Fails
@@ -241,75 +251,78 @@ impl CachedSource {
     async fn refresh_many(
         self: &Arc<Self>,
         user: &Credentials,
-        places: &[(LookupTarget, u64)],
-        want: LookupOptions,
+        targets: &[(LookupTarget, u64)],
+        options: LookupOptions,
         is_prefetch: bool,
     ) -> Result<(), SourceError> {
-        let by = if is_prefetch { crate::speculative(user) } else { for_client(user) };
-        let (need, policy, now) = (need_of(want), self.policy(), Instant::now());
+        let ctx = if is_prefetch { crate::speculative(user) } else { for_client(user) };
+        let (need, policy, now) = (freshness_of(options), self.policy(), Instant::now());
         // The objects that need a request: with their data, and without.
         let (mut to_read, mut to_revalidate) = (Vec::new(), Vec::new());
-        for (place, _) in places {
-            let LookupTarget::Object(id) = place else { continue };
+        for (target, _) in targets {
+            let LookupTarget::Object(id) = target else { continue };
             let Some(file) = self.resolve_now(id.fsid, &id.handle) else {
-                to_read.push(place.clone());
+                to_read.push(target.clone());
                 continue;
             };
             let at = if is_prefetch { now + policy.prefetch_margin(file.kind()) } else { now };
             let state = file.state();
             let lacks_access =
-                want.access && state.rights(digest(user), self.attributes.rights_since(&file, at)).is_none();
-            if (1..=want.read).contains(&self.data.worth_reading(&file, &state)) {
-                to_read.push(place.clone());
+                options.access && state.access(digest(user), self.attributes.access_cutoff(&file, at)).is_none();
+            if (1..=options.read).contains(&self.data.piggyback_len(&file, &state)) {
+                to_read.push(target.clone());
             } else if lacks_access || !self.attributes.is_valid(&file, &state, need, at) {
-                to_revalidate.push(place.clone());
+                to_revalidate.push(target.clone());
             }
         }
-        if want.read == 0 {
+        if options.read == 0 {
             to_revalidate.append(&mut to_read);
         }
-        let refresh = async |targets: Vec<LookupTarget>, read| {
-            if targets.is_empty() {
+        let refresh = async |batch: Vec<LookupTarget>, read| {
+            if batch.is_empty() {
                 return Ok(());
             }
             if is_prefetch && self.context.remote.load().is_congested {
                 return Err(SourceError::Unavailable);
             }
-            let asked = self.attributes.stamp_request();
-            let all = self.context.remote.lookup_attributes_many(&by, &targets, LookupOptions { read, ..want }).await?;
-            for object in all.into_iter().filter_map(|seen| seen.and_then(|seen| seen.object).ok()) {
-                self.data.admit_seen(user, &object, None, asked).await;
+            let stamp = self.attributes.stamp_request();
+            let replies =
+                self.context.remote.lookup_attributes_many(&ctx, &batch, LookupOptions { read, ..options }).await?;
+            for object in replies.into_iter().filter_map(|reply| reply.and_then(|reply| reply.object).ok()) {
+                self.data.admit_object(user, &object, None, stamp).await;
             }
             Ok(())
         };
-        let (read, revalidated) = tokio::join!(refresh(to_read, want.read), refresh(to_revalidate, 0));
+        let (read, revalidated) = tokio::join!(refresh(to_read, options.read), refresh(to_revalidate, 0));
         if is_prefetch { read.and(revalidated) } else { Ok(()) }
     }
 
     /// Serves a peer's READDIR of a directory that this node owns.
     async fn list_for(
         self: &Arc<Self>,
-        asker: Asker,
+        peer: Requester,
         user: &Credentials,
         (dir, number): (ObjectId, u64),
         (mut cookie, verifier, bytes): (u64, u64, u32),
-    ) -> Result<Listed, SourceError> {
+    ) -> Result<PageReply, SourceError> {
         let dir = self.attributes.object(user, &dir).await?;
-        let may = self.access(user, &dir).await?;
-        if !may.read {
+        let access = self.access(user, &dir).await?;
+        if !access.read {
             return Err(SourceError::Errno(libc::EACCES));
         }
         if cookie != 0 && dir.state().verifier() == 0 {
-            dir.state().more_mut().verifier = verifier;
+            dir.state().cold_mut().verifier = verifier;
         }
-        self.attributes.revalidate(user, &dir, Freshness::Window).await?;
+        self.attributes.revalidate(user, &dir, Freshness::Timeout).await?;
         let before = dir.state().attributes.clone();
         loop {
-            let known = if may.execute { self.directories.page_now(&dir, cookie) } else { None };
-            let FetchedPage { page: resolved, content, is_fresh } = match known {
-                Some((page, content)) => FetchedPage { page, content: Some(content), is_fresh: false },
+            let cached = if access.execute { self.directories.page_now(&dir, cookie) } else { None };
+            let FetchedPage { page: resolved, version_id, is_fresh } = match cached {
+                Some((page, version_id)) => FetchedPage { page, version_id: Some(version_id), is_fresh: false },
                 None => {
-                    self.directories.page(&for_client(user), &dir, (cookie, bytes as usize), may.execute, false).await?
+                    self.directories
+                        .fetch_page(&for_client(user), &dir, (cookie, bytes as usize), access.execute, false)
+                        .await?
                 }
             };
             let page = &resolved.page;
@@ -319,13 +332,13 @@ impl CachedSource {
                 continue;
             }
             let grant =
-                self.grant(asker, number, &dir, Freshness::Window).filter(|grant| Some(grant.content) == content);
+                self.grant(peer, number, &dir, Freshness::Timeout).filter(|grant| Some(grant.content) == version_id);
             let entries = resolved.entries().map(|entry| ListedEntry {
                 cookie: entry.cookie,
                 name: entry.name.clone(),
                 object: entry.object.map(|file| (file.id(), entry.attributes(file))),
             });
-            return Ok(Listed {
+            return Ok(PageReply {
                 directory: grant.unwrap_or_else(|| AttributeGrant::unverified(before)),
                 verifier: page.verifier,
                 entries: entries.collect(),
@@ -337,7 +350,7 @@ impl CachedSource {
 }
 
 #[async_trait]
-impl Subject for CachedSource {
+impl ExportCache for CachedSource {
     fn key(&self, object: &ObjectId) -> FileKey {
         FileKey::of_digest(self.attributes.key_of(object))
     }
@@ -345,29 +358,29 @@ impl Subject for CachedSource {
     fn change_begins(&self, object: &ObjectId) -> Option<u64> {
         let file = self.attributes.table.get(self.attributes.key_of(object))?;
         let mut state = file.state();
-        let ticket = self.attributes.next_change();
-        state.begin_change(ticket);
+        let ticket = self.attributes.next_mutation_seq();
+        state.begin_mutation(ticket);
         Some(ticket)
     }
 
-    fn change_ends(&self, object: &ObjectId, began: Option<u64>, after: Option<&forebay_vfs::FileAttributes>) {
-        let epoch = self.attributes.next_change();
+    fn change_ends(&self, object: &ObjectId, ticket: Option<u64>, after: Option<&forebay_vfs::FileAttributes>) {
+        let epoch = self.attributes.next_mutation_seq();
         let Some(file) = self.attributes.table.get(self.attributes.key_of(object)) else {
             // A request in flight could still create an entry with the state before the mutation.
             self.attributes.raise_floor(epoch);
             return;
         };
         let mut state = file.state();
-        if began.is_none() {
-            let ticket = self.attributes.next_change();
-            state.begin_change(ticket);
+        if ticket.is_none() {
+            let late_ticket = self.attributes.next_mutation_seq();
+            state.begin_mutation(late_ticket);
         }
         let (nonce, policy) = (self.attributes.next_nonce(), self.policy());
         // The peer's post-operation attributes are current only if no other mutation overlapped with its own.
-        let is_alone = state.changing == 1 && Some(state.epoch) == began;
-        let after = after.filter(|after| after.kind == file.kind() && is_alone);
-        let ended = ChangeEnded { after, began: Instant::now(), epoch, kept: None, is_alone };
-        state.end_change(ended, nonce, &policy);
+        let is_exclusive = state.changing == 1 && Some(state.epoch) == ticket;
+        let after = after.filter(|after| after.kind == file.kind() && is_exclusive);
+        let outcome = MutationOutcome { after, began: Instant::now(), epoch, carried: None, is_exclusive };
+        state.end_mutation(outcome, nonce, &policy);
     }
 
     fn has_version(&self, file: FileKey, version: u64) -> bool {
@@ -388,43 +401,45 @@ impl Subject for CachedSource {
             let mut state = file.state();
             if version_of(&state.attributes) != version {
                 // The post-operation attributes of a mutation in flight may predate the reported version.
-                let epoch = (state.changing > 0).then(|| self.attributes.next_change());
+                let epoch = (state.changing > 0).then(|| self.attributes.next_mutation_seq());
                 state.invalidate(epoch);
             }
         }
         true
     }
 
-    fn names(&self, dir: &ObjectId, names: &[Bytes]) -> Vec<Named> {
+    fn names(&self, dir: &ObjectId, names: &[Bytes]) -> Vec<NameResolution> {
         let dir = self.attributes.table.get(self.attributes.key_of(dir));
-        let known = |name: &Bytes| match dir.as_ref().map(|dir| self.directories.known_name(dir, name)) {
-            Some(KnownName::Here(file)) => Named::Object(file.id()),
-            Some(KnownName::Missing) => Named::Missing,
-            Some(KnownName::Unknown) | None => Named::Unknown,
+        let resolve = |name: &Bytes| match dir.as_ref().map(|dir| self.directories.cached_name(dir, name)) {
+            Some(CachedName::Positive(file)) => NameResolution::Object(file.id()),
+            Some(CachedName::Negative) => NameResolution::Missing,
+            Some(CachedName::Uncached) | None => NameResolution::Unknown,
         };
-        names.iter().map(known).collect()
+        names.iter().map(resolve).collect()
     }
 
-    async fn answer(self: Arc<Self>, from: NodeId, epoch: u64, question: Question) -> Answer {
-        let asker = Asker { node: from, epoch };
-        if !self.owns_what_is_asked(epoch, &question).await {
-            return Answer::Refused(Refusal::NotOwner);
+    async fn answer(self: Arc<Self>, from: NodeId, epoch: u64, request: FileRequest) -> Response {
+        let peer = Requester { node: from, epoch };
+        if !self.owns_requested(epoch, &request).await {
+            return Response::Refused(Refusal::NotOwner);
         }
-        match question {
-            Question::Look { user, places, want } => self.lookup_all_for(asker, &user, places, want).await,
-            Question::List { user, dir, cookie, verifier, bytes } => {
-                match self.list_for(asker, &user, dir, (cookie, verifier, bytes.min(LISTED_MAX))).await {
-                    Ok(listed) => Answer::Page(Box::new(listed)),
-                    Err(error) => Answer::Failed(error),
+        match request {
+            FileRequest::Look { user, places: targets, want: options } => {
+                self.lookup_all_for(peer, &user, targets, options).await
+            }
+            FileRequest::List { user, dir, cookie, verifier, bytes } => {
+                match self.list_for(peer, &user, dir, (cookie, verifier, bytes.min(PAGE_BYTES_MAX))).await {
+                    Ok(page) => Response::Page(Box::new(page)),
+                    Err(error) => Response::Failed(error),
                 }
             }
-            question => match self.wanted(question) {
-                Some((by, wanted)) => match self.data.pull_for_peer(&by, epoch, wanted).await {
-                    Ok(bytes) => Answer::Pulled(bytes.is_some()),
-                    Err(NotPulled::Elsewhere) => Answer::Refused(Refusal::NotOwner),
-                    Err(NotPulled::Failed(error)) => Answer::Failed(error),
+            request => match self.parse_fill(request) {
+                Some((ctx, chunk)) => match self.data.fill_for_peer(&ctx, epoch, chunk).await {
+                    Ok(bytes) => Response::Pulled(bytes.is_some()),
+                    Err(FillError::WrongOwner) => Response::Refused(Refusal::NotOwner),
+                    Err(FillError::Failed(error)) => Response::Failed(error),
                 },
-                None => Answer::Failed(SourceError::BadHandle),
+                None => Response::Failed(SourceError::BadHandle),
             },
         }
     }
@@ -452,27 +467,29 @@ impl ChunkService {
         self.sources.write().insert(source.data.export, Arc::downgrade(source));
     }
 
-    fn pulling(&self, key: &ChunkKey) -> Option<BoxFuture<'static, Option<Bytes>>> {
+    fn fill_in_flight(&self, key: &ChunkKey) -> Option<BoxFuture<'static, Option<Bytes>>> {
         let sources = self.sources.read();
-        sources.values().filter_map(Weak::upgrade).find_map(|source| source.data.pulling(key))
+        sources.values().filter_map(Weak::upgrade).find_map(|source| source.data.fill_in_flight(key))
     }
 
     /// The source with this cluster-wide name.
     fn source(&self, name: &str) -> Option<Arc<CachedSource>> {
-        let is_named = |source: &Arc<CachedSource>| {
-            source.context.cluster.as_ref().is_some_and(|sharing| sharing.source.name() == name)
+        let has_name = |source: &Arc<CachedSource>| {
+            source.context.cluster.as_ref().is_some_and(|cluster| cluster.source.name() == name)
         };
-        self.sources.read().values().filter_map(Weak::upgrade).find(is_named)
+        self.sources.read().values().filter_map(Weak::upgrade).find(has_name)
     }
 
-    /// Fills a chunk as the encoded request `how` describes.
-    async fn pull(&self, key: ChunkKey, how: Bytes, priority: Priority) -> Result<Option<Bytes>, NotPulled> {
-        const UNKNOWN: NotPulled = NotPulled::Failed(SourceError::Unavailable);
-        let Some(Message::Of { export, epoch, question }) = Message::decode(&how) else { return Err(UNKNOWN) };
+    /// Fills a chunk as the encoded request `fill_request` describes.
+    async fn fill(&self, key: ChunkKey, fill_request: Bytes, priority: Priority) -> Result<Option<Bytes>, FillError> {
+        const UNKNOWN: FillError = FillError::Failed(SourceError::Unavailable);
+        let Some(Message::Of { export, epoch, question: request }) = Message::decode(&fill_request) else {
+            return Err(UNKNOWN);
+        };
         let source = self.source(&export).ok_or(UNKNOWN)?;
-        let (by, wanted) = source.wanted(*question).filter(|(_, wanted)| wanted.key == key).ok_or(UNKNOWN)?;
+        let (ctx, chunk) = source.parse_fill(*request).filter(|(_, chunk)| chunk.key == key).ok_or(UNKNOWN)?;
         let purpose = if priority == Priority::ReadAhead { Purpose::Ahead } else { Purpose::Client };
-        source.data.pull_for_peer(&RequestContext { purpose, ..by }, epoch, wanted).await
+        source.data.fill_for_peer(&RequestContext { purpose, ..ctx }, epoch, chunk).await
     }
 
     /// Provides a chunk from the cache, or from `get` on a miss.
@@ -502,7 +519,7 @@ fn part(bytes: &Bytes, range: ChunkRange) -> Provided {
 }
 
 fn key_of(fetch: &Fetch) -> Option<ChunkKey> {
-    let version = fetch.version.content()?;
+    let version = fetch.version.id()?;
     Some(ChunkKey { file: fetch.file.to_u128(), version, index: fetch.chunk })
 }
 
@@ -515,22 +532,28 @@ impl ChunkProvider for ChunkService {
     fn fetch(&self, _caller: Caller, fetch: Fetch) -> BoxFuture<'_, Provided> {
         let Some(key) = key_of(&fetch) else { return std::future::ready(Provided::Miss).boxed() };
         self.provide((key, fetch.range), async move {
-            match self.pulling(&key) {
-                Some(pulling) => pulling.await.map_or(Provided::Miss, |bytes| part(&bytes, fetch.range)),
+            match self.fill_in_flight(&key) {
+                Some(fill) => fill.await.map_or(Provided::Miss, |bytes| part(&bytes, fetch.range)),
                 None => Provided::Miss,
             }
         })
     }
 
-    fn want(&self, _caller: Caller, fetch: Fetch, how: Bytes, coming: Coming) -> BoxFuture<'_, Provided> {
+    fn want(
+        &self,
+        _caller: Caller,
+        fetch: Fetch,
+        fill_request: Bytes,
+        notify_filling: FillNotifier,
+    ) -> BoxFuture<'_, Provided> {
         let Some(key) = key_of(&fetch) else { return std::future::ready(Provided::Refused(Failed)).boxed() };
         self.provide((key, fetch.range), async move {
-            coming();
-            match self.pull(key, how, fetch.priority).await {
+            notify_filling();
+            match self.fill(key, fill_request, fetch.priority).await {
                 Ok(Some(bytes)) => part(&bytes, fetch.range),
                 // The peer falls back to the source with its user's credentials, and sees the current version.
-                Ok(None) | Err(NotPulled::Failed(_)) => Provided::Refused(Failed),
-                Err(NotPulled::Elsewhere) => Provided::Stale(RingEpoch(0)),
+                Ok(None) | Err(FillError::Failed(_)) => Provided::Refused(Failed),
+                Err(FillError::WrongOwner) => Provided::Stale(RingEpoch(0)),
             }
         })
     }

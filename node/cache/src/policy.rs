@@ -1,4 +1,4 @@
-//! Cache policies: the presets, their options and the adaptive attribute timeout (`window` in identifiers).
+//! Cache policies: the presets, their options and the adaptive attribute timeout (`timeout` in identifiers).
 //!
 //! The module reads no clock and does no I/O.
 
@@ -59,10 +59,10 @@ pub struct Policy {
 }
 
 /// The data of files up to this size is piggybacked on the lookup for an OPEN.
-pub const SMALL: u64 = 256 << 10;
+pub const SMALL_FILE_MAX: u64 = 256 << 10;
 
 /// Under `close-to-open`, OPENs within this period share one revalidation.
-pub const OPEN_SHARE: Duration = Duration::from_secs(1);
+pub const OPEN_VALIDITY: Duration = Duration::from_secs(1);
 
 /// Attributes in steady use are refreshed in the last `1 / REFRESH_SHARE` of their timeout.
 pub(crate) const REFRESH_SHARE: u32 = 16;
@@ -94,16 +94,16 @@ impl Policy {
 
     /// Whether attributes can be served to more than the call that fetched them.
     pub(crate) fn caches_attributes(&self) -> bool {
-        self.consistency != Consistency::Strict && !self.longest_window(FileKind::Regular).is_zero()
+        self.consistency != Consistency::Strict && !self.max_timeout(FileKind::Regular).is_zero()
     }
 
     /// How long attributes must stay valid for a predicted use, or else be prefetched again.
     pub(crate) fn prefetch_margin(&self, kind: FileKind) -> Duration {
-        (OPEN_SHARE / 2).min(self.first_window(kind) / 4)
+        (OPEN_VALIDITY / 2).min(self.min_timeout(kind) / 4)
     }
 
     /// The attribute timeout of an object that has just changed.
-    pub fn first_window(&self, kind: FileKind) -> Duration {
+    pub fn min_timeout(&self, kind: FileKind) -> Duration {
         if kind == FileKind::Directory { self.acdirmin } else { self.acregmin }
     }
 
@@ -111,13 +111,13 @@ impl Policy {
     pub(crate) fn carry_limit(&self, kind: FileKind) -> Duration {
         match self.consistency {
             Consistency::Strict => Duration::ZERO,
-            Consistency::CloseToOpen if kind != FileKind::Directory => OPEN_SHARE.min(self.acregmin),
-            Consistency::CloseToOpen | Consistency::Scratch => self.first_window(kind),
+            Consistency::CloseToOpen if kind != FileKind::Directory => OPEN_VALIDITY.min(self.acregmin),
+            Consistency::CloseToOpen | Consistency::Scratch => self.min_timeout(kind),
         }
     }
 
     /// The maximum attribute timeout. It also caps timeouts that began under an earlier policy.
-    pub fn longest_window(&self, kind: FileKind) -> Duration {
+    pub fn max_timeout(&self, kind: FileKind) -> Duration {
         match kind {
             FileKind::Directory => self.acdirmax.max(self.acdirmin),
             _ => self.acregmax.max(self.acregmin),
@@ -125,31 +125,31 @@ impl Policy {
     }
 
     /// The attribute timeout after a revalidation has found no change.
-    pub fn next_window(&self, kind: FileKind, window: Duration) -> Duration {
-        let (least, most) = match kind {
+    pub fn next_timeout(&self, kind: FileKind, timeout: Duration) -> Duration {
+        let (min, max) = match kind {
             FileKind::Directory => (self.acdirmin, self.acdirmax),
             _ => (self.acregmin, self.acregmax),
         };
-        window.saturating_mul(2).clamp(least, most.max(least))
+        timeout.saturating_mul(2).clamp(min, max.max(min))
     }
 
-    /// Grows the timeout `window` until it exceeds `age` or reaches its maximum.
-    pub fn window_beyond(&self, kind: FileKind, mut window: Duration, age: Duration) -> Duration {
-        while window <= age {
-            let next = self.next_window(kind, window);
-            if next <= window {
+    /// Grows the timeout `timeout` until it exceeds `age` or reaches its maximum.
+    pub fn timeout_beyond(&self, kind: FileKind, mut timeout: Duration, age: Duration) -> Duration {
+        while timeout <= age {
+            let next = self.next_timeout(kind, timeout);
+            if next <= timeout {
                 break;
             }
-            window = next;
+            timeout = next;
         }
-        window
+        timeout
     }
 }
 
 /// The sizes of the files that release 0.1.0 read in batches within one COMPOUND. The Linux server fills only the first
 /// READ of such a batch, so data on NVMe under the old version IDs may be zeros. These sizes are hashed with another
 /// seed, which makes that data unreachable.
-const RENAMED: std::ops::RangeInclusive<u64> = 1..=256 << 10;
+const RESEEDED_SIZES: std::ops::RangeInclusive<u64> = 1..=256 << 10;
 
 /// Hashes the attributes that identify a version. The result is the version ID if the version is stable.
 pub fn version_of(attributes: &FileAttributes) -> u64 {
@@ -161,11 +161,11 @@ pub fn version_of(attributes: &FileAttributes) -> u64 {
         let seconds = modified.seconds.cast_unsigned();
         [attributes.change, attributes.size, seconds, u64::from(modified.nanoseconds)]
     };
-    for (place, part) in bytes.chunks_exact_mut(8).zip(parts) {
-        place.copy_from_slice(&part.to_be_bytes());
+    for (slot, part) in bytes.chunks_exact_mut(8).zip(parts) {
+        slot.copy_from_slice(&part.to_be_bytes());
     }
-    let is_renamed = attributes.kind == FileKind::Regular && RENAMED.contains(&attributes.size);
-    xxhash_rust::xxh3::xxh3_64_with_seed(&bytes, is_renamed.into())
+    let is_reseeded = attributes.kind == FileKind::Regular && RESEEDED_SIZES.contains(&attributes.size);
+    xxhash_rust::xxh3::xxh3_64_with_seed(&bytes, is_reseeded.into())
 }
 
 /// Whether a further mutation is certain to change the attributes. File servers take timestamps from clocks that tick
@@ -232,23 +232,23 @@ pub(super) mod tests {
     #[test]
     fn attribute_timeout_doubles_while_unchanged_and_resets_on_change() {
         let policy = Policy::preset(Consistency::CloseToOpen);
-        let mut window = policy.first_window(FileKind::Regular);
-        let mut seen = vec![window.as_secs()];
+        let mut timeout = policy.min_timeout(FileKind::Regular);
+        let mut timeouts = vec![timeout.as_secs()];
         for _ in 0..6 {
-            window = policy.next_window(FileKind::Regular, window);
-            seen.push(window.as_secs());
+            timeout = policy.next_timeout(FileKind::Regular, timeout);
+            timeouts.push(timeout.as_secs());
         }
-        assert_eq!(seen, [3, 6, 12, 24, 48, 60, 60]);
-        assert_eq!(policy.next_window(FileKind::Directory, policy.first_window(FileKind::Directory)).as_secs(), 60);
-        assert_eq!(policy.first_window(FileKind::Regular).as_secs(), 3);
+        assert_eq!(timeouts, [3, 6, 12, 24, 48, 60, 60]);
+        assert_eq!(policy.next_timeout(FileKind::Directory, policy.min_timeout(FileKind::Directory)).as_secs(), 60);
+        assert_eq!(policy.min_timeout(FileKind::Regular).as_secs(), 3);
     }
 
     #[test]
     fn aged_attributes_expire_no_later_than_at_the_sender() {
         let policy = Policy::preset(Consistency::CloseToOpen);
-        let beyond = |window, age| {
-            let (window, age) = (Duration::from_secs(window), Duration::from_secs(age));
-            policy.window_beyond(FileKind::Regular, window, age).as_secs()
+        let beyond = |timeout, age| {
+            let (timeout, age) = (Duration::from_secs(timeout), Duration::from_secs(age));
+            policy.timeout_beyond(FileKind::Regular, timeout, age).as_secs()
         };
         assert_eq!([beyond(3, 0), beyond(3, 2), beyond(3, 3), beyond(3, 11), beyond(3, 59)], [3, 3, 6, 12, 60]);
         assert_eq!(beyond(24, 5), 24, "it has not changed for longer than that");
@@ -258,8 +258,8 @@ pub(super) mod tests {
     #[test]
     fn strict_policy_has_zero_timeouts() {
         let policy = Policy::preset(Consistency::Strict);
-        assert_eq!(policy.window_beyond(FileKind::Regular, Duration::ZERO, Duration::from_secs(1)), Duration::ZERO);
-        assert_eq!(policy.next_window(FileKind::Regular, Duration::from_secs(9)), Duration::ZERO);
+        assert_eq!(policy.timeout_beyond(FileKind::Regular, Duration::ZERO, Duration::from_secs(1)), Duration::ZERO);
+        assert_eq!(policy.next_timeout(FileKind::Regular, Duration::from_secs(9)), Duration::ZERO);
         assert_eq!(policy.serve_stale, Duration::ZERO);
     }
 }

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 /// The number of streams tracked in one file, since several clients may read it at different offsets.
-const STREAMS: usize = 4;
+const STREAMS_MAX: usize = 4;
 /// The number of consecutive reads that starts read-ahead.
 const RUN_MIN: u32 = 2;
 /// A client's parallel reads may arrive out of order by up to this many reads.
@@ -31,7 +31,7 @@ pub(crate) struct Extent {
 
 /// The read streams of one file.
 #[derive(Debug, Default)]
-pub struct Reads {
+pub struct ReadStreams {
     streams: Vec<Stream>,
     /// A bit for each of the first 64 chunks that has been read.
     touched: u64,
@@ -47,15 +47,15 @@ struct Stream {
     stride: u64,
     run: u32,
     /// The first chunk that has not been selected yet.
-    ahead: u64,
+    next_chunk: u64,
     /// The distances of read-ahead that the link needs and that the length of the run justifies, in chunks.
     window: u64,
-    justified: u64,
+    ramp: u64,
     /// When the stream waited for the source, and its value of `last` then.
     waited: Option<(Instant, u64)>,
 }
 
-impl Reads {
+impl ReadStreams {
     /// Records a read of `count` bytes at `offset`, in a file of `size` bytes with chunks of `chunk` bytes. Returns the
     /// chunks to fetch now, at most `limit` ahead, and usually none.
     pub fn on_read(&mut self, offset: u64, count: u64, size: u64, chunk: u64, limit: u64) -> Vec<u64> {
@@ -63,9 +63,9 @@ impl Reads {
             return Vec::new();
         }
         self.touched |= 1_u64.unbounded_shl(u32::try_from(offset / chunk).unwrap_or(u32::MAX));
-        let place = self.streams.iter().position(|stream| stream.takes(offset, count));
-        let Some(place) = place else {
-            if self.streams.len() == STREAMS {
+        let index = self.streams.iter().position(|stream| stream.matches(offset, count));
+        let Some(index) = index else {
+            if self.streams.len() == STREAMS_MAX {
                 self.streams.remove(0);
             }
             let run = u32::from(offset == 0);
@@ -74,15 +74,15 @@ impl Reads {
                 end: offset + count,
                 stride: 0,
                 run,
-                ahead: 0,
+                next_chunk: 0,
                 window: WINDOW_MIN,
-                justified: 0,
+                ramp: 0,
                 waited: None,
             });
             return Vec::new();
         };
         // The most recently used stream goes last.
-        let mut stream = self.streams.remove(place);
+        let mut stream = self.streams.remove(index);
         let suggested = stream.advance(offset, count, Extent { size, chunk, limit });
         self.streams.push(stream);
         suggested
@@ -113,14 +113,14 @@ impl Reads {
     /// Records that read-ahead has stopped before this chunk, so that a sequential stream selects it again.
     pub(crate) fn put_back(&mut self, index: u64, chunk: u64) {
         let is_own =
-            |stream: &&mut Stream| stream.stride == 0 && (stream.last / chunk + 1..stream.ahead).contains(&index);
+            |stream: &&mut Stream| stream.stride == 0 && (stream.last / chunk + 1..stream.next_chunk).contains(&index);
         if let Some(stream) = self.streams.iter_mut().rev().find(is_own) {
-            stream.ahead = index;
+            stream.next_chunk = index;
         }
     }
 
     /// Discounts the reads of an earlier version.
-    pub(crate) fn forget_touched(&mut self) {
+    pub(crate) fn clear_touched(&mut self) {
         self.touched = 0;
     }
 
@@ -136,7 +136,7 @@ impl Reads {
 }
 
 impl Stream {
-    fn takes(&self, offset: u64, count: u64) -> bool {
+    fn matches(&self, offset: u64, count: u64) -> bool {
         let sequential = offset <= self.end + JITTER * count && offset + JITTER * count >= self.end;
         let strided = self.stride > 0 && offset == self.last + self.stride;
         let begins_stride = self.stride == 0 && self.run <= 1 && offset > self.last;
@@ -144,15 +144,15 @@ impl Stream {
     }
 
     /// The distance of read-ahead, in chunks.
-    fn reach(&self, file: Extent) -> u64 {
-        file.limit.min(self.window).min(self.justified)
+    fn distance(&self, file: Extent) -> u64 {
+        file.limit.min(self.window).min(self.ramp)
     }
 
     /// Selects the chunks of a sequential stream that are within its reach and have not been selected.
     fn next_in_order(&mut self, file: Extent) -> Vec<u64> {
         let next = self.last / file.chunk + 1;
-        let range = self.ahead.max(next)..(next + self.reach(file)).min(file.size.div_ceil(file.chunk));
-        self.ahead = self.ahead.max(range.end);
+        let range = self.next_chunk.max(next)..(next + self.distance(file)).min(file.size.div_ceil(file.chunk));
+        self.next_chunk = self.next_chunk.max(range.end);
         range.collect()
     }
 
@@ -175,19 +175,19 @@ impl Stream {
             return Vec::new();
         }
         // The distance grows with each read, up to the window. Small reads of a few chunks justify less than large ones.
-        self.justified = 1 << (self.run - RUN_MIN + if count >= chunk { 2 } else { 0 }).min(16);
+        self.ramp = 1 << (self.run - RUN_MIN + if count >= chunk { 2 } else { 0 }).min(16);
         if self.stride == 0 {
             return self.next_in_order(file);
         }
-        let starts = (1..=self.reach(file))
+        let starts = (1..=self.distance(file))
             .map(|step| offset.saturating_add(self.stride.saturating_mul(step)))
             .filter(|start| *start < size);
         let mut wanted: Vec<u64> = starts
             .flat_map(|start| start / chunk..=(start + count - 1).min(size - 1) / chunk)
-            .filter(|index| *index >= self.ahead && *index != offset / chunk)
+            .filter(|index| *index >= self.next_chunk && *index != offset / chunk)
             .collect();
         wanted.dedup();
-        self.ahead = wanted.last().map_or(self.ahead, |last| last + 1);
+        self.next_chunk = wanted.last().map_or(self.next_chunk, |last| last + 1);
         wanted
     }
 }
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn sequential_reads_prefetch_each_chunk_once() {
-        let mut reads = Reads::default();
+        let mut reads = ReadStreams::default();
         let mut suggested = Vec::new();
         for index in 0..100 {
             let now = reads.on_read(index * MIB, MIB, 100 * MIB, MIB, 8);
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn small_reads_in_slightly_mixed_order_are_one_stream() {
-        let mut reads = Reads::default();
+        let mut reads = ReadStreams::default();
         let mut suggested = Vec::new();
         for index in 0..1024_u64 {
             // Pairs arrive swapped.
@@ -224,28 +224,28 @@ mod tests {
 
     #[test]
     fn strided_reads_prefetch_along_the_stride() {
-        let mut reads = Reads::default();
+        let mut reads = ReadStreams::default();
         let mut suggested = Vec::new();
         for index in 0..10 {
             suggested.extend(reads.on_read(index * 64 * MIB, 4096, 1024 * MIB, MIB, 4));
         }
         assert!(!suggested.is_empty());
         assert!(suggested.iter().all(|chunk| chunk % 64 == 0), "{suggested:?}");
-        let mut once = suggested.clone();
-        once.dedup();
-        assert_eq!(once, suggested);
+        let mut unique = suggested.clone();
+        unique.dedup();
+        assert_eq!(unique, suggested);
     }
 
     #[test]
     fn window_follows_the_bandwidth_delay_product() {
-        let (mut reads, mut now, mut index, mut ahead) = (Reads::default(), Instant::now(), 0, 0);
+        let (mut reads, mut now, mut index, mut furthest) = (ReadStreams::default(), Instant::now(), 0, 0);
         let mut distance_at = |milliseconds_per_chunk| {
             for _ in 0..200 {
-                ahead = reads.on_read(index * MIB, MIB, 1 << 40, MIB, 64).last().copied().unwrap_or(ahead);
-                ahead = reads.on_wait(index * MIB, HUGE, Duration::from_millis(200), now).pop().unwrap_or(ahead);
+                furthest = reads.on_read(index * MIB, MIB, 1 << 40, MIB, 64).last().copied().unwrap_or(furthest);
+                furthest = reads.on_wait(index * MIB, HUGE, Duration::from_millis(200), now).pop().unwrap_or(furthest);
                 (index, now) = (index + 1, now + Duration::from_millis(milliseconds_per_chunk));
             }
-            ahead + 1 - index
+            furthest + 1 - index
         };
         assert_eq!([distance_at(10), distance_at(1), distance_at(500)], [48, 64, WINDOW_MIN]);
     }
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn window_grows_although_chunks_complete_together() {
         let (round_trip, per_chunk) = (Duration::from_millis(70), Duration::from_millis(8));
-        let (mut reads, mut now, mut index, mut in_flight) = (Reads::default(), Instant::now(), 0, 2);
+        let (mut reads, mut now, mut index, mut in_flight) = (ReadStreams::default(), Instant::now(), 0, 2);
         for _ in 0..30 {
             let mut selected = Vec::new();
             for _ in 0..in_flight {
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn chunks_that_were_not_fetched_are_selected_again() {
-        let mut reads = Reads::default();
+        let mut reads = ReadStreams::default();
         reads.on_read(0, MIB, HUGE.size, MIB, 8);
         assert_eq!(reads.on_read(MIB, MIB, HUGE.size, MIB, 8), [2, 3, 4, 5]);
         reads.put_back(4, MIB);
@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn file_is_fetched_whole_after_an_eighth_of_its_chunks() {
         for (chunks, expected) in [(4, Some(2)), (24, Some(3)), (64, Some(8)), (65, None)] {
-            let mut reads = Reads::default();
+            let mut reads = ReadStreams::default();
             let is_due = |step: &u64| {
                 reads.on_read(step * 7 % chunks * MIB, 4096, chunks * MIB, MIB, 8);
                 reads.take_whole_file(chunks)
@@ -291,7 +291,7 @@ mod tests {
 
     #[test]
     fn random_reads_prefetch_almost_nothing() {
-        let mut reads = Reads::default();
+        let mut reads = ReadStreams::default();
         let mut seed = 7_u64;
         let mut suggested = 0;
         for _ in 0..1000 {

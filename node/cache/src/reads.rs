@@ -8,7 +8,7 @@ use forebay_vfs::{
     volume::{EntrySink, ListLimits},
 };
 
-use crate::{CachedFile, CachedOptions, CachedSource, Policy, data::Stale};
+use crate::{CachedFile, CachedOptions, CachedSource, Policy, data::StalePolicy};
 
 impl CachedSource {
     pub fn policy(&self) -> Policy {
@@ -104,8 +104,8 @@ impl CachedSource {
 
     /// Called when a client opens a file for reading. Updates the atime at the source in the background, if that is due
     /// and a read-ahead permit is free.
-    pub fn tell_access(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>) {
-        self.data.tell_access(user, file)
+    pub fn touch_atime(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>) {
+        self.data.touch_atime(user, file)
     }
 
     /// Passes the entries after `cookie` to `sink`, within `limits`. Returns `true` at the end of the directory.
@@ -128,7 +128,7 @@ impl CachedSource {
         user: &Credentials,
         file: &Arc<CachedFile>,
     ) -> Result<(), SourceError> {
-        self.data.refresh_opened(user, file, Stale::Serve).await
+        self.data.revalidate_for_open(user, file, StalePolicy::Serve).await
     }
 
     /// Resolves a name for an OPEN, and returns the file and the directory's change attribute. One round trip fetches
@@ -139,7 +139,7 @@ impl CachedSource {
         dir: &Arc<CachedFile>,
         name: &[u8],
     ) -> Result<(Arc<CachedFile>, u64), SourceError> {
-        self.directories.open_by_name(user, dir, name, Stale::Serve).await
+        self.directories.open_by_name(user, dir, name, StalePolicy::Serve).await
     }
 
     /// As [`CachedSource::lookup_to_open`], if that needs neither a request nor a wait.

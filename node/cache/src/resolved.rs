@@ -15,13 +15,13 @@ use parking_lot::Mutex;
 
 use super::{
     CachedFile,
-    dir_page::{CachedDirEntry, CachedDirPage, HIDDEN, PagePart},
+    dir_page::{CachedDirEntry, CachedDirPage, PagePart, SILLY_RENAME_PREFIX},
     key::Key,
     listed_names::is_plain,
 };
 
 /// The cache entry of a listed object, and its attributes in the reply.
-type NotedObject = Result<(Arc<CachedFile>, FileAttributes), SourceError>;
+type CachedObject = Result<(Arc<CachedFile>, FileAttributes), SourceError>;
 
 /// A page from index `from` onwards, with its objects.
 #[derive(Debug)]
@@ -30,50 +30,52 @@ pub struct ResolvedPage {
     from: usize,
     objects: Vec<Result<Arc<CachedFile>, SourceError>>,
     /// The attributes in the reply, if the page has just been fetched.
-    told: Vec<Option<FileAttributes>>,
+    reply_attributes: Vec<Option<FileAttributes>>,
 }
 
 /// An entry of a resolved page.
 #[derive(Clone, Debug)]
 pub struct ResolvedEntry<'a> {
     /// The index in the page.
-    pub place: usize,
+    pub index: usize,
     pub cookie: u64,
     pub name: Bytes,
     pub object: Result<&'a Arc<CachedFile>, SourceError>,
     /// The attributes in the reply, if the page has just been fetched.
-    pub told: Option<&'a FileAttributes>,
+    pub reply_attributes: Option<&'a FileAttributes>,
 }
 
 impl ResolvedEntry<'_> {
     /// The attributes that came with the page, or else the cached ones.
     pub fn attributes(&self, object: &CachedFile) -> FileAttributes {
-        self.told.cloned().unwrap_or_else(|| object.state().attributes.clone())
+        self.reply_attributes.cloned().unwrap_or_else(|| object.state().attributes.clone())
     }
 }
 
 impl CachedDirPage {
-    /// Builds a page from the reply to a request sent at `asked`, without silly-rename entries. `note` caches the
+    /// Builds a page from the reply to a request sent at `requested_at`, without silly-rename entries. `cache_entry` caches the
     /// object of an entry.
     pub fn resolve(
         dir: &CachedFile,
         page: Page,
-        asked: Instant,
-        mut note: impl FnMut(&PageEntry) -> NotedObject,
+        requested_at: Instant,
+        mut cache_entry: impl FnMut(&PageEntry) -> CachedObject,
     ) -> ResolvedPage {
         let last = page.entries.last().map_or(0, |entry| entry.cookie);
-        let visible: Vec<_> = page.entries.iter().filter(|entry| !entry.name.starts_with(HIDDEN)).collect();
+        let visible: Vec<_> =
+            page.entries.iter().filter(|entry| !entry.name.starts_with(SILLY_RENAME_PREFIX)).collect();
         // The names are copied, because slices would keep the whole reply in memory.
         let mut names = BytesMut::with_capacity(visible.iter().map(|entry| entry.name.len()).sum());
         let (mut entries, mut failed) = (Vec::with_capacity(visible.len()), Vec::new());
-        let (mut objects, mut told) = (Vec::with_capacity(visible.len()), Vec::with_capacity(visible.len()));
+        let (mut objects, mut reply_attributes) =
+            (Vec::with_capacity(visible.len()), Vec::with_capacity(visible.len()));
         let mut subdirectories = Vec::new();
-        for (place, entry) in visible.into_iter().enumerate() {
+        for (index, entry) in visible.into_iter().enumerate() {
             names.extend_from_slice(&entry.name);
-            let (object, attributes) = match note(entry) {
+            let (object, attributes) = match cache_entry(entry) {
                 Ok((file, attributes)) => (Ok(file), Some(attributes)),
                 Err(error) => {
-                    failed.push((place, error));
+                    failed.push((index, error));
                     (Err(error), None)
                 }
             };
@@ -84,62 +86,62 @@ impl CachedDirPage {
             let is_in_tree = |file: &Arc<CachedFile>| file.kind() == FileKind::Directory && file.fsid() == dir.fsid();
             subdirectories.extend((object.as_ref().is_ok_and(is_in_tree) && is_plain(&entry.name)).then_some(key));
             objects.push(object);
-            told.push(attributes);
+            reply_attributes.push(attributes);
         }
         let (entries, names) = (entries.into_boxed_slice(), names.freeze());
         let (eof, verifier) = (page.eof, page.verifier);
         let page = Self {
             dir: dir.key().into(),
             subdirectories: subdirectories.into(),
-            asked,
+            requested_at,
             entries,
             names,
             failed,
             eof,
             verifier,
             last,
-            quiet: Mutex::default(),
+            validated: Mutex::default(),
             listing: OnceLock::new(),
         };
-        ResolvedPage { page: Arc::new(page), from: 0, objects, told }
+        ResolvedPage { page: Arc::new(page), from: 0, objects, reply_attributes }
     }
 }
 
 impl PagePart {
-    /// Resolves the first `most` entries with `find`. Returns `None` if `find` does so for any of them.
+    /// Resolves the first `limit` entries with `find`. Returns `None` if `find` does so for any of them.
     pub fn resolve(
         self,
-        most: usize,
+        limit: usize,
         mut find: impl FnMut(Result<u128, SourceError>) -> Option<Result<Arc<CachedFile>, SourceError>>,
     ) -> Option<ResolvedPage> {
-        let places = (self.from..self.page.len()).take(most);
-        let mut objects = Vec::with_capacity(places.len());
-        for place in places {
-            objects.push(find(self.page.key(place))?);
+        let indices = (self.from..self.page.len()).take(limit);
+        let mut objects = Vec::with_capacity(indices.len());
+        for index in indices {
+            objects.push(find(self.page.key(index))?);
         }
-        Some(ResolvedPage { page: self.page, from: self.from, objects, told: Vec::new() })
+        Some(ResolvedPage { page: self.page, from: self.from, objects, reply_attributes: Vec::new() })
     }
 }
 
 impl ResolvedPage {
     /// The page from index `from` onwards, in the form that is cached.
-    pub fn kept(&self, from: usize) -> PagePart {
+    pub fn part_from(&self, from: usize) -> PagePart {
         PagePart { page: self.page.clone(), from }
     }
 
     /// The indices of the resolved entries.
-    pub fn places(&self) -> Range<usize> {
+    pub fn indices(&self) -> Range<usize> {
         self.from..self.from + self.objects.len()
     }
 
     /// The index of the first entry after the resolved ones, if there is one.
     pub fn rest(&self) -> Option<usize> {
-        let end = self.places().end;
+        let end = self.indices().end;
         (end < self.page.len()).then_some(end)
     }
 
     /// Whether the resolved entries begin at the start of the page.
-    pub fn is_whole(&self) -> bool {
+    pub fn starts_at_first(&self) -> bool {
         self.from == 0
     }
 
@@ -155,19 +157,19 @@ impl ResolvedPage {
     /// The objects with their indices, without the entries that have an error.
     pub fn files(&self) -> impl Iterator<Item = (usize, &Arc<CachedFile>)> {
         let files = (self.from..).zip(&self.objects);
-        files.filter_map(|(place, object)| Some((place, object.as_ref().ok()?)))
+        files.filter_map(|(index, object)| Some((index, object.as_ref().ok()?)))
     }
 
     pub fn entries(&self) -> impl Iterator<Item = ResolvedEntry<'_>> {
         (0..self.objects.len()).map(|at| {
-            let (place, page) = (self.from + at, &self.page);
-            let CachedDirEntry { cookie, name_end, .. } = page.entries[place];
+            let (index, page) = (self.from + at, &self.page);
+            let CachedDirEntry { cookie, name_end, .. } = page.entries[index];
             ResolvedEntry {
-                place,
+                index,
                 cookie,
-                name: page.names.slice(page.name_start(place)..name_end as usize),
+                name: page.names.slice(page.name_start(index)..name_end as usize),
                 object: self.objects[at].as_ref().map_err(|error| *error),
-                told: self.told.get(at).and_then(Option::as_ref),
+                reply_attributes: self.reply_attributes.get(at).and_then(Option::as_ref),
             }
         })
     }

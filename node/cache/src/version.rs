@@ -12,25 +12,25 @@ use super::policy::version_of;
 pub enum Version {
     /// No later version can have the same attributes. The ID is a hash of them, so it is the same on every node and
     /// after a restart.
-    Stable(Number),
+    Stable(VersionId),
     /// A coarse clock at the source, or a mutation in flight, may hide another version behind the same attributes. Data
     /// cached under the ID does not outlive the process.
-    Tentative(Number),
+    Tentative(VersionId),
 }
 
 /// A version ID. Packed, because millions of objects are cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(Rust, packed(4))]
-pub struct Number(u64);
+pub struct VersionId(u64);
 
 impl Version {
     /// The version with these attributes. The caller must know that no later version can have the same ones.
     pub fn stable(attributes: &FileAttributes) -> Self {
-        Self::Stable(Number(version_of(attributes)))
+        Self::Stable(VersionId(version_of(attributes)))
     }
 
     pub fn tentative(number: u64) -> Self {
-        Self::Tentative(Number(number))
+        Self::Tentative(VersionId(number))
     }
 
     pub fn is_stable(self) -> bool {
@@ -39,7 +39,7 @@ impl Version {
 
     /// The version ID.
     pub fn number(self) -> u64 {
-        let (Self::Stable(Number(number)) | Self::Tentative(Number(number))) = self;
+        let (Self::Stable(VersionId(number)) | Self::Tentative(VersionId(number))) = self;
         number
     }
 

@@ -13,15 +13,15 @@ use forebay_vfs::{
     SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
     remote::{DirectoryChange, LookupOptions, LookupTarget, OpenPin},
     volume::{
-        AccessAndAttributes, Created, EntrySink, FileAt, ListLimits, NameIn, NeedsKeeping, Object, PinnedFile, Renamed,
-        Volume, WriteDone, own, own_shared,
+        AccessAndAttributes, Created, EntrySink, FileAt, ListLimits, NameIn, NeedsPin, Object, PinnedFile, Renamed,
+        Volume, WriteDone, downcast, downcast_arc,
     },
 };
 
-use super::{CachedFile, CachedSource, HIDDEN};
+use super::{CachedFile, CachedSource, SILLY_RENAME_PREFIX};
 use crate::{
     CHUNK, Consistency,
-    data::Stale,
+    data::StalePolicy,
     file::{Freshness, Needs},
 };
 
@@ -62,28 +62,28 @@ impl Object for CachedFile {
 pub struct CachedVolume(pub Arc<CachedSource>);
 
 /// How a file stays usable when it is unlinked while open.
-enum Leaving {
+enum UnlinkPlan {
     /// No open file is affected.
-    Nothing,
+    Unlink,
     /// An open at the source keeps the file usable.
-    Open(Arc<CachedFile>, Box<dyn OpenPin>),
+    Pin(Arc<CachedFile>, Box<dyn OpenPin>),
     /// The file needs a silly rename.
-    Hide(Arc<CachedFile>),
+    SillyRename(Arc<CachedFile>),
 }
 
-impl Leaving {
-    fn to_hide(&self) -> Option<&Arc<CachedFile>> {
+impl UnlinkPlan {
+    fn to_silly_rename(&self) -> Option<&Arc<CachedFile>> {
         match self {
-            Self::Hide(file) => Some(file),
+            Self::SillyRename(file) => Some(file),
             _ => None,
         }
     }
 
-    fn kept(self, hidden: Option<super::SillyRename>) -> Option<PinnedFile> {
+    fn into_pinned(self, silly: Option<super::SillyRename>) -> Option<PinnedFile> {
         match self {
-            Self::Nothing => None,
-            Self::Open(file, keeper) => Some(PinnedFile { file, keeper }),
-            Self::Hide(file) => hidden.map(|hidden| PinnedFile { file, keeper: Box::new(hidden) }),
+            Self::Unlink => None,
+            Self::Pin(file, pin) => Some(PinnedFile { file, keeper: pin }),
+            Self::SillyRename(file) => silly.map(|silly| PinnedFile { file, keeper: Box::new(silly) }),
         }
     }
 }
@@ -98,29 +98,29 @@ impl CachedVolume {
         needs: Needs,
         serve: impl FnOnce(&CachedFile) -> Option<T>,
     ) -> Option<Result<T>> {
-        own(object).map(|file| serve(file).inspect(|_| self.0.prefetcher.on_hit(user, file, needs))).transpose()
+        downcast(object).map(|file| serve(file).inspect(|_| self.0.prefetcher.on_hit(user, file, needs))).transpose()
     }
 
     /// Prepares the removal of a name. If a client has the file open, it is kept open at the source, or else needs a
     /// silly rename.
-    async fn leaving(&self, user: &Credentials, what: NameIn<'_>, needs: NeedsKeeping<'_>) -> Result<Leaving> {
-        let dir = own_shared(what.directory)?;
-        let found = match self.0.lookup_now(user, &dir, what.name) {
+    async fn plan_unlink(&self, user: &Credentials, entry: NameIn<'_>, needs_pin: NeedsPin<'_>) -> Result<UnlinkPlan> {
+        let dir = downcast_arc(entry.directory)?;
+        let found = match self.0.lookup_now(user, &dir, entry.name) {
             Some(found) => found,
-            None => self.0.lookup(user, &dir, what.name).await,
+            None => self.0.lookup(user, &dir, entry.name).await,
         };
         let file = match found {
             Ok(file) if file.kind() == FileKind::Regular => file,
-            Ok(_) | Err(SourceError::Errno(libc::ENOENT | libc::EACCES)) => return Ok(Leaving::Nothing),
+            Ok(_) | Err(SourceError::Errno(libc::ENOENT | libc::EACCES)) => return Ok(UnlinkPlan::Unlink),
             // The file may be open, so it must not be removed.
             Err(error) => return Err(error),
         };
-        if !needs(&*file) {
-            return Ok(Leaving::Nothing);
+        if !needs_pin(&*file) {
+            return Ok(UnlinkPlan::Unlink);
         }
         Ok(match self.0.keep_open(user, &file).await.ok().flatten() {
-            Some(open) => Leaving::Open(file, open),
-            None => Leaving::Hide(file),
+            Some(pin) => UnlinkPlan::Pin(file, pin),
+            None => UnlinkPlan::SillyRename(file),
         })
     }
 }
@@ -131,8 +131,8 @@ fn read_needs(offset: u64) -> Needs {
 }
 
 /// Rejects names with the silly-rename prefix, because they would be hidden from listings.
-fn reserved(name: &[u8]) -> Result<()> {
-    if name.starts_with(HIDDEN) { Err(SourceError::Errno(libc::EACCES)) } else { Ok(()) }
+fn reject_reserved(name: &[u8]) -> Result<()> {
+    if name.starts_with(SILLY_RENAME_PREFIX) { Err(SourceError::Errno(libc::EACCES)) } else { Ok(()) }
 }
 
 #[async_trait]
@@ -162,49 +162,49 @@ impl Volume for CachedVolume {
     }
 
     async fn attributes(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
-        let file = own_shared(object)?;
+        let file = downcast_arc(object)?;
         self.0.prefetcher.demand(user, &file, Needs::ATTRIBUTES, self.0.attributes(user, &file)).await
     }
 
     fn attributes_since(&self, object: &dyn Object, began: Instant) -> Option<Result<FileAttributes>> {
-        own(object).map(|file| self.0.attributes_since(file, began)).transpose()
+        downcast(object).map(|file| self.0.attributes_since(file, began)).transpose()
     }
 
     fn attributes_lately(&self, object: &dyn Object) -> Option<Result<FileAttributes>> {
         self.0.context.cluster.as_ref()?;
-        self.attributes_since(object, Instant::now().checked_sub(self.0.policy().longest_window(object.kind()))?)
+        self.attributes_since(object, Instant::now().checked_sub(self.0.policy().max_timeout(object.kind()))?)
     }
 
     async fn probe(&self, user: &Credentials, objects: &[ObjectId]) -> Result<Vec<Result<()>>> {
-        let source = self.0.context.cluster.as_ref().map_or(&self.0.context.remote, |sharing| sharing.source.direct());
-        let by = crate::speculative(user);
-        let places: Vec<_> = objects.iter().copied().map(LookupTarget::Object).collect();
-        let all = source.lookup_attributes_many(&by, &places, LookupOptions::default()).await?;
-        Ok(all.into_iter().map(|seen| seen.and_then(|seen| seen.object).map(drop)).collect())
+        let source = self.0.context.cluster.as_ref().map_or(&self.0.context.remote, |cluster| cluster.source.direct());
+        let ctx = crate::speculative(user);
+        let targets: Vec<_> = objects.iter().copied().map(LookupTarget::Object).collect();
+        let replies = source.lookup_attributes_many(&ctx, &targets, LookupOptions::default()).await?;
+        Ok(replies.into_iter().map(|reply| reply.and_then(|reply| reply.object).map(drop)).collect())
     }
 
     fn attribute_timeout(&self) -> Duration {
-        self.0.policy().longest_window(FileKind::Regular)
+        self.0.policy().max_timeout(FileKind::Regular)
     }
 
     fn last_attributes(&self, object: &dyn Object) -> Option<FileAttributes> {
-        own::<CachedFile>(object).ok()?.state().last_attributes().cloned()
+        downcast::<CachedFile>(object).ok()?.state().last_attributes().cloned()
     }
 
     async fn attributes_at_source(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
-        self.0.attributes.attributes_at_source(user, own(&**object)?).await
+        self.0.attributes.attributes_at_source(user, downcast(&**object)?).await
     }
 
     fn take_out_of_band_change(&self, object: &dyn Object) -> bool {
-        own::<CachedFile>(object).is_ok_and(|file| file.state().take_out_of_band_change())
+        downcast::<CachedFile>(object).is_ok_and(|file| file.state().take_out_of_band_change())
     }
 
     async fn quota_available(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<Option<u64>> {
-        self.0.context.remote.quota_available(&crate::for_client(user), &own::<CachedFile>(&**file)?.id()).await
+        self.0.context.remote.quota_available(&crate::for_client(user), &downcast::<CachedFile>(&**file)?.id()).await
     }
 
     async fn space(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<SpaceAttributes> {
-        self.0.space(user, own(&**object)?).await
+        self.0.space(user, downcast(&**object)?).await
     }
 
     fn access_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessMask>> {
@@ -212,20 +212,20 @@ impl Volume for CachedVolume {
     }
 
     fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessAndAttributes>> {
-        self.hit(Some(user), object, Needs::METADATA, |file| self.0.attributes.look_now(user, file))
+        self.hit(Some(user), object, Needs::METADATA, |file| self.0.attributes.access_and_attributes_now(user, file))
     }
 
     fn access_since(&self, user: &Credentials, object: &dyn Object, began: Instant) -> Option<Result<AccessMask>> {
-        own(object).map(|file| self.0.access_since(user, file, began)).transpose()
+        downcast(object).map(|file| self.0.access_since(user, file, began)).transpose()
     }
 
     async fn access(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask> {
-        let file = own_shared(object)?;
+        let file = downcast_arc(object)?;
         self.0.prefetcher.demand(user, &file, Needs::METADATA, self.0.access(user, &file)).await
     }
 
     fn lookup_now(&self, user: &Credentials, dir: &dyn Object, name: &[u8]) -> Option<Result<Arc<dyn Object>>> {
-        match own(dir) {
+        match downcast(dir) {
             Ok(dir) => {
                 let found = self.0.lookup_now(user, dir, name)?;
                 self.0.prefetcher.on_lookup(user, dir, &found);
@@ -236,7 +236,7 @@ impl Volume for CachedVolume {
     }
 
     async fn lookup(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8]) -> Result<Arc<dyn Object>> {
-        let dir = own_shared(dir)?;
+        let dir = downcast_arc(dir)?;
         let lookup = self.0.lookup(user, &dir, name);
         Ok(self.0.prefetcher.demand_name(user, (&dir, name), Needs::NONE, lookup, |file| file).await?)
     }
@@ -247,7 +247,7 @@ impl Volume for CachedVolume {
         dir: &dyn Object,
         name: &[u8],
     ) -> Option<Result<(Arc<dyn Object>, u64)>> {
-        let dir = own(dir).ok()?;
+        let dir = downcast(dir).ok()?;
         let (file, change) = self.0.lookup_to_open_now(user, dir, name)?;
         self.0.prefetcher.on_open(user, dir, &file);
         Some(Ok((file, change)))
@@ -259,7 +259,7 @@ impl Volume for CachedVolume {
         dir: &Arc<dyn Object>,
         name: &[u8],
     ) -> Result<(Arc<dyn Object>, u64)> {
-        let dir = own_shared(dir)?;
+        let dir = downcast_arc(dir)?;
         let lookup = self.0.lookup_to_open(user, &dir, name);
         let (file, change) =
             self.0.prefetcher.demand_name(user, (&dir, name), Needs::OPEN, lookup, |(file, _)| file).await?;
@@ -267,7 +267,7 @@ impl Volume for CachedVolume {
     }
 
     async fn refresh_to_open(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<()> {
-        let file = own_shared(object)?;
+        let file = downcast_arc(object)?;
         self.0.prefetcher.demand(user, &file, Needs::OPEN, self.0.refresh_to_open(user, &file)).await
     }
 
@@ -277,12 +277,13 @@ impl Volume for CachedVolume {
         dir: &Arc<dyn Object>,
         name: &[u8],
     ) -> Result<(Arc<dyn Object>, u64)> {
-        let (file, change) = self.0.directories.open_by_name(user, &own_shared(dir)?, name, Stale::Refuse).await?;
+        let (file, change) =
+            self.0.directories.open_by_name(user, &downcast_arc(dir)?, name, StalePolicy::Refuse).await?;
         Ok((file, change))
     }
 
     async fn refresh_to_write(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<()> {
-        self.0.data.refresh_opened(user, &own_shared(object)?, Stale::Refuse).await
+        self.0.data.revalidate_for_open(user, &downcast_arc(object)?, StalePolicy::Refuse).await
     }
 
     async fn revalidate_for_stateless_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<()> {
@@ -290,7 +291,7 @@ impl Volume for CachedVolume {
         if self.0.policy().consistency != Consistency::CloseToOpen {
             return Ok(());
         }
-        let file = own_shared(file)?;
+        let file = downcast_arc(file)?;
         self.0
             .prefetcher
             .demand(
@@ -304,7 +305,7 @@ impl Volume for CachedVolume {
     }
 
     async fn parent(&self, user: &Credentials, dir: &Arc<dyn Object>) -> Result<Option<Arc<dyn Object>>> {
-        Ok(self.0.parent(user, own(&**dir)?).await?.map(|dir| dir as _))
+        Ok(self.0.parent(user, downcast(&**dir)?).await?.map(|dir| dir as _))
     }
 
     fn read_now(&self, file: &dyn Object, offset: u64, count: usize) -> Option<Result<(Bytes, bool)>> {
@@ -318,7 +319,7 @@ impl Volume for CachedVolume {
         offset: u64,
         count: usize,
     ) -> Result<(Bytes, bool)> {
-        let file = own_shared(file)?;
+        let file = downcast_arc(file)?;
         self.0.prefetcher.demand(user, &file, read_needs(offset), self.0.read(user, &file, offset, count)).await
     }
 
@@ -330,11 +331,11 @@ impl Volume for CachedVolume {
         data: Bytes,
         stable: bool,
     ) -> Result<WriteDone> {
-        self.0.write(user, &own_shared(file)?, offset, data, stable).await
+        self.0.write(user, &downcast_arc(file)?, offset, data, stable).await
     }
 
     async fn commit(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<u64> {
-        self.0.commit(user, own(&**file)?).await
+        self.0.commit(user, downcast(&**file)?).await
     }
 
     async fn set_attributes(
@@ -344,7 +345,7 @@ impl Volume for CachedVolume {
         set: &SetAttributes,
         _by_open: bool,
     ) -> Result<()> {
-        self.0.set_attributes(user, own(&**object)?, set).await
+        self.0.set_attributes(user, downcast(&**object)?, set).await
     }
 
     async fn create(
@@ -355,8 +356,8 @@ impl Volume for CachedVolume {
         exclusive: bool,
         set: &SetAttributes,
     ) -> Result<Created> {
-        reserved(name)?;
-        let (file, is_new, directory) = self.0.create(user, &own_shared(dir)?, name, exclusive, set).await?;
+        reject_reserved(name)?;
+        let (file, is_new, directory) = self.0.create(user, &downcast_arc(dir)?, name, exclusive, set).await?;
         Ok(Created { file, is_new, directory })
     }
 
@@ -368,9 +369,9 @@ impl Volume for CachedVolume {
         object: &NewObject,
         set: &SetAttributes,
     ) -> Result<(Arc<dyn Object>, DirectoryChange)> {
-        reserved(name)?;
+        reject_reserved(name)?;
         let set = SetAttributes { size: None, ..set.clone() };
-        let (file, change) = self.0.make(user, &own_shared(dir)?, name, object, &set).await?;
+        let (file, change) = self.0.make(user, &downcast_arc(dir)?, name, object, &set).await?;
         Ok((file, change))
     }
 
@@ -381,20 +382,20 @@ impl Volume for CachedVolume {
         dir: &Arc<dyn Object>,
         name: &[u8],
     ) -> Result<DirectoryChange> {
-        reserved(name)?;
-        self.0.link(user, &own_shared(object)?, &own_shared(dir)?, name).await
+        reject_reserved(name)?;
+        self.0.link(user, &downcast_arc(object)?, &downcast_arc(dir)?, name).await
     }
 
     async fn remove(
         &self,
         user: &Credentials,
-        what: NameIn<'_>,
-        needs: NeedsKeeping<'_>,
+        entry: NameIn<'_>,
+        needs_pin: NeedsPin<'_>,
     ) -> Result<(DirectoryChange, Option<PinnedFile>)> {
-        let leaving = self.leaving(user, what, needs).await?;
-        let hide = leaving.to_hide().is_some();
-        let (change, hidden) = self.0.remove(user, &own_shared(what.directory)?, what.name, hide).await?;
-        Ok((change, leaving.kept(hidden)))
+        let plan = self.plan_unlink(user, entry, needs_pin).await?;
+        let silly_rename = plan.to_silly_rename().is_some();
+        let (change, silly) = self.0.remove(user, &downcast_arc(entry.directory)?, entry.name, silly_rename).await?;
+        Ok((change, plan.into_pinned(silly)))
     }
 
     async fn rename(
@@ -402,32 +403,32 @@ impl Volume for CachedVolume {
         user: &Credentials,
         from: NameIn<'_>,
         to: NameIn<'_>,
-        needs: NeedsKeeping<'_>,
+        needs_pin: NeedsPin<'_>,
     ) -> Result<Renamed> {
-        reserved(to.name)?;
-        let leaving = self.leaving(user, to, needs).await?;
-        let (source, target) = (own_shared(from.directory)?, own_shared(to.directory)?);
-        let renamed = self.0.rename(user, (&source, from.name), (&target, to.name), leaving.to_hide()).await?;
-        let (from, to, hidden) = renamed;
-        Ok(Renamed { from, to, replaced: leaving.kept(hidden) })
+        reject_reserved(to.name)?;
+        let plan = self.plan_unlink(user, to, needs_pin).await?;
+        let (source, target) = (downcast_arc(from.directory)?, downcast_arc(to.directory)?);
+        let renamed = self.0.rename(user, (&source, from.name), (&target, to.name), plan.to_silly_rename()).await?;
+        let (from, to, silly) = renamed;
+        Ok(Renamed { from, to, replaced: plan.into_pinned(silly) })
     }
 
     async fn keep_open(&self, user: &Credentials, file: &Arc<dyn Object>) -> Option<Box<dyn OpenPin>> {
-        self.0.keep_open(user, own(&**file).ok()?).await.ok().flatten()
+        self.0.keep_open(user, downcast(&**file).ok()?).await.ok().flatten()
     }
 
     fn tell_access(&self, user: &Credentials, file: &Arc<dyn Object>) {
-        if let Ok(file) = own_shared(file) {
-            self.0.tell_access(user, &file);
+        if let Ok(file) = downcast_arc(file) {
+            self.0.touch_atime(user, &file);
         }
     }
 
     async fn open_to_write(&self, user: &Credentials, file: &Arc<dyn Object>) -> Result<()> {
-        self.0.open_to_write(user, own(&**file)?).await
+        self.0.open_to_write(user, downcast(&**file)?).await
     }
 
     async fn read_link(&self, user: &Credentials, link: &Arc<dyn Object>) -> Result<Bytes> {
-        self.0.read_link(user, own(&**link)?).await
+        self.0.read_link(user, downcast(&**link)?).await
     }
 
     async fn read_directory(
@@ -439,7 +440,7 @@ impl Volume for CachedVolume {
         want_objects: bool,
         sink: EntrySink<'_>,
     ) -> Result<bool> {
-        let dir = own_shared(dir)?;
+        let dir = downcast_arc(dir)?;
         let needs = if cookie == 0 { Needs::METADATA | Needs::LISTING } else { Needs::METADATA };
         self.0
             .prefetcher
@@ -448,26 +449,27 @@ impl Volume for CachedVolume {
     }
 
     async fn seek(&self, user: &Credentials, from: FileAt<'_>, what: SeekWhat) -> Result<Option<u64>> {
-        self.0.seek(user, &own_shared(from.file)?, from.offset, what).await
+        self.0.seek(user, &downcast_arc(from.file)?, from.offset, what).await
     }
 
     async fn allocate(&self, user: &Credentials, from: FileAt<'_>, length: u64, punch: bool) -> Result<()> {
-        self.0.allocate(user, own(&**from.file)?, from.offset, length, punch).await
+        self.0.allocate(user, downcast(&**from.file)?, from.offset, length, punch).await
     }
 
     async fn copy(&self, user: &Credentials, from: FileAt<'_>, to: FileAt<'_>, length: u64) -> Result<WriteDone> {
-        let (source, target) = (own_shared(from.file)?, own_shared(to.file)?);
+        let (source, target) = (downcast_arc(from.file)?, downcast_arc(to.file)?);
         let (count, verifier) = self.0.copy(user, (&source, from.offset), (&target, to.offset), length).await?;
         // An empty copy needs no COMMIT.
         Ok(WriteDone { count, stable: count == 0, verifier })
     }
 
     fn data_holders(&self, file: &dyn Object, offset: u64) -> Vec<NodeId> {
-        own::<CachedFile>(file).map_or_else(|_| Vec::new(), |file| self.0.remote().data_holders(&file.id(), offset))
+        downcast::<CachedFile>(file)
+            .map_or_else(|_| Vec::new(), |file| self.0.remote().data_holders(&file.id(), offset))
     }
 
     fn shared_key(&self, object: &dyn Object) -> Option<FileKey> {
-        own::<CachedFile>(object).ok().and_then(|object| self.shared_key_of(&object.id()))
+        downcast::<CachedFile>(object).ok().and_then(|object| self.shared_key_of(&object.id()))
     }
 
     fn shared_key_of(&self, object: &ObjectId) -> Option<FileKey> {
@@ -475,11 +477,11 @@ impl Volume for CachedVolume {
     }
 
     async fn xattr_get(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8]) -> Result<Bytes> {
-        self.0.xattr_get(user, own(&**object)?, name).await
+        self.0.xattr_get(user, downcast(&**object)?, name).await
     }
 
     async fn xattr_list(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Vec<Bytes>> {
-        self.0.xattr_list(user, own(&**object)?).await
+        self.0.xattr_list(user, downcast(&**object)?).await
     }
 
     async fn xattr_set(
@@ -490,10 +492,10 @@ impl Volume for CachedVolume {
         value: &Bytes,
         how: XattrSet,
     ) -> Result<DirectoryChange> {
-        self.0.xattr_set(user, own(&**object)?, name, value, how).await
+        self.0.xattr_set(user, downcast(&**object)?, name, value, how).await
     }
 
     async fn xattr_remove(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8]) -> Result<DirectoryChange> {
-        self.0.xattr_remove(user, own(&**object)?, name).await
+        self.0.xattr_remove(user, downcast(&**object)?, name).await
     }
 }

@@ -18,21 +18,21 @@ use forebay_vfs::{
 use super::{
     CHUNK, CachedFile, CachedSource,
     data::chunk_length,
-    dir_page::HIDDEN,
-    file::{ChangeEnded, Freshness, KeptContent, RequestStamp},
+    dir_page::SILLY_RENAME_PREFIX,
+    file::{CarriedContent, Freshness, MutationOutcome, RequestStamp},
     for_client,
 };
 
 /// The maximum size in chunks of a file whose cached data is carried across a WRITE. Larger files are fetched again.
-const CARRIED_MAX: u64 = 16;
+const CARRIED_CHUNKS_MAX: u64 = 16;
 
 /// The maximum number of bytes for one COPY. The client sends another for the rest.
 const COPY_MAX: u64 = 16 << 20;
 
 /// See [`CachedSource::has_current_dentries`].
-const DENTRY_CURRENT: Duration = Duration::from_secs(1);
+const DENTRY_MAX_AGE: Duration = Duration::from_secs(1);
 /// How often the removal of a silly-rename name is retried, which takes about an hour in all.
-const HIDDEN_TRIES: u32 = 120;
+const SILLY_REMOVE_RETRIES: u32 = 120;
 
 /// The hidden name of a file that was removed while open, which keeps the file usable.
 #[derive(Debug)]
@@ -63,7 +63,7 @@ impl Drop for SillyRename {
         let (name, user) = (self.name.clone(), self.user.clone());
         runtime.spawn(async move {
             let mut removed = source.remove(&user, &dir, &name, false).await;
-            for attempt in 0..HIDDEN_TRIES {
+            for attempt in 0..SILLY_REMOVE_RETRIES {
                 if !matches!(removed, Err(SourceError::Unavailable)) {
                     break;
                 }
@@ -78,28 +78,28 @@ impl Drop for SillyRename {
     }
 }
 
-/// A mutation of one object in flight. If it is dropped without [`Change::end`], its outcome counts as unknown.
-struct Change<'a> {
+/// A mutation of one object in flight. If it is dropped without [`Mutation::end`], its outcome counts as unknown.
+struct Mutation<'a> {
     source: &'a CachedSource,
     file: &'a CachedFile,
     ticket: u64,
     began: Instant,
     /// See [`super::file::FileState::expected_change`].
     expected: Option<u64>,
-    open: bool,
+    is_pending: bool,
 }
 
-impl<'a> Change<'a> {
+impl<'a> Mutation<'a> {
     fn begin(source: &'a CachedSource, file: &'a CachedFile) -> Self {
         let mut state = file.state();
         // Content from before this node became the file owner must not be carried over.
         source.attributes.renew_if_new_owner(file, &mut state);
         // Numbered under the lock, so that the later of two mutations of an object has the higher number.
-        let ticket = source.attributes.next_change();
-        state.begin_change(ticket);
+        let ticket = source.attributes.next_mutation_seq();
+        state.begin_mutation(ticket);
         let expected = state.expected_change();
         drop(state);
-        Self { source, file, ticket, began: Instant::now(), expected, open: true }
+        Self { source, file, ticket, began: Instant::now(), expected, is_pending: true }
     }
 
     /// Checks the pre-operation change attribute in the source's reply. Returns whether cached content may be carried
@@ -109,36 +109,36 @@ impl<'a> Change<'a> {
         if let Some(expected) = self.expected {
             state.check_pre_op(before.is_none_or(|before| before == expected));
         }
-        state.is_ours_alone(self.ticket, before) && state.may_carry(self.began, &self.source.policy())
+        state.is_only_mutation(self.ticket, before) && state.may_carry(self.began, &self.source.policy())
     }
 
     /// Whether the source's reply shows that this mutation was the only change of the directory.
-    fn is_only_change(&self, done: &DirectoryChange) -> bool {
-        done.atomic && self.file.state().is_ours_alone(self.ticket, Some(done.before))
+    fn is_only_change(&self, dir_change: &DirectoryChange) -> bool {
+        dir_change.atomic && self.file.state().is_only_mutation(self.ticket, Some(dir_change.before))
     }
 
-    fn end(mut self, after: Option<&FileAttributes>, kept: Option<KeptContent>) {
-        self.open = false;
-        self.finish(after, kept);
+    fn end(mut self, after: Option<&FileAttributes>, carried: Option<CarriedContent>) {
+        self.is_pending = false;
+        self.finish(after, carried);
     }
 
-    fn finish(&self, after: Option<&FileAttributes>, kept: Option<KeptContent>) {
+    fn finish(&self, after: Option<&FileAttributes>, carried: Option<CarriedContent>) {
         let mut state = self.file.state();
         // Another mutation may have begun during the cache update.
-        let is_alone = state.changing == 1 && state.epoch == self.ticket;
-        let kept = kept.filter(|_| is_alone);
-        if kept.is_none() {
+        let is_exclusive = state.changing == 1 && state.epoch == self.ticket;
+        let carried = carried.filter(|_| is_exclusive);
+        if carried.is_none() {
             self.source.context.counters.private_contents.increment(1);
         }
-        let epoch = self.source.attributes.next_change();
+        let epoch = self.source.attributes.next_mutation_seq();
         let (nonce, policy) = (self.source.attributes.next_nonce(), self.source.policy());
-        state.end_change(ChangeEnded { after, began: self.began, epoch, kept, is_alone }, nonce, &policy);
+        state.end_mutation(MutationOutcome { after, began: self.began, epoch, carried, is_exclusive }, nonce, &policy);
     }
 }
 
-impl Drop for Change<'_> {
+impl Drop for Mutation<'_> {
     fn drop(&mut self) {
-        if self.open {
+        if self.is_pending {
             self.finish(None, None);
         }
     }
@@ -153,18 +153,18 @@ impl CachedSource {
         data: Bytes,
         stable: bool,
     ) -> Result<WriteDone, SourceError> {
-        let change = Change::begin(self, file);
-        let by = for_client(user);
-        let written = self.context.remote.write(&by, &file.id(), offset, data.clone(), stable).await;
+        let mutation = Mutation::begin(self, file);
+        let ctx = for_client(user);
+        let written = self.context.remote.write(&ctx, &file.id(), offset, data.clone(), stable).await;
         let written = written.map_err(|error| self.attributes.mark_if_stale(file, error))?;
         let after = &written.changed.attributes;
-        let kept = if change.check_pre_op(written.changed.before) {
-            let taken = data.slice(..data.len().min(written.count as usize));
-            self.carry_over(file, offset, &taken, after.size).await
+        let carried = if mutation.check_pre_op(written.changed.before) {
+            let accepted = data.slice(..data.len().min(written.count as usize));
+            self.carry_over(file, offset, &accepted, after.size).await
         } else {
             None
         };
-        change.end(Some(after), kept.map(KeptContent::Under));
+        mutation.end(Some(after), carried.map(CarriedContent::NewVersion));
         Ok(WriteDone { count: written.count.into(), stable: written.stable, verifier: written.verifier })
     }
 
@@ -172,20 +172,20 @@ impl CachedSource {
     async fn carry_over(&self, file: &CachedFile, offset: u64, data: &Bytes, size: u64) -> Option<u64> {
         let (old, old_size) = {
             let state = file.state();
-            (state.content(), state.attributes.size)
+            (state.version_id(), state.attributes.size)
         };
         let chunks = size.div_ceil(CHUNK);
         let end = offset + data.len() as u64;
-        if chunks > CARRIED_MAX || end > size {
+        if chunks > CARRIED_CHUNKS_MAX || end > size {
             return None;
         }
-        let content = self.attributes.next_nonce();
+        let version_id = self.attributes.next_nonce();
         for index in 0..chunks {
             let start = index * CHUNK;
             let length = chunk_length(size, index);
             let touched = offset < start + length && end > start;
             let before = self.data.whole_in_ram(file, old, index, old_size);
-            let now = if touched {
+            let updated = if touched {
                 let from = offset.max(start) - offset;
                 let to = end.min(start + length) - offset;
                 let part = data.slice(from as usize..to as usize);
@@ -194,11 +194,11 @@ impl CachedSource {
                 // A chunk that has grown because of a write beyond it is left to be fetched again.
                 before.filter(|chunk| chunk.len() as u64 == length)
             };
-            if let Some(bytes) = now {
-                self.data.keep_private(file, content, index, bytes).await;
+            if let Some(bytes) = updated {
+                self.data.insert_tentative(file, version_id, index, bytes).await;
             }
         }
-        Some(content)
+        Some(version_id)
     }
 
     /// Keeps a file open at the source, so that it remains usable after its last link is removed.
@@ -217,12 +217,12 @@ impl CachedSource {
 
     /// Commits written data to stable storage and returns the source's write verifier.
     pub async fn commit(&self, user: &Credentials, file: &CachedFile) -> Result<u64, SourceError> {
-        let asked = self.attributes.stamp_request();
+        let stamp = self.attributes.stamp_request();
         let committed = self.context.remote.commit(&for_client(user), &file.id()).await;
         let committed = committed.map_err(|error| self.attributes.mark_if_stale(file, error))?;
         // This saves the revalidation that overlapping WRITEs would need. In a cluster the file owner revalidates.
         if self.context.cluster.is_none() {
-            self.attributes.observe(file, &mut file.state(), (&committed.attributes, asked), &AttributeSource::Source);
+            self.attributes.observe(file, &mut file.state(), (&committed.attributes, stamp), &AttributeSource::Source);
         }
         Ok(committed.verifier)
     }
@@ -236,23 +236,23 @@ impl CachedSource {
         if *set == SetAttributes::default() {
             return Ok(());
         }
-        let change = Change::begin(self, file);
-        let changed = self.context.remote.set_attributes(&for_client(user), &file.id(), set).await;
-        self.end_attributes(change, changed, set.size.is_none()).map(drop)
+        let mutation = Mutation::begin(self, file);
+        let wcc = self.context.remote.set_attributes(&for_client(user), &file.id(), set).await;
+        self.end_attributes(mutation, wcc, set.size.is_none()).map(drop)
     }
 
     /// Ends a mutation that returns WCC data. `same_data` means that it left the content unchanged.
     fn end_attributes(
         &self,
-        change: Change<'_>,
-        changed: Result<WccData, SourceError>,
+        mutation: Mutation<'_>,
+        wcc: Result<WccData, SourceError>,
         same_data: bool,
     ) -> Result<DirectoryChange, SourceError> {
-        let changed = changed.map_err(|error| self.attributes.mark_if_stale(change.file, error))?;
-        let same = change.check_pre_op(changed.before) && same_data;
-        let before = changed.before.unwrap_or_else(|| change.file.state().attributes.change);
-        let (after, attributes) = (changed.attributes.change, changed.attributes);
-        change.end(Some(&attributes), same.then_some(KeptContent::Same));
+        let wcc = wcc.map_err(|error| self.attributes.mark_if_stale(mutation.file, error))?;
+        let same = mutation.check_pre_op(wcc.before) && same_data;
+        let before = wcc.before.unwrap_or_else(|| mutation.file.state().attributes.change);
+        let (after, attributes) = (wcc.attributes.change, wcc.attributes);
+        mutation.end(Some(&attributes), same.then_some(CarriedContent::Same));
         Ok(DirectoryChange { atomic: false, before, after, attributes: Some(attributes) })
     }
 
@@ -265,12 +265,12 @@ impl CachedSource {
         exclusive: bool,
         set: &SetAttributes,
     ) -> Result<(Arc<CachedFile>, bool, DirectoryChange), SourceError> {
-        let change = Change::begin(self, dir);
-        let asked = self.attributes.stamp_request();
-        let made = self.context.remote.create(&for_client(user), &dir.id(), name, exclusive, set).await;
-        let made = made.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
-        let file = self.admit_made(user, change, name, &made, asked).await;
-        Ok((file, made.created, made.directory))
+        let mutation = Mutation::begin(self, dir);
+        let stamp = self.attributes.stamp_request();
+        let created = self.context.remote.create(&for_client(user), &dir.id(), name, exclusive, set).await;
+        let created = created.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
+        let file = self.admit_created(user, mutation, name, &created, stamp).await;
+        Ok((file, created.created, created.directory))
     }
 
     /// Creates an object other than a regular file.
@@ -282,42 +282,42 @@ impl CachedSource {
         object: &NewObject,
         set: &SetAttributes,
     ) -> Result<(Arc<CachedFile>, DirectoryChange), SourceError> {
-        let change = Change::begin(self, dir);
-        let asked = self.attributes.stamp_request();
-        let made = self.context.remote.make(&for_client(user), &dir.id(), name, object, set).await;
-        let made = made.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
-        let file = self.admit_made(user, change, name, &made, asked).await;
-        Ok((file, made.directory))
+        let mutation = Mutation::begin(self, dir);
+        let stamp = self.attributes.stamp_request();
+        let created = self.context.remote.make(&for_client(user), &dir.id(), name, object, set).await;
+        let created = created.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
+        let file = self.admit_created(user, mutation, name, &created, stamp).await;
+        Ok((file, created.directory))
     }
 
-    async fn admit_made(
+    async fn admit_created(
         &self,
         user: &Credentials,
-        change: Change<'_>,
+        mutation: Mutation<'_>,
         name: &[u8],
-        made: &CreateResult,
-        asked: RequestStamp,
+        created: &CreateResult,
+        stamp: RequestStamp,
     ) -> Arc<CachedFile> {
-        let file = self.data.admit_seen(user, &made.object, None, asked).await;
-        self.end_directory(change, &made.directory, &[(name, Some(file.key()))]);
+        let file = self.data.admit_object(user, &created.object, None, stamp).await;
+        self.end_directory(mutation, &created.directory, &[(name, Some(file.key()))]);
         file
     }
 
     /// Ends a mutation of a directory. Its dentries stay cached, with `names` applied, if no other change intervened.
-    fn end_directory(&self, change: Change<'_>, done: &DirectoryChange, names: &[(&[u8], Option<u128>)]) {
-        let alone = change.is_only_change(done);
-        let dir = change.file;
-        let (after, told) = {
+    fn end_directory(&self, mutation: Mutation<'_>, dir_change: &DirectoryChange, names: &[(&[u8], Option<u128>)]) {
+        let is_exclusive = mutation.is_only_change(dir_change);
+        let dir = mutation.file;
+        let (after, has_attributes) = {
             let mut state = dir.state();
-            if alone {
+            if is_exclusive {
                 names.iter().for_each(|(name, key)| state.set_name(name, *key));
             }
-            let known = FileAttributes { change: done.after, ..state.attributes.clone() };
-            (done.attributes.clone().unwrap_or(known), done.attributes.is_some())
+            let cached = FileAttributes { change: dir_change.after, ..state.attributes.clone() };
+            (dir_change.attributes.clone().unwrap_or(cached), dir_change.attributes.is_some())
         };
         // The dentries stay, but a new version ID is needed to invalidate the cached pages.
-        change.end(Some(&after), alone.then(|| KeptContent::Under(self.attributes.next_nonce())));
-        if !told {
+        mutation.end(Some(&after), is_exclusive.then(|| CarriedContent::NewVersion(self.attributes.next_nonce())));
+        if !has_attributes {
             dir.state().invalidate(None);
         }
     }
@@ -330,67 +330,67 @@ impl CachedSource {
         dir: &Arc<CachedFile>,
         name: &[u8],
     ) -> Result<DirectoryChange, SourceError> {
-        let (of_dir, of_file) = (Change::begin(self, dir), Change::begin(self, file));
+        let (dir_mutation, file_mutation) = (Mutation::begin(self, dir), Mutation::begin(self, file));
         let linked = self.context.remote.link(&for_client(user), &file.id(), &dir.id(), name).await;
         // A stale error does not identify the object, so neither is marked as gone.
-        let done = linked?;
-        self.end_directory(of_dir, &done, &[(name, Some(file.key()))]);
+        let dir_change = linked?;
+        self.end_directory(dir_mutation, &dir_change, &[(name, Some(file.key()))]);
         // The reply has no post-operation attributes for the file.
-        of_file.end(None, None);
-        Ok(done)
+        file_mutation.end(None, None);
+        Ok(dir_change)
     }
 
-    /// Removes a name. With `hide` the file is silly-renamed instead, and removed when the [`SillyRename`] is dropped.
+    /// Removes a name. With `silly_rename` the file is silly-renamed instead, and removed when the [`SillyRename`] is dropped.
     pub async fn remove(
         self: &Arc<Self>,
         user: &Credentials,
         dir: &Arc<CachedFile>,
         name: &[u8],
-        hide: bool,
+        silly_rename: bool,
     ) -> Result<(DirectoryChange, Option<SillyRename>), SourceError> {
-        if hide {
-            return self.hide(user, dir, name).await;
+        if silly_rename {
+            return self.silly_rename(user, dir, name).await;
         }
-        let target = self.known_object(dir, name);
+        let target = self.cached_object(dir, name);
         let exists = target.is_some() && self.has_current_dentries(dir);
-        let change = Change::begin(self, dir);
-        let of_file = target.as_deref().map(|file| Change::begin(self, file));
-        let (by, id) = (for_client(user), dir.id());
+        let mutation = Mutation::begin(self, dir);
+        let file_mutation = target.as_deref().map(|file| Mutation::begin(self, file));
+        let (ctx, id) = (for_client(user), dir.id());
         let removed = match exists {
-            true => self.context.remote.remove_existing(&by, &id, name).await,
-            false => self.context.remote.remove(&by, &id, name).await,
+            true => self.context.remote.remove_existing(&ctx, &id, name).await,
+            false => self.context.remote.remove(&ctx, &id, name).await,
         };
-        let done = removed.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
-        self.end_directory(change, &done, &[(name, None)]);
-        if let Some(of_file) = of_file {
+        let dir_change = removed.map_err(|error| self.attributes.mark_if_stale(dir, error))?;
+        self.end_directory(mutation, &dir_change, &[(name, None)]);
+        if let Some(file_mutation) = file_mutation {
             // The object may have other links, so it is invalidated but not marked as gone.
-            of_file.end(None, None);
+            file_mutation.end(None, None);
         }
-        Ok((done, None))
+        Ok((dir_change, None))
     }
 
     /// Silly-renames a file.
-    async fn hide(
+    async fn silly_rename(
         self: &Arc<Self>,
         user: &Credentials,
         dir: &Arc<CachedFile>,
         name: &[u8],
     ) -> Result<(DirectoryChange, Option<SillyRename>), SourceError> {
-        let hidden = self.hidden_name();
-        let file = self.known_object(dir, name);
-        if let Some(root) = self.hiding_place(user, dir, file.as_deref()).await
-            && let Ok((change, _, _)) = self.rename(user, (dir, name), (&root, &hidden), None).await
+        let silly_name = self.silly_name();
+        let file = self.cached_object(dir, name);
+        if let Some(root) = self.silly_rename_dir(user, dir, file.as_deref()).await
+            && let Ok((change, _, _)) = self.rename(user, (dir, name), (&root, &silly_name), None).await
         {
-            return Ok((change, Some(self.hidden(&root, hidden, user))));
+            return Ok((change, Some(self.silly_guard(&root, silly_name, user))));
         }
-        let (change, _, _) = self.rename(user, (dir, name), (dir, &hidden), None).await?;
-        Ok((change, Some(self.hidden(dir, hidden, user))))
+        let (change, _, _) = self.rename(user, (dir, name), (dir, &silly_name), None).await?;
+        Ok((change, Some(self.silly_guard(dir, silly_name, user))))
     }
 
     /// The export's root, if a silly-renamed file may move there, where it does not block the removal of its directory.
     /// That requires that every user who can reach the root can also reach `dir`, and that the user may remove the file
     /// from the root later.
-    async fn hiding_place(
+    async fn silly_rename_dir(
         &self,
         user: &Credentials,
         dir: &Arc<CachedFile>,
@@ -407,81 +407,81 @@ impl CachedSource {
         if mode & STICKY != 0 && !owns(owner) && !owns(file?.state().attributes.uid) {
             return None;
         }
-        let mut above = dir.clone();
+        let mut ancestor = dir.clone();
         for _ in 0..DEPTH_MAX {
-            if above.state().attributes.mode & 0o001 == 0 {
+            if ancestor.state().attributes.mode & 0o001 == 0 {
                 return None;
             }
-            match self.parent(user, &above).await.ok()? {
-                Some(parent) if !Arc::ptr_eq(&parent, &root) => above = parent,
+            match self.parent(user, &ancestor).await.ok()? {
+                Some(parent) if !Arc::ptr_eq(&parent, &root) => ancestor = parent,
                 _ => return Some(root),
             }
         }
         None
     }
 
-    fn hidden_name(&self) -> Bytes {
-        let mut name = HIDDEN.to_vec();
+    fn silly_name(&self) -> Bytes {
+        let mut name = SILLY_RENAME_PREFIX.to_vec();
         name.extend_from_slice(uuid::Uuid::new_v4().simple().to_string().as_bytes());
         name.into()
     }
 
-    fn hidden(self: &Arc<Self>, dir: &Arc<CachedFile>, name: Bytes, user: &Credentials) -> SillyRename {
+    fn silly_guard(self: &Arc<Self>, dir: &Arc<CachedFile>, name: Bytes, user: &Credentials) -> SillyRename {
         SillyRename { source: self.clone(), dir: dir.clone(), name, user: user.clone() }
     }
 
     /// Whether the directory was validated so recently that a dentry is as good as a lookup at the source.
     fn has_current_dentries(&self, dir: &CachedFile) -> bool {
-        dir.state().asked.is_some_and(|validated| validated.elapsed() < DENTRY_CURRENT)
+        dir.state().asked.is_some_and(|validated| validated.elapsed() < DENTRY_MAX_AGE)
     }
 
-    fn known_object(&self, dir: &CachedFile, name: &[u8]) -> Option<Arc<CachedFile>> {
+    fn cached_object(&self, dir: &CachedFile, name: &[u8]) -> Option<Arc<CachedFile>> {
         let key = dir.state().name(name)??;
         self.attributes.table.get(key)
     }
 
-    /// Renames an object. `hide` is the file being replaced, if it needs a silly-rename link first.
+    /// Renames an object. `silly_rename` is the file being replaced, if it needs a silly-rename link first.
     pub async fn rename(
         self: &Arc<Self>,
         user: &Credentials,
         (from, old): (&Arc<CachedFile>, &[u8]),
         (to, new): (&Arc<CachedFile>, &[u8]),
-        hide: Option<&Arc<CachedFile>>,
+        silly_rename: Option<&Arc<CachedFile>>,
     ) -> Result<(DirectoryChange, DirectoryChange, Option<SillyRename>), SourceError> {
-        let replaced = hide.cloned().or_else(|| self.known_object(to, new));
-        let mut hidden = None;
-        if let Some(file) = hide {
-            let name = self.hidden_name();
-            let mut place = self.hiding_place(user, to, Some(file)).await.unwrap_or_else(|| to.clone());
-            let mut linked = self.link(user, file, &place, &name).await;
-            if linked.is_err() && !Arc::ptr_eq(&place, to) {
-                place = to.clone();
-                linked = self.link(user, file, &place, &name).await;
+        let replaced = silly_rename.cloned().or_else(|| self.cached_object(to, new));
+        let mut silly = None;
+        if let Some(file) = silly_rename {
+            let name = self.silly_name();
+            let mut link_dir = self.silly_rename_dir(user, to, Some(file)).await.unwrap_or_else(|| to.clone());
+            let mut linked = self.link(user, file, &link_dir, &name).await;
+            if linked.is_err() && !Arc::ptr_eq(&link_dir, to) {
+                link_dir = to.clone();
+                linked = self.link(user, file, &link_dir, &name).await;
             }
             match linked {
-                Ok(_) => hidden = Some(self.hidden(&place, name, user)),
+                Ok(_) => silly = Some(self.silly_guard(&link_dir, name, user)),
                 // The link cannot be created, so clients that have the file open lose it.
                 Err(SourceError::UNSUPPORTED | SourceError::Errno(libc::EMLINK | libc::EPERM | libc::EACCES)) => {}
                 Err(error) => return Err(error),
             }
         }
-        let moved = self.known_object(from, old);
+        let moved = self.cached_object(from, old);
         let existing = moved.as_ref().filter(|_| self.has_current_dentries(from)).map(|file| file.id());
         let same_directory = Arc::ptr_eq(from, to);
-        let of_from = Change::begin(self, from);
-        let of_to = (!same_directory).then(|| Change::begin(self, to));
-        let of_files = [moved.as_deref(), replaced.as_deref()];
-        let of_files = of_files.map(|file| file.map(|file| Change::begin(self, file)));
-        let (by, old_place, new_place) = (for_client(user), (&from.id(), old), (&to.id(), new));
+        let from_mutation = Mutation::begin(self, from);
+        let to_mutation = (!same_directory).then(|| Mutation::begin(self, to));
+        let file_mutations = [moved.as_deref(), replaced.as_deref()];
+        let file_mutations = file_mutations.map(|file| file.map(|file| Mutation::begin(self, file)));
+        let (ctx, old_entry, new_entry) = (for_client(user), (&from.id(), old), (&to.id(), new));
         let renamed = match &existing {
-            Some(object) => self.context.remote.rename_existing(&by, object, old_place, new_place).await,
-            None => self.context.remote.rename(&by, old_place, new_place).await,
+            Some(object) => self.context.remote.rename_existing(&ctx, object, old_entry, new_entry).await,
+            None => self.context.remote.rename(&ctx, old_entry, new_entry).await,
         };
         // On failure, dropping `hidden` removes the silly-rename link again.
-        let (done_from, done_to) = renamed?;
+        let (from_change, to_change) = renamed?;
         // The cached dentries say what was moved, and over what, only if neither directory had changed at the source.
-        let are_unchanged =
-            of_from.is_only_change(&done_from) && of_to.as_ref().is_none_or(|it| it.is_only_change(&done_to));
+        let are_unchanged = from_mutation.is_only_change(&from_change)
+            && to_mutation.as_ref().is_none_or(|it| it.is_only_change(&to_change));
         let key = moved.as_ref().map(|file| file.key()).filter(|_| are_unchanged);
         // RENAME does nothing if both names are links to one object.
         let is_same_object = key.is_some() && key == replaced.as_ref().map(|file| file.key());
@@ -491,16 +491,16 @@ impl CachedSource {
                 to.state().set_name(new, Some(key));
             }
             None => {
-                from.state().forget_name(old);
-                to.state().forget_name(new);
+                from.state().remove_name(old);
+                to.state().remove_name(new);
             }
         }
-        self.end_directory(of_from, &done_from, &[]);
-        if let Some(of_to) = of_to {
-            self.end_directory(of_to, &done_to, &[]);
+        self.end_directory(from_mutation, &from_change, &[]);
+        if let Some(to_mutation) = to_mutation {
+            self.end_directory(to_mutation, &to_change, &[]);
         }
-        of_files.into_iter().flatten().for_each(|change| change.end(None, None));
-        Ok((done_from, done_to, hidden))
+        file_mutations.into_iter().flatten().for_each(|mutation| mutation.end(None, None));
+        Ok((from_change, to_change, silly))
     }
 
     /// The target of a symbolic link.
@@ -518,13 +518,13 @@ impl CachedSource {
             .read_link(&for_client(user), &link.id())
             .await
             .map_err(|e| self.attributes.mark_if_stale(link, e))?;
-        link.state().more_mut().link = Some(target.clone());
+        link.state().cold_mut().link = Some(target.clone());
         Ok(target)
     }
 
     fn cached_link(&self, link: &CachedFile) -> Option<Bytes> {
         let state = link.state();
-        if state.gone { None } else { state.more()?.link.clone() }
+        if state.gone { None } else { state.cold()?.link.clone() }
     }
 
     /// The offset of the next data or hole. If the source does not support SEEK, the whole file counts as data.
@@ -537,7 +537,7 @@ impl CachedSource {
     ) -> Result<Option<u64>, SourceError> {
         match self.context.remote.seek(&for_client(user), &file.id(), offset, what).await {
             Err(SourceError::UNSUPPORTED) => {
-                let size = self.attributes.revalidate(user, file, Freshness::Window).await?.size;
+                let size = self.attributes.revalidate(user, file, Freshness::Timeout).await?.size;
                 let found = if what == SeekWhat::Data { offset } else { size };
                 Ok((offset < size).then_some(found))
             }
@@ -554,9 +554,9 @@ impl CachedSource {
         length: u64,
         punch: bool,
     ) -> Result<(), SourceError> {
-        let change = Change::begin(self, file);
-        let changed = self.context.remote.allocate(&for_client(user), &file.id(), offset, length, punch).await;
-        self.end_attributes(change, changed, false).map(drop)
+        let mutation = Mutation::begin(self, file);
+        let wcc = self.context.remote.allocate(&for_client(user), &file.id(), offset, length, punch).await;
+        self.end_attributes(mutation, wcc, false).map(drop)
     }
 
     /// Copies a range on this node, reading from the cache and writing through, so that the data does not cross the
@@ -580,10 +580,10 @@ impl CachedSource {
             match written {
                 // A new verifier means that earlier writes may be lost. Returning the first one lets the client detect
                 // that at COMMIT.
-                Ok(done) if copied > 0 && done.verifier != verifier => break,
-                Ok(done) => {
-                    copied += done.count;
-                    verifier = done.verifier;
+                Ok(written) if copied > 0 && written.verifier != verifier => break,
+                Ok(written) => {
+                    copied += written.count;
+                    verifier = written.verifier;
                 }
                 Err(error) if copied == 0 => return Err(error),
                 // Report the partial copy. The next call gets the error again.
@@ -612,9 +612,9 @@ impl CachedSource {
         value: &Bytes,
         how: XattrSet,
     ) -> Result<DirectoryChange, SourceError> {
-        let change = Change::begin(self, file);
-        let changed = self.context.remote.xattr_set(&for_client(user), &file.id(), name, value, how).await;
-        self.end_attributes(change, changed, file.kind() != FileKind::Directory)
+        let mutation = Mutation::begin(self, file);
+        let wcc = self.context.remote.xattr_set(&for_client(user), &file.id(), name, value, how).await;
+        self.end_attributes(mutation, wcc, file.kind() != FileKind::Directory)
     }
 
     /// Removes an extended attribute.
@@ -624,9 +624,9 @@ impl CachedSource {
         file: &CachedFile,
         name: &[u8],
     ) -> Result<DirectoryChange, SourceError> {
-        let change = Change::begin(self, file);
-        let changed = self.context.remote.xattr_remove(&for_client(user), &file.id(), name).await;
-        self.end_attributes(change, changed, file.kind() != FileKind::Directory)
+        let mutation = Mutation::begin(self, file);
+        let wcc = self.context.remote.xattr_remove(&for_client(user), &file.id(), name).await;
+        self.end_attributes(mutation, wcc, file.kind() != FileKind::Directory)
     }
 }
 
@@ -646,8 +646,8 @@ fn overlay(before: Option<Bytes>, part: Bytes, at: u64, length: u64, new: bool) 
     let end = at + part.len();
     // The gap between the old end of the file and the write is a hole.
     let mut bytes = BytesMut::zeroed(usize::try_from(length).ok()?);
-    let kept = before.len().min(bytes.len());
-    bytes[..kept].copy_from_slice(&before[..kept]);
+    let len = before.len().min(bytes.len());
+    bytes[..len].copy_from_slice(&before[..len]);
     bytes.get_mut(at..end)?.copy_from_slice(&part);
     Some(bytes.freeze())
 }

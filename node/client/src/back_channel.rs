@@ -23,11 +23,11 @@ pub struct BackChannel {
 }
 
 impl BackChannel {
-    /// Builds the reply to a callback; `None` if the call is malformed. `recalled` handles CB_LAYOUTRECALL.
-    pub fn answer(&mut self, call: Bytes, recalled: impl Fn(&CbLayoutRecallArgs) -> Status) -> Option<Encoded> {
-        self.answer_each(call, |op| match op {
+    /// Builds the reply to a callback; `None` if the call is malformed. `on_recall` handles CB_LAYOUTRECALL.
+    pub fn handle(&mut self, call: Bytes, on_recall: impl Fn(&CbLayoutRecallArgs) -> Status) -> Option<Encoded> {
+        self.handle_with(call, |op| match op {
             CallbackOp::LayoutRecall(args) => {
-                let status = recalled(args);
+                let status = on_recall(args);
                 Some(CallbackReply::LayoutRecall(if status == Status::Ok { Ok(()) } else { Err(status) }))
             }
             // CB_NOTIFY_LOCK is only a hint, so acknowledging it is enough.
@@ -36,9 +36,9 @@ impl BackChannel {
         })
     }
 
-    /// Like [`BackChannel::answer`], but `run` handles every operation except CB_SEQUENCE. It returns `None` for an
+    /// Like [`BackChannel::handle`], but `run` handles every operation except CB_SEQUENCE. It returns `None` for an
     /// unsupported one, which gets NFS4ERR_OP_ILLEGAL.
-    pub fn answer_each(
+    pub fn handle_with(
         &mut self,
         call: Bytes,
         mut run: impl FnMut(&CallbackOp) -> Option<CallbackReply>,
@@ -50,9 +50,9 @@ impl BackChannel {
         for _ in 0..header.operations.min(8) {
             let reply = match CallbackOp::decode(&mut call.arguments).ok()? {
                 CallbackOp::Sequence(args) => {
-                    let begun = self.sequence(&args);
-                    status = begun.as_ref().err().copied().unwrap_or(Status::Ok);
-                    CallbackReply::Sequence(begun)
+                    let result = self.sequence(&args);
+                    status = result.as_ref().err().copied().unwrap_or(Status::Ok);
+                    CallbackReply::Sequence(result)
                 }
                 op => {
                     let reply = run(&op).unwrap_or(CallbackReply::Illegal(Err(Status::OpIllegal)));

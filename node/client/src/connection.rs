@@ -30,7 +30,7 @@ use crate::encrypted;
 /// Maximum size of a reply record: a full READ with its headers, plus a margin for servers that send more.
 const REPLY_MAX: u32 = 8 << 20;
 /// Capacity of the callback queue. Further callbacks are dropped.
-const CALLS_MAX: usize = 16;
+const CALLBACKS_MAX: usize = 16;
 /// The `msg_type` of a call (RFC 5531 §9), which follows the XID.
 const CALL: [u8; 4] = [0; 4];
 
@@ -56,21 +56,21 @@ pub enum CallError {
 }
 
 /// The write half of a connection.
-trait Writes: AsyncWrite + std::fmt::Debug + Send + Unpin {}
-impl<T: AsyncWrite + std::fmt::Debug + Send + Unpin> Writes for T {}
+trait WriteHalf: AsyncWrite + std::fmt::Debug + Send + Unpin {}
+impl<T: AsyncWrite + std::fmt::Debug + Send + Unpin> WriteHalf for T {}
 
-type Waiting = Arc<Mutex<Option<HashMap<u32, oneshot::Sender<Bytes>>>>>;
-type Called = Arc<Mutex<Option<mpsc::Sender<Bytes>>>>;
+type PendingCalls = Arc<Mutex<Option<HashMap<u32, oneshot::Sender<Bytes>>>>>;
+type CallbackSender = Arc<Mutex<Option<mpsc::Sender<Bytes>>>>;
 
 /// A connection. Calls may be made from many tasks at once.
 #[derive(Debug)]
 pub struct Connection {
-    writer: tokio::sync::Mutex<Box<dyn Writes>>,
-    waiting: Waiting,
-    called: Called,
+    writer: tokio::sync::Mutex<Box<dyn WriteHalf>>,
+    pending: PendingCalls,
+    callbacks: CallbackSender,
     /// The initial callback queue, until [`Connection::calls`] takes it. The first callback can arrive right after the
     /// CREATE_SESSION reply.
-    early: Mutex<Option<mpsc::Receiver<Bytes>>>,
+    first_receiver: Mutex<Option<mpsc::Receiver<Bytes>>>,
     xid: AtomicU32,
     credential: Credential,
     reader: AbortHandle,
@@ -92,7 +92,7 @@ impl Connection {
     pub fn over(stream: TcpStream, credential: Credential) -> io::Result<Self> {
         stream.set_nodelay(true)?;
         let (reader, writer) = stream.into_split();
-        Ok(Self::within(reader, writer, credential))
+        Ok(Self::from_halves(reader, writer, credential))
     }
 
     /// Like [`Connection::connect`], with RPC-with-TLS. The server's certificate must be valid for `name`.
@@ -119,25 +119,25 @@ impl Connection {
         name: ServerName<'static>,
     ) -> io::Result<Self> {
         stream.set_nodelay(true)?;
-        let (reader, writer) = tokio::io::split(encrypted::begin(stream, (PROGRAM, VERSION), config, name).await?);
-        Ok(Self::within(reader, writer, credential))
+        let (reader, writer) = tokio::io::split(encrypted::upgrade(stream, (PROGRAM, VERSION), config, name).await?);
+        Ok(Self::from_halves(reader, writer, credential))
     }
 
     /// Creates a connection over any pair of byte streams.
-    pub fn within(
+    pub fn from_halves(
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + std::fmt::Debug + Send + Unpin + 'static,
         credential: Credential,
     ) -> Self {
-        let waiting: Waiting = Arc::new(Mutex::new(Some(HashMap::new())));
-        let (sender, early) = mpsc::channel(CALLS_MAX);
-        let called: Called = Arc::new(Mutex::new(Some(sender)));
-        let task = tokio::spawn(read_replies(reader, waiting.clone(), called.clone()));
+        let pending: PendingCalls = Arc::new(Mutex::new(Some(HashMap::new())));
+        let (sender, first_receiver) = mpsc::channel(CALLBACKS_MAX);
+        let callbacks: CallbackSender = Arc::new(Mutex::new(Some(sender)));
+        let task = tokio::spawn(read_replies(reader, pending.clone(), callbacks.clone()));
         Self {
             writer: tokio::sync::Mutex::new(Box::new(writer)),
-            waiting,
-            called,
-            early: Mutex::new(Some(early)),
+            pending,
+            callbacks,
+            first_receiver: Mutex::new(Some(first_receiver)),
             xid: AtomicU32::new(1),
             credential,
             reader: task.abort_handle(),
@@ -149,8 +149,8 @@ impl Connection {
         let first = record.segments().first().and_then(|segment| segment.first_chunk::<4>());
         let xid = first.map_or(0, |xid| u32::from_be_bytes(*xid));
         let (sender, receiver) = oneshot::channel();
-        match self.waiting.lock().as_mut() {
-            Some(waiting) => waiting.insert(xid, sender),
+        match self.pending.lock().as_mut() {
+            Some(pending) => pending.insert(xid, sender),
             None => return Err(closed().into()),
         };
         self.send(&record).await?;
@@ -179,11 +179,11 @@ impl Connection {
     /// Returns a receiver for the server's callbacks, replacing any earlier one. The first receiver also gets the
     /// callbacks that arrived before it was requested.
     pub fn calls(&self) -> mpsc::Receiver<Bytes> {
-        if let Some(calls) = self.early.lock().take() {
+        if let Some(calls) = self.first_receiver.lock().take() {
             return calls;
         }
-        let (sender, calls) = mpsc::channel(CALLS_MAX);
-        *self.called.lock() = Some(sender);
+        let (sender, calls) = mpsc::channel(CALLBACKS_MAX);
+        *self.callbacks.lock() = Some(sender);
         calls
     }
 
@@ -248,18 +248,18 @@ fn closed() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionReset, "closed by the server")
 }
 
-async fn read_replies(mut reader: impl AsyncRead + Unpin, waiting: Waiting, called: Called) {
+async fn read_replies(mut reader: impl AsyncRead + Unpin, pending: PendingCalls, callbacks: CallbackSender) {
     let mut records = RecordReader::new(REPLY_MAX);
     let mut input = BytesMut::new();
     loop {
         match records.next_record(&mut input) {
             Ok(Some(record)) if record.get(4..8) == Some(&CALL) => {
                 // The callback is dropped if the receiver is gone or the queue is full.
-                let _ = called.lock().as_ref().map(|called| called.try_send(record));
+                let _ = callbacks.lock().as_ref().map(|callbacks| callbacks.try_send(record));
             }
-            Ok(Some(record)) => deliver(&waiting, record),
+            Ok(Some(record)) => deliver(&pending, record),
             Ok(None) => {
-                records.make_room(&mut input, 16 << 10);
+                records.reserve(&mut input, 16 << 10);
                 if !matches!(reader.read_buf(&mut input).await, Ok(1..)) {
                     break;
                 }
@@ -268,13 +268,13 @@ async fn read_replies(mut reader: impl AsyncRead + Unpin, waiting: Waiting, call
         }
     }
     // Fail all pending and future calls.
-    waiting.lock().take();
-    called.lock().take();
+    pending.lock().take();
+    callbacks.lock().take();
 }
 
-fn deliver(waiting: &Waiting, record: Bytes) {
+fn deliver(pending: &PendingCalls, record: Bytes) {
     let Some(xid) = record.first_chunk::<4>().map(|xid| u32::from_be_bytes(*xid)) else { return };
-    let sender = waiting.lock().as_mut().and_then(|waiting| waiting.remove(&xid));
+    let sender = pending.lock().as_mut().and_then(|pending| pending.remove(&xid));
     // The caller may have stopped waiting for this reply.
     if let Some(sender) = sender {
         let _ = sender.send(record);

@@ -15,8 +15,11 @@ use tokio::{
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-/// Maximum size of a reply that [`ask`] accepts, ample for the AUTH_TLS probe.
-const ANSWER_MAX: u32 = 1024;
+#[doc(hidden)]
+pub use crate::compat::encrypted::*;
+
+/// Maximum size of a reply that [`round_trip`] accepts, ample for the AUTH_TLS probe.
+const REPLY_MAX: u32 = 1024;
 const READ_BYTES: usize = 128 << 10;
 /// Offset of a reply's verifier body: after the XID, `REPLY`, `MSG_ACCEPTED`, the flavour and the length.
 const VERIFIER_AT: usize = 20;
@@ -26,7 +29,7 @@ const VERIFIER_AT: usize = 20;
 ///
 /// # Errors
 /// The server does not support TLS, or either side rejects the other's certificate.
-pub async fn begin(
+pub async fn upgrade(
     mut tcp: TcpStream,
     (program, version): (u32, u32),
     config: Arc<ClientConfig>,
@@ -36,18 +39,18 @@ pub async fn begin(
     let header = CallHeader { xid: 0, program, version, procedure: PROC_NULL, credential };
     let mut writer = Writer::new();
     header.encode(&mut writer);
-    let reply = ask(&mut tcp, &writer.finish()).await?;
+    let reply = round_trip(&mut tcp, &writer.finish()).await?;
     if !reply.get(VERIFIER_AT..).is_some_and(|rest| rest.starts_with(STARTTLS)) {
         return Err(io::Error::new(io::ErrorKind::Unsupported, "the server does not support TLS"));
     }
-    within(tcp, config, name).await
+    handshake(tcp, config, name).await
 }
 
 /// Performs the TLS handshake with a server that already expects it.
 ///
 /// # Errors
 /// The handshake fails, for example because a certificate is rejected.
-pub async fn within(
+pub async fn handshake(
     tcp: TcpStream,
     config: Arc<ClientConfig>,
     name: ServerName<'static>,
@@ -57,11 +60,11 @@ pub async fn within(
 }
 
 /// Sends one call on an otherwise idle connection and returns the whole reply record.
-pub async fn ask(tcp: &mut TcpStream, call: &Encoded) -> io::Result<Bytes> {
+pub async fn round_trip(tcp: &mut TcpStream, call: &Encoded) -> io::Result<Bytes> {
     let mut bytes = marker(call.len()).to_vec();
     bytes.extend_from_slice(&call.to_bytes());
     tcp.write_all(&bytes).await?;
-    let (mut records, mut input) = (RecordReader::new(ANSWER_MAX), BytesMut::new());
+    let (mut records, mut input) = (RecordReader::new(REPLY_MAX), BytesMut::new());
     loop {
         if let Some(record) = records.next_record(&mut input).map_err(io::Error::other)? {
             return Ok(record);

@@ -20,12 +20,15 @@ use forebay_proto::{
 
 use super::{CallError, Connection, connection::accepted};
 
+#[doc(hidden)]
+pub use crate::compat::layouts::*;
+
 /// The `maxcount` for layouts and device addresses, as in Linux.
-const DESCRIPTION_MAX: u32 = 4096;
+const MAX_COUNT: u32 = 4096;
 
 /// A layout segment: a byte range of a file and the data servers that have it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stretch {
+pub struct Segment {
     pub offset: u64,
     pub length: u64,
     /// In order of preference.
@@ -42,32 +45,32 @@ pub fn get(stateid: Stateid, offset: u64) -> Op {
         length: u64::MAX,
         min_length: 4096,
         stateid,
-        max_count: DESCRIPTION_MAX,
+        max_count: MAX_COUNT,
     })
 }
 
 /// Decodes a LAYOUTGET reply; `None` unless it holds exactly one valid flexfiles layout.
-pub fn told(reply: &LayoutGetReply) -> Option<Stretch> {
-    let LayoutGetReply::Ok(told) = reply else { return None };
-    let [layout] = &told.layouts[..] else { return None };
-    let told = FlexLayout::from_bytes(layout.content.body.as_bytes().clone()).ok()?;
-    let servers = told.mirrors.iter().flat_map(|mirror| mirror.servers.iter().cloned()).collect();
-    Some(Stretch { offset: layout.offset, length: layout.length, servers })
+pub fn segment(reply: &LayoutGetReply) -> Option<Segment> {
+    let LayoutGetReply::Ok(ok) = reply else { return None };
+    let [layout] = &ok.layouts[..] else { return None };
+    let flex = FlexLayout::from_bytes(layout.content.body.as_bytes().clone()).ok()?;
+    let servers = flex.mirrors.iter().flat_map(|mirror| mirror.servers.iter().cloned()).collect();
+    Some(Segment { offset: layout.offset, length: layout.length, servers })
 }
 
 /// GETDEVICEINFO.
 pub fn device(device: DeviceId) -> Op {
-    let (layout_type, max_count, notifications) = (LAYOUT_TYPE, DESCRIPTION_MAX, Bitmap::EMPTY);
+    let (layout_type, max_count, notifications) = (LAYOUT_TYPE, MAX_COUNT, Bitmap::EMPTY);
     Op::GetDeviceInfo(GetDeviceInfoArgs { device, layout_type, max_count, notifications })
 }
 
 /// The device's address from a GETDEVICEINFO reply; `None` if it is invalid or the device does not offer NFSv3.
 pub fn address(reply: &GetDeviceInfoReply) -> Option<SocketAddr> {
-    let GetDeviceInfoReply::Ok(told) = reply else { return None };
-    let told = FlexDevice::from_bytes(told.address.body.as_bytes().clone()).ok()?;
-    told.versions.iter().find(|version| version.version == nfs3::VERSION)?;
+    let GetDeviceInfoReply::Ok(ok) = reply else { return None };
+    let device = FlexDevice::from_bytes(ok.address.body.as_bytes().clone()).ok()?;
+    device.versions.iter().find(|version| version.version == nfs3::VERSION)?;
     // A universal address (RFC 5665 §5.2.3.3): the IP address, then the two bytes of the port.
-    let text = std::str::from_utf8(&told.addresses.first()?.address).ok()?;
+    let text = std::str::from_utf8(&device.addresses.first()?.address).ok()?;
     let (text, low) = text.rsplit_once('.')?;
     let (ip, high) = text.rsplit_once('.')?;
     let port = u16::from_be_bytes([high.parse().ok()?, low.parse().ok()?]);
@@ -94,8 +97,8 @@ pub async fn read(
     let arguments = nfs3::ReadArgs { file, offset, count };
     let record = call_record::<nfs3::Read>(device.next_xid(), device.credential(), &arguments);
     let mut results: Reader = accepted(device.raw(record).await?)?;
-    let told: <nfs3::Read as nfs3::Procedure>::Reply = Xdr::decode(&mut results)?;
-    Ok(told.map_err(|failed| failed.status))
+    let reply: <nfs3::Read as nfs3::Procedure>::Reply = Xdr::decode(&mut results)?;
+    Ok(reply.map_err(|failed| failed.status))
 }
 
 #[cfg(test)]
@@ -107,7 +110,7 @@ mod tests {
 
     use super::*;
 
-    fn told_at(text: &'static str, version: u32) -> Option<SocketAddr> {
+    fn parse(text: &'static str, version: u32) -> Option<SocketAddr> {
         let addresses = List::new(vec![NetAddress { netid: Opaque::new("tcp")?, address: Opaque::new(text)? }])?;
         let version = DeviceVersion { version, minor_version: 0, read_size: 1, write_size: 1, tightly_coupled: false };
         let body = Opaque::new(FlexDevice { addresses, versions: List::new(vec![version])? }.to_bytes())?;
@@ -115,17 +118,17 @@ mod tests {
         address_of(GetDeviceInfoOk { address, notifications: Bitmap::EMPTY })
     }
 
-    fn address_of(told: GetDeviceInfoOk) -> Option<SocketAddr> {
-        address(&GetDeviceInfoReply::Ok(told))
+    fn address_of(ok: GetDeviceInfoOk) -> Option<SocketAddr> {
+        address(&GetDeviceInfoReply::Ok(ok))
     }
 
     #[test]
     fn universal_addresses_are_parsed_and_invalid_ones_rejected() {
-        assert_eq!(told_at("10.0.0.7.8.1", 3), "10.0.0.7:2049".parse().ok());
-        assert_eq!(told_at("fd00::7.8.1", 3), "[fd00::7]:2049".parse().ok());
-        for none in ["", "10.0.0.7", "10.0.0.7.8", "10.0.0.7.8.256", "10.0.0.7.8.1.1", "a.8.1", "\u{fe}.8.1"] {
-            assert_eq!(told_at(none, 3), None, "{none}");
+        assert_eq!(parse("10.0.0.7.8.1", 3), "10.0.0.7:2049".parse().ok());
+        assert_eq!(parse("fd00::7.8.1", 3), "[fd00::7]:2049".parse().ok());
+        for invalid in ["", "10.0.0.7", "10.0.0.7.8", "10.0.0.7.8.256", "10.0.0.7.8.1.1", "a.8.1", "\u{fe}.8.1"] {
+            assert_eq!(parse(invalid, 3), None, "{invalid}");
         }
-        assert_eq!(told_at("10.0.0.7.8.1", 4), None, "NFSv4 data servers are not supported");
+        assert_eq!(parse("10.0.0.7.8.1", 4), None, "NFSv4 data servers are not supported");
     }
 }

@@ -4,6 +4,7 @@
 //! sequence ID increases by one with each call.
 
 mod back_channel;
+mod compat;
 mod connection;
 pub mod encrypted;
 pub mod layouts;

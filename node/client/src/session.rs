@@ -109,7 +109,7 @@ impl Session {
 
     /// Creates a new session for an existing client ID on a new connection, as Linux does after losing its session.
     /// `sequence` is that of the previous CREATE_SESSION plus one.
-    pub async fn again(options: &SessionOptions, clientid: ClientId, sequence: u32) -> Result<Self, CallError> {
+    pub async fn resume(options: &SessionOptions, clientid: ClientId, sequence: u32) -> Result<Self, CallError> {
         let connection = Arc::new(Connection::connect(options.server, options.credential.clone()).await?);
         Self::create(connection, options, (clientid, sequence)).await
     }
@@ -169,18 +169,18 @@ impl Session {
     fn take_slot(&self) -> (u32, tokio::sync::MutexGuard<'_, u32>) {
         let count = self.slots.len();
         let start = self.next.fetch_add(1, Ordering::Relaxed) as usize;
-        let mut places = (0..).map(|step| (start + step) % count);
-        places
-            .find_map(|place| self.slots[place].try_lock().ok().map(|guard| (place as u32, guard)))
+        let mut indices = (0..).map(|step| (start + step) % count);
+        indices
+            .find_map(|index| self.slots[index].try_lock().ok().map(|guard| (index as u32, guard)))
             .expect("a permit guarantees a free slot")
     }
 
     /// DESTROY_SESSION and DESTROY_CLIENTID.
     pub async fn close(self) -> Result<(), CallError> {
         let destroy = Op::DestroySession(DestroySessionArgs { session: self.id });
-        one(&self.connection, self.minor_version, destroy).await?;
+        call_sessionless(&self.connection, self.minor_version, destroy).await?;
         let destroy = Op::DestroyClientid(DestroyClientidArgs { clientid: self.clientid });
-        one(&self.connection, self.minor_version, destroy).await.map(drop)
+        call_sessionless(&self.connection, self.minor_version, destroy).await.map(drop)
     }
 }
 
@@ -189,7 +189,7 @@ fn failed(reply: &OpReply) -> CallError {
     CallError::Status { operation, status: reply.status() }
 }
 
-async fn one(connection: &Connection, minor_version: u32, op: Op) -> Result<OpReply, CallError> {
+async fn call_sessionless(connection: &Connection, minor_version: u32, op: Op) -> Result<OpReply, CallError> {
     let (_, mut replies) = connection.compound(minor_version, &[op]).await?;
     let reply = replies.pop().ok_or(CallError::Status { operation: "COMPOUND", status: Status::ServerFault })?;
     if reply.status() == Status::Ok { Ok(reply) } else { Err(failed(&reply)) }
@@ -208,7 +208,7 @@ async fn exchange_id(connection: &Connection, options: &SessionOptions) -> Resul
         state_protect: StateProtectArgs::None,
         implementation: List::new(implementation().into_iter().collect()).unwrap_or_default(),
     };
-    match one(connection, options.minor_version, Op::ExchangeId(args)).await? {
+    match call_sessionless(connection, options.minor_version, Op::ExchangeId(args)).await? {
         OpReply::ExchangeId(Ok(exchanged)) => Ok(exchanged),
         other => Err(failed(&other)),
     }
@@ -244,7 +244,7 @@ async fn new_session(
 ) -> Result<CreateSessionOk, CallError> {
     let flags = if options.is_called { create_session::CONN_BACK_CHAN } else { 0 };
     let args = CreateSessionArgs { flags, ..create_session_args(clientid, sequence, options.slots, 128) };
-    match one(connection, options.minor_version, Op::CreateSession(args)).await? {
+    match call_sessionless(connection, options.minor_version, Op::CreateSession(args)).await? {
         OpReply::CreateSession(Ok(created)) => Ok(created),
         other => Err(failed(&other)),
     }

@@ -1,6 +1,6 @@
 //! Control RPCs between nodes, carried on the same port as the metadata store's Raft traffic.
 //!
-//! [`Control`] sends requests, and an [`Answerer`] handles those of one [`Topic`]. Payloads are opaque here: each topic
+//! [`Control`] sends requests, and an [`Handler`] handles those of one [`Topic`]. Payloads are opaque here: each topic
 //! has its own encoding.
 
 use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
@@ -9,6 +9,9 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_meta::{MetadataStore, state::NodeId};
 use parking_lot::RwLock;
+
+#[doc(hidden)]
+pub use crate::compat::control::*;
 
 /// Maximum size of a request or response. Fits a directory page or the data of a small file, with its metadata.
 pub const MESSAGE_MAX: usize = 4 << 20;
@@ -61,7 +64,7 @@ pub(crate) const UNKNOWN_TOPIC: &str = "nobody answers on this topic yet";
 impl CallError {
     /// Whether the node was reached and has no handler for the topic: it runs an earlier release, or is starting.
     pub fn is_unknown_topic(&self) -> bool {
-        matches!(self, Self::NotSent(why) if why.contains(UNKNOWN_TOPIC))
+        matches!(self, Self::NotSent(reason) if reason.contains(UNKNOWN_TOPIC))
     }
 }
 
@@ -71,12 +74,12 @@ pub trait Control: Send + Sync + 'static {
     /// Sends a request to node `to` over a mutually authenticated connection and returns the response.
     ///
     /// # Errors
-    /// The call fails, or no response arrives `within` the timeout.
-    async fn call(&self, to: NodeId, topic: Topic, message: Bytes, within: Duration) -> Result<Bytes, CallError>;
+    /// The call fails, or no response arrives `timeout` the timeout.
+    async fn call(&self, to: NodeId, topic: Topic, message: Bytes, timeout: Duration) -> Result<Bytes, CallError>;
 }
 
 #[async_trait]
-pub trait Answerer: Send + Sync + 'static {
+pub trait Handler: Send + Sync + 'static {
     /// Handles a request from the authenticated node `from`. Returns `None` for a malformed request, which is counted
     /// and reported to the sender as an error.
     async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes>;
@@ -84,16 +87,16 @@ pub trait Answerer: Send + Sync + 'static {
 
 /// The request handlers, by topic.
 #[derive(Default)]
-pub struct Answerers(RwLock<HashMap<u32, Arc<dyn Answerer>>>);
+pub struct Handlers(RwLock<HashMap<u32, Arc<dyn Handler>>>);
 
-impl Answerers {
+impl Handlers {
     /// Sets the handler of `topic`, replacing any previous one.
-    pub fn register(&self, topic: Topic, answerer: Arc<dyn Answerer>) {
-        self.0.write().insert(topic as u32, answerer);
+    pub fn register(&self, topic: Topic, handler: Arc<dyn Handler>) {
+        self.0.write().insert(topic as u32, handler);
     }
 
     /// Returns the handler of a topic number as received. A newer release may send numbers that are unknown here.
-    pub fn find(&self, topic: u32) -> Option<Arc<dyn Answerer>> {
+    pub fn find(&self, topic: u32) -> Option<Arc<dyn Handler>> {
         self.0.read().get(&topic).cloned()
     }
 }
@@ -107,13 +110,13 @@ pub struct ThisNode {
     pub plane: MetadataStore,
     /// Sends requests to other nodes.
     pub control: Arc<dyn Control>,
-    pub answerers: Arc<Answerers>,
+    pub answerers: Arc<Handlers>,
 }
 
 impl ThisNode {
     /// Sets the handler for other nodes' requests on `topic`.
-    pub fn register(&self, topic: Topic, answerer: Arc<dyn Answerer>) {
-        self.answerers.register(topic, answerer);
+    pub fn register(&self, topic: Topic, handler: Arc<dyn Handler>) {
+        self.answerers.register(topic, handler);
     }
 }
 

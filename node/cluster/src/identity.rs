@@ -37,20 +37,23 @@ use rustls::{
     version::TLS13,
 };
 
+#[doc(hidden)]
+pub use crate::compat::identity::*;
+
 /// The ALPN name of the chunk protocol. It prevents cross-protocol use of the certificates.
 const ALPN: &[u8] = b"forebay-peer";
 /// The ALPN name of the chunk protocol without encryption after the handshake.
-pub(super) const CLEAR: &[u8] = b"forebay-peer-clear";
+pub(super) const ALPN_CLEAR: &[u8] = b"forebay-peer-clear";
 /// The ALPN name for relaying client calls to their home node.
-const LINK: &[u8] = b"forebay-link";
+const ALPN_RELAY: &[u8] = b"forebay-link";
 /// The ALPN name of HTTP/2, which gRPC uses.
-const HTTP2: &[u8] = b"h2";
+const ALPN_HTTP2: &[u8] = b"h2";
 /// Validity period of the CA certificate, chosen to outlast any cluster.
-const AUTHORITY_LIFE: Duration = Duration::from_secs(30 * 365 * 86_400);
+const CA_VALIDITY: Duration = Duration::from_secs(30 * 365 * 86_400);
 /// Validity period of a node certificate. Each node renews its own before it expires.
-pub const NODE_LIFE: Duration = Duration::from_secs(5 * 365 * 86_400);
+pub const NODE_VALIDITY: Duration = Duration::from_secs(5 * 365 * 86_400);
 /// Certificates are backdated by this much, to allow for clock skew on machines that have just booted.
-const CLOCK_DIFFERENCE: Duration = Duration::from_secs(86_400);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(86_400);
 /// Length of a public key: an uncompressed P-256 point.
 const PUBLIC_KEY_BYTES: usize = 65;
 
@@ -89,7 +92,7 @@ impl ClusterAuthority {
     pub fn create(cluster: ClusterId, now: SystemTime) -> Result<Self, IdentityError> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut params = authority_params(cluster);
-        set_life(&mut params, now, AUTHORITY_LIFE);
+        set_validity(&mut params, now, CA_VALIDITY);
         let certificate = params.self_signed(&key)?.der().clone();
         Ok(Self { cluster, key, certificate })
     }
@@ -122,7 +125,7 @@ impl ClusterAuthority {
         params.distinguished_name = name(&format!("forebay node {}", node.0));
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        set_life(&mut params, now, NODE_LIFE);
+        set_validity(&mut params, now, NODE_VALIDITY);
         let authority = authority_params(self.cluster);
         let issuer = Issuer::from_params(&authority, &self.key);
         Ok(params.signed_by(&public_key, &issuer)?.der().to_vec())
@@ -149,9 +152,9 @@ fn name(common: &str) -> DistinguishedName {
     name
 }
 
-fn set_life(params: &mut CertificateParams, now: SystemTime, life: Duration) {
-    params.not_before = (now - CLOCK_DIFFERENCE).into();
-    params.not_after = (now + life).into();
+fn set_validity(params: &mut CertificateParams, now: SystemTime, validity: Duration) {
+    params.not_before = (now - CLOCK_SKEW_MAX).into();
+    params.not_after = (now + validity).into();
 }
 
 fn cluster_name(cluster: ClusterId) -> String {
@@ -225,29 +228,29 @@ impl NodeKey {
 }
 
 /// The certificate that this node presents. Renewal replaces it for all new connections.
-pub(super) struct Shown(RwLock<Arc<CertifiedKey>>);
+pub(super) struct CertificateResolver(RwLock<Arc<CertifiedKey>>);
 
-impl Shown {
-    fn of(certificate: &[u8], key: &NodeKey) -> Result<Arc<CertifiedKey>, IdentityError> {
+impl CertificateResolver {
+    fn load(certificate: &[u8], key: &NodeKey) -> Result<Arc<CertifiedKey>, IdentityError> {
         let chain = vec![CertificateDer::from(certificate.to_vec())];
         let secret = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.secret_key()));
         Ok(Arc::new(CertifiedKey::from_der(chain, secret, &provider())?))
     }
 }
 
-impl fmt::Debug for Shown {
+impl fmt::Debug for CertificateResolver {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Shown").finish_non_exhaustive()
+        formatter.debug_struct("CertificateResolver").finish_non_exhaustive()
     }
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.0.read().clone())
     }
 }
 
-impl ResolvesClientCert for Shown {
+impl ResolvesClientCert for CertificateResolver {
     fn resolve(&self, _issuers: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.0.read().clone())
     }
@@ -265,8 +268,8 @@ pub(super) enum Protection {
         client: Arc<ClientConfig>,
         server: Arc<ServerConfig>,
         /// Like `server`, but also accepts clients without a certificate, so that they can join.
-        door: Arc<ServerConfig>,
-        shown: Arc<Shown>,
+        join_server: Arc<ServerConfig>,
+        resolver: Arc<CertificateResolver>,
     },
     /// No TLS and no authentication.
     None,
@@ -307,22 +310,22 @@ impl PeerIdentity {
         if !is_node(&chain, cluster, node) {
             return Err(IdentityError::OtherNode(node));
         }
-        let shown = Arc::new(Shown(RwLock::new(Shown::of(certificate, key)?)));
+        let resolver = Arc::new(CertificateResolver(RwLock::new(CertificateResolver::load(certificate, key)?)));
 
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
         let lenient = verifier.clone().allow_unauthenticated().build()?;
         let verifier = verifier.build()?;
-        let mut door = ServerConfig::builder_with_provider(provider.clone())
+        let mut join_server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(lenient)
-            .with_cert_resolver(shown.clone());
-        door.alpn_protocols = vec![HTTP2.to_vec()];
-        door.session_storage = Arc::new(NoServerSessionStorage {});
-        door.send_tls13_tickets = 0;
+            .with_cert_resolver(resolver.clone());
+        join_server.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
+        join_server.session_storage = Arc::new(NoServerSessionStorage {});
+        join_server.send_tls13_tickets = 0;
         let mut server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])?
             .with_client_cert_verifier(verifier)
-            .with_cert_resolver(shown.clone());
+            .with_cert_resolver(resolver.clone());
         server.alpn_protocols = vec![ALPN.to_vec()];
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
@@ -332,12 +335,16 @@ impl PeerIdentity {
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])?
             .with_root_certificates(roots)
-            .with_client_cert_resolver(shown.clone());
+            .with_client_cert_resolver(resolver.clone());
         client.alpn_protocols = vec![ALPN.to_vec()];
         client.resumption = Resumption::disabled();
         client.enable_secret_extraction = true;
-        let protection =
-            Protection::Mutual { client: Arc::new(client), server: Arc::new(server), door: Arc::new(door), shown };
+        let protection = Protection::Mutual {
+            client: Arc::new(client),
+            server: Arc::new(server),
+            join_server: Arc::new(join_server),
+            resolver,
+        };
         Ok(Self { cluster, node, protection })
     }
 
@@ -349,8 +356,8 @@ impl PeerIdentity {
         if !is_node(&[CertificateDer::from(certificate.to_vec())], self.cluster, self.node) {
             return Err(IdentityError::OtherNode(self.node));
         }
-        if let Protection::Mutual { shown, .. } = &self.protection {
-            *shown.0.write() = Shown::of(certificate, key)?;
+        if let Protection::Mutual { resolver, .. } = &self.protection {
+            *resolver.0.write() = CertificateResolver::load(certificate, key)?;
         }
         Ok(())
     }
@@ -360,7 +367,7 @@ impl PeerIdentity {
     #[must_use]
     pub fn with_clear_chunks(mut self) -> Self {
         if let Protection::Mutual { client, server, .. } = &mut self.protection {
-            let protocols = vec![CLEAR.to_vec(), ALPN.to_vec()];
+            let protocols = vec![ALPN_CLEAR.to_vec(), ALPN.to_vec()];
             Arc::make_mut(client).alpn_protocols.clone_from(&protocols);
             Arc::make_mut(server).alpn_protocols = protocols;
         }
@@ -377,7 +384,7 @@ impl PeerIdentity {
         self
     }
 
-    pub(crate) fn gives_keys_to_kernel(&self) -> bool {
+    pub(crate) fn allows_kernel_tls(&self) -> bool {
         matches!(&self.protection, Protection::Mutual { server, .. } if server.enable_secret_extraction)
     }
 
@@ -393,12 +400,12 @@ impl PeerIdentity {
     /// # Errors
     /// The identity has no TLS credentials.
     pub fn control(&self) -> Result<(Arc<ClientConfig>, Arc<ServerConfig>), IdentityError> {
-        let Protection::Mutual { client, door, .. } = &self.protection else {
+        let Protection::Mutual { client, join_server, .. } = &self.protection else {
             return Err(IdentityError::OtherNode(self.node));
         };
         let mut client = ClientConfig::clone(client);
-        client.alpn_protocols = vec![HTTP2.to_vec()];
-        Ok((Arc::new(client), door.clone()))
+        client.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
+        Ok((Arc::new(client), join_server.clone()))
     }
 
     /// The mutual TLS configurations for relaying the calls of clients that use TLS. `None` if the identity has no TLS
@@ -406,14 +413,14 @@ impl PeerIdentity {
     pub fn links(&self) -> Option<(Arc<ClientConfig>, Arc<ServerConfig>)> {
         let Protection::Mutual { client, server, .. } = &self.protection else { return None };
         let (mut client, mut server) = (ClientConfig::clone(client), ServerConfig::clone(server));
-        client.alpn_protocols = vec![LINK.to_vec()];
-        server.alpn_protocols = vec![LINK.to_vec()];
+        client.alpn_protocols = vec![ALPN_RELAY.to_vec()];
+        server.alpn_protocols = vec![ALPN_RELAY.to_vec()];
         Some((Arc::new(client), Arc::new(server)))
     }
 
     /// Whether the certificates of a connection are those of `node`.
-    pub fn is_proved(&self, certificates: &[CertificateDer<'static>], node: NodeId) -> bool {
-        self.believes(Some(certificates), node)
+    pub fn is_authenticated(&self, certificates: &[CertificateDer<'static>], node: NodeId) -> bool {
+        self.verify_peer(Some(certificates), node)
     }
 
     /// The name that `node` has in its certificate.
@@ -426,7 +433,7 @@ impl PeerIdentity {
     }
 
     /// Whether a peer with these certificates may be `node`.
-    pub(super) fn believes(&self, certificates: Option<&[CertificateDer<'_>]>, node: NodeId) -> bool {
+    pub(super) fn verify_peer(&self, certificates: Option<&[CertificateDer<'_>]>, node: NodeId) -> bool {
         match self.protection {
             Protection::Mutual { .. } => certificates.is_some_and(|chain| is_node(chain, self.cluster, node)),
             Protection::None => true,
@@ -445,15 +452,15 @@ fn is_node(chain: &[CertificateDer<'_>], cluster: ClusterId, node: NodeId) -> bo
 ///
 /// # Errors
 /// The random number generator fails.
-pub fn unproved_server() -> Result<Arc<ServerConfig>, IdentityError> {
+pub fn unauthenticated_server() -> Result<Arc<ServerConfig>, IdentityError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-    let certificate = CertificateParams::new([UNPROVED.to_owned()])?.self_signed(&key)?;
+    let certificate = CertificateParams::new([UNAUTHENTICATED_NAME.to_owned()])?.self_signed(&key)?;
     let secret = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
     let mut server = ServerConfig::builder_with_provider(Arc::new(provider()))
         .with_protocol_versions(&[&TLS13])?
         .with_no_client_auth()
         .with_single_cert(vec![certificate.der().clone()], secret)?;
-    server.alpn_protocols = vec![HTTP2.to_vec()];
+    server.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
     server.send_tls13_tickets = 0;
     Ok(Arc::new(server))
 }
@@ -463,20 +470,20 @@ pub fn unproved_server() -> Result<Arc<ServerConfig>, IdentityError> {
 ///
 /// # Errors
 /// The crypto provider does not support TLS 1.3.
-pub fn unproved_client() -> Result<Arc<ClientConfig>, IdentityError> {
+pub fn unauthenticated_client() -> Result<Arc<ClientConfig>, IdentityError> {
     let provider = Arc::new(provider());
     let mut client = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
         .with_no_client_auth();
-    client.alpn_protocols = vec![HTTP2.to_vec()];
+    client.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
     client.resumption = Resumption::disabled();
     Ok(Arc::new(client))
 }
 
 /// The server name of a node that has no certificate yet.
-pub const UNPROVED: &str = "node.forebay.internal";
+pub const UNAUTHENTICATED_NAME: &str = "node.forebay.internal";
 
 /// Accepts any certificate, but still verifies that the server has the matching private key.
 #[derive(Debug)]
@@ -547,11 +554,11 @@ mod tests {
         let other = NodeKey::create().unwrap();
         let wrong_key = PeerIdentity::mutual(CLUSTER, NodeId(3), authority.certificate(), &certificate, &other);
         assert!(matches!(wrong_key, Err(IdentityError::Tls(_))));
-        let mine = identity(CLUSTER, 3).unwrap();
-        assert!(!mine.believes(None, NodeId(3)));
-        assert!(!mine.believes(Some(&[CertificateDer::from(vec![1, 2, 3])]), NodeId(3)));
+        let local = identity(CLUSTER, 3).unwrap();
+        assert!(!local.verify_peer(None, NodeId(3)));
+        assert!(!local.verify_peer(Some(&[CertificateDer::from(vec![1, 2, 3])]), NodeId(3)));
         let issued = [CertificateDer::from(authority.issue(NodeId(33), key.public_key(), SystemTime::now()).unwrap())];
-        assert!(mine.believes(Some(&issued), NodeId(33)) && !mine.believes(Some(&issued), NodeId(3)));
+        assert!(local.verify_peer(Some(&issued), NodeId(33)) && !local.verify_peer(Some(&issued), NodeId(3)));
     }
 
     #[test]
@@ -560,25 +567,25 @@ mod tests {
         let key = NodeKey::create().unwrap();
         let issue = |node| authority.issue(NodeId(node), key.public_key(), SystemTime::now()).unwrap();
         let (first, second) = (issue(3), issue(3));
-        let mine = PeerIdentity::mutual(CLUSTER, NodeId(3), authority.certificate(), &first, &key).unwrap();
-        let given = mine.clone().with_clear_chunks();
-        let shows = |certificate: &[u8]| {
-            let Protection::Mutual { client, .. } = &given.protection else { unreachable!("it is mutual") };
+        let local = PeerIdentity::mutual(CLUSTER, NodeId(3), authority.certificate(), &first, &key).unwrap();
+        let cloned = local.clone().with_clear_chunks();
+        let presents = |certificate: &[u8]| {
+            let Protection::Mutual { client, .. } = &cloned.protection else { unreachable!("it is mutual") };
             client.client_auth_cert_resolver.resolve(&[], &[]).unwrap().cert[0].as_ref() == certificate
         };
-        assert!(shows(&first));
-        mine.renew(&second, &key).unwrap();
-        assert!(shows(&second) && !shows(&first));
-        assert!(matches!(mine.renew(&issue(4), &key), Err(IdentityError::OtherNode(_))));
-        assert!(mine.renew(&first, &NodeKey::create().unwrap()).is_err() && shows(&second));
+        assert!(presents(&first));
+        local.renew(&second, &key).unwrap();
+        assert!(presents(&second) && !presents(&first));
+        assert!(matches!(local.renew(&issue(4), &key), Err(IdentityError::OtherNode(_))));
+        assert!(local.renew(&first, &NodeKey::create().unwrap()).is_err() && presents(&second));
     }
 
     #[test]
     fn ca_and_node_key_are_restored_from_their_secrets() {
         let authority = ClusterAuthority::create(CLUSTER, SystemTime::now()).unwrap();
-        let again = ClusterAuthority::restore(CLUSTER, &authority.secret_key(), authority.certificate()).unwrap();
+        let restored = ClusterAuthority::restore(CLUSTER, &authority.secret_key(), authority.certificate()).unwrap();
         let key = NodeKey::restore(&NodeKey::create().unwrap().secret_key()).unwrap();
-        let certificate = again.issue(NodeId(u64::MAX), key.public_key(), SystemTime::now()).unwrap();
+        let certificate = restored.issue(NodeId(u64::MAX), key.public_key(), SystemTime::now()).unwrap();
         assert!(PeerIdentity::mutual(CLUSTER, NodeId(u64::MAX), authority.certificate(), &certificate, &key).is_ok());
         assert!(ClusterAuthority::restore(CLUSTER, b"nonsense", authority.certificate()).is_err());
         assert!(NodeKey::restore(&[]).is_err());
@@ -588,8 +595,8 @@ mod tests {
     fn invalid_public_key_is_rejected() {
         let authority = ClusterAuthority::create(CLUSTER, SystemTime::now()).unwrap();
         for bytes in [&[][..], &[4; 64], &[3; 65], &[4; 66]] {
-            let refused = authority.issue(NodeId(1), bytes, SystemTime::now());
-            assert!(matches!(refused, Err(IdentityError::PublicKey)));
+            let result = authority.issue(NodeId(1), bytes, SystemTime::now());
+            assert!(matches!(result, Err(IdentityError::PublicKey)));
         }
         assert!(PeerIdentity::mutual(CLUSTER, NodeId(1), b"none", b"none", &NodeKey::create().unwrap()).is_err());
     }
@@ -597,7 +604,7 @@ mod tests {
     #[test]
     fn debug_output_omits_secret_keys() {
         let authority = ClusterAuthority::create(CLUSTER, SystemTime::now()).unwrap();
-        let told = format!("{authority:?} {:?}", NodeKey::create().unwrap());
-        assert!(told.len() < 200, "{told}");
+        let text = format!("{authority:?} {:?}", NodeKey::create().unwrap());
+        assert!(text.len() < 200, "{text}");
     }
 }

@@ -6,15 +6,16 @@
 pub mod address;
 #[cfg(feature = "member")]
 pub mod chunks;
+pub mod codec;
+mod compat;
 pub mod control;
-#[cfg(feature = "member")]
-pub mod enter;
-pub mod form;
 #[cfg(feature = "member")]
 pub mod identity;
 #[cfg(feature = "member")]
-pub mod life;
+pub mod join;
 pub mod listen;
+#[cfg(feature = "member")]
+pub mod membership;
 pub mod options;
 #[cfg(feature = "member")]
 pub mod peers;
@@ -34,10 +35,13 @@ use forebay_meta::{
     state::{NodeId, NodeRecord, NodeState, RingRecord},
 };
 
+#[doc(hidden)]
+pub use crate::compat::root::*;
+
 /// Duration of a peer lease: how long a grant holder may use a file owner's grants without a renewal.
-pub const PAIR_LEASE_MS: u64 = 3_000;
+pub const PEER_LEASE_MS: u64 = 3_000;
 /// Allowance for clock drift between two nodes over one lease: 1% (a hundred times the drift of quartz) plus 20 ms.
-pub const DRIFT_MS: u64 = PAIR_LEASE_MS / 100 + 20;
+pub const DRIFT_MS: u64 = PEER_LEASE_MS / 100 + 20;
 
 /// A snapshot of the membership from the local replica of the metadata store. It may lag, but never moves backwards.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,17 +64,17 @@ pub struct View {
 impl View {
     /// Builds the view of `state` for the given node and boot epoch. Returns `None` if it differs from `known` in
     /// nothing but lease renewals, which happen constantly.
-    pub fn news(state: &State, (me, epoch): (NodeId, u32), known: Option<&Self>) -> Option<Self> {
+    pub fn if_changed(state: &State, (me, epoch): (NodeId, u32), previous: Option<&Self>) -> Option<Self> {
         let nodes = &state.nodes;
-        let is_same = |(known, (id, node)): ((&NodeId, &NodeRecord), (NodeId, &NodeRecord))| {
-            let (NodeRecord { description, state, epoch, .. }, (before, was)) = (node, known);
-            (*before, &was.description, was.state, was.epoch) == (id, description, *state, *epoch)
+        let is_same = |(old, (id, node)): ((&NodeId, &NodeRecord), (NodeId, &NodeRecord))| {
+            let (NodeRecord { description, state, epoch, .. }, (old_id, old_node)) = (node, old);
+            (*old_id, &old_node.description, old_node.state, old_node.epoch) == (id, description, *state, *epoch)
         };
-        let is_known = known.is_some_and(|known| {
-            let are_all = known.ring == *nodes.ring() && known.nodes.len() == nodes.iter().count();
-            are_all && known.nodes.iter().zip(nodes.iter()).all(is_same)
+        let is_unchanged = previous.is_some_and(|previous| {
+            let is_same_ring = previous.ring == *nodes.ring() && previous.nodes.len() == nodes.iter().count();
+            is_same_ring && previous.nodes.iter().zip(nodes.iter()).all(is_same)
         });
-        (!is_known).then(|| Self {
+        (!is_unchanged).then(|| Self {
             me,
             epoch,
             ring: nodes.ring().clone(),
@@ -84,14 +88,14 @@ impl View {
 
 /// All nodes except `me` that are not in state `Lost`. Includes joining nodes.
 pub fn others(state: &State, me: NodeId) -> Vec<NodeId> {
-    let there = |(id, node): &(NodeId, &NodeRecord)| *id != me && node.state != NodeState::Lost;
-    state.nodes.iter().filter(there).map(|(id, _)| id).collect()
+    let is_live_peer = |(id, node): &(NodeId, &NodeRecord)| *id != me && node.state != NodeState::Lost;
+    state.nodes.iter().filter(is_live_peer).map(|(id, _)| id).collect()
 }
 
 /// Nodes that have announced their shutdown and whose last lease has not expired yet.
 pub fn departed(state: &State) -> Vec<NodeId> {
-    let said_so = |node: &NodeRecord| node.state == NodeState::Lost && node.lease_until_ms > state.now_ms;
-    state.nodes.iter().filter(|(_, node)| said_so(node)).map(|(id, _)| id).collect()
+    let has_departed = |node: &NodeRecord| node.state == NodeState::Lost && node.lease_until_ms > state.now_ms;
+    state.nodes.iter().filter(|(_, node)| has_departed(node)).map(|(id, _)| id).collect()
 }
 
 /// The metadata store's guarantee that this node's files are not reassigned before `sent + valid`.
@@ -120,17 +124,17 @@ mod tests {
         let description = NodeDescription { nfs, peer, control, zone, weight: 64, may_vote: true };
         apply(&mut state, Command::Join { node, description: description.clone() });
         apply(&mut state, Command::StartEpoch { node });
-        let known = View::news(&state, me, None).expect("there is no previous view");
-        assert_eq!((known.me, known.epoch), me);
+        let previous = View::if_changed(&state, me, None).expect("there is no previous view");
+        assert_eq!((previous.me, previous.epoch), me);
         apply(&mut state, Command::RenewLeases { nodes: vec![(node, 1)], now_ms: 100 });
-        assert_ne!(known.nodes[&node], *state.nodes.node(node).expect("it joined"));
-        assert_eq!(View::news(&state, me, Some(&known)), None);
+        assert_ne!(previous.nodes[&node], *state.nodes.node(node).expect("it joined"));
+        assert_eq!(View::if_changed(&state, me, Some(&previous)), None);
         let serving = Command::SetNodeState { node, epoch: 1, state: NodeState::Serving };
-        let moves = Command::Join { node, description: NodeDescription { zone: "b".into(), ..description } };
-        for command in [serving, Command::StartEpoch { node }, moves, Command::Leave { node }] {
-            let before = View::news(&state, me, None);
+        let rejoin = Command::Join { node, description: NodeDescription { zone: "b".into(), ..description } };
+        for command in [serving, Command::StartEpoch { node }, rejoin, Command::Leave { node }] {
+            let before = View::if_changed(&state, me, None);
             apply(&mut state, command.clone());
-            assert_ne!(View::news(&state, me, before.as_ref()), None, "{command:?}");
+            assert_ne!(View::if_changed(&state, me, before.as_ref()), None, "{command:?}");
         }
     }
 }

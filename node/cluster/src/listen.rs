@@ -10,9 +10,12 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+#[doc(hidden)]
+pub use crate::compat::listen::*;
+
 /// Settings of an accept loop.
 #[derive(Clone, Copy, Debug)]
-pub struct Accepting {
+pub struct Acceptor {
     /// The kind of peer, for log messages, such as "clients".
     pub whose: &'static str,
     /// Maximum open connections. Further ones wait in the listen backlog.
@@ -21,19 +24,19 @@ pub struct Accepting {
     pub drain: Duration,
 }
 
-impl Accepting {
-    /// Accepts connections until `drain` is cancelled, then waits up to `self.drain` for them to finish. `begin`
+impl Acceptor {
+    /// Accepts connections until `drain` is cancelled, then waits up to `self.drain` for them to finish. `on_accept`
     /// returns the future that serves a connection, or `None` to close it.
     pub async fn run<S: Future<Output = ()> + Send + 'static>(
         self,
         listener: TcpListener,
         drain: CancellationToken,
-        mut begin: impl FnMut(TcpStream, SocketAddr) -> Option<S>,
+        mut on_accept: impl FnMut(TcpStream, SocketAddr) -> Option<S>,
     ) {
-        let whose = self.whose;
-        let ended = |done: Result<(), JoinError>| {
-            if let Err(error) = done {
-                tracing::error!(%error, whose, "connection task failed; this is a bug");
+        let peer_kind = self.whose;
+        let log_failure = |result: Result<(), JoinError>| {
+            if let Err(error) = result {
+                tracing::error!(%error, peer_kind, "connection task failed; this is a bug");
             }
         };
         let mut connections = JoinSet::new();
@@ -41,30 +44,30 @@ impl Accepting {
             tokio::select! {
                 accepted = listener.accept(), if connections.len() < self.connections_max => match accepted {
                     Ok((stream, address)) => {
-                        if let Some(serving) = begin(stream, address) {
-                            connections.spawn(serving);
+                        if let Some(connection) = on_accept(stream, address) {
+                            connections.spawn(connection);
                         }
                     }
                     Err(error) => {
                         // Probably out of descriptors or memory. That may be temporary, so retry after a delay.
-                        tracing::warn!(%error, whose, "cannot accept a connection; retrying");
+                        tracing::warn!(%error, peer_kind, "cannot accept a connection; retrying");
                         time::sleep(Duration::from_millis(100)).await;
                     }
                 },
-                Some(done) = connections.join_next(), if !connections.is_empty() => ended(done),
+                Some(result) = connections.join_next(), if !connections.is_empty() => log_failure(result),
                 () = drain.cancelled() => break,
             }
         }
         drop(listener);
-        tracing::info!(connections = connections.len(), whose, "draining");
-        let all = async {
-            while let Some(done) = connections.join_next().await {
-                ended(done);
+        tracing::info!(connections = connections.len(), peer_kind, "draining");
+        let join_all = async {
+            while let Some(result) = connections.join_next().await {
+                log_failure(result);
             }
         };
-        if time::timeout(self.drain, all).await.is_err() {
+        if time::timeout(self.drain, join_all).await.is_err() {
             if !self.drain.is_zero() {
-                tracing::warn!(connections = connections.len(), whose, "drain timed out; aborting calls in flight");
+                tracing::warn!(connections = connections.len(), peer_kind, "drain timed out; aborting calls in flight");
             }
             connections.shutdown().await;
         }

@@ -55,8 +55,8 @@ impl Peers {
 /// Addresses of the nodes to connect to. Failed nodes are excluded: another node may have their address by now, and
 /// would refuse the connection.
 fn addresses(view: &View) -> impl Iterator<Item = (NodeId, SocketAddr)> {
-    let there = view.nodes.iter().filter(|(node, record)| **node != view.me && record.state != NodeState::Lost);
-    there.filter_map(|(node, record)| Some((*node, record.description.peer.parse().ok()?)))
+    let live = view.nodes.iter().filter(|(node, record)| **node != view.me && record.state != NodeState::Lost);
+    live.filter_map(|(node, record)| Some((*node, record.description.peer.parse().ok()?)))
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! The gRPC transport between nodes: Raft and [`Control`] messages over mutual TLS, and the join endpoint.
 //!
-//! Payloads are opaque here, and a [`Door`] decides on admission.
+//! Payloads are opaque here, and a [`JoinHandler`] decides on admission.
 //!
 //! A connection without a certificate from this cluster's CA can reach only the join endpoint. A message is accepted
 //! only if the connection's certificate names its sender and this node is its addressee.
@@ -47,11 +47,13 @@ use tonic::{
     transport::{Channel, Uri, server::Connected},
 };
 
+#[doc(hidden)]
+pub use crate::compat::transport::*;
 use crate::{
     chunks::{PeerMetrics, Refused},
-    control::{Answerer, Answerers, CallError, Control, MESSAGE_MAX, Topic},
-    identity::{IdentityError, PeerIdentity, UNPROVED, unproved_client, unproved_server},
-    listen::Accepting,
+    control::{CallError, Control, Handler, Handlers, MESSAGE_MAX, Topic},
+    identity::{IdentityError, PeerIdentity, UNAUTHENTICATED_NAME, unauthenticated_client, unauthenticated_server},
+    listen::Acceptor,
 };
 
 #[allow(clippy::all, reason = "generated from the schema, which has the comments")]
@@ -67,27 +69,27 @@ use schema::{
 
 const FRAME_MAX: usize = MESSAGE_MAX + 1024;
 /// TLS handshake timeout.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// TCP connect timeout.
-const CONNECT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection is pinged after this much silence.
-const PING: Duration = Duration::from_secs(1);
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A connection is closed if a ping gets no response within this time.
-const PING_MAX: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a failure to connect, calls to that node fail immediately for this long, so that callers can fall back.
-const DOWN: Duration = Duration::from_millis(300);
+const DOWN_BACKOFF: Duration = Duration::from_millis(300);
 /// Maximum concurrent handshakes, in total and per IP address, so that one host cannot lock out the others.
-const HANDSHAKES: usize = 256;
-const HANDSHAKES_EACH: usize = 32;
+const HANDSHAKES_MAX: usize = 256;
+const HANDSHAKES_PER_ADDRESS: usize = 32;
 /// Limits for unauthenticated connections, which need only a few small, sequential requests.
-const STRANGER_FRAME_MAX: usize = 16 << 10;
-const STRANGER_STREAMS: u32 = 4;
-const STRANGER_CALL: Duration = Duration::from_secs(20);
-const STRANGER_STAY: Duration = Duration::from_secs(30);
+const JOIN_FRAME_MAX: usize = 16 << 10;
+const JOIN_STREAMS_MAX: u32 = 4;
+const JOIN_CALL_TIMEOUT: Duration = Duration::from_secs(20);
+const JOIN_CONNECTION_AGE_MAX: Duration = Duration::from_secs(30);
 /// Maximum unauthenticated connections. Each can buffer one frame per stream.
-const STRANGERS: usize = 256;
+const JOIN_CONNECTIONS_MAX: usize = 256;
 /// Capacity of the queue of connections between the accept loop and a gRPC server.
-const WAITING: usize = 64;
+const ACCEPT_QUEUE: usize = 64;
 /// Length of the TLS channel binding, which ties a join HMAC to its connection.
 pub const BINDING_BYTES: usize = 32;
 /// The exporter label of the channel binding (RFC 5705).
@@ -95,7 +97,7 @@ const BINDING_LABEL: &[u8] = b"EXPORTER-forebay-enter";
 
 /// The authentication data of an incoming connection.
 #[derive(Clone, Debug)]
-pub struct Proof {
+pub struct PeerAuth {
     /// The peer's certificate chain, if it presented one. It was verified against this cluster's CA.
     chain: Option<Arc<Vec<CertificateDer<'static>>>>,
     /// The channel binding, known only to the two ends of this connection.
@@ -105,33 +107,33 @@ pub struct Proof {
 
 /// The handler of the join endpoint.
 #[async_trait]
-pub trait Door: Send + Sync + 'static {
+pub trait JoinHandler: Send + Sync + 'static {
     /// Handles a request from a peer that TLS need not have authenticated.
-    async fn knock(&self, proof: &Proof, message: Bytes) -> Result<Bytes, Refused>;
+    async fn knock(&self, auth: &PeerAuth, message: Bytes) -> Result<Bytes, Refused>;
 }
 
 /// An accepted TLS connection.
-struct Secured {
+struct TlsConnection {
     stream: server::TlsStream<TcpStream>,
-    proof: Proof,
+    auth: PeerAuth,
     /// For an unauthenticated connection, its permit under the limit on joining nodes.
-    place: Option<OwnedSemaphorePermit>,
+    join_permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Connected for Secured {
-    type ConnectInfo = Proof;
-    fn connect_info(&self) -> Proof {
-        self.proof.clone()
+impl Connected for TlsConnection {
+    type ConnectInfo = PeerAuth;
+    fn connect_info(&self) -> PeerAuth {
+        self.auth.clone()
     }
 }
 
-impl AsyncRead for Secured {
+impl AsyncRead for TlsConnection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Secured {
+impl AsyncWrite for TlsConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
@@ -143,61 +145,61 @@ impl AsyncWrite for Secured {
     }
 }
 
-type Incoming = mpsc::Sender<io::Result<Secured>>;
+type Incoming = mpsc::Sender<io::Result<TlsConnection>>;
 
 /// The listener's current TLS configuration, and the queues of the servers behind it.
-struct Behind {
+struct Routes {
     tls: Arc<ServerConfig>,
     /// The queue for unauthenticated connections.
-    strangers: Incoming,
+    joining: Incoming,
     /// The queue for members' connections; `None` until this node is a member itself.
     members: Option<Incoming>,
 }
 
 /// The server side of the control port.
-pub struct Listening {
+pub struct ControlListener {
     address: SocketAddr,
-    behind: Arc<RwLock<Behind>>,
-    answerers: Arc<Answerers>,
+    routes: Arc<RwLock<Routes>>,
+    handlers: Arc<Handlers>,
     metrics: Arc<PeerMetrics>,
-    door: Arc<dyn Door>,
+    join_handler: Arc<dyn JoinHandler>,
     tasks: Mutex<JoinSet<()>>,
     stop: CancellationToken,
 }
 
-impl Listening {
-    /// Starts listening. Only the join endpoint is served until [`Listening::become_node`].
+impl ControlListener {
+    /// Starts listening. Only the join endpoint is served until [`ControlListener::become_node`].
     ///
     /// # Errors
     /// The temporary certificate cannot be generated.
-    pub fn begin(
+    pub fn start(
         listener: TcpListener,
-        door: Arc<dyn Door>,
+        join_handler: Arc<dyn JoinHandler>,
         metrics: Arc<PeerMetrics>,
     ) -> Result<Arc<Self>, IdentityError> {
         let address = listener.local_addr().expect("a listener has an address");
-        let (connections, incoming) = mpsc::channel(WAITING);
-        let behind = Behind { tls: unproved_server()?, strangers: connections, members: None };
-        let behind = Arc::new(RwLock::new(behind));
-        let listening = Self {
+        let (connections, incoming) = mpsc::channel(ACCEPT_QUEUE);
+        let routes = Routes { tls: unauthenticated_server()?, joining: connections, members: None };
+        let routes = Arc::new(RwLock::new(routes));
+        let control = Self {
             address,
-            behind: behind.clone(),
-            answerers: Arc::default(),
+            routes: routes.clone(),
+            handlers: Arc::default(),
             metrics: metrics.clone(),
-            door,
+            join_handler,
             tasks: Mutex::default(),
             stop: CancellationToken::new(),
         };
-        let service = listening.service(None).max_decoding_message_size(STRANGER_FRAME_MAX);
+        let service = control.service(None).max_decoding_message_size(JOIN_FRAME_MAX);
         let mut server = tonic::transport::Server::builder()
-            .max_concurrent_streams(STRANGER_STREAMS)
-            .timeout(STRANGER_CALL)
-            .max_connection_age(STRANGER_STAY)
-            .max_connection_age_grace(STRANGER_CALL);
-        listening.serve(server.add_service(service), incoming);
-        let stop = listening.stop.clone();
-        listening.tasks.lock().spawn(accept(listener, behind, metrics, stop));
-        Ok(Arc::new(listening))
+            .max_concurrent_streams(JOIN_STREAMS_MAX)
+            .timeout(JOIN_CALL_TIMEOUT)
+            .max_connection_age(JOIN_CONNECTION_AGE_MAX)
+            .max_connection_age_grace(JOIN_CALL_TIMEOUT);
+        control.serve(server.add_service(service), incoming);
+        let stop = control.stop.clone();
+        control.tasks.lock().spawn(accept(listener, routes, metrics, stop));
+        Ok(Arc::new(control))
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -210,55 +212,55 @@ impl Listening {
     /// The identity has no TLS credentials.
     pub fn become_node(&self, identity: &PeerIdentity, raft: Arc<dyn Endpoint>) -> Result<(), IdentityError> {
         let (_, tls) = identity.control()?;
-        let (connections, incoming) = mpsc::channel(WAITING);
-        let judge = identity.clone();
-        let judge = move |request| must_be_node(&judge, request);
-        let raft = InterceptedService::new(Grpc::service(identity.node.0, raft), judge);
+        let (connections, incoming) = mpsc::channel(ACCEPT_QUEUE);
+        let verifier = identity.clone();
+        let authenticate = move |request| require_node(&verifier, request);
+        let raft = InterceptedService::new(Grpc::service(identity.node.0, raft), authenticate);
         let service = self.service(Some(identity.clone()));
         self.serve(tonic::transport::Server::builder().add_service(service).add_service(raft), incoming);
-        let mut behind = self.behind.write();
-        (behind.tls, behind.members) = (tls, Some(connections));
+        let mut routes = self.routes.write();
+        (routes.tls, routes.members) = (tls, Some(connections));
         Ok(())
     }
 
     /// The request handlers, by topic.
-    pub fn answerers(&self) -> &Arc<Answerers> {
-        &self.answerers
+    pub fn handlers(&self) -> &Arc<Handlers> {
+        &self.handlers
     }
 
     /// Sets the handler of `topic`.
-    pub fn register(&self, topic: Topic, answerer: Arc<dyn Answerer>) {
-        self.answerers.register(topic, answerer);
+    pub fn register(&self, topic: Topic, handler: Arc<dyn Handler>) {
+        self.handlers.register(topic, handler);
     }
 
     /// Stops the listener and its gRPC servers.
     pub async fn close(&self) {
         self.stop.cancel();
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
-        while let Some(done) = tasks.join_next().await {
-            if let Err(error) = done {
+        while let Some(result) = tasks.join_next().await {
+            if let Err(error) = result {
                 tracing::error!(%error, "control listener task failed; this is a bug");
             }
         }
     }
 
-    fn service(&self, identity: Option<PeerIdentity>) -> ControlServer<Serving> {
-        let serving = Serving {
+    fn service(&self, identity: Option<PeerIdentity>) -> ControlServer<ControlService> {
+        let service = ControlService {
             identity,
-            answerers: self.answerers.clone(),
-            door: self.door.clone(),
+            handlers: self.handlers.clone(),
+            join_handler: self.join_handler.clone(),
             metrics: self.metrics.clone(),
         };
-        ControlServer::new(serving).max_decoding_message_size(FRAME_MAX).max_encoding_message_size(FRAME_MAX)
+        ControlServer::new(service).max_decoding_message_size(FRAME_MAX).max_encoding_message_size(FRAME_MAX)
     }
 
-    fn serve(&self, router: tonic::transport::server::Router, incoming: mpsc::Receiver<io::Result<Secured>>) {
+    fn serve(&self, router: tonic::transport::server::Router, incoming: mpsc::Receiver<io::Result<TlsConnection>>) {
         let incoming = stream::unfold(incoming, async |mut incoming| Some((incoming.recv().await?, incoming)));
         let stop = self.stop.clone();
         self.tasks.lock().spawn(async move {
-            let serving = router.serve_with_incoming(incoming);
+            let server = router.serve_with_incoming(incoming);
             tokio::select! {
-                served = serving => if let Err(error) = served {
+                result = server => if let Err(error) = result {
                     tracing::warn!(%error, "control server failed");
                 },
                 () = stop.cancelled() => {}
@@ -268,53 +270,55 @@ impl Listening {
 }
 
 /// Rejects Raft requests without a certificate, and attaches the check that a sender uses its own node ID.
-fn must_be_node(identity: &PeerIdentity, mut request: Request<()>) -> Result<Request<()>, Status> {
-    let chain = request.extensions().get::<Proof>().and_then(|proof| proof.chain.clone());
+fn require_node(identity: &PeerIdentity, mut request: Request<()>) -> Result<Request<()>, Status> {
+    let chain = request.extensions().get::<PeerAuth>().and_then(|auth| auth.chain.clone());
     let chain = chain.ok_or_else(|| Status::permission_denied("not a node of this cluster"))?;
     let identity = identity.clone();
-    let speaks_for = SpeaksFor(Arc::new(move |node| identity.is_proved(&chain, NodeId(node))));
+    let speaks_for = SpeaksFor(Arc::new(move |node| identity.is_authenticated(&chain, NodeId(node))));
     request.extensions_mut().insert(speaks_for);
     Ok(request)
 }
 
 async fn accept(
     listener: TcpListener,
-    behind: Arc<RwLock<Behind>>,
+    routes: Arc<RwLock<Routes>>,
     metrics: Arc<PeerMetrics>,
     stop: CancellationToken,
 ) {
-    let (handshakes, places) = (Arc::new(Handshakes::default()), Arc::new(Semaphore::new(STRANGERS)));
-    let begin = |stream, address: SocketAddr| {
-        let Some(permit) = handshakes.begin(address.ip()) else {
+    let (handshakes, join_permits) = (Arc::new(Handshakes::default()), Arc::new(Semaphore::new(JOIN_CONNECTIONS_MAX)));
+    let on_accept = |stream, address: SocketAddr| {
+        let Some(permit) = handshakes.start(address.ip()) else {
             metrics.refuse(Refused::Busy);
             return None;
         };
-        let (tls, strangers, members) = {
-            let behind = behind.read();
-            (behind.tls.clone(), behind.strangers.clone(), behind.members.clone())
+        let (tls, joining, members) = {
+            let routes = routes.read();
+            (routes.tls.clone(), routes.joining.clone(), routes.members.clone())
         };
-        let places = places.clone();
+        let join_permits = join_permits.clone();
         let metrics = metrics.clone();
         Some(async move {
-            match time::timeout(HANDSHAKE, secure(stream, address, tls)).await {
-                Ok(Ok(mut secured)) => {
-                    let members = members.filter(|_| secured.proof.chain.is_some());
+            match time::timeout(HANDSHAKE_TIMEOUT, accept_tls(stream, address, tls)).await {
+                Ok(Ok(mut connection)) => {
+                    let members = members.filter(|_| connection.auth.chain.is_some());
                     let connections = match members {
                         Some(members) => members,
                         None => {
-                            let Ok(place) = places.try_acquire_owned() else { return metrics.refuse(Refused::Busy) };
-                            secured.place = Some(place);
-                            strangers
+                            let Ok(join_permit) = join_permits.try_acquire_owned() else {
+                                return metrics.refuse(Refused::Busy);
+                            };
+                            connection.join_permit = Some(join_permit);
+                            joining
                         }
                     };
                     // This fails only if the server has stopped.
-                    drop(connections.send(Ok(secured)).await);
+                    drop(connections.send(Ok(connection)).await);
                 }
                 Ok(Err(error)) => {
                     // An alert from the peer is not our refusal: it probably expected the node that had this address
                     // before.
-                    let is_ours = !error.to_string().contains("received fatal alert");
-                    if error.kind() == io::ErrorKind::InvalidData && is_ours {
+                    let is_local = !error.to_string().contains("received fatal alert");
+                    if error.kind() == io::ErrorKind::InvalidData && is_local {
                         metrics.refuse(Refused::Certificate);
                         tracing::warn!(%address, %error, "connection rejected: not a node of this cluster");
                     }
@@ -325,8 +329,8 @@ async fn accept(
         })
     };
     // Only handshakes run in this loop, so shutdown need not wait for them.
-    let accepting = Accepting { whose: "nodes", connections_max: usize::MAX, drain: Duration::ZERO };
-    accepting.run(listener, stop, begin).await;
+    let acceptor = Acceptor { whose: "nodes", connections_max: usize::MAX, drain: Duration::ZERO };
+    acceptor.run(listener, stop, on_accept).await;
 }
 
 /// The number of handshakes in progress, by IP address.
@@ -340,28 +344,28 @@ struct Handshake {
 
 impl Handshakes {
     /// Registers a handshake. Returns `None` if a limit has been reached.
-    fn begin(self: &Arc<Self>, from: IpAddr) -> Option<Handshake> {
-        let mut under_way = self.0.lock();
-        let (all, mine) = (under_way.values().sum::<usize>(), under_way.get(&from).copied().unwrap_or(0));
-        if all >= HANDSHAKES || mine >= HANDSHAKES_EACH {
+    fn start(self: &Arc<Self>, from: IpAddr) -> Option<Handshake> {
+        let mut in_progress = self.0.lock();
+        let (total, count) = (in_progress.values().sum::<usize>(), in_progress.get(&from).copied().unwrap_or(0));
+        if total >= HANDSHAKES_MAX || count >= HANDSHAKES_PER_ADDRESS {
             return None;
         }
-        under_way.insert(from, mine + 1);
+        in_progress.insert(from, count + 1);
         Some(Handshake { all: self.clone(), from })
     }
 }
 
 impl Drop for Handshake {
     fn drop(&mut self) {
-        let mut under_way = self.all.0.lock();
-        match under_way.get_mut(&self.from) {
+        let mut in_progress = self.all.0.lock();
+        match in_progress.get_mut(&self.from) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => drop(under_way.remove(&self.from)),
+            _ => drop(in_progress.remove(&self.from)),
         }
     }
 }
 
-async fn secure(stream: TcpStream, address: SocketAddr, tls: Arc<ServerConfig>) -> io::Result<Secured> {
+async fn accept_tls(stream: TcpStream, address: SocketAddr, tls: Arc<ServerConfig>) -> io::Result<TlsConnection> {
     stream.set_nodelay(true)?;
     let stream = TlsAcceptor::from(tls).accept(stream).await?;
     let connection = stream.get_ref().1;
@@ -370,46 +374,46 @@ async fn secure(stream: TcpStream, address: SocketAddr, tls: Arc<ServerConfig>) 
     let binding = connection
         .export_keying_material([0; BINDING_BYTES], BINDING_LABEL, None)
         .map_err(|error| io::Error::other(error.to_string()))?;
-    Ok(Secured { proof: Proof { chain, binding, address }, stream, place: None })
+    Ok(TlsConnection { auth: PeerAuth { chain, binding, address }, stream, join_permit: None })
 }
 
 /// The gRPC control service. Without an identity it serves only the join endpoint.
-struct Serving {
+struct ControlService {
     identity: Option<PeerIdentity>,
-    answerers: Arc<Answerers>,
-    door: Arc<dyn Door>,
+    handlers: Arc<Handlers>,
+    join_handler: Arc<dyn JoinHandler>,
     metrics: Arc<PeerMetrics>,
 }
 
-impl Serving {
-    fn refuse<T>(&self, why: Refused, text: &str) -> Result<T, Status> {
-        self.metrics.refuse(why);
+impl ControlService {
+    fn refuse<T>(&self, reason: Refused, text: &str) -> Result<T, Status> {
+        self.metrics.refuse(reason);
         Err(Status::permission_denied(text))
     }
 }
 
 #[async_trait]
-impl Service for Serving {
+impl Service for ControlService {
     async fn call(&self, request: Request<Envelope>) -> Result<Response<Envelope>, Status> {
-        let proof = request.extensions().get::<Proof>().cloned();
+        let auth = request.extensions().get::<PeerAuth>().cloned();
         let envelope = request.into_inner();
         let Some(identity) = &self.identity else {
             return self.refuse(Refused::Node, "the caller is not authenticated as a node");
         };
         let from = NodeId(envelope.from);
-        let chain = proof.and_then(|proof| proof.chain);
-        if !chain.is_some_and(|chain| identity.is_proved(&chain, from)) {
+        let chain = auth.and_then(|auth| auth.chain);
+        if !chain.is_some_and(|chain| identity.is_authenticated(&chain, from)) {
             return self.refuse(Refused::Node, "the certificate does not belong to the sender");
         }
         if envelope.to != identity.node.0 {
             // This status guarantees to the caller that the request was not processed.
             return Err(Status::failed_precondition(format!("this is node {}", identity.node.0)));
         }
-        let answerer = self.answerers.find(envelope.topic);
-        let answerer = answerer.ok_or_else(|| Status::failed_precondition(crate::control::UNKNOWN_TOPIC))?;
-        let for_call = (envelope.call, &envelope.trace[..]);
-        let answer = answerer.answer(from, envelope.payload);
-        match trace::answering("answer node", from.0, for_call, answer).await {
+        let handler = self.handlers.find(envelope.topic);
+        let handler = handler.ok_or_else(|| Status::failed_precondition(crate::control::UNKNOWN_TOPIC))?;
+        let trace_context = (envelope.call, &envelope.trace[..]);
+        let response = handler.answer(from, envelope.payload);
+        match trace::server_span("answer node", from.0, trace_context, response).await {
             Some(payload) => {
                 let (from, to) = (identity.node.0, envelope.from);
                 Ok(Response::new(Envelope { from, to, topic: envelope.topic, payload, ..Envelope::default() }))
@@ -419,39 +423,39 @@ impl Service for Serving {
     }
 
     async fn enter(&self, request: Request<Envelope>) -> Result<Response<Envelope>, Status> {
-        let Some(proof) = request.extensions().get::<Proof>().cloned() else {
+        let Some(auth) = request.extensions().get::<PeerAuth>().cloned() else {
             return self.refuse(Refused::Protocol, "the connection has no TLS session information");
         };
         let envelope = request.into_inner();
-        match self.door.knock(&proof, envelope.payload).await {
+        match self.join_handler.knock(&auth, envelope.payload).await {
             Ok(payload) => Ok(Response::new(Envelope { topic: envelope.topic, payload, ..Envelope::default() })),
-            Err(why) => {
-                tracing::warn!(address = %proof.address, reason = why.name(), "join request rejected");
-                self.refuse(why, "join request rejected; check the join token")
+            Err(reason) => {
+                tracing::warn!(address = %auth.address, reason = reason.name(), "join request rejected");
+                self.refuse(reason, "join request rejected; check the join token")
             }
         }
     }
 }
 
 /// Looks up a node's control address.
-pub type Find = Arc<dyn Fn(NodeId) -> Option<SocketAddr> + Send + Sync>;
+pub type AddressLookup = Arc<dyn Fn(NodeId) -> Option<SocketAddr> + Send + Sync>;
 
 /// The client side of the control port: gRPC channels to other nodes.
-pub struct Calling {
+pub struct ControlChannels {
     identity: PeerIdentity,
     tls: Arc<rustls::ClientConfig>,
-    find: Find,
+    find: AddressLookup,
     channels: Mutex<HashMap<NodeId, (SocketAddr, Channel)>>,
     /// The time of the last failure to connect, by node.
     down: Mutex<HashMap<NodeId, Instant>>,
 }
 
-impl Calling {
+impl ControlChannels {
     /// Creates a client that looks up addresses with `find`. Channels are opened on demand.
     ///
     /// # Errors
     /// The identity has no TLS credentials.
-    pub fn new(identity: PeerIdentity, find: Find) -> Result<Arc<Self>, IdentityError> {
+    pub fn new(identity: PeerIdentity, find: AddressLookup) -> Result<Arc<Self>, IdentityError> {
         let (tls, _) = identity.control()?;
         Ok(Arc::new(Self { identity, tls, find, channels: Mutex::default(), down: Mutex::default() }))
     }
@@ -461,13 +465,13 @@ impl Calling {
         self.channel_to(node, Arc::new(move |_| Some(address)))
     }
 
-    /// A channel that looks up the node's address each time it connects, and falls back to `told`.
-    pub fn channel_wherever(&self, node: NodeId, told: Option<SocketAddr>) -> Channel {
+    /// A channel that looks up the node's address each time it connects, and falls back to `fallback`.
+    pub fn channel_with_fallback(&self, node: NodeId, fallback: Option<SocketAddr>) -> Channel {
         let find = self.find.clone();
-        self.channel_to(node, Arc::new(move |node| find(node).or(told)))
+        self.channel_to(node, Arc::new(move |node| find(node).or(fallback)))
     }
 
-    fn channel_to(&self, node: NodeId, find: Find) -> Channel {
+    fn channel_to(&self, node: NodeId, find: AddressLookup) -> Channel {
         let connector = TlsConnector::from(self.tls.clone());
         let name = self.identity.server_name(node);
         let connect = tower::service_fn(move |_: Uri| {
@@ -480,15 +484,15 @@ impl Calling {
         endpoint().connect_with_connector_lazy(connect)
     }
 
-    fn to(&self, node: NodeId) -> Result<Channel, CallError> {
-        let is_down = self.down.lock().get(&node).is_some_and(|since| since.elapsed() < DOWN);
+    fn cached_channel(&self, node: NodeId) -> Result<Channel, CallError> {
+        let is_down = self.down.lock().get(&node).is_some_and(|since| since.elapsed() < DOWN_BACKOFF);
         if is_down {
             return Err(CallError::NotSent(format!("node {} was recently unreachable", node.0)));
         }
         let address = (self.find)(node).ok_or_else(|| CallError::NotSent(format!("node {} is unknown", node.0)))?;
         let mut channels = self.channels.lock();
         match channels.get(&node) {
-            Some((known, channel)) if *known == address => Ok(channel.clone()),
+            Some((cached, channel)) if *cached == address => Ok(channel.clone()),
             _ => {
                 let channel = self.channel(node, address);
                 channels.insert(node, (address, channel.clone()));
@@ -501,10 +505,10 @@ impl Calling {
 fn endpoint() -> tonic::transport::Endpoint {
     // The URI is a placeholder: the connector chooses the address and the TLS server name.
     Channel::from_static("http://node.forebay.internal")
-        .http2_keep_alive_interval(PING)
-        .keep_alive_timeout(PING_MAX)
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true)
-        .connect_timeout(CONNECT + HANDSHAKE)
+        .connect_timeout(CONNECT_TIMEOUT + HANDSHAKE_TIMEOUT)
 }
 
 async fn dial(
@@ -513,10 +517,10 @@ async fn dial(
     name: ServerName<'static>,
     binding: Option<Arc<OnceLock<[u8; BINDING_BYTES]>>>,
 ) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
-    let late = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out");
-    let stream = time::timeout(CONNECT, TcpStream::connect(address)).await.map_err(late)??;
+    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out");
+    let stream = time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.map_err(timed_out)??;
     stream.set_nodelay(true)?;
-    let stream = time::timeout(HANDSHAKE, connector.connect(name, stream)).await.map_err(late)??;
+    let stream = time::timeout(HANDSHAKE_TIMEOUT, connector.connect(name, stream)).await.map_err(timed_out)??;
     if let Some(binding) = binding {
         let bytes = stream.get_ref().1.export_keying_material([0; BINDING_BYTES], BINDING_LABEL, None);
         let bytes = bytes.map_err(|error| io::Error::other(error.to_string()))?;
@@ -527,25 +531,25 @@ async fn dial(
 }
 
 #[async_trait]
-impl Control for Calling {
-    async fn call(&self, to: NodeId, topic: Topic, message: Bytes, within: Duration) -> Result<Bytes, CallError> {
-        trace::asking("ask node", to.0, self.ask(to, topic, message, within)).await
+impl Control for ControlChannels {
+    async fn call(&self, to: NodeId, topic: Topic, message: Bytes, timeout: Duration) -> Result<Bytes, CallError> {
+        trace::client_span("ask node", to.0, self.send(to, topic, message, timeout)).await
     }
 }
 
-impl Calling {
-    async fn ask(&self, to: NodeId, topic: Topic, message: Bytes, within: Duration) -> Result<Bytes, CallError> {
-        let client = ControlClient::new(self.to(to)?);
+impl ControlChannels {
+    async fn send(&self, to: NodeId, topic: Topic, message: Bytes, timeout: Duration) -> Result<Bytes, CallError> {
+        let client = ControlClient::new(self.cached_channel(to)?);
         let mut client = client.max_decoding_message_size(FRAME_MAX).max_encoding_message_size(FRAME_MAX);
         let (from, (call, trace)) =
-            (self.identity.node.0, Call::current().map(|call| call.carried()).unwrap_or_default());
+            (self.identity.node.0, Call::current().map(|call| call.to_wire()).unwrap_or_default());
         let envelope = Envelope { from, to: to.0, topic: topic as u32, payload: message, call, trace };
-        let answer = time::timeout(within, client.call(envelope)).await;
-        let answer = answer.map_err(|_| CallError::Unknown("timed out".into()))?;
-        match answer {
-            Ok(answer) => {
+        let response = time::timeout(timeout, client.call(envelope)).await;
+        let response = response.map_err(|_| CallError::Unknown("timed out".into()))?;
+        match response {
+            Ok(response) => {
                 self.down.lock().remove(&to);
-                Ok(answer.into_inner().payload)
+                Ok(response.into_inner().payload)
             }
             Err(status) => {
                 let error = call_error(&status);
@@ -560,42 +564,42 @@ impl Calling {
 
 /// Classifies a failed call by whether the request may have been processed.
 fn call_error(status: &Status) -> CallError {
-    let why = format!("{:?}: {}", status.code(), status.message());
+    let reason = format!("{:?}: {}", status.code(), status.message());
     if is_unconnected(status) {
-        return CallError::NotSent(why);
+        return CallError::NotSent(reason);
     }
     match status.code() {
-        Code::FailedPrecondition | Code::PermissionDenied => CallError::NotSent(why),
-        _ => CallError::Unknown(why),
+        Code::FailedPrecondition | Code::PermissionDenied => CallError::NotSent(reason),
+        _ => CallError::Unknown(reason),
     }
 }
 
 /// A client connection to a join endpoint. The server is not authenticated yet, and may belong to any cluster or none.
-pub struct Knocking {
+pub struct JoinConnection {
     client: ControlClient<Channel>,
     /// The channel binding, known only to the two ends of this connection.
     pub binding: [u8; BINDING_BYTES],
 }
 
-impl Knocking {
+impl JoinConnection {
     /// Connects to the join endpoint at `address`.
     ///
     /// # Errors
     /// The TCP connection or the TLS handshake fails.
-    pub async fn at(address: SocketAddr) -> Result<Self, String> {
-        let connector = TlsConnector::from(unproved_client().map_err(|error| error.to_string())?);
+    pub async fn connect(address: SocketAddr) -> Result<Self, String> {
+        let connector = TlsConnector::from(unauthenticated_client().map_err(|error| error.to_string())?);
         let binding = Arc::new(OnceLock::new());
-        let name = ServerName::try_from(UNPROVED).expect("the constant is a valid DNS name");
-        let seen = binding.clone();
+        let name = ServerName::try_from(UNAUTHENTICATED_NAME).expect("the constant is a valid DNS name");
+        let slot = binding.clone();
         let connect = tower::service_fn(move |_: Uri| {
-            let (connector, name, seen) = (connector.clone(), name.clone(), seen.clone());
+            let (connector, name, slot) = (connector.clone(), name.clone(), slot.clone());
             // Do not reconnect: a new connection would have a different channel binding.
-            let is_first = seen.get().is_none();
+            let is_first = slot.get().is_none();
             async move {
                 if !is_first {
                     return Err(io::Error::other("the connection was lost"));
                 }
-                dial(address, connector, name, Some(seen)).await.map(TokioIo::new)
+                dial(address, connector, name, Some(slot)).await.map(TokioIo::new)
             }
         });
         let channel = endpoint().connect_with_connector(connect).await.map_err(|error| error.to_string())?;
@@ -608,11 +612,11 @@ impl Knocking {
     ///
     /// # Errors
     /// The request is refused, or no reply arrives in time.
-    pub async fn ask(&mut self, message: Bytes, within: Duration) -> Result<Bytes, String> {
+    pub async fn call(&mut self, message: Bytes, timeout: Duration) -> Result<Bytes, String> {
         let envelope = Envelope { payload: message, ..Envelope::default() };
-        let answer = time::timeout(within, self.client.enter(envelope)).await;
-        let answer = answer.map_err(|_| "timed out".to_owned())?;
-        answer.map(|answer| answer.into_inner().payload).map_err(|status| status.message().to_owned())
+        let response = time::timeout(timeout, self.client.enter(envelope)).await;
+        let response = response.map_err(|_| "timed out".to_owned())?;
+        response.map(|response| response.into_inner().payload).map_err(|status| status.message().to_owned())
     }
 }
 
@@ -624,13 +628,13 @@ mod tests {
     fn handshakes_are_limited_per_address_and_in_total() {
         let handshakes = Arc::new(Handshakes::default());
         let at = |last: u8| IpAddr::from([10, 0, 0, last]);
-        let mut mine: Vec<_> = (0..HANDSHAKES).filter_map(|_| handshakes.begin(at(1))).collect();
-        assert_eq!(mine.len(), HANDSHAKES_EACH);
-        let others: Vec<_> = (2..=255).filter_map(|last| handshakes.begin(at(last))).collect();
-        assert_eq!(mine.len() + others.len(), HANDSHAKES);
-        mine.pop();
-        assert!(handshakes.begin(at(1)).is_some());
-        drop((mine, others));
+        let mut first: Vec<_> = (0..HANDSHAKES_MAX).filter_map(|_| handshakes.start(at(1))).collect();
+        assert_eq!(first.len(), HANDSHAKES_PER_ADDRESS);
+        let others: Vec<_> = (2..=255).filter_map(|last| handshakes.start(at(last))).collect();
+        assert_eq!(first.len() + others.len(), HANDSHAKES_MAX);
+        first.pop();
+        assert!(handshakes.start(at(1)).is_some());
+        drop((first, others));
         assert!(handshakes.0.lock().is_empty());
     }
 }

@@ -1,12 +1,12 @@
-//! Drives the [`super::Owner`] and [`super::Holder`] state machines with timers and peer messages.
+//! Drives the [`super::Owner`] and [`super::GrantHolder`] state machines with timers and peer messages.
 //!
 //! This module also tracks the ring history and other nodes' write intents on this node's files. It reaches the cache
-//! only through [`Subject`] and never contacts a source.
+//! only through [`ExportCache`] and never contacts a source.
 //!
 //! Invariants:
 //! - A mutation is acknowledged only after the object's current file owner has invalidated all grants.
 //! - No lock is held during an RPC.
-//! - Another node's write intent is ended with an unknown outcome after [`super::holds::HOLD_MAX`], when the metadata
+//! - Another node's write intent is ended with an unknown outcome after [`super::is_valid::INTENT_TIMEOUT`], when the metadata
 //!   store declares that node failed, or one peer lease after its acquisition if that node has restarted. A writer that
 //!   is still alive then repeats the invalidation.
 
@@ -23,8 +23,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cluster::{
     NodeLease, View,
-    control::{Answerer, CallError, Control, Topic},
-    life::Cluster,
+    control::{CallError, Control, Handler, Topic},
+    membership::Cluster,
 };
 use forebay_meta::state::{FileKey, NodeId, NodeState};
 use forebay_proto::cluster::{Ring as Placement, Stripe};
@@ -37,43 +37,45 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Ask, DRIFT_MS, Grant, Heartbeat, Holder, Owner, Rings, TICK_MS,
-    groups::Groups,
-    held::{HOLD_MAX, RemoteHold, RemoteHoldId},
-    kept::KeptFiles,
-    messages::{Answer, Message, Named, Question},
-    writers::Writers,
+    DRIFT_MS, Grant, GrantHolder, GrantRequest, Heartbeat, Owner, RingHistory, TICK_MS,
+    delegation_hint::WriteDelegationHint,
+    delegation_table::DelegationTable,
+    messages::{FileRequest, Message, NameResolution, Response},
+    mutation_groups::MutationGroups,
+    remote_intent::{INTENT_TIMEOUT, RemoteIntent, RemoteIntentId},
 };
+#[doc(hidden)]
+pub use crate::compat::coherence::*;
 
 /// Number of nodes reported as locations of a stripe: the stripe owner and two successors.
-const HOLDERS: usize = 3;
+const DATA_HOLDERS_MAX: usize = 3;
 /// Interval at which leases and handoffs are checked.
 const TICK: Duration = Duration::from_millis(TICK_MS);
 /// Ticks between sweeps for delegation records of removed clients.
-const FORGET_TICKS: u64 = 300;
+const CLIENT_SWEEP_TICKS: u64 = 300;
 /// How long a request with a newer ring epoch waits for this node to learn that ring. Nodes normally see a ring change
 /// within a tenth of this time.
 const RING_WAIT: Duration = Duration::from_secs(1);
 /// Retry delay when another node is not ready.
-pub(super) const PAUSE: Duration = Duration::from_millis(30);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(30);
 /// Timeout of a request that the file owner may have to pass to the source.
-const QUESTION: Duration = Duration::from_secs(8);
+const SOURCE_RPC_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout of a request that does not involve the source.
-pub(super) const SHORT: Duration = Duration::from_millis(900);
+pub(super) const RPC_TIMEOUT: Duration = Duration::from_millis(900);
 /// Maximum number of invalidation reports that are retried concurrently.
 const REPEATED_REPORTS_MAX: usize = 1024;
 
 /// The cache of one export, as the coherence protocol sees it.
 #[async_trait]
-pub trait Subject: Send + Sync {
+pub trait ExportCache: Send + Sync {
     /// Returns the cluster-wide key of an object.
     fn key(&self, object: &ObjectId) -> FileKey;
 
-    /// Announces a mutation that this cache did not start. The result is passed to [`Subject::change_ends`].
+    /// Announces a mutation that this cache did not start. The result is passed to [`ExportCache::change_ends`].
     fn change_begins(&self, object: &ObjectId) -> Option<u64>;
 
     /// Announces the end of that mutation, with the post-operation attributes if they are known.
-    fn change_ends(&self, object: &ObjectId, began: Option<u64>, after: Option<&FileAttributes>);
+    fn change_ends(&self, object: &ObjectId, ticket: Option<u64>, after: Option<&FileAttributes>);
 
     /// Whether the cache entry of a file has this version, valid or not.
     fn has_version(&self, _file: FileKey, _version: u64) -> bool {
@@ -87,10 +89,10 @@ pub trait Subject: Send + Sync {
     }
 
     /// Resolves names in a directory from the cache.
-    fn names(&self, dir: &ObjectId, names: &[Bytes]) -> Vec<Named>;
+    fn names(&self, dir: &ObjectId, names: &[Bytes]) -> Vec<NameResolution>;
 
     /// Handles a peer's request about files that this node owns.
-    async fn answer(self: Arc<Self>, from: NodeId, epoch: u64, question: Question) -> Answer;
+    async fn answer(self: Arc<Self>, from: NodeId, epoch: u64, request: FileRequest) -> Response;
 }
 
 /// The node that owns an object.
@@ -104,48 +106,48 @@ pub enum Route {
 
 pub(super) struct Inner {
     pub(super) owner: Owner,
-    pub(super) holder: Holder,
-    pub(super) groups: Groups,
-    pub(super) rings: Rings,
+    pub(super) holder: GrantHolder,
+    pub(super) groups: MutationGroups,
+    pub(super) rings: RingHistory,
     pub(super) view: Option<Arc<View>>,
-    pub(super) held: HashMap<RemoteHoldId, RemoteHold>,
+    pub(super) remote_intents: HashMap<RemoteIntentId, RemoteIntent>,
 }
 
 /// A ring change.
-struct RingTurn {
-    before: Option<Arc<Placement>>,
-    now: Arc<Placement>,
+struct RingTransition {
+    previous: Option<Arc<Placement>>,
+    current: Arc<Placement>,
     /// The boot epoch of each node at the time of the change.
-    starts: Vec<(NodeId, u32)>,
+    boot_epochs: Vec<(NodeId, u32)>,
 }
 
 /// One node's coherence state.
 pub struct Coherence {
     pub(super) me: NodeId,
     pub(super) control: Arc<dyn Control>,
-    began: Instant,
+    started: Instant,
     /// Read-locked by every client call.
     pub(super) inner: RwLock<Inner>,
     pub(super) changed: Notify,
     /// Publishes the current ring epoch to tasks that wait for a ring change.
-    pub(super) turns: watch::Sender<u64>,
-    subjects: RwLock<HashMap<String, Weak<dyn Subject>>>,
+    pub(super) ring_epoch: watch::Sender<u64>,
+    caches: RwLock<HashMap<String, Weak<dyn ExportCache>>>,
     /// Number of invalidations received from file owners.
-    recalls: AtomicU64,
+    invalidations: AtomicU64,
     /// The delegation registry. Lock order: `inner` first, then this.
-    pub(super) kept: Mutex<KeptFiles>,
+    pub(super) delegations: Mutex<DelegationTable>,
     /// Number of write delegations in `kept`.
-    pub(super) written: Arc<AtomicUsize>,
-    pub(super) writers: Writers,
+    pub(super) write_delegations: Arc<AtomicUsize>,
+    pub(super) write_hint: WriteDelegationHint,
     /// Returned delegations that the registry replicas have yet to be notified of.
-    pub(super) returned: Mutex<Vec<DelegationReturn>>,
+    pub(super) pending_returns: Mutex<Vec<DelegationReturn>>,
     /// Nodes that run a release without the delegation registry.
-    pub(super) old: Mutex<BTreeSet<NodeId>>,
+    pub(super) legacy_nodes: Mutex<BTreeSet<NodeId>>,
     /// Nodes that recently failed without draining.
-    pub(super) vanished: Mutex<Vec<(Instant, NodeId)>>,
+    pub(super) failed_nodes: Mutex<Vec<(Instant, NodeId)>>,
     /// Permits for reports of source versions that are repeated in the background.
     pub(super) repeated_reports: Arc<tokio::sync::Semaphore>,
-    pub(super) clients: OnceLock<Arc<dyn DelegationHost>>,
+    pub(super) host: OnceLock<Arc<dyn DelegationHost>>,
     pub(super) stop: CancellationToken,
 }
 
@@ -157,25 +159,25 @@ impl std::fmt::Debug for Coherence {
 
 /// An attribute request in flight to a file owner.
 #[derive(Debug)]
-pub struct Asking {
+pub struct PendingGrant {
     coherence: Arc<Coherence>,
-    ask: Mutex<Option<Ask>>,
+    request: Mutex<Option<GrantRequest>>,
     pub number: u64,
 }
 
-impl Asking {
+impl PendingGrant {
     /// Records the grant that came with the response, unless it was invalidated while the request was in flight.
-    pub fn granted(&self, owner: NodeId, incarnation: u64) {
-        if let Some(ask) = self.ask.lock().take() {
-            self.coherence.inner.write().holder.asked(ask, Some((owner, incarnation)));
+    pub fn accept(&self, owner: NodeId, incarnation: u64) {
+        if let Some(request) = self.request.lock().take() {
+            self.coherence.inner.write().holder.finish_request(request, Some((owner, incarnation)));
         }
     }
 }
 
-impl Drop for Asking {
+impl Drop for PendingGrant {
     fn drop(&mut self) {
-        if let Some(ask) = self.ask.lock().take() {
-            self.coherence.inner.write().holder.asked(ask, None);
+        if let Some(request) = self.request.lock().take() {
+            self.coherence.inner.write().holder.finish_request(request, None);
         }
     }
 }
@@ -183,33 +185,33 @@ impl Drop for Asking {
 impl Coherence {
     /// Creates the state of node `me` with boot epoch `epoch`. It is idle until [`Coherence::run`] is called.
     pub fn new(me: NodeId, epoch: u32, control: Arc<dyn Control>) -> Arc<Self> {
-        let first = u64::from(epoch) << 32;
+        let first_number = u64::from(epoch) << 32;
         let inner = Inner {
-            owner: Owner::new(me, first, 0),
-            holder: Holder::new(me, first),
-            groups: Groups::default(),
-            rings: Rings::default(),
+            owner: Owner::new(me, first_number, 0),
+            holder: GrantHolder::new(me, first_number),
+            groups: MutationGroups::default(),
+            rings: RingHistory::default(),
             view: None,
-            held: HashMap::new(),
+            remote_intents: HashMap::new(),
         };
-        let kept = KeptFiles::new(first);
+        let delegations = DelegationTable::new(first_number);
         Arc::new(Self {
             me,
             control,
-            began: Instant::now(),
+            started: Instant::now(),
             inner: RwLock::new(inner),
             changed: Notify::new(),
-            turns: watch::Sender::new(0),
-            subjects: RwLock::default(),
-            recalls: AtomicU64::new(0),
-            written: kept.written(),
-            writers: Writers::default(),
-            kept: Mutex::new(kept),
-            returned: Mutex::default(),
-            old: Mutex::default(),
-            vanished: Mutex::default(),
+            ring_epoch: watch::Sender::new(0),
+            caches: RwLock::default(),
+            invalidations: AtomicU64::new(0),
+            write_delegations: delegations.write_count(),
+            write_hint: WriteDelegationHint::default(),
+            delegations: Mutex::new(delegations),
+            pending_returns: Mutex::default(),
+            legacy_nodes: Mutex::default(),
+            failed_nodes: Mutex::default(),
             repeated_reports: Arc::new(tokio::sync::Semaphore::new(REPEATED_REPORTS_MAX)),
-            clients: OnceLock::new(),
+            host: OnceLock::new(),
             stop: CancellationToken::new(),
         })
     }
@@ -218,24 +220,24 @@ impl Coherence {
     pub fn begin(cluster: &Cluster) -> Arc<Self> {
         let coherence = Self::new(cluster.me, cluster.epoch, cluster.control.clone());
         if cluster.is_first {
-            coherence.is_first();
+            coherence.mark_first_boot();
         }
-        cluster.register(Topic::Kept, coherence.keeping());
+        cluster.register(Topic::Kept, coherence.delegation_handler());
         cluster.register(Topic::Invalidation, coherence.invalidation_handler());
         // Last, because peers take a node that serves only this topic for one of an earlier release.
-        cluster.register(Topic::Files, Arc::new(Answers(coherence.clone())));
-        let (runs, ends) = (coherence.clone(), Ends(coherence.clone()));
+        cluster.register(Topic::Files, Arc::new(FilesHandler(coherence.clone())));
+        let (runner, guard) = (coherence.clone(), CloseOnDrop(coherence.clone()));
         let (view, lease) = (cluster.view.clone(), cluster.lease.clone());
         cluster.run(async move {
-            let _ends = ends;
-            runs.run(view, lease).await;
+            let _guard = guard;
+            runner.run(view, lease).await;
         });
         coherence
     }
 
     /// Records that this is the node's first start, so no grants of an earlier process exist.
-    pub fn is_first(&self) {
-        self.inner.write().owner.is_first();
+    pub fn mark_first_boot(&self) {
+        self.inner.write().owner.mark_first_boot();
     }
 
     pub fn me(&self) -> NodeId {
@@ -243,36 +245,37 @@ impl Coherence {
     }
 
     /// Registers the cache of an export.
-    pub fn register(&self, export: &str, subject: &Arc<dyn Subject>) {
-        let mut subjects = self.subjects.write();
+    pub fn register(&self, export: &str, cache: &Arc<dyn ExportCache>) {
+        let mut caches = self.caches.write();
         // Prune removed exports, whose names are never reused.
-        subjects.retain(|_, subject| subject.strong_count() > 0);
-        subjects.insert(export.to_owned(), Arc::downgrade(subject));
+        caches.retain(|_, cache| cache.strong_count() > 0);
+        caches.insert(export.to_owned(), Arc::downgrade(cache));
     }
 
     /// Milliseconds since this instance was created.
     pub(super) fn now(&self) -> u64 {
-        self.at(Instant::now())
+        self.millis_at(Instant::now())
     }
 
-    fn at(&self, instant: Instant) -> u64 {
-        u64::try_from(instant.saturating_duration_since(self.began).as_millis()).unwrap_or(u64::MAX)
+    fn millis_at(&self, instant: Instant) -> u64 {
+        u64::try_from(instant.saturating_duration_since(self.started).as_millis()).unwrap_or(u64::MAX)
     }
 
-    pub(super) fn subject(&self, export: &str) -> Option<Arc<dyn Subject>> {
-        self.subjects.read().get(export)?.upgrade()
+    pub(super) fn export_cache(&self, export: &str) -> Option<Arc<dyn ExportCache>> {
+        self.caches.read().get(export)?.upgrade()
     }
 
     /// Whether cached attributes that were requested at `asked` may be served. `grant` is the request number under
     /// which the file owner's grant was cached, or 0 if the attributes came from the source.
-    pub fn holds(&self, key: FileKey, grant: u64, asked: Instant) -> bool {
+    pub fn is_valid(&self, key: FileKey, grant: u64, requested_at: Instant) -> bool {
         let now = self.now();
         let inner = self.inner.read();
         match inner.route(self.me, key) {
             Route::Mine => {
-                inner.owner.may_tell(key, now) && inner.rings.mine_since(self.me, key).is_some_and(|at| asked >= at)
+                inner.owner.can_serve(key, now)
+                    && inner.rings.owned_since(self.me, key).is_some_and(|at| requested_at >= at)
             }
-            Route::At(_) => grant != 0 && inner.holder.believed(key, now) == Some(grant),
+            Route::At(_) => grant != 0 && inner.holder.valid_grant(key, now) == Some(grant),
             Route::Nobody => false,
         }
     }
@@ -298,7 +301,7 @@ impl Coherence {
     pub fn data_holders(&self, key: FileKey, offset: u64) -> Vec<NodeId> {
         let inner = self.inner.read();
         let ring = inner.rings.latest();
-        ring.map_or_else(Vec::new, |ring| ring.preference(key, Stripe::of(offset)).take(HOLDERS).collect())
+        ring.map_or_else(Vec::new, |ring| ring.preference(key, Stripe::of(offset)).take(DATA_HOLDERS_MAX).collect())
     }
 
     /// Returns the other live nodes that owned the stripe at `offset` in earlier rings, newest first. There can be
@@ -306,92 +309,92 @@ impl Coherence {
     pub fn former_data_owners(&self, key: FileKey, offset: u64) -> Vec<NodeId> {
         let inner = self.inner.read();
         let Some(view) = &inner.view else { return Vec::new() };
-        let is_there = |node: &NodeId| {
+        let is_live = |node: &NodeId| {
             let state = view.nodes.get(node).map(|record| record.state);
             matches!(state, Some(NodeState::Serving | NodeState::Draining))
         };
         let mut owners = Vec::new();
         for node in inner.rings.former_owners(key, Stripe::of(offset)) {
-            if node != self.me && is_there(&node) && !owners.contains(&node) {
+            if node != self.me && is_live(&node) && !owners.contains(&node) {
                 owners.push(node);
             }
         }
         owners
     }
 
-    /// Runs `take`, which acquires several write intents, and restarts it if the ring changes. Otherwise it would
+    /// Runs `acquire`, which acquires several write intents, and restarts it if the ring changes. Otherwise it would
     /// deadlock: the intents already acquired block the handoff, and new owners accept none until the handoff is
     /// complete.
-    pub async fn in_one_ring<T, F: Future<Output = T>>(&self, take: impl Fn() -> F) -> T {
+    pub async fn retry_on_ring_change<T, F: Future<Output = T>>(&self, acquire: impl Fn() -> F) -> T {
         loop {
-            if let Some(taken) = self.until_the_ring_turns(take()).await {
-                return taken;
+            if let Some(acquired) = self.until_ring_change(acquire()).await {
+                return acquired;
             }
         }
     }
 
     /// Runs `work`, or returns `None` if the ring changes first.
-    async fn until_the_ring_turns<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let mut turns = self.turns.subscribe();
+    async fn until_ring_change<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let mut ring_epoch = self.ring_epoch.subscribe();
         tokio::select! {
             biased;
-            done = work => Some(done),
-            _ = turns.changed() => None,
+            result = work => Some(result),
+            _ = ring_epoch.changed() => None,
         }
     }
 
     /// Runs `work`, or returns `None` once `node` no longer owns the object. An RPC to a stalled node can outlast that
     /// node's ownership.
     pub(super) async fn while_owner<T>(&self, node: NodeId, key: FileKey, work: impl Future<Output = T>) -> Option<T> {
-        let mut turns = self.turns.subscribe();
+        let mut ring_epoch = self.ring_epoch.subscribe();
         let moved = async {
             while self.route(key) == Route::At(node) {
                 // Cannot fail: `self` owns the sender.
-                let _ = turns.changed().await;
+                let _ = ring_epoch.changed().await;
             }
         };
         tokio::select! {
             biased;
-            done = work => Some(done),
+            result = work => Some(result),
             () = moved => None,
         }
     }
 
     /// Waits briefly until this node uses a ring of at least this epoch.
     pub async fn wait_for_ring(&self, epoch: u64) {
-        let mut turns = self.turns.subscribe();
-        let _ = tokio::time::timeout(RING_WAIT, turns.wait_for(|now| *now >= epoch)).await;
+        let mut ring_epoch = self.ring_epoch.subscribe();
+        let _ = tokio::time::timeout(RING_WAIT, ring_epoch.wait_for(|current| *current >= epoch)).await;
     }
 
     /// Whether this node uses the ring of `epoch`, the ring has converged, and the node has its node lease and a peer
     /// lease from every other member.
-    pub fn is_in_order(&self, epoch: u64) -> bool {
+    pub fn is_converged(&self, epoch: u64) -> bool {
         let now = self.now();
         let inner = self.inner.read();
         let others = inner.view.iter().flat_map(|view| view.ring.members.iter()).filter(|(node, _)| *node != self.me);
         let mut others = others.map(|(node, _)| *node);
         inner.owner.epoch() == epoch
-            && inner.owner.is_settled()
+            && inner.owner.is_converged()
             && inner.owner.has_lease(now)
-            && others.all(|node| inner.holder.is_paired(node, now))
+            && others.all(|node| inner.holder.has_peer_lease(node, now))
     }
 
     /// Returns the time since which this node has seen every mutation of an object as its file owner, if it has.
     pub fn owned_since(&self, key: FileKey) -> Option<Instant> {
-        self.inner.read().rings.mine_since(self.me, key)
+        self.inner.read().rings.owned_since(self.me, key)
     }
 
     /// Whether a mutation of an object is in flight: by any node if this node is the file owner, otherwise by this
     /// node.
     pub fn is_changing(&self, key: FileKey) -> bool {
         let inner = self.inner.read();
-        inner.owner.under_way(key).is_some() || inner.holder.is_changing(key)
+        inner.owner.mutation_in_flight(key).is_some() || inner.holder.is_changing(key)
     }
 
-    /// Whether the source's state of an object, or of a name in a directory, may be served. See [`Owner::may_show`].
-    pub fn may_show(&self, key: FileKey, name: Option<&[u8]>) -> bool {
+    /// Whether the source's state of an object, or of a name in a directory, may be served. See [`Owner::can_expose`].
+    pub fn can_expose(&self, key: FileKey, name: Option<&[u8]>) -> bool {
         let now = self.now();
-        self.inner.read().owner.may_show(key, name, now)
+        self.inner.read().owner.can_expose(key, name, now)
     }
 
     /// The epoch of the ring that this node uses.
@@ -404,8 +407,8 @@ impl Coherence {
     }
 
     /// The number of invalidations received from file owners so far.
-    pub fn recalls(&self) -> u64 {
-        self.recalls.load(Ordering::Relaxed)
+    pub fn invalidations(&self) -> u64 {
+        self.invalidations.load(Ordering::Relaxed)
     }
 
     /// Decides whether `from`, which uses the ring of `epoch`, gets a grant with the response to request `number`.
@@ -414,19 +417,19 @@ impl Coherence {
         let mut inner = self.inner.write();
         let granted = inner.owner.grant(from, epoch, key, number, now);
         // Checked under `inner`, so that a concurrent registration of a write delegation sees this grant.
-        let is_written =
-            self.written.load(Ordering::Acquire) > 0 && self.kept.lock().writers(key, None).next().is_some();
-        if is_written && matches!(granted, Grant::Believe { .. }) {
-            inner.owner.forgot(from, key, u64::MAX);
+        let is_write_delegated = self.write_delegations.load(Ordering::Acquire) > 0
+            && self.delegations.lock().write_delegations(key, None).next().is_some();
+        if is_write_delegated && matches!(granted, Grant::Believe { .. }) {
+            inner.owner.grant_dropped(from, key, u64::MAX);
             return Grant::Once;
         }
         granted
     }
 
     /// Begins an attribute request. Returns `None` while this node is mutating the object.
-    pub fn ask(self: &Arc<Self>, key: FileKey) -> Option<Asking> {
-        let ask = self.inner.write().holder.ask(key)?;
-        Some(Asking { coherence: self.clone(), number: ask.number, ask: Mutex::new(Some(ask)) })
+    pub fn begin_request(self: &Arc<Self>, key: FileKey) -> Option<PendingGrant> {
+        let request = self.inner.write().holder.begin_request(key)?;
+        Some(PendingGrant { coherence: self.clone(), number: request.number, request: Mutex::new(Some(request)) })
     }
 
     /// Whether this node owns all these objects, after waiting briefly for a ring of at least `epoch`.
@@ -438,13 +441,13 @@ impl Coherence {
 
     /// Like [`Coherence::question`], but returns `None` if the ring changes. The former owner might then send the same
     /// request to this node, and the two would wait for each other.
-    pub async fn question_to_owner(
+    pub async fn request_owner(
         &self,
         to: NodeId,
         export: &str,
-        question: Question,
-    ) -> Option<Result<Answer, CallError>> {
-        self.until_the_ring_turns(self.question(to, export, question)).await
+        request: FileRequest,
+    ) -> Option<Result<Response, CallError>> {
+        self.until_ring_change(self.request(to, export, request)).await
     }
 
     /// Sends a node a request about an export's files.
@@ -452,53 +455,60 @@ impl Coherence {
     /// # Errors
     ///
     /// The node does not respond, or its response cannot be decoded.
-    pub async fn question(&self, to: NodeId, export: &str, question: Question) -> Result<Answer, CallError> {
-        let message = Message::Of { export: export.to_owned(), epoch: self.epoch(), question: Box::new(question) };
-        self.call(to, &message, QUESTION).await
+    pub async fn request(&self, to: NodeId, export: &str, request: FileRequest) -> Result<Response, CallError> {
+        let message = Message::Of { export: export.to_owned(), epoch: self.epoch(), question: Box::new(request) };
+        self.call(to, &message, SOURCE_RPC_TIMEOUT).await
     }
 
-    pub(super) async fn call(&self, to: NodeId, message: &Message, within: Duration) -> Result<Answer, CallError> {
-        let answer = self.control.call(to, Topic::Files, message.encode(), within).await?;
-        Answer::decode(&answer).ok_or_else(|| CallError::Unknown("cannot decode the response".into()))
+    pub(super) async fn call(&self, to: NodeId, message: &Message, timeout: Duration) -> Result<Response, CallError> {
+        let response = self.control.call(to, Topic::Files, message.encode(), timeout).await?;
+        Response::decode(&response).ok_or_else(|| CallError::Unknown("cannot decode the response".into()))
     }
 
     /// Waits for a state change, at most for one retry delay.
-    pub async fn wait_a_little(&self) {
-        let _ = tokio::time::timeout(PAUSE, self.changed.notified()).await;
+    pub async fn wait_to_retry(&self) {
+        let _ = tokio::time::timeout(RETRY_DELAY, self.changed.notified()).await;
     }
 
     /// Handles a message from a peer.
-    async fn answer(&self, from: NodeId, message: Message) -> Answer {
+    async fn handle(&self, from: NodeId, message: Message) -> Response {
         match message {
             Message::Heartbeat { incarnation, epoch } => {
                 let now = self.now();
                 let heartbeat = Heartbeat { from, incarnation, epoch };
-                Answer::Lease(self.inner.write().owner.heartbeat(heartbeat, now))
+                Response::Lease(self.inner.write().owner.heartbeat(heartbeat, now))
             }
             Message::Released { epoch } => {
                 let now = self.now();
                 let mut inner = self.inner.write();
-                inner.owner.seen_by(from, epoch);
-                let mine = inner.owner.epoch();
-                Answer::Released((mine >= epoch && inner.owner.has_released(now)).then_some(mine))
+                inner.owner.ring_acked_by(from, epoch);
+                let own_epoch = inner.owner.epoch();
+                Response::Released((own_epoch >= epoch && inner.owner.is_handoff_complete(now)).then_some(own_epoch))
             }
             Message::Recall { file } => {
-                self.recalls.fetch_add(1, Ordering::Relaxed);
-                self.inner.write().holder.recall(file);
-                Answer::Done
+                self.invalidations.fetch_add(1, Ordering::Relaxed);
+                self.inner.write().holder.invalidate(file);
+                Response::Done
             }
-            Message::Of { export, epoch, question } => match *question {
-                Question::Hold { object, number, hold, names } => {
-                    self.hold_for(RemoteHoldId { node: from, number: hold }, epoch, &export, object, number, names)
-                        .await
+            Message::Of { export, epoch, question: request } => match *request {
+                FileRequest::Hold { object, number, hold: intent, names } => {
+                    self.acquire_for_peer(
+                        RemoteIntentId { node: from, number: intent },
+                        epoch,
+                        &export,
+                        object,
+                        number,
+                        names,
+                    )
+                    .await
                 }
-                Question::Release { hold, after, .. } => {
-                    Answer::HoldReleased(self.release_for(RemoteHoldId { node: from, number: hold }, after.as_deref()))
-                }
-                question => match self.subject(&export) {
-                    Some(subject) => subject.answer(from, epoch, question).await,
+                FileRequest::Release { hold: intent, after, .. } => Response::HoldReleased(
+                    self.release_for_peer(RemoteIntentId { node: from, number: intent }, after.as_deref()),
+                ),
+                request => match self.export_cache(&export) {
+                    Some(cache) => cache.answer(from, epoch, request).await,
                     // The handle is not stale: this node does not have the export yet, or has it with another source.
-                    None => Answer::Failed(SourceError::Unavailable),
+                    None => Response::Failed(SourceError::Unavailable),
                 },
             },
         }
@@ -510,42 +520,42 @@ impl Coherence {
         mut views: watch::Receiver<Option<Arc<View>>>,
         mut leases: watch::Receiver<Option<NodeLease>>,
     ) {
-        let (turned, turns) = mpsc::unbounded_channel();
-        tokio::spawn(self.clone().hand_over_all(turns));
+        let (sender, receiver) = mpsc::unbounded_channel();
+        tokio::spawn(self.clone().run_handovers(receiver));
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        for turn in 1_u64.. {
+        for round in 1_u64.. {
             tokio::select! {
                 () = self.stop.cancelled() => return,
                 changed = views.changed() => if changed.is_err() { return },
                 changed = leases.changed() => if changed.is_err() { return },
                 _ = ticks.tick() => {}
             }
-            self.lease(*leases.borrow_and_update());
+            self.apply_lease(*leases.borrow_and_update());
             let view = views.borrow_and_update().clone();
             if let Some(view) = view {
-                let before = self.ring();
-                if self.see(view.clone())
-                    && let Some(now) = self.ring()
+                let previous = self.ring();
+                if self.apply_view(view.clone())
+                    && let Some(current) = self.ring()
                 {
-                    let starts = view.nodes.iter().map(|(node, record)| (*node, record.epoch)).collect();
+                    let boot_epochs = view.nodes.iter().map(|(node, record)| (*node, record.epoch)).collect();
                     // The receiving task runs as long as this loop.
-                    let _ = turned.send(RingTurn { before, now, starts });
+                    let _ = sender.send(RingTransition { previous, current, boot_epochs });
                 }
             }
             self.tick();
-            self.tell_returned();
-            if turn.is_multiple_of(FORGET_TICKS) {
-                self.forget_clients();
-                tokio::spawn(self.clone().hears_of_writers());
+            self.send_returns();
+            if round.is_multiple_of(CLIENT_SWEEP_TICKS) {
+                self.prune_clients();
+                tokio::spawn(self.clone().refresh_write_hint());
             }
             let now = self.now();
-            let owners = self.inner.write().holder.beat(now);
+            let owners = self.inner.write().holder.heartbeats_due(now);
             if let Some(owners) = owners {
-                self.publish();
-                self.clone().heartbeats(owners);
+                self.publish_metrics();
+                self.clone().send_heartbeats(owners);
             }
-            self.clone().ask_former_owners();
+            self.clone().poll_former_owners();
         }
     }
 
@@ -556,115 +566,117 @@ impl Coherence {
     }
 
     /// Hands delegation records over to their new replicas after each ring change.
-    async fn hand_over_all(self: Arc<Self>, mut turns: mpsc::UnboundedReceiver<RingTurn>) {
-        let (mut known, mut are_told) = (BTreeMap::new(), true);
-        while let Some(RingTurn { before, now, starts }) = turns.recv().await {
+    async fn run_handovers(self: Arc<Self>, mut transitions: mpsc::UnboundedReceiver<RingTransition>) {
+        let (mut last_boot, mut is_complete) = (BTreeMap::new(), true);
+        while let Some(RingTransition { previous, current, boot_epochs }) = transitions.recv().await {
             // A restarted node has lost its records, even if no ring without it was ever seen.
-            let anew = starts.into_iter().filter(|(node, start)| known.insert(*node, *start) != Some(*start));
-            let anew = anew.map(|(node, _)| node).collect();
-            tokio::spawn(self.clone().hears_of_writers());
-            are_told = self.hand_over((before.as_deref(), &now), &anew, are_told).await;
-            self.inner.write().owner.hands_over(-1);
+            let restarted =
+                boot_epochs.into_iter().filter(|(node, boot)| last_boot.insert(*node, *boot) != Some(*boot));
+            let restarted = restarted.map(|(node, _)| node).collect();
+            tokio::spawn(self.clone().refresh_write_hint());
+            is_complete = self.hand_over((previous.as_deref(), &current), &restarted, is_complete).await;
+            self.inner.write().owner.add_handovers(-1);
             self.tick();
         }
     }
 
-    fn publish(&self) {
-        metrics::gauge!("forebay_files_kept_by_clients").set(self.kept.lock().len() as f64);
+    fn publish_metrics(&self) {
+        metrics::gauge!("forebay_files_kept_by_clients").set(self.delegations.lock().len() as f64);
         let inner = self.inner.read();
         metrics::gauge!("forebay_ring_epoch").set(inner.owner.epoch() as f64);
-        metrics::gauge!("forebay_ring_settled").set(f64::from(u8::from(inner.owner.is_settled())));
+        metrics::gauge!("forebay_ring_settled").set(f64::from(u8::from(inner.owner.is_converged())));
         metrics::gauge!("forebay_node_lease").set(f64::from(u8::from(inner.owner.has_lease(self.now()))));
         metrics::gauge!("forebay_files_believed").set(inner.holder.len() as f64);
-        metrics::gauge!("forebay_changes_held").set(inner.held.len() as f64);
-        metrics::counter!("forebay_recalls_total").absolute(self.recalls());
+        metrics::gauge!("forebay_changes_held").set(inner.remote_intents.len() as f64);
+        metrics::counter!("forebay_recalls_total").absolute(self.invalidations());
     }
 
-    fn lease(&self, lease: Option<NodeLease>) {
+    fn apply_lease(&self, lease: Option<NodeLease>) {
         let Some(lease) = lease else { return };
         let valid = u64::try_from(lease.valid.as_millis()).unwrap_or(0).saturating_sub(DRIFT_MS);
-        self.inner.write().owner.leased(self.at(lease.sent), valid);
+        self.inner.write().owner.renew_lease(self.millis_at(lease.sent), valid);
     }
 
     /// Applies a view of the metadata store. Returns whether the ring changed.
-    fn see(&self, view: Arc<View>) -> bool {
+    fn apply_view(&self, view: Arc<View>) -> bool {
         let epoch = {
             let inner = self.inner.read();
-            if inner.view.as_ref().is_some_and(|known| Arc::ptr_eq(known, &view)) {
+            if inner.view.as_ref().is_some_and(|current| Arc::ptr_eq(current, &view)) {
                 return false;
             }
             inner.owner.epoch()
         };
         // Building a large ring is slow, so do it outside the lock. Only this task changes rings.
-        let rings_since = Rings::turned(epoch, &view, Rings::make);
-        let turned = !rings_since.is_empty();
+        let new_rings = RingHistory::changes_since(epoch, &view, RingHistory::build);
+        let has_changed = !new_rings.is_empty();
         let mut inner = self.inner.write();
         let Inner { owner, holder, groups, rings, .. } = &mut *inner;
-        for mutation in rings.follow(&view, rings_since, owner, holder) {
-            groups.ready(mutation);
+        for mutation in rings.apply_view(&view, new_rings, owner, holder) {
+            groups.mark_ready(mutation);
         }
-        if turned {
-            owner.hands_over(1);
+        if has_changed {
+            owner.add_handovers(1);
         }
         let epoch = owner.epoch();
         inner.view = Some(view);
         drop(inner);
-        if turned {
-            self.turns.send_replace(epoch);
+        if has_changed {
+            self.ring_epoch.send_replace(epoch);
         }
         self.changed.notify_waiters();
-        turned
+        has_changed
     }
 
     pub(super) fn tick(&self) {
         let now = self.now();
-        let over: Vec<RemoteHoldId> = {
+        let expired: Vec<RemoteIntentId> = {
             let mut inner = self.inner.write();
             for mutation in inner.owner.tick(now) {
-                inner.groups.ready(mutation);
+                inner.groups.mark_ready(mutation);
             }
-            if inner.owner.is_settled() {
-                inner.rings.settled(Instant::now());
+            if inner.owner.is_converged() {
+                inner.rings.mark_converged(Instant::now());
             }
             let record = |node| inner.view.as_ref().and_then(|view| view.nodes.get(&node));
-            let is_over = |by: &RemoteHoldId, held: &RemoteHold| {
-                held.since.elapsed() > HOLD_MAX || record(by.node).is_none_or(|node| by.is_gone(node, held.since))
+            let is_expired = |id: &RemoteIntentId, intent: &RemoteIntent| {
+                intent.since.elapsed() > INTENT_TIMEOUT
+                    || record(id.node).is_none_or(|node| id.is_orphaned(node, intent.since))
             };
-            inner.held.iter().filter(|(by, held)| is_over(by, held)).map(|(by, _)| *by).collect()
+            inner.remote_intents.iter().filter(|(id, intent)| is_expired(id, intent)).map(|(id, _)| *id).collect()
         };
-        for by in over {
+        for id in expired {
             metrics::counter!("forebay_changes_given_up_total").increment(1);
-            tracing::warn!(node = by.node.0, "peer's write intent expired; the outcome of its mutation is unknown");
-            self.release_for(by, None);
+            tracing::warn!(node = id.node.0, "peer's write intent expired; the outcome of its mutation is unknown");
+            self.release_for_peer(id, None);
         }
         self.changed.notify_waiters();
     }
 
-    fn heartbeats(self: Arc<Self>, owners: Vec<NodeId>) {
+    fn send_heartbeats(self: Arc<Self>, owners: Vec<NodeId>) {
         for owner in owners {
             let this = self.clone();
             tokio::spawn(async move {
                 let heartbeat = this.inner.read().holder.heartbeat(owner);
                 let sent = this.now();
                 let message = Message::Heartbeat { incarnation: heartbeat.incarnation, epoch: heartbeat.epoch };
-                if let Ok(Answer::Lease(reply)) = this.call(owner, &message, SHORT).await {
-                    this.inner.write().holder.heartbeat_answered(owner, sent, reply);
+                if let Ok(Response::Lease(reply)) = this.call(owner, &message, RPC_TIMEOUT).await {
+                    this.inner.write().holder.on_heartbeat_reply(owner, sent, reply);
                 }
             });
         }
     }
 
-    fn ask_former_owners(self: Arc<Self>) {
+    fn poll_former_owners(self: Arc<Self>) {
         let (former, epoch): (Vec<NodeId>, u64) = {
             let inner = self.inner.read();
-            (inner.owner.settling().collect(), inner.owner.epoch())
+            (inner.owner.pending_handoffs().collect(), inner.owner.epoch())
         };
         for node in former {
             let this = self.clone();
             tokio::spawn(async move {
-                let answer = this.call(node, &Message::Released { epoch }, SHORT).await;
-                if let Ok(Answer::Released(Some(released))) = answer {
-                    this.inner.write().owner.released_by(node, released);
+                let response = this.call(node, &Message::Released { epoch }, RPC_TIMEOUT).await;
+                if let Ok(Response::Released(Some(released))) = response {
+                    this.inner.write().owner.handoff_completed_by(node, released);
                     this.tick();
                 }
             });
@@ -683,21 +695,21 @@ impl Inner {
 }
 
 /// Calls [`Coherence::close`] when dropped.
-struct Ends(Arc<Coherence>);
+struct CloseOnDrop(Arc<Coherence>);
 
-impl Drop for Ends {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         self.0.close();
     }
 }
 
 /// The handler for [`Topic::Files`].
-pub struct Answers(pub Arc<Coherence>);
+pub struct FilesHandler(pub Arc<Coherence>);
 
 #[async_trait]
-impl Answerer for Answers {
+impl Handler for FilesHandler {
     async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes> {
         let message = Message::decode(&message)?;
-        Some(self.0.answer(from, message).await.encode())
+        Some(self.0.handle(from, message).await.encode())
     }
 }

@@ -12,20 +12,20 @@ use forebay_meta::state::{FileKey, NodeId};
 use super::{
     HEARTBEAT_MS,
     owner::{Heartbeat, HeartbeatReply},
-    ring::Ring,
+    ownership::Ownership,
 };
 
 /// Maximum number of grants, at about 64 bytes each. At the limit some are dropped, which costs a request on next use.
-const BELIEVED_MAX: usize = 512 << 10;
+const GRANTS_MAX: usize = 512 << 10;
 
 #[derive(Debug, Clone, Copy)]
-struct PairLease {
+struct PeerLease {
     incarnation: u64,
     until: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Believed {
+struct HeldGrant {
     owner: NodeId,
     incarnation: u64,
     /// The number of the request that obtained the grant.
@@ -34,51 +34,51 @@ struct Believed {
 
 /// The attribute requests and mutations in flight for one file.
 #[derive(Clone, Debug, Default)]
-struct UnderWay {
-    asks: u32,
-    changes: u32,
+struct InFlight {
+    requests: u32,
+    mutations: u32,
     /// Incremented by each invalidation.
-    recalls: u64,
+    invalidations: u64,
 }
 
 /// An attribute request in flight to a file owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ask {
+pub struct GrantRequest {
     pub file: FileKey,
     /// From one sequence for all requests and mutations of this node.
     pub number: u64,
     /// The ring epoch under which the request was sent.
     pub epoch: u64,
-    recalls: u64,
+    invalidations: u64,
 }
 
 /// One node's state as a grant holder.
 #[derive(Clone, Debug)]
-pub struct Holder {
+pub struct GrantHolder {
     me: NodeId,
-    ring: Option<Ring>,
-    pairs: BTreeMap<NodeId, PairLease>,
-    believed: HashMap<FileKey, Believed>,
-    under_way: HashMap<FileKey, UnderWay>,
+    ring: Option<Ownership>,
+    leases: BTreeMap<NodeId, PeerLease>,
+    grants: HashMap<FileKey, HeldGrant>,
+    in_flight: HashMap<FileKey, InFlight>,
     number: u64,
     /// Counts invalidations, including those for this node's own mutations.
-    recalls: u64,
+    invalidations: u64,
     /// When the next heartbeats are due.
-    beat_at: u64,
+    next_heartbeat: u64,
 }
 
-impl Holder {
+impl GrantHolder {
     /// Creates a holder without grants. `number` must exceed all that earlier processes of the node used.
-    pub fn new(me: NodeId, number: u64) -> Holder {
-        Holder {
+    pub fn new(me: NodeId, number: u64) -> GrantHolder {
+        GrantHolder {
             me,
             ring: None,
-            pairs: BTreeMap::new(),
-            believed: HashMap::default(),
-            under_way: HashMap::default(),
+            leases: BTreeMap::new(),
+            grants: HashMap::default(),
+            in_flight: HashMap::default(),
             number,
-            recalls: 0,
-            beat_at: 0,
+            invalidations: 0,
+            next_heartbeat: 0,
         }
     }
 
@@ -89,131 +89,131 @@ impl Holder {
 
     /// Switches to a new ring and drops the grants of moved files, or all grants if a ring was skipped. Only afterwards
     /// may a heartbeat acknowledge the ring.
-    pub fn ring_changed(&mut self, ring: Ring) {
+    pub fn ring_changed(&mut self, ring: Ownership) {
         if ring.epoch <= self.epoch() {
             return;
         }
         if ring.epoch > self.epoch() + 1 {
-            self.believed.clear();
+            self.grants.clear();
         }
-        self.believed.retain(|file, believed| (ring.placement)(*file) == Some(believed.owner));
+        self.grants.retain(|file, grant| (ring.placement)(*file) == Some(grant.owner));
         self.ring = Some(ring);
         // Send heartbeats at once, because handoffs wait for this acknowledgement.
-        self.beat_at = 0;
+        self.next_heartbeat = 0;
     }
 
     /// Returns the file owners to send a heartbeat to, or `None` if heartbeats are not due yet.
-    pub fn beat(&mut self, now: u64) -> Option<Vec<NodeId>> {
-        if now < self.beat_at {
+    pub fn heartbeats_due(&mut self, now: u64) -> Option<Vec<NodeId>> {
+        if now < self.next_heartbeat {
             return None;
         }
-        self.beat_at = now + HEARTBEAT_MS;
+        self.next_heartbeat = now + HEARTBEAT_MS;
         let members = self.ring.iter().flat_map(|ring| ring.members.iter());
         Some(members.copied().filter(|node| *node != self.me).collect())
     }
 
     /// The heartbeat to send to an owner now.
     pub fn heartbeat(&self, owner: NodeId) -> Heartbeat {
-        let incarnation = self.pairs.get(&owner).map(|pair| pair.incarnation);
+        let incarnation = self.leases.get(&owner).map(|lease| lease.incarnation);
         Heartbeat { from: self.me, incarnation, epoch: self.epoch() }
     }
 
     /// Applies the reply to the heartbeat that was sent at `sent`.
-    pub fn heartbeat_answered(&mut self, owner: NodeId, sent: u64, reply: HeartbeatReply) {
+    pub fn on_heartbeat_reply(&mut self, owner: NodeId, sent: u64, reply: HeartbeatReply) {
         let HeartbeatReply::Lease { incarnation, valid_ms } = reply else { return };
         let until = sent + valid_ms;
-        match self.pairs.get_mut(&owner) {
+        match self.leases.get_mut(&owner) {
             // Ignore a reply that was overtaken by one with a newer incarnation.
-            Some(pair) if pair.incarnation > incarnation => {}
-            Some(pair) if pair.incarnation == incarnation => pair.until = pair.until.max(until),
-            _ => drop(self.pairs.insert(owner, PairLease { incarnation, until })),
+            Some(lease) if lease.incarnation > incarnation => {}
+            Some(lease) if lease.incarnation == incarnation => lease.until = lease.until.max(until),
+            _ => drop(self.leases.insert(owner, PeerLease { incarnation, until })),
         }
     }
 
     /// Whether this node has a valid grant for the file.
-    pub fn believes(&self, file: FileKey, now: u64) -> bool {
-        self.believed(file, now).is_some()
+    pub fn has_valid_grant(&self, file: FileKey, now: u64) -> bool {
+        self.valid_grant(file, now).is_some()
     }
 
     /// Returns the number of the request that obtained the file's grant, if the grant is valid.
-    pub fn believed(&self, file: FileKey, now: u64) -> Option<u64> {
-        let believed = self.believed.get(&file)?;
-        let pair = self.pairs.get(&believed.owner)?;
-        (pair.incarnation == believed.incarnation && now < pair.until).then_some(believed.number)
+    pub fn valid_grant(&self, file: FileKey, now: u64) -> Option<u64> {
+        let grant = self.grants.get(&file)?;
+        let lease = self.leases.get(&grant.owner)?;
+        (lease.incarnation == grant.incarnation && now < lease.until).then_some(grant.number)
     }
 
     /// Whether this node has an unexpired peer lease from `owner`.
-    pub fn is_paired(&self, owner: NodeId, now: u64) -> bool {
-        self.pairs.get(&owner).is_some_and(|pair| now < pair.until)
+    pub fn has_peer_lease(&self, owner: NodeId, now: u64) -> bool {
+        self.leases.get(&owner).is_some_and(|lease| now < lease.until)
     }
 
     /// Returns two counters: one changes with each invalidation, the other with each new peer lease incarnation.
     /// Returns `None` unless this node has a peer lease from every other member.
-    pub fn since(&self, now: u64) -> Option<(u64, u64)> {
+    pub fn generation(&self, now: u64) -> Option<(u64, u64)> {
         let mut others = self.ring.as_ref()?.members.iter().filter(|node| **node != self.me);
-        let incarnations = self.pairs.values().fold(0_u64, |sum, pair| sum.wrapping_add(pair.incarnation));
-        others.all(|node| self.is_paired(*node, now)).then_some((self.recalls, incarnations))
+        let incarnations = self.leases.values().fold(0_u64, |sum, lease| sum.wrapping_add(lease.incarnation));
+        others.all(|node| self.has_peer_lease(*node, now)).then_some((self.invalidations, incarnations))
     }
 
     /// Begins an attribute request. Returns `None` while this node is mutating the file.
-    pub fn ask(&mut self, file: FileKey) -> Option<Ask> {
+    pub fn begin_request(&mut self, file: FileKey) -> Option<GrantRequest> {
         let epoch = self.epoch();
-        let state = self.under_way.entry(file).or_default();
-        if state.changes > 0 {
+        let state = self.in_flight.entry(file).or_default();
+        if state.mutations > 0 {
             return None;
         }
-        state.asks += 1;
-        let recalls = state.recalls;
-        Some(Ask { file, number: self.next_number(), epoch, recalls })
+        state.requests += 1;
+        let invalidations = state.invalidations;
+        Some(GrantRequest { file, number: self.next_number(), epoch, invalidations })
     }
 
     /// Completes an attribute request and records the grant, if there is one.
     ///
     /// Returns `false` if the response must not be cached: it has no grant, or an invalidation, a local mutation or a
     /// ring change happened while the request was in flight.
-    pub fn asked(&mut self, ask: Ask, grant: Option<(NodeId, u64)>) -> bool {
-        let Some(state) = self.under_way.get_mut(&ask.file) else { return false };
-        state.asks = state.asks.saturating_sub(1);
-        let overtaken = state.recalls != ask.recalls || state.changes > 0;
-        self.forget_if_idle(ask.file);
+    pub fn finish_request(&mut self, request: GrantRequest, grant: Option<(NodeId, u64)>) -> bool {
+        let Some(state) = self.in_flight.get_mut(&request.file) else { return false };
+        state.requests = state.requests.saturating_sub(1);
+        let overtaken = state.invalidations != request.invalidations || state.mutations > 0;
+        self.remove_if_idle(request.file);
         let Some((owner, incarnation)) = grant else { return false };
-        if overtaken || ask.epoch != self.epoch() || self.owner_of(ask.file) != Some(owner) {
+        if overtaken || request.epoch != self.epoch() || self.owner_of(request.file) != Some(owner) {
             return false;
         }
-        if self.believed.len() >= BELIEVED_MAX {
-            let some: Vec<FileKey> = self.believed.keys().take(BELIEVED_MAX / 16).copied().collect();
-            for file in some {
-                self.believed.remove(&file);
+        if self.grants.len() >= GRANTS_MAX {
+            let victims: Vec<FileKey> = self.grants.keys().take(GRANTS_MAX / 16).copied().collect();
+            for file in victims {
+                self.grants.remove(&file);
             }
         }
-        let news = Believed { owner, incarnation, number: ask.number };
-        let known = self.believed.entry(ask.file).or_insert(news);
+        let new = HeldGrant { owner, incarnation, number: request.number };
+        let entry = self.grants.entry(request.file).or_insert(new);
         // If responses were reordered, the later request wins.
-        if known.number <= news.number {
-            *known = news;
+        if entry.number <= new.number {
+            *entry = new;
         }
         true
     }
 
     /// Invalidates a file's grant, at the file owner's request or before a local mutation.
-    pub fn recall(&mut self, file: FileKey) {
-        self.recalls += 1;
-        self.believed.remove(&file);
-        if let Some(state) = self.under_way.get_mut(&file) {
-            state.recalls += 1;
+    pub fn invalidate(&mut self, file: FileKey) {
+        self.invalidations += 1;
+        self.grants.remove(&file);
+        if let Some(state) = self.in_flight.get_mut(&file) {
+            state.invalidations += 1;
         }
     }
 
     /// Invalidates a file's grant. Returns a number higher than that of every request whose grant is now void.
-    pub fn forgets(&mut self, file: FileKey) -> u64 {
-        self.recall(file);
+    pub fn drop_grant(&mut self, file: FileKey) -> u64 {
+        self.invalidate(file);
         self.next_number()
     }
 
     /// Begins a local mutation and returns its number. The grant is dropped before the file owner is contacted.
-    pub fn change_begins(&mut self, file: FileKey) -> u64 {
-        self.under_way.entry(file).or_default().changes += 1;
-        self.forgets(file)
+    pub fn begin_mutation(&mut self, file: FileKey) -> u64 {
+        self.in_flight.entry(file).or_default().mutations += 1;
+        self.drop_grant(file)
     }
 
     /// Returns a number that is unique among this node's requests and mutations.
@@ -223,16 +223,16 @@ impl Holder {
     }
 
     /// Ends a local mutation.
-    pub fn change_ends(&mut self, file: FileKey) {
-        if let Some(state) = self.under_way.get_mut(&file) {
-            state.changes = state.changes.saturating_sub(1);
+    pub fn end_mutation(&mut self, file: FileKey) {
+        if let Some(state) = self.in_flight.get_mut(&file) {
+            state.mutations = state.mutations.saturating_sub(1);
         }
-        self.forget_if_idle(file);
+        self.remove_if_idle(file);
     }
 
     /// Whether this node is mutating the file.
     pub fn is_changing(&self, file: FileKey) -> bool {
-        self.under_way.get(&file).is_some_and(|state| state.changes > 0)
+        self.in_flight.get(&file).is_some_and(|state| state.mutations > 0)
     }
 
     /// The file owner in the ring that this node uses.
@@ -242,17 +242,17 @@ impl Holder {
 
     /// The number of grants.
     pub fn len(&self) -> usize {
-        self.believed.len()
+        self.grants.len()
     }
 
     /// Whether there are no grants.
     pub fn is_empty(&self) -> bool {
-        self.believed.is_empty()
+        self.grants.is_empty()
     }
 
-    fn forget_if_idle(&mut self, file: FileKey) {
-        if self.under_way.get(&file).is_some_and(|state| state.asks == 0 && state.changes == 0) {
-            self.under_way.remove(&file);
+    fn remove_if_idle(&mut self, file: FileKey) {
+        if self.in_flight.get(&file).is_some_and(|state| state.requests == 0 && state.mutations == 0) {
+            self.in_flight.remove(&file);
         }
     }
 }
@@ -268,29 +268,32 @@ mod tests {
 
     #[test]
     fn coherence_stamp_changes_on_every_possible_invalidation() {
-        let mut holder = Holder::new(ME, 0);
-        assert_eq!(holder.since(0), None, "there is no ring");
-        holder.ring_changed(Ring { epoch: 1, members: [ME, OTHER].into(), placement: Arc::new(|_| Some(OTHER)) });
-        assert_eq!(holder.since(0), None, "there is no peer lease yet");
+        let mut holder = GrantHolder::new(ME, 0);
+        assert_eq!(holder.generation(0), None, "there is no ring");
+        holder.ring_changed(Ownership { epoch: 1, members: [ME, OTHER].into(), placement: Arc::new(|_| Some(OTHER)) });
+        assert_eq!(holder.generation(0), None, "there is no peer lease yet");
         let lease = |incarnation| HeartbeatReply::Lease { incarnation, valid_ms: 100 };
-        holder.heartbeat_answered(OTHER, 0, lease(7));
-        let first = holder.since(99).expect("there is a peer lease");
+        holder.on_heartbeat_reply(OTHER, 0, lease(7));
+        let first = holder.generation(99).expect("there is a peer lease");
         let file = FileKey { fsid: 1, fileid: 2 };
-        let ask = holder.ask(file).expect("no mutation is in flight");
-        assert!(holder.asked(ask, Some((OTHER, 7))));
-        holder.heartbeat_answered(OTHER, 50, lease(7));
+        let request = holder.begin_request(file).expect("no mutation is in flight");
+        assert!(holder.finish_request(request, Some((OTHER, 7))));
+        holder.on_heartbeat_reply(OTHER, 50, lease(7));
         assert_eq!(
-            (holder.since(100), holder.since(150)),
+            (holder.generation(100), holder.generation(150)),
             (Some(first), None),
             "valid only while the peer lease lasts"
         );
-        holder.recall(file);
-        let recalled = holder.since(100);
-        assert!(recalled.is_some() && recalled != Some(first));
-        holder.change_begins(file);
-        let changed = holder.since(100);
-        assert!(changed.is_some() && changed != recalled);
-        holder.heartbeat_answered(OTHER, 60, lease(8));
-        assert!(holder.since(100).is_some() && holder.since(100) != changed, "the peer may have lost its grants");
+        holder.invalidate(file);
+        let invalidated = holder.generation(100);
+        assert!(invalidated.is_some() && invalidated != Some(first));
+        holder.begin_mutation(file);
+        let changed = holder.generation(100);
+        assert!(changed.is_some() && changed != invalidated);
+        holder.on_heartbeat_reply(OTHER, 60, lease(8));
+        assert!(
+            holder.generation(100).is_some() && holder.generation(100) != changed,
+            "the peer may have lost its grants"
+        );
     }
 }

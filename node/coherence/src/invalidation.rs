@@ -18,21 +18,21 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cluster::{
-    DRIFT_MS, PAIR_LEASE_MS,
-    control::{Answerer, CallError, MESSAGE_MAX, Topic},
-    form::{decode, encode},
+    DRIFT_MS, PEER_LEASE_MS,
+    codec::{decode, encode},
+    control::{CallError, Handler, MESSAGE_MAX, Topic},
 };
 use forebay_meta::state::{FileKey, NodeId};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    coherence::{Coherence, Inner, PAUSE, Route, SHORT},
-    groups::{Entered, HoldRequest},
+    coherence::{Coherence, Inner, RETRY_DELAY, RPC_TIMEOUT, Route},
+    mutation_groups::{Admission, IntentRequest},
 };
 
 /// An unreachable grant holder stops serving the file within this time.
-const INVALIDATION_TIMEOUT: Duration = Duration::from_millis(PAIR_LEASE_MS + 2 * DRIFT_MS + 500);
+const INVALIDATION_TIMEOUT: Duration = Duration::from_millis(PEER_LEASE_MS + 2 * DRIFT_MS + 500);
 /// How long an owner works on a report before it replies [`Progress::Pending`].
 const REPLY_AFTER: Duration = Duration::from_millis(500);
 /// How long a broadcast waits for each node.
@@ -78,20 +78,20 @@ impl Coherence {
     /// Reports versions seen at the source. When this returns, no reachable node serves another version of these files
     /// from its cache.
     pub async fn report(self: &Arc<Self>, export: &str, versions: Vec<SourceVersion>) {
-        let Some(cache) = self.subject(export) else { return };
+        let Some(cache) = self.export_cache(export) else { return };
         let mut by_owner: BTreeMap<NodeId, Vec<SourceVersion>> = BTreeMap::new();
-        for seen in versions {
-            let owner = match self.route(seen.file) {
+        for observed in versions {
+            let owner = match self.route(observed.file) {
                 Route::Mine => self.me,
                 // Whatever this node has cached came from the owner or was reported to it.
-                Route::At(_) if cache.has_version(seen.file, seen.version) => continue,
+                Route::At(_) if cache.has_version(observed.file, observed.version) => continue,
                 Route::At(node) => {
-                    cache.supersede(seen.file, seen.version);
+                    cache.supersede(observed.file, observed.version);
                     node
                 }
                 Route::Nobody => continue,
             };
-            by_owner.entry(owner).or_default().push(seen);
+            by_owner.entry(owner).or_default().push(observed);
         }
         let reports = by_owner.into_iter().map(|(owner, versions)| async move {
             let report = Report { export: export.to_owned(), versions };
@@ -102,7 +102,7 @@ impl Coherence {
             }
             report.versions
         });
-        let versions = join_all(reports).await.into_iter().flatten().filter(|seen| seen.is_recent).collect();
+        let versions = join_all(reports).await.into_iter().flatten().filter(|observed| observed.is_recent).collect();
         self.broadcast(&Report { export: export.to_owned(), versions }).await;
     }
 
@@ -113,7 +113,7 @@ impl Coherence {
             let progress = if owner == self.me {
                 Some(self.apply_report(report).await)
             } else {
-                let reply = self.control.call(owner, Topic::Invalidation, encode(report), SHORT).await?;
+                let reply = self.control.call(owner, Topic::Invalidation, encode(report), RPC_TIMEOUT).await?;
                 decode(&reply, MESSAGE_MAX)
             };
             if progress != Some(Progress::Pending) || Instant::now() >= deadline {
@@ -124,12 +124,12 @@ impl Coherence {
 
     /// Repeats a report in the background until it arrives, or the node no longer owns the files.
     fn repeat(self: &Arc<Self>, owner: NodeId, mut report: Report) {
-        report.versions.retain(|seen| seen.is_recent);
+        report.versions.retain(|observed| observed.is_recent);
         let Ok(permit) = self.repeated_reports.clone().try_acquire_owned() else { return };
         let this = self.clone();
         tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
             let _permit = permit;
-            while report.versions.iter().any(|seen| this.route(seen.file) == Route::At(owner))
+            while report.versions.iter().any(|observed| this.route(observed.file) == Route::At(owner))
                 && this.report_to(owner, &report).await.is_err_and(|error| !error.is_unknown_topic())
             {
                 tokio::time::sleep(REPEAT_AFTER).await;
@@ -144,23 +144,24 @@ impl Coherence {
         }
         let Some(ring) = self.ring() else { return };
         let message = encode(report);
-        let is_silent_owner = |node| report.versions.iter().all(|seen| self.route(seen.file) == Route::At(node));
+        let is_failed_owner =
+            |node| report.versions.iter().all(|observed| self.route(observed.file) == Route::At(node));
         let nodes =
-            ring.members().iter().map(|(node, _)| *node).filter(|node| *node != self.me && !is_silent_owner(*node));
+            ring.members().iter().map(|(node, _)| *node).filter(|node| *node != self.me && !is_failed_owner(*node));
         join_all(nodes.map(|node| self.control.call(node, Topic::Invalidation, message.clone(), BROADCAST_TIMEOUT)))
             .await;
     }
 
     async fn apply_report(self: &Arc<Self>, report: &Report) -> Progress {
-        let Some(cache) = self.subject(&report.export) else { return Progress::Done };
+        let Some(cache) = self.export_cache(&report.export) else { return Progress::Done };
         let (mut progress, mut granted) = (Progress::Done, Vec::new());
-        for seen in report.versions.iter().filter(|seen| cache.supersede(seen.file, seen.version)) {
+        for observed in report.versions.iter().filter(|observed| cache.supersede(observed.file, observed.version)) {
             let now = self.now();
             let inner = self.inner.read();
-            if !inner.owner.acts_as_owner(seen.file, now) {
+            if !inner.owner.acts_as_owner(observed.file, now) {
                 progress = Progress::NotOwner;
-            } else if inner.owner.is_believed(seen.file, now) {
-                granted.push(seen.file);
+            } else if inner.owner.has_grants(observed.file, now) {
+                granted.push(observed.file);
             }
         }
         if granted.is_empty() {
@@ -176,45 +177,45 @@ impl Coherence {
 
     /// Invalidates all grants of a file that this node owns, as the start of a mutation does.
     async fn invalidate_grants(&self, file: FileKey) -> Progress {
-        let request = HoldRequest { by: self.me, epoch: self.epoch(), key: file, number: 0, names: Vec::new() };
+        let request = IntentRequest { writer: self.me, epoch: self.epoch(), key: file, number: 0, names: Vec::new() };
         let deadline = Instant::now() + INVALIDATION_TIMEOUT;
         while Instant::now() < deadline {
             let changed = self.changed.notified();
             let now = self.now();
-            let entered = {
+            let admission = {
                 let mut inner = self.inner.write();
                 let Inner { owner, groups, .. } = &mut *inner;
-                if !owner.is_believed(file, now) {
+                if !owner.has_grants(file, now) {
                     return Progress::Done;
                 }
                 groups.enter(owner, &request, now)
             };
-            match entered {
-                Entered::Member(id, holders) => {
+            match admission {
+                Admission::Member(id, holders) => {
                     if let Some((mutation, nodes)) = holders {
                         metrics::counter!("forebay_source_invalidations_total").increment(1);
-                        self.recall(file, mutation, nodes).await;
+                        self.invalidate_holders(file, mutation, nodes).await;
                     }
-                    self.leave(file, id);
+                    self.leave_group(file, id);
                     return Progress::Done;
                 }
-                Entered::Wait => drop(tokio::time::timeout(PAUSE, changed).await),
-                Entered::Refused(_) => break,
+                Admission::Wait => drop(tokio::time::timeout(RETRY_DELAY, changed).await),
+                Admission::Refused(_) => break,
             }
         }
         Progress::NotOwner
     }
 
     /// The handler for [`Topic::Invalidation`].
-    pub fn invalidation_handler(self: &Arc<Self>) -> Arc<dyn Answerer> {
-        Arc::new(Handler(self.clone()))
+    pub fn invalidation_handler(self: &Arc<Self>) -> Arc<dyn Handler> {
+        Arc::new(InvalidationHandler(self.clone()))
     }
 }
 
-struct Handler(Arc<Coherence>);
+struct InvalidationHandler(Arc<Coherence>);
 
 #[async_trait]
-impl Answerer for Handler {
+impl Handler for InvalidationHandler {
     async fn answer(&self, _from: NodeId, message: Bytes) -> Option<Bytes> {
         let report = decode(&message, MESSAGE_MAX)?;
         Some(encode(&self.0.apply_report(&report).await))

@@ -1,6 +1,6 @@
 //! The cluster's cache coherence protocol: which node may serve a file from its cache, and for how long.
 //!
-//! A file owner ([`Owner`]) issues grants to other nodes ([`Holder`]) and invalidates them before a mutation. Both are
+//! A file owner ([`Owner`]) issues grants to other nodes ([`GrantHolder`]) and invalidates them before a mutation. Both are
 //! pure state machines that take the time as `now`, in milliseconds of the node's monotonic clock. [`coherence`] drives
 //! them with timers and messages. Three mechanisms bound stale state:
 //!
@@ -14,38 +14,41 @@
 //! Invariant, checked by the simulation in `tests.rs`: once a mutation was acknowledged, or its effect seen anywhere,
 //! no node serves the earlier state.
 
-mod ahead;
 pub mod coherence;
-mod groups;
-mod held;
+mod compat;
+mod delegation_flush;
+mod delegation_hint;
+mod delegation_protocol;
+mod delegation_table;
 mod holder;
-pub mod holds;
+pub mod intent;
 mod invalidation;
-pub mod joint;
-mod keeping;
-mod kept;
+mod last_change;
 pub mod messages;
-mod moment;
-mod own;
+mod mutation_groups;
+mod outstanding_writes;
 mod owner;
-mod quiet;
-mod ring;
-mod rings;
+mod ownership;
+mod remote_intent;
+mod ring_history;
+pub mod shared_intent;
+mod stamp;
 #[cfg(test)]
 mod tests;
-mod writers;
 
-pub use forebay_cluster::{DRIFT_MS, PAIR_LEASE_MS};
-pub use holder::{Ask, Holder};
+#[doc(hidden)]
+pub use compat::root::*;
+pub use forebay_cluster::{DRIFT_MS, PEER_LEASE_MS};
+pub use holder::{GrantHolder, GrantRequest};
 pub use invalidation::SourceVersion;
-pub use moment::Moment;
-pub use owner::{Begun, Grant, Heartbeat, HeartbeatReply, MutationId, Owner, Refusal};
-pub use ring::{Placement, Ring};
-pub use rings::{Rings, Turned};
+pub use owner::{BeginOutcome, Grant, Heartbeat, HeartbeatReply, MutationId, Owner, Refusal};
+pub use ownership::{OwnerFn, Ownership};
+pub use ring_history::{RingChange, RingHistory};
+pub use stamp::CoherenceStamp;
 
 /// Interval at which a grant holder renews its peer leases.
 pub const HEARTBEAT_MS: u64 = 1_000;
 /// Interval at which leases are checked and former owners are polled for the handoff.
 pub const TICK_MS: u64 = 100;
 /// Lifetime of a write intent. Afterwards the file owner ends it with an unknown outcome.
-pub const HOLD_MAX_MS: u64 = 10_000;
+pub const INTENT_TIMEOUT_MS: u64 = 10_000;

@@ -1,12 +1,12 @@
-//! The peer messages of the coherence protocol, encoded with [`forebay_cluster::form`].
+//! The peer messages of the coherence protocol, encoded with [`forebay_cluster::codec`].
 //!
 //! Invariant: bytes from a peer either decode or are rejected. No message exceeds [`MESSAGE_MAX`], and lookup targets
 //! and names have their own limits.
 
 use bytes::Bytes;
 use forebay_cluster::{
+    codec::{decode, encode},
     control::MESSAGE_MAX,
-    form::{decode, encode},
 };
 use forebay_meta::state::FileKey;
 use forebay_vfs::{
@@ -16,9 +16,11 @@ use forebay_vfs::{
 use serde::{Deserialize, Serialize};
 
 use super::owner::{HeartbeatReply, Refusal};
+#[doc(hidden)]
+pub use crate::compat::messages::*;
 
 /// Maximum number of lookup targets in one request: more than any source accepts in one round trip.
-pub const PLACES_MAX: usize = 1_024;
+pub const TARGETS_MAX: usize = 1_024;
 /// Maximum number of names that one mutation affects in one directory.
 pub const NAMES_MAX: usize = 2;
 /// Maximum length of a file name in NFS clients and file systems.
@@ -46,13 +48,13 @@ pub enum Message {
         export: String,
         /// The epoch of the ring by which the receiver was chosen.
         epoch: u64,
-        question: Box<Question>,
+        question: Box<FileRequest>,
     },
 }
 
 /// A request about an export's files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Question {
+pub enum FileRequest {
     /// Looks up objects or names and gets their attributes.
     Look {
         user: Credentials,
@@ -84,7 +86,7 @@ pub enum Question {
     },
     /// Releases a write intent.
     Release {
-        /// The ID from [`Question::Hold`].
+        /// The ID from [`FileRequest::Hold`].
         hold: u64,
         object: ObjectId,
         /// The post-operation attributes, if known.
@@ -106,7 +108,7 @@ pub enum Question {
 
 /// What a name in a directory resolves to, according to the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Named {
+pub enum NameResolution {
     /// The name is not cached.
     Unknown,
     /// There is no such name.
@@ -115,7 +117,7 @@ pub enum Named {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum Response {
     /// To [`Message::Heartbeat`].
     Lease(HeartbeatReply),
     /// To [`Message::Released`]: the epoch for which the handoff is complete, unless it is older than the request's.
@@ -124,18 +126,18 @@ pub enum Answer {
     /// This node does not act as the owner.
     Refused(Refusal),
     Failed(SourceError),
-    /// To [`Question::Look`], in the order of the lookup targets.
+    /// To [`FileRequest::Look`], in the order of the lookup targets.
     Seen(Vec<Result<LookupReply, SourceError>>),
-    /// To [`Question::List`].
-    Page(Box<Listed>),
-    /// To [`Question::Hold`].
+    /// To [`FileRequest::List`].
+    Page(Box<PageReply>),
+    /// To [`FileRequest::Hold`].
     Held {
         /// What the names resolve to.
-        names: Vec<Named>,
+        names: Vec<NameResolution>,
     },
-    /// To [`Question::Release`]: whether the node has owned the file throughout, or `None` if there is no such intent.
+    /// To [`FileRequest::Release`]: whether the node has owned the file throughout, or `None` if there is no such intent.
     HoldReleased(Option<bool>),
-    /// To [`Question::Pull`]: `true` if the chunk is cached now, `false` if the file has another version.
+    /// To [`FileRequest::Pull`]: `true` if the chunk is cached now, `false` if the file has another version.
     Pulled(bool),
 }
 
@@ -192,11 +194,11 @@ pub struct LookupReply {
     /// The directory's attributes, if the target was a name.
     pub directory: Option<AttributeGrant>,
     /// The object, or why there is none.
-    pub object: Result<Found, SourceError>,
+    pub object: Result<ObjectReply, SourceError>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Found {
+pub struct ObjectReply {
     pub id: ObjectId,
     pub grant: AttributeGrant,
     /// The user's access rights, if requested.
@@ -207,7 +209,7 @@ pub struct Found {
 
 /// A directory page.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Listed {
+pub struct PageReply {
     pub directory: AttributeGrant,
     /// To be sent with the cookie of the last entry.
     pub verifier: u64,
@@ -239,15 +241,17 @@ impl Message {
     }
 
     fn is_in_bounds(&self) -> bool {
-        let name = |name: &Bytes| name.len() <= NAME_MAX && !name.is_empty();
-        let place = |(place, _): &(LookupTarget, u64)| match place {
+        let is_valid_name = |is_valid_name: &Bytes| is_valid_name.len() <= NAME_MAX && !is_valid_name.is_empty();
+        let is_valid_target = |(is_valid_target, _): &(LookupTarget, u64)| match is_valid_target {
             LookupTarget::Object(_) => true,
-            LookupTarget::Name(_, of) => name(of),
+            LookupTarget::Name(_, component) => is_valid_name(component),
         };
         match self {
-            Message::Of { question, .. } => match &**question {
-                Question::Look { places, .. } => places.len() <= PLACES_MAX && places.iter().all(place),
-                Question::Hold { names, .. } => names.len() <= NAMES_MAX && names.iter().all(name),
+            Message::Of { question: request, .. } => match &**request {
+                FileRequest::Look { places: targets, .. } => {
+                    targets.len() <= TARGETS_MAX && targets.iter().all(is_valid_target)
+                }
+                FileRequest::Hold { names, .. } => names.len() <= NAMES_MAX && names.iter().all(is_valid_name),
                 _ => true,
             },
             _ => true,
@@ -255,13 +259,13 @@ impl Message {
     }
 }
 
-impl Answer {
+impl Response {
     pub fn encode(&self) -> Bytes {
         encode(self)
     }
 
-    /// Decodes the output of [`Answer::encode`]. Returns `None` if it is malformed.
-    pub fn decode(bytes: &[u8]) -> Option<Answer> {
+    /// Decodes the output of [`Response::encode`]. Returns `None` if it is malformed.
+    pub fn decode(bytes: &[u8]) -> Option<Response> {
         decode(bytes, MESSAGE_MAX)
     }
 }
@@ -276,21 +280,21 @@ mod tests {
         ObjectId { fsid: SourceFsid(7), handle: SourceHandle::new(&[9; 128]).unwrap() }
     }
 
-    fn of(question: Question) -> Message {
-        Message::Of { export: "/data".into(), epoch: 3, question: Box::new(question) }
+    fn export_message(request: FileRequest) -> Message {
+        Message::Of { export: "/data".into(), epoch: 3, question: Box::new(request) }
     }
 
     #[test]
     fn messages_round_trip_and_malformed_ones_are_rejected() {
-        let hold = |names| of(Question::Hold { object: object(), number: 5, hold: 6, names });
-        let good = hold(vec![Bytes::from_static(b"a"), Bytes::from(vec![b'x'; NAME_MAX])]);
-        assert_eq!(Message::decode(&good.encode()), Some(good.clone()));
+        let acquire = |names| export_message(FileRequest::Hold { object: object(), number: 5, hold: 6, names });
+        let valid = acquire(vec![Bytes::from_static(b"a"), Bytes::from(vec![b'x'; NAME_MAX])]);
+        assert_eq!(Message::decode(&valid.encode()), Some(valid.clone()));
         for names in
             [vec![Bytes::new()], vec![Bytes::from(vec![b'x'; NAME_MAX + 1])], vec![Bytes::from_static(b"a"); 3]]
         {
-            assert_eq!(Message::decode(&hold(names).encode()), None);
+            assert_eq!(Message::decode(&acquire(names).encode()), None);
         }
-        let bytes = good.encode();
+        let bytes = valid.encode();
         for cut in 0..bytes.len() {
             assert_eq!(Message::decode(&bytes[..cut]), None, "cut at {cut}");
         }
@@ -306,7 +310,7 @@ mod tests {
         fn any_bytes_decode_or_are_refused(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..512)) {
             let mut bytes = bytes;
             bytes.insert(0, 1);
-            let _ = (Message::decode(&bytes), Answer::decode(&bytes));
+            let _ = (Message::decode(&bytes), Response::decode(&bytes));
         }
     }
 }

@@ -14,7 +14,9 @@ use bytes::Bytes;
 use forebay_meta::state::{FileKey, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::{DRIFT_MS, PAIR_LEASE_MS, own::OwnChanges, quiet::Quiet, ring::Ring};
+use super::{
+    DRIFT_MS, PEER_LEASE_MS, last_change::LastChangeTimes, outstanding_writes::OutstandingWrites, ownership::Ownership,
+};
 
 /// Maximum number of grants over all holders, at about 200 bytes each. Beyond it, responses carry no grant.
 const GRANTS_MAX: usize = 512 << 10;
@@ -78,7 +80,7 @@ pub struct MutationId(pub u64);
 
 /// The result of [`Owner::begin`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Begun {
+pub enum BeginOutcome {
     /// No grant exists, so the mutation may proceed.
     Ready(MutationId),
     /// These nodes' grants must be invalidated. [`Owner::acknowledged`] or [`Owner::tick`] reports when all are.
@@ -88,7 +90,7 @@ pub enum Begun {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Pair {
+struct PeerLease {
     incarnation: u64,
     until: u64,
     /// The ring epoch that the holder has acknowledged.
@@ -117,61 +119,61 @@ struct Mutation {
 pub struct Owner {
     me: NodeId,
     /// When this process started. Peer leases from an earlier process may last for one more lease period.
-    began: u64,
+    started: u64,
     /// There may have been earlier processes of this node.
-    has_past: bool,
+    has_earlier_boot: bool,
     lease_until: u64,
-    ring: Ring,
+    ring: Ownership,
     /// Former owners that have not completed the handoff.
-    settling: BTreeSet<NodeId>,
+    pending_handoffs: BTreeSet<NodeId>,
     /// The last converged ring and those since. A file that this node owned in all of them needs no handoff.
-    unsettled: Vec<Ring>,
-    pairs: BTreeMap<NodeId, Pair>,
+    recent_rings: Vec<Ownership>,
+    leases: BTreeMap<NodeId, PeerLease>,
     /// All grant holders use the current ring. This stays true until the next ring change, because new peer leases
     /// start with the current ring.
-    is_seen: bool,
+    is_ring_acked: bool,
     files: HashMap<FileKey, FileState>,
     mutations: BTreeMap<MutationId, Mutation>,
     /// The mutations of this node's clients, at any file owner.
-    own: OwnChanges,
-    quiet: Quiet,
+    writes: OutstandingWrites,
+    last_change: LastChangeTimes,
     grants: usize,
     next_incarnation: u64,
     next_mutation: u64,
     /// The number of handovers of delegation records in progress.
-    handing_over: u32,
+    handovers: u32,
 }
 
 impl Owner {
     /// Creates the state of a new process, without a ring. `incarnation` must exceed all that earlier processes of the
     /// node issued.
     pub fn new(me: NodeId, incarnation: u64, now: u64) -> Owner {
-        let ring = Ring { epoch: 0, members: BTreeSet::new(), placement: Arc::new(|_| None) };
+        let ring = Ownership { epoch: 0, members: BTreeSet::new(), placement: Arc::new(|_| None) };
         Owner {
             me,
-            began: now,
-            has_past: true,
+            started: now,
+            has_earlier_boot: true,
             lease_until: 0,
             ring,
-            settling: BTreeSet::new(),
-            unsettled: Vec::new(),
-            pairs: BTreeMap::new(),
-            is_seen: false,
+            pending_handoffs: BTreeSet::new(),
+            recent_rings: Vec::new(),
+            leases: BTreeMap::new(),
+            is_ring_acked: false,
             files: HashMap::default(),
             mutations: BTreeMap::new(),
-            own: OwnChanges::default(),
-            quiet: Quiet::default(),
+            writes: OutstandingWrites::default(),
+            last_change: LastChangeTimes::default(),
             grants: 0,
             next_incarnation: incarnation,
             next_mutation: 1,
-            handing_over: 0,
+            handovers: 0,
         }
     }
 
     /// Records a renewal of the node lease for `valid_ms`, counted from `sent`, when the request was sent.
-    pub fn leased(&mut self, sent: u64, valid_ms: u64) {
+    pub fn renew_lease(&mut self, sent: u64, valid_ms: u64) {
         if sent >= self.lease_until {
-            self.own.lapse();
+            self.writes.orphan_all();
         }
         self.lease_until = self.lease_until.max(sent + valid_ms);
     }
@@ -179,7 +181,7 @@ impl Owner {
     /// Ends the node lease, because the metadata store declared the node failed or the node gave the lease up.
     pub fn lease_lost(&mut self) {
         self.lease_until = 0;
-        self.own.lapse();
+        self.writes.orphan_all();
     }
 
     /// Whether the node lease is valid.
@@ -197,39 +199,39 @@ impl Owner {
     /// `former` are the possible former owners whose leases may still last: all nodes that have neither failed nor
     /// left. This node also waits for itself, because its grant holders may have missed that a file moved away and
     /// back.
-    pub fn ring_changed(&mut self, ring: Ring, former: &BTreeSet<NodeId>) {
+    pub fn ring_changed(&mut self, ring: Ownership, former: &BTreeSet<NodeId>) {
         if ring.epoch <= self.ring.epoch {
             return;
         }
-        if self.settling.is_empty() {
-            self.unsettled.clear();
+        if self.pending_handoffs.is_empty() {
+            self.recent_rings.clear();
         }
-        self.unsettled.push(self.ring.clone());
-        let left_out = ring.epoch > self.ring.epoch + 1;
-        if left_out {
-            self.unsettled.push(Ring {
+        self.recent_rings.push(self.ring.clone());
+        let skipped = ring.epoch > self.ring.epoch + 1;
+        if skipped {
+            self.recent_rings.push(Ownership {
                 epoch: ring.epoch - 1,
                 members: BTreeSet::new(),
                 placement: Arc::new(|_| None),
             });
         }
-        self.settling.extend(former.iter().copied());
-        self.settling.insert(self.me);
+        self.pending_handoffs.extend(former.iter().copied());
+        self.pending_handoffs.insert(self.me);
         self.ring = ring;
-        self.is_seen = false;
-        self.quiet.ring_changed();
-        let (me, placement) = (self.me, self.ring.placement.clone());
-        self.own.ring_changed(&self.ring, left_out);
+        self.is_ring_acked = false;
+        self.last_change.ring_changed();
+        let (me, owner_of) = (self.me, self.ring.placement.clone());
+        self.writes.ring_changed(&self.ring, skipped);
         for mutation in self.mutations.values_mut() {
-            mutation.moved |= left_out || placement(mutation.file) != Some(me);
+            mutation.moved |= skipped || owner_of(mutation.file) != Some(me);
         }
         // Holders drop these grants when they switch rings. Until they have, the handoff is not complete.
         self.files.retain(|file, state| {
-            let stays = !left_out && placement(*file) == Some(me) || state.mutation.is_some();
+            let stays = !skipped && owner_of(*file) == Some(me) || state.mutation.is_some();
             if !stays {
                 self.grants -= state.holders.len();
                 for holder in &state.holders {
-                    self.pairs.get_mut(holder).map(|pair| pair.files.remove(file));
+                    self.leases.get_mut(holder).map(|lease| lease.files.remove(file));
                 }
             }
             stays
@@ -237,30 +239,30 @@ impl Owner {
     }
 
     /// Records that a former owner has completed the handoff for `epoch`. An epoch older than the ring's is ignored.
-    pub fn released_by(&mut self, node: NodeId, epoch: u64) {
+    pub fn handoff_completed_by(&mut self, node: NodeId, epoch: u64) {
         if epoch >= self.ring.epoch {
-            self.settling.remove(&node);
+            self.pending_handoffs.remove(&node);
         }
     }
 
     /// Stops waiting for a node that the metadata store declared failed. None of its grants is valid.
-    pub fn lost(&mut self, node: NodeId) {
-        self.settling.remove(&node);
+    pub fn node_failed(&mut self, node: NodeId) {
+        self.pending_handoffs.remove(&node);
     }
 
     /// The other nodes whose handoff is outstanding.
-    pub fn settling(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.settling.iter().copied().filter(|node| *node != self.me)
+    pub fn pending_handoffs(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.pending_handoffs.iter().copied().filter(|node| *node != self.me)
     }
 
     /// Whether the ring has converged: no handoff is outstanding.
-    pub fn is_settled(&self) -> bool {
-        self.settling.is_empty()
+    pub fn is_converged(&self) -> bool {
+        self.pending_handoffs.is_empty()
     }
 
     /// Whether this node may serve a file from its cache as the file owner: it has a lease, and no mutation is in
     /// flight.
-    pub fn may_tell(&self, file: FileKey, now: u64) -> bool {
+    pub fn can_serve(&self, file: FileKey, now: u64) -> bool {
         self.has_lease(now)
             && self.owns_in_ring(file)
             && self.files.get(&file).is_none_or(|state| state.mutation.is_none())
@@ -268,185 +270,185 @@ impl Owner {
 
     /// Whether this node has a lease, owns the file, and knows of all grants for it.
     pub(crate) fn acts_as_owner(&self, file: FileKey, now: u64) -> bool {
-        self.has_lease(now) && self.owns(file).is_ok()
+        self.has_lease(now) && self.check_ownership(file).is_ok()
     }
 
     /// Returns for how many milliseconds a file of this node has been unchanged, or `None` if it cannot be delegated
     /// now.
-    pub fn may_be_kept(&mut self, file: FileKey, now: u64) -> Option<u64> {
-        let may = self.may_tell(file, now) && self.owns(file).is_ok();
-        match may {
+    pub fn can_delegate(&mut self, file: FileKey, now: u64) -> Option<u64> {
+        let is_eligible = self.can_serve(file, now) && self.check_ownership(file).is_ok();
+        match is_eligible {
             // Before the ring has converged, another node may have owned the file recently.
-            true if self.is_settled() => Some(self.quiet.lasts(file, now)),
+            true if self.is_converged() => Some(self.last_change.unchanged_ms(file, now)),
             true => Some(0),
             false => None,
         }
     }
 
     /// Whether another node has a valid grant for the file.
-    pub fn is_believed(&self, file: FileKey, now: u64) -> bool {
-        let believes = |node: &NodeId| self.pairs.get(node).is_some_and(|pair| now < pair.until);
-        self.files.get(&file).is_some_and(|state| state.holders.iter().any(believes))
+    pub fn has_grants(&self, file: FileKey, now: u64) -> bool {
+        let has_lease = |node: &NodeId| self.leases.get(node).is_some_and(|lease| now < lease.until);
+        self.files.get(&file).is_some_and(|state| state.holders.iter().any(has_lease))
     }
 
     /// Counts the start (1) or end (-1) of a handover of delegation records, for which the handoff waits.
-    pub fn hands_over(&mut self, more: i32) {
-        self.handing_over = self.handing_over.saturating_add_signed(more);
+    pub fn add_handovers(&mut self, delta: i32) {
+        self.handovers = self.handovers.saturating_add_signed(delta);
     }
 
     /// The mutation of a file that is in flight.
-    pub fn under_way(&self, file: FileKey) -> Option<MutationId> {
+    pub fn mutation_in_flight(&self, file: FileKey) -> Option<MutationId> {
         self.files.get(&file).and_then(|state| state.mutation)
     }
 
     /// Withdraws a holder's grant if it came from a request before `number`. The holder has dropped those itself.
-    pub fn forgot(&mut self, holder: NodeId, file: FileKey, number: u64) {
-        if self.pairs.get(&holder).and_then(|pair| pair.files.get(&file)).is_some_and(|asked| *asked < number) {
+    pub fn grant_dropped(&mut self, holder: NodeId, file: FileKey, number: u64) {
+        if self.leases.get(&holder).and_then(|lease| lease.files.get(&file)).is_some_and(|granted| *granted < number) {
             self.withdraw(holder, file);
         }
     }
 
     /// Records that a local client's mutation goes to the source under a write intent at `owner`.
-    pub fn change_goes_out(&mut self, number: u64, what: (FileKey, Vec<Bytes>), owner: NodeId, now: u64) {
-        self.own.begin(number, what, owner, now);
+    pub fn begin_write(&mut self, number: u64, target: (FileKey, Vec<Bytes>), owner: NodeId, now: u64) {
+        self.writes.begin(number, target, owner, now);
     }
 
     /// Records that a mutation's write intent was requested no earlier than `asked`.
-    pub fn change_is_held_since(&mut self, number: u64, asked: u64) {
-        self.own.held_since(number, asked);
+    pub fn set_intent_start(&mut self, number: u64, requested_at: u64) {
+        self.writes.set_expiry(number, requested_at);
     }
 
     /// Whether a local mutation's write intent is still valid, so that the client may get its reply before the release.
-    pub fn change_is_held(&self, number: u64, now: u64) -> bool {
-        self.has_lease(now) && self.own.is_held(number, now)
+    pub fn is_intent_valid(&self, number: u64, now: u64) -> bool {
+        self.has_lease(now) && self.writes.is_valid(number, now)
     }
 
     /// Reuses a write intent for another mutation of the same object. Returns `false` if that needs a new intent.
-    pub fn change_goes_out_again(&mut self, number: u64, now: u64) -> bool {
-        self.has_lease(now) && self.own.again(number, now)
+    pub fn reuse_intent(&mut self, number: u64, now: u64) -> bool {
+        self.has_lease(now) && self.writes.reuse(number, now)
     }
 
     /// Records that the source has replied to a local mutation.
-    pub fn change_is_made(&mut self, number: u64) {
-        self.own.made(number);
+    pub fn mark_executed(&mut self, number: u64) {
+        self.writes.mark_executed(number);
     }
 
     /// Records that the file owner has learned of the end of a local mutation.
-    pub fn change_is_known(&mut self, number: u64) {
-        self.own.end(number);
+    pub fn end_write(&mut self, number: u64) {
+        self.writes.end(number);
     }
 
     /// Whether the source's state of an object, or of a name in a directory, may be served to this node's clients. It
     /// may not while it could reflect a local mutation whose write intent the file owner has dropped.
-    pub fn may_show(&self, file: FileKey, name: Option<&[u8]>, now: u64) -> bool {
+    pub fn can_expose(&self, file: FileKey, name: Option<&[u8]>, now: u64) -> bool {
         let now = if self.has_lease(now) { now } else { u64::MAX };
-        self.own.are_known(file, name, now)
+        self.writes.is_known_to_owner(file, name, now)
     }
 
     /// Whether this node has completed the handoff: no grant or write intent remains for a file that it no longer owns,
     /// its delegation records are handed over, and the source has executed its clients' mutations under former owners.
-    pub fn has_released(&self, now: u64) -> bool {
+    pub fn is_handoff_complete(&self, now: u64) -> bool {
         let owns = |file: FileKey| (self.ring.placement)(file) == Some(self.me);
-        self.outlasts_its_past(now)
-            && self.handing_over == 0
-            && self.own.have_settled(now)
-            && (self.is_seen || self.is_seen_by_all(now))
+        self.earlier_leases_expired(now)
+            && self.handovers == 0
+            && self.writes.is_handoff_ready(now)
+            && (self.is_ring_acked || self.all_acked_ring(now))
             && self.mutations.values().all(|mutation| owns(mutation.file))
     }
 
-    fn is_seen_by_all(&self, now: u64) -> bool {
-        !self.pairs.values().any(|pair| pair.epoch < self.ring.epoch && now < pair.until)
+    fn all_acked_ring(&self, now: u64) -> bool {
+        !self.leases.values().any(|lease| lease.epoch < self.ring.epoch && now < lease.until)
     }
 
     /// Whether all peer leases from an earlier process of this node have expired.
-    fn outlasts_its_past(&self, now: u64) -> bool {
-        !self.has_past || now >= self.began + PAIR_LEASE_MS + DRIFT_MS
+    fn earlier_leases_expired(&self, now: u64) -> bool {
+        !self.has_earlier_boot || now >= self.started + PEER_LEASE_MS + DRIFT_MS
     }
 
     /// Whether this is the node's first process.
-    pub fn has_no_past(&self) -> bool {
-        !self.has_past
+    pub fn is_first_boot(&self) -> bool {
+        !self.has_earlier_boot
     }
 
     /// Records that this is the node's first process, so the handoff need not wait for earlier peer leases.
-    pub fn is_first(&mut self) {
-        self.has_past = false;
+    pub fn mark_first_boot(&mut self) {
+        self.has_earlier_boot = false;
     }
 
     /// Records that `node` uses the ring of `epoch` and has thus dropped the grants of moved files. A node that has
     /// left the ring receives no heartbeats and learns this only here.
-    pub fn seen_by(&mut self, node: NodeId, epoch: u64) {
-        if let Some(pair) = self.pairs.get_mut(&node) {
-            pair.epoch = pair.epoch.max(epoch);
+    pub fn ring_acked_by(&mut self, node: NodeId, epoch: u64) {
+        if let Some(lease) = self.leases.get_mut(&node) {
+            lease.epoch = lease.epoch.max(epoch);
         }
     }
 
     /// Handles a heartbeat. An unexpired peer lease keeps its incarnation whatever the heartbeat says, because the
     /// heartbeat may be delayed and the grants may still be in use.
     pub fn heartbeat(&mut self, heartbeat: Heartbeat, now: u64) -> HeartbeatReply {
-        if let Err(refusal) = self.may_act(heartbeat.epoch, now) {
+        if let Err(refusal) = self.check_lease_and_epoch(heartbeat.epoch, now) {
             return HeartbeatReply::Refused(refusal);
         }
-        let valid_ms = PAIR_LEASE_MS.min(self.lease_until - now);
-        if self.pairs.get(&heartbeat.from).is_none_or(|pair| pair.until <= now) {
-            self.forget_holder(heartbeat.from);
+        let valid_ms = PEER_LEASE_MS.min(self.lease_until - now);
+        if self.leases.get(&heartbeat.from).is_none_or(|lease| lease.until <= now) {
+            self.remove_holder(heartbeat.from);
             self.next_incarnation += 1;
         }
         let incarnation = self.next_incarnation;
-        let fresh = || Pair { incarnation, ..Pair::default() };
-        let pair = self.pairs.entry(heartbeat.from).or_insert_with(fresh);
-        pair.until = pair.until.max(now + valid_ms + DRIFT_MS);
-        pair.epoch = pair.epoch.max(heartbeat.epoch);
-        HeartbeatReply::Lease { incarnation: pair.incarnation, valid_ms }
+        let new_lease = || PeerLease { incarnation, ..PeerLease::default() };
+        let lease = self.leases.entry(heartbeat.from).or_insert_with(new_lease);
+        lease.until = lease.until.max(now + valid_ms + DRIFT_MS);
+        lease.epoch = lease.epoch.max(heartbeat.epoch);
+        HeartbeatReply::Lease { incarnation: lease.incarnation, valid_ms }
     }
 
     /// Decides whether `from`, which uses the ring of `epoch`, gets a grant for a file. The response MUST contain the
-    /// attributes that the file owner has at this very moment. `number` is the request's, from [`super::Ask`].
+    /// attributes that the file owner has at this very moment. `number` is the request's, from [`super::GrantRequest`].
     pub fn grant(&mut self, from: NodeId, epoch: u64, file: FileKey, number: u64, now: u64) -> Grant {
-        let acting = self.may_act(epoch, now).and_then(|()| self.owns(file));
-        if let Err(refusal) = acting {
+        let checked = self.check_lease_and_epoch(epoch, now).and_then(|()| self.check_ownership(file));
+        if let Err(refusal) = checked {
             return Grant::Refused(refusal);
         }
         let state = self.files.entry(file).or_default();
         if state.mutation.is_some() {
             return Grant::Refused(Refusal::Busy);
         }
-        match self.pairs.get_mut(&from).filter(|pair| now < pair.until) {
-            Some(pair) if from != self.me && self.grants < GRANTS_MAX => {
+        match self.leases.get_mut(&from).filter(|lease| now < lease.until) {
+            Some(lease) if from != self.me && self.grants < GRANTS_MAX => {
                 if state.holders.insert(from) {
                     self.grants += 1;
                 }
-                let latest = pair.files.entry(file).or_insert(number);
+                let latest = lease.files.entry(file).or_insert(number);
                 *latest = number.max(*latest);
-                Grant::Believe { incarnation: pair.incarnation }
+                Grant::Believe { incarnation: lease.incarnation }
             }
             _ => {
-                self.forget_if_idle(file);
+                self.remove_if_idle(file);
                 Grant::Once
             }
         }
     }
 
-    /// Begins a mutation for node `by`, which has dropped its grants from requests before `number`. Also used for an
+    /// Begins a mutation for node `writer`, which has dropped its grants from requests before `number`. Also used for an
     /// out-of-band change that the file owner has just detected.
-    pub fn begin(&mut self, by: NodeId, epoch: u64, file: FileKey, number: u64, now: u64) -> Begun {
-        let acting = self.may_act(epoch, now).and_then(|()| self.owns(file));
-        if let Err(refusal) = acting {
-            return Begun::Refused(refusal);
+    pub fn begin(&mut self, writer: NodeId, epoch: u64, file: FileKey, number: u64, now: u64) -> BeginOutcome {
+        let checked = self.check_lease_and_epoch(epoch, now).and_then(|()| self.check_ownership(file));
+        if let Err(refusal) = checked {
+            return BeginOutcome::Refused(refusal);
         }
         if self.files.get(&file).is_some_and(|state| state.mutation.is_some()) {
-            return Begun::Refused(Refusal::Busy);
+            return BeginOutcome::Refused(Refusal::Busy);
         }
-        self.forgot(by, file, number);
+        self.grant_dropped(writer, file, number);
         let id = MutationId(self.next_mutation);
         self.next_mutation += 1;
         let state = self.files.entry(file).or_default();
         state.mutation = Some(id);
-        let believes = |holder: &&NodeId| self.pairs.get(holder).is_some_and(|pair| now < pair.until);
-        let waiting: BTreeSet<NodeId> = state.holders.iter().filter(believes).copied().collect();
-        let recall: Vec<NodeId> = waiting.iter().copied().collect();
+        let has_lease = |holder: &&NodeId| self.leases.get(holder).is_some_and(|lease| now < lease.until);
+        let waiting: BTreeSet<NodeId> = state.holders.iter().filter(has_lease).copied().collect();
+        let holders: Vec<NodeId> = waiting.iter().copied().collect();
         self.mutations.insert(id, Mutation { file, ready: waiting.is_empty(), waiting, moved: false });
-        if recall.is_empty() { Begun::Ready(id) } else { Begun::Recall(id, recall) }
+        if holders.is_empty() { BeginOutcome::Ready(id) } else { BeginOutcome::Recall(id, holders) }
     }
 
     /// Whether a mutation still waits for this holder to acknowledge the invalidation.
@@ -469,20 +471,20 @@ impl Owner {
 
     /// Expires peer leases and checks this node's own handoff. Returns the mutations that became ready.
     pub fn tick(&mut self, now: u64) -> Vec<MutationId> {
-        let over: Vec<NodeId> =
-            self.pairs.iter().filter(|(_, pair)| pair.until <= now).map(|(node, _)| *node).collect();
-        let ready = over.into_iter().flat_map(|node| self.departed(node)).collect();
+        let expired: Vec<NodeId> =
+            self.leases.iter().filter(|(_, lease)| lease.until <= now).map(|(node, _)| *node).collect();
+        let ready = expired.into_iter().flat_map(|node| self.departed(node)).collect();
         // Cached, because hundreds of nodes poll for it at once.
-        self.is_seen = self.is_seen || self.is_seen_by_all(now);
-        if self.has_released(now) {
-            self.settling.remove(&self.me);
+        self.is_ring_acked = self.is_ring_acked || self.all_acked_ring(now);
+        if self.is_handoff_complete(now) {
+            self.pending_handoffs.remove(&self.me);
         }
         ready
     }
 
     /// Drops all grants of a holder whose peer lease expired or that has left. Returns the mutations that became ready.
     pub fn departed(&mut self, node: NodeId) -> Vec<MutationId> {
-        self.forget_holder(node);
+        self.remove_holder(node);
         let mut ready = Vec::new();
         for (id, mutation) in &mut self.mutations {
             if mutation.waiting.remove(&node) && mutation.waiting.is_empty() {
@@ -502,7 +504,7 @@ impl Owner {
     /// mutation may be acknowledged and the source's reply cached.
     pub fn finish(&mut self, id: MutationId, now: u64) -> bool {
         let Some(mutation) = self.mutations.remove(&id) else { return false };
-        self.quiet.changed(mutation.file, now);
+        self.last_change.record_change(mutation.file, now);
         if let Some(state) = self.files.get_mut(&mutation.file) {
             state.mutation = None;
         }
@@ -511,11 +513,11 @@ impl Owner {
             let holders = self.files.get(&mutation.file).map(|state| state.holders.clone()).unwrap_or_default();
             holders.into_iter().for_each(|holder| self.withdraw(holder, mutation.file));
         }
-        self.forget_if_idle(mutation.file);
+        self.remove_if_idle(mutation.file);
         mutation.ready && !mutation.moved && self.has_lease(now)
     }
 
-    fn may_act(&self, epoch: u64, now: u64) -> Result<(), Refusal> {
+    fn check_lease_and_epoch(&self, epoch: u64, now: u64) -> Result<(), Refusal> {
         if !self.has_lease(now) {
             return Err(Refusal::NoLease);
         }
@@ -526,12 +528,12 @@ impl Owner {
         }
     }
 
-    fn owns(&self, file: FileKey) -> Result<(), Refusal> {
+    fn check_ownership(&self, file: FileKey) -> Result<(), Refusal> {
         if !self.owns_in_ring(file) {
             return Err(Refusal::NotOwner);
         }
-        let stayed = || self.unsettled.iter().all(|ring| (ring.placement)(file) == Some(self.me));
-        if self.settling.is_empty() || stayed() { Ok(()) } else { Err(Refusal::Settling) }
+        let stayed = || self.recent_rings.iter().all(|ring| (ring.placement)(file) == Some(self.me));
+        if self.pending_handoffs.is_empty() || stayed() { Ok(()) } else { Err(Refusal::Settling) }
     }
 
     fn owns_in_ring(&self, file: FileKey) -> bool {
@@ -542,21 +544,21 @@ impl Owner {
         if self.files.get_mut(&file).is_some_and(|state| state.holders.remove(&holder)) {
             self.grants -= 1;
         }
-        self.pairs.get_mut(&holder).map(|pair| pair.files.remove(&file));
-        self.forget_if_idle(file);
+        self.leases.get_mut(&holder).map(|lease| lease.files.remove(&file));
+        self.remove_if_idle(file);
     }
 
-    fn forget_holder(&mut self, holder: NodeId) {
-        let Some(pair) = self.pairs.remove(&holder) else { return };
-        for file in pair.files.into_keys() {
+    fn remove_holder(&mut self, holder: NodeId) {
+        let Some(lease) = self.leases.remove(&holder) else { return };
+        for file in lease.files.into_keys() {
             if self.files.get_mut(&file).is_some_and(|state| state.holders.remove(&holder)) {
                 self.grants -= 1;
             }
-            self.forget_if_idle(file);
+            self.remove_if_idle(file);
         }
     }
 
-    fn forget_if_idle(&mut self, file: FileKey) {
+    fn remove_if_idle(&mut self, file: FileKey) {
         if self.files.get(&file).is_some_and(|state| state.holders.is_empty() && state.mutation.is_none()) {
             self.files.remove(&file);
         }

@@ -62,9 +62,9 @@ impl Acceptor {
     /// # Errors
     /// The token is not a valid ticket for a key in the keytab.
     pub fn accept(&self, token: &[u8]) -> Result<Accepted, GssError> {
-        let Established { handle, token, source, lasts } = Handle::accept(&self.0, token)?;
+        let Established { handle, token, source, lifetime } = Handle::accept(&self.0, token)?;
         let principal = source.display()?;
-        Ok(Accepted { context: Context::of(handle), token, principal, local: source.local(), lasts })
+        Ok(Accepted { context: Context::of(handle), token, principal, local: source.local(), lasts: lifetime })
     }
 }
 
@@ -165,10 +165,10 @@ impl Initiator {
     }
 
     fn step(&mut self, service: &str, token: &[u8]) -> Result<Bytes, GssError> {
-        let (handle, answer) =
+        let (handle, output) =
             Handle::initiate(self.handle.take(), &self.credentials, &Name::service(service)?, token)?;
         self.handle = Some(handle);
-        Ok(answer)
+        Ok(output)
     }
 }
 

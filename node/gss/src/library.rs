@@ -139,17 +139,17 @@ fn open() -> Result<*mut c_void, String> {
         return Ok(library);
     }
     // SAFETY: `dlerror` is per thread, and the text is copied before another call can replace it.
-    let why = unsafe { libc::dlerror() };
-    if why.is_null() {
+    let error = unsafe { libc::dlerror() };
+    if error.is_null() {
         return Err("cannot load the library".into());
     }
     // SAFETY: as above, and the text is non-null and NUL-terminated.
-    Err(unsafe { CStr::from_ptr(why) }.to_string_lossy().into_owned())
+    Err(unsafe { CStr::from_ptr(error) }.to_string_lossy().into_owned())
 }
 
 fn functions() -> Result<&'static Functions, GssError> {
     static LOADED: OnceLock<Result<Functions, String>> = OnceLock::new();
-    LOADED.get_or_init(Functions::load).as_ref().map_err(|why| GssError::Missing(why.clone()))
+    LOADED.get_or_init(Functions::load).as_ref().map_err(|error| GssError::Missing(error.clone()))
 }
 
 /// The function table, for callers that hold a library object and so know that the library is loaded.
@@ -198,19 +198,19 @@ impl Drop for Output {
     }
 }
 
-fn judge(major: u32, minor: u32) -> Result<(), GssError> {
+fn check_status(major: u32, minor: u32) -> Result<(), GssError> {
     if major & ERRORS == 0 {
         return Ok(());
     }
-    let said = [(major, 1), (minor, 2)].map(|(status, kind)| {
+    let texts = [(major, 1), (minor, 2)].map(|(status, kind)| {
         let mut text = Output::new();
         // SAFETY: all pointer arguments outlive the call.
         unsafe { (loaded().gss_display_status)(&mut 0, status, kind, &raw const KERBEROS, &mut 0, &raw mut text.0) };
         text.text()
     });
     // Prefer the mechanism's minor status text, which is more specific.
-    let [general, own] = said;
-    let text = if minor == 0 || own.is_empty() { general } else { own };
+    let [general, specific] = texts;
+    let text = if minor == 0 || specific.is_empty() { general } else { specific };
     Err(GssError::Refused { major, minor, text })
 }
 
@@ -233,14 +233,14 @@ impl Name {
         let text = Buffer::of(text.as_bytes());
         // SAFETY: all pointer arguments outlive the call.
         let major = unsafe { (functions()?.gss_import_name)(&mut minor, &raw const text, kind, &raw mut name) };
-        judge(major, minor).map(|()| Self(name))
+        check_status(major, minor).map(|()| Self(name))
     }
 
     pub fn display(&self) -> Result<String, GssError> {
         let (mut minor, mut text) = (0, Output::new());
         // SAFETY: all pointer arguments outlive the call, and the name is a handle from the library.
         let major = unsafe { (loaded().gss_display_name)(&mut minor, self.0, &raw mut text.0, null_mut()) };
-        judge(major, minor).map(|()| text.text())
+        check_status(major, minor).map(|()| text.text())
     }
 
     /// The local user name that the principal maps to, if any.
@@ -248,7 +248,7 @@ impl Name {
         let (mut minor, mut text) = (0, Output::new());
         // SAFETY: as above.
         let major = unsafe { (loaded().gss_localname)(&mut minor, self.0, &raw const KERBEROS, &raw mut text.0) };
-        judge(major, minor).ok().map(|()| text.text())
+        check_status(major, minor).ok().map(|()| text.text())
     }
 }
 
@@ -299,7 +299,7 @@ impl Credentials {
                 null_mut(),
             )
         };
-        judge(major, minor).map(|()| Self(credentials))
+        check_status(major, minor).map(|()| Self(credentials))
     }
 }
 
@@ -315,7 +315,7 @@ pub struct Established {
     pub handle: Handle,
     pub token: Bytes,
     pub source: Name,
-    pub lasts: Duration,
+    pub lifetime: Duration,
 }
 
 /// A security context handle.
@@ -327,8 +327,8 @@ unsafe impl Send for Handle {}
 
 impl Handle {
     pub fn accept(credentials: &Credentials, token: &[u8]) -> Result<Established, GssError> {
-        let (mut minor, mut lasts) = (0, 0);
-        let (mut handle, mut source, mut answer) = (Self(null_mut()), Name(null_mut()), Output::new());
+        let (mut minor, mut lifetime) = (0, 0);
+        let (mut handle, mut source, mut output) = (Self(null_mut()), Name(null_mut()), Output::new());
         let token = Buffer::of(token);
         // SAFETY: all pointer arguments outlive the call. The outputs are freed on drop, whatever the status.
         let major = unsafe {
@@ -340,13 +340,13 @@ impl Handle {
                 null(),
                 &raw mut source.0,
                 null_mut(),
-                &raw mut answer.0,
+                &raw mut output.0,
                 null_mut(),
-                &mut lasts,
+                &mut lifetime,
                 null_mut(),
             )
         };
-        judge(major, minor)?;
+        check_status(major, minor)?;
         if major & CONTINUE_NEEDED != 0 {
             // Only DCE-style Kerberos needs more than one round trip.
             return Err(GssError::Refused {
@@ -355,18 +355,18 @@ impl Handle {
                 text: "context establishment in several round trips is not supported".into(),
             });
         }
-        Ok(Established { handle, token: answer.into_bytes(), source, lasts: Duration::from_secs(lasts.into()) })
+        Ok(Established { handle, token: output.into_bytes(), source, lifetime: Duration::from_secs(lifetime.into()) })
     }
 
     /// Produces the next token for a service. `token` is the service's reply to the previous one, or empty at first.
     pub fn initiate(
-        begun: Option<Self>,
+        partial: Option<Self>,
         credentials: &Credentials,
         service: &Name,
         token: &[u8],
     ) -> Result<(Self, Bytes), GssError> {
-        let (mut minor, mut answer) = (0, Output::new());
-        let (mut handle, token) = (begun.unwrap_or(Self(null_mut())), Buffer::of(token));
+        let (mut minor, mut output) = (0, Output::new());
+        let (mut handle, token) = (partial.unwrap_or(Self(null_mut())), Buffer::of(token));
         // SAFETY: as in `accept`.
         let major = unsafe {
             (functions()?.gss_init_sec_context)(
@@ -380,12 +380,12 @@ impl Handle {
                 null(),
                 &raw const token,
                 null_mut(),
-                &raw mut answer.0,
+                &raw mut output.0,
                 null_mut(),
                 null_mut(),
             )
         };
-        judge(major, minor).map(|()| (handle, answer.into_bytes()))
+        check_status(major, minor).map(|()| (handle, output.into_bytes()))
     }
 
     pub fn import(exported: &[u8]) -> Result<Self, GssError> {
@@ -394,7 +394,7 @@ impl Handle {
         // SAFETY: all pointer arguments outlive the call.
         let major =
             unsafe { (functions()?.gss_import_sec_context)(&mut minor, &raw const exported, &raw mut handle.0) };
-        judge(major, minor).map(|()| handle)
+        check_status(major, minor).map(|()| handle)
     }
 
     pub fn export(mut self) -> Result<Bytes, GssError> {
@@ -402,14 +402,14 @@ impl Handle {
         // SAFETY: all pointer arguments outlive the call. The library sets the handle to null when it frees the
         // context.
         let major = unsafe { (loaded().gss_export_sec_context)(&mut minor, &raw mut self.0, &raw mut exported.0) };
-        judge(major, minor).map(|()| exported.into_bytes())
+        check_status(major, minor).map(|()| exported.into_bytes())
     }
 
     pub fn sign(&mut self, message: &[u8]) -> Result<Bytes, GssError> {
         let (mut minor, mut signature, message) = (0, Output::new(), Buffer::of(message));
         // SAFETY: all pointer arguments outlive the call, and the context is valid.
         let major = unsafe { (loaded().gss_get_mic)(&mut minor, self.0, 0, &raw const message, &raw mut signature.0) };
-        judge(major, minor).map(|()| signature.into_bytes())
+        check_status(major, minor).map(|()| signature.into_bytes())
     }
 
     pub fn verify(&mut self, message: &[u8], signature: &[u8]) -> Result<(), GssError> {
@@ -418,7 +418,7 @@ impl Handle {
         let major = unsafe {
             (loaded().gss_verify_mic)(&mut minor, self.0, &raw const message, &raw const signature, null_mut())
         };
-        judge(major, minor)
+        check_status(major, minor)
     }
 
     pub fn wrap(&mut self, message: &[u8]) -> Result<Bytes, GssError> {
@@ -427,7 +427,7 @@ impl Handle {
         let major = unsafe {
             (loaded().gss_wrap)(&mut minor, self.0, ENCRYPT, 0, &raw const message, null_mut(), &raw mut wrapped.0)
         };
-        judge(major, minor).map(|()| wrapped.into_bytes())
+        check_status(major, minor).map(|()| wrapped.into_bytes())
     }
 
     pub fn unwrap(&mut self, wrapped: &[u8]) -> Result<Option<Bytes>, GssError> {
@@ -444,7 +444,7 @@ impl Handle {
                 null_mut(),
             )
         };
-        judge(major, minor).map(|()| (is_encrypted != 0).then(|| message.into_bytes()))
+        check_status(major, minor).map(|()| (is_encrypted != 0).then(|| message.into_bytes()))
     }
 }
 

@@ -16,9 +16,9 @@ fn with_a_realm() {
 }
 
 /// Establishes a context and returns its acceptor and initiator ends.
-fn agree(who: &str) -> (forebay_gss::Accepted, Context) {
+fn establish(principal: &str) -> (forebay_gss::Accepted, Context) {
     let acceptor = Acceptor::new(&keytab("nfs"), "nfs").unwrap();
-    let mut initiator = Initiator::new(who, &keytab("users")).unwrap();
+    let mut initiator = Initiator::new(principal, &keytab("users")).unwrap();
     let token = initiator.begin("nfs@cache.example").unwrap();
     let accepted = acceptor.accept(&token).unwrap();
     let context = initiator.finish("nfs@cache.example", &accepted.token).unwrap();
@@ -28,9 +28,9 @@ fn agree(who: &str) -> (forebay_gss::Accepted, Context) {
 #[test]
 #[ignore = "with_a_realm runs it"]
 fn context_authenticates_signs_encrypts_and_survives_export() {
-    for (who, local) in [("root", Some("root")), ("host/render7.example", None)] {
-        let (accepted, client) = agree(who);
-        assert_eq!((accepted.principal, accepted.local.as_deref()), (format!("{who}@{}", kdc::REALM), local));
+    for (principal, local) in [("root", Some("root")), ("host/render7.example", None)] {
+        let (accepted, client) = establish(principal);
+        assert_eq!((accepted.principal, accepted.local.as_deref()), (format!("{principal}@{}", kdc::REALM), local));
         assert!(accepted.lasts.as_secs() > 3600, "{:?}", accepted.lasts);
         let server = accepted.context;
         let signature = client.sign(b"read it").unwrap();
@@ -64,9 +64,9 @@ fn invalid_ticket_is_rejected_with_a_reason() {
     let mut initiator = Initiator::new("root", &keytab("users")).unwrap();
     let token = initiator.begin("host@cache.example").unwrap();
     println!("{}", acceptor.accept(&token).unwrap_err());
-    for (name, why) in [("host", "nfs"), ("absent", "absent")] {
+    for (name, expected) in [("host", "nfs"), ("absent", "absent")] {
         let error = Acceptor::new(&keytab(name), "nfs").unwrap_err().to_string();
-        assert!(error.contains(why), "{name}: {error}");
+        assert!(error.contains(expected), "{name}: {error}");
         println!("{error}");
     }
     assert!(Context::import(b"nothing").is_err());
@@ -79,26 +79,26 @@ fn memory_per_context_is_bounded() {
         let status = std::fs::read_to_string("/proc/self/statm").unwrap();
         status.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4096
     };
-    let exported = agree("root").0.context.export().unwrap();
+    let exported = establish("root").0.context.export().unwrap();
     let before = memory();
     let all: Vec<_> = (0..4000).map(|_| Context::import(&exported).unwrap()).collect();
     let each = (memory() - before) / all.len() as u64;
     println!("{each} bytes each");
     assert!(each < 64 << 10, "a context takes {each} bytes");
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     let large = vec![7; 1 << 20];
     for _ in 0..20 {
         all[0].wrap(&large).unwrap();
     }
-    println!("{:?} for a megabyte encrypted", begun.elapsed() / 20);
-    let begun = std::time::Instant::now();
+    println!("{:?} for a megabyte encrypted", started.elapsed() / 20);
+    let started = std::time::Instant::now();
     for _ in 0..20 {
         all[0].sign(&large).unwrap();
     }
-    println!("{:?} for a megabyte signed", begun.elapsed() / 20);
-    let begun = std::time::Instant::now();
+    println!("{:?} for a megabyte signed", started.elapsed() / 20);
+    let started = std::time::Instant::now();
     for _ in 0..1000 {
         all[0].sign(&large[..120]).unwrap();
     }
-    println!("{:?} for a header signed", begun.elapsed() / 1000);
+    println!("{:?} for a header signed", started.elapsed() / 1000);
 }

@@ -2,6 +2,7 @@
 //!
 //! This crate passes the session keys to the kernel and interprets control records. It does not support key updates.
 
+mod compat;
 mod stream;
 
 use std::{
@@ -18,12 +19,15 @@ use tokio::{io::Interest, net::TcpStream};
 
 pub use self::stream::Stream;
 
+#[doc(hidden)]
+pub use crate::compat::root::*;
+
 /// A connection must be closed once it has sent and received more records than this. One AES-GCM key is safe for 2^24.5
 /// records (RFC 8446 §5.5).
 pub const RECORDS_MAX: u64 = 1 << 23;
 /// The kernel's record counts are queried after this many bytes. Even with one byte per record, the count lags by about
 /// this many records at most.
-const ASK_BYTES: usize = 8 << 20;
+const QUERY_INTERVAL_BYTES: usize = 8 << 20;
 /// In the kernel's `crypto_info`, the version and cipher come first, and the record sequence number comes last.
 const HEAD_BYTES: usize = 4;
 const NUMBER_BYTES: usize = 8;
@@ -40,7 +44,7 @@ const KEY_UPDATE: u8 = 24;
 
 /// The cipher suites that the kernel supports. They are probed once: on a kernel without TLS, every attempt would
 /// trigger a search for the module.
-static TAKEN: LazyLock<Vec<CipherSuite>> = LazyLock::new(|| {
+static SUPPORTED: LazyLock<Vec<CipherSuite>> = LazyLock::new(|| {
     let zeros = |length| vec![0; length];
     [
         (CipherSuite::TLS13_AES_128_GCM_SHA256, libc::TLS_CIPHER_AES_GCM_128, zeros(16)),
@@ -48,30 +52,30 @@ static TAKEN: LazyLock<Vec<CipherSuite>> = LazyLock::new(|| {
         (CipherSuite::TLS13_CHACHA20_POLY1305_SHA256, libc::TLS_CIPHER_CHACHA20_POLY1305, zeros(32)),
     ]
     .into_iter()
-    .filter(|(_, cipher, key)| tried(&Keys::new(*cipher, key, &[0; 12], 0)).is_ok())
+    .filter(|(_, cipher, key)| probe(&Keys::new(*cipher, key, &[0; 12], 0)).is_ok())
     .map(|(suite, ..)| suite)
     .collect()
 });
 
 /// Whether the kernel supports TLS 1.3 with at least one of the cipher suites.
-pub fn is_there() -> bool {
-    !TAKEN.is_empty()
+pub fn is_available() -> bool {
+    !SUPPORTED.is_empty()
 }
 
 /// Whether the kernel supports this cipher suite.
-pub fn takes(suite: SupportedCipherSuite) -> bool {
-    TAKEN.contains(&suite.suite())
+pub fn supports(suite: SupportedCipherSuite) -> bool {
+    SUPPORTED.contains(&suite.suite())
 }
 
 /// Probes a cipher: installs the key in both directions of a loopback connection, and reads it back.
-fn tried(keys: &Keys) -> io::Result<()> {
+fn probe(keys: &Keys) -> io::Result<()> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let stream = StdStream::connect(listener.local_addr()?)?;
     prepare(&stream)?;
-    let mut kernel = Kernel { length: keys.length, records: 0, unasked: 0 };
-    keys.give(stream.as_fd(), libc::TLS_TX)?;
-    keys.give(stream.as_fd(), libc::TLS_RX)?;
-    kernel.ask(stream.as_fd())
+    let mut kernel = Kernel { length: keys.length, records: 0, bytes_since_query: 0 };
+    keys.install(stream.as_fd(), libc::TLS_TX)?;
+    keys.install(stream.as_fd(), libc::TLS_RX)?;
+    kernel.query_records(stream.as_fd())
 }
 
 /// Attaches the TLS upper layer protocol to a socket. The socket behaves as before until keys are installed.
@@ -87,9 +91,9 @@ pub fn prepare(socket: &impl AsFd) -> io::Result<()> {
 pub struct Kernel {
     /// Size of the cipher's `crypto_info` structure.
     length: usize,
-    /// Records sent and received as of the last query. `unasked` counts the bytes transferred since then.
+    /// Records sent and received as of the last query. `bytes_since_query` counts the bytes transferred since then.
     records: u64,
-    unasked: usize,
+    bytes_since_query: usize,
 }
 
 impl Kernel {
@@ -100,11 +104,11 @@ impl Kernel {
     ///
     /// # Errors
     /// The kernel rejects the keys. The connection is then unusable.
-    pub fn begin(tcp: &TcpStream, secrets: &ExtractedSecrets) -> io::Result<Self> {
-        let (sends, receives) = (Keys::of(&secrets.tx)?, Keys::of(&secrets.rx)?);
-        sends.give(tcp.as_fd(), libc::TLS_TX)?;
-        receives.give(tcp.as_fd(), libc::TLS_RX)?;
-        Ok(Self { length: sends.length, records: secrets.tx.0 + secrets.rx.0, unasked: 0 })
+    pub fn install(tcp: &TcpStream, secrets: &ExtractedSecrets) -> io::Result<Self> {
+        let (tx, rx) = (Keys::of(&secrets.tx)?, Keys::of(&secrets.rx)?);
+        tx.install(tcp.as_fd(), libc::TLS_TX)?;
+        rx.install(tcp.as_fd(), libc::TLS_RX)?;
+        Ok(Self { length: tx.length, records: secrets.tx.0 + secrets.rx.0, bytes_since_query: 0 })
     }
 
     /// The number of records sent and received as of the last query. The true count may be higher.
@@ -115,31 +119,33 @@ impl Kernel {
     /// As [`TcpStream::try_read_buf`].
     pub fn try_read_buf(&mut self, tcp: &TcpStream, into: &mut BytesMut) -> io::Result<usize> {
         match tcp.try_read_buf(into) {
-            Err(error) if error.raw_os_error() == Some(libc::EIO) => tcp.try_io(Interest::READABLE, || no_data(tcp)),
-            read => self.moved(tcp, read?),
+            Err(error) if error.raw_os_error() == Some(libc::EIO) => {
+                tcp.try_io(Interest::READABLE, || read_control_record(tcp))
+            }
+            read => self.record_transfer(tcp, read?),
         }
     }
 
     /// As [`TcpStream::try_write_vectored`].
     pub fn try_write_vectored(&mut self, tcp: &TcpStream, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        self.moved(tcp, tcp.try_write_vectored(slices)?)
+        self.record_transfer(tcp, tcp.try_write_vectored(slices)?)
     }
 
     /// Accounts for `count` bytes that were transferred on the socket by other means, and returns `count`.
     ///
     /// # Errors
     /// The kernel's record counts cannot be queried.
-    pub fn moved(&mut self, tcp: &TcpStream, count: usize) -> io::Result<usize> {
-        self.unasked += count;
-        if self.unasked >= ASK_BYTES {
-            self.ask(tcp.as_fd())?;
+    pub fn record_transfer(&mut self, tcp: &TcpStream, count: usize) -> io::Result<usize> {
+        self.bytes_since_query += count;
+        if self.bytes_since_query >= QUERY_INTERVAL_BYTES {
+            self.query_records(tcp.as_fd())?;
         }
         Ok(count)
     }
 
-    fn ask(&mut self, socket: BorrowedFd<'_>) -> io::Result<()> {
-        let count = |way| Keys::taken(socket, way, self.length).map(|keys| keys.number());
-        (self.records, self.unasked) = (count(libc::TLS_TX)? + count(libc::TLS_RX)?, 0);
+    fn query_records(&mut self, socket: BorrowedFd<'_>) -> io::Result<()> {
+        let count = |direction| Keys::read_back(socket, direction, self.length).map(|keys| keys.number());
+        (self.records, self.bytes_since_query) = (count(libc::TLS_TX)? + count(libc::TLS_RX)?, 0);
         Ok(())
     }
 }
@@ -179,17 +185,17 @@ impl Keys {
         number.map_or(0, |number| u64::from_be_bytes(*number))
     }
 
-    fn give(&self, socket: BorrowedFd<'_>, way: libc::c_int) -> io::Result<()> {
-        set(socket, libc::SOL_TLS, way, &self.bytes[..self.length])
+    fn install(&self, socket: BorrowedFd<'_>, direction: libc::c_int) -> io::Result<()> {
+        set(socket, libc::SOL_TLS, direction, &self.bytes[..self.length])
     }
 
     /// Reads one direction's current key material, of `length` bytes, from the kernel.
-    fn taken(socket: BorrowedFd<'_>, way: libc::c_int, length: usize) -> io::Result<Self> {
+    fn read_back(socket: BorrowedFd<'_>, direction: libc::c_int, length: usize) -> io::Result<Self> {
         let mut keys = Self { bytes: [0; KEYS_BYTES], length };
-        let mut room = libc::socklen_t::try_from(length).map_err(io::Error::other)?;
+        let mut size = libc::socklen_t::try_from(length).map_err(io::Error::other)?;
         let into = keys.bytes[..length].as_mut_ptr().cast();
-        // SAFETY: the buffer is valid for writes of `room` bytes.
-        let failed = unsafe { libc::getsockopt(socket.as_raw_fd(), libc::SOL_TLS, way, into, &mut room) };
+        // SAFETY: the buffer is valid for writes of `size` bytes.
+        let failed = unsafe { libc::getsockopt(socket.as_raw_fd(), libc::SOL_TLS, direction, into, &mut size) };
         if failed == 0 { Ok(keys) } else { Err(io::Error::last_os_error()) }
     }
 }
@@ -202,7 +208,7 @@ fn set(socket: BorrowedFd<'_>, level: libc::c_int, option: libc::c_int, value: &
 }
 
 /// Reads a control record, on which a plain read fails with `EIO`, and converts it to a read result.
-fn no_data(tcp: &TcpStream) -> io::Result<usize> {
+fn read_control_record(tcp: &TcpStream) -> io::Result<usize> {
     let (mut body, mut control) = ([0_u8; 64], [0_u64; 8]);
     let mut slice = libc::iovec { iov_base: body.as_mut_ptr().cast(), iov_len: body.len() };
     // SAFETY: all zeros is a valid `msghdr`.
@@ -220,12 +226,12 @@ fn no_data(tcp: &TcpStream) -> io::Result<usize> {
         };
         header.as_ref().filter(|header| is_kind(header)).map(|_| *libc::CMSG_DATA(header))
     };
-    meant(kind, &body[..count])
+    control_record_result(kind, &body[..count])
 }
 
 /// Maps a control record to a read result: end of file for `close_notify`, and an error for anything else.
-fn meant(kind: Option<u8>, body: &[u8]) -> io::Result<usize> {
-    let why = match (kind, body) {
+fn control_record_result(kind: Option<u8>, body: &[u8]) -> io::Result<usize> {
+    let message = match (kind, body) {
         (Some(ALERT), [_, CLOSE_NOTIFY]) => return Ok(0),
         (Some(ALERT), [_, alert]) => format!("received TLS alert {alert}"),
         (Some(HANDSHAKE), [KEY_UPDATE, ..]) => {
@@ -233,7 +239,7 @@ fn meant(kind: Option<u8>, body: &[u8]) -> io::Result<usize> {
         }
         (kind, _) => format!("unexpected TLS record of type {kind:?}"),
     };
-    Err(io::Error::new(io::ErrorKind::InvalidData, why))
+    Err(io::Error::new(io::ErrorKind::InvalidData, message))
 }
 
 #[cfg(test)]
@@ -275,12 +281,12 @@ mod tests {
 
     #[test]
     fn close_notify_is_eof_and_other_control_records_are_errors() {
-        assert_eq!(meant(Some(ALERT), &[1, CLOSE_NOTIFY]).unwrap(), 0);
-        let why = |kind, body: &[u8]| meant(kind, body).unwrap_err().to_string();
-        assert!(why(Some(ALERT), &[2, 20]).contains("alert 20"));
-        assert!(why(Some(HANDSHAKE), &[KEY_UPDATE, 0, 0, 1, 0]).contains("key update"));
+        assert_eq!(control_record_result(Some(ALERT), &[1, CLOSE_NOTIFY]).unwrap(), 0);
+        let message = |kind, body: &[u8]| control_record_result(kind, body).unwrap_err().to_string();
+        assert!(message(Some(ALERT), &[2, 20]).contains("alert 20"));
+        assert!(message(Some(HANDSHAKE), &[KEY_UPDATE, 0, 0, 1, 0]).contains("key update"));
         for (kind, body) in [(None, &[][..]), (Some(ALERT), &[]), (Some(HANDSHAKE), &[]), (Some(23), &[1, 0])] {
-            assert!(why(kind, body).contains("unexpected TLS record"), "{kind:?} {body:?}");
+            assert!(message(kind, body).contains("unexpected TLS record"), "{kind:?} {body:?}");
         }
     }
 }

@@ -16,7 +16,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::{ALERT, CLOSE_NOTIFY, Kernel, RECORDS_MAX, no_data, set};
+use crate::{ALERT, CLOSE_NOTIFY, Kernel, RECORDS_MAX, read_control_record, set};
 
 /// The level of a `close_notify` (RFC 8446 §6).
 const WARNING: u8 = 1;
@@ -27,20 +27,20 @@ pub struct Stream {
     tcp: TcpStream,
     kernel: Kernel,
     /// Whether read readiness is reliable. It is only after a read has returned `WouldBlock`.
-    tells: bool,
+    readiness_is_reliable: bool,
 }
 
 impl Stream {
-    /// Like [`Kernel::begin`], for a peer that does not pad its records.
+    /// Like [`Kernel::install`], for a peer that does not pad its records.
     ///
     /// # Errors
     /// The kernel rejects the keys.
-    pub fn begin(tcp: TcpStream, secrets: &ExtractedSecrets) -> io::Result<Self> {
-        let kernel = Kernel::begin(&tcp, secrets)?;
+    pub fn start(tcp: TcpStream, secrets: &ExtractedSecrets) -> io::Result<Self> {
+        let kernel = Kernel::install(&tcp, secrets)?;
         // Lets the kernel decrypt directly into the reader's buffer. Before Linux 6.0 this fails, and the kernel
         // copies.
         let _ = set(tcp.as_fd(), libc::SOL_TLS, libc::TLS_RX_EXPECT_NO_PAD, &1_u32.to_ne_bytes());
-        Ok(Self { tcp, kernel, tells: false })
+        Ok(Self { tcp, kernel, readiness_is_reliable: false })
     }
 
     fn poll_io(
@@ -57,15 +57,15 @@ impl Stream {
         }
         let (tcp, reads) = (&self.tcp, interest.is_readable());
         loop {
-            let done = if reads && !self.tells {
+            let result = if reads && !self.readiness_is_reliable {
                 work(tcp)
             } else {
                 ready!(if reads { tcp.poll_read_ready(context) } else { tcp.poll_write_ready(context) })?;
                 tcp.try_io(interest, || work(tcp))
             };
-            match done {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.tells |= reads,
-                done => return Poll::Ready(self.kernel.moved(tcp, done.map_err(as_rustls_says)?)),
+            match result {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.readiness_is_reliable |= reads,
+                result => return Poll::Ready(self.kernel.record_transfer(tcp, result.map_err(to_rustls_error)?)),
             }
         }
     }
@@ -105,7 +105,7 @@ impl AsyncWrite for Stream {
 }
 
 /// Reports forged or malformed records as `InvalidData`, as rustls does.
-fn as_rustls_says(error: io::Error) -> io::Error {
+fn to_rustls_error(error: io::Error) -> io::Error {
     match error.raw_os_error() {
         Some(libc::EBADMSG | libc::EMSGSIZE | libc::EINVAL) => io::Error::new(io::ErrorKind::InvalidData, error),
         _ => error,
@@ -115,7 +115,7 @@ fn as_rustls_says(error: io::Error) -> io::Error {
 fn read(tcp: &TcpStream, into: &mut ReadBuf<'_>) -> io::Result<usize> {
     // SAFETY: the kernel only writes initialized bytes to the buffer.
     let count = match rustix::io::read(tcp, unsafe { into.unfilled_mut() }) {
-        Err(rustix::io::Errno::IO) => return no_data(tcp),
+        Err(rustix::io::Errno::IO) => return read_control_record(tcp),
         read => read?.0.len(),
     };
     // SAFETY: the read initialized `count` bytes.

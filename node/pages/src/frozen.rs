@@ -15,11 +15,11 @@ const SLOTS: usize = 256 << 10;
 
 /// The start of the range; `None` if `mmap` failed.
 static BASE: OnceLock<Option<usize>> = OnceLock::new();
-static FREE: Mutex<Free> = Mutex::new(Free { again: Vec::new(), never_used: 0..SLOTS });
+static FREE: Mutex<Free> = Mutex::new(Free { freed: Vec::new(), never_used: 0..SLOTS });
 
 struct Free {
     /// Addresses of freed slots.
-    again: Vec<usize>,
+    freed: Vec<usize>,
     never_used: std::ops::Range<usize>,
 }
 
@@ -52,7 +52,7 @@ pub fn is_frozen(bytes: &[u8]) -> bool {
 fn take() -> Option<usize> {
     let base = (*BASE.get_or_init(reserve))?;
     let mut free = FREE.lock();
-    if let Some(address) = free.again.pop() {
+    if let Some(address) = free.freed.pop() {
         return Some(address);
     }
     let address = base + free.never_used.next()? * SLOT;
@@ -94,7 +94,7 @@ impl Drop for Slot {
     fn drop(&mut self) {
         // SAFETY: no reference into the slot remains. If discarding its pages fails, the slot is never reused.
         if unsafe { libc::madvise(self.start().cast(), SLOT, libc::MADV_DONTNEED) } == 0 {
-            FREE.lock().again.push(self.address);
+            FREE.lock().freed.push(self.address);
         }
     }
 }

@@ -3,6 +3,7 @@
 //! This crate holds the pipes, the frozen memory and the unsafe code for both. It neither encrypts nor waits for a
 //! socket. Whenever the kernel refuses an operation here, an ordinary copy works instead.
 
+mod compat;
 mod frozen;
 mod pipe;
 mod sending;
@@ -13,5 +14,8 @@ pub use frozen::{freeze, is_frozen};
 pub use pipe::Piped;
 pub use sending::send;
 
+#[doc(hidden)]
+pub use crate::compat::root::*;
+
 /// Minimum size for a zero-copy send. Smaller data is copied, because a pipe costs two extra system calls.
-pub const WORTH: usize = 64 << 10;
+pub const ZERO_COPY_MIN: usize = 64 << 10;

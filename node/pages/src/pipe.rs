@@ -25,7 +25,7 @@ const PIPES_MAX: usize = 32;
 static IDLE: Mutex<Vec<Pipe>> = Mutex::new(Vec::new());
 static OPEN: AtomicUsize = AtomicUsize::new(0);
 /// The sink for draining a pipe before it returns to the pool.
-static NOWHERE: LazyLock<Option<File>> = LazyLock::new(|| File::options().write(true).open("/dev/null").ok());
+static DEV_NULL: LazyLock<Option<File>> = LazyLock::new(|| File::options().write(true).open("/dev/null").ok());
 
 #[derive(Debug)]
 struct Pipe {
@@ -83,8 +83,8 @@ impl Piped {
     pub(crate) fn of_frozen(bytes: &[u8]) -> Option<Self> {
         let pipe = is_frozen(bytes).then(Pipe::take)??;
         // SAFETY: on the write end of a pipe `vmsplice` only reads the memory, and frozen pages never change.
-        let lent = unsafe { vmsplice(&pipe.into, &[IoSliceRaw::from_slice(bytes)], SpliceFlags::NONBLOCK) };
-        Some(Self { pipe: Some(pipe), length: lent.unwrap_or(0) }).filter(|piped| !piped.is_empty())
+        let mapped = unsafe { vmsplice(&pipe.into, &[IoSliceRaw::from_slice(bytes)], SpliceFlags::NONBLOCK) };
+        Some(Self { pipe: Some(pipe), length: mapped.unwrap_or(0) }).filter(|piped| !piped.is_empty())
     }
 
     /// The number of bytes not yet sent.
@@ -112,10 +112,10 @@ impl Piped {
 impl Drop for Piped {
     fn drop(&mut self) {
         if !self.is_empty()
-            && let Some(nowhere) = &*NOWHERE
+            && let Some(sink) = &*DEV_NULL
         {
             // If draining fails, the pipe is closed instead of reused.
-            let _ = self.send(nowhere.as_fd());
+            let _ = self.send(sink.as_fd());
         }
         if self.is_empty() {
             IDLE.lock().extend(self.pipe.take());

@@ -7,7 +7,7 @@ use std::{
 
 use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
 
-use crate::{WORTH, frozen::is_frozen, pipe::Piped};
+use crate::{ZERO_COPY_MIN, frozen::is_frozen, pipe::Piped};
 
 /// Sends a prefix of `slices` to a TCP socket and returns its length. Set `more_follows` if more data will be sent
 /// immediately, so that the kernel need not send a partial packet (`MSG_MORE`).
@@ -15,7 +15,7 @@ use crate::{WORTH, frozen::is_frozen, pipe::Piped};
 /// # Errors
 /// The same as for `writev`.
 pub fn send(socket: BorrowedFd<'_>, slices: &[IoSlice<'_>], more_follows: bool) -> io::Result<usize> {
-    let copied = match slices.iter().position(|slice| slice.len() >= WORTH && is_frozen(slice)) {
+    let copied = match slices.iter().position(|slice| slice.len() >= ZERO_COPY_MIN && is_frozen(slice)) {
         // The unsent rest is discarded from the pipe and spliced again by the next call, so a slow reader holds no
         // pipe.
         Some(0) => match Piped::of_frozen(&slices[0]) {

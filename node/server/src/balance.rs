@@ -19,24 +19,24 @@ use tokio::time::Instant;
 use crate::server::Server;
 
 /// Interval between balance checks.
-const LOOK: Duration = Duration::from_secs(1);
-/// A node may deviate from the mean by this fraction or by `FEW` clients. Smaller differences are random noise.
-const UNEVEN: f64 = 0.2;
-const FEW: f64 = 3.0;
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A node may deviate from the mean by this fraction or by `TOLERANCE_MIN` clients. Smaller differences are random noise.
+const TOLERANCE: f64 = 0.2;
+const TOLERANCE_MIN: f64 = 3.0;
 /// A node migrates at most this multiple of its highest client count, or of the mean. The load balancer may be sending
 /// no clients at all to an underloaded node.
-const GIVEN_MAX: usize = 2;
+const MIGRATION_FACTOR_MAX: usize = 2;
 /// How long a migration waits for the client's running calls. A busier client stays.
-const QUIET: Duration = Duration::from_secs(1);
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long rebalancing pauses if most migrated clients come back, which suggests that they use no load balancer.
-const TRUCE: Duration = Duration::from_secs(1_800);
-/// Rebalancing pauses if `BACK` of `SAMPLE` migrated clients come back, which is unlikely even with two nodes.
-const SAMPLE: usize = 8;
-const BACK: usize = 7;
+const COOLDOWN: Duration = Duration::from_secs(1_800);
+/// Rebalancing pauses if `RETURNED_MAX` of `SAMPLE_SIZE` migrated clients come back, which is unlikely even with two nodes.
+const SAMPLE_SIZE: usize = 8;
+const RETURNED_MAX: usize = 7;
 
 /// The distribution of clients, as one node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Spread {
+enum Distribution {
     /// All nodes are close to the mean.
     Even,
     /// This node has too many.
@@ -44,103 +44,111 @@ enum Spread {
     /// Another has too few, and this one more than the mean.
     CanSpare,
     /// The distribution is uneven, but other nodes have to correct it.
-    Elsewhere,
+    UnevenElsewhere,
 }
 
-fn spread(mine: usize, all: &[usize]) -> Spread {
-    let mean = all.iter().sum::<usize>() as f64 / all.len().max(1) as f64;
-    let far = (mean * UNEVEN).max(FEW);
-    let is_far = |count: &usize| (*count as f64 - mean).abs() > far;
-    match mine as f64 {
-        _ if !all.iter().any(is_far) => Spread::Even,
-        mine if mine > mean + far => Spread::TooMany,
-        mine if mine > mean && all.iter().any(|count| (*count as f64) < mean - far) => Spread::CanSpare,
-        _ => Spread::Elsewhere,
+fn classify(local: usize, counts: &[usize]) -> Distribution {
+    let mean = counts.iter().sum::<usize>() as f64 / counts.len().max(1) as f64;
+    let tolerance = (mean * TOLERANCE).max(TOLERANCE_MIN);
+    let is_outlier = |count: &usize| (*count as f64 - mean).abs() > tolerance;
+    match local as f64 {
+        _ if !counts.iter().any(is_outlier) => Distribution::Even,
+        local if local > mean + tolerance => Distribution::TooMany,
+        local if local > mean && counts.iter().any(|count| (*count as f64) < mean - tolerance) => {
+            Distribution::CanSpare
+        }
+        _ => Distribution::UnevenElsewhere,
     }
 }
 
 /// This node's rebalancing since the distribution was last even.
 #[derive(Clone, Copy, Debug, Default)]
-struct Giving {
+struct Rebalancer {
     /// Clients migrated.
-    given: usize,
+    migrated: usize,
     /// This node's highest client count, or the mean if that was higher.
-    most: usize,
+    peak: usize,
 }
 
-impl Giving {
-    /// Decides whether to migrate one of this node's `mine` clients. `all` has the client count of every node.
-    fn gives(&mut self, mine: usize, all: &[usize]) -> bool {
-        let spread = spread(mine, all);
-        if spread == Spread::Even {
+impl Rebalancer {
+    /// Decides whether to migrate one of this node's `local` clients. `all` has the client count of every node.
+    fn try_migrate(&mut self, local: usize, counts: &[usize]) -> bool {
+        let distribution = classify(local, counts);
+        if distribution == Distribution::Even {
             *self = Self::default();
             return false;
         }
-        self.most = self.most.max(mine).max(all.iter().sum::<usize>() / all.len());
-        let gives = spread != Spread::Elsewhere && self.given < self.most * GIVEN_MAX;
-        self.given += usize::from(gives);
-        gives
+        self.peak = self.peak.max(local).max(counts.iter().sum::<usize>() / counts.len());
+        let migrates =
+            distribution != Distribution::UnevenElsewhere && self.migrated < self.peak * MIGRATION_FACTOR_MAX;
+        self.migrated += usize::from(migrates);
+        migrates
     }
 }
 
 /// Rebalances until the future is dropped.
 pub async fn run(server: Arc<Server>) {
-    let (mut sent, mut truce, mut giving) = (HashSet::new(), None::<Instant>, Giving::default());
+    let (mut migrated, mut paused_until, mut rebalancer) = (HashSet::new(), None::<Instant>, Rebalancer::default());
     loop {
-        tokio::time::sleep(LOOK).await;
-        if server.leaves() {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        if server.is_draining() {
             continue;
         }
-        let mut missed = server.clients.lock().take_missed();
-        missed.retain(|client| server.sessions.to_call(*client).is_none());
-        join_all(missed.into_iter().map(|client| server.release(client, QUIET))).await;
-        if truce.is_some_and(|until| Instant::now() < until) {
+        let mut unreachable = server.clients.lock().take_unreachable();
+        unreachable.retain(|client| server.sessions.with_back_channel(*client).is_none());
+        join_all(unreachable.into_iter().map(|client| server.migrate_client(client, QUIESCE_TIMEOUT))).await;
+        if paused_until.is_some_and(|until| Instant::now() < until) {
             continue;
         }
-        if came_back(&server, &sent) >= BACK {
+        if count_returned(&server, &migrated) >= RETURNED_MAX {
             tracing::info!(
                 "rebalancing paused: moved clients reconnect to this node, which suggests that they use no load \
                  balancer"
             );
-            truce = Some(Instant::now() + TRUCE);
-            sent.clear();
+            paused_until = Some(Instant::now() + COOLDOWN);
+            migrated.clear();
             continue;
         }
         let relayed = server.clients.lock().only_relayed(server.now());
-        let one_too_many = || {
-            let (mine, all) = counts(&server);
-            if !giving.gives(mine, &all) {
+        let pick_excess = || {
+            let (local, all) = client_counts(&server);
+            if !rebalancer.try_migrate(local, &all) {
                 return None;
             }
             let ids = server.clients.lock().ids();
             // Pick a different client each time, so that a busy one is not retried at once.
-            ids.get(server.now().0 as usize / LOOK.as_millis() as usize % ids.len().max(1)).copied()
+            ids.get(server.now().0 as usize / CHECK_INTERVAL.as_millis() as usize % ids.len().max(1)).copied()
         };
-        let Some(client) = relayed.or_else(one_too_many) else { continue };
-        if server.release(client, QUIET).await {
-            if sent.len() >= SAMPLE {
-                sent.clear();
+        let Some(client) = relayed.or_else(pick_excess) else { continue };
+        if server.migrate_client(client, QUIESCE_TIMEOUT).await {
+            if migrated.len() >= SAMPLE_SIZE {
+                migrated.clear();
             }
-            sent.insert(client);
+            migrated.insert(client);
         }
     }
 }
 
-fn came_back(server: &Server, sent: &HashSet<ClientId>) -> usize {
+fn count_returned(server: &Server, migrated: &HashSet<ClientId>) -> usize {
     let clients = server.clients.lock();
-    if sent.len() < SAMPLE { 0 } else { sent.iter().filter(|client| clients.shared(**client).is_some()).count() }
+    if migrated.len() < SAMPLE_SIZE {
+        0
+    } else {
+        migrated.iter().filter(|client| clients.shared(**client).is_some()).count()
+    }
 }
 
 /// Returns the client count of this node, and those of all nodes.
-fn counts(server: &Server) -> (usize, Vec<usize>) {
+fn client_counts(server: &Server) -> (usize, Vec<usize>) {
     server.plane.read(|state| {
-        let mut all: BTreeMap<NodeId, usize> = state.nodes.ring().members.iter().map(|(node, _)| (*node, 0)).collect();
+        let mut by_node: BTreeMap<NodeId, usize> =
+            state.nodes.ring().members.iter().map(|(node, _)| (*node, 0)).collect();
         for client in state.clients.iter() {
-            if let Some(count) = all.get_mut(&client.home.node) {
+            if let Some(count) = by_node.get_mut(&client.home.node) {
                 *count += 1;
             }
         }
-        (all.get(&server.home().node).copied().unwrap_or(0), all.into_values().collect())
+        (by_node.get(&server.home().node).copied().unwrap_or(0), by_node.into_values().collect())
     })
 }
 
@@ -150,66 +158,66 @@ mod tests {
 
     #[test]
     fn imbalance_tolerance_is_a_fifth_of_the_mean_or_a_few_clients() {
-        for (all, expected) in [
-            (vec![3, 0, 0], Spread::Even),
-            (vec![5, 0, 0], Spread::TooMany),
-            (vec![120, 95, 85], Spread::Even),
-            (vec![121, 90, 89], Spread::TooMany),
-            (vec![110, 110, 70], Spread::CanSpare),
-            (vec![96, 118, 75], Spread::Elsewhere),
-            (vec![90, 130, 80], Spread::Elsewhere),
-            (vec![7], Spread::Even),
-            (vec![0, 0], Spread::Even),
+        for (counts, expected) in [
+            (vec![3, 0, 0], Distribution::Even),
+            (vec![5, 0, 0], Distribution::TooMany),
+            (vec![120, 95, 85], Distribution::Even),
+            (vec![121, 90, 89], Distribution::TooMany),
+            (vec![110, 110, 70], Distribution::CanSpare),
+            (vec![96, 118, 75], Distribution::UnevenElsewhere),
+            (vec![90, 130, 80], Distribution::UnevenElsewhere),
+            (vec![7], Distribution::Even),
+            (vec![0, 0], Distribution::Even),
         ] {
-            assert_eq!(spread(all[0], &all), expected, "the first of {all:?}");
+            assert_eq!(classify(counts[0], &counts), expected, "the first of {counts:?}");
         }
     }
 
     /// Simulates rebalancing behind a load balancer that picks at random among the first `open` nodes. Returns the
     /// number of migrations, and the second from which the distribution stayed even.
-    fn play(mut all: Vec<usize>, open: usize, seconds: u32, seed: u64) -> (usize, Option<u32>) {
+    fn simulate(mut counts: Vec<usize>, open: usize, seconds: u32, seed: u64) -> (usize, Option<u32>) {
         let mut random = seed;
-        let mut giving = vec![Giving::default(); all.len()];
-        let (mut went, mut even) = (0, None);
+        let mut rebalancers = vec![Rebalancer::default(); counts.len()];
+        let (mut migrations, mut even) = (0, None);
         for second in 0..seconds {
-            if spread(all[0], &all) != Spread::Even {
+            if classify(counts[0], &counts) != Distribution::Even {
                 even = None;
             } else if even.is_none() {
                 even = Some(second);
             }
-            let seen = all.clone();
-            for (node, giving) in giving.iter_mut().enumerate() {
-                if giving.gives(seen[node], &seen) {
+            let snapshot = counts.clone();
+            for (node, rebalancer) in rebalancers.iter_mut().enumerate() {
+                if rebalancer.try_migrate(snapshot[node], &snapshot) {
                     random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-                    all[node] -= 1;
-                    all[(random >> 33) as usize % open] += 1;
-                    went += 1;
+                    counts[node] -= 1;
+                    counts[(random >> 33) as usize % open] += 1;
+                    migrations += 1;
                 }
             }
         }
-        (went, even)
+        (migrations, even)
     }
 
     #[test]
     fn clients_spread_evenly_with_a_random_balancer() {
         for seed in 0..200 {
-            let (went, even) = play(vec![70, 65, 65, 0, 0, 0], 6, 300, seed);
+            let (migrations, even) = simulate(vec![70, 65, 65, 0, 0, 0], 6, 300, seed);
             assert!(
-                even.is_some_and(|second| second < 120) && went < 400,
-                "seed {seed}: {went} clients moved, balanced at {even:?}"
+                even.is_some_and(|second| second < 120) && migrations < 400,
+                "seed {seed}: {migrations} clients moved, balanced at {even:?}"
             );
-            let (went, even) = play(vec![150, 150, 0], 3, 600, seed);
+            let (migrations, even) = simulate(vec![150, 150, 0], 3, 600, seed);
             assert!(
-                even.is_some_and(|second| second < 300) && went < 600,
-                "seed {seed}: {went} clients moved, balanced at {even:?}"
+                even.is_some_and(|second| second < 300) && migrations < 600,
+                "seed {seed}: {migrations} clients moved, balanced at {even:?}"
             );
         }
     }
 
     #[test]
     fn rebalancing_stops_if_the_balancer_skips_a_node() {
-        let (in_an_hour, _) = play(vec![100, 100, 0], 2, 3_600, 1);
-        let (in_a_day, even) = play(vec![100, 100, 0], 2, 86_400, 1);
+        let (in_an_hour, _) = simulate(vec![100, 100, 0], 2, 3_600, 1);
+        let (in_a_day, even) = simulate(vec![100, 100, 0], 2, 86_400, 1);
         assert!(
             in_an_hour == in_a_day && in_a_day <= 500 && even.is_none(),
             "{in_an_hour} and {in_a_day} clients moved"

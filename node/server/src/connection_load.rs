@@ -15,7 +15,7 @@ use tokio::sync::OnceCell;
 
 use crate::{
     files::{Export, export::ExportId},
-    load::{CALL_BYTES_MAX, CALLS_IN_FLIGHT_CROWDED, CALLS_IN_FLIGHT_MAX, is_crowded},
+    load::{CALL_BYTES_MAX, CALLS_IN_FLIGHT_CONGESTED, CALLS_IN_FLIGHT_MAX, is_congested},
     state::fair_share::{Class, Pool, Share},
 };
 
@@ -34,7 +34,7 @@ pub(crate) struct ConnectionLoad {
     /// Calls without a session.
     calls: Arc<Pool>,
     /// Reads while the node limits every connection to a few.
-    crowded_reads: Arc<Pool>,
+    congested_reads: Arc<Pool>,
     bytes: Arc<Pool>,
     mutations: AtomicUsize,
     last_export: AtomicU64,
@@ -51,9 +51,9 @@ impl ConnectionLoad {
 
     /// Records that a call has used an export.
     pub(crate) fn record_use(&self, export: &Export) {
-        let (now, before) = (export.id().number(), self.last_export.load(Ordering::Relaxed));
-        if now != before {
-            self.last_export.store(now, Ordering::Relaxed);
+        let (current, before) = (export.id().number(), self.last_export.load(Ordering::Relaxed));
+        if current != before {
+            self.last_export.store(current, Ordering::Relaxed);
             *self.switched.lock() = (before != 0).then(Instant::now);
         }
     }
@@ -96,7 +96,7 @@ impl<'a> Admission<'a> {
         let claims = [
             Some((calls, 1, calls_max)),
             (self.bytes > SMALL_CALL).then_some((&load.bytes, self.bytes, SHARED_BYTES)),
-            (!is_mutation && is_crowded()).then_some((&load.crowded_reads, 1, CALLS_IN_FLIGHT_CROWDED)),
+            (!is_mutation && is_congested()).then_some((&load.congested_reads, 1, CALLS_IN_FLIGHT_CONGESTED)),
         ];
         let (class, mut shares) = (Class { export: export.id(), is_mutation }, [None, None, None]);
         for (share, claim) in shares.iter_mut().zip(claims) {

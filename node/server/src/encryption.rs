@@ -16,31 +16,34 @@ use rustls::{
 };
 use webpki::EndEntityCert;
 
+#[doc(hidden)]
+pub use crate::compat::encryption::*;
+
 /// Maximum number of names taken from a client certificate.
 const NAMES_MAX: usize = 64;
 /// How many mismatched server names are recorded, and for how long.
 const WRONG_NAMES_MAX: usize = 16;
-const LATELY: Duration = Duration::from_secs(86_400);
+const WRONG_NAME_TTL: Duration = Duration::from_secs(86_400);
 
 /// The identity of a TLS client: the names in its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shown {
+pub struct TlsIdentity {
     names: Arc<[String]>,
-    mark: Arc<str>,
+    suffix: Arc<str>,
 }
 
-impl Shown {
+impl TlsIdentity {
     /// `names` is empty if the client presented no certificate.
     pub fn new(names: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
         let names: BTreeSet<String> = names.into_iter().map(|name| name.as_ref().to_ascii_lowercase()).collect();
         let names: Arc<[String]> = names.into_iter().collect();
-        let told = names.iter().map(|name| format!(" {name}")).collect::<String>();
-        let told = if told.len() <= MARK_MAX { told } else { format!(" {}", digits(told.as_bytes())) };
-        Self { names, mark: format!("{ENCRYPTED}{told})").into() }
+        let list = names.iter().map(|name| format!(" {name}")).collect::<String>();
+        let list = if list.len() <= SUFFIX_MAX { list } else { format!(" {}", hex_digest(list.as_bytes())) };
+        Self { names, suffix: format!("{SUFFIX_ENCRYPTED}{list})").into() }
     }
 
     /// Extracts the names from a verified certificate chain.
-    pub fn of(chain: &[CertificateDer<'_>]) -> Self {
+    pub fn from_chain(chain: &[CertificateDer<'_>]) -> Self {
         let certificate = chain.first().and_then(|first| EndEntityCert::try_from(first).ok());
         Self::new(certificate.iter().flat_map(|certificate| certificate.valid_dns_names()).take(NAMES_MAX))
     }
@@ -49,55 +52,55 @@ impl Shown {
         &self.names
     }
 
-    /// Whether a name matches `wanted`. The wildcard in `*.farm.example` matches exactly one label.
-    pub fn is_called(&self, wanted: &str) -> bool {
-        let fits = |name: &String| match wanted.strip_prefix("*.") {
+    /// Whether a name matches `pattern`. The wildcard in `*.farm.example` matches exactly one label.
+    pub fn matches_name(&self, pattern: &str) -> bool {
+        let matches = |name: &String| match pattern.strip_prefix("*.") {
             Some(domain) => name.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(domain)),
-            None => name.eq_ignore_ascii_case(wanted),
+            None => name.eq_ignore_ascii_case(pattern),
         };
-        self.names.iter().any(fits)
+        self.names.iter().any(matches)
     }
 }
 
 /// Start of the suffix that is appended to the client owner of a TLS client.
-const ENCRYPTED: &str = " (encrypted";
-const IN_THE_CLEAR: &str = " (in the clear)";
+const SUFFIX_ENCRYPTED: &str = " (encrypted";
+const SUFFIX_CLEAR: &str = " (in the clear)";
 /// A longer list of names is replaced by its digest in the suffix.
-const MARK_MAX: usize = 256;
+const SUFFIX_MAX: usize = 256;
 
-fn digits(text: &[u8]) -> String {
+fn hex_digest(text: &[u8]) -> String {
     digest(&SHA256, text).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns the offset of the TLS suffix in a client owner, if it has one.
-fn marked(name: &[u8]) -> Option<usize> {
-    let begins = |at: &usize| name[*at..].starts_with(ENCRYPTED.as_bytes());
-    (0..name.len()).rev().find(begins).filter(|_| !name.ends_with(IN_THE_CLEAR.as_bytes()))
+fn suffix_offset(name: &[u8]) -> Option<usize> {
+    let starts_suffix = |at: &usize| name[*at..].starts_with(SUFFIX_ENCRYPTED.as_bytes());
+    (0..name.len()).rev().find(starts_suffix).filter(|_| !name.ends_with(SUFFIX_CLEAR.as_bytes()))
 }
 
 /// Appends the connection's TLS identity to an owner string. If two mounts got the same names, Linux would treat them
 /// as one client and use the first mount's connection for both, sending data unencrypted that should be encrypted.
-pub fn named(told: &[u8], shown: Option<&Shown>) -> Vec<u8> {
-    let mark = match shown {
-        Some(shown) => &*shown.mark,
+pub fn qualify_owner(owner: &[u8], tls: Option<&TlsIdentity>) -> Vec<u8> {
+    let suffix = match tls {
+        Some(tls) => &*tls.suffix,
         // An unencrypted client must not be able to imitate the suffix.
-        None if told.windows(ENCRYPTED.len()).any(|part| part == ENCRYPTED.as_bytes()) => IN_THE_CLEAR,
-        None => return told.to_vec(),
+        None if owner.windows(SUFFIX_ENCRYPTED.len()).any(|part| part == SUFFIX_ENCRYPTED.as_bytes()) => SUFFIX_CLEAR,
+        None => return owner.to_vec(),
     };
-    let fits = told.len() + mark.len() <= OPAQUE_LIMIT;
-    let told = if fits { told } else { &digits(told).into_bytes() };
-    [told, mark.as_bytes()].concat()
+    let fits = owner.len() + suffix.len() <= OPAQUE_LIMIT;
+    let owner = if fits { owner } else { &hex_digest(owner).into_bytes() };
+    [owner, suffix.as_bytes()].concat()
 }
 
-/// Returns the TLS suffix of a client owner. See [`is_same`].
-pub fn mark_of(name: &[u8]) -> Option<Box<[u8]>> {
-    marked(name).map(|at| name[at..].into())
+/// Returns the TLS suffix of a client owner. See [`suffix_matches`].
+pub fn owner_suffix(name: &[u8]) -> Option<Box<[u8]>> {
+    suffix_offset(name).map(|at| name[at..].into())
 }
 
 /// Whether a connection's TLS identity matches a client's suffix. The check is needed because session IDs are
 /// guessable.
-pub fn is_same(mark: Option<&[u8]>, shown: Option<&Shown>) -> bool {
-    mark == shown.map(|shown| shown.mark.as_bytes())
+pub fn suffix_matches(suffix: Option<&[u8]>, tls: Option<&TlsIdentity>) -> bool {
+    suffix == tls.map(|tls| tls.suffix.as_bytes())
 }
 
 /// Server names that clients requested and that this node's certificate lacks. Such clients reject the node.
@@ -110,15 +113,15 @@ impl WrongNames {
         names.insert(name.to_owned(), Instant::now());
         // Any peer can request any name, so the table is bounded.
         if names.len() > WRONG_NAMES_MAX {
-            let oldest = names.iter().min_by_key(|(_, asked)| **asked).map(|(name, _)| name.clone());
+            let oldest = names.iter().min_by_key(|(_, requested_at)| **requested_at).map(|(name, _)| name.clone());
             oldest.map(|name| names.remove(&name));
         }
     }
 
     /// Returns the recently requested names for which `is_wrong` still holds.
-    pub fn lately(&self, is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
+    pub fn recent(&self, is_wrong: impl Fn(&str) -> bool) -> Vec<String> {
         let mut names = self.0.lock();
-        names.retain(|name, asked| asked.elapsed() < LATELY && is_wrong(name));
+        names.retain(|name, requested_at| requested_at.elapsed() < WRONG_NAME_TTL && is_wrong(name));
         names.keys().cloned().collect()
     }
 }
@@ -172,27 +175,33 @@ mod tests {
         let none: [&str; 0] = [];
         let kinds = [
             None,
-            Some(Shown::new(none)),
-            Some(Shown::new(["a.farm"])),
-            Some(Shown::new(["b.farm"])),
-            Some(Shown::new(["b.farm", "A.farm", "a.farm"])),
-            Some(Shown::new(&many)),
+            Some(TlsIdentity::new(none)),
+            Some(TlsIdentity::new(["a.farm"])),
+            Some(TlsIdentity::new(["b.farm"])),
+            Some(TlsIdentity::new(["b.farm", "A.farm", "a.farm"])),
+            Some(TlsIdentity::new(&many)),
         ];
         let mut seen = std::collections::BTreeSet::new();
         let long = "x".repeat(OPAQUE_LIMIT);
-        let marked = format!("{long} (encrypted)").split_off(12);
-        for told in ["Linux", "Linux (encrypted)", "Linux (encrypted a.farm)", "Linux (in the clear)", &long, &marked] {
+        let suffixed = format!("{long} (encrypted)").split_off(12);
+        for owner in
+            ["Linux", "Linux (encrypted)", "Linux (encrypted a.farm)", "Linux (in the clear)", &long, &suffixed]
+        {
             for (number, kind) in kinds.iter().enumerate() {
-                let name = named(told.as_bytes(), kind.as_ref());
+                let name = qualify_owner(owner.as_bytes(), kind.as_ref());
                 assert!(name.len() <= OPAQUE_LIMIT);
-                let mark = mark_of(&name);
-                for (other, shown) in kinds.iter().enumerate() {
-                    assert_eq!(is_same(mark.as_deref(), shown.as_ref()), number == other, "{told}: {number}, {other}");
+                let suffix = owner_suffix(&name);
+                for (other, tls) in kinds.iter().enumerate() {
+                    assert_eq!(
+                        suffix_matches(suffix.as_deref(), tls.as_ref()),
+                        number == other,
+                        "{owner}: {number}, {other}"
+                    );
                 }
-                assert!(seen.insert(name), "{told}, {kind:?}");
+                assert!(seen.insert(name), "{owner}, {kind:?}");
             }
         }
-        assert_eq!(named(b"Linux", None), b"Linux");
-        assert_eq!(named(b"Linux", kinds[4].as_ref()), b"Linux (encrypted a.farm b.farm)");
+        assert_eq!(qualify_owner(b"Linux", None), b"Linux");
+        assert_eq!(qualify_owner(b"Linux", kinds[4].as_ref()), b"Linux (encrypted a.farm b.farm)");
     }
 }

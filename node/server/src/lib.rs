@@ -3,8 +3,9 @@
 //! [`front`] splits streams into COMPOUNDs and runs the [`ops`]. These check and update the NFS [`state`], and act on
 //! [`files`]. Storage is reached only through a [`Volume`](forebay_vfs::volume::Volume).
 
-mod answering;
 pub mod balance;
+pub mod cluster_state;
+mod compat;
 mod connection_load;
 pub mod encryption;
 pub mod files;
@@ -15,9 +16,12 @@ pub mod metrics;
 pub mod nfs3;
 pub mod ops;
 pub mod server;
-pub mod shared;
 pub mod slowest;
 pub mod state;
+mod state_handler;
 pub mod users;
 
 pub use forebay_ktls as kernel_tls;
+
+#[doc(hidden)]
+pub use crate::compat::root::*;

@@ -8,31 +8,31 @@ use forebay_proto::limits::IO_MAX;
 /// room for others. Calls that need not wait are not counted.
 pub(crate) const CALLS_IN_FLIGHT_MAX: usize = 128;
 /// While more calls than this wait on all connections together, each connection is limited to
-/// [`CALLS_IN_FLIGHT_CROWDED`]. Each call may produce a megabyte, whether or not its peer reads replies.
+/// [`CALLS_IN_FLIGHT_CONGESTED`]. Each call may produce a megabyte, whether or not its peer reads replies.
 const ALL_CALLS_IN_FLIGHT_MAX: usize = 2048;
-pub(crate) const CALLS_IN_FLIGHT_CROWDED: usize = 16;
+pub(crate) const CALLS_IN_FLIGHT_CONGESTED: usize = 16;
 /// Limit on the record bytes of a connection's running calls, enough for the parallel WRITEs of a fast client.
 pub(crate) const CALL_BYTES_MAX: usize = 24 << 20;
 
 /// The number of waiting calls on all connections, plus one for each megabyte of results beyond a call's first.
 pub(crate) static ALL_CALLS: AtomicUsize = AtomicUsize::new(0);
 
-/// Whether each connection is limited to [`CALLS_IN_FLIGHT_CROWDED`] reads.
-pub(crate) fn is_crowded() -> bool {
+/// Whether each connection is limited to [`CALLS_IN_FLIGHT_CONGESTED`] reads.
+pub(crate) fn is_congested() -> bool {
     ALL_CALLS.load(Ordering::Relaxed) > ALL_CALLS_IN_FLIGHT_MAX
 }
 
 /// Counts one waiting call until dropped.
-pub(crate) struct Waits;
+pub(crate) struct WaitingCall;
 
-impl Waits {
+impl WaitingCall {
     pub fn begin() -> Self {
         ALL_CALLS.fetch_add(1, Ordering::Relaxed);
         Self
     }
 }
 
-impl Drop for Waits {
+impl Drop for WaitingCall {
     fn drop(&mut self) {
         ALL_CALLS.fetch_sub(1, Ordering::Relaxed);
     }
@@ -40,20 +40,20 @@ impl Drop for Waits {
 
 /// Accounts for the results of a running call. Each megabyte after the first counts as another call.
 #[derive(Default)]
-pub(crate) struct Results(usize);
+pub(crate) struct ResultCharge(usize);
 
-impl Results {
+impl ResultCharge {
     /// Records that the results have grown to `bytes`.
-    pub fn have(&mut self, bytes: usize) {
-        let more = (bytes / IO_MAX as usize).saturating_sub(1);
-        if more > self.0 {
-            ALL_CALLS.fetch_add(more - self.0, Ordering::Relaxed);
-            self.0 = more;
+    pub fn grow_to(&mut self, bytes: usize) {
+        let extra = (bytes / IO_MAX as usize).saturating_sub(1);
+        if extra > self.0 {
+            ALL_CALLS.fetch_add(extra - self.0, Ordering::Relaxed);
+            self.0 = extra;
         }
     }
 }
 
-impl Drop for Results {
+impl Drop for ResultCharge {
     fn drop(&mut self) {
         if self.0 > 0 {
             ALL_CALLS.fetch_sub(self.0, Ordering::Relaxed);

@@ -5,10 +5,10 @@
 use std::{fmt::Write as _, time::Duration};
 
 use forebay_proto::nfs4::{OpNumber, Status};
-use forebay_telemetry::metrics::{Count, Level, Times};
+use forebay_telemetry::metrics::{Count, Histogram, Level};
 use metrics::{Counter, counter, gauge};
 
-use crate::slowest::{Asker, Slowest};
+use crate::slowest::{Origin, Slowest};
 
 /// Numbers below this have a row of their own; the rest share row 0.
 const ROWS: usize = 76;
@@ -17,7 +17,7 @@ const ROWS: usize = 76;
 struct Row {
     name: &'static str,
     errors: Counter,
-    service: Times,
+    service: Histogram,
 }
 
 /// Counters of delegation events.
@@ -37,7 +37,7 @@ pub struct DelegationMetrics {
 #[derive(Debug)]
 pub struct NfsMetrics {
     rows: Vec<Row>,
-    queue: Times,
+    queue: Histogram,
     /// Bytes of file data sent in answer to READ and READ_PLUS.
     pub read_bytes: Count,
     /// Bytes of file data taken by WRITE.
@@ -85,18 +85,18 @@ impl NfsMetrics {
     /// Registers with the recorder that is installed, if one is.
     pub fn new() -> Self {
         let row = |number: usize| {
-            let known = u32::try_from(number).ok().and_then(OpNumber::from_number);
-            let name = known.map_or("OTHER", OpNumber::name);
-            let errors = if known.is_some() || number == 0 {
+            let op = u32::try_from(number).ok().and_then(OpNumber::from_number);
+            let name = op.map_or("OTHER", OpNumber::name);
+            let errors = if op.is_some() || number == 0 {
                 counter!("forebay_nfs_operation_errors_total", "operation" => name)
             } else {
                 Counter::noop()
             };
-            Row { name, errors, service: Times::default() }
+            Row { name, errors, service: Histogram::default() }
         };
         Self {
             rows: (0..ROWS).map(row).collect(),
-            queue: Times::default(),
+            queue: Histogram::default(),
             read_bytes: Count::new(counter!("forebay_nfs_read_bytes_total")),
             write_bytes: Count::new(counter!("forebay_nfs_write_bytes_total")),
             received_bytes: Count::new(counter!("forebay_nfs_received_bytes_total")),
@@ -128,12 +128,12 @@ impl NfsMetrics {
         }
     }
 
-    /// Records a finished operation. `asker` is called only if it was slow.
-    pub fn operation(&self, number: u32, status: Status, time: Duration, asker: impl FnOnce() -> Asker) {
-        let known = OpNumber::from_number(number).map_or(0, |known| known as usize);
-        let Some(row) = self.rows.get(known) else { return };
+    /// Records a finished operation. `origin` is called only if it was slow.
+    pub fn operation(&self, number: u32, status: Status, time: Duration, origin: impl FnOnce() -> Origin) {
+        let index = OpNumber::from_number(number).map_or(0, |index| index as usize);
+        let Some(row) = self.rows.get(index) else { return };
         row.service.record(time);
-        self.slowest.note(row.name, status, time, asker);
+        self.slowest.record(row.name, status, time, origin);
         if status != Status::Ok {
             row.errors.increment(1);
         }

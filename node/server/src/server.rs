@@ -2,9 +2,9 @@
 //!
 //! Invariants: no lock is held across an await. The lock order is clients, sessions, files.
 
+mod failover;
 pub mod fencing;
 mod groups;
-mod moves;
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -28,19 +28,19 @@ use forebay_vfs::delegation::DelegationRegistry;
 use parking_lot::Mutex;
 
 use crate::{
+    cluster_state::{devices::Devices, locks::SharedLocks, replay_witness::ReplayWitness},
     encryption::{Encryption, Links},
     files::{Delegations, Export, Namespace, namespace::NamespaceError, opened::Opened},
     kerberos::Kerberos,
     metrics::NfsMetrics,
-    shared::{devices::Devices, duplicates::Duplicates, locks::SharedLocks},
     state::{
         Now,
-        clients::{ClientShared, Clients, Stay},
-        files::{Files, Freed},
+        clients::{ClientShared, Clients, MigrationState},
+        drc::DuplicateRequestCache,
+        files::{Freed, StateTable},
+        free_space::{FreeSpaceCache, Quotas},
         mutations::Mutations,
         recovery::Recovery,
-        replies::Replies,
-        rooms::{Quotas, Rooms},
         sessions::{ChannelLimits, Sessions},
         waiting::Waiter,
     },
@@ -100,11 +100,11 @@ pub struct Server {
     /// The namespace and filehandles.
     pub namespace: Namespace,
     /// Opens and locks.
-    pub files: Files,
+    pub files: StateTable,
     pub sessions: Sessions,
     pub clients: Mutex<Clients>,
     /// The duplicate request cache for NFSv3.
-    pub replies: Replies,
+    pub replies: DuplicateRequestCache,
     pub metrics: Arc<NfsMetrics>,
     /// The metadata store.
     pub plane: MetadataStore,
@@ -114,16 +114,16 @@ pub struct Server {
     /// The queue of newly opened small files. See [`kept::opened`](crate::ops).
     pub(crate) opened: OnceLock<tokio::sync::mpsc::Sender<Opened>>,
     /// Cached free space, for the space limits of write delegations.
-    pub(crate) rooms: Rooms,
+    pub(crate) free_space: FreeSpaceCache,
     pub(crate) quotas: Quotas,
     /// The queue of new lock waiters.
-    pub(crate) waiting: OnceLock<tokio::sync::mpsc::Sender<Waiter>>,
+    pub(crate) lock_waiters: OnceLock<tokio::sync::mpsc::Sender<Waiter>>,
     /// In a cluster: the shared locks.
-    shared: OnceLock<Arc<SharedLocks>>,
+    shared_locks: OnceLock<Arc<SharedLocks>>,
     /// In a cluster: the records of non-idempotent calls, which survive this node's failure.
-    duplicates: OnceLock<Arc<Duplicates>>,
+    replay_witness: OnceLock<Arc<ReplayWitness>>,
     /// In a cluster: the delegation registry.
-    keepers: OnceLock<Arc<dyn DelegationRegistry>>,
+    delegation_registry: OnceLock<Arc<dyn DelegationRegistry>>,
     /// In a cluster: the pNFS data servers.
     devices: OnceLock<Arc<Devices>>,
     encryption: OnceLock<Arc<Encryption>>,
@@ -133,15 +133,15 @@ pub struct Server {
     /// In a cluster: the TLS configuration of relay links.
     links: OnceLock<Links>,
     /// Removed clients whose records are still in the metadata store.
-    unfreed: Mutex<BTreeSet<ClientId>>,
+    pending_removal: Mutex<BTreeSet<ClientId>>,
     /// Clients being adopted. The metadata store assigns them to this node before they are in its tables.
-    coming: Mutex<HashSet<ClientId>>,
+    adopting: Mutex<HashSet<ClientId>>,
     in_grace: AtomicBool,
     /// The server started during the grace period after a restore from backup, when unrecorded clients may exist.
-    awaits_strangers: bool,
+    awaits_unrecorded: bool,
     /// The node is draining, so new clients are relayed to other nodes.
-    leaves: AtomicBool,
-    /// Mutations in flight, and the lease that they depend on; see [`Server::may_change`].
+    is_draining: AtomicBool,
+    /// Mutations in flight, and the lease that they depend on; see [`Server::may_mutate`].
     pub(crate) mutations: Mutations,
     /// In a cluster: holds mutations back while those of a failed node may still reach the source.
     pub(crate) fencing: OnceLock<Arc<fencing::Fencing>>,
@@ -156,14 +156,14 @@ impl Server {
     /// Starts a standalone server in a new boot epoch. A grace period begins if there are client records.
     pub async fn start(
         exports: Vec<Export>,
-        plane: MetadataStore,
+        metadata: MetadataStore,
         options: ServerOptions,
         metrics: Arc<NfsMetrics>,
     ) -> Result<Self, StartError> {
-        let Reply::Epoch(epoch) = plane.propose(Command::StartEpoch { node: NODE }).await? else {
+        let Reply::Epoch(epoch) = metadata.propose(Command::StartEpoch { node: NODE }).await? else {
             return Err(StartError::Epochs);
         };
-        Self::start_at(exports, plane, options, metrics, Home { node: NODE, epoch })
+        Self::start_at(exports, metadata, options, metrics, Home { node: NODE, epoch })
     }
 
     /// Like [`Server::start`], with the node ID and the existing boot epoch in `home`.
@@ -173,60 +173,61 @@ impl Server {
     /// The exports do not form a namespace.
     pub fn start_at(
         exports: Vec<Export>,
-        plane: MetadataStore,
+        metadata: MetadataStore,
         options: ServerOptions,
         metrics: Arc<NfsMetrics>,
         home: Home,
     ) -> Result<Self, StartError> {
-        let identity = plane.read(|state| state.identity.clone()).expect("an open store has an identity");
+        let identity = metadata.read(|state| state.identity.clone()).expect("an open store has an identity");
         let Home { node, epoch } = home;
         // The clients of an earlier process of this node.
-        let expected: Vec<_> = plane.read(|state| {
-            let here = state.clients.iter().filter(|record| record.home.node == node);
-            here.map(|record| record.owner.0.clone()).collect()
+        let expected: Vec<_> = metadata.read(|state| {
+            let local = state.clients.iter().filter(|record| record.home.node == node);
+            local.map(|record| record.owner.0.clone()).collect()
         });
         // Clients whose home node is gone for good may reclaim at any node.
-        let (homeless, awaits_strangers) = plane.read(|state| (state.clients.reclaiming(), state.awaits_strangers()));
+        let (orphans, awaits_unrecorded) =
+            metadata.read(|state| (state.clients.reclaiming(), state.awaits_restored_clients()));
         let grace_ms = u64::try_from(options.grace.as_millis()).unwrap_or(u64::MAX);
         let recovery = Recovery::new(expected, Now(grace_ms));
         if recovery.in_grace() {
             let (clients, seconds) = (recovery.expected(), options.grace.as_secs());
             tracing::info!(clients, seconds, "grace period: clients from before the restart may reclaim");
         }
-        if homeless > 0 {
-            tracing::info!(clients = homeless, "grace period: orphaned clients may reclaim");
+        if orphans > 0 {
+            tracing::info!(clients = orphans, "grace period: orphaned clients may reclaim");
         }
         let seed = uuid::Uuid::new_v4().as_u64_pair().0;
         Ok(Self {
-            namespace: Namespace::new(exports, plane.clone(), &identity)?,
-            files: Files::new(epoch),
+            namespace: Namespace::new(exports, metadata.clone(), &identity)?,
+            files: StateTable::new(epoch),
             sessions: Sessions::default(),
             clients: Mutex::new(Clients::new(epoch)),
-            replies: Replies::default(),
+            replies: DuplicateRequestCache::default(),
             metrics,
-            plane,
+            plane: metadata,
             identity,
             options,
-            in_grace: AtomicBool::new(recovery.in_grace() || homeless > 0),
-            awaits_strangers,
-            leaves: AtomicBool::new(false),
+            in_grace: AtomicBool::new(recovery.in_grace() || orphans > 0),
+            awaits_unrecorded,
+            is_draining: AtomicBool::new(false),
             mutations: Mutations::default(),
             fencing: OnceLock::new(),
             recovery: Mutex::new(recovery),
             opened: OnceLock::new(),
-            rooms: Rooms::default(),
+            free_space: FreeSpaceCache::default(),
             quotas: Quotas::default(),
-            waiting: OnceLock::new(),
-            shared: OnceLock::new(),
-            duplicates: OnceLock::new(),
-            keepers: OnceLock::new(),
+            lock_waiters: OnceLock::new(),
+            shared_locks: OnceLock::new(),
+            replay_witness: OnceLock::new(),
+            delegation_registry: OnceLock::new(),
             devices: OnceLock::new(),
             encryption: OnceLock::new(),
             kerberos: OnceLock::new(),
             users: LazyLock::new(Users::default),
             links: OnceLock::new(),
-            unfreed: Mutex::default(),
-            coming: Mutex::default(),
+            pending_removal: Mutex::default(),
+            adopting: Mutex::default(),
             started: Instant::now(),
             node,
             epoch,
@@ -238,38 +239,38 @@ impl Server {
     /// Enables cluster-wide locks.
     pub fn share_locks(&self, locks: Arc<SharedLocks>) {
         // Called once, before the node serves.
-        let _ = self.shared.set(locks);
+        let _ = self.shared_locks.set(locks);
     }
 
     /// The cluster-wide locks, or `None` on a standalone node.
     pub fn shared_locks(&self) -> Option<&Arc<SharedLocks>> {
-        self.shared.get()
+        self.shared_locks.get()
     }
 
     /// Enables recording non-idempotent calls at another node.
-    pub fn tell_duplicates(&self, duplicates: Arc<Duplicates>) {
+    pub fn set_replay_witness(&self, replay_witness: Arc<ReplayWitness>) {
         // Called once, before the node serves.
-        let _ = self.duplicates.set(duplicates);
+        let _ = self.replay_witness.set(replay_witness);
     }
 
     /// The cluster's records of non-idempotent calls, or `None` on a standalone node.
-    pub fn duplicates(&self) -> Option<&Arc<Duplicates>> {
-        self.duplicates.get()
+    pub fn replay_witness(&self) -> Option<&Arc<ReplayWitness>> {
+        self.replay_witness.get()
     }
 
     /// Enables the cluster's delegation registry.
-    pub fn share_delegations(&self, keepers: Arc<dyn DelegationRegistry>) {
+    pub fn share_delegations(&self, registry: Arc<dyn DelegationRegistry>) {
         // Called once, before the node serves.
-        let _ = self.keepers.set(keepers);
+        let _ = self.delegation_registry.set(registry);
     }
 
     /// The delegation registry, or `None` on a standalone node.
-    pub fn keepers(&self) -> Option<&Arc<dyn DelegationRegistry>> {
-        self.keepers.get()
+    pub fn delegation_registry(&self) -> Option<&Arc<dyn DelegationRegistry>> {
+        self.delegation_registry.get()
     }
 
     /// Whether clients keep their state across a failover without reclaiming it.
-    pub fn carries_on(&self) -> bool {
+    pub fn adopts_clients(&self) -> bool {
         self.options.failover != Failover::Reclaim
     }
 
@@ -277,7 +278,7 @@ impl Server {
     pub fn share_devices(&self, devices: Arc<Devices>) {
         // Called once, before the node serves.
         let _ = self.devices.set(devices);
-        self.namespace.give_layouts();
+        self.namespace.enable_layouts();
     }
 
     /// The pNFS data servers, if pNFS is enabled.
@@ -322,8 +323,8 @@ impl Server {
     }
 
     /// Converts an instant to the server's clock.
-    pub fn at(&self, moment: Instant) -> Now {
-        let since = moment.saturating_duration_since(self.started);
+    pub fn at(&self, instant: Instant) -> Now {
+        let since = instant.saturating_duration_since(self.started);
         Now(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
     }
 
@@ -360,7 +361,7 @@ impl Server {
 
     /// Returns a unique session ID. It consists of the boot epoch, by which any node finds the home node, the lower
     /// half of the client ID, which helps in reading traces, and a counter.
-    pub fn fresh_session(&self, client: ClientId) -> SessionId {
+    pub fn new_session_id(&self, client: ClientId) -> SessionId {
         let number = u128::from(self.next_session.fetch_add(1, Ordering::Relaxed));
         let id = u128::from(self.epoch) << 96 | u128::from(client.0 & 0xffff_ffff) << 64 | number;
         SessionId(id.to_be_bytes())
@@ -377,7 +378,7 @@ impl Server {
     }
 
     /// Changes the write verifier, so that clients resend unstable data that may have been lost.
-    pub fn lost_writes(&self) {
+    pub fn bump_write_verifier(&self) {
         self.write_verifier.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -393,21 +394,21 @@ impl Server {
     /// blocks all clients.
     pub fn in_grace_for(&self, client: &ClientShared, deny: bool) -> bool {
         self.in_grace()
-            && (deny || !client.reclaim_complete() || self.shared_locks().is_none() || self.awaits_strangers)
+            && (deny || !client.reclaim_complete() || self.shared_locks().is_none() || self.awaits_unrecorded)
     }
 
     /// Returns the number of clients that may still reclaim, and the milliseconds of grace left.
     pub fn grace_left(&self) -> (usize, u64) {
-        let (homeless, left) = self.plane.read(|state| {
+        let (orphans, left) = self.plane.read(|state| {
             let until = state.clients.iter().filter_map(|record| record.reclaim_until_ms);
             (state.clients.reclaiming(), until.max().map_or(0, |until| until.saturating_sub(state.now_ms)))
         });
         let recovery = self.recovery.lock();
-        (recovery.expected() + homeless, recovery.left_ms(self.now()).max(left))
+        (recovery.expected() + orphans, recovery.left_ms(self.now()).max(left))
     }
 
     /// Whether orphaned clients may still reclaim at any node. The metadata store ends this for all nodes at once.
-    fn is_reclaimed_elsewhere(&self) -> bool {
+    fn has_reclaiming_orphans(&self) -> bool {
         self.plane.read(|state| state.clients.reclaiming() > 0)
     }
 
@@ -416,43 +417,43 @@ impl Server {
     /// # Errors
     ///
     /// DELAY: the metadata store is unavailable.
-    pub async fn give_up_unreclaimed(&self, client: ClientId) -> Result<(), Status> {
+    pub async fn release_unreclaimed(&self, client: ClientId) -> Result<(), Status> {
         // In a cluster always propose, because this replica may lag behind even this node's own proposals.
         let reserves = self.shared_locks().is_some()
             || self.plane.read(|state| {
                 let record = state.clients.client(client.0);
                 let awaited = record.is_some_and(|record| record.reclaim_until_ms.is_some());
-                awaited || state.locks.inherits(client.0).is_some()
+                awaited || state.locks.previous_clientid(client.0).is_some()
             });
-        let is_done = !reserves || self.keep(Command::ReclaimComplete { clientid: client.0 }).await;
+        let is_done = !reserves || self.propose_or_log(Command::ReclaimComplete { clientid: client.0 }).await;
         if is_done { Ok(()) } else { Err(Status::Delay) }
     }
 
     /// Records that a client has finished reclaiming or will never reclaim, and ends the grace period after the last.
     pub async fn reclaim_done(&self, owner: &[u8]) {
-        let elsewhere = self.plane.read(|state| {
+        let obsolete = self.plane.read(|state| {
             let record = state.clients.of_owner(owner).filter(|record| record.reclaim_until_ms.is_some());
             record.filter(|record| record.home != self.home()).map(|record| record.clientid)
         });
-        if let Some(clientid) = elsewhere {
+        if let Some(clientid) = obsolete {
             // The client was never recorded at this node, and its record at the former home node is obsolete.
-            self.keep(Command::ForgetClient { clientid }).await;
+            self.propose_or_log(Command::ForgetClient { clientid }).await;
         }
         let is_over = {
             let mut recovery = self.recovery.lock();
             recovery.done(owner) || (self.in_grace() && !recovery.in_grace())
         };
-        if is_over && !self.is_reclaimed_elsewhere() {
-            self.grace_over("all clients have reclaimed").await;
+        if is_over && !self.has_reclaiming_orphans() {
+            self.end_grace("all clients have reclaimed").await;
         }
     }
 
-    async fn grace_over(&self, why: &str) {
+    async fn end_grace(&self, reason: &str) {
         // Clients that did not return must not reclaim after the next restart, since others may use their files from
         // now on. The metadata store therefore has to record this first. If that fails, the timer retries.
-        if self.keep(Command::ForgetUnreclaimed { home: self.home() }).await {
+        if self.propose_or_log(Command::ForgetUnreclaimed { home: self.home() }).await {
             self.in_grace.store(false, Ordering::Release);
-            tracing::info!(why, "grace period over");
+            tracing::info!(reason, "grace period over");
         }
     }
 
@@ -466,28 +467,29 @@ impl Server {
     async fn free_clients(&self, clients: &[ClientId]) -> bool {
         clients.iter().for_each(|client| self.sessions.remove_client(*client));
         let mut are_free = true;
-        for some in clients.chunks(FORGET_MAX) {
+        for batch in clients.chunks(FORGET_MAX) {
             // Remove the record before others can use the client's files, so that it cannot reclaim them after a crash.
             // Skip unrecorded clients, which are the majority, because a proposal waits for the disk.
             let recorded: Vec<u64> = self.plane.read(|state| {
-                let may_be = |client: &u64| self.shared_locks().is_some() || state.clients.is_recorded(*client);
-                some.iter().map(|client| client.0).filter(may_be).collect()
+                let may_be_recorded =
+                    |client: &u64| self.shared_locks().is_some() || state.clients.is_recorded(*client);
+                batch.iter().map(|client| client.0).filter(may_be_recorded).collect()
             });
-            let is_forgotten = match recorded[..] {
+            let is_removed = match recorded[..] {
                 [] => true,
                 // Conditional on this node still being their home node, since they may fail over before the proposal
                 // commits.
                 _ => {
                     let node = self.home().node;
-                    self.keep(Command::ForgetClientsAt { node, clientids: recorded.clone() }).await
+                    self.propose_or_log(Command::ForgetClientsAt { node, clientids: recorded.clone() }).await
                 }
             };
-            for client in some {
-                if is_forgotten || !recorded.contains(&client.0) {
-                    self.unfreed.lock().remove(client);
+            for client in batch {
+                if is_removed || !recorded.contains(&client.0) {
+                    self.pending_removal.lock().remove(client);
                     self.files.release_client(*client);
                 } else {
-                    self.unfreed.lock().insert(*client);
+                    self.pending_removal.lock().insert(*client);
                     are_free = false;
                 }
             }
@@ -497,7 +499,7 @@ impl Server {
 
     /// Releases in the metadata store the locks and share reservations of a removed export. If that fails, they are
     /// released with their clients.
-    pub async fn give_up_freed(&self, freed: &[Freed]) {
+    pub async fn release_freed(&self, freed: &[Freed]) {
         let Some(shared) = self.shared_locks() else { return };
         for file in freed {
             for owner in &file.owners {
@@ -514,13 +516,13 @@ impl Server {
     /// # Errors
     ///
     /// DELAY: the metadata store is unavailable.
-    pub async fn on_record(&self, owner: &[u8]) -> Result<Option<ClientRecord>, Status> {
+    pub async fn client_record(&self, owner: &[u8]) -> Result<Option<ClientRecord>, Status> {
         if self.shared_locks().is_none() {
             // On a standalone node the local replica is always current.
             return Ok(self.plane.read(|state| state.clients.of_owner(owner).cloned()));
         }
-        let asked = self.plane.read_linearizable(|state| state.clients.of_owner(owner).cloned()).await;
-        asked.map_err(|_| Status::Delay)
+        let result = self.plane.read_linearizable(|state| state.clients.of_owner(owner).cloned()).await;
+        result.map_err(|_| Status::Delay)
     }
 
     /// Whether a client still has its record. It may have re-registered at another node.
@@ -528,12 +530,12 @@ impl Server {
     /// # Errors
     ///
     /// DELAY: the metadata store is unavailable.
-    pub async fn is_on_record(&self, client: ClientId) -> Result<bool, Status> {
+    pub async fn is_recorded(&self, client: ClientId) -> Result<bool, Status> {
         if self.shared_locks().is_none() || self.plane.read(|state| state.clients.is_recorded(client.0)) {
             return Ok(true);
         }
-        let asked = self.plane.read_linearizable(|state| state.clients.is_recorded(client.0)).await;
-        asked.map_err(|_| Status::Delay)
+        let result = self.plane.read_linearizable(|state| state.clients.is_recorded(client.0)).await;
+        result.map_err(|_| Status::Delay)
     }
 
     /// Whether a client is one of this node's.
@@ -548,11 +550,11 @@ impl Server {
     ///
     /// BADSESSION: the client was removed. DELAY: it migrated with its state in the metadata store, and must retry
     /// there.
-    pub async fn is_still_here(&self, client: &ClientShared) -> Result<(), Status> {
+    pub async fn ensure_client_present(&self, client: &ClientShared) -> Result<(), Status> {
         if self.has_client(client) {
             return Ok(());
         }
-        if client.stay() == Stay::Gone {
+        if client.migration() == MigrationState::Gone {
             self.files.release_client(client.id);
             return Err(Status::Delay);
         }
@@ -562,28 +564,28 @@ impl Server {
 
     /// Whether this node may send mutations. In a cluster that needs the node lease: once it expires, other nodes may
     /// adopt the clients, and a call from a stalled process could undo their later work.
-    pub fn may_change(&self) -> bool {
+    pub fn may_mutate(&self) -> bool {
         self.mutations.lease.is_valid_at(Instant::now())
     }
 
     /// Renews the node lease from `sent` on. After a gap, it first drops the clients that other nodes have adopted.
-    pub async fn holds_lease(&self, sent: Instant, valid: Duration) {
+    pub async fn on_lease_renewed(&self, sent: Instant, valid: Duration) {
         if !self.mutations.lease.is_valid_at(sent) {
             if self.plane.catch_up().await.is_err() {
                 return;
             }
-            self.let_go_of_moved();
+            self.drop_migrated_clients();
         }
         self.mutations.lease.renew(sent, valid);
     }
 
     /// Begins a drain: new clients are relayed to other nodes.
-    pub fn begin_to_leave(&self) {
-        self.leaves.store(true, Ordering::Release);
+    pub fn begin_drain(&self) {
+        self.is_draining.store(true, Ordering::Release);
     }
 
-    pub fn leaves(&self) -> bool {
-        self.leaves.load(Ordering::Acquire)
+    pub fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Acquire)
     }
 
     /// Starts a grace period in which the clients of a failed home node may reclaim at any node.
@@ -601,7 +603,7 @@ impl Server {
         Ok(())
     }
 
-    async fn keep(&self, command: Command) -> bool {
+    async fn propose_or_log(&self, command: Command) -> bool {
         let proposed = self.plane.propose(command).await;
         if let Err(error) = &proposed {
             tracing::error!(%error, "cannot update the metadata store; retrying later");
@@ -610,47 +612,47 @@ impl Server {
     }
 
     /// Frees a client with conflicting state if its lease has expired. Returns whether it was freed.
-    pub async fn expire_if_over(&self, holder: ClientId) -> bool {
-        (self.take_expired(holder) || self.is_nobodys(holder).await) && self.free_client(holder).await
+    pub async fn expire_if_due(&self, holder: ClientId) -> bool {
+        (self.take_expired(holder) || self.is_unclaimed(holder).await) && self.free_client(holder).await
     }
 
     /// Whether a client is unknown both here and at all other nodes. It may have just migrated without this replica
     /// knowing, and only its new home node can tell whether its lease has expired.
-    async fn is_nobodys(&self, client: ClientId) -> bool {
-        let is_awaited = || self.clients.lock().owner(client).is_some() || self.may_come(client);
-        if self.shared_locks().is_none() || !self.may_change() || is_awaited() {
+    async fn is_unclaimed(&self, client: ClientId) -> bool {
+        let is_awaited = || self.clients.lock().owner(client).is_some() || self.may_arrive(client);
+        if self.shared_locks().is_none() || !self.may_mutate() || is_awaited() {
             return false;
         }
-        let here = self.home().node;
-        let at_another =
-            |state: &forebay_meta::State| state.clients.client(client.0).is_some_and(|record| record.home.node != here);
-        matches!(self.plane.read_linearizable(at_another).await, Ok(false)) && !is_awaited()
+        let me = self.home().node;
+        let is_remote =
+            |state: &forebay_meta::State| state.clients.client(client.0).is_some_and(|record| record.home.node != me);
+        matches!(self.plane.read_linearizable(is_remote).await, Ok(false)) && !is_awaited()
     }
 
     /// Whether an unknown client may appear at any moment, to reclaim or because it is being adopted.
-    fn may_come(&self, client: ClientId) -> bool {
-        self.in_grace() || self.is_coming(client)
+    fn may_arrive(&self, client: ClientId) -> bool {
+        self.in_grace() || self.is_adopting(client)
     }
 
     /// Removes a client from the table if its lease has expired. The caller frees its state.
     fn take_expired(&self, client: ClientId) -> bool {
-        if !self.may_change() {
+        if !self.may_mutate() {
             // Without a node lease, the client may be active at another node by now.
             return false;
         }
         let mut clients = self.clients.lock();
         // A client that is still expected is not in the table yet, and its state is reserved for it.
-        let is_expected = clients.owner(client).is_none() && self.may_come(client);
+        let is_expected = clients.owner(client).is_none() && self.may_arrive(client);
         // In a cluster it may be at another node.
-        let is_here = clients.owner(client).is_some() || self.shared_locks().is_none();
-        let is_over = is_here && !is_expected && clients.is_expired(client, self.lease_ms(), self.now());
-        if is_over {
+        let is_local = clients.owner(client).is_some() || self.shared_locks().is_none();
+        let is_expired = is_local && !is_expected && clients.is_expired(client, self.lease_ms(), self.now());
+        if is_expired {
             clients.remove(client);
             // Until its record is removed, the client must not be mistaken for one that was just assigned to this node.
-            self.unfreed.lock().insert(client);
+            self.pending_removal.lock().insert(client);
             tracing::warn!(client = client.0, "client lease expired; releasing its opens and locks");
         }
-        is_over
+        is_expired
     }
 
     /// Periodic work, every few seconds: ends the grace period and frees expired clients.
@@ -658,28 +660,28 @@ impl Server {
         let now = self.now();
         let is_over = self.recovery.lock().tick(now);
         let may_end = is_over || (self.in_grace() && !self.recovery.lock().in_grace());
-        if may_end && !self.is_reclaimed_elsewhere() {
-            self.grace_over("timed out").await;
+        if may_end && !self.has_reclaiming_orphans() {
+            self.end_grace("timed out").await;
         }
         // Without a node lease, other nodes may be adopting the clients.
-        if self.may_change() {
+        if self.may_mutate() {
             if self.shared_locks().is_some() {
                 // A migration that seemed to fail may have been committed after all.
-                self.let_go_of_moved();
+                self.drop_migrated_clients();
             }
-            let unfreed: Vec<ClientId> = self.unfreed.lock().iter().copied().collect();
-            self.free_clients(&unfreed).await;
+            let pending_removal: Vec<ClientId> = self.pending_removal.lock().iter().copied().collect();
+            self.free_clients(&pending_removal).await;
         }
         let lease = self.lease_ms();
         self.clients.lock().drop_stale_unconfirmed(lease, now);
         let expired = self.clients.lock().expired(lease, now);
-        let long_gone = self.clients.lock().expired(lease.saturating_mul(COURTESY_LEASES), now);
-        let long_gone: HashSet<ClientId> = long_gone.into_iter().collect();
-        let goes = |client: &ClientId| !self.files.has_state(*client) || long_gone.contains(client);
+        let past_courtesy = self.clients.lock().expired(lease.saturating_mul(COURTESY_LEASES), now);
+        let past_courtesy: HashSet<ClientId> = past_courtesy.into_iter().collect();
+        let is_removable = |client: &ClientId| !self.files.has_state(*client) || past_courtesy.contains(client);
         // Check again, because a client may have renewed its lease since.
-        let gone: Vec<ClientId> =
-            expired.into_iter().filter(goes).filter(|client| self.take_expired(*client)).collect();
-        self.free_clients(&gone).await;
+        let removed: Vec<ClientId> =
+            expired.into_iter().filter(is_removable).filter(|client| self.take_expired(*client)).collect();
+        self.free_clients(&removed).await;
     }
 
     /// Less frequent periodic work: releases files that were removed out of band.
@@ -691,10 +693,10 @@ impl Server {
 
     /// Resolves a conflict with `holder`. Returns `Ok` if its lease had expired and the caller may retry, else
     /// `status`.
-    pub async fn conflict(&self, holder: ClientId, status: Status) -> Result<(), Status> {
+    pub async fn resolve_conflict(&self, holder: ClientId, status: Status) -> Result<(), Status> {
         let is_gone = match self.shared_locks() {
             Some(shared) => shared.expire(self, holder).await,
-            None => self.expire_if_over(holder).await,
+            None => self.expire_if_due(holder).await,
         };
         if is_gone { Ok(()) } else { Err(status) }
     }

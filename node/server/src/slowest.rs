@@ -17,6 +17,9 @@ use forebay_proto::nfs4::Status;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use crate::compat::slowest::*;
+
 /// The period that is reported.
 pub const WINDOW_MS: u64 = 600_000;
 /// The number of operations kept per minute, and reported in total.
@@ -48,7 +51,7 @@ pub struct SlowView {
 
 /// The origin of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Asker {
+pub struct Origin {
     /// The client's address.
     pub address: IpAddr,
     /// The client's machine name or principal. May be empty.
@@ -58,22 +61,22 @@ pub struct Asker {
 }
 
 #[derive(Clone, Debug)]
-struct Slow {
+struct SlowOperation {
     at_ms: u64,
-    took: Duration,
+    duration: Duration,
     operation: &'static str,
     status: Status,
-    asker: Asker,
+    origin: Origin,
 }
 
 /// The slowest operations of each minute. Time is an argument and must not decrease.
 #[derive(Debug, Default)]
-struct Minutes(VecDeque<(u64, Vec<Slow>)>);
+struct Minutes(VecDeque<(u64, Vec<SlowOperation>)>);
 
 impl Minutes {
     /// Starts the current minute if necessary, and drops those outside the window. Returns the duration that an
     /// operation must exceed to be kept.
-    fn turn(&mut self, now_ms: u64) -> Duration {
+    fn rotate(&mut self, now_ms: u64) -> Duration {
         let minute = now_ms / MINUTE_MS;
         if self.0.back().is_none_or(|(last, _)| *last < minute) {
             self.0.push_back((minute, Vec::with_capacity(ROWS)));
@@ -86,18 +89,18 @@ impl Minutes {
 
     fn floor(&self) -> Duration {
         match self.0.back() {
-            Some((_, rows)) if rows.len() == ROWS => rows.iter().map(|row| row.took).min().unwrap_or_default(),
+            Some((_, rows)) if rows.len() == ROWS => rows.iter().map(|row| row.duration).min().unwrap_or_default(),
             _ => Duration::ZERO,
         }
     }
 
-    fn add(&mut self, slow: Slow) -> Duration {
-        self.turn(slow.at_ms);
+    fn add(&mut self, slow: SlowOperation) -> Duration {
+        self.rotate(slow.at_ms);
         if let Some((_, rows)) = self.0.back_mut() {
             if rows.len() < ROWS {
                 rows.push(slow);
             } else if let Some(least) =
-                rows.iter_mut().min_by_key(|row| row.took).filter(|least| least.took < slow.took)
+                rows.iter_mut().min_by_key(|row| row.duration).filter(|least| least.duration < slow.duration)
             {
                 *least = slow;
             }
@@ -107,15 +110,15 @@ impl Minutes {
 
     fn all(&self, now_ms: u64) -> Vec<SlowView> {
         let rows = self.0.iter().flat_map(|(_, rows)| rows).filter(|row| row.at_ms + WINDOW_MS > now_ms);
-        let mut rows: Vec<&Slow> = rows.collect();
-        rows.sort_by_key(|row| std::cmp::Reverse(row.took));
-        let view = |row: &Slow| SlowView {
-            took_ms: (row.took.as_secs_f64() * 1e5).round() / 100.0,
+        let mut rows: Vec<&SlowOperation> = rows.collect();
+        rows.sort_by_key(|row| std::cmp::Reverse(row.duration));
+        let view = |row: &SlowOperation| SlowView {
+            took_ms: (row.duration.as_secs_f64() * 1e5).round() / 100.0,
             operation: row.operation.into(),
             status: row.status.name().into(),
-            client: row.asker.address.to_string(),
-            host: row.asker.host.clone(),
-            export: row.asker.export.clone(),
+            client: row.origin.address.to_string(),
+            host: row.origin.host.clone(),
+            export: row.origin.export.clone(),
             age_ms: now_ms.saturating_sub(row.at_ms),
             node: 0,
         };
@@ -143,24 +146,24 @@ impl Slowest {
     }
 
     /// Records a finished operation if it is among the slowest.
-    pub fn note(&self, operation: &'static str, status: Status, took: Duration, asker: impl FnOnce() -> Asker) {
-        if took.as_nanos() <= u128::from(self.floor.load(Ordering::Relaxed)) {
+    pub fn record(&self, operation: &'static str, status: Status, duration: Duration, origin: impl FnOnce() -> Origin) {
+        if duration.as_nanos() <= u128::from(self.floor.load(Ordering::Relaxed)) {
             return;
         }
-        let mut asker = asker();
-        if let Some((end, _)) = asker.host.char_indices().nth(HOST_MAX) {
-            asker.host.truncate(end);
+        let mut origin = origin();
+        if let Some((end, _)) = origin.host.char_indices().nth(HOST_MAX) {
+            origin.host.truncate(end);
         }
-        let slow = Slow { at_ms: self.now_ms(), took, operation, status, asker };
+        let slow = SlowOperation { at_ms: self.now_ms(), duration, operation, status, origin };
         let mut minutes = self.minutes.lock();
         let floor = minutes.add(slow);
         self.set_floor(floor);
     }
 
     /// Must be called periodically, so that the threshold is reset in each new minute.
-    pub fn turn(&self) {
+    pub fn rotate(&self) {
         let mut minutes = self.minutes.lock();
-        let floor = minutes.turn(self.now_ms());
+        let floor = minutes.rotate(self.now_ms());
         self.set_floor(floor);
     }
 
@@ -173,9 +176,9 @@ impl Slowest {
 mod tests {
     use super::*;
 
-    fn slow(at_ms: u64, millis: u64) -> Slow {
-        let asker = Asker { address: [10, 0, 0, 1].into(), host: "h".into(), export: "/x".into() };
-        Slow { at_ms, took: Duration::from_millis(millis), operation: "READ", status: Status::Ok, asker }
+    fn slow(at_ms: u64, millis: u64) -> SlowOperation {
+        let origin = Origin { address: [10, 0, 0, 1].into(), host: "h".into(), export: "/x".into() };
+        SlowOperation { at_ms, duration: Duration::from_millis(millis), operation: "READ", status: Status::Ok, origin }
     }
 
     #[test]
@@ -194,20 +197,20 @@ mod tests {
             assert_eq!((all.len(), all[0].took_ms), (ROWS, expected), "minute {minute}");
             assert!(all.is_sorted_by(|one, next| one.took_ms >= next.took_ms) && minutes.0.len() <= 12);
         }
-        assert_eq!(minutes.turn(30 * MINUTE_MS), Duration::ZERO, "a new minute resets the threshold");
+        assert_eq!(minutes.rotate(30 * MINUTE_MS), Duration::ZERO, "a new minute resets the threshold");
         assert!(minutes.all(60 * MINUTE_MS).is_empty());
     }
 
     #[test]
     fn fast_operation_does_not_look_up_its_caller() {
         let slowest = Slowest::default();
-        let asker = || slow(0, 0).asker;
+        let origin = || slow(0, 0).origin;
         for millis in 1..=100 {
-            slowest.note("READ", Status::Ok, Duration::from_millis(millis), asker);
+            slowest.record("READ", Status::Ok, Duration::from_millis(millis), origin);
         }
-        slowest.note("READ", Status::Ok, Duration::from_millis(81), || panic!("it is not among the slowest"));
-        let long = Asker { host: "ü".repeat(300), ..asker() };
-        slowest.note("WRITE", Status::Delay, Duration::from_secs(1), || long);
+        slowest.record("READ", Status::Ok, Duration::from_millis(81), || panic!("it is not among the slowest"));
+        let long = Origin { host: "ü".repeat(300), ..origin() };
+        slowest.record("WRITE", Status::Delay, Duration::from_secs(1), || long);
         let all = slowest.all();
         assert_eq!((all[0].operation.as_str(), all[0].status.as_str()), ("WRITE", "DELAY"));
         assert_eq!(all[0].host.chars().count(), HOST_MAX);

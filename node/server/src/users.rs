@@ -1,7 +1,7 @@
 //! A cache of users and groups from the machine's name service, such as files, LDAP or SSSD.
 //!
 //! Invariants: lookups run on a few dedicated threads, since they may hang. A cached user never waits. An uncached one
-//! waits once, for at most [`PATIENCE`]. If a lookup fails, the previous result stays in use.
+//! waits once, for at most [`LOOKUP_TIMEOUT`]. If a lookup fails, the previous result stays in use.
 
 use std::{
     collections::VecDeque,
@@ -17,21 +17,24 @@ use parking_lot::Mutex;
 use quick_cache::sync::Cache;
 use tokio::sync::Notify;
 
+#[doc(hidden)]
+pub use crate::compat::users::*;
+
 mod system;
 
 /// How long a result is used before it is refreshed in the background.
-const FRESH: Duration = Duration::from_secs(300);
+const REFRESH_AFTER: Duration = Duration::from_secs(300);
 /// The same for an unknown user or a failed lookup.
-const AGAIN: Duration = Duration::from_secs(30);
+const RETRY_AFTER: Duration = Duration::from_secs(30);
 /// A user who has been inactive for this long counts as uncached, because the groups may be outdated.
-const ABSENT: Duration = Duration::from_secs(3600);
+const IDLE_MAX: Duration = Duration::from_secs(3600);
 /// How long a call waits for the name service.
-const PATIENCE: Duration = Duration::from_secs(2);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of cached users.
-const KNOWN_MAX: usize = 16 << 10;
+const CACHE_MAX: usize = 16 << 10;
 /// The number of lookup threads, and the capacity of their queue.
 const THREADS: usize = 4;
-const WAITING_MAX: usize = 4 << 10;
+const QUEUE_MAX: usize = 4 << 10;
 
 /// A user of this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,14 +48,14 @@ pub struct User {
 
 /// The key of a user lookup.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Who {
+pub enum UserKey {
     Uid(u32),
     Name(Box<str>),
 }
 
 /// The result of a user lookup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Known {
+pub enum UserLookup {
     Is(Arc<User>),
     /// There is no such user.
     Nobody,
@@ -68,183 +71,184 @@ pub trait NameService: Send + Sync {
     /// # Errors
     ///
     /// The lookup failed.
-    fn find(&self, who: &Who) -> io::Result<Option<User>>;
+    fn find(&self, key: &UserKey) -> io::Result<Option<User>>;
 }
 
 /// The cache entry of one user.
 #[derive(Debug)]
-struct Memory {
-    known: Known,
+struct EntryState {
+    lookup: UserLookup,
     /// The last use. `None` until a lookup has finished or timed out, and after long inactivity.
     used: Option<Instant>,
     /// When the entry is due for a refresh.
     due: Instant,
-    is_asked: bool,
+    is_pending: bool,
 }
 
-impl Memory {
+impl EntryState {
     fn new(now: Instant) -> Self {
-        Self { known: Known::Unsaid, used: None, due: now, is_asked: false }
+        Self { lookup: UserLookup::Unsaid, used: None, due: now, is_pending: false }
     }
 
     /// Returns the cached result if it may be used without waiting, and records the use.
-    fn now(&mut self, now: Instant) -> Option<Known> {
-        self.used = self.used.filter(|used| now.saturating_duration_since(*used) < ABSENT).map(|used| used.max(now));
-        self.used.map(|_| self.known.clone())
+    fn cached(&mut self, now: Instant) -> Option<UserLookup> {
+        self.used = self.used.filter(|used| now.saturating_duration_since(*used) < IDLE_MAX).map(|used| used.max(now));
+        self.used.map(|_| self.lookup.clone())
     }
 
     /// Returns whether the caller must start a lookup now, and marks it as started.
     fn begin(&mut self, now: Instant) -> bool {
-        let begins = !self.is_asked && (self.used.is_none() || now >= self.due);
-        self.is_asked |= begins;
-        begins
+        let should_start = !self.is_pending && (self.used.is_none() || now >= self.due);
+        self.is_pending |= should_start;
+        should_start
     }
 
-    fn told(&mut self, said: io::Result<Option<User>>, now: Instant) {
-        let (known, fresh) = match said {
-            Ok(Some(user)) => (Some(Known::Is(user.into())), FRESH),
-            Ok(None) => (Some(Known::Nobody), AGAIN),
-            Err(_) => (None, AGAIN),
+    fn update(&mut self, result: io::Result<Option<User>>, now: Instant) {
+        let (lookup, ttl) = match result {
+            Ok(Some(user)) => (Some(UserLookup::Is(user.into())), REFRESH_AFTER),
+            Ok(None) => (Some(UserLookup::Nobody), RETRY_AFTER),
+            Err(_) => (None, RETRY_AFTER),
         };
-        self.known = known.unwrap_or(std::mem::take(&mut self.known));
-        (self.used, self.due, self.is_asked) = (Some(now), now + fresh, false);
+        self.lookup = lookup.unwrap_or(std::mem::take(&mut self.lookup));
+        (self.used, self.due, self.is_pending) = (Some(now), now + ttl, false);
     }
 
     /// Ends the wait for this user, and returns whatever is cached.
-    fn give_up(&mut self, now: Instant) -> Known {
+    fn stop_waiting(&mut self, now: Instant) -> UserLookup {
         self.used = Some(now);
-        self.known.clone()
+        self.lookup.clone()
     }
 }
 
 #[derive(Debug)]
-struct Seat {
-    memory: Mutex<Memory>,
-    told: Notify,
+struct CacheEntry {
+    state: Mutex<EntryState>,
+    updated: Notify,
 }
 
 /// The queue and the threads for lookups.
-struct Desk {
+struct Resolver {
     service: Box<dyn NameService>,
-    line: Mutex<Line>,
-    is_silent: AtomicBool,
+    queue: Mutex<ResolverQueue>,
+    is_unresponsive: AtomicBool,
 }
 
 #[derive(Default)]
-struct Line {
-    waiting: VecDeque<(Who, Arc<Seat>)>,
+struct ResolverQueue {
+    waiting: VecDeque<(UserKey, Arc<CacheEntry>)>,
     threads: usize,
 }
 
 /// The cache of recently used users.
 pub struct Users {
-    seats: Cache<Who, Arc<Seat>>,
-    desk: Arc<Desk>,
-    patience: Duration,
+    entries: Cache<UserKey, Arc<CacheEntry>>,
+    resolver: Arc<Resolver>,
+    timeout: Duration,
 }
 
 impl fmt::Debug for Users {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Users").field("known", &self.seats.len()).finish_non_exhaustive()
+        formatter.debug_struct("Users").field("known", &self.entries.len()).finish_non_exhaustive()
     }
 }
 
 impl Default for Users {
     /// Uses this machine's name service.
     fn default() -> Self {
-        Self::of(system::System, PATIENCE)
+        Self::of(system::System, LOOKUP_TIMEOUT)
     }
 }
 
 impl Users {
-    /// Creates a cache over `service`. A call waits at most `patience` for a lookup.
-    pub fn of(service: impl NameService + 'static, patience: Duration) -> Self {
-        let desk = Desk { service: Box::new(service), line: Mutex::default(), is_silent: AtomicBool::new(false) };
-        Self { seats: Cache::new(KNOWN_MAX), desk: Arc::new(desk), patience }
+    /// Creates a cache over `service`. A call waits at most `timeout` for a lookup.
+    pub fn of(service: impl NameService + 'static, timeout: Duration) -> Self {
+        let resolver =
+            Resolver { service: Box::new(service), queue: Mutex::default(), is_unresponsive: AtomicBool::new(false) };
+        Self { entries: Cache::new(CACHE_MAX), resolver: Arc::new(resolver), timeout }
     }
 
     /// Returns a user if that needs no waiting.
-    pub fn now(&self, who: &Who) -> Option<Known> {
-        self.look(who, &self.seats.get(who)?)
+    pub fn cached(&self, key: &UserKey) -> Option<UserLookup> {
+        self.get_and_refresh(key, &self.entries.get(key)?)
     }
 
     /// Returns a user, and waits for the name service if necessary.
-    pub async fn find(&self, who: &Who) -> Known {
-        let seat = self.seats.get_or_insert_with(who, || {
-            let memory = Mutex::new(Memory::new(Instant::now()));
-            Ok::<_, std::convert::Infallible>(Arc::new(Seat { memory, told: Notify::new() }))
+    pub async fn find(&self, key: &UserKey) -> UserLookup {
+        let entry = self.entries.get_or_insert_with(key, || {
+            let state = Mutex::new(EntryState::new(Instant::now()));
+            Ok::<_, std::convert::Infallible>(Arc::new(CacheEntry { state, updated: Notify::new() }))
         });
-        let Ok(seat) = seat;
+        let Ok(entry) = entry;
         // Subscribe before checking, so that a result that arrives in between is not missed.
-        let told = seat.told.notified();
-        if let Some(known) = self.look(who, &seat) {
-            return known;
+        let updated = entry.updated.notified();
+        if let Some(lookup) = self.get_and_refresh(key, &entry) {
+            return lookup;
         }
-        if tokio::time::timeout(self.patience, told).await.is_err()
-            && !self.desk.is_silent.swap(true, Ordering::Relaxed)
+        if tokio::time::timeout(self.timeout, updated).await.is_err()
+            && !self.resolver.is_unresponsive.swap(true, Ordering::Relaxed)
         {
-            tracing::warn!(?who, "name service timed out; uncached users get the groups that their clients send");
+            tracing::warn!(?key, "name service timed out; uncached users get the groups that their clients send");
         }
-        seat.memory.lock().give_up(Instant::now())
+        entry.state.lock().stop_waiting(Instant::now())
     }
 
-    fn look(&self, who: &Who, seat: &Arc<Seat>) -> Option<Known> {
+    fn get_and_refresh(&self, key: &UserKey, entry: &Arc<CacheEntry>) -> Option<UserLookup> {
         let now = Instant::now();
-        let (known, begins) = {
-            let mut memory = seat.memory.lock();
-            (memory.now(now), memory.begin(now))
+        let (lookup, should_start) = {
+            let mut state = entry.state.lock();
+            (state.cached(now), state.begin(now))
         };
-        if begins {
-            self.desk.ask(who.clone(), seat.clone());
+        if should_start {
+            self.resolver.enqueue(key.clone(), entry.clone());
         }
-        known
+        lookup
     }
 }
 
-impl Desk {
-    fn ask(self: &Arc<Self>, who: Who, seat: Arc<Seat>) {
-        let mut line = self.line.lock();
-        if line.waiting.len() >= WAITING_MAX {
-            drop(line);
-            return seat.tell(Err(io::ErrorKind::WouldBlock.into()));
+impl Resolver {
+    fn enqueue(self: &Arc<Self>, key: UserKey, entry: Arc<CacheEntry>) {
+        let mut queue = self.queue.lock();
+        if queue.waiting.len() >= QUEUE_MAX {
+            drop(queue);
+            return entry.complete(Err(io::ErrorKind::WouldBlock.into()));
         }
-        line.waiting.push_back((who, seat));
-        if line.threads < THREADS {
-            let desk = self.clone();
+        queue.waiting.push_back((key, entry));
+        if queue.threads < THREADS {
+            let resolver = self.clone();
             let thread = std::thread::Builder::new().name("name service".into());
             // If the thread cannot be spawned, the next lookup tries again.
-            line.threads += usize::from(thread.spawn(move || desk.work()).is_ok());
+            queue.threads += usize::from(thread.spawn(move || resolver.work()).is_ok());
         }
     }
 
     /// Runs lookups until the queue is empty.
     fn work(&self) {
         loop {
-            let (who, seat) = {
-                let mut line = self.line.lock();
-                let Some(next) = line.waiting.pop_front() else {
-                    line.threads -= 1;
+            let (key, entry) = {
+                let mut queue = self.queue.lock();
+                let Some(next) = queue.waiting.pop_front() else {
+                    queue.threads -= 1;
                     return;
                 };
                 next
             };
-            let said = self.service.find(&who);
-            match &said {
-                Ok(_) if self.is_silent.swap(false, Ordering::Relaxed) => {
+            let result = self.service.find(&key);
+            match &result {
+                Ok(_) if self.is_unresponsive.swap(false, Ordering::Relaxed) => {
                     tracing::info!("name service recovered")
                 }
                 Ok(_) => {}
-                Err(error) => tracing::debug!(?who, %error, "name service lookup failed"),
+                Err(error) => tracing::debug!(?key, %error, "name service lookup failed"),
             }
-            seat.tell(said);
+            entry.complete(result);
         }
     }
 }
 
-impl Seat {
-    fn tell(&self, said: io::Result<Option<User>>) {
-        self.memory.lock().told(said, Instant::now());
-        self.told.notify_waiters();
+impl CacheEntry {
+    fn complete(&self, result: io::Result<Option<User>>) {
+        self.state.lock().update(result, Instant::now());
+        self.updated.notify_waiters();
     }
 }
 
@@ -258,55 +262,55 @@ mod tests {
     struct Slow(Mutex<mpsc::Receiver<io::Result<Option<User>>>>);
 
     impl NameService for Slow {
-        fn find(&self, _: &Who) -> io::Result<Option<User>> {
+        fn find(&self, _: &UserKey) -> io::Result<Option<User>> {
             self.0.lock().recv().unwrap_or(Err(io::ErrorKind::TimedOut.into()))
         }
     }
 
-    fn slow(patience: Duration) -> (mpsc::Sender<io::Result<Option<User>>>, Users) {
-        let (says, answers) = mpsc::channel();
-        (says, Users::of(Slow(Mutex::new(answers)), patience))
+    fn slow(timeout: Duration) -> (mpsc::Sender<io::Result<Option<User>>>, Users) {
+        let (results, receiver) = mpsc::channel();
+        (results, Users::of(Slow(Mutex::new(receiver)), timeout))
     }
 
     fn user(groups: &[u32]) -> User {
         User { uid: 7, gid: 7, groups: groups.into() }
     }
 
-    fn is(groups: &[u32]) -> Known {
-        Known::Is(user(groups).into())
+    fn found(groups: &[u32]) -> UserLookup {
+        UserLookup::Is(user(groups).into())
     }
 
     const LONG: Duration = Duration::from_secs(60);
 
     #[tokio::test]
     async fn concurrent_lookups_are_coalesced_and_cached() {
-        let (says, users) = slow(LONG);
-        let who = Who::Uid(7);
-        assert_eq!(users.now(&who), None);
-        let answer = async { says.send(Ok(Some(user(&[1, 2])))).unwrap() };
+        let (results, users) = slow(LONG);
+        let key = UserKey::Uid(7);
+        assert_eq!(users.cached(&key), None);
+        let respond = async { results.send(Ok(Some(user(&[1, 2])))).unwrap() };
         // A second lookup would block forever.
-        let (one, other, ()) = tokio::join!(users.find(&who), users.find(&who), answer);
-        assert_eq!((one, other), (is(&[1, 2]), is(&[1, 2])));
-        assert_eq!(users.now(&who), Some(is(&[1, 2])));
-        says.send(Ok(None)).unwrap();
-        assert_eq!(users.find(&Who::Name("ghost".into())).await, Known::Nobody);
+        let (one, other, ()) = tokio::join!(users.find(&key), users.find(&key), respond);
+        assert_eq!((one, other), (found(&[1, 2]), found(&[1, 2])));
+        assert_eq!(users.cached(&key), Some(found(&[1, 2])));
+        results.send(Ok(None)).unwrap();
+        assert_eq!(users.find(&UserKey::Name("ghost".into())).await, UserLookup::Nobody);
     }
 
     #[tokio::test]
     async fn hung_name_service_delays_each_uncached_user_once() {
-        let (says, users) = slow(Duration::from_millis(20));
-        says.send(Ok(Some(user(&[1])))).unwrap();
-        while users.find(&Who::Uid(7)).await == Known::Unsaid {}
+        let (results, users) = slow(Duration::from_millis(20));
+        results.send(Ok(Some(user(&[1])))).unwrap();
+        while users.find(&UserKey::Uid(7)).await == UserLookup::Unsaid {}
         // More than there are threads.
         for uid in 100..110 {
-            assert_eq!(users.find(&Who::Uid(uid)).await, Known::Unsaid);
-            assert_eq!(users.now(&Who::Uid(uid)), Some(Known::Unsaid), "it does not wait again");
+            assert_eq!(users.find(&UserKey::Uid(uid)).await, UserLookup::Unsaid);
+            assert_eq!(users.cached(&UserKey::Uid(uid)), Some(UserLookup::Unsaid), "it does not wait again");
         }
-        assert_eq!(users.desk.line.lock().threads, THREADS);
-        assert_eq!(users.now(&Who::Uid(7)), Some(is(&[1])));
+        assert_eq!(users.resolver.queue.lock().threads, THREADS);
+        assert_eq!(users.cached(&UserKey::Uid(7)), Some(found(&[1])));
         // Late results are cached too.
-        (100..110).for_each(|_| says.send(Ok(Some(user(&[2])))).unwrap());
-        while users.now(&Who::Uid(109)) != Some(is(&[2])) {
+        (100..110).for_each(|_| results.send(Ok(Some(user(&[2])))).unwrap());
+        while users.cached(&UserKey::Uid(109)) != Some(found(&[2])) {
             tokio::task::yield_now().await;
         }
     }
@@ -315,33 +319,35 @@ mod tests {
     fn stale_entry_is_served_during_refresh_and_after_a_failure() {
         let begin = Instant::now();
         let after = |seconds| begin + Duration::from_secs(seconds);
-        let mut memory = Memory::new(begin);
-        assert_eq!((memory.now(begin), memory.begin(begin), memory.begin(begin)), (None, true, false));
-        memory.told(Ok(Some(user(&[1]))), after(1));
-        assert_eq!((memory.now(after(300)), memory.begin(after(300))), (Some(is(&[1])), false));
-        assert_eq!((memory.now(after(301)), memory.begin(after(301))), (Some(is(&[1])), true));
-        memory.told(Err(io::ErrorKind::ConnectionRefused.into()), after(302));
-        assert_eq!((memory.now(after(331)), memory.begin(after(331))), (Some(is(&[1])), false));
-        assert_eq!((memory.now(after(332)), memory.begin(after(332))), (Some(is(&[1])), true));
+        let mut state = EntryState::new(begin);
+        assert_eq!((state.cached(begin), state.begin(begin), state.begin(begin)), (None, true, false));
+        state.update(Ok(Some(user(&[1]))), after(1));
+        assert_eq!((state.cached(after(300)), state.begin(after(300))), (Some(found(&[1])), false));
+        assert_eq!((state.cached(after(301)), state.begin(after(301))), (Some(found(&[1])), true));
+        state.update(Err(io::ErrorKind::ConnectionRefused.into()), after(302));
+        assert_eq!((state.cached(after(331)), state.begin(after(331))), (Some(found(&[1])), false));
+        assert_eq!((state.cached(after(332)), state.begin(after(332))), (Some(found(&[1])), true));
         // An active user never waits, however long the refresh takes.
-        assert!((1..10).all(|hours| memory.now(after(332 + 3_599 * hours)) == Some(is(&[1]))));
-        memory.told(Ok(Some(user(&[2]))), after(40_000));
-        assert_eq!(memory.now(after(40_000)), Some(is(&[2])));
+        assert!((1..10).all(|hours| state.cached(after(332 + 3_599 * hours)) == Some(found(&[1]))));
+        state.update(Ok(Some(user(&[2]))), after(40_000));
+        assert_eq!(state.cached(after(40_000)), Some(found(&[2])));
         // After long inactivity the user waits for current groups, unless the lookup times out.
-        assert_eq!((memory.now(after(43_600)), memory.begin(after(43_600))), (None, true));
-        assert_eq!(memory.give_up(after(43_602)), is(&[2]));
-        assert_eq!((memory.now(after(43_603)), memory.begin(after(43_603))), (Some(is(&[2])), false));
-        memory.told(Ok(None), after(43_700));
-        assert_eq!(memory.now(after(43_700)), Some(Known::Nobody));
+        assert_eq!((state.cached(after(43_600)), state.begin(after(43_600))), (None, true));
+        assert_eq!(state.stop_waiting(after(43_602)), found(&[2]));
+        assert_eq!((state.cached(after(43_603)), state.begin(after(43_603))), (Some(found(&[2])), false));
+        state.update(Ok(None), after(43_700));
+        assert_eq!(state.cached(after(43_700)), Some(UserLookup::Nobody));
     }
 
     #[test]
     fn system_name_service_finds_root_but_not_unknown_users() {
-        let root = system::System.find(&Who::Uid(0)).unwrap().unwrap();
+        let root = system::System.find(&UserKey::Uid(0)).unwrap().unwrap();
         assert_eq!((root.uid, root.gid, root.groups.contains(&0)), (0, 0, true));
-        assert_eq!(system::System.find(&Who::Name("root".into())).unwrap(), Some(root));
-        for nobody in [Who::Uid(3_999_999_999), Who::Name("no such user".into()), Who::Name("ro\0ot".into())] {
-            assert!(!matches!(system::System.find(&nobody), Ok(Some(_))), "{nobody:?}");
+        assert_eq!(system::System.find(&UserKey::Name("root".into())).unwrap(), Some(root));
+        for unknown in
+            [UserKey::Uid(3_999_999_999), UserKey::Name("no such user".into()), UserKey::Name("ro\0ot".into())]
+        {
+            assert!(!matches!(system::System.find(&unknown), Ok(Some(_))), "{unknown:?}");
         }
     }
 }

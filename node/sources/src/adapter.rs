@@ -23,8 +23,8 @@ macro_rules! remote_source {
                     dir: &ObjectId,
                     name: &[u8],
                 ) -> Result<Option<ObjectId>, SourceError> {
-                    let place = LookupTarget::Name(*dir, Bytes::copy_from_slice(name));
-                    match self.look_at(by, &place, LookupOptions::default()).await.and_then(|seen| seen.object) {
+                    let target = LookupTarget::Name(*dir, Bytes::copy_from_slice(name));
+                    match self.lookup_target(by, &target, LookupOptions::default()).await.and_then(|result| result.object) {
                         Ok(object) => Ok(Some(object.id)),
                         Err(SourceError::Unavailable) => Err(SourceError::Unavailable),
                         Err(_) => Ok(None),
@@ -41,29 +41,29 @@ macro_rules! remote_source {
                 }
 
                 async fn root(&self, by: &RequestContext) -> Result<ObjectInfo, SourceError> {
-                    self.engine.asking(self.root_object(by)).await
+                    self.engine.with_deadline(self.root_object(by)).await
                 }
 
                 async fn lookup_attributes(
                     &self,
                     by: &RequestContext,
-                    place: &LookupTarget,
+                    target: &LookupTarget,
                     want: LookupOptions,
                 ) -> Result<LookupResult, SourceError> {
-                    self.engine.asking(self.look_at(by, place, want)).await
+                    self.engine.with_deadline(self.lookup_target(by, target, want)).await
                 }
 
                 async fn lookup_attributes_many(
                     &self,
                     by: &RequestContext,
-                    places: &[LookupTarget],
+                    targets: &[LookupTarget],
                     want: LookupOptions,
                 ) -> Result<Vec<Result<LookupResult, SourceError>>, SourceError> {
-                    self.engine.asking(self.look_at_many(by, places, want)).await
+                    self.engine.with_deadline(self.lookup_targets(by, targets, want)).await
                 }
 
                 async fn parent(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo, SourceError> {
-                    self.engine.asking(self.parent_of(by, dir)).await
+                    self.engine.with_deadline(self.parent_of(by, dir)).await
                 }
 
                 async fn read(
@@ -73,7 +73,7 @@ macro_rules! remote_source {
                     offset: u64,
                     count: u32,
                 ) -> Result<DataRead, SourceError> {
-                    self.engine.asking(self.read_data(by, file, offset, count)).await
+                    self.engine.with_deadline(self.read_data(by, file, offset, count)).await
                 }
 
                 async fn fetch(
@@ -83,7 +83,7 @@ macro_rules! remote_source {
                     offset: u64,
                     count: u32,
                 ) -> Result<DataRead, SourceError> {
-                    self.engine.fetching(self.read_data(by, file, offset, count)).await
+                    self.engine.with_watchdog(self.read_data(by, file, offset, count)).await
                 }
 
                 async fn write(
@@ -182,7 +182,7 @@ macro_rules! remote_source {
                 }
 
                 async fn read_link(&self, by: &RequestContext, link: &ObjectId) -> Result<Bytes, SourceError> {
-                    self.engine.asking(self.link_text(by, link)).await
+                    self.engine.with_deadline(self.link_target(by, link)).await
                 }
 
                 async fn read_directory(
@@ -193,15 +193,15 @@ macro_rules! remote_source {
                     verifier: u64,
                     bytes: u32,
                 ) -> Result<Page, SourceError> {
-                    self.engine.asking(self.page(by, dir, cookie, verifier, bytes)).await
+                    self.engine.with_deadline(self.read_page(by, dir, cookie, verifier, bytes)).await
                 }
 
                 async fn space(&self, by: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes, SourceError> {
-                    self.engine.asking(self.space_of(by, object)).await
+                    self.engine.with_deadline(self.space_of(by, object)).await
                 }
 
                 async fn close(&self) {
-                    self.go_away().await;
+                    self.shutdown().await;
                 }
             }
         };

@@ -20,7 +20,7 @@ const BURST_SECONDS: f64 = 1.0;
 /// A request that would have to wait longer is refused, and the client retries.
 const WAIT_MAX: Duration = Duration::from_secs(8);
 /// Read-ahead stops while the balance is below this fraction of its maximum.
-const AHEAD_MIN: f64 = 0.02;
+const PREFETCH_BALANCE_MIN: f64 = 0.02;
 /// Time constant of the moving average of usage.
 const SLOPE_SECONDS: f64 = 600.0;
 
@@ -190,10 +190,10 @@ impl BudgetMode {
 
     /// The metered size of a request.
     pub fn metered(&self, charge: Charge) -> Metered {
-        let least = if matches!(self, Self::Elastic) { 32.0 * KIB } else { 4.0 * KIB };
+        let min_size = if matches!(self, Self::Elastic) { 32.0 * KIB } else { 4.0 * KIB };
         // Reads count at one third, but each READ costs at least the minimum size.
-        let read = (charge.read as f64 / 3.0).max(f64::from(charge.reads) * least);
-        let write = if charge.write == 0 { 0.0 } else { (charge.write as f64).max(least) };
+        let read = (charge.read as f64 / 3.0).max(f64::from(charge.reads) * min_size);
+        let write = if charge.write == 0 { 0.0 } else { (charge.write as f64).max(min_size) };
         let is_data = charge.reads > 0 || charge.write > 0;
         let metadata = if is_data { 0.0 } else { (charge.listed as f64).max(4.0 * KIB) };
         Metered { metadata, read, write }
@@ -203,8 +203,8 @@ impl BudgetMode {
 impl Budget {
     /// Creates a budget with this initial balance (`None`: full).
     pub fn new(mode: BudgetMode, balance: Option<u64>, now: f64) -> Self {
-        let most = mode.balance_max();
-        let balance = balance.map_or(most, |bytes| (bytes as f64).min(most));
+        let max = mode.balance_max();
+        let balance = balance.map_or(max, |bytes| (bytes as f64).min(max));
         let bucket = mode.burst() * BURST_SECONDS;
         Self {
             mode,
@@ -227,16 +227,16 @@ impl Budget {
         Self { metered: before.metered, usage: before.usage, ..self }
     }
 
-    fn pass(&mut self, now: f64) {
-        let passed = (now - self.last).max(0.0);
+    fn advance(&mut self, now: f64) {
+        let elapsed = (now - self.last).max(0.0);
         self.last = self.last.max(now);
-        self.usage *= (-passed / SLOPE_SECONDS).exp();
+        self.usage *= (-elapsed / SLOPE_SECONDS).exp();
         if self.mode.has_balance() {
-            self.balance = (self.balance + passed * self.mode.baseline()).min(self.mode.balance_max());
+            self.balance = (self.balance + elapsed * self.mode.baseline()).min(self.mode.balance_max());
         }
         let rate = self.rate();
         if rate.is_finite() {
-            self.bucket = (self.bucket + passed * rate).min(rate * BURST_SECONDS);
+            self.bucket = (self.bucket + elapsed * rate).min(rate * BURST_SECONDS);
         }
     }
 
@@ -247,10 +247,10 @@ impl Budget {
 
     /// Limits this node to its share of a cluster-wide budget. `None`: the whole budget is this node's.
     pub(crate) fn set_share(&mut self, share: Option<BudgetShare>, now: f64) {
-        self.pass(now);
+        self.advance(now);
         self.share = share;
         self.balance = share.map_or(self.balance, |share| share.balance);
-        self.pass(now);
+        self.advance(now);
     }
 
     pub(crate) fn take_limited(&mut self) -> bool {
@@ -259,7 +259,7 @@ impl Budget {
 
     /// Decides whether and when a request may be sent. Only an admitted request is charged.
     pub fn admit(&mut self, charge: Charge, purpose: Purpose, now: f64) -> Verdict {
-        self.pass(now);
+        self.advance(now);
         let metered = self.mode.metered(charge);
         let cost = metered.total();
         let rate = self.rate();
@@ -267,7 +267,7 @@ impl Budget {
         let needed = if self.share.is_some() { 0.0 } else { cost };
         let wait = if rate.is_finite() && self.bucket < needed { (needed - self.bucket) / rate } else { 0.0 };
         self.was_limited |= wait > 0.0;
-        let is_low = self.mode.has_balance() && self.balance < self.mode.balance_max() * AHEAD_MIN;
+        let is_low = self.mode.has_balance() && self.balance < self.mode.balance_max() * PREFETCH_BALANCE_MIN;
         if purpose == Purpose::Ahead && (wait > 0.0 || is_low) {
             return Verdict::Refused;
         }
@@ -279,14 +279,14 @@ impl Budget {
         Verdict::After(wait)
     }
 
-    /// Corrects the charge of an admitted request from its estimate (`said`) to the actual transfer (`moved`).
-    pub fn settle(&mut self, said: Charge, moved: Charge, now: f64) {
-        self.pass(now);
-        let (said, moved) = (self.mode.metered(said), self.mode.metered(moved));
+    /// Corrects the charge of an admitted request from its estimate to the actual transfer.
+    pub fn settle(&mut self, estimate: Charge, actual: Charge, now: f64) {
+        self.advance(now);
+        let (estimate, actual) = (self.mode.metered(estimate), self.mode.metered(actual));
         let difference = Metered {
-            metadata: moved.metadata - said.metadata,
-            read: moved.read - said.read,
-            write: moved.write - said.write,
+            metadata: actual.metadata - estimate.metadata,
+            read: actual.read - estimate.read,
+            write: actual.write - estimate.write,
         };
         self.spend(difference);
     }
@@ -312,7 +312,7 @@ impl Budget {
 
     /// The current balance and its trend.
     pub fn outlook(&mut self, now: f64) -> Outlook {
-        self.pass(now);
+        self.advance(now);
         let baseline = self.mode.baseline();
         let usage = self.usage + self.share.map_or(0.0, |share| share.usage_of_others);
         let slope = if baseline.is_finite() { baseline - usage } else { -usage };
@@ -349,9 +349,9 @@ mod tests {
 
     #[test]
     fn maximum_balance_grows_with_file_system_size() {
-        for (stored, most) in [(GIB, 2.1 * TIB), (TIB, 2.1 * TIB), (10.0 * TIB, 21.0 * TIB)] {
+        for (stored, max) in [(GIB, 2.1 * TIB), (TIB, 2.1 * TIB), (10.0 * TIB, 21.0 * TIB)] {
             let mut budget = Budget::new(BudgetMode::Bursting { stored }, None, 0.0);
-            assert_eq!(budget.outlook(1e9).balance, Some(most), "{stored}");
+            assert_eq!(budget.outlook(1e9).balance, Some(max), "{stored}");
         }
     }
 
@@ -388,9 +388,9 @@ mod tests {
             now += 0.001;
         }
         // 1 GiB of balance and 600 s of 5,000 KiB/s, tripled for reads.
-        let most = 3.0 * (GIB + 600.0 * 5000.0 * KIB + 100.0 * MIB);
-        assert!(moved <= most * 1.01, "{} of {}", moved / GIB, most / GIB);
-        assert!(moved >= most * 0.9, "{} of {}", moved / GIB, most / GIB);
+        let max = 3.0 * (GIB + 600.0 * 5000.0 * KIB + 100.0 * MIB);
+        assert!(moved <= max * 1.01, "{} of {}", moved / GIB, max / GIB);
+        assert!(moved >= max * 0.9, "{} of {}", moved / GIB, max / GIB);
         assert!(waited > 100.0);
         let outlook = budget.outlook(now);
         assert!(outlook.balance.unwrap() < GIB / 10.0, "{outlook:?}");

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use forebay_telemetry::{metrics::Times, trace};
+use forebay_telemetry::{metrics::Histogram, trace};
 use opentelemetry::KeyValue;
 
 macro_rules! kinds {
@@ -68,7 +68,7 @@ kinds! {
 
 impl Kind {
     /// Whether this kind of call is a mutation.
-    pub fn is_change(self) -> bool {
+    pub fn is_mutation(self) -> bool {
         use Kind::{Allocate, Commit, Create, Link, Make, Remove, Rename, SetAttr, Write};
         matches!(self, Write | Commit | SetAttr | Create | Make | Link | Remove | Rename | Allocate)
     }
@@ -79,9 +79,9 @@ impl Kind {
 struct Row {
     errors: AtomicU64,
     retries: AtomicU64,
-    queue: Times,
-    rtt: Times,
-    exec: Times,
+    queue: Histogram,
+    rtt: Histogram,
+    exec: Histogram,
 }
 
 #[derive(Debug)]
@@ -165,7 +165,7 @@ impl SourceCounters {
         if failed {
             row.errors.fetch_add(1, Ordering::Relaxed);
         }
-        trace::ended(exec, failed, || {
+        trace::record_span(exec, failed, || {
             (format!("source {}", kind.name()), vec![KeyValue::new("forebay.source", self.source.clone())])
         });
     }
@@ -244,13 +244,13 @@ impl SourceCounters {
     pub fn render<'a>(all: impl Iterator<Item = &'a Self> + Clone) -> String {
         let mut out = String::new();
         let snapshots: Vec<_> = all.clone().map(|one| (escaped(&one.source), one, one.snapshot())).collect();
-        let per_kind: [Metric<OfKind>; 3] = [
+        let per_kind: [Metric<KindValue>; 3] = [
             ("forebay_source_calls_total", "Completed calls to a source.", |row| row.calls),
             ("forebay_source_errors_total", "Failed calls to a source.", |row| row.errors),
             ("forebay_source_retries_total", "Retries of calls to a source.", |row| row.retries),
         ];
         for (name, help, value) in per_kind {
-            head(&mut out, name, help, "counter");
+            write_header(&mut out, name, help, "counter");
             for (source, _, snapshot) in &snapshots {
                 for row in &snapshot.kinds {
                     let operation = row.kind.name();
@@ -258,13 +258,13 @@ impl SourceCounters {
                 }
             }
         }
-        let times: [Metric<OfRow>; 3] = [
+        let times: [Metric<RowTimes>; 3] = [
             ("forebay_source_queue_seconds", "Queue time of calls to a source.", |row| &row.queue),
             ("forebay_source_rtt_seconds", "Round-trip time of calls to a source.", |row| &row.rtt),
             ("forebay_source_exec_seconds", "Total duration of calls to a source.", |row| &row.exec),
         ];
         for (name, help, value) in times {
-            head(&mut out, name, help, "histogram");
+            write_header(&mut out, name, help, "histogram");
             for (source, counters, snapshot) in &snapshots {
                 for row in &snapshot.kinds {
                     let label = format!("source=\"{source}\",operation=\"{}\"", row.kind.name());
@@ -272,7 +272,7 @@ impl SourceCounters {
                 }
             }
         }
-        let totals: [(&str, Metric<OfAll>); 5] = [
+        let totals: [(&str, Metric<TotalValue>); 5] = [
             ("counter", ("forebay_source_round_trips_total", "Messages sent to a source.", |all| all.round_trips)),
             ("counter", ("forebay_source_read_bytes_total", "File data read from a source.", |all| all.read_bytes)),
             ("counter", ("forebay_source_write_bytes_total", "File data written to a source.", |all| all.write_bytes)),
@@ -280,7 +280,7 @@ impl SourceCounters {
             ("gauge", ("forebay_source_connections", "Connections to a source.", |all| all.connections)),
         ];
         for (kind, (name, help, value)) in totals {
-            head(&mut out, name, help, kind);
+            write_header(&mut out, name, help, kind);
             for (source, _, snapshot) in &snapshots {
                 let _ = writeln!(out, "{name}{{source=\"{source}\"}} {}", value(snapshot));
             }
@@ -291,11 +291,11 @@ impl SourceCounters {
 
 /// A metric's name, help text and accessor.
 type Metric<F> = (&'static str, &'static str, F);
-type OfKind = fn(&KindSnapshot) -> u64;
-type OfRow = fn(&Row) -> &Times;
-type OfAll = fn(&CountersSnapshot) -> u64;
+type KindValue = fn(&KindSnapshot) -> u64;
+type RowTimes = fn(&Row) -> &Histogram;
+type TotalValue = fn(&CountersSnapshot) -> u64;
 
-fn head(out: &mut String, name: &str, help: &str, kind: &str) {
+fn write_header(out: &mut String, name: &str, help: &str, kind: &str) {
     let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
 }
 

@@ -8,11 +8,11 @@ const PERIOD: Duration = Duration::from_secs(300);
 /// The source is congested while its smoothed latency exceeds twice the base by this much.
 const TOLERANCE: Duration = Duration::from_millis(100);
 /// The smoothed latency says nothing about the present after this long without a sample.
-const SAMPLE_LIFE: Duration = Duration::from_secs(5);
+const SAMPLE_TTL: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(crate) struct Latency {
-    period_began: Instant,
+    period_start: Instant,
     /// The minima of the current and the previous period.
     minima: [Option<Duration>; 2],
     /// The smoothed latency of small calls, and the time of its last sample.
@@ -21,13 +21,13 @@ pub(crate) struct Latency {
 
 impl Latency {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { period_began: now, minima: [None; 2], smoothed: None }
+        Self { period_start: now, minima: [None; 2], smoothed: None }
     }
 
     /// Records a completed call. The latency of a call that is not small includes its work, so it only bounds the base.
     pub(crate) fn sample(&mut self, latency: Duration, is_small: bool, now: Instant) {
-        if now.saturating_duration_since(self.period_began) >= PERIOD {
-            (self.period_began, self.minima) = (now, [None, self.minima[0]]);
+        if now.saturating_duration_since(self.period_start) >= PERIOD {
+            (self.period_start, self.minima) = (now, [None, self.minima[0]]);
         }
         self.minima[0] = Some(self.minima[0].map_or(latency, |minimum| minimum.min(latency)));
         if is_small {
@@ -46,7 +46,7 @@ impl Latency {
     }
 
     fn recent(&self, now: Instant) -> Option<Duration> {
-        self.smoothed.filter(|(_, at)| now.saturating_duration_since(*at) < SAMPLE_LIFE).map(|(latency, _)| latency)
+        self.smoothed.filter(|(_, at)| now.saturating_duration_since(*at) < SAMPLE_TTL).map(|(latency, _)| latency)
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod adapter;
 pub mod budget;
+mod compat;
 pub mod counters;
 mod latency;
 pub mod local;

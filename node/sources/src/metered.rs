@@ -31,6 +31,8 @@ use super::{
     latency::Latency,
     read_window::{ReadWindow, SMALL_READ},
 };
+#[doc(hidden)]
+pub use crate::compat::metered::*;
 
 type Result<T> = std::result::Result<T, SourceError>;
 
@@ -43,7 +45,7 @@ pub struct MeteredSource {
     window: ReadWindow,
     latency: Mutex<Latency>,
     has_no_quotas: AtomicBool,
-    began: Instant,
+    started: Instant,
     metrics: BudgetMetrics,
 }
 
@@ -76,7 +78,7 @@ struct BudgetMetrics {
 
 /// Totals of the requests that the budget has throttled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct KeptBack {
+pub struct ThrottleStats {
     /// Requests that had to wait.
     pub delayed: u64,
     /// Their total delay.
@@ -121,13 +123,13 @@ impl MeteredSource {
             window: ReadWindow::new(),
             latency: Mutex::new(Latency::new(Instant::now())),
             has_no_quotas: AtomicBool::new(false),
-            began: Instant::now(),
+            started: Instant::now(),
             metrics,
         })
     }
 
     /// Switches new calls to `inner`. Returns `false` if the source is closed; the caller must then close `inner`.
-    pub fn reach_by(&self, inner: Arc<dyn RemoteSource>) -> bool {
+    pub fn replace_connection(&self, inner: Arc<dyn RemoteSource>) -> bool {
         let mut connection = self.connection.write();
         let Some(before) = connection.as_mut() else { return false };
         let before = std::mem::replace(before, Arc::new(Connection(inner)));
@@ -136,7 +138,7 @@ impl MeteredSource {
     }
 
     /// Replaces the budget. The new one starts with the configured balance.
-    pub fn keep_to(&self, mode: BudgetMode, balance: Option<u64>) {
+    pub fn set_budget(&self, mode: BudgetMode, balance: Option<u64>) {
         let mut budget = self.budget.lock();
         *budget = Budget::new(mode, balance, self.now()).after(&budget);
     }
@@ -157,7 +159,7 @@ impl MeteredSource {
     }
 
     /// Closes replaced connections that are idle. Returns `true` if none remain; call it repeatedly until then.
-    pub async fn tidy(&self) -> bool {
+    pub async fn close_retired(&self) -> bool {
         let idle: Vec<_> =
             self.retired.lock().extract_if(.., |connection| Arc::strong_count(connection) == 1).collect();
         for connection in idle {
@@ -172,7 +174,7 @@ impl MeteredSource {
     }
 
     fn now(&self) -> f64 {
-        self.began.elapsed().as_secs_f64()
+        self.started.elapsed().as_secs_f64()
     }
 
     /// The state of the budget and the metered totals.
@@ -183,10 +185,10 @@ impl MeteredSource {
     }
 
     /// Totals of the requests that the budget has throttled.
-    pub fn kept_back(&self) -> KeptBack {
+    pub fn throttle_stats(&self) -> ThrottleStats {
         let BudgetMetrics { delayed, delayed_us, refused, .. } = &self.metrics;
         let waited = Duration::from_micros(delayed_us.sum());
-        KeptBack { delayed: delayed.sum(), waited, refused: refused.sum() }
+        ThrottleStats { delayed: delayed.sum(), waited, refused: refused.sum() }
     }
 
     /// Updates the budget's gauges and counters.
@@ -237,40 +239,40 @@ impl MeteredSource {
         count: u32,
         read: impl Future<Output = Result<DataRead>>,
     ) -> Result<DataRead> {
-        let said = reads(count.into());
+        let estimate = reads(count.into());
         let share = self.window.admit(count.into(), by.purpose).await?;
-        self.admit(by, said).await?;
+        self.admit(by, estimate).await?;
         let length = |read: &DataRead| read.data.bytes.len() as u64;
         let read = share.run(self.timed(read, |_| false), length).await;
-        self.settle(said, reads(read.as_ref().map_or(0, length)));
+        self.settle(estimate, reads(read.as_ref().map_or(0, length)));
         read
     }
 
-    /// Runs a lookup of `places` objects. Their data is piggybacked only if the read window has room.
+    /// Runs a lookup of `count` objects. Their data is piggybacked only if the read window has room.
     async fn metered_lookup<T, F: Future<Output = Result<T>>>(
         &self,
         by: &RequestContext,
-        (places, want): (usize, LookupOptions),
+        (count, want): (usize, LookupOptions),
         lookup: impl FnOnce(LookupOptions) -> F,
         delivered: impl Fn(&T) -> u64,
     ) -> Result<T> {
-        let bytes = places as u64 * u64::from(want.read);
+        let bytes = count as u64 * u64::from(want.read);
         let Some(share) = (bytes > 0).then(|| self.window.try_admit(bytes)).flatten() else {
-            self.admit(by, PLAIN).await?;
-            return self.timed(lookup(LookupOptions { read: 0, ..want }), |_| places == 1).await;
+            self.admit(by, NO_DATA).await?;
+            return self.timed(lookup(LookupOptions { read: 0, ..want }), |_| count == 1).await;
         };
-        let said = Charge { read: bytes, reads: u32::try_from(places).unwrap_or(u32::MAX), ..PLAIN };
-        self.admit(by, said).await?;
-        let is_small = |seen: &T| places == 1 && delivered(seen) <= SMALL_READ;
-        let seen = share.run(self.timed(lookup(want), is_small), &delivered).await;
-        let read = seen.as_ref().map_or(0, delivered);
-        self.settle(said, if places == 1 { reads(read) } else { Charge { read, ..said } });
-        seen
+        let estimate = Charge { read: bytes, reads: u32::try_from(count).unwrap_or(u32::MAX), ..NO_DATA };
+        self.admit(by, estimate).await?;
+        let is_small = |result: &T| count == 1 && delivered(result) <= SMALL_READ;
+        let result = share.run(self.timed(lookup(want), is_small), &delivered).await;
+        let read = result.as_ref().map_or(0, delivered);
+        self.settle(estimate, if count == 1 { reads(read) } else { Charge { read, ..estimate } });
+        result
     }
 
-    fn settle(&self, said: Charge, moved: Charge) {
-        if said != moved {
-            self.budget.lock().settle(said, moved, self.now());
+    fn settle(&self, estimate: Charge, actual: Charge) {
+        if estimate != actual {
+            self.budget.lock().settle(estimate, actual, self.now());
         }
     }
 }
@@ -281,17 +283,17 @@ impl fmt::Debug for MeteredSource {
     }
 }
 
-const PLAIN: Charge = Charge { read: 0, reads: 0, write: 0, listed: 0 };
+const NO_DATA: Charge = Charge { read: 0, reads: 0, write: 0, listed: 0 };
 /// Estimated size of a directory entry's handle and attributes.
 const ENTRY_BYTES: u64 = 250;
 
 /// The charge for one READ, or for none if `bytes` is 0.
 fn reads(bytes: u64) -> Charge {
-    Charge { read: bytes, reads: u32::from(bytes > 0), ..PLAIN }
+    Charge { read: bytes, reads: u32::from(bytes > 0), ..NO_DATA }
 }
 
-fn came_along(seen: &LookupResult) -> u64 {
-    let data = seen.object.as_ref().ok().and_then(|object| object.data.as_ref());
+fn piggybacked_bytes(result: &LookupResult) -> u64 {
+    let data = result.object.as_ref().ok().and_then(|object| object.data.as_ref());
     data.map_or(0, |data| data.bytes.len() as u64)
 }
 
@@ -302,14 +304,14 @@ impl RemoteSource for MeteredSource {
     }
 
     fn load(&self) -> SourceLoad {
-        let is_in_trouble = self.window.is_saturated() || self.health() == Health::Down;
+        let is_degraded = self.window.is_saturated() || self.health() == Health::Down;
         let (base, is_congested) = {
             let latency = self.latency.lock();
             (latency.base(), latency.is_congested(Instant::now()))
         };
         // A node whose peers have served everything so far has only connected to the source.
         let base = if base.is_zero() { self.inner().map_or(base, |inner| inner.load().round_trip) } else { base };
-        SourceLoad::new(base, is_in_trouble || is_congested)
+        SourceLoad::new(base, is_degraded || is_congested)
     }
 
     fn sustained_rate(&self) -> Option<f64> {
@@ -321,36 +323,36 @@ impl RemoteSource for MeteredSource {
     }
 
     async fn root(&self, by: &RequestContext) -> Result<ObjectInfo> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.root(by).await
     }
 
     async fn lookup_attributes(
         &self,
         by: &RequestContext,
-        place: &LookupTarget,
+        target: &LookupTarget,
         want: LookupOptions,
     ) -> Result<LookupResult> {
-        let lookup = |want| async move { self.inner()?.lookup_attributes(by, place, want).await };
-        self.metered_lookup(by, (1, want), lookup, came_along).await
+        let lookup = |want| async move { self.inner()?.lookup_attributes(by, target, want).await };
+        self.metered_lookup(by, (1, want), lookup, piggybacked_bytes).await
     }
 
     async fn lookup_attributes_many(
         &self,
         by: &RequestContext,
-        places: &[LookupTarget],
+        targets: &[LookupTarget],
         want: LookupOptions,
     ) -> Result<Vec<Result<LookupResult>>> {
-        if places.is_empty() {
+        if targets.is_empty() {
             return Ok(Vec::new());
         }
-        let lookup = |want| async move { self.inner()?.lookup_attributes_many(by, places, want).await };
-        let delivered = |seen: &Vec<Result<LookupResult>>| seen.iter().flatten().map(came_along).sum();
-        self.metered_lookup(by, (places.len(), want), lookup, delivered).await
+        let lookup = |want| async move { self.inner()?.lookup_attributes_many(by, targets, want).await };
+        let delivered = |result: &Vec<Result<LookupResult>>| result.iter().flatten().map(piggybacked_bytes).sum();
+        self.metered_lookup(by, (targets.len(), want), lookup, delivered).await
     }
 
     async fn parent(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.parent(by, dir).await
     }
 
@@ -363,12 +365,12 @@ impl RemoteSource for MeteredSource {
     }
 
     async fn keep_open(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.keep_open(by, file).await
     }
 
     async fn open_to_write(&self, by: &RequestContext, file: &ObjectId) -> Result<()> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.open_to_write(by, file).await
     }
 
@@ -380,21 +382,21 @@ impl RemoteSource for MeteredSource {
         data: Bytes,
         stable: bool,
     ) -> Result<Written> {
-        let said = Charge { write: data.len() as u64, ..PLAIN };
-        self.admit(by, said).await?;
+        let estimate = Charge { write: data.len() as u64, ..NO_DATA };
+        self.admit(by, estimate).await?;
         let written = self.inner()?.write(by, file, offset, data, stable).await;
         let count = written.as_ref().map_or(0, |written| u64::from(written.count));
-        self.settle(said, Charge { write: count, ..PLAIN });
+        self.settle(estimate, Charge { write: count, ..NO_DATA });
         written
     }
 
     async fn commit(&self, by: &RequestContext, file: &ObjectId) -> Result<Committed> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.commit(by, file).await
     }
 
     async fn set_attributes(&self, by: &RequestContext, file: &ObjectId, set: &SetAttributes) -> Result<WccData> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.set_attributes(by, file, set).await
     }
 
@@ -406,7 +408,7 @@ impl RemoteSource for MeteredSource {
         exclusive: bool,
         set: &SetAttributes,
     ) -> Result<CreateResult> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.create(by, dir, name, exclusive, set).await
     }
 
@@ -418,17 +420,17 @@ impl RemoteSource for MeteredSource {
         object: &NewObject,
         set: &SetAttributes,
     ) -> Result<CreateResult> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.make(by, dir, name, object, set).await
     }
 
     async fn link(&self, by: &RequestContext, file: &ObjectId, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.link(by, file, dir, name).await
     }
 
     async fn remove(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.remove(by, dir, name).await
     }
 
@@ -438,12 +440,12 @@ impl RemoteSource for MeteredSource {
         from: (&ObjectId, &[u8]),
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange)> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.rename(by, from, to).await
     }
 
     async fn remove_existing(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.remove_existing(by, dir, name).await
     }
 
@@ -454,12 +456,12 @@ impl RemoteSource for MeteredSource {
         from: (&ObjectId, &[u8]),
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange)> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.rename_existing(by, object, from, to).await
     }
 
     async fn read_link(&self, by: &RequestContext, link: &ObjectId) -> Result<Bytes> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.read_link(by, link).await
     }
 
@@ -471,15 +473,15 @@ impl RemoteSource for MeteredSource {
         verifier: u64,
         bytes: u32,
     ) -> Result<Page> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         let page = self.inner()?.read_directory(by, dir, cookie, verifier, bytes).await?;
         let listed = page.entries.iter().map(|entry| entry.name.len() as u64 + ENTRY_BYTES).sum();
-        self.settle(PLAIN, Charge { listed, ..PLAIN });
+        self.settle(NO_DATA, Charge { listed, ..NO_DATA });
         Ok(page)
     }
 
     async fn space(&self, by: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.space(by, object).await
     }
 
@@ -491,7 +493,7 @@ impl RemoteSource for MeteredSource {
     }
 
     async fn seek(&self, by: &RequestContext, file: &ObjectId, offset: u64, what: SeekWhat) -> Result<Option<u64>> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.seek(by, file, offset, what).await
     }
 
@@ -503,17 +505,17 @@ impl RemoteSource for MeteredSource {
         length: u64,
         punch: bool,
     ) -> Result<WccData> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.allocate(by, file, offset, length, punch).await
     }
 
     async fn xattr_get(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<Bytes> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.xattr_get(by, file, name).await
     }
 
     async fn xattr_list(&self, by: &RequestContext, file: &ObjectId) -> Result<Vec<Bytes>> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.xattr_list(by, file).await
     }
 
@@ -525,12 +527,12 @@ impl RemoteSource for MeteredSource {
         value: &Bytes,
         how: XattrSet,
     ) -> Result<WccData> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.xattr_set(by, file, name, value, how).await
     }
 
     async fn xattr_remove(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<WccData> {
-        self.admit(by, PLAIN).await?;
+        self.admit(by, NO_DATA).await?;
         self.inner()?.xattr_remove(by, file, name).await
     }
 

@@ -15,21 +15,21 @@ use tokio::{
 };
 
 /// Reserved source ports, which exports with the `secure` option require. The range avoids most well-known services.
-const RESERVED: std::ops::Range<u16> = 665..1024;
+const RESERVED_PORTS: std::ops::Range<u16> = 665..1024;
 /// Timeout for name resolution, so that an unresponsive resolver cannot block a reconnect.
-const RESOLVE_LIMIT: Duration = Duration::from_secs(5);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Reserved ports to try, because an earlier connection with the same address pair may still linger.
 const PORT_TRIES: usize = 8;
 
-/// Resolves a host. `before` comes first if it is still among the addresses.
-pub(crate) async fn addresses(host: &str, port: u16, before: Option<SocketAddr>) -> io::Result<Vec<SocketAddr>> {
-    let found = timeout(RESOLVE_LIMIT, tokio::net::lookup_host((host, port)))
+/// Resolves a host. `preferred` comes first if it is still among the addresses.
+pub(crate) async fn addresses(host: &str, port: u16, preferred: Option<SocketAddr>) -> io::Result<Vec<SocketAddr>> {
+    let found = timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((host, port)))
         .await
         .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "name resolution timed out"))??;
     let mut addresses: Vec<SocketAddr> = found.collect();
     addresses.dedup();
-    if let Some(place) = addresses.iter().position(|address| Some(*address) == before) {
-        addresses.swap(0, place);
+    if let Some(index) = addresses.iter().position(|address| Some(*address) == preferred) {
+        addresses.swap(0, index);
     }
     if addresses.is_empty() {
         Err(io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address"))
@@ -54,10 +54,10 @@ pub(crate) async fn connect(address: SocketAddr, reserved: bool, limit: Duration
         .await
         .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "connection timed out"))??;
     stream.set_nodelay(true)?;
-    let alive =
+    let keepalive =
         TcpKeepalive::new().with_time(Duration::from_secs(15)).with_interval(Duration::from_secs(5)).with_retries(3);
     // Failure is harmless: a dead peer is then detected later, by a call that times out.
-    let _ = SockRef::from(&stream).set_tcp_keepalive(&alive);
+    let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
     // Closing resets the connection, so that the kernel does not retransmit a mutation that was abandoned.
     SockRef::from(&stream).set_linger(Some(Duration::ZERO))?;
     Ok(stream)
@@ -66,11 +66,11 @@ pub(crate) async fn connect(address: SocketAddr, reserved: bool, limit: Duration
 /// A socket on a free reserved port; `None` if there is none or the process may not.
 fn reserved_socket(address: SocketAddr) -> Option<TcpSocket> {
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let count = RESERVED.end - RESERVED.start;
+    let count = RESERVED_PORTS.end - RESERVED_PORTS.start;
     let start = (uuid::Uuid::new_v4().as_u128() % u128::from(count)) as u16;
     for step in 0..count {
         let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }.ok()?;
-        let port = RESERVED.start + (start + step) % count;
+        let port = RESERVED_PORTS.start + (start + step) % count;
         match socket.bind(SocketAddr::new(any, port)) {
             Ok(()) => return Some(socket),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
@@ -93,9 +93,9 @@ mod tests {
         let stream = connect(address, true, Duration::from_secs(5)).await.unwrap();
         let port = stream.local_addr().unwrap().port();
         // Binding a reserved port needs root or a capability. The connection must succeed either way.
-        let may = std::net::TcpListener::bind("127.0.0.1:664").is_ok();
-        assert_eq!(RESERVED.contains(&port), may, "port {port}");
+        let is_privileged = std::net::TcpListener::bind("127.0.0.1:664").is_ok();
+        assert_eq!(RESERVED_PORTS.contains(&port), is_privileged, "port {port}");
         let plain = connect(address, false, Duration::from_secs(5)).await.unwrap();
-        assert!(!RESERVED.contains(&plain.local_addr().unwrap().port()));
+        assert!(!RESERVED_PORTS.contains(&plain.local_addr().unwrap().port()));
     }
 }

@@ -27,7 +27,7 @@ pub struct Access(Option<Arc<Secret>>);
 /// An HMAC of the token under a random key, so that a comparison does not reveal how much of a guess is correct.
 struct Secret {
     key: hmac::Key,
-    code: hmac::Tag,
+    mac: hmac::Tag,
 }
 
 impl fmt::Debug for Access {
@@ -44,8 +44,8 @@ impl Access {
     pub fn new(token: Option<&Token>) -> Result<Self, ring::error::Unspecified> {
         let Some(token) = token else { return Ok(Self::default()) };
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new())?;
-        let code = hmac::sign(&key, token.0.as_bytes());
-        Ok(Self(Some(Arc::new(Secret { key, code }))))
+        let mac = hmac::sign(&key, token.0.as_bytes());
+        Ok(Self(Some(Arc::new(Secret { key, mac }))))
     }
 
     /// Whether a token is required.
@@ -54,11 +54,11 @@ impl Access {
     }
 
     /// Whether a request with these headers may act.
-    pub(super) fn judge(&self, headers: &HeaderMap) -> Result<(), Refusal> {
-        let is_meant = headers.get(HEADER).is_some_and(|value| value == "1");
+    pub(super) fn authorize(&self, headers: &HeaderMap) -> Result<(), Refusal> {
+        let has_header = headers.get(HEADER).is_some_and(|value| value == "1");
         let origin = headers.get(header::ORIGIN);
         let Some(secret) = &self.0 else {
-            if is_meant && origin.is_none() {
+            if has_header && origin.is_none() {
                 return Ok(());
             }
             return refuse(
@@ -66,15 +66,15 @@ impl Access {
                 "admin actions require the header `X-Forebay: 1`; web pages are refused without an admin token",
             );
         };
-        if !is_meant || (origin.is_some() && !is_own_page(headers)) {
+        if !has_header || (origin.is_some() && !is_same_origin(headers)) {
             return refuse(
                 StatusCode::FORBIDDEN,
                 "admin actions require the header `X-Forebay: 1`; web pages other than this node's are refused",
             );
         }
-        let given = headers.get(header::AUTHORIZATION).map(|value| value.as_bytes().strip_prefix(SCHEME.as_bytes()));
-        match given {
-            Some(Some(token)) if hmac::verify(&secret.key, token, secret.code.as_ref()).is_ok() => Ok(()),
+        let bearer = headers.get(header::AUTHORIZATION).map(|value| value.as_bytes().strip_prefix(SCHEME.as_bytes()));
+        match bearer {
+            Some(Some(token)) if hmac::verify(&secret.key, token, secret.mac.as_ref()).is_ok() => Ok(()),
             None => refuse(
                 StatusCode::UNAUTHORIZED,
                 &format!("admin token required: use --admin-token-file FILE or set {ADMIN_TOKEN_VARIABLE}"),
@@ -84,12 +84,12 @@ impl Access {
     }
 }
 
-fn refuse(code: StatusCode, why: &str) -> Result<(), Refusal> {
-    Err(Refusal(code, why.into()))
+fn refuse(code: StatusCode, reason: &str) -> Result<(), Refusal> {
+    Err(Refusal(code, reason.into()))
 }
 
 /// Whether the request is same-origin.
-fn is_own_page(headers: &HeaderMap) -> bool {
+fn is_same_origin(headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let origin = text(header::ORIGIN).and_then(|origin| origin.split_once("://")).map(|(_, authority)| authority);
     origin.zip(text(header::HOST)).is_some_and(|(origin, host)| origin.eq_ignore_ascii_case(host))
@@ -103,7 +103,7 @@ mod tests {
     fn actions_are_authorised_by_header_origin_and_token() {
         let open = Access::default();
         let closed = Access::new(Some(&Token("0123456789abcdef".into()))).unwrap();
-        let [meant, host] = [(HEADER, "1"), ("host", "10.0.0.1:9049")];
+        let [marker, host] = [(HEADER, "1"), ("host", "10.0.0.1:9049")];
         let [own, foreign, null] =
             ["http://10.0.0.1:9049", "http://evil.example", "null"].map(|origin| ("origin", origin));
         let [right, wrong, short, basic] =
@@ -111,23 +111,23 @@ mod tests {
                 .map(|value| ("authorization", value));
         type Headers<'a> = &'a [(&'static str, &'static str)];
         let table: &[(Headers<'_>, u16, u16)] = &[
-            (&[host, meant], 200, 401),
+            (&[host, marker], 200, 401),
             (&[host], 403, 403),
             (&[host, right], 403, 403),
-            (&[host, meant, right], 200, 200),
-            (&[host, meant, wrong], 200, 401),
-            (&[host, meant, short], 200, 401),
-            (&[host, meant, basic], 200, 401),
-            (&[host, meant, own], 403, 401),
-            (&[host, meant, own, right], 403, 200),
-            (&[host, meant, foreign, right], 403, 403),
-            (&[host, meant, null, right], 403, 403),
-            (&[meant, own, right], 403, 403),
+            (&[host, marker, right], 200, 200),
+            (&[host, marker, wrong], 200, 401),
+            (&[host, marker, short], 200, 401),
+            (&[host, marker, basic], 200, 401),
+            (&[host, marker, own], 403, 401),
+            (&[host, marker, own, right], 403, 200),
+            (&[host, marker, foreign, right], 403, 403),
+            (&[host, marker, null, right], 403, 403),
+            (&[marker, own, right], 403, 403),
         ];
-        for (number, (given, without, with)) in table.iter().enumerate() {
+        for (number, (sent, without, with)) in table.iter().enumerate() {
             let mut headers = HeaderMap::new();
-            given.iter().for_each(|(name, value)| drop(headers.insert(*name, value.parse().unwrap())));
-            let code = |access: &Access| access.judge(&headers).map_or_else(|refusal| refusal.0.as_u16(), |()| 200);
+            sent.iter().for_each(|(name, value)| drop(headers.insert(*name, value.parse().unwrap())));
+            let code = |access: &Access| access.authorize(&headers).map_or_else(|refusal| refusal.0.as_u16(), |()| 200);
             assert_eq!((code(&open), code(&closed)), (*without, *with), "row {number}");
         }
         assert!(!format!("{closed:?}").contains("0123"));

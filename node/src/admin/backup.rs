@@ -11,12 +11,15 @@ use serde::{Deserialize, Serialize};
 use super::AdminState;
 use crate::backup::{
     RECOVERY_VARIABLE,
-    keeper::{Standing, wall_ms},
+    scheduler::{BackupStatus, wall_ms},
 };
+
+#[doc(hidden)]
+pub use crate::compat::admin_backup::*;
 
 /// The status of one backup destination.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
-pub struct CopyStatus {
+pub struct DestinationStatus {
     pub to: String,
     /// Seconds since the last backup, if this process wrote one.
     pub age_seconds: Option<u64>,
@@ -27,33 +30,27 @@ pub struct CopyStatus {
     pub error: Option<String>,
 }
 
-impl CopyStatus {
-    pub(super) fn of(standing: Standing) -> Self {
-        let age_seconds = standing.made_ms.map(|made_ms| wall_ms().saturating_sub(made_ms) / 1000);
-        Self {
-            to: standing.to,
-            age_seconds,
-            bytes: standing.bytes,
-            is_current: standing.is_current,
-            error: standing.error,
-        }
+impl DestinationStatus {
+    pub(super) fn of(status: BackupStatus) -> Self {
+        let age_seconds = status.made_ms.map(|made_ms| wall_ms().saturating_sub(made_ms) / 1000);
+        Self { to: status.to, age_seconds, bytes: status.bytes, is_current: status.is_current, error: status.error }
     }
 }
 
 /// Streams a backup. It is complete only if it ends with the end marker.
-pub async fn answer(State(state): State<AdminState>, headers: HeaderMap) -> Response {
+pub async fn handle(State(state): State<AdminState>, headers: HeaderMap) -> Response {
     // A backup needs authorisation, although it is read-only and encrypted.
-    if let Err(refusal) = state.access.judge(&headers) {
+    if let Err(refusal) = state.access.authorize(&headers) {
         return refusal.into_response();
     }
     let Some(backup) = &state.backup else {
-        let why = format!(
+        let reason = format!(
             "cannot create a backup: this node has no recovery key; start it with --recovery-key-file FILE or \
              {RECOVERY_VARIABLE} set\n"
         );
-        return (StatusCode::CONFLICT, why).into_response();
+        return (StatusCode::CONFLICT, reason).into_response();
     };
-    match backup.copier().copy(wall_ms()).await {
+    match backup.producer().backup(wall_ms()).await {
         Ok(pieces) => {
             let stream = futures_util::stream::unfold(pieces, |mut pieces| async move {
                 let piece = pieces.recv().await?;
@@ -61,6 +58,6 @@ pub async fn answer(State(state): State<AdminState>, headers: HeaderMap) -> Resp
             });
             ([(header::CONTENT_TYPE, "application/octet-stream")], Body::from_stream(stream)).into_response()
         }
-        Err(why) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{why}\n")).into_response(),
+        Err(reason) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{reason}\n")).into_response(),
     }
 }

@@ -46,9 +46,9 @@ pub const PATHS_MAX: usize = 1024;
 /// Maximum concurrent jobs. Each may be fetching a whole tree.
 const JOBS_MAX: usize = 4;
 /// Time between two lines of progress.
-const PROGRESS: Duration = Duration::from_millis(500);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Response lines that are buffered for a slow reader.
-const LINES: usize = 256;
+const BUFFERED_LINES: usize = 256;
 
 /// A cache management operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,38 +148,38 @@ impl IntoResponse for Refusal {
 }
 
 #[derive(Clone)]
-struct Manage {
+struct JobContext {
     admin: AdminState,
     jobs: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
 /// A requested path, resolved to its export.
-struct Wanted {
+struct ResolvedPath {
     source: Arc<CachedSource>,
     user: Credentials,
     label: String,
     /// The path relative to the export's root.
-    inside: String,
+    relative: String,
 }
 
 /// The routes. `stop` cancels running jobs.
 pub fn routes(admin: AdminState, stop: CancellationToken) -> Router {
-    let manage = Manage { admin, jobs: Arc::new(Semaphore::new(JOBS_MAX)), stop };
-    let route = |router: Router<Manage>, verb: Verb| {
-        let handler = move |state, headers, body| answer(verb, state, headers, body);
+    let context = JobContext { admin, jobs: Arc::new(Semaphore::new(JOBS_MAX)), stop };
+    let route = |router: Router<JobContext>, verb: Verb| {
+        let handler = move |state, headers, body| handle(verb, state, headers, body);
         router.route(&format!("/v1/{}", verb.name()), post(handler))
     };
-    Verb::ALL.into_iter().fold(Router::new(), route).with_state(manage)
+    Verb::ALL.into_iter().fold(Router::new(), route).with_state(context)
 }
 
-async fn answer(
+async fn handle(
     verb: Verb,
-    State(manage): State<Manage>,
+    State(context): State<JobContext>,
     headers: HeaderMap,
     Json(request): Json<Request>,
 ) -> Result<Response, Refusal> {
-    manage.admin.access.judge(&headers)?;
+    context.admin.access.authorize(&headers)?;
     let pattern = request.r#match.as_deref().map(glob).transpose()?;
     if request.paths.is_empty() || request.paths.len() > PATHS_MAX {
         return Err(Refusal(StatusCode::BAD_REQUEST, format!("expected 1 to {PATHS_MAX} paths")));
@@ -188,20 +188,20 @@ async fn answer(
     if !(1..=PARALLEL_MAX).contains(&parallel) {
         return Err(Refusal(StatusCode::BAD_REQUEST, format!("parallel: expected 1 to {PARALLEL_MAX}")));
     }
-    let tree = manage.admin.server.namespace.tree();
-    let wanted = request.paths.iter().map(|path| wanted(tree.exports(), path)).collect::<Result<Vec<_>, _>>()?;
+    let tree = context.admin.server.namespace.tree();
+    let paths = request.paths.iter().map(|path| resolve(tree.exports(), path)).collect::<Result<Vec<_>, _>>()?;
     let pins = verb == Verb::Pin || (verb == Verb::Warm && request.pin);
-    if pins && wanted.iter().any(|wanted| wanted.source.cache().stats().nvme.capacity == 0) {
-        let why = "cannot pin: this node has no NVMe store (start it with --cache DIR), or the store has failed";
-        return Err(Refusal(StatusCode::CONFLICT, why.into()));
+    if pins && paths.iter().any(|path| path.source.cache().stats().nvme.capacity == 0) {
+        let reason = "cannot pin: this node has no NVMe store (start it with --cache DIR), or the store has failed";
+        return Err(Refusal(StatusCode::CONFLICT, reason.into()));
     }
     let busy =
         || Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("busy: {JOBS_MAX} cache commands are already running"));
-    let permit = manage.jobs.clone().try_acquire_owned().map_err(|_| busy())?;
-    let (lines, reader) = mpsc::channel(LINES);
+    let permit = context.jobs.clone().try_acquire_owned().map_err(|_| busy())?;
+    let (lines, reader) = mpsc::channel(BUFFERED_LINES);
     let options = WarmOptions { parallel, pin: pins };
-    let job = Job { verb, request, wanted, pattern, options, lines };
-    tokio::spawn(run(job, manage.stop, permit));
+    let job = Job { verb, request, paths, pattern, options, lines };
+    tokio::spawn(run(job, context.stop, permit));
     let stream = futures_util::stream::unfold(reader, |mut reader: mpsc::Receiver<Line>| async move {
         let line = reader.recv().await?;
         Some((serde_json::to_vec(&line).map(|line| Bytes::from([&line[..], b"\n"].concat())), reader))
@@ -215,28 +215,29 @@ fn glob(text: &str) -> Result<GlobMatcher, Refusal> {
 }
 
 /// Finds the export whose name is the longest prefix of `path`.
-fn wanted(exports: &[Arc<Export>], path: &str) -> Result<Wanted, Refusal> {
+fn resolve(exports: &[Arc<Export>], path: &str) -> Result<ResolvedPath, Refusal> {
     if !path.starts_with('/') {
         return Err(Refusal(
             StatusCode::BAD_REQUEST,
             format!("{path}: expected a path that begins with an export name, such as /data/models"),
         ));
     }
-    let inside = |export: &Export| {
+    let relative_to = |export: &Export| {
         let rest = path.strip_prefix(export.name.trim_end_matches('/'))?;
         (rest.is_empty() || rest.starts_with('/')).then(|| rest.to_owned())
     };
-    let found = exports.iter().filter_map(|export| Some((export, inside(export)?)));
-    let Some((export, inside)) = found.max_by_key(|(export, _)| export.name.len()) else {
+    let found = exports.iter().filter_map(|export| Some((export, relative_to(export)?)));
+    let Some((export, relative)) = found.max_by_key(|(export, _)| export.name.len()) else {
         let names: Vec<&str> = exports.iter().map(|export| export.name.as_str()).collect();
-        let why = format!("{path} is not in any export; exports: {}", names.join(" "));
-        return Err(Refusal(StatusCode::NOT_FOUND, why));
+        let reason = format!("{path} is not in any export; exports: {}", names.join(" "));
+        return Err(Refusal(StatusCode::NOT_FOUND, reason));
     };
     let Some(Source::Cached(source)) = Source::of(&*export.volume) else {
-        let why = format!("{path}: export {} is a local directory ({}), which is not cached", export.name, export.url);
-        return Err(Refusal(StatusCode::CONFLICT, why));
+        let reason =
+            format!("{path}: export {} is a local directory ({}), which is not cached", export.name, export.url);
+        return Err(Refusal(StatusCode::CONFLICT, reason));
     };
-    Ok(Wanted { source, user: superuser(export), label: path.into(), inside })
+    Ok(ResolvedPath { source, user: superuser(export), label: path.into(), relative })
 }
 
 /// Root's credentials after the export's squashing.
@@ -249,7 +250,7 @@ fn superuser(export: &Export) -> Credentials {
 struct Job {
     verb: Verb,
     request: Request,
-    wanted: Vec<Wanted>,
+    paths: Vec<ResolvedPath>,
     pattern: Option<GlobMatcher>,
     options: WarmOptions,
     lines: mpsc::Sender<Line>,
@@ -265,78 +266,78 @@ async fn run(job: Job, stop: CancellationToken, _permit: OwnedSemaphorePermit) {
 }
 
 async fn report(job: &Job) {
-    let (tally, began) = (progress::Progress::default(), Instant::now());
+    let (tracker, started) = (progress::Progress::default(), Instant::now());
     // One cache serves all exports.
     let evicted = || {
-        let stats = job.wanted.first().map(|wanted| wanted.source.cache().stats()).unwrap_or_default();
+        let stats = job.paths.first().map(|path| path.source.cache().stats()).unwrap_or_default();
         if stats.nvme.capacity > 0 { stats.nvme.evictions } else { stats.ram.evictions }
     };
     let evicted_before = evicted();
-    let mut ticks = tokio::time::interval(PROGRESS);
-    let mut work = pin!(all(job, &tally));
+    let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
+    let mut work = pin!(process_paths(job, &tracker));
     loop {
         tokio::select! {
             () = &mut work => break,
             _ = ticks.tick() => {
-                let (totals, current) = tally.now();
+                let (totals, current) = tracker.now();
                 // Drop the progress line if the reader is slow.
                 let _ = job.lines.try_send(Line::Progress { totals, current });
             }
         }
     }
-    let (totals, seconds) = (tally.now().0, began.elapsed().as_secs_f64());
+    let (totals, seconds) = (tracker.now().0, started.elapsed().as_secs_f64());
     let rate = totals.fetched_bytes as f64 / seconds.max(0.001);
     let evicted_chunks = evicted().saturating_sub(evicted_before);
-    let report = Report { totals, failures: tally.failures(), seconds, rate, evicted_chunks };
+    let report = Report { totals, failures: tracker.failures(), seconds, rate, evicted_chunks };
     let _ = job.lines.send(Line::Report(report)).await;
 }
 
 /// Processes the paths in sequence.
-async fn all(job: &Job, tally: &progress::Progress) {
-    for wanted in &job.wanted {
-        let before = tally.now().0;
-        match target(job, wanted).await {
-            Ok(target) => one(job, &target, tally).await,
-            Err(why) => tally.fail(wanted.label.clone(), why),
+async fn process_paths(job: &Job, tracker: &progress::Progress) {
+    for path in &job.paths {
+        let before = tracker.now().0;
+        match target(job, path).await {
+            Ok(target) => process_target(job, &target, tracker).await,
+            Err(reason) => tracker.fail(path.label.clone(), reason),
         }
-        let totals = tally.now().0.since(&before);
-        if job.lines.send(Line::Path { path: wanted.label.clone(), totals }).await.is_err() {
+        let totals = tracker.now().0.since(&before);
+        if job.lines.send(Line::Path { path: path.label.clone(), totals }).await.is_err() {
             return;
         }
     }
     if matches!(job.verb, Verb::Warm | Verb::Pin | Verb::Unpin)
-        && let Some(wanted) = job.wanted.first()
+        && let Some(path) = job.paths.first()
     {
         // Flush, so that fetched data and pins survive a restart after the reply. Store errors show in the metrics.
-        let _ = wanted.source.cache().flush().await;
+        let _ = path.source.cache().flush().await;
     }
 }
 
-async fn target(job: &Job, wanted: &Wanted) -> Result<Target, String> {
-    let found = wanted.source.resolve_path(&wanted.user, wanted.inside.as_bytes()).await;
-    let (top, above) = found.map_err(|error| error.to_string())?;
-    let name = wanted.inside.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+async fn target(job: &Job, path: &ResolvedPath) -> Result<Target, String> {
+    let found = path.source.resolve_path(&path.user, path.relative.as_bytes()).await;
+    let (top, ancestors) = found.map_err(|error| error.to_string())?;
+    let name = path.relative.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     Ok(Target {
-        source: wanted.source.clone(),
-        user: wanted.user.clone(),
+        source: path.source.clone(),
+        user: path.user.clone(),
         top,
-        above,
+        above: ancestors,
         name: Bytes::copy_from_slice(name.as_bytes()),
-        label: wanted.label.clone(),
+        label: path.label.clone(),
         pattern: job.pattern.clone(),
     })
 }
 
-async fn one(job: &Job, target: &Target, tally: &progress::Progress) {
+async fn process_target(job: &Job, target: &Target, tracker: &progress::Progress) {
     match job.verb {
-        Verb::Warm => target.warm(&job.options, tally).await,
-        Verb::Pin if !job.request.no_warm => target.warm(&job.options, tally).await,
-        Verb::Pin => target.pin(true, tally).await,
-        Verb::Unpin => target.pin(false, tally).await,
-        Verb::Evict => target.evict(tally).await,
+        Verb::Warm => target.warm(&job.options, tracker).await,
+        Verb::Pin if !job.request.no_warm => target.warm(&job.options, tracker).await,
+        Verb::Pin => target.pin(true, tracker).await,
+        Verb::Unpin => target.pin(false, tracker).await,
+        Verb::Evict => target.evict(tracker).await,
         Verb::Check if job.request.files => {
-            let (rows, mut files) = mpsc::channel(LINES);
-            let told = async {
+            let (rows, mut files) = mpsc::channel(BUFFERED_LINES);
+            let forward = async {
                 while let Some(row) = files.recv().await {
                     if job.lines.send(Line::File(row)).await.is_err() {
                         return;
@@ -346,11 +347,11 @@ async fn one(job: &Job, target: &Target, tally: &progress::Progress) {
             let check = async {
                 // Move the sender in: dropping it after the check ends the forwarding loop.
                 let rows = rows;
-                target.check(tally, Some(&rows)).await;
+                target.check(tracker, Some(&rows)).await;
             };
-            tokio::join!(check, told);
+            tokio::join!(check, forward);
         }
-        Verb::Check => target.check(tally, None).await,
+        Verb::Check => target.check(tracker, None).await,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Cluster membership as one node sees it.
 
-use forebay_cluster::life::Cluster;
+use forebay_cluster::membership::Cluster;
 use forebay_meta::state::{NodeRecord, NodeState};
 use serde::{Deserialize, Serialize};
 
@@ -72,15 +72,15 @@ pub struct Member {
 impl Members {
     /// Reads the membership from this node's replica.
     pub fn of(cluster: &Cluster) -> Self {
-        let group = cluster.plane.group().status();
-        let last = group.last.unwrap_or(0);
+        let raft = cluster.plane.group().status();
+        let last = raft.last.unwrap_or(0);
         let member = |id: u64, record: &NodeRecord, now_ms: u64| {
-            let role = match (group.settled_voters.contains(&id), group.members.contains_key(&id)) {
+            let role = match (raft.settled_voters.contains(&id), raft.members.contains_key(&id)) {
                 (true, _) => "voter",
                 (_, true) => "learner",
                 _ => "-",
             };
-            let matched = group.matched.get(&id).copied().flatten();
+            let matched = raft.matched.get(&id).copied().flatten();
             Member {
                 node: id,
                 state: state_name(record.state).into(),
@@ -96,9 +96,9 @@ impl Members {
         cluster.plane.read(|state| Self {
             name: cluster.name.clone(),
             me: cluster.me.0,
-            leader: group.leader,
-            term: group.term,
-            applied: group.applied.unwrap_or(0),
+            leader: raft.leader,
+            term: raft.term,
+            applied: raft.applied.unwrap_or(0),
             ring_epoch: state.nodes.ring().epoch,
             ring_members: state.nodes.ring().members.len(),
             nodes: state.nodes.iter().map(|(id, record)| member(id.0, record, state.now_ms)).collect(),

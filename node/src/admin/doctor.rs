@@ -8,7 +8,7 @@ mod configuration;
 pub mod diagnose;
 pub mod members;
 pub mod sample;
-mod waiting;
+mod source_waits;
 
 use std::{collections::HashMap, time::Duration};
 
@@ -24,9 +24,12 @@ use serde::{Deserialize, Serialize};
 use super::{
     AdminState,
     cluster::Members,
-    others::{self, Question},
+    fanout::{self, AdminRequest},
     waits::Waits,
 };
+
+#[doc(hidden)]
+pub use crate::compat::doctor::*;
 
 /// Default seconds between the samples.
 pub const INTERVAL: f64 = 2.0;
@@ -35,7 +38,7 @@ const INTERVAL_MIN: f64 = 0.5;
 /// Maximum interval, which bounds the duration of a request.
 const INTERVAL_MAX: f64 = 60.0;
 /// Time allowed for a peer's response, in addition to the interval.
-const PATIENCE: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -60,13 +63,13 @@ pub struct Finding {
     pub advice: String,
 }
 
-fn say(found: &mut Vec<Finding>, severity: Severity, what: &str, why: String, advice: &str) {
-    found.push(Finding { severity, what: what.into(), why, advice: advice.into() });
+fn add_finding(findings: &mut Vec<Finding>, severity: Severity, what: &str, why: String, advice: &str) {
+    findings.push(Finding { severity, what: what.into(), why, advice: advice.into() });
 }
 
 /// The node's activity between the samples. Counts are per second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Figures {
+pub struct Activity {
     /// Seconds between the samples.
     pub seconds: f64,
     pub operations: f64,
@@ -93,12 +96,12 @@ pub struct Figures {
 pub struct Diagnosis {
     /// Most severe first; empty if there is no bottleneck.
     pub findings: Vec<Finding>,
-    pub figures: Figures,
+    pub figures: Activity,
 }
 
 /// A finding and the node that it concerns.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Found {
+pub struct NodeFinding {
     /// `None`: the finding concerns the whole cluster.
     pub node: Option<u64>,
     #[serde(flatten)]
@@ -107,21 +110,21 @@ pub struct Found {
 
 /// One node's activity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct NodeFigures {
+pub struct NodeActivity {
     pub node: u64,
-    pub figures: Figures,
+    pub figures: Activity,
 }
 
 /// The diagnosis of all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClusterDiagnosis {
     /// Most severe first.
-    pub findings: Vec<Found>,
-    pub nodes: Vec<NodeFigures>,
+    pub findings: Vec<NodeFinding>,
+    pub nodes: Vec<NodeActivity>,
 }
 
 /// Handles `GET /v1/doctor`.
-pub async fn answer(
+pub async fn handle(
     State(state): State<AdminState>,
     Query(query): Query<HashMap<String, String>>,
 ) -> Result<Json<Diagnosis>, (StatusCode, String)> {
@@ -132,12 +135,14 @@ pub async fn answer(
 }
 
 /// Handles `GET /v1/doctor/cluster`.
-pub async fn answer_for_all(
+pub async fn handle_cluster(
     State(state): State<AdminState>,
     Query(query): Query<HashMap<String, String>>,
 ) -> Result<Json<ClusterDiagnosis>, (StatusCode, String)> {
     let mut diagnosis = examine_all(&state, interval(&query)?).await;
-    diagnosis.findings.extend(configuration::findings(&state).into_iter().map(|finding| Found { node: None, finding }));
+    diagnosis
+        .findings
+        .extend(configuration::findings(&state).into_iter().map(|finding| NodeFinding { node: None, finding }));
     diagnosis.findings.sort_by_key(|found| std::cmp::Reverse(found.finding.severity));
     Ok(Json(diagnosis))
 }
@@ -145,8 +150,9 @@ pub async fn answer_for_all(
 fn interval(query: &HashMap<String, String>) -> Result<Duration, (StatusCode, String)> {
     let interval = query.get("interval").map_or(Ok(INTERVAL), |text| text.parse::<f64>());
     let interval = interval.ok().filter(|seconds| (INTERVAL_MIN..=INTERVAL_MAX).contains(seconds));
-    let wrong = || (StatusCode::BAD_REQUEST, format!("interval: expected {INTERVAL_MIN} to {INTERVAL_MAX} seconds\n"));
-    interval.map(Duration::from_secs_f64).ok_or_else(wrong)
+    let invalid =
+        || (StatusCode::BAD_REQUEST, format!("interval: expected {INTERVAL_MIN} to {INTERVAL_MAX} seconds\n"));
+    interval.map(Duration::from_secs_f64).ok_or_else(invalid)
 }
 
 /// The name that [`examine`] had in release 0.1.0.
@@ -160,30 +166,30 @@ pub async fn examine(state: &AdminState, interval: Duration) -> Diagnosis {
     let (before, waits_before) = (Sample::take(state), Waits::of(&state.network));
     tokio::time::sleep(interval).await;
     let after = Sample::take(state);
-    let (mut findings, figures) = (diagnose(&before, &after), diagnose::figures(&before, &after));
-    waiting::findings(&Waits::of(&state.network).since(&waits_before), figures.seconds, &mut findings);
-    Diagnosis { findings, figures }
+    let (mut findings, activity) = (diagnose(&before, &after), diagnose::activity(&before, &after));
+    source_waits::findings(&Waits::of(&state.network).since(&waits_before), activity.seconds, &mut findings);
+    Diagnosis { findings, figures: activity }
 }
 
 /// Logs a warning at startup for each certificate problem.
 pub fn warn_of_certificates(state: &AdminState) {
-    let mut found = Vec::new();
-    certificates::judge(&sample::certificates_at_start(state), &mut found);
-    found.iter().for_each(|finding| tracing::warn!("{}. {}", finding.why, finding.advice));
+    let mut findings = Vec::new();
+    certificates::check(&sample::certificates_at_start(state), &mut findings);
+    findings.iter().for_each(|finding| tracing::warn!("{}. {}", finding.why, finding.advice));
 }
 
 /// Examines all nodes at the same time.
 async fn examine_all(state: &AdminState, interval: Duration) -> ClusterDiagnosis {
     // Read the membership first: a node that fails during the request was still expected to respond.
     let members = state.cluster.as_deref().map(Members::of);
-    let question = Question::Doctor { interval_ms: u64::try_from(interval.as_millis()).unwrap_or(u64::MAX) };
-    let asking = async {
+    let request = AdminRequest::Doctor { interval_ms: u64::try_from(interval.as_millis()).unwrap_or(u64::MAX) };
+    let peers = async {
         match &state.cluster {
-            Some(cluster) => others::ask_all::<Diagnosis>(cluster, question, interval + PATIENCE).await,
-            None => others::Answered::new(),
+            Some(cluster) => fanout::call_all::<Diagnosis>(cluster, request, interval + RESPONSE_TIMEOUT).await,
+            None => fanout::Responses::new(),
         }
     };
-    let (mine, mut told) = tokio::join!(examine(state, interval), asking);
-    told.insert(state.server.home().node.0, Ok(mine));
-    members::gather(members.as_ref(), told)
+    let (local, mut diagnoses) = tokio::join!(examine(state, interval), peers);
+    diagnoses.insert(state.server.home().node.0, Ok(local));
+    members::gather(members.as_ref(), diagnoses)
 }

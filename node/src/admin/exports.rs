@@ -21,12 +21,15 @@ use crate::{
     exports::{Applied, Exports},
 };
 
-/// The error for an attempt to change an export's source with `set`.
-pub const SOURCE_STAYS: &str = "an export's source cannot be changed, because clients' filehandles refer to it; use \
+#[doc(hidden)]
+pub use crate::compat::admin_exports::*;
+
+/// The error for an attempt to change an export's source with `record_to_set`.
+pub const SOURCE_IS_FIXED: &str = "an export's source cannot be changed, because clients' filehandles refer to it; use \
     `forebay export rm`, then `forebay export add`";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Listed {
+pub struct ExportList {
     /// The cluster's name; `None` for a standalone node.
     pub cluster: Option<String>,
     /// In order of their names.
@@ -54,9 +57,9 @@ pub struct Change {
     pub name: String,
     /// `add`: the source's URL.
     pub source: Option<String>,
-    /// `add`: all options. `set`: the options to change.
+    /// `add`: all options. `record_to_set`: the options to change.
     pub options: Vec<String>,
-    /// `set`: reset all other options to their defaults.
+    /// `record_to_set`: reset all other options to their defaults.
     pub reset: bool,
     /// `rm`: remove the export even if clients have files open.
     pub force: bool,
@@ -64,7 +67,7 @@ pub struct Change {
 
 /// A change that was committed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Changed {
+pub struct ChangeResult {
     /// `/name`.
     pub name: String,
     /// The export's options after the change.
@@ -83,7 +86,7 @@ enum Verb {
 pub fn routes(admin: AdminState) -> Router {
     let change = |verb: Verb| {
         post(move |State(admin): State<AdminState>, headers: HeaderMap, Json(change): Json<Change>| async move {
-            answer(verb, &admin, &headers, change).await.map(Json)
+            handle(verb, &admin, &headers, change).await.map(Json)
         })
     };
     Router::new()
@@ -94,7 +97,7 @@ pub fn routes(admin: AdminState) -> Router {
         .with_state(admin)
 }
 
-async fn list(State(admin): State<AdminState>) -> Json<Listed> {
+async fn list(State(admin): State<AdminState>) -> Json<ExportList> {
     let listed = |(name, record): (&str, &ExportRecord)| ListedExport {
         name: name.into(),
         source: record.source.clone(),
@@ -103,27 +106,27 @@ async fn list(State(admin): State<AdminState>) -> Json<Listed> {
     };
     let Some(exports) = &admin.exports else {
         let own = admin.configured.iter().map(|own| listed((&own.name, &own.to_record()))).collect();
-        return Json(Listed { cluster: None, exports: own });
+        return Json(ExportList { cluster: None, exports: own });
     };
-    let mut all: Vec<_> = exports.plane().read(|state| state.exports.iter().map(listed).collect());
+    let mut all: Vec<_> = exports.metadata().read(|state| state.exports.iter().map(listed).collect());
     all.iter_mut().for_each(|export| export.failed = exports.failure(&export.name));
-    Json(Listed { cluster: admin.cluster.as_ref().map(|cluster| cluster.name.clone()), exports: all })
+    Json(ExportList { cluster: admin.cluster.as_ref().map(|cluster| cluster.name.clone()), exports: all })
 }
 
-async fn answer(verb: Verb, admin: &AdminState, headers: &HeaderMap, change: Change) -> Result<Changed, Refusal> {
-    admin.access.judge(headers)?;
+async fn handle(verb: Verb, admin: &AdminState, headers: &HeaderMap, change: Change) -> Result<ChangeResult, Refusal> {
+    admin.access.authorize(headers)?;
     let Some(exports) = &admin.exports else {
-        let why = "cannot change the exports of a standalone node at run time; edit its configuration (--export or \
+        let reason = "cannot change the exports of a standalone node at run time; edit its configuration (--export or \
             [[export]]) and restart it, or run a cluster (forebay serve --cluster)";
-        return Err(conflict(why));
+        return Err(conflict(reason));
     };
-    let _one = exports.changing.lock().await;
+    let _guard = exports.change_lock.lock().await;
     let name = change.name.clone();
     let record = match verb {
-        Verb::Add => Some(added(exports, &change).await?),
-        Verb::Set => Some(set(exports, &change).await?),
+        Verb::Add => Some(record_to_add(exports, &change).await?),
+        Verb::Set => Some(record_to_set(exports, &change).await?),
         Verb::Remove => {
-            may_remove(exports, &change).await?;
+            check_removable(exports, &change).await?;
             None
         }
     };
@@ -131,9 +134,9 @@ async fn answer(verb: Verb, admin: &AdminState, headers: &HeaderMap, change: Cha
         Some(record) => Command::PutExport { name: name.clone(), record: record.clone() },
         None => Command::RemoveExport { name: name.clone() },
     };
-    match exports.plane().propose(command).await {
+    match exports.metadata().propose(command).await {
         Ok(Reply::Done) => {}
-        Ok(Reply::Refused(why)) => return Err(conflict(why)),
+        Ok(Reply::Refused(reason)) => return Err(conflict(reason)),
         Ok(Reply::Absent) => return Err(unknown(exports, &name)),
         Ok(other) => {
             return Err(unavailable(format!("unexpected reply from the metadata store: {other:?} (this is a bug)")));
@@ -141,46 +144,47 @@ async fn answer(verb: Verb, admin: &AdminState, headers: &HeaderMap, change: Cha
         Err(error) => return Err(unavailable(format!("the metadata store did not confirm the change: {error}"))),
     }
     let nodes = exports.applied(&name, record.as_ref()).await;
-    Ok(Changed { name, options: record.map(|record| record.options).unwrap_or_default(), nodes })
+    Ok(ChangeResult { name, options: record.map(|record| record.options).unwrap_or_default(), nodes })
 }
 
 /// Runs a linearizable read of the export table.
-async fn current<R>(exports: &Exports, look: impl FnOnce(&Table) -> R) -> Result<R, Refusal> {
-    let read = exports.plane().read_linearizable(|state| look(&state.exports)).await;
+async fn read_table<R>(exports: &Exports, query: impl FnOnce(&Table) -> R) -> Result<R, Refusal> {
+    let read = exports.metadata().read_linearizable(|state| query(&state.exports)).await;
     read.map_err(|error| unavailable(format!("the metadata store is unavailable; nothing was changed: {error}")))
 }
 
-async fn added(exports: &Exports, change: &Change) -> Result<ExportRecord, Refusal> {
-    let wrong = |error: crate::config::ConfigError| Refusal(StatusCode::BAD_REQUEST, error.0);
+async fn record_to_add(exports: &Exports, change: &Change) -> Result<ExportRecord, Refusal> {
+    let invalid = |error: crate::config::ConfigError| Refusal(StatusCode::BAD_REQUEST, error.0);
     let source = change.source.as_deref().unwrap_or_default();
-    let config = ExportConfig::new(&change.name, source, change.options.iter().map(String::as_str)).map_err(wrong)?;
-    refuse_local(std::slice::from_ref(&config)).map_err(wrong)?;
-    if current(exports, |all| all.export(&change.name).is_some()).await? {
-        let why = format!("export {} already exists; use `forebay export set` to change its options", change.name);
-        return Err(conflict(why));
+    let config = ExportConfig::new(&change.name, source, change.options.iter().map(String::as_str)).map_err(invalid)?;
+    refuse_local(std::slice::from_ref(&config)).map_err(invalid)?;
+    if read_table(exports, |all| all.export(&change.name).is_some()).await? {
+        let reason = format!("export {} already exists; use `forebay export set` to change its options", change.name);
+        return Err(conflict(reason));
     }
-    check_options(exports.plane(), &config).map_err(conflict)?;
+    check_options(exports.metadata(), &config).map_err(conflict)?;
     Ok(config.to_record())
 }
 
-async fn set(exports: &Exports, change: &Change) -> Result<ExportRecord, Refusal> {
+async fn record_to_set(exports: &Exports, change: &Change) -> Result<ExportRecord, Refusal> {
     if change.source.is_some() {
-        return Err(Refusal(StatusCode::BAD_REQUEST, SOURCE_STAYS.into()));
+        return Err(Refusal(StatusCode::BAD_REQUEST, SOURCE_IS_FIXED.into()));
     }
     if change.options.is_empty() && !change.reset {
         return Err(Refusal(StatusCode::BAD_REQUEST, "no options given".into()));
     }
-    let known = current(exports, |all| all.export(&change.name).cloned()).await?;
-    let known = known.ok_or_else(|| unknown(exports, &change.name))?;
-    let options = if change.reset { change.options.clone() } else { changed_options(&known.options, &change.options) };
-    let config = ExportConfig::new(&change.name, &known.source, options.iter().map(String::as_str));
+    let existing = read_table(exports, |all| all.export(&change.name).cloned()).await?;
+    let existing = existing.ok_or_else(|| unknown(exports, &change.name))?;
+    let options =
+        if change.reset { change.options.clone() } else { changed_options(&existing.options, &change.options) };
+    let config = ExportConfig::new(&change.name, &existing.source, options.iter().map(String::as_str));
     let config = config.map_err(|error| Refusal(StatusCode::BAD_REQUEST, error.0))?;
-    check_options(exports.plane(), &config).map_err(conflict)?;
+    check_options(exports.metadata(), &config).map_err(conflict)?;
     Ok(config.to_record())
 }
 
-async fn may_remove(exports: &Exports, change: &Change) -> Result<(), Refusal> {
-    if !current(exports, |all| all.export(&change.name).is_some()).await? {
+async fn check_removable(exports: &Exports, change: &Change) -> Result<(), Refusal> {
+    if !read_table(exports, |all| all.export(&change.name).is_some()).await? {
         return Err(unknown(exports, &change.name));
     }
     if change.force {
@@ -206,15 +210,16 @@ async fn may_remove(exports: &Exports, change: &Change) -> Result<(), Refusal> {
     )))
 }
 
-fn conflict(why: impl Into<String>) -> Refusal {
-    Refusal(StatusCode::CONFLICT, why.into())
+fn conflict(reason: impl Into<String>) -> Refusal {
+    Refusal(StatusCode::CONFLICT, reason.into())
 }
 
-fn unavailable(why: String) -> Refusal {
-    Refusal(StatusCode::SERVICE_UNAVAILABLE, why)
+fn unavailable(reason: String) -> Refusal {
+    Refusal(StatusCode::SERVICE_UNAVAILABLE, reason)
 }
 
 fn unknown(exports: &Exports, name: &str) -> Refusal {
-    let names: Vec<_> = exports.plane().read(|state| state.exports.iter().map(|(name, _)| name.to_owned()).collect());
+    let names: Vec<_> =
+        exports.metadata().read(|state| state.exports.iter().map(|(name, _)| name.to_owned()).collect());
     Refusal(StatusCode::NOT_FOUND, format!("no such export: {name}; exports: {}", names.join(" ")))
 }

@@ -6,19 +6,22 @@
 //! `/healthz` returns 200 only while NFS is served, so a load balancer stops sending clients before the node exits.
 
 pub mod access;
-mod answers;
 pub mod backup;
 pub mod cache;
 pub mod cluster;
 pub mod doctor;
 pub mod exports;
 pub mod live;
+mod peer_handler;
 /// The NFS server's metrics, and the metric types.
 pub mod metrics {
     pub use forebay_server::metrics::NfsMetrics;
-    pub use forebay_telemetry::metrics::{Count, Level, Stopwatch, Times};
+    pub use forebay_telemetry::metrics::{Count, Histogram, Level, Stopwatch};
+
+    #[doc(hidden)]
+    pub use crate::compat::admin_metrics::*;
 }
-pub mod others;
+pub mod fanout;
 mod token;
 pub(crate) mod upgrade;
 mod waits;
@@ -32,7 +35,7 @@ use axum::{
     http::{HeaderMap, StatusCode},
     routing::{get, post},
 };
-use forebay_cluster::life::Cluster;
+use forebay_cluster::membership::Cluster;
 use forebay_meta::state::NodeId;
 use forebay_server::server::Server;
 use live::Live;
@@ -42,17 +45,20 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    backup::keeper::Keeper,
+    backup::scheduler::BackupScheduler,
     config::{ExportConfig, TlsConfig},
     exports::Exports,
     fleet::{Fleet, FleetStatus},
     health::Health,
-    source::network::Network,
+    source::network::RemoteSources,
 };
 pub use crate::{fleet, health};
 
+#[doc(hidden)]
+pub use crate::compat::admin::*;
+
 /// Timeout for a peer to acknowledge a drain request.
-const DRAIN_ASKED: std::time::Duration = std::time::Duration::from_secs(2);
+const DRAIN_REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// State shared by the admin handlers.
 #[derive(Clone, Debug)]
@@ -62,14 +68,14 @@ pub struct AdminState {
     pub health: Arc<Health>,
     pub metrics: PrometheusHandle,
     /// Remote sources and the cache.
-    pub network: Arc<Network>,
+    pub network: Arc<RemoteSources>,
     /// `None` for a standalone node.
     pub cluster: Option<Arc<Cluster>>,
     pub exports: Option<Arc<Exports>>,
     /// The exports at startup, which a standalone node serves.
     pub configured: Arc<[ExportConfig]>,
     /// The backup scheduler; `None` without a recovery key.
-    pub backup: Option<Arc<Keeper>>,
+    pub backup: Option<Arc<BackupScheduler>>,
     /// The AWS instance monitor; `None` without `--imds`.
     pub fleet: Option<Fleet>,
     /// The TLS configuration for clients; `None` if TLS is off.
@@ -112,7 +118,7 @@ pub struct Status {
     pub seals_copies: bool,
     /// The backup destinations that this process has written to or tried.
     #[serde(default)]
-    pub copies: Vec<backup::CopyStatus>,
+    pub copies: Vec<backup::DestinationStatus>,
     /// The machine and its Auto Scaling group, with `--imds`.
     #[serde(default)]
     pub fleet: Option<FleetStatus>,
@@ -131,19 +137,19 @@ pub struct ExportStatus {
 /// Serves until `stop`.
 pub async fn serve(listener: TcpListener, state: AdminState, stop: CancellationToken) {
     let live = Live::new(state.clone());
-    answers::begin(&live);
+    peer_handler::register(&live);
     let router = Router::new()
         .route("/healthz", get(health))
         .route("/metrics", get(render))
         .route("/status", get(status))
-        .route("/v1/doctor", get(doctor::answer))
-        .route("/v1/doctor/cluster", get(doctor::answer_for_all))
-        .route("/v1/access", post(may_act))
-        .route("/v1/backup", get(backup::answer))
+        .route("/v1/doctor", get(doctor::handle))
+        .route("/v1/doctor/cluster", get(doctor::handle_cluster))
+        .route("/v1/access", post(check_access))
+        .route("/v1/backup", get(backup::handle))
         .route("/v1/drain", post(drain))
         .route("/v1/upgrade", get(upgrade::status))
         .route("/v1/upgrade/finalize", post(upgrade::finalize))
-        .route("/v1/token", post(token::answer))
+        .route("/v1/token", post(token::handle))
         .with_state(state.clone())
         .merge(live::routes(live.clone()))
         .merge(exports::routes(state.clone()))
@@ -169,8 +175,8 @@ pub async fn serve(listener: TcpListener, state: AdminState, stop: CancellationT
 async fn health(State(state): State<AdminState>) -> (StatusCode, &'static str) {
     // Report a node without a quorum as unhealthy, so that clients use another. If all nodes are unhealthy, the load
     // balancer fails open.
-    let able = state.server.may_change();
-    match (state.health.answer(able), able) {
+    let has_lease = state.server.may_mutate();
+    match (state.health.check(has_lease), has_lease) {
         (true, _) => (StatusCode::OK, "serving\n"),
         (false, true) => (StatusCode::SERVICE_UNAVAILABLE, "draining\n"),
         (false, false) => (StatusCode::SERVICE_UNAVAILABLE, "cut off from the other nodes\n"),
@@ -178,13 +184,13 @@ async fn health(State(state): State<AdminState>) -> (StatusCode, &'static str) {
 }
 
 /// Checks authorisation only, so that the page can validate a token at once.
-async fn may_act(State(state): State<AdminState>, headers: HeaderMap) -> Result<&'static str, cache::Refusal> {
-    state.access.judge(&headers).map(|()| "authorised\n")
+async fn check_access(State(state): State<AdminState>, headers: HeaderMap) -> Result<&'static str, cache::Refusal> {
+    state.access.authorize(&headers).map(|()| "authorised\n")
 }
 
 /// The query of a drain request.
 #[derive(Debug, Deserialize)]
-struct Drained {
+struct DrainQuery {
     /// The node to drain. The default is this node.
     node: Option<u64>,
 }
@@ -192,25 +198,25 @@ struct Drained {
 /// Makes a node drain and exit, as on SIGTERM.
 async fn drain(
     State(state): State<AdminState>,
-    Query(drained): Query<Drained>,
+    Query(query): Query<DrainQuery>,
     headers: HeaderMap,
 ) -> Result<&'static str, cache::Refusal> {
-    state.access.judge(&headers)?;
-    let Some(node) = drained.node.filter(|node| *node != state.server.home().node.0) else {
-        state.health.ask_to_drain();
+    state.access.authorize(&headers)?;
+    let Some(node) = query.node.filter(|node| *node != state.server.home().node.0) else {
+        state.health.request_drain();
         return Ok("draining\n");
     };
-    let refuse = |code, why| Err(cache::Refusal(code, why));
+    let refuse = |code, reason| Err(cache::Refusal(code, reason));
     let Some(cluster) = &state.cluster else {
         return refuse(StatusCode::NOT_FOUND, format!("no such node: {node}; this is a standalone node"));
     };
-    let is_known = cluster.view.borrow().as_ref().is_some_and(|view| view.nodes.contains_key(&NodeId(node)));
-    if !is_known {
+    let is_member = cluster.view.borrow().as_ref().is_some_and(|view| view.nodes.contains_key(&NodeId(node)));
+    if !is_member {
         return refuse(StatusCode::NOT_FOUND, format!("no such node in this cluster: {node}"));
     }
-    match others::ask::<()>(cluster, NodeId(node), others::Question::Drain, DRAIN_ASKED).await {
+    match fanout::call::<()>(cluster, NodeId(node), fanout::AdminRequest::Drain, DRAIN_REQUEST_TIMEOUT).await {
         Ok(()) => Ok("draining\n"),
-        Err(why) => refuse(StatusCode::BAD_GATEWAY, format!("node {node} does not respond: {why}")),
+        Err(reason) => refuse(StatusCode::BAD_GATEWAY, format!("node {node} does not respond: {reason}")),
     }
 }
 
@@ -219,9 +225,9 @@ async fn render(State(state): State<AdminState>) -> String {
     let (clients, _) = state.server.clients.lock().counts();
     ::metrics::gauge!("forebay_nfs_opens").set(opens as f64);
     ::metrics::gauge!("forebay_nfs_locks").set(locks as f64);
-    let (to_read, to_write) = state.server.files.delegations();
-    for (kind, held) in [("read", to_read), ("write", to_write)] {
-        ::metrics::gauge!("forebay_delegations", "kind" => kind).set(held as f64);
+    let (read_delegations, write_delegations) = state.server.files.delegations();
+    for (kind, count) in [("read", read_delegations), ("write", write_delegations)] {
+        ::metrics::gauge!("forebay_delegations", "kind" => kind).set(count as f64);
     }
     ::metrics::gauge!("forebay_nfs_clients").set(clients as f64);
     ::metrics::gauge!("forebay_nfs_sessions").set(state.server.sessions.len() as f64);
@@ -230,11 +236,11 @@ async fn render(State(state): State<AdminState>) -> String {
         backup.observe();
     }
     let network = state.network.render();
-    without_forgotten_peers(&state.metrics.render(), &state.server) + &state.server.metrics.render() + &network
+    without_removed_peers(&state.metrics.render(), &state.server) + &state.server.metrics.render() + &network
 }
 
 /// Drops the series of removed peers. The recorder cannot remove a series, and a Spot fleet has new node IDs daily.
-fn without_forgotten_peers(metrics: &str, server: &Server) -> String {
+fn without_removed_peers(metrics: &str, server: &Server) -> String {
     let members: BTreeSet<u64> = server.plane.read(|state| state.nodes.iter().map(|(node, _)| node.0).collect());
     let peer =
         |line: &str| line.strip_prefix("forebay_peer_")?.split_once("node=\"")?.1.split('"').next()?.parse().ok();
@@ -254,7 +260,7 @@ async fn status(State(state): State<AdminState>) -> Json<Status> {
     Json(Status {
         version: env!("CARGO_PKG_VERSION").into(),
         cluster: server.identity.cluster.clone(),
-        state: if state.health.serves() { "serving" } else { "draining" }.into(),
+        state: if state.health.is_serving() { "serving" } else { "draining" }.into(),
         epoch: server.epoch(),
         uptime_seconds: server.now().0 / 1000,
         clients,
@@ -274,14 +280,14 @@ async fn status(State(state): State<AdminState>) -> Json<Status> {
         .into(),
         members: state.cluster.as_deref().map(cluster::Members::of),
         seals_copies: state.backup.is_some(),
-        copies: copies(&state),
+        copies: backup_statuses(&state),
         fleet: state.fleet.as_ref().map(Fleet::status),
     })
 }
 
 /// The destinations with a backup or an error. Only the leader writes backups.
-fn copies(state: &AdminState) -> Vec<backup::CopyStatus> {
-    let standings = state.backup.as_ref().map(|backup| backup.standings()).unwrap_or_default();
-    let told = standings.into_iter().filter(|standing| standing.made_ms.is_some() || standing.error.is_some());
-    told.map(backup::CopyStatus::of).collect()
+fn backup_statuses(state: &AdminState) -> Vec<backup::DestinationStatus> {
+    let statuses = state.backup.as_ref().map(|backup| backup.statuses()).unwrap_or_default();
+    let attempted = statuses.into_iter().filter(|status| status.made_ms.is_some() || status.error.is_some());
+    attempted.map(backup::DestinationStatus::of).collect()
 }

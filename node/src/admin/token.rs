@@ -4,7 +4,7 @@ use axum::{
     extract::State,
     http::{HeaderMap, StatusCode},
 };
-use forebay_cluster::enter::{JOIN_TOKEN, TOKEN_MIN};
+use forebay_cluster::join::{JOIN_TOKEN, TOKEN_MIN};
 use forebay_meta::{Command, Reply, state::Bytes as Stored};
 
 use super::{AdminState, cache::Refusal};
@@ -13,20 +13,20 @@ use super::{AdminState, cache::Refusal};
 const TOKEN_MAX: usize = 4096;
 
 /// The body is the token.
-pub async fn answer(
+pub async fn handle(
     State(state): State<AdminState>,
     headers: HeaderMap,
     body: String,
 ) -> Result<&'static str, Refusal> {
-    state.access.judge(&headers)?;
-    let refuse = |code, why: String| Err(Refusal(code, why));
+    state.access.authorize(&headers)?;
+    let refuse = |code, reason: String| Err(Refusal(code, reason));
     if state.cluster.is_none() {
         return refuse(StatusCode::CONFLICT, "a standalone node has no join token".into());
     }
     let token = body.trim();
     if !(TOKEN_MIN..=TOKEN_MAX).contains(&token.len()) {
-        let why = format!("the join token has {} bytes; it must have {TOKEN_MIN} to {TOKEN_MAX}", token.len());
-        return refuse(StatusCode::BAD_REQUEST, why);
+        let reason = format!("the join token has {} bytes; it must have {TOKEN_MIN} to {TOKEN_MAX}", token.len());
+        return refuse(StatusCode::BAD_REQUEST, reason);
     }
     let put = Command::PutSecret { name: JOIN_TOKEN.into(), secret: Stored(token.as_bytes().to_vec()) };
     match state.server.plane.propose(put).await {

@@ -10,8 +10,8 @@ use axum::{
 };
 use bytes::Bytes;
 use forebay_cluster::{
-    control::{Answerer, MESSAGE_MAX, ThisNode, Topic},
-    form::{decode, encode},
+    codec::{decode, encode},
+    control::{Handler, MESSAGE_MAX, ThisNode, Topic},
 };
 use forebay_meta::{
     Command, MetadataStore, Reply,
@@ -60,7 +60,7 @@ impl UpgradeStatus {
 struct Advertisement;
 
 #[async_trait]
-impl Answerer for Advertisement {
+impl Handler for Advertisement {
     async fn answer(&self, _from: NodeId, _message: Bytes) -> Option<Bytes> {
         Some(encode(&LATEST_VERSION))
     }
@@ -95,7 +95,7 @@ async fn collect(admin: &AdminState) -> UpgradeStatus {
             processes.push((voter, if voter == me.node { me.epoch } else { 0 }));
         }
     }
-    let ask = async |(node, epoch): (NodeId, u32)| {
+    let query = async |(node, epoch): (NodeId, u32)| {
         let supports = match admin.cluster.as_ref().filter(|_| node != me.node) {
             None => Some(LATEST_VERSION),
             Some(cluster) => match cluster.control.call(node, Topic::Version, Bytes::new(), CALL_TIMEOUT).await {
@@ -108,7 +108,7 @@ async fn collect(admin: &AdminState) -> UpgradeStatus {
     UpgradeStatus {
         cluster_version,
         latest_version: LATEST_VERSION,
-        nodes: join_all(processes.into_iter().map(ask)).await,
+        nodes: join_all(processes.into_iter().map(query)).await,
     }
 }
 
@@ -116,7 +116,7 @@ pub(super) async fn finalize(
     State(admin): State<AdminState>,
     headers: HeaderMap,
 ) -> Result<Json<UpgradeStatus>, Refusal> {
-    admin.access.judge(&headers)?;
+    admin.access.authorize(&headers)?;
     let unavailable =
         |error: String| Refusal(StatusCode::SERVICE_UNAVAILABLE, format!("the metadata store is unavailable: {error}"));
     let store = &admin.server.plane;
@@ -127,12 +127,13 @@ pub(super) async fn finalize(
     }
     let obstacles = status.obstacles();
     if !obstacles.is_empty() {
-        let why = format!("cannot finalise the upgrade: {}. Upgrade or stop those nodes first", obstacles.join(", "));
-        return Err(Refusal(StatusCode::CONFLICT, why));
+        let reason =
+            format!("cannot finalise the upgrade: {}. Upgrade or stop those nodes first", obstacles.join(", "));
+        return Err(Refusal(StatusCode::CONFLICT, reason));
     }
     let checked = status.nodes.iter().map(|node| (NodeId(node.node), node.epoch)).collect();
     match store.propose(Command::Finalize { version: LATEST_VERSION, checked }).await {
-        Ok(Reply::Refused(why)) => Err(Refusal(StatusCode::CONFLICT, why)),
+        Ok(Reply::Refused(reason)) => Err(Refusal(StatusCode::CONFLICT, reason)),
         Ok(_) => {
             tracing::info!(version = LATEST_VERSION, "the upgrade is finalised");
             store.catch_up().await.map_err(|error| unavailable(error.to_string()))?;

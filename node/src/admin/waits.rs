@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use forebay_server::slowest::WINDOW_MS;
 use serde::{Deserialize, Serialize};
 
-use crate::source::network::Network;
+use crate::source::network::RemoteSources;
 
 /// The interval between the snapshots of [`RecentWaits`].
 const SNAPSHOT_MS: u64 = 60_000;
@@ -48,7 +48,7 @@ pub(crate) struct WithWaits<T> {
 
 impl Waits {
     /// This node's totals since each export was added.
-    pub(crate) fn of(network: &Network) -> Self {
+    pub(crate) fn of(network: &RemoteSources) -> Self {
         let mut all = BTreeMap::new();
         for source in network.sources().iter() {
             let causes = source.cached.waits().into_iter().map(|(cause, time)| {
@@ -138,10 +138,12 @@ pub(super) mod tests {
 
     #[test]
     fn reports_of_earlier_releases_are_compatible_in_both_directions() {
-        use crate::admin::live::view::Told;
-        let old: WithWaits<Told> = serde_json::from_slice(&serde_json::to_vec(&Told::default()).unwrap()).unwrap();
+        use crate::admin::live::view::NodeReport;
+        let old: WithWaits<NodeReport> =
+            serde_json::from_slice(&serde_json::to_vec(&NodeReport::default()).unwrap()).unwrap();
         assert_eq!(old.waits, Waits::default());
-        let new = serde_json::to_vec(&WithWaits { rest: Told::default(), waits: waits(&[("open", 1.0)]) }).unwrap();
-        assert_eq!(serde_json::from_slice::<Told>(&new).unwrap(), Told::default());
+        let new =
+            serde_json::to_vec(&WithWaits { rest: NodeReport::default(), waits: waits(&[("open", 1.0)]) }).unwrap();
+        assert_eq!(serde_json::from_slice::<NodeReport>(&new).unwrap(), NodeReport::default());
     }
 }

@@ -3,18 +3,21 @@
 //! Backups go to the sources and to directories that operators choose. The metadata store decides what they contain.
 //! Only a backup's header leaves the process unencrypted, and no backup contains the recovery key.
 
-pub mod keeper;
-mod place;
+mod destination;
+pub mod format;
 pub mod restore;
-pub mod sealed;
+pub mod scheduler;
 
 use std::{fmt, path::Path};
 
-use forebay_cluster::enter;
+use forebay_cluster::join;
 pub use forebay_server::files::HIDDEN_DIRECTORY;
 
+#[doc(hidden)]
+pub use crate::compat::backup::*;
+
 /// Secrets that backups omit. A restored cluster generates or is given new ones.
-pub const OWN_SECRETS: &[&str] = &[enter::AUTHORITY_CERTIFICATE, enter::AUTHORITY_KEY, enter::JOIN_TOKEN];
+pub const OMITTED_SECRETS: &[&str] = &[join::AUTHORITY_CERTIFICATE, join::AUTHORITY_KEY, join::JOIN_TOKEN];
 /// The environment variable with the recovery key, used if no file is given.
 pub const RECOVERY_VARIABLE: &str = "FOREBAY_RECOVERY_KEY";
 /// Minimum key length. A shorter key could be guessed by anyone who has a backup.
@@ -32,7 +35,7 @@ impl fmt::Debug for RecoveryKey {
 
 /// Why the recovery key cannot be loaded.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum NoKey {
+pub enum RecoveryKeyError {
     #[error("{0}: {1}")]
     File(String, String),
     /// The key is too short.
@@ -48,25 +51,25 @@ impl RecoveryKey {
     ///
     /// # Errors
     /// The key is too short.
-    pub fn new(text: &str) -> Result<Self, NoKey> {
+    pub fn new(text: &str) -> Result<Self, RecoveryKeyError> {
         let text = text.trim().as_bytes();
-        if text.len() < RECOVERY_MIN { Err(NoKey::Short(text.len())) } else { Ok(Self(text.to_vec())) }
+        if text.len() < RECOVERY_MIN { Err(RecoveryKeyError::Short(text.len())) } else { Ok(Self(text.to_vec())) }
     }
 
     /// Reads the key from the file if one is given, or else from the environment.
     ///
     /// # Errors
     /// The file cannot be read, or the key is too short.
-    pub fn find(file: Option<&Path>) -> Result<Option<Self>, NoKey> {
+    pub fn find(file: Option<&Path>) -> Result<Option<Self>, RecoveryKeyError> {
         match file {
             Some(path) => {
                 let text = std::fs::read_to_string(path);
                 let text = text.map_err(|error| {
-                    let why = match error.kind() {
+                    let reason = match error.kind() {
                         std::io::ErrorKind::InvalidData => "is not UTF-8: save it as UTF-8".to_owned(),
                         _ => error.to_string(),
                     };
-                    NoKey::File(path.display().to_string(), why)
+                    RecoveryKeyError::File(path.display().to_string(), reason)
                 })?;
                 Self::new(&text).map(Some)
             }

@@ -12,19 +12,19 @@ use std::{
 };
 
 use forebay_cluster::{
-    enter::{AUTHORITY_CERTIFICATE, AUTHORITY_KEY, EnterError, Files, Membership, seconds},
     identity::{ClusterAuthority, IdentityError},
+    join::{AUTHORITY_CERTIFICATE, AUTHORITY_KEY, JoinError, Membership, MembershipFiles, unix_seconds},
 };
 use forebay_meta::{
     MetadataStore,
-    copy::{self, ReviveError},
-    state::{Beginning, Revived},
+    backup::{self, StoreRestoreError},
+    state::{RestoreMode, RestoreSummary},
 };
 use forebay_proto::cluster::ClusterId;
 
 use super::{
     RecoveryKey,
-    sealed::{Head, Opened, SealError},
+    format::{Decryptor, FormatError, Header},
 };
 
 /// The staging subdirectory.
@@ -37,9 +37,9 @@ pub enum RestoreError {
     #[error("{0} already belongs to a node (it contains `{1}`); restore into a new or empty data directory")]
     Used(PathBuf, &'static str),
     #[error(transparent)]
-    Copy(#[from] SealError),
+    Copy(#[from] FormatError),
     #[error(transparent)]
-    Revive(#[from] ReviveError),
+    Revive(#[from] StoreRestoreError),
     /// The backup's cluster ID is invalid.
     #[error("the backup's cluster ID {0:?} is not a UUID")]
     Cluster(String),
@@ -48,7 +48,7 @@ pub enum RestoreError {
     Identity(#[from] IdentityError),
     /// The node's files cannot be read or written.
     #[error(transparent)]
-    Files(#[from] EnterError),
+    Files(#[from] JoinError),
     #[error("{0}: {1}")]
     Io(PathBuf, io::Error),
 }
@@ -62,19 +62,19 @@ pub fn restore(
     data_dir: &Path,
     name: Option<&str>,
     reclaim: Duration,
-    copy: impl Read,
+    backup: impl Read,
     key: &RecoveryKey,
-) -> Result<(Head, Revived), RestoreError> {
+) -> Result<(Header, RestoreSummary), RestoreError> {
     for used in ["plane", "cluster"] {
         if data_dir.join(used).exists() {
             return Err(RestoreError::Used(data_dir.to_owned(), used));
         }
     }
-    let mut opened = Opened::open(copy, key)?;
-    let head = opened.head().clone();
+    let mut decryptor = Decryptor::open(backup, key)?;
+    let header = decryptor.header().clone();
     let restoring = data_dir.join(RESTORING);
     remove(&restoring)?;
-    let made = make(&restoring, name, reclaim, &mut opened).and_then(|revived| {
+    let result = build(&restoring, name, reclaim, &mut decryptor).and_then(|restored| {
         // Move the metadata store first: a node with a membership but no store would wait for its peers forever.
         for part in ["plane", "cluster"] {
             let from = restoring.join(part);
@@ -84,10 +84,10 @@ pub fn restore(
         }
         let synced = fs::File::open(data_dir).and_then(|directory| directory.sync_all());
         synced.map_err(|error| RestoreError::Io(data_dir.to_owned(), error))?;
-        Ok(revived)
+        Ok(restored)
     });
     remove(&restoring)?;
-    made.map(|revived| (head, revived))
+    result.map(|restored| (header, restored))
 }
 
 fn remove(path: &Path) -> Result<(), RestoreError> {
@@ -97,28 +97,28 @@ fn remove(path: &Path) -> Result<(), RestoreError> {
     }
 }
 
-fn make<R: Read>(
+fn build<R: Read>(
     directory: &Path,
     name: Option<&str>,
     reclaim: Duration,
-    opened: &mut Opened<R>,
-) -> Result<Revived, RestoreError> {
-    let cluster = opened.head().cluster.clone();
-    let mut broken = None;
+    decryptor: &mut Decryptor<R>,
+) -> Result<RestoreSummary, RestoreError> {
+    let cluster = decryptor.header().cluster.clone();
+    let mut format_error = None;
     let next = || {
-        opened.next_chunk().map_err(|error| {
-            let told = io::Error::other(error.to_string());
-            broken = Some(error);
-            told
+        decryptor.next_chunk().map_err(|error| {
+            let io_error = io::Error::other(error.to_string());
+            format_error = Some(error);
+            io_error
         })
     };
     let Some(name) = name else {
-        let revived = copy::revive(directory, Beginning::Alone, next);
-        return revived.map_err(|error| broken.map_or(error.into(), Into::into));
+        let restored = backup::restore(directory, RestoreMode::Alone, next);
+        return restored.map_err(|error| format_error.map_or(error.into(), Into::into));
     };
     let cluster: uuid::Uuid = cluster.parse().map_err(|_| RestoreError::Cluster(cluster))?;
     let id = ClusterId(cluster.into_bytes());
-    let files = Files::open(directory)?;
+    let files = MembershipFiles::open(directory)?;
     let node_key = files.key()?;
     let authority = ClusterAuthority::create(id, SystemTime::now())?;
     let secrets = vec![
@@ -126,20 +126,20 @@ fn make<R: Read>(
         (AUTHORITY_CERTIFICATE.to_owned(), authority.certificate().to_vec()),
     ];
     let reclaim_ms = u64::try_from(reclaim.as_millis()).unwrap_or(u64::MAX);
-    let beginning = Beginning::Cluster { public_key: node_key.public_key().to_vec(), secrets, reclaim_ms };
-    let revived = copy::revive(directory, beginning, next);
-    let revived = revived.map_err(|error| broken.map_or(RestoreError::from(error), Into::into))?;
-    let certificate = authority.issue(revived.founder, node_key.public_key(), SystemTime::now())?;
-    files.keep(&Membership {
+    let mode = RestoreMode::Cluster { public_key: node_key.public_key().to_vec(), secrets, reclaim_ms };
+    let restored = backup::restore(directory, mode, next);
+    let restored = restored.map_err(|error| format_error.map_or(RestoreError::from(error), Into::into))?;
+    let certificate = authority.issue(restored.founder, node_key.public_key(), SystemTime::now())?;
+    files.save(&Membership {
         name: name.to_owned(),
         cluster,
-        node: revived.founder.0,
+        node: restored.founder.0,
         authority: authority.certificate().to_vec(),
         certificate,
-        issued: seconds(SystemTime::now()),
+        issued: unix_seconds(SystemTime::now()),
         begins_with: None,
         known: BTreeMap::new(),
     })?;
-    debug_assert!(MetadataStore::is_there(directory));
-    Ok(revived)
+    debug_assert!(MetadataStore::exists(directory));
+    Ok(restored)
 }

@@ -4,12 +4,12 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, ensure};
 use forebay_server::{
-    encryption::Shown,
-    files::{ExportOptions, Squash, export::KeptOut},
+    encryption::TlsIdentity,
+    files::{ExportOptions, Squash, export::DenyReason},
 };
 
 use super::{
-    asked::{Asked, list, name_alone},
+    export_client::{CommonArguments, list, parse_name},
     node::fetch,
 };
 use crate::{admin::Status, config::ExportConfig};
@@ -23,7 +23,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 pub struct ShowArguments {
     /// Show only this export [default: all]
-    #[arg(value_name = "/NAME", value_parser = name_alone)]
+    #[arg(value_name = "/NAME", value_parser = parse_name)]
     name: Option<String>,
     /// The client's address, as the node sees it
     #[arg(long = "for", value_name = "ADDRESS")]
@@ -35,64 +35,69 @@ pub struct ShowArguments {
     #[arg(long, value_name = "NAME")]
     certificate: Vec<String>,
     #[command(flatten)]
-    asked: Asked,
+    common: CommonArguments,
 }
 
 pub fn show(arguments: &ShowArguments) -> anyhow::Result<()> {
-    let ShowArguments { name, client, encrypted, certificate, asked } = arguments;
-    let shown = (*encrypted || !certificate.is_empty()).then(|| Shown::new(certificate));
-    let status = fetch(asked.node.admin, "/status", 5)?;
+    let ShowArguments { name, client, encrypted, certificate, common } = arguments;
+    let identity = (*encrypted || !certificate.is_empty()).then(|| TlsIdentity::new(certificate));
+    let status = fetch(common.node.admin, "/status", 5)?;
     let status: Status = serde_json::from_str(&status).context("cannot decode the node's response")?;
-    let mut told = Vec::new();
-    for export in list(asked)?.exports.iter().filter(|export| name.as_ref().is_none_or(|name| *name == export.name)) {
-        let told_of = match (&export.failed, status.tls.as_str(), &shown) {
-            (Some(why), ..) => format!("no: the node cannot serve this export: {why}"),
+    let mut verdicts = Vec::new();
+    for export in list(common)?.exports.iter().filter(|export| name.as_ref().is_none_or(|name| *name == export.name)) {
+        let verdict = match (&export.failed, status.tls.as_str(), &identity) {
+            (Some(reason), ..) => format!("no: the node cannot serve this export: {reason}"),
             (_, "required", None) => "no: the node requires TLS (xprtsec=tls)".into(),
             (_, "" | "off", Some(_)) => "no: TLS is off on this node (--tls-certificate)".into(),
             _ => {
                 let options = export.options.iter().map(String::as_str);
-                judged(&ExportConfig::new(&export.name, &export.source, options)?.options, *client, shown.as_ref())
+                describe_access(
+                    &ExportConfig::new(&export.name, &export.source, options)?.options,
+                    *client,
+                    identity.as_ref(),
+                )
             }
         };
-        told.push((export.name.clone(), told_of));
+        verdicts.push((export.name.clone(), verdict));
     }
-    ensure!(!told.is_empty(), "no such export; see `forebay export list`");
-    if asked.json {
-        let told: serde_json::Map<_, _> = told.into_iter().map(|(name, why)| (name, why.into())).collect();
-        println!("{}", serde_json::Value::from(told));
+    ensure!(!verdicts.is_empty(), "no such export; see `forebay export list`");
+    if common.json {
+        let verdicts: serde_json::Map<_, _> =
+            verdicts.into_iter().map(|(name, reason)| (name, reason.into())).collect();
+        println!("{}", serde_json::Value::from(verdicts));
         return Ok(());
     }
-    let width = told.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
-    told.iter().for_each(|(name, why)| println!("{name:width$}  {why}"));
+    let width = verdicts.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
+    verdicts.iter().for_each(|(name, reason)| println!("{name:width$}  {reason}"));
     Ok(())
 }
 
-fn judged(options: &ExportOptions, client: IpAddr, shown: Option<&Shown>) -> String {
-    let all = |of: Vec<String>| of.join(", ");
-    match options.keeps_out(client, shown) {
-        Some(KeptOut::Network) => {
+fn describe_access(options: &ExportOptions, client: IpAddr, identity: Option<&TlsIdentity>) -> String {
+    let list = |items: Vec<String>| items.join(", ");
+    match options.deny_reason(client, identity) {
+        Some(DenyReason::Network) => {
             let networks = options.clients.iter().map(ToString::to_string).collect();
-            return format!("no: {client} is not in the export's client networks: {}", all(networks));
+            return format!("no: {client} is not in the export's client networks: {}", list(networks));
         }
-        Some(KeptOut::Clear) => return "no: the export requires TLS (xprtsec=tls)".into(),
-        Some(KeptOut::Certificate) => {
+        Some(DenyReason::Clear) => return "no: the export requires TLS (xprtsec=tls)".into(),
+        Some(DenyReason::Certificate) => {
             return format!(
                 "no: the export requires a client certificate (xprtsec=mtls) for {}",
-                all(options.certificates.clone())
+                list(options.certificates.clone())
             );
         }
         None => {}
     }
     let (uid, gid) = (options.anonymous_uid, options.anonymous_gid);
     let flavors: Vec<_> = options.security.flavors().iter().map(|flavor| flavor.name()).collect();
-    let says = match (options.security.trusts(), flavors.len()) {
+    let authentication = match (options.security.accepts_sys(), flavors.len()) {
         (true, 1) => "client-supplied user IDs (sec=sys)".to_owned(),
         (true, _) => format!("client-supplied user IDs or Kerberos (sec={})", flavors.join(":")),
         (false, _) => format!("Kerberos required (sec={})", flavors.join(":")),
     };
-    let who = match options.squash {
-        Squash::None => format!("{says}, root not squashed"),
-        Squash::Root => format!("{says}, root squashed to {uid}:{gid}"),
+    let users = match options.squash {
+        Squash::None => format!("{authentication}, root not squashed"),
+        Squash::Root => format!("{authentication}, root squashed to {uid}:{gid}"),
         Squash::All => format!("all users squashed to {uid}:{gid}"),
     };
     let groups = match options.squash {
@@ -100,9 +105,9 @@ fn judged(options: &ExportOptions, client: IpAddr, shown: Option<&Shown>) -> Str
         _ => "",
     };
     // An NFSv3 client sends MOUNT without TLS.
-    let has_nfs3 = options.serves_nfs3() && !options.wants_tls();
+    let has_nfs3 = options.serves_nfs3() && !options.requires_tls();
     let access = if options.read_only { "read only" } else { "read and write" };
-    format!("yes: {access}; {who}{groups}{}", if has_nfs3 { "" } else { "; not over NFSv3" })
+    format!("yes: {access}; {users}{groups}{}", if has_nfs3 { "" } else { "; not over NFSv3" })
 }
 
 #[cfg(test)]
@@ -111,8 +116,8 @@ mod tests {
 
     #[test]
     fn access_decision_states_its_reason() {
-        let shown = |names: &[&str]| Some(Shown::new(names));
-        for (options, shown, told) in [
+        let identity = |names: &[&str]| Some(TlsIdentity::new(names));
+        for (options, identity, expected) in [
             ("ro", None, "yes: read only; client-supplied user IDs (sec=sys), root squashed to 65534:65534"),
             (
                 "groups=server",
@@ -145,23 +150,27 @@ mod tests {
             ("tls=required", None, "no: the export requires TLS (xprtsec=tls)"),
             (
                 "tls=required,no_root_squash",
-                shown(&[]),
+                identity(&[]),
                 "yes: read and write; client-supplied user IDs (sec=sys), root not squashed; not over NFSv3",
             ),
             ("certificate=*.farm", None, "no: the export requires a client certificate (xprtsec=mtls) for *.farm"),
             (
                 "certificate=*.farm",
-                shown(&["a.desk"]),
+                identity(&["a.desk"]),
                 "no: the export requires a client certificate (xprtsec=mtls) for *.farm",
             ),
             (
                 "certificate=*.farm,ro,no_root_squash",
-                shown(&["a.farm"]),
+                identity(&["a.farm"]),
                 "yes: read only; client-supplied user IDs (sec=sys), root not squashed; not over NFSv3",
             ),
         ] {
             let export: ExportConfig = format!("/a=file:///x,{options}").parse().expect("an export");
-            assert_eq!(judged(&export.options, [10, 1, 2, 3].into(), shown.as_ref()), told, "{options}");
+            assert_eq!(
+                describe_access(&export.options, [10, 1, 2, 3].into(), identity.as_ref()),
+                expected,
+                "{options}"
+            );
         }
     }
 }

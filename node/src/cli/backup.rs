@@ -12,11 +12,11 @@ use anyhow::Context as _;
 use forebay_telemetry::trace::log::LogFormat;
 
 use super::{
-    copies,
-    node::{Node, obeyed},
+    backup_files,
+    node::{Node, check_status},
 };
 use crate::{
-    backup::{RECOVERY_VARIABLE, RecoveryKey, restore, sealed},
+    backup::{RECOVERY_VARIABLE, RecoveryKey, format, restore},
     config::DEFAULT_DATA_DIR,
 };
 
@@ -72,21 +72,21 @@ pub struct RestoreArguments {
 
 /// Downloads a backup from a node.
 pub fn backup(arguments: &BackupArguments) -> anyhow::Result<()> {
-    let reply = arguments.node.act(minreq::get, "/v1/backup")?.send_lazy();
+    let reply = arguments.node.action_request(minreq::get, "/v1/backup")?.send_lazy();
     let reply = reply.with_context(|| format!("cannot reach a node at {}; is it running?", arguments.node.admin))?;
     let code = reply.status_code;
     let mut reader = BufReader::with_capacity(64 << 10, reply);
-    obeyed(code, &mut reader)?;
+    check_status(code, &mut reader)?;
     let mut unfinished = arguments.to.clone().into_os_string();
     unfinished.push(".new");
     let unfinished = PathBuf::from(unfinished);
-    let bytes = keep(&mut reader, &unfinished).inspect_err(|_| drop(fs::remove_file(&unfinished)))?;
+    let bytes = save(&mut reader, &unfinished).inspect_err(|_| drop(fs::remove_file(&unfinished)))?;
     fs::rename(&unfinished, &arguments.to).with_context(|| arguments.to.display().to_string())?;
     println!("wrote {bytes} bytes to {}", arguments.to.display());
     Ok(())
 }
 
-fn keep(reader: &mut impl Read, to: &Path) -> anyhow::Result<u64> {
+fn save(reader: &mut impl Read, to: &Path) -> anyhow::Result<u64> {
     let mut file = fs::File::options().create(true).truncate(true).write(true).mode(0o600).open(to);
     let file = file.as_mut().map_err(|error| anyhow::anyhow!("{}: {error}", to.display()))?;
     let (mut bytes, mut tail, mut buffer) = (0, Vec::new(), vec![0; 64 << 10]);
@@ -100,7 +100,10 @@ fn keep(reader: &mut impl Read, to: &Path) -> anyhow::Result<u64> {
         tail.extend_from_slice(&buffer[read.saturating_sub(64)..read]);
         tail.drain(..tail.len().saturating_sub(64));
     }
-    anyhow::ensure!(sealed::is_ended(&tail), "the backup is incomplete: the node could not finish it; see its log");
+    anyhow::ensure!(
+        format::has_end_marker(&tail),
+        "the backup is incomplete: the node could not finish it; see its log"
+    );
     file.sync_all()?;
     Ok(bytes)
 }
@@ -110,22 +113,22 @@ pub fn restore(arguments: &RestoreArguments) -> anyhow::Result<()> {
     super::log("warn", LogFormat::Text);
     let key = RecoveryKey::find(arguments.recovery_key_file.as_deref())?
         .with_context(|| format!("no recovery key: use --recovery-key-file FILE or set {RECOVERY_VARIABLE}"))?;
-    let path = copies::latest(&arguments.copy)?;
-    let copy = fs::File::open(&path).with_context(|| path.display().to_string())?;
+    let path = backup_files::latest(&arguments.copy)?;
+    let backup = fs::File::open(&path).with_context(|| path.display().to_string())?;
     let (name, reclaim) = (arguments.cluster.as_deref(), Duration::from_secs(arguments.reclaim_seconds));
-    let reader = BufReader::with_capacity(1 << 20, copy);
-    let (head, revived) = restore::restore(&arguments.data_dir, name, reclaim, reader, &key)
+    let reader = BufReader::with_capacity(1 << 20, backup);
+    let (header, restored) = restore::restore(&arguments.data_dir, name, reclaim, reader, &key)
         .with_context(|| format!("cannot restore from {}", path.display()))?;
     println!(
         "restored cluster {} into {}: {} exports, {} file systems, {} filehandles in the table, {} clients that may \
          reclaim; this node is {}",
-        head.cluster,
+        header.cluster,
         arguments.data_dir.display(),
-        revived.exports,
-        revived.fsids,
-        revived.handles,
-        revived.clients,
-        revived.founder.0,
+        restored.exports,
+        restored.fsids,
+        restored.handles,
+        restored.clients,
+        restored.founder.0,
     );
     println!("backup used: {}", path.display());
     Ok(())

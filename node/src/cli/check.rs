@@ -1,6 +1,6 @@
 //! `forebay check`.
 
-use super::ask::{Files, ask, judge};
+use super::cache_client::{Files, check_failures, run_job};
 use crate::admin::cache::Line;
 use crate::admin::cache::Request;
 use crate::admin::cache::Verb;
@@ -30,14 +30,14 @@ pub struct Arguments {
 /// Shows how much of files and trees is cached.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let request = Request { files: arguments.each, ..arguments.files.request() };
-    let mut begun = false;
-    let report = ask(Verb::Check, &arguments.files, &request, |line| {
-        if !std::mem::replace(&mut begun, true) {
+    let mut has_header = false;
+    let report = run_job(Verb::Check, &arguments.files, &request, |line| {
+        if !std::mem::replace(&mut has_header, true) {
             println!("{:>10} {:>12} {:>12} {:>12} {:>6}  PATH", "FILES", "BYTES", "RAM", "NVME", "CACHED");
         }
         print!("{}", row(&line));
     })?;
-    judge(&report)
+    check_failures(&report)
 }
 
 fn row(line: &Line) -> String {

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 
 use anyhow::Context as _;
 
-use super::node::obeyed;
+use super::node::check_status;
 use crate::{
     admin::doctor::{
-        ClusterDiagnosis, Diagnosis, Figures, Finding, Found, INTERVAL, NodeFigures, Severity, diagnose::bytes,
+        Activity, ClusterDiagnosis, Diagnosis, Finding, INTERVAL, NodeActivity, NodeFinding, Severity, diagnose::bytes,
     },
     config::DEFAULT_ADMIN,
 };
@@ -23,9 +23,9 @@ Run it while the problem occurs: it takes two samples and reports what limited t
 Exit status: 0 no critical finding, 1 a critical finding or the node is unreachable, 2 invalid arguments.";
 
 /// Request timeout in seconds, in addition to the interval.
-const PATIENCE_S: u64 = 10;
+const TIMEOUT_SECONDS: u64 = 10;
 /// NFS operations a second below which a node is idle.
-const IDLE: f64 = 1.0;
+const IDLE_OPERATIONS: f64 = 1.0;
 
 /// Arguments.
 #[derive(Debug, clap::Args)]
@@ -55,11 +55,11 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let (admin, interval) = (arguments.admin, arguments.interval);
     let path = if arguments.cluster { "/v1/doctor/cluster" } else { "/v1/doctor" };
     let url = format!("http://{admin}{path}?interval={interval}");
-    let asked = minreq::get(&url).with_timeout(interval.ceil() as u64 + PATIENCE_S).send();
-    let reply = asked.with_context(|| format!("cannot reach a node at {admin}; is it running?"))?;
+    let response = minreq::get(&url).with_timeout(interval.ceil() as u64 + TIMEOUT_SECONDS).send();
+    let reply = response.with_context(|| format!("cannot reach a node at {admin}; is it running?"))?;
     let text = reply.as_str()?;
-    obeyed(reply.status_code, text.as_bytes())?;
-    let (told, findings): (String, Vec<Finding>) = if arguments.cluster {
+    check_status(reply.status_code, text.as_bytes())?;
+    let (rendered, findings): (String, Vec<Finding>) = if arguments.cluster {
         let diagnosis: ClusterDiagnosis = serde_json::from_str(text).context("cannot decode the node's response")?;
         (render_all(&diagnosis), diagnosis.findings.into_iter().map(|found| found.finding).collect())
     } else {
@@ -69,7 +69,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     if arguments.json {
         println!("{text}");
     } else {
-        print!("{told}");
+        print!("{rendered}");
     }
     let failing = findings.iter().filter(|finding| finding.severity == Severity::Critical).count();
     anyhow::ensure!(failing == 0, "critical findings: {failing}");
@@ -79,7 +79,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
 fn render(diagnosis: &Diagnosis) -> String {
     let mut text = summary(&diagnosis.figures) + "\n";
     diagnosis.findings.iter().for_each(|finding| text += &paragraph(finding, ""));
-    match (diagnosis.findings.is_empty(), diagnosis.figures.operations < IDLE) {
+    match (diagnosis.findings.is_empty(), diagnosis.figures.operations < IDLE_OPERATIONS) {
         (false, _) => {}
         (true, true) => text += "No bottleneck found: the node is idle.\n",
         (true, false) => text += "No bottleneck found: the node keeps up with its clients.\n",
@@ -89,14 +89,14 @@ fn render(diagnosis: &Diagnosis) -> String {
 
 fn render_all(diagnosis: &ClusterDiagnosis) -> String {
     let mut text = String::new();
-    for NodeFigures { node, figures } in &diagnosis.nodes {
-        text += &format!("node {node}  {}", summary(figures).replace('\n', "\n        ").trim_end());
+    for NodeActivity { node, figures: activity } in &diagnosis.nodes {
+        text += &format!("node {node}  {}", summary(activity).replace('\n', "\n        ").trim_end());
         text += "\n";
     }
     text += "\n";
-    for Found { node, finding } in &diagnosis.findings {
-        let whose = node.map_or_else(|| "  the cluster".to_owned(), |node| format!("  node {node}"));
-        text += &paragraph(finding, &whose);
+    for NodeFinding { node, finding } in &diagnosis.findings {
+        let scope = node.map_or_else(|| "  the cluster".to_owned(), |node| format!("  node {node}"));
+        text += &paragraph(finding, &scope);
     }
     if diagnosis.findings.is_empty() {
         text += "No bottleneck found on any node.\n";
@@ -104,31 +104,31 @@ fn render_all(diagnosis: &ClusterDiagnosis) -> String {
     text
 }
 
-fn summary(figures: &Figures) -> String {
-    let hits = figures.hit_ratio.map_or("none requested".into(), |ratio| format!("{:.0} % cached", ratio * 100.0));
+fn summary(activity: &Activity) -> String {
+    let hits = activity.hit_ratio.map_or("none requested".into(), |ratio| format!("{:.0} % cached", ratio * 100.0));
     format!(
         "in {:.1} s: {:.0} operations/s ({:.0} READ, {:.0} GETATTR, LOOKUP, ACCESS), {}/s to clients\n\
          source: {:.0} calls/s, {}/s   chunks: {hits}   CPU: {:.1} of {:.0} cores   memory: {}\n",
-        figures.seconds,
-        figures.operations,
-        figures.reads,
-        figures.metadata,
-        bytes(figures.sent_bytes),
-        figures.source_calls,
-        bytes(figures.source_read_bytes),
-        figures.cores_used,
-        figures.cores,
-        bytes(figures.resident_bytes as f64),
+        activity.seconds,
+        activity.operations,
+        activity.reads,
+        activity.metadata,
+        bytes(activity.sent_bytes),
+        activity.source_calls,
+        bytes(activity.source_read_bytes),
+        activity.cores_used,
+        activity.cores,
+        bytes(activity.resident_bytes as f64),
     )
 }
 
-fn paragraph(finding: &Finding, whose: &str) -> String {
+fn paragraph(finding: &Finding, scope: &str) -> String {
     let severity = match finding.severity {
         Severity::Critical => "CRITICAL",
         Severity::Warning => "WARNING",
         Severity::Info => "NOTE",
     };
-    format!("{severity} {}{whose}\n  {}.\n  {}\n\n", finding.what, finding.why, finding.advice)
+    format!("{severity} {}{scope}\n  {}.\n  {}\n\n", finding.what, finding.why, finding.advice)
 }
 
 #[cfg(test)]
@@ -143,14 +143,14 @@ mod tests {
             why: "the process uses 3.9 of the 4 cores".into(),
             advice: "Give it more.".into(),
         };
-        let figures = Figures { seconds: 2.0, operations: 10.0, hit_ratio: Some(0.5), ..Figures::default() };
-        let text = render(&Diagnosis { findings: vec![finding.clone()], figures });
+        let activity = Activity { seconds: 2.0, operations: 10.0, hit_ratio: Some(0.5), ..Activity::default() };
+        let text = render(&Diagnosis { findings: vec![finding.clone()], figures: activity });
         assert!(text.contains("WARNING cpu\n  the process uses 3.9 of the 4 cores.\n  Give it more.\n"), "{text}");
         assert!(text.contains("50 % cached") && !text.contains("No bottleneck"), "{text}");
         let idle = render(&Diagnosis::default());
         assert!(idle.ends_with("the node is idle.\n"), "{idle}");
-        let nodes = vec![NodeFigures { node: 1, figures }, NodeFigures { node: 2, figures }];
-        let found = |node| Found { node, finding: finding.clone() };
+        let nodes = vec![NodeActivity { node: 1, figures: activity }, NodeActivity { node: 2, figures: activity }];
+        let found = |node| NodeFinding { node, finding: finding.clone() };
         let text = render_all(&ClusterDiagnosis { findings: vec![found(Some(2)), found(None)], nodes });
         assert!(text.starts_with("node 1  in 2.0 s: 10 operations/s") && text.contains("\nnode 2  in 2.0 s"), "{text}");
         assert!(text.contains("WARNING cpu  node 2\n") && text.contains("WARNING cpu  the cluster\n"), "{text}");

@@ -1,6 +1,6 @@
 //! `forebay evict`.
 
-use super::ask::{Files, ask, judge, vanished};
+use super::cache_client::{Files, check_failures, run_job, vanished_suffix};
 use crate::admin::{cache::Verb, doctor::diagnose::bytes};
 
 const EXAMPLES: &str = "\
@@ -21,9 +21,9 @@ pub struct Arguments {
 
 /// Evicts files from a node's cache.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
-    let report = ask(Verb::Evict, &arguments.files, &arguments.files.request(), |_| {})?;
+    let report = run_job(Verb::Evict, &arguments.files, &arguments.files.request(), |_| {})?;
     let totals = &report.totals;
     let (chunks, removed) = (totals.removed_chunks, bytes(totals.removed_bytes as f64));
-    eprintln!("{} files: {chunks} chunks, {removed} evicted{}", totals.files, vanished(totals));
-    judge(&report)
+    eprintln!("{} files: {chunks} chunks, {removed} evicted{}", totals.files, vanished_suffix(totals));
+    check_failures(&report)
 }

@@ -4,10 +4,10 @@ use anyhow::Context as _;
 
 use super::{
     access::{self, ShowArguments},
-    asked::{Asked, answer, list, name_alone},
+    export_client::{CommonArguments, list, parse_name, send},
 };
 use crate::{
-    admin::exports::{Change, Changed, Listed, SOURCE_STAYS},
+    admin::exports::{Change, ChangeResult, ExportList, SOURCE_IS_FIXED},
     config::ExportConfig,
     exports::{Applied, AppliedState},
 };
@@ -59,7 +59,7 @@ name and source, its filehandles are valid again.
 Exit status: 0 applied on all running nodes, 1 rejected or not yet applied on the listed nodes, 2 invalid arguments.";
 
 /// Request timeout. The node waits for a quorum, and then for its peers to apply the change.
-const PATIENCE_SECONDS: u64 = 60;
+const TIMEOUT_SECONDS: u64 = 60;
 
 /// Arguments.
 #[derive(Debug, clap::Args)]
@@ -90,7 +90,7 @@ enum Verb {
 #[derive(Debug, clap::Args)]
 struct ListArguments {
     #[command(flatten)]
-    asked: Asked,
+    common: CommonArguments,
 }
 
 #[derive(Debug, clap::Args)]
@@ -99,62 +99,64 @@ struct AddArguments {
     #[arg(value_name = "/NAME=URL[,OPTION…]")]
     export: ExportConfig,
     #[command(flatten)]
-    asked: Asked,
+    common: CommonArguments,
 }
 
 #[derive(Debug, clap::Args)]
 struct SetArguments {
     /// The export's name.
-    #[arg(value_name = "/NAME", value_parser = name_alone)]
+    #[arg(value_name = "/NAME", value_parser = parse_name)]
     name: String,
     /// Options to set, as for `forebay serve --export`.
-    #[arg(value_name = "OPTION", value_delimiter = ',', value_parser = no_source)]
+    #[arg(value_name = "OPTION", value_delimiter = ',', value_parser = parse_option)]
     options: Vec<String>,
     /// Reset all other options to their defaults.
     #[arg(long)]
     reset: bool,
     #[command(flatten)]
-    asked: Asked,
+    common: CommonArguments,
 }
 
 #[derive(Debug, clap::Args)]
 struct RmArguments {
     /// The export's name.
-    #[arg(value_name = "/NAME", value_parser = name_alone)]
+    #[arg(value_name = "/NAME", value_parser = parse_name)]
     name: String,
     /// Remove the export even if clients have files open or a node does not respond.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    asked: Asked,
+    common: CommonArguments,
 }
 
-fn no_source(text: &str) -> Result<String, String> {
-    if text.contains("://") { Err(SOURCE_STAYS.into()) } else { Ok(text.to_owned()) }
+fn parse_option(text: &str) -> Result<String, String> {
+    if text.contains("://") { Err(SOURCE_IS_FIXED.into()) } else { Ok(text.to_owned()) }
 }
 
 /// Shows or changes exports.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     match &arguments.verb {
-        Verb::List(list) => show(&list.asked),
+        Verb::List(list) => show(&list.common),
         Verb::Show(arguments) => access::show(arguments),
         Verb::Add(add) => {
             let record = add.export.to_record();
             let name = add.export.name.clone();
             let change = Change { name, source: Some(record.source), options: record.options, ..Change::default() };
-            ask("add", &add.asked, &change)
+            send_change("add", &add.common, &change)
         }
         Verb::Set(set) => {
             let (name, options, reset) = (set.name.clone(), set.options.clone(), set.reset);
-            ask("set", &set.asked, &Change { name, options, reset, ..Change::default() })
+            send_change("set", &set.common, &Change { name, options, reset, ..Change::default() })
         }
-        Verb::Rm(rm) => ask("rm", &rm.asked, &Change { name: rm.name.clone(), force: rm.force, ..Change::default() }),
+        Verb::Rm(rm) => {
+            send_change("rm", &rm.common, &Change { name: rm.name.clone(), force: rm.force, ..Change::default() })
+        }
     }
 }
 
-fn show(asked: &Asked) -> anyhow::Result<()> {
-    let listed = list(asked)?;
-    if asked.json {
+fn show(common: &CommonArguments) -> anyhow::Result<()> {
+    let listed = list(common)?;
+    if common.json {
         println!("{}", serde_json::to_string(&listed)?);
     } else {
         print!("{}", render(&listed));
@@ -162,53 +164,53 @@ fn show(asked: &Asked) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn ask(verb: &str, asked: &Asked, change: &Change) -> anyhow::Result<()> {
-    let request = asked
+fn send_change(verb: &str, common: &CommonArguments, change: &Change) -> anyhow::Result<()> {
+    let request = common
         .node
-        .act(minreq::post, &format!("/v1/exports/{verb}"))?
+        .action_request(minreq::post, &format!("/v1/exports/{verb}"))?
         .with_header("Content-Type", "application/json")
         .with_body(serde_json::to_string(change)?)
-        .with_timeout(PATIENCE_SECONDS);
-    let text = answer(request, asked.node.admin)?;
-    let changed: Changed = serde_json::from_str(&text).context("cannot decode the node's response")?;
-    if asked.json {
+        .with_timeout(TIMEOUT_SECONDS);
+    let text = send(request, common.node.admin)?;
+    let changed: ChangeResult = serde_json::from_str(&text).context("cannot decode the node's response")?;
+    if common.json {
         println!("{text}");
     }
-    let (told, is_everywhere) = outcome(verb, &changed);
-    anyhow::ensure!(is_everywhere, "{told}");
-    if !asked.json {
-        println!("{told}");
+    let (summary, is_everywhere) = outcome(verb, &changed);
+    anyhow::ensure!(is_everywhere, "{summary}");
+    if !common.json {
+        println!("{summary}");
     }
     Ok(())
 }
 
 /// Describes the outcome of a change, and returns whether all nodes have applied it.
-fn outcome(verb: &str, changed: &Changed) -> (String, bool) {
+fn outcome(verb: &str, changed: &ChangeResult) -> (String, bool) {
     let done = match verb {
         "add" => "added",
         "set" => "changed",
         _ => "removed",
     };
-    let of = |state: AppliedState| changed.nodes.iter().filter(move |node| node.state == state);
-    let ids = |state: AppliedState| of(state).map(|node| node.node.to_string()).collect::<Vec<_>>().join(", ");
+    let nodes_in = |state: AppliedState| changed.nodes.iter().filter(move |node| node.state == state);
+    let ids = |state: AppliedState| nodes_in(state).map(|node| node.node.to_string()).collect::<Vec<_>>().join(", ");
     let mut parts = Vec::new();
     for (state, what) in [
         (AppliedState::Applied, "applied on node"),
         (AppliedState::Behind, "not yet applied on node"),
         (AppliedState::Silent, "pending on unresponsive node"),
     ] {
-        if of(state).next().is_some() {
+        if nodes_in(state).next().is_some() {
             parts.push(format!("{what} {}", ids(state)));
         }
     }
-    parts.extend(of(AppliedState::Failed).map(|Applied { node, why, .. }| {
-        format!("node {node} cannot serve it: {}", why.as_deref().unwrap_or("see its log"))
+    parts.extend(nodes_in(AppliedState::Failed).map(|Applied { node, why: reason, .. }| {
+        format!("node {node} cannot serve it: {}", reason.as_deref().unwrap_or("see its log"))
     }));
     let is_everywhere = changed.nodes.iter().all(|node| node.state == AppliedState::Applied);
     (format!("{} {done}; {}", changed.name, parts.join("; ")), is_everywhere)
 }
 
-fn render(listed: &Listed) -> String {
+fn render(listed: &ExportList) -> String {
     let mut text = match &listed.cluster {
         Some(cluster) => format!("Exports of cluster {cluster}:\n"),
         None => "Exports of this node, from its configuration:\n".to_owned(),
@@ -217,13 +219,13 @@ fn render(listed: &Listed) -> String {
         text += "none; add one with: forebay export add /data=nfs://filer/data\n";
     }
     let width =
-        |of: fn(&crate::admin::exports::ListedExport) -> usize| listed.exports.iter().map(of).max().unwrap_or(0);
+        |field: fn(&crate::admin::exports::ListedExport) -> usize| listed.exports.iter().map(field).max().unwrap_or(0);
     let (name, source) = (width(|export| export.name.len()), width(|export| export.source.len()));
     for export in &listed.exports {
         let options = if export.options.is_empty() { "rw".to_owned() } else { export.options.join(",") };
         text += &format!("{:name$}  {:source$}  {options}\n", export.name, export.source);
-        if let Some(why) = &export.failed {
-            text += &format!("{:name$}  not served by this node: {why}\n", "");
+        if let Some(reason) = &export.failed {
+            text += &format!("{:name$}  not served by this node: {reason}\n", "");
         }
     }
     text
@@ -258,14 +260,17 @@ mod tests {
 
     #[test]
     fn outcome_names_the_nodes() {
-        let applied = |node, state, why: Option<&str>| Applied { node, state, why: why.map(Into::into) };
-        let mut changed = Changed { name: "/a".into(), ..Changed::default() };
+        let applied = |node, state, reason: Option<&str>| Applied { node, state, why: reason.map(Into::into) };
+        let mut changed = ChangeResult { name: "/a".into(), ..ChangeResult::default() };
         changed.nodes = vec![applied(1, AppliedState::Applied, None), applied(2, AppliedState::Applied, None)];
         assert_eq!(outcome("add", &changed), ("/a added; applied on node 1, 2".into(), true));
         changed.nodes.push(applied(3, AppliedState::Silent, None));
         changed.nodes.push(applied(4, AppliedState::Failed, Some("no cache")));
-        let (told, is_everywhere) = outcome("rm", &changed);
-        assert!(!is_everywhere && told.contains("unresponsive node 3; node 4 cannot serve it: no cache"), "{told}");
+        let (summary, is_everywhere) = outcome("rm", &changed);
+        assert!(
+            !is_everywhere && summary.contains("unresponsive node 3; node 4 cannot serve it: no cache"),
+            "{summary}"
+        );
     }
 
     #[test]
@@ -277,13 +282,13 @@ mod tests {
             failed: failed.map(Into::into),
         };
         let exports = vec![export("/a", &[], None), export("/longer", &["ro", "10.0.0.0/8"], Some("no cache"))];
-        let text = render(&Listed { cluster: Some("farm".into()), exports });
+        let text = render(&ExportList { cluster: Some("farm".into()), exports });
         assert!(text.contains("cluster farm"), "{text}");
         assert!(text.contains("/a       nfs://filer/x  rw\n"), "{text}");
         assert!(
             text.contains("/longer  nfs://filer/x  ro,10.0.0.0/8\n         not served by this node: no cache"),
             "{text}"
         );
-        assert!(render(&Listed::default()).contains("from its configuration"));
+        assert!(render(&ExportList::default()).contains("from its configuration"));
     }
 }

@@ -1,16 +1,16 @@
 //! The command line: argument parsing, runtime, signals and output. Reusable logic belongs in the other modules.
 
 mod access;
-mod ask;
-mod asked;
 mod backup;
+mod backup_files;
+mod cache_client;
 mod check;
-mod copies;
 mod demo;
 mod doctor;
 mod drain;
 mod evict;
 mod export;
+mod export_client;
 mod files;
 mod node;
 mod pin;
@@ -106,27 +106,27 @@ pub fn main(command: Command) -> ExitCode {
 /// openraft logs only errors, unless the filter names it.
 fn log(default: &str, format: LogFormat) {
     let chosen = std::env::var("FOREBAY_LOG").unwrap_or_else(|_| default.to_owned());
-    let quiet = if chosen.contains("openraft") { chosen.clone() } else { format!("{chosen},openraft=error") };
-    let filter = EnvFilter::try_new(quiet).unwrap_or_else(|_| EnvFilter::new(default));
+    let directives = if chosen.contains("openraft") { chosen.clone() } else { format!("{chosen},openraft=error") };
+    let filter = EnvFilter::try_new(directives).unwrap_or_else(|_| EnvFilter::new(default));
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    let form = format::Format::default().with_target(false);
+    let formatter = format::Format::default().with_target(false);
     match format {
         LogFormat::Text => {
             let ansi = std::io::stderr().is_terminal();
-            lines.with_ansi(ansi).event_format(WithCall { form: form.with_ansi(ansi), format }).init();
+            lines.with_ansi(ansi).event_format(WithCall { form: formatter.with_ansi(ansi), format }).init();
         }
         LogFormat::Json => {
-            let form = form.json().flatten_event(true);
-            lines.fmt_fields(format::JsonFields::new()).event_format(WithCall { form, format }).init();
+            let formatter = formatter.json().flatten_event(true);
+            lines.fmt_fields(format::JsonFields::new()).event_format(WithCall { form: formatter, format }).init();
         }
     }
 }
 
 /// Builds the runtime with one worker per CPU, because surplus workers preempt each other for milliseconds and add
-/// latency. With `waits_for_disks` there are twice as many, because calls on a local directory may block a worker.
-fn runtime(waits_for_disks: bool) -> anyhow::Result<tokio::runtime::Runtime> {
-    let processors = std::thread::available_parallelism().map_or(2, usize::from);
-    let workers = if waits_for_disks { (2 * processors).clamp(4, 64) } else { processors.min(64) };
+/// latency. With `has_local_source` there are twice as many, because calls on a local directory may block a worker.
+fn runtime(has_local_source: bool) -> anyhow::Result<tokio::runtime::Runtime> {
+    let cpus = std::thread::available_parallelism().map_or(2, usize::from);
+    let workers = if has_local_source { (2 * cpus).clamp(4, 64) } else { cpus.min(64) };
     Ok(tokio::runtime::Builder::new_multi_thread()
         .worker_threads(workers)
         .thread_name("forebay")

@@ -10,18 +10,18 @@ use crate::{
 };
 
 /// Maximum bytes read from the body of an error response.
-const REFUSAL_MAX: u64 = 64 << 10;
+const ERROR_BODY_MAX: u64 = 64 << 10;
 
 /// Checks the HTTP status of a response.
 ///
 /// # Errors
-/// The status is not 200. The message is the response body, `why`.
-pub fn obeyed(code: i32, why: impl Read) -> anyhow::Result<()> {
+/// The status is not 200. The message is the response body, `body`.
+pub fn check_status(code: i32, body: impl Read) -> anyhow::Result<()> {
     if code == 200 {
         return Ok(());
     }
     let mut text = String::new();
-    why.take(REFUSAL_MAX).read_to_string(&mut text).ok();
+    body.take(ERROR_BODY_MAX).read_to_string(&mut text).ok();
     match text.trim() {
         "" => anyhow::bail!("the node returned HTTP {code}"),
         text => anyhow::bail!("{text}"),
@@ -33,8 +33,8 @@ pub fn obeyed(code: i32, why: impl Read) -> anyhow::Result<()> {
 /// # Errors
 /// The node is unreachable, or the status is not 200.
 pub fn fetch(admin: SocketAddr, path: &str, seconds: u64) -> anyhow::Result<String> {
-    let asked = minreq::get(format!("http://{admin}{path}")).with_timeout(seconds).send();
-    let reply = asked.with_context(|| format!("cannot reach a node at {admin}; is it running?"))?;
+    let response = minreq::get(format!("http://{admin}{path}")).with_timeout(seconds).send();
+    let reply = response.with_context(|| format!("cannot reach a node at {admin}; is it running?"))?;
     anyhow::ensure!(reply.status_code == 200, "{admin} returned HTTP {} for {path}", reply.status_code);
     Ok(reply.as_str()?.to_owned())
 }
@@ -55,7 +55,11 @@ impl Node {
     ///
     /// # Errors
     /// The token cannot be read.
-    pub fn act(&self, request: fn(String) -> minreq::Request, path: &str) -> anyhow::Result<minreq::Request> {
+    pub fn action_request(
+        &self,
+        request: fn(String) -> minreq::Request,
+        path: &str,
+    ) -> anyhow::Result<minreq::Request> {
         let request = request(format!("http://{}{path}", self.admin)).with_header(HEADER, "1");
         Ok(match admin_token(self.admin_token_file.as_deref())? {
             Some(token) => request.with_header("Authorization", format!("Bearer {}", token.0)),
@@ -70,8 +74,8 @@ mod tests {
 
     #[test]
     fn http_error_reports_the_body_or_status() {
-        assert!(obeyed(200, &b"{}"[..]).is_ok());
-        assert_eq!(obeyed(403, &b" it wants a token\n"[..]).unwrap_err().to_string(), "it wants a token");
-        assert_eq!(obeyed(500, &b"\n"[..]).unwrap_err().to_string(), "the node returned HTTP 500");
+        assert!(check_status(200, &b"{}"[..]).is_ok());
+        assert_eq!(check_status(403, &b" it wants a token\n"[..]).unwrap_err().to_string(), "it wants a token");
+        assert_eq!(check_status(500, &b"\n"[..]).unwrap_err().to_string(), "the node returned HTTP 500");
     }
 }

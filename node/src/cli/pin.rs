@@ -1,7 +1,7 @@
 //! `forebay pin` and `forebay unpin`.
 
 use super::{
-    ask::{Files, ask, judge, vanished},
+    cache_client::{Files, check_failures, run_job, vanished_suffix},
     warm,
 };
 use crate::admin::cache::{Request, Verb};
@@ -48,20 +48,20 @@ pub struct UnpinArguments {
 pub fn pin(arguments: &PinArguments) -> anyhow::Result<()> {
     let parallel = arguments.parallel.map(usize::from);
     let request = Request { parallel, no_warm: arguments.no_warm, ..arguments.files.request() };
-    let report = ask(Verb::Pin, &arguments.files, &request, |_| {})?;
+    let report = run_job(Verb::Pin, &arguments.files, &request, |_| {})?;
     if arguments.no_warm {
         let totals = &report.totals;
-        eprintln!("{} of {} files pinned{}", totals.pinned_files, totals.files, vanished(totals));
+        eprintln!("{} of {} files pinned{}", totals.pinned_files, totals.files, vanished_suffix(totals));
     } else {
         eprintln!("{}", warm::summary(&report));
     }
-    judge(&report)
+    check_failures(&report)
 }
 
 /// Unpins files.
 pub fn unpin(arguments: &UnpinArguments) -> anyhow::Result<()> {
-    let report = ask(Verb::Unpin, &arguments.files, &arguments.files.request(), |_| {})?;
+    let report = run_job(Verb::Unpin, &arguments.files, &arguments.files.request(), |_| {})?;
     let totals = &report.totals;
-    eprintln!("{} of {} files unpinned{}", totals.pinned_files, totals.files, vanished(totals));
-    judge(&report)
+    eprintln!("{} of {} files unpinned{}", totals.pinned_files, totals.files, vanished_suffix(totals));
+    check_failures(&report)
 }

@@ -6,7 +6,7 @@ use std::{
     path::PathBuf,
 };
 
-use forebay_cluster::enter::EnterError;
+use forebay_cluster::join::JoinError;
 use forebay_telemetry::trace::log::LogFormat;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -266,7 +266,7 @@ pub fn run(arguments: Arguments) -> anyhow::Result<()> {
         keytab: arguments.keytab,
     };
     let mut config = Config::resolve(file, flags)?;
-    raise_descriptors();
+    raise_file_limit();
     // Drop the capability before any thread starts, so that quotas and reserved blocks apply to clients' writes.
     if let Err(error) = source::local::drop_resource_capability() {
         tracing::warn!(%error, "cannot drop CAP_SYS_RESOURCE; clients may exceed disk quotas");
@@ -274,12 +274,12 @@ pub fn run(arguments: Arguments) -> anyhow::Result<()> {
     let metrics = metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder()?;
     let is_local = |export: &ExportConfig| matches!(export.source, SourceConfig::Local(_));
     let runtime = super::runtime(config.exports.iter().any(is_local))?;
-    let ended = runtime.block_on(async {
+    let result = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         // Joining a cluster has no timeout, so signals must be able to interrupt it.
         let fleet = tokio::select! {
-            fleet = Fleet::begin(config.cluster.as_mut()) => fleet?,
+            fleet = Fleet::start(config.cluster.as_mut()) => fleet?,
             _ = terminate.recv() => return Ok(()),
             _ = interrupt.recv() => return Ok(()),
         };
@@ -287,63 +287,63 @@ pub fn run(arguments: Arguments) -> anyhow::Result<()> {
             started = run::start(config, metrics, fleet.clone()) => Some(started?),
             _ = terminate.recv() => return Ok(()),
             _ = interrupt.recv() => return Ok(()),
-            _ = told_to_end(fleet.as_ref()) => None,
+            _ = until_terminating(fleet.as_ref()) => None,
         };
         let Some(mut node) = started else {
             tracing::info!("instance is terminating before the node has joined the cluster");
-            return part(fleet, &mut terminate, &mut interrupt).await;
+            return finish_lifecycle(fleet, &mut terminate, &mut interrupt).await;
         };
         let (health, cluster) = (node.health.clone(), node.cluster.clone());
-        let forgotten = async {
+        let removed = async {
             match &cluster {
-                Some(cluster) => cluster.forgotten().await,
+                Some(cluster) => cluster.until_removed().await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             _ = terminate.recv() => tracing::info!("received SIGTERM; draining"),
             _ = interrupt.recv() => tracing::info!("received SIGINT; draining"),
-            () = health.asked_to_drain() => tracing::info!("drain requested"),
-            left = told_to_end(fleet.as_ref()) => if let Some(left) = left { node.has_only(left) },
-            forgotten = forgotten => {
-                node.close_plane().await;
-                return Err(forgotten.into());
+            () = health.drain_requested() => tracing::info!("drain requested"),
+            left = until_terminating(fleet.as_ref()) => if let Some(left) = left { node.limit_drain(left) },
+            removed = removed => {
+                node.close_metadata().await;
+                return Err(removed.into());
             }
-            why = node.failed() => {
-                node.close_plane().await;
-                anyhow::bail!("{why}");
+            reason = node.failed() => {
+                node.close_metadata().await;
+                anyhow::bail!("{reason}");
             }
         }
         node.drain().await;
-        part(fleet, &mut terminate, &mut interrupt).await
+        finish_lifecycle(fleet, &mut terminate, &mut interrupt).await
     });
     // A call on a dead disk cannot be cancelled; its thread must not hold up the exit.
     runtime.shutdown_timeout(std::time::Duration::from_millis(500));
-    ended.map_err(|error| match error.downcast_ref() {
-        Some(EnterError::Forgotten(_)) => start_again(&error),
+    result.map_err(|error| match error.downcast_ref() {
+        Some(JoinError::Forgotten(_)) => restart(&error),
         _ => error,
     })
 }
 
 /// Re-executes the program with the same arguments, as a supervisor would. Returns only on failure.
-fn start_again(why: &anyhow::Error) -> anyhow::Error {
-    tracing::warn!("{why}; restarting");
+fn restart(cause: &anyhow::Error) -> anyhow::Error {
+    tracing::warn!("{cause}; restarting");
     let mut program = std::process::Command::new("/proc/self/exe");
     program.args(std::env::args_os().skip(1)).exec().into()
 }
 
-async fn told_to_end(fleet: Option<&Fleet>) -> Option<std::time::Duration> {
+async fn until_terminating(fleet: Option<&Fleet>) -> Option<std::time::Duration> {
     match fleet {
-        Some(fleet) => fleet.told_to_end().await,
+        Some(fleet) => fleet.until_terminating().await,
         None => std::future::pending().await,
     }
 }
 
 /// Notifies the Auto Scaling group that the node has finished, if the group waits for that. A signal ends the wait.
-async fn part(fleet: Option<Fleet>, terminate: &mut Signal, interrupt: &mut Signal) -> anyhow::Result<()> {
+async fn finish_lifecycle(fleet: Option<Fleet>, terminate: &mut Signal, interrupt: &mut Signal) -> anyhow::Result<()> {
     let Some(fleet) = fleet else { return Ok(()) };
     tokio::select! {
-        () = fleet.gone() => {}
+        () = fleet.finish() => {}
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
@@ -351,7 +351,7 @@ async fn part(fleet: Option<Fleet>, terminate: &mut Signal, interrupt: &mut Sign
 }
 
 /// Every open file and connection is a descriptor; the default of 1,024 is for interactive programs.
-fn raise_descriptors() {
+fn raise_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };

@@ -67,11 +67,11 @@ fn render(status: &Status) -> String {
     if !status.seals_copies {
         text += "backup   disabled: no recovery key\n";
     }
-    for copy in &status.copies {
-        let age = copy.age_seconds.map_or("never".to_owned(), |seconds| format!("{} ago", duration(seconds)));
-        let why = copy.error.as_ref().map_or(String::new(), |error| format!("  FAILED: {error}"));
-        let state = if copy.is_current { "current" } else { "outdated" };
-        text += &format!("backup   {}  {age}  {} bytes  {state}{why}\n", copy.to, copy.bytes);
+    for backup in &status.copies {
+        let age = backup.age_seconds.map_or("never".to_owned(), |seconds| format!("{} ago", duration(seconds)));
+        let failure = backup.error.as_ref().map_or(String::new(), |error| format!("  FAILED: {error}"));
+        let state = if backup.is_current { "current" } else { "outdated" };
+        text += &format!("backup   {}  {age}  {} bytes  {state}{failure}\n", backup.to, backup.bytes);
     }
     if let Some(fleet) = &status.fleet {
         text += &render_fleet(fleet);
@@ -83,24 +83,24 @@ fn render(status: &Status) -> String {
 }
 
 fn render_fleet(fleet: &FleetStatus) -> String {
-    let shown = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
-    let fate = match (fleet.ends, fleet.at_risk) {
+    let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
+    let notice = match (fleet.ends, fleet.at_risk) {
         (true, _) => "  TERMINATING",
         (_, true) => "  at risk of interruption",
         _ => "",
     };
     let mut text = format!(
-        "machine  {}  {}  {}{fate}\ngroup    {}  {}  target health: {}\n",
-        shown(&fleet.instance),
-        shown(&fleet.life_cycle),
-        shown(&fleet.zone),
-        shown(&fleet.group),
-        shown(&fleet.state),
-        shown(&fleet.target),
+        "machine  {}  {}  {}{notice}\ngroup    {}  {}  target health: {}\n",
+        or_dash(&fleet.instance),
+        or_dash(&fleet.life_cycle),
+        or_dash(&fleet.zone),
+        or_dash(&fleet.group),
+        or_dash(&fleet.state),
+        or_dash(&fleet.target),
     );
-    for trouble in &fleet.troubles {
-        let since = duration(trouble.seconds);
-        text += &format!("error    {}  {} for {since}: {}\n", trouble.call, trouble.reason, trouble.why);
+    for failing in &fleet.troubles {
+        let since = duration(failing.seconds);
+        text += &format!("error    {}  {} for {since}: {}\n", failing.call, failing.reason, failing.why);
     }
     text
 }
@@ -136,7 +136,7 @@ pub(super) fn duration(seconds: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::fleet::TroubleStatus;
+    use crate::admin::fleet::FailingCallStatus;
 
     #[test]
     fn status_is_rendered_as_text() {
@@ -180,7 +180,7 @@ mod tests {
                 }],
             }),
             seals_copies: true,
-            copies: vec![crate::admin::backup::CopyStatus {
+            copies: vec![crate::admin::backup::DestinationStatus {
                 to: "/a".into(),
                 age_seconds: Some(7),
                 bytes: 900,
@@ -192,7 +192,7 @@ mod tests {
                 zone: "eu-west-1a".into(),
                 life_cycle: "spot".into(),
                 at_risk: true,
-                troubles: vec![TroubleStatus {
+                troubles: vec![FailingCallStatus {
                     call: "DescribeTargetHealth".into(),
                     reason: "denied".into(),
                     why: "the role may not".into(),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use ring::rand::{SecureRandom, SystemRandom};
 
-use super::node::{Node, obeyed};
+use super::node::{Node, check_status};
 use crate::config::text;
 
 const EXAMPLES: &str = "\
@@ -17,7 +17,7 @@ Only joining nodes need the token; existing members are unaffected, also after a
 new nodes read it. On AWS, that is the SSM parameter /forebay/NAME/join-token.
 Exit status: 0 the token was replaced, and the old one is no longer accepted.";
 /// Random bytes in a generated token.
-const BYTES: usize = 24;
+const TOKEN_BYTES: usize = 24;
 
 /// Arguments.
 #[derive(Debug, clap::Subcommand)]
@@ -42,11 +42,12 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let Arguments::Rotate(rotate) = arguments;
     let token = match &rotate.new_token_file {
         Some(path) => text::read(path).map_err(anyhow::Error::msg)?.trim().to_owned(),
-        None => fresh()?,
+        None => generate()?,
     };
-    let asked = rotate.node.act(minreq::post, "/v1/token")?.with_body(token.clone()).with_timeout(10).send();
-    let answer = asked.with_context(|| format!("cannot reach a node at {}; is it running?", rotate.node.admin))?;
-    obeyed(answer.status_code, answer.as_bytes())?;
+    let response =
+        rotate.node.action_request(minreq::post, "/v1/token")?.with_body(token.clone()).with_timeout(10).send();
+    let response = response.with_context(|| format!("cannot reach a node at {}; is it running?", rotate.node.admin))?;
+    check_status(response.status_code, response.as_bytes())?;
     if rotate.new_token_file.is_none() {
         println!("{token}");
     }
@@ -54,8 +55,8 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn fresh() -> anyhow::Result<String> {
-    let mut bytes = [0; BYTES];
+fn generate() -> anyhow::Result<String> {
+    let mut bytes = [0; TOKEN_BYTES];
     SystemRandom::new().fill(&mut bytes).ok().context("the system's random number generator failed")?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }

@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 
-use super::node::{Node, fetch, obeyed};
+use super::node::{Node, check_status, fetch};
 use crate::admin::upgrade::UpgradeStatus;
 
 const EXAMPLES: &str = "\
@@ -39,10 +39,10 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let body = match arguments {
         Arguments::Status(Target { node }) => fetch(node.admin, "/v1/upgrade", TIMEOUT_SECONDS)?,
         Arguments::Finalize(Target { node }) => {
-            let reply = node.act(minreq::post, "/v1/upgrade/finalize")?.with_timeout(TIMEOUT_SECONDS).send();
+            let reply = node.action_request(minreq::post, "/v1/upgrade/finalize")?.with_timeout(TIMEOUT_SECONDS).send();
             let reply = reply.with_context(|| format!("cannot reach a node at {}; is it running?", node.admin))?;
             anyhow::ensure!(reply.status_code != 404, "{} runs an earlier release; upgrade it first", node.admin);
-            obeyed(reply.status_code, reply.as_bytes())?;
+            check_status(reply.status_code, reply.as_bytes())?;
             reply.as_str()?.to_owned()
         }
     };

@@ -1,6 +1,6 @@
 //! `forebay warm`.
 
-use super::ask::{Files, ask, judge, vanished};
+use super::cache_client::{Files, check_failures, run_job, vanished_suffix};
 use crate::admin::{
     cache::{Report, Request, Verb},
     doctor::diagnose::bytes,
@@ -34,9 +34,9 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let parallel = arguments.parallel.map(usize::from);
     let request = Request { parallel, pin: arguments.pin, ..arguments.files.request() };
-    let report = ask(Verb::Warm, &arguments.files, &request, |_| {})?;
+    let report = run_job(Verb::Warm, &arguments.files, &request, |_| {})?;
     eprintln!("{}", summary(&report));
-    judge(&report)
+    check_failures(&report)
 }
 
 /// Summarises a warm operation.
@@ -52,7 +52,7 @@ pub fn summary(report: &Report) -> String {
         bytes(totals.fetched_bytes as f64),
         report.seconds,
         bytes(report.rate),
-        vanished(totals)
+        vanished_suffix(totals)
     );
     if totals.pinned_files > 0 {
         text += &format!(", {} pinned", totals.pinned_files);

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use forebay_cluster::{enter::TOKEN_MIN, options::Token};
+use forebay_cluster::{join::TOKEN_MIN, options::Token};
 
 use super::{ConfigError, text};
 
@@ -41,8 +41,8 @@ mod tests {
     #[test]
     fn token_must_be_long_and_valid_in_a_header() {
         assert_eq!(check("0123456789abcdef").unwrap().0.len(), 16);
-        for wrong in ["", "0123456789abcde", "0123456789 abcdef", "0123456789abcdefü"] {
-            assert!(check(wrong).unwrap_err().0.contains("at least 16"), "{wrong}");
+        for invalid in ["", "0123456789abcde", "0123456789 abcdef", "0123456789abcdefü"] {
+            assert!(check(invalid).unwrap_err().0.contains("at least 16"), "{invalid}");
         }
         let none = Path::new("/nonexistent/token");
         assert!(admin_token(Some(none)).unwrap_err().0.contains("/nonexistent/token"));

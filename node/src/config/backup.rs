@@ -66,8 +66,8 @@ mod tests {
         let none = resolve(BackupFlags::default()).expect("the flags are valid");
         assert_eq!((none.key, none.to_sources, none.every.as_secs()), (None, true, 10));
         let error = |flags| resolve(flags).expect_err("the flags are invalid").0;
-        let unsealed = BackupFlags { backup_to: Some("/b".into()), ..BackupFlags::default() };
-        assert!(error(unsealed).contains("requires a recovery key"));
+        let without_key = BackupFlags { backup_to: Some("/b".into()), ..BackupFlags::default() };
+        assert!(error(without_key).contains("requires a recovery key"));
         assert!(error(BackupFlags { backup: Some("maybe".into()), ..BackupFlags::default() }).contains("on or off"));
         assert!(error(BackupFlags { backup_seconds: Some(0), ..BackupFlags::default() }).contains("1 to 86400"));
         let missing = BackupFlags { recovery_key_file: Some("/nonexistent/key".into()), ..BackupFlags::default() };

@@ -7,7 +7,7 @@ use std::{
 };
 
 use forebay_cluster::{
-    enter::TOKEN_MIN,
+    join::TOKEN_MIN,
     options::{ClientAddress, ClusterConfig, Failover, Token},
 };
 use serde::{Deserialize, Deserializer};
@@ -64,7 +64,7 @@ pub struct ClusterFlags {
 }
 
 impl ClusterFlags {
-    fn over(self, file: Self) -> Self {
+    fn merge_over(self, file: Self) -> Self {
         Self {
             cluster: self.cluster.or(file.cluster),
             join: if self.join.is_empty() { file.join } else { self.join },
@@ -89,9 +89,9 @@ impl ClusterFlags {
 impl ClusterFlags {
     /// Merges these flags over the file and the defaults. `None` for a standalone node.
     pub(super) fn resolve(self, file: Self) -> Result<Option<ClusterConfig>, ConfigError> {
-        let said = self.over(file);
-        let Some(name) = said.cluster.clone() else {
-            if said != ClusterFlags::default() {
+        let merged = self.merge_over(file);
+        let Some(name) = merged.cluster.clone() else {
+            if merged != ClusterFlags::default() {
                 return Err(ConfigError("cluster settings require --cluster NAME".into()));
             }
             return Ok(None);
@@ -102,70 +102,70 @@ impl ClusterFlags {
                 "cluster is {name:?}; it must be 1 to 64 letters, digits, dots, hyphens and underscores"
             )));
         }
-        if said.bootstrap_expect == Some(0) || said.bootstrap_expect.is_some_and(|expect| expect > 64) {
+        if merged.bootstrap_expect == Some(0) || merged.bootstrap_expect.is_some_and(|expect| expect > 64) {
             return Err(ConfigError("bootstrap_expect must be 1 to 64 nodes".into()));
         }
-        if said.join.is_empty() && said.bootstrap_expect != Some(1) {
+        if merged.join.is_empty() && merged.bootstrap_expect != Some(1) {
             return Err(ConfigError(
                 "a cluster node needs --join HOST:PORT[,…] with the control addresses of other nodes, --join asg in \
                  an Auto Scaling group, or --bootstrap-expect 1 to bootstrap a cluster by itself"
                     .into(),
             ));
         }
-        let group = group(&said.join)?;
-        if let Some(wrong) = said.join.iter().find(|seed| group.is_none() && !is_address(seed)) {
+        let group = group(&merged.join)?;
+        if let Some(invalid) = merged.join.iter().find(|seed| group.is_none() && !is_address(seed)) {
             return Err(ConfigError(format!(
-                "join contains {wrong:?}; expected HOST:PORT, such as 10.0.0.5:2051 or nodes.example:2051, or only \
+                "join contains {invalid:?}; expected HOST:PORT, such as 10.0.0.5:2051 or nodes.example:2051, or only \
                  asg[:PORT]"
             )));
         }
-        for (key, is_given) in [("join asg", group.is_some()), ("cloudwatch", said.cloudwatch.is_some())] {
-            if is_given && said.imds.is_none() {
+        for (key, is_given) in [("join asg", group.is_some()), ("cloudwatch", merged.cloudwatch.is_some())] {
+            if is_given && merged.imds.is_none() {
                 return Err(ConfigError(format!(
                     "{key} requires the instance metadata service: add --imds http://169.254.169.254"
                 )));
             }
         }
-        if let Some(wrong) = said.cloudwatch.as_ref().filter(|namespace| !is_namespace(namespace)) {
+        if let Some(invalid) = merged.cloudwatch.as_ref().filter(|namespace| !is_namespace(namespace)) {
             return Err(ConfigError(format!(
-                "cloudwatch is {wrong:?}; it must be 1 to 255 letters, digits and ._-/#: and must not begin with AWS/"
+                "cloudwatch is {invalid:?}; it must be 1 to 255 letters, digits and ._-/#: and must not begin with AWS/"
             )));
         }
-        let voters = said.voters.unwrap_or(DEFAULT_VOTERS);
+        let voters = merged.voters.unwrap_or(DEFAULT_VOTERS);
         if ![1, 3, 5, 7].contains(&voters) {
             return Err(ConfigError(format!("voters is {voters}; it must be 1, 3, 5 or 7")));
         }
-        let failover = match said.failover.as_deref() {
+        let failover = match merged.failover.as_deref() {
             None | Some("adopt") => Failover::Adopt,
             Some("reclaim") => Failover::Reclaim,
             Some(other) => return Err(ConfigError(format!("failover is {other}; it must be adopt or reclaim"))),
         };
-        let drain = said.drain_seconds.unwrap_or(DEFAULT_DRAIN_SECONDS);
+        let drain = merged.drain_seconds.unwrap_or(DEFAULT_DRAIN_SECONDS);
         in_range("drain_seconds", drain, 10, 3600)?;
-        if let Some(wrong) = said.imds.as_ref().filter(|imds| !imds.starts_with("http://")) {
+        if let Some(invalid) = merged.imds.as_ref().filter(|imds| !imds.starts_with("http://")) {
             return Err(ConfigError(format!(
-                "imds is {wrong:?}; it must be http://ADDRESS, such as http://169.254.169.254"
+                "imds is {invalid:?}; it must be http://ADDRESS, such as http://169.254.169.254"
             )));
         }
         let fixed = |text: &str| text.parse::<SocketAddr>().expect("a default is a valid address");
         Ok(Some(ClusterConfig {
             name,
-            token: token(said.token_file)?,
-            seeds: if group.is_some() { Vec::new() } else { said.join },
+            token: token(merged.token_file)?,
+            seeds: if group.is_some() { Vec::new() } else { merged.join },
             group,
-            expect: said.bootstrap_expect,
-            control: said.control.unwrap_or_else(|| fixed(DEFAULT_CONTROL)),
-            peer: said.peer.unwrap_or_else(|| fixed(DEFAULT_PEER)),
-            advertise: said.advertise,
-            clients: said.client_address.as_deref().map(client_address).transpose()?,
-            zone: said.zone.unwrap_or_default(),
-            may_vote: said.vote,
+            expect: merged.bootstrap_expect,
+            control: merged.control.unwrap_or_else(|| fixed(DEFAULT_CONTROL)),
+            peer: merged.peer.unwrap_or_else(|| fixed(DEFAULT_PEER)),
+            advertise: merged.advertise,
+            clients: merged.client_address.as_deref().map(client_address).transpose()?,
+            zone: merged.zone.unwrap_or_default(),
+            may_vote: merged.vote,
             voters: voters as usize,
-            encrypt_chunks: said.encrypt_chunks.unwrap_or(true),
+            encrypt_chunks: merged.encrypt_chunks.unwrap_or(true),
             failover,
             drain: Duration::from_secs(drain.into()),
-            imds: said.imds.map(|imds| imds.trim_end_matches('/').to_owned()),
-            cloudwatch: said.cloudwatch,
+            imds: merged.imds.map(|imds| imds.trim_end_matches('/').to_owned()),
+            cloudwatch: merged.cloudwatch,
         }))
     }
 }
@@ -287,8 +287,8 @@ mod tests {
         assert!(refused(ClusterFlags { bootstrap_expect: Some(0), ..flags() }).contains("1 to 64"));
         let imds = || Some("http://169.254.169.254/".to_owned());
         for (join, expected) in [("asg", Some(2051)), ("asg:2151", Some(2151)), ("asg.example:2051", None)] {
-            let said = ClusterFlags { join: vec![join.into()], imds: imds(), ..flags() };
-            let config = said.resolve(ClusterFlags::default()).expect("the flags are valid").expect("a cluster");
+            let given = ClusterFlags { join: vec![join.into()], imds: imds(), ..flags() };
+            let config = given.resolve(ClusterFlags::default()).expect("the flags are valid").expect("a cluster");
             assert_eq!((config.group, config.seeds.is_empty()), (expected, expected.is_some()), "{join}");
         }
         assert!(refused(ClusterFlags { join: vec!["asg".into()], ..flags() }).contains("--imds"));
@@ -296,8 +296,8 @@ mod tests {
         assert!(refused(ClusterFlags { join: both, imds: imds(), ..flags() }).contains("the only entry"));
         assert!(refused(ClusterFlags { join: vec!["asg:x".into()], imds: imds(), ..flags() }).contains("asg:PORT"));
         assert!(refused(ClusterFlags { cloudwatch: Some("F".into()), ..flags() }).contains("--imds"));
-        let taken = ClusterFlags { cloudwatch: Some("AWS/EC2".into()), imds: imds(), ..flags() };
-        assert!(refused(taken).contains("AWS/"));
+        let reserved = ClusterFlags { cloudwatch: Some("AWS/EC2".into()), imds: imds(), ..flags() };
+        assert!(refused(reserved).contains("AWS/"));
         let none = std::path::PathBuf::from("/nonexistent/token");
         assert!(refused(ClusterFlags { token_file: Some(none), ..flags() }).contains("/nonexistent/token"));
         let local = "/d=file:///d".parse().expect("an export");

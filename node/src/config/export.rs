@@ -143,11 +143,11 @@ impl std::str::FromStr for ExportConfig {
 
     /// `/name=URL[,option…]`.
     fn from_str(text: &str) -> Result<Self, ConfigError> {
-        let form =
+        let syntax_error =
             || ConfigError(format!("export `{text}`: expected /NAME=URL[,OPTION…], such as /data=file:///srv/data,ro"));
-        let (name, rest) = text.split_once('=').ok_or_else(form)?;
+        let (name, rest) = text.split_once('=').ok_or_else(syntax_error)?;
         let mut parts = rest.split(',');
-        let url = parts.next().filter(|url| !url.is_empty()).ok_or_else(form)?;
+        let url = parts.next().filter(|url| !url.is_empty()).ok_or_else(syntax_error)?;
         Self::new(name, url, parts)
     }
 }
@@ -202,17 +202,17 @@ impl ExportConfig {
     /// # Errors
     /// A part is invalid. The message names it and the accepted values.
     pub fn new<'a>(name: &str, url: &str, options: impl Iterator<Item = &'a str>) -> Result<Self, ConfigError> {
-        let wrong = |what: &str| ConfigError(format!("export `{name}`: {what}"));
+        let invalid = |what: &str| ConfigError(format!("export `{name}`: {what}"));
         let parts = || name.split('/').skip(1);
         if !name.starts_with('/') || name != "/" && parts().any(|part| matches!(part, "" | "." | "..")) {
-            return Err(wrong(
+            return Err(invalid(
                 "the name must be an absolute path without empty components, `.` or `..`, such as /data",
             ));
         }
         if parts().any(|part| part.len() > forebay_server::files::names::NAME_MAX || part.contains('\0')) {
-            return Err(wrong("a component of the name is longer than 255 bytes or contains a NUL"));
+            return Err(invalid("a component of the name is longer than 255 bytes or contains a NUL"));
         }
-        let source = SourceConfig::parse(url).map_err(|what| wrong(&format!("source `{url}`: {what}")))?;
+        let source = SourceConfig::parse(url).map_err(|what| invalid(&format!("source `{url}`: {what}")))?;
         let given: Vec<&str> = options.collect();
         let mut export = Self {
             name: name.to_owned(),
@@ -222,20 +222,20 @@ impl ExportConfig {
             options: ExportOptions::default(),
             network: NetworkOptions::default(),
         };
-        export.apply(&given).map_err(|what| wrong(&what))?;
+        export.apply(&given).map_err(|what| invalid(&what))?;
         Ok(export)
     }
 }
 
 impl SourceConfig {
     fn parse(url: &str) -> Result<Self, String> {
-        let known = "expected file:///path, nfs://host[:port]/path (NFSv4.1 or 4.2) or nfs3://host[:port]/path";
-        let (scheme, rest) = url.split_once("://").ok_or_else(|| known.to_owned())?;
+        let expected = "expected file:///path, nfs://host[:port]/path (NFSv4.1 or 4.2) or nfs3://host[:port]/path";
+        let (scheme, rest) = url.split_once("://").ok_or_else(|| expected.to_owned())?;
         match scheme {
             "file" if rest.starts_with('/') => percent_decode(rest).map(Self::Local),
             "nfs" => Server::parse(rest).map(Self::Nfs4),
             "nfs3" => Server::parse(rest).map(Self::Nfs3),
-            _ => Err(known.to_owned()),
+            _ => Err(expected.to_owned()),
         }
     }
 }
@@ -287,11 +287,11 @@ impl ExportConfig {
         }
         for option in given {
             let (key, value) = option.split_once('=').unwrap_or((option, ""));
-            let is_of_network = NETWORK_OPTIONS.contains(&format!("{key}=").as_str());
-            if is_of_network && !is_network {
+            let is_network_option = NETWORK_OPTIONS.contains(&format!("{key}=").as_str());
+            if is_network_option && !is_network {
                 return Err(format!("`{option}` applies only to NFS sources; a local directory is not cached"));
             }
-            if is_of_network {
+            if is_network_option {
                 self.network.apply(key, value).map_err(|what| format!("{key}={what}"))?;
             } else if !plain_option(&mut self.options, option)? {
                 return Err(unknown(option, is_network));
@@ -318,9 +318,9 @@ impl NetworkOptions {
             "acdirmin" => policy.acdirmin = units::duration(value)?,
             "acdirmax" => policy.acdirmax = units::duration(value)?,
             "actimeo" => {
-                let window = units::duration(value)?;
-                (policy.acregmin, policy.acregmax) = (window, window);
-                (policy.acdirmin, policy.acdirmax) = (window, window);
+                let timeout = units::duration(value)?;
+                (policy.acregmin, policy.acregmax) = (timeout, timeout);
+                (policy.acdirmin, policy.acdirmax) = (timeout, timeout);
             }
             "lookupcache" => {
                 policy.lookupcache = match value {
@@ -378,14 +378,14 @@ fn preset(value: &str) -> Result<Consistency, String> {
     }
 }
 
-fn number(value: &str, least: u32, most: u32) -> Result<u32, String> {
-    let number = value.parse::<u32>().ok().filter(|number| (least..=most).contains(number));
-    number.ok_or(format!("`{value}`: expected {least} to {most}"))
+fn number(value: &str, min: u32, max: u32) -> Result<u32, String> {
+    let number = value.parse::<u32>().ok().filter(|number| (min..=max).contains(number));
+    number.ok_or(format!("`{value}`: expected {min} to {max}"))
 }
 
-fn bounded(value: u64, least: u64, most: u64) -> Result<u64, String> {
-    let (low, high) = (units::show_size(least), units::show_size(most));
-    if (least..=most).contains(&value) { Ok(value) } else { Err(format!("{value}: expected {low} to {high}")) }
+fn bounded(value: u64, min: u64, max: u64) -> Result<u64, String> {
+    let (low, high) = (units::show_size(min), units::show_size(max));
+    if (min..=max).contains(&value) { Ok(value) } else { Err(format!("{value}: expected {low} to {high}")) }
 }
 
 fn unknown(option: &str, is_network: bool) -> String {
@@ -451,7 +451,7 @@ fn plain_option(options: &mut ExportOptions, option: &str) -> Result<bool, Strin
 /// Merges new options into an export's. Each replaces those it conflicts with, and a client network replaces all
 /// earlier networks.
 pub fn changed_options(before: &[String], given: &[String]) -> Vec<String> {
-    let subject = |option: &str| match option.split_once('=') {
+    let key_of = |option: &str| match option.split_once('=') {
         Some((key, _)) => key.to_owned(),
         None => match option {
             "rw" | "ro" => "access",
@@ -462,8 +462,8 @@ pub fn changed_options(before: &[String], given: &[String]) -> Vec<String> {
         }
         .to_owned(),
     };
-    let changed: Vec<String> = given.iter().map(|option| subject(option)).collect();
-    let mut after: Vec<String> = before.iter().filter(|option| !changed.contains(&subject(option))).cloned().collect();
+    let changed: Vec<String> = given.iter().map(|option| key_of(option)).collect();
+    let mut after: Vec<String> = before.iter().filter(|option| !changed.contains(&key_of(option))).cloned().collect();
     // New options go last, so that they override overlapping ones, as `actimeo=` does `acregmin=`.
     after.extend_from_slice(given);
     after
@@ -516,9 +516,9 @@ mod tests {
 
     #[test]
     fn export_options_are_parsed() {
-        let one = export("/data=file:///srv/a%2Cb,ro,async,all_squash,anonuid=7,anongid=8,groups=server,filehandles=table,backup=off,nfs3=off,pnfs=off,delegations=on,sec=krb5p:krb5i,10.0.0.0/8,clients=fd00::1,tls=required,certificate=*.Farm.example")
+        let local = export("/data=file:///srv/a%2Cb,ro,async,all_squash,anonuid=7,anongid=8,groups=server,filehandles=table,backup=off,nfs3=off,pnfs=off,delegations=on,sec=krb5p:krb5i,10.0.0.0/8,clients=fd00::1,tls=required,certificate=*.Farm.example")
             .unwrap();
-        assert_eq!((one.name.as_str(), one.source), ("/data", SourceConfig::Local("/srv/a,b".into())));
+        assert_eq!((local.name.as_str(), local.source), ("/data", SourceConfig::Local("/srv/a,b".into())));
         let options = ExportOptions {
             read_only: true,
             sync: false,
@@ -537,18 +537,18 @@ mod tests {
             encrypted: true,
             certificates: vec!["*.farm.example".into()],
         };
-        assert_eq!(one.options, options);
-        let far = "/f=nfs://[fd00::2]:2050/vol/a,acregmin=1,policy=scratch,quota=1TiB,budget=elastic,slots=16";
-        let far = export(far).unwrap();
+        assert_eq!(local.options, options);
+        let remote = "/f=nfs://[fd00::2]:2050/vol/a,acregmin=1,policy=scratch,quota=1TiB,budget=elastic,slots=16";
+        let remote = export(remote).unwrap();
         let server = Server { host: "fd00::2".into(), port: Some(2050), path: "/vol/a".into() };
-        assert_eq!(far.source, SourceConfig::Nfs4(server));
+        assert_eq!(remote.source, SourceConfig::Nfs4(server));
         assert_eq!(
-            far.network.cached.policy.acregmin,
+            remote.network.cached.policy.acregmin,
             Duration::from_secs(1),
             "a policy does not override an explicit option"
         );
-        assert_eq!(far.network.cached.policy.acregmax, Duration::from_secs(3600));
-        assert_eq!((far.network.quota, far.network.slots), (Some(1 << 40), 16));
+        assert_eq!(remote.network.cached.policy.acregmax, Duration::from_secs(3600));
+        assert_eq!((remote.network.quota, remote.network.slots), (Some(1 << 40), 16));
         assert_eq!(export("/=file:///x").unwrap().name, "/");
         assert!(export("/a=nfs3://h/x,source_tls=on").unwrap().network.encrypted);
         for (given, delegations) in [

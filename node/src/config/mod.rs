@@ -195,7 +195,7 @@ const EXPORT_KEYS: &[&str] = &["name", "source", "options"];
 
 impl FileConfig {
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        let text = text::with_usual_lines(text::read(path).map_err(ConfigError)?);
+        let text = text::normalize_newlines(text::read(path).map_err(ConfigError)?);
         Self::parse(&text).map_err(|error| ConfigError(format!("{}: {error}", path.display())))
     }
 
@@ -203,15 +203,15 @@ impl FileConfig {
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let table = toml::de::DeTable::parse(text).map_err(|error| {
             let line = error.span().map_or(1, |span| line_of(text, span.start));
-            let why = text::lookalike(text, line);
-            ConfigError(why.unwrap_or_else(|| error.to_string().trim_end().to_owned()))
+            let reason = text::lookalike(text, line);
+            ConfigError(reason.unwrap_or_else(|| error.to_string().trim_end().to_owned()))
         })?;
-        known_keys(text, table.get_ref(), KEYS)?;
+        check_keys(text, table.get_ref(), KEYS)?;
         let exports = table.get_ref().iter().filter(|(key, _)| key.get_ref() == "export");
         for (_, value) in exports {
             for export in value.get_ref().as_array().into_iter().flatten() {
                 if let Some(table) = export.get_ref().as_table() {
-                    known_keys(text, table, EXPORT_KEYS)?;
+                    check_keys(text, table, EXPORT_KEYS)?;
                 }
             }
         }
@@ -223,7 +223,7 @@ fn line_of(text: &str, at: usize) -> usize {
     1 + text.get(..at).map_or(0, |before| before.matches('\n').count())
 }
 
-fn known_keys(text: &str, table: &toml::de::DeTable<'_>, known: &[&str]) -> Result<(), ConfigError> {
+fn check_keys(text: &str, table: &toml::de::DeTable<'_>, known: &[&str]) -> Result<(), ConfigError> {
     let unknown = table.iter().map(|(key, _)| key).find(|key| !known.contains(&key.get_ref().as_ref()));
     let Some(key) = unknown else { return Ok(()) };
     let line = line_of(text, key.span().start);
@@ -234,8 +234,8 @@ fn known_keys(text: &str, table: &toml::de::DeTable<'_>, known: &[&str]) -> Resu
 
 /// Appends a "did you mean" suggestion and the list of known names.
 fn suggest(message: &mut String, given: &str, known: &[&str]) {
-    let near = |candidate: &&&str| strsim::damerau_levenshtein(given, candidate.trim_end_matches('='));
-    let nearest = known.iter().min_by_key(near).filter(|best| near(best) <= 1 + given.len() / 3);
+    let distance = |candidate: &&&str| strsim::damerau_levenshtein(given, candidate.trim_end_matches('='));
+    let nearest = known.iter().min_by_key(distance).filter(|best| distance(best) <= 1 + given.len() / 3);
     match nearest {
         Some(nearest) => {
             let _ = write!(message, "; did you mean `{}`?", nearest.trim_end_matches('='));
@@ -306,7 +306,9 @@ impl Config {
             return Err(ConfigError(format!("no exports configured; add one, for example {example}")));
         }
         let keytab = flags.keytab.or(file.keytab);
-        if let (None, Some(export)) = (&keytab, exports.iter().find(|one| !one.options.security.trusts())) {
+        if let (None, Some(export)) =
+            (&keytab, exports.iter().find(|candidate| !candidate.options.security.accepts_sys()))
+        {
             let name = &export.name;
             return Err(ConfigError(format!(
                 "export {name} requires Kerberos, but this node has no keytab: use --keytab FILE"
@@ -323,7 +325,7 @@ impl Config {
             slots,
             nfs3: on_or_off("nfs3", flags.nfs3.or(file.nfs3).as_deref())?,
             delegations: match flags.delegations.or(file.delegations) {
-                Some(most) => most.parse().map_err(ConfigError)?,
+                Some(limit) => limit.parse().map_err(ConfigError)?,
                 None => Delegations::On,
             },
             source_authorities: flags.tls.tls_sources.clone().or_else(|| file.tls.tls_sources.clone()),
@@ -348,8 +350,8 @@ fn cache_config(ram: Option<String>, store: Option<PathBuf>, size: Option<String
     };
     let ram = bytes("ram_cache", ram)?.unwrap_or_else(default_ram);
     if ram < RAM_MIN {
-        let (given, least) = (units::show_size(ram), units::show_size(RAM_MIN));
-        return Err(ConfigError(format!("ram_cache is {given}; it must be at least {least}")));
+        let (given, min) = (units::show_size(ram), units::show_size(RAM_MIN));
+        return Err(ConfigError(format!("ram_cache is {given}; it must be at least {min}")));
     }
     let store_bytes = bytes("cache_size", size)?;
     if store_bytes.is_some() && store.is_none() {
@@ -375,11 +377,11 @@ fn on_or_off(key: &str, value: Option<&str>) -> Result<bool, ConfigError> {
     }
 }
 
-fn in_range(key: &str, value: u32, least: u32, most: u32) -> Result<(), ConfigError> {
-    if (least..=most).contains(&value) {
+fn in_range(key: &str, value: u32, min: u32, max: u32) -> Result<(), ConfigError> {
+    if (min..=max).contains(&value) {
         return Ok(());
     }
-    Err(ConfigError(format!("{key} is {value}; it must be {least} to {most}")))
+    Err(ConfigError(format!("{key} is {value}; it must be {min} to {max}")))
 }
 
 #[cfg(test)]
@@ -409,9 +411,9 @@ mod tests {
         let error = Config::resolve(FileConfig::default(), flags).unwrap_err().0;
         assert!(error.contains("5 to 3600"), "{error}");
         assert!(Config::resolve(FileConfig::default(), Overrides::default()).unwrap_err().0.contains("--export"));
-        for (keytab, is_fine) in [(None, false), (Some("/etc/krb5.keytab".into()), true)] {
+        for (keytab, is_valid) in [(None, false), (Some("/etc/krb5.keytab".into()), true)] {
             let flags = Overrides { keytab, exports: vec!["/d=file:///d,sec=krb5p".into()], ..Overrides::default() };
-            assert_eq!(Config::resolve(FileConfig::default(), flags).is_ok(), is_fine);
+            assert_eq!(Config::resolve(FileConfig::default(), flags).is_ok(), is_valid);
         }
     }
 }

@@ -4,8 +4,11 @@
 
 use std::{fs::File, io::Read, path::Path};
 
+#[doc(hidden)]
+pub use crate::compat::text::*;
+
 /// Maximum file size, far above that of any configuration, token or key.
-const MAX: u64 = 4 << 20;
+const FILE_BYTES_MAX: u64 = 4 << 20;
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Reads a UTF-8 or UTF-16 file, and strips its byte order mark.
@@ -13,11 +16,11 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 /// # Errors
 /// The file cannot be read or is not text. The message names the file.
 pub fn read(path: &Path) -> Result<String, String> {
-    let named = |why: String| format!("{}: {why}", path.display());
+    let named = |reason: String| format!("{}: {reason}", path.display());
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(|error| named(error.to_string()))?;
-    file.take(MAX + 1).read_to_end(&mut bytes).map_err(|error| named(error.to_string()))?;
-    if bytes.len() as u64 > MAX {
+    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| named(error.to_string()))?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(named("is larger than the limit of 4 MiB".into()));
     }
     decode(bytes).map_err(named)
@@ -46,7 +49,7 @@ fn decode(bytes: Vec<u8>) -> Result<String, String> {
 }
 
 /// Converts classic Mac line endings (CR alone) to LF.
-pub fn with_usual_lines(text: String) -> String {
+pub fn normalize_newlines(text: String) -> String {
     if text.contains('\n') { text } else { text.replace('\r', "\n") }
 }
 
@@ -82,7 +85,7 @@ mod tests {
         let wide = |order: fn(u16) -> [u8; 2], mark: &str| -> Vec<u8> {
             format!("{mark}{text}").encode_utf16().flat_map(order).collect()
         };
-        let ways = [
+        let encodings = [
             text.as_bytes().to_vec(),
             [b"\xef\xbb\xbf", text.as_bytes()].concat(),
             wide(u16::to_le_bytes, "\u{feff}"),
@@ -90,8 +93,8 @@ mod tests {
             wide(u16::to_le_bytes, ""),
             wide(u16::to_be_bytes, ""),
         ];
-        for way in ways {
-            assert_eq!(decode(way.clone()).as_deref(), Ok(text), "{way:?}");
+        for encoded in encodings {
+            assert_eq!(decode(encoded.clone()).as_deref(), Ok(text), "{encoded:?}");
         }
         for short in [&b""[..], b"a", b"\n"] {
             assert_eq!(decode(short.to_vec()).unwrap().as_bytes(), short);
@@ -100,8 +103,8 @@ mod tests {
 
     #[test]
     fn invalid_encoding_is_reported_with_its_line() {
-        let told = decode(b"# one\nname = \"gr\xf6\xdfe\"\n".to_vec()).unwrap_err();
-        assert!(told.contains("line 2") && told.contains("0xf6") && told.contains("iconv"), "{told}");
+        let message = decode(b"# one\nname = \"gr\xf6\xdfe\"\n".to_vec()).unwrap_err();
+        assert!(message.contains("line 2") && message.contains("0xf6") && message.contains("iconv"), "{message}");
         assert!(decode(b"\xff\xfe\x00\xd8".to_vec()).unwrap_err().contains("UTF-16"));
         assert!(read(Path::new("/dev/zero")).unwrap_err().contains("/dev/zero: is larger"));
     }
@@ -114,8 +117,8 @@ mod tests {
             ("```toml", "Markdown"),
             ("\u{200b}listen = 1", "is invisible"),
         ] {
-            let told = lookalike(&format!("# first\n{line}\n"), 2).unwrap();
-            assert!(told.contains("line 2") && told.contains(what), "{told}");
+            let message = lookalike(&format!("# first\n{line}\n"), 2).unwrap();
+            assert!(message.contains("line 2") && message.contains(what), "{message}");
         }
         assert_eq!(lookalike("a = \"größe\"", 1), None);
         assert_eq!(lookalike("a = 1", 7), None);

@@ -33,7 +33,7 @@ pub struct TlsConfig {
 impl TlsFlags {
     /// Merges these flags over the file and the defaults. `None` if TLS is off.
     pub(super) fn resolve(self, file: Self, exports: &[ExportConfig]) -> Result<Option<TlsConfig>, ConfigError> {
-        let wrong = |what: &str| Err(ConfigError(what.to_owned()));
+        let invalid = |what: &str| Err(ConfigError(what.to_owned()));
         let certificate = self.tls_certificate.or(file.tls_certificate);
         let (key, clients) = (self.tls_key.or(file.tls_key), self.tls_clients.or(file.tls_clients));
         let is_required = match self.tls.or(file.tls).as_deref() {
@@ -41,11 +41,11 @@ impl TlsFlags {
             None | Some("offered") => Some(false),
             Some("required") => Some(true),
             Some("off") => None,
-            Some(other) => return wrong(&format!("tls is {other}; it must be off, offered or required")),
+            Some(other) => return invalid(&format!("tls is {other}; it must be off, offered or required")),
         };
         let Some(is_required) = is_required else {
-            return match exports.iter().find(|export| export.options.wants_tls()) {
-                Some(export) => wrong(&format!(
+            return match exports.iter().find(|export| export.options.requires_tls()) {
+                Some(export) => invalid(&format!(
                     "export {} requires TLS, but TLS is off on this node: use --tls-certificate and --tls-key",
                     export.name
                 )),
@@ -53,11 +53,11 @@ impl TlsFlags {
             };
         };
         let Some((certificate, key)) = certificate.zip(key) else {
-            return wrong("TLS requires a certificate and its key: use --tls-certificate FILE --tls-key FILE");
+            return invalid("TLS requires a certificate and its key: use --tls-certificate FILE --tls-key FILE");
         };
         let by_name = exports.iter().find(|export| !export.options.certificates.is_empty());
         if let (Some(export), None) = (by_name, &clients) {
-            return wrong(&format!(
+            return invalid(&format!(
                 "export {} requires client certificates, but no client CA is configured: use --tls-clients FILE",
                 export.name
             ));

@@ -22,8 +22,8 @@ impl TraceFlags {
     pub(super) fn resolve(self, file: Self) -> Result<Option<TraceConfig>, ConfigError> {
         let ratio = self.trace_ratio.or(file.trace_ratio);
         let Some(to) = self.otlp.or(file.otlp) else {
-            let why = "trace_ratio requires a collector, such as --otlp http://127.0.0.1:4317";
-            return if ratio.is_some() { Err(ConfigError(why.into())) } else { Ok(None) };
+            let reason = "trace_ratio requires a collector, such as --otlp http://127.0.0.1:4317";
+            return if ratio.is_some() { Err(ConfigError(reason.into())) } else { Ok(None) };
         };
         if to.strip_prefix("http://").is_none_or(|rest| rest.len() < 2) {
             return Err(ConfigError(format!(

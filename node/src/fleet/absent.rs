@@ -2,9 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use forebay_cluster::{enter::Seeds, options::ClusterConfig};
+use forebay_cluster::{join::Seeds, options::ClusterConfig};
 
-use super::{FleetStatus, Watched};
+use super::{FleetStatus, MonitoredNode};
 
 /// An uninhabited type: this build has no fleet controller.
 #[derive(Clone, Debug)]
@@ -15,9 +15,9 @@ impl Fleet {
     ///
     /// # Errors
     /// `--imds` is given.
-    pub async fn begin(config: Option<&mut ClusterConfig>) -> anyhow::Result<Option<Self>> {
-        let is_asked_for = config.is_some_and(|config| config.imds.is_some());
-        anyhow::ensure!(!is_asked_for, "--imds is not supported: this forebay was built without the `aws` feature");
+    pub async fn start(config: Option<&mut ClusterConfig>) -> anyhow::Result<Option<Self>> {
+        let is_requested = config.is_some_and(|config| config.imds.is_some());
+        anyhow::ensure!(!is_requested, "--imds is not supported: this forebay was built without the `aws` feature");
         Ok(None)
     }
 
@@ -25,23 +25,23 @@ impl Fleet {
         match *self {}
     }
 
-    pub async fn told_to_end(&self) -> Option<Duration> {
+    pub async fn until_terminating(&self) -> Option<Duration> {
         match *self {}
     }
 
-    pub fn attend_to(&self, _node: Watched) {
+    pub fn monitor(&self, _node: MonitoredNode) {
         match *self {}
     }
 
-    pub fn leave(&self) {
+    pub fn mark_draining(&self) {
         match *self {}
     }
 
-    pub async fn until_out(&self) {
+    pub async fn until_out_of_rotation(&self) {
         match *self {}
     }
 
-    pub async fn gone(&self) {
+    pub async fn finish(&self) {
         match *self {}
     }
 

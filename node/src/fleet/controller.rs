@@ -4,11 +4,11 @@
 use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use forebay_cluster::{enter::Seeds, options::ClusterConfig};
-use forebay_deploy::{Figures, Node, Publisher};
+use forebay_cluster::{join::Seeds, options::ClusterConfig};
+use forebay_deploy::{MetricSample, Node, Publisher};
 use forebay_meta::state::NodeState;
 
-use super::{FleetStatus, TroubleStatus, Watched};
+use super::{FailingCallStatus, FleetStatus, MonitoredNode};
 
 #[derive(Clone, Debug)]
 pub struct Fleet {
@@ -21,12 +21,12 @@ impl Fleet {
     ///
     /// # Errors
     /// Never. Only the stub for builds without `aws` fails.
-    pub async fn begin(config: Option<&mut ClusterConfig>) -> anyhow::Result<Option<Self>> {
+    pub async fn start(config: Option<&mut ClusterConfig>) -> anyhow::Result<Option<Self>> {
         let Some((config, endpoint)) = config.and_then(|config| config.imds.clone().map(|endpoint| (config, endpoint)))
         else {
             return Ok(None);
         };
-        let controller = forebay_deploy::Fleet::begin(&endpoint, config.group.is_none()).await;
+        let controller = forebay_deploy::Fleet::start(&endpoint, config.group.is_none()).await;
         match controller.machine() {
             Some(machine) => {
                 config.may_vote = config.may_vote.or(Some(machine.may_vote()));
@@ -38,7 +38,7 @@ impl Fleet {
                 }
             }
             // The instance might be a Spot instance, so it votes only while there are too few other voters.
-            None if !controller.is_heard() => config.may_vote = config.may_vote.or(Some(false)),
+            None if !controller.has_imds_responded() => config.may_vote = config.may_vote.or(Some(false)),
             None => {}
         }
         let publisher = |namespace| Publisher { namespace, cluster: config.name.clone() };
@@ -48,65 +48,65 @@ impl Fleet {
 
     /// The group's instances as seeds, with this port.
     pub fn seeds(&self, port: u16) -> Arc<dyn Seeds> {
-        Arc::new(Group { controller: self.controller.clone(), port })
+        Arc::new(GroupSeeds { controller: self.controller.clone(), port })
     }
 
     /// Waits for a termination notice. Returns the time left, if it is known.
-    pub async fn told_to_end(&self) -> Option<Duration> {
-        self.controller.told_to_end().await
+    pub async fn until_terminating(&self) -> Option<Duration> {
+        self.controller.until_terminating().await
     }
 
     /// Registers the node with the controller, just before it starts serving.
-    pub fn attend_to(&self, node: Watched) {
-        self.controller.attend_to(Arc::new(node), self.publisher.clone());
+    pub fn monitor(&self, node: MonitoredNode) {
+        self.controller.monitor(Arc::new(node), self.publisher.clone());
     }
 
     /// Notifies the controller that the node is draining.
-    pub fn leave(&self) {
-        self.controller.leave();
+    pub fn mark_draining(&self) {
+        self.controller.mark_draining();
     }
 
     /// Waits until the load balancer no longer sends clients here, as far as it can be queried.
-    pub async fn until_out(&self) {
-        self.controller.until_out().await;
+    pub async fn until_out_of_rotation(&self) {
+        self.controller.until_out_of_rotation().await;
     }
 
     /// Notifies the group that the node has finished, if the group waits for that.
-    pub async fn gone(&self) {
-        self.controller.gone().await;
+    pub async fn finish(&self) {
+        self.controller.finish().await;
     }
 
     pub fn status(&self) -> FleetStatus {
         let view = self.controller.view();
-        let (machine, place) = (view.machine.as_ref(), view.membership.as_ref());
-        let trouble = |trouble: &forebay_deploy::trouble::Trouble| TroubleStatus {
-            call: trouble.call.into(),
-            reason: trouble.failure.reason.name().into(),
-            why: trouble.failure.why.clone(),
-            seconds: trouble.lasts.as_secs(),
+        let (machine, membership) = (view.machine.as_ref(), view.membership.as_ref());
+        let failing = |failing: &forebay_deploy::errors::FailingCall| FailingCallStatus {
+            call: failing.call.into(),
+            reason: failing.failure.reason.name().into(),
+            why: failing.failure.why.clone(),
+            seconds: failing.lasts.as_secs(),
         };
         FleetStatus {
             instance: machine.map(|machine| machine.instance.clone()).unwrap_or_default(),
             zone: machine.map(|machine| machine.zone.clone()).unwrap_or_default(),
             life_cycle: machine.map(|machine| machine.life_cycle.clone()).unwrap_or_default(),
-            group: place.map(|place| place.group.clone()).unwrap_or_default(),
-            state: place.map(|place| place.state.clone()).unwrap_or_default(),
+            group: membership.map(|membership| membership.group.clone()).unwrap_or_default(),
+            state: membership.map(|membership| membership.state.clone()).unwrap_or_default(),
             target: view.target.unwrap_or_default(),
             at_risk: view.signals.is_at_risk,
-            ends: view.signals.end().is_some(),
-            troubles: view.troubles.iter().map(trouble).collect(),
+            ends: view.signals.termination().is_some(),
+            troubles: view.troubles.iter().map(failing).collect(),
         }
     }
 }
 
 #[derive(Debug)]
-struct Group {
+struct GroupSeeds {
     controller: Arc<forebay_deploy::Fleet>,
     port: u16,
 }
 
 #[async_trait]
-impl Seeds for Group {
+impl Seeds for GroupSeeds {
     async fn names(&self) -> Result<Vec<String>, String> {
         self.controller.peers(self.port).await.map_err(|failure| failure.to_string())
     }
@@ -116,30 +116,30 @@ impl Seeds for Group {
     }
 }
 
-impl Node for Watched {
+impl Node for MonitoredNode {
     fn serves(&self) -> bool {
-        self.health.serves() && self.server.may_change()
+        self.health.is_serving() && self.server.may_mutate()
     }
 
-    fn figures(&self) -> Figures {
+    fn figures(&self) -> MetricSample {
         let metrics = &self.server.metrics;
         let cache = self.network.cache().map(|cache| cache.stats());
         let sources = self.network.sources();
         let budgets = sources.iter().map(|source| source.metered.outlook().0);
         // Only budgets with a limit can run out.
         let budgets: Vec<_> = budgets.filter(|budget| budget.baseline.is_finite()).collect();
-        let least = |values: &mut dyn Iterator<Item = f64>| values.reduce(f64::min);
+        let min = |values: &mut dyn Iterator<Item = f64>| values.reduce(f64::min);
         let nodes = self.cluster.as_ref().and_then(|cluster| cluster.view.borrow().clone());
         let nodes = nodes.map_or(1, |view| view.nodes.values().filter(|node| node.state != NodeState::Lost).count());
-        Figures {
+        MetricSample {
             connections: metrics.connections.now() as f64,
             sent_bytes: metrics.sent_bytes.sum() as f64,
             hits: cache.as_ref().map_or(0.0, |cache| (cache.ram.hits + cache.nvme.hits) as f64),
             misses: cache.as_ref().map_or(0.0, |cache| cache.misses as f64),
-            budget_slope: least(&mut budgets.iter().map(|budget| budget.slope)),
-            budget_hours: least(&mut budgets.iter().filter_map(|budget| budget.hours_to_empty)),
+            budget_slope: min(&mut budgets.iter().map(|budget| budget.slope)),
+            budget_hours: min(&mut budgets.iter().filter_map(|budget| budget.hours_to_empty)),
             // A departing node gives up its lease, which does not mean that the quorum is lost.
-            has_quorum: self.server.may_change() || self.server.leaves(),
+            has_quorum: self.server.may_mutate() || self.server.is_draining(),
             nodes: nodes as f64,
         }
     }

@@ -8,24 +8,27 @@ mod status;
 
 use std::sync::Arc;
 
-use forebay_cluster::life::Cluster;
+use forebay_cluster::membership::Cluster;
 use forebay_server::server::Server;
 
 #[cfg(not(feature = "aws"))]
 pub use self::absent::Fleet;
 #[cfg(feature = "aws")]
 pub use self::controller::Fleet;
-pub use self::status::{FleetStatus, TroubleStatus};
-use crate::{health::Health, source::network::Network};
+pub use self::status::{FailingCallStatus, FleetStatus};
+use crate::{health::Health, source::network::RemoteSources};
+
+#[doc(hidden)]
+pub use crate::compat::fleet::*;
 
 /// The parts of a node that the controller monitors.
 #[derive(Clone, Debug)]
-pub struct Watched {
+pub struct MonitoredNode {
     /// Whether NFS is served.
     pub health: Arc<Health>,
     pub server: Arc<Server>,
     /// Remote sources and the cache.
-    pub network: Arc<Network>,
+    pub network: Arc<RemoteSources>,
     /// `None` for a standalone node.
     pub cluster: Option<Arc<Cluster>>,
 }

@@ -20,12 +20,12 @@ pub struct FleetStatus {
     pub at_risk: bool,
     pub ends: bool,
     /// AWS calls that are failing. The node continues to serve.
-    pub troubles: Vec<TroubleStatus>,
+    pub troubles: Vec<FailingCallStatus>,
 }
 
 /// A failing AWS call.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
-pub struct TroubleStatus {
+pub struct FailingCallStatus {
     /// `imds`, or the name of AWS' action.
     pub call: String,
     /// `unreachable`, `throttled`, `denied`, `credentials`, `failing` or `refused`.

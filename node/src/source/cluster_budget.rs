@@ -15,7 +15,7 @@ use forebay_meta::{
 use forebay_sources::budget::{BudgetMode, BudgetShare};
 use tokio::task::JoinHandle;
 
-use super::network::{Network, NetworkSource};
+use super::network::{NetworkSource, RemoteSources};
 
 const TICK: Duration = Duration::from_millis(100);
 
@@ -38,7 +38,7 @@ fn terms(mode: BudgetMode, balance: Option<u64>) -> BudgetTerms {
 }
 
 /// Never returns.
-pub(crate) async fn run(node: ThisNode, network: Arc<Network>) {
+pub(crate) async fn run(node: ThisNode, network: Arc<RemoteSources>) {
     let mut accounts: HashMap<String, Account> = HashMap::new();
     loop {
         let mut previous = std::mem::take(&mut accounts);
@@ -47,8 +47,8 @@ pub(crate) async fn run(node: ThisNode, network: Arc<Network>) {
                 source.metered.set_budget_share(None);
                 continue;
             };
-            let known = previous.remove(&source.export).filter(|account| Arc::ptr_eq(&account.source, &source));
-            let mut account = known.unwrap_or_else(|| {
+            let existing = previous.remove(&source.export).filter(|account| Arc::ptr_eq(&account.source, &source));
+            let mut account = existing.unwrap_or_else(|| {
                 let reported = (source.metered.outlook().1.total(), Instant::now());
                 Account { source: source.clone(), reported, is_limited: false, pending: None }
             });

@@ -36,11 +36,14 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     config::{CacheConfig, ExportConfig, NetworkOptions, Server, SourceConfig},
-    encryption::of_sources,
+    encryption::source_config,
 };
 
+#[doc(hidden)]
+pub use crate::compat::network::*;
+
 /// Client owners that a node uses in turn for one export, so that survivors know all of them when they fence it.
-const WAYS: u64 = 4;
+const CLIENT_OWNERS: u64 = 4;
 /// The usual port of NFS.
 const NFS_PORT: u16 = 2049;
 /// Bounds of the default size of an export's metadata cache.
@@ -49,12 +52,12 @@ const METADATA_MAX: u64 = 256 << 20;
 /// Minimum size of the NVMe store's write queue, in bytes.
 const QUEUE_MIN: u64 = 8 << 20;
 /// Timeout for closing the sources.
-const CLOSE_MAX: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long calls in flight may continue after their export is removed. After that they get stale handle errors.
-const RETIRE_MAX: Duration = Duration::from_secs(5);
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks for calls in flight.
-const RETIRE_LOOK: Duration = Duration::from_millis(100);
+const RETIRE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub struct NetworkSource {
@@ -83,38 +86,38 @@ impl NetworkSource {
 
 /// The cluster services that a node's sources need.
 #[derive(Clone)]
-pub struct Others {
+pub struct ClusterServices {
     pub me: NodeId,
     /// Tracks file owners and grants.
     pub coherence: Arc<Coherence>,
     pub chunks: Arc<dyn ChunkPeers>,
 }
 
-impl std::fmt::Debug for Others {
+impl std::fmt::Debug for ClusterServices {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Others").field("me", &self.me).finish_non_exhaustive()
+        f.debug_struct("ClusterServices").field("me", &self.me).finish_non_exhaustive()
     }
 }
 
 #[derive(Debug)]
-pub struct Network {
+pub struct RemoteSources {
     identity: Identity,
-    others: Option<Others>,
+    cluster: Option<ClusterServices>,
     cache: Option<Arc<Cache>>,
     /// The default size of an export's metadata cache.
-    share: u64,
+    metadata_share: u64,
     chunks: OnceLock<Arc<ChunkService>>,
     /// The TLS configuration for sources with `source_tls=on`.
-    encrypts: OnceLock<Arc<ClientConfig>>,
+    tls: OnceLock<Arc<ClientConfig>>,
     sources: RwLock<Vec<Arc<NetworkSource>>>,
-    /// The next client owner number for each export, modulo `WAYS`.
-    ways: Mutex<HashMap<String, u64>>,
+    /// The next client owner number for each export, modulo `CLIENT_OWNERS`.
+    next_owners: Mutex<HashMap<String, u64>>,
     /// Tasks that close replaced or removed sources once their calls have ended.
-    leaving: TaskTracker,
+    retiring: TaskTracker,
     stop: CancellationToken,
 }
 
-impl Network {
+impl RemoteSources {
     /// Opens the cache, if an export needs one or the node is in a cluster. If the NVMe store is unusable, logs an
     /// error and caches only in RAM.
     ///
@@ -124,49 +127,49 @@ impl Network {
         exports: &[ExportConfig],
         config: &CacheConfig,
         identity: &Identity,
-        others: Option<&Others>,
+        cluster: Option<&ClusterServices>,
     ) -> Result<Self, OpenError> {
-        let far: Vec<&ExportConfig> =
+        let remote: Vec<&ExportConfig> =
             exports.iter().filter(|export| !matches!(export.source, SourceConfig::Local(_))).collect();
         // The metadata caches count against the configured RAM, but at least half of it stays for data. An export that
         // is added later gets the same share on top, which is small next to the data cache.
-        let share = (config.ram / 8 / far.len().max(1) as u64).clamp(METADATA_MIN, METADATA_MAX);
+        let share = (config.ram / 8 / remote.len().max(1) as u64).clamp(METADATA_MIN, METADATA_MAX);
         let mut cache = None;
-        if !far.is_empty() || others.is_some() {
-            let for_metadata: u64 = far.iter().map(|export| export.network.metadata.unwrap_or(share)).sum();
+        if !remote.is_empty() || cluster.is_some() {
+            let for_metadata: u64 = remote.iter().map(|export| export.network.metadata.unwrap_or(share)).sum();
             let ram = config.ram.saturating_sub(for_metadata).max(config.ram / 2);
-            cache = Some(open_cache(&far, &CacheConfig { ram, ..config.clone() }).await?);
+            cache = Some(open_cache(&remote, &CacheConfig { ram, ..config.clone() }).await?);
         }
         Ok(Self {
             identity: identity.clone(),
-            others: others.cloned(),
+            cluster: cluster.cloned(),
             cache,
-            share,
+            metadata_share: share,
             chunks: OnceLock::new(),
-            encrypts: OnceLock::new(),
+            tls: OnceLock::new(),
             sources: RwLock::default(),
-            ways: Mutex::default(),
-            leaving: TaskTracker::new(),
+            next_owners: Mutex::default(),
+            retiring: TaskTracker::new(),
             stop: CancellationToken::new(),
         })
     }
 
     /// The coherence protocol; `None` for a standalone node.
     pub fn coherence(&self) -> Option<&Arc<Coherence>> {
-        self.others.as_ref().map(|others| &others.coherence)
+        self.cluster.as_ref().map(|cluster| &cluster.coherence)
     }
 
     /// Sets the TLS configuration for sources with `source_tls=on`, in place of the system's CAs.
-    pub fn believe(&self, config: Arc<ClientConfig>) {
-        let _ = self.encrypts.set(config);
+    pub fn set_tls_config(&self, config: Arc<ClientConfig>) {
+        let _ = self.tls.set(config);
     }
 
-    fn encrypts(&self) -> Option<Arc<ClientConfig>> {
-        if self.encrypts.get().is_none() {
+    fn tls_config(&self) -> Option<Arc<ClientConfig>> {
+        if self.tls.get().is_none() {
             // Load the system's CAs lazily, because few sources use TLS.
-            self.believe(of_sources(None).ok()?);
+            self.set_tls_config(source_config(None).ok()?);
         }
-        self.encrypts.get().cloned()
+        self.tls.get().cloned()
     }
 
     /// Starts connecting to an export's source. `None` if it is local, or there is no cache or TLS configuration for
@@ -174,7 +177,7 @@ impl Network {
     pub fn add(&self, export: &ExportConfig) -> Option<Arc<NetworkSource>> {
         let cache = self.cache.as_ref()?;
         let counters = Arc::new(SourceCounters::new(export.url.clone()));
-        let remote = self.way(export, &counters)?;
+        let remote = self.connect(export, &counters)?;
         let options = &export.network;
         let budget = Budget::new(options.budget, options.budget_balance, 0.0);
         let metered = MeteredSource::new(remote, budget, &export.url);
@@ -182,12 +185,12 @@ impl Network {
         let cached = self.cached_options(options);
         let seed = uuid::Uuid::new_v4().as_u64_pair().0;
         let name = (export.name.as_str(), export.url.as_str());
-        let cached = match &self.others {
+        let cached = match &self.cluster {
             None => CachedSource::new(name, metered.clone(), cache.clone(), cached, seed),
-            Some(others) => {
-                let source = ClusterSource::new(metered.clone(), others.coherence.clone(), name);
-                let sharing = ClusterContext::new(source, others.chunks.clone());
-                CachedSource::shared(name, sharing, cache.clone(), cached, seed)
+            Some(cluster) => {
+                let source = ClusterSource::new(metered.clone(), cluster.coherence.clone(), name);
+                let context = ClusterContext::new(source, cluster.chunks.clone());
+                CachedSource::clustered(name, context, cache.clone(), cached, seed)
             }
         };
         cached.set_prefetching(export.is_prefetching());
@@ -211,7 +214,7 @@ impl Network {
 
     /// Applies changed options to an export's source. The cache is retained, and calls in flight finish on their old
     /// connection.
-    pub fn reshape(&self, export: &ExportConfig) {
+    pub fn reconfigure(&self, export: &ExportConfig) {
         let (Some(source), Some(cache)) = (self.source(&export.name), &self.cache) else { return };
         let now = &export.network;
         let before = std::mem::replace(&mut *source.options.lock(), now.clone());
@@ -223,19 +226,19 @@ impl Network {
             cache.set_quota(export_number(&export.name), now.quota);
         }
         if (before.budget, before.budget_balance) != (now.budget, now.budget_balance) {
-            source.metered.keep_to(now.budget, now.budget_balance);
+            source.metered.set_budget(now.budget, now.budget_balance);
         }
-        let way = |options: &NetworkOptions| {
+        let connection_options = |options: &NetworkOptions| {
             (options.connections, options.slots, options.mount_port, options.timeout, options.encrypted)
         };
-        if way(&before) != way(now)
-            && let Some(remote) = self.way(export, &source.counters)
-            && source.metered.reach_by(remote)
+        if connection_options(&before) != connection_options(now)
+            && let Some(remote) = self.connect(export, &source.counters)
+            && source.metered.replace_connection(remote)
         {
             let (metered, stop) = (source.metered.clone(), self.stop.clone());
-            self.leaving.spawn(async move {
-                while !stop.is_cancelled() && !metered.tidy().await {
-                    tokio::time::sleep(RETIRE_LOOK).await;
+            self.retiring.spawn(async move {
+                while !stop.is_cancelled() && !metered.close_retired().await {
+                    tokio::time::sleep(RETIRE_POLL_INTERVAL).await;
                 }
             });
         }
@@ -245,22 +248,22 @@ impl Network {
     /// cached until it is evicted.
     pub fn remove(&self, export: &str) {
         let mut sources = self.sources.write();
-        let Some(place) = sources.iter().position(|source| source.export == export) else { return };
-        let source = sources.remove(place);
+        let Some(index) = sources.iter().position(|source| source.export == export) else { return };
+        let source = sources.remove(index);
         drop(sources);
         let (stop, cache) = (self.stop.clone(), self.cache.clone());
-        self.leaving.spawn(async move {
+        self.retiring.spawn(async move {
             if let Some(cache) = cache {
                 cache.set_quota(export_number(&source.export), None);
                 cache.unpin_export(export_number(&source.export)).await;
             }
             let idle = async {
                 while Arc::strong_count(&source.cached) > 1 {
-                    tokio::time::sleep(RETIRE_LOOK).await;
+                    tokio::time::sleep(RETIRE_POLL_INTERVAL).await;
                 }
             };
             tokio::select! {
-                _ = tokio::time::timeout(RETIRE_MAX, idle) => {}
+                _ = tokio::time::timeout(RETIRE_TIMEOUT, idle) => {}
                 () = stop.cancelled() => {}
             }
             source.metered.close().await;
@@ -268,23 +271,23 @@ impl Network {
     }
 
     fn cached_options(&self, options: &NetworkOptions) -> CachedOptions {
-        CachedOptions { metadata_bytes: options.metadata.unwrap_or(self.share), ..options.cached }
+        CachedOptions { metadata_bytes: options.metadata.unwrap_or(self.metadata_share), ..options.cached }
     }
 
     /// Creates a new NFS client for an export's source. `None` if the source is local, or TLS cannot be set up.
-    fn way(&self, export: &ExportConfig, counters: &Arc<SourceCounters>) -> Option<Arc<dyn RemoteSource>> {
+    fn connect(&self, export: &ExportConfig, counters: &Arc<SourceCounters>) -> Option<Arc<dyn RemoteSource>> {
         let options = &export.network;
-        let encrypts = match options.encrypted {
-            true => Some(self.encrypts()?),
+        let tls = match options.encrypted {
+            true => Some(self.tls_config()?),
             false => None,
         };
         match &export.source {
             SourceConfig::Nfs4(server) => {
-                let options = Nfs4Options { encrypts, ..nfs4_options(server, options, self.owner(export)) };
+                let options = Nfs4Options { encrypts: tls, ..nfs4_options(server, options, self.owner(export)) };
                 Some(Nfs4Source::connect(options, counters.clone()))
             }
             SourceConfig::Nfs3(server) => {
-                let options = Nfs3Options { encrypts, ..nfs3_options(server, options) };
+                let options = Nfs3Options { encrypts: tls, ..nfs3_options(server, options) };
                 Some(Nfs3Source::connect(options, counters.clone()))
             }
             SourceConfig::Local(_) => None,
@@ -294,16 +297,16 @@ impl Network {
     /// The NFSv4 client owner for a new connection. The source treats a reused owner as a restarted client and discards
     /// its state, so each node has its own, as does a connection that overlaps the one it replaces.
     fn owner(&self, export: &ExportConfig) -> String {
-        let mut ways = self.ways.lock();
-        let number = ways.entry(export.name.clone()).or_default();
-        let way = std::mem::replace(number, (*number + 1) % WAYS);
-        self.owner_of(self.others.as_ref().map(|others| others.me), (&export.name, &export.url), way)
+        let mut next_owners = self.next_owners.lock();
+        let number = next_owners.entry(export.name.clone()).or_default();
+        let index = std::mem::replace(number, (*number + 1) % CLIENT_OWNERS);
+        self.owner_of(self.cluster.as_ref().map(|cluster| cluster.me), (&export.name, &export.url), index)
     }
 
-    fn owner_of(&self, node: Option<NodeId>, (export, url): (&str, &str), way: u64) -> String {
+    fn owner_of(&self, node: Option<NodeId>, (export, url): (&str, &str), index: u64) -> String {
         let node = node.map(|node| format!(" node {}", node.0)).unwrap_or_default();
-        let way = if way > 0 { format!(" way {way}") } else { String::new() };
-        format!("forebay {}{node} {export} {url}{way}", self.identity.cluster)
+        let index = if index > 0 { format!(" way {index}") } else { String::new() };
+        format!("forebay {}{node} {export} {url}{index}", self.identity.cluster)
     }
 
     /// The service that provides chunks to peers.
@@ -340,13 +343,13 @@ impl Network {
     /// Closes the sources and flushes the cache's write queue.
     pub async fn close(&self) {
         self.stop.cancel();
-        self.leaving.close();
+        self.retiring.close();
         let sources = self.sources();
-        let leaving = async {
+        let closing = async {
             futures_util::future::join_all(sources.iter().map(|source| source.metered.close())).await;
-            self.leaving.wait().await;
+            self.retiring.wait().await;
         };
-        if tokio::time::timeout(CLOSE_MAX, leaving).await.is_err() {
+        if tokio::time::timeout(CLOSE_TIMEOUT, closing).await.is_err() {
             tracing::warn!("timed out closing the sources; this node's state there expires with its lease");
         }
         if let Some(cache) = &self.cache {
@@ -356,17 +359,18 @@ impl Network {
 }
 
 #[async_trait::async_trait]
-impl fencing::Sources for Network {
+impl fencing::Sources for RemoteSources {
     async fn fence(&self, export: &str, node: NodeId) -> Result<(), SourceError> {
         let Some(source) = self.source(export) else { return Ok(()) };
         let SourceConfig::Nfs4(server) = &source.address else { return Ok(()) };
         let network = source.options.lock().clone();
-        let encrypts = match network.encrypted {
-            true => Some(self.encrypts().ok_or(SourceError::UNSUPPORTED)?),
+        let tls = match network.encrypted {
+            true => Some(self.tls_config().ok_or(SourceError::UNSUPPORTED)?),
             false => None,
         };
-        let options = Nfs4Options { encrypts, ..nfs4_options(server, &network, String::new()) };
-        let owners: Vec<_> = (0..WAYS).map(|way| self.owner_of(Some(node), (export, &source.url), way)).collect();
+        let options = Nfs4Options { encrypts: tls, ..nfs4_options(server, &network, String::new()) };
+        let owners: Vec<_> =
+            (0..CLIENT_OWNERS).map(|index| self.owner_of(Some(node), (export, &source.url), index)).collect();
         forebay_sources::nfs4::fence::fence(options, &owners, source.counters.clone()).await
     }
 
@@ -435,11 +439,15 @@ mod tests {
     #[test]
     fn efs_gets_one_connection_and_others_four() {
         let options = NetworkOptions::default();
-        let usual = |host| connections(host, &options);
-        assert_eq!(usual("fs-0123456789abcdef0.efs.eu-central-1.amazonaws.com"), 1);
-        assert_eq!(usual("eu-central-1a.FS-01.EFS.eu-central-1.amazonaws.com."), 1);
+        let default_for = |host| connections(host, &options);
+        assert_eq!(default_for("fs-0123456789abcdef0.efs.eu-central-1.amazonaws.com"), 1);
+        assert_eq!(default_for("eu-central-1a.FS-01.EFS.eu-central-1.amazonaws.com."), 1);
         assert_eq!(
-            (usual("filer.example.com"), usual("fs-1.fsx.eu-central-1.amazonaws.com"), usual("10.0.0.1")),
+            (
+                default_for("filer.example.com"),
+                default_for("fs-1.fsx.eu-central-1.amazonaws.com"),
+                default_for("10.0.0.1")
+            ),
             (4, 4, 4)
         );
         let chosen = NetworkOptions { connections: Some(8), ..options };

@@ -2,6 +2,9 @@
 //!
 //! A key always identifies the same content, unless [`super::Cache::replace_in_ram`] replaces it.
 
+#[doc(hidden)]
+pub use crate::compat::key::*;
+
 /// Maximum chunk length in bytes. Callers use 1 MiB; the index has 24 bits for a length.
 pub const CHUNK_MAX: usize = 8 << 20;
 
@@ -38,7 +41,7 @@ pub enum Tier {
 
 /// A chunk in the RAM tier.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Held {
+pub struct ResidentChunk {
     pub key: ChunkKey,
     /// Its length in bytes.
     pub length: u32,

@@ -8,7 +8,7 @@
 //! * While the device is healthy no queued write is dropped: insertions wait when the queue is full.
 //! * The RAM tier stays within its capacity. The write queue has a separate bound.
 //!
-//! Device reads run on the runtime's blocking threads, at most [`READS_AT_ONCE`] at a time. With O_DIRECT a read is one
+//! Device reads run on blocking threads, at most [`CONCURRENT_READS_MAX`] at a time. With O_DIRECT a read is one
 //! blocking system call, so threads are cheap, and the thread handoff is negligible for a chunk. A single thread
 //! appends to the log.
 
@@ -18,6 +18,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+mod compat;
 pub mod key;
 pub mod metrics;
 pub mod ram;
@@ -25,7 +26,7 @@ pub mod store;
 #[cfg(test)]
 mod tests;
 
-pub use key::{CHUNK_MAX, ChunkKey, Held, Placement, Present, Removed, Tier};
+pub use key::{CHUNK_MAX, ChunkKey, Placement, Present, Removed, ResidentChunk, Tier};
 use metrics::CacheMetrics;
 use ram::Ram;
 use store::{Limits, Store, writer::Opener};
@@ -35,8 +36,11 @@ pub use store::{
     open::{OpenError, StoreOptions},
 };
 
+#[doc(hidden)]
+pub use crate::compat::root::*;
+
 /// Maximum concurrent device reads. Further reads wait, since a deeper queue would not be faster.
-pub const READS_AT_ONCE: usize = 64;
+pub const CONCURRENT_READS_MAX: usize = 64;
 /// Default size of the write queue in bytes.
 pub const QUEUE_BYTES: u64 = 64 << 20;
 /// Upper bound on the interval between attempts to reopen a failed store. The writer caps the interval at 10 s.
@@ -146,7 +150,7 @@ impl Cache {
             let (started, thread) = Store::start(opener, limits, Arc::clone(&ram), Arc::clone(&metrics))?;
             (store, writer) = (Some(started), Some(thread));
         }
-        let reads = Arc::new(Semaphore::new(READS_AT_ONCE));
+        let reads = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
         Ok(Arc::new(Self { ram, store, metrics, reads, writer: Mutex::new(writer) }))
     }
 
@@ -171,7 +175,7 @@ impl Cache {
     pub async fn get(self: &Arc<Self>, key: &ChunkKey) -> Option<(Bytes, Tier)> {
         let found = match self.ram.find(key) {
             Some(bytes) => Some((bytes, Tier::Ram)),
-            None => self.below_ram(key).await,
+            None => self.get_from_store(key).await,
         };
         match found {
             Some((_, Tier::Ram)) => self.metrics.hits_ram.increment(1),
@@ -181,7 +185,7 @@ impl Cache {
         found
     }
 
-    async fn below_ram(&self, key: &ChunkKey) -> Option<(Bytes, Tier)> {
+    async fn get_from_store(&self, key: &ChunkKey) -> Option<(Bytes, Tier)> {
         let store = Arc::clone(self.store.as_ref()?);
         match store.in_memory(key) {
             Ok(found) => found.map(|bytes| (bytes, Tier::Ram)),
@@ -216,8 +220,8 @@ impl Cache {
         match &self.store {
             Some(store) if placement.durable && bytes.len() <= CHUNK_MAX => store.insert(key, bytes, placement).await,
             _ => {
-                let pushed_out = self.ram.insert(key, bytes, placement.expires);
-                self.metrics.evicted_ram.increment(self.ram.settle(pushed_out));
+                let evicted = self.ram.insert(key, bytes, placement.expires);
+                self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
                 Ok(())
             }
         }
@@ -229,8 +233,8 @@ impl Cache {
         match &self.store {
             Some(store) => store.replace_in_ram(key, bytes, placement).await,
             None => {
-                let pushed_out = self.ram.insert(key, bytes, placement.expires);
-                self.metrics.evicted_ram.increment(self.ram.settle(pushed_out));
+                let evicted = self.ram.insert(key, bytes, placement.expires);
+                self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
             }
         }
     }
@@ -282,16 +286,16 @@ impl Cache {
 
     /// The cached chunks of one file version, in index order.
     pub fn file_presence(&self, file: u128, version: u64) -> impl Iterator<Item = Present> {
-        let below = self.store.as_ref().map(|store| store.of_file(file, version)).unwrap_or_default();
+        let stored = self.store.as_ref().map(|store| store.of_file(file, version)).unwrap_or_default();
         let mut found: std::collections::BTreeMap<u32, Present> =
-            below.into_iter().map(|present| (present.index, present)).collect();
+            stored.into_iter().map(|present| (present.index, present)).collect();
         for (index, length) in self.ram.of_file(file, version) {
             found.insert(index, Present { index, tier: Tier::Ram, length });
         }
         found.into_values()
     }
 
-    pub fn in_ram(&self) -> Vec<Held> {
+    pub fn in_ram(&self) -> Vec<ResidentChunk> {
         self.ram.all()
     }
 

@@ -11,12 +11,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_pages::{WORTH, freeze, is_frozen};
+use forebay_pages::{ZERO_COPY_MIN, freeze, is_frozen};
 use parking_lot::Mutex;
 use quick_cache::{DefaultHashBuilder, Lifecycle, OptionsBuilder, Weighter, sync::Cache};
 use tokio::sync::Semaphore;
 
-use super::key::{ChunkKey, Held};
+use super::key::{ChunkKey, ResidentChunk};
+
+#[doc(hidden)]
+pub use crate::compat::ram::*;
 
 /// Bookkeeping overhead of an entry in bytes: its slots in two maps.
 const ENTRY_OVERHEAD: u64 = 256;
@@ -75,10 +78,10 @@ impl Lifecycle<ChunkKey, Entry> for Collect {
 
 type Versions = Vec<(u64, u32)>;
 
-/// The entries that an insertion evicted. Pass them to [`Ram::settle`] after releasing other locks.
+/// The entries that an insertion evicted. Pass them to [`Ram::finish_eviction`] after releasing other locks.
 #[derive(Debug)]
-#[must_use = "pass this to `settle` to update the files' chunk lists"]
-pub struct PushedOut(Vec<(ChunkKey, Entry)>);
+#[must_use = "pass this to `finish_eviction` to update the files' chunk lists"]
+pub struct Evicted(Vec<(ChunkKey, Entry)>);
 
 /// The RAM tier.
 pub struct Ram {
@@ -140,7 +143,7 @@ impl Ram {
     /// Once the chunk has been sent often enough, returns a job that freezes it, which should not run on a connection's
     /// thread. Only one such job exists at a time; other chunks get their turn when they are next sent.
     pub fn note_sent(self: &Arc<Self>, key: ChunkKey, part: &[u8]) -> Option<impl FnOnce() + use<>> {
-        if part.len() < WORTH || is_frozen(part) {
+        if part.len() < ZERO_COPY_MIN || is_frozen(part) {
             return None;
         }
         let Entry { bytes, sent, .. } = self.cache.peek(&key)?;
@@ -148,12 +151,12 @@ impl Ram {
         if sent.fetch_add(part.len(), Ordering::Relaxed) + part.len() < SENT_BEFORE_FROZEN * bytes.len() {
             return None;
         }
-        let (turn, ram) = (self.freezing.clone().try_acquire_owned().ok()?, self.clone());
+        let (permit, ram) = (self.freezing.clone().try_acquire_owned().ok()?, self.clone());
         // Reset the count, so that a failed freeze is not retried on every read.
         sent.store(0, Ordering::Relaxed);
         Some(move || {
             ram.freeze(&key);
-            drop(turn);
+            drop(permit);
         })
     }
 
@@ -173,31 +176,31 @@ impl Ram {
     }
 
     /// Inserts a chunk, replacing any with the same key. `expires` is in Unix seconds.
-    pub fn insert(&self, key: ChunkKey, bytes: Bytes, expires: Option<u64>) -> PushedOut {
-        let sent = (bytes.len() >= WORTH && !is_frozen(&bytes)).then(Arc::default);
+    pub fn insert(&self, key: ChunkKey, bytes: Bytes, expires: Option<u64>) -> Evicted {
+        let sent = (bytes.len() >= ZERO_COPY_MIN && !is_frozen(&bytes)).then(Arc::default);
         let entry = Entry { bytes, expires: expires.map_or(0, |at| at.max(1)), sent };
         let mut files = self.files(key.file).lock();
-        let pushed_out = PushedOut(self.cache.insert_with_lifecycle(key, entry));
+        let evicted = Evicted(self.cache.insert_with_lifecycle(key, entry));
         if self.cache.contains_key(&key) {
             let chunks = files.entry(key.file).or_default();
             if let Err(at) = chunks.binary_search(&(key.version, key.index)) {
                 chunks.insert(at, (key.version, key.index));
             }
         }
-        pushed_out
+        evicted
     }
 
     /// Removes evicted chunks from the per-file lists, and returns their number.
-    pub fn settle(&self, pushed_out: PushedOut) -> u64 {
-        let mut evicted = 0;
-        for (key, _) in &pushed_out.0 {
+    pub fn finish_eviction(&self, evicted: Evicted) -> u64 {
+        let mut count = 0;
+        for (key, _) in &evicted.0 {
             let mut files = self.files(key.file).lock();
             if !self.cache.contains_key(key) {
-                evicted += 1;
+                count += 1;
                 Self::unlist(&mut files, key);
             }
         }
-        evicted
+        count
     }
 
     fn unlist(files: &mut HashMap<u128, Versions>, key: &ChunkKey) {
@@ -236,7 +239,7 @@ impl Ram {
     /// The index and length of each cached chunk of one file version.
     pub fn of_file(&self, file: u128, version: u64) -> Vec<(u32, u32)> {
         let chunks = self.files(file).lock().get(&file).cloned().unwrap_or_default();
-        let of_version = chunks.into_iter().filter(|(of, _)| *of == version);
+        let of_version = chunks.into_iter().filter(|(listed, _)| *listed == version);
         of_version
             .filter_map(|(_, index)| {
                 let entry = self.cache.peek(&ChunkKey { file, version, index })?;
@@ -246,12 +249,12 @@ impl Ram {
     }
 
     /// All cached chunks.
-    pub fn all(&self) -> Vec<Held> {
-        let held = |(key, entry): (ChunkKey, Entry)| {
+    pub fn all(&self) -> Vec<ResidentChunk> {
+        let resident = |(key, entry): (ChunkKey, Entry)| {
             let length = u32::try_from(entry.bytes.len()).ok()?;
-            Some(Held { key, length, expires: (entry.expires != 0).then_some(entry.expires) })
+            Some(ResidentChunk { key, length, expires: (entry.expires != 0).then_some(entry.expires) })
         };
-        self.cache.iter().filter_map(held).collect()
+        self.cache.iter().filter_map(resident).collect()
     }
 
     /// Bytes in use, as estimated by [`weight_of`].
@@ -278,20 +281,20 @@ mod tests {
 
     fn put(ram: &Ram, file: u128, index: u32) {
         let key = ChunkKey { file, version: 1, index };
-        let pushed_out = ram.insert(key, Bytes::from_static(&CHUNK), None);
-        ram.settle(pushed_out);
+        let evicted = ram.insert(key, Bytes::from_static(&CHUNK), None);
+        ram.finish_eviction(evicted);
     }
 
     #[test]
     fn chunk_is_frozen_after_repeated_large_sends() {
         let (ram, key) = (Arc::new(Ram::new(64 << 20, || 1)), ChunkKey { file: 1, version: 1, index: 0 });
-        let content: Bytes = (0..2 * WORTH).map(|at| (at % 251) as u8).collect();
-        ram.settle(ram.insert(key, content.clone(), Some(9)));
+        let content: Bytes = (0..2 * ZERO_COPY_MIN).map(|at| (at % 251) as u8).collect();
+        ram.finish_eviction(ram.insert(key, content.clone(), Some(9)));
         let weight = ram.weight();
         assert!((0..1000).all(|_| ram.note_sent(key, &content[..4096]).is_none()));
         for _ in 0..2 * SENT_BEFORE_FROZEN {
             assert!(!is_frozen(&ram.find(&key).unwrap()));
-            ram.note_sent(key, &content[WORTH..]).into_iter().for_each(|freeze| freeze());
+            ram.note_sent(key, &content[ZERO_COPY_MIN..]).into_iter().for_each(|freeze| freeze());
         }
         assert!(ram.find(&key).is_some_and(|found| is_frozen(&found) && found == content));
         assert_eq!((ram.weight(), ram.all()[0].expires, ram.remove_file(1).len()), (weight, Some(9), 1));
@@ -324,9 +327,9 @@ mod tests {
                 (0..all).for_each(|index| drop(ram.find(&ChunkKey { file: 0, version: 1, index })));
             }
             // The largest read-ahead that can be in flight, spread over the files of several readers.
-            let ahead = u32::try_from(mib / 32).unwrap().clamp(4, 64);
+            let readahead = u32::try_from(mib / 32).unwrap().clamp(4, 64);
             for round in 1..50_u128 {
-                let keys: Vec<_> = (0..ahead).map(|at| (round * 64 + u128::from(at / 8), at % 8)).collect();
+                let keys: Vec<_> = (0..readahead).map(|at| (round * 64 + u128::from(at / 8), at % 8)).collect();
                 keys.iter().for_each(|(file, index)| put(&ram, *file, *index));
                 let found = keys
                     .iter()

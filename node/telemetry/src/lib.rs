@@ -2,5 +2,6 @@
 //!
 //! The metrics themselves are defined next to the code that they measure.
 
+mod compat;
 pub mod metrics;
 pub mod trace;

@@ -1,6 +1,6 @@
 //! Latency histograms, and counters and gauges that can be read back. An update costs one or two atomic additions.
 //!
-//! Histograms are implemented here and exported by [`Times::render`], because those of the `metrics` crate store every
+//! Histograms are built here and exported by [`Histogram::render`], because those of the `metrics` crate store every
 //! sample until the next drain; see `docs/decisions/0003-histograms.md`.
 
 use std::{
@@ -10,6 +10,9 @@ use std::{
 };
 
 use metrics::{Counter, Gauge};
+
+#[doc(hidden)]
+pub use crate::compat::metrics::*;
 
 /// Upper bounds of the buckets in microseconds, mostly in a 1-2-5 series.
 const BOUNDS_US: [u64; 18] = [
@@ -41,56 +44,56 @@ impl Stopwatch {
 }
 
 /// Shards per histogram. Threads are spread over them to avoid contention for one cache line.
-const SHARES: usize = 16;
+const SHARDS: usize = 16;
 
 thread_local! {
-    static SHARE: usize = {
+    static SHARD: usize = {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
-        THREADS.fetch_add(1, Ordering::Relaxed) % SHARES
+        THREADS.fetch_add(1, Ordering::Relaxed) % SHARDS
     };
 }
 
 #[derive(Debug, Default)]
-pub struct Times(Box<[Share; SHARES]>);
+pub struct Histogram(Box<[Shard; SHARDS]>);
 
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct Share {
+struct Shard {
     buckets: [AtomicU64; BOUNDS_US.len() + 1],
     sum_ns: AtomicU64,
 }
 
-impl Times {
+impl Histogram {
     pub fn record(&self, time: Duration) {
         let ns = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        let place = BOUNDS_US.iter().position(|bound| ns <= bound * 1000).unwrap_or(BOUNDS_US.len());
-        let share = &self.0[SHARE.with(|share| *share)];
-        share.buckets[place].fetch_add(1, Ordering::Relaxed);
-        share.sum_ns.fetch_add(ns, Ordering::Relaxed);
+        let index = BOUNDS_US.iter().position(|bound| ns <= bound * 1000).unwrap_or(BOUNDS_US.len());
+        let shard = &self.0[SHARD.with(|shard| *shard)];
+        shard.buckets[index].fetch_add(1, Ordering::Relaxed);
+        shard.sum_ns.fetch_add(ns, Ordering::Relaxed);
     }
 
-    fn sum(&self, of: impl Fn(&Share) -> &AtomicU64) -> u64 {
-        self.0.iter().fold(0, |sum, share| sum.wrapping_add(of(share).load(Ordering::Relaxed)))
+    fn sum(&self, field: impl Fn(&Shard) -> &AtomicU64) -> u64 {
+        self.0.iter().fold(0, |sum, shard| sum.wrapping_add(field(shard).load(Ordering::Relaxed)))
     }
 
     fn buckets(&self) -> impl Iterator<Item = u64> {
-        (0..=BOUNDS_US.len()).map(|place| self.sum(|share| &share.buckets[place]))
+        (0..=BOUNDS_US.len()).map(|index| self.sum(|shard| &shard.buckets[index]))
     }
 
     /// The number of samples and their sum.
     pub fn total(&self) -> (u64, Duration) {
-        (self.buckets().sum(), Duration::from_nanos(self.sum(|share| &share.sum_ns)))
+        (self.buckets().sum(), Duration::from_nanos(self.sum(|shard| &shard.sum_ns)))
     }
 
     /// Appends the histogram `name` with `label` (`key="value"`, several with commas) in Prometheus' text format.
     pub fn render(&self, out: &mut String, name: &str, label: &str) {
         let mut total = 0;
-        for (place, bucket) in self.buckets().enumerate() {
+        for (index, bucket) in self.buckets().enumerate() {
             total += bucket;
-            let bound = BOUNDS_US.get(place).map_or("+Inf".to_owned(), |us| (*us as f64 / 1e6).to_string());
+            let bound = BOUNDS_US.get(index).map_or("+Inf".to_owned(), |us| (*us as f64 / 1e6).to_string());
             let _ = writeln!(out, "{name}_bucket{{{label},le=\"{bound}\"}} {total}");
         }
-        let sum = self.sum(|share| &share.sum_ns) as f64 / 1e9;
+        let sum = self.sum(|shard| &shard.sum_ns) as f64 / 1e9;
         let _ = writeln!(out, "{name}_sum{{{label}}} {sum}\n{name}_count{{{label}}} {total}");
     }
 }

@@ -112,11 +112,11 @@ async fn removed_open_file_is_silly_renamed() {
     let (_, hidden) = bench.cached.remove(&who, &root, b"f", true).await.unwrap();
     assert_eq!(bench.lookup("f").await.unwrap_err(), SourceError::Errno(libc::ENOENT));
     assert_eq!(bench.read(&file, 0, 100).await, "still here");
-    let left = || std::fs::read_dir(bench.home.path()).unwrap().count();
-    assert_eq!(left(), 1);
+    let remaining = || std::fs::read_dir(bench.home.path()).unwrap().count();
+    assert_eq!(remaining(), 1);
     hidden.unwrap().remove();
     for _ in 0..100 {
-        if left() == 0 {
+        if remaining() == 0 {
             return;
         }
         tokio::time::sleep(std::time::Duration::from_millis(10)).await;

@@ -16,7 +16,7 @@ use forebay_proto::{
 };
 use tokio::time::{sleep, timeout};
 
-use crate::common::{Lab, credential, done, ops::*, status, three, trusting};
+use crate::common::{Lab, credential, done, nfs3_client, no_squash, ops::*, status};
 
 fn lab() -> Lab {
     let policy = Policy { acregmin: Duration::from_secs(60), ..Policy::preset(Consistency::CloseToOpen) };
@@ -28,15 +28,15 @@ fn lab() -> Lab {
 async fn nfs3_clients_have_close_to_open_consistency() {
     let lab = lab();
     let running = lab.start().await;
-    let client = three::Client::connect(running.address, credential(0)).await;
+    let client = nfs3_client::Client::connect(running.address, credential(0)).await;
     let root = client.mount("/data").await;
     let size_by = async |call: &str, name: &str, file: &nfs3::FileHandle| match call {
-        "getattr" => client.ask::<nfs3::GetAttr>(file.clone()).await.unwrap().size,
+        "getattr" => client.call::<nfs3::GetAttr>(file.clone()).await.unwrap().size,
         "access" => {
-            let reply = client.ask::<nfs3::Access>(nfs3::AccessArgs { file: file.clone(), access: 1 }).await;
+            let reply = client.call::<nfs3::Access>(nfs3::AccessArgs { file: file.clone(), access: 1 }).await;
             reply.unwrap().attributes.unwrap().size
         }
-        _ => client.ask::<nfs3::Lookup>(three::place(&root, name)).await.unwrap().attributes.unwrap().size,
+        _ => client.call::<nfs3::Lookup>(nfs3_client::dir_op(&root, name)).await.unwrap().attributes.unwrap().size,
     };
     let mut files = Vec::new();
     for call in ["getattr", "access", "lookup", "replaced"] {
@@ -104,7 +104,7 @@ async fn write_verifier_of_a_cached_export_depends_only_on_the_source() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_to_a_hung_source_do_not_block_another_export() {
     for size in [4096, 1 << 20] {
-        let lab = Lab::new(vec![("/hung", trusting()), ("/well", trusting())]).cached(CachedOptions::default());
+        let lab = Lab::new(vec![("/hung", no_squash()), ("/well", no_squash())]).cached(CachedOptions::default());
         std::fs::write(lab.path("file"), "").unwrap();
         let running = lab.start().await;
         let session = Arc::new(Session::open(&SessionOptions { slots: 64, ..running.options("a", 0) }).await.unwrap());
@@ -142,7 +142,7 @@ async fn nfs3_mount_waits_for_a_source_that_is_briefly_unavailable() {
     let lab = lab();
     std::fs::create_dir(lab.path("directory")).unwrap();
     let running = lab.start().await;
-    let client = three::Client::connect(running.address, credential(0)).await;
+    let client = nfs3_client::Client::connect(running.address, credential(0)).await;
     client.mount("/data").await;
     running.upstreams[0].down.store(true, Ordering::Relaxed);
     let recovery = async {

@@ -17,9 +17,9 @@ const FILES: u64 = 6;
 const SIZE: usize = 2 << 20;
 
 /// A seeded random number generator, so that a failure can be reproduced.
-struct Seed(u64);
+struct Random(u64);
 
-impl Seed {
+impl Random {
     fn next(&mut self, below: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % below
@@ -33,7 +33,7 @@ async fn reads_never_return_data_older_than_acknowledged_write() {
     let seed: u64 = std::process::id().into();
     println!("seed {seed}");
     let bench = Arc::new(Bench::new(Consistency::CloseToOpen).await);
-    let answered: Arc<Vec<AtomicU64>> = Arc::new((0..FILES).map(|_| 0.into()).collect());
+    let acked: Arc<Vec<AtomicU64>> = Arc::new((0..FILES).map(|_| 0.into()).collect());
     for number in 0..FILES {
         bench.put(&format!("f{number}"), vec![0; SIZE]);
     }
@@ -41,9 +41,9 @@ async fn reads_never_return_data_older_than_acknowledged_write() {
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = Vec::new();
     for number in 0..FILES {
-        let (bench, answered, stop) = (bench.clone(), answered.clone(), stop.clone());
+        let (bench, acked, stop) = (bench.clone(), acked.clone(), stop.clone());
         tasks.push(tokio::spawn(async move {
-            let mut seed = Seed(seed ^ number);
+            let mut seed = Random(seed ^ number);
             let file = bench.open(&format!("f{number}")).await.unwrap();
             let mut version = 0_u64;
             while !stop.load(Ordering::Relaxed) {
@@ -54,20 +54,20 @@ async fn reads_never_return_data_older_than_acknowledged_write() {
                     let at = cell * (SIZE as u64 - 8);
                     bench.cached.write(&superuser(), &file, at, data, false).await.unwrap();
                 }
-                answered[number as usize].store(version, Ordering::SeqCst);
+                acked[number as usize].store(version, Ordering::SeqCst);
                 tokio::time::sleep(Duration::from_micros(seed.next(3000))).await;
             }
         }));
     }
     let satisfied = Arc::new(AtomicU64::new(0));
     for reader in 0..8_u64 {
-        let (bench, answered, stop, satisfied) = (bench.clone(), answered.clone(), stop.clone(), satisfied.clone());
+        let (bench, acked, stop, satisfied) = (bench.clone(), acked.clone(), stop.clone(), satisfied.clone());
         tasks.push(tokio::spawn(async move {
-            let mut seed = Seed(seed ^ (reader << 32));
+            let mut seed = Random(seed ^ (reader << 32));
             let mut seen = 0_u64;
             while !stop.load(Ordering::Relaxed) {
                 let number = seed.next(FILES);
-                let least = answered[number as usize].load(Ordering::SeqCst);
+                let least = acked[number as usize].load(Ordering::SeqCst);
                 let file = bench.open(&format!("f{number}")).await.unwrap();
                 let at = seed.next(2) * (SIZE as u64 - 8);
                 let bytes = bench.read(&file, at, 8).await;
@@ -104,7 +104,7 @@ async fn cache_converges_with_source_after_concurrent_out_of_band_writes() {
     for writer in 0..6_u64 {
         let bench = bench.clone();
         tasks.push(tokio::spawn(async move {
-            let mut seed = Seed(seed ^ (writer << 40));
+            let mut seed = Random(seed ^ (writer << 40));
             for _ in 0..150 {
                 let name = format!("f{}", seed.next(FILES));
                 let (offset, length) = (seed.next(120_000), seed.next(9000) as usize + 1);
@@ -128,13 +128,13 @@ async fn cache_converges_with_source_after_concurrent_out_of_band_writes() {
     tokio::time::sleep(Duration::from_millis(1050)).await;
     for number in 0..FILES {
         let name = format!("f{number}");
-        let there = std::fs::read(bench.home.path().join(&name)).unwrap();
-        assert!(bench.cat(&name).await == there, "{name} differs");
+        let at_source = std::fs::read(bench.home.path().join(&name)).unwrap();
+        assert!(bench.cat(&name).await == at_source, "{name} differs");
     }
     bench.settle().await;
     for number in 0..FILES {
         let name = format!("f{number}");
-        let there = std::fs::read(bench.home.path().join(&name)).unwrap();
-        assert!(bench.cat(&name).await == there, "{name} differs later");
+        let at_source = std::fs::read(bench.home.path().join(&name)).unwrap();
+        assert!(bench.cat(&name).await == at_source, "{name} differs later");
     }
 }

@@ -9,7 +9,7 @@ use crate::{Bench, superuser};
 const MIB: usize = 1 << 20;
 
 fn pattern(length: usize) -> Vec<u8> {
-    (0..length).map(|place| (place * 7 + place / 251) as u8).collect()
+    (0..length).map(|index| (index * 7 + index / 251) as u8).collect()
 }
 
 #[tokio::test]
@@ -47,9 +47,9 @@ async fn concurrent_readers_fetch_each_byte_once() {
         }
     });
     futures_util::future::join_all(readers).await;
-    let small_look = 32 << 10;
+    let first_read_size = 32 << 10;
     let read = bench.upstream.read_bytes.load(Ordering::Relaxed) as usize;
-    assert!((data.len()..=data.len() + small_look).contains(&read), "{read} of {}", data.len());
+    assert!((data.len()..=data.len() + first_read_size).contains(&read), "{read} of {}", data.len());
 }
 
 #[tokio::test]
@@ -63,8 +63,8 @@ async fn sequential_reads_trigger_read_ahead() {
         bench.read(&file, (chunk * MIB) as u64, MIB).await;
     }
     // Without read-ahead, a sequential reader would have only one call in flight.
-    let most = bench.upstream.most_under_way.load(Ordering::Relaxed);
-    assert!(most >= 4, "at most {most} calls in flight");
+    let max_in_flight = bench.upstream.max_in_flight.load(Ordering::Relaxed);
+    assert!(max_in_flight >= 4, "at most {max_in_flight} calls in flight");
     assert_eq!(bench.upstream.take_calls()["read"], 32);
 }
 

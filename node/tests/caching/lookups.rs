@@ -66,11 +66,11 @@ async fn cached_dentry_requires_search_permission() {
     bench.put("f", "x");
     std::fs::set_permissions(bench.home.path(), PermissionsExt::from_mode(0o700)).unwrap();
     bench.open("f").await.unwrap();
-    let (stranger, root) = (user(5), bench.root.clone());
+    let (other_user, root) = (user(5), bench.root.clone());
     for _ in 0..2 {
-        let found = bench.cached.lookup(&stranger, &root, b"f").await;
+        let found = bench.cached.lookup(&other_user, &root, b"f").await;
         assert_eq!(found.unwrap_err(), SourceError::Errno(libc::EACCES));
-        let opened = bench.cached.lookup_to_open(&stranger, &root, b"f").await;
+        let opened = bench.cached.lookup_to_open(&other_user, &root, b"f").await;
         assert_eq!(opened.unwrap_err(), SourceError::Errno(libc::EACCES));
     }
 }

@@ -6,6 +6,7 @@
 #[allow(unused_macros, unused_imports, reason = "each test file uses what it needs")]
 mod common;
 
+mod attribute_timeouts;
 mod changes;
 mod clients;
 mod concurrent;
@@ -16,9 +17,8 @@ mod outside_writers;
 mod prefetch;
 mod quotas;
 mod races;
-mod reshaping;
-mod sick;
-mod windows;
+mod reconfiguration;
+mod unresponsive;
 
 use std::{sync::Arc, time::Duration};
 
@@ -54,11 +54,11 @@ impl Bench {
     }
 
     pub async fn with(options: CachedOptions) -> Self {
-        Self::of("test://x", options).await
+        Self::with_url("test://x", options).await
     }
 
     /// Creates a bench whose source is identified by `url`.
-    pub async fn of(url: &str, options: CachedOptions) -> Self {
+    pub async fn with_url(url: &str, options: CachedOptions) -> Self {
         let home = tempfile::tempdir().unwrap();
         let local = LocalSource::open(home.path(), LocalOptions::default()).unwrap();
         let upstream = Upstream::new(local);

@@ -76,7 +76,7 @@ async fn overlapping_mutations_are_not_ordered_by_their_attributes() {
     bench.put("f", "");
     let file = bench.open("f").await.unwrap();
     // The WRITE is executed first and answered last.
-    *bench.upstream.late.lock().unwrap() = Some(("write", Duration::from_millis(200)));
+    *bench.upstream.reply_delay.lock().unwrap() = Some(("write", Duration::from_millis(200)));
     let truncate = async {
         sleep(Duration::from_millis(50)).await;
         let size = SetAttributes { size: Some(5), ..SetAttributes::default() };
@@ -98,7 +98,7 @@ async fn replies_that_overtake_each_other_do_not_bring_an_old_version_back() {
         let earlier = bench.cached.resolve(&who, id.fsid, &id.handle);
         let later = async {
             if later_is_answered_last {
-                *bench.upstream.late.lock().unwrap() = Some(("getattr", Duration::from_millis(400)));
+                *bench.upstream.reply_delay.lock().unwrap() = Some(("getattr", Duration::from_millis(400)));
             }
             bench.cached.resolve(&who, id.fsid, &id.handle).await
         };

@@ -160,7 +160,7 @@ async fn unpredictable_opens_are_validated_by_listing_their_directory_and_still_
     client.bench.put(&paths[3], "changed");
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     client.bench.upstream.take_calls();
-    let others: Vec<_> = (1..40).map(|step| paths[step * 83 % 200].clone()).filter(|it| *it != paths[3]).collect();
+    let others: Vec<_> = (1..40).map(|step| paths[step * 83 % 200].clone()).filter(|path| *path != paths[3]).collect();
     let began = Instant::now();
     client.cat_all(&others).await;
     assert_eq!(client.cat(&paths[3]).await.unwrap(), "changed");
@@ -280,8 +280,8 @@ async fn name_that_is_sought_in_every_directory_is_looked_up_ahead() {
         let found = client.stat(&format!("tree/d{number}/.config")).await;
         assert_eq!(found, if number == 70 { Ok(16) } else { Err(NO_ENTRY) });
     }
-    let ahead = client.bench.upstream.take_calls()["lookup_ahead"];
-    assert!((80..=101).contains(&ahead), "{ahead} lookups were speculative");
+    let prefetched = client.bench.upstream.take_calls()["lookup_ahead"];
+    assert!((80..=101).contains(&prefetched), "{prefetched} lookups were speculative");
 }
 
 #[tokio::test]

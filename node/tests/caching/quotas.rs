@@ -16,20 +16,21 @@ use forebay_proto::nfs4::{
 
 use crate::common::{
     Lab, done,
-    holder::{Holder, Manner},
+    holder::{Holder, OnRecall},
+    no_squash,
     ops::*,
-    status, trusting,
+    status,
 };
 
 fn lab() -> Lab {
-    Lab::new(vec![("/data", ExportOptions { delegations: Delegations::On, ..trusting() })])
+    Lab::new(vec![("/data", ExportOptions { delegations: Delegations::On, ..no_squash() })])
         .cached(CachedOptions::default())
 }
 
 async fn delegation(session: &Session, name: &str) -> (Stateid, u64) {
     match value!(done(session, at_then("data", [create("o", name, ACCESS_BOTH)])).await, Open).delegation {
-        OpenDelegation::Write(given) => match given.space_limit {
-            SpaceLimit::Size(limit) => (given.stateid, limit),
+        OpenDelegation::Write(delegation) => match delegation.space_limit {
+            SpaceLimit::Size(limit) => (delegation.stateid, limit),
             other => panic!("{other:?}"),
         },
         other => panic!("{other:?}"),
@@ -42,7 +43,7 @@ async fn space_limit_is_granted_only_within_known_quota() {
         let lab = lab();
         let running = lab.start().await;
         *running.upstreams[0].quota.lock().unwrap() = quota;
-        let holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
+        let holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
         assert_eq!(delegation(&holder.session, "file").await.1, expected, "{quota:?}");
     }
 }
@@ -51,13 +52,13 @@ async fn space_limit_is_granted_only_within_known_quota() {
 async fn exceeded_quota_recalls_write_delegations_and_zeroes_space_limit() {
     let lab = lab();
     let running = lab.start().await;
-    let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
-    let (promised, limit) = delegation(&holder.session, "first").await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    let (stateid, limit) = delegation(&holder.session, "first").await;
     assert!(limit > 0);
     *running.upstreams[0].quota.lock().unwrap() = Some(0);
-    assert_eq!(status(&holder.session, at_then("data/first", [write(promised, 0, "x")])).await, Status::Dquot);
-    let asked = tokio::time::timeout(Duration::from_secs(5), holder.asked.recv()).await;
-    assert!(matches!(&asked, Ok(Some(CallbackOp::Recall(args))) if args.stateid == promised), "{asked:?}");
+    assert_eq!(status(&holder.session, at_then("data/first", [write(stateid, 0, "x")])).await, Status::Dquot);
+    let callback = tokio::time::timeout(Duration::from_secs(5), holder.callbacks.recv()).await;
+    assert!(matches!(&callback, Ok(Some(CallbackOp::Recall(args))) if args.stateid == stateid), "{callback:?}");
     assert_eq!(delegation(&holder.session, "second").await.1, 0);
 }
 
@@ -72,6 +73,6 @@ async fn holder_of_buffered_data_has_its_whole_lease_to_reconnect() {
     assert!(delegation(&holder, "file").await.1 > 0);
     drop(holder);
     let (other, began) = (running.client("b").await, std::time::Instant::now());
-    crate::common::patiently(&other, || at_then("data/file", [read(Stateid::ANONYMOUS, 0, 1)])).await;
+    crate::common::run_retrying(&other, || at_then("data/file", [read(Stateid::ANONYMOUS, 0, 1)])).await;
     assert!(began.elapsed() > lease * 3 / 4, "revoked after {:?}", began.elapsed());
 }

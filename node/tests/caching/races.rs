@@ -22,14 +22,14 @@ async fn getattr_after_mutation_is_not_coalesced_with_earlier_request() {
     let file = bench.lookup("a").await.unwrap();
     let _ = bench.lookup("b").await.unwrap();
     tokio::time::sleep(ms(3100)).await;
-    *bench.upstream.late.lock().unwrap() = Some(("getattr", ms(500)));
+    *bench.upstream.reply_delay.lock().unwrap() = Some(("getattr", ms(500)));
     let (c, f) = (bench.cached.clone(), file.clone());
     let first = tokio::spawn(async move { c.attributes(&superuser(), &f).await });
     tokio::time::sleep(ms(100)).await;
     bench.cached.remove(&superuser(), &bench.root, b"b", false).await.unwrap();
-    let told = bench.cached.attributes(&superuser(), &file).await.unwrap();
+    let attrs = bench.cached.attributes(&superuser(), &file).await.unwrap();
     assert_eq!(first.await.unwrap().unwrap().links, 2);
-    assert_eq!(told.links, 1, "REMOVE was answered before this GETATTR began");
+    assert_eq!(attrs.links, 1, "REMOVE was answered before this GETATTR began");
 }
 
 #[tokio::test]
@@ -41,7 +41,7 @@ async fn overtaken_lookup_reply_does_not_cache_search_permission() {
     bench.settle().await;
     bench.cat("a").await;
     let who = user(1000);
-    *bench.upstream.late.lock().unwrap() = Some(("lookup", ms(300)));
+    *bench.upstream.reply_delay.lock().unwrap() = Some(("lookup", ms(300)));
     let (c, r, w) = (bench.cached.clone(), bench.root.clone(), who.clone());
     let first = tokio::spawn(async move { c.lookup_to_open(&w, &r, b"a").await.map(drop) });
     tokio::time::sleep(ms(100)).await;
@@ -83,7 +83,7 @@ async fn refused_read_ahead_does_not_fail_client_read() {
     bench.put("f", vec![1; 8 << 20]);
     bench.settle().await;
     let file = bench.open("f").await.unwrap();
-    bench.upstream.no_ahead.store(true, Ordering::Relaxed);
+    bench.upstream.rejects_prefetch.store(true, Ordering::Relaxed);
     for index in 0..8_u64 {
         let read = bench.cached.read(&superuser(), &file, index << 20, 1 << 20).await;
         assert!(read.is_ok(), "chunk {index}: {read:?}");
@@ -112,7 +112,7 @@ async fn cached_listing_is_not_shared_with_user_without_search_permission() {
     bench.put("a", "x");
     bench.settle().await;
     std::fs::set_permissions(bench.home.path(), std::fs::Permissions::from_mode(0o744)).unwrap();
-    let told = |out: &'static str, bench: Bench, who| async move {
+    let list = |out: &'static str, bench: Bench, who| async move {
         let mut entries = Vec::new();
         let mut sink = |e: Entry| {
             entries.push(format!("{:?}", e.file.unwrap().map(|_| "told")));
@@ -122,10 +122,10 @@ async fn cached_listing_is_not_shared_with_user_without_search_permission() {
         println!("{out}: {end:?} {entries:?}");
         (bench, entries)
     };
-    let (bench, direct) = told("alone", bench, user(1000)).await;
+    let (bench, direct) = list("alone", bench, user(1000)).await;
     bench.cached.invalidate_metadata();
-    let (bench, _root) = told("root", bench, superuser()).await;
-    let (_, after) = told("after root", bench, user(1000)).await;
+    let (bench, _root) = list("root", bench, superuser()).await;
+    let (_, after) = list("after root", bench, user(1000)).await;
     assert_eq!(direct, after);
 }
 
@@ -136,7 +136,7 @@ async fn tail_of_overtaken_directory_page_is_not_cached() {
         bench.put(&format!("f{n:02}"), "");
     }
     bench.settle().await;
-    *bench.upstream.late.lock().unwrap() = Some(("readdir", ms(400)));
+    *bench.upstream.reply_delay.lock().unwrap() = Some(("readdir", ms(400)));
     let (c, r) = (bench.cached.clone(), bench.root.clone());
     let first = tokio::spawn(async move {
         let mut last = (0, String::new());
@@ -172,7 +172,7 @@ async fn late_lookup_reply_is_not_cached_under_newer_directory_version() {
     bench.put("a", "old");
     bench.put("b", "new");
     bench.settle().await;
-    *bench.upstream.late.lock().unwrap() = Some(("lookup", ms(3000)));
+    *bench.upstream.reply_delay.lock().unwrap() = Some(("lookup", ms(3000)));
     let (c, r) = (bench.cached.clone(), bench.root.clone());
     let first = tokio::spawn(async move { c.lookup(&superuser(), &r, b"a").await.map(drop) });
     tokio::time::sleep(ms(100)).await;
@@ -255,7 +255,7 @@ async fn late_reply_does_not_restore_old_attributes_after_eviction() {
         bench.put(&format!("d/f{n}"), "");
     }
     bench.settle().await;
-    *bench.upstream.late.lock().unwrap() = Some(("lookup", ms(3000)));
+    *bench.upstream.reply_delay.lock().unwrap() = Some(("lookup", ms(3000)));
     let (c, r) = (bench.cached.clone(), bench.root.clone());
     let first = tokio::spawn(async move { c.lookup_to_open(&superuser(), &r, b"a").await.map(drop) });
     tokio::time::sleep(ms(1100)).await;

@@ -62,14 +62,14 @@ impl Authority {
         }
     }
 
-    /// A client configuration that trusts this CA. `shows` gives the issuer and name of an optional client certificate.
-    pub fn client(&self, shows: Option<(&Self, &str, bool)>) -> Arc<ClientConfig> {
+    /// A client configuration that trusts this CA. `client_cert` gives the issuer and name of an optional client certificate.
+    pub fn client(&self, client_cert: Option<(&Self, &str, bool)>) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(self.issuer.der().clone()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let builder = builder.with_root_certificates(roots);
-        let mut config = match shows {
+        let mut config = match client_cert {
             None => builder.with_no_client_auth(),
             Some((by, name, expired)) => {
                 let (certificate, key) = by.issue(name, expired);

@@ -24,19 +24,19 @@ use tokio::{
 };
 
 /// Offsets in a plain call: of the credential, and of the arguments if the credential is empty.
-const BEFORE_CREDENTIAL: usize = 24;
-const BEFORE_ARGUMENTS: usize = 40;
+const CREDENTIAL_OFFSET: usize = 24;
+const ARGUMENTS_OFFSET: usize = 40;
 /// The name of the NFS service principal.
 pub const SERVICE: &str = "nfs@cache.example";
 
 /// One user's GSS context.
-pub struct Prover {
+pub struct GssClient {
     context: Context,
     pub handle: Bytes,
     pub service: GssService,
     sequence: AtomicU32,
     /// The sequence numbers of calls in flight, by XID.
-    called: Mutex<HashMap<[u8; 4], u32>>,
+    in_flight: Mutex<HashMap<[u8; 4], u32>>,
 }
 
 fn credential(procedure: GssProcedure, sequence: u32, service: GssService, handle: &Bytes) -> Credential {
@@ -55,9 +55,9 @@ pub async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> std::io::Result<V
     Ok(record)
 }
 
-impl Prover {
+impl GssClient {
     /// Establishes a context over a separate connection, as gssd does.
-    pub async fn begin(server: SocketAddr, who: &str, keytab: &Path, service: GssService) -> Result<Self, u32> {
+    pub async fn establish(server: SocketAddr, who: &str, keytab: &Path, service: GssService) -> Result<Self, u32> {
         let mut initiator = Initiator::new(who, keytab).unwrap();
         let token = initiator.begin(SERVICE).unwrap();
         let mut stream = TcpStream::connect(server).await.unwrap();
@@ -70,7 +70,7 @@ impl Prover {
         let context = initiator.finish(SERVICE, &begun.token).unwrap();
         assert!(begun.window >= 128, "{begun:?}");
         let (handle, sequence) = (begun.handle.into_bytes(), AtomicU32::new(1));
-        Ok(Self { context, handle, service, sequence, called: Mutex::default() })
+        Ok(Self { context, handle, service, sequence, in_flight: Mutex::default() })
     }
 
     /// Wraps a plain call in RPCSEC_GSS.
@@ -79,16 +79,16 @@ impl Prover {
     }
 
     pub fn wrap_as(&self, procedure: GssProcedure, sequence: u32, plain: &[u8]) -> Vec<u8> {
-        self.called.lock().unwrap().insert(*plain.first_chunk().unwrap(), sequence);
+        self.in_flight.lock().unwrap().insert(*plain.first_chunk().unwrap(), sequence);
         let mut writer = Writer::new();
-        writer.raw(&plain[..BEFORE_CREDENTIAL]);
+        writer.raw(&plain[..CREDENTIAL_OFFSET]);
         credential(procedure, sequence, self.service, &self.handle).encode(&mut writer);
         let head = writer.finish().to_bytes();
         let mut writer = Writer::new();
         writer.raw(&head);
         writer.u32(AuthFlavor::RPCSEC_GSS.0);
         writer.opaque(&self.context.sign(&head).unwrap());
-        let message = [&sequence.to_be_bytes()[..], &plain[BEFORE_ARGUMENTS..]].concat();
+        let message = [&sequence.to_be_bytes()[..], &plain[ARGUMENTS_OFFSET..]].concat();
         match self.service {
             GssService::None => writer.raw(&message[4..]),
             GssService::Integrity => {
@@ -102,14 +102,14 @@ impl Prover {
 
     /// Verifies a reply and returns it unwrapped.
     pub fn unwrap(&self, reply: &[u8]) -> Vec<u8> {
-        let told = Reply::decode(Reader::new(reply.to_vec().into())).unwrap();
-        let ReplyHeader::Accepted(_) = told.header else { return reply.to_vec() };
-        let sequence = self.called.lock().unwrap().remove(reply.first_chunk::<4>().unwrap()).unwrap().to_be_bytes();
+        let decoded = Reply::decode(Reader::new(reply.to_vec().into())).unwrap();
+        let ReplyHeader::Accepted(_) = decoded.header else { return reply.to_vec() };
+        let sequence = self.in_flight.lock().unwrap().remove(reply.first_chunk::<4>().unwrap()).unwrap().to_be_bytes();
         let mut reader = Reader::new(reply[12..].to_vec().into());
-        assert_eq!(reader.u32(), Ok(AuthFlavor::RPCSEC_GSS.0), "{told:?}");
+        assert_eq!(reader.u32(), Ok(AuthFlavor::RPCSEC_GSS.0), "{decoded:?}");
         self.context.verify(&sequence, &reader.opaque(400).unwrap()).unwrap();
         let status = reader.rest()[..4].to_vec();
-        let mut results = told.results;
+        let mut results = decoded.results;
         let results = match self.service {
             _ if status != [0; 4] || results.remaining() == 0 => results.rest().to_vec(),
             GssService::None => results.rest().to_vec(),
@@ -130,10 +130,10 @@ impl Prover {
 
     /// Opens a connection whose calls are all authenticated as this user.
     pub async fn connect(self: &Arc<Self>, server: SocketAddr) -> Connection {
-        let (near, far) = tokio::io::duplex(1 << 20);
-        tokio::spawn(carry(self.clone(), far, TcpStream::connect(server).await.unwrap()));
-        let (reader, writer) = tokio::io::split(near);
-        Connection::within(reader, writer, Credential::None)
+        let (client_end, proxy_end) = tokio::io::duplex(1 << 20);
+        tokio::spawn(proxy(self.clone(), proxy_end, TcpStream::connect(server).await.unwrap()));
+        let (reader, writer) = tokio::io::split(client_end);
+        Connection::from_halves(reader, writer, Credential::None)
     }
 }
 
@@ -147,16 +147,17 @@ pub fn init(token: &[u8]) -> Vec<u8> {
     writer.finish().to_bytes().to_vec()
 }
 
-async fn carry(prover: Arc<Prover>, client: DuplexStream, server: TcpStream) -> std::io::Result<()> {
-    let ((mut says, mut hears), (mut answers, mut asks)) = (tokio::io::split(client), server.into_split());
+async fn proxy(gss: Arc<GssClient>, client: DuplexStream, server: TcpStream) -> std::io::Result<()> {
+    let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
+        (tokio::io::split(client), server.into_split());
     let calls = async {
         loop {
-            send(&mut asks, &prover.wrap(&receive(&mut says).await?)).await?;
+            send(&mut to_server, &gss.wrap(&receive(&mut from_client).await?)).await?;
         }
     };
     let replies = async {
         loop {
-            send(&mut hears, &prover.unwrap(&receive(&mut answers).await?)).await?;
+            send(&mut to_client, &gss.unwrap(&receive(&mut from_server).await?)).await?;
         }
     };
     tokio::select! { ended = calls => ended, ended = replies => ended }

@@ -7,9 +7,9 @@
 pub mod authority;
 pub mod holder;
 pub mod kerberos;
+pub mod nfs3_client;
 pub mod ops;
 pub mod random;
-pub mod three;
 pub mod upstream;
 
 use std::{
@@ -86,13 +86,13 @@ pub struct Running {
 }
 
 /// Export options without squashing or synchronous writes, as most tests need.
-pub fn trusting() -> ExportOptions {
+pub fn no_squash() -> ExportOptions {
     ExportOptions { squash: Squash::None, sync: false, ..ExportOptions::default() }
 }
 
 impl Default for Lab {
     fn default() -> Self {
-        Self::new(vec![("/data", trusting())])
+        Self::new(vec![("/data", no_squash())])
     }
 }
 
@@ -141,8 +141,8 @@ impl Lab {
     }
 
     /// Limits the descriptors that the server caches for files that no client has open.
-    pub fn open_files(mut self, most: usize) -> Self {
-        self.local.max_open_files = Some(most);
+    pub fn open_files(mut self, limit: usize) -> Self {
+        self.local.max_open_files = Some(limit);
         self
     }
 
@@ -189,9 +189,9 @@ impl Lab {
 
     async fn serve(&self, exports: Vec<Export>, upstreams: Vec<Arc<Upstream>>) -> Running {
         let identity = || Identity { cluster: "test".into(), handle_key: *b"a fixed test key" };
-        let plane = MetadataStore::open(&self.home.path().join(".plane"), identity).await.unwrap();
+        let meta = MetadataStore::open(&self.home.path().join(".plane"), identity).await.unwrap();
         let metrics = Arc::new(NfsMetrics::new());
-        let server = Arc::new(Server::start(exports, plane, self.options, metrics).await.unwrap());
+        let server = Arc::new(Server::start(exports, meta, self.options, metrics).await.unwrap());
         let socket = listener::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let (address, drain) = (socket.local_addr().unwrap(), CancellationToken::new());
         let task = tokio::spawn(listener::serve(server.clone(), socket, drain.clone()));
@@ -236,7 +236,7 @@ pub async fn cache_of(source: SocketAddr) -> Running {
     let options = Nfs4Options::new(source.ip().to_string(), source.port(), "/data", "forebay test");
     let remote = Nfs4Source::connect(options, counters);
     let cached = CachedSource::new(("/data", "nfs://source/data"), remote, ram_cache(), CachedOptions::default(), 1);
-    let export = Export::new("/data".into(), "nfs://source/data".into(), trusting(), Source::Cached(cached));
+    let export = Export::new("/data".into(), "nfs://source/data".into(), no_squash(), Source::Cached(cached));
     lab.serve(vec![export], Vec::new()).await
 }
 
@@ -257,10 +257,10 @@ pub async fn run(session: &Session, ops: impl IntoIterator<Item = Op>) -> Vec<Op
 }
 
 /// Like [`run`], but retries while the server asks for a retry, as clients do.
-pub async fn patiently(session: &Session, ask: impl Fn() -> Vec<Op>) -> Vec<OpReply> {
+pub async fn run_retrying(session: &Session, make_ops: impl Fn() -> Vec<Op>) -> Vec<OpReply> {
     let begun = std::time::Instant::now();
     loop {
-        let replies = run(session, ask()).await;
+        let replies = run(session, make_ops()).await;
         match replies.last().unwrap().status() {
             Status::Delay | Status::Grace if begun.elapsed() < Duration::from_secs(20) => {
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -285,10 +285,10 @@ pub async fn done(session: &Session, ops: impl IntoIterator<Item = Op>) -> Vec<O
     replies
 }
 
-/// Polls until `holds` is true, and fails after 20 s.
-pub async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+/// Polls until `condition` is true, and fails after 20 s.
+pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let begun = std::time::Instant::now();
-    while !holds() {
+    while !condition() {
         assert!(begun.elapsed() < Duration::from_secs(20), "not within 20 s: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

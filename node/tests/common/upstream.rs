@@ -35,19 +35,19 @@ pub struct Upstream {
     /// The latency of each call, in microseconds.
     pub delay_us: AtomicU64,
     /// The number of calls in flight. The next field is its maximum.
-    pub under_way: AtomicU64,
-    pub most_under_way: AtomicU64,
-    pub late: Mutex<Option<(&'static str, Duration)>>,
+    pub in_flight: AtomicU64,
+    pub max_in_flight: AtomicU64,
+    pub reply_delay: Mutex<Option<(&'static str, Duration)>>,
     /// The maximum random delay, in milliseconds, that some mutations get before execution and before the reply.
-    pub slow_changes_ms: AtomicU64,
+    pub mutation_jitter_ms: AtomicU64,
     /// A delay before the next mutation is executed.
-    pub made_late: Mutex<Option<Duration>>,
+    pub mutation_delay: Mutex<Option<Duration>>,
     busy: AtomicU64,
     pub frozen: Mutex<Option<FileAttributes>>,
-    pub no_ahead: AtomicBool,
+    pub rejects_prefetch: AtomicBool,
     pub congested: AtomicBool,
     /// A user ID whose reads are denied.
-    pub refused: Mutex<Option<u32>>,
+    pub denied_uid: Mutex<Option<u32>>,
     /// Whether the source is exported read-only.
     pub read_only: AtomicBool,
     /// Whether a READ advances the change attribute, and no other attribute.
@@ -81,16 +81,16 @@ impl Upstream {
             read_bytes: AtomicU64::new(0),
             down: AtomicBool::new(false),
             delay_us: AtomicU64::new(0),
-            under_way: AtomicU64::new(0),
-            most_under_way: AtomicU64::new(0),
-            late: Mutex::default(),
-            slow_changes_ms: AtomicU64::new(0),
-            made_late: Mutex::default(),
+            in_flight: AtomicU64::new(0),
+            max_in_flight: AtomicU64::new(0),
+            reply_delay: Mutex::default(),
+            mutation_jitter_ms: AtomicU64::new(0),
+            mutation_delay: Mutex::default(),
             busy: AtomicU64::new(0),
             frozen: Mutex::default(),
-            no_ahead: AtomicBool::new(false),
+            rejects_prefetch: AtomicBool::new(false),
             congested: AtomicBool::new(false),
-            refused: Mutex::default(),
+            denied_uid: Mutex::default(),
             read_only: AtomicBool::new(false),
             reads_change: AtomicBool::new(false),
             closed: AtomicBool::new(false),
@@ -102,7 +102,7 @@ impl Upstream {
     }
 
     /// Returns the ID that this source reports. A long filehandle is padded, and its first byte is the real length.
-    pub fn told(&self, id: ObjectId) -> ObjectId {
+    pub fn reported_id(&self, id: ObjectId) -> ObjectId {
         if !self.long_handles {
             return id;
         }
@@ -133,36 +133,36 @@ impl Upstream {
         }
         let delay = self.delay_us.load(Ordering::Relaxed);
         if delay > 0 {
-            let now = self.under_way.fetch_add(1, Ordering::Relaxed) + 1;
-            self.most_under_way.fetch_max(now, Ordering::Relaxed);
+            let now = self.in_flight.fetch_add(1, Ordering::Relaxed) + 1;
+            self.max_in_flight.fetch_max(now, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_micros(delay)).await;
-            self.under_way.fetch_sub(1, Ordering::Relaxed);
+            self.in_flight.fetch_sub(1, Ordering::Relaxed);
         }
         if self.down.load(Ordering::Relaxed) { Err(SourceError::Unavailable) } else { Ok(()) }
     }
 
     /// Delays the finished reply once, if `late` names this kind of call.
-    async fn arrive(&self, kind: &'static str) {
-        let late = {
-            let mut late = self.late.lock().unwrap();
-            late.take_if(|(of, _)| *of == kind)
+    async fn delay_reply(&self, kind: &'static str) {
+        let delay = {
+            let mut pending = self.reply_delay.lock().unwrap();
+            pending.take_if(|(of, _)| *of == kind)
         };
-        if let Some((_, time)) = late {
+        if let Some((_, time)) = delay {
             tokio::time::sleep(time).await;
         }
     }
 
     /// Simulates a busy disk. Called before and after a mutation is executed.
     async fn busy(&self) {
-        let late = self.made_late.lock().unwrap().take();
-        if let Some(late) = late {
-            tokio::time::sleep(late).await;
+        let delay = self.mutation_delay.lock().unwrap().take();
+        if let Some(delay) = delay {
+            tokio::time::sleep(delay).await;
         }
-        let most = self.slow_changes_ms.load(Ordering::Relaxed);
-        if most > 0 {
+        let max_ms = self.mutation_jitter_ms.load(Ordering::Relaxed);
+        if max_ms > 0 {
             let random = xxhash_rust::xxh3::xxh3_64(&self.busy.fetch_add(1, Ordering::Relaxed).to_be_bytes());
             if random.is_multiple_of(4) {
-                tokio::time::sleep(Duration::from_millis(random / 4 % most)).await;
+                tokio::time::sleep(Duration::from_millis(random / 4 % max_ms)).await;
             }
         }
     }
@@ -185,7 +185,7 @@ impl Upstream {
         self.local.resolve(id.fsid, &short.and_then(SourceHandle::new).ok_or(SourceError::Stale)?)
     }
 
-    fn seen(&self, by: &RequestContext, file: &LocalFile, want: LookupOptions) -> Result<ObjectInfo> {
+    fn lookup_result(&self, by: &RequestContext, file: &LocalFile, want: LookupOptions) -> Result<ObjectInfo> {
         let mut attributes = self.attributes(file)?;
         if let Some(frozen) = &*self.frozen.lock().unwrap()
             && frozen.fileid == attributes.fileid
@@ -194,9 +194,15 @@ impl Upstream {
             attributes.changed = frozen.changed;
         }
         let access = if want.access { Some(self.local.access(&by.user, file)?) } else { None };
-        let readable = self.local.access(&by.user, file).is_ok_and(|may| may.read || may.execute);
+        let readable = self.local.access(&by.user, file).is_ok_and(|granted| granted.read || granted.execute);
         let data = if want.read > 0 && readable { self.data(file, 0, want.read as usize).ok() } else { None };
-        Ok(ObjectInfo { id: self.told(file.id()), attributes, access, data, attributes_from: AttributeSource::Source })
+        Ok(ObjectInfo {
+            id: self.reported_id(file.id()),
+            attributes,
+            access,
+            data,
+            attributes_from: AttributeSource::Source,
+        })
     }
 
     fn data(&self, file: &LocalFile, offset: u64, count: usize) -> Result<Data> {
@@ -210,10 +216,10 @@ impl Upstream {
         }
     }
 
-    fn look_at(&self, by: &RequestContext, place: &LookupTarget, want: LookupOptions) -> Result<LookupResult> {
-        match place {
+    fn lookup_target(&self, by: &RequestContext, target: &LookupTarget, want: LookupOptions) -> Result<LookupResult> {
+        match target {
             LookupTarget::Object(id) => {
-                let object = self.file(id).and_then(|file| self.seen(by, &file, want));
+                let object = self.file(id).and_then(|file| self.lookup_result(by, &file, want));
                 Ok(LookupResult { directory: None, directory_from: AttributeSource::Source, object })
             }
             LookupTarget::Name(id, name) => {
@@ -223,23 +229,19 @@ impl Upstream {
                 Ok(LookupResult {
                     directory,
                     directory_from: AttributeSource::Source,
-                    object: found.and_then(|file| self.seen(by, &file, want)),
+                    object: found.and_then(|file| self.lookup_result(by, &file, want)),
                 })
             }
         }
     }
 
-    fn changed<T>(&self, file: &LocalFile, change: impl FnOnce() -> Result<T>) -> Result<(T, WccData)> {
+    fn mutate_file<T>(&self, file: &LocalFile, change: impl FnOnce() -> Result<T>) -> Result<(T, WccData)> {
         let before = Some(self.attributes(file)?.change);
         let done = change()?;
         Ok((done, WccData { before, attributes: self.attributes(file)? }))
     }
 
-    fn directory_changed<T>(
-        &self,
-        dir: &LocalFile,
-        change: impl FnOnce() -> Result<T>,
-    ) -> Result<(T, DirectoryChange)> {
+    fn mutate_directory<T>(&self, dir: &LocalFile, change: impl FnOnce() -> Result<T>) -> Result<(T, DirectoryChange)> {
         let before = self.attributes(dir)?.change;
         let done = change()?;
         let after = self.attributes(dir)?;
@@ -250,7 +252,7 @@ impl Upstream {
 #[async_trait]
 impl RemoteSource for Upstream {
     async fn close(&self) {
-        assert_eq!(self.under_way.load(Ordering::Relaxed), 0, "source closed with calls in flight");
+        assert_eq!(self.in_flight.load(Ordering::Relaxed), 0, "source closed with calls in flight");
         self.closed.store(true, Ordering::Relaxed);
     }
 
@@ -271,49 +273,49 @@ impl RemoteSource for Upstream {
 
     async fn root(&self, by: &RequestContext) -> Result<ObjectInfo> {
         self.call("root").await?;
-        self.seen(by, &self.local.root(), LookupOptions::default())
+        self.lookup_result(by, &self.local.root(), LookupOptions::default())
     }
 
     async fn lookup_attributes(
         &self,
         by: &RequestContext,
-        place: &LookupTarget,
+        target: &LookupTarget,
         want: LookupOptions,
     ) -> Result<LookupResult> {
-        let kind = match place {
+        let kind = match target {
             LookupTarget::Object(_) if want == LookupOptions::default() => "getattr",
             LookupTarget::Object(_) => "lookup_attributes",
             LookupTarget::Name(..) if by.purpose == Purpose::Ahead => "lookup_ahead",
             LookupTarget::Name(..) => "lookup",
         };
         self.call(kind).await?;
-        let seen = self.look_at(by, place, want);
-        self.arrive(kind).await;
-        seen
+        let result = self.lookup_target(by, target, want);
+        self.delay_reply(kind).await;
+        result
     }
 
     async fn lookup_attributes_many(
         &self,
         by: &RequestContext,
-        places: &[LookupTarget],
+        targets: &[LookupTarget],
         want: LookupOptions,
     ) -> Result<Vec<Result<LookupResult>>> {
         self.call("lookup_attributes_many").await?;
-        Ok(places.iter().map(|place| self.look_at(by, place, want)).collect())
+        Ok(targets.iter().map(|target| self.lookup_target(by, target, want)).collect())
     }
 
     async fn parent(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo> {
         self.call("parent").await?;
         let parent = self.local.parent(&by.user, &*self.file(dir)?)?.ok_or(SourceError::Errno(libc::ENOENT))?;
-        self.seen(by, &parent, LookupOptions::default())
+        self.lookup_result(by, &parent, LookupOptions::default())
     }
 
     async fn read(&self, _by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
         self.call("read").await?;
-        if *self.refused.lock().unwrap() == Some(_by.user.uid) {
+        if *self.denied_uid.lock().unwrap() == Some(_by.user.uid) {
             return Err(SourceError::Errno(libc::EACCES));
         }
-        if _by.purpose == Purpose::Ahead && self.no_ahead.load(Ordering::Relaxed) {
+        if _by.purpose == Purpose::Ahead && self.rejects_prefetch.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(20)).await;
             return Err(SourceError::Unavailable);
         }
@@ -334,8 +336,8 @@ impl RemoteSource for Upstream {
         if self.read_only.load(Ordering::Relaxed) {
             return Err(SourceError::Errno(libc::EROFS));
         }
-        let may = self.local.access(&by.user, &*self.file(file)?)?;
-        if may.write { Ok(()) } else { Err(SourceError::Errno(libc::EACCES)) }
+        let access = self.local.access(&by.user, &*self.file(file)?)?;
+        if access.write { Ok(()) } else { Err(SourceError::Errno(libc::EACCES)) }
     }
 
     async fn write(
@@ -358,9 +360,9 @@ impl RemoteSource for Upstream {
             }
             self.local.write(&by.user, &file, offset, &data, stable)
         };
-        let (count, changed) = self.changed(&file, write)?;
+        let (count, changed) = self.mutate_file(&file, write)?;
         self.busy().await;
-        self.arrive("write").await;
+        self.delay_reply("write").await;
         Ok(Written { count: u32::try_from(count).unwrap(), stable, verifier: 7, changed })
     }
 
@@ -379,7 +381,7 @@ impl RemoteSource for Upstream {
         self.call("setattr").await?;
         self.busy().await;
         let file = self.file(file)?;
-        let (_, changed) = self.changed(&file, || self.local.set_attributes(&by.user, &file, set, true))?;
+        let (_, changed) = self.mutate_file(&file, || self.local.set_attributes(&by.user, &file, set, true))?;
         self.busy().await;
         Ok(changed)
     }
@@ -397,8 +399,8 @@ impl RemoteSource for Upstream {
         let dir = self.file(dir)?;
         let mode = set.mode.unwrap_or(0o644);
         let make = || self.local.create(&by.user, &dir, name, mode, exclusive, set);
-        let ((file, created), directory) = self.directory_changed(&dir, make)?;
-        let object = self.seen(by, &file, LookupOptions::default())?;
+        let ((file, created), directory) = self.mutate_directory(&dir, make)?;
+        let object = self.lookup_result(by, &file, LookupOptions::default())?;
         self.busy().await;
         Ok(CreateResult { object, created, directory })
     }
@@ -415,21 +417,21 @@ impl RemoteSource for Upstream {
         let dir = self.file(dir)?;
         let mode = set.mode.unwrap_or(0o755);
         let make = || self.local.make(&by.user, &dir, name, object, mode, set);
-        let (file, directory) = self.directory_changed(&dir, make)?;
-        Ok(CreateResult { object: self.seen(by, &file, LookupOptions::default())?, created: true, directory })
+        let (file, directory) = self.mutate_directory(&dir, make)?;
+        Ok(CreateResult { object: self.lookup_result(by, &file, LookupOptions::default())?, created: true, directory })
     }
 
     async fn link(&self, by: &RequestContext, file: &ObjectId, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
         self.call("link").await?;
         let (file, dir) = (self.file(file)?, self.file(dir)?);
-        Ok(self.directory_changed(&dir, || self.local.link(&by.user, &file, &dir, name))?.1)
+        Ok(self.mutate_directory(&dir, || self.local.link(&by.user, &file, &dir, name))?.1)
     }
 
     async fn remove(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
         self.call("remove").await?;
         self.busy().await;
         let dir = self.file(dir)?;
-        let (_, change) = self.directory_changed(&dir, || self.local.remove(&by.user, &dir, name))?;
+        let (_, change) = self.mutate_directory(&dir, || self.local.remove(&by.user, &dir, name))?;
         self.busy().await;
         Ok(change)
     }
@@ -443,8 +445,8 @@ impl RemoteSource for Upstream {
         self.call("rename").await?;
         self.busy().await;
         let (from_dir, to_dir) = (self.file(from.0)?, self.file(to.0)?);
-        let ((_, to), from) = self.directory_changed(&from_dir, || {
-            self.directory_changed(&to_dir, || self.local.rename(&by.user, &from_dir, from.1, &to_dir, to.1))
+        let ((_, to), from) = self.mutate_directory(&from_dir, || {
+            self.mutate_directory(&to_dir, || self.local.rename(&by.user, &from_dir, from.1, &to_dir, to.1))
         })?;
         self.busy().await;
         Ok((from, to))
@@ -466,13 +468,13 @@ impl RemoteSource for Upstream {
         self.call(if by.purpose == Purpose::Ahead { "readdir_ahead" } else { "readdir" }).await?;
         let dir = self.file(dir)?;
         let directory = self.attributes(&dir)?;
-        let most = (bytes / 256).max(1) as usize;
+        let max_entries = (bytes / 256).max(1) as usize;
         let mut entries = Vec::new();
-        let eof = self.local.read_directory(&by.user, &dir, cookie, most, true, &mut |entry| {
+        let eof = self.local.read_directory(&by.user, &dir, cookie, max_entries, true, &mut |entry| {
             let object = match entry.file.unwrap() {
-                Ok(EntryObject::Open(file)) => self.seen(by, &file, LookupOptions::default()),
+                Ok(EntryObject::Open(file)) => self.lookup_result(by, &file, LookupOptions::default()),
                 Ok(EntryObject::Told { id, attributes }) => Ok(ObjectInfo {
-                    id: self.told(id),
+                    id: self.reported_id(id),
                     attributes,
                     access: None,
                     data: None,
@@ -483,7 +485,7 @@ impl RemoteSource for Upstream {
             entries.push(PageEntry { cookie: entry.cookie, name: entry.name, object });
             ControlFlow::Continue(())
         })?;
-        self.arrive("readdir").await;
+        self.delay_reply("readdir").await;
         Ok(Page { directory, verifier: 0, entries, eof, directory_from: AttributeSource::Source, fresh: true })
     }
 
@@ -511,7 +513,7 @@ impl RemoteSource for Upstream {
             true => self.local.deallocate(&by.user, &file, offset, length),
             false => self.local.allocate(&by.user, &file, offset, length),
         };
-        Ok(self.changed(&file, allocate)?.1)
+        Ok(self.mutate_file(&file, allocate)?.1)
     }
 
     async fn xattr_get(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<Bytes> {
@@ -534,13 +536,13 @@ impl RemoteSource for Upstream {
     ) -> Result<WccData> {
         self.call("setxattr").await?;
         let file = self.file(file)?;
-        Ok(self.changed(&file, || self.local.xattr_set(&by.user, &file, name, value, how))?.1)
+        Ok(self.mutate_file(&file, || self.local.xattr_set(&by.user, &file, name, value, how))?.1)
     }
 
     async fn xattr_remove(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<WccData> {
         self.call("removexattr").await?;
         let file = self.file(file)?;
-        Ok(self.changed(&file, || self.local.xattr_remove(&by.user, &file, name))?.1)
+        Ok(self.mutate_file(&file, || self.local.xattr_remove(&by.user, &file, name))?.1)
     }
 }
 

@@ -11,18 +11,19 @@ use forebay_proto::{
 };
 
 use crate::{
-    common::{Lab, done, ops::*, run, status, three::Client, trusting},
+    common::{Lab, done, nfs3_client::Client, no_squash, ops::*, run, status},
     session, start,
 };
 
 fn lab() -> Lab {
-    let wants = |security: &str| ExportOptions { security: security.parse().unwrap(), nfs3: true, ..trusting() };
-    let lab = Lab::new(vec![("/open", trusting()), ("/sealed", wants("krb5p:krb5i")), ("/both", wants("sys:krb5"))]);
+    let requiring = |security: &str| ExportOptions { security: security.parse().unwrap(), nfs3: true, ..no_squash() };
+    let lab =
+        Lab::new(vec![("/open", no_squash()), ("/sealed", requiring("krb5p:krb5i")), ("/both", requiring("sys:krb5"))]);
     std::fs::write(lab.home().join("sealed/file"), "content").unwrap();
     lab
 }
 
-fn told(flavors: &[SecInfo]) -> Vec<u32> {
+fn flavor_numbers(flavors: &[SecInfo]) -> Vec<u32> {
     let number = |flavor: &SecInfo| match flavor {
         SecInfo::Gss(info) => {
             assert_eq!((info.oid.len(), info.qop), (9, 0));
@@ -49,10 +50,14 @@ async fn secinfo_lists_export_flavours() {
     for (name, expected) in [("open", vec![SYS, NONE]), ("sealed", vec![KRB5P, KRB5I]), ("both", vec![SYS, NONE, KRB5])]
     {
         let flavors = value!(done(&session, at_then("", [secinfo(name)])).await, SecInfo).flavors;
-        assert_eq!(told(&flavors), expected, "{name}");
+        assert_eq!(flavor_numbers(&flavors), expected, "{name}");
     }
     let root = done(&session, at_then("", [no_name(SecInfoStyle::CurrentFh)])).await;
-    assert_eq!(told(&value!(root, SecInfoNoName).flavors), [SYS, NONE, KRB5, KRB5I, KRB5P], "root accepts all");
+    assert_eq!(
+        flavor_numbers(&value!(root, SecInfoNoName).flavors),
+        [SYS, NONE, KRB5, KRB5I, KRB5P],
+        "root accepts all"
+    );
 }
 
 #[tokio::test]
@@ -72,16 +77,17 @@ async fn unaccepted_flavour_gets_wrongsec_on_entering_export() {
             assert_eq!(replies[at].status(), Status::WrongSec, "{ops:?}");
         }
     };
-    let (look, any) = (getattr(&[Attr::Type]), Stateid::ANONYMOUS);
+    let (get_type, any) = (getattr(&[Attr::Type]), Stateid::ANONYMOUS);
     wrong(at("sealed"), 1).await;
-    wrong(vec![putfh(&root), look.clone()], 0).await;
+    wrong(vec![putfh(&root), get_type.clone()], 0).await;
     wrong(vec![putfh(&file), read(any, 0, 9)], 0).await;
     wrong(vec![putfh(&root), lookup("file")], 1).await;
     wrong(vec![putfh(&root), open("o", "file", READ, 0)], 1).await;
     // PUTFH defers the flavour check to the next operation, and SAVEFH makes none. That must not bypass the check.
     wrong(vec![putfh(&file), Op::SaveFh(()), read(any, 0, 9)], 2).await;
-    wrong(vec![putfh(&file), Op::SaveFh(()), look.clone()], 2).await;
-    wrong([vec![putfh(&file), Op::SaveFh(())], at("open"), vec![Op::RestoreFh(()), look.clone()]].concat(), 4).await;
+    wrong(vec![putfh(&file), Op::SaveFh(()), get_type.clone()], 2).await;
+    wrong([vec![putfh(&file), Op::SaveFh(())], at("open"), vec![Op::RestoreFh(()), get_type.clone()]].concat(), 4)
+        .await;
     // Any flavour may query the required flavours, and the lease time, which is a server-wide attribute.
     for ops in [
         vec![putfh(&root), secinfo("file")],
@@ -95,10 +101,10 @@ async fn unaccepted_flavour_gets_wrongsec_on_entering_export() {
     // The export accepts krb5i but not plain krb5. An AUTH_SYS export rejects Kerberos.
     let (integrity, header) = (GssService::Integrity, GssService::None);
     let stronger = session(running.address, "daemon", integrity).await.unwrap();
-    done(&stronger, vec![putfh(&root), look.clone()]).await;
+    done(&stronger, vec![putfh(&root), get_type.clone()]).await;
     assert_eq!(status(&stronger, at("open")).await, Status::WrongSec);
     let krb5 = session(running.address, "bin", header).await.unwrap();
-    assert_eq!(status(&krb5, vec![putfh(&root), look]).await, Status::WrongSec);
+    assert_eq!(status(&krb5, vec![putfh(&root), get_type]).await, Status::WrongSec);
     done(&krb5, at("both")).await;
 }
 
@@ -121,6 +127,6 @@ async fn nfs3_mounts_only_exports_that_allow_auth_sys() {
     let client = Client::connect(running.address, crate::common::credential(0)).await;
     client.mount("/open").await;
     client.mount("/both").await;
-    let refused = client.ask::<forebay_proto::nfs3::mount::Mnt>(Opaque::new("/sealed").unwrap()).await;
+    let refused = client.call::<forebay_proto::nfs3::mount::Mnt>(Opaque::new("/sealed").unwrap()).await;
     assert!(refused.is_err(), "{refused:?}");
 }

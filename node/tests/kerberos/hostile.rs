@@ -10,14 +10,15 @@ use forebay_node::{
 use forebay_proto::{
     nfs4::{Op, PROC_NULL, PROGRAM, VERSION},
     rpc::{
-        AcceptStatus, AuthStatus, CallHeader, Credential, GssProcedure, GssService, GssUser, Reply, ReplyHeader,
-        Vouched,
+        AcceptStatus, AuthStatus, CallHeader, Credential, GssProcedure, GssService, GssUser, RelayedIdentity, Reply,
+        ReplyHeader,
     },
     xdr::{List, Opaque, Reader, Writer},
 };
 use tokio::{io::AsyncReadExt as _, net::TcpStream};
 
 use crate::{
+    authenticate,
     common::{
         Lab, done,
         kerberos::{init, receive, send},
@@ -26,7 +27,7 @@ use crate::{
         watch_panics,
     },
     kdc::keytab,
-    prove, session, start,
+    session, start,
 };
 
 const SERVICES: [GssService; 3] = [GssService::None, GssService::Integrity, GssService::Privacy];
@@ -47,17 +48,17 @@ async fn modified_and_replayed_calls_are_rejected() {
     let lab = Lab::default();
     let running = start(&lab).await;
     for service in SERVICES {
-        let prover = prove(running.address, "daemon", service).await;
+        let gss = authenticate(running.address, "daemon", service).await;
         let mut stream = TcpStream::connect(running.address).await.unwrap();
-        let call = prover.wrap_as(GssProcedure::Data, 5, &null(1, Credential::None));
+        let call = gss.wrap_as(GssProcedure::Data, 5, &null(1, Credential::None));
         send(&mut stream, &call).await.unwrap();
-        let reply = prover.unwrap(&receive(&mut stream).await.unwrap());
+        let reply = gss.unwrap(&receive(&mut stream).await.unwrap());
         assert_eq!(header(reply), ReplyHeader::Accepted(AcceptStatus::Success));
         // Corrupt each part of the header: XID, procedure, sequence number, context handle and verifier.
         for (at, expected) in
             [(1, AuthStatus::GSS_CREDENTIAL), (23, AuthStatus::GSS_CREDENTIAL), (43, AuthStatus::GSS_CREDENTIAL)]
         {
-            let mut changed = prover.wrap_as(GssProcedure::Data, 6, &null(2, Credential::None));
+            let mut changed = gss.wrap_as(GssProcedure::Data, 6, &null(2, Credential::None));
             changed[at] ^= 1;
             send(&mut stream, &changed).await.unwrap();
             assert_eq!(header(receive(&mut stream).await.unwrap()), ReplyHeader::AuthError(expected), "{at}");
@@ -65,7 +66,7 @@ async fn modified_and_replayed_calls_are_rejected() {
         // Modified arguments.
         if service != GssService::None {
             let ops = compound_record(3, &Credential::None, 2, &[Op::PutRootFh(())]).to_bytes();
-            let mut changed = prover.wrap_as(GssProcedure::Data, 7, &ops);
+            let mut changed = gss.wrap_as(GssProcedure::Data, 7, &ops);
             let last = changed.len() - 8;
             changed[last] ^= 1;
             send(&mut stream, &changed).await.unwrap();
@@ -83,7 +84,7 @@ async fn modified_and_replayed_calls_are_rejected() {
             (GssProcedure::Destroy, 9, ReplyHeader::Accepted(AcceptStatus::Success)),
             (GssProcedure::Data, 10, ReplyHeader::AuthError(AuthStatus::GSS_CREDENTIAL)),
         ] {
-            send(&mut stream, &prover.wrap_as(procedure, sequence, &null(4, Credential::None))).await.unwrap();
+            send(&mut stream, &gss.wrap_as(procedure, sequence, &null(4, Credential::None))).await.unwrap();
             assert_eq!(header(receive(&mut stream).await.unwrap()), expected, "{procedure:?} {sequence}");
         }
     }
@@ -96,7 +97,7 @@ async fn vouched_credential_from_client_is_rejected() {
     let running = start(&Lab::default()).await;
     let user = Some(GssUser { uid: 0, gid: 0, groups: List::default() });
     let principal = Opaque::new("root@FARM.EXAMPLE").unwrap();
-    let root = Credential::Vouched(Vouched { service: GssService::Privacy, principal, user });
+    let root = Credential::Vouched(RelayedIdentity { service: GssService::Privacy, principal, user });
     let mut stream = TcpStream::connect(running.address).await.unwrap();
     for record in [null(1, root.clone()), compound_record(1, &root, 2, &[Op::PutRootFh(())]).to_bytes()] {
         send(&mut stream, &record).await.unwrap();
@@ -115,22 +116,22 @@ async fn mutated_calls_do_not_disturb_other_clients() {
     let witness = session(running.address, "bin", GssService::Privacy).await.unwrap();
     let mut random = crate::common::random::Random(0x5eed);
     let ops = compound_record(3, &Credential::None, 2, &[Op::PutRootFh(())]).to_bytes();
-    let mut provers = Vec::new();
+    let mut gss_clients = Vec::new();
     for service in SERVICES {
-        provers.push(prove(running.address, "daemon", service).await);
+        gss_clients.push(authenticate(running.address, "daemon", service).await);
     }
     for round in 0..3_000 {
         let mut record = match round % 4 {
             3 => init(&[0x60, 0x28, 6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x12, 1, 2, 2, 1, 0, 0x6e, 0x82]),
-            service => provers[service].wrap(&ops),
+            service => gss_clients[service].wrap(&ops),
         };
         for _ in 0..=random.below(4) {
-            let place = random.below(record.len() as u64) as usize;
+            let offset = random.below(record.len() as u64) as usize;
             match random.below(4) {
-                0 => record.truncate(place.max(28)),
-                1 => record[place & !3..].iter_mut().take(4).for_each(|byte| *byte = 0xff),
+                0 => record.truncate(offset.max(28)),
+                1 => record[offset & !3..].iter_mut().take(4).for_each(|byte| *byte = 0xff),
                 2 => record.extend([7; 5]),
-                _ => record[place] ^= 1 << random.below(8),
+                _ => record[offset] ^= 1 << random.below(8),
             }
         }
         let mut stream = TcpStream::connect(running.address).await.unwrap();
@@ -150,7 +151,7 @@ async fn invalid_keytab_error_names_file_and_cause() {
     for (name, why) in
         [("absent", "No such file"), ("text", "is not a keytab"), ("host", "has keys only for host/other")]
     {
-        let error = format!("{:#}", kerberos::begin(&running.server, &keytab(name)).unwrap_err());
+        let error = format!("{:#}", kerberos::enable(&running.server, &keytab(name)).unwrap_err());
         assert!(error.contains(why) && error.contains(name), "{error}");
     }
     // Without Kerberos the server works as usual.

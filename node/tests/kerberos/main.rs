@@ -16,7 +16,7 @@ mod farm;
 mod exports;
 mod hostile;
 mod nodes;
-mod proved;
+mod principals;
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use forebay_node::{
 use forebay_proto::rpc::GssService;
 
 use crate::{
-    common::{Lab, Running, kerberos::Prover},
+    common::{Lab, Running, kerberos::GssClient},
     kdc::keytab,
 };
 
@@ -45,16 +45,16 @@ fn with_a_realm() {
 /// A server that accepts Kerberos.
 async fn start(lab: &Lab) -> Running {
     let running = lab.start().await;
-    kerberos::begin(&running.server, &keytab("nfs")).unwrap();
+    kerberos::enable(&running.server, &keytab("nfs")).unwrap();
     running
 }
 
-async fn prove(server: std::net::SocketAddr, who: &str, service: GssService) -> Arc<Prover> {
-    Arc::new(Prover::begin(server, who, &keytab("users"), service).await.unwrap())
+async fn authenticate(server: std::net::SocketAddr, who: &str, service: GssService) -> Arc<GssClient> {
+    Arc::new(GssClient::establish(server, who, &keytab("users"), service).await.unwrap())
 }
 
 /// Opens a session whose calls are all authenticated as `who`.
 async fn session(server: std::net::SocketAddr, who: &str, service: GssService) -> Result<Session, CallError> {
-    let connection = prove(server, who, service).await.connect(server).await;
+    let connection = authenticate(server, who, service).await.connect(server).await;
     Session::over(connection, &SessionOptions::new(server, format!("client of {who}"), 0, 0)).await
 }

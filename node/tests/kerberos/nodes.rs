@@ -9,14 +9,13 @@ use forebay_proto::{
 };
 
 use crate::{
-    USERS,
-    common::{kerberos::Prover, ops},
+    USERS, authenticate,
+    common::{kerberos::GssClient, ops},
     farm::Farm,
     kdc::keytab,
-    prove,
 };
 
-fn three() -> Farm {
+fn three_nodes() -> Farm {
     let mut farm = Farm::new(3);
     farm.options = "sec=krb5p:krb5i";
     let keys = [format!("--keytab={}", keytab("nfs").display())];
@@ -51,14 +50,14 @@ fn own(name: &str) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "with_a_realm runs it"]
 async fn gss_context_is_accepted_by_every_node() {
-    let farm = three();
-    let prover = prove(farm.nfs(0), "daemon", GssService::Privacy).await;
+    let farm = three_nodes();
+    let gss = authenticate(farm.nfs(0), "daemon", GssService::Privacy).await;
     // The context is on one node, the session on a second, and calls also arrive at a third.
     let options = SessionOptions::new(farm.nfs(1), "a", 0, 0);
-    let session = Session::over(prover.connect(farm.nfs(1)).await, &options).await.unwrap();
-    for (turn, node) in [2, 0, 1, 2].into_iter().enumerate() {
-        let connection = prover.connect(farm.nfs(node)).await;
-        let at = (60, 1 + turn as u32 * 2);
+    let session = Session::over(gss.connect(farm.nfs(1)).await, &options).await.unwrap();
+    for (round, node) in [2, 0, 1, 2].into_iter().enumerate() {
+        let connection = gss.connect(farm.nfs(node)).await;
+        let at = (60, 1 + round as u32 * 2);
         assert_eq!(reads(&connection, &session, at, "daemon").await.unwrap(), own("daemon"), "via node {node}");
         let refused = reads(&connection, &session, (at.0, at.1 + 1), "bin").await;
         assert!(matches!(refused, Err(CallError::Status { status: Status::Access, .. })), "{refused:?}");
@@ -70,16 +69,16 @@ async fn gss_context_is_accepted_by_every_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "with_a_realm runs it"]
 async fn kerberos_users_recover_after_node_failure() {
-    let mut farm = three();
-    let of = async |farm: &Farm, who: &str, node| prove(farm.nfs(node), who, GssService::Integrity).await;
-    let users: Vec<(&str, Arc<Prover>)> =
+    let mut farm = three_nodes();
+    let of = async |farm: &Farm, who: &str, node| authenticate(farm.nfs(node), who, GssService::Integrity).await;
+    let users: Vec<(&str, Arc<GssClient>)> =
         vec![("daemon", of(&farm, "daemon", 0).await), ("bin", of(&farm, "bin", 0).await)];
     let options = SessionOptions::new(farm.nfs(0), "a", 0, 0);
     let session = Session::over(users[0].1.connect(farm.nfs(0)).await, &options).await.unwrap();
     farm.kill(0);
-    for (slot, (who, prover)) in users.into_iter().enumerate() {
+    for (slot, (who, gss)) in users.into_iter().enumerate() {
         // Like Linux, the client creates a new context on any connection when its context is reported unknown.
-        let lost = prover.connect(farm.nfs(1)).await;
+        let lost = gss.connect(farm.nfs(1)).await;
         let refused = reads(&lost, &session, (50 + slot as u32, 1), who).await;
         let unknown = ReplyHeader::AuthError(AuthStatus::GSS_CREDENTIAL);
         assert!(matches!(&refused, Err(CallError::Refused(header)) if *header == unknown), "{refused:?}");

@@ -74,21 +74,21 @@ impl Browser {
         browser
     }
 
-    fn ask(&self, path: &str, body: &Value) -> Value {
+    fn command(&self, path: &str, body: &Value) -> Value {
         post(&format!("{}/{path}", self.session), body).unwrap_or_else(|why| panic!("{path}: {why}"))
     }
 
     fn devtools(&self, command: &str, parameters: Value) -> Value {
-        self.ask("goog/cdp/execute", &json!({ "cmd": command, "params": parameters }))
+        self.command("goog/cdp/execute", &json!({ "cmd": command, "params": parameters }))
     }
 
     pub fn open(&self, url: &str) {
-        self.ask("url", &json!({ "url": url }));
+        self.command("url", &json!({ "url": url }));
     }
 
     /// Runs `return …` in the page.
     pub fn value(&self, expression: &str) -> Value {
-        self.ask("execute/sync", &json!({ "script": format!("return {expression}"), "args": [] }))
+        self.command("execute/sync", &json!({ "script": format!("return {expression}"), "args": [] }))
     }
 
     /// The visible text of the element that matches `selector`.
@@ -98,19 +98,19 @@ impl Browser {
     }
 
     fn element(&self, selector: &str) -> String {
-        let found = self.ask("element", &json!({ "using": "css selector", "value": selector }));
+        let found = self.command("element", &json!({ "using": "css selector", "value": selector }));
         found[ELEMENT].as_str().unwrap().to_owned()
     }
 
     pub fn click(&self, selector: &str) {
-        self.ask(&format!("element/{}/click", self.element(selector)), &json!({}));
+        self.command(&format!("element/{}/click", self.element(selector)), &json!({}));
     }
 
     /// Clears an input field and types `text` into it.
     pub fn write(&self, selector: &str, text: &str) {
         let element = self.element(selector);
-        self.ask(&format!("element/{element}/clear"), &json!({}));
-        self.ask(&format!("element/{element}/value"), &json!({ "text": text }));
+        self.command(&format!("element/{element}/clear"), &json!({}));
+        self.command(&format!("element/{element}/value"), &json!({ "text": text }));
     }
 
     /// Waits until the text of the element that matches `selector` contains `part`.
@@ -128,12 +128,12 @@ impl Browser {
 
     /// The console messages since the last call.
     pub fn console(&self) -> Vec<String> {
-        let log = self.ask("se/log", &json!({ "type": "browser" }));
+        let log = self.command("se/log", &json!({ "type": "browser" }));
         log.as_array().unwrap().iter().map(|entry| format!("{} {}", entry["level"], entry["message"])).collect()
     }
 
-    /// Emulates a screen with this width and colour scheme, and with the page's height up to `most`.
-    pub fn resize(&self, width: u32, most: u64, scheme: &str) {
+    /// Emulates a screen with this width and colour scheme, and with the page's height up to `max_height`.
+    pub fn resize(&self, width: u32, max_height: u64, scheme: &str) {
         let scheme = json!([{ "name": "prefers-color-scheme", "value": scheme }]);
         self.devtools("Emulation.setEmulatedMedia", json!({ "features": scheme }));
         self.devtools("Emulation.setScrollbarsHidden", json!({ "hidden": true }));
@@ -142,10 +142,10 @@ impl Browser {
             self.devtools("Emulation.setDeviceMetricsOverride", metrics);
         };
         screen(800);
-        screen(self.value("document.documentElement.scrollHeight").as_u64().unwrap().min(most));
+        screen(self.value("document.documentElement.scrollHeight").as_u64().unwrap().min(max_height));
     }
 
-    pub fn picture(&self) -> Vec<u8> {
+    pub fn screenshot(&self) -> Vec<u8> {
         let picture = self.devtools("Page.captureScreenshot", json!({ "format": "png" }));
         STANDARD.decode(picture["data"].as_str().unwrap()).unwrap()
     }

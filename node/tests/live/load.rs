@@ -15,7 +15,7 @@ const PAUSE: Duration = Duration::from_millis(40);
 pub struct Load(JoinSet<()>);
 
 /// Creates the files. Call it before the nodes start, since recently modified files have tentative versions.
-pub fn make(farm: &Farm) {
+pub fn create_files(farm: &Farm) {
     for (dir, files, kib) in TREE {
         let dir = farm.home.path().join("tree").join(dir);
         std::fs::create_dir(&dir).unwrap();
@@ -27,7 +27,7 @@ pub fn make(farm: &Farm) {
 
 impl Load {
     /// Starts `clients` clients, spread over the running nodes, that read under `/tools`, `/models` and `/scratch`.
-    pub fn begin(farm: &Farm, clients: usize) -> Self {
+    pub fn start(farm: &Farm, clients: usize) -> Self {
         let nodes: Vec<_> = farm.running().into_iter().map(|node| farm.nfs(node)).collect();
         let mut all = JoinSet::new();
         for client in 0..clients {
@@ -43,8 +43,8 @@ impl Load {
 
 /// Runs one client. It mostly reads data that others also read, and fails over if its node stops.
 async fn read(mut options: SessionOptions, nodes: Vec<std::net::SocketAddr>, client: usize) {
-    for turn in client.. {
-        options.server = nodes[turn % nodes.len()];
+    for round in client.. {
+        options.server = nodes[round % nodes.len()];
         let Ok(session) = Session::open(&options).await else {
             tokio::time::sleep(Duration::from_millis(200)).await;
             continue;

@@ -21,25 +21,25 @@ use std::{
 };
 
 use farm::Farm;
-use forebay_node::admin::live::view::{NodeRow, Whole};
+use forebay_node::admin::live::view::{LiveView, NodeRow};
 
 /// The token that authorizes admin actions.
 pub const ADMIN_TOKEN: &str = "a-token-for-operators";
 
 /// Fetches a node's view of the whole cluster.
-pub fn live(admin: SocketAddr) -> Whole {
+pub fn live(admin: SocketAddr) -> LiveView {
     let reply = minreq::get(format!("http://{admin}/v1/live")).with_timeout(5).send().unwrap();
     assert_eq!(reply.status_code, 200, "{:?}", reply.as_str());
     serde_json::from_str(reply.as_str().unwrap()).unwrap()
 }
 
 /// A node's row in that view.
-pub fn row(whole: &Whole, node: u64) -> &NodeRow {
-    whole.nodes.iter().find(|row| row.node == node).unwrap()
+pub fn row(view: &LiveView, node: u64) -> &NodeRow {
+    view.nodes.iter().find(|row| row.node == node).unwrap()
 }
 
 /// A node's ID in its cluster.
-pub fn number(farm: &Farm, node: usize) -> u64 {
+pub fn node_id(farm: &Farm, node: usize) -> u64 {
     farm.members(node).unwrap().me
 }
 
@@ -51,6 +51,6 @@ pub fn forebay(admin: SocketAddr, token: Option<&str>, arguments: &[&str]) -> Ou
     command.output().unwrap()
 }
 
-pub fn said(output: &Output) -> String {
+pub fn output_text(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }

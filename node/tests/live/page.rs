@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::{ADMIN_TOKEN, browser::Browser, farm::Farm, load, load::Load, number};
+use crate::{ADMIN_TOKEN, browser::Browser, farm::Farm, load, load::Load, node_id};
 
 /// Starts one of three nodes in three zones, with an NVMe store and exports of one source. Only the first node has an
 /// admin token.
@@ -14,7 +14,7 @@ fn start(farm: &mut Farm, node: usize) {
         let source = farm.source_url(&format!("/tree/{name}"));
         format!("--export=/{name}={source},no_root_squash,{options}")
     };
-    let mut more = vec![
+    let mut extra = vec![
         format!("--zone=eu-west-1{}", ["a", "b", "c"][node]),
         format!("--cache={}", path(&format!("cache-{node}"))),
         "--cache-size=256MiB".into(),
@@ -23,14 +23,14 @@ fn start(farm: &mut Farm, node: usize) {
         export("scratch", "budget=provisioned:20MiB"),
     ];
     if node == 0 {
-        more.push(format!("--admin-token-file={}", path("admin-token")));
+        extra.push(format!("--admin-token-file={}", path("admin-token")));
     }
-    farm.start_with(node, &more);
+    farm.start_with(node, &extra);
 }
 
 fn farm() -> Farm {
     let mut farm = Farm::new(3);
-    load::make(&farm);
+    load::create_files(&farm);
     std::fs::write(farm.home.path().join("admin-token"), ADMIN_TOKEN).unwrap();
     (0..3).for_each(|node| start(&mut farm, node));
     farm.wait_for_ring();
@@ -38,24 +38,24 @@ fn farm() -> Farm {
     farm
 }
 
-fn figures(browser: &Browser) -> String {
+fn stats_text(browser: &Browser) -> String {
     browser.text("#figures")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_shows_a_cluster_at_work_and_acts_only_with_the_token() {
     let mut farm = farm();
-    let load = Load::begin(&farm, 14);
+    let load = Load::start(&farm, 14);
     tokio::task::spawn_blocking(move || {
         let browser = Browser::start();
         let at = |farm: &Farm, node| format!("http://{}/", farm.admin(node));
         browser.open(&at(&farm, 0));
-        shows_what_there_is(&browser, &farm);
-        acts_with_the_token(&browser);
+        check_contents(&browser, &farm);
+        check_admin_actions(&browser);
         if let Some(to) = std::env::var_os("FOREBAY_PICTURES") {
-            pictures(&browser, &mut farm, to.as_ref());
+            screenshots(&browser, &mut farm, to.as_ref());
         }
-        let killed = number(&farm, 2);
+        let killed = node_id(&farm, 2);
         farm.kill(2);
         browser.wait_for("#troubles", &format!("node {killed}"));
         browser.wait_for("#events", &format!("node {killed} is lost"));
@@ -80,10 +80,10 @@ async fn the_page_shows_a_cluster_at_work_and_acts_only_with_the_token() {
     drop(load);
 }
 
-fn shows_what_there_is(browser: &Browser, farm: &Farm) {
+fn check_contents(browser: &Browser, farm: &Farm) {
     browser.wait_for("#cluster", "3 nodes serving");
     for node in 0..3 {
-        browser.wait_for("#node-rows", &format!("{}\tserving", number(farm, node)));
+        browser.wait_for("#node-rows", &format!("{}\tserving", node_id(farm, node)));
     }
     for (panel, part) in [
         ("#exports", "/models"),
@@ -98,7 +98,7 @@ fn shows_what_there_is(browser: &Browser, farm: &Farm) {
     // The metrics update automatically.
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..40 {
-        seen.insert(figures(browser));
+        seen.insert(stats_text(browser));
         std::thread::sleep(Duration::from_millis(250));
     }
     assert!(seen.len() >= 4, "{seen:?}");
@@ -116,7 +116,7 @@ fn shows_what_there_is(browser: &Browser, farm: &Farm) {
     }
 }
 
-fn acts_with_the_token(browser: &Browser) {
+fn check_admin_actions(browser: &Browser) {
     browser.click("#act");
     browser.write("#token", "not-the-token-of-this-node");
     browser.click("#unlock button");
@@ -131,19 +131,19 @@ fn acts_with_the_token(browser: &Browser) {
 }
 
 /// Takes the screenshots after a few minutes of history, during which a node fails and returns.
-fn pictures(browser: &Browser, farm: &mut Farm, to: &std::path::Path) {
+fn screenshots(browser: &Browser, farm: &mut Farm, to: &std::path::Path) {
     let seconds = std::env::var("FOREBAY_PICTURES_AFTER").map_or(540, |seconds| seconds.parse().unwrap());
     std::thread::sleep(Duration::from_secs(seconds / 2));
     farm.kill(1);
     std::thread::sleep(Duration::from_secs(20));
     start(farm, 1);
     std::thread::sleep(Duration::from_secs(seconds / 2));
-    for (name, width, most, scheme) in
+    for (name, width, max_height, scheme) in
         [("live-light", 1440, 1300, "light"), ("live-dark", 1440, 1300, "dark"), ("live-narrow", 390, 1400, "light")]
     {
-        browser.resize(width, most, scheme);
+        browser.resize(width, max_height, scheme);
         std::thread::sleep(Duration::from_millis(1500));
-        let picture = browser.picture();
+        let picture = browser.screenshot();
         assert!(picture.len() < 300 << 10, "{name} has {} bytes", picture.len());
         std::fs::write(to.join(name).with_extension("png"), picture).unwrap();
     }

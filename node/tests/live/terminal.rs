@@ -31,7 +31,7 @@ fn modes(terminal: &File) -> [libc::tcflag_t; 3] {
     [modes.c_lflag, modes.c_iflag, modes.c_oflag]
 }
 
-fn until(screen: &mut File, seen: &mut String, part: &str) {
+fn read_until(screen: &mut File, seen: &mut String, part: &str) {
     let begun = Instant::now();
     while !seen.contains(part) {
         assert!(begun.elapsed() < Duration::from_secs(20), "no {part:?} in {seen:?}");
@@ -41,7 +41,7 @@ fn until(screen: &mut File, seen: &mut String, part: &str) {
     }
 }
 
-fn ended(top: &mut Child) -> bool {
+fn exited(top: &mut Child) -> bool {
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(10) {
         if let Some(status) = top.try_wait().unwrap() {
@@ -64,15 +64,15 @@ fn top_restores_terminal_after_quit_key_or_signal() {
         let mut command = Command::new(env!("CARGO_BIN_EXE_forebay"));
         let mut top = command.args(["top", &admin]).stdin(end()).stdout(end()).stderr(end()).spawn().unwrap();
         let mut seen = String::new();
-        until(&mut screen, &mut seen, "q quit");
+        read_until(&mut screen, &mut seen, "q quit");
         assert_ne!(modes(&theirs), before, "the terminal should be in raw mode");
         match signal {
             // SAFETY: `kill` takes no pointers; the process is our child and has not been reaped.
             Some(signal) => assert_eq!(unsafe { libc::kill(top.id() as libc::pid_t, signal) }, 0),
             None => screen.write_all(b"q").unwrap(),
         }
-        until(&mut screen, &mut seen, "\u{1b}[?1049l");
-        assert!(ended(&mut top), "{signal:?}");
+        read_until(&mut screen, &mut seen, "\u{1b}[?1049l");
+        assert!(exited(&mut top), "{signal:?}");
         assert_eq!(modes(&theirs), before, "{signal:?}");
     }
 }

@@ -8,8 +8,8 @@ use forebay_proto::nfs4::{Op, OpReply, Stateid, Status, callback::CallbackOp, op
 use crate::{
     common::{
         done,
-        holder::{Holder, Manner},
-        ops, patiently, status,
+        holder::{Holder, OnRecall},
+        ops, run_retrying, status,
     },
     farm::Farm,
 };
@@ -17,7 +17,7 @@ use crate::{
 /// Enough files that each node is the file owner of some.
 const FILES: usize = 12;
 
-pub fn three() -> Farm {
+pub fn three_nodes() -> Farm {
     let mut farm = Farm::new(3);
     farm.options = "no_root_squash,policy=read-mostly,delegations=on";
     (0..3).for_each(|node| farm.start(node));
@@ -37,20 +37,20 @@ pub fn options(farm: &Farm, node: usize, owner: &str) -> SessionOptions {
 
 /// A client of node 0 that holds read delegations for all files.
 async fn holder(farm: &Farm) -> (Holder, Vec<Stateid>) {
-    let mut holder = Holder::at(options(farm, 0, "holder"), Manner::Returns, None).await;
+    let mut holder = Holder::connect(options(farm, 0, "holder"), OnRecall::Return, None).await;
     holder.directory = "tree";
     let mut stateids = Vec::new();
     for number in 0..FILES {
-        stateids.push(may_read(&holder, number).await);
+        stateids.push(read_delegation(&holder, number).await);
     }
     (holder, stateids)
 }
 
 /// Obtains a read delegation, with retries: a node that has just joined needs a moment to take over its files.
-async fn may_read(holder: &Holder, number: usize) -> Stateid {
+async fn read_delegation(holder: &Holder, number: usize) -> Stateid {
     let until = Instant::now() + Duration::from_secs(20);
     loop {
-        match holder.look_at(&name(number), ops::READ).await {
+        match holder.open_close(&name(number), ops::READ).await {
             OpenDelegation::Read(delegation) => return delegation.stateid,
             other => assert!(Instant::now() < until, "{other:?} of file {number}"),
         }
@@ -67,27 +67,27 @@ fn change(number: usize) -> Vec<Op> {
 }
 
 fn recalled(holder: &mut Holder) -> usize {
-    holder.was_asked().iter().filter(|op| matches!(op, CallbackOp::Recall(_))).count()
+    holder.take_callbacks().iter().filter(|op| matches!(op, CallbackOp::Recall(_))).count()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutation_at_any_node_waits_for_delegation_return() {
-    let farm = three();
+    let farm = three_nodes();
     let (mut holder, stateids) = holder(&farm).await;
     let others = [farm.client(0, "a").await, farm.client(1, "b").await, farm.client(2, "c").await];
     let mut longest = Duration::ZERO;
     for (number, stateid) in stateids.iter().enumerate() {
         assert_eq!(recalled(&mut holder), 0, "file {number} has no conflict yet");
         let began = Instant::now();
-        let told = patiently(&others[number % 3], || change(number)).await;
+        let replies = run_retrying(&others[number % 3], || change(number)).await;
         longest = longest.max(began.elapsed());
-        assert_eq!(told.last().unwrap().status(), Status::Ok, "{told:?}");
+        assert_eq!(replies.last().unwrap().status(), Status::Ok, "{replies:?}");
         assert_eq!(recalled(&mut holder), 1, "file {number}");
         let read = at(number, ops::read(*stateid, 0, 100));
         assert_eq!(status(&holder.session, read).await, Status::BadStateid, "the delegation was already returned");
     }
     println!("the longest took {longest:?}");
-    let again = holder.look_at(&name(0), ops::READ).await;
+    let again = holder.open_close(&name(0), ops::READ).await;
     assert_eq!(again, OpenDelegation::None, "a recalled file is not delegated during its cooldown");
 }
 
@@ -95,7 +95,7 @@ async fn mutation_at_any_node_waits_for_delegation_return() {
 /// failover.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutation_waits_for_delegation_holder_whose_home_node_failed() {
-    let mut farm = three();
+    let mut farm = three_nodes();
     let (holder, stateids) = holder(&farm).await;
     let (clientid, sequence) = (holder.session.clientid, holder.session.sequence);
     let other = std::sync::Arc::new(farm.client(1, "b").await);
@@ -104,37 +104,40 @@ async fn mutation_waits_for_delegation_holder_whose_home_node_failed() {
     let changes = (1..FILES).map(|number| {
         let other = other.clone();
         tokio::spawn(async move {
-            let told = patiently(&other, || change(number)).await;
-            (told.last().unwrap().status(), killed.elapsed())
+            let replies = run_retrying(&other, || change(number)).await;
+            (replies.last().unwrap().status(), killed.elapsed())
         })
     });
     let changes: Vec<_> = changes.collect();
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(changes.iter().all(|change| !change.is_finished()), "mutations must wait for the delegation return");
-    let came = killed.elapsed();
-    let session = Session::again(&options(&farm, 2, "holder"), clientid, sequence + 1).await.unwrap();
-    let mut again = Holder::of(session, Manner::Returns, None);
+    let failover_time = killed.elapsed();
+    let session = Session::resume(&options(&farm, 2, "holder"), clientid, sequence + 1).await.unwrap();
+    let mut again = Holder::with_session(session, OnRecall::Return, None);
     again.directory = "tree";
     let read = done(&again.session, at(0, ops::read(stateids[0], 0, 100))).await;
     assert!(matches!(read.last(), Some(OpReply::Read(Ok(read))) if &read.data[..] == b"content"), "{read:?}");
     for change in changes {
         let (status, after) = change.await.unwrap();
         assert_eq!(status, Status::Ok);
-        assert!(after > came && after < came + Duration::from_secs(5), "{after:?}, failover after {came:?}");
+        assert!(
+            after > failover_time && after < failover_time + Duration::from_secs(5),
+            "{after:?}, failover after {failover_time:?}"
+        );
     }
     assert_eq!(recalled(&mut again), FILES - 1);
-    println!("it came after {came:?}, and the changes were made after {:?}", killed.elapsed());
+    println!("it came after {failover_time:?}, and the changes were made after {:?}", killed.elapsed());
 }
 
 /// The holder's home node is drained. No delegation is recalled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn read_delegations_survive_drain() {
-    let mut farm = three();
+    let mut farm = three_nodes();
     let (holder, stateids) = holder(&farm).await;
     let (clientid, sequence) = (holder.session.clientid, holder.session.sequence);
     farm.nodes[0].as_mut().unwrap().terminate();
-    let session = Session::again(&options(&farm, 1, "holder"), clientid, sequence + 1).await.unwrap();
-    let mut again = Holder::of(session, Manner::Returns, None);
+    let session = Session::resume(&options(&farm, 1, "holder"), clientid, sequence + 1).await.unwrap();
+    let mut again = Holder::with_session(session, OnRecall::Return, None);
     again.directory = "tree";
     for (number, stateid) in stateids.iter().enumerate() {
         let read = done(&again.session, at(number, ops::read(*stateid, 0, 100))).await;
@@ -142,8 +145,8 @@ async fn read_delegations_survive_drain() {
     }
     let other = farm.client(2, "b").await;
     for number in 0..FILES {
-        let told = patiently(&other, || change(number)).await;
-        assert_eq!(told.last().unwrap().status(), Status::Ok);
+        let replies = run_retrying(&other, || change(number)).await;
+        assert_eq!(replies.last().unwrap().status(), Status::Ok);
         assert_eq!(recalled(&mut again), 1, "file {number}");
     }
 }

@@ -17,19 +17,19 @@ use crate::{
 };
 
 /// The number of concurrent lock requests, equal to the session's slot count.
-const AT_ONCE: u64 = 64;
+const CONCURRENCY: u64 = 64;
 
 /// A small tmpfs that is unmounted on drop.
-struct Small(PathBuf);
+struct Tmpfs(PathBuf);
 
-impl Small {
+impl Tmpfs {
     fn mount(path: PathBuf, bytes: usize) -> Self {
         std::fs::create_dir_all(&path).unwrap();
         let text = |text: &[u8]| CString::new(text).unwrap();
-        let (kind, place, options) =
+        let (kind, target, options) =
             (text(b"tmpfs"), text(path.as_os_str().as_bytes()), text(format!("size={bytes}").as_bytes()));
         // SAFETY: all are strings that end with NUL and outlive the call.
-        let failed = unsafe { libc::mount(kind.as_ptr(), place.as_ptr(), kind.as_ptr(), 0, options.as_ptr().cast()) };
+        let failed = unsafe { libc::mount(kind.as_ptr(), target.as_ptr(), kind.as_ptr(), 0, options.as_ptr().cast()) };
         assert_eq!(failed, 0, "these tests run as root: {}", std::io::Error::last_os_error());
         Self(path)
     }
@@ -43,7 +43,7 @@ impl Small {
     }
 }
 
-impl Drop for Small {
+impl Drop for Tmpfs {
     fn drop(&mut self) {
         let path = CString::new(self.0.as_os_str().as_bytes()).unwrap();
         // SAFETY: a string that ends with NUL.
@@ -60,7 +60,7 @@ fn opened(replies: &[OpReply]) -> Stateid {
 
 /// Spreads the locks over several files, so that no file has very many.
 fn path(byte: u64) -> String {
-    format!("/tree/file-{}", byte % AT_ONCE)
+    format!("/tree/file-{}", byte % CONCURRENCY)
 }
 
 /// Locks one byte for a lock-owner with a long name. The metadata store records the lock before it is granted.
@@ -78,42 +78,42 @@ async fn lock(session: &Session, open: Stateid, byte: u64) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_with_full_disk_exits_with_reason_and_recovers() {
     let mut farm = Farm::new(3);
-    let small: Vec<Small> =
-        (0..3).map(|node| Small::mount(farm.home.path().join(format!("data-{node}")), 160 << 20)).collect();
+    let small: Vec<Tmpfs> =
+        (0..3).map(|node| Tmpfs::mount(farm.home.path().join(format!("data-{node}")), 160 << 20)).collect();
     (0..3).for_each(|node| farm.start(node));
     farm.wait_for_ring();
     farm.wait_for_voters();
-    let leads = farm.leader();
+    let leader = farm.leader();
     // The disk of the client's node never fills up.
-    let at = (leads + 2) % 3;
+    let at = (leader + 2) % 3;
     let client = Arc::new(farm.client(at, "holder").await);
     // The checks take a while, and a client whose lease expires may lose its locks.
     let alive = tokio::spawn(keep_alive(client.clone()));
     let mut opens = Vec::new();
-    for byte in 0..AT_ONCE {
+    for byte in 0..CONCURRENCY {
         let name = path(byte).split_off("/tree/".len());
         let create = ops::at_then("/tree", [ops::create("o", &name, open::ACCESS_BOTH)]);
         opens.push(opened(&done(&client, create).await));
     }
     let (mut granted, mut next) = (Vec::new(), 0);
-    for full in [leads, (leads + 1) % 3] {
+    for full in [leader, (leader + 1) % 3] {
         let filler = small[full].fill();
         let began = Instant::now();
         let code = loop {
             assert!(began.elapsed() < Duration::from_secs(150), "node {full} still up: {next}\n{}", farm.log(full));
-            let asked = (next..next + AT_ONCE).map(|byte| {
-                let (client, open) = (client.clone(), opens[(byte % AT_ONCE) as usize]);
+            let requests = (next..next + CONCURRENCY).map(|byte| {
+                let (client, open) = (client.clone(), opens[(byte % CONCURRENCY) as usize]);
                 async move { lock(&client, open, byte).await.then_some(byte) }
             });
-            granted.extend(futures_util::future::join_all(asked).await.into_iter().flatten());
-            next += AT_ONCE;
-            if let Some(code) = farm.nodes[full].as_mut().unwrap().ended() {
+            granted.extend(futures_util::future::join_all(requests).await.into_iter().flatten());
+            next += CONCURRENCY;
+            if let Some(code) = farm.nodes[full].as_mut().unwrap().exit_code() {
                 break code;
             }
         };
-        let said = farm.log(full);
-        assert!(code != 0 && said.to_lowercase().contains("no space"), "{code}: {said}");
-        println!("node {full} ended with {code} after {next} locks: {}", said.lines().last().unwrap_or_default());
+        let log = farm.log(full);
+        assert!(code != 0 && log.to_lowercase().contains("no space"), "{code}: {log}");
+        println!("node {full} ended with {code} after {next} locks: {}", log.lines().last().unwrap_or_default());
         std::fs::remove_file(filler).unwrap();
         farm.start(full);
         farm.wait_for_ring();
@@ -121,10 +121,10 @@ async fn node_with_full_disk_exits_with_reason_and_recovers() {
     }
     assert!(granted.len() > 1_000, "{}", granted.len());
     for node in 0..3 {
-        let judge = farm.client(node, &format!("judge {node}")).await;
+        let checker = farm.client(node, &format!("judge {node}")).await;
         for byte in granted.iter().step_by(granted.len() / 100).chain(granted.iter().rev().take(100)) {
             let test = [ops::at(&path(*byte)), vec![ops::lockt("judge", LockType::Read, *byte, 1)]].concat();
-            assert_eq!(status(&judge, test).await, Status::Denied, "byte {byte} at node {node}");
+            assert_eq!(status(&checker, test).await, Status::Denied, "byte {byte} at node {node}");
         }
     }
     alive.abort();

@@ -39,15 +39,15 @@ async fn relayed_calls_of_tls_client_are_encrypted() {
         Connection::encrypted(farm.nfs(node), credential, config.clone(), name).await.unwrap()
     };
     let session = Session::over(connect(0).await, &options).await.unwrap();
-    let look = ops::at_then("tree/file", [ops::read(forebay_proto::nfs4::Stateid::ANONYMOUS, 0, 100)]);
-    assert_eq!(&value!(done(&session, look.clone()).await, Read).data[..], b"content");
+    let read_ops = ops::at_then("tree/file", [ops::read(forebay_proto::nfs4::Stateid::ANONYMOUS, 0, 100)]);
+    assert_eq!(&value!(done(&session, read_ops.clone()).await, Read).data[..], b"content");
 
     let before = encrypted(&farm, 0);
     let highest_slot = session.fore.max_requests - 1;
     let sequence =
         SequenceArgs { session: session.id, sequence: 1, slot: highest_slot, highest_slot, cache_this: false };
-    let whole: Vec<Op> = [Op::Sequence(sequence)].into_iter().chain(look).collect();
-    let (status, replies) = connect(1).await.compound(2, &whole).await.unwrap();
+    let compound: Vec<Op> = [Op::Sequence(sequence)].into_iter().chain(read_ops).collect();
+    let (status, replies) = connect(1).await.compound(2, &compound).await.unwrap();
     assert_eq!(status, Status::Ok, "the home node must learn the client's certificate: {replies:?}");
     assert!(matches!(replies.last(), Some(OpReply::Read(Ok(read))) if read.data[..] == *b"content"));
     assert_eq!(encrypted(&farm, 0), before + 1, "the relay connection is encrypted");

@@ -19,7 +19,7 @@ use crate::{
 const DENY_WRITE: u32 = 2;
 
 /// Three nodes, and a second directory at their source that they do not serve yet.
-fn three() -> Farm {
+fn three_nodes() -> Farm {
     let mut farm = Farm::new(3);
     let tree = farm.home.path().join("tree");
     std::fs::write(tree.join("file"), "content").unwrap();
@@ -32,9 +32,9 @@ fn three() -> Farm {
 
 /// Runs a `forebay export` command that must succeed.
 fn change(farm: &Farm, node: usize, arguments: &[&str]) -> String {
-    let (is_done, said) = farm.export(node, arguments);
-    assert!(is_done, "{arguments:?}: {said}");
-    said
+    let (is_done, output) = farm.export(node, arguments);
+    assert!(is_done, "{arguments:?}: {output}");
+    output
 }
 
 fn listed_in(farm: &Farm, name: &str) -> bool {
@@ -53,10 +53,10 @@ async fn root(session: &Session) -> (Vec<String>, u64) {
 }
 
 /// Retries while the server asks for a retry, as clients do.
-async fn patiently(session: &Session, ask: impl Fn() -> Vec<Op>) -> Status {
+async fn retry_status(session: &Session, make_ops: impl Fn() -> Vec<Op>) -> Status {
     let begun = Instant::now();
     loop {
-        match status(session, ask()).await {
+        match status(session, make_ops()).await {
             Status::Delay | Status::Grace if begun.elapsed() < Duration::from_secs(20) => {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
@@ -67,7 +67,7 @@ async fn patiently(session: &Session, ask: impl Fn() -> Vec<Op>) -> Status {
 
 async fn opened(session: &Session, directory: &str, access: u32, deny: u32) -> (FileHandle, Stateid) {
     let open = || ops::at_then(directory, [ops::open("who", "inside", access, deny), ops::getfh()]);
-    assert_eq!(patiently(session, open).await, Status::Ok);
+    assert_eq!(retry_status(session, open).await, Status::Ok);
     let replies = done(session, open()).await;
     (value!(replies, GetFh).handle, Stateid { seqid: 0, ..value!(replies, Open).stateid })
 }
@@ -80,41 +80,41 @@ struct Reader {
 }
 
 impl Reader {
-    async fn of(farm: &Farm, node: usize) -> Self {
+    async fn start(farm: &Farm, node: usize) -> Self {
         let session = farm.client(node, "reader").await;
         let read = || [ops::at("/tree/file"), vec![ops::read(Stateid::ANONYMOUS, 0, 100)]].concat();
-        assert_eq!(patiently(&session, read).await, Status::Ok);
+        assert_eq!(retry_status(&session, read).await, Status::Ok);
         let (stop, reads) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let (until, count) = (stop.clone(), reads.clone());
         let task = tokio::spawn(async move {
-            let mut odd = Vec::new();
+            let mut unexpected = Vec::new();
             while !until.load(Ordering::Relaxed) {
                 let replies = run(&session, read()).await;
                 match replies.last() {
                     Some(OpReply::Read(Ok(read))) if &read.data[..] == b"content" => {
                         count.fetch_add(1, Ordering::Relaxed);
                     }
-                    other => odd.extend(other.cloned()),
+                    other => unexpected.extend(other.cloned()),
                 }
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
-            odd
+            unexpected
         });
         Self { stop, reads, task }
     }
 
-    async fn end(self) -> u64 {
+    async fn finish(self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
-        let odd = self.task.await.unwrap();
-        assert!(odd.is_empty(), "{odd:?}");
+        let unexpected = self.task.await.unwrap();
+        assert!(unexpected.is_empty(), "{unexpected:?}");
         self.reads.load(Ordering::Relaxed)
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exports_are_added_changed_and_removed_without_disturbing_readers() {
-    let farm = three();
-    let reader = Reader::of(&farm, 0).await;
+    let farm = three_nodes();
+    let reader = Reader::start(&farm, 0).await;
     let (a, b, c) = (farm.client(0, "a").await, farm.client(1, "b").await, farm.client(2, "c").await);
     let (names, change_before) = root(&c).await;
     assert_eq!(names, ["tree"]);
@@ -122,9 +122,9 @@ async fn exports_are_added_changed_and_removed_without_disturbing_readers() {
     // Add the export.
     let export = format!("/new={},no_root_squash", farm.source_url("/tree/more"));
     let begun = Instant::now();
-    let said = change(&farm, 1, &["add", &export]);
-    println!("added after {:?}: {said}", begun.elapsed());
-    assert!(said.contains("added; applied on node 1, 2, 3"), "{said}");
+    let output = change(&farm, 1, &["add", &export]);
+    println!("added after {:?}: {output}", begun.elapsed());
+    assert!(output.contains("added; applied on node 1, 2, 3"), "{output}");
     for session in [&a, &b, &c] {
         let (names, change) = root(session).await;
         assert_eq!(names, ["new", "tree"]);
@@ -140,9 +140,9 @@ async fn exports_are_added_changed_and_removed_without_disturbing_readers() {
     let (handle, stateid) = opened(&c, "/new", open::ACCESS_READ | open::ACCESS_WRITE, 0).await;
     let read = || vec![ops::putfh(&handle), ops::read(Stateid::ANONYMOUS, 0, 100)];
     let write = || vec![ops::putfh(&handle), ops::write(stateid, 0, &b"INSIDE"[..])];
-    assert_eq!(patiently(&c, write).await, Status::Ok);
+    assert_eq!(retry_status(&c, write).await, Status::Ok);
     for session in [&a, &b] {
-        assert_eq!(patiently(session, read).await, Status::Ok, "a filehandle is valid at every node");
+        assert_eq!(retry_status(session, read).await, Status::Ok, "a filehandle is valid at every node");
     }
     let begun = Instant::now();
     change(&farm, 0, &["set", "/new", "ro"]);
@@ -156,7 +156,7 @@ async fn exports_are_added_changed_and_removed_without_disturbing_readers() {
         assert_eq!(root(session).await.0, ["tree"]);
     }
     change(&farm, 2, &["set", "/new", "--reset", "no_root_squash"]);
-    assert_eq!(patiently(&c, write).await, Status::Ok, "the reset restores write access");
+    assert_eq!(retry_status(&c, write).await, Status::Ok, "the reset restores write access");
     for node in 0..3 {
         let sessions = farm.log(node).matches("session established with the source").count();
         assert_eq!(sessions, 2, "one session per export, none ended by another node\n{}", farm.log(node));
@@ -164,8 +164,8 @@ async fn exports_are_added_changed_and_removed_without_disturbing_readers() {
     // These options reconnect to the source, which must lose nothing.
     change(&farm, 2, &["set", "/new", "slots=8", "connections=2", "timeout=5s", "budget=elastic", "policy=strict"]);
     for _ in 0..20 {
-        assert_eq!(patiently(&c, write).await, Status::Ok);
-        assert_eq!(patiently(&a, read).await, Status::Ok);
+        assert_eq!(retry_status(&c, write).await, Status::Ok);
+        assert_eq!(retry_status(&a, read).await, Status::Ok);
     }
     let listed = change(&farm, 0, &["list"]);
     assert!(listed.contains("no_root_squash,slots=8,connections=2"), "{listed}");
@@ -174,14 +174,14 @@ async fn exports_are_added_changed_and_removed_without_disturbing_readers() {
     let lock = |who: &'static str, stateid: Stateid| {
         vec![ops::putfh(&handle), ops::lock(stateid, who, LockType::Write, 0, 10)]
     };
-    assert_eq!(patiently(&c, || lock("c", stateid)).await, Status::Ok);
+    assert_eq!(retry_status(&c, || lock("c", stateid)).await, Status::Ok);
     let (_, denying) = opened(&a, "/new", open::ACCESS_READ, 0).await;
     let deny = || vec![ops::putfh(&handle), ops::open_fh("denies", open::ACCESS_READ, 1)];
-    assert_eq!(patiently(&b, deny).await, Status::ShareDenied, "other clients have the file open for reading");
-    let (is_done, said) = farm.export(1, &["rm", "/new"]);
+    assert_eq!(retry_status(&b, deny).await, Status::ShareDenied, "other clients have the file open for reading");
+    let (is_done, output) = farm.export(1, &["rm", "/new"]);
     assert!(
-        !is_done && said.contains("is in use") && said.contains("has 1 opens") && said.contains("--force"),
-        "{said}"
+        !is_done && output.contains("is in use") && output.contains("has 1 opens") && output.contains("--force"),
+        "{output}"
     );
     assert_eq!(status(&c, read()).await, Status::Ok, "a refused removal changes nothing");
     change(&farm, 1, &["rm", "/new", "--force"]);
@@ -198,17 +198,17 @@ async fn exports_are_added_changed_and_removed_without_disturbing_readers() {
 
     // When the export is added again, its filehandles are valid and its old locks are gone.
     change(&farm, 2, &["add", &export]);
-    assert_eq!(patiently(&b, read).await, Status::Ok);
+    assert_eq!(retry_status(&b, read).await, Status::Ok);
     let (_, again) = opened(&b, "/new", open::ACCESS_READ | open::ACCESS_WRITE, DENY_WRITE).await;
-    assert_eq!(patiently(&b, || lock("b", again)).await, Status::Ok);
-    let reads = reader.end().await;
+    assert_eq!(retry_status(&b, || lock("b", again)).await, Status::Ok);
+    let reads = reader.finish().await;
     println!("{reads} reads of the other export meanwhile");
     assert!(reads > 100, "{reads}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_export_commands_are_rejected_with_explanation() {
-    let farm = three();
+    let farm = three_nodes();
     let url = farm.source_url("/tree/more");
     for (arguments, part) in [
         (&["add", &format!("/tree/below={url}")][..], "overlap: one is inside the other"),
@@ -223,8 +223,8 @@ async fn invalid_export_commands_are_rejected_with_explanation() {
         (&["set", &format!("/tree={url}"), "ro"], "source cannot be changed"),
         (&["rm", "/nowhere"], "no such export: /nowhere"),
     ] {
-        let (is_done, said) = farm.export(1, arguments);
-        assert!(!is_done && said.contains(part), "{arguments:?}: {said}");
+        let (is_done, output) = farm.export(1, arguments);
+        assert!(!is_done && output.contains(part), "{arguments:?}: {output}");
     }
     let listed = change(&farm, 2, &["list"]);
     assert_eq!(listed.lines().count(), 2, "{listed}");
@@ -233,7 +233,7 @@ async fn invalid_export_commands_are_rejected_with_explanation() {
 /// Conflicting exports are added at two nodes concurrently. One is refused, and all nodes serve the same exports.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_one_of_two_conflicting_exports_is_added() {
-    let mut farm = three();
+    let mut farm = three_nodes();
     let url = farm.source_url("/tree/more");
     for round in 0..5 {
         let (one, other) = (format!("/r{round}={url}"), format!("/r{round}/below={url}"));
@@ -251,10 +251,10 @@ async fn only_one_of_two_conflicting_exports_is_added() {
 
     // A node that was down applies the change when it returns, regardless of its own flags.
     farm.kill(2);
-    let (is_done, said) = farm.export(0, &["rm", "/tree"]);
-    assert!(!is_done && said.contains("does not respond"), "{said}");
-    let (_, said) = farm.export(0, &["rm", "/tree", "--force"]);
-    assert!(said.contains("/tree removed"), "{said}");
+    let (is_done, output) = farm.export(0, &["rm", "/tree"]);
+    assert!(!is_done && output.contains("does not respond"), "{output}");
+    let (_, output) = farm.export(0, &["rm", "/tree", "--force"]);
+    assert!(output.contains("/tree removed"), "{output}");
     farm.start(2);
     farm.wait_for_ring();
     let session = farm.client(2, "c").await;
@@ -277,7 +277,7 @@ async fn only_one_of_two_conflicting_exports_is_added() {
         farm.wait("all serve it", || change(&farm, node, &["list"]).contains("/tree"));
         let read = || [ops::at("/tree/file"), vec![ops::read(Stateid::ANONYMOUS, 0, 100)]].concat();
         let begun = Instant::now();
-        while patiently(&session, read).await != Status::Ok {
+        while retry_status(&session, read).await != Status::Ok {
             assert!(begun.elapsed() < Duration::from_secs(5), "node {node}");
         }
     }

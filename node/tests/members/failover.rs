@@ -13,23 +13,24 @@ use forebay_proto::{
 
 use crate::{
     common::{
-        credential, done, ops, patiently, status,
-        three::{Client, place},
+        credential, done,
+        nfs3_client::{Client, dir_op},
+        ops, run_retrying, status,
     },
     farm::Farm,
 };
 
-fn three(more: &[String]) -> Farm {
+fn three_nodes(extra: &[String]) -> Farm {
     let mut farm = Farm::new(3);
-    (0..3).for_each(|node| farm.start_with(node, more));
+    (0..3).for_each(|node| farm.start_with(node, extra));
     farm.wait_for_ring();
     farm.wait_for_voters();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     farm
 }
 
-fn file(more: Op) -> Vec<Op> {
-    [ops::at("/tree/file"), vec![more]].concat()
+fn file(op: Op) -> Vec<Op> {
+    [ops::at("/tree/file"), vec![op]].concat()
 }
 
 fn stateid(replies: &[OpReply]) -> Stateid {
@@ -49,24 +50,24 @@ fn options(farm: &Farm, node: usize, owner: &str) -> SessionOptions {
 async fn holder(farm: &Farm, node: usize, owner: &'static str) -> (Session, Stateid, Stateid) {
     let session = farm.client(node, owner).await;
     let opening = || ops::at_then("/tree", [ops::open(owner, "file", open::ACCESS_BOTH, 0)]);
-    let opened = stateid(&patiently(&session, opening).await);
+    let opened = stateid(&run_retrying(&session, opening).await);
     let locking = || file(ops::lock(Stateid { seqid: 0, ..opened }, owner, LockType::Write, 0, 10));
-    let locked = stateid(&patiently(&session, locking).await);
+    let locked = stateid(&run_retrying(&session, locking).await);
     (session, opened, locked)
 }
 
 /// One session is used over connections to every node, as with `nconnect` behind a load balancer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn session_works_over_connections_to_any_node() {
-    let farm = three(&[]);
+    let farm = three_nodes(&[]);
     let (session, opened, _) = holder(&farm, 0, "a").await;
     for (round, node) in [1, 2, 0, 1, 2].into_iter().enumerate() {
         let connection = Connection::connect(farm.nfs(node), options(&farm, 0, "a").credential).await.unwrap();
         let (sequence, slot) = (1 + round as u32, 60);
         let args = SequenceArgs { session: session.id, sequence, slot, highest_slot: 63, cache_this: false };
         let read = [vec![Op::Sequence(args)], file(ops::read(Stateid { seqid: 0, ..opened }, 0, 100))].concat();
-        let (told, replies) = connection.compound(2, &read).await.unwrap();
-        assert_eq!(told, Status::Ok, "via node {node}");
+        let (status, replies) = connection.compound(2, &read).await.unwrap();
+        assert_eq!(status, Status::Ok, "via node {node}");
         let Some(OpReply::Read(Ok(read))) = replies.last() else { panic!("{replies:?}") };
         assert_eq!(&read.data[..], b"content");
     }
@@ -81,37 +82,37 @@ async fn session_works_over_connections_to_any_node() {
 /// The home node is killed. The client fails over with its client ID, opens and locks, and reclaims nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_fails_over_with_its_opens_and_locks() {
-    let mut farm = three(&[]);
+    let mut farm = three_nodes(&[]);
     let (session, opened, locked) = holder(&farm, 0, "a").await;
     let other = farm.client(1, "b").await;
     let opening = || ops::at_then("/tree", [ops::open("b", "file", open::ACCESS_BOTH, 0)]);
-    let theirs = Stateid { seqid: 0, ..stateid(&patiently(&other, opening).await) };
+    let theirs = Stateid { seqid: 0, ..stateid(&run_retrying(&other, opening).await) };
     farm.kill(0);
     let killed = Instant::now();
-    let wants = || file(ops::lock(theirs, "b", LockType::Write, 5, 1));
-    let again = Session::again(&options(&farm, 2, "a"), session.clientid, session.sequence + 1).await.unwrap();
+    let lock_ops = || file(ops::lock(theirs, "b", LockType::Write, 5, 1));
+    let again = Session::resume(&options(&farm, 2, "a"), session.clientid, session.sequence + 1).await.unwrap();
     println!("goes on after {:?}", killed.elapsed());
     // Failover takes a node lease, plus an election if the node was the leader. `stall.rs` and the harness measure it.
     assert!(killed.elapsed() < Duration::from_secs(15), "{:?}", killed.elapsed());
-    let data = patiently(&again, || file(ops::read(Stateid { seqid: 0, ..opened }, 0, 100))).await;
+    let data = run_retrying(&again, || file(ops::read(Stateid { seqid: 0, ..opened }, 0, 100))).await;
     assert!(matches!(data.last(), Some(OpReply::Read(Ok(read))) if &read.data[..] == b"content"), "{data:?}");
-    let written = patiently(&again, || file(ops::write(Stateid { seqid: 0, ..locked }, 0, &b"CONTENT"[..]))).await;
+    let written = run_retrying(&again, || file(ops::write(Stateid { seqid: 0, ..locked }, 0, &b"CONTENT"[..]))).await;
     assert_eq!(written.last().unwrap().status(), Status::Ok);
-    assert_eq!(patiently(&other, wants).await.last().unwrap().status(), Status::Denied, "the lock is still held");
-    assert_eq!(patiently(&again, || file(ops::locku(locked, 0, 10))).await.last().unwrap().status(), Status::Ok);
-    assert_eq!(patiently(&other, wants).await.last().unwrap().status(), Status::Ok);
+    assert_eq!(run_retrying(&other, lock_ops).await.last().unwrap().status(), Status::Denied, "the lock is still held");
+    assert_eq!(run_retrying(&again, || file(ops::locku(locked, 0, 10))).await.last().unwrap().status(), Status::Ok);
+    assert_eq!(run_retrying(&other, lock_ops).await.last().unwrap().status(), Status::Ok);
     done(&again, file(ops::close(opened))).await;
     // The previous home node restarts, without state for the client.
     farm.start(0);
     farm.wait_for_ring();
-    assert_eq!(patiently(&again, || ops::at("/tree/file")).await.last().unwrap().status(), Status::Ok);
+    assert_eq!(run_retrying(&again, || ops::at("/tree/file")).await.last().unwrap().status(), Status::Ok);
 }
 
 /// The home node is killed before it replies to a mutation. The retransmission at another node must get the original
 /// result, because Linux would pass an error on to the application.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutations_retransmitted_after_failover_return_original_result() {
-    let mut farm = three(&[]);
+    let mut farm = three_nodes(&[]);
     for name in ["removed", "old", "untouched"] {
         std::fs::write(farm.home.path().join("tree").join(name), name).unwrap();
     }
@@ -123,27 +124,31 @@ async fn mutations_retransmitted_after_failover_return_original_result() {
     let session = farm.client(0, "a").await;
     // A directory serves as a lock, taken some time before the node fails.
     let lock = || at(ops::make(CreateType::Directory, "lock"));
-    assert_eq!(patiently(&session, lock).await.last().unwrap().status(), Status::Ok);
+    assert_eq!(run_retrying(&session, lock).await.last().unwrap().status(), Status::Ok);
     tokio::time::sleep(Duration::from_secs(8)).await;
     for change in changes() {
-        assert_eq!(patiently(&session, || change.clone()).await.last().unwrap().status(), Status::Ok, "{change:?}");
+        assert_eq!(run_retrying(&session, || change.clone()).await.last().unwrap().status(), Status::Ok, "{change:?}");
     }
     // For clients of other nodes, the same mutations fail as already done.
     let other = farm.client(1, "b").await;
     for (change, expected) in changes().into_iter().zip([Status::NoEnt, Status::NoEnt, Status::Exist, Status::Exist]) {
-        assert_eq!(patiently(&other, || change.clone()).await.last().unwrap().status(), expected, "{change:?}");
+        assert_eq!(run_retrying(&other, || change.clone()).await.last().unwrap().status(), expected, "{change:?}");
     }
     farm.kill(0);
-    let again = Session::again(&options(&farm, 2, "a"), session.clientid, session.sequence + 1).await.unwrap();
+    let again = Session::resume(&options(&farm, 2, "a"), session.clientid, session.sequence + 1).await.unwrap();
     for change in changes() {
-        let told = patiently(&again, || change.clone()).await;
-        assert_eq!(told.last().unwrap().status(), Status::Ok, "{change:?}: {told:?}");
+        let replies = run_retrying(&again, || change.clone()).await;
+        assert_eq!(replies.last().unwrap().status(), Status::Ok, "{change:?}: {replies:?}");
     }
-    assert_eq!(patiently(&again, lock).await.last().unwrap().status(), Status::Exist, "an old MKDIR is not replayed");
-    // Mutations that were never executed fail as usual.
-    assert_eq!(patiently(&again, || at(ops::remove("never"))).await.last().unwrap().status(), Status::NoEnt);
     assert_eq!(
-        patiently(&again, || at(ops::make(CreateType::Directory, "untouched"))).await.last().unwrap().status(),
+        run_retrying(&again, lock).await.last().unwrap().status(),
+        Status::Exist,
+        "an old MKDIR is not replayed"
+    );
+    // Mutations that were never executed fail as usual.
+    assert_eq!(run_retrying(&again, || at(ops::remove("never"))).await.last().unwrap().status(), Status::NoEnt);
+    assert_eq!(
+        run_retrying(&again, || at(ops::make(CreateType::Directory, "untouched"))).await.last().unwrap().status(),
         Status::Exist
     );
     assert!(farm.metrics(2).contains("forebay_nfs_repeated_total 4"), "{}", farm.metrics(2));
@@ -152,7 +157,7 @@ async fn mutations_retransmitted_after_failover_return_original_result() {
 /// A client polls for locks and jobs that another client has taken. Its refused calls stay refused after a failover.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_turns_a_refusal_into_success_only_with_proof() {
-    let mut farm = three(&[]);
+    let mut farm = three_nodes(&[]);
     let tree = farm.home.path().join("tree");
     std::fs::create_dir(tree.join("lock.d")).unwrap();
     for name in ["lock.l", "claimed", "once", "taken"] {
@@ -170,21 +175,21 @@ async fn failover_turns_a_refusal_into_success_only_with_proof() {
     };
     let session = farm.client(0, "a").await;
     // The node has a dentry for a name that another machine removes first.
-    patiently(&session, || ops::at("/tree/taken")).await;
+    run_retrying(&session, || ops::at("/tree/taken")).await;
     std::fs::remove_file(tree.join("taken")).unwrap();
     for (poll, refusal) in polls() {
-        assert_eq!(patiently(&session, || poll.clone()).await.last().unwrap().status(), refusal, "{poll:?}");
+        assert_eq!(run_retrying(&session, || poll.clone()).await.last().unwrap().status(), refusal, "{poll:?}");
     }
-    assert_eq!(patiently(&session, || at(ops::remove("once"))).await.last().unwrap().status(), Status::Ok);
+    assert_eq!(run_retrying(&session, || at(ops::remove("once"))).await.last().unwrap().status(), Status::Ok);
     // Records reach the witness in the background.
     tokio::time::sleep(Duration::from_secs(1)).await;
     farm.kill(0);
-    let again = Session::again(&options(&farm, 2, "a"), session.clientid, session.sequence + 1).await.unwrap();
+    let again = Session::resume(&options(&farm, 2, "a"), session.clientid, session.sequence + 1).await.unwrap();
     for (poll, refusal) in polls() {
-        assert_eq!(patiently(&again, || poll.clone()).await.last().unwrap().status(), refusal, "{poll:?}");
+        assert_eq!(run_retrying(&again, || poll.clone()).await.last().unwrap().status(), refusal, "{poll:?}");
     }
     for expected in [Status::Ok, Status::NoEnt] {
-        let status = patiently(&again, || at(ops::remove("once"))).await.last().unwrap().status();
+        let status = run_retrying(&again, || at(ops::remove("once"))).await.last().unwrap().status();
         assert_eq!(status, expected, "one execution explains one retry");
     }
 }
@@ -192,18 +197,18 @@ async fn failover_turns_a_refusal_into_success_only_with_proof() {
 /// The same over NFSv3, which has no sessions: retransmissions are recognised by XID, shortly after a reconnect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nfs3_mutations_retransmitted_after_failover_return_original_result() {
-    let mut farm = three(&[]);
+    let mut farm = three_nodes(&[]);
     std::fs::write(farm.home.path().join("tree/removed"), "").unwrap();
     let first = Client::connect(farm.nfs(0), credential(0)).await;
     let root = first.mount("/tree").await;
-    let made = |name| MkdirArgs { place: place(&root, name), attributes: Sattr::default() };
-    let renamed = RenameArgs { from: place(&root, "file"), to: place(&root, "renamed") };
-    let status = |told: Result<(), Status3>| told.err().unwrap_or(Status3::Ok);
+    let mkdir_args = |name| MkdirArgs { place: dir_op(&root, name), attributes: Sattr::default() };
+    let renamed = RenameArgs { from: dir_op(&root, "file"), to: dir_op(&root, "renamed") };
+    let status = |result: Result<(), Status3>| result.err().unwrap_or(Status3::Ok);
     let change = async |client: &Client, xid: u32| {
         [
-            status(client.send::<Remove>(xid, &place(&root, "removed")).await.map(drop).map_err(|e| e.status)),
+            status(client.send::<Remove>(xid, &dir_op(&root, "removed")).await.map(drop).map_err(|e| e.status)),
             status(client.send::<Rename>(xid + 1, &renamed).await.map(drop).map_err(|e| e.status)),
-            status(client.send::<Mkdir>(xid + 2, &made("directory")).await.map(drop).map_err(|e| e.status)),
+            status(client.send::<Mkdir>(xid + 2, &mkdir_args("directory")).await.map(drop).map_err(|e| e.status)),
         ]
     };
     assert_eq!(change(&first, 700).await, [Status3::Ok; 3]);
@@ -214,7 +219,7 @@ async fn nfs3_mutations_retransmitted_after_failover_return_original_result() {
     farm.kill(0);
     let again = Client::connect(farm.nfs(2), credential(0)).await;
     let began = Instant::now();
-    while again.ask::<GetAttr>(root.clone()).await.is_err() || change(&again, 700).await.contains(&Status3::Jukebox) {
+    while again.call::<GetAttr>(root.clone()).await.is_err() || change(&again, 700).await.contains(&Status3::Jukebox) {
         assert!(began.elapsed() < Duration::from_secs(20));
     }
     assert_eq!(change(&again, 700).await, [Status3::Ok; 3]);
@@ -225,27 +230,27 @@ async fn nfs3_mutations_retransmitted_after_failover_return_original_result() {
 /// failed over by then, and must keep its state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resumed_node_does_not_expire_client_that_failed_over() {
-    let farm = three(&[]);
+    let farm = three_nodes(&[]);
     let (session, opened, _) = holder(&farm, 0, "a").await;
     let other = farm.client(1, "b").await;
     let opening = || ops::at_then("/tree", [ops::open("b", "file", open::ACCESS_BOTH, 0)]);
-    let theirs = Stateid { seqid: 0, ..stateid(&patiently(&other, opening).await) };
-    let wants = || file(ops::lock(theirs, "b", LockType::Write, 5, 1));
+    let theirs = Stateid { seqid: 0, ..stateid(&run_retrying(&other, opening).await) };
+    let lock_ops = || file(ops::lock(theirs, "b", LockType::Write, 5, 1));
     farm.freeze(0);
     let frozen = Instant::now();
-    let again = Session::again(&options(&farm, 2, "a"), session.clientid, session.sequence + 1).await.unwrap();
+    let again = Session::resume(&options(&farm, 2, "a"), session.clientid, session.sequence + 1).await.unwrap();
     let uses = || file(ops::read(Stateid { seqid: 0, ..opened }, 0, 100));
     // Client leases in the farm last 10 s. An expired client loses state that conflicts with other clients' requests.
     while frozen.elapsed() < Duration::from_secs(13) {
-        assert_eq!(patiently(&again, uses).await.last().unwrap().status(), Status::Ok);
+        assert_eq!(run_retrying(&again, uses).await.last().unwrap().status(), Status::Ok);
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     farm.thaw(0);
     let thawed = Instant::now();
     while thawed.elapsed() < Duration::from_secs(8) {
-        let lock = patiently(&other, wants).await.last().unwrap().status();
+        let lock = run_retrying(&other, lock_ops).await.last().unwrap().status();
         assert_eq!(lock, Status::Denied, "{:?} after node 0 woke", thawed.elapsed());
-        assert_eq!(patiently(&again, uses).await.last().unwrap().status(), Status::Ok);
+        assert_eq!(run_retrying(&again, uses).await.last().unwrap().status(), Status::Ok);
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
 }
@@ -254,30 +259,30 @@ async fn resumed_node_does_not_expire_client_that_failed_over() {
 /// client keeps its state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn call_completing_after_failover_leaves_client_state_intact() {
-    let farm = three(&[]);
+    let farm = three_nodes(&[]);
     let (session, opened, _) = holder(&farm, 0, "a").await;
     let (clientid, sequence) = (session.clientid, session.sequence + 1);
     let other = farm.client(1, "b").await;
     let opening = || ops::at_then("/tree", [ops::open("b", "file", open::ACCESS_BOTH, 0)]);
-    let theirs = Stateid { seqid: 0, ..stateid(&patiently(&other, opening).await) };
+    let theirs = Stateid { seqid: 0, ..stateid(&run_retrying(&other, opening).await) };
     // The call blocks on the source, and then its node is frozen.
     farm.freeze_source(true);
-    let making = ops::at_then("/tree", [ops::create("late", "late", open::ACCESS_BOTH)]);
+    let create_ops = ops::at_then("/tree", [ops::create("late", "late", open::ACCESS_BOTH)]);
     let late =
-        tokio::spawn(async move { session.call(making).await.map(|replies| replies.last().map(OpReply::status)) });
+        tokio::spawn(async move { session.call(create_ops).await.map(|replies| replies.last().map(OpReply::status)) });
     tokio::time::sleep(Duration::from_millis(500)).await;
     farm.freeze(0);
-    let again = Session::again(&options(&farm, 2, "a"), clientid, sequence).await.unwrap();
+    let again = Session::resume(&options(&farm, 2, "a"), clientid, sequence).await.unwrap();
     farm.thaw(0);
     farm.wait("node 0 lets go of the client", || farm.log(0).contains("client adopted by another node"));
     farm.freeze_source(false);
     println!("the late call was told {:?}", late.await.unwrap());
     for _ in 0..5 {
-        let lock = patiently(&other, || file(ops::lock(theirs, "b", LockType::Write, 5, 1))).await;
+        let lock = run_retrying(&other, || file(ops::lock(theirs, "b", LockType::Write, 5, 1))).await;
         assert_eq!(lock.last().unwrap().status(), Status::Denied, "the lock is still held");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    let read = patiently(&again, || file(ops::read(Stateid { seqid: 0, ..opened }, 0, 100))).await;
+    let read = run_retrying(&again, || file(ops::read(Stateid { seqid: 0, ..opened }, 0, 100))).await;
     assert!(matches!(read.last(), Some(OpReply::Read(Ok(read))) if &read.data[..] == b"content"), "{read:?}");
 }
 
@@ -285,16 +290,16 @@ async fn call_completing_after_failover_leaves_client_state_intact() {
 /// including those that have not yet learned of the migration.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_survive_repeated_migration() {
-    let farm = three(&[]);
+    let farm = three_nodes(&[]);
     let (mut session, opened, _) = holder(&farm, 0, "a").await;
     let mut contenders = tokio::task::JoinSet::new();
     for (node, owner) in [(0, "b"), (1, "c"), (2, "d")] {
         let other = farm.client(node, owner).await;
         let opening = || ops::at_then("/tree", [ops::open(owner, "file", open::ACCESS_BOTH, 0)]);
-        let theirs = Stateid { seqid: 0, ..stateid(&patiently(&other, opening).await) };
+        let theirs = Stateid { seqid: 0, ..stateid(&run_retrying(&other, opening).await) };
         contenders.spawn(async move {
             loop {
-                let lock = patiently(&other, || file(ops::lock(theirs, owner, LockType::Write, 5, 1))).await;
+                let lock = run_retrying(&other, || file(ops::lock(theirs, owner, LockType::Write, 5, 1))).await;
                 assert_eq!(lock.last().unwrap().status(), Status::Denied, "{owner} got a conflicting lock");
             }
         });
@@ -312,9 +317,9 @@ async fn locks_survive_repeated_migration() {
                 _ => break,
             }
         }
-        session = Session::again(&options(&farm, node, "a"), clientid, next).await.unwrap();
+        session = Session::resume(&options(&farm, node, "a"), clientid, next).await.unwrap();
         let lock = || file(ops::lock(Stateid { seqid: 0, ..opened }, "a", LockType::Write, 20, 1));
-        assert_eq!(patiently(&session, lock).await.last().unwrap().status(), Status::Ok, "at node {node}");
+        assert_eq!(run_retrying(&session, lock).await.last().unwrap().status(), Status::Ok, "at node {node}");
     }
     let ended = contenders.try_join_next();
     assert!(ended.is_none(), "{ended:?}");
@@ -323,16 +328,16 @@ async fn locks_survive_repeated_migration() {
 /// When a node drains, its clients move to other nodes at once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_migrates_clients_without_waiting_for_node_lease() {
-    let mut farm = three(&[]);
+    let mut farm = three_nodes(&[]);
     let mut held = Vec::new();
     for owner in ["a", "b", "c"] {
         let session = farm.client(0, owner).await;
         let opening = || ops::at_then("/tree", [ops::open(owner, "file", open::ACCESS_READ, 0)]);
-        let opened = stateid(&patiently(&session, opening).await);
+        let opened = stateid(&run_retrying(&session, opening).await);
         held.push((owner, session, opened));
     }
     let mut node = farm.nodes[0].take().unwrap();
-    let ending = tokio::task::spawn_blocking(move || node.terminate());
+    let draining = tokio::task::spawn_blocking(move || node.terminate());
     let mut longest = Duration::ZERO;
     for (owner, session, opened) in &held {
         // The connection closes as in a server shutdown.
@@ -340,12 +345,12 @@ async fn drain_migrates_clients_without_waiting_for_node_lease() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         let lost = Instant::now();
-        let again = Session::again(&options(&farm, 1, owner), session.clientid, session.sequence + 1).await.unwrap();
-        let read = patiently(&again, || file(ops::read(Stateid { seqid: 0, ..*opened }, 0, 100))).await;
+        let again = Session::resume(&options(&farm, 1, owner), session.clientid, session.sequence + 1).await.unwrap();
+        let read = run_retrying(&again, || file(ops::read(Stateid { seqid: 0, ..*opened }, 0, 100))).await;
         assert_eq!(read.last().unwrap().status(), Status::Ok, "{owner}: {read:?}");
         longest = longest.max(lost.elapsed());
     }
-    ending.await.unwrap();
+    draining.await.unwrap();
     println!("the longest pause was {longest:?}");
     // Waiting for the node lease to expire would take longer than this, regardless of machine load.
     assert!(longest < Duration::from_millis(2_500), "{longest:?}");
@@ -361,31 +366,31 @@ async fn drain_migrates_clients_without_waiting_for_node_lease() {
 /// Linux waits for 3 s.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_connection_gets_reply_during_client_migration() {
-    let mut farm = three(&[]);
+    let mut farm = three_nodes(&[]);
     let session = farm.client(0, "a").await;
     let (id, credential) = (session.id, options(&farm, 0, "a").credential);
     farm.freeze_source(true);
-    let making = ops::at_then("/tree", [ops::create("late", "late", open::ACCESS_BOTH)]);
-    let late = tokio::spawn(async move { session.try_call(making).await.map(drop) });
+    let create_ops = ops::at_then("/tree", [ops::create("late", "late", open::ACCESS_BOTH)]);
+    let late = tokio::spawn(async move { session.try_call(create_ops).await.map(drop) });
     tokio::time::sleep(Duration::from_millis(300)).await;
     let mut node = farm.nodes[0].take().unwrap();
-    let ending = tokio::task::spawn_blocking(move || node.terminate());
+    let draining = tokio::task::spawn_blocking(move || node.terminate());
     farm.wait("node 0 sends its clients on", || farm.log(0).contains("moving clients to other nodes"));
-    let mut asked = tokio::task::JoinSet::new();
+    let mut requests = tokio::task::JoinSet::new();
     for slot in 40..50 {
         let connection = Connection::connect(farm.nfs(0), credential.clone()).await.unwrap();
-        asked.spawn(async move {
+        requests.spawn(async move {
             let args = SequenceArgs { session: id, sequence: 1, slot, highest_slot: 63, cache_this: false };
             connection.compound(2, &[Op::Sequence(args)]).await.map(|(status, _)| status)
         });
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     farm.freeze_source(false);
-    for told in asked.join_all().await {
-        assert!(matches!(told, Ok(Status::Ok | Status::BadSession)), "{told:?}");
+    for reply in requests.join_all().await {
+        assert!(matches!(reply, Ok(Status::Ok | Status::BadSession)), "{reply:?}");
     }
     println!("the call under way came to {:?}", late.await.unwrap());
-    ending.await.unwrap();
+    draining.await.unwrap();
 }
 
 async fn status_or_gone(session: &Session) -> Option<Status> {
@@ -399,12 +404,12 @@ async fn status_or_gone(session: &Session) -> Option<Status> {
 /// With `--failover=reclaim`, clients are made to reclaim their state, and other clients do not wait for them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reclaim_failover_does_not_delay_other_clients() {
-    let mut farm = three(&["--failover=reclaim".into()]);
+    let mut farm = three_nodes(&["--failover=reclaim".into()]);
     let (session, _, _) = holder(&farm, 0, "a").await;
     farm.kill(0);
-    let refused = Session::again(&options(&farm, 1, "a"), session.clientid, session.sequence + 1).await;
+    let refused = Session::resume(&options(&farm, 1, "a"), session.clientid, session.sequence + 1).await;
     assert!(matches!(refused, Err(CallError::Status { status: Status::StaleClientid, .. })), "{refused:?}");
-    let again = farm.client_that_reclaims(1, "a").await;
+    let again = farm.reclaiming_client(1, "a").await;
     let other = farm.client(1, "b").await;
     let opening = ops::at_then("/tree", [ops::open("b", "file", open::ACCESS_BOTH, 0)]);
     assert_eq!(status(&other, opening).await, Status::Ok, "another client's OPEN is not delayed");
@@ -412,9 +417,9 @@ async fn reclaim_failover_does_not_delay_other_clients() {
         status(&again, ops::at_then("/tree", [ops::open("a", "file", open::ACCESS_READ, 0)])).await,
         Status::Grace
     );
-    let opened = stateid(&patiently(&again, || file(ops::reclaim("a", open::ACCESS_BOTH, 0))).await);
+    let opened = stateid(&run_retrying(&again, || file(ops::reclaim("a", open::ACCESS_BOTH, 0))).await);
     let lock = || file(ops::lock_or_reclaim(Stateid { seqid: 0, ..opened }, "a", LockType::Write, 0, 10, true));
-    assert_eq!(patiently(&again, lock).await.last().unwrap().status(), Status::Ok);
+    assert_eq!(run_retrying(&again, lock).await.last().unwrap().status(), Status::Ok);
     done(&again, vec![ops::reclaim_complete()]).await;
     let late = status(&again, file(ops::reclaim("a", open::ACCESS_BOTH, 0))).await;
     assert_eq!(late, Status::NoGrace);
@@ -423,7 +428,7 @@ async fn reclaim_failover_does_not_delay_other_clients() {
 /// A draining node hands its chunks in RAM over to the other nodes, so they are not read from the source again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_hands_off_chunks_in_ram() {
-    let mut farm = three(&[]);
+    let mut farm = three_nodes(&[]);
     let names: Vec<String> = (0..12).map(|number| format!("large-{number}")).collect();
     for name in &names {
         std::fs::write(farm.home.path().join("tree").join(name), vec![7; 1 << 20]).unwrap();
@@ -445,7 +450,7 @@ async fn read_all(farm: &Farm, node: usize, names: &[String]) {
     for name in names {
         let path = format!("/tree/{name}");
         let read = || [ops::at(&path), vec![ops::read(Stateid::ANONYMOUS, 0, 1 << 20)]].concat();
-        let replies = patiently(&session, read).await;
+        let replies = run_retrying(&session, read).await;
         let Some(OpReply::Read(Ok(read))) = replies.last() else { panic!("{replies:?}") };
         assert_eq!(read.data.len(), 1 << 20);
     }
@@ -459,26 +464,26 @@ fn source_bytes(farm: &Farm) -> f64 {
 }
 
 /// Starts a mock instance metadata service. Returns its URL and a flag that triggers the spot interruption notice.
-fn machine() -> (String, std::sync::Arc<std::sync::atomic::AtomicBool>) {
+fn mock_imds() -> (String, std::sync::Arc<std::sync::atomic::AtomicBool>) {
     let service = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", service.local_addr().unwrap());
     let warned = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
     let is_warned = warned.clone();
-    std::thread::spawn(move || metadata(&service, &is_warned));
+    std::thread::spawn(move || serve_imds(&service, &is_warned));
     (endpoint, warned)
 }
 
 /// The instance is interrupted before its node has found the other nodes.
 #[test]
 fn spot_notice_stops_node_during_bootstrap() {
-    let (endpoint, warned) = machine();
+    let (endpoint, warned) = mock_imds();
     let mut farm = Farm::new(3);
     farm.start_with(0, &[format!("--imds={endpoint}")]);
     farm.wait("it waits", || farm.log(0).contains("found 1 of 3 nodes"));
     warned.store(true, std::sync::atomic::Ordering::Relaxed);
     let begun = Instant::now();
     let status = loop {
-        if let Some(status) = farm.nodes[0].as_mut().unwrap().ended() {
+        if let Some(status) = farm.nodes[0].as_mut().unwrap().exit_code() {
             break status;
         }
         assert!(begun.elapsed() < Duration::from_secs(20), "{}", farm.log(0));
@@ -490,8 +495,8 @@ fn spot_notice_stops_node_during_bootstrap() {
 /// A spot interruption notice has the same effect as SIGTERM.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn spot_notice_drains_node() {
-    let (endpoint, warned) = machine();
-    let mut farm = three(&[]);
+    let (endpoint, warned) = mock_imds();
+    let mut farm = three_nodes(&[]);
     farm.nodes[0].as_mut().unwrap().terminate();
     farm.nodes[0] = None;
     farm.start_with(0, &[format!("--imds={endpoint}")]);
@@ -502,12 +507,12 @@ async fn spot_notice_drains_node() {
     // The admin port closes before the drain is complete.
     farm.wait("the drain is complete", || farm.log(0).contains("drained"));
     assert!(farm.log(0).contains("Spot interruption notice"), "{}", farm.log(0));
-    let again = Session::again(&options(&farm, 1, "a"), session.clientid, session.sequence + 1).await.unwrap();
-    assert_eq!(patiently(&again, || ops::at("/tree/file")).await.last().unwrap().status(), Status::Ok);
+    let again = Session::resume(&options(&farm, 1, "a"), session.clientid, session.sequence + 1).await.unwrap();
+    assert_eq!(run_retrying(&again, || ops::at("/tree/file")).await.last().unwrap().status(), Status::Ok);
 }
 
 /// Serves mock instance metadata as strictly as AWS: it requires a token, and returns 404 until there is a notice.
-fn metadata(service: &std::net::TcpListener, warned: &std::sync::atomic::AtomicBool) {
+fn serve_imds(service: &std::net::TcpListener, warned: &std::sync::atomic::AtomicBool) {
     use std::io::{Read as _, Write as _};
     for stream in service.incoming() {
         let (mut stream, mut request) = (stream.unwrap(), vec![0; 4096]);

@@ -47,7 +47,7 @@ impl Process {
         unsafe { libc::kill(self.0.id() as libc::pid_t, signal) };
     }
 
-    pub fn ended(&mut self) -> Option<i32> {
+    pub fn exit_code(&mut self) -> Option<i32> {
         self.0.try_wait().unwrap().map(|status| status.code().unwrap_or(-1))
     }
 }
@@ -119,7 +119,7 @@ impl Farm {
             moved: BTreeMap::new(),
             options: "no_root_squash",
         };
-        farm.wait("the source", || farm.ask(admin, "/healthz").is_some());
+        farm.wait("the source", || farm.http_get(admin, "/healthz").is_some());
         farm
     }
 
@@ -130,8 +130,8 @@ impl Farm {
     }
 
     pub fn address(&self, node: usize, port: u16) -> SocketAddr {
-        let place = 1 + node as u8 + self.moved.get(&node).copied().unwrap_or(0);
-        SocketAddr::from((Ipv4Addr::new(127, self.net.0, self.net.1, place), port))
+        let host = 1 + node as u8 + self.moved.get(&node).copied().unwrap_or(0);
+        SocketAddr::from((Ipv4Addr::new(127, self.net.0, self.net.1, host), port))
     }
 
     pub fn nfs(&self, node: usize) -> SocketAddr {
@@ -155,7 +155,7 @@ impl Farm {
         self.start_with(node, &[]);
     }
 
-    pub fn start_with(&mut self, node: usize, more: &[String]) {
+    pub fn start_with(&mut self, node: usize, extra: &[String]) {
         let seeds: Vec<String> = (0..self.seeds).map(|seed| self.control(seed).to_string()).collect();
         let source = self.source_address();
         let path = |name: &str| self.home.path().join(name).display().to_string();
@@ -173,14 +173,14 @@ impl Farm {
         if node < self.expect {
             arguments.push(format!("--bootstrap-expect={}", self.expect));
         }
-        let is_said = |flag: &str| more.iter().any(|argument| argument.starts_with(flag));
-        if !is_said("--join") {
+        let has_flag = |flag: &str| extra.iter().any(|argument| argument.starts_with(flag));
+        if !has_flag("--join") {
             arguments.push(format!("--join={}", seeds.join(",")));
         }
-        if !is_said("--token-file") {
+        if !has_flag("--token-file") {
             arguments.push(format!("--token-file={}", path("token")));
         }
-        arguments.extend_from_slice(more);
+        arguments.extend_from_slice(extra);
         let process = spawn(&arguments, self.home.path().join(format!("log-{node}")));
         if self.nodes.len() <= node {
             self.nodes.resize_with(node + 1, || None);
@@ -189,7 +189,7 @@ impl Farm {
     }
 
     /// Assigns the node another address. The node must be stopped.
-    pub fn move_away(&mut self, node: usize) {
+    pub fn change_address(&mut self, node: usize) {
         *self.moved.entry(node).or_default() += 20;
     }
 
@@ -214,31 +214,31 @@ impl Farm {
         std::fs::read_to_string(self.home.path().join(format!("log-{node}"))).unwrap_or_default()
     }
 
-    pub fn ask(&self, admin: SocketAddr, path: &str) -> Option<String> {
-        let asked = minreq::get(format!("http://{admin}{path}")).with_timeout(10).send().ok()?;
-        (asked.status_code == 200).then(|| asked.as_str().unwrap_or_default().to_owned())
+    pub fn http_get(&self, admin: SocketAddr, path: &str) -> Option<String> {
+        let response = minreq::get(format!("http://{admin}{path}")).with_timeout(10).send().ok()?;
+        (response.status_code == 200).then(|| response.as_str().unwrap_or_default().to_owned())
     }
 
     pub fn metrics(&self, node: usize) -> String {
-        self.ask(self.address(node, ADMIN), "/metrics").unwrap_or_default()
+        self.http_get(self.address(node, ADMIN), "/metrics").unwrap_or_default()
     }
 
     pub fn source_metrics(&self) -> String {
-        self.ask(self.source_admin, "/metrics").unwrap_or_default()
+        self.http_get(self.source_admin, "/metrics").unwrap_or_default()
     }
 
     pub fn status(&self, node: usize) -> Option<Status> {
-        serde_json::from_str(&self.ask(self.address(node, ADMIN), "/status")?).ok()
+        serde_json::from_str(&self.http_get(self.address(node, ADMIN), "/status")?).ok()
     }
 
     pub fn members(&self, node: usize) -> Option<Members> {
         self.status(node)?.members
     }
 
-    /// Polls until `happened` is true, and fails after 30 s.
-    pub fn wait(&self, what: &str, mut happened: impl FnMut() -> bool) {
+    /// Polls until `condition` is true, and fails after 30 s.
+    pub fn wait(&self, what: &str, mut condition: impl FnMut() -> bool) {
         let begun = Instant::now();
-        while !happened() {
+        while !condition() {
             if begun.elapsed() > Duration::from_secs(30) {
                 for node in 0..self.nodes.len() {
                     eprintln!("--- node {node}\n{}", self.log(node));
@@ -258,16 +258,16 @@ impl Farm {
     pub fn wait_for_ring(&self) {
         let running = self.running();
         self.wait("one ring of all", || {
-            let seen: Vec<_> = running.iter().filter_map(|node| self.status(*node)).collect();
-            let members: Vec<_> = seen.iter().filter_map(|status| status.members.clone()).collect();
+            let statuses: Vec<_> = running.iter().filter_map(|node| self.status(*node)).collect();
+            let members: Vec<_> = statuses.iter().filter_map(|status| status.members.clone()).collect();
             members.len() == running.len()
-                && members.iter().all(|seen| {
-                    seen.ring_members == running.len()
-                        && seen.leader.is_some()
-                        && seen.leader == members[0].leader
-                        && seen.ring_epoch == members[0].ring_epoch
+                && members.iter().all(|status| {
+                    status.ring_members == running.len()
+                        && status.leader.is_some()
+                        && status.leader == members[0].leader
+                        && status.ring_epoch == members[0].ring_epoch
                 })
-                && seen.iter().all(|status| status.cluster == seen[0].cluster)
+                && statuses.iter().all(|status| status.cluster == statuses[0].cluster)
         });
     }
 
@@ -281,14 +281,14 @@ impl Farm {
         let admin = format!("--admin={}", self.address(node, ADMIN));
         let output = Command::new(env!("CARGO_BIN_EXE_forebay")).arg("export").args(arguments).arg(admin).output();
         let output = output.unwrap();
-        let said = [output.stdout, output.stderr].concat();
-        (output.status.success(), String::from_utf8_lossy(&said).into_owned())
+        let text = [output.stdout, output.stderr].concat();
+        (output.status.success(), String::from_utf8_lossy(&text).into_owned())
     }
 
     /// The index of the leader.
     pub fn leader(&self) -> usize {
-        let known = self.running().into_iter().find_map(|node| self.members(node)?.leader);
-        let leader = known.expect("no leader");
+        let members = self.running().into_iter().find_map(|node| self.members(node)?.leader);
+        let leader = members.expect("no leader");
         self.running()
             .into_iter()
             .find(|node| self.members(*node).unwrap().me == leader)
@@ -308,7 +308,7 @@ impl Farm {
     }
 
     /// Like [`Farm::client`], but without sending RECLAIM_COMPLETE.
-    pub async fn client_that_reclaims(&self, node: usize, owner: &str) -> Session {
+    pub async fn reclaiming_client(&self, node: usize, owner: &str) -> Session {
         let options = SessionOptions { reclaim_complete: false, ..SessionOptions::new(self.nfs(node), owner, 0, 0) };
         Session::open(&options).await.unwrap()
     }
@@ -318,7 +318,7 @@ impl Farm {
         self.source.signal(if is_frozen { libc::SIGSTOP } else { libc::SIGCONT });
     }
 
-    pub fn source_is_there(&mut self) -> bool {
-        self.source.ended().is_none()
+    pub fn source_is_running(&mut self) -> bool {
+        self.source.exit_code().is_none()
     }
 }

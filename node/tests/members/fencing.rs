@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use crate::{
-    common::{credential, eventually, ops, patiently, three::Client},
+    common::{credential, eventually, nfs3_client::Client, ops, run_retrying},
     farm::Farm,
 };
 
@@ -84,12 +84,12 @@ async fn write3(client: &Client, export: &str, file: &str, text: &str) {
     let file = client.find(&client.mount(export).await, file).await;
     let (data, stable) = (Opaque::new(text.to_owned()).unwrap(), nfs3::StableHow::FileSync);
     let arguments = nfs3::WriteArgs { file, offset: 0, count: text.len() as u32, stable, data };
-    client.ask::<nfs3::Write>(arguments).await.unwrap();
+    client.call::<nfs3::Write>(arguments).await.unwrap();
 }
 
 async fn write4(session: &Session, export: &str, file: &str, text: &str) {
     let write = || ops::at_then(&format!("{export}/{file}"), [ops::write(Stateid::ANONYMOUS, 0, text.to_owned())]);
-    assert_eq!(patiently(session, write).await.last().unwrap().status(), Status::Ok);
+    assert_eq!(run_retrying(session, write).await.last().unwrap().status(), Status::Ok);
 }
 
 /// The clients repeat their WRITEs at another node and then write newer data. Neither the network nor the first node
@@ -136,7 +136,7 @@ async fn write_of_a_failed_node_does_not_overwrite_later_writes() {
         write3(&client, export, file, &text(file, 3)).await;
     }
     let options = SessionOptions::new(farm.nfs(2), "a", 0, 0);
-    let moved = Session::again(&options, session.clientid, session.sequence + 1).await.unwrap();
+    let moved = Session::resume(&options, session.clientid, session.sequence + 1).await.unwrap();
     for (export, _, file, _) in files {
         write4(&moved, export, file, &text(file, 2)).await;
         write4(&moved, export, file, &text(file, 3)).await;

@@ -10,7 +10,7 @@ use forebay_meta::MetadataStore;
 use forebay_proto::nfs4::{Attr, Stateid, Status, open::ACCESS_READ};
 
 use crate::{
-    common::{done, ops, patiently, status},
+    common::{done, ops, run_retrying, status},
     farm::Farm,
 };
 
@@ -46,7 +46,7 @@ async fn filehandle_table_rows_are_removed_only_with_their_files() {
     for name in ["removed", "replaced", "linked", "open", "replacement"] {
         std::fs::write(farm.home.path().join("tree").join(name), vec![7; 1 << 20]).unwrap();
         handles.push(
-            value!(patiently(&user, || ops::at_then(&format!("/table/{name}"), [ops::getfh()])).await, GetFh).handle,
+            value!(run_retrying(&user, || ops::at_then(&format!("/table/{name}"), [ops::getfh()])).await, GetFh).handle,
         );
     }
     std::fs::hard_link(farm.home.path().join("tree/linked"), farm.home.path().join("tree/second name")).unwrap();
@@ -87,7 +87,7 @@ async fn cluster_budget_limits_all_nodes_together_and_survives_node_failure() {
         std::fs::write(farm.home.path().join("tree").join(&name), "").unwrap();
         let session = farm.client(node, &format!("{export} {node}")).await;
         while !until(written) {
-            patiently(&session, || {
+            run_retrying(&session, || {
                 ops::at_then(&format!("{export}/{name}"), [ops::write(Stateid::ANONYMOUS, 0, vec![1; bytes])])
             })
             .await;
@@ -100,9 +100,9 @@ async fn cluster_budget_limits_all_nodes_together_and_survives_node_failure() {
     let written = futures_util::future::join_all((0..3).map(|node| write(node, "/rate", 64 << 10, &is_over))).await;
     let rate = written.iter().sum::<f64>() / began.elapsed().as_secs_f64() / MIB;
     assert!((0.5..1.5).contains(&rate), "{rate} MiB/s of a budget of 1 MiB/s: {written:?}");
-    let live: serde_json::Value = serde_json::from_str(&farm.ask(farm.admin(0), "/v1/live").unwrap()).unwrap();
-    let shown = live["sources"].as_array().unwrap().iter().find(|source| source["export"] == "/rate").unwrap();
-    assert_eq!(shown["budget"]["baseline"], MIB, "the live page counts the budget once");
+    let live: serde_json::Value = serde_json::from_str(&farm.http_get(farm.admin(0), "/v1/live").unwrap()).unwrap();
+    let reported = live["sources"].as_array().unwrap().iter().find(|source| source["export"] == "/rate").unwrap();
+    assert_eq!(reported["budget"]["baseline"], MIB, "the live page counts the budget once");
 
     write(2, "/burst", 1 << 20, &|written| written >= 100.0 * MIB).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
@@ -125,9 +125,9 @@ async fn features_are_off_until_all_nodes_respond_and_upgrade_is_finalised() {
     let set = |farm: &Farm| farm.export(1, &["set", "/tree", "budget_scope=cluster"]);
     assert!(matches!(set(&farm), (false, why) if why.contains("forebay upgrade finalize")));
     assert!(forebay(&farm, 1, &["doctor", "--interval=0.5"]).1.contains("forebay upgrade finalize"));
-    let (is_shown, text) = forebay(&farm, 1, &["upgrade", "status"]);
+    let (succeeded, text) = forebay(&farm, 1, &["upgrade", "status"]);
     assert!(
-        is_shown && text.starts_with("cluster version 1") && text.contains("A rollback is still possible"),
+        succeeded && text.starts_with("cluster version 1") && text.contains("A rollback is still possible"),
         "{text}"
     );
     let follower = if farm.leader() == 2 { 0 } else { 2 };
@@ -143,13 +143,16 @@ async fn features_are_off_until_all_nodes_respond_and_upgrade_is_finalised() {
 
 /// Makes a cluster's first node from a backup of a single node's data directory.
 async fn restore(from: &Path, to: &Path) {
-    use forebay_node::backup::{RecoveryKey, keeper::Copier};
+    use forebay_node::backup::{RecoveryKey, scheduler::BackupProducer};
     let store = MetadataStore::open(from, || panic!("the store should already have an identity")).await.unwrap();
     let (key, backup) = (from.join("key"), from.join("backup"));
     std::fs::write(&key, "a recovery key of at least thirty-two bytes").unwrap();
-    let copier =
-        Copier::new(store.clone(), RecoveryKey::new(&std::fs::read_to_string(&key).unwrap()).unwrap(), "farm".into());
-    let (mut pieces, mut bytes) = (copier.copy(1).await.unwrap(), Vec::new());
+    let copier = BackupProducer::new(
+        store.clone(),
+        RecoveryKey::new(&std::fs::read_to_string(&key).unwrap()).unwrap(),
+        "farm".into(),
+    );
+    let (mut pieces, mut bytes) = (copier.backup(1).await.unwrap(), Vec::new());
     while let Some(piece) = pieces.recv().await {
         bytes.extend(piece.unwrap());
     }

@@ -18,7 +18,7 @@ use forebay_proto::{
 };
 
 use crate::{
-    common::{credential, ops, patiently, run, status, three::Client},
+    common::{credential, nfs3_client::Client, ops, run, run_retrying, status},
     farm::Farm,
 };
 
@@ -33,17 +33,18 @@ fn layout(path: &str, iomode: u32, layout_type: u32) -> Vec<Op> {
 
 /// The data servers in a layout, in order of preference.
 pub async fn servers(session: &Session) -> Vec<DataServer> {
-    let told = patiently(session, || ops::at_then("/tree/large", [layouts::get(Stateid::ANONYMOUS, 4 << 20)])).await;
-    let Some(OpReply::LayoutGet(told)) = told.last() else { panic!("{told:?}") };
-    let told = layouts::told(told).unwrap_or_else(|| panic!("{told:?}"));
-    assert_eq!((told.offset, told.length), (0, 64 << 20), "the layout covers one stripe");
-    told.servers
+    let replies =
+        run_retrying(session, || ops::at_then("/tree/large", [layouts::get(Stateid::ANONYMOUS, 4 << 20)])).await;
+    let Some(OpReply::LayoutGet(reply)) = replies.last() else { panic!("{replies:?}") };
+    let servers = layouts::segment(reply).unwrap_or_else(|| panic!("{reply:?}"));
+    assert_eq!((servers.offset, servers.length), (0, 64 << 20), "the layout covers one stripe");
+    servers.servers
 }
 
 async fn device(session: &Session, device: DeviceId, max_count: u32) -> GetDeviceInfoReply {
     let args = GetDeviceInfoArgs { device, layout_type: LAYOUT_TYPE, max_count, notifications: Bitmap::EMPTY };
     match run(session, [Op::GetDeviceInfo(args)]).await.pop() {
-        Some(OpReply::GetDeviceInfo(told)) => told,
+        Some(OpReply::GetDeviceInfo(reply)) => reply,
         other => panic!("{other:?}"),
     }
 }
@@ -63,33 +64,33 @@ async fn layouts_direct_clients_to_stripe_owners() {
     std::fs::write(farm.home.path().join("tree/small"), "small").unwrap();
     let session = farm.client(0, "a").await;
     // A node fetches the other nodes' client addresses in the background.
-    let mut told = servers(&session).await;
-    while told.len() < 3 {
+    let mut data_servers = servers(&session).await;
+    while data_servers.len() < 3 {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        told = servers(&session).await;
+        data_servers = servers(&session).await;
     }
     let mut at = Vec::new();
-    for server in &told {
-        let place = address(&session, server.device).await;
-        at.push(place);
+    for server in &data_servers {
+        let addr = address(&session, server.device).await;
+        at.push(addr);
         let uid: u32 = std::str::from_utf8(&server.user).unwrap().parse().unwrap();
-        let client = Client::connect(place, credential(uid)).await;
+        let client = Client::connect(addr, credential(uid)).await;
         let file = Opaque::new(server.handles[0].as_bytes().clone()).unwrap();
         let reading = ReadArgs { file: file.clone(), offset: 4 << 20, count: 1 << 20 };
-        let read = client.ask::<Read>(reading).await.unwrap();
-        assert!(read.data[..] == data[4 << 20..] && read.eof, "from {place}");
+        let read = client.call::<Read>(reading).await.unwrap();
+        assert!(read.data[..] == data[4 << 20..] && read.eof, "from {addr}");
         // The filehandle permits reading this file and nothing else.
-        assert_eq!(client.ask::<GetAttr>(file.clone()).await.unwrap_err().status, Status3::BadHandle);
+        assert_eq!(client.call::<GetAttr>(file.clone()).await.unwrap_err().status, Status3::BadHandle);
         let (count, data, stable) = (1, Opaque::new("x").unwrap(), nfs3::StableHow::FileSync);
         let writing = WriteArgs { file, offset: 0, count, stable, data };
-        assert_eq!(client.ask::<Write>(writing).await.unwrap_err().status, Status3::BadHandle);
+        assert_eq!(client.call::<Write>(writing).await.unwrap_err().status, Status3::BadHandle);
     }
     at.sort();
     assert_eq!(at, [0, 1, 2].map(|node| farm.nfs(node)));
-    let GetDeviceInfoReply::TooSmall(enough) = device(&session, told[0].device, 20).await else {
+    let GetDeviceInfoReply::TooSmall(enough) = device(&session, data_servers[0].device, 20).await else {
         panic!("no TOOSMALL")
     };
-    assert!(matches!(device(&session, told[0].device, enough).await, GetDeviceInfoReply::Ok(_)));
+    assert!(matches!(device(&session, data_servers[0].device, enough).await, GetDeviceInfoReply::Ok(_)));
     assert_eq!(device(&session, [9; 16], 4096).await, GetDeviceInfoReply::Err(Status::NoEnt));
 
     for (refused, why) in [
@@ -104,32 +105,32 @@ async fn layouts_direct_clients_to_stripe_owners() {
     // `forebay doctor` reports a client that never requests a layout.
     let old = farm.client(0, "old").await;
     let admin = farm.admin(0).to_string();
-    let looking = tokio::task::spawn_blocking(move || {
+    let doctor_task = tokio::task::spawn_blocking(move || {
         let mut doctor = std::process::Command::new(env!("CARGO_BIN_EXE_forebay"));
         doctor.args(["doctor", "--interval", "1", "--admin", &admin]).output().unwrap()
     });
-    while !looking.is_finished() {
+    while !doctor_task.is_finished() {
         run(&old, ops::at_then("/tree/large", [ops::read(Stateid::ANONYMOUS, 4 << 20, 1024)])).await;
     }
-    let said = String::from_utf8_lossy(&looking.await.unwrap().stdout).into_owned();
-    assert!(said.contains("old (forebay ") && said.contains("nfs_layout_flexfiles"), "{said}");
-    assert!(!said.contains("a (forebay "), "a client that uses layouts is not reported: {said}");
+    let output = String::from_utf8_lossy(&doctor_task.await.unwrap().stdout).into_owned();
+    assert!(output.contains("old (forebay ") && output.contains("nfs_layout_flexfiles"), "{output}");
+    assert!(!output.contains("a (forebay "), "a client that uses layouts is not reported: {output}");
     std::os::unix::fs::chown(farm.home.path().join("tree/large"), Some(7), Some(8)).unwrap();
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
     std::fs::set_permissions(farm.home.path().join("tree/large"), private).unwrap();
-    let stranger = Session::open(&SessionOptions::new(farm.nfs(1), "b", 1000, 1000)).await.unwrap();
-    let wanted = patiently(&stranger, || layout("/tree/large", IOMODE_READ, LAYOUT_TYPE)).await;
+    let other_user = Session::open(&SessionOptions::new(farm.nfs(1), "b", 1000, 1000)).await.unwrap();
+    let wanted = run_retrying(&other_user, || layout("/tree/large", IOMODE_READ, LAYOUT_TYPE)).await;
     assert_eq!(wanted.last().unwrap().status(), Status::Access, "{}", access::READ);
 
     farm.kill(1);
-    while address_is_known(&session, &told, farm.nfs(1)).await {
+    while address_is_known(&session, &data_servers, farm.nfs(1)).await {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
     assert_eq!(servers(&session).await.len(), 2, "layouts omit a failed node");
 }
 
-async fn address_is_known(session: &Session, told: &[DataServer], gone: SocketAddr) -> bool {
-    for server in told {
+async fn address_is_known(session: &Session, layout: &[DataServer], gone: SocketAddr) -> bool {
+    for server in layout {
         if let GetDeviceInfoReply::Ok(_) = device(session, server.device, 4096).await
             && address(session, server.device).await == gone
         {

@@ -6,7 +6,7 @@
 #[allow(unused_macros, unused_imports, reason = "each test file uses what it needs")]
 mod common;
 
-mod ahead;
+mod admission;
 mod delegations;
 mod disks;
 mod encryption;
@@ -14,15 +14,15 @@ mod exports;
 mod failover;
 mod farm;
 mod fencing;
-mod forgotten;
 mod growth;
-mod holders;
 mod layouts;
-mod lives;
-mod lost;
+mod lifecycle;
+mod lock_contention;
 mod quorum;
 mod ranges;
 mod recalls;
-mod refusals;
+mod removed;
+mod restore;
 mod state;
 mod traces;
+mod write_delegations;

@@ -6,7 +6,7 @@ use forebay_proto::nfs4::{Attr, Status};
 use tokio::time::{sleep, timeout};
 
 use crate::{
-    common::{ops, patiently, status},
+    common::{ops, run_retrying, status},
     farm::Farm,
 };
 
@@ -32,7 +32,7 @@ async fn reply_waits_only_for_its_own_table_handles() {
         };
         [of("/tree"), of("/table")].concat()
     };
-    assert_eq!(patiently(&session, handles).await.last().unwrap().status(), Status::Ok);
+    assert_eq!(run_retrying(&session, handles).await.last().unwrap().status(), Status::Ok);
     farm.kill(1);
     farm.kill(2);
     sleep(Duration::from_secs(4)).await;

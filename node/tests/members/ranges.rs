@@ -6,11 +6,11 @@ use forebay_node::client::{Session, SessionOptions};
 use forebay_proto::nfs4::{LockType, Op, OpReply, Stateid, open, ops::lock::LockReply};
 
 use crate::{
-    common::{done, ops, patiently, run},
+    common::{done, ops, run, run_retrying},
     farm::Farm,
 };
 
-fn three() -> Farm {
+fn three_nodes() -> Farm {
     let mut farm = Farm::new(3);
     (0..3).for_each(|node| farm.start(node));
     farm.wait_for_ring();
@@ -35,36 +35,36 @@ fn locked(replies: &[OpReply]) -> Option<Stateid> {
 
 const BOTH: u32 = open::ACCESS_READ | open::ACCESS_WRITE;
 
-fn file(more: Op) -> Vec<Op> {
-    [ops::at("/tree/file"), vec![more]].concat()
+fn file(op: Op) -> Vec<Op> {
+    [ops::at("/tree/file"), vec![op]].concat()
 }
 
 async fn open_at(farm: &Farm, node: usize, who: &'static str) -> (forebay_node::client::Session, Stateid) {
     let session = farm.client(node, who).await;
     let opening = || ops::at_then("/tree", [ops::open(who, "file", BOTH, 0)]);
-    let stateid = opened(&patiently(&session, opening).await);
+    let stateid = opened(&run_retrying(&session, opening).await);
     (session, stateid)
 }
 
 /// A lock holder restarts and connects to another node. A client of its previous home node then requests the range.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_is_released_when_client_restarts_at_another_node() {
-    let farm = three();
+    let farm = three_nodes();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     let (a, mine) = open_at(&farm, 0, "a").await;
     let (b, theirs) = open_at(&farm, 0, "b").await;
     let lock = |stateid, who: &'static str| move || file(ops::lock(stateid, who, LockType::Write, 0, 10));
-    assert!(locked(&patiently(&a, lock(mine, "p")).await).is_some());
+    assert!(locked(&run_retrying(&a, lock(mine, "p")).await).is_some());
     let options = SessionOptions { verifier: *b"rebooted", ..SessionOptions::new(farm.nfs(1), "a", 0, 0) };
     let _again = Session::open(&options).await.unwrap();
-    let got = tokio::time::timeout(Duration::from_secs(5), patiently(&b, lock(theirs, "q"))).await;
+    let got = tokio::time::timeout(Duration::from_secs(5), run_retrying(&b, lock(theirs, "q"))).await;
     assert!(got.is_ok_and(|replies| locked(&replies).is_some()), "the lock at the previous home node must be released");
 }
 
 /// One holder of a read lock tries to upgrade it while another unlocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn denied_lock_upgrade_preserves_read_lock() {
-    let farm = three();
+    let farm = three_nodes();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     let mut broken = Vec::new();
     for node in 0..3 {
@@ -77,8 +77,8 @@ async fn denied_lock_upgrade_preserves_read_lock() {
         for round in 0..150_u64 {
             let read = |stateid, who: &'static str| move || file(ops::lock(stateid, who, LockType::Read, 0, 10));
             let write = |stateid, who: &'static str| move || file(ops::lock(stateid, who, LockType::Write, 0, 10));
-            let xl = locked(&patiently(&x, read(xo, "x")).await).expect("x should get a read lock");
-            let yl = locked(&patiently(&y, read(yo, "y")).await).expect("y should get a read lock");
+            let xl = locked(&run_retrying(&x, read(xo, "x")).await).expect("x should get a read lock");
+            let yl = locked(&run_retrying(&y, read(yo, "y")).await).expect("y should get a read lock");
             let unlock = run(&x, file(ops::locku(xl, 0, 10)));
             let upgrade = async {
                 tokio::time::sleep(Duration::from_micros(round % 20 * 50)).await;

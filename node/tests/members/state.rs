@@ -13,7 +13,7 @@ use crate::{
 const DENY_READ: u32 = 1;
 const DENY_WRITE: u32 = 2;
 
-fn three() -> Farm {
+fn three_nodes() -> Farm {
     let mut farm = Farm::new(3);
     (0..3).for_each(|node| farm.start(node));
     farm.wait_for_ring();
@@ -29,10 +29,10 @@ fn opened(replies: &[OpReply]) -> Stateid {
 }
 
 /// Retries while the server asks for a retry, as clients do.
-async fn patiently(session: &forebay_node::client::Session, ask: impl Fn() -> Vec<Op>) -> Status {
+async fn retry_status(session: &forebay_node::client::Session, make_ops: impl Fn() -> Vec<Op>) -> Status {
     let begun = Instant::now();
     loop {
-        match status(session, ask()).await {
+        match status(session, make_ops()).await {
             Status::Delay | Status::Grace if begun.elapsed() < Duration::from_secs(20) => {
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -43,21 +43,21 @@ async fn patiently(session: &forebay_node::client::Session, ask: impl Fn() -> Ve
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn share_reservations_and_locks_are_enforced_across_nodes() {
-    let farm = three();
+    let farm = three_nodes();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     let (a, b) = (farm.client(0, "a").await, farm.client(1, "b").await);
     let open = |who: &'static str, access, deny| ops::at_then("/tree", [ops::open(who, "file", access, deny)]);
 
     // No client may write while `a` has the file open with DENY_WRITE.
     let denying = opened(&done(&a, open("a", open::ACCESS_READ, DENY_WRITE)).await);
-    assert_eq!(patiently(&b, || open("b", open::ACCESS_WRITE, 0)).await, Status::ShareDenied);
+    assert_eq!(retry_status(&b, || open("b", open::ACCESS_WRITE, 0)).await, Status::ShareDenied);
     let reading = opened(&done(&b, open("b", open::ACCESS_READ, 0)).await);
     // `a` cannot deny an access that `b` already has.
     let deny_read = || open("a", open::ACCESS_READ, DENY_READ);
-    assert_eq!(patiently(&a, deny_read).await, Status::ShareDenied);
+    assert_eq!(retry_status(&a, deny_read).await, Status::ShareDenied);
     let file = || ops::at("/tree/file");
     assert_eq!(
-        patiently(&b, || open("b", open::ACCESS_WRITE, 0)).await,
+        retry_status(&b, || open("b", open::ACCESS_WRITE, 0)).await,
         Status::ShareDenied,
         "the share reservation of `a` still applies"
     );
@@ -71,7 +71,7 @@ async fn share_reservations_and_locks_are_enforced_across_nodes() {
     let lock = |stateid: Stateid, who: &'static str, first, length| {
         [file(), vec![ops::lock(Stateid { seqid: 0, ..stateid }, who, LockType::Write, first, length)]].concat()
     };
-    assert_eq!(patiently(&a, || lock(writing, "p", 0, 100)).await, Status::Ok);
+    assert_eq!(retry_status(&a, || lock(writing, "p", 0, 100)).await, Status::Ok);
     match run(&b, lock(both, "q", 50, 10)).await.last() {
         Some(OpReply::Lock(forebay_proto::nfs4::ops::lock::LockReply::Denied(by))) => {
             assert_eq!((by.offset, by.length), (0, 100));
@@ -79,21 +79,21 @@ async fn share_reservations_and_locks_are_enforced_across_nodes() {
         other => panic!("{other:?}"),
     }
     let test = || [file(), vec![ops::lockt("q", LockType::Read, 99, 1)]].concat();
-    assert_eq!(patiently(&b, test).await, Status::Denied);
-    assert_eq!(patiently(&b, || lock(both, "q", 100, 10)).await, Status::Ok);
+    assert_eq!(retry_status(&b, test).await, Status::Denied);
+    assert_eq!(retry_status(&b, || lock(both, "q", 100, 10)).await, Status::Ok);
     // CLOSE releases the locks that were taken through the open.
     done(&a, close(writing)).await;
-    assert_eq!(patiently(&b, || lock(both, "q", 0, 100)).await, Status::Ok);
+    assert_eq!(retry_status(&b, || lock(both, "q", 0, 100)).await, Status::Ok);
 }
 
 /// A client holds a lock and a share reservation when its node is killed and restarted. Both are enforced until it has
 /// reclaimed. State that it does not reclaim is released at RECLAIM_COMPLETE.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_and_share_reservations_are_enforced_during_node_restart() {
-    let mut farm = three();
+    let mut farm = three_nodes();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     farm.wait_for_voters();
-    let at_file = |more: Vec<Op>| [ops::at("/tree/file"), more].concat();
+    let at_file = |extra: Vec<Op>| [ops::at("/tree/file"), extra].concat();
     let both = open::ACCESS_READ | open::ACCESS_WRITE;
     let a = farm.client(0, "a").await;
     let mine = opened(&done(&a, ops::at_then("/tree", [ops::open("a", "file", both, DENY_READ)])).await);
@@ -101,11 +101,11 @@ async fn locks_and_share_reservations_are_enforced_during_node_restart() {
         let stateid = Stateid { seqid: 0, ..stateid };
         at_file(vec![ops::lock_or_reclaim(stateid, who, LockType::Write, first, 10, reclaim)])
     };
-    assert_eq!(patiently(&a, || lock(mine, "p", 0, false)).await, Status::Ok);
-    assert_eq!(patiently(&a, || lock(mine, "q", 100, false)).await, Status::Ok);
+    assert_eq!(retry_status(&a, || lock(mine, "p", 0, false)).await, Status::Ok);
+    assert_eq!(retry_status(&a, || lock(mine, "q", 100, false)).await, Status::Ok);
     let b = farm.client(1, "b").await;
     let reads = || ops::at_then("/tree", [ops::open("b", "file", open::ACCESS_READ, 0)]);
-    assert_eq!(patiently(&b, reads).await, Status::ShareDenied);
+    assert_eq!(retry_status(&b, reads).await, Status::ShareDenied);
     let theirs = opened(&done(&b, ops::at_then("/tree", [ops::open("b", "file", open::ACCESS_WRITE, 0)])).await);
 
     farm.kill(0);
@@ -120,32 +120,36 @@ async fn locks_and_share_reservations_are_enforced_during_node_restart() {
     farm.start(0);
     farm.wait_for_ring();
     excluded("before the client is there").await;
-    let again = farm.client_that_reclaims(0, "a").await;
+    let again = farm.reclaiming_client(0, "a").await;
     excluded("before it has reclaimed").await;
     let reopen = || at_file(vec![ops::reclaim("a", both, DENY_READ)]);
     let mine = opened(&done(&again, reopen()).await);
     excluded("before it has reclaimed its ranges").await;
-    assert_eq!(patiently(&again, || lock(mine, "p", 0, true)).await, Status::Ok);
-    assert_eq!(patiently(&b, || lock(theirs, "b", 100, false)).await, Status::Denied, "still reclaimable");
-    assert_eq!(patiently(&again, || vec![ops::reclaim_complete()]).await, Status::Ok);
+    assert_eq!(retry_status(&again, || lock(mine, "p", 0, true)).await, Status::Ok);
+    assert_eq!(retry_status(&b, || lock(theirs, "b", 100, false)).await, Status::Denied, "still reclaimable");
+    assert_eq!(retry_status(&again, || vec![ops::reclaim_complete()]).await, Status::Ok);
     excluded("since it has reclaimed").await;
-    assert_eq!(patiently(&b, || lock(theirs, "b", 100, false)).await, Status::Ok, "the unreclaimed lock is released");
+    assert_eq!(
+        retry_status(&b, || lock(theirs, "b", 100, false)).await,
+        Status::Ok,
+        "the unreclaimed lock is released"
+    );
     done(&again, at_file(vec![ops::close(Stateid { seqid: 0, ..mine })])).await;
-    assert_eq!(patiently(&b, || lock(theirs, "b", 0, false)).await, Status::Ok);
-    assert_eq!(patiently(&b, reads).await, Status::Ok);
+    assert_eq!(retry_status(&b, || lock(theirs, "b", 0, false)).await, Status::Ok);
+    assert_eq!(retry_status(&b, reads).await, Status::Ok);
 }
 
 /// With two of three nodes down, cached data is still served and mutations wait. Both recover when the nodes return.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_quorum_reads_continue_and_mutations_wait() {
-    let mut farm = three();
+    let mut farm = three_nodes();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     let session = farm.client(0, "a").await;
     let opening = ops::at_then("/tree", [ops::open("a", "file", open::ACCESS_READ | open::ACCESS_WRITE, 0)]);
     let stateid = Stateid { seqid: 0, ..opened(&done(&session, opening).await) };
     let read = || [ops::at("/tree/file"), vec![ops::read(stateid, 0, 100)]].concat();
     let write = |text: &'static [u8]| [ops::at("/tree/file"), vec![ops::write(stateid, 0, text)]].concat();
-    assert_eq!(patiently(&session, read).await, Status::Ok);
+    assert_eq!(retry_status(&session, read).await, Status::Ok);
     farm.wait_for_voters();
     farm.kill(1);
     farm.kill(2);
@@ -161,34 +165,34 @@ async fn without_quorum_reads_continue_and_mutations_wait() {
     farm.start(1);
     farm.start(2);
     farm.wait_for_ring();
-    assert_eq!(patiently(&session, || write(b"CONTENT")).await, Status::Ok);
+    assert_eq!(retry_status(&session, || write(b"CONTENT")).await, Status::Ok);
     assert_eq!(std::fs::read_to_string(farm.home.path().join("tree/file")).unwrap(), "CONTENT");
     let other = farm.client(2, "b").await;
     let replies = done(&other, [ops::at("/tree/file"), vec![ops::read(Stateid::ANONYMOUS, 0, 100)]].concat()).await;
-    let Some(OpReply::Read(Ok(told))) = replies.last() else { panic!("{replies:?}") };
-    assert_eq!(&told.data[..], b"CONTENT");
+    let Some(OpReply::Read(Ok(result))) = replies.last() else { panic!("{replies:?}") };
+    assert_eq!(&result.data[..], b"CONTENT");
 }
 
 /// A filehandle from one node is valid at every other node immediately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn filehandle_is_valid_at_every_node() {
-    let farm = three();
+    let farm = three_nodes();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     let (a, b, c) = (farm.client(0, "a").await, farm.client(1, "b").await, farm.client(2, "c").await);
     let replies = done(&a, [ops::at("/tree/file"), vec![ops::getfh()]].concat()).await;
-    let Some(OpReply::GetFh(Ok(told))) = replies.last() else { panic!("{replies:?}") };
+    let Some(OpReply::GetFh(Ok(result))) = replies.last() else { panic!("{replies:?}") };
     for session in [&b, &c] {
-        let read = vec![ops::putfh(&told.handle), ops::read(Stateid::ANONYMOUS, 0, 100), ops::getfh()];
+        let read = vec![ops::putfh(&result.handle), ops::read(Stateid::ANONYMOUS, 0, 100), ops::getfh()];
         let replies = done(session, read).await;
         let Some(OpReply::GetFh(Ok(again))) = replies.last() else { panic!("{replies:?}") };
-        assert_eq!(again.handle, told.handle);
+        assert_eq!(again.handle, result.handle);
     }
 }
 
 /// Each node is a separate NFS client of the source. Nodes that shared a client owner would end each other's sessions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_node_has_its_own_source_session() {
-    let farm = three();
+    let farm = three_nodes();
     for name in ["a", "b", "c"] {
         std::fs::write(farm.home.path().join("tree").join(name), "content").unwrap();
     }
@@ -196,9 +200,9 @@ async fn each_node_has_its_own_source_session() {
         for (node, name) in ["a", "b", "c"].into_iter().enumerate() {
             let session = farm.client(node, &format!("{name} {round}")).await;
             let writes = || ops::at_then("/tree", [ops::create("w", &format!("{name}-{round}"), open::ACCESS_WRITE)]);
-            assert_eq!(patiently(&session, writes).await, Status::Ok);
+            assert_eq!(retry_status(&session, writes).await, Status::Ok);
             let reads = || ops::at_then("/tree", [ops::lookup(name), ops::read(Stateid::ANONYMOUS, 0, 100)]);
-            assert_eq!(patiently(&session, reads).await, Status::Ok);
+            assert_eq!(retry_status(&session, reads).await, Status::Ok);
         }
     }
     for node in 0..3 {
@@ -210,21 +214,21 @@ async fn each_node_has_its_own_source_session() {
 /// A client that connects to different nodes in turn remains one client, with the same state at every node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_state_is_the_same_at_every_node() {
-    let farm = three();
+    let farm = three_nodes();
     std::fs::write(farm.home.path().join("tree/file"), "content").unwrap();
     let (mut sessions, mut clientids) = (Vec::new(), std::collections::BTreeSet::new());
     for node in [0, 1, 2, 1, 0, 2, 0] {
         let session = farm.client(node, "wanderer").await;
         clientids.insert(session.clientid);
         let writes = || ops::at_then("/tree", [ops::open("w", "file", open::ACCESS_BOTH, DENY_WRITE)]);
-        assert_eq!(patiently(&session, writes).await, Status::Ok, "at node {node}: no conflict with itself");
+        assert_eq!(retry_status(&session, writes).await, Status::Ok, "at node {node}: no conflict with itself");
         sessions.push(session);
     }
     assert_eq!(clientids.len(), 1, "{clientids:?}");
     for session in &sessions {
-        assert_eq!(patiently(session, || ops::at("/tree/file")).await, Status::Ok);
+        assert_eq!(retry_status(session, || ops::at("/tree/file")).await, Status::Ok);
     }
     let other = farm.client(1, "somebody else").await;
     let writes = || ops::at_then("/tree", [ops::open("o", "file", open::ACCESS_WRITE, 0)]);
-    assert_eq!(patiently(&other, writes).await, Status::ShareDenied);
+    assert_eq!(retry_status(&other, writes).await, Status::ShareDenied);
 }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    common::{ops, patiently},
+    common::{ops, run_retrying},
     farm::Farm,
 };
 
@@ -42,7 +42,7 @@ impl TraceService for Collector {
 }
 
 impl Collector {
-    async fn begin() -> (Self, SocketAddr) {
+    async fn start() -> (Self, SocketAddr) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let (collector, address) = (Self::default(), listener.local_addr().unwrap());
         drop(listener);
@@ -52,25 +52,25 @@ impl Collector {
     }
 
     /// The spans from a call's root down to a READ at the source, each with its node.
-    fn way_to_the_source(&self) -> Option<Vec<(String, String)>> {
+    fn path_to_source(&self) -> Option<Vec<(String, String)>> {
         let spans = self.0.lock();
         let by_id: BTreeMap<_, _> = spans.iter().map(|sent| (&sent.1.span_id, sent)).collect();
         spans.iter().filter(|(_, span)| span.name == "source READ").find_map(|last| {
             let above = |sent: &&(String, Span)| by_id.get(&sent.1.parent_span_id).copied();
-            let way: Vec<_> = std::iter::successors(Some(last), above).collect();
-            let is_one = way.iter().all(|(_, span)| span.trace_id == last.1.trace_id);
-            let is_whole =
-                way.last().is_some_and(|(_, span)| span.name == "COMPOUND" && span.parent_span_id.is_empty());
-            let crosses = way.first().map(|first| &first.0) != way.last().map(|last| &last.0);
-            let told = |(node, span): &&(String, Span)| (node.clone(), span.name.clone());
-            (is_one && is_whole && crosses).then(|| way.iter().rev().map(told).collect())
+            let path: Vec<_> = std::iter::successors(Some(last), above).collect();
+            let is_one_trace = path.iter().all(|(_, span)| span.trace_id == last.1.trace_id);
+            let is_complete =
+                path.last().is_some_and(|(_, span)| span.name == "COMPOUND" && span.parent_span_id.is_empty());
+            let crosses = path.first().map(|first| &first.0) != path.last().map(|last| &last.0);
+            let describe = |(node, span): &&(String, Span)| (node.clone(), span.name.clone());
+            (is_one_trace && is_complete && crosses).then(|| path.iter().rev().map(describe).collect())
         })
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn trace_spans_client_call_stripe_owner_and_source() {
-    let (collector, address) = Collector::begin().await;
+    let (collector, address) = Collector::start().await;
     let mut farm = Farm::new(3);
     for node in 0..3 {
         farm.start_with(node, &[format!("--otlp=http://{address}"), "--trace-ratio=1".into()]);
@@ -85,14 +85,14 @@ async fn trace_spans_client_call_stripe_owner_and_source() {
     for name in &names {
         let path = format!("/tree/{name}");
         let read = || [ops::at(&path), vec![ops::read(Stateid::ANONYMOUS, 0, 1 << 20)]].concat();
-        let replies = patiently(&session, read).await;
+        let replies = run_retrying(&session, read).await;
         assert!(matches!(replies.last(), Some(OpReply::Read(Ok(read))) if read.data.len() == 1 << 20), "{replies:?}");
     }
     // Other nodes own some of the eight files. Spans are exported within seconds.
-    farm.wait("a trace that crosses nodes", || collector.way_to_the_source().is_some());
-    let way = collector.way_to_the_source().unwrap();
-    println!("{way:?}");
-    let steps: Vec<&str> = way.iter().map(|(_, name)| name.as_str()).collect();
+    farm.wait("a trace that crosses nodes", || collector.path_to_source().is_some());
+    let path = collector.path_to_source().unwrap();
+    println!("{path:?}");
+    let steps: Vec<&str> = path.iter().map(|(_, name)| name.as_str()).collect();
     assert_eq!(steps, ["COMPOUND", "fetch chunk", "answer node", "source READ"]);
     let own = || collector.0.lock().iter().filter(|(_, span)| span.name == "READ").count();
     farm.wait("operations are steps too", || own() >= names.len());

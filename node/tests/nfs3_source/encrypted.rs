@@ -7,8 +7,8 @@ use forebay_node::{
 };
 
 use crate::{
-    common::{Lab, authority::Authority, credential, three::Client},
-    connect, up, user,
+    common::{Lab, authority::Authority, credential, nfs3_client::Client},
+    connect, user, wait_until_up,
 };
 
 #[tokio::test]
@@ -16,19 +16,19 @@ async fn source_that_requires_tls_is_accessed_over_tls() {
     let (lab, authority) = (Lab::default(), Authority::new());
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
-    encryption::begin(&running.server, &authority.files("127.0.0.1", true)).unwrap();
+    encryption::enable(&running.server, &authority.files("127.0.0.1", true)).unwrap();
     let port = running.address.port();
-    let (clear, stranger) = (connect(port, |_| ()), Authority::new().client(None));
-    let deceived = connect(port, |options| options.encrypts = Some(stranger));
+    let (clear, other_ca) = (connect(port, |_| ()), Authority::new().client(None));
+    let distrusting = connect(port, |options| options.encrypts = Some(other_ca));
     let source = connect(port, |options| options.encrypts = Some(authority.client(None)));
-    up(&source).await;
+    wait_until_up(&source).await;
     let by = user(0);
     let root = source.root(&by).await.unwrap().id;
-    let place = LookupTarget::Name(root, Bytes::from_static(b"file"));
-    let found = source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap().object.unwrap();
+    let target = LookupTarget::Name(root, Bytes::from_static(b"file"));
+    let found = source.lookup_attributes(&by, &target, LookupOptions::default()).await.unwrap().object.unwrap();
     assert_eq!(source.read(&by, &found.id, 0, 100).await.unwrap().data.bytes, "content");
     assert_ne!(clear.health(), Health::Up);
-    assert_ne!(deceived.health(), Health::Up);
+    assert_ne!(distrusting.health(), Health::Up);
     source.close().await;
 }
 
@@ -40,14 +40,14 @@ async fn mount_falls_back_to_plaintext_if_mountd_lacks_tls() {
     // Both servers share a file system and a filehandle key, and number file systems in order of first use. The root
     // filehandle of one is therefore valid at the other.
     Client::connect(running.address, credential(0)).await.mount("/data").await;
-    encryption::begin(&running.server, &authority.files("127.0.0.1", true)).unwrap();
+    encryption::enable(&running.server, &authority.files("127.0.0.1", true)).unwrap();
     let source = connect(running.address.port(), |options| {
         options.mount_port = Some(mountd.address.port());
         options.encrypts = Some(authority.client(None));
     });
-    up(&source).await;
+    wait_until_up(&source).await;
     std::fs::write(mounts.path("file"), "content").unwrap();
-    let place = LookupTarget::Name(source.root(&user(0)).await.unwrap().id, Bytes::from_static(b"file"));
-    assert!(source.lookup_attributes(&user(0), &place, LookupOptions::default()).await.unwrap().object.is_ok());
+    let target = LookupTarget::Name(source.root(&user(0)).await.unwrap().id, Bytes::from_static(b"file"));
+    assert!(source.lookup_attributes(&user(0), &target, LookupOptions::default()).await.unwrap().object.is_ok());
     source.close().await;
 }

@@ -10,7 +10,7 @@ use forebay_node::source::{
 };
 use forebay_proto::nfs3::{Lookup, Procedure, Status};
 
-use crate::{Bench, pattern, tree::Manners, user};
+use crate::{Bench, pattern, tree::Behavior, user};
 
 const ENOENT: SourceError = SourceError::Errno(libc::ENOENT);
 const EEXIST: SourceError = SourceError::Errno(libc::EEXIST);
@@ -24,24 +24,25 @@ fn mode(mode: u32) -> SetAttributes {
 }
 
 /// Configures a server with small transfer sizes and no optional attributes or features.
-fn poor(manners: &mut Manners) {
-    (manners.read_max, manners.write_max, manners.really, manners.page) = (1000, 600, 512, 7);
-    (manners.post_attributes, manners.pre_attributes, manners.plus, manners.exclusive) = (false, false, false, false);
+fn minimal(behavior: &mut Behavior) {
+    (behavior.read_max, behavior.write_max, behavior.actual_max, behavior.page) = (1000, 600, 512, 7);
+    (behavior.post_attributes, behavior.pre_attributes, behavior.plus, behavior.exclusive) =
+        (false, false, false, false);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_methods_work_with_full_and_minimal_server() {
-    for rich in [true, false] {
+    for is_full in [true, false] {
         let bench = Bench::with(
-            |manners| {
-                if !rich {
-                    poor(manners)
+            |behavior| {
+                if !is_full {
+                    minimal(behavior)
                 }
             },
             |options| options.connections = 2,
         )
         .await;
-        println!("rich: {rich}");
+        println!("rich: {is_full}");
         data(&bench).await;
         names(&bench).await;
         lists(&bench).await;
@@ -58,7 +59,7 @@ async fn all_methods_work_with_full_and_minimal_server() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn open_to_write_distinguishes_rofs_from_access_denied() {
     for (refused, errno) in [(Status::Rofs, libc::EROFS), (Status::Access, libc::EACCES)] {
-        let bench = Bench::with(|manners| manners.refuses_writes = Some(refused), |_| ()).await;
+        let bench = Bench::with(|behavior| behavior.refuses_writes = Some(refused), |_| ()).await;
         let made = bench.source.create(&user(0), &bench.root().await, b"file", false, &mode(0o444)).await.unwrap();
         let opened = bench.source.open_to_write(&user(0), &made.object.id).await;
         assert_eq!(opened, Err(SourceError::Errno(errno)));
@@ -127,15 +128,15 @@ async fn names(bench: &Bench) {
     let (from, to) = source.rename(&by, (&dir, b"link"), (&root, b"moved")).await.unwrap();
     assert!(from.attributes.unwrap().kind == FileKind::Directory && to.after > 0);
     let want = LookupOptions { access: true, read: 100, open: false };
-    let seen = source.lookup_attributes(&by, &name(root, "moved"), want).await.unwrap();
-    assert_eq!(seen.directory.unwrap().kind, FileKind::Directory);
-    let object = seen.object.unwrap();
+    let result = source.lookup_attributes(&by, &name(root, "moved"), want).await.unwrap();
+    assert_eq!(result.directory.unwrap().kind, FileKind::Directory);
+    let object = result.object.unwrap();
     assert_eq!((object.id, object.attributes.links), (file, 2));
     assert_eq!(object.data.unwrap().bytes, &pattern(3)[..]);
     assert!(object.access.unwrap().read && object.access.unwrap().write);
-    for place in [LookupTarget::Object(dir), name(root, "dir")] {
-        let there = source.lookup_attributes(&by, &place, want).await.unwrap().object.unwrap();
-        assert_eq!((there.data, there.access.unwrap().execute), (None, true));
+    for target in [LookupTarget::Object(dir), name(root, "dir")] {
+        let found = source.lookup_attributes(&by, &target, want).await.unwrap().object.unwrap();
+        assert_eq!((found.data, found.access.unwrap().execute), (None, true));
     }
     assert_eq!(source.lookup_attributes(&by, &name(root, "none"), want).await.unwrap().object.unwrap_err(), ENOENT);
     assert_eq!(source.remove(&by, &root, b"dir").await.unwrap_err(), SourceError::Errno(libc::ENOTEMPTY));
@@ -153,7 +154,7 @@ async fn lists(bench: &Bench) {
     for name in &made {
         bench.server.tree.lock().put(name, name.as_bytes());
     }
-    bench.server.tree.lock().manners.page = 7;
+    bench.server.tree.lock().behavior.page = 7;
     let (mut listed, mut cookie, mut verifier) = (Vec::new(), 0, 0);
     loop {
         let page = source.read_directory(&by, &root, cookie, verifier, 4096).await.unwrap();
@@ -172,25 +173,25 @@ async fn lists(bench: &Bench) {
     assert!(names.is_superset(&made) && names.len() == listed.len() && listed.len() == 42, "{names:?}");
     let lost = source.read_directory(&by, &root, cookie, verifier + 1, 4096).await.unwrap_err();
     assert_eq!(lost, SourceError::BadCookie);
-    let mut places: Vec<_> = listed.iter().map(|(listed, _)| name(root, listed)).collect();
-    places.push(name(root, "none"));
-    let seen = source
-        .lookup_attributes_many(&by, &places, LookupOptions { access: true, read: 10, open: false })
+    let mut targets: Vec<_> = listed.iter().map(|(listed, _)| name(root, listed)).collect();
+    targets.push(name(root, "none"));
+    let result = source
+        .lookup_attributes_many(&by, &targets, LookupOptions { access: true, read: 10, open: false })
         .await
         .unwrap();
-    for ((name, id), seen) in listed.iter().zip(&seen) {
-        let object = seen.as_ref().unwrap().object.as_ref().unwrap();
+    for ((name, id), result) in listed.iter().zip(&result) {
+        let object = result.as_ref().unwrap().object.as_ref().unwrap();
         assert_eq!(object.id, *id, "{name}");
         if made.contains(name) {
             assert_eq!(object.data.as_ref().unwrap().bytes, name.as_bytes());
         }
     }
-    assert_eq!(seen.last().unwrap().as_ref().unwrap().object, Err(ENOENT));
+    assert_eq!(result.last().unwrap().as_ref().unwrap().object, Err(ENOENT));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn readdir_continues_past_page_of_only_dot_entries() {
-    let bench = Bench::with(|manners| manners.page = 1, |_| ()).await;
+    let bench = Bench::with(|behavior| behavior.page = 1, |_| ()).await;
     bench.server.tree.lock().put("one", b"");
     let root = bench.root().await;
     let page = bench.source.read_directory(&user(0), &root, 0, 0, 4096).await.unwrap();
@@ -219,27 +220,27 @@ async fn cached_attributes_save_round_trips() {
     since();
     bench.source.read(&by, &file, 0, 100).await.unwrap();
     assert_eq!(since(), 1, "only READ, since the file's attributes are cached");
-    let places: Vec<_> = (0..100).map(|number| name(root, &format!("n{number}"))).collect();
-    bench.source.lookup_attributes_many(&by, &places, LookupOptions::default()).await.unwrap();
+    let targets: Vec<_> = (0..100).map(|number| name(root, &format!("n{number}"))).collect();
+    bench.source.lookup_attributes_many(&by, &targets, LookupOptions::default()).await.unwrap();
     assert_eq!(since(), 100);
     let kinds = bench.source.counters().snapshot();
     assert_eq!((kinds.kind(Kind::Lookup).retries, kinds.kind(Kind::Read).calls), (0, 2));
     // The attributes of an uncached directory are fetched once, not once for each name.
     bench.server.tree.lock().generation = 2;
-    let old = bench.source.lookup_attributes_many(&by, &places, LookupOptions::default()).await.unwrap();
-    assert!(old.iter().all(|seen| seen.as_ref().err() == Some(&SourceError::Stale)));
+    let old = bench.source.lookup_attributes_many(&by, &targets, LookupOptions::default()).await.unwrap();
+    assert!(old.iter().all(|result| result.as_ref().err() == Some(&SourceError::Stale)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_carry_user_credential_with_at_most_sixteen_groups() {
     let bench = Bench::new().await;
     let root = bench.root().await;
-    bench.server.forget_calls();
+    bench.server.clear_calls();
     let user = Credentials { uid: 1234, gid: 5, groups: (0..40).collect::<Vec<_>>().into() };
     let by = RequestContext { user, purpose: Purpose::Ahead };
     let _ = bench.source.lookup_attributes(&by, &name(root, "x"), LookupOptions::default()).await.unwrap();
     let knobs = bench.server.knobs.lock();
-    let call = knobs.arrived.iter().find(|call| call.procedure == Lookup::NUMBER).unwrap();
+    let call = knobs.received.iter().find(|call| call.procedure == Lookup::NUMBER).unwrap();
     assert_eq!((call.uid, call.groups), (1234, 16));
 }
 
@@ -248,7 +249,7 @@ async fn pre_operation_change_attribute_reveals_out_of_band_changes() {
     let bench = Bench::new().await;
     let (source, by, root) = (&bench.source, user(0), bench.root().await);
     let none = SetAttributes::default();
-    let mut known = source.root(&by).await.unwrap().attributes.change;
+    let mut attrs = source.root(&by).await.unwrap().attributes.change;
     for round in 0..6 {
         let other = round % 2 == 1;
         if other {
@@ -261,9 +262,9 @@ async fn pre_operation_change_attribute_reveals_out_of_band_changes() {
             _ => source.remove(&by, &root, format!("mine{}", round - 2).as_bytes()).await.unwrap(),
         };
         assert!(change.atomic && change.after > change.before);
-        assert_eq!(change.before == known, !other, "round {round}");
+        assert_eq!(change.before == attrs, !other, "round {round}");
         assert_eq!(change.attributes.unwrap().change, change.after);
-        known = change.after;
+        attrs = change.after;
     }
     let file = bench.find(root, "mine0").await;
     let first = source.write(&by, &file, 0, Bytes::from_static(b"a"), false).await.unwrap().changed;
@@ -272,8 +273,8 @@ async fn pre_operation_change_attribute_reveals_out_of_band_changes() {
     let set = source.set_attributes(&by, &file, &mode(0o600)).await.unwrap();
     assert_eq!(set.before, Some(second.attributes.change));
     // A write that is split into concurrent pieces has no single pre-operation change attribute.
-    bench.server.tree.lock().manners.write_max = 1000;
-    let pieces = connect_again(&bench).await;
+    bench.server.tree.lock().behavior.write_max = 1000;
+    let pieces = reconnect(&bench).await;
     let root = pieces.root(&by).await.unwrap().id;
     let object =
         pieces.lookup_attributes(&by, &name_of(root, "mine0"), LookupOptions::default()).await.unwrap().object.unwrap();
@@ -285,8 +286,8 @@ fn name_of(dir: ObjectId, text: &str) -> LookupTarget {
     name(dir, text)
 }
 
-async fn connect_again(bench: &Bench) -> std::sync::Arc<forebay_node::source::nfs3::Nfs3Source> {
+async fn reconnect(bench: &Bench) -> std::sync::Arc<forebay_node::source::nfs3::Nfs3Source> {
     let source = crate::connect(bench.server.address.port(), |_| ());
-    crate::up(&source).await;
+    crate::wait_until_up(&source).await;
     source
 }

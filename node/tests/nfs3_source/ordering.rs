@@ -39,9 +39,9 @@ async fn read_data_is_never_older_than_its_attributes() {
     println!("seed {seed:#x}");
     for (percent, pieces) in [(0, false), (30, false), (30, true), (100, false), (100, true)] {
         let bench = Bench::with(
-            |manners| {
+            |behavior| {
                 if pieces {
-                    manners.read_max = 512
+                    behavior.read_max = 512
                 }
             },
             |_| (),
@@ -54,14 +54,14 @@ async fn read_data_is_never_older_than_its_attributes() {
             u64::from(changed.seconds) * 1_000_000_000 + u64::from(changed.nanoseconds)
         };
         versions.lock().insert(0, change(&bench.server.tree.lock()));
-        let (seen, mut version, mut random) = (versions.clone(), 0_u8, Random(seed));
+        let (history, mut version, mut random) = (versions.clone(), 0_u8, Random(seed));
         let writes = Arc::new(AtomicUsize::new(0));
         let wrote = writes.clone();
-        bench.server.tree.lock().meanwhile = Some(Box::new(move |tree, procedure| {
+        bench.server.tree.lock().hook = Some(Box::new(move |tree, procedure| {
             if procedure == Read::NUMBER && random.below(100) < percent && version < 250 {
                 version += 1;
                 tree.overwrite(id, &[version; 2000]);
-                seen.lock().insert(version, change(tree));
+                history.lock().insert(version, change(tree));
                 wrote.fetch_add(1, Ordering::Relaxed);
             }
         }));
@@ -72,9 +72,9 @@ async fn read_data_is_never_older_than_its_attributes() {
                 let read = bench.source.read(&by, &file, 0, 2000).await.unwrap();
                 (read.attributes, read.data)
             } else {
-                let place = LookupTarget::Name(root, Bytes::from_static(b"file"));
+                let target = LookupTarget::Name(root, Bytes::from_static(b"file"));
                 let want = LookupOptions { access: true, read: 500, open: false };
-                let object = bench.source.lookup_attributes(&by, &place, want).await.unwrap().object.unwrap();
+                let object = bench.source.lookup_attributes(&by, &target, want).await.unwrap().object.unwrap();
                 (object.attributes, object.data.unwrap())
             };
             for byte in data.bytes.iter() {
@@ -98,33 +98,33 @@ async fn enoent_is_returned_with_pre_lookup_directory_attributes() {
     let bench = Bench::new().await;
     let (root, by) = (bench.root().await, user(0));
     let before = bench.source.root(&by).await.unwrap().attributes.change;
-    bench.server.tree.lock().meanwhile = Some(Box::new(|tree, procedure| {
+    bench.server.tree.lock().hook = Some(Box::new(|tree, procedure| {
         if procedure == Lookup::NUMBER && tree.named("late").is_none() {
             tree.put("late", b"");
         }
     }));
-    let place = LookupTarget::Name(root, Bytes::from_static(b"late"));
-    let seen = bench.source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap();
-    let told = seen.directory.unwrap().change;
-    match seen.object {
+    let target = LookupTarget::Name(root, Bytes::from_static(b"late"));
+    let result = bench.source.lookup_attributes(&by, &target, LookupOptions::default()).await.unwrap();
+    let dir_change = result.directory.unwrap().change;
+    match result.object {
         // The lookup was retried because the directory had changed.
-        Ok(_) => assert!(told > before),
-        Err(SourceError::Errno(libc::ENOENT)) => assert_eq!(told, before),
+        Ok(_) => assert!(dir_change > before),
+        Err(SourceError::Errno(libc::ENOENT)) => assert_eq!(dir_change, before),
         Err(other) => panic!("{other}"),
     }
     assert_eq!(bench.server.calls_of(Lookup::NUMBER), 2);
     // If the name never exists and the directory changes continuously, the older attributes are finally returned.
     let mut number = 0;
-    bench.server.tree.lock().meanwhile = Some(Box::new(move |tree, procedure| {
+    bench.server.tree.lock().hook = Some(Box::new(move |tree, procedure| {
         if procedure == Lookup::NUMBER {
             number += 1;
             tree.put(&format!("other{number}"), b"");
         }
     }));
-    let place = LookupTarget::Name(root, Bytes::from_static(b"never"));
-    let seen = bench.source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap();
+    let target = LookupTarget::Name(root, Bytes::from_static(b"never"));
+    let result = bench.source.lookup_attributes(&by, &target, LookupOptions::default()).await.unwrap();
     let now = bench.source.root(&by).await.unwrap().attributes.change;
-    assert!(seen.object.is_err() && seen.directory.unwrap().change < now);
+    assert!(result.object.is_err() && result.directory.unwrap().change < now);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -132,7 +132,7 @@ async fn listing_is_returned_with_pre_readdir_directory_attributes() {
     let bench = Bench::new().await;
     let (root, by) = (bench.root().await, user(0));
     let mut number = 0;
-    bench.server.tree.lock().meanwhile = Some(Box::new(move |tree, procedure| {
+    bench.server.tree.lock().hook = Some(Box::new(move |tree, procedure| {
         if procedure == ReadDirPlus::NUMBER {
             number += 1;
             tree.put(&format!("n{number}"), b"");
@@ -156,15 +156,15 @@ async fn read_does_not_return_outdated_cached_attributes() {
     let (root, by) = (bench.root().await, user(0));
     let file = bench.find(root, "file").await;
     bench.server.tree.lock().overwrite(id, b"newer");
-    bench.server.tree.lock().manners.post_attributes = false;
+    bench.server.tree.lock().behavior.post_attributes = false;
     let read = bench.source.read(&by, &file, 0, 100).await.unwrap();
     assert_eq!((&read.data.bytes[..], read.attributes.size), (&b"newer"[..], 5));
     bench.server.tree.lock().overwrite(id, &pattern(9));
-    let seen = bench
+    let result = bench
         .source
         .lookup_attributes(&by, &LookupTarget::Object(file), LookupOptions { access: true, read: 100, open: false })
         .await
         .unwrap();
-    let object = seen.object.unwrap();
+    let object = result.object.unwrap();
     assert_eq!((object.attributes.size, object.data.unwrap().bytes.len()), (9, 9));
 }

@@ -14,7 +14,7 @@ use forebay_node::source::{
     remote::{LookupOptions, LookupTarget, RemoteSource},
 };
 
-use crate::{pattern, up, user};
+use crate::{pattern, user, wait_until_up};
 
 fn target() -> Option<Nfs3Options> {
     let text = std::env::var("FOREBAY_TEST_NFS3").ok()?;
@@ -31,7 +31,7 @@ async fn all_methods_work_against_real_server() {
     let _ = tracing_subscriber::fmt().with_env_filter("forebay_node=debug").try_init();
     let options = target().expect("FOREBAY_TEST_NFS3 is host:port:mountport:/path");
     let source = Nfs3Source::connect(options, Arc::new(SourceCounters::new("real")));
-    up(&source).await;
+    wait_until_up(&source).await;
     all(&source).await;
     for row in source.counters().snapshot().kinds {
         println!("{:?}: {} calls, {} errors, {} again", row.kind, row.calls, row.errors, row.retries);
@@ -110,9 +110,13 @@ async fn names(source: &Nfs3Source, dir: ObjectId, file: ObjectId) {
     println!("device: {:?}", source.make(&by, &dir, b"null", &null, &none).await.map(|made| made.object.attributes));
     let _ = source.remove(&by, &dir, b"null").await;
     let want = LookupOptions { access: true, read: 100, open: false };
-    let seen = source.lookup_attributes(&by, &LookupTarget::Name(dir, "moved".into()), want).await.unwrap();
-    println!("look: {:?} {:?}", seen.directory, seen.object.as_ref().map(|object| (&object.attributes, object.access)));
-    let object = seen.object.unwrap();
+    let result = source.lookup_attributes(&by, &LookupTarget::Name(dir, "moved".into()), want).await.unwrap();
+    println!(
+        "look: {:?} {:?}",
+        result.directory,
+        result.object.as_ref().map(|object| (&object.attributes, object.access))
+    );
+    let object = result.object.unwrap();
     assert_eq!((object.id, object.data.unwrap().bytes.len(), object.attributes.links), (file, 100, 2));
     let none = source.lookup_attributes(&by, &LookupTarget::Name(dir, "none".into()), want).await.unwrap();
     assert_eq!(none.object.unwrap_err(), SourceError::Errno(libc::ENOENT));
@@ -137,13 +141,13 @@ async fn names(source: &Nfs3Source, dir: ObjectId, file: ObjectId) {
     assert_eq!(changed.attributes.modified, time);
     let denied = source.read(&user(1001), &file, 0, 10).await.unwrap_err();
     assert_eq!(denied, SourceError::Errno(libc::EACCES));
-    let seen = source
+    let result = source
         .lookup_attributes(&user(1001), &LookupTarget::Name(dir, "moved".into()), want)
         .await
         .unwrap()
         .object
         .unwrap();
-    assert!(seen.data.is_none() && !seen.access.unwrap().read);
+    assert!(result.data.is_none() && !result.access.unwrap().read);
     source.read(&user(1000), &file, 0, 10).await.unwrap();
     let cut = SetAttributes { size: Some(10), ..SetAttributes::default() };
     assert_eq!(source.set_attributes(&by, &file, &cut).await.unwrap().attributes.size, 10);
@@ -172,16 +176,16 @@ async fn listing(source: &Nfs3Source, dir: ObjectId) {
     println!("{} entries in {pages} pages", listed.len());
     assert_eq!(listed.len(), 300 + 3);
     println!("a wrong cookie: {:?}", source.read_directory(&by, &dir, 12_345, 6, 4096).await.map(|page| page.eof));
-    let places: Vec<_> = listed.iter().map(|(name, _)| LookupTarget::Name(dir, name.clone().into())).collect();
+    let targets: Vec<_> = listed.iter().map(|(name, _)| LookupTarget::Name(dir, name.clone().into())).collect();
     let (before, begun) = (source.counters().snapshot().round_trips, Instant::now());
-    let seen = source
-        .lookup_attributes_many(&by, &places, LookupOptions { access: true, read: 4096, open: false })
+    let result = source
+        .lookup_attributes_many(&by, &targets, LookupOptions { access: true, read: 4096, open: false })
         .await
         .unwrap();
     let calls = source.counters().snapshot().round_trips - before;
-    println!("{} places in {calls} calls and {:?}", places.len(), begun.elapsed());
-    for ((name, id), seen) in listed.iter().zip(seen) {
-        assert_eq!(seen.unwrap().object.unwrap().id, *id, "{name}");
+    println!("{} places in {calls} calls and {:?}", targets.len(), begun.elapsed());
+    for ((name, id), result) in listed.iter().zip(result) {
+        assert_eq!(result.unwrap().object.unwrap().id, *id, "{name}");
     }
     for (name, _) in &listed {
         source.remove(&by, &dir, name.as_bytes()).await.unwrap();

@@ -12,7 +12,7 @@ use forebay_proto::nfs3::{
     Create, GetAttr, Link, Mkdir, Procedure, Read, Remove, Rename, Rmdir, SetAttr, Status, Symlink, Write,
 };
 
-use crate::{Bench, CALL_TIMEOUT, connect, server::Server, until, up, user};
+use crate::{Bench, CALL_TIMEOUT, connect, server::Server, until, user, wait_until_up};
 
 /// Each mutation is executed, then its reply is lost with all connections. It must succeed and take effect once,
 /// whether or not the server has a duplicate request cache.
@@ -20,17 +20,17 @@ use crate::{Bench, CALL_TIMEOUT, connect, server::Server, until, up, user};
 async fn mutation_with_lost_reply_succeeds_exactly_once() {
     for remembers in [true, false] {
         let bench = Bench::new().await;
-        bench.server.knobs.lock().remembers = remembers;
+        bench.server.knobs.lock().has_drc = remembers;
         let (source, by, root, none) = (&bench.source, user(0), bench.root().await, SetAttributes::default());
         let lose = |procedure: u32| {
-            bench.server.forget_calls();
+            bench.server.clear_calls();
             bench.server.knobs.lock().lose_reply_of = Some(procedure);
         };
         // A retransmission has the same XID.
         let sent_twice = |procedure: u32| {
             let knobs = bench.server.knobs.lock();
             let xids: Vec<_> =
-                knobs.arrived.iter().filter(|call| call.procedure == procedure).map(|call| call.xid).collect();
+                knobs.received.iter().filter(|call| call.procedure == procedure).map(|call| call.xid).collect();
             assert!(xids.len() == 2 && xids[0] == xids[1], "{procedure}: {xids:?}");
         };
         lose(Create::NUMBER);
@@ -117,7 +117,8 @@ async fn genuine_error_is_returned_after_retransmission() {
 /// The server restarts between two pieces of one write, so a piece is lost whichever verifier is returned.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pieces_with_different_write_verifiers_are_rewritten_as_stable() {
-    let bench = Bench::with(|manners| (manners.write_max, manners.restarts_after_write) = (4096, true), |_| ()).await;
+    let bench =
+        Bench::with(|behavior| (behavior.write_max, behavior.restarts_after_write) = (4096, true), |_| ()).await;
     bench.server.tree.lock().put("file", b"");
     let file = bench.find(bench.root().await, "file").await;
     let written = bench.source.write(&user(0), &file, 0, vec![1; 16 << 10].into(), false).await.unwrap();
@@ -131,17 +132,17 @@ async fn jukebox_replies_are_retried() {
     let (source, by, root) = (&bench.source, user(0), bench.root().await);
     let file = bench.find(root, "file").await;
     bench.server.knobs.lock().jukebox.insert(Read::NUMBER, 3);
-    bench.server.forget_calls();
+    bench.server.clear_calls();
     assert_eq!(source.read(&by, &file, 0, 10).await.unwrap().data.bytes, "data");
-    let xids: Vec<_> = bench.server.knobs.lock().arrived.iter().map(|call| call.xid).collect();
+    let xids: Vec<_> = bench.server.knobs.lock().received.iter().map(|call| call.xid).collect();
     assert_eq!(xids.len(), 4);
     assert!(xids.windows(2).all(|pair| pair[0] != pair[1]), "each retry after JUKEBOX has a new XID: {xids:?}");
     // A lookup includes file data only if the server can return it at once.
     bench.server.knobs.lock().jukebox.insert(Read::NUMBER, 1000);
     let want = LookupOptions { access: true, read: 10, open: false };
-    let seen =
+    let result =
         source.lookup_attributes(&by, &LookupTarget::Name(root, Bytes::from_static(b"file")), want).await.unwrap();
-    assert_eq!(seen.object.unwrap().data, None);
+    assert_eq!(result.object.unwrap().data, None);
     assert_eq!(source.read(&by, &file, 0, 10).await.unwrap_err(), SourceError::Unavailable);
     // A mutation is retried indefinitely, beyond any deadline.
     bench.server.knobs.lock().jukebox.insert(Remove::NUMBER, 9);
@@ -156,9 +157,9 @@ async fn stalled_source_times_out_then_fails_fast_and_recovers() {
     let (source, by, root) = (bench.source.clone(), user(0), bench.root().await);
     bench.server.stall(true);
     let begun = Instant::now();
-    let place = LookupTarget::Object(root);
+    let target = LookupTarget::Object(root);
     assert_eq!(
-        source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap_err(),
+        source.lookup_attributes(&by, &target, LookupOptions::default()).await.unwrap_err(),
         SourceError::Unavailable
     );
     let took = begun.elapsed();
@@ -168,7 +169,7 @@ async fn stalled_source_times_out_then_fails_fast_and_recovers() {
     // Only the first call waits for the timeout. Clients walking a cached tree would otherwise wait at every step.
     for _ in 0..20 {
         assert_eq!(
-            source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap_err(),
+            source.lookup_attributes(&by, &target, LookupOptions::default()).await.unwrap_err(),
             SourceError::Unavailable
         );
     }
@@ -182,8 +183,8 @@ async fn stalled_source_times_out_then_fails_fast_and_recovers() {
     assert!(!changing.is_finished());
     bench.server.stall(false);
     assert!(changing.await.unwrap().unwrap().created);
-    up(&source).await;
-    source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap();
+    wait_until_up(&source).await;
+    source.lookup_attributes(&by, &target, LookupOptions::default()).await.unwrap();
     assert!(!source.counters().snapshot().kinds.is_empty());
 }
 
@@ -197,7 +198,7 @@ async fn source_down_at_startup_is_connected_later() {
     assert_eq!(source.root(&user(0)).await.unwrap_err(), SourceError::Unavailable);
     assert!(begun.elapsed() < CALL_TIMEOUT, "{:?}", begun.elapsed());
     let server = Server::start_at(address).await;
-    up(&source).await;
+    wait_until_up(&source).await;
     assert_eq!(source.root(&user(0)).await.unwrap().attributes.fileid, 1);
     assert!(source.counters().snapshot().up);
     drop(server);
@@ -247,14 +248,14 @@ async fn mutation_is_retransmitted_if_reply_is_lost_on_live_connection() {
         match source.lookup_attributes(&by, &LookupTarget::Object(root), LookupOptions::default()).await {
             // A stall can outlast the short call timeout.
             Err(SourceError::Unavailable) if begun.elapsed() >= timeout => {}
-            seen => assert!(seen.unwrap().object.is_ok()),
+            result => assert!(result.unwrap().object.is_ok()),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     removing.await.unwrap().unwrap();
     let knobs = bench.server.knobs.lock();
     let xids: Vec<_> =
-        knobs.arrived.iter().filter(|call| call.procedure == Remove::NUMBER).map(|call| call.xid).collect();
+        knobs.received.iter().filter(|call| call.procedure == Remove::NUMBER).map(|call| call.xid).collect();
     assert!(xids.len() == 2 && xids[0] == xids[1], "{xids:?}");
     assert_eq!(source.counters().snapshot().connections, 1);
 }
@@ -266,12 +267,12 @@ async fn cancelled_calls_release_their_slots() {
     let (source, by, root) = (bench.source.clone(), user(0), bench.root().await);
     bench.server.stall(true);
     for _ in 0..20 {
-        let place = LookupTarget::Object(root);
-        let look = source.lookup_attributes(&by, &place, LookupOptions::default());
-        assert!(tokio::time::timeout(Duration::from_millis(20), look).await.is_err());
+        let target = LookupTarget::Object(root);
+        let lookup = source.lookup_attributes(&by, &target, LookupOptions::default());
+        assert!(tokio::time::timeout(Duration::from_millis(20), lookup).await.is_err());
     }
     bench.server.stall(false);
-    bench.server.forget_calls();
+    bench.server.clear_calls();
     source.lookup_attributes(&by, &LookupTarget::Object(root), LookupOptions::default()).await.unwrap().object.unwrap();
     assert!(bench.server.calls_of(GetAttr::NUMBER) >= 1);
 }
@@ -282,7 +283,7 @@ async fn a_slow_write_does_not_undo_a_later_one() {
     let bench = Bench::with(|_| (), |options| options.call_timeout = Duration::from_secs(1)).await;
     let (source, by, root) = (&bench.source, user(0), bench.root().await);
     let made = source.create(&by, &root, b"file", false, &SetAttributes::default()).await.unwrap();
-    bench.server.forget_calls();
+    bench.server.clear_calls();
     bench.server.knobs.lock().slow = Some((Write::NUMBER, Duration::from_secs(4)));
     let began = Instant::now();
     source.write(&by, &made.object.id, 0, Bytes::from_static(b"old"), true).await.unwrap();

@@ -19,7 +19,7 @@ use crate::tree::Tree;
 
 /// A received call.
 #[derive(Clone, Debug)]
-pub struct Arrived {
+pub struct ReceivedCall {
     pub xid: u32,
     pub procedure: u32,
     pub uid: u32,
@@ -35,14 +35,14 @@ pub struct Knobs {
     /// The number of calls of each procedure that get NFS3ERR_JUKEBOX.
     pub jukebox: HashMap<u32, usize>,
     /// Whether the server has a duplicate request cache, keyed by XID.
-    pub remembers: bool,
+    pub has_drc: bool,
     /// The error with which MNT is refused.
     pub refuse_mount: Option<Status>,
-    pub arrived: Vec<Arrived>,
+    pub received: Vec<ReceivedCall>,
     pub mounts: usize,
     /// Delays the execution of the next call of this procedure.
     pub slow: Option<(u32, std::time::Duration)>,
-    kept: HashMap<u32, Bytes>,
+    drc: HashMap<u32, Bytes>,
 }
 
 pub struct Server {
@@ -100,11 +100,11 @@ impl Server {
     }
 
     pub fn calls_of(&self, procedure: u32) -> usize {
-        self.knobs.lock().arrived.iter().filter(|call| call.procedure == procedure).count()
+        self.knobs.lock().received.iter().filter(|call| call.procedure == procedure).count()
     }
 
-    pub fn forget_calls(&self) {
-        self.knobs.lock().arrived.clear();
+    pub fn clear_calls(&self) {
+        self.knobs.lock().received.clear();
     }
 }
 
@@ -125,7 +125,7 @@ async fn serve(
             if let Some((_, time)) = slow {
                 tokio::time::sleep(time).await;
             }
-            let Some(reply) = answer(record, &tree, &knobs) else {
+            let Some(reply) = handle_call(record, &tree, &knobs) else {
                 cut.send_modify(|cut| *cut += 1);
                 return Ok(());
             };
@@ -141,7 +141,7 @@ async fn serve(
 }
 
 /// Returns the reply. `None` drops it and closes the connection; an empty reply drops only the reply.
-fn answer(record: Bytes, tree: &Mutex<Tree>, knobs: &Mutex<Knobs>) -> Option<Bytes> {
+fn handle_call(record: Bytes, tree: &Mutex<Tree>, knobs: &Mutex<Knobs>) -> Option<Bytes> {
     let rpc::Call { header, mut arguments } = rpc::Call::decode(Reader::new(record)).unwrap();
     let (xid, procedure) = (header.xid, header.procedure);
     let mut writer = Writer::new();
@@ -151,11 +151,11 @@ fn answer(record: Bytes, tree: &Mutex<Tree>, knobs: &Mutex<Knobs>) -> Option<Byt
         if let mount::Call::Mnt(path) = mount::Call::decode(procedure, &mut arguments).unwrap().unwrap() {
             knobs.mounts += 1;
             let refuse = knobs.refuse_mount.or((&path[..] != b"/data").then_some(Status::NoEnt));
-            let told = match refuse {
+            let result = match refuse {
                 Some(status) => Err(Failed { status, told: () }),
                 None => Ok(mount::MountOk { root: tree.lock().handle(1), flavors: List::new(vec![1]).unwrap() }),
             };
-            mount::Reply::Mnt(told).encode(&mut writer);
+            mount::Reply::Mnt(result).encode(&mut writer);
         }
         return Some(writer.finish().to_bytes());
     }
@@ -167,27 +167,27 @@ fn answer(record: Bytes, tree: &Mutex<Tree>, knobs: &Mutex<Knobs>) -> Option<Byt
         Credential::Sys(sys) => (sys.uid, sys.groups.len()),
         other => panic!("{other:?}"),
     };
-    knobs.arrived.push(Arrived { xid, procedure, uid, groups });
+    knobs.received.push(ReceivedCall { xid, procedure, uid, groups });
     ReplyHeader::Accepted(AcceptStatus::Success).encode(xid, &mut writer);
     let call = Call::decode(procedure, &mut arguments).unwrap().unwrap();
     arguments.finish().unwrap();
-    let again = knobs.remembers.then(|| knobs.kept.get(&xid).cloned()).flatten();
+    let again = knobs.has_drc.then(|| knobs.drc.get(&xid).cloned()).flatten();
     let reply = match again {
-        Some(kept) => kept,
+        Some(cached) => cached,
         None => {
-            let tired = knobs.jukebox.get_mut(&procedure).filter(|left| **left > 0);
-            let told = match tired {
+            let jukebox_left = knobs.jukebox.get_mut(&procedure).filter(|left| **left > 0);
+            let result = match jukebox_left {
                 Some(left) => {
                     *left -= 1;
                     jukebox(&call)
                 }
                 None => tree.lock().run(&call),
             };
-            told.encode(&mut writer);
+            result.encode(&mut writer);
             writer.finish().to_bytes()
         }
     };
-    knobs.kept.insert(xid, reply.clone());
+    knobs.drc.insert(xid, reply.clone());
     if knobs.swallow_reply_of == Some(procedure) {
         knobs.swallow_reply_of = None;
         return Some(Bytes::new());

@@ -38,11 +38,11 @@ pub struct Node {
 
 /// The server's transfer limits and optional features.
 #[derive(Clone, Copy, Debug)]
-pub struct Manners {
+pub struct Behavior {
     pub read_max: u32,
     pub write_max: u32,
     /// The actual byte limit of READ and WRITE, regardless of FSINFO.
-    pub really: usize,
+    pub actual_max: usize,
     pub post_attributes: bool,
     pub pre_attributes: bool,
     pub plus: bool,
@@ -56,27 +56,27 @@ pub struct Manners {
 }
 
 /// A hook that runs between a procedure and the reading of its post-operation attributes.
-pub type Meanwhile = Box<dyn FnMut(&mut Tree, u32) + Send>;
+pub type Hook = Box<dyn FnMut(&mut Tree, u32) + Send>;
 
 pub struct Tree {
     pub nodes: BTreeMap<u64, Node>,
     pub generation: u64,
-    pub manners: Manners,
-    pub meanwhile: Option<Meanwhile>,
+    pub behavior: Behavior,
+    pub hook: Option<Hook>,
     clock: u32,
     next: u64,
 }
 
-type Wanted<T> = Result<T, Status>;
+type NfsResult<T> = Result<T, Status>;
 /// Cookie, name and node of some entries, and whether they are the last.
-type Listed = (Vec<(u64, Vec<u8>, u64)>, bool);
+type DirPage = (Vec<(u64, Vec<u8>, u64)>, bool);
 
 impl Tree {
     pub fn new() -> Self {
-        let manners = Manners {
+        let behavior = Behavior {
             read_max: 1 << 20,
             write_max: 1 << 20,
-            really: usize::MAX,
+            actual_max: usize::MAX,
             post_attributes: true,
             pre_attributes: true,
             plus: true,
@@ -85,7 +85,7 @@ impl Tree {
             refuses_writes: None,
             restarts_after_write: false,
         };
-        let mut tree = Self { nodes: BTreeMap::new(), generation: 1, manners, meanwhile: None, clock: 0, next: 1 };
+        let mut tree = Self { nodes: BTreeMap::new(), generation: 1, behavior, hook: None, clock: 0, next: 1 };
         tree.add(Content::Directory(BTreeMap::new()), &Sattr { mode: Some(0o755), ..Sattr::default() });
         tree
     }
@@ -141,15 +141,15 @@ impl Tree {
         FileHandle::new(bytes).unwrap()
     }
 
-    fn id(&self, handle: &FileHandle) -> Wanted<u64> {
+    fn id(&self, handle: &FileHandle) -> NfsResult<u64> {
         let bytes: &[u8; 16] = handle.as_bytes().as_ref().try_into().map_err(|_| Status::BadHandle)?;
         let (generation, id) = bytes.split_at(8);
         let id = u64::from_be_bytes(id.try_into().unwrap());
-        let known = generation == self.generation.to_be_bytes() && self.nodes.contains_key(&id);
-        if known { Ok(id) } else { Err(Status::Stale) }
+        let is_current = generation == self.generation.to_be_bytes() && self.nodes.contains_key(&id);
+        if is_current { Ok(id) } else { Err(Status::Stale) }
     }
 
-    fn directory(&mut self, id: u64) -> Wanted<&mut BTreeMap<Vec<u8>, u64>> {
+    fn directory(&mut self, id: u64) -> NfsResult<&mut BTreeMap<Vec<u8>, u64>> {
         match self.nodes.get_mut(&id).map(|node| &mut node.content) {
             Some(Content::Directory(names)) => Ok(names),
             _ => Err(Status::NotDir),
@@ -181,13 +181,13 @@ impl Tree {
         })
     }
 
-    fn post(&self, id: Wanted<u64>) -> Option<Fattr> {
-        if self.manners.post_attributes { self.fattr(id.ok()?) } else { None }
+    fn post(&self, id: NfsResult<u64>) -> Option<Fattr> {
+        if self.behavior.post_attributes { self.fattr(id.ok()?) } else { None }
     }
 
-    fn pre(&self, id: Wanted<u64>) -> Option<WccAttr> {
-        let told = self.fattr(id.ok()?).filter(|_| self.manners.pre_attributes)?;
-        Some(WccAttr { size: told.size, modified: told.modified, changed: told.changed })
+    fn pre(&self, id: NfsResult<u64>) -> Option<WccAttr> {
+        let attrs = self.fattr(id.ok()?).filter(|_| self.behavior.pre_attributes)?;
+        Some(WccAttr { size: attrs.size, modified: attrs.modified, changed: attrs.changed })
     }
 
     /// Replaces a file's data, as another client would.
@@ -199,7 +199,7 @@ impl Tree {
 
     /// Creates a file in the root, as another client would.
     pub fn put(&mut self, name: &str, data: &[u8]) -> u64 {
-        self.enter(1, name.as_bytes(), Content::File(data.to_vec()), &Sattr { mode: Some(0o644), ..Sattr::default() })
+        self.insert(1, name.as_bytes(), Content::File(data.to_vec()), &Sattr { mode: Some(0o644), ..Sattr::default() })
             .unwrap()
     }
 
@@ -216,7 +216,7 @@ impl Tree {
         (node.modified, node.changed) = (now, now);
     }
 
-    fn enter(&mut self, dir: u64, name: &[u8], content: Content, set: &Sattr) -> Wanted<u64> {
+    fn insert(&mut self, dir: u64, name: &[u8], content: Content, set: &Sattr) -> NfsResult<u64> {
         if self.directory(dir)?.contains_key(name) {
             return Err(Status::Exist);
         }
@@ -226,7 +226,7 @@ impl Tree {
         Ok(id)
     }
 
-    fn lookup(&mut self, at: &DirOpArgs) -> Wanted<u64> {
+    fn lookup(&mut self, at: &DirOpArgs) -> NfsResult<u64> {
         let dir = self.id(&at.directory)?;
         if &at.name[..] == b".." {
             return Ok(1);
@@ -234,15 +234,19 @@ impl Tree {
         self.directory(dir)?.get(&at.name[..]).copied().ok_or(Status::NoEnt)
     }
 
-    fn meanwhile(&mut self, procedure: u32) {
-        if let Some(mut happens) = self.meanwhile.take() {
+    fn run_hook(&mut self, procedure: u32) {
+        if let Some(mut happens) = self.hook.take() {
             happens(self, procedure);
-            self.meanwhile = Some(happens);
+            self.hook = Some(happens);
         }
     }
 
     /// Mutates a directory and returns the result with its pre- and post-operation attributes.
-    fn changing<T>(&mut self, dir: &FileHandle, change: impl FnOnce(&mut Self) -> Wanted<T>) -> (Wanted<T>, WccData) {
+    fn mutate_directory<T>(
+        &mut self,
+        dir: &FileHandle,
+        change: impl FnOnce(&mut Self) -> NfsResult<T>,
+    ) -> (NfsResult<T>, WccData) {
         let id = self.id(dir);
         let before = self.pre(id);
         let done = id.and_then(|_| change(self));
@@ -251,20 +255,20 @@ impl Tree {
     }
 
     fn create(&mut self, at: &DirOpArgs, content: Content, how: &CreateHow) -> Result<Created, Failed<WccData>> {
-        let (done, directory) = self.changing(&at.directory, |tree| {
+        let (done, directory) = self.mutate_directory(&at.directory, |tree| {
             let dir = tree.id(&at.directory)?;
             match how {
-                CreateHow::Exclusive(_) if !tree.manners.exclusive => Err(Status::NotSupp),
+                CreateHow::Exclusive(_) if !tree.behavior.exclusive => Err(Status::NotSupp),
                 CreateHow::Exclusive(verifier) => match tree.lookup(at) {
                     Ok(id) if tree.nodes[&id].verifier == Some(*verifier) => Ok(id),
                     Ok(_) => Err(Status::Exist),
                     Err(_) => {
-                        let id = tree.enter(dir, &at.name, content, &Sattr::default())?;
+                        let id = tree.insert(dir, &at.name, content, &Sattr::default())?;
                         tree.nodes.get_mut(&id).unwrap().verifier = Some(*verifier);
                         Ok(id)
                     }
                 },
-                CreateHow::Guarded(set) | CreateHow::Unchecked(set) => tree.enter(dir, &at.name, content, set),
+                CreateHow::Guarded(set) | CreateHow::Unchecked(set) => tree.insert(dir, &at.name, content, set),
             }
         });
         match done {
@@ -274,7 +278,7 @@ impl Tree {
     }
 
     fn remove(&mut self, at: &DirOpArgs, directory: bool) -> Result<WccData, Failed<WccData>> {
-        let (done, wcc) = self.changing(&at.directory, |tree| {
+        let (done, wcc) = self.mutate_directory(&at.directory, |tree| {
             let (dir, id) = (tree.id(&at.directory)?, tree.lookup(at)?);
             match &tree.nodes[&id].content {
                 Content::Directory(_) if !directory => return Err(Status::IsDir),
@@ -295,16 +299,16 @@ impl Tree {
         done.map(|()| wcc).map_err(|status| Failed { status, told: wcc })
     }
 
-    fn listed(&mut self, dir: &FileHandle, cookie: u64, verifier: [u8; 8]) -> Wanted<Listed> {
+    fn list_page(&mut self, dir: &FileHandle, cookie: u64, verifier: [u8; 8]) -> NfsResult<DirPage> {
         if cookie != 0 && verifier != COOKIE_VERIFIER {
             return Err(Status::BadCookie);
         }
-        let (id, page) = (self.id(dir)?, self.manners.page);
+        let (id, page) = (self.id(dir)?, self.behavior.page);
         let mut all = vec![(b".".to_vec(), id), (b"..".to_vec(), 1)];
         all.extend(self.directory(id)?.iter().map(|(name, id)| (name.clone(), *id)));
         let rest: Vec<_> = all.into_iter().enumerate().skip(cookie as usize).collect();
         let eof = rest.len() <= page;
-        Ok((rest.into_iter().take(page).map(|(place, (name, id))| (place as u64 + 1, name, id)).collect(), eof))
+        Ok((rest.into_iter().take(page).map(|(index, (name, id))| (index as u64 + 1, name, id)).collect(), eof))
     }
 
     pub fn run(&mut self, call: &Call) -> Reply {
@@ -312,19 +316,19 @@ impl Tree {
         macro_rules! post {
             ($handle:expr, $done:expr) => {{
                 let id = self.id($handle);
-                let done: Wanted<_> = id.and_then(|id| $done(self, id));
-                self.meanwhile(number);
+                let done: NfsResult<_> = id.and_then(|id| $done(self, id));
+                self.run_hook(number);
                 (done, self.post(id))
             }};
         }
         match call {
             Call::Null(()) => Reply::Null(()),
             Call::GetAttr(file) => {
-                let told = self.id(file).map(|id| self.fattr(id).unwrap());
-                Reply::GetAttr(told.map_err(|status| Failed { status, told: () }))
+                let result = self.id(file).map(|id| self.fattr(id).unwrap());
+                Reply::GetAttr(result.map_err(|status| Failed { status, told: () }))
             }
             Call::SetAttr(args) => {
-                let (done, wcc) = self.changing(&args.file, |tree| {
+                let (done, wcc) = self.mutate_directory(&args.file, |tree| {
                     let id = tree.id(&args.file)?;
                     tree.set(id, &args.attributes);
                     Ok(())
@@ -355,8 +359,8 @@ impl Tree {
                 let (done, attributes) = post!(&args.file, |tree: &mut Self, id| match &tree.nodes[&id].content {
                     Content::File(data) => {
                         let from = (args.offset as usize).min(data.len());
-                        let most = (args.count.min(tree.manners.read_max) as usize).min(tree.manners.really);
-                        let to = (from + most).min(data.len());
+                        let limit = (args.count.min(tree.behavior.read_max) as usize).min(tree.behavior.actual_max);
+                        let to = (from + limit).min(data.len());
                         Ok((data[from..to].to_vec(), to == data.len()))
                     }
                     _ => Err(Status::Inval),
@@ -369,10 +373,10 @@ impl Tree {
                 })
             }
             Call::Write(args) => {
-                let count = args.data.len().min(self.manners.really).min(self.manners.write_max as usize);
-                let (done, file) = self.changing(&args.file, |tree| {
+                let count = args.data.len().min(self.behavior.actual_max).min(self.behavior.write_max as usize);
+                let (done, file) = self.mutate_directory(&args.file, |tree| {
                     let id = tree.id(&args.file)?;
-                    tree.manners.refuses_writes.map_or(Ok(()), Err)?;
+                    tree.behavior.refuses_writes.map_or(Ok(()), Err)?;
                     let Content::File(data) = &mut tree.nodes.get_mut(&id).unwrap().content else {
                         return Err(Status::Inval);
                     };
@@ -385,7 +389,7 @@ impl Tree {
                 let committed =
                     if args.stable == StableHow::Unstable { StableHow::Unstable } else { StableHow::FileSync };
                 let verifier =
-                    if self.manners.restarts_after_write { args.offset.to_be_bytes() } else { WRITE_VERIFIER };
+                    if self.behavior.restarts_after_write { args.offset.to_be_bytes() } else { WRITE_VERIFIER };
                 let ok = |()| WriteOk { file, count: count as u32, committed, verifier };
                 Reply::Write(done.map(ok).map_err(|status| Failed { status, told: file }))
             }
@@ -406,7 +410,7 @@ impl Tree {
             Call::Rmdir(at) => Reply::Rmdir(self.remove(at, true)),
             Call::Rename(args) => {
                 let to = self.pre(self.id(&args.to.directory));
-                let (done, from) = self.changing(&args.from.directory, |tree| {
+                let (done, from) = self.mutate_directory(&args.from.directory, |tree| {
                     let (from, to) = (tree.id(&args.from.directory)?, tree.id(&args.to.directory)?);
                     let id = tree.lookup(&args.from)?;
                     tree.directory(from)?.remove(&args.from.name[..]);
@@ -419,7 +423,7 @@ impl Tree {
                 Reply::Rename(done.map(|()| wcc).map_err(|status| Failed { status, told: wcc }))
             }
             Call::Link(args) => {
-                let (done, directory) = self.changing(&args.to.directory, |tree| {
+                let (done, directory) = self.mutate_directory(&args.to.directory, |tree| {
                     let (id, dir) = (tree.id(&args.file)?, tree.id(&args.to.directory)?);
                     if tree.lookup(&args.to).is_ok() {
                         return Err(Status::Exist);
@@ -433,7 +437,7 @@ impl Tree {
                 Reply::Link(done.map(|()| wcc).map_err(|status| Failed { status, told: wcc }))
             }
             Call::ReadDir(args) => {
-                let listed = self.listed(&args.directory, args.cookie, args.verifier);
+                let listed = self.list_page(&args.directory, args.cookie, args.verifier);
                 let (listed, directory) = post!(&args.directory, |_: &mut Self, _| listed);
                 let entry = |(cookie, name, fileid)| Entry { fileid, name: Opaque::new(name).unwrap(), cookie };
                 let ok = |(entries, eof): (Vec<_>, bool)| ReadDirOk {
@@ -445,8 +449,8 @@ impl Tree {
                 Reply::ReadDir(listed.map(ok).map_err(|status| Failed { status, told: directory }))
             }
             Call::ReadDirPlus(args) => {
-                let listed = match self.manners.plus {
-                    true => self.listed(&args.directory, args.cookie, args.verifier),
+                let listed = match self.behavior.plus {
+                    true => self.list_page(&args.directory, args.cookie, args.verifier),
                     false => Err(Status::NotSupp),
                 };
                 let (listed, directory) = post!(&args.directory, |_: &mut Self, _| listed);
@@ -480,10 +484,10 @@ impl Tree {
             }
             Call::FsInfo(_) => Reply::FsInfo(Ok(FsInfoOk {
                 attributes: None,
-                read_max: self.manners.read_max,
+                read_max: self.behavior.read_max,
                 read_preferred: 0,
                 read_multiple: 1,
-                write_max: self.manners.write_max,
+                write_max: self.behavior.write_max,
                 write_preferred: 0,
                 write_multiple: 1,
                 directory_preferred: 0,
@@ -501,7 +505,7 @@ impl Tree {
                 case_preserving: true,
             })),
             Call::Commit(args) => {
-                let (done, file) = self.changing(&args.file, |tree| tree.id(&args.file).map(drop));
+                let (done, file) = self.mutate_directory(&args.file, |tree| tree.id(&args.file).map(drop));
                 let ok = |()| CommitOk { file, verifier: WRITE_VERIFIER };
                 Reply::Commit(done.map(ok).map_err(|status| Failed { status, told: file }))
             }

@@ -30,10 +30,10 @@ async fn lookup_returns_attributes_access_and_data_in_one_round_trip() {
     let (root, by) = (bench.root().await, user(0));
     let before = bench.source.counters().snapshot().round_trips;
     let want = LookupOptions { access: true, read: 100, open: false };
-    let seen = bench.source.lookup_attributes(&by, &name(root, "file"), want).await.unwrap();
+    let result = bench.source.lookup_attributes(&by, &name(root, "file"), want).await.unwrap();
     assert_eq!(bench.source.counters().snapshot().round_trips, before + 1);
-    assert_eq!(seen.directory.unwrap().kind, FileKind::Directory);
-    let object = seen.object.unwrap();
+    assert_eq!(result.directory.unwrap().kind, FileKind::Directory);
+    let object = result.object.unwrap();
     assert_eq!((object.attributes.size, object.attributes.kind), (5, FileKind::Regular));
     assert!(object.access.unwrap().read && object.access.unwrap().write);
     let data = object.data.unwrap();
@@ -60,21 +60,21 @@ async fn pinned_open_file_stays_readable_after_removal() {
         std::fs::write(bench.lab.path(file), &data).unwrap();
     }
     let (root, by) = (bench.root().await, user(0));
-    let (kept, gone) = (bench.find(&by, root, "kept").await, bench.find(&by, root, "gone").await);
-    let open = bench.source.keep_open(&by, &kept).await.unwrap().expect("NFSv4 has opens");
-    let another = bench.source.keep_open(&by, &kept).await.unwrap();
+    let (retained, gone) = (bench.find(&by, root, "kept").await, bench.find(&by, root, "gone").await);
+    let open = bench.source.keep_open(&by, &retained).await.unwrap().expect("NFSv4 has opens");
+    let another = bench.source.keep_open(&by, &retained).await.unwrap();
     for file in [&b"kept"[..], b"gone"] {
         bench.source.remove(&by, &root, file).await.unwrap();
     }
     drop(another);
-    let read = bench.source.read(&by, &kept, 0, 1 << 20).await.unwrap();
+    let read = bench.source.read(&by, &retained, 0, 1 << 20).await.unwrap();
     assert!(read.data.bytes == data, "{} bytes", read.data.bytes.len());
     assert_eq!(read.attributes.links, 0, "a removed file has no links");
     assert_eq!(bench.source.read(&by, &gone, 0, 10).await.unwrap_err(), SourceError::Stale);
     drop(open);
     // The file stays open at the source briefly, in case it is opened again.
     let begun = std::time::Instant::now();
-    while bench.source.read(&by, &kept, 0, 10).await.is_ok() {
+    while bench.source.read(&by, &retained, 0, 10).await.is_ok() {
         assert!(begun.elapsed() < Duration::from_secs(20), "the file was never closed");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
@@ -84,7 +84,7 @@ async fn pinned_open_file_stays_readable_after_removal() {
 async fn open_to_write_distinguishes_rofs_from_access_denied() {
     let forbidden = SourceError::Errno(libc::EACCES);
     for (read_only, expected) in [(false, Err(forbidden)), (true, Err(SourceError::Errno(libc::EROFS)))] {
-        let options = forebay_node::files::ExportOptions { read_only, ..crate::common::trusting() };
+        let options = forebay_node::files::ExportOptions { read_only, ..crate::common::no_squash() };
         let lab = Lab::new(vec![("/data", options)]);
         std::fs::write(lab.path("file"), "x").unwrap();
         let bench = Bench::with(lab, |_| ()).await;
@@ -194,8 +194,8 @@ async fn setattr_and_create_set_attributes_and_times() {
         modified: Some(SetTime::To(time)),
     };
     let changed = source.set_attributes(&by, &made.object.id, &set).await.unwrap();
-    let told = changed.attributes;
-    assert_eq!((told.size, told.mode, told.uid, told.gid, told.modified), (100, 0o600, 7, 8, time));
+    let attrs = changed.attributes;
+    assert_eq!((attrs.size, attrs.mode, attrs.uid, attrs.gid, attrs.modified), (100, 0o600, 7, 8, time));
     assert_eq!(changed.before, Some(attributes.change));
     let late = SetAttributes { modified: Some(SetTime::To(time)), mode: Some(0o644), ..SetAttributes::default() };
     let made = source.create(&by, &root, b"late", true, &late).await.unwrap();
@@ -231,8 +231,8 @@ async fn readdir_returns_pages_with_filehandles_and_attributes() {
     assert!(pages > 5, "{pages}");
     let object = bench.find(&by, root, "file007").await;
     let entry = bench.source.read_directory(&by, &root, 0, 0, 1 << 20).await.unwrap();
-    let told = entry.entries.iter().find(|entry| entry.name == "file007").unwrap();
-    assert_eq!(told.object.as_ref().unwrap().id, object);
+    let listed_entry = entry.entries.iter().find(|entry| entry.name == "file007").unwrap();
+    assert_eq!(listed_entry.object.as_ref().unwrap().id, object);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -282,7 +282,7 @@ async fn source_checks_permissions_of_calling_user() {
     source.write(&user(1000), &made.object.id, 0, Bytes::from_static(b"secret"), false).await.unwrap();
     let denied = source.read(&user(1001), &made.object.id, 0, 10).await.unwrap_err();
     assert_eq!(denied, SourceError::Errno(libc::EACCES));
-    let seen = source
+    let result = source
         .lookup_attributes(
             &user(1001),
             &LookupTarget::Object(made.object.id),
@@ -290,7 +290,7 @@ async fn source_checks_permissions_of_calling_user() {
         )
         .await
         .unwrap();
-    let object = seen.object.unwrap();
+    let object = result.object.unwrap();
     assert_eq!((object.access.unwrap().read, object.data), (false, None));
     source
         .set_attributes(

@@ -35,7 +35,7 @@ struct Knobs {
     /// Like `fuse`, for the next record with this operation.
     fuse_at: Mutex<Option<OpNumber>>,
     records: AtomicU64,
-    most_reads: AtomicU64,
+    max_reads: AtomicU64,
     accepted: AtomicU64,
 }
 
@@ -140,8 +140,8 @@ impl Proxy {
     }
 
     /// The largest number of READs in one COMPOUND.
-    pub fn most_reads(&self) -> u64 {
-        self.knobs.most_reads.load(Ordering::Relaxed)
+    pub fn max_reads(&self) -> u64 {
+        self.knobs.max_reads.load(Ordering::Relaxed)
     }
 
     /// The number of connections accepted.
@@ -163,13 +163,13 @@ async fn forward(
     let ((from_client, to_client), (from_server, to_server)) = (client.into_split(), server.into_split());
     let muted = Arc::new(AtomicBool::new(false));
     tokio::select! {
-        () = upward(from_client, to_server, &knobs, stalled.clone(), &muted, &cut) => {}
-        () = downward(from_server, to_client, &knobs, stalled, &muted) => {}
+        () = forward_calls(from_client, to_server, &knobs, stalled.clone(), &muted, &cut) => {}
+        () = forward_replies(from_server, to_client, &knobs, stalled, &muted) => {}
         () = token.cancelled() => {}
     }
 }
 
-async fn upward(
+async fn forward_calls(
     mut from: OwnedReadHalf,
     to: OwnedWriteHalf,
     knobs: &Arc<Knobs>,
@@ -188,13 +188,13 @@ async fn upward(
             knobs.records.fetch_add(1, Ordering::Relaxed);
             let ops = operations(&record);
             let reads = ops.iter().filter(|op| matches!(op, Op::Read(_) | Op::ReadPlus(_))).count();
-            knobs.most_reads.fetch_max(reads as u64, Ordering::Relaxed);
+            knobs.max_reads.fetch_max(reads as u64, Ordering::Relaxed);
             if knobs.fuse_before.fetch_sub(1, Ordering::Relaxed) == 1 {
                 std::mem::take(&mut *cut.lock()).cancel();
                 return;
             }
-            let is_meant = knobs.fuse_at.lock().take_if(|at| ops.iter().any(|op| op.number() == *at)).is_some();
-            let last = knobs.fuse.fetch_sub(1, Ordering::Relaxed) == 1 || is_meant;
+            let is_target = knobs.fuse_at.lock().take_if(|at| ops.iter().any(|op| op.number() == *at)).is_some();
+            let last = knobs.fuse.fetch_sub(1, Ordering::Relaxed) == 1 || is_target;
             if last {
                 muted.store(true, Ordering::Relaxed);
             }
@@ -215,7 +215,7 @@ async fn upward(
     }
 }
 
-async fn downward(
+async fn forward_replies(
     mut from: OwnedReadHalf,
     to: OwnedWriteHalf,
     knobs: &Arc<Knobs>,

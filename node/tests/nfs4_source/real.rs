@@ -15,7 +15,7 @@ use forebay_node::{
     },
 };
 
-use crate::{methods::pattern, up, user};
+use crate::{methods::pattern, user, wait_until_up};
 
 fn target() -> Option<(String, u16, String)> {
     let text = std::env::var("FOREBAY_TEST_NFS4").ok()?;
@@ -28,7 +28,7 @@ async fn source(anonymous: bool, minor_versions: &[u32]) -> Option<Arc<Nfs4Sourc
     let mut options = Nfs4Options::new(host, port, path, format!("forebay real test {anonymous} {minor_versions:?}"));
     (options.anonymous, options.minor_versions) = (anonymous, minor_versions.to_vec());
     let source = Nfs4Source::connect(options, Arc::new(SourceCounters::new("real")));
-    up(&source).await;
+    wait_until_up(&source).await;
     Some(source)
 }
 
@@ -105,15 +105,15 @@ async fn all(source: &Nfs4Source) {
             break;
         }
     }
-    let places: Vec<_> = listed.iter().map(|(name, _)| LookupTarget::Name(dir, name.clone().into())).collect();
+    let targets: Vec<_> = listed.iter().map(|(name, _)| LookupTarget::Name(dir, name.clone().into())).collect();
     let before = source.counters().snapshot().round_trips;
-    let seen = source
-        .lookup_attributes_many(&by, &places, LookupOptions { access: true, read: 4096, open: false })
+    let result = source
+        .lookup_attributes_many(&by, &targets, LookupOptions { access: true, read: 4096, open: false })
         .await
         .unwrap();
-    println!("{} places in {} compounds", places.len(), source.counters().snapshot().round_trips - before);
-    for ((name, id), seen) in listed.iter().zip(seen) {
-        assert_eq!(seen.unwrap().object.unwrap().id, *id, "{name}");
+    println!("{} places in {} compounds", targets.len(), source.counters().snapshot().round_trips - before);
+    for ((name, id), result) in listed.iter().zip(result) {
+        assert_eq!(result.unwrap().object.unwrap().id, *id, "{name}");
     }
     for (name, _) in &listed {
         source.remove(&by, &dir, name.as_bytes()).await.unwrap();
@@ -135,13 +135,13 @@ async fn names(source: &Nfs4Source, dir: forebay_node::source::ObjectId, file: f
         (Bytes::from_static(b"a/b"), FileKind::Symlink)
     );
     let want = LookupOptions { access: true, read: 100, open: false };
-    let seen = source.lookup_attributes(&by, &LookupTarget::Name(dir, "moved".into()), want).await.unwrap();
-    println!("look: {seen:?}");
-    let object = seen.object.unwrap();
+    let result = source.lookup_attributes(&by, &LookupTarget::Name(dir, "moved".into()), want).await.unwrap();
+    println!("look: {result:?}");
+    let object = result.object.unwrap();
     assert_eq!((object.id, object.data.unwrap().bytes.len(), object.attributes.links), (file, 100, 2));
-    let there =
+    let found =
         source.lookup_attributes(&by, &LookupTarget::Name(dir, "sub".into()), want).await.unwrap().object.unwrap();
-    assert_eq!(there.attributes.kind, FileKind::Directory);
+    assert_eq!(found.attributes.kind, FileKind::Directory);
     source.remove(&by, &dir, b"sub").await.unwrap();
     let time = Time { seconds: 1_000_000_000, nanoseconds: 5 };
     let set = SetAttributes {
@@ -232,13 +232,13 @@ async fn a_real_server_restarts_under_load() {
         async move {
             let none = SetAttributes::default();
             let file = source.create(&by, &root, name.as_bytes(), true, &none).await.unwrap().object.id;
-            let (mut step, mut away) = (0_u64, 0);
+            let (mut step, mut outages) = (0_u64, 0);
             while begun.elapsed().as_secs() < 25 {
                 let data = Bytes::from(step.to_be_bytes().repeat(512));
                 source.write(&by, &file, (step % 64) * 4096, data.clone(), true).await.unwrap();
                 match source.read(&by, &file, (step % 64) * 4096, 4096).await {
                     Ok(read) => assert!(read.data.bytes == data, "lane {lane}, step {step}"),
-                    Err(forebay_node::source::SourceError::Unavailable) => away += 1,
+                    Err(forebay_node::source::SourceError::Unavailable) => outages += 1,
                     Err(error) => panic!("lane {lane}, step {step}: {error}"),
                 }
                 let other = format!("{name}-{step}");
@@ -247,7 +247,7 @@ async fn a_real_server_restarts_under_load() {
                 step += 1;
             }
             source.remove(&by, &root, name.as_bytes()).await.unwrap();
-            (step, away)
+            (step, outages)
         }
     });
     println!("steps and unavailable reads of each lane: {:?}", futures_util::future::join_all(lanes).await);

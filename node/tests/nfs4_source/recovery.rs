@@ -13,7 +13,7 @@ use forebay_proto::nfs4::{OpNumber, Status};
 use crate::{
     Bench, CALL_TIMEOUT,
     common::{Lab, ops, run, status},
-    connect, until, up, user,
+    connect, until, user, wait_until_up,
 };
 
 /// Each mutation loses its reply with the connection, and must succeed and take effect once.
@@ -88,7 +88,7 @@ async fn mutation_outcome_is_inferred_after_session_loss() {
         tokio::time::sleep(Duration::from_millis(20)).await;
         bench.restart().await;
         work.await.unwrap().unwrap_or_else(|error| panic!("change {change}: {error}"));
-        up(&bench.source).await;
+        wait_until_up(&bench.source).await;
     }
     let mut names: Vec<_> = std::fs::read_dir(bench.lab.path(""))
         .unwrap()
@@ -155,7 +155,7 @@ async fn source_down_at_startup_is_connected_later() {
     assert_eq!(source.root(&user(0)).await.unwrap_err(), SourceError::Unavailable);
     assert!(begun.elapsed() < CALL_TIMEOUT, "{:?}", begun.elapsed());
     proxy.refuse(false);
-    up(&source).await;
+    wait_until_up(&source).await;
     source.root(&user(0)).await.unwrap();
     source.close().await;
     assert_eq!(source.health(), Health::Down);
@@ -172,10 +172,10 @@ async fn stalled_source_times_out_lookups_while_mutations_wait() {
         async move { source.make(&by, &root, b"dir", &NewObject::Directory, &SetAttributes::default()).await }
     });
     let begun = Instant::now();
-    let place = LookupTarget::Object(root);
-    let looks = (0..200).map(|_| bench.source.lookup_attributes(&by, &place, LookupOptions::default()));
-    for look in futures_util::future::join_all(looks).await {
-        assert_eq!(look.unwrap_err(), SourceError::Unavailable);
+    let target = LookupTarget::Object(root);
+    let lookups = (0..200).map(|_| bench.source.lookup_attributes(&by, &target, LookupOptions::default()));
+    for result in futures_util::future::join_all(lookups).await {
+        assert_eq!(result.unwrap_err(), SourceError::Unavailable);
     }
     let took = begun.elapsed();
     // Calls that queue for a slot do not wait for a second timeout.
@@ -185,7 +185,7 @@ async fn stalled_source_times_out_lookups_while_mutations_wait() {
     // Only the first call waits for the timeout. Clients walking a cached tree would otherwise wait at every step.
     for _ in 0..20 {
         assert_eq!(
-            bench.source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap_err(),
+            bench.source.lookup_attributes(&by, &target, LookupOptions::default()).await.unwrap_err(),
             SourceError::Unavailable
         );
     }
@@ -194,12 +194,12 @@ async fn stalled_source_times_out_lookups_while_mutations_wait() {
     bench.proxy.stall(false);
     let begun = Instant::now();
     assert!(waiting.await.unwrap().unwrap().created);
-    up(&bench.source).await;
+    wait_until_up(&bench.source).await;
     println!("back after {:?}", begun.elapsed());
     // Every slot whose state was in doubt is usable again.
-    let all = (0..128).map(|_| bench.source.lookup_attributes(&by, &place, LookupOptions::default()));
-    for look in futures_util::future::join_all(all).await {
-        look.unwrap();
+    let all = (0..128).map(|_| bench.source.lookup_attributes(&by, &target, LookupOptions::default()));
+    for result in futures_util::future::join_all(all).await {
+        result.unwrap();
     }
 }
 
@@ -208,16 +208,16 @@ async fn cancelled_calls_leave_their_slots_usable() {
     let bench = Bench::with(Lab::default(), |options| (options.slots, options.connections) = (4, 1)).await;
     let (root, by) = (bench.root().await, user(0));
     bench.proxy.delay(Duration::from_millis(20));
-    let place = LookupTarget::Object(root);
+    let target = LookupTarget::Object(root);
     // A round completes if this thread stalls for a round trip, and then does not count.
     let mut cancelled = 0;
     for _ in 0..40 {
-        let looks = (0..4).map(|_| bench.source.lookup_attributes(&by, &place, LookupOptions::default()));
-        let given_up = tokio::time::timeout(Duration::from_millis(5), futures_util::future::join_all(looks)).await;
-        cancelled += u32::from(given_up.is_err());
+        let lookups = (0..4).map(|_| bench.source.lookup_attributes(&by, &target, LookupOptions::default()));
+        let timed = tokio::time::timeout(Duration::from_millis(5), futures_util::future::join_all(lookups)).await;
+        cancelled += u32::from(timed.is_err());
     }
     assert!(cancelled >= 20, "only {cancelled} rounds were cancelled, although the proxy delays longer than that");
-    bench.source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap();
+    bench.source.lookup_attributes(&by, &target, LookupOptions::default()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -228,7 +228,7 @@ async fn session_is_recreated_after_server_restart() {
     let file = bench.find(&by, root, "file").await;
     bench.restart().await;
     // A slow restart counts as an outage, during which reads fail without waiting.
-    up(&bench.source).await;
+    wait_until_up(&bench.source).await;
     assert_eq!(bench.source.read(&by, &file, 0, 5).await.unwrap().data.bytes, "hello");
     // A create waits for the end of the grace period and then succeeds.
     let made = bench.source.create(&by, &root, b"new", true, &SetAttributes::default()).await.unwrap();
@@ -274,7 +274,7 @@ async fn mutations_wait_out_source_outage() {
     bench.proxy.refuse(true);
     bench.proxy.cut();
     bench.running.take().unwrap().stop().await;
-    let making: Vec<_> = (0..50)
+    let creates: Vec<_> = (0..50)
         .map(|number| {
             let (source, by) = (bench.source.clone(), by.clone());
             tokio::spawn(async move {
@@ -284,20 +284,20 @@ async fn mutations_wait_out_source_outage() {
         })
         .collect();
     until("it is known to be down", || bench.source.health() == Health::Down).await;
-    let place = LookupTarget::Object(root);
+    let target = LookupTarget::Object(root);
     let begun = Instant::now();
     assert_eq!(
-        bench.source.lookup_attributes(&by, &place, LookupOptions::default()).await.unwrap_err(),
+        bench.source.lookup_attributes(&by, &target, LookupOptions::default()).await.unwrap_err(),
         SourceError::Unavailable
     );
     assert!(begun.elapsed() < CALL_TIMEOUT, "{:?}", begun.elapsed());
-    assert!(making.iter().all(|make| !make.is_finished()));
+    assert!(creates.iter().all(|task| !task.is_finished()));
     let running = bench.lab.start().await;
     bench.proxy.retarget(running.address);
     bench.running = Some(running);
     bench.proxy.refuse(false);
-    for make in making {
-        assert!(make.await.unwrap().unwrap().created);
+    for task in creates {
+        assert!(task.await.unwrap().unwrap().created);
     }
     assert_eq!(std::fs::read_dir(bench.lab.path("")).unwrap().count(), 50);
 }
@@ -353,31 +353,31 @@ async fn waiting_mutations_do_not_block_session_recovery() {
 /// know the session. Such connections are useless but must be harmless.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_that_reach_another_server_are_harmless() {
-    let (lab, stranger) = (Lab::default(), Lab::default());
+    let (lab, other_lab) = (Lab::default(), Lab::default());
     std::fs::write(lab.path("file"), b"right").unwrap();
-    std::fs::write(stranger.path("file"), b"wrong").unwrap();
-    let (running, other) = (lab.start().await, stranger.start().await);
+    std::fs::write(other_lab.path("file"), b"wrong").unwrap();
+    let (running, other) = (lab.start().await, other_lab.start().await);
     let proxy = crate::Proxy::start(running.address).await;
     // The first connection reaches one server, and all later ones reach the other.
     let source = connect(&proxy, |options| options.connections = 4);
     until("the first connection", || proxy.accepted() >= 1).await;
     proxy.retarget(other.address);
-    up(&source).await;
+    wait_until_up(&source).await;
     let (by, want) = (user(0), LookupOptions { access: true, read: 100, open: false });
     let root = source.root(&by).await.unwrap().id;
     let sessions = source.counters().snapshot().kind(Kind::Session).calls;
     let begun = Instant::now();
-    let mut asked = 0;
+    let mut lookups_sent = 0;
     while begun.elapsed() < Duration::from_secs(3) {
-        let places: Vec<_> = (0..16).map(|_| LookupTarget::Name(root, Bytes::from_static(b"file"))).collect();
-        for seen in source.lookup_attributes_many(&by, &places, want).await.unwrap() {
-            assert_eq!(seen.unwrap().object.unwrap().data.unwrap().bytes, "right");
-            asked += 1;
+        let targets: Vec<_> = (0..16).map(|_| LookupTarget::Name(root, Bytes::from_static(b"file"))).collect();
+        for result in source.lookup_attributes_many(&by, &targets, want).await.unwrap() {
+            assert_eq!(result.unwrap().object.unwrap().data.unwrap().bytes, "right");
+            lookups_sent += 1;
         }
     }
     let made = source.counters().snapshot().kind(Kind::Session).calls - sessions;
-    println!("{asked} answers, {made} calls about sessions");
-    assert!(asked > 500 && made < 40, "{asked} answers, {made} calls about sessions");
+    println!("{lookups_sent} answers, {made} calls about sessions");
+    assert!(lookups_sent > 500 && made < 40, "{lookups_sent} answers, {made} calls about sessions");
 }
 
 /// The source refuses a call, the reply is lost, and the source restarts. The retransmission is refused too.
@@ -405,7 +405,7 @@ async fn refusal_stays_a_refusal_after_the_session_is_lost() {
         bench.restart().await;
         let expected = if operation == OpNumber::Create { libc::EEXIST } else { libc::ENOENT };
         assert_eq!(call.await.unwrap(), Err(SourceError::Errno(expected)), "case {case}");
-        up(&bench.source).await;
+        wait_until_up(&bench.source).await;
     }
 }
 

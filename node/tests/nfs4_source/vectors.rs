@@ -52,16 +52,16 @@ async fn small_files_are_read_concurrently_with_one_read_per_compound() {
     let client = vector(&bench, |_| ()).await;
     // Long enough that a busy machine does not hide a second round trip.
     bench.proxy.delay(Duration::from_millis(40));
-    let asked = reads(20);
+    let requests = reads(20);
     let before = (client.counters().snapshot().round_trips, bench.proxy.records());
-    let read = client.readv(&asked).await.unwrap();
+    let read = client.readv(&requests).await.unwrap();
     assert_eq!((client.counters().snapshot().round_trips, bench.proxy.records()), (before.0 + 20, before.1 + 20));
     for (number, read) in read.iter().enumerate() {
         let data = read.as_ref().unwrap();
         assert_eq!(data.bytes, &pattern(4096 + number)[number..], "file {number}");
     }
     let one = shortest(|| async { drop(client.getattrsv(&[""]).await.unwrap()) }).await;
-    let all = shortest(|| async { drop(client.readv(&asked).await.unwrap()) }).await;
+    let all = shortest(|| async { drop(client.readv(&requests).await.unwrap()) }).await;
     println!(
         "one GETATTR {one:?}, 20 files of 4 KiB {all:?}, {:.2} round trips",
         all.as_secs_f64() / one.as_secs_f64()
@@ -71,20 +71,20 @@ async fn small_files_are_read_concurrently_with_one_read_per_compound() {
 
     let (root, by) = (bench.root().await, user(0));
     let set = bench.find(&by, root, "set").await;
-    let places: Vec<_> = (0..20).map(|number| LookupTarget::Name(set, format!("f{number}").into())).collect();
+    let targets: Vec<_> = (0..20).map(|number| LookupTarget::Name(set, format!("f{number}").into())).collect();
     let before = bench.source.counters().snapshot().round_trips;
-    let seen = bench
+    let result = bench
         .source
-        .lookup_attributes_many(&by, &places, LookupOptions { access: true, read: 4096, open: false })
+        .lookup_attributes_many(&by, &targets, LookupOptions { access: true, read: 4096, open: false })
         .await
         .unwrap();
     assert_eq!(bench.source.counters().snapshot().round_trips - before, 20);
     // Linux servers since 6.5 return correct data for the first READ of a COMPOUND and zeros for the others.
-    assert_eq!(bench.proxy.most_reads(), 1);
-    for (number, seen) in seen.into_iter().enumerate() {
-        let seen = seen.unwrap();
-        assert!(seen.directory.is_some());
-        assert_eq!(seen.object.unwrap().data.unwrap().bytes, &pattern(4096 + number)[number..], "file {number}");
+    assert_eq!(bench.proxy.max_reads(), 1);
+    for (number, result) in result.into_iter().enumerate() {
+        let result = result.unwrap();
+        assert!(result.directory.is_some());
+        assert_eq!(result.object.unwrap().data.unwrap().bytes, &pattern(4096 + number)[number..], "file {number}");
     }
 }
 
@@ -96,30 +96,30 @@ async fn batched_lookups_fail_independently_and_preserve_order() {
     let (root, by) = (bench.root().await, user(0));
     let set = bench.find(&by, root, "set").await;
     let top = bench.find(&by, root, "top").await;
-    let place = |number: usize| match number % 5 {
+    let target = |number: usize| match number % 5 {
         0 => LookupTarget::Name(set, format!("none{number}").into()),
         1 => LookupTarget::Object(top),
         2 => LookupTarget::Name(root, Bytes::from_static(b"set")),
         3 => LookupTarget::Object(set),
         _ => LookupTarget::Name(set, format!("f{number}").into()),
     };
-    let places: Vec<_> = (0..100).map(place).collect();
+    let targets: Vec<_> = (0..100).map(target).collect();
     let small = |options: &mut Nfs4Options| {
         (options.operations, options.io_max, options.slots, options.call_timeout) =
             (8, 8192, 4, Duration::from_secs(20));
         options.owner = "another".into();
     };
     let other = crate::connect(&bench.proxy, small);
-    crate::up(&other).await;
+    crate::wait_until_up(&other).await;
     for source in [&bench.source, &other] {
         let before = source.counters().snapshot().round_trips;
-        let seen = source
-            .lookup_attributes_many(&by, &places, LookupOptions { access: true, read: 4096, open: false })
+        let result = source
+            .lookup_attributes_many(&by, &targets, LookupOptions { access: true, read: 4096, open: false })
             .await
             .unwrap();
         println!("{} compounds for 100 places, 60 of which end one", source.counters().snapshot().round_trips - before);
-        for (number, seen) in seen.into_iter().enumerate() {
-            let object = seen.unwrap().object;
+        for (number, result) in result.into_iter().enumerate() {
+            let object = result.unwrap().object;
             match number % 5 {
                 0 => assert_eq!(object.unwrap_err(), ENOENT),
                 1 => assert_eq!(object.unwrap().data.unwrap().bytes, "top"),
@@ -134,12 +134,12 @@ async fn batched_lookups_fail_independently_and_preserve_order() {
 async fn a_thousand_missing_names_take_few_rounds() {
     let bench = Bench::new().await;
     let (root, by) = (bench.root().await, user(0));
-    let places: Vec<_> = (0..1000).map(|number| LookupTarget::Name(root, format!("none{number}").into())).collect();
+    let targets: Vec<_> = (0..1000).map(|number| LookupTarget::Name(root, format!("none{number}").into())).collect();
     bench.proxy.delay(Duration::from_millis(1));
     let begun = Instant::now();
-    let seen = bench.source.lookup_attributes_many(&by, &places, LookupOptions::default()).await.unwrap();
+    let result = bench.source.lookup_attributes_many(&by, &targets, LookupOptions::default()).await.unwrap();
     println!("1000 missing names in {:?}", begun.elapsed());
-    assert!(seen.into_iter().all(|seen| seen.unwrap().object.unwrap_err() == ENOENT));
+    assert!(result.into_iter().all(|result| result.unwrap().object.unwrap_err() == ENOENT));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -203,20 +203,20 @@ async fn writev_readv_and_getattrsv_process_many_paths() {
         }
         assert_eq!(std::fs::read(bench.lab.path("a/old")).unwrap(), b"01234xx789");
 
-        let mut asked: Vec<_> =
+        let mut requests: Vec<_> =
             writes[..30].iter().map(|write| ReadAt { path: write.path.clone(), offset: 1, count: 5000 }).collect();
-        asked.push(ReadAt { path: format!("large{round}"), offset: 10, count: 2 << 20 });
-        asked.push(ReadAt { path: "a".into(), offset: 0, count: 10 });
-        let read = client.readv(&asked).await.unwrap();
+        requests.push(ReadAt { path: format!("large{round}"), offset: 10, count: 2 << 20 });
+        requests.push(ReadAt { path: "a".into(), offset: 0, count: 10 });
+        let read = client.readv(&requests).await.unwrap();
         for (write, read) in writes.iter().zip(&read[..30]) {
             assert_eq!(read.as_ref().unwrap().bytes, write.data[1..], "{}", write.path);
         }
         assert_eq!(read[30].as_ref().unwrap().bytes, large[10..10 + (2 << 20)]);
         assert_eq!(read[31].as_ref().unwrap_err(), &SourceError::Errno(libc::EISDIR));
-        let told = client.getattrsv(&["a/old", "none", "", "a/b"]).await.unwrap();
-        assert_eq!(told[0].as_ref().unwrap().size, 10);
-        assert_eq!(told[1].as_ref().unwrap_err(), &ENOENT);
-        assert!(told[2].is_ok() && told[3].is_ok());
+        let attrs = client.getattrsv(&["a/old", "none", "", "a/b"]).await.unwrap();
+        assert_eq!(attrs[0].as_ref().unwrap().size, 10);
+        assert_eq!(attrs[1].as_ref().unwrap_err(), &ENOENT);
+        assert!(attrs[2].is_ok() && attrs[3].is_ok());
         client.close().await;
     }
 }

@@ -18,7 +18,7 @@ use forebay_proto::{
     cluster::{
         ClusterId, FileKey, NodeId, RingEpoch, Version,
         frame::{
-            Answer, ChunkRange, Fetch, Greeting, Hello, Magic, NEWEST, OLDEST, PAYLOAD_MAX, PeerOp, Priority, Reply,
+            ChunkRange, Fetch, Greeting, Hello, Magic, NEWEST, OLDEST, PAYLOAD_MAX, PeerOp, Priority, Reply, ReplyBody,
             Request, frame, take_head,
         },
     },
@@ -38,7 +38,7 @@ pub const SERVER: NodeId = NodeId(1);
 pub const CLIENT: NodeId = NodeId(2);
 pub const EPOCH: RingEpoch = RingEpoch(10);
 /// Longer than any operation here takes, even on a busy machine.
-pub const LONG: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A cluster's CA, which issues node identities.
 pub struct Cluster(ClusterAuthority);
@@ -76,21 +76,21 @@ pub fn open(node: NodeId) -> PeerIdentity {
     PeerIdentity::open(CLUSTER, node)
 }
 
-type Answering = dyn Fn(Caller, Fetch) -> BoxFuture<'static, Provided> + Send + Sync;
+type Handler = dyn Fn(Caller, Fetch) -> BoxFuture<'static, Provided> + Send + Sync;
 
 /// A chunk provider that responds as the test specifies and counts requests.
 pub struct Provider {
     pub epoch: AtomicU64,
-    pub begun: AtomicUsize,
-    answer: Box<Answering>,
+    pub started: AtomicUsize,
+    handler: Box<Handler>,
 }
 
 impl Provider {
     pub fn new<F: Future<Output = Provided> + Send + 'static>(
-        answer: impl Fn(Caller, Fetch) -> F + Send + Sync + 'static,
+        handler: impl Fn(Caller, Fetch) -> F + Send + Sync + 'static,
     ) -> Arc<Self> {
-        let answer: Box<Answering> = Box::new(move |caller, fetch| Box::pin(answer(caller, fetch)));
-        Arc::new(Self { epoch: AtomicU64::new(EPOCH.0), begun: AtomicUsize::new(0), answer })
+        let handler: Box<Handler> = Box::new(move |caller, fetch| Box::pin(handler(caller, fetch)));
+        Arc::new(Self { epoch: AtomicU64::new(EPOCH.0), started: AtomicUsize::new(0), handler })
     }
 
     /// A provider that has every chunk.
@@ -98,8 +98,8 @@ impl Provider {
         Self::new(|_, fetch| std::future::ready(data(&fetch)))
     }
 
-    pub fn begun(&self) -> usize {
-        self.begun.load(Ordering::SeqCst)
+    pub fn started(&self) -> usize {
+        self.started.load(Ordering::SeqCst)
     }
 }
 
@@ -108,8 +108,8 @@ impl ChunkProvider for Provider {
         RingEpoch(self.epoch.load(Ordering::SeqCst))
     }
     fn fetch(&self, caller: Caller, fetch: Fetch) -> BoxFuture<'_, Provided> {
-        self.begun.fetch_add(1, Ordering::SeqCst);
-        (self.answer)(caller, fetch)
+        self.started.fetch_add(1, Ordering::SeqCst);
+        (self.handler)(caller, fetch)
     }
 }
 
@@ -131,7 +131,7 @@ pub fn content(fetch: &Fetch) -> Bytes {
 pub fn fetch(chunk: u32, offset: u32, length: u32) -> Fetch {
     Fetch {
         file: FileKey { fsid: 1, fileid: 2 },
-        version: Version::from_content(3),
+        version: Version::from_id(3),
         chunk,
         range: ChunkRange::new(offset, length).unwrap(),
         priority: Priority::Reader,
@@ -143,16 +143,16 @@ pub fn whole(chunk: u32) -> Fetch {
 }
 
 /// Metrics that a test can read.
-pub struct Counted {
+pub struct Metrics {
     recorder: PrometheusRecorder,
-    pub metrics: Arc<PeerMetrics>,
+    pub inner: Arc<PeerMetrics>,
 }
 
-impl Counted {
+impl Metrics {
     pub fn new() -> Self {
         let recorder = PrometheusBuilder::new().build_recorder();
         let metrics = metrics::with_local_recorder(&recorder, || Arc::new(PeerMetrics::default()));
-        Self { recorder, metrics }
+        Self { recorder, inner: metrics }
     }
 
     /// The value of the metric whose line in the Prometheus text begins with `name`.
@@ -166,26 +166,26 @@ impl Counted {
         self.value(&format!("forebay_peer_refused_total{{reason=\"{reason}\"}}"))
     }
 
-    /// Waits until a metric satisfies `holds`.
-    pub async fn until(&self, name: &str, holds: impl Fn(f64) -> bool) {
-        until(|| holds(self.value(name))).await;
+    /// Waits until a metric satisfies `condition`.
+    pub async fn until(&self, name: &str, condition: impl Fn(f64) -> bool) {
+        until(|| condition(self.value(name))).await;
     }
 }
 
-/// Polls until `holds` is true, and fails on timeout.
-pub async fn until(holds: impl Fn() -> bool) {
+/// Polls until `condition` is true, and fails on timeout.
+pub async fn until(condition: impl Fn() -> bool) {
     let waiting = async {
-        while !holds() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(LONG, waiting).await.expect("timed out waiting for the condition");
+    tokio::time::timeout(TIMEOUT, waiting).await.expect("timed out waiting for the condition");
 }
 
 /// A running peer server.
 pub struct Node {
     pub address: SocketAddr,
-    pub counted: Counted,
+    pub metrics: Metrics,
     drain: CancellationToken,
     task: JoinHandle<()>,
 }
@@ -203,9 +203,9 @@ impl Node {
     ) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let (counted, drain) = (Counted::new(), CancellationToken::new());
-        let serving = server::serve(identity, provider, counted.metrics.clone(), options, listener, drain.clone());
-        Self { address, counted, drain, task: tokio::spawn(serving) }
+        let (metrics, drain) = (Metrics::new(), CancellationToken::new());
+        let serving = server::serve(identity, provider, metrics.inner.clone(), options, listener, drain.clone());
+        Self { address, metrics, drain, task: tokio::spawn(serving) }
     }
 
     /// Starts the drain, after which the node starts no more requests.
@@ -214,10 +214,10 @@ impl Node {
     }
 
     /// Drains the node and waits until all its requests have completed.
-    pub async fn stop(self) -> Counted {
+    pub async fn stop(self) -> Metrics {
         self.drain.cancel();
-        tokio::time::timeout(LONG, self.task).await.expect("the node did not stop").expect("the node panicked");
-        self.counted
+        tokio::time::timeout(TIMEOUT, self.task).await.expect("the node did not stop").expect("the node panicked");
+        self.metrics
     }
 
     /// Simulates a crash, which aborts all requests in flight.
@@ -228,16 +228,16 @@ impl Node {
 }
 
 /// The client side of a peer connection, with its metrics.
-pub struct Asked {
+pub struct Client {
     pub peer: Peer,
-    pub counted: Counted,
+    pub metrics: Metrics,
 }
 
-pub fn ask(identity: PeerIdentity, address: SocketAddr, options: PeerOptions) -> Asked {
-    let counted = Counted::new();
-    let new = || Peer::new(identity, SERVER, address, options, counted.metrics.clone());
-    let peer = metrics::with_local_recorder(&counted.recorder, new);
-    Asked { peer, counted }
+pub fn connect(identity: PeerIdentity, address: SocketAddr, options: PeerOptions) -> Client {
+    let metrics = Metrics::new();
+    let new = || Peer::new(identity, SERVER, address, options, metrics.inner.clone());
+    let peer = metrics::with_local_recorder(&metrics.recorder, new);
+    Client { peer, metrics }
 }
 
 pub fn one_connection() -> PeerOptions {
@@ -246,7 +246,7 @@ pub fn one_connection() -> PeerOptions {
 
 /// As [`one_connection`], where a stall of the machine does not count as a dead peer.
 pub fn lasting_connection() -> PeerOptions {
-    PeerOptions { dead_after: LONG, ..one_connection() }
+    PeerOptions { dead_after: TIMEOUT, ..one_connection() }
 }
 
 pub fn with_pauses(pauses: (Duration, Duration)) -> PeerOptions {
@@ -254,11 +254,11 @@ pub fn with_pauses(pauses: (Duration, Duration)) -> PeerOptions {
 }
 
 /// Starts a node that serves `provider`, and a peer that connects to it over TLS.
-pub async fn pair(provider: Arc<Provider>, options: PeerServerOptions) -> (Node, Asked) {
+pub async fn pair(provider: Arc<Provider>, options: PeerServerOptions) -> (Node, Client) {
     let cluster = Cluster::new();
     let node = Node::start(cluster.node(SERVER), provider, options).await;
-    let asked = ask(cluster.node(CLIENT), node.address, lasting_connection());
-    (node, asked)
+    let client = connect(cluster.node(CLIENT), node.address, lasting_connection());
+    (node, client)
 }
 
 /// One end of a connection without TLS, which sends arbitrary frames.
@@ -273,7 +273,7 @@ impl Raw {
     }
 
     /// Connects to a node as [`CLIENT`] and completes the greeting.
-    pub async fn greeted(address: SocketAddr) -> Self {
+    pub async fn handshake(address: SocketAddr) -> Self {
         let mut raw = Self::new(TcpStream::connect(address).await.unwrap());
         raw.send(&frame(&Greeting::Hello(hello(CLIENT, SERVER)))).await;
         assert!(matches!(raw.head().await, Some(Greeting::Hello(_))));
@@ -296,7 +296,7 @@ impl Raw {
         self.send(&frame(&Request { id, epoch: EPOCH, op })).await;
     }
 
-    pub async fn reply(&mut self, id: u64, answer: Answer) {
+    pub async fn reply(&mut self, id: u64, answer: ReplyBody) {
         self.send(&frame(&Reply { id, answer })).await;
     }
 
@@ -307,7 +307,7 @@ impl Raw {
                 return Some(head);
             }
             let read =
-                tokio::time::timeout(LONG, self.stream.read_buf(&mut self.input)).await.expect("no frame arrived");
+                tokio::time::timeout(TIMEOUT, self.stream.read_buf(&mut self.input)).await.expect("no frame arrived");
             if read.unwrap_or(0) == 0 {
                 return None;
             }
@@ -315,9 +315,9 @@ impl Raw {
     }
 
     /// A reply and its payload.
-    pub async fn replied(&mut self) -> Option<(Reply, BytesMut)> {
+    pub async fn read_reply(&mut self) -> Option<(Reply, BytesMut)> {
         let reply: Reply = self.head().await?;
-        let Answer::Data(head) = &reply.answer else { return Some((reply, BytesMut::new())) };
+        let ReplyBody::Data(head) = &reply.answer else { return Some((reply, BytesMut::new())) };
         while self.input.len() < head.length.bytes() {
             if self.stream.read_buf(&mut self.input).await.unwrap() == 0 {
                 return None;
@@ -330,7 +330,7 @@ impl Raw {
     /// Waits until the other end closes, ignoring any data before that.
     pub async fn closed(&mut self) {
         let reading = async { while self.stream.read_buf(&mut self.input).await.unwrap_or(0) > 0 {} };
-        tokio::time::timeout(LONG, reading).await.expect("the connection was not closed");
+        tokio::time::timeout(TIMEOUT, reading).await.expect("the connection was not closed");
     }
 }
 

@@ -9,19 +9,21 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use crate::common::{CLIENT, Cluster, EPOCH, LONG, Node, Provider, Raw, SERVER, ask, fetch, one_connection, until};
+use crate::common::{
+    CLIENT, Cluster, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, fetch, one_connection, until,
+};
 
 /// Modifies bytes on their way to the node.
 type Tamper = Arc<Mutex<dyn FnMut(&mut Vec<u8>) + Send>>;
 
 /// Proxies connections to `to`. The bytes sent there are recorded and tampered with.
-async fn between(to: SocketAddr, tamper: Tamper) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
+async fn tampering_proxy(to: SocketAddr, tamper: Tamper) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, seen) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(Vec::new())));
-    let keeping = seen.clone();
+    let recording = seen.clone();
     tokio::spawn(async move {
         while let Ok((from, _)) = listener.accept().await {
-            let (tamper, keeping) = (tamper.clone(), keeping.clone());
+            let (tamper, recording) = (tamper.clone(), recording.clone());
             let (mut from_read, mut from_write) = from.into_split();
             let (mut to_read, mut to_write) = TcpStream::connect(to).await.unwrap().into_split();
             tokio::spawn(async move { tokio::io::copy(&mut to_read, &mut from_write).await });
@@ -29,7 +31,7 @@ async fn between(to: SocketAddr, tamper: Tamper) -> (SocketAddr, Arc<Mutex<Vec<u
                 let mut buffer = vec![0; 64 << 10];
                 while let Ok(count @ 1..) = from_read.read(&mut buffer).await {
                     let mut bytes = buffer[..count].to_vec();
-                    keeping.lock().extend_from_slice(&bytes);
+                    recording.lock().extend_from_slice(&bytes);
                     tamper.lock()(&mut bytes);
                     if to_write.write_all(&bytes).await.is_err() {
                         return;
@@ -46,18 +48,18 @@ async fn replayed_connection_is_refused() {
     let cluster = Cluster::new();
     let provider = Provider::full();
     let node = Node::start(cluster.node(SERVER), provider.clone(), PeerServerOptions::default()).await;
-    let (address, seen) = between(node.address, Arc::new(Mutex::new(|_: &mut Vec<u8>| {}))).await;
-    let asked = ask(cluster.node(CLIENT), address, one_connection());
-    assert!(matches!(asked.peer.fetch(EPOCH, fetch(0, 0, 10), LONG).await, Ok(Fetched::Data { .. })));
-    asked.peer.close().await;
-    let begun = provider.begun();
-    let said = seen.lock().clone();
-    assert!(said.len() > 500, "a handshake with a certificate, and a request");
+    let (address, seen) = tampering_proxy(node.address, Arc::new(Mutex::new(|_: &mut Vec<u8>| {}))).await;
+    let client = connect(cluster.node(CLIENT), address, one_connection());
+    assert!(matches!(client.peer.fetch(EPOCH, fetch(0, 0, 10), TIMEOUT).await, Ok(Fetched::Data { .. })));
+    client.peer.close().await;
+    let begun = provider.started();
+    let recorded = seen.lock().clone();
+    assert!(recorded.len() > 500, "a handshake with a certificate, and a request");
     let mut stream = TcpStream::connect(node.address).await.unwrap();
-    let _ = stream.write_all(&said).await;
+    let _ = stream.write_all(&recorded).await;
     Raw::new(stream).closed().await;
-    node.counted.until("forebay_peer_refused_total{reason=\"certificate\"}", |count| count == 1.0).await;
-    assert_eq!(provider.begun(), begun, "the replayed request must not be executed");
+    node.metrics.until("forebay_peer_refused_total{reason=\"certificate\"}", |count| count == 1.0).await;
+    assert_eq!(provider.started(), begun, "the replayed request must not be executed");
     node.stop().await;
 }
 
@@ -81,18 +83,18 @@ async fn modified_or_duplicated_record_closes_connection() {
                 }
             }
         };
-        let (address, _) = between(node.address, Arc::new(Mutex::new(tamper))).await;
-        let asked = ask(cluster.node(CLIENT), address, one_connection());
-        assert!(matches!(asked.peer.fetch(EPOCH, fetch(0, 0, 10), LONG).await, Ok(Fetched::Data { .. })));
+        let (address, _) = tampering_proxy(node.address, Arc::new(Mutex::new(tamper))).await;
+        let client = connect(cluster.node(CLIENT), address, one_connection());
+        assert!(matches!(client.peer.fetch(EPOCH, fetch(0, 0, 10), TIMEOUT).await, Ok(Fetched::Data { .. })));
         *armed.lock() = true;
-        let told = asked.peer.fetch(EPOCH, fetch(1, 0, 10), LONG).await;
+        let result = client.peer.fetch(EPOCH, fetch(1, 0, 10), TIMEOUT).await;
         // The request may have been answered before its duplicate closed the connection.
-        assert!(repeat || told == Err(PeerError::Lost), "{told:?}");
-        node.counted.until("forebay_peer_refused_total{reason=\"protocol\"}", |count| count == 1.0).await;
-        assert!(provider.begun() <= 2, "no request is executed twice");
-        until(|| asked.peer.is_up()).await;
-        let after = tokio::time::timeout(LONG, async {
-            while !matches!(asked.peer.fetch(EPOCH, fetch(2, 0, 10), LONG).await, Ok(Fetched::Data { .. })) {
+        assert!(repeat || result == Err(PeerError::Lost), "{result:?}");
+        node.metrics.until("forebay_peer_refused_total{reason=\"protocol\"}", |count| count == 1.0).await;
+        assert!(provider.started() <= 2, "no request is executed twice");
+        until(|| client.peer.is_up()).await;
+        let after = tokio::time::timeout(TIMEOUT, async {
+            while !matches!(client.peer.fetch(EPOCH, fetch(2, 0, 10), TIMEOUT).await, Ok(Fetched::Data { .. })) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         });

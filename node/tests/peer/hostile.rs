@@ -9,7 +9,7 @@ use std::{
 use forebay_node::peer::{Fetched, PeerError, PeerServerOptions, Provided};
 use forebay_proto::{
     cluster::frame::{
-        Answer, Data, Greeting, IN_FLIGHT_MAX, PAYLOAD_MAX, PayloadLength, PeerOp, Reply, Request, frame,
+        Data, Greeting, IN_FLIGHT_MAX, PAYLOAD_MAX, PayloadLength, PeerOp, Reply, ReplyBody, Request, frame,
     },
     xdr::Xdr,
 };
@@ -19,8 +19,8 @@ use tokio::{
 };
 
 use crate::common::{
-    CLIENT, Cluster, EPOCH, LONG, Node, Provider, Raw, SERVER, ask, content, fetch, hello, one_connection, open, until,
-    whole,
+    CLIENT, Cluster, EPOCH, Node, Provider, Raw, SERVER, TIMEOUT, connect, content, fetch, hello, one_connection, open,
+    until, whole,
 };
 
 static PANICS: AtomicUsize = AtomicUsize::new(0);
@@ -65,24 +65,24 @@ async fn protocol_violation_closes_connection() {
         ("too long", u32::MAX.to_be_bytes().to_vec()),
         ("unknown", framed(&(1_u64, (EPOCH, 99_u32)).to_bytes())),
         ("empty", framed(&[])),
-        ("a reply", frame(&Reply { id: 1, answer: Answer::Miss }).to_vec()),
+        ("a reply", frame(&Reply { id: 1, answer: ReplyBody::Miss }).to_vec()),
         ("a second greeting", frame(&Greeting::Hello(hello(CLIENT, SERVER))).to_vec()),
         ("HTTP", b"GET /metrics HTTP/1.1\r\n\r\n".to_vec()),
     ];
-    for (place, (name, bytes)) in (1..).zip(cases) {
-        let mut raw = Raw::greeted(node.address).await;
+    for (index, (name, bytes)) in (1..).zip(cases) {
+        let mut raw = Raw::handshake(node.address).await;
         raw.send(&bytes).await;
         raw.closed().await;
-        let counted = "forebay_peer_refused_total{reason=\"protocol\"}";
-        node.counted.until(counted, |count| count == f64::from(place)).await;
-        node.counted.until("forebay_peer_connections{side=\"in\"}", |count| count == 0.0).await;
-        assert_eq!(node.counted.value("forebay_peer_held_bytes"), 0.0, "{name}");
+        let metric = "forebay_peer_refused_total{reason=\"protocol\"}";
+        node.metrics.until(metric, |count| count == f64::from(index)).await;
+        node.metrics.until("forebay_peer_connections{side=\"in\"}", |count| count == 0.0).await;
+        assert_eq!(node.metrics.value("forebay_peer_held_bytes"), 0.0, "{name}");
     }
     // Cancelling an unknown request is allowed, since its reply may just have been sent.
-    let mut raw = Raw::greeted(node.address).await;
+    let mut raw = Raw::handshake(node.address).await;
     raw.request(5, PeerOp::Cancel).await;
     raw.request(6, PeerOp::Ping).await;
-    assert!(matches!(raw.replied().await, Some((reply, _)) if reply.id == 6));
+    assert!(matches!(raw.read_reply().await, Some((reply, _)) if reply.id == 6));
     drop(raw);
     node.stop().await;
 }
@@ -90,36 +90,36 @@ async fn protocol_violation_closes_connection() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsolicited_or_invalid_reply_closes_connection() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let asked = ask(open(CLIENT), listener.local_addr().unwrap(), one_connection());
-    let data = |bytes| Answer::Data(Data { length: PayloadLength::new(bytes).unwrap(), eof: false });
+    let client = connect(open(CLIENT), listener.local_addr().unwrap(), one_connection());
+    let data = |bytes| ReplyBody::Data(Data { length: PayloadLength::new(bytes).unwrap(), eof: false });
     let cases = [
-        ("another id", 1, Answer::Miss),
+        ("another id", 1, ReplyBody::Miss),
         ("more than was asked for", 0, data(PAYLOAD_MAX as usize)),
         ("less than was asked for, and no end", 0, data(99)),
-        ("a sign of life that was not asked for", u64::MAX - 1, Answer::Pong(EPOCH)),
-        ("one instead of a chunk", 0, Answer::Pong(EPOCH)),
+        ("a sign of life that was not asked for", u64::MAX - 1, ReplyBody::Pong(EPOCH)),
+        ("one instead of a chunk", 0, ReplyBody::Pong(EPOCH)),
     ];
-    for (place, (name, other, answer)) in (1..).zip(cases) {
-        let answering = async {
+    for (index, (name, other, answer)) in (1..).zip(cases) {
+        let server_side = async {
             let mut raw = Raw::accepted(&listener).await;
             let request: Request = raw.head().await.unwrap();
             // In the unsolicited Pong case, the ID wraps around to that of a ping.
             raw.reply(request.id.wrapping_add(other), answer).await;
             raw.closed().await;
         };
-        let asking = async {
-            if place > 1 {
-                until(|| asked.peer.is_up()).await;
+        let client_side = async {
+            if index > 1 {
+                until(|| client.peer.is_up()).await;
             }
-            asked.peer.fetch(EPOCH, fetch(0, 0, 100), LONG).await
+            client.peer.fetch(EPOCH, fetch(0, 0, 100), TIMEOUT).await
         };
-        let (told, ()) = tokio::join!(asking, answering);
-        assert_eq!(told, Err(PeerError::Lost), "{name}");
-        let counted = "forebay_peer_refused_total{reason=\"protocol\"}";
-        asked.counted.until(counted, |count| count == f64::from(place)).await;
-        until(|| !asked.peer.is_up()).await;
+        let (result, ()) = tokio::join!(client_side, server_side);
+        assert_eq!(result, Err(PeerError::Lost), "{name}");
+        let metric = "forebay_peer_refused_total{reason=\"protocol\"}";
+        client.metrics.until(metric, |count| count == f64::from(index)).await;
+        until(|| !client.peer.is_up()).await;
     }
-    asked.peer.close().await;
+    client.peer.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -133,12 +133,12 @@ async fn garbage_instead_of_tls_is_refused() {
         // It may be closed before all of it is sent.
         let _ = stream.write_all(&bytes).await;
         Raw::new(stream).closed().await;
-        node.counted
+        node.metrics
             .until("forebay_peer_refused_total{reason=\"certificate\"}", |count| count == f64::from(round))
             .await;
     }
-    let asked = ask(cluster.node(CLIENT), node.address, one_connection());
-    assert!(matches!(asked.peer.fetch(EPOCH, whole(0), LONG).await, Ok(Fetched::Data { .. })));
+    let client = connect(cluster.node(CLIENT), node.address, one_connection());
+    assert!(matches!(client.peer.fetch(EPOCH, whole(0), TIMEOUT).await, Ok(Fetched::Data { .. })));
     node.stop().await;
 }
 
@@ -155,14 +155,14 @@ impl Random {
     /// Applies a few mutations of the kind that break decoders.
     fn mutate(&mut self, bytes: &mut Vec<u8>) {
         for _ in 0..=self.below(4) {
-            let place = self.below(bytes.len());
-            let word = place & !3;
+            let offset = self.below(bytes.len());
+            let word = offset & !3;
             match self.below(5) {
-                0 if !bytes.is_empty() => bytes[place] ^= 1 << self.below(8),
-                1 => bytes.truncate(place),
+                0 if !bytes.is_empty() => bytes[offset] ^= 1 << self.below(8),
+                1 => bytes.truncate(offset),
                 2 if word + 4 <= bytes.len() => {
-                    let lies = [0, 1, 3, 255, 256, 257, 1 << 20, (1 << 20) + 1, 0x7fff_ffff, u32::MAX];
-                    bytes[word..word + 4].copy_from_slice(&lies[self.below(lies.len())].to_be_bytes());
+                    let bad_lengths = [0, 1, 3, 255, 256, 257, 1 << 20, (1 << 20) + 1, 0x7fff_ffff, u32::MAX];
+                    bytes[word..word + 4].copy_from_slice(&bad_lengths[self.below(bad_lengths.len())].to_be_bytes());
                 }
                 3 => {
                     let end = (word + 4 * self.below(24)).min(bytes.len());
@@ -188,7 +188,7 @@ async fn no_stream_of_requests_breaks_a_node() {
     count_panics();
     let options = PeerServerOptions { stall: Duration::from_millis(500), ..PeerServerOptions::default() };
     let node = Node::start(open(SERVER), Provider::full(), options).await;
-    let good = ask(open(CLIENT), node.address, one_connection());
+    let good = connect(open(CLIENT), node.address, one_connection());
     let (mut random, rounds) = rounds();
     let mut stream = frame(&Greeting::Hello(hello(CLIENT, SERVER))).to_vec();
     for id in 0..6 {
@@ -204,11 +204,11 @@ async fn no_stream_of_requests_breaks_a_node() {
         let _ = raw.stream.shutdown().await;
         raw.closed().await;
     }
-    assert!(matches!(good.peer.fetch(EPOCH, whole(0), LONG).await, Ok(Fetched::Data { .. })));
-    node.counted.until("forebay_peer_connections{side=\"in\"}", |count| count == 1.0).await;
-    node.counted.until("forebay_peer_held_bytes", |held| held == 0.0).await;
-    println!("{} streams were refused", node.counted.refused("protocol"));
-    assert!(node.counted.refused("protocol") > 0.0);
+    assert!(matches!(good.peer.fetch(EPOCH, whole(0), TIMEOUT).await, Ok(Fetched::Data { .. })));
+    node.metrics.until("forebay_peer_connections{side=\"in\"}", |count| count == 1.0).await;
+    node.metrics.until("forebay_peer_held_bytes", |held| held == 0.0).await;
+    println!("{} streams were refused", node.metrics.refused("protocol"));
+    assert!(node.metrics.refused("protocol") > 0.0);
     good.peer.close().await;
     node.stop().await;
     assert_eq!(PANICS.load(Ordering::SeqCst), 0);
@@ -219,30 +219,30 @@ async fn no_stream_of_replies_breaks_a_peer() {
     count_panics();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let pauses = (Duration::from_millis(1), Duration::from_millis(1));
-    let asked = ask(open(CLIENT), listener.local_addr().unwrap(), crate::common::with_pauses(pauses));
+    let client = connect(open(CLIENT), listener.local_addr().unwrap(), crate::common::with_pauses(pauses));
     let (mut random, rounds) = rounds();
     let (mut right, mut lost) = (0, 0);
     for _ in 0..rounds {
-        let answering = async {
+        let server_side = async {
             let mut raw = Raw::accepted(&listener).await;
             let mut stream = Vec::new();
             for _ in 0..3 {
                 let Some(Request { id, op: PeerOp::Fetch(wanted), .. }) = raw.head().await else { return };
                 let length = PayloadLength::new(wanted.range.length()).unwrap();
-                stream.extend_from_slice(&frame(&Reply { id, answer: Answer::Data(Data { length, eof: false }) }));
+                stream.extend_from_slice(&frame(&Reply { id, answer: ReplyBody::Data(Data { length, eof: false }) }));
                 stream.extend_from_slice(&content(&wanted));
             }
             random.mutate(&mut stream);
             let _ = raw.stream.write_all(&stream).await;
         };
-        let asking = async {
-            until(|| asked.peer.is_up()).await;
+        let client_side = async {
+            until(|| client.peer.is_up()).await;
             let wanted = [fetch(1, 0, 300), fetch(2, 0, 40), fetch(3, 0, 5)];
-            futures_util::future::join_all(wanted.map(|fetch| asked.peer.fetch(EPOCH, fetch, LONG))).await
+            futures_util::future::join_all(wanted.map(|fetch| client.peer.fetch(EPOCH, fetch, TIMEOUT))).await
         };
-        let (told, ()) = tokio::join!(asking, answering);
-        for (wanted, told) in [300, 40, 5].into_iter().zip(told) {
-            match told {
+        let (result, ()) = tokio::join!(client_side, server_side);
+        for (wanted, result) in [300, 40, 5].into_iter().zip(result) {
+            match result {
                 Ok(Fetched::Data { bytes, .. }) => {
                     assert!(bytes.len() <= wanted);
                     right += 1;
@@ -254,10 +254,10 @@ async fn no_stream_of_replies_breaks_a_peer() {
                 }
             }
         }
-        until(|| !asked.peer.is_up()).await;
+        until(|| !client.peer.is_up()).await;
     }
     println!("{right} requests were answered, {lost} lost");
     assert!(right > 0 && lost > 0);
-    asked.peer.close().await;
+    client.peer.close().await;
     assert_eq!(PANICS.load(Ordering::SeqCst), 0);
 }

@@ -12,7 +12,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::common::{CLIENT, Cluster, EPOCH, LONG, Node, Provider, SERVER, ask, content, one_connection, whole};
+use crate::common::{CLIENT, Cluster, EPOCH, Node, Provider, SERVER, TIMEOUT, connect, content, one_connection, whole};
 
 const GUEST: &str = r#"
 printf '#!/bin/sh\nexec modprobe -d /run/kmod "$@"\n' >/run/modprobe
@@ -20,18 +20,18 @@ chmod +x /run/modprobe
 echo /run/modprobe >/proc/sys/kernel/modprobe
 modprobe -d /run/kmod tls
 ip link set lo up
-/run/lab/peer --color never --test-threads 1 --include-ignored within_guest forged:: bytes_come_as_they_are a_node_that_ends
+/run/lab/peer --color never --test-threads 1 --include-ignored within_guest forged:: fetched_bytes_are_unchanged draining_node_completes_started
 "#;
 
 #[test]
 fn peer_tests_pass_with_kernel_tls() {
-    let guest = KernelClient::new(GUEST).serves().memory_mb(1024).limit(Duration::from_secs(300));
+    let guest = KernelClient::new(GUEST).file_server().memory_mb(1024).timeout(Duration::from_secs(300));
     let outcome = guest.program("peer", &std::env::current_exe().unwrap()).run(&Net::create().unwrap()).unwrap();
     assert!(outcome.status == 0 && outcome.output.contains("ok. 7 passed"), "{}", outcome.output);
 }
 
 /// The number of connections handed to kernel TLS so far.
-fn taken() -> usize {
+fn offloaded() -> usize {
     let counts = std::fs::read_to_string("/proc/net/tls_stat").unwrap();
     counts.lines().find_map(|line| line.strip_prefix("TlsRxSw")).unwrap().trim().parse().unwrap()
 }
@@ -39,19 +39,19 @@ fn taken() -> usize {
 #[tokio::test]
 #[ignore = "runs in a guest"]
 async fn within_guest_each_end_has_its_own_way_to_encrypt() {
-    assert!(forebay_ktls::is_there());
-    for (serves, asks) in [(true, true), (true, false), (false, true), (false, false)] {
-        let (cluster, before) = (Cluster::new(), taken());
+    assert!(forebay_ktls::is_available());
+    for (server_ktls, client_ktls) in [(true, true), (true, false), (false, true), (false, false)] {
+        let (cluster, before) = (Cluster::new(), offloaded());
         let identity =
             |node, by_kernel| if by_kernel { cluster.node(node) } else { cluster.node(node).without_kernel_tls() };
-        let node = Node::start(identity(SERVER, serves), Provider::full(), PeerServerOptions::default()).await;
-        let asked = ask(identity(CLIENT, asks), node.address, one_connection());
+        let node = Node::start(identity(SERVER, server_ktls), Provider::full(), PeerServerOptions::default()).await;
+        let client = connect(identity(CLIENT, client_ktls), node.address, one_connection());
         for chunk in (0..3).map(whole) {
-            let fetched = asked.peer.fetch(EPOCH, chunk, LONG).await;
+            let fetched = client.peer.fetch(EPOCH, chunk, TIMEOUT).await;
             assert!(matches!(fetched, Ok(Fetched::Data { bytes, .. }) if bytes == content(&chunk)));
         }
-        assert_eq!(taken() - before, usize::from(serves) + usize::from(asks));
-        assert_eq!(node.stop().await.refused("protocol") + asked.counted.refused("protocol"), 0.0);
+        assert_eq!(offloaded() - before, usize::from(server_ktls) + usize::from(client_ktls));
+        assert_eq!(node.stop().await.refused("protocol") + client.metrics.refused("protocol"), 0.0);
     }
 }
 
@@ -62,31 +62,31 @@ async fn connected() -> (TcpStream, TcpStream) {
 
 /// A kernel TLS stream whose sequence numbers start at `records` in both directions.
 fn encrypted(tcp: TcpStream, records: u64) -> Stream {
-    let way = || (records, ConnectionTrafficSecrets::Aes256Gcm { key: [1; 32].into(), iv: [2; 12].into() });
+    let secrets = || (records, ConnectionTrafficSecrets::Aes256Gcm { key: [1; 32].into(), iv: [2; 12].into() });
     prepare(&tcp).unwrap();
-    Stream::begin(tcp, &ExtractedSecrets { tx: way(), rx: way() }).unwrap()
+    Stream::start(tcp, &ExtractedSecrets { tx: secrets(), rx: secrets() }).unwrap()
 }
 
 #[tokio::test]
 #[ignore = "runs in a guest"]
 async fn within_guest_what_came_before_the_keys_is_read_to_its_end() {
-    let (near, far) = connected().await;
-    let mut near = encrypted(near, 0);
-    near.write_all(b"early").await.unwrap();
-    near.shutdown().await.unwrap();
-    let mut heard = Vec::new();
-    timeout(LONG, encrypted(far, 0).read_to_end(&mut heard)).await.unwrap().unwrap();
-    assert_eq!(heard, b"early");
+    let (local, remote) = connected().await;
+    let mut local = encrypted(local, 0);
+    local.write_all(b"early").await.unwrap();
+    local.shutdown().await.unwrap();
+    let mut received = Vec::new();
+    timeout(TIMEOUT, encrypted(remote, 0).read_to_end(&mut received)).await.unwrap().unwrap();
+    assert_eq!(received, b"early");
 }
 
 #[tokio::test]
 #[ignore = "runs in a guest"]
 async fn within_guest_keys_are_not_used_beyond_what_they_are_good_for() {
-    let (near, far) = connected().await;
-    let [mut near, mut far] = [near, far].map(|tcp| encrypted(tcp, RECORDS_MAX / 2 - 1));
-    let (much, mut heard) = (vec![7; 32 << 20], Vec::new());
-    let both = async { tokio::join!(near.write_all(&much), far.read_to_end(&mut heard)) };
-    let (written, read) = timeout(LONG, both).await.unwrap();
+    let (local, remote) = connected().await;
+    let [mut local, mut remote] = [local, remote].map(|tcp| encrypted(tcp, RECORDS_MAX / 2 - 1));
+    let (payload, mut received) = (vec![7; 32 << 20], Vec::new());
+    let both = async { tokio::join!(local.write_all(&payload), remote.read_to_end(&mut received)) };
+    let (written, read) = timeout(TIMEOUT, both).await.unwrap();
     assert_eq!([written.unwrap_err().kind(), read.unwrap_err().kind()], [ErrorKind::ConnectionAborted; 2]);
-    assert!(!heard.is_empty() && much.starts_with(&heard));
+    assert!(!received.is_empty() && payload.starts_with(&received));
 }

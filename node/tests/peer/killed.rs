@@ -13,10 +13,12 @@ use forebay_proto::cluster::NodeId;
 use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::common::{CLIENT, CLUSTER, Cluster, EPOCH, LONG, Node, Provider, SERVER, ask, content, data, until, whole};
+use crate::common::{
+    CLIENT, CLUSTER, Cluster, EPOCH, Node, Provider, SERVER, TIMEOUT, connect, content, data, until, whole,
+};
 
 /// A chunk that the child never delivers, so that a request is always in flight when it is killed.
-const NEVER: u32 = 99;
+const STALLED_CHUNK: u32 = 99;
 const DIRECTORY: &str = "FOREBAY_TEST_PEER_DIRECTORY";
 
 /// Not a test: the entry point of the child process.
@@ -24,7 +26,7 @@ const DIRECTORY: &str = "FOREBAY_TEST_PEER_DIRECTORY";
 async fn child_that_serves_until_it_is_killed() {
     let Some(directory) = std::env::var_os(DIRECTORY) else { return };
     let provider = Provider::new(|_, fetch| async move {
-        if fetch.chunk == NEVER {
+        if fetch.chunk == STALLED_CHUNK {
             std::future::pending::<()>().await;
         }
         data(&fetch)
@@ -34,7 +36,7 @@ async fn child_that_serves_until_it_is_killed() {
     std::future::pending::<()>().await;
 }
 
-fn keep(cluster: &Cluster, node: NodeId, directory: &Path) {
+fn save(cluster: &Cluster, node: NodeId, directory: &Path) {
     let key = NodeKey::create().unwrap();
     std::fs::write(directory.join("certificate"), cluster.issue(node, &key)).unwrap();
     std::fs::write(directory.join("authority"), cluster.certificate()).unwrap();
@@ -71,10 +73,10 @@ fn start(directory: &Path) -> (Process, SocketAddr) {
 }
 
 /// Fetches continuously and checks every result. Returns when the peer is down.
-async fn ask_until_it_is_down(peer: &forebay_node::peer::Peer) -> (usize, usize) {
+async fn fetch_until_down(peer: &forebay_node::peer::Peer) -> (usize, usize) {
     let (mut whole_chunks, mut lost) = (0, 0);
     for chunk in 0.. {
-        match peer.fetch(EPOCH, whole(chunk % 8), LONG).await {
+        match peer.fetch(EPOCH, whole(chunk % 8), TIMEOUT).await {
             Ok(Fetched::Data { bytes, .. }) => {
                 assert!(bytes == content(&whole(chunk % 8)), "corrupt chunk");
                 whole_chunks += 1;
@@ -91,30 +93,30 @@ async fn ask_until_it_is_down(peer: &forebay_node::peer::Peer) -> (usize, usize)
 async fn killed_or_frozen_process_is_detected() {
     let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::new();
-    keep(&cluster, SERVER, directory.path());
+    save(&cluster, SERVER, directory.path());
     let options = PeerOptions { connections: 2, ..PeerOptions::default() };
     for signal in [Signal::KILL, Signal::STOP] {
         let (process, address) = start(directory.path());
-        let asked = ask(cluster.node(CLIENT), address, options);
-        let asking = join_all((0..8).map(|_| ask_until_it_is_down(&asked.peer)));
+        let client = connect(cluster.node(CLIENT), address, options);
+        let requests = join_all((0..8).map(|_| fetch_until_down(&client.peer)));
         let killing = async {
-            asked.counted.until("forebay_peer_received_bytes_total", |bytes| bytes > 20e6).await;
+            client.metrics.until("forebay_peer_received_bytes_total", |bytes| bytes > 20e6).await;
             let pid = Pid::from_raw(process.0.id().try_into().unwrap()).unwrap();
             kill_process(pid, signal).unwrap();
             let killed = Instant::now();
-            until(|| !asked.peer.is_up()).await;
+            until(|| !client.peer.is_up()).await;
             killed.elapsed()
         };
-        let never = asked.peer.fetch(EPOCH, whole(NEVER), LONG);
-        let (told, noticed, never) = tokio::join!(asking, killing, never);
+        let never = client.peer.fetch(EPOCH, whole(STALLED_CHUNK), TIMEOUT);
+        let (result, noticed, never) = tokio::join!(requests, killing, never);
         assert!(matches!(never, Err(PeerError::Lost)), "{never:?}");
-        let (chunks, lost) = told.iter().fold((0, 0), |sum, told| (sum.0 + told.0, sum.1 + told.1));
+        let (chunks, lost) = result.iter().fold((0, 0), |sum, result| (sum.0 + result.0, sum.1 + result.1));
         println!("{signal:?}: {chunks} whole chunks, {lost} requests lost, noticed after {noticed:?}");
         assert!(chunks >= 20);
         // The kernel closes a killed process's connections. For a frozen process it continues to acknowledge data.
         let silence = options.ping_after + options.dead_after;
         let expected = if signal == Signal::KILL { Duration::ZERO } else { silence };
         assert!(noticed < expected + Duration::from_secs(3), "{noticed:?}");
-        asked.peer.close().await;
+        client.peer.close().await;
     }
 }

@@ -64,9 +64,10 @@ async fn private_file_is_accessible_only_to_its_owner() {
         assert_eq!(status(&other, at_then("data", [create("o", "private", access)])).await, Status::Access);
         assert_eq!(status(&its_owner, at_then("data", [open("o", "private", access, 0)])).await, Status::Ok);
     }
-    let asked = bits::READ | bits::MODIFY | bits::EXTEND | bits::EXECUTE;
-    let granted =
-        |session| async move { value!(done(session, at_then("data/private", [access(asked)])).await, Access).access };
+    let requested = bits::READ | bits::MODIFY | bits::EXTEND | bits::EXECUTE;
+    let granted = |session| async move {
+        value!(done(session, at_then("data/private", [access(requested)])).await, Access).access
+    };
     assert_eq!((granted(&its_owner).await, granted(&other).await), (bits::READ | bits::MODIFY | bits::EXTEND, 0));
     assert_eq!(std::fs::read(lab.path("private")).unwrap(), b"content");
 }
@@ -79,14 +80,14 @@ async fn stateid_does_not_grant_access_to_another_user() {
     let session = running.client_as("owner", OWNER).await;
     let opened = value!(done(&session, at_then("data", [open("o", "private", BOTH, 0)])).await, Open).stateid;
     // Another user on the same session, as if that user's program had obtained the client's stateid.
-    let stranger = running.connection(OTHER).await;
+    let other_user = running.connection(OTHER).await;
     for (number, op) in (1..).zip([read(opened, 0, 1), write(opened, 0, "x"), setattr(opened, &size(0))]) {
         let ops: Vec<_> = std::iter::once(super::slots::sequence(session.id, 60, number, false))
             .chain(at_then("data/private", [op.clone()]))
             .collect();
-        assert_eq!(stranger.compound(2, &ops).await.unwrap().0, Status::Access, "{op:?}");
+        assert_eq!(other_user.compound(2, &ops).await.unwrap().0, Status::Access, "{op:?}");
     }
-    assert_eq!(stranger.credential(), &credential(OTHER));
+    assert_eq!(other_user.credential(), &credential(OTHER));
 }
 
 #[tokio::test]
@@ -127,7 +128,7 @@ async fn directory_operations_check_permissions() {
         [(0o700, false, false), (0o711, true, false), (0o744, false, true), (0o755, true, true)]
     {
         std::fs::set_permissions(lab.path("private"), PermissionsExt::from_mode(mode)).unwrap();
-        let verdict = |may: bool| if may { Status::Ok } else { Status::Access };
+        let verdict = |allowed: bool| if allowed { Status::Ok } else { Status::Access };
         let rows = [
             (lookup("file"), may_search),
             (open("o", "file", READ, 0), may_search),
@@ -137,9 +138,9 @@ async fn directory_operations_check_permissions() {
             (symlink("new", "x"), false),
             (remove("file"), false),
         ];
-        for (op, may) in rows {
+        for (op, allowed) in rows {
             let found = status(&other, at_then("data/private", [op.clone()])).await;
-            assert_eq!(found, verdict(may), "{mode:o} {op:?}");
+            assert_eq!(found, verdict(allowed), "{mode:o} {op:?}");
         }
         let moved = at_then("data/private", [Op::SaveFh(()), rename("file", "new")]);
         assert_eq!(status(&other, moved).await, Status::Access, "{mode:o}");

@@ -13,7 +13,7 @@ use forebay_proto::{
 
 use crate::common::{Lab, done, ops::*, random::Random, run, status};
 
-const NOBODY_IN_PARTICULAR: u32 = 1000;
+const USER: u32 = 1000;
 
 fn set(attributes: Attributes) -> Vec<Op> {
     at_then("data/file", [setattr(Stateid::ANONYMOUS, &attributes)])
@@ -57,8 +57,8 @@ async fn setattr_reports_set_attributes_and_rejects_invalid_ones() {
         let replies = run(&root, set(attributes.clone())).await;
         let Some(OpReply::SetAttr(reply)) = replies.last() else { panic!("{replies:?}") };
         assert_eq!(reply.status, expected, "{attributes:?}");
-        let told = if expected == Status::Ok { attributes.mask() } else { Bitmap::EMPTY };
-        assert_eq!(reply.attributes_set, told, "{attributes:?}");
+        let attrs = if expected == Status::Ok { attributes.mask() } else { Bitmap::EMPTY };
+        assert_eq!(reply.attributes_set, attrs, "{attributes:?}");
     }
     let found = std::fs::metadata(lab.path("file")).unwrap();
     assert_eq!((found.uid(), found.len(), found.mode() & 0o077), (5, 3, 0o070));
@@ -83,20 +83,20 @@ async fn malformed_attributes_get_badxdr_and_unknown_ones_attrnotsupp() {
     ] {
         assert_eq!(status(&session, at_then("data/file", [op.clone()])).await, expected, "{op:?}");
     }
-    let ask = |attributes| at_then("data/file", [Op::GetAttr(GetAttrArgs { attributes })]);
-    assert_eq!(status(&session, ask(Bitmap::of(&[Attr::TimeModifySet]))).await, Status::Inval);
-    let told = value!(done(&session, ask(beyond.union(&Bitmap::of(&[Attr::Size])))).await, GetAttr);
-    assert_eq!(told.mask, Bitmap::of(&[Attr::Size]), "unknown attributes are omitted");
+    let get_ops = |attributes| at_then("data/file", [Op::GetAttr(GetAttrArgs { attributes })]);
+    assert_eq!(status(&session, get_ops(Bitmap::of(&[Attr::TimeModifySet]))).await, Status::Inval);
+    let attrs = value!(done(&session, get_ops(beyond.union(&Bitmap::of(&[Attr::Size])))).await, GetAttr);
+    assert_eq!(attrs.mask, Bitmap::of(&[Attr::Size]), "unknown attributes are omitted");
 }
 
 #[tokio::test]
 async fn only_owner_sets_mode_and_times_and_only_root_changes_owner() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), "").unwrap();
-    std::os::unix::fs::chown(lab.path("file"), Some(NOBODY_IN_PARTICULAR), Some(NOBODY_IN_PARTICULAR)).unwrap();
+    std::os::unix::fs::chown(lab.path("file"), Some(USER), Some(USER)).unwrap();
     std::fs::set_permissions(lab.path("file"), PermissionsExt::from_mode(0o666)).unwrap();
     let running = lab.start().await;
-    let its_owner = running.client_as("owner", NOBODY_IN_PARTICULAR).await;
+    let its_owner = running.client_as("owner", USER).await;
     let other = running.client_as("other", 2000).await;
     let group = |gid| Attributes { owner_group: Some(Principal::Id(gid)), ..Attributes::default() };
     let now = Attributes { time_modify_set: Some(SetTime::ServerTime), ..Attributes::default() };
@@ -104,7 +104,7 @@ async fn only_owner_sets_mode_and_times_and_only_root_changes_owner() {
         (mode(0o666), Status::Ok, Status::Perm),
         (owner(Principal::Id(2000)), Status::Perm, Status::Perm),
         (group(0), Status::Perm, Status::Perm),
-        (group(NOBODY_IN_PARTICULAR), Status::Ok, Status::Perm),
+        (group(USER), Status::Ok, Status::Perm),
         (time(7, 0), Status::Ok, Status::Perm),
         // Write permission suffices to set the times to the server's current time.
         (now, Status::Ok, Status::Ok),
@@ -122,7 +122,7 @@ async fn truncate_with_write_stateid_ignores_current_mode() {
     let lab = Lab::default();
     std::fs::set_permissions(lab.path(""), PermissionsExt::from_mode(0o777)).unwrap();
     let running = lab.start().await;
-    let session = running.client_as("a", NOBODY_IN_PARTICULAR).await;
+    let session = running.client_as("a", USER).await;
     let writer = value!(done(&session, at_then("data", [create("w", "file", BOTH)])).await, Open).stateid;
     let reader = value!(done(&session, at_then("data", [open("r", "file", READ, 0)])).await, Open).stateid;
     done(&session, set(mode(0o400))).await;
@@ -153,14 +153,14 @@ async fn verify_and_nverify_compare_with_getattr_values() {
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
     let session = running.client("a").await;
-    let told = value!(done(&session, at_then("data/file", [getattr(&[Attr::Size, Attr::Change])])).await, GetAttr);
+    let attrs = value!(done(&session, at_then("data/file", [getattr(&[Attr::Size, Attr::Change])])).await, GetAttr);
     let verify = |attributes: Fattr| Op::Verify(VerifyArgs { attributes });
     let nverify = |attributes: Fattr| Op::NVerify(VerifyArgs { attributes });
     let never = Fattr { mask: Bitmap::of(&[Attr::TimeModifySet]), values: Opaque::new(vec![0; 4]).unwrap() };
     let unserved = fattr(&Attributes { layout_block_size: Some(1), ..Attributes::default() });
     for (op, expected) in [
-        (verify(told.clone()), Status::Ok),
-        (nverify(told), Status::Same),
+        (verify(attrs.clone()), Status::Ok),
+        (nverify(attrs), Status::Same),
         (verify(fattr(&size(1))), Status::NotSame),
         (nverify(fattr(&size(1))), Status::Ok),
         (verify(never.clone()), Status::Inval),
@@ -183,18 +183,18 @@ async fn supported_attributes_have_values_and_change_attribute_advances() {
     let write_only = [Attr::TimeAccessSet, Attr::TimeModifySet, Attr::ModeSetMasked, Attr::ModeUmask];
     let write_only = write_only.into_iter().chain(delegated);
     for path in ["", "data", "data/file", "data/link"] {
-        let told = value!(done(&session, at_then(path, [getattr(&[Attr::SupportedAttrs])])).await, GetAttr);
-        let mut supported = Attributes::from_fattr(&told).unwrap().supported_attrs.unwrap();
+        let attrs = value!(done(&session, at_then(path, [getattr(&[Attr::SupportedAttrs])])).await, GetAttr);
+        let mut supported = Attributes::from_fattr(&attrs).unwrap().supported_attrs.unwrap();
         write_only.clone().for_each(|attr| supported.remove(attr));
         // Not every file system records the creation time.
         supported.remove(Attr::TimeCreate);
         let ops = at_then(path, [Op::GetAttr(GetAttrArgs { attributes: supported })]);
-        let told = value!(done(&session, ops).await, GetAttr);
-        assert_eq!(told.mask, supported, "{path}");
+        let attrs = value!(done(&session, ops).await, GetAttr);
+        assert_eq!(attrs.mask, supported, "{path}");
     }
     let change = || async {
-        let told = value!(done(&session, at_then("data/file", [getattr(&[Attr::Change])])).await, GetAttr);
-        Attributes::from_fattr(&told).unwrap().change.unwrap()
+        let attrs = value!(done(&session, at_then("data/file", [getattr(&[Attr::Change])])).await, GetAttr);
+        Attributes::from_fattr(&attrs).unwrap().change.unwrap()
     };
     let mut seen = vec![change().await];
     for op in [
@@ -218,20 +218,20 @@ async fn minor_version_1_omits_attributes_of_minor_version_2() {
     for minor_version in [1, 2] {
         let options = forebay_node::client::SessionOptions { minor_version, ..running.options("a", 0) };
         let session = forebay_node::client::Session::open(&options).await.unwrap();
-        let asked = getattr(&[Attr::SupportedAttrs, Attr::SuppattrExclcreat, Attr::XattrSupport]);
-        let told = value!(done(&session, at_then("data", [asked])).await, GetAttr);
-        let told = Attributes::from_fattr(&told).unwrap();
-        let supported = told.supported_attrs.unwrap();
+        let request = getattr(&[Attr::SupportedAttrs, Attr::SuppattrExclcreat, Attr::XattrSupport]);
+        let attrs = value!(done(&session, at_then("data", [request])).await, GetAttr);
+        let attrs = Attributes::from_fattr(&attrs).unwrap();
+        let supported = attrs.supported_attrs.unwrap();
         assert_eq!(later.map(|attr| supported.has(attr)), [minor_version == 2; 3], "4.{minor_version}");
-        assert_eq!(told.suppattr_exclcreat.unwrap().has(Attr::ModeUmask), minor_version == 2);
-        assert_eq!(told.xattr_support.is_some(), minor_version == 2);
+        assert_eq!(attrs.suppattr_exclcreat.unwrap().has(Attr::ModeUmask), minor_version == 2);
+        assert_eq!(attrs.xattr_support.is_some(), minor_version == 2);
     }
 }
 
 /// The attributes that Linux requests most often have a fast encoding path. Any other mask uses the table-driven one.
 #[tokio::test]
 async fn fast_and_table_driven_attribute_encodings_agree() {
-    let often = Bitmap::OF_LINUX.union(&Bitmap::of(&[
+    let often = Bitmap::LINUX_DEFAULT.union(&Bitmap::of(&[
         Attr::FileHandle,
         Attr::RdattrError,
         Attr::TimeCreate,
@@ -257,10 +257,10 @@ async fn fast_and_table_driven_attribute_encodings_agree() {
         some
     });
     let masks: Vec<Bitmap> = subsets.chain([often, Bitmap::EMPTY]).collect();
-    let (ask, list) = (
+    let (get, list) = (
         async |path: &str, attributes: Bitmap| {
-            let told = value!(done(&session, at_then(path, [Op::GetAttr(GetAttrArgs { attributes })])).await, GetAttr);
-            Attributes::from_fattr(&told).unwrap()
+            let attrs = value!(done(&session, at_then(path, [Op::GetAttr(GetAttrArgs { attributes })])).await, GetAttr);
+            Attributes::from_fattr(&attrs).unwrap()
         },
         async |attributes: Bitmap| {
             let attrs: Vec<Attr> = [Attr::LeaseTime, Attr::FileHandle, Attr::NumLinks, Attr::Owner, Attr::TimeCreate]
@@ -269,19 +269,19 @@ async fn fast_and_table_driven_attribute_encodings_agree() {
                 .collect();
             let ops = at_then("data/directory", [readdir(0, Default::default(), 1 << 16, &attrs)]);
             let listed = value!(done(&session, ops).await, ReadDir);
-            let told = listed.entries.iter().map(|entry| Attributes::from_fattr(&entry.attributes).unwrap());
-            told.collect::<Vec<_>>()
+            let attrs = listed.entries.iter().map(|entry| Attributes::from_fattr(&entry.attributes).unwrap());
+            attrs.collect::<Vec<_>>()
         },
     );
     for path in ["data", "data/directory", "data/directory/file", "data/directory/link", "data/directory/device"] {
         for mask in &masks {
-            let with = ask(path, mask.union(&rare)).await;
+            let with = get(path, mask.union(&rare)).await;
             assert_eq!(with.mask(), mask.union(&rare), "{path}");
-            assert_eq!(Attributes { lease_time: None, ..with }, ask(path, *mask).await, "{path}: {mask:?}");
+            assert_eq!(Attributes { lease_time: None, ..with }, get(path, *mask).await, "{path}: {mask:?}");
         }
     }
     let with: Vec<_> = list(often.union(&rare)).await;
     assert_eq!(with.len(), 4);
-    let without: Vec<_> = with.into_iter().map(|told| Attributes { lease_time: None, ..told }).collect();
+    let without: Vec<_> = with.into_iter().map(|attrs| Attributes { lease_time: None, ..attrs }).collect();
     assert_eq!(without, list(often).await);
 }

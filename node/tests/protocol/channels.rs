@@ -40,13 +40,13 @@ pub fn create_session(clientid: ClientId, sequence: u32, fore: ChannelAttributes
 }
 
 /// A session with channel attributes chosen by the test. Slot 0 has been used once.
-struct Narrow {
+struct LimitedSession {
     connection: Connection,
     id: SessionId,
     next: u32,
 }
 
-impl Narrow {
+impl LimitedSession {
     async fn open(running: &Running, fore: ChannelAttributes) -> (Self, ChannelAttributes) {
         let connection = running.connection(0).await;
         let exchanged = value!(connection.compound(2, &[exchange_id("narrow", 1, 0)]).await.unwrap().1, ExchangeId);
@@ -60,11 +60,11 @@ impl Narrow {
 
     async fn call(&mut self, cache: bool, ops: Vec<Op>) -> (Status, Vec<OpReply>) {
         let all: Vec<_> = std::iter::once(sequence(self.id, 0, self.next, cache)).chain(ops).collect();
-        let answer = self.connection.compound(2, &all).await.unwrap();
-        if matches!(answer.1.first(), Some(OpReply::Sequence(Ok(_)))) {
+        let reply = self.connection.compound(2, &all).await.unwrap();
+        if matches!(reply.1.first(), Some(OpReply::Sequence(Ok(_)))) {
             self.next += 1;
         }
-        answer
+        reply
     }
 }
 
@@ -87,10 +87,10 @@ async fn unusably_small_channel_gets_toosmall() {
 #[tokio::test]
 async fn channel_attributes_are_granted_up_to_server_limits() {
     let running = Lab::default().start().await;
-    let (_, fore) = Narrow::open(&running, channel()).await;
+    let (_, fore) = LimitedSession::open(&running, channel()).await;
     assert_eq!(fore, channel());
     let all = u32::MAX;
-    let most = ChannelAttributes {
+    let maximum = ChannelAttributes {
         max_request_size: all,
         max_response_size: all,
         max_response_size_cached: all,
@@ -99,7 +99,7 @@ async fn channel_attributes_are_granted_up_to_server_limits() {
         ..channel()
     };
     let running = Lab::default().start().await;
-    let (_, fore) = Narrow::open(&running, most).await;
+    let (_, fore) = LimitedSession::open(&running, maximum).await;
     assert!(fore.max_operations >= 64 && fore.max_request_size >= 1 << 20 && fore.max_response_size >= 1 << 20);
     assert!(fore.max_requests < 4096 && fore.max_response_size_cached <= 1 << 16, "memory is bounded");
 }
@@ -108,7 +108,7 @@ async fn channel_attributes_are_granted_up_to_server_limits() {
 async fn large_write_and_read_each_fit_in_one_operation() {
     let running = Lab::default().start().await;
     let wide = ChannelAttributes { max_request_size: 1 << 22, max_response_size: 1 << 22, ..channel() };
-    let (mut session, _) = Narrow::open(&running, wide).await;
+    let (mut session, _) = LimitedSession::open(&running, wide).await;
     let data: Vec<u8> = (0..(2 << 20) + 123_u32).map(|byte| (byte / 7) as u8).collect();
     let stateid = value!(session.call(false, at_then("data", [create("o", "large", BOTH)])).await.1, Open).stateid;
     let written = value!(session.call(false, at_then("data/large", [write(stateid, 0, data.clone())])).await.1, Write);
@@ -119,9 +119,9 @@ async fn large_write_and_read_each_fit_in_one_operation() {
         assert!(*read.data == data[offset as usize..end] && read.eof == eof, "{count} bytes at {offset}");
     }
     let all = value!(session.call(false, at_then("data/large", [read(stateid, 0, u32::MAX)])).await.1, Read);
-    let told = value!(session.call(false, at_then("data/large", [getattr(&[Attr::MaxRead])])).await.1, GetAttr);
+    let result = value!(session.call(false, at_then("data/large", [getattr(&[Attr::MaxRead])])).await.1, GetAttr);
     assert!(
-        Attributes::from_fattr(&told).unwrap().max_read.unwrap() >= all.data.len() as u64,
+        Attributes::from_fattr(&result).unwrap().max_read.unwrap() >= all.data.len() as u64,
         "READ returned more than maxread"
     );
 }
@@ -130,7 +130,8 @@ async fn large_write_and_read_each_fit_in_one_operation() {
 async fn oversized_request_is_not_executed() {
     let lab = Lab::default();
     let running = lab.start().await;
-    let (mut session, _) = Narrow::open(&running, ChannelAttributes { max_request_size: 600, ..channel() }).await;
+    let (mut session, _) =
+        LimitedSession::open(&running, ChannelAttributes { max_request_size: 600, ..channel() }).await;
     let long = at_then("data", [guarded("o", "one"), setxattr_of(600)]);
     assert_eq!(session.call(false, long).await.0, Status::ReqTooBig);
     assert!(!lab.path("one").exists());
@@ -145,7 +146,7 @@ fn setxattr_of(length: usize) -> Op {
 async fn compound_with_too_many_operations_is_not_executed() {
     let lab = Lab::default();
     let running = lab.start().await;
-    let (mut session, _) = Narrow::open(&running, ChannelAttributes { max_operations: 5, ..channel() }).await;
+    let (mut session, _) = LimitedSession::open(&running, ChannelAttributes { max_operations: 5, ..channel() }).await;
     let six = at_then("data", [make(forebay_proto::nfs4::ops::create::CreateType::Directory, "d"), getfh(), getfh()]);
     assert_eq!(session.call(false, six).await.0, Status::TooManyOps);
     assert!(!lab.path("d").exists());
@@ -165,7 +166,8 @@ async fn oversized_reply_ends_compound_with_rep_too_big() {
     let lab = Lab::default();
     std::fs::write(lab.path("file"), vec![1; 8192]).unwrap();
     let running = lab.start().await;
-    let (mut session, _) = Narrow::open(&running, ChannelAttributes { max_response_size: 400, ..channel() }).await;
+    let (mut session, _) =
+        LimitedSession::open(&running, ChannelAttributes { max_response_size: 400, ..channel() }).await;
     let many = at_then("data/file", (0..20).map(|_| getfh()));
     let (status, replies) = session.call(false, many).await;
     assert_eq!(status, Status::RepTooBig);
@@ -181,7 +183,7 @@ async fn mutation_is_not_executed_if_its_reply_would_not_fit() {
     std::fs::write(lab.path("other"), "").unwrap();
     let running = lab.start().await;
     let (mut session, _) =
-        Narrow::open(&running, ChannelAttributes { max_response_size_cached: 300, ..channel() }).await;
+        LimitedSession::open(&running, ChannelAttributes { max_response_size_cached: 300, ..channel() }).await;
     let directory = forebay_proto::nfs4::ops::create::CreateType::Directory;
     for last in [
         guarded("o", "made"),
@@ -215,7 +217,7 @@ async fn mutation_is_not_executed_if_its_reply_would_not_fit() {
 async fn zero_cached_reply_size_gets_rep_too_big_to_cache() {
     let running = Lab::default().start().await;
     let none = ChannelAttributes { max_response_size_cached: 0, ..channel() };
-    let (mut session, _) = Narrow::open(&running, none).await;
+    let (mut session, _) = LimitedSession::open(&running, none).await;
     assert_eq!(session.call(true, at("data")).await.0, Status::RepTooBigToCache);
     assert_eq!(session.call(false, at("data")).await.0, Status::Ok);
 }
@@ -232,7 +234,7 @@ async fn lock_denial_with_long_lock_owner_gets_rep_too_big() {
     let locked = [lookup("file"), lock(stateid, &name, LockType::Write, 0, 10)];
     crate::common::done(&holder, at_then("data", locked)).await;
     let fore = ChannelAttributes { max_response_size: 400, ..channel() };
-    let (mut narrow, _) = Narrow::open(&running, fore).await;
+    let (mut narrow, _) = LimitedSession::open(&running, fore).await;
     let test = [lookup("file"), lockt("me", LockType::Write, 0, 10)];
     assert_eq!(narrow.call(false, at_then("data", test)).await.0, Status::RepTooBig);
 }

@@ -102,10 +102,10 @@ async fn exchange_id_rejects_unsupported_flags_and_state_protection() {
     let running = Lab::default().start().await;
     let connection = running.connection(0).await;
     for (minor, flag) in (0..64).map(|row| (row / 32 + 1, 1_u32 << (row % 32))) {
-        let known = flag & flags::ARGUMENT_MASK != 0;
+        let is_valid = flag & flags::ARGUMENT_MASK != 0;
         let expected = match flag {
             flags::UPD_CONFIRMED_REC_A => Status::NoEnt,
-            _ if known => Status::Ok,
+            _ if is_valid => Status::Ok,
             _ => Status::Inval,
         };
         let found = connection.compound(minor, &[exchange_id("f", 1, flag)]).await.unwrap().0;
@@ -182,19 +182,19 @@ async fn bind_conn_to_session_grants_direction_and_must_be_only_op() {
     let session = running.client("c").await;
     let other = running.connection(0).await;
     let bind = |session, direction| Op::BindConnToSession(BindConnArgs { session, direction, use_rdma: false });
-    for (asked, granted) in [
+    for (requested, granted) in [
         (ChannelFromClient::Fore, ChannelFromServer::Fore),
         (ChannelFromClient::Back, ChannelFromServer::Back),
         (ChannelFromClient::ForeOrBoth, ChannelFromServer::Both),
         (ChannelFromClient::BackOrBoth, ChannelFromServer::Both),
     ] {
-        let bound = value!([one(&other, bind(session.id, asked)).await], BindConnToSession);
+        let bound = value!([one(&other, bind(session.id, requested)).await], BindConnToSession);
         assert_eq!((bound.session, bound.direction, bound.use_rdma), (session.id, granted, false));
     }
     let unknown = one(&other, bind(SessionId([1; 16]), ChannelFromClient::Fore)).await;
     assert_eq!(unknown.status(), Status::BadSession);
-    let not_alone = [bind(session.id, ChannelFromClient::Fore), Op::PutRootFh(())];
-    assert_eq!(other.compound(2, &not_alone).await.unwrap().0, Status::NotOnlyOp);
+    let with_other_op = [bind(session.id, ChannelFromClient::Fore), Op::PutRootFh(())];
+    assert_eq!(other.compound(2, &with_other_op).await.unwrap().0, Status::NotOnlyOp);
     assert_eq!(status(&session, [bind(session.id, ChannelFromClient::Fore)]).await, Status::NotOnlyOp);
 }
 
@@ -232,11 +232,11 @@ async fn adoption_succeeds_if_client_was_already_migrated_here() {
         let name = format!("client{number}");
         let (session, options) = (running.client(&name).await, running.options(&name, 0));
         let (client, next) = (session.clientid, session.sequence + 1);
-        assert!(server.release(client, Duration::from_secs(5)).await);
+        assert!(server.migrate_client(client, Duration::from_secs(5)).await);
         let earlier = Command::MoveClient { clientid: client.0, from: Home::NONE, to: server.home() };
-        let (_, taken) = tokio::join!(server.plane.propose(earlier), server.take_over(client));
+        let (_, taken) = tokio::join!(server.plane.propose(earlier), server.adopt(client));
         taken.unwrap();
-        let again = Session::again(&options, client, next).await.unwrap();
+        let again = Session::resume(&options, client, next).await.unwrap();
         assert_eq!(status(&again, at("/")).await, Status::Ok);
     }
 }
@@ -249,13 +249,13 @@ async fn client_assigned_here_only_in_metadata_store_is_adopted() {
     let (session, options) = (running.client("a").await, running.options("a", 0));
     let (client, next) = (session.clientid, session.sequence + 1);
     running.server.supersede(client);
-    running.server.take_over(client).await.unwrap();
-    let again = Session::again(&options, client, next).await.unwrap();
+    running.server.adopt(client).await.unwrap();
+    let again = Session::resume(&options, client, next).await.unwrap();
     assert_eq!(status(&again, at("/")).await, Status::Ok);
     // A client that was removed from the metadata store is not adopted.
     running.server.supersede(client);
     assert!(running.server.free_client(client).await);
-    running.server.take_over(client).await.unwrap();
-    let gone = Session::again(&options, client, next + 1).await;
+    running.server.adopt(client).await.unwrap();
+    let gone = Session::resume(&options, client, next + 1).await;
     assert!(matches!(gone, Err(CallError::Status { status: Status::StaleClientid, .. })), "{gone:?}");
 }

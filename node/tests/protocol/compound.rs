@@ -106,8 +106,8 @@ async fn unsupported_operations_get_notsupp_and_unknown_ones_op_illegal() {
         sequence(session.id, 9, slot_sequence, false).encode(&mut writer);
         writer.u32(number);
         let record = session.connection.raw(writer.finish()).await.unwrap();
-        let told = &record[record.len() - 8..];
-        let word = |place: usize| u32::from_be_bytes(told[place..place + 4].try_into().unwrap());
+        let tail = &record[record.len() - 8..];
+        let word = |offset: usize| u32::from_be_bytes(tail[offset..offset + 4].try_into().unwrap());
         assert_eq!((word(0), Status::from(word(4))), expected, "operation {number} of minor version {minor}");
     }
 }

@@ -115,7 +115,7 @@ async fn read_plus_returns_holes_and_data() {
 }
 
 /// Expands READ_PLUS contents into bytes, starting at `offset`.
-fn laid_out(contents: &[ReadPlusContent], offset: u64) -> Vec<u8> {
+fn expand(contents: &[ReadPlusContent], offset: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
     for piece in contents {
         let at = offset + bytes.len() as u64;
@@ -155,20 +155,20 @@ async fn read_and_read_plus_return_full_range_before_eof() {
         let session = running.client("a").await;
         for _ in 0..120 {
             let offset = random.below(expected.len() as u64 + 2);
-            let most = [1, 17, 40, 5000, 70_000, MEGABYTE][random.below(6) as usize];
-            let count = 1 + random.below(most) as u32;
+            let max_count = [1, 17, 40, 5000, 70_000, MEGABYTE][random.below(6) as usize];
+            let count = 1 + random.below(max_count) as u32;
             let here = (offset as usize).min(expected.len());
             let right = &expected[here..expected.len().min(here + count as usize)];
             let at_file = |op| at_then("data/file", [op]);
             let plain = value!(done(&session, at_file(read(ANONYMOUS, offset, count))).await, Read);
             let plus = value!(done(&session, at_file(read_plus(ANONYMOUS, offset, count))).await, ReadPlus);
-            let asked = format!("seed {seed}, {count} bytes at {offset} of {}", expected.len());
-            assert!(plain.data[..] == *right, "READ of {asked}: {} bytes", plain.data.len());
-            assert!(laid_out(&plus.contents, offset) == right, "READ_PLUS of {asked}: {:?}", plus.eof);
+            let context = format!("seed {seed}, {count} bytes at {offset} of {}", expected.len());
+            assert!(plain.data[..] == *right, "READ of {context}: {} bytes", plain.data.len());
+            assert!(expand(&plus.contents, offset) == right, "READ_PLUS of {context}: {:?}", plus.eof);
             assert_eq!(
                 (plain.eof, plus.eof),
                 (offset + u64::from(count) >= expected.len() as u64, plain.eof),
-                "{asked}"
+                "{context}"
             );
         }
         for upstream in &running.upstreams {
@@ -296,7 +296,7 @@ async fn xattrs_are_set_listed_and_removed() {
 /// xfstests generic/525. A tmpfs allows files of 2^63 - 1 bytes.
 #[tokio::test]
 async fn last_bytes_of_the_largest_file_are_read_back() {
-    let lab = Lab::within("/dev/shm".as_ref(), vec![("/data", crate::common::trusting())]);
+    let lab = Lab::within("/dev/shm".as_ref(), vec![("/data", crate::common::no_squash())]);
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
     let session = running.client("a").await;

@@ -31,23 +31,24 @@ use forebay_proto::{
     xdr::List,
 };
 use forebay_server::{
-    files::FileNode,
+    files::ExportObject,
     state::{
         Now,
-        files::{Applicant, Delegated, DelegationKind},
+        files::{DelegationInfo, DelegationKind, DelegationRequest},
     },
 };
 
 use super::slots::sequence;
 use crate::common::{
     Lab, credential, done, eventually,
-    holder::{Holder, LONG_AGO, Manner, give_back},
+    holder::{DELEGATED_MTIME, Holder, OnRecall, return_op},
+    nfs3_client, no_squash,
     ops::*,
-    run, status, three, trusting,
+    run, status,
 };
 
 fn lab(delegations: Delegations) -> Lab {
-    let lab = Lab::new(vec![("/data", ExportOptions { delegations, ..trusting() })]).lease(Duration::from_secs(4));
+    let lab = Lab::new(vec![("/data", ExportOptions { delegations, ..no_squash() })]).lease(Duration::from_secs(4));
     if !module_path!().starts_with("cached") {
         return lab;
     }
@@ -66,8 +67,8 @@ async fn read_delegation_is_granted_used_and_returned() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
-    let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
-    let stateid = holder.may_read("file").await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    let stateid = holder.read_delegation("file").await;
     let read_it = |stateid| at_then("data/file", [read(stateid, 0, 100)]);
     assert_eq!(&value!(done(&holder.session, read_it(stateid)).await, Read).data[..], b"content");
     let written = status(&holder.session, at_then("data/file", [write(stateid, 0, "x")])).await;
@@ -76,9 +77,9 @@ async fn read_delegation_is_granted_used_and_returned() {
     assert_eq!(status(&other, read_it(stateid)).await, Status::BadStateid, "the stateid belongs to another client");
     let opened = value!(done(&other, at_then("data", [open("o", "file", READ, 0)])).await, Open);
     assert_eq!(opened.delegation, OpenDelegation::None, "the client has no back channel");
-    assert_eq!(holder.was_asked(), [], "another reader causes no recall");
-    done(&holder.session, at_then("data/file", [give_back(stateid)])).await;
-    assert_eq!(status(&holder.session, at_then("data/file", [give_back(stateid)])).await, Status::BadStateid);
+    assert_eq!(holder.take_callbacks(), [], "another reader causes no recall");
+    done(&holder.session, at_then("data/file", [return_op(stateid)])).await;
+    assert_eq!(status(&holder.session, at_then("data/file", [return_op(stateid)])).await, Status::BadStateid);
     assert_eq!(running.server.files.delegations(), (0, 0));
 }
 
@@ -92,8 +93,8 @@ async fn recall_reaches_client_on_busy_connection() {
     let stream = tokio::net::TcpStream::from_std(socket.try_clone().unwrap()).unwrap();
     let options = SessionOptions { is_called: true, ..running.options("a", 0) };
     let session = Session::over(Connection::over(stream, credential(0)).unwrap(), &options).await.unwrap();
-    let mut holder = Holder::of(session, Manner::Silent, None);
-    holder.may_read("file").await;
+    let mut holder = Holder::with_session(session, OnRecall::NoReply, None);
+    holder.read_delegation("file").await;
     let other = running.client("b").await;
     // This runs on the server's thread, so a complete call is waiting whenever the server polls the connection.
     let calling = async {
@@ -110,7 +111,7 @@ async fn recall_reaches_client_on_busy_connection() {
     tokio::select! {
         () = calling => {}
         removed = removing => panic!("no recall was sent, and REMOVE returned {removed:?}"),
-        asked = holder.asked.recv() => assert!(matches!(asked, Some(CallbackOp::Recall(_))), "{asked:?}"),
+        callback = holder.callbacks.recv() => assert!(matches!(callback, Some(CallbackOp::Recall(_))), "{callback:?}"),
     }
 }
 
@@ -119,22 +120,22 @@ async fn declined_delegation_reports_reason() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
-    let holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
+    let holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
     let none = OpenDelegation::NoneExtended;
-    for (want, given) in [
+    for (want, granted) in [
         (share::WANT_NO_DELEG, none(NoDelegation::NotWanted)),
         (share::WANT_CANCEL, none(NoDelegation::Cancelled)),
         (share::WANT_WRITE_DELEG, none(NoDelegation::WriteDelegationNotSupported)),
     ] {
-        assert_eq!(holder.look_at("file", READ | want).await, given);
+        assert_eq!(holder.open_close("file", READ | want).await, granted);
     }
     let other = running.client("b").await;
     let writes = value!(done(&other, at_then("data", [open("o", "file", WRITE, 0)])).await, Open);
-    assert_eq!(holder.look_at("file", READ).await, OpenDelegation::None, "another client is writing it");
-    let told = holder.look_at("file", READ | share::WANT_ANY_DELEG).await;
-    assert_eq!(told, none(NoDelegation::Contention(false)));
+    assert_eq!(holder.open_close("file", READ).await, OpenDelegation::None, "another client is writing it");
+    let delegation = holder.open_close("file", READ | share::WANT_ANY_DELEG).await;
+    assert_eq!(delegation, none(NoDelegation::Contention(false)));
     done(&other, at_then("data/file", [close(writes.stateid)])).await;
-    holder.may_read("file").await;
+    holder.read_delegation("file").await;
 }
 
 /// Covers each way in which a client can mutate a delegated file without opening it.
@@ -148,7 +149,7 @@ async fn conflicting_mutation_waits_for_delegation_return() {
     let changes: [(&str, Change); 12] = [
         ("open to write", |file| at_then("data", [open("o", file, WRITE, 0)])),
         ("open that denies", |file| at_then("data", [open("o", file, READ, WRITE)])),
-        ("truncating open", |file| at_then("data", [create_how("o", file, READ, cut())])),
+        ("truncating open", |file| at_then("data", [create_how("o", file, READ, truncating())])),
         ("write", |file| at_then(&format!("data/{file}"), [write(Stateid::ANONYMOUS, 0, "x")])),
         ("mode", |file| at_then(&format!("data/{file}"), [setattr(Stateid::ANONYMOUS, &mode(0o600))])),
         ("size", |file| at_then(&format!("data/{file}"), [setattr(Stateid::ANONYMOUS, &size(1))])),
@@ -167,23 +168,26 @@ async fn conflicting_mutation_waits_for_delegation_return() {
         // A recalled file has a cooldown before its next delegation, so each case uses its own file.
         let file = format!("file {number}");
         std::fs::write(lab.path(&file), "content").unwrap();
-        let mut holder = Holder::at(running.options(&format!("holder {number}"), 0), Manner::Returns, None).await;
-        let stateid = holder.may_read(&file).await;
+        let mut holder = Holder::connect(running.options(&format!("holder {number}"), 0), OnRecall::Return, None).await;
+        let stateid = holder.read_delegation(&file).await;
         // The holder's own mutation causes no recall.
         done(&holder.session, at_then(&format!("data/{file}"), [setattr(Stateid::ANONYMOUS, &mode(0o644))])).await;
-        assert_eq!(holder.was_asked(), [], "{what}");
+        assert_eq!(holder.take_callbacks(), [], "{what}");
         let begun = Instant::now();
         done(&other, change(&file)).await;
         let took = begun.elapsed();
-        let asked = holder.was_asked();
-        assert!(matches!(&asked[..], [CallbackOp::Recall(args)] if args.stateid == stateid), "{what}: {asked:?}");
+        let callbacks = holder.take_callbacks();
+        assert!(
+            matches!(&callbacks[..], [CallbackOp::Recall(args)] if args.stateid == stateid),
+            "{what}: {callbacks:?}"
+        );
         let waits = Duration::from_millis(20)..Duration::from_secs(5);
         assert!(waits.contains(&took), "{what} took {took:?}");
         assert_eq!(running.server.files.delegations(), (0, 0), "{what}");
     }
 }
 
-fn cut() -> forebay_proto::nfs4::ops::open::CreateHow {
+fn truncating() -> forebay_proto::nfs4::ops::open::CreateHow {
     forebay_proto::nfs4::ops::open::CreateHow::Unchecked(fattr(&size(0)))
 }
 
@@ -194,7 +198,7 @@ async fn directory_delegation_is_recalled_when_entry_changes() {
     let lab = lab(Delegations::Read);
     let running = lab.start().await;
     let other = running.client("b").await;
-    let keep = || Op::GetDirDelegation(GetDirDelegationArgs::default());
+    let request_dir = || Op::GetDirDelegation(GetDirDelegationArgs::default());
     let directory = forebay_proto::nfs4::ops::create::CreateType::Directory;
     type Change = fn() -> Vec<Op>;
     let changes: [(&str, Change); 5] = [
@@ -215,20 +219,20 @@ async fn directory_delegation_is_recalled_when_entry_changes() {
         done(&other, at_then("data", [make(directory.clone(), "dir")])).await;
         done(&other, at_then("data/dir", [create("o", "there", READ)])).await;
         done(&other, at_then("data", [create("o", "file", READ)])).await;
-        let mut holder = Holder::at(running.options(&format!("holder {number}"), 0), Manner::Returns, None).await;
-        let told = value!(done(&holder.session, at_then("data/dir", [keep()])).await, GetDirDelegation);
-        assert!(matches!(told, GetDirDelegationOk::Granted(_)), "{told:?}");
+        let mut holder = Holder::connect(running.options(&format!("holder {number}"), 0), OnRecall::Return, None).await;
+        let result = value!(done(&holder.session, at_then("data/dir", [request_dir()])).await, GetDirDelegation);
+        assert!(matches!(result, GetDirDelegationOk::Granted(_)), "{result:?}");
         done(&holder.session, at_then("data/dir", [create("o", "mine", READ)])).await;
         done(&other, at_then("data/dir", [create("o", "there", READ)])).await;
-        assert_eq!(holder.was_asked(), [], "{what}: no recall without a conflicting change");
+        assert_eq!(holder.take_callbacks(), [], "{what}: no recall without a conflicting change");
         done(&other, change()).await;
-        assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]), "{what}");
-        let again = value!(done(&holder.session, at_then("data/dir", [keep()])).await, GetDirDelegation);
+        assert!(matches!(holder.take_callbacks()[..], [CallbackOp::Recall(_)]), "{what}");
+        let again = value!(done(&holder.session, at_then("data/dir", [request_dir()])).await, GetDirDelegation);
         assert_eq!(again, GetDirDelegationOk::Unavailable(false));
         done(&other, at_then("data", [Op::SaveFh(()), rename("dir", format!("dir {number}"))])).await;
     }
-    assert_eq!(status(&other, at_then("data/file", [keep()])).await, Status::NotDir);
-    assert_eq!(status(&other, [Op::PutRootFh(()), keep()]).await, Status::NotSupp);
+    assert_eq!(status(&other, at_then("data/file", [request_dir()])).await, Status::NotDir);
+    assert_eq!(status(&other, [Op::PutRootFh(()), request_dir()]).await, Status::NotSupp);
 }
 
 #[tokio::test]
@@ -236,10 +240,10 @@ async fn recalled_file_is_not_delegated_during_cooldown() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
-    let holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
-    holder.may_read("file").await;
+    let holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    holder.read_delegation("file").await;
     done(&running.client("b").await, at_then("data/file", [setattr(Stateid::ANONYMOUS, &mode(0o600))])).await;
-    assert_eq!(holder.look_at("file", READ).await, OpenDelegation::None);
+    assert_eq!(holder.open_close("file", READ).await, OpenDelegation::None);
 }
 
 /// Before it returns a delegation, a client claims the opens that it made locally (§10.2.1).
@@ -248,18 +252,18 @@ async fn local_opens_are_claimed_before_delegation_return() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
-    let mut holder = Holder::at(running.options("a", 0), Manner::Keeps, None).await;
-    let stateid = holder.may_read("file").await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::AckOnly, None).await;
+    let stateid = holder.read_delegation("file").await;
     let other = running.client("b").await;
     let removing = tokio::spawn(async move { status(&other, at_then("data", [remove("file")])).await });
-    assert!(matches!(holder.asked.recv().await, Some(CallbackOp::Recall(_))));
+    assert!(matches!(holder.callbacks.recv().await, Some(CallbackOp::Recall(_))));
     let file = handle(&holder.session, "file").await;
     let claim = |claim| open_claiming("mine", READ, claim);
     let by_name = OpenClaim::DelegateCurrent(DelegateCurrent { stateid, name: name("file") });
     done(&holder.session, at_then("data", [claim(by_name)])).await;
     let by_handle = OpenClaim::DelegateCurrentFileHandle(stateid);
     let opened = value!(done(&holder.session, [putfh(&file), claim(by_handle)]).await, Open);
-    done(&holder.session, [putfh(&file), give_back(stateid)]).await;
+    done(&holder.session, [putfh(&file), return_op(stateid)]).await;
     assert_eq!(removing.await.unwrap(), Status::Ok);
     assert!(!lab.path("file").exists());
     let read = value!(done(&holder.session, [putfh(&file), read(opened.stateid, 0, 100)]).await, Read);
@@ -279,8 +283,8 @@ async fn all_flags(session: &Session) -> u32 {
     let Op::Sequence(args) = sequence(session.id, slot, 1, false) else { unreachable!() };
     for sequence in 1.. {
         let args = Op::Sequence(SequenceArgs { sequence, ..args });
-        if let Some(OpReply::Sequence(Ok(told))) = session.connection.compound(2, &[args]).await.unwrap().1.first() {
-            return told.status_flags;
+        if let Some(OpReply::Sequence(Ok(ok))) = session.connection.compound(2, &[args]).await.unwrap().1.first() {
+            return ok.status_flags;
         }
     }
     unreachable!()
@@ -290,13 +294,13 @@ async fn all_flags(session: &Session) -> u32 {
 /// it.
 #[tokio::test]
 async fn unreturned_delegation_is_revoked() {
-    for manner in [Manner::Silent, Manner::Keeps] {
+    for on_recall in [OnRecall::NoReply, OnRecall::AckOnly] {
         let lab = lab(Delegations::Read);
         std::fs::write(lab.path("file"), "").unwrap();
         std::fs::write(lab.path("unrelated"), "").unwrap();
         let running = lab.start().await;
-        let holder = Holder::at(running.options("a", 0), manner, None).await;
-        let stateid = holder.may_read("file").await;
+        let holder = Holder::connect(running.options("a", 0), on_recall, None).await;
+        let stateid = holder.read_delegation("file").await;
         let other = Arc::new(running.client("b").await);
         let begun = Instant::now();
         let waiting = other.clone();
@@ -308,18 +312,18 @@ async fn unreturned_delegation_is_revoked() {
         done(&other, at_then("data/unrelated", [setattr(Stateid::ANONYMOUS, &mode(0o600))])).await;
         // Waiting for the revocation would take the lease of 4 s.
         assert!(begun.elapsed() < Duration::from_secs(3), "mutations of other files do not wait");
-        if manner == Manner::Keeps {
+        if on_recall == OnRecall::AckOnly {
             // The client renews its lease.
             tokio::time::sleep_until((begun + Duration::from_secs(2)).into()).await;
             assert_eq!(flags(&holder.session).await, 0);
         }
         let took = changing.await.unwrap() - begun;
         // The callback timeout is 10 s.
-        let most = if manner == Manner::Silent { 12 } else { 6 };
-        assert!(took < Duration::from_secs(most), "{took:?}");
+        let max_seconds = if on_recall == OnRecall::NoReply { 12 } else { 6 };
+        assert!(took < Duration::from_secs(max_seconds), "{took:?}");
         assert_eq!(flags(&holder.session).await, RECALLABLE_STATE_REVOKED);
         assert_eq!(status(&holder.session, at_then("data/file", [read(stateid, 0, 1)])).await, Status::DelegRevoked);
-        assert_eq!(status(&holder.session, at_then("data/file", [give_back(stateid)])).await, Status::DelegRevoked);
+        assert_eq!(status(&holder.session, at_then("data/file", [return_op(stateid)])).await, Status::DelegRevoked);
         let tested = value!(done(&holder.session, [test_stateids(&[stateid])]).await, TestStateid);
         assert_eq!(tested.statuses, List::new(vec![Status::DelegRevoked]).unwrap());
         done(&holder.session, [free_stateid(stateid)]).await;
@@ -335,13 +339,13 @@ async fn recall_is_resent_on_new_back_channel() {
     let lab = lab(Delegations::Read).lease(Duration::from_secs(60));
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
-    let mut holder = Holder::at(running.options("a", 0), Manner::Silent, None).await;
-    let stateid = holder.may_read("file").await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::NoReply, None).await;
+    let stateid = holder.read_delegation("file").await;
     let other = running.client("b").await;
     let changing = tokio::spawn(async move {
         done(&other, at_then("data/file", [setattr(Stateid::ANONYMOUS, &mode(0o600))])).await;
     });
-    assert!(matches!(holder.asked.recv().await, Some(CallbackOp::Recall(_))));
+    assert!(matches!(holder.callbacks.recv().await, Some(CallbackOp::Recall(_))));
     while all_flags(&holder.session).await != CB_PATH_DOWN_SESSION {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -352,12 +356,12 @@ async fn recall_is_resent_on_new_back_channel() {
     let bind = Op::BindConnToSession(BindConnArgs { session, direction, use_rdma: false });
     assert_eq!(newest.compound(2, &[bind]).await.unwrap().0, Status::Ok);
     let call = calls.recv().await.unwrap();
-    let answer = BackChannel::default().answer_each(call, |op| {
+    let reply = BackChannel::default().handle_with(call, |op| {
         assert!(matches!(op, CallbackOp::Recall(args) if args.stateid == stateid), "{op:?}");
         Some(CallbackReply::Recall(Ok(())))
     });
-    newest.send(&answer.unwrap()).await.unwrap();
-    done(&holder.session, at_then("data/file", [give_back(stateid)])).await;
+    newest.send(&reply.unwrap()).await.unwrap();
+    done(&holder.session, at_then("data/file", [return_op(stateid)])).await;
     changing.await.unwrap();
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}: waited for the old connection", begun.elapsed());
     assert_eq!(all_flags(&holder.session).await, 0, "no status flags remain");
@@ -372,48 +376,48 @@ async fn getattr_sees_data_flushed_during_cb_getattr() {
     let (holder, other) = (Session::open(&options).await.unwrap(), running.client("b").await);
     let made = done(&holder, at_then("data", [create("o", "file", BOTH)])).await;
     let stateid = value!(made, Open).delegation.stateid().unwrap();
-    let look = async |client| {
-        let told = done(client, at_then("data/file", [getattr(&[Attr::Change, Attr::Size])])).await;
-        Attributes::from_fattr(&value!(told, GetAttr)).unwrap()
+    let stat = async |client| {
+        let replies = done(client, at_then("data/file", [getattr(&[Attr::Change, Attr::Size])])).await;
+        Attributes::from_fattr(&value!(replies, GetAttr)).unwrap()
     };
-    let unchanged = fattr(&Attributes { size: Some(4), ..look(&holder).await });
+    let unchanged = fattr(&Attributes { size: Some(4), ..stat(&holder).await });
     let sends = async {
         let call = holder.connection.calls().recv().await.unwrap();
         done(&holder, at_then("data/file", [write(stateid, 0, "sent")])).await;
-        let answer = BackChannel::default().answer_each(call, |_| Some(CallbackReply::GetAttr(Ok(unchanged.clone()))));
-        holder.connection.send(&answer.unwrap()).await.unwrap();
+        let reply = BackChannel::default().handle_with(call, |_| Some(CallbackReply::GetAttr(Ok(unchanged.clone()))));
+        holder.connection.send(&reply.unwrap()).await.unwrap();
     };
-    assert_eq!(tokio::join!(look(&other), sends).0.size, Some(4));
+    assert_eq!(tokio::join!(stat(&other), sends).0.size, Some(4));
 }
 
 #[tokio::test]
 async fn writes_under_delegation_are_visible_to_other_clients() {
     let lab = lab(Delegations::On);
     let running = lab.start().await;
-    let mut holder = Holder::at(running.options("a", 0), Manner::Returns, Some((u64::MAX, 77))).await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return, Some((u64::MAX, 77))).await;
     let made = value!(done(&holder.session, at_then("data", [create("o", "file", BOTH)])).await, Open);
     let OpenDelegation::Write(delegation) = &made.delegation else { panic!("{made:?}") };
     assert!(matches!(delegation.space_limit, SpaceLimit::Size(1..)), "or each close must flush");
     done(&holder.session, at_then("data/file", [write(delegation.stateid, 0, "content"), close(made.stateid)])).await;
     let other = running.client("b").await;
-    let look = || at_then("data/file", [getattr(&[Attr::Size, Attr::Change])]);
-    let told = |replies: Vec<OpReply>| Attributes::from_fattr(&value!(replies, GetAttr)).unwrap();
-    let first = told(done(&other, look()).await);
-    assert!(matches!(holder.was_asked()[..], [CallbackOp::GetAttr(_)]));
+    let stat = || at_then("data/file", [getattr(&[Attr::Size, Attr::Change])]);
+    let attrs_of = |replies: Vec<OpReply>| Attributes::from_fattr(&value!(replies, GetAttr)).unwrap();
+    let first = attrs_of(done(&other, stat()).await);
+    assert!(matches!(holder.take_callbacks()[..], [CallbackOp::GetAttr(_)]));
     assert_eq!(first.size, Some(77), "the size from CB_GETATTR");
-    let again = told(done(&other, look()).await);
+    let again = attrs_of(done(&other, stat()).await);
     assert_ne!(first.change, again.change, "the holder may have modified the file again");
-    assert_eq!(told(done(&holder.session, look()).await).size, Some(7), "the holder gets the source's size");
-    holder.was_asked();
+    assert_eq!(attrs_of(done(&holder.session, stat()).await).size, Some(7), "the holder gets the source's size");
+    holder.take_callbacks();
     // Another client's OPEN makes the holder flush its data, as does a listing of the directory.
     let opened = value!(done(&other, at_then("data", [open("o", "file", READ, 0)])).await, Open);
-    assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]));
-    assert_eq!(told(done(&other, look()).await).size, Some(7));
+    assert!(matches!(holder.take_callbacks()[..], [CallbackOp::Recall(_)]));
+    assert_eq!(attrs_of(done(&other, stat()).await).size, Some(7));
     done(&other, at_then("data/file", [close(opened.stateid)])).await;
     done(&holder.session, at_then("data", [create("o", "second", BOTH)])).await;
     let listed = value!(done(&other, at_then("data", [readdir(0, [0; 8], 9000, &[Attr::Size])])).await, ReadDir);
     assert_eq!(listed.entries.len(), 2);
-    assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]));
+    assert!(matches!(holder.take_callbacks()[..], [CallbackOp::Recall(_)]));
 }
 
 /// If CB_GETATTR fails, the delegation is recalled (§10.4.3).
@@ -421,10 +425,10 @@ async fn writes_under_delegation_are_visible_to_other_clients() {
 async fn failed_cb_getattr_recalls_write_delegation() {
     let lab = lab(Delegations::On);
     let running = lab.start().await;
-    let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
     done(&holder.session, at_then("data", [create("o", "file", BOTH)])).await;
     done(&running.client("b").await, at_then("data/file", [getattr(&[Attr::Size])])).await;
-    assert!(matches!(holder.was_asked()[..], [CallbackOp::GetAttr(_), CallbackOp::Recall(_)]));
+    assert!(matches!(holder.take_callbacks()[..], [CallbackOp::GetAttr(_), CallbackOp::Recall(_)]));
 }
 
 #[tokio::test]
@@ -434,16 +438,16 @@ async fn out_of_band_change_recalls_read_delegation() {
     std::fs::write(lab.path("removed"), "one").unwrap();
     let running = lab.start().await;
     let watching = tokio::spawn(forebay_server::ops::recalls::watch(running.server.clone()));
-    let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
-    holder.may_read("file").await;
-    holder.may_read("removed").await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    holder.read_delegation("file").await;
+    holder.read_delegation("removed").await;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(holder.was_asked(), [], "no recall without a change");
+    assert_eq!(holder.take_callbacks(), [], "no recall without a change");
     std::fs::write(lab.path("file"), "another").unwrap();
     std::fs::remove_file(lab.path("removed")).unwrap();
     for _ in 0..2 {
-        let asked = tokio::time::timeout(Duration::from_secs(6), holder.asked.recv()).await;
-        assert!(matches!(asked, Ok(Some(CallbackOp::Recall(_)))), "{asked:?}");
+        let callback = tokio::time::timeout(Duration::from_secs(6), holder.callbacks.recv()).await;
+        assert!(matches!(callback, Ok(Some(CallbackOp::Recall(_)))), "{callback:?}");
     }
     eventually("the removed file's delegation is gone too", || running.server.files.delegations() == (0, 0)).await;
     watching.abort();
@@ -454,7 +458,7 @@ async fn out_of_band_change_recalls_write_delegation() {
     let lab = lab(Delegations::On).lease(Duration::from_secs(60));
     let running = lab.start().await;
     let watching = tokio::spawn(forebay_server::ops::recalls::watch(running.server.clone()));
-    let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
     let mut stateids = Vec::new();
     for name in ["at once", "later", "never"] {
         let made = value!(done(&holder.session, at_then("data", [create("o", name, BOTH)])).await, Open);
@@ -467,12 +471,12 @@ async fn out_of_band_change_recalls_write_delegation() {
     tokio::time::sleep(Duration::from_millis(20)).await;
     for (name, stateid) in ["at once", "later"].into_iter().zip(stateids) {
         std::fs::write(lab.path(name), "another").unwrap();
-        let asked = tokio::time::timeout(Duration::from_secs(15), holder.asked.recv()).await;
-        assert!(matches!(&asked, Ok(Some(CallbackOp::Recall(args))) if args.stateid == stateid), "{name}: {asked:?}");
+        let event = tokio::time::timeout(Duration::from_secs(15), holder.callbacks.recv()).await;
+        assert!(matches!(&event, Ok(Some(CallbackOp::Recall(args))) if args.stateid == stateid), "{name}: {event:?}");
     }
     running.upstreams.iter().for_each(|source| source.down.store(true, std::sync::atomic::Ordering::Relaxed));
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(holder.was_asked(), [], "neither the holder's own changes nor a source outage cause a recall");
+    assert_eq!(holder.take_callbacks(), [], "neither the holder's own changes nor a source outage cause a recall");
     watching.abort();
 }
 
@@ -481,7 +485,7 @@ async fn holder_activity_does_not_hide_a_change_at_the_source() {
     let lab = lab(Delegations::On).lease(Duration::from_secs(60));
     let running = lab.start().await;
     let watching = tokio::spawn(forebay_server::ops::recalls::watch(running.server.clone()));
-    let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
     for is_changed in [false, true] {
         for activity in ["write", "setattr", "rename", "link", "stays open"] {
             let name = format!("{activity} {is_changed}");
@@ -506,13 +510,13 @@ async fn holder_activity_does_not_hide_a_change_at_the_source() {
             };
             done(&holder.session, operations).await;
             if is_changed {
-                let asked = tokio::time::timeout(Duration::from_secs(12), holder.asked.recv()).await;
-                let is_recalled = matches!(&asked, Ok(Some(CallbackOp::Recall(args))) if args.stateid == stateid);
-                assert!(is_recalled, "{name}: {asked:?}");
+                let callback = tokio::time::timeout(Duration::from_secs(12), holder.callbacks.recv()).await;
+                let is_recalled = matches!(&callback, Ok(Some(CallbackOp::Recall(args))) if args.stateid == stateid);
+                assert!(is_recalled, "{name}: {callback:?}");
             }
         }
     }
-    assert_eq!(holder.was_asked(), [], "the holder's own changes are no reason for a recall");
+    assert_eq!(holder.take_callbacks(), [], "the holder's own changes are no reason for a recall");
     watching.abort();
 }
 
@@ -522,25 +526,25 @@ async fn mutation_waits_for_delegation_reclaim_during_grace() {
     let lab = lab(Delegations::Read).grace(Duration::from_secs(30));
     std::fs::write(lab.path("file"), "").unwrap();
     let running = lab.start().await;
-    let holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
-    holder.may_read("file").await;
+    let holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    holder.read_delegation("file").await;
     drop(holder);
     running.stop().await;
     let running = lab.start().await;
     let other = running.client("b").await;
     let change = || at_then("data/file", [setattr(Stateid::ANONYMOUS, &mode(0o600))]);
     assert_eq!(status(&other, change()).await, Status::Delay);
-    let back = SessionOptions { reclaim_complete: false, is_called: true, ..running.options("a", 0) };
-    let back = Session::open(&back).await.unwrap();
+    let returning = SessionOptions { reclaim_complete: false, is_called: true, ..running.options("a", 0) };
+    let returning = Session::open(&returning).await.unwrap();
     let claim = open_claiming("o", READ, OpenClaim::Previous(1));
-    let opened = value!(run(&back, at_then("data/file", [claim])).await, Open);
+    let opened = value!(run(&returning, at_then("data/file", [claim])).await, Open);
     assert!(matches!(opened.delegation, OpenDelegation::Read(_)), "the delegation is reclaimed: {opened:?}");
-    done(&back, [reclaim_complete()]).await;
+    done(&returning, [reclaim_complete()]).await;
     let stateid = match opened.delegation {
         OpenDelegation::Read(delegation) => delegation.stateid,
         _ => unreachable!(),
     };
-    done(&back, at_then("data/file", [give_back(stateid)])).await;
+    done(&returning, at_then("data/file", [return_op(stateid)])).await;
     done(&other, change()).await;
 }
 
@@ -550,17 +554,17 @@ async fn nfs3_io_recalls_conflicting_delegations() {
     let lab = lab(Delegations::On);
     std::fs::write(lab.path("read"), "content").unwrap();
     let running = lab.start().await;
-    let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
-    holder.may_read("read").await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    holder.read_delegation("read").await;
     done(&holder.session, at_then("data", [create("o", "written", BOTH)])).await;
-    let other = three::Client::connect(running.address, credential(0)).await;
+    let other = nfs3_client::Client::connect(running.address, credential(0)).await;
     let root = other.mount("/data").await;
     let cut = nfs3::CreateHow::Unchecked(nfs3::Sattr { size: Some(0), ..nfs3::Sattr::default() });
-    other.ask::<nfs3::Create>(nfs3::CreateArgs { place: three::place(&root, "read"), how: cut }).await.unwrap();
-    assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]), "truncation recalls the read delegation");
+    other.call::<nfs3::Create>(nfs3::CreateArgs { place: nfs3_client::dir_op(&root, "read"), how: cut }).await.unwrap();
+    assert!(matches!(holder.take_callbacks()[..], [CallbackOp::Recall(_)]), "truncation recalls the read delegation");
     let file = nfs3::FileHandle::new(handle(&holder.session, "written").await.into_bytes()).unwrap();
-    other.ask::<nfs3::Read>(nfs3::ReadArgs { file, offset: 0, count: 100 }).await.unwrap();
-    assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]), "READ recalls the write delegation");
+    other.call::<nfs3::Read>(nfs3::ReadArgs { file, offset: 0, count: 100 }).await.unwrap();
+    assert!(matches!(holder.take_callbacks()[..], [CallbackOp::Recall(_)]), "READ recalls the write delegation");
 }
 
 /// A dead client is detected once, not once for each of its files.
@@ -597,13 +601,13 @@ async fn holders_own_write_does_not_recall_read_delegation() {
     std::fs::write(lab.path("file"), "one").unwrap();
     let running = lab.start().await;
     let watching = tokio::spawn(forebay_server::ops::recalls::watch(running.server.clone()));
-    let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
-    holder.may_read("file").await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    holder.read_delegation("file").await;
     let opened = value!(done(&holder.session, at_then("data", [open("o", "file", WRITE, 0)])).await, Open);
     let ops = [write(opened.stateid, 0, "another"), close(opened.stateid)];
     done(&holder.session, at_then("data/file", ops)).await;
     tokio::time::sleep(Duration::from_secs(9)).await;
-    assert_eq!(holder.was_asked(), []);
+    assert_eq!(holder.take_callbacks(), []);
     watching.abort();
 }
 
@@ -615,8 +619,8 @@ async fn calls_waiting_for_recall_do_not_exhaust_slots() {
     std::fs::write(lab.path("file"), "").unwrap();
     std::fs::write(lab.path("unrelated"), "").unwrap();
     let running = lab.start().await;
-    let mut holder = Holder::at(running.options("a", 0), Manner::Keeps, None).await;
-    holder.may_read("file").await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::AckOnly, None).await;
+    holder.read_delegation("file").await;
     let other = Arc::new(running.client("b").await);
     let waiting: Vec<_> = (0..other.fore.max_requests)
         .map(|_| {
@@ -625,7 +629,7 @@ async fn calls_waiting_for_recall_do_not_exhaust_slots() {
             tokio::spawn(async move { status(&other, change).await })
         })
         .collect();
-    assert!(matches!(holder.asked.recv().await, Some(CallbackOp::Recall(_))));
+    assert!(matches!(holder.callbacks.recv().await, Some(CallbackOp::Recall(_))));
     let begun = Instant::now();
     done(&other, at_then("data/unrelated", [getattr(&[Attr::Size])])).await;
     // Waiting for the revocation would take the lease of 4 s.
@@ -638,12 +642,12 @@ async fn calls_waiting_for_recall_do_not_exhaust_slots() {
 /// If the server reported a revocation, the client would search indefinitely for a delegation that it does not have.
 #[tokio::test]
 async fn delegation_unknown_to_client_is_dropped_without_revocation() {
-    for manner in [Manner::Lacks, Manner::Drops] {
+    for on_recall in [OnRecall::BadStateid, OnRecall::LoseReturn] {
         let lab = lab(Delegations::Read);
         std::fs::write(lab.path("file"), "").unwrap();
         let running = lab.start().await;
-        let holder = Holder::at(running.options("a", 0), manner, None).await;
-        holder.may_read("file").await;
+        let holder = Holder::connect(running.options("a", 0), on_recall, None).await;
+        holder.read_delegation("file").await;
         done(&running.client("b").await, at_then("data/file", [setattr(Stateid::ANONYMOUS, &mode(0o600))])).await;
         assert_eq!(running.server.files.delegations(), (0, 0));
         assert_eq!(flags(&holder.session).await, 0);
@@ -656,28 +660,28 @@ async fn write_delegation_is_recalled_when_file_is_removed_or_delegations_are_di
     let lab = lab(Delegations::On).lease(Duration::from_secs(120));
     let running = lab.start().await;
     let watching = tokio::spawn(forebay_server::ops::recalls::watch(running.server.clone()));
-    let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
     for file in ["stays", "goes"] {
         let made = value!(done(&holder.session, at_then("data", [create("o", file, BOTH)])).await, Open);
         assert!(matches!(made.delegation, OpenDelegation::Write(_)));
         done(&holder.session, at_then(&format!("data/{file}"), [close(made.stateid)])).await;
     }
     std::fs::remove_file(lab.path("goes")).unwrap();
-    let asked = tokio::time::timeout(Duration::from_secs(7), holder.asked.recv()).await;
-    assert!(matches!(asked, Ok(Some(CallbackOp::Recall(_)))), "{asked:?}");
+    let callback = tokio::time::timeout(Duration::from_secs(7), holder.callbacks.recv()).await;
+    assert!(matches!(callback, Ok(Some(CallbackOp::Recall(_)))), "{callback:?}");
     eventually("one delegation is left", || running.server.files.delegations() == (0, 1)).await;
     // The holder's own write causes no recall.
     done(&holder.session, at_then("data/stays", [write(Stateid::ANONYMOUS, 0, "more")])).await;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(holder.was_asked(), []);
+    assert_eq!(holder.take_callbacks(), []);
     // Disabling delegations on the export recalls the remaining one.
     let namespace = &running.server.namespace;
-    let options = ExportOptions { delegations: Delegations::Off, ..trusting() };
+    let options = ExportOptions { delegations: Delegations::Off, ..no_squash() };
     let tree = namespace.tree();
     let off = tree.exports().iter().map(|export| Arc::new(export.with_options(options.clone())));
     namespace.replace(off.collect()).unwrap();
-    let asked = tokio::time::timeout(Duration::from_secs(7), holder.asked.recv()).await;
-    assert!(matches!(asked, Ok(Some(CallbackOp::Recall(_)))), "{asked:?}");
+    let callback = tokio::time::timeout(Duration::from_secs(7), holder.callbacks.recv()).await;
+    assert!(matches!(callback, Ok(Some(CallbackOp::Recall(_)))), "{callback:?}");
     watching.abort();
 }
 
@@ -695,8 +699,8 @@ async fn delegation_claim_by_owner_ignores_current_mode() {
     done(&holder, at_then("data/file", [setattr(Stateid::ANONYMOUS, &mode(0))])).await;
     let claim = OpenClaim::DelegateCurrentFileHandle(delegation.stateid);
     done(&holder, at_then("data/file", [open_claiming("mine", READ, claim)])).await;
-    let anew = open_claiming("mine", READ, OpenClaim::FileHandle);
-    assert_eq!(status(&holder, at_then("data/file", [anew])).await, Status::Access);
+    let reopen = open_claiming("mine", READ, OpenClaim::FileHandle);
+    assert_eq!(status(&holder, at_then("data/file", [reopen])).await, Status::Access);
 }
 
 /// RFC 9754 §4: the server omits an open stateid that the client would only have to close.
@@ -705,34 +709,34 @@ async fn open_xor_delegation_omits_open_stateid() {
     let lab = lab(Delegations::On);
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
-    let mut holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
+    let mut holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
     let in_place = READ | share::WANT_OPEN_XOR_DELEGATION;
     let open_it = |owner: &'static str, access| at_then("data", [open(owner, "file", access, 0)]);
     let opened = value!(done(&holder.session, open_it("o", in_place)).await, Open);
-    let OpenDelegation::Read(given) = &opened.delegation else { panic!("{opened:?}") };
+    let OpenDelegation::Read(granted) = &opened.delegation else { panic!("{opened:?}") };
     assert_eq!((opened.stateid, opened.flags & share::RESULT_NO_OPEN_STATEID), (Stateid::ANONYMOUS, 0x10));
     assert!(!running.server.files.has_state(holder.session.clientid), "there is nothing to close");
-    let read_it = at_then("data/file", [read(given.stateid, 0, 100)]);
+    let read_it = at_then("data/file", [read(granted.stateid, 0, 100)]);
     assert_eq!(&value!(done(&holder.session, read_it).await, Read).data[..], b"content");
     // An open stateid is still returned if the file is already open, with a deny mode, or without a delegation.
-    let mut had = Vec::new();
+    let mut delegated = Vec::new();
     for (owner, access, deny) in [("p", READ, 0), ("p", in_place, 0), ("q", in_place, WRITE)] {
         let opened = value!(done(&holder.session, at_then("data", [open(owner, "file", access, deny)])).await, Open);
         assert_eq!(opened.flags & share::RESULT_NO_OPEN_STATEID, 0, "{owner}");
-        had.push(opened.stateid);
+        delegated.push(opened.stateid);
     }
-    had.into_iter().skip(1).for_each(|stateid| assert_ne!(stateid, Stateid::ANONYMOUS));
-    holder.was_asked();
+    delegated.into_iter().skip(1).for_each(|stateid| assert_ne!(stateid, Stateid::ANONYMOUS));
+    holder.take_callbacks();
     let other = running.client("b").await;
     let mode = at_then("data/file", [setattr(Stateid::ANONYMOUS, &mode(0o600))]);
     done(&other, mode).await;
-    assert!(matches!(holder.was_asked()[..], [CallbackOp::Recall(_)]), "the delegation is recalled as usual");
+    assert!(matches!(holder.take_callbacks()[..], [CallbackOp::Recall(_)]), "the delegation is recalled as usual");
     // Creating and writing a file needs one OPEN and no CLOSE.
     let both = BOTH | share::WANT_OPEN_XOR_DELEGATION;
     let made = value!(done(&holder.session, at_then("data", [create("o", "new", both)])).await, Open);
-    let OpenDelegation::Write(given) = &made.delegation else { panic!("{made:?}") };
+    let OpenDelegation::Write(granted) = &made.delegation else { panic!("{made:?}") };
     assert_eq!(made.stateid, Stateid::ANONYMOUS);
-    done(&holder.session, at_then("data/new", [write(given.stateid, 0, "text"), give_back(given.stateid)])).await;
+    done(&holder.session, at_then("data/new", [write(granted.stateid, 0, "text"), return_op(granted.stateid)])).await;
     assert_eq!(std::fs::read(lab.path("new")).unwrap(), b"text");
 }
 
@@ -741,26 +745,26 @@ async fn open_xor_delegation_omits_open_stateid() {
 async fn write_delegation_supports_delegated_timestamps() {
     let lab = lab(Delegations::On);
     let running = lab.start().await;
-    let holder = Holder::at(running.options("a", 0), Manner::Returns, Some((0, 0))).await;
+    let holder = Holder::connect(running.options("a", 0), OnRecall::Return, Some((0, 0))).await;
     let with_times = BOTH | share::WANT_DELEG_TIMESTAMPS;
     let made = value!(done(&holder.session, at_then("data", [create("o", "file", with_times)])).await, Open);
-    let OpenDelegation::WriteAttributes(given) = &made.delegation else { panic!("{made:?}") };
-    done(&holder.session, at_then("data/file", [write(given.stateid, 0, "content"), close(made.stateid)])).await;
+    let OpenDelegation::WriteAttributes(granted) = &made.delegation else { panic!("{made:?}") };
+    done(&holder.session, at_then("data/file", [write(granted.stateid, 0, "content"), close(made.stateid)])).await;
     let other = running.client("b").await;
-    let look = at_then("data/file", [getattr(&[Attr::TimeModify])]);
-    let told = Attributes::from_fattr(&value!(done(&other, look).await, GetAttr)).unwrap();
-    assert_eq!(told.time_modify, Some(LONG_AGO), "the mtime from CB_GETATTR");
-    let times = Attributes { time_deleg_modify: Some(LONG_AGO), ..Attributes::default() };
-    let tell = |stateid| at_then("data/file", [setattr(stateid, &times)]);
-    assert_eq!(status(&other, tell(given.stateid)).await, Status::BadStateid);
-    assert_eq!(status(&holder.session, tell(Stateid::ANONYMOUS)).await, Status::BadStateid);
+    let stat = at_then("data/file", [getattr(&[Attr::TimeModify])]);
+    let attrs = Attributes::from_fattr(&value!(done(&other, stat).await, GetAttr)).unwrap();
+    assert_eq!(attrs.time_modify, Some(DELEGATED_MTIME), "the mtime from CB_GETATTR");
+    let times = Attributes { time_deleg_modify: Some(DELEGATED_MTIME), ..Attributes::default() };
+    let set_times = |stateid| at_then("data/file", [setattr(stateid, &times)]);
+    assert_eq!(status(&other, set_times(granted.stateid)).await, Status::BadStateid);
+    assert_eq!(status(&holder.session, set_times(Stateid::ANONYMOUS)).await, Status::BadStateid);
     let twice = Attributes { time_modify_set: Some(SetTime::ServerTime), ..times.clone() };
-    let twice = at_then("data/file", [setattr(given.stateid, &twice)]);
+    let twice = at_then("data/file", [setattr(granted.stateid, &twice)]);
     assert_eq!(status(&holder.session, twice).await, Status::Inval);
-    let ops = [setattr(given.stateid, &times), give_back(given.stateid)];
+    let ops = [setattr(granted.stateid, &times), return_op(granted.stateid)];
     done(&holder.session, at_then("data/file", ops)).await;
-    let kept = std::fs::metadata(lab.path("file")).unwrap();
-    assert_eq!((kept.mtime(), kept.mtime_nsec()), (LONG_AGO.seconds, i64::from(LONG_AGO.nanoseconds)));
+    let meta = std::fs::metadata(lab.path("file")).unwrap();
+    assert_eq!((meta.mtime(), meta.mtime_nsec()), (DELEGATED_MTIME.seconds, i64::from(DELEGATED_MTIME.nanoseconds)));
     // Only a file's owner may set arbitrary times, so other users get no delegated timestamps.
     std::fs::write(lab.path("of another"), "").unwrap();
     std::os::unix::fs::chown(lab.path("of another"), Some(1000), Some(1000)).unwrap();
@@ -774,25 +778,25 @@ async fn oldest_delegations_are_recalled_at_client_limit() {
     let lab = lab(Delegations::Read);
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
-    let holder = Holder::at(running.options("a", 0), Manner::Returns, None).await;
-    let mut given = vec![holder.may_read("file").await];
+    let holder = Holder::connect(running.options("a", 0), OnRecall::Return, None).await;
+    let mut granted = vec![holder.read_delegation("file").await];
     let (files, now) = (&running.server.files, Now(1_000));
-    let Delegated { client, user, node, .. } = files.delegated(0, 1).pop().unwrap();
+    let DelegationInfo { client, user, node, .. } = files.delegated(0, 1).pop().unwrap();
     let full = (0_u32..)
-        .map(|fsid| FileNode { fsid, ..node.clone() }.key())
+        .map(|fsid| ExportObject { fsid, ..node.clone() }.key())
         .find(|key| {
             let (user, node, kind) = (user.clone(), node.clone(), DelegationKind::Read);
-            let applicant = Applicant { client, user, node, kind, ahead: 0, keeps_times: false, change: 0 };
+            let applicant = DelegationRequest { client, user, node, kind, ahead: 0, keeps_times: false, change: 0 };
             let stateid = files.of(*key).delegate(*key, applicant, now);
-            given.extend(stateid.as_ref().ok().copied());
+            granted.extend(stateid.as_ref().ok().copied());
             matches!(stateid, Err(NoDelegation::Resource(_)))
         })
         .unwrap();
-    let asked: Vec<Stateid> = files.of(full).make_room(client, now).iter().map(|held| held.stateid).collect();
+    let recalled: Vec<Stateid> = files.of(full).recall_oldest(client, now).iter().map(|held| held.stateid).collect();
     // The recalled delegations are from one shard of the table, which the stateid's first byte identifies.
-    let together = given.iter().filter(|stateid| stateid.other[0] == asked[0].other[0]);
+    let together = granted.iter().filter(|stateid| stateid.other[0] == recalled[0].other[0]);
     let count = together.clone().count();
-    assert!(asked.len() > 10 && count > 10 * asked.len(), "{} of {count}", asked.len());
-    assert_eq!(asked, together.take(asked.len()).copied().collect::<Vec<_>>());
-    assert_eq!(files.of(full).make_room(client, now).len(), 0, "no more recalls until these are returned");
+    assert!(recalled.len() > 10 && count > 10 * recalled.len(), "{} of {count}", recalled.len());
+    assert_eq!(recalled, together.take(recalled.len()).copied().collect::<Vec<_>>());
+    assert_eq!(files.of(full).recall_oldest(client, now).len(), 0, "no more recalls until these are returned");
 }

@@ -21,13 +21,13 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::large_reads::{quiet_file, reads_all_ranges};
+use super::large_reads::{reads_all_ranges, stable_file};
 use crate::common::{
     Lab, Running,
     authority::{Authority, pem},
-    done,
+    done, no_squash,
     ops::*,
-    status, trusting,
+    status,
 };
 
 async fn encrypted(running: &Running, owner: &str, config: Arc<ClientConfig>) -> Result<Session, CallError> {
@@ -57,7 +57,7 @@ async fn optional_tls_serves_encrypted_and_plaintext_clients() {
     let running = lab.start().await;
     let refused = encrypted(&running, "a", authority.client(None)).await;
     assert!(matches!(&refused, Err(CallError::Io(error)) if error.to_string().contains("does not support TLS")));
-    encryption::begin(&running.server, &authority.files("localhost", false)).unwrap();
+    encryption::enable(&running.server, &authority.files("localhost", false)).unwrap();
     let session = encrypted(&running, "a", authority.client(None)).await.unwrap();
     reads_and_writes(&session, "encrypted").await;
     reads_and_writes(&running.client("b").await, "clear").await;
@@ -78,8 +78,8 @@ async fn optional_tls_serves_encrypted_and_plaintext_clients() {
 #[tokio::test]
 async fn zero_copy_reads_work_over_tls() {
     let (lab, authority) = (Lab::default(), Authority::new());
-    let (content, running) = (quiet_file(&lab).await, lab.start().await);
-    encryption::begin(&running.server, &authority.files("localhost", false)).unwrap();
+    let (content, running) = (stable_file(&lab).await, lab.start().await);
+    encryption::enable(&running.server, &authority.files("localhost", false)).unwrap();
     reads_all_ranges(&encrypted(&running, "a", authority.client(None)).await.unwrap(), &content).await;
 }
 
@@ -87,7 +87,7 @@ async fn zero_copy_reads_work_over_tls() {
 async fn required_tls_rejects_plaintext_clients() {
     let (lab, authority) = (Lab::default(), Authority::new());
     let running = lab.start().await;
-    encryption::begin(&running.server, &authority.files("localhost", true)).unwrap();
+    encryption::enable(&running.server, &authority.files("localhost", true)).unwrap();
     let refused = Session::open(&SessionOptions::new(running.address, "b", 0, 0)).await;
     let too_weak = ReplyHeader::AuthError(AuthStatus::TOO_WEAK);
     assert!(matches!(refused, Err(CallError::Refused(header)) if header == too_weak), "{refused:?}");
@@ -96,11 +96,11 @@ async fn required_tls_rejects_plaintext_clients() {
 
 #[tokio::test]
 async fn exports_enforce_tls_and_certificate_names() {
-    let encrypts = ExportOptions { encrypted: true, ..trusting() };
-    let named = ExportOptions { certificates: vec!["*.farm.example".into(), "desk.example".into()], ..trusting() };
-    let lab = Lab::new(vec![("/all", trusting()), ("/encrypted", encrypts), ("/named", named)]);
+    let encrypts = ExportOptions { encrypted: true, ..no_squash() };
+    let named = ExportOptions { certificates: vec!["*.farm.example".into(), "desk.example".into()], ..no_squash() };
+    let lab = Lab::new(vec![("/all", no_squash()), ("/encrypted", encrypts), ("/named", named)]);
     let (authority, running) = (Authority::new(), lab.start().await);
-    encryption::begin(&running.server, &authority.files("localhost", false)).unwrap();
+    encryption::enable(&running.server, &authority.files("localhost", false)).unwrap();
     let of = |name| authority.client(Some((&authority, name, false)));
     let clients = [
         (running.client("a").await, 1),
@@ -111,10 +111,10 @@ async fn exports_enforce_tls_and_certificate_names() {
         (encrypted(&running, "f", of("desk.example")).await.unwrap(), 3),
     ];
     let handle = value!(done(&clients[5].0, at_then("named", [getfh()])).await, GetFh).handle;
-    for (number, (session, sees)) in clients.iter().enumerate() {
+    for (number, (session, visible)) in clients.iter().enumerate() {
         let listed = value!(done(session, [Op::PutRootFh(()), readdir(0, [0; 8], 9000, &[])]).await, ReadDir);
-        assert_eq!(listed.entries.len(), *sees, "client {number}");
-        let by_handle = if *sees == 3 { Status::Ok } else { Status::Access };
+        assert_eq!(listed.entries.len(), *visible, "client {number}");
+        let by_handle = if *visible == 3 { Status::Ok } else { Status::Access };
         assert_eq!(status(session, [putfh(&handle)]).await, by_handle, "client {number}");
     }
 }
@@ -124,20 +124,20 @@ async fn exports_enforce_tls_and_certificate_names() {
 async fn session_is_bound_to_client_certificate() {
     let (lab, authority) = (Lab::default(), Authority::new());
     let running = lab.start().await;
-    encryption::begin(&running.server, &authority.files("localhost", false)).unwrap();
+    encryption::enable(&running.server, &authority.files("localhost", false)).unwrap();
     let of = |name| authority.client(Some((&authority, name, false)));
     let session = encrypted(&running, "a", of("render1.farm")).await.unwrap();
-    let strangers = [running.client("b").await, encrypted(&running, "c", of("render2.farm")).await.unwrap()];
-    for stranger in &strangers {
+    let unauthorized = [running.client("b").await, encrypted(&running, "c", of("render2.farm")).await.unwrap()];
+    for client in &unauthorized {
         let (slot, highest_slot) = (0, 0);
         let sequence = SequenceArgs { session: session.id, sequence: 2, slot, highest_slot, cache_this: false };
         let destroy = Op::DestroySession(DestroySessionArgs { session: session.id });
         for op in [Op::Sequence(sequence), destroy] {
-            let (status, _) = stranger.connection.compound(2, &[op]).await.unwrap();
+            let (status, _) = client.connection.compound(2, &[op]).await.unwrap();
             assert_eq!(status, Status::BadSession);
         }
         let destroy = Op::DestroyClientid(DestroyClientidArgs { clientid: session.clientid });
-        assert_eq!(stranger.connection.compound(2, &[destroy]).await.unwrap().0, Status::StaleClientid);
+        assert_eq!(client.connection.compound(2, &[destroy]).await.unwrap().0, Status::StaleClientid);
     }
     done(&session, at_then("data", [getfh()])).await;
     // The same client on another connection.
@@ -147,13 +147,13 @@ async fn session_is_bound_to_client_certificate() {
 
 #[tokio::test]
 async fn invalid_certificate_is_refused() {
-    let (lab, authority, stranger) = (Lab::default(), Authority::new(), Authority::new());
+    let (lab, authority, other_ca) = (Lab::default(), Authority::new(), Authority::new());
     let running = lab.start().await;
-    encryption::begin(&running.server, &authority.files("localhost", false)).unwrap();
+    encryption::enable(&running.server, &authority.files("localhost", false)).unwrap();
     for (config, why) in [
         (authority.client(Some((&authority, "a", true))), "CertificateExpired"),
-        (authority.client(Some((&stranger, "a", false))), "UnknownCA"),
-        (stranger.client(None), "invalid peer certificate"),
+        (authority.client(Some((&other_ca, "a", false))), "UnknownCA"),
+        (other_ca.client(None), "invalid peer certificate"),
     ] {
         let refused = encrypted(&running, "a", config).await;
         let error = refused.expect_err(why).to_string();
@@ -168,20 +168,20 @@ async fn invalid_certificate_is_refused() {
 async fn invalid_handshake_closes_connection() {
     let (lab, authority) = (Lab::default().stall(Duration::from_millis(400)), Authority::new());
     let running = lab.start().await;
-    encryption::begin(&running.server, &authority.files("localhost", true)).unwrap();
+    encryption::enable(&running.server, &authority.files("localhost", true)).unwrap();
     let probe = [40, 0, 2, 100_003, 4, 0, 7, 0, 0, 0].map(u32::to_be_bytes).concat();
     let probe = [&(0x8000_0000 | probe.len() as u32).to_be_bytes()[..], &probe].concat();
     let silence = Vec::new();
-    for said in [probe.clone(), vec![0x16, 3, 1, 0xff, 0xff, 1, 2, 3], vec![0xff; 70_000], silence] {
+    for input in [probe.clone(), vec![0x16, 3, 1, 0xff, 0xff, 1, 2, 3], vec![0xff; 70_000], silence] {
         let mut stream = TcpStream::connect(running.address).await.unwrap();
         stream.write_all(&probe).await.unwrap();
-        let mut answer = [0; 36];
-        stream.read_exact(&mut answer).await.unwrap();
-        assert_eq!(&answer[24..32], b"STARTTLS");
-        let _ = stream.write_all(&said).await;
+        let mut reply = [0; 36];
+        stream.read_exact(&mut reply).await.unwrap();
+        assert_eq!(&reply[24..32], b"STARTTLS");
+        let _ = stream.write_all(&input).await;
         let mut rest = Vec::new();
         let ended = tokio::time::timeout(Duration::from_secs(3), stream.read_to_end(&mut rest)).await;
-        assert!(ended.is_ok(), "{:?} did not close the connection", said.first());
+        assert!(ended.is_ok(), "{:?} did not close the connection", input.first());
     }
     // A call between the TLS probe and the handshake also closes the connection.
     let mut stream = TcpStream::connect(running.address).await.unwrap();
@@ -196,8 +196,8 @@ async fn certificates_are_read_again_when_they_change() {
     let (lab, authority) = (Lab::default(), Authority::new());
     let running = lab.start().await;
     let files = authority.files("old.example", false);
-    let offered = encryption::begin(&running.server, &files).unwrap();
-    let following = tokio::spawn(encryption::follow(offered, files.clone(), Duration::from_millis(20)));
+    let offered = encryption::enable(&running.server, &files).unwrap();
+    let following = tokio::spawn(encryption::reload_on_change(offered, files.clone(), Duration::from_millis(20)));
     assert!(encrypted(&running, "a", authority.client(None)).await.is_err(), "the certificate is for another name");
     // Leave the files incomplete at first, as during a copy.
     std::fs::write(&files.key, "").unwrap();
@@ -217,11 +217,11 @@ async fn invalid_key_file_does_not_block_plaintext_clients() {
     let running = lab.start().await;
     let good = authority.files("localhost", false);
     let files = TlsConfig { key: authority.file("other.pem", "no key"), ..good.clone() };
-    assert!(encryption::begin(&running.server, &TlsConfig { is_required: true, ..files.clone() }).is_err());
-    let offered = encryption::begin(&running.server, &files).unwrap();
+    assert!(encryption::enable(&running.server, &TlsConfig { is_required: true, ..files.clone() }).is_err());
+    let offered = encryption::enable(&running.server, &files).unwrap();
     running.client("in the clear").await;
     assert!(encrypted(&running, "a", authority.client(None)).await.is_err());
-    let following = tokio::spawn(encryption::follow(offered, files.clone(), Duration::from_millis(20)));
+    let following = tokio::spawn(encryption::reload_on_change(offered, files.clone(), Duration::from_millis(20)));
     std::fs::copy(&good.key, &files.key).unwrap();
     let until = tokio::time::Instant::now() + Duration::from_secs(10);
     while encrypted(&running, "a", authority.client(None)).await.is_err() {
@@ -237,7 +237,7 @@ async fn host_names_missing_from_certificate_are_reported_until_added() {
     let (lab, authority) = (Lab::default(), Authority::new());
     let running = lab.start().await;
     let files = authority.files("nas.example", false);
-    let offered = encryption::begin(&running.server, &files).unwrap();
+    let offered = encryption::enable(&running.server, &files).unwrap();
     let wrong = || encryption::examine(&files, &offered).wrong_names;
     assert!(encrypted(&running, "a", authority.client(None)).await.is_err());
     assert_eq!(wrong(), ["localhost"]);
@@ -255,9 +255,9 @@ async fn node_starts_with_expired_certificate() {
         key: authority.file("over-key.pem", &pem("PRIVATE KEY", &key.serialize_der())),
         clients: None,
     };
-    let offered = encryption::begin(&running.server, &files).unwrap();
-    let life = encryption::examine(&files, &offered).life.unwrap();
-    assert_eq!((life.begins.as_secs(), life.last_day().as_str()), (157_766_400, "2020-01-02"));
+    let offered = encryption::enable(&running.server, &files).unwrap();
+    let validity = encryption::examine(&files, &offered).life.unwrap();
+    assert_eq!((validity.begins.as_secs(), validity.expiry_date().as_str()), (157_766_400, "2020-01-02"));
     assert!(encrypted(&running, "a", authority.client(None)).await.is_err());
     running.client("in the clear").await;
 }

@@ -67,17 +67,17 @@ async fn exclusive_create_sets_allowed_attributes_and_correct_times() {
     // A client resets the attributes that are reported as storing the verifier, which would cost a call per new file.
     assert!(!opened.attributes_set.has(Attr::TimeAccess) && !opened.attributes_set.has(Attr::TimeModify), "{opened:?}");
     let file = lab.path("f").metadata().unwrap();
-    for (time, most) in [(file.accessed().unwrap(), 1000), (file.modified().unwrap(), 1)] {
+    for (time, max_seconds) in [(file.accessed().unwrap(), 1000), (file.modified().unwrap(), 1)] {
         let early = before.duration_since(time).unwrap_or_default();
-        assert!(early <= Duration::from_millis(most), "{early:?}");
+        assert!(early <= Duration::from_millis(max_seconds), "{early:?}");
         assert!(time <= SystemTime::now());
     }
     let supported = getattr(&[Attr::SuppattrExclcreat, Attr::Mode]);
-    let told = value!(done(&session, at_then("data/f", [supported])).await, GetAttr);
-    let told = Attributes::from_fattr(&told).unwrap();
-    assert_eq!(told.mode, Some(0o640));
-    let may = told.suppattr_exclcreat.unwrap();
-    assert!(may.has(Attr::Mode) && !may.has(Attr::TimeAccessSet) && !may.has(Attr::TimeModifySet));
+    let attrs = value!(done(&session, at_then("data/f", [supported])).await, GetAttr);
+    let attrs = Attributes::from_fattr(&attrs).unwrap();
+    assert_eq!(attrs.mode, Some(0o640));
+    let supported = attrs.suppattr_exclcreat.unwrap();
+    assert!(supported.has(Attr::Mode) && !supported.has(Attr::TimeAccessSet) && !supported.has(Attr::TimeModifySet));
     let times = Attributes { time_modify_set: Some(SetTime::ServerTime), ..mode(0o600) };
     assert_eq!(status(&session, at_then("data", [exclusive41("o", "g", [1; 8], &times)])).await, Status::Inval);
     assert!(!lab.path("g").exists());

@@ -11,14 +11,14 @@ use forebay_proto::nfs4::{
     ops::setxattr::SetXattrOption,
 };
 
-use crate::common::{Lab, done, ops::*, status, trusting};
+use crate::common::{Lab, done, no_squash, ops::*, status};
 
 /// Backups of the metadata store are in an export's root, under a name that clients can neither see nor create, unless
 /// the export's clients are Forebay nodes.
 #[tokio::test]
 async fn backup_directory_is_hidden_only_in_export_root() {
-    let visible = ExportOptions { hides_copies: false, ..trusting() };
-    let lab = Lab::new(vec![("/data", trusting()), ("/visible", visible)]);
+    let visible = ExportOptions { hides_copies: false, ..no_squash() };
+    let lab = Lab::new(vec![("/data", no_squash()), ("/visible", visible)]);
     std::fs::create_dir_all(lab.path(".forebay/below")).unwrap();
     std::fs::create_dir_all(lab.path("sub/.forebay")).unwrap();
     let running = lab.start().await;
@@ -45,7 +45,7 @@ async fn backup_directory_is_hidden_only_in_export_root() {
 
 #[tokio::test]
 async fn read_only_export_refuses_every_mutation() {
-    let lab = Lab::new(vec![("/ro", ExportOptions { read_only: true, ..trusting() }), ("/rw", trusting())]);
+    let lab = Lab::new(vec![("/ro", ExportOptions { read_only: true, ..no_squash() }), ("/rw", no_squash())]);
     std::fs::write(lab.path("file"), "content").unwrap();
     let running = lab.start().await;
     let session = running.client("a").await;
@@ -98,23 +98,24 @@ async fn read_only_export_refuses_every_mutation() {
 /// A client outside the export's networks cannot see it, or access it with a filehandle from another client.
 #[tokio::test]
 async fn export_is_hidden_from_clients_outside_its_networks() {
-    let seen = Lab::new(vec![("/data", ExportOptions { clients: vec!["127.0.0.0/8".parse().unwrap()], ..trusting() })]);
+    let seen =
+        Lab::new(vec![("/data", ExportOptions { clients: vec!["127.0.0.0/8".parse().unwrap()], ..no_squash() })]);
     let running = seen.start().await;
     let session = running.client("a").await;
     let handle = value!(done(&session, at_then("data", [getfh()])).await, GetFh).handle;
     drop((session, running));
-    let elsewhere = ExportOptions { clients: vec!["192.0.2.0/24".parse().unwrap()], ..trusting() };
+    let elsewhere = ExportOptions { clients: vec!["192.0.2.0/24".parse().unwrap()], ..no_squash() };
     let hidden = Lab::new(vec![("/data", elsewhere)]);
     let running = hidden.start().await;
     let session = running.client("a").await;
     assert_eq!(status(&session, at("data")).await, Status::NoEnt);
-    let told = status(&session, [putfh(&handle), getattr(&[Attr::Size])]).await;
-    assert!(matches!(told, Status::Access | Status::Stale), "{told:?}");
+    let result = status(&session, [putfh(&handle), getattr(&[Attr::Size])]).await;
+    assert!(matches!(result, Status::Access | Status::Stale), "{result:?}");
 }
 
 #[tokio::test]
 async fn squashing_determines_owner_of_new_files() {
-    let anonymous = ExportOptions { anonymous_uid: 4000, anonymous_gid: 4001, ..trusting() };
+    let anonymous = ExportOptions { anonymous_uid: 4000, anonymous_gid: 4001, ..no_squash() };
     let rows = [
         ("/none", Squash::None, (0, 0), (1000, 1000)),
         ("/root", Squash::Root, (4000, 4001), (1000, 1000)),
@@ -141,8 +142,8 @@ async fn squashing_determines_owner_of_new_files() {
     assert_eq!(status(&root, at_then("root", [device()])).await, Status::Perm);
     assert_eq!(status(&user, at_then("none", [device()])).await, Status::Perm);
     assert_eq!(status(&root, at_then("none", [device()])).await, Status::Ok);
-    let away = setattr(Stateid::ANONYMOUS, &Attributes { owner: Some(Principal::Id(1)), ..Attributes::default() });
-    assert_eq!(status(&root, at_then("root/root", [away])).await, Status::Perm);
+    let chown = setattr(Stateid::ANONYMOUS, &Attributes { owner: Some(Principal::Id(1)), ..Attributes::default() });
+    assert_eq!(status(&root, at_then("root/root", [chown])).await, Status::Perm);
 }
 
 /// When an OPEN races with the removal of its export, no open state may remain for the removed export.
@@ -150,24 +151,24 @@ async fn squashing_determines_owner_of_new_files() {
 async fn open_racing_with_export_removal_leaves_no_state() {
     // A strict cache must call the source, which makes an OPEN take a while.
     let strict = CachedOptions { policy: Policy::preset(Consistency::Strict), ..CachedOptions::default() };
-    let lab = Lab::new(vec![("/goes", trusting()), ("/stays", trusting())]).cached(strict);
+    let lab = Lab::new(vec![("/goes", no_squash()), ("/stays", no_squash())]).cached(strict);
     (0..8).for_each(|number| std::fs::write(lab.path(&format!("file{number}")), "").unwrap());
     let running = lab.start().await;
     running.upstreams[0].delay_us.store(1000, std::sync::atomic::Ordering::Relaxed);
     let server = running.server.clone();
     let all = server.namespace.tree().exports().to_vec();
-    let mut gone = std::collections::HashSet::new();
+    let mut removed = std::collections::HashSet::new();
     let mut opened = 0;
     for round in 0..30 {
         let mut tasks = Vec::new();
         for number in 0..4 {
             let session = running.client(&format!("{round}-{number}")).await;
             tasks.push(tokio::spawn(async move {
-                for turn in 0.. {
-                    let file = format!("file{}", turn % 8);
+                for step in 0.. {
+                    let file = format!("file{}", step % 8);
                     match status(&session, at_then("goes", [open("o", &file, BOTH, 0)])).await {
                         Status::Ok => {}
-                        Status::Stale | Status::NoEnt => return turn,
+                        Status::Stale | Status::NoEnt => return step,
                         other => panic!("{other:?}"),
                     }
                 }
@@ -176,12 +177,12 @@ async fn open_racing_with_export_removal_leaves_no_state() {
         }
         tokio::time::sleep(std::time::Duration::from_millis(40)).await;
         let fsids = server.namespace.replace(all[1..].to_vec()).unwrap();
-        gone.extend(fsids);
-        server.files.release_file_systems(&gone);
+        removed.extend(fsids);
+        server.files.release_file_systems(&removed);
         for task in tasks {
             opened += task.await.unwrap();
         }
-        assert_eq!(server.files.opens_on(&gone), 0, "round {round}");
+        assert_eq!(server.files.opens_on(&removed), 0, "round {round}");
         server.namespace.replace(all.clone()).unwrap();
     }
     assert!(opened > 100, "{opened}");

@@ -37,7 +37,7 @@ async fn grace_allows_reclaims_delays_others_and_ends_with_last_client() {
     let running = lab.start().await;
     assert!(running.server.in_grace());
     let (first, second) = (returning(&running, "one", 1).await, returning(&running, "two", 1).await);
-    let stranger = running.client("stranger").await;
+    let new_client = running.client("stranger").await;
     for (ops, expected) in [
         (at_then("data", [create("o", "new", BOTH)]), Status::Grace),
         (at_then("data", [open("o", "1", READ, 0)]), Status::Grace),
@@ -47,7 +47,7 @@ async fn grace_allows_reclaims_delays_others_and_ends_with_last_client() {
         (vec![putfh(&one), read(forebay_proto::nfs4::Stateid::ANONYMOUS, 0, 1)], Status::Ok),
         (at_then("data", [getattr(&[])]), Status::Ok),
     ] {
-        assert_eq!(status(&stranger, ops.clone()).await, expected, "an unrecorded client's {ops:?}");
+        assert_eq!(status(&new_client, ops.clone()).await, expected, "an unrecorded client's {ops:?}");
     }
     let opened = value!(done(&first, [putfh(&one), reclaim("o", BOTH, WRITE)]).await, Open).stateid;
     assert_eq!(status(&first, [putfh(&one), lock_again(opened, false)]).await, Status::Grace);
@@ -60,9 +60,9 @@ async fn grace_allows_reclaims_delays_others_and_ends_with_last_client() {
     done(&second, [putfh(&two), reclaim("o", BOTH, 0)]).await;
     done(&second, [reclaim_complete()]).await;
     assert!(!running.server.in_grace());
-    assert_eq!(status(&stranger, at_then("data", [open("o", "1", WRITE, 0)])).await, Status::ShareDenied);
-    assert_eq!(status(&stranger, at_then("data", [open("o", "1", READ, 0)])).await, Status::Ok);
-    assert_eq!(status(&stranger, [putfh(&one), lockt("p", LockType::Read, 0, 1)]).await, Status::Denied);
+    assert_eq!(status(&new_client, at_then("data", [open("o", "1", WRITE, 0)])).await, Status::ShareDenied);
+    assert_eq!(status(&new_client, at_then("data", [open("o", "1", READ, 0)])).await, Status::Ok);
+    assert_eq!(status(&new_client, [putfh(&one), lockt("p", LockType::Read, 0, 1)]).await, Status::Denied);
 }
 
 #[tokio::test]

@@ -14,15 +14,15 @@ use forebay_proto::{
 };
 use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 
-use crate::common::{Lab, Running, done, ops::*, status, three::Client, trusting};
+use crate::common::{Lab, Running, done, nfs3_client::Client, no_squash, ops::*, status};
 
 const ARTIST: u32 = 7_001;
-const STRANGER: u32 = 7_002;
+const OUTSIDER: u32 = 7_002;
 const FIRST: u32 = 8_001;
 const LAST: u32 = 8_040;
 
 /// Replaces the user and group databases for this thread and the threads that it starts.
-fn have_users(directory: &Path, users: &str, groups: &str) {
+fn set_users(directory: &Path, users: &str, groups: &str) {
     // SAFETY: this affects only the calling thread, and nothing here relies on a shared root or working directory.
     assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNS | libc::CLONE_FS) }, 0, "these tests run as root");
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).unwrap();
@@ -46,10 +46,10 @@ async fn session(running: &Running, owner: &str, credential: Credential) -> Sess
 
 #[tokio::test]
 async fn group_lookup_grants_access_beyond_auth_sys_group_limit() {
-    let own = ExportOptions { looks_up_groups: true, ..trusting() };
-    let lab = Lab::new(vec![("/sent", trusting()), ("/known", own)]);
+    let own = ExportOptions { looks_up_groups: true, ..no_squash() };
+    let lab = Lab::new(vec![("/sent", no_squash()), ("/known", own)]);
     let groups: String = (FIRST..=LAST).map(|gid| format!("project{gid}:x:{gid}:artist\n")).collect();
-    have_users(lab.home(), &format!("artist:x:{ARTIST}:{ARTIST}::/:/bin/sh\n"), &groups);
+    set_users(lab.home(), &format!("artist:x:{ARTIST}:{ARTIST}::/:/bin/sh\n"), &groups);
     for export in ["sent", "known"] {
         for (name, group) in [("last", LAST), ("other", LAST + 1)] {
             let path = lab.home().join(export).join(name);
@@ -61,36 +61,36 @@ async fn group_lookup_grants_access_beyond_auth_sys_group_limit() {
     let running = lab.start().await;
     // The subset of the forty groups that a client sends, plus a group that the name service does not know.
     let sent: Vec<u32> = (FIRST..FIRST + 15).chain([LAST + 1]).collect();
-    let (artist, stranger) = (in_groups(ARTIST, &sent), in_groups(STRANGER, &sent));
-    let (four, strange) =
-        (session(&running, "artist", artist.clone()).await, session(&running, "stranger", stranger).await);
+    let (artist, outsider) = (in_groups(ARTIST, &sent), in_groups(OUTSIDER, &sent));
+    let (four, outsider_session) =
+        (session(&running, "artist", artist.clone()).await, session(&running, "stranger", outsider).await);
     let three = Client::connect(running.address, artist).await;
-    for (file, may, may_stranger) in [
+    for (file, allowed, outsider_allowed) in [
         ("sent/last", false, false),
         ("sent/other", true, true),
         ("known/last", true, false),
         ("known/other", false, true),
     ] {
-        let verdict = |may: bool| if may { Status::Ok } else { Status::Access };
+        let verdict = |allowed: bool| if allowed { Status::Ok } else { Status::Access };
         let (export, name) = file.split_once('/').unwrap();
         // The second pass uses the cached permissions.
         for time in 0..2 {
             assert_eq!(
                 status(&four, at_then(export, [open("o", name, READ, 0)])).await,
-                verdict(may),
+                verdict(allowed),
                 "{file}, {time}"
             );
             let granted = value!(done(&four, at_then(file, [access(bits::READ)])).await, Access).access;
-            assert_eq!(granted == bits::READ, may, "{file}, {time}");
+            assert_eq!(granted == bits::READ, allowed, "{file}, {time}");
         }
         assert_eq!(
-            status(&strange, at_then(export, [open("o", name, READ, 0)])).await,
-            verdict(may_stranger),
+            status(&outsider_session, at_then(export, [open("o", name, READ, 0)])).await,
+            verdict(outsider_allowed),
             "{file}"
         );
         let root = three.mount(&format!("/{export}")).await;
         let found = three.find(&root, name).await;
-        let told = three.ask::<nfs3::Read>(ReadArgs { file: found, offset: 0, count: 100 }).await;
-        assert_eq!(told.is_ok(), may, "NFSv3, {file}");
+        let result = three.call::<nfs3::Read>(ReadArgs { file: found, offset: 0, count: 100 }).await;
+        assert_eq!(result.is_ok(), allowed, "NFSv3, {file}");
     }
 }

@@ -6,7 +6,7 @@ use forebay_proto::nfs4::{Attr, Attributes, FileHandle, Status, attr::Principal}
 #[path = "../properties/filehandle.rs"]
 mod properties;
 
-use crate::common::{Lab, done, ops::*, status, trusting};
+use crate::common::{Lab, done, no_squash, ops::*, status};
 use forebay_meta::{
     Command, Reply,
     state::{ExportRecord, FsidKey},
@@ -73,8 +73,8 @@ async fn filehandle_survives_rename_and_restart_and_is_stale_after_removal() {
 /// Two exports of one directory: a filehandle permits what its own export allows, however it was obtained.
 #[tokio::test]
 async fn a_handle_stays_bound_to_the_export_it_came_from() {
-    let squashed = ExportOptions { squash: Squash::All, anonymous_uid: 4000, anonymous_gid: 4001, ..trusting() };
-    let lab = Lab::new(vec![("/open", trusting()), ("/squashed", squashed)]);
+    let squashed = ExportOptions { squash: Squash::All, anonymous_uid: 4000, anonymous_gid: 4001, ..no_squash() };
+    let lab = Lab::new(vec![("/open", no_squash()), ("/squashed", squashed)]);
     std::fs::set_permissions(lab.home().join("squashed"), std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();
     std::fs::write(lab.home().join("squashed/private"), "private").unwrap();
     std::fs::set_permissions(lab.home().join("squashed/private"), std::os::unix::fs::PermissionsExt::from_mode(0o600))
@@ -91,8 +91,8 @@ async fn a_handle_stays_bound_to_the_export_it_came_from() {
     );
     let ops =
         at_then("open", [putfh(&directory), create("o", "made", BOTH), getattr(&[Attr::Owner, Attr::OwnerGroup])]);
-    let told = Attributes::from_fattr(&value!(done(&session, ops).await, GetAttr)).unwrap();
-    assert_eq!((told.owner, told.owner_group), (Some(Principal::Id(4000)), Some(Principal::Id(4001))));
+    let attrs = Attributes::from_fattr(&value!(done(&session, ops).await, GetAttr)).unwrap();
+    assert_eq!((attrs.owner, attrs.owner_group), (Some(Principal::Id(4000)), Some(Principal::Id(4001))));
     // RENAME and LINK between the two exports are refused.
     let save = [putfh(&private), forebay_proto::nfs4::Op::SaveFh(())];
     let into_open = save.into_iter().chain(at_then("open", [link("linked")]));
@@ -119,8 +119,8 @@ fn filehandle_codec_rejects_random_bytes_and_round_trips() {
 
 #[tokio::test]
 async fn table_filehandles_work_and_survive_restart() {
-    let tabled = ExportOptions { table_handles: true, ..trusting() };
-    let lab = Lab::new(vec![("/data", tabled), ("/plain", trusting())]);
+    let with_table = ExportOptions { table_handles: true, ..no_squash() };
+    let lab = Lab::new(vec![("/data", with_table), ("/plain", no_squash())]);
     std::fs::write(lab.path("file"), "same").unwrap();
     std::fs::write(lab.path("../plain/file"), "").unwrap();
     let running = lab.start().await;
@@ -155,16 +155,16 @@ async fn filehandle_of_export_not_yet_applied_gets_delay() {
     let lab = Lab::default();
     let running = lab.start().await;
     let session = running.client("a").await;
-    let plane = &running.server.plane;
-    let seen = plane.propose(Command::AssignFsid(FsidKey::new("/later nfs://filer/later", 7))).await.unwrap();
-    let Reply::Fsid(index) = seen else { panic!("{seen:?}") };
+    let meta = &running.server.plane;
+    let reply = meta.propose(Command::AssignFsid(FsidKey::new("/later nfs://filer/later", 7))).await.unwrap();
+    let Reply::Fsid(index) = reply else { panic!("{reply:?}") };
     let parsed = Parsed::Inline(index, SourceHandle::new(&[1; 16]).unwrap());
     let handle = HandleCodec::new(b"a fixed test key").encode(&parsed).unwrap();
     assert_eq!(status(&session, [putfh(&handle)]).await, Status::Stale, "the metadata store has no such export");
     let record = ExportRecord { source: "nfs://filer/later".into(), options: Vec::new() };
     let add = |record| Command::PutExport { name: "/later".into(), record };
-    assert_eq!(plane.propose(add(record)).await.unwrap(), Reply::Done);
+    assert_eq!(meta.propose(add(record)).await.unwrap(), Reply::Done);
     assert_eq!(status(&session, [putfh(&handle)]).await, Status::Delay);
-    plane.propose(Command::RemoveExport { name: "/later".into() }).await.unwrap();
+    meta.propose(Command::RemoveExport { name: "/later".into() }).await.unwrap();
     assert_eq!(status(&session, [putfh(&handle)]).await, Status::Stale);
 }

@@ -11,7 +11,7 @@ const MIB: usize = 1 << 20;
 const SIZE: usize = 5 * MIB + 200_001;
 
 /// Creates `file`, whose third and fourth MiB are zeros, and waits until its version is stable.
-pub async fn quiet_file(lab: &Lab) -> Vec<u8> {
+pub async fn stable_file(lab: &Lab) -> Vec<u8> {
     let mut content: Vec<u8> = (0..SIZE).map(|at| (at % 251) as u8).collect();
     content[2 * MIB..4 * MIB].fill(0);
     std::fs::write(lab.path("file"), &content).unwrap();
@@ -49,7 +49,7 @@ pub async fn reads_all_ranges(session: &Session, content: &[u8]) {
 #[tokio::test]
 async fn large_reads_return_correct_data_from_local_and_cached_exports() {
     let lab = Lab::default();
-    let (content, running) = (quiet_file(&lab).await, lab.start().await);
+    let (content, running) = (stable_file(&lab).await, lab.start().await);
     reads_all_ranges(&running.client("a").await, &content).await;
     let cache = cache_of(running.address).await;
     let session = cache.client("a").await;
@@ -61,7 +61,7 @@ async fn large_reads_return_correct_data_from_local_and_cached_exports() {
 #[tokio::test]
 async fn read_does_not_see_later_write_in_same_compound() {
     let lab = Lab::default();
-    let (content, running) = (quiet_file(&lab).await, lab.start().await);
+    let (content, running) = (stable_file(&lab).await, lab.start().await);
     let ops = [read(Stateid::ANONYMOUS, 0, 500_000), write(Stateid::ANONYMOUS, 7, "later")];
     let found = value!(done(&running.client("a").await, at_then("data/file", ops)).await, Read);
     assert!(found.data[..] == content[..500_000]);

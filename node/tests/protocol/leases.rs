@@ -8,10 +8,10 @@ use forebay_proto::nfs4::{LockType, Op, Stateid, Status};
 use super::stateids::value_of_lock;
 use crate::common::{Lab, Running, done, ops::*, status};
 
-/// A short client lease. `silence` waits twice as long.
+/// A short client lease. `let_lease_expire` waits twice as long.
 const LEASE: Duration = Duration::from_millis(300);
 
-async fn silence() {
+async fn let_lease_expire() {
     tokio::time::sleep(LEASE * 2).await;
 }
 
@@ -20,7 +20,7 @@ fn may_have_expired(since: Instant) -> bool {
     since.elapsed() >= LEASE
 }
 
-struct Held {
+struct LockHolder {
     running: Running,
     holder: Session,
     open: Stateid,
@@ -28,21 +28,21 @@ struct Held {
 }
 
 /// A client with an open that denies writing, and a lock.
-async fn held(lab: &Lab) -> Held {
+async fn lock_holder(lab: &Lab) -> LockHolder {
     let running = lab.start().await;
     let holder = running.client("holder").await;
     done(&holder, at_then("data", [create("o", "file", BOTH)])).await;
     let open = value!(done(&holder, at_then("data", [open("o", "file", BOTH, WRITE)])).await, Open).stateid;
     let lock = at_then("data/file", [lock(open, "p", LockType::Write, 0, 10)]);
     let lock = value_of_lock(&done(&holder, lock).await);
-    Held { running, holder, open, lock }
+    LockHolder { running, holder, open, lock }
 }
 
 #[tokio::test]
 async fn expired_client_retains_state_without_conflict() {
     let lab = Lab::default().lease(LEASE);
-    let held = held(&lab).await;
-    silence().await;
+    let held = lock_holder(&lab).await;
+    let_lease_expire().await;
     held.running.server.tick().await;
     // Other clients make requests that do not conflict.
     let other = held.running.client("other").await;
@@ -58,8 +58,8 @@ async fn expired_client_retains_state_without_conflict() {
 
 #[tokio::test]
 async fn conflicting_request_revokes_state_of_expired_client() {
-    type Wanting = (&'static str, fn() -> Vec<Op>);
-    let wanting: [Wanting; 5] = [
+    type Conflict = (&'static str, fn() -> Vec<Op>);
+    let conflicts: [Conflict; 5] = [
         ("open", || at_then("data", [open("o", "file", WRITE, 0)])),
         ("write", || at_then("data/file", [write(Stateid::ANONYMOUS, 0, "mine now")])),
         ("truncate", || at_then("data/file", [setattr(Stateid::ANONYMOUS, &size(0))])),
@@ -69,15 +69,15 @@ async fn conflicting_request_revokes_state_of_expired_client() {
             at_then("data", [open("o", "file", READ, 0), lock(now, "q", LockType::Read, 0, 1)])
         }),
     ];
-    for (what, ops) in wanting {
+    for (what, ops) in conflicts {
         let lab = Lab::default().lease(LEASE);
-        let held = held(&lab).await;
+        let held = lock_holder(&lab).await;
         let other = held.running.client("other").await;
         let renewed = Instant::now();
         done(&held.holder, []).await;
         let early = status(&other, ops()).await;
         assert!(early != Status::Ok || may_have_expired(renewed), "{what} during the holder's lease");
-        silence().await;
+        let_lease_expire().await;
         assert_eq!(status(&other, ops()).await, Status::Ok, "{what} after the lease");
         assert_eq!(status(&held.holder, at_then("data/file", [read(held.lock, 0, 1)])).await, Status::BadSession);
         // It comes back as a new client, and its stateids are gone.
@@ -90,9 +90,9 @@ async fn conflicting_request_revokes_state_of_expired_client() {
 #[tokio::test]
 async fn expired_client_without_state_is_removed() {
     let lab = Lab::default().lease(LEASE);
-    let held = held(&lab).await;
+    let held = lock_holder(&lab).await;
     let idle = held.running.client("idle").await;
-    silence().await;
+    let_lease_expire().await;
     held.running.server.tick().await;
     assert_eq!(status(&idle, [Op::PutRootFh(())]).await, Status::BadSession);
     assert_eq!(status(&held.holder, [Op::PutRootFh(())]).await, Status::Ok);
@@ -102,7 +102,7 @@ async fn expired_client_without_state_is_removed() {
 #[tokio::test]
 async fn any_sequence_renews_the_lease() {
     let lab = Lab::default().lease(LEASE);
-    let held = held(&lab).await;
+    let held = lock_holder(&lab).await;
     let other = held.running.client("other").await;
     let mut renewed = Instant::now();
     for _ in 0..6 {

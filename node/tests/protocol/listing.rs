@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use forebay_node::client::Session;
 use forebay_proto::nfs4::{Attr, Attributes, Status, Verifier};
 
-use crate::common::{Lab, done, ops::*, status, trusting};
+use crate::common::{Lab, done, no_squash, ops::*, status};
 
 /// Lists all names in calls of `max` bytes, and runs `between` between calls.
 async fn list(session: &Session, max: u32, mut between: impl FnMut(usize)) -> Vec<String> {
@@ -100,8 +100,8 @@ async fn readdir_reply_respects_maxcount() {
 
 #[tokio::test]
 async fn pseudo_file_system_lists_only_visible_exports() {
-    let hidden = forebay_node::files::ExportOptions { clients: vec!["192.0.2.0/24".parse().unwrap()], ..trusting() };
-    let lab = Lab::new(vec![("/a", trusting()), ("/deep/b", trusting()), ("/hidden", hidden)]);
+    let hidden = forebay_node::files::ExportOptions { clients: vec!["192.0.2.0/24".parse().unwrap()], ..no_squash() };
+    let lab = Lab::new(vec![("/a", no_squash()), ("/deep/b", no_squash()), ("/hidden", hidden)]);
     let running = lab.start().await;
     let session = running.client("a").await;
     let attrs = [Attr::Type, Attr::FileId, Attr::MountedOnFileId, Attr::RdattrError];
@@ -111,12 +111,15 @@ async fn pseudo_file_system_lists_only_visible_exports() {
     names.sort();
     assert_eq!((names, listed.eof), (vec!["a".to_owned(), "deep".to_owned()], true));
     for entry in &listed.entries {
-        let told = Attributes::from_fattr(&entry.attributes).unwrap();
-        assert_eq!((told.kind, told.rdattr_error), (Some(forebay_proto::nfs4::FileType::Directory), Some(Status::Ok)));
+        let attrs = Attributes::from_fattr(&entry.attributes).unwrap();
+        assert_eq!(
+            (attrs.kind, attrs.rdattr_error),
+            (Some(forebay_proto::nfs4::FileType::Directory), Some(Status::Ok))
+        );
         // The value must match what a GETATTR of the export's root returns.
         let inside = at_then(std::str::from_utf8(&entry.name).unwrap(), [getattr(&[Attr::MountedOnFileId])]);
         let inside = Attributes::from_fattr(&value!(done(&session, inside).await, GetAttr)).unwrap();
-        assert_eq!(told.mounted_on_fileid, inside.mounted_on_fileid);
+        assert_eq!(attrs.mounted_on_fileid, inside.mounted_on_fileid);
     }
 }
 
@@ -124,7 +127,7 @@ async fn pseudo_file_system_lists_only_visible_exports() {
 #[tokio::test]
 async fn pseudo_root_listing_continues_across_export_changes() {
     let names = ["/a", "/b", "/c", "/d", "/e", "/f", "/g", "/h"];
-    let lab = Lab::new(names.iter().map(|name| (*name, trusting())).collect());
+    let lab = Lab::new(names.iter().map(|name| (*name, no_squash())).collect());
     let running = lab.start().await;
     let session = running.client("a").await;
     let namespace = &running.server.namespace;
@@ -134,25 +137,26 @@ async fn pseudo_root_listing_continues_across_export_changes() {
         Attributes::from_fattr(&attributes).unwrap().change.unwrap()
     };
     let whole = change().await;
-    for (gone, kept) in [(0, 1..8), (7, 0..7), (3, 4..8)] {
-        let (mut told, mut cookie, mut is_whole) = (Vec::new(), 0, true);
+    for (removed, remaining) in [(0, 1..8), (7, 0..7), (3, 4..8)] {
+        let (mut entries, mut cookie, mut is_complete) = (Vec::new(), 0, true);
         loop {
             // Space for one or two entries.
             let list = at_then("", [readdir(cookie, [0; 8], 120, &[Attr::FileId])]);
             let listed = value!(done(&session, list).await, ReadDir);
-            told.extend(listed.entries.iter().map(|entry| String::from_utf8_lossy(&entry.name).into_owned()));
+            entries.extend(listed.entries.iter().map(|entry| String::from_utf8_lossy(&entry.name).into_owned()));
             if listed.eof {
                 break;
             }
             cookie = listed.entries.last().unwrap().cookie;
-            let without = all.iter().enumerate().filter(|(place, _)| *place != gone).map(|(_, export)| export.clone());
-            is_whole = !is_whole;
-            namespace.replace(if is_whole { all.clone() } else { without.collect() }).unwrap();
-            assert_eq!(change().await == whole, is_whole);
+            let without =
+                all.iter().enumerate().filter(|(index, _)| *index != removed).map(|(_, export)| export.clone());
+            is_complete = !is_complete;
+            namespace.replace(if is_complete { all.clone() } else { without.collect() }).unwrap();
+            assert_eq!(change().await == whole, is_complete);
         }
-        for place in kept {
-            let times = told.iter().filter(|name| **name == names[place][1..]).count();
-            assert_eq!(times, 1, "{} without {}: {told:?}", names[place], names[gone]);
+        for index in remaining {
+            let times = entries.iter().filter(|name| **name == names[index][1..]).count();
+            assert_eq!(times, 1, "{} without {}: {entries:?}", names[index], names[removed]);
         }
         namespace.replace(all.clone()).unwrap();
     }

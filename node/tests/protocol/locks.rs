@@ -11,7 +11,7 @@ use crate::common::{Lab, Running, done, ops::*, run, status};
 
 const END: u64 = u64::MAX;
 
-struct Two {
+struct TwoClients {
     _running: Running,
     one: Session,
     other: Session,
@@ -19,12 +19,12 @@ struct Two {
     open_other: Stateid,
 }
 
-async fn two(lab: &Lab) -> Two {
+async fn two_clients(lab: &Lab) -> TwoClients {
     let running = lab.start().await;
     let (one, other) = (running.client("one").await, running.client("other").await);
     let open_one = value!(done(&one, at_then("data", [create("o", "file", BOTH)])).await, Open).stateid;
     let open_other = value!(done(&other, at_then("data", [create("o", "file", BOTH)])).await, Open).stateid;
-    Two { _running: running, one, other, open_one, open_other }
+    TwoClients { _running: running, one, other, open_one, open_other }
 }
 
 fn file(op: forebay_proto::nfs4::Op) -> Vec<forebay_proto::nfs4::Op> {
@@ -32,7 +32,7 @@ fn file(op: forebay_proto::nfs4::Op) -> Vec<forebay_proto::nfs4::Op> {
 }
 
 /// The lock that conflicts with a write lock on the whole file, if any.
-async fn in_the_way(session: &Session, who: &str) -> Option<LockDenied> {
+async fn conflict(session: &Session, who: &str) -> Option<LockDenied> {
     match run(session, file(lockt(who, LockType::Write, 0, END))).await.pop() {
         Some(OpReply::LockT(LockReply::Ok(()))) => None,
         Some(OpReply::LockT(LockReply::Denied(denied))) => Some(denied),
@@ -43,7 +43,7 @@ async fn in_the_way(session: &Session, who: &str) -> Option<LockDenied> {
 #[tokio::test]
 async fn denied_lock_reports_conflicting_range_and_lock_owner() {
     let lab = Lab::default();
-    let two = two(&lab).await;
+    let two = two_clients(&lab).await;
     done(&two.one, file(lock(two.open_one, "holder", LockType::Write, 10, 20))).await;
     let denied = match run(&two.other, file(lock(two.open_other, "p", LockType::Read, 25, 100))).await.pop() {
         Some(OpReply::Lock(LockReply::Denied(denied))) => denied,
@@ -51,15 +51,15 @@ async fn denied_lock_reports_conflicting_range_and_lock_owner() {
     };
     assert_eq!((denied.offset, denied.length, denied.kind), (10, 20, LockType::Write));
     assert_eq!((denied.owner.clientid, &denied.owner.owner[..]), (two.one.clientid, &b"holder"[..]));
-    assert_eq!(in_the_way(&two.other, "p").await, Some(denied));
-    assert_eq!(in_the_way(&two.one, "holder").await, None, "a lock-owner's own lock does not conflict");
-    assert!(in_the_way(&two.one, "another").await.is_some(), "another lock-owner of the same client conflicts");
+    assert_eq!(conflict(&two.other, "p").await, Some(denied));
+    assert_eq!(conflict(&two.one, "holder").await, None, "a lock-owner's own lock does not conflict");
+    assert!(conflict(&two.one, "another").await.is_some(), "another lock-owner of the same client conflicts");
 }
 
 #[tokio::test]
 async fn read_locks_are_shared_and_write_locks_exclusive() {
     let lab = Lab::default();
-    let two = two(&lab).await;
+    let two = two_clients(&lab).await;
     let mut next = 0;
     for (held, wanted, fits) in [
         (LockType::Read, LockType::Read, true),
@@ -88,7 +88,7 @@ async fn read_locks_are_shared_and_write_locks_exclusive() {
 #[tokio::test]
 async fn locks_split_and_merge() {
     let lab = Lab::default();
-    let two = two(&lab).await;
+    let two = two_clients(&lab).await;
     let stateid = value_of_lock(&done(&two.one, file(lock(two.open_one, "a", LockType::Write, 0, 100))).await);
     done(&two.one, file(locku(Stateid { seqid: 0, ..stateid }, 40, 20))).await;
     for (offset, length, expected) in [(0, 40, Status::Denied), (40, 20, Status::Ok), (60, 40, Status::Denied)] {
@@ -97,7 +97,7 @@ async fn locks_split_and_merge() {
     }
     let latest = Stateid { seqid: 0, ..stateid };
     done(&two.one, file(lock_more(latest, LockType::Write, 40, 20))).await;
-    let whole = in_the_way(&two.other, "b").await.unwrap();
+    let whole = conflict(&two.other, "b").await.unwrap();
     assert_eq!((whole.offset, whole.length), (0, 100));
     // Half of it becomes a read lock; the rest to the end of the file is added.
     done(&two.one, file(lock_more(latest, LockType::Read, 0, 50))).await;
@@ -106,13 +106,13 @@ async fn locks_split_and_merge() {
     done(&two.one, file(lock_more(latest, LockType::Write, 50, END))).await;
     assert_eq!(status(&two.other, file(lockt("b", LockType::Read, END - 1, 1))).await, Status::Denied);
     done(&two.one, file(locku(latest, 0, END))).await;
-    assert_eq!(in_the_way(&two.other, "b").await, None);
+    assert_eq!(conflict(&two.other, "b").await, None);
 }
 
 #[tokio::test]
 async fn empty_or_overflowing_lock_range_gets_inval() {
     let lab = Lab::default();
-    let two = two(&lab).await;
+    let two = two_clients(&lab).await;
     for (offset, length) in [(0, 0), (END, 0), (END, 2), (END - 1, 3), (5, END - 1)] {
         let name = format!("{offset} {length}");
         let by_lock = status(&two.one, file(lock(two.open_one, "a", LockType::Read, offset, length))).await;
@@ -125,7 +125,7 @@ async fn empty_or_overflowing_lock_range_gets_inval() {
 #[tokio::test]
 async fn lock_requires_matching_open_mode_and_regular_file() {
     let lab = Lab::default();
-    let two = two(&lab).await;
+    let two = two_clients(&lab).await;
     let reader = value!(done(&two.one, at_then("data", [open("r", "file", READ, 0)])).await, Open).stateid;
     let writer = value!(done(&two.one, at_then("data", [open("w", "file", WRITE, 0)])).await, Open).stateid;
     assert_eq!(status(&two.one, file(lock(reader, "a", LockType::Write, 0, 1))).await, Status::OpenMode);
@@ -138,7 +138,7 @@ async fn lock_requires_matching_open_mode_and_regular_file() {
 #[tokio::test]
 async fn lock_stateid_advances_permits_io_and_is_freed_by_close() {
     let lab = Lab::default();
-    let two = two(&lab).await;
+    let two = two_clients(&lab).await;
     let first = value_of_lock(&done(&two.one, file(lock(two.open_one, "a", LockType::Write, 0, 1))).await);
     let second = value_of_lock(&done(&two.one, file(lock_more(first, LockType::Write, 5, 1))).await);
     assert_eq!((first.seqid, second.seqid, first.other), (1, 2, second.other));
@@ -148,13 +148,13 @@ async fn lock_stateid_advances_permits_io_and_is_freed_by_close() {
     done(&two.one, file(read(second, 0, 3))).await;
     done(&two.one, file(close(two.open_one))).await;
     assert_eq!(status(&two.one, file(read(second, 0, 3))).await, Status::BadStateid);
-    assert_eq!(in_the_way(&two.other, "b").await, None);
+    assert_eq!(conflict(&two.other, "b").await, None);
 }
 
 #[tokio::test]
 async fn lock_stateid_is_rejected_for_another_client() {
     let lab = Lab::default();
-    let two = two(&lab).await;
+    let two = two_clients(&lab).await;
     let locked = value_of_lock(&done(&two.one, file(lock(two.open_one, "a", LockType::Write, 0, 1))).await);
     for op in [
         read(locked, 0, 1),
@@ -167,5 +167,5 @@ async fn lock_stateid_is_rejected_for_another_client() {
     ] {
         assert_eq!(status(&two.other, file(op.clone())).await, Status::BadStateid, "{op:?}");
     }
-    assert!(in_the_way(&two.other, "b").await.is_some(), "the lock is still held");
+    assert!(conflict(&two.other, "b").await.is_some(), "the lock is still held");
 }

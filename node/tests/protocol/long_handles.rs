@@ -14,8 +14,8 @@ async fn handles(running: &Running) -> Vec<FileHandle> {
         let page = readdir(cookie, verifier, 131_072, &[Attr::FileHandle, Attr::FileId]);
         let page = value!(done(&session, at_then("data", [page])).await, ReadDir);
         for entry in page.entries.iter() {
-            let told = forebay_proto::nfs4::Attributes::from_fattr(&entry.attributes).unwrap();
-            handles.push(told.filehandle.expect("each entry has its handle"));
+            let attrs = forebay_proto::nfs4::Attributes::from_fattr(&entry.attributes).unwrap();
+            handles.push(attrs.filehandle.expect("each entry has its handle"));
             cookie = entry.cookie;
         }
         if page.eof {
@@ -32,9 +32,9 @@ async fn large_listing_needs_few_raft_commands_and_none_after_restart() {
         std::fs::write(lab.path(&format!("{number:05}")), "").unwrap();
     }
     let running = lab.start().await;
-    let told = handles(&running).await;
-    assert_eq!(told.len(), NAMES);
-    assert!(told.iter().all(|handle| handle.len() <= 64), "filehandles are short even if the source's are long");
+    let listed = handles(&running).await;
+    assert_eq!(listed.len(), NAMES);
+    assert!(listed.iter().all(|handle| handle.len() <= 64), "filehandles are short even if the source's are long");
     let proposals = running.server.namespace.handle_proposals();
     println!("{proposals} commands for {NAMES} handles");
     assert!(proposals <= 5, "{proposals} commands");
@@ -42,9 +42,9 @@ async fn large_listing_needs_few_raft_commands_and_none_after_restart() {
 
     let running = lab.start().await;
     let session = running.client("a").await;
-    for handle in [&told[0], &told[NAMES / 2], &told[NAMES - 1]] {
+    for handle in [&listed[0], &listed[NAMES / 2], &listed[NAMES - 1]] {
         assert_eq!(status(&session, [putfh(handle), getattr(&[Attr::Size])]).await, Status::Ok, "survives a restart");
     }
-    assert_eq!(handles(&running).await, told, "handles never change");
+    assert_eq!(handles(&running).await, listed, "handles never change");
     assert_eq!(running.server.namespace.handle_proposals(), 0, "all filehandles were already in the table");
 }

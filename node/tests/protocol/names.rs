@@ -121,8 +121,8 @@ async fn symlinks_cannot_escape_export() {
     {
         done(&session, at_then("data", [symlink(file, target)])).await;
         let linked = at(&format!("data/{file}"));
-        let told = value!(done(&session, linked.clone().into_iter().chain([Op::ReadLink(())])).await, ReadLink);
-        assert_eq!(&told.target[..], target.as_bytes());
+        let result = value!(done(&session, linked.clone().into_iter().chain([Op::ReadLink(())])).await, ReadLink);
+        assert_eq!(&result.target[..], target.as_bytes());
         let anonymous = forebay_proto::nfs4::Stateid::ANONYMOUS;
         for (op, expected) in [
             (lookup("secret"), Status::Symlink),
@@ -149,7 +149,7 @@ async fn symlinks_cannot_escape_export() {
 
 #[tokio::test]
 async fn lookupp_leads_from_export_root_to_pseudo_root_and_stops() {
-    let lab = Lab::new(vec![("/a", crate::common::trusting()), ("/deep/b", crate::common::trusting())]);
+    let lab = Lab::new(vec![("/a", crate::common::no_squash()), ("/deep/b", crate::common::no_squash())]);
     let running = lab.start().await;
     let session = running.client("a").await;
     let handle = |ops: Vec<Op>| async { value!(done(&session, ops.into_iter().chain([getfh()])).await, GetFh).handle };

@@ -124,10 +124,10 @@ async fn concurrent_identical_calls_execute_once() {
     for round in 1..=60 {
         std::fs::write(lab.path("victim"), "").unwrap();
         let ops = call(&session, 4, round, true, at_then("data", [remove("victim")]));
-        let mut answers = futures_util::future::join_all(others.iter().map(|one| one.compound(2, &ops))).await;
+        let mut replies = futures_util::future::join_all(others.iter().map(|one| one.compound(2, &ops))).await;
         let mut ran = 0;
-        for answer in answers.drain(..) {
-            match answer.unwrap() {
+        for reply in replies.drain(..) {
+            match reply.unwrap() {
                 (Status::Ok, _) => ran += 1,
                 (status, replies) => {
                     // A call that arrives during the execution stops at SEQUENCE.

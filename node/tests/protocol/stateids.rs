@@ -114,10 +114,10 @@ async fn stateids_are_tested_and_lock_stateids_freed() {
     let file = |op| at_then("data/file", [op]);
     let locked = value_of_lock(&done(&one, file(lock(open_one, "l", LockType::Write, 0, 5))).await);
     let unknown = Stateid { other: [3; 12], ..open_one };
-    let asked = [open_one, locked, unknown, Stateid { seqid: 9, ..open_one }, Stateid::ANONYMOUS];
-    let told = value!(done(&one, [test_stateids(&asked)]).await, TestStateid).statuses.to_vec();
+    let stateids = [open_one, locked, unknown, Stateid { seqid: 9, ..open_one }, Stateid::ANONYMOUS];
+    let statuses = value!(done(&one, [test_stateids(&stateids)]).await, TestStateid).statuses.to_vec();
     let expected = [Status::Ok, Status::Ok, Status::BadStateid, Status::BadStateid, Status::BadStateid];
-    assert_eq!(told, expected);
+    assert_eq!(statuses, expected);
     let theirs = value!(done(&other, [test_stateids(&[open_one])]).await, TestStateid).statuses.to_vec();
     assert_eq!(theirs, [Status::BadStateid], "another client's stateid");
     assert_eq!(value!(done(&one, [test_stateids(&[])]).await, TestStateid).statuses.len(), 0);

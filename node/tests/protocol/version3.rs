@@ -19,27 +19,27 @@ use forebay_proto::{
 };
 
 use crate::common::{
-    Lab, Running, credential, done, ops,
-    three::{Client, name, place},
-    trusting,
+    Lab, Running, credential, done,
+    nfs3_client::{Client, dir_op, name},
+    no_squash, ops,
 };
 
 async fn client(running: &Running, uid: u32) -> Client {
     Client::connect(running.address, credential(uid)).await
 }
 
-fn status<T, F>(told: Result<T, nfs3::Failed<F>>) -> Status {
-    told.err().map_or(Status::Ok, |failed| failed.status)
+fn status<T, F>(result: Result<T, nfs3::Failed<F>>) -> Status {
+    result.err().map_or(Status::Ok, |failed| failed.status)
 }
 
 async fn write(client: &Client, file: &FileHandle, offset: u64, data: &'static [u8]) -> nfs3::WriteOk {
     let (count, data) = (data.len() as u32, Opaque::new(data).unwrap());
     let args = WriteArgs { file: file.clone(), offset, count, stable: StableHow::Unstable, data };
-    client.ask::<Write>(args).await.unwrap()
+    client.call::<Write>(args).await.unwrap()
 }
 
 async fn read(client: &Client, file: &FileHandle, offset: u64, count: u32) -> nfs3::ReadOk {
-    client.ask::<Read>(ReadArgs { file: file.clone(), offset, count }).await.unwrap()
+    client.call::<Read>(ReadArgs { file: file.clone(), offset, count }).await.unwrap()
 }
 
 #[tokio::test]
@@ -53,7 +53,7 @@ async fn create_write_read_and_attribute_procedures_work() {
     assert_eq!(made.attributes.unwrap().mode, 0o644);
     let written = write(&client, &file, 3, b"content").await;
     assert_eq!((written.count, written.file.after.unwrap().size), (7, 10));
-    let committed = client.ask::<Commit>(CommitArgs { file: file.clone(), offset: 0, count: 0 }).await.unwrap();
+    let committed = client.call::<Commit>(CommitArgs { file: file.clone(), offset: 0, count: 0 }).await.unwrap();
     assert_eq!(committed.verifier, written.verifier, "nothing was lost in between");
     assert_eq!(std::fs::read(lab.path("file")).unwrap(), b"\0\0\0content");
 
@@ -68,23 +68,23 @@ async fn create_write_read_and_attribute_procedures_work() {
         Sattr { mode: Some(0o100_600), size: Some(4), accessed: times.1, modified: times.0, ..Sattr::default() };
     let set = |guard| SetAttrArgs { file: file.clone(), attributes: wanted, guard };
     let wrong = NfsTime { seconds: 1, nanoseconds: 1 };
-    assert_eq!(status(client.ask::<SetAttr>(set(Some(wrong))).await), Status::NotSync);
-    let told = client.ask::<GetAttr>(file.clone()).await.unwrap();
-    assert_eq!((told.size, told.kind), (10, FileType::Regular), "nothing was set");
-    let after = client.ask::<SetAttr>(set(Some(told.changed))).await.unwrap().after.unwrap();
+    assert_eq!(status(client.call::<SetAttr>(set(Some(wrong))).await), Status::NotSync);
+    let attrs = client.call::<GetAttr>(file.clone()).await.unwrap();
+    assert_eq!((attrs.size, attrs.kind), (10, FileType::Regular), "nothing was set");
+    let after = client.call::<SetAttr>(set(Some(attrs.changed))).await.unwrap().after.unwrap();
     assert_eq!((after.mode, after.size, after.modified), (0o600, 4, NfsTime { seconds: 7, nanoseconds: 8 }));
 
-    let root_told = client.ask::<GetAttr>(root.clone()).await.unwrap();
-    assert_eq!((root_told.kind, root_told.fsid), (FileType::Directory, told.fsid));
+    let root_attrs = client.call::<GetAttr>(root.clone()).await.unwrap();
+    assert_eq!((root_attrs.kind, root_attrs.fsid), (FileType::Directory, attrs.fsid));
     let every = AccessArgs { file: root.clone(), access: 0x3f };
-    let may = client.ask::<Access>(every).await.unwrap().access;
-    assert_eq!(may, access::READ | access::LOOKUP | access::MODIFY | access::EXTEND | access::DELETE);
-    let info = client.ask::<FsInfo>(root.clone()).await.unwrap();
+    let access = client.call::<Access>(every).await.unwrap().access;
+    assert_eq!(access, access::READ | access::LOOKUP | access::MODIFY | access::EXTEND | access::DELETE);
+    let info = client.call::<FsInfo>(root.clone()).await.unwrap();
     assert!(info.read_max >= 1 << 20 && info.read_preferred == 1 << 20 && info.size_max > 1 << 40, "{info:?}");
-    let space = client.ask::<FsStat>(root.clone()).await.unwrap();
+    let space = client.call::<FsStat>(root.clone()).await.unwrap();
     assert!(space.total_bytes >= space.free_bytes && space.free_bytes >= space.available_bytes, "{space:?}");
     assert!(space.available_bytes > 0 && space.total_files > 0, "{space:?}");
-    let limits = client.ask::<PathConf>(root).await.unwrap();
+    let limits = client.call::<PathConf>(root).await.unwrap();
     assert_eq!((limits.name_max, limits.no_truncation, limits.case_insensitive), (255, true, false));
 }
 
@@ -95,41 +95,41 @@ async fn namespace_procedures_work_and_check_file_type() {
     let client = client(&running, 0).await;
     let root = client.mount("/data").await;
     let mode = |mode| Sattr { mode: Some(mode), ..Sattr::default() };
-    let made = client.ask::<Mkdir>(MkdirArgs { place: place(&root, "dir"), attributes: mode(0o750) }).await.unwrap();
+    let made = client.call::<Mkdir>(MkdirArgs { place: dir_op(&root, "dir"), attributes: mode(0o750) }).await.unwrap();
     let dir = made.file.unwrap();
     assert_eq!((made.attributes.unwrap().mode, made.directory.after.unwrap().links), (0o750, 3));
     let file = client.create(&dir, "file").await.file.unwrap();
 
     let target = Opaque::new("dir/file").unwrap();
-    let link = SymlinkArgs { place: place(&root, "link"), attributes: Sattr::default(), target };
-    let link = client.ask::<Symlink>(link).await.unwrap().file.unwrap();
-    assert_eq!(&client.ask::<ReadLink>(link.clone()).await.unwrap().target[..], b"dir/file");
-    assert_eq!(status(client.ask::<ReadLink>(file.clone()).await), Status::Inval);
-    let fifo = MknodArgs { place: place(&root, "fifo"), what: MknodData::Fifo(mode(0o600)) };
-    assert_eq!(client.ask::<Mknod>(fifo).await.unwrap().attributes.unwrap().kind, FileType::Fifo);
+    let link = SymlinkArgs { place: dir_op(&root, "link"), attributes: Sattr::default(), target };
+    let link = client.call::<Symlink>(link).await.unwrap().file.unwrap();
+    assert_eq!(&client.call::<ReadLink>(link.clone()).await.unwrap().target[..], b"dir/file");
+    assert_eq!(status(client.call::<ReadLink>(file.clone()).await), Status::Inval);
+    let fifo = MknodArgs { place: dir_op(&root, "fifo"), what: MknodData::Fifo(mode(0o600)) };
+    assert_eq!(client.call::<Mknod>(fifo).await.unwrap().attributes.unwrap().kind, FileType::Fifo);
 
-    let linked = client.ask::<Link>(LinkArgs { file: file.clone(), to: place(&root, "second") }).await.unwrap();
+    let linked = client.call::<Link>(LinkArgs { file: file.clone(), to: dir_op(&root, "second") }).await.unwrap();
     assert_eq!(linked.attributes.unwrap().links, 2);
-    let moved = RenameArgs { from: place(&root, "second"), to: place(&dir, "moved") };
-    client.ask::<Rename>(moved).await.unwrap();
+    let moved = RenameArgs { from: dir_op(&root, "second"), to: dir_op(&dir, "moved") };
+    client.call::<Rename>(moved).await.unwrap();
     assert_eq!(client.find(&root, "dir/moved").await, file);
     // `..` resolves to the parent directory, except in the mounted root, where it resolves to the root.
     assert_eq!(client.find(&root, "dir/..").await, root);
     assert_eq!(client.find(&root, "../.").await, root);
 
-    assert_eq!(status(client.ask::<Remove>(place(&root, "dir")).await), Status::IsDir);
-    assert_eq!(status(client.ask::<Rmdir>(place(&root, "fifo")).await), Status::NotDir);
-    assert_eq!(status(client.ask::<Rmdir>(place(&root, "dir")).await), Status::NotEmpty);
-    assert_eq!(status(client.ask::<Remove>(place(&root, "none")).await), Status::NoEnt);
+    assert_eq!(status(client.call::<Remove>(dir_op(&root, "dir")).await), Status::IsDir);
+    assert_eq!(status(client.call::<Rmdir>(dir_op(&root, "fifo")).await), Status::NotDir);
+    assert_eq!(status(client.call::<Rmdir>(dir_op(&root, "dir")).await), Status::NotEmpty);
+    assert_eq!(status(client.call::<Remove>(dir_op(&root, "none")).await), Status::NoEnt);
     for (directory, gone) in [(&dir, "file"), (&dir, "moved"), (&root, "link"), (&root, "fifo")] {
-        client.ask::<Remove>(place(directory, gone)).await.unwrap();
+        client.call::<Remove>(dir_op(directory, gone)).await.unwrap();
     }
-    client.ask::<Rmdir>(place(&root, "dir")).await.unwrap();
+    client.call::<Rmdir>(dir_op(&root, "dir")).await.unwrap();
     assert_eq!(std::fs::read_dir(lab.path("")).unwrap().count(), 0);
-    let missing = client.ask::<Lookup>(place(&root, "dir")).await.unwrap_err();
+    let missing = client.call::<Lookup>(dir_op(&root, "dir")).await.unwrap_err();
     assert_eq!((missing.status, missing.told.unwrap().links), (Status::NoEnt, 2), "with post-operation attributes");
-    assert_eq!(status(client.ask::<GetAttr>(dir).await), Status::Stale);
-    assert_eq!(status(client.ask::<GetAttr>(Opaque::new(vec![7; 64]).unwrap()).await), Status::BadHandle);
+    assert_eq!(status(client.call::<GetAttr>(dir).await), Status::Stale);
+    assert_eq!(status(client.call::<GetAttr>(Opaque::new(vec![7; 64]).unwrap()).await), Status::BadHandle);
 }
 
 /// Lists a directory in calls of `count` bytes, and returns each name with its file ID.
@@ -137,15 +137,15 @@ async fn listed(client: &Client, directory: &FileHandle, count: u32) -> BTreeMap
     let (mut names, mut cookie) = (BTreeMap::new(), 0);
     loop {
         let args = ReadDirArgs { directory: directory.clone(), cookie, verifier: [0; 8], count };
-        let told = client.ask::<ReadDir>(args).await.unwrap();
-        for entry in &told.entries.0 {
+        let result = client.call::<ReadDir>(args).await.unwrap();
+        for entry in &result.entries.0 {
             assert!(names.insert(entry.name.to_vec(), entry.fileid).is_none(), "{entry:?} is listed twice");
             cookie = entry.cookie;
         }
-        if told.eof {
+        if result.eof {
             return names;
         }
-        assert!(!told.entries.0.is_empty());
+        assert!(!result.entries.0.is_empty());
     }
 }
 
@@ -159,17 +159,17 @@ async fn listings_return_each_name_once_at_any_reply_size() {
     let client = client(&running, 0).await;
     let root = client.mount("/data").await;
     let dir = client.find(&root, "dir").await;
-    let told = client.ask::<GetAttr>(dir.clone()).await.unwrap();
+    let attrs = client.call::<GetAttr>(dir.clone()).await.unwrap();
     for count in [512, 4096, 1 << 20] {
         let names = listed(&client, &dir, count).await;
         assert_eq!(names.len(), files.len() + 2, "with `.` and `..`");
-        assert_eq!(names[&b"."[..]], told.fileid);
+        assert_eq!(names[&b"."[..]], attrs.fileid);
 
         let (mut seen, mut cookie) = (Vec::new(), 0);
         loop {
             let (directory, verifier) = (dir.clone(), [0; 8]);
             let args = ReadDirPlusArgs { directory, cookie, verifier, directory_count: count, max_count: count };
-            let page = client.ask::<ReadDirPlus>(args).await.unwrap();
+            let page = client.call::<ReadDirPlus>(args).await.unwrap();
             for entry in &page.entries.0 {
                 cookie = entry.cookie;
                 if entry.name[..] != *b"." && entry.name[..] != *b".." {
@@ -187,9 +187,9 @@ async fn listings_return_each_name_once_at_any_reply_size() {
         assert_eq!(&read(&client, handle, 0, 100).await.data[..], &last[..], "the listed filehandle is usable");
     }
     let stale = ReadDirArgs { directory: dir.clone(), cookie: 9, verifier: [1; 8], count: 4096 };
-    assert_eq!(status(client.ask::<ReadDir>(stale).await), Status::BadCookie);
+    assert_eq!(status(client.call::<ReadDir>(stale).await), Status::BadCookie);
     let tiny = ReadDirArgs { directory: dir, cookie: 0, verifier: [0; 8], count: 16 };
-    assert_eq!(status(client.ask::<ReadDir>(tiny).await), Status::TooSmall);
+    assert_eq!(status(client.call::<ReadDir>(tiny).await), Status::TooSmall);
 }
 
 #[tokio::test]
@@ -199,7 +199,7 @@ async fn mutation_retransmitted_on_another_connection_executes_once() {
     let (first, again) = (client(&running, 0).await, client(&running, 0).await);
     let root = first.mount("/data").await;
     first.create(&root, "file").await;
-    let gone = place(&root, "file");
+    let gone = dir_op(&root, "file");
     assert_eq!(status(first.send::<Remove>(900, &gone).await), Status::Ok);
     std::fs::write(lab.path("file"), "another").unwrap();
     assert_eq!(status(again.send::<Remove>(900, &gone).await), Status::Ok, "the cached reply is replayed");
@@ -207,12 +207,12 @@ async fn mutation_retransmitted_on_another_connection_executes_once() {
     assert_eq!(status(again.send::<Remove>(901, &gone).await), Status::Ok, "a new XID is a new call");
     assert!(!lab.path("file").exists());
 
-    let exclusive = |verifier| CreateArgs { place: place(&root, "new"), how: CreateHow::Exclusive(verifier) };
-    let made = first.ask::<Create>(exclusive([7; 8])).await.unwrap().file;
-    assert_eq!(again.ask::<Create>(exclusive([7; 8])).await.unwrap().file, made, "the same verifier finds the file");
-    assert_eq!(status(again.ask::<Create>(exclusive([8; 8])).await), Status::Exist, "another verifier conflicts");
-    let unchecked = CreateArgs { place: place(&root, "new"), how: CreateHow::Unchecked(Sattr::default()) };
-    assert_eq!(again.ask::<Create>(unchecked).await.unwrap().file, made);
+    let exclusive = |verifier| CreateArgs { place: dir_op(&root, "new"), how: CreateHow::Exclusive(verifier) };
+    let made = first.call::<Create>(exclusive([7; 8])).await.unwrap().file;
+    assert_eq!(again.call::<Create>(exclusive([7; 8])).await.unwrap().file, made, "the same verifier finds the file");
+    assert_eq!(status(again.call::<Create>(exclusive([8; 8])).await), Status::Exist, "another verifier conflicts");
+    let unchecked = CreateArgs { place: dir_op(&root, "new"), how: CreateHow::Unchecked(Sattr::default()) };
+    assert_eq!(again.call::<Create>(unchecked).await.unwrap().file, made);
 }
 
 #[tokio::test]
@@ -223,8 +223,8 @@ async fn clients_of_both_versions_see_each_others_changes() {
     let file = three.create(&root, "file").await.file.unwrap();
     write(&three, &file, 0, b"from three").await;
     let at = |op| [ops::at("/data/file"), vec![op]].concat();
-    let told = done(&four, at(ops::read(nfs4::Stateid::ANONYMOUS, 0, 100))).await;
-    assert_eq!(&value!(told, Read).data[..], b"from three");
+    let result = done(&four, at(ops::read(nfs4::Stateid::ANONYMOUS, 0, 100))).await;
+    assert_eq!(&value!(result, Read).data[..], b"from three");
     done(&four, at(ops::write(nfs4::Stateid::ANONYMOUS, 5, &b"four!"[..]))).await;
     assert_eq!(&read(&three, &file, 0, 100).await.data[..], b"from four!");
     // An NFSv4 open with DENY_WRITE also blocks NFSv3 writes.
@@ -232,18 +232,18 @@ async fn clients_of_both_versions_see_each_others_changes() {
     done(&four, denying).await;
     let (count, data) = (1, Opaque::new("x").unwrap());
     let args = WriteArgs { file, offset: 0, count, stable: StableHow::FileSync, data };
-    assert_eq!(status(three.ask::<Write>(args).await), Status::Access);
+    assert_eq!(status(three.call::<Write>(args).await), Status::Access);
 }
 
 #[tokio::test]
 async fn export_options_apply_to_nfs3() {
-    let only = |network: &str| ExportOptions { clients: vec![network.parse().unwrap()], ..trusting() };
+    let only = |network: &str| ExportOptions { clients: vec![network.parse().unwrap()], ..no_squash() };
     let lab = Lab::new(vec![
-        ("/data", trusting()),
-        ("/readonly", ExportOptions { read_only: true, ..trusting() }),
-        ("/squashed", ExportOptions { squash: Squash::Root, ..trusting() }),
+        ("/data", no_squash()),
+        ("/readonly", ExportOptions { read_only: true, ..no_squash() }),
+        ("/squashed", ExportOptions { squash: Squash::Root, ..no_squash() }),
         ("/theirs", only("10.0.0.0/8")),
-        ("/four", ExportOptions { nfs3: false, ..trusting() }),
+        ("/four", ExportOptions { nfs3: false, ..no_squash() }),
     ]);
     std::fs::create_dir_all(lab.path("real/below")).unwrap();
     std::fs::write(lab.path("file"), "").unwrap();
@@ -252,9 +252,9 @@ async fn export_options_apply_to_nfs3() {
     }
     let running = lab.start().await;
     let root = client(&running, 0).await;
-    let shown = root.ask::<Export>(()).await.0;
-    let shown: Vec<_> = shown.iter().map(|export| String::from_utf8_lossy(&export.path).into_owned()).collect();
-    assert_eq!(shown, ["/data", "/readonly", "/squashed"]);
+    let exports = root.call::<Export>(()).await.0;
+    let exports: Vec<_> = exports.iter().map(|export| String::from_utf8_lossy(&export.path).into_owned()).collect();
+    assert_eq!(exports, ["/data", "/readonly", "/squashed"]);
     for (path, expected) in [
         ("/theirs", Status::NoEnt),
         ("/four", Status::Access),
@@ -267,15 +267,15 @@ async fn export_options_apply_to_nfs3() {
         ("//data/", Status::Ok),
         ("/", Status::Ok),
     ] {
-        let told = root.ask::<Mnt>(Opaque::new(path.to_owned()).unwrap()).await;
-        assert_eq!(status(told), expected, "{path}");
+        let result = root.call::<Mnt>(Opaque::new(path.to_owned()).unwrap()).await;
+        assert_eq!(status(result), expected, "{path}");
     }
     let above = root.mount("/").await;
     assert_eq!(client(&running, 0).await.find(&above, "data").await, root.mount("/data").await);
-    assert_eq!(status(root.ask::<Lookup>(place(&above, "four")).await), Status::Access);
+    assert_eq!(status(root.call::<Lookup>(dir_op(&above, "four")).await), Status::Access);
 
     let fixed = root.mount("/readonly").await;
-    assert_eq!(status(root.ask::<Remove>(place(&fixed, "file")).await), Status::Rofs);
+    assert_eq!(status(root.call::<Remove>(dir_op(&fixed, "file")).await), Status::Rofs);
     let open = |path: &str| {
         use std::os::unix::fs::PermissionsExt as _;
         std::fs::set_permissions(lab.home().join(path), std::fs::Permissions::from_mode(0o777)).unwrap();
@@ -288,14 +288,14 @@ async fn export_options_apply_to_nfs3() {
     let data = root.mount("/data").await;
     let secret = root.create(&data, "secret").await.file.unwrap();
     let private = Sattr { mode: Some(0o600), ..Sattr::default() };
-    root.ask::<SetAttr>(SetAttrArgs { file: secret.clone(), attributes: private, guard: None }).await.unwrap();
+    root.call::<SetAttr>(SetAttrArgs { file: secret.clone(), attributes: private, guard: None }).await.unwrap();
     let user = client(&running, 1000).await;
     let reading = ReadArgs { file: secret, offset: 0, count: 1 };
-    assert_eq!(status(user.ask::<Read>(reading).await), Status::Access);
+    assert_eq!(status(user.call::<Read>(reading).await), Status::Access);
     assert_eq!(user.create(&data, "own").await.attributes.unwrap().uid, 1000);
     let bad =
         CreateArgs { place: nfs3::DirOpArgs { directory: data, name: name("a/b") }, how: CreateHow::Exclusive([0; 8]) };
-    assert_eq!(status(user.ask::<Create>(bad).await), Status::Inval);
+    assert_eq!(status(user.call::<Create>(bad).await), Status::Inval);
 }
 
 #[tokio::test]
@@ -327,9 +327,9 @@ async fn entries_without_attributes_have_a_file_id() {
     let client = Client::connect(running.address, credential(4002)).await;
     let directory = client.find(&client.mount("/data").await, "unsearchable").await;
     let (cookie, verifier, count) = (0, [0; 8], 4096);
-    let plain = client.ask::<ReadDir>(ReadDirArgs { directory: directory.clone(), cookie, verifier, count }).await;
+    let plain = client.call::<ReadDir>(ReadDirArgs { directory: directory.clone(), cookie, verifier, count }).await;
     let plus = ReadDirPlusArgs { directory, cookie, verifier, directory_count: count, max_count: count };
-    let plus = client.ask::<ReadDirPlus>(plus).await.unwrap().entries.0.into_iter().map(|entry| entry.fileid);
+    let plus = client.call::<ReadDirPlus>(plus).await.unwrap().entries.0.into_iter().map(|entry| entry.fileid);
     let ids: Vec<u64> = plain.unwrap().entries.0.into_iter().map(|entry| entry.fileid).chain(plus).collect();
     assert!(ids.len() == 6 && !ids.contains(&0), "{ids:?}");
 }

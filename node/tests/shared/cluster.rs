@@ -17,11 +17,11 @@ use forebay_node::{
     cache::{Cache, CacheOptions, ChunkKey},
     cluster::{
         NodeLease, View,
-        control::{Answerer, CallError, Control, Topic},
+        control::{CallError, Control, Handler, Topic},
     },
     peer::{Caller, ChunkProvider, Provided},
     ring::{
-        coherence::{Answers, Coherence},
+        coherence::{Coherence, FilesHandler},
         messages::Message,
     },
     source::{
@@ -57,16 +57,16 @@ pub fn superuser() -> Credentials {
 /// The network between nodes.
 #[derive(Default)]
 pub struct Net {
-    answerers: Mutex<HashMap<(NodeId, Topic), Arc<dyn Answerer>>>,
+    handlers: Mutex<HashMap<(NodeId, Topic), Arc<dyn Handler>>>,
     chunks: Mutex<HashMap<NodeId, Arc<ChunkService>>>,
     /// Pairs of nodes that are partitioned from each other.
     cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
     /// The maximum message delay, in microseconds.
     pub delay_us: AtomicU64,
     /// The loss rate of requests and responses, per thousand.
-    pub lost: AtomicU64,
+    pub loss_per_mille: AtomicU64,
     /// An injected fault that the checker must detect: invalidations are acknowledged but not applied.
-    pub forgets_recalls: AtomicBool,
+    pub drops_invalidations: AtomicBool,
     /// Reports of source versions are not delivered.
     pub loses_reports: AtomicBool,
     /// Replies to heartbeats are lost, so peer leases lapse at their holders while owners still issue grants.
@@ -90,8 +90,8 @@ impl Net {
     }
 
     /// Stops a node from answering on a topic, like an earlier release that lacks it.
-    pub fn forgets(&self, node: NodeId, topic: Topic) {
-        self.answerers.lock().unwrap().remove(&(node, topic));
+    pub fn remove_handler(&self, node: NodeId, topic: Topic) {
+        self.handlers.lock().unwrap().remove(&(node, topic));
     }
 
     pub fn heal(&self) {
@@ -102,7 +102,7 @@ impl Net {
         self.cut.lock().unwrap().contains(&(a, b))
     }
 
-    async fn travel(&self) -> bool {
+    async fn transmit(&self) -> bool {
         // Most messages are not delayed: a sleep takes at least a millisecond, and histories should be long.
         let delay = self.random(self.delay_us.load(Ordering::Relaxed));
         if delay > 100 && self.random(8) == 0 {
@@ -110,7 +110,7 @@ impl Net {
         } else {
             tokio::task::yield_now().await;
         }
-        self.random(1000) >= self.lost.load(Ordering::Relaxed)
+        self.random(1000) >= self.loss_per_mille.load(Ordering::Relaxed)
     }
 }
 
@@ -125,44 +125,44 @@ impl Control for Wire {
     async fn call(&self, to: NodeId, topic: Topic, message: Bytes, within: Duration) -> Result<Bytes, CallError> {
         self.net.calls.fetch_add(1, Ordering::Relaxed);
         let call = async {
-            if !self.net.travel().await || self.net.is_cut(self.me, to) {
+            if !self.net.transmit().await || self.net.is_cut(self.me, to) {
                 std::future::pending::<()>().await;
             }
             if topic == Topic::Invalidation && self.net.loses_reports.load(Ordering::Relaxed) {
                 return Err(CallError::Unknown("lost".into()));
             }
-            let answerer = self.net.answerers.lock().unwrap().get(&(to, topic)).cloned();
-            let answerer = answerer.ok_or_else(|| CallError::NotSent("nobody answers on this topic yet".into()))?;
+            let handler = self.net.handlers.lock().unwrap().get(&(to, topic)).cloned();
+            let handler = handler.ok_or_else(|| CallError::NotSent("nobody answers on this topic yet".into()))?;
             let is_heartbeat =
                 topic == Topic::Files && matches!(Message::decode(&message), Some(Message::Heartbeat { .. }));
             let is_recall = topic == Topic::Files && matches!(Message::decode(&message), Some(Message::Recall { .. }));
-            if is_recall && self.net.forgets_recalls.load(Ordering::Relaxed) {
-                return Ok(forebay_node::ring::messages::Answer::Done.encode());
+            if is_recall && self.net.drops_invalidations.load(Ordering::Relaxed) {
+                return Ok(forebay_node::ring::messages::Response::Done.encode());
             }
             // A delivered request is processed even if its sender stops waiting.
             let from = self.me;
-            let answering = tokio::spawn(async move { answerer.answer(from, message).await });
-            let answer = answering.await.ok().flatten().expect("peer messages should decode");
+            let task = tokio::spawn(async move { handler.answer(from, message).await });
+            let reply = task.await.ok().flatten().expect("peer messages should decode");
             if is_heartbeat && self.net.loses_lease_renewals.load(Ordering::Relaxed) {
                 return Err(CallError::Unknown("lost".into()));
             }
-            if !self.net.travel().await || self.net.is_cut(self.me, to) {
+            if !self.net.transmit().await || self.net.is_cut(self.me, to) {
                 std::future::pending::<()>().await;
             }
-            Ok(answer)
+            Ok(reply)
         };
         tokio::time::timeout(within, call).await.unwrap_or(Err(CallError::Unknown("late".into())))
     }
 }
 
 /// A node that emulates an earlier release: it reports a hit or a miss, and needs a separate request to fill a chunk.
-const OLD: NodeId = NodeId(3);
+const LEGACY_NODE: NodeId = NodeId(3);
 
 impl Wire {
-    fn asked(&self, epoch: u64, key: ChunkKey) -> (Caller, Fetch) {
+    fn request(&self, epoch: u64, key: ChunkKey) -> (Caller, Fetch) {
         let fetch = Fetch {
             file: FileKey::from_u128(key.file).unwrap(),
-            version: Version::from_content(key.version),
+            version: Version::from_id(key.version),
             chunk: key.index,
             range: ChunkRange::WHOLE,
             priority: Priority::Reader,
@@ -173,12 +173,12 @@ impl Wire {
 
 #[async_trait]
 impl ChunkPeers for Wire {
-    async fn fetch(&self, from: NodeId, epoch: u64, key: ChunkKey, _length: u64, _ahead: bool) -> PeerFetch {
-        if self.net.is_cut(self.me, from) || !self.net.travel().await {
+    async fn fetch(&self, from: NodeId, epoch: u64, key: ChunkKey, _length: u64, _read_ahead: bool) -> PeerFetch {
+        if self.net.is_cut(self.me, from) || !self.net.transmit().await {
             return PeerFetch::Gone;
         }
         let Some(chunks) = self.net.chunks.lock().unwrap().get(&from).cloned() else { return PeerFetch::Gone };
-        let (caller, fetch) = self.asked(epoch, key);
+        let (caller, fetch) = self.request(epoch, key);
         match chunks.fetch(caller, fetch).await {
             Provided::Data { bytes, .. } => PeerFetch::Here(bytes),
             _ => PeerFetch::Miss,
@@ -186,15 +186,15 @@ impl ChunkPeers for Wire {
     }
 
     async fn want(&self, from: NodeId, epoch: u64, request: ChunkRequest) -> PeerFetch {
-        let ChunkRequest { key, length, ahead, how, patience } = request;
-        if from == OLD {
-            return tokio::time::timeout(patience, self.fetch(from, epoch, key, length, ahead)).await.unwrap();
+        let ChunkRequest { key, length, ahead: read_ahead, how, patience: timeout } = request;
+        if from == LEGACY_NODE {
+            return tokio::time::timeout(timeout, self.fetch(from, epoch, key, length, read_ahead)).await.unwrap();
         }
-        if self.net.is_cut(self.me, from) || !self.net.travel().await {
+        if self.net.is_cut(self.me, from) || !self.net.transmit().await {
             return PeerFetch::Gone;
         }
         let Some(chunks) = self.net.chunks.lock().unwrap().get(&from).cloned() else { return PeerFetch::Gone };
-        let (caller, fetch) = self.asked(epoch, key);
+        let (caller, fetch) = self.request(epoch, key);
         match chunks.want(caller, fetch, how, Box::new(|| {})).await {
             Provided::Data { bytes, .. } => PeerFetch::Here(bytes),
             Provided::Stale(_) => PeerFetch::Elsewhere,
@@ -231,24 +231,24 @@ pub struct Cluster {
     pub upstream: Arc<Upstream>,
     pub net: Arc<Net>,
     pub members: BTreeMap<NodeId, Member>,
-    plane: Arc<Mutex<MetadataStore>>,
+    meta: Arc<Mutex<MetadataStore>>,
     task: Option<tokio::task::JoinHandle<()>>,
-    clients: OfNode,
+    clients: HostFactory,
 }
 
 /// Returns the host of a node's delegation holders.
-pub type OfNode = Arc<dyn Fn(NodeId) -> Arc<dyn DelegationHost> + Send + Sync>;
+pub type HostFactory = Arc<dyn Fn(NodeId) -> Arc<dyn DelegationHost> + Send + Sync>;
 
 /// A host whose clients hold no delegations.
-struct Nobody;
+struct NoDelegations;
 
 #[async_trait]
-impl DelegationHost for Nobody {
-    async fn take_back(&self, _kept: &DelegationRecord) -> RecallStatus {
+impl DelegationHost for NoDelegations {
+    async fn take_back(&self, _record: &DelegationRecord) -> RecallStatus {
         RecallStatus::Returned
     }
 
-    fn sees_to(&self, _kept: &DelegationRecord) -> RecallStatus {
+    fn sees_to(&self, _record: &DelegationRecord) -> RecallStatus {
         RecallStatus::NotHere
     }
 
@@ -262,14 +262,14 @@ impl DelegationHost for Nobody {
 }
 
 /// The metadata store's node ID in the simulated network.
-pub const PLANE: NodeId = NodeId(0);
+pub const META_NODE: NodeId = NodeId(0);
 
 struct MetadataStore {
     state: State,
     began: Instant,
     epochs: BTreeMap<NodeId, u32>,
     /// The nodes that have asked to serve.
-    willing: BTreeSet<NodeId>,
+    serving: BTreeSet<NodeId>,
 }
 
 impl MetadataStore {
@@ -282,7 +282,7 @@ impl MetadataStore {
     }
 
     fn view(&self, me: NodeId) -> View {
-        View::news(&self.state, (me, self.epochs[&me]), None).expect("the first view is always new")
+        View::if_changed(&self.state, (me, self.epochs[&me]), None).expect("the first view is always new")
     }
 }
 
@@ -293,34 +293,34 @@ pub fn options(consistency: Consistency) -> CachedOptions {
 impl Cluster {
     /// Nodes 1 to `count`, all of which serve.
     pub async fn start(count: u64, options: CachedOptions) -> Self {
-        Self::start_with(count, options, Arc::new(|_| Arc::new(Nobody))).await
+        Self::start_with(count, options, Arc::new(|_| Arc::new(NoDelegations))).await
     }
 
     /// Like [`Cluster::start`], with clients that may hold delegations.
-    pub async fn start_with(count: u64, options: CachedOptions, clients: OfNode) -> Self {
+    pub async fn start_with(count: u64, options: CachedOptions, clients: HostFactory) -> Self {
         let home = tempfile::tempdir().unwrap();
         let local = LocalSource::open(home.path(), LocalOptions::default()).unwrap();
         let upstream = Upstream::new(local);
-        let plane = MetadataStore {
+        let meta = MetadataStore {
             state: State::default(),
             began: Instant::now(),
             epochs: BTreeMap::new(),
-            willing: BTreeSet::new(),
+            serving: BTreeSet::new(),
         };
         let mut cluster = Self {
             home,
             upstream,
             net: Arc::default(),
             members: BTreeMap::new(),
-            plane: Arc::new(Mutex::new(plane)),
+            meta: Arc::new(Mutex::new(meta)),
             task: None,
             clients,
         };
         for id in (1..=count).map(NodeId) {
             cluster.join(id, options).await;
         }
-        cluster.run_plane();
-        cluster.settled().await;
+        cluster.run_meta();
+        cluster.wait_converged().await;
         cluster.upstream.take_calls();
         cluster.upstream.read_bytes.store(0, Ordering::Relaxed);
         cluster
@@ -330,7 +330,7 @@ impl Cluster {
     pub async fn join(&mut self, id: NodeId, options: CachedOptions) {
         self.members.remove(&id);
         let (epoch, view) = {
-            let mut plane = self.plane.lock().unwrap();
+            let mut meta = self.meta.lock().unwrap();
             let description = NodeDescription {
                 nfs: String::new(),
                 peer: String::new(),
@@ -339,24 +339,24 @@ impl Cluster {
                 weight: 64,
                 may_vote: true,
             };
-            plane.apply(Command::Join { node: id, description });
-            let Reply::Epoch(epoch) = plane.apply(Command::StartEpoch { node: id }) else { panic!() };
-            plane.epochs.insert(id, epoch);
-            plane.willing.insert(id);
-            (epoch, plane.view(id))
+            meta.apply(Command::Join { node: id, description });
+            let Reply::Epoch(epoch) = meta.apply(Command::StartEpoch { node: id }) else { panic!() };
+            meta.epochs.insert(id, epoch);
+            meta.serving.insert(id);
+            (epoch, meta.view(id))
         };
         let wire = Arc::new(Wire { me: id, net: self.net.clone() });
         let coherence = Coherence::new(id, epoch, wire.clone());
         let source = ClusterSource::new(self.upstream.clone(), coherence.clone(), EXPORT);
         let cache = Cache::open(CacheOptions::ram(RAM)).unwrap();
         let sharing = ClusterContext::new(source, wire);
-        let cached = CachedSource::shared(EXPORT, sharing, cache.clone(), options, id.0 << 32 | u64::from(epoch));
+        let cached = CachedSource::clustered(EXPORT, sharing, cache.clone(), options, id.0 << 32 | u64::from(epoch));
         let chunks = Arc::new(ChunkService::new(cache));
         chunks.add(&cached);
-        coherence.attend_to((self.clients)(id));
-        self.net.answerers.lock().unwrap().extend([
-            ((id, Topic::Files), Arc::new(Answers(coherence.clone())) as Arc<dyn Answerer>),
-            ((id, Topic::Kept), coherence.keeping()),
+        coherence.set_delegation_host((self.clients)(id));
+        self.net.handlers.lock().unwrap().extend([
+            ((id, Topic::Files), Arc::new(FilesHandler(coherence.clone())) as Arc<dyn Handler>),
+            ((id, Topic::Kept), coherence.delegation_handler()),
             ((id, Topic::Invalidation), coherence.invalidation_handler()),
         ]);
         self.net.chunks.lock().unwrap().insert(id, chunks);
@@ -366,74 +366,74 @@ impl Cluster {
         let root = cached.root(&superuser()).await.unwrap();
         let member = Member { id, coherence, cached, root, view, lease, task };
         self.members.insert(id, member);
-        self.run_plane();
+        self.run_meta();
     }
 
     pub fn kill(&mut self, id: NodeId) {
-        self.net.answerers.lock().unwrap().retain(|(node, _), _| *node != id);
+        self.net.handlers.lock().unwrap().retain(|(node, _), _| *node != id);
         self.net.chunks.lock().unwrap().remove(&id);
-        self.plane.lock().unwrap().willing.remove(&id);
+        self.meta.lock().unwrap().serving.remove(&id);
         self.members.remove(&id);
     }
 
     /// Removes a node from the ring gracefully. It continues to answer requests.
     pub fn leave(&self, id: NodeId) {
-        let mut plane = self.plane.lock().unwrap();
-        let epoch = plane.epochs[&id];
-        plane.willing.remove(&id);
-        plane.apply(Command::SetNodeState { node: id, epoch, state: NodeState::Draining });
+        let mut meta = self.meta.lock().unwrap();
+        let epoch = meta.epochs[&id];
+        meta.serving.remove(&id);
+        meta.apply(Command::SetNodeState { node: id, epoch, state: NodeState::Draining });
     }
 
     /// Stops a node and reports to the metadata store that it no longer serves clients.
-    pub fn say_goodbye(&mut self, id: NodeId) {
+    pub fn shut_down(&mut self, id: NodeId) {
         self.kill(id);
-        let mut plane = self.plane.lock().unwrap();
-        let epoch = plane.epochs[&id];
-        plane.apply(Command::SetNodeState { node: id, epoch, state: NodeState::Lost });
+        let mut meta = self.meta.lock().unwrap();
+        let epoch = meta.epochs[&id];
+        meta.apply(Command::SetNodeState { node: id, epoch, state: NodeState::Lost });
     }
 
     pub fn serve(&self, id: NodeId) {
-        self.plane.lock().unwrap().willing.insert(id);
+        self.meta.lock().unwrap().serving.insert(id);
     }
 
-    fn run_plane(&mut self) {
+    fn run_meta(&mut self) {
         if let Some(task) = self.task.take() {
             task.abort();
         }
-        let (plane, net) = (self.plane.clone(), self.net.clone());
+        let (meta, net) = (self.meta.clone(), self.net.clone());
         let ends: Vec<_> =
             self.members.values().map(|member| (member.id, member.view.clone(), member.lease.clone())).collect();
         self.task = Some(tokio::spawn(async move {
-            for turn in 0_u64.. {
+            for round in 0_u64.. {
                 for (id, view, lease) in &ends {
-                    if net.is_cut(*id, PLANE) || !net.answerers.lock().unwrap().contains_key(&(*id, Topic::Files)) {
+                    if net.is_cut(*id, META_NODE) || !net.handlers.lock().unwrap().contains_key(&(*id, Topic::Files)) {
                         continue;
                     }
                     let sent = Instant::now();
-                    let mut plane = plane.lock().unwrap();
-                    let now_ms = plane.now_ms();
-                    let epoch = plane.epochs[id];
-                    if turn % 4 == id.0 % 4 {
-                        plane.apply(Command::RenewLeases { nodes: vec![(*id, epoch)], now_ms });
-                        let is_held = plane.state.nodes.node(*id).is_some_and(|node| node.state != NodeState::Lost);
+                    let mut meta = meta.lock().unwrap();
+                    let now_ms = meta.now_ms();
+                    let epoch = meta.epochs[id];
+                    if round % 4 == id.0 % 4 {
+                        meta.apply(Command::RenewLeases { nodes: vec![(*id, epoch)], now_ms });
+                        let is_held = meta.state.nodes.node(*id).is_some_and(|node| node.state != NodeState::Lost);
                         if is_held {
                             let _ = lease.send(Some(NodeLease { sent, valid: Duration::from_millis(3_000) }));
                         }
                     }
-                    let state = plane.state.nodes.node(*id).map(|node| node.state);
-                    if plane.willing.contains(id) && state != Some(NodeState::Serving) {
-                        plane.apply(Command::SetNodeState { node: *id, epoch, state: NodeState::Serving });
+                    let state = meta.state.nodes.node(*id).map(|node| node.state);
+                    if meta.serving.contains(id) && state != Some(NodeState::Serving) {
+                        meta.apply(Command::SetNodeState { node: *id, epoch, state: NodeState::Serving });
                     }
-                    let news = Arc::new(plane.view(*id));
-                    let is_news = view.borrow().as_ref() != Some(&news);
-                    if is_news {
-                        let _ = view.send(Some(news));
+                    let latest = Arc::new(meta.view(*id));
+                    let is_changed = view.borrow().as_ref() != Some(&latest);
+                    if is_changed {
+                        let _ = view.send(Some(latest));
                     }
                 }
                 {
-                    let mut plane = plane.lock().unwrap();
-                    let now_ms = plane.now_ms();
-                    plane.apply(Command::Tick { now_ms });
+                    let mut meta = meta.lock().unwrap();
+                    let now_ms = meta.now_ms();
+                    meta.apply(Command::Tick { now_ms });
                 }
                 tokio::time::sleep(Duration::from_millis(25)).await;
             }
@@ -441,16 +441,16 @@ impl Cluster {
     }
 
     /// Waits until all ring members use the same ring and act as file owners.
-    pub async fn settled(&self) {
+    pub async fn wait_converged(&self) {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
             let (epoch, members) = {
-                let plane = self.plane.lock().unwrap();
-                let ring = plane.state.nodes.ring();
+                let meta = self.meta.lock().unwrap();
+                let ring = meta.state.nodes.ring();
                 (ring.epoch, ring.members.iter().map(|(id, _)| *id).collect::<Vec<_>>())
             };
             let live: Vec<_> = self.members.keys().copied().collect();
-            let all = live == members && self.members.values().all(|member| member.coherence.is_in_order(epoch));
+            let all = live == members && self.members.values().all(|member| member.coherence.is_converged(epoch));
             if all {
                 return;
             }
@@ -464,7 +464,7 @@ impl Cluster {
     }
 
     /// Looks up a name in the root directory at each node.
-    pub async fn looked_up(&self, name: &[u8]) -> Vec<(&Member, Arc<CachedFile>)> {
+    pub async fn lookup_everywhere(&self, name: &[u8]) -> Vec<(&Member, Arc<CachedFile>)> {
         let mut files = Vec::new();
         for member in self.members.values() {
             files.push((member, member.cached.lookup(&superuser(), &member.root, name).await.unwrap()));

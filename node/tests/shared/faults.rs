@@ -13,7 +13,7 @@ use forebay_meta::state::NodeId;
 use forebay_node::{
     ring::{
         coherence::Route,
-        messages::{Answer, Question},
+        messages::{FileRequest, Response},
     },
     source::{
         Credentials, DirectoryEntry, File, SetAttributes, SourceError,
@@ -37,18 +37,18 @@ fn roles(cluster: &Cluster) -> [&Member; 3] {
 
 async fn names(member: &Member) -> Vec<String> {
     let by = superuser();
-    let mut told = Vec::new();
+    let mut names = Vec::new();
     let mut cookie = 0;
     loop {
         let from = cookie;
         let mut sink = |entry: DirectoryEntry<File>| {
             cookie = entry.cookie;
-            told.push(String::from_utf8_lossy(&entry.name).into_owned());
+            names.push(String::from_utf8_lossy(&entry.name).into_owned());
             ControlFlow::Continue(())
         };
         let page = member.cached.read_directory(&by, &member.root, from, (1000, 64 << 10), false, &mut sink);
         if page.await.unwrap() {
-            return told;
+            return names;
         }
     }
 }
@@ -59,18 +59,18 @@ async fn with_files(consistency: Consistency) -> Cluster {
     cluster
 }
 
-/// The delay of the source's reply. `MEANWHILE` is the time at which a mutation overtakes it.
-const LATE: Duration = Duration::from_millis(600);
-const MEANWHILE: Duration = Duration::from_millis(150);
+/// The delay of the source's reply. `MUTATION_AT` is the time at which a mutation overtakes it.
+const REPLY_DELAY: Duration = Duration::from_millis(600);
+const MUTATION_AT: Duration = Duration::from_millis(150);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn directory_page_overtaken_by_mutations_is_not_cached() {
     let cluster = with_files(Consistency::Scratch).await;
     let by = superuser();
     let [owner, reader, writer] = roles(&cluster);
-    *cluster.upstream.late.lock().unwrap() = Some(("readdir", LATE));
+    *cluster.upstream.reply_delay.lock().unwrap() = Some(("readdir", REPLY_DELAY));
     let change = async {
-        tokio::time::sleep(MEANWHILE).await;
+        tokio::time::sleep(MUTATION_AT).await;
         writer.cached.create(&by, &writer.root, b"new", true, &SetAttributes::default()).await.unwrap();
         writer.cached.remove(&by, &writer.root, b"file3", false).await.unwrap();
         owner.cached.attributes(&by, &owner.root).await.unwrap();
@@ -88,10 +88,10 @@ async fn lookup_overtaken_by_rename_is_not_cached() {
     let cluster = with_files(Consistency::CloseToOpen).await;
     let by = superuser();
     let [owner, reader, writer] = roles(&cluster);
-    *cluster.upstream.late.lock().unwrap() = Some(("lookup", LATE));
+    *cluster.upstream.reply_delay.lock().unwrap() = Some(("lookup", REPLY_DELAY));
     let change = async {
-        eventually("the lookup is executed", || cluster.upstream.late.lock().unwrap().is_none()).await;
-        tokio::time::sleep(MEANWHILE).await;
+        eventually("the lookup is executed", || cluster.upstream.reply_delay.lock().unwrap().is_none()).await;
+        tokio::time::sleep(MUTATION_AT).await;
         writer.cached.rename(&by, (&writer.root, b"file3"), (&writer.root, b"moved"), None).await.unwrap();
         owner.cached.attributes(&by, &owner.root).await.unwrap();
         reader.cached.attributes(&by, &reader.root).await.unwrap();
@@ -106,7 +106,7 @@ async fn lookup_overtaken_by_rename_is_not_cached() {
 }
 
 /// Creates a file that all three nodes cache. Returns each node's entry, and the node IDs with the file owner first.
-async fn known_file(cluster: &Cluster) -> (BTreeMap<u64, Arc<CachedFile>>, [u64; 3]) {
+async fn cached_file(cluster: &Cluster) -> (BTreeMap<u64, Arc<CachedFile>>, [u64; 3]) {
     cluster.write_file("file", b"aaaaaaaa");
     let mut files = BTreeMap::new();
     for node in 1..=3 {
@@ -127,7 +127,7 @@ fn freeze(cluster: &Cluster, file: &CachedFile, seconds_ago: i64) {
 }
 
 /// Overwrites the file without changing its size or mtime.
-fn change_unseen(cluster: &Cluster, bytes: &[u8]) {
+fn overwrite_undetectably(cluster: &Cluster, bytes: &[u8]) {
     let path = cluster.home.path().join("file");
     let modified = std::fs::metadata(&path).unwrap().modified().unwrap();
     let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
@@ -141,23 +141,23 @@ async fn read(cluster: &Cluster, files: &BTreeMap<u64, Arc<CachedFile>>, node: u
 
 /// Runs two overlapping mutations on a file whose ctime is `seconds_ago` old. Checks what each node reads before both,
 /// after the first completes, and after both.
-async fn a_change_under_way(policy: Policy, seconds_ago: i64) {
+async fn overlapping_mutations(policy: Policy, seconds_ago: i64) {
     let cluster = Cluster::start(3, CachedOptions { policy, ..CachedOptions::default() }).await;
-    let (files, [_, _, writer]) = known_file(&cluster).await;
+    let (files, [_, _, writer]) = cached_file(&cluster).await;
     let (id, key) = (files[&1].id(), files[&1].cluster_key());
     freeze(&cluster, &files[&1], seconds_ago);
     let coherence = &cluster.node(writer).coherence;
-    let hold = || coherence.hold(NAME, (&id, key), Vec::new(), false);
+    let hold = || coherence.acquire_intent(NAME, (&id, key), Vec::new(), false);
     let (slow, quick) = (hold().await.unwrap(), hold().await.unwrap());
     for node in 1..=3 {
         assert_eq!(read(&cluster, &files, node).await, b"aaaaaaaa");
     }
-    change_unseen(&cluster, b"bbbbbbbb");
+    overwrite_undetectably(&cluster, b"bbbbbbbb");
     quick.release(Some(&attributes_of(&cluster.upstream, &id))).await;
     for node in 1..=3 {
         assert_eq!(read(&cluster, &files, node).await, b"bbbbbbbb", "at node {node}, after the first mutation");
     }
-    change_unseen(&cluster, b"cccccccc");
+    overwrite_undetectably(&cluster, b"cccccccc");
     slow.release(None).await;
     for wait in [0, 4] {
         tokio::time::sleep(Duration::from_secs(wait)).await;
@@ -169,20 +169,20 @@ async fn a_change_under_way(policy: Policy, seconds_ago: i64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_read_during_mutation_is_not_cached_as_stable() {
-    a_change_under_way(Policy::preset(Consistency::CloseToOpen), 0).await;
-    a_change_under_way(Policy::preset(Consistency::CloseToOpen), 3).await;
+    overlapping_mutations(Policy::preset(Consistency::CloseToOpen), 0).await;
+    overlapping_mutations(Policy::preset(Consistency::CloseToOpen), 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn on_partition_serve_does_not_let_connected_nodes_serve_stale_data() {
     let policy = Policy { on_partition: OnPartition::Serve, ..Policy::preset(Consistency::CloseToOpen) };
-    a_change_under_way(policy, 0).await;
+    overlapping_mutations(policy, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_file_owner_discards_previously_cached_state() {
     let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
-    let (files, [owner, one, other]) = known_file(&cluster).await;
+    let (files, [owner, one, other]) = cached_file(&cluster).await;
     let (id, key) = (files[&1].id(), files[&1].cluster_key());
     // The source's clock is ahead, so no later version becomes stable.
     freeze(&cluster, &files[&1], -20);
@@ -190,8 +190,8 @@ async fn new_file_owner_discards_previously_cached_state() {
     for node in [one, other] {
         assert_eq!(read(&cluster, &files, node).await, b"aaaaaaaa");
     }
-    let hold = cluster.node(one).coherence.hold(NAME, (&id, key), Vec::new(), false).await.unwrap();
-    change_unseen(&cluster, b"bbbbbbbb");
+    let hold = cluster.node(one).coherence.acquire_intent(NAME, (&id, key), Vec::new(), false).await.unwrap();
+    overwrite_undetectably(&cluster, b"bbbbbbbb");
     hold.release(None).await;
     cluster.leave(NodeId(owner));
     let began = Instant::now();
@@ -199,8 +199,8 @@ async fn new_file_owner_discards_previously_cached_state() {
     while began.elapsed() < Duration::from_secs(10) {
         tokio::time::sleep(Duration::from_millis(50)).await;
         for node in [one, other] {
-            let told = read(&cluster, &files, node).await;
-            assert_eq!(told, b"bbbbbbbb", "at node {node}, {:?} after the owner left", began.elapsed());
+            let data = read(&cluster, &files, node).await;
+            assert_eq!(data, b"bbbbbbbb", "at node {node}, {:?} after the owner left", began.elapsed());
         }
         is_taken_over |= [one, other].iter().any(|node| cluster.node(*node).coherence.route(key) == Route::Mine);
     }
@@ -210,17 +210,17 @@ async fn new_file_owner_discards_previously_cached_state() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn file_owner_refuses_request_for_export_with_different_source() {
     let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
-    let (files, [owner, one, _]) = known_file(&cluster).await;
+    let (files, [owner, one, _]) = cached_file(&cluster).await;
     let (owner, one, id) = (cluster.node(owner), cluster.node(one), files[&1].id());
-    let look = || Question::Look {
+    let request = || FileRequest::Look {
         user: superuser(),
         places: vec![(LookupTarget::Object(id), 1 << 60)],
         want: LookupOptions::default(),
     };
-    let asked = one.coherence.question(owner.id, NAME, look()).await;
-    assert!(matches!(asked, Ok(Answer::Seen(_))), "{asked:?}");
-    let asked = one.coherence.question(owner.id, "/x test://y", look()).await;
-    assert_eq!(asked, Ok(Answer::Failed(SourceError::Unavailable)));
+    let reply = one.coherence.request(owner.id, NAME, request()).await;
+    assert!(matches!(reply, Ok(Response::Seen(_))), "{reply:?}");
+    let reply = one.coherence.request(owner.id, "/x test://y", request()).await;
+    assert_eq!(reply, Ok(Response::Failed(SourceError::Unavailable)));
     let other = ClusterSource::new(cluster.upstream.clone(), one.coherence.clone(), ("/x", "test://y"));
     assert_ne!(other.name(), NAME);
 }
@@ -228,7 +228,7 @@ async fn file_owner_refuses_request_for_export_with_different_source() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn denied_read_does_not_fail_concurrent_read_by_permitted_user() {
     let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
-    let (files, [_, one, other]) = known_file(&cluster).await;
+    let (files, [_, one, other]) = cached_file(&cluster).await;
     // Use the stripe owner and one other node.
     let key = files[&1].cluster_key();
     let data_owner = (1..=3).find(|id| cluster.node(*id).coherence.data_route(key, 0) == Route::Mine).unwrap();
@@ -239,11 +239,11 @@ async fn denied_read_does_not_fail_concurrent_read_by_permitted_user() {
         cluster.node(node).cached.attributes(&superuser(), &files[&node]).await.unwrap();
     }
     let refused = Credentials { uid: 7, gid: 7, groups: Arc::from([]) };
-    *cluster.upstream.refused.lock().unwrap() = Some(refused.uid);
+    *cluster.upstream.denied_uid.lock().unwrap() = Some(refused.uid);
     cluster.upstream.delay_us.store(300_000, Ordering::Relaxed);
     let first = cluster.node(peer).cached.read(&refused, &files[&peer], 0, 8);
     let second = async {
-        let is_sent = || cluster.upstream.most_under_way.load(Ordering::Relaxed) > 0;
+        let is_sent = || cluster.upstream.max_in_flight.load(Ordering::Relaxed) > 0;
         eventually("the first read reaches the source", is_sent).await;
         tokio::time::sleep(Duration::from_millis(100)).await;
         cluster.node(data_owner).cached.read(&superuser(), &files[&data_owner], 0, 8).await
@@ -260,7 +260,7 @@ async fn write_outlasting_node_lease_is_acknowledged_only_after_invalidation() {
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     let by = superuser();
     cluster.write_file("file", b"before");
-    let files = cluster.looked_up(b"file").await;
+    let files = cluster.lookup_everywhere(b"file").await;
     let is_owner =
         |(member, file): &&(&Member, Arc<CachedFile>)| member.coherence.route(file.cluster_key()) == Route::Mine;
     let (owner, owners_file) = files.iter().find(is_owner).unwrap();
@@ -268,26 +268,26 @@ async fn write_outlasting_node_lease_is_acknowledged_only_after_invalidation() {
     // A completed write leaves its shared write intent in place.
     writer.cached.write(&by, file, 0, Bytes::from_static(b"first!"), true).await.unwrap();
     let (sent, delay) = (Instant::now(), Duration::from_secs(6));
-    *cluster.upstream.made_late.lock().unwrap() = Some(delay);
+    *cluster.upstream.mutation_delay.lock().unwrap() = Some(delay);
     let write = {
         let (cached, by, file) = (writer.cached.clone(), by.clone(), file.clone());
         tokio::spawn(async move { cached.write(&by, &file, 0, Bytes::from_static(b"after!"), true).await })
     };
-    eventually("the write reaches the source", || cluster.upstream.made_late.lock().unwrap().is_none()).await;
+    eventually("the write reaches the source", || cluster.upstream.mutation_delay.lock().unwrap().is_none()).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     cluster.net.cut_off(writer.id);
     let until = Instant::now() + Duration::from_secs(5);
-    let mut told = Bytes::new();
+    let mut data = Bytes::new();
     while Instant::now() < until {
         // After a stall, a read may end when the source has executed the write.
         if let Ok((bytes, _)) = owner.cached.read(&by, owners_file, 0, 100).await
             && sent.elapsed() < delay
         {
-            told = bytes;
+            data = bytes;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert_eq!(&told[..], b"first!", "the source has not executed the write yet");
+    assert_eq!(&data[..], b"first!", "the source has not executed the write yet");
     tokio::time::sleep(Duration::from_millis(1500)).await;
     assert!(!write.is_finished(), "the write must wait until other nodes are invalidated");
     cluster.net.heal();

@@ -20,7 +20,7 @@ fn content(length: usize) -> Vec<u8> {
 
 /// Reads the files at all nodes concurrently, with `readers` readers each.
 async fn read_everywhere(cluster: &Cluster, names: &[&str], length: usize, readers: usize) {
-    finished(begin_reading(cluster, names, (length, readers), &Arc::default())).await;
+    finished(start_readers(cluster, names, (length, readers), &Arc::default())).await;
 }
 
 async fn finished(mut tasks: JoinSet<()>) {
@@ -30,29 +30,29 @@ async fn finished(mut tasks: JoinSet<()>) {
 }
 
 /// Starts the readers of [`read_everywhere`], with a running count of the bytes read.
-fn begin_reading(
+fn start_readers(
     cluster: &Cluster,
     names: &[&str],
     (length, readers): (usize, usize),
     progress: &Arc<AtomicU64>,
 ) -> JoinSet<()> {
-    let whole = Arc::new(content(length));
+    let expected = Arc::new(content(length));
     let mut tasks = JoinSet::new();
     for member in cluster.members.values() {
         for reader in 0..readers {
-            let (cached, root, whole) = (member.cached.clone(), member.root.clone(), whole.clone());
+            let (cached, root, expected) = (member.cached.clone(), member.root.clone(), expected.clone());
             let name = names[reader % names.len()].to_owned();
             let progress = progress.clone();
             tasks.spawn(async move {
                 let by = superuser();
                 let file = cached.lookup(&by, &root, name.as_bytes()).await.unwrap();
                 let mut at = 0;
-                while at < whole.len() {
+                while at < expected.len() {
                     let (bytes, _) = match cached.read_now(&file, at as u64, 256 << 10) {
                         Some(read) => read,
                         None => cached.read(&by, &file, at as u64, 256 << 10).await.unwrap(),
                     };
-                    assert!(!bytes.is_empty() && bytes[..] == whole[at..at + bytes.len()], "at {at}");
+                    assert!(!bytes.is_empty() && bytes[..] == expected[at..at + bytes.len()], "at {at}");
                     at += bytes.len();
                     progress.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 }
@@ -75,7 +75,7 @@ async fn each_byte_is_fetched_once_during_ring_changes() {
     std::thread::sleep(std::time::Duration::from_millis(2_100));
     let progress = Arc::new(AtomicU64::new(0));
     let all = (3 * READERS * length) as u64;
-    let reading = begin_reading(&cluster, &["large"], (length, READERS), &progress);
+    let reading = start_readers(&cluster, &["large"], (length, READERS), &progress);
     let until = async |share: u64| {
         while progress.load(Ordering::Relaxed) < all / 100 * share {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
@@ -116,7 +116,7 @@ async fn joining_node_fetches_chunks_from_previous_stripe_owners() {
     read_everywhere(&cluster, &names, length, 4).await;
     assert_eq!(cluster.upstream.read_bytes.swap(0, Ordering::Relaxed), (names.len() * length) as u64);
     cluster.join(NodeId(3), options(Consistency::CloseToOpen)).await;
-    cluster.settled().await;
+    cluster.wait_converged().await;
     read_everywhere(&cluster, &names, length, 4).await;
     let read = cluster.upstream.read_bytes.load(Ordering::Relaxed);
     println!("after a join: {:.3} source bytes per byte", read as f64 / (names.len() * length) as f64);
@@ -131,13 +131,13 @@ async fn stripes_of_failed_node_are_read_from_source_without_delay() {
     std::thread::sleep(std::time::Duration::from_millis(2_100));
     cluster.kill(NodeId(2));
     // Generating the expected content takes seconds in a debug build, and is not part of the measurement.
-    let reading = begin_reading(&cluster, &["large"], (length, 2), &Arc::default());
+    let reading = start_readers(&cluster, &["large"], (length, 2), &Arc::default());
     let began = std::time::Instant::now();
     finished(reading).await;
     let took = began.elapsed();
     println!("read past a dead node in {took:?}");
     assert!(took < std::time::Duration::from_secs(8), "{took:?}");
-    cluster.settled().await;
+    cluster.wait_converged().await;
     read_everywhere(&cluster, &["large"], length, 2).await;
 }
 
@@ -147,7 +147,7 @@ async fn lapsed_peer_lease_does_not_bypass_cached_data() {
     let length = 6 * MIB;
     cluster.write_file("large", &content(length));
     cluster.net.loses_lease_renewals.store(true, Ordering::Relaxed);
-    while cluster.members.values().any(|member| member.coherence.moment().is_some()) {
+    while cluster.members.values().any(|member| member.coherence.stamp().is_some()) {
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
     tokio::time::sleep(std::time::Duration::from_millis(2_100)).await;

@@ -22,21 +22,21 @@ use forebay_node::source::{
 use crate::{
     cluster::{Cluster, options, superuser},
     common::random::Random,
-    doors::{Doors, Straight},
-    linear::{At, Op, fault},
+    linearizability::{At, Op, violation},
+    pnfs::{NfsServers, PnfsClient},
 };
 
 const FILES: u64 = 20;
 /// The number of files that are mutated continuously. The others stay unchanged for seconds, so that their versions
 /// become stable.
-const BUSY: u64 = 8;
-/// A file that is not busy receives one in `RESTS` of the mutations drawn for it.
-const RESTS: u64 = 25;
+const BUSY_FILES: u64 = 8;
+/// A file that is not busy receives one in `IDLE_MUTATION_ONE_IN` of the mutations drawn for it.
+const IDLE_MUTATION_ONE_IN: u64 = 25;
 const CLIENTS: u64 = 24;
 /// Every second file has its value at this offset, which makes it large enough for pNFS layouts.
-const FAR: u64 = 4 << 20;
-/// One client in `STRAIGHT` reads through pNFS where possible.
-const STRAIGHT: u64 = 4;
+const LARGE_OFFSET: u64 = 4 << 20;
+/// One client in `PNFS_ONE_IN` reads through pNFS where possible.
+const PNFS_ONE_IN: u64 = 4;
 /// The number of names that are removed in sequence.
 const NAMES: u64 = 500;
 /// The minimum number of operations in one run.
@@ -51,7 +51,7 @@ enum Register {
     /// The file that a name resolves to.
     Name(u64),
     /// Whether a name is there (0) or was removed (1).
-    Gone(u64),
+    Removed(u64),
 }
 
 type Histories = Arc<Mutex<HashMap<Register, Vec<Op>>>>;
@@ -70,12 +70,12 @@ struct Client {
     /// Whether the client only reads, and so never waits for a mutation.
     only_reads: bool,
     /// The pNFS client for large files, if this client uses one.
-    straight: Option<Straight>,
+    pnfs: Option<PnfsClient>,
 }
 
 /// The offset of a file's value.
-fn place(number: u64) -> u64 {
-    if number.is_multiple_of(2) { 0 } else { FAR }
+fn value_offset(number: u64) -> u64 {
+    if number.is_multiple_of(2) { 0 } else { LARGE_OFFSET }
 }
 
 impl Client {
@@ -83,7 +83,7 @@ impl Client {
         self.began.elapsed().as_nanos() as u64 + 10
     }
 
-    fn note(&self, register: Register, begin: At, value: u64, is_write: bool, is_known: bool) {
+    fn record(&self, register: Register, begin: At, value: u64, is_write: bool, is_known: bool) {
         let end = if is_known { self.now() } else { At::MAX };
         self.histories.lock().unwrap().entry(register).or_default().push(Op {
             begin,
@@ -91,7 +91,7 @@ impl Client {
             value,
             is_write,
             node: self.node.0,
-            is_straight: false,
+            is_pnfs: false,
         });
     }
 
@@ -99,7 +99,7 @@ impl Client {
         let number = self.random.below(FILES);
         let first = if self.only_reads { 8 } else { 0 };
         let chance = first + self.random.below(100 - first);
-        if chance < 7 && number >= BUSY && self.random.below(RESTS) > 0 {
+        if chance < 7 && number >= BUSY_FILES && self.random.below(IDLE_MUTATION_ONE_IN) > 0 {
             return;
         }
         match chance {
@@ -107,7 +107,7 @@ impl Client {
             3..6 => self.set(number).await,
             6 => self.rename(number).await,
             7 => self.remove().await,
-            8..20 => self.look_for_removed().await,
+            8..20 => self.look_up_removed().await,
             20..40 => self.read(number).await,
             40..70 => self.get(number).await,
             _ => self.look_up(number).await,
@@ -117,31 +117,32 @@ impl Client {
     async fn write(&mut self, number: u64) {
         let (value, begin) = (self.values.fetch_add(1, Ordering::Relaxed), self.now());
         let bytes = Bytes::copy_from_slice(&value.to_be_bytes());
-        let written = self.cached.write(&superuser(), &self.files[number as usize].0, place(number), bytes, true).await;
+        let written =
+            self.cached.write(&superuser(), &self.files[number as usize].0, value_offset(number), bytes, true).await;
         // A write that failed for lack of a file owner was not executed. After any other error the outcome is unknown.
         match written {
-            Err(SourceError::Unavailable) => self.note(Register::Data(number), begin, value, true, false),
-            done => self.note(Register::Data(number), begin, value, true, done.map(drop).is_ok()),
+            Err(SourceError::Unavailable) => self.record(Register::Data(number), begin, value, true, false),
+            done => self.record(Register::Data(number), begin, value, true, done.map(drop).is_ok()),
         }
     }
 
     async fn read(&mut self, number: u64) {
-        let (begin, place) = (self.now(), place(number));
-        if let Some(straight) = self.straight.as_mut().filter(|_| place == FAR) {
-            let Some(bytes) = straight.read(&format!("data{number}"), place).await else { return };
+        let (begin, offset) = (self.now(), value_offset(number));
+        if let Some(pnfs) = self.pnfs.as_mut().filter(|_| offset == LARGE_OFFSET) {
+            let Some(bytes) = pnfs.read(&format!("data{number}"), offset).await else { return };
             let (end, value) = (self.now(), u64::from_be_bytes(bytes[..].try_into().unwrap()));
-            let op = Op { begin, end, value, is_write: false, node: self.node.0, is_straight: true };
+            let op = Op { begin, end, value, is_write: false, node: self.node.0, is_pnfs: true };
             self.histories.lock().unwrap().entry(Register::Data(number)).or_default().push(op);
             return;
         }
         let file = &self.files[number as usize].0;
-        let read = match self.cached.read_now(file, place, 8) {
+        let read = match self.cached.read_now(file, offset, 8) {
             Some(read) => Ok(read),
-            None => self.cached.read(&superuser(), file, place, 8).await,
+            None => self.cached.read(&superuser(), file, offset, 8).await,
         };
         if let Ok((bytes, _)) = read {
             let value = u64::from_be_bytes(bytes[..].try_into().unwrap());
-            self.note(Register::Data(number), begin, value, false, true);
+            self.record(Register::Data(number), begin, value, false, true);
         }
     }
 
@@ -150,18 +151,18 @@ impl Client {
         let modified = Some(SetTime::To(Time { seconds: value as i64, nanoseconds: 0 }));
         let set = SetAttributes { modified, ..SetAttributes::default() };
         let done = self.cached.set_attributes(&superuser(), &self.files[number as usize].1, &set).await;
-        self.note(Register::Attributes(number), begin, value, true, done.is_ok());
+        self.record(Register::Attributes(number), begin, value, true, done.is_ok());
     }
 
     async fn get(&mut self, number: u64) {
         let begin = self.now();
         let file = &self.files[number as usize].1;
-        let told = match self.cached.attributes_now(file) {
-            Some(told) => Ok(told),
+        let attrs = match self.cached.attributes_now(file) {
+            Some(attrs) => Ok(attrs),
             None => self.cached.attributes(&superuser(), file).await,
         };
-        if let Ok(told) = told {
-            self.note(Register::Attributes(number), begin, told.modified.seconds as u64, false, true);
+        if let Ok(attrs) = attrs {
+            self.record(Register::Attributes(number), begin, attrs.modified.seconds as u64, false, true);
         }
     }
 
@@ -180,7 +181,7 @@ impl Client {
         let name = format!("name{number}");
         let (old, new) = ((&self.root, fresh.as_bytes()), (&self.root, name.as_bytes()));
         let done = self.cached.rename(&by, old, new, None).await;
-        self.note(Register::Name(number), begin, value, true, done.is_ok());
+        self.record(Register::Name(number), begin, value, true, done.is_ok());
     }
 
     async fn remove(&mut self) {
@@ -190,10 +191,10 @@ impl Client {
         }
         let (begin, name) = (self.now(), format!("gone{number}"));
         let done = self.cached.remove(&superuser(), &self.root, name.as_bytes(), false).await;
-        self.note(Register::Gone(number), begin, 1, true, done.is_ok());
+        self.record(Register::Removed(number), begin, 1, true, done.is_ok());
     }
 
-    async fn look_for_removed(&mut self) {
+    async fn look_up_removed(&mut self) {
         let by = superuser();
         let near = self.removed.load(Ordering::Relaxed) + self.random.below(4);
         let Some(number) = near.checked_sub(3).filter(|number| *number < NAMES) else { return };
@@ -207,7 +208,7 @@ impl Client {
             Err(SourceError::Errno(libc::ENOENT)) => 1,
             Err(_) => return,
         };
-        self.note(Register::Gone(number), begin, value, false, true);
+        self.record(Register::Removed(number), begin, value, false, true);
     }
 
     async fn look_up(&mut self, number: u64) {
@@ -221,13 +222,13 @@ impl Client {
             Ok(file) => {
                 // The file's value never changes, so any cached attributes will do.
                 let end = self.now();
-                let told = match self.cached.attributes(&by, &file).await {
-                    Ok(told) => told,
+                let attrs = match self.cached.attributes(&by, &file).await {
+                    Ok(attrs) => attrs,
                     // The file has been replaced since the lookup.
                     Err(_) => return,
                 };
-                let value = told.modified.seconds as u64;
-                let op = Op { begin, end, value, is_write: false, node: self.node.0, is_straight: false };
+                let value = attrs.modified.seconds as u64;
+                let op = Op { begin, end, value, is_write: false, node: self.node.0, is_pnfs: false };
                 self.histories.lock().unwrap().entry(Register::Name(number)).or_default().push(op);
             }
             Err(SourceError::Errno(libc::ENOENT)) => {
@@ -239,7 +240,7 @@ impl Client {
 }
 
 /// Injects one random fault or membership change.
-async fn trouble(cluster: &Arc<tokio::sync::Mutex<Cluster>>, random: &mut Random, trace: Option<Instant>) {
+async fn inject_fault(cluster: &Arc<tokio::sync::Mutex<Cluster>>, random: &mut Random, trace: Option<Instant>) {
     let id = NodeId(1 + random.below(3));
     let pause = Duration::from_millis(300 + random.below(2_500));
     let kind = random.below(6);
@@ -249,7 +250,7 @@ async fn trouble(cluster: &Arc<tokio::sync::Mutex<Cluster>>, random: &mut Random
         println!("{:?}: trouble {kind} for {id:?}, {pause:?}, changes take {slow} ms", began.elapsed());
     }
     let guard = cluster.lock().await;
-    guard.upstream.slow_changes_ms.store(slow, Ordering::Relaxed);
+    guard.upstream.mutation_jitter_ms.store(slow, Ordering::Relaxed);
     match kind {
         0 => {
             guard.leave(id);
@@ -273,16 +274,16 @@ async fn trouble(cluster: &Arc<tokio::sync::Mutex<Cluster>>, random: &mut Random
         }
         3 => {
             // Partition the node from the metadata store only.
-            guard.net.cut(id, crate::cluster::PLANE);
+            guard.net.cut(id, crate::cluster::META_NODE);
             drop(guard);
             tokio::time::sleep(pause * 2).await;
             cluster.lock().await.net.heal();
         }
         4 => {
-            guard.net.lost.store(50, Ordering::Relaxed);
+            guard.net.loss_per_mille.store(50, Ordering::Relaxed);
             drop(guard);
             tokio::time::sleep(pause).await;
-            cluster.lock().await.net.lost.store(0, Ordering::Relaxed);
+            cluster.lock().await.net.loss_per_mille.store(0, Ordering::Relaxed);
         }
         _ => {
             guard.net.delay_us.store(20_000, Ordering::Relaxed);
@@ -296,24 +297,24 @@ async fn trouble(cluster: &Arc<tokio::sync::Mutex<Cluster>>, random: &mut Random
 struct Outcome {
     operations: usize,
     /// The number of pNFS reads among the operations.
-    straight: usize,
+    pnfs: usize,
     fault: Option<String>,
     /// A violation in the pNFS reads, regardless of other clients' reads.
-    straight_fault: Option<String>,
+    pnfs_fault: Option<String>,
 }
 
-async fn run(seed: u64, (length, least): (Duration, usize), forget_recalls: bool, with_trouble: bool) -> Outcome {
+async fn run(seed: u64, (length, least): (Duration, usize), drop_invalidations: bool, with_faults: bool) -> Outcome {
     println!("seed {seed}");
     let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
     let cluster = Cluster::start(3, options(Consistency::Scratch)).await;
     cluster.net.delay_us.store(2_000, Ordering::Relaxed);
-    cluster.net.forgets_recalls.store(forget_recalls, Ordering::Relaxed);
-    let written = |value| Op { begin: 0, end: 1, value, is_write: true, node: 0, is_straight: false };
+    cluster.net.drops_invalidations.store(drop_invalidations, Ordering::Relaxed);
+    let written = |value| Op { begin: 0, end: 1, value, is_write: true, node: 0, is_pnfs: false };
     let (began, values, histories) = (Instant::now(), Arc::new(AtomicU64::new(1_000)), Histories::default());
     let mut first = HashMap::new();
     for number in 0..FILES {
         let data = std::fs::File::create(cluster.home.path().join(format!("data{number}"))).unwrap();
-        data.write_all_at(&number.to_be_bytes(), place(number)).unwrap();
+        data.write_all_at(&number.to_be_bytes(), value_offset(number)).unwrap();
         for (name, register) in [("attributes", Register::Attributes(number)), ("name", Register::Name(number))] {
             cluster.write_file(&format!("{name}{number}"), b"x");
             let path = cluster.home.path().join(format!("{name}{number}"));
@@ -325,11 +326,11 @@ async fn run(seed: u64, (length, least): (Duration, usize), forget_recalls: bool
     }
     for number in 0..NAMES {
         cluster.write_file(&format!("gone{number}"), b"x");
-        first.insert(Register::Gone(number), vec![written(0)]);
+        first.insert(Register::Removed(number), vec![written(0)]);
     }
     *histories.lock().unwrap() = first;
     let removed = Arc::new(AtomicU64::new(0));
-    let doors = Doors::open(&cluster).await;
+    let servers = NfsServers::open(&cluster).await;
     let (stop, mut tasks) = (Arc::new(AtomicBool::new(false)), tokio::task::JoinSet::new());
     for client in 0..CLIENTS {
         let member = cluster.node(client % 3 + 1);
@@ -351,7 +352,7 @@ async fn run(seed: u64, (length, least): (Duration, usize), forget_recalls: bool
             histories: histories.clone(),
             random: Random(random.below(u64::MAX) | 1),
             only_reads: client % 2 == 0,
-            straight: if client % STRAIGHT == 0 { Some(doors.client(client / STRAIGHT).await) } else { None },
+            pnfs: if client % PNFS_ONE_IN == 0 { Some(servers.client(client / PNFS_ONE_IN).await) } else { None },
         };
         let stop = stop.clone();
         tasks.spawn(async move {
@@ -367,8 +368,8 @@ async fn run(seed: u64, (length, least): (Duration, usize), forget_recalls: bool
     // A busy machine needs longer for the setup, which therefore does not count, and to record enough operations.
     let started = Instant::now();
     while started.elapsed() < length || (recorded() < least && started.elapsed() < 4 * length) {
-        if with_trouble {
-            trouble(&cluster, &mut random, trace).await;
+        if with_faults {
+            inject_fault(&cluster, &mut random, trace).await;
         }
         tokio::time::sleep(Duration::from_millis(200 + random.below(800))).await;
     }
@@ -378,16 +379,16 @@ async fn run(seed: u64, (length, least): (Duration, usize), forget_recalls: bool
     }
     let histories = histories.lock().unwrap();
     let operations = histories.values().map(Vec::len).sum();
-    let straight = histories.values().flatten().filter(|op| op.is_straight).count();
-    let straight_fault = histories.values().find_map(|history| {
-        fault(&history.iter().filter(|op| op.is_write || op.is_straight).copied().collect::<Vec<_>>())
+    let pnfs_reads = histories.values().flatten().filter(|op| op.is_pnfs).count();
+    let pnfs_fault = histories.values().find_map(|history| {
+        violation(&history.iter().filter(|op| op.is_write || op.is_pnfs).copied().collect::<Vec<_>>())
     });
     let fault = histories.iter().find_map(|(register, history)| {
-        let fault = fault(history)?;
+        let fault = violation(history)?;
         print_end(history, &fault);
         Some(format!("{register:?}: {fault}"))
     });
-    Outcome { operations, straight, fault, straight_fault }
+    Outcome { operations, pnfs: pnfs_reads, fault, pnfs_fault }
 }
 
 /// Prints the operations on the values that a violation names: all writes, and each node's first and last read.
@@ -414,16 +415,16 @@ async fn histories_under_faults_are_linearizable() {
     let seconds = environment("FOREBAY_SHARED_SECONDS").unwrap_or(25);
     let seed = environment("FOREBAY_SHARED_SEED").unwrap_or_else(|| u64::from(std::process::id()));
     let outcome = run(seed, (Duration::from_secs(seconds), OPERATIONS), false, true).await;
-    println!("{} operations in {seconds} s, {} of them reads by layouts", outcome.operations, outcome.straight);
+    println!("{} operations in {seconds} s, {} of them reads by layouts", outcome.operations, outcome.pnfs);
     assert_eq!(outcome.fault, None, "seed {seed}");
     assert!(outcome.operations >= OPERATIONS, "{}", outcome.operations);
-    assert!(outcome.straight >= OPERATIONS / 100, "{} pNFS reads", outcome.straight);
+    assert!(outcome.pnfs >= OPERATIONS / 100, "{} pNFS reads", outcome.pnfs);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn checker_detects_dropped_invalidations() {
     let outcome = run(7, (Duration::from_secs(3), 0), true, false).await;
-    println!("{:?}\nby layouts: {:?}", outcome.fault, outcome.straight_fault);
+    println!("{:?}\nby layouts: {:?}", outcome.fault, outcome.pnfs_fault);
     assert!(outcome.fault.is_some(), "{} operations", outcome.operations);
-    assert!(outcome.straight_fault.is_some(), "{} pNFS reads", outcome.straight);
+    assert!(outcome.pnfs_fault.is_some(), "{} pNFS reads", outcome.pnfs);
 }

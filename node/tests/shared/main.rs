@@ -7,16 +7,16 @@
 #[allow(unused_macros, unused_imports, reason = "each test file uses what it needs")]
 mod common;
 
-mod believers;
+mod cancellation;
 mod cluster;
-mod doors;
-mod dropped;
+mod delegation_clients;
+mod delegations;
 mod faults;
 mod fetching;
 mod histories;
-mod keeping;
-mod linear;
+mod linearizability;
 mod outside_writers;
+mod pnfs;
 mod prefetch;
-mod telling;
-mod turning;
+mod ring_change;
+mod visibility;

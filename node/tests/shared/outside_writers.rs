@@ -31,7 +31,7 @@ async fn cluster_with(consistency: Consistency, content: &[u8]) -> Cluster {
     names().for_each(|name| cluster.write_file(&name, content));
     sleep(Duration::from_millis(2100)).await;
     for name in names() {
-        for (member, file) in cluster.looked_up(name.as_bytes()).await {
+        for (member, file) in cluster.lookup_everywhere(name.as_bytes()).await {
             assert_eq!(read(member, &file, 0).await.0[0], content[0]);
         }
     }
@@ -43,7 +43,7 @@ async fn read(member: &Member, file: &Arc<CachedFile>, offset: usize) -> (Bytes,
 }
 
 async fn assert_all_nodes_serve(cluster: &Cluster, name: &str, content: &[u8]) {
-    for (member, file) in cluster.looked_up(name.as_bytes()).await {
+    for (member, file) in cluster.lookup_everywhere(name.as_bytes()).await {
         let mut all = Vec::new();
         loop {
             let (bytes, eof) = read(member, &file, all.len()).await;
@@ -75,7 +75,7 @@ async fn version_seen_by_a_read_is_served_by_all_nodes() {
         let content = vec![b'n'; size];
         for name in names() {
             cluster.write_file(&name, &content);
-            let (reader, file) = cluster.looked_up(name.as_bytes()).await.remove(0);
+            let (reader, file) = cluster.lookup_everywhere(name.as_bytes()).await.remove(0);
             let (bytes, eof) = read(reader, &file, 2 * MIB).await;
             assert_eq!((bytes.len(), eof), if size > 3 * MIB { (MIB, false) } else { (0, true) }, "{name} of {size}");
             assert_all_nodes_serve(&cluster, &name, &content).await;
@@ -116,7 +116,7 @@ async fn listing_revalidates_granted_files_and_leaves_them_subject_to_invalidati
     // The listing validates opens for one second.
     assert!(calls.values().sum::<u64>() <= 2 || began.elapsed().as_secs() >= 1, "{calls:?} for {FILES} opens");
     for name in names() {
-        let (writer, file) = cluster.looked_up(name.as_bytes()).await.remove(2);
+        let (writer, file) = cluster.lookup_everywhere(name.as_bytes()).await.remove(2);
         writer.cached.write(&user, &file, 0, Bytes::from_static(b"new"), true).await.unwrap();
         assert_all_nodes_serve(&cluster, &name, b"new").await;
     }
@@ -128,7 +128,7 @@ async fn truncation_in_the_clock_tick_of_a_write_reaches_the_owner() {
     cluster.upstream.stopped_clock.store(true, Ordering::Relaxed);
     for name in names() {
         cluster.write_file(&name, b"");
-        let nodes = cluster.looked_up(name.as_bytes()).await;
+        let nodes = cluster.lookup_everywhere(name.as_bytes()).await;
         for (member, file) in &nodes {
             member.cached.attributes(&superuser(), file).await.unwrap();
         }
@@ -161,7 +161,7 @@ async fn report_that_is_lost_is_repeated() {
     // Well within the attribute timeout, so that only the repeated report can make the change visible.
     let deadline = Instant::now() + Duration::from_secs(10);
     for name in names() {
-        for (member, file) in cluster.looked_up(name.as_bytes()).await {
+        for (member, file) in cluster.lookup_everywhere(name.as_bytes()).await {
             while member.cached.attributes(&superuser(), &file).await.unwrap().size == 3 {
                 assert!(Instant::now() < deadline, "{name} is not invalidated at {:?}", member.id);
                 sleep(Duration::from_millis(20)).await;

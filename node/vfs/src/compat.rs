@@ -37,6 +37,9 @@ pub mod remote {
 }
 
 pub mod volume {
+    pub use crate::volume::{downcast as own, downcast_arc as own_shared};
+    #[deprecated(note = "use `volume::NeedsPin`")]
+    pub type NeedsKeeping<'a> = crate::volume::NeedsPin<'a>;
     #[deprecated(note = "use `volume::AccessAndAttributes`")]
     pub type Looked = crate::volume::AccessAndAttributes;
     #[deprecated(note = "use `volume::PinnedFile`")]

@@ -76,11 +76,11 @@ pub struct ClaimedDelegations {
 #[async_trait]
 pub trait DelegationHost: Send + Sync {
     /// Recalls a delegation, and waits briefly for its return.
-    async fn take_back(&self, kept: &DelegationRecord) -> RecallStatus;
+    async fn take_back(&self, record: &DelegationRecord) -> RecallStatus;
 
     /// Confirms that a mutation by a client of this node does not conflict with a delegation.
     /// [`RecallStatus::Returned`] means that the delegation is gone, or that only its holder is changing the file.
-    fn sees_to(&self, kept: &DelegationRecord) -> RecallStatus;
+    fn sees_to(&self, record: &DelegationRecord) -> RecallStatus;
 
     fn whereabouts(&self, client: u64) -> ClientLocation;
 
@@ -97,21 +97,21 @@ pub trait DelegationHost: Send + Sync {
 #[async_trait]
 pub trait DelegationRegistry: fmt::Debug + Send + Sync {
     /// Registers a delegation at the nodes that would recall it. With `None` the server must not grant it.
-    async fn keep(&self, file: FileKey, client: u64, what: Bytes, is_to_write: bool) -> Option<Registration>;
+    async fn keep(&self, file: FileKey, client: u64, payload: Bytes, is_write: bool) -> Option<Registration>;
 
     /// Whether any node may have granted a write delegation.
     fn are_written(&self) -> bool;
 
-    /// Whether a client other than `by` holds a write delegation of the file, according to this node's own records.
-    fn is_written(&self, file: FileKey, by: Option<u64>) -> bool;
+    /// Whether a client other than `requester` holds a write delegation of the file, according to this node's own records.
+    fn is_written(&self, file: FileKey, requester: Option<u64>) -> bool;
 
-    /// Waits until clients other than `by` have flushed their buffered writes of these files. On `false` the caller
+    /// Waits until clients other than `requester` have flushed their buffered writes of these files. On `false` the caller
     /// retries.
-    async fn sent(&self, files: &[FileKey], by: Option<u64>) -> bool;
+    async fn sent(&self, files: &[FileKey], requester: Option<u64>) -> bool;
 
     /// The files that another client has recently held a write delegation of. The caller must call
     /// [`DelegationRegistry::sent`] and then fetch their attributes again.
-    async fn were_written(&self, files: &[FileKey], by: Option<u64>) -> Vec<FileKey>;
+    async fn were_written(&self, files: &[FileKey], requester: Option<u64>) -> Vec<FileKey>;
 
     /// Unregisters a delegation.
     fn returned(&self, returned: DelegationReturn);

@@ -278,54 +278,54 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     }
 
     /// The directory that the source's URL names.
-    async fn root(&self, by: &RequestContext) -> Result<ObjectInfo, SourceError>;
+    async fn root(&self, ctx: &RequestContext) -> Result<ObjectInfo, SourceError>;
 
     /// Fetches an object's attributes in one round trip: LOOKUP if the target is a name, then GETATTR.
     async fn lookup_attributes(
         &self,
-        by: &RequestContext,
-        place: &LookupTarget,
-        want: LookupOptions,
+        ctx: &RequestContext,
+        target: &LookupTarget,
+        options: LookupOptions,
     ) -> Result<LookupResult, SourceError>;
 
     /// As [`RemoteSource::lookup_attributes`] for many targets, in as few round trips as the source's limits allow. The
     /// results are in the order of the targets.
     async fn lookup_attributes_many(
         &self,
-        by: &RequestContext,
-        places: &[LookupTarget],
-        want: LookupOptions,
+        ctx: &RequestContext,
+        targets: &[LookupTarget],
+        options: LookupOptions,
     ) -> Result<Vec<Result<LookupResult, SourceError>>, SourceError>;
 
     /// The name that [`RemoteSource::lookup_attributes`] had in release 0.1.0.
     #[deprecated(note = "use `lookup_attributes`")]
     async fn look(
         &self,
-        by: &RequestContext,
-        place: &LookupTarget,
-        want: LookupOptions,
+        ctx: &RequestContext,
+        target: &LookupTarget,
+        options: LookupOptions,
     ) -> Result<LookupResult, SourceError> {
-        self.lookup_attributes(by, place, want).await
+        self.lookup_attributes(ctx, target, options).await
     }
 
     /// The name that [`RemoteSource::lookup_attributes_many`] had in release 0.1.0.
     #[deprecated(note = "use `lookup_attributes_many`")]
     async fn look_many(
         &self,
-        by: &RequestContext,
-        places: &[LookupTarget],
-        want: LookupOptions,
+        ctx: &RequestContext,
+        targets: &[LookupTarget],
+        options: LookupOptions,
     ) -> Result<Vec<Result<LookupResult, SourceError>>, SourceError> {
-        self.lookup_attributes_many(by, places, want).await
+        self.lookup_attributes_many(ctx, targets, options).await
     }
 
     /// The parent of a directory.
-    async fn parent(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo, SourceError>;
+    async fn parent(&self, ctx: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo, SourceError>;
 
     /// Reads `count` bytes, or up to the end of the file, whatever the source's maximum read size is.
     async fn read(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         file: &ObjectId,
         offset: u64,
         count: u32,
@@ -335,29 +335,33 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     /// abandoning a slow READ wastes the reply and adds a second request to the source's queue.
     async fn fetch(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         file: &ObjectId,
         offset: u64,
         count: u32,
     ) -> Result<DataRead, SourceError> {
-        self.read(by, file, offset, count).await
+        self.read(ctx, file, offset, count).await
     }
 
     /// Opens a regular file at the source, so that it stays usable after its last link is removed. `None` if the
     /// protocol has no opens.
-    async fn keep_open(&self, _by: &RequestContext, _file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>, SourceError> {
+    async fn keep_open(
+        &self,
+        _ctx: &RequestContext,
+        _file: &ObjectId,
+    ) -> Result<Option<Box<dyn OpenPin>>, SourceError> {
         Ok(None)
     }
 
     /// Finds the error for a refused open for writing. ACCESS does not distinguish a read-only file system.
-    async fn open_to_write(&self, _by: &RequestContext, _file: &ObjectId) -> Result<(), SourceError> {
+    async fn open_to_write(&self, _ctx: &RequestContext, _file: &ObjectId) -> Result<(), SourceError> {
         Err(SourceError::Errno(libc::EACCES))
     }
 
     /// Writes at least one byte, to stable storage if `stable`.
     async fn write(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         file: &ObjectId,
         offset: u64,
         data: Bytes,
@@ -365,11 +369,11 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     ) -> Result<Written, SourceError>;
 
     /// Puts what was written on stable storage.
-    async fn commit(&self, by: &RequestContext, file: &ObjectId) -> Result<Committed, SourceError>;
+    async fn commit(&self, ctx: &RequestContext, file: &ObjectId) -> Result<Committed, SourceError>;
 
     async fn set_attributes(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         file: &ObjectId,
         set: &SetAttributes,
     ) -> Result<WccData, SourceError>;
@@ -378,7 +382,7 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     /// object of any type, unchanged.
     async fn create(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         exclusive: bool,
@@ -388,7 +392,7 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     /// Creates an object other than a regular file. `EEXIST` if the name exists.
     async fn make(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         object: &NewObject,
@@ -398,19 +402,19 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     /// Creates a hard link.
     async fn link(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         file: &ObjectId,
         dir: &ObjectId,
         name: &[u8],
     ) -> Result<DirectoryChange, SourceError>;
 
     /// Removes a name (of a directory: if it is empty).
-    async fn remove(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange, SourceError>;
+    async fn remove(&self, ctx: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange, SourceError>;
 
     /// Renames, and returns the changes of the old and the new directory.
     async fn rename(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         from: (&ObjectId, &[u8]),
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange), SourceError>;
@@ -419,32 +423,32 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     /// which `ENOENT` for a retransmission could not be attributed to the first transmission.
     async fn remove_existing(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
     ) -> Result<DirectoryChange, SourceError> {
-        self.remove(by, dir, name).await
+        self.remove(ctx, dir, name).await
     }
 
     /// As [`RemoteSource::rename`], where the caller has just seen that the old name resolves to `object`.
     async fn rename_existing(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         _object: &ObjectId,
         from: (&ObjectId, &[u8]),
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange), SourceError> {
-        self.rename(by, from, to).await
+        self.rename(ctx, from, to).await
     }
 
     /// The target of a symbolic link.
-    async fn read_link(&self, by: &RequestContext, link: &ObjectId) -> Result<Bytes, SourceError>;
+    async fn read_link(&self, ctx: &RequestContext, link: &ObjectId) -> Result<Bytes, SourceError>;
 
     /// Reads about `bytes` of entries with attributes, after `cookie`. The first page has cookie 0 and verifier 0.
     /// `BadCookie` if the source rejects either.
     async fn read_directory(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         dir: &ObjectId,
         cookie: u64,
         verifier: u64,
@@ -452,17 +456,17 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     ) -> Result<Page, SourceError>;
 
     /// Space of the file system an object is on.
-    async fn space(&self, by: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes, SourceError>;
+    async fn space(&self, ctx: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes, SourceError>;
 
     /// Bytes that may still be written to a file before a quota is exceeded. `None`: the source does not say.
-    async fn quota_available(&self, _by: &RequestContext, _file: &ObjectId) -> Result<Option<u64>, SourceError> {
+    async fn quota_available(&self, _ctx: &RequestContext, _file: &ObjectId) -> Result<Option<u64>, SourceError> {
         Ok(Some(u64::MAX))
     }
 
     /// The offset of the next data or hole, or `None` beyond the end. `ENOTSUP` if the source lacks SEEK.
     async fn seek(
         &self,
-        _by: &RequestContext,
+        _ctx: &RequestContext,
         _file: &ObjectId,
         _offset: u64,
         _what: SeekWhat,
@@ -473,7 +477,7 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     /// Reserves (`punch` false) or frees space.
     async fn allocate(
         &self,
-        _by: &RequestContext,
+        _ctx: &RequestContext,
         _file: &ObjectId,
         _offset: u64,
         _length: u64,
@@ -483,19 +487,19 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     }
 
     /// The value of an extended attribute (RFC 8276: without its `user.`).
-    async fn xattr_get(&self, _by: &RequestContext, _file: &ObjectId, _name: &[u8]) -> Result<Bytes, SourceError> {
+    async fn xattr_get(&self, _ctx: &RequestContext, _file: &ObjectId, _name: &[u8]) -> Result<Bytes, SourceError> {
         Err(SourceError::UNSUPPORTED)
     }
 
     /// Names of extended attributes.
-    async fn xattr_list(&self, _by: &RequestContext, _file: &ObjectId) -> Result<Vec<Bytes>, SourceError> {
+    async fn xattr_list(&self, _ctx: &RequestContext, _file: &ObjectId) -> Result<Vec<Bytes>, SourceError> {
         Err(SourceError::UNSUPPORTED)
     }
 
     /// Sets an extended attribute.
     async fn xattr_set(
         &self,
-        _by: &RequestContext,
+        _ctx: &RequestContext,
         _file: &ObjectId,
         _name: &[u8],
         _value: &Bytes,
@@ -505,7 +509,12 @@ pub trait RemoteSource: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Removes an extended attribute.
-    async fn xattr_remove(&self, _by: &RequestContext, _file: &ObjectId, _name: &[u8]) -> Result<WccData, SourceError> {
+    async fn xattr_remove(
+        &self,
+        _ctx: &RequestContext,
+        _file: &ObjectId,
+        _name: &[u8],
+    ) -> Result<WccData, SourceError> {
         Err(SourceError::UNSUPPORTED)
     }
 

@@ -18,7 +18,7 @@ impl From<SourceError> for Status {
 }
 
 /// Status codes that correspond to one `errno` each.
-const SAME: [(Status, i32); 21] = [
+const ERRNO_MAP: [(Status, i32); 21] = [
     (Status::Perm, libc::EPERM),
     (Status::NoEnt, libc::ENOENT),
     (Status::Nxio, libc::ENXIO),
@@ -45,11 +45,11 @@ const SAME: [(Status, i32); 21] = [
 
 /// The `errno` that corresponds to a status, if there is one.
 pub fn errno(status: Status) -> Option<i32> {
-    SAME.iter().find(|(same, _)| *same == status).map(|(_, errno)| *errno)
+    ERRNO_MAP.iter().find(|(mapped, _)| *mapped == status).map(|(_, errno)| *errno)
 }
 
 fn from_errno(errno: i32) -> Status {
-    if let Some((status, _)) = SAME.iter().find(|(_, same)| *same == errno) {
+    if let Some((status, _)) = ERRNO_MAP.iter().find(|(_, mapped)| *mapped == errno) {
         return *status;
     }
     match errno {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Bytes: `4096`, `64KiB`, `512MiB`, `2GiB`, `1.5TiB`; `K`, `M`, `G`, `T` for short.
 pub fn size(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}`: expected a size, such as 512MiB, 2GiB or 1.5TiB");
+    let invalid = || format!("`{text}`: expected a size, such as 512MiB, 2GiB or 1.5TiB");
     let split = text.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(text.len());
     let (number, unit) = text.split_at(split);
     let shift = match unit.trim().trim_end_matches("iB").trim_end_matches('B') {
@@ -13,16 +13,16 @@ pub fn size(text: &str) -> Result<u64, String> {
         "M" => 20,
         "G" => 30,
         "T" => 40,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
-    let number: f64 = number.parse().map_err(|_| wrong())?;
+    let number: f64 = number.parse().map_err(|_| invalid())?;
     let bytes = number * (1_u64 << shift) as f64;
-    if bytes.is_finite() && (0.0..9e18).contains(&bytes) { Ok(bytes as u64) } else { Err(wrong()) }
+    if bytes.is_finite() && (0.0..9e18).contains(&bytes) { Ok(bytes as u64) } else { Err(invalid()) }
 }
 
 /// A time: `3` and `3s` are seconds; `500ms`, `5m`, `2h`, `7d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("`{text}`: expected a duration, such as 3, 500ms, 5m, 2h or 7d");
+    let invalid = || format!("`{text}`: expected a duration, such as 3, 500ms, 5m, 2h or 7d");
     let split = text.find(|c: char| !(c.is_ascii_digit() || c == '.')).unwrap_or(text.len());
     let (number, unit) = text.split_at(split);
     let seconds = match unit {
@@ -31,22 +31,22 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         "m" => 60.0,
         "h" => 3600.0,
         "d" => 86_400.0,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
-    let number: f64 = number.parse().map_err(|_| wrong())?;
-    Duration::try_from_secs_f64(number * seconds).ok().filter(|time| time.as_secs() < 1 << 32).ok_or_else(wrong)
+    let number: f64 = number.parse().map_err(|_| invalid())?;
+    Duration::try_from_secs_f64(number * seconds).ok().filter(|time| time.as_secs() < 1 << 32).ok_or_else(invalid)
 }
 
 /// Bytes with a unit, for people.
 pub fn show_size(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = bytes as f64;
-    let mut place = 0;
-    while value >= 1024.0 && place + 1 < units.len() {
+    let mut index = 0;
+    while value >= 1024.0 && index + 1 < units.len() {
         value /= 1024.0;
-        place += 1;
+        index += 1;
     }
-    if place == 0 { format!("{bytes} B") } else { format!("{value:.1} {}", units[place]) }
+    if index == 0 { format!("{bytes} B") } else { format!("{value:.1} {}", units[index]) }
 }
 
 #[cfg(test)]

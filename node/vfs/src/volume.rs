@@ -66,7 +66,7 @@ pub trait Object: Any + fmt::Debug + Send + Sync {
 pub type EntrySink<'a> = &'a mut (dyn FnMut(DirectoryEntry<Arc<dyn Object>>) -> ControlFlow<()> + Send);
 
 /// Whether an object is open and has no [`OpenPin`] yet, so that it needs one before its last link is removed.
-pub type NeedsKeeping<'a> = &'a (dyn Fn(&dyn Object) -> bool + Send + Sync);
+pub type NeedsPin<'a> = &'a (dyn Fn(&dyn Object) -> bool + Send + Sync);
 
 /// An unlinked file, and the pin that keeps it usable for clients that have it open.
 #[derive(Debug)]
@@ -222,7 +222,7 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
 
     /// The user's permissions, with the attributes if they come at no extra cost.
     fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessAndAttributes>> {
-        Some(self.access_now(user, object)?.map(|may| AccessAndAttributes { may, attributes: None }))
+        Some(self.access_now(user, object)?.map(|access| AccessAndAttributes { may: access, attributes: None }))
     }
 
     /// As [`Volume::attributes_since`], for the user's permissions.
@@ -371,8 +371,8 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
     async fn remove(
         &self,
         user: &Credentials,
-        what: NameIn<'_>,
-        needs: NeedsKeeping<'_>,
+        entry: NameIn<'_>,
+        needs_pin: NeedsPin<'_>,
     ) -> Result<(DirectoryChange, Option<PinnedFile>)>;
 
     async fn rename(
@@ -380,7 +380,7 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
         user: &Credentials,
         from: NameIn<'_>,
         to: NameIn<'_>,
-        needs: NeedsKeeping<'_>,
+        needs_pin: NeedsPin<'_>,
     ) -> Result<Renamed>;
 
     /// Pins an open file, so that it stays usable if another machine unlinks it. `None` if that is unnecessary or
@@ -462,13 +462,13 @@ pub trait Volume: Any + fmt::Debug + Send + Sync {
 }
 
 /// Downcasts an object to its volume's type. [`SourceError::BadHandle`] if it belongs to another volume.
-pub fn own<T: Object>(object: &dyn Object) -> Result<&T> {
+pub fn downcast<T: Object>(object: &dyn Object) -> Result<&T> {
     let object: &dyn Any = object;
     object.downcast_ref().ok_or(SourceError::BadHandle)
 }
 
-/// As [`own`], for a shared reference.
-pub fn own_shared<T: Object>(object: &Arc<dyn Object>) -> Result<Arc<T>> {
+/// As [`downcast`], for a shared reference.
+pub fn downcast_arc<T: Object>(object: &Arc<dyn Object>) -> Result<Arc<T>> {
     let object: Arc<dyn Any + Send + Sync> = object.clone();
     object.downcast().map_err(|_| SourceError::BadHandle)
 }

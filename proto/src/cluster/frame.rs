@@ -1,6 +1,6 @@
 //! The wire format of the peer protocol, which transfers chunks between nodes.
 //!
-//! A frame is a 32-bit big-endian length followed by that many bytes of XDR, the *head*. The head of [`Answer::Data`]
+//! A frame is a 32-bit big-endian length and that many bytes of XDR, the *head*. The head of [`ReplyBody::Data`]
 //! is followed by the chunk's bytes, without padding. The connecting node sends [`Greeting::Hello`] and receives one.
 //! It then sends [`Request`]s, at most [`IN_FLIGHT_MAX`] outstanding, and receives one final [`Reply`] for each, in any
 //! order.
@@ -13,6 +13,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut, buf::Limit};
 use super::keys::{ClusterId, FileKey, NodeId, RingEpoch, Version};
 use crate::xdr::{Opaque, Reader, Writer, Xdr, XdrError, xdr_enum, xdr_struct, xdr_union};
 
+#[doc(hidden)]
+pub use crate::compat::frame::*;
+
 /// The newest supported protocol version. Version 2 adds [`PeerOp::Want`].
 pub const NEWEST: u32 = 2;
 /// The oldest supported version. Rolling upgrades need the previous version until every node has the next.
@@ -20,9 +23,9 @@ pub const OLDEST: u32 = 1;
 /// Maximum payload of one reply: a whole chunk.
 pub const PAYLOAD_MAX: u32 = 1 << 20;
 /// Maximum size of the description of how to fetch a chunk: export name, user and groups, filehandle and attributes.
-pub const HOW_MAX: usize = 4 << 10;
+pub const FILL_REQUEST_MAX: usize = 4 << 10;
 /// Maximum size of a head. [`PeerOp::Want`] takes 152 bytes plus the fetch description, and others at most 76.
-pub const HEAD_MAX: usize = HOW_MAX + 256;
+pub const HEAD_MAX: usize = FILL_REQUEST_MAX + 256;
 /// Maximum outstanding requests per connection. 128 MiB in flight is enough to saturate any network.
 pub const IN_FLIGHT_MAX: usize = 128;
 
@@ -128,7 +131,7 @@ xdr_struct! {
     pub struct Want {
         fetch: Fetch,
         /// The fetch description, in the encoding of the nodes' file requests. It is opaque to this protocol.
-        how: Opaque<HOW_MAX>,
+        how: Opaque<FILL_REQUEST_MAX>,
         /// The client call that caused the request, followed by its trace context.
         call: u64,
         trace: Opaque<64>,
@@ -153,13 +156,13 @@ xdr_struct! {
     pub struct Reply {
         /// The ID of the request.
         id: u64,
-        answer: Answer,
+        answer: ReplyBody,
     }
 }
 
 xdr_union! {
     /// The result of a request.
-    pub enum Answer {
+    pub enum ReplyBody {
         /// The requested bytes, which follow the head.
         1 => Data(Data),
         /// The chunk is not cached. The requester should try the source or the stripe owner.
@@ -258,8 +261,8 @@ impl ChunkRange {
 
     /// `None` if it is empty or ends beyond [`PAYLOAD_MAX`].
     pub fn new(offset: u32, length: u32) -> Option<Self> {
-        let within = length > 0 && u64::from(offset) + u64::from(length) <= u64::from(PAYLOAD_MAX);
-        within.then_some(Self { offset, length })
+        let is_valid = length > 0 && u64::from(offset) + u64::from(length) <= u64::from(PAYLOAD_MAX);
+        is_valid.then_some(Self { offset, length })
     }
 
     /// Returns the offset within the chunk.
@@ -298,12 +301,12 @@ impl Hello {
 /// Encodes a head with its length prefix.
 pub fn frame<T: Xdr>(head: &T) -> Bytes {
     let mut writer = Writer::with_capacity(128);
-    let place = writer.mark();
+    let mark = writer.mark();
     writer.u32(0);
     head.encode(&mut writer);
     let length = u32::try_from(writer.len() - 4).expect("frame headers are a few dozen bytes");
     debug_assert!(length as usize <= HEAD_MAX, "the frame header exceeds HEAD_MAX");
-    writer.patch_u32(place, length);
+    writer.patch_u32(mark, length);
     writer.finish().to_bytes()
 }
 
@@ -328,31 +331,31 @@ pub fn take_head<T: Xdr>(input: &mut BytesMut) -> Result<Option<T>, FrameError> 
 /// A payload that is being received, either into its own buffer or to be discarded.
 #[derive(Debug)]
 pub struct Payload {
-    kept: Option<Vec<u8>>,
+    buffer: Option<Vec<u8>>,
     left: usize,
 }
 
 impl Payload {
     /// Receives a payload into a new buffer. This allocates `length` bytes, so use it only for requested data.
-    pub fn keep(length: PayloadLength) -> Self {
-        Self::keep_in(Vec::with_capacity(length.bytes()), length)
+    pub fn receive(length: PayloadLength) -> Self {
+        Self::receive_into(Vec::with_capacity(length.bytes()), length)
     }
 
-    /// Like [`Payload::keep`], but appends to `buffer`.
-    pub fn keep_in(buffer: Vec<u8>, length: PayloadLength) -> Self {
-        Self { kept: Some(buffer), left: length.bytes() }
+    /// Like [`Payload::receive`], but appends to `buffer`.
+    pub fn receive_into(buffer: Vec<u8>, length: PayloadLength) -> Self {
+        Self { buffer: Some(buffer), left: length.bytes() }
     }
 
     /// Discards a payload that is no longer wanted.
     pub fn skip(length: PayloadLength) -> Self {
-        Self { kept: None, left: length.bytes() }
+        Self { buffer: None, left: length.bytes() }
     }
 
     /// Consumes payload bytes from the front of `input`. Returns whether the payload is complete.
     pub fn take(&mut self, input: &mut BytesMut) -> bool {
         let count = self.left.min(input.len());
-        if let Some(kept) = &mut self.kept {
-            kept.extend_from_slice(&input[..count]);
+        if let Some(buffer) = &mut self.buffer {
+            buffer.extend_from_slice(&input[..count]);
         }
         input.advance(count);
         self.left -= count;
@@ -360,12 +363,12 @@ impl Payload {
     }
 
     /// Returns the buffer to read the remaining bytes into directly, or `None` if the payload is skipped or complete.
-    pub fn room(&mut self) -> Option<Limit<&mut Vec<u8>>> {
+    pub fn unfilled(&mut self) -> Option<Limit<&mut Vec<u8>>> {
         let left = self.left;
-        self.kept.as_mut().filter(|_| left > 0).map(|kept| kept.limit(left))
+        self.buffer.as_mut().filter(|_| left > 0).map(|buffer| buffer.limit(left))
     }
 
-    /// Records that `count` bytes were written to [`Payload::room`]. Returns whether the payload is complete.
+    /// Records that `count` bytes were written to [`Payload::unfilled`]. Returns whether the payload is complete.
     pub fn filled(&mut self, count: usize) -> bool {
         self.left = self.left.saturating_sub(count);
         self.left == 0
@@ -373,6 +376,6 @@ impl Payload {
 
     /// Returns the buffer, or `None` if the payload was skipped.
     pub fn into_buffer(self) -> Option<Vec<u8>> {
-        self.kept
+        self.buffer
     }
 }

@@ -63,12 +63,12 @@ impl FileKey {
 
 impl Version {
     /// Converts a 64-bit version ID.
-    pub fn from_content(content: u64) -> Self {
-        Self(u128::from(content).to_be_bytes())
+    pub fn from_id(id: u64) -> Self {
+        Self(u128::from(id).to_be_bytes())
     }
 
     /// Returns the version ID, if it fits in 64 bits.
-    pub fn content(self) -> Option<u64> {
+    pub fn id(self) -> Option<u64> {
         u64::try_from(u128::from_be_bytes(self.0)).ok()
     }
 }
@@ -149,8 +149,8 @@ mod tests {
         }
         assert_eq!(FileKey::from_u128(1 << 96), None);
         assert_eq!(FileKey::of_digest((5 << 96) | 7), FileKey { fsid: 0, fileid: 7 });
-        assert_eq!(Version::from_content(u64::MAX).content(), Some(u64::MAX));
-        assert_eq!(Version([1; 16]).content(), None);
+        assert_eq!(Version::from_id(u64::MAX).id(), Some(u64::MAX));
+        assert_eq!(Version([1; 16]).id(), None);
     }
 
     #[test]

@@ -83,9 +83,9 @@ impl Ring {
             return Err(RingError::TooHeavy(count));
         }
         let mut points = Vec::with_capacity(count);
-        for (place, (node, weight)) in (0_u64..).zip(&members) {
+        for (slot, (node, weight)) in (0_u64..).zip(&members) {
             let hashes = (0_u64..).take(points_of(*weight)).map(|point| point_hash(*node, point));
-            points.extend(hashes.map(|hash| (hash & !MEMBER_MASK) | place));
+            points.extend(hashes.map(|hash| (hash & !MEMBER_MASK) | slot));
         }
         points.sort_unstable();
         let (starts, shift) = index(&points);
@@ -118,18 +118,18 @@ impl Ring {
 
     /// Returns the stripe owner, which fetches the stripe from the source.
     pub fn stripe_owner(&self, key: FileKey, stripe: Stripe) -> NodeId {
-        self.node_at(self.place(position(key, stripe)))
+        self.node_at(self.point_index(position(key, stripe)))
     }
 
     /// Returns the stripe's preference list: its owner, then each member that would own it without those before.
     pub fn preference(&self, key: FileKey, stripe: Stripe) -> impl Iterator<Item = NodeId> {
-        let first = self.place(position(key, stripe));
+        let first = self.point_index(position(key, stripe));
         let (mut seen, mut left) = (vec![false; self.members.len()], self.members.len());
         let around = self.points[first..].iter().chain(&self.points[..first]);
         let mut around = around.map(|point| member(*point));
         std::iter::from_fn(move || {
             left = left.checked_sub(1)?;
-            let next = around.find(|place| !std::mem::replace(&mut seen[*place], true))?;
+            let next = around.find(|slot| !std::mem::replace(&mut seen[*slot], true))?;
             Some(self.members[next].0)
         })
     }
@@ -155,27 +155,27 @@ impl Ring {
     }
 
     /// Returns the index of the first point at or after `position`, wrapping around at the end.
-    fn place(&self, position: u64) -> usize {
+    fn point_index(&self, position: u64) -> usize {
         let bucket = usize::try_from(position >> self.shift).expect("there are at most 2^23 buckets");
         let start = self.starts[bucket] as usize;
-        let ahead = self.points[start..].iter().take_while(|point| **point < position).count();
-        let place = start + ahead;
-        if place == self.points.len() { 0 } else { place }
+        let skipped = self.points[start..].iter().take_while(|point| **point < position).count();
+        let slot = start + skipped;
+        if slot == self.points.len() { 0 } else { slot }
     }
 
-    fn node_at(&self, place: usize) -> NodeId {
-        self.members[member(self.points[place])].0
+    fn node_at(&self, slot: usize) -> NodeId {
+        self.members[member(self.points[slot])].0
     }
 
     /// Returns the length and owner of each arc. The whole ring has length 2⁴⁸.
     fn arcs(&self) -> impl Iterator<Item = (u64, NodeId)> {
         let last = self.points.last().map_or(0, |point| point >> MEMBER_BITS);
         let before = std::iter::once(last).chain(self.points.iter().map(|point| point >> MEMBER_BITS));
-        self.points.iter().zip(before).enumerate().map(|(place, (point, before))| {
+        self.points.iter().zip(before).enumerate().map(|(slot, (point, before))| {
             let length = (point >> MEMBER_BITS).wrapping_sub(before) & (u64::MAX >> MEMBER_BITS);
             // A single point owns the whole ring, although the subtraction yields zero.
             let whole = self.points.len() == 1;
-            (if whole { 1 << (64 - MEMBER_BITS) } else { length }, self.node_at(place))
+            (if whole { 1 << (64 - MEMBER_BITS) } else { length }, self.node_at(slot))
         })
     }
 }
@@ -190,7 +190,7 @@ pub fn moved(old: &Ring, new: &Ring) -> f64 {
     cuts.sort_unstable();
     cuts.dedup();
     let length = |from: u64, to: u64| (to.wrapping_sub(from) >> MEMBER_BITS) as f64;
-    let other = |at: u64| old.node_at(old.place(at)) != new.node_at(new.place(at));
+    let other = |at: u64| old.node_at(old.point_index(at)) != new.node_at(new.point_index(at));
     let (Some(first), Some(last)) = (cuts.first(), cuts.last()) else { return 0.0 };
     let inner = cuts.windows(2).filter(|pair| other(pair[1])).map(|pair| length(pair[0], pair[1])).sum::<f64>();
     let around = if other(*first) { CIRCLE - length(*first, *last) } else { 0.0 };
@@ -227,12 +227,12 @@ fn index(points: &[u64]) -> (Vec<u32>, u32) {
     let bits = points.len().next_power_of_two().trailing_zeros().max(1);
     let shift = u64::BITS - bits;
     let mut starts = Vec::with_capacity(1 << bits);
-    let mut place = 0;
+    let mut slot = 0;
     for row in 0..1_u64 << bits {
-        while points.get(place).is_some_and(|point| point >> shift < row) {
-            place += 1;
+        while points.get(slot).is_some_and(|point| point >> shift < row) {
+            slot += 1;
         }
-        starts.push(u32::try_from(place).expect("at most POINTS_MAX"));
+        starts.push(u32::try_from(slot).expect("at most POINTS_MAX"));
     }
     (starts, shift)
 }
@@ -288,11 +288,11 @@ mod tests {
 
         #[test]
         fn owners_and_successors_are_those_of_consistent_hash_as_nodes_come_and_go(
-            begins in collection::btree_map(1_u64..40, 1_u32..8, 1..8),
+            initial in collection::btree_map(1_u64..40, 1_u32..8, 1..8),
             changes in collection::vec((1_u64..40, 1_u32..8), 0..6),
             keys in collection::vec((0_u32..4, any::<u64>(), 0_u32..3), 64),
         ) {
-            let mut nodes = begins;
+            let mut nodes = initial;
             for change in std::iter::once(None).chain(changes.into_iter().map(Some)) {
                 if let Some((node, weight)) = change
                     && nodes.remove(&node).is_none()
@@ -307,12 +307,12 @@ mod tests {
                     prop_assert!(members.is_empty());
                     continue;
                 };
-                let theirs = members.iter().map(|(node, weight)| Node::new(node.0).quantity(points_of(*weight)));
-                let theirs = StaticHashRing::new(OurHashes, theirs);
+                let reference = members.iter().map(|(node, weight)| Node::new(node.0).quantity(points_of(*weight)));
+                let reference = StaticHashRing::new(OurHashes, reference);
                 for (fsid, fileid, stripe) in &keys {
                     let (key, stripe) = (FileKey { fsid: *fsid, fileid: *fileid }, Stripe(*stripe));
                     let ours: Vec<u64> = ring.preference(key, stripe).map(|node| node.0).collect();
-                    let expected: Vec<u64> = theirs.calc_candidates(&position(key, stripe)).map(|node| node.key).collect();
+                    let expected: Vec<u64> = reference.calc_candidates(&position(key, stripe)).map(|node| node.key).collect();
                     prop_assert_eq!(ours, expected);
                 }
             }

@@ -12,10 +12,13 @@ mod status;
 mod types;
 
 pub use attributes::{DeviceNumbers, Fattr, Sattr, SetTime, WccAttr, WccData};
-pub use procedure::{Answer, Procedure, call_record};
+pub use procedure::{Procedure, ProcedureResult, call_record};
 pub use procedures::*;
 pub use status::{Failed, Outcome, Status};
 pub use types::*;
+
+#[doc(hidden)]
+pub use crate::compat::nfs3::*;
 
 pub const PROGRAM: u32 = 100_003;
 pub const VERSION: u32 = 3;

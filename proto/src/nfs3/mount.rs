@@ -37,7 +37,7 @@ xdr_struct! {
 
 pub type Mounts = Chain<Mount>;
 
-impl super::Answer for Mounts {}
+impl super::ProcedureResult for Mounts {}
 
 xdr_struct! {
     /// `exportnode`: a path and the groups that may mount it. An empty list means no restriction.
@@ -46,4 +46,4 @@ xdr_struct! {
 
 pub type Exports = Chain<ExportNode>;
 
-impl super::Answer for Exports {}
+impl super::ProcedureResult for Exports {}

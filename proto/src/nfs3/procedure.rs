@@ -16,22 +16,22 @@ pub trait Procedure {
     const NAME: &'static str;
     /// The type of the arguments.
     type Arguments: Xdr + Send + Sync;
-    type Reply: Answer + Send;
+    type Reply: ProcedureResult + Send;
 }
 
 /// The result of a procedure.
-pub trait Answer: Xdr {
+pub trait ProcedureResult: Xdr {
     /// Returns the result's status, or [`Status::Ok`] if it has none.
     fn status(&self) -> Status {
         Status::Ok
     }
 }
 
-impl Answer for () {}
-impl Answer for u32 {}
-impl Answer for bool {}
+impl ProcedureResult for () {}
+impl ProcedureResult for u32 {}
+impl ProcedureResult for bool {}
 
-impl<T: Xdr, F: Xdr> Answer for Outcome<T, F> {
+impl<T: Xdr, F: Xdr> ProcedureResult for Outcome<T, F> {
     fn status(&self) -> Status {
         self.as_ref().err().map_or(Status::Ok, |failed| failed.status)
     }

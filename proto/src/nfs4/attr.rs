@@ -14,11 +14,11 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Hash)]
 pub struct Bitmap {
     words: [u32; BITMAP_WORDS],
-    beyond: bool,
+    overflow: bool,
 }
 
 impl Bitmap {
-    pub const EMPTY: Self = Self { words: [0; BITMAP_WORDS], beyond: false };
+    pub const EMPTY: Self = Self { words: [0; BITMAP_WORDS], overflow: false };
 
     /// The bits of `attrs`.
     pub const fn of(attrs: &[Attr]) -> Self {
@@ -33,7 +33,7 @@ impl Bitmap {
     }
 
     /// The attributes that the Linux client routinely requests.
-    pub const OF_LINUX: Self = Self::of(&[
+    pub const LINUX_DEFAULT: Self = Self::of(&[
         Attr::Type,
         Attr::Change,
         Attr::Size,
@@ -58,7 +58,7 @@ impl Bitmap {
             words[i] |= other.words[i];
             i += 1;
         }
-        Self { words, beyond: self.beyond || other.beyond }
+        Self { words, overflow: self.overflow || other.overflow }
     }
 
     /// Returns the bits of `self` that are not in `other`.
@@ -68,7 +68,7 @@ impl Bitmap {
             words[i] &= !other.words[i];
             i += 1;
         }
-        Self { words, beyond: self.beyond }
+        Self { words, overflow: self.overflow }
     }
 
     /// Whether `number` is set.
@@ -95,7 +95,7 @@ impl Bitmap {
 
     /// Returns the number of words in the encoding, excluding the length.
     pub fn encoded_words(&self) -> usize {
-        if self.beyond {
+        if self.overflow {
             return BITMAP_WORDS + 1;
         }
         BITMAP_WORDS - self.words.iter().rev().take_while(|word| **word == 0).count()
@@ -110,19 +110,19 @@ impl Bitmap {
     pub fn intersection(&self, other: &Self) -> Self {
         let mut words = self.words;
         words.iter_mut().zip(other.words).for_each(|(word, other)| *word &= other);
-        Self { words, beyond: self.beyond && other.beyond }
+        Self { words, overflow: self.overflow && other.overflow }
     }
 
     /// Bits in either.
     pub fn union(&self, other: &Self) -> Self {
         let mut words = self.words;
         words.iter_mut().zip(other.words).for_each(|(word, other)| *word |= other);
-        Self { words, beyond: self.beyond || other.beyond }
+        Self { words, overflow: self.overflow || other.overflow }
     }
 
     /// Whether every set bit is also set in `other`. Always `false` if a bit beyond the stored words is set.
     pub fn is_subset_of(&self, other: &Self) -> bool {
-        !self.beyond && self.words.iter().zip(other.words).all(|(word, other)| word & !other == 0)
+        !self.overflow && self.words.iter().zip(other.words).all(|(word, other)| word & !other == 0)
     }
 
     /// Whether no bit is set.
@@ -148,8 +148,8 @@ impl Xdr for Bitmap {
         for index in 0..reader.length(BITMAP_WORDS_MAX)? {
             let word = reader.u32()?;
             match bitmap.words.get_mut(index) {
-                Some(place) => *place = word,
-                None => bitmap.beyond |= word != 0,
+                Some(slot) => *slot = word,
+                None => bitmap.overflow |= word != 0,
             }
         }
         Ok(bitmap)
@@ -175,15 +175,15 @@ pub enum Principal {
     Name(Opaque<OPAQUE_LIMIT>),
 }
 
-/// Formats `number` in decimal, using `room` as the buffer.
-pub fn digits(number: u32, room: &mut [u8; 10]) -> &[u8] {
-    let (mut rest, mut start) = (number, room.len());
+/// Formats `number` in decimal, using `buffer` as the buffer.
+pub fn digits(number: u32, buffer: &mut [u8; 10]) -> &[u8] {
+    let (mut rest, mut start) = (number, buffer.len());
     loop {
         start -= 1;
-        room[start] = b'0' + (rest % 10) as u8;
+        buffer[start] = b'0' + (rest % 10) as u8;
         rest /= 10;
         if rest == 0 {
-            return &room[start..];
+            return &buffer[start..];
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::Vouched;
+use super::RelayedIdentity;
 use crate::{
     limits::{AUTH_BODY_MAX, AUTH_SYS_GROUPS_MAX},
     xdr::{List, Opaque, Reader, Writer, Xdr, XdrError, xdr_struct},
@@ -45,7 +45,7 @@ pub enum Credential {
     None,
     Sys(AuthSys),
     /// An identity that another node has authenticated.
-    Vouched(Vouched),
+    Vouched(RelayedIdentity),
     /// Any other flavour, with its undecoded body.
     Other(AuthFlavor, Bytes),
 }
@@ -65,7 +65,7 @@ impl Credential {
     pub fn user(&self) -> Option<(u32, u32, &[u32])> {
         match self {
             Self::Sys(sys) => Some((sys.uid, sys.gid, &sys.groups)),
-            Self::Vouched(vouched) => vouched.user.as_ref().map(|user| (user.uid, user.gid, &*user.groups)),
+            Self::Vouched(identity) => identity.user.as_ref().map(|user| (user.uid, user.gid, &*user.groups)),
             Self::None | Self::Other(..) => None,
         }
     }
@@ -77,16 +77,17 @@ impl Xdr for Credential {
         match self {
             Self::None => writer.opaque(&[]),
             Self::Sys(sys) => writer.opaque(&sys.to_bytes()),
-            Self::Vouched(vouched) => writer.opaque(&vouched.to_bytes()),
+            Self::Vouched(identity) => writer.opaque(&identity.to_bytes()),
             Self::Other(_, body) => writer.opaque(body),
         }
     }
 
     fn decode(reader: &mut Reader) -> Result<Self, XdrError> {
         let flavor = AuthFlavor(reader.u32()?);
-        let body = reader.opaque(if flavor == AuthFlavor::VOUCHED { Vouched::BYTES_MAX } else { AUTH_BODY_MAX })?;
+        let body =
+            reader.opaque(if flavor == AuthFlavor::VOUCHED { RelayedIdentity::BYTES_MAX } else { AUTH_BODY_MAX })?;
         match flavor {
-            AuthFlavor::VOUCHED => Vouched::from_bytes(body).map(Self::Vouched),
+            AuthFlavor::VOUCHED => RelayedIdentity::from_bytes(body).map(Self::Vouched),
             AuthFlavor::NONE => Ok(Self::None),
             AuthFlavor::SYS => AuthSys::from_bytes(body).map(Self::Sys),
             _ => Ok(Self::Other(flavor, body)),

@@ -45,7 +45,7 @@ impl GssCredential {
     pub fn service(&self) -> Option<GssService> {
         [GssService::None, GssService::Integrity, GssService::Privacy]
             .into_iter()
-            .find(|one| *one as u32 == self.service)
+            .find(|service| *service as u32 == self.service)
     }
 }
 
@@ -88,7 +88,7 @@ xdr_struct! {
 
 xdr_struct! {
     /// An identity that one node has authenticated and relays to a peer. It must not be trusted from a client.
-    pub struct Vouched {
+    pub struct RelayedIdentity {
         service: GssService,
         /// The Kerberos principal, such as `ann@FARM.EXAMPLE`.
         principal: Opaque<OPAQUE_LIMIT>,
@@ -97,7 +97,7 @@ xdr_struct! {
     }
 }
 
-impl Vouched {
+impl RelayedIdentity {
     /// Maximum encoded size.
     pub(super) const BYTES_MAX: usize = 4 * (7 + GSS_GROUPS_MAX) + OPAQUE_LIMIT;
 }

@@ -180,7 +180,7 @@ impl ReplyHeader {
     }
 
     /// Encodes a complete reply to the call `xid`, without results.
-    pub fn alone(self, xid: u32) -> Encoded {
+    pub fn without_results(self, xid: u32) -> Encoded {
         let mut writer = Writer::with_capacity(32);
         self.encode(xid, &mut writer);
         writer.finish()
@@ -191,7 +191,7 @@ impl ReplyHeader {
 pub const STARTTLS: &[u8] = b"STARTTLS";
 
 /// Encodes the STARTTLS reply, after which the TLS handshake begins.
-pub fn begin_tls(xid: u32) -> Encoded {
+pub fn starttls_reply(xid: u32) -> Encoded {
     let mut writer = Writer::with_capacity(32);
     writer.u32(xid);
     MessageType::Reply.encode(&mut writer);
@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn starttls_reply_matches_rfc_9289() {
-        let bytes = begin_tls(9).to_bytes();
+        let bytes = starttls_reply(9).to_bytes();
         let words = [9, 1, 0, 0, 8].map(u32::to_be_bytes).concat();
         assert_eq!(bytes[..], [&words[..], b"STARTTLS", &[0; 4]].concat());
         assert_eq!(Reply::decode(Reader::new(bytes)).unwrap().header, ReplyHeader::Accepted(AcceptStatus::Success));

@@ -6,11 +6,14 @@ mod message;
 mod record;
 
 pub use auth::{AuthFlavor, AuthSys, Credential};
-pub use gss::{GSS_SEQUENCE_MAX, GssCredential, GssInitResult, GssProcedure, GssService, GssUser, Vouched};
+pub use gss::{GSS_SEQUENCE_MAX, GssCredential, GssInitResult, GssProcedure, GssService, GssUser, RelayedIdentity};
 pub use message::{
-    AcceptStatus, AuthStatus, Call, CallHeader, MessageType, Reply, ReplyHeader, RpcError, STARTTLS, begin_tls,
+    AcceptStatus, AuthStatus, Call, CallHeader, MessageType, Reply, ReplyHeader, RpcError, STARTTLS, starttls_reply,
 };
 pub use record::{RecordError, RecordReader, marker};
+
+#[doc(hidden)]
+pub use crate::compat::rpc::*;
 
 /// The only supported RPC version.
 pub const RPC_VERSION: u32 = 2;

@@ -82,12 +82,12 @@ impl RecordReader {
         }
     }
 
-    /// Reserves space in `input` for the rest of the first fragment and normally `ahead` further bytes. A large
+    /// Reserves space in `input` for the rest of the first fragment and normally `extra` further bytes. A large
     /// fragment is not reallocated just for those further bytes.
-    pub fn make_room(&self, input: &mut BytesMut, ahead: usize) {
+    pub fn reserve(&self, input: &mut BytesMut, extra: usize) {
         let missing = self.missing(input);
-        if input.len() < ahead || input.capacity() - input.len() < missing.max(1) {
-            input.reserve(if missing > ahead { missing + ahead } else { ahead });
+        if input.len() < extra || input.capacity() - input.len() < missing.max(1) {
+            input.reserve(if missing > extra { missing + extra } else { extra });
         }
     }
 
@@ -138,12 +138,12 @@ mod tests {
         let whole = stream(&[(&[7; 10_000], true)]);
         for step in [4, 9, 99, 100] {
             let (mut reader, mut input) = (RecordReader::new(10_000), BytesMut::from(&whole[..step]));
-            reader.make_room(&mut input, 100);
-            let room = (input.as_ptr(), input.capacity());
+            reader.reserve(&mut input, 100);
+            let allocation = (input.as_ptr(), input.capacity());
             for piece in whole[step..].chunks(step) {
-                reader.make_room(&mut input, 100);
+                reader.reserve(&mut input, 100);
                 input.extend_from_slice(piece);
-                assert_eq!((input.as_ptr(), input.capacity()), room, "step {step}");
+                assert_eq!((input.as_ptr(), input.capacity()), allocation, "step {step}");
             }
             assert_eq!(reader.next_record(&mut input).unwrap().unwrap(), whole[4..]);
         }
@@ -157,8 +157,8 @@ mod tests {
         let result = reader.next_record(&mut stream(&[(b"123", false), (b"45", true)]));
         assert_eq!(result, Err(RecordError::TooLong { length: 5, max: 4 }));
         let mut reader = RecordReader::new(4);
-        let drip: Vec<_> = (0..FRAGMENTS_MAX).map(|_| (&b""[..], false)).collect();
-        assert_eq!(reader.next_record(&mut stream(&drip)), Err(RecordError::TooManyFragments));
+        let fragments: Vec<_> = (0..FRAGMENTS_MAX).map(|_| (&b""[..], false)).collect();
+        assert_eq!(reader.next_record(&mut stream(&fragments)), Err(RecordError::TooManyFragments));
     }
 
     #[test]

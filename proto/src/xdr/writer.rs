@@ -69,13 +69,13 @@ impl Encoded {
     }
 
     /// Replaces the first `replaced` bytes with `head`, which may have a different length.
-    pub fn behind(self, head: Encoded, replaced: usize) -> Self {
+    pub fn replace_prefix(self, head: Encoded, replaced: usize) -> Self {
         let (mut left, mut segments, length) = (replaced, head.segments, head.length + self.length - replaced);
         for segment in self.segments {
-            let gone = left.min(segment.len());
-            left -= gone;
-            if gone < segment.len() {
-                segments.push(segment.slice(gone..));
+            let skipped = left.min(segment.len());
+            left -= skipped;
+            if skipped < segment.len() {
+                segments.push(segment.slice(skipped..));
             }
         }
         Self { segments, length }
@@ -193,8 +193,8 @@ impl Writer {
     /// Overwrites the 32-bit integer written right after `mark`.
     #[inline]
     pub fn patch_u32(&mut self, mark: Mark, value: u32) {
-        if let Some(place) = self.buffer.get_mut(mark.buffer..mark.buffer + 4) {
-            place.copy_from_slice(&value.to_be_bytes());
+        if let Some(word) = self.buffer.get_mut(mark.buffer..mark.buffer + 4) {
+            word.copy_from_slice(&value.to_be_bytes());
         }
     }
 
@@ -210,11 +210,11 @@ impl Writer {
             return Encoded { segments: vec![self.buffer.freeze()], length };
         }
         let mut segments = Vec::with_capacity(self.payloads.len() * 2 + 1);
-        let mut taken = 0;
-        for (place, payload) in self.payloads {
-            segments.push(self.buffer.split_to(place - taken).freeze());
+        let mut consumed = 0;
+        for (offset, payload) in self.payloads {
+            segments.push(self.buffer.split_to(offset - consumed).freeze());
             segments.push(payload);
-            taken = place;
+            consumed = offset;
         }
         if !self.buffer.is_empty() {
             segments.push(self.buffer.freeze());

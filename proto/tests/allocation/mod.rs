@@ -11,13 +11,13 @@ static COUNTING: Counting = Counting;
 struct Counting;
 
 thread_local! {
-    static HELD: Cell<isize> = const { Cell::new(0) };
+    static ALLOCATED: Cell<isize> = const { Cell::new(0) };
     static PEAK: Cell<isize> = const { Cell::new(0) };
 }
 
 /// Runs `work` and returns its result and its peak additional allocation in bytes.
 pub fn peak_of<T>(work: impl FnOnce() -> T) -> (T, usize) {
-    HELD.set(0);
+    ALLOCATED.set(0);
     PEAK.set(0);
     let result = work();
     (result, PEAK.get().unsigned_abs())
@@ -25,9 +25,9 @@ pub fn peak_of<T>(work: impl FnOnce() -> T) -> (T, usize) {
 
 fn count(change: isize) {
     // The counters are unavailable during thread exit, when they are no longer needed.
-    let _ = HELD.try_with(|held| {
-        held.set(held.get() + change);
-        PEAK.with(|peak| peak.set(peak.get().max(held.get())));
+    let _ = ALLOCATED.try_with(|allocated| {
+        allocated.set(allocated.get() + change);
+        PEAK.with(|peak| peak.set(peak.get().max(allocated.get())));
     });
 }
 
@@ -39,9 +39,9 @@ unsafe impl GlobalAlloc for Counting {
         unsafe { System.alloc(layout) }
     }
 
-    unsafe fn dealloc(&self, place: *mut u8, layout: Layout) {
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
         count(-layout.size().cast_signed());
         // SAFETY: the caller upholds the contract of `GlobalAlloc::dealloc`.
-        unsafe { System.dealloc(place, layout) }
+        unsafe { System.dealloc(pointer, layout) }
     }
 }

@@ -18,7 +18,7 @@ use forebay_proto::{
         callback::{CallbackHeader, CallbackOp, CallbackReply},
         ops::{backchannel_ctl::CallbackSecurity, copy::SourceServer, read_plus::ReadPlusContent, secinfo::SecInfo},
     },
-    rpc::{Call, Credential, GssCredential, GssInitResult, RecordError, RecordReader, Reply, Vouched, marker},
+    rpc::{Call, Credential, GssCredential, GssInitResult, RecordError, RecordReader, RelayedIdentity, Reply, marker},
     xdr::{List, Opaque, Reader, Writer, Xdr},
 };
 
@@ -47,19 +47,19 @@ pub fn record_reader(data: &[u8]) {
     let Some((&step, stream)) = data.split_first() else { return };
     // A small limit, so that short inputs reach it.
     for max in [64, RECORD_MAX] {
-        let at_once = cut(stream, stream.len().max(1), max);
-        let in_pieces = cut(stream, usize::from(step).max(1), max);
+        let at_once = split_records(stream, stream.len().max(1), max);
+        let in_pieces = split_records(stream, usize::from(step).max(1), max);
         assert_eq!(at_once, in_pieces);
         for record in &at_once.0 {
             assert!(record.len() <= max as usize);
-            let mut again = marker(record.len()).to_vec();
-            again.extend_from_slice(record);
-            assert_eq!(cut(&again, again.len(), max), (vec![record.clone()], None));
+            let mut encoded = marker(record.len()).to_vec();
+            encoded.extend_from_slice(record);
+            assert_eq!(split_records(&encoded, encoded.len(), max), (vec![record.clone()], None));
         }
     }
 }
 
-fn cut(stream: &[u8], step: usize, max: u32) -> (Vec<Bytes>, Option<RecordError>) {
+fn split_records(stream: &[u8], step: usize, max: u32) -> (Vec<Bytes>, Option<RecordError>) {
     let (mut reader, mut input, mut records) = (RecordReader::new(max), BytesMut::new(), Vec::new());
     for piece in stream.chunks(step) {
         input.extend_from_slice(piece);
@@ -81,8 +81,8 @@ pub fn rpc_call(data: &[u8]) {
     let mut writer = Writer::new();
     call.header.encode(&mut writer);
     writer.raw(&call.arguments.rest());
-    let again = Call::decode(Reader::new(writer.finish().to_bytes())).expect("what was decoded encodes");
-    assert_eq!((&again.header, again.arguments.rest()), (&call.header, call.arguments.rest()));
+    let decoded = Call::decode(Reader::new(writer.finish().to_bytes())).expect("what was decoded encodes");
+    assert_eq!((&decoded.header, decoded.arguments.rest()), (&call.header, call.arguments.rest()));
 }
 
 /// A reply header round-trips, and the remaining bytes are its results.
@@ -91,8 +91,8 @@ pub fn rpc_reply(data: &[u8]) {
     let mut writer = Writer::new();
     reply.header.encode(reply.xid, &mut writer);
     writer.raw(&reply.results.rest());
-    let again = Reply::decode(Reader::new(writer.finish().to_bytes())).expect("what was decoded encodes");
-    assert_eq!((again.xid, again.header, again.results.rest()), (reply.xid, reply.header, reply.results.rest()));
+    let decoded = Reply::decode(Reader::new(writer.finish().to_bytes())).expect("what was decoded encodes");
+    assert_eq!((decoded.xid, decoded.header, decoded.results.rest()), (reply.xid, reply.header, reply.results.rest()));
 }
 
 /// RPCSEC_GSS structures round-trip. The first byte selects the type.
@@ -101,7 +101,7 @@ pub fn gss(data: &[u8]) {
     match pick % 3 {
         0 => decodes_to_itself::<GssCredential>(data),
         1 => decodes_to_itself::<GssInitResult>(data),
-        _ => decodes_to_itself::<Vouched>(data),
+        _ => decodes_to_itself::<RelayedIdentity>(data),
     }
 }
 
@@ -111,8 +111,8 @@ pub fn compound_arguments(data: &[u8]) {
     let Ok(header) = CompoundHeader::decode(&mut input) else { return };
     identity(&header);
     for _ in 0..header.operations {
-        let mut ahead = input.clone();
-        if !ahead.u32().is_ok_and(|number| OpNumber::from_number(number).is_some()) {
+        let mut peek = input.clone();
+        if !peek.u32().is_ok_and(|number| OpNumber::from_number(number).is_some()) {
             return;
         }
         let Ok(op) = Op::decode(&mut input) else { return };
@@ -148,9 +148,9 @@ pub fn attributes(data: &[u8]) {
     identity(&fattr);
     let Ok(attributes) = Attributes::from_fattr(&fattr) else { return };
     assert_eq!(attributes.mask(), fattr.mask, "every bit has its value");
-    let again = attributes.to_fattr(&Attributes::NAMED);
-    assert_eq!(again.mask, fattr.mask);
-    assert_eq!(Attributes::from_fattr(&again).as_ref(), Ok(&attributes));
+    let encoded = attributes.to_fattr(&Attributes::NAMED);
+    assert_eq!(encoded.mask, fattr.mask);
+    assert_eq!(Attributes::from_fattr(&encoded).as_ref(), Ok(&attributes));
 }
 
 /// Counted lists and optional items of every element type that occurs. The first byte picks the type.
@@ -260,9 +260,9 @@ fn decodes_to_itself<T: Xdr + PartialEq + std::fmt::Debug>(data: &[u8]) {
 fn identity<T: Xdr + PartialEq + std::fmt::Debug>(value: &T) {
     let bytes = value.to_bytes();
     assert!(bytes.len().is_multiple_of(4), "XDR comes in words");
-    let again = T::from_bytes(bytes.clone()).expect("what was decoded encodes");
-    assert_eq!(&again, value);
-    assert_eq!(again.to_bytes(), bytes);
+    let decoded = T::from_bytes(bytes.clone()).expect("what was decoded encodes");
+    assert_eq!(&decoded, value);
+    assert_eq!(decoded.to_bytes(), bytes);
 }
 
 fn reader(data: &[u8]) -> Reader {

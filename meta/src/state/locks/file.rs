@@ -14,7 +14,7 @@ use super::{
 
 /// The access and deny modes of a share reservation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Shared {
+pub(super) struct ShareMode {
     pub access: u8,
     pub deny: u8,
 }
@@ -26,28 +26,28 @@ pub(super) struct Waiter {
     pub exclusive: bool,
     /// Position in the file's queue. It increases with each new waiter.
     pub number: u64,
-    pub asked_ms: u64,
+    pub polled_ms: u64,
     /// The interval between the waiter's last two requests.
-    pub pause_ms: u64,
+    pub interval_ms: u64,
 }
 
 /// Maximum length of a file's queue. Further lock-owners still poll, but are not served in order.
 const WAITERS_MAX: usize = 64;
 /// The initial polling interval of a Linux client.
-const FIRST_PAUSE_MS: u64 = 1_000;
+const INITIAL_POLL_MS: u64 = 1_000;
 /// A waiting client polls at least every 30 s. After twice that time, it is assumed to have given up.
-const PATIENCE_MAX_MS: u64 = 60_000;
+const WAITER_TIMEOUT_MAX_MS: u64 = 60_000;
 
 /// A requesting state owner, with the client IDs that its client had before server restarts.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asker<'a> {
+pub(super) struct Requester<'a> {
     pub owner: &'a StateOwner,
-    pub before: &'a [u64],
+    pub former_ids: &'a [u64],
 }
 
-impl Asker<'_> {
-    fn is(self, other: &StateOwner) -> bool {
-        other == self.owner || (other.name == self.owner.name && self.before.contains(&other.clientid))
+impl Requester<'_> {
+    fn matches(self, other: &StateOwner) -> bool {
+        other == self.owner || (other.name == self.owner.name && self.former_ids.contains(&other.clientid))
     }
 }
 
@@ -55,65 +55,77 @@ impl Asker<'_> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileLocks {
     pub(super) ranges: BTreeMap<StateOwner, Pieces>,
-    pub(super) shares: BTreeMap<StateOwner, Shared>,
+    pub(super) shares: BTreeMap<StateOwner, ShareMode>,
     pub(super) waiters: Vec<(StateOwner, Waiter)>,
 }
 
 impl FileLocks {
     /// Returns the byte-range locks, ordered by lock-owner.
     pub fn ranges(&self) -> impl Iterator<Item = ByteRangeLock> {
-        self.ranges.iter().flat_map(|(owner, pieces)| pieces.iter().map(|piece| held(owner, piece)))
+        self.ranges.iter().flat_map(|(owner, pieces)| pieces.iter().map(|piece| to_lock(owner, piece)))
     }
 
     /// Returns the share reservations, ordered by open-owner.
     pub fn shares(&self) -> impl Iterator<Item = Share> {
-        self.shares.iter().map(|(owner, shared)| share(owner, *shared))
+        self.shares.iter().map(|(owner, mode)| to_share(owner, *mode))
     }
 
-    pub(super) fn conflict(&self, asker: Asker<'_>, range: Range, exclusive: bool) -> Option<ByteRangeLock> {
-        let others = self.ranges.iter().filter(|(owner, _)| !asker.is(owner));
-        others.filter_map(|(owner, pieces)| Some(held(owner, pieces.in_the_way(range, exclusive)?))).next()
+    pub(super) fn conflict(&self, requester: Requester<'_>, range: Range, exclusive: bool) -> Option<ByteRangeLock> {
+        let others = self.ranges.iter().filter(|(owner, _)| !requester.matches(owner));
+        others.filter_map(|(owner, pieces)| Some(to_lock(owner, pieces.first_conflict(range, exclusive)?))).next()
     }
 
-    pub(super) fn share_conflict(&self, asker: Asker<'_>, wanted: Shared) -> Option<Share> {
-        let excludes = |held: Shared| held.deny & wanted.access != 0 || held.access & wanted.deny != 0;
-        let mut others = self.shares.iter().filter(|(owner, _)| !asker.is(owner));
-        others.find(|(_, held)| excludes(**held)).map(|(owner, held)| share(owner, *held))
+    pub(super) fn share_conflict(&self, requester: Requester<'_>, wanted: ShareMode) -> Option<Share> {
+        let conflicts = |held: ShareMode| held.deny & wanted.access != 0 || held.access & wanted.deny != 0;
+        let mut others = self.shares.iter().filter(|(owner, _)| !requester.matches(owner));
+        others.find(|(_, held)| conflicts(**held)).map(|(owner, held)| to_share(owner, *held))
     }
 
     /// Returns the request of an earlier, conflicting waiter that this lock would overtake.
-    pub(super) fn ahead(&self, asker: Asker<'_>, range: Range, exclusive: bool, now_ms: u64) -> Option<ByteRangeLock> {
-        let before = self.waiters.iter().take_while(|(owner, _)| !asker.is(owner));
-        let mut before = before.filter(|(_, waiter)| waiter.is_patient(now_ms));
-        let excludes = |waiter: &Waiter| waiter.range.overlaps(range) && (waiter.exclusive || exclusive);
-        let (owner, waiter) = before.find(|(_, waiter)| excludes(waiter))?;
+    pub(super) fn earlier_waiter(
+        &self,
+        requester: Requester<'_>,
+        range: Range,
+        exclusive: bool,
+        now_ms: u64,
+    ) -> Option<ByteRangeLock> {
+        let earlier = self.waiters.iter().take_while(|(owner, _)| !requester.matches(owner));
+        let mut earlier = earlier.filter(|(_, waiter)| waiter.is_polling(now_ms));
+        let conflicts = |waiter: &Waiter| waiter.range.overlaps(range) && (waiter.exclusive || exclusive);
+        let (owner, waiter) = earlier.find(|(_, waiter)| conflicts(waiter))?;
         Some(ByteRangeLock { range: waiter.range, exclusive: waiter.exclusive, owner: owner.clone() })
     }
 
     /// Returns the waiters, other than `owner`, that have stopped polling.
-    pub(super) fn impatient(&self, owner: &StateOwner, now_ms: u64) -> Vec<StateOwner> {
-        let gone = self.waiters.iter().filter(|(other, waiter)| other != owner && !waiter.is_patient(now_ms));
-        gone.map(|(owner, _)| owner.clone()).collect()
+    pub(super) fn expired_waiters(&self, owner: &StateOwner, now_ms: u64) -> Vec<StateOwner> {
+        let expired = self.waiters.iter().filter(|(other, waiter)| other != owner && !waiter.is_polling(now_ms));
+        expired.map(|(owner, _)| owner.clone()).collect()
     }
 
     /// Queues a waiter, or refreshes it without changing its position. Returns `None` if the queue is full.
-    pub(super) fn wait(&mut self, owner: &StateOwner, range: Range, exclusive: bool, now_ms: u64) -> Option<&Waiter> {
-        let fresh = |number, pause_ms| Waiter { range, exclusive, number, asked_ms: now_ms, pause_ms };
-        if let Some(place) = self.waiters.iter().position(|(other, _)| other == owner) {
-            let (_, waiter) = &mut self.waiters[place];
-            let pause_ms = now_ms.saturating_sub(waiter.asked_ms).max(FIRST_PAUSE_MS);
-            *waiter = fresh(waiter.number, pause_ms);
-            return Some(&self.waiters[place].1);
+    pub(super) fn enqueue(
+        &mut self,
+        owner: &StateOwner,
+        range: Range,
+        exclusive: bool,
+        now_ms: u64,
+    ) -> Option<&Waiter> {
+        let new_waiter = |number, interval_ms| Waiter { range, exclusive, number, polled_ms: now_ms, interval_ms };
+        if let Some(index) = self.waiters.iter().position(|(other, _)| other == owner) {
+            let (_, waiter) = &mut self.waiters[index];
+            let interval_ms = now_ms.saturating_sub(waiter.polled_ms).max(INITIAL_POLL_MS);
+            *waiter = new_waiter(waiter.number, interval_ms);
+            return Some(&self.waiters[index].1);
         }
         if self.waiters.len() >= WAITERS_MAX {
             return None;
         }
         let number = self.waiters.last().map_or(0, |(_, last)| last.number + 1);
-        self.waiters.push((owner.clone(), fresh(number, FIRST_PAUSE_MS)));
+        self.waiters.push((owner.clone(), new_waiter(number, INITIAL_POLL_MS)));
         self.waiters.last().map(|(_, waiter)| waiter)
     }
 
-    pub(super) fn forget_waiter(&mut self, owner: &StateOwner) -> bool {
+    pub(super) fn remove_waiter(&mut self, owner: &StateOwner) -> bool {
         let before = self.waiters.len();
         self.waiters.retain(|(other, _)| other != owner);
         before != self.waiters.len()
@@ -144,12 +156,12 @@ impl FileLocks {
     }
 
     /// Whether a client holds a lock or share reservation, or is waiting.
-    pub(super) fn knows(&self, clientid: u64) -> bool {
+    pub(super) fn has_client(&self, clientid: u64) -> bool {
         !self.owners(clientid).is_empty()
     }
 
     /// Whether a lock-owner is in the queue.
-    pub(super) fn waits(&self, owner: &StateOwner) -> bool {
+    pub(super) fn is_waiting(&self, owner: &StateOwner) -> bool {
         self.waiters.iter().any(|(other, _)| other == owner)
     }
 
@@ -158,18 +170,18 @@ impl FileLocks {
     }
 }
 
-fn held(owner: &StateOwner, (first, piece): (u64, Piece)) -> ByteRangeLock {
+fn to_lock(owner: &StateOwner, (first, piece): (u64, Piece)) -> ByteRangeLock {
     ByteRangeLock { range: Range { first, last: piece.last }, exclusive: piece.exclusive, owner: owner.clone() }
 }
 
-fn share(owner: &StateOwner, Shared { access, deny }: Shared) -> Share {
+fn to_share(owner: &StateOwner, ShareMode { access, deny }: ShareMode) -> Share {
     Share { owner: owner.clone(), access, deny }
 }
 
 impl Waiter {
     /// Whether the waiter is still polling. Clients double their interval, so a longer silence means it gave up.
-    fn is_patient(&self, now_ms: u64) -> bool {
-        let patience_ms = self.pause_ms.saturating_mul(2).saturating_add(FIRST_PAUSE_MS).min(PATIENCE_MAX_MS);
-        now_ms.saturating_sub(self.asked_ms) <= patience_ms
+    fn is_polling(&self, now_ms: u64) -> bool {
+        let timeout_ms = self.interval_ms.saturating_mul(2).saturating_add(INITIAL_POLL_MS).min(WAITER_TIMEOUT_MAX_MS);
+        now_ms.saturating_sub(self.polled_ms) <= timeout_ms
     }
 }

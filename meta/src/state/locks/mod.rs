@@ -18,7 +18,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use file::FileLocks;
-use file::{Asker, Shared, Waiter};
+use file::{Requester, ShareMode, Waiter};
 pub use forebay_proto::cluster::FileKey;
 use ranges::Difference;
 pub use ranges::{Piece, Pieces, Range};
@@ -109,13 +109,13 @@ impl Locks {
 
     /// Returns another lock-owner's lock that conflicts with `lock`.
     pub fn conflict(&self, file: FileKey, lock: &ByteRangeLock) -> Option<ByteRangeLock> {
-        self.file(file)?.conflict(self.asker(&lock.owner), lock.range, lock.exclusive)
+        self.file(file)?.conflict(self.requester(&lock.owner), lock.range, lock.exclusive)
     }
 
     /// Returns another open-owner's share reservation that conflicts with `share`.
     pub fn share_conflict(&self, file: FileKey, share: &Share) -> Option<Share> {
-        let wanted = Shared { access: share.access, deny: share.deny };
-        self.file(file)?.share_conflict(self.asker(&share.owner), wanted)
+        let wanted = ShareMode { access: share.access, deny: share.deny };
+        self.file(file)?.share_conflict(self.requester(&share.owner), wanted)
     }
 
     /// Whether a lock-owner holds any range of the file.
@@ -124,32 +124,32 @@ impl Locks {
     }
 
     /// Returns an open-owner's deny mode, including that reserved under its former client IDs.
-    pub fn denies(&self, file: FileKey, owner: &StateOwner) -> u8 {
+    pub fn deny_mode(&self, file: FileKey, owner: &StateOwner) -> u8 {
         let Some(locks) = self.file(file) else { return 0 };
         let of = |clientid| locks.shares.get(&StateOwner { clientid, name: owner.name.clone() });
-        let all = self.before(owner.clientid).iter().chain([&owner.clientid]);
-        all.filter_map(|clientid| of(*clientid)).fold(0, |deny, shared| deny | shared.deny)
+        let all = self.former_ids(owner.clientid).iter().chain([&owner.clientid]);
+        all.filter_map(|clientid| of(*clientid)).fold(0, |deny, mode| deny | mode.deny)
     }
 
     /// Returns the previous client ID of a client that may reclaim.
-    pub fn inherits(&self, clientid: u64) -> Option<u64> {
+    pub fn previous_clientid(&self, clientid: u64) -> Option<u64> {
         self.inherited.get(&clientid)?.last().copied()
     }
 
     /// Returns the client that may reclaim the state of the former client ID `clientid`.
-    pub fn heir(&self, clientid: u64) -> Option<u64> {
-        self.inherited.iter().find(|(_, before)| before.contains(&clientid)).map(|(&heir, _)| heir)
+    pub fn reclaimer(&self, clientid: u64) -> Option<u64> {
+        self.inherited.iter().find(|(_, former_ids)| former_ids.contains(&clientid)).map(|(&reclaimer, _)| reclaimer)
     }
 
-    fn before(&self, clientid: u64) -> &[u64] {
+    fn former_ids(&self, clientid: u64) -> &[u64] {
         self.inherited.get(&clientid).map_or(&[], Vec::as_slice)
     }
 
-    fn asker<'a>(&'a self, owner: &'a StateOwner) -> Asker<'a> {
-        Asker { owner, before: self.before(owner.clientid) }
+    fn requester<'a>(&'a self, owner: &'a StateOwner) -> Requester<'a> {
+        Requester { owner, former_ids: self.former_ids(owner.clientid) }
     }
 
-    fn room(&self, clientid: u64) -> Result<(), LockRefused> {
+    fn check_limits(&self, clientid: u64) -> Result<(), LockRefused> {
         if self.clients.get(&clientid).is_some_and(|client| client.entries + GROWTH > CLIENT_MAX) {
             return Err(LockRefused::Limit);
         }
@@ -170,34 +170,34 @@ impl Locks {
         if owner.name.0.len() > OWNER_MAX || range.first > range.last {
             return Err(LockRefused::Limit);
         }
-        let (before, room) = (self.before(owner.clientid).to_vec(), self.room(owner.clientid));
-        let asker = Asker { owner, before: &before };
+        let (former_ids, capacity) = (self.former_ids(owner.clientid).to_vec(), self.check_limits(owner.clientid));
+        let requester = Requester { owner, former_ids: &former_ids };
         let locks = self.files.entry(file).or_default();
         let mut edit = Edit { file, locks, changes, counts: Vec::new() };
-        let ahead = || waits.then(|| edit.locks.ahead(asker, range, exclusive, now_ms)).flatten();
-        let outcome = match edit.locks.conflict(asker, range, exclusive).or_else(ahead) {
+        let earlier_waiter = || waits.then(|| edit.locks.earlier_waiter(requester, range, exclusive, now_ms)).flatten();
+        let outcome = match edit.locks.conflict(requester, range, exclusive).or_else(earlier_waiter) {
             Some(held) => {
                 if waits {
-                    edit.wait(owner, range, exclusive, now_ms, room.is_ok());
+                    edit.enqueue(owner, range, exclusive, now_ms, capacity.is_ok());
                 }
                 Err(LockRefused::Held(held))
             }
-            None => room.map(|()| {
-                edit.forget_waiter(owner);
-                for &clientid in &before {
+            None => capacity.map(|()| {
+                edit.remove_waiter(owner);
+                for &clientid in &former_ids {
                     edit.set(&StateOwner { clientid, name: owner.name.clone() }, range, None);
                 }
                 edit.set(owner, range, Some(exclusive));
             }),
         };
         let counts = edit.counts;
-        self.count(file, counts);
+        self.update_counts(file, counts);
         outcome
     }
 
     pub(super) fn unlock(&mut self, file: FileKey, owner: &StateOwner, range: Range, changes: &mut Changes) {
         self.edit(file, changes, |edit| {
-            edit.forget_waiter(owner);
+            edit.remove_waiter(owner);
             edit.set(owner, range, None);
         });
     }
@@ -205,7 +205,7 @@ impl Locks {
     /// Releases all of a lock-owner's ranges in the file.
     pub(super) fn release_owner(&mut self, file: FileKey, owner: &StateOwner, changes: &mut Changes) {
         self.edit(file, changes, |edit| {
-            edit.forget_waiter(owner);
+            edit.remove_waiter(owner);
             edit.set(owner, Range { first: 0, last: u64::MAX }, None);
         });
     }
@@ -219,17 +219,17 @@ impl Locks {
         if let Some(held) = self.share_conflict(file, share) {
             return Err(LockRefused::Shared(held));
         }
-        let is_known = self.file(file).is_some_and(|locks| locks.shares.contains_key(owner));
-        if !is_known {
-            self.room(owner.clientid)?;
+        let exists = self.file(file).is_some_and(|locks| locks.shares.contains_key(owner));
+        if !exists {
+            self.check_limits(owner.clientid)?;
         }
-        let before = self.before(owner.clientid).to_vec();
+        let former_ids = self.former_ids(owner.clientid).to_vec();
         self.files.entry(file).or_default();
         self.edit(file, changes, |edit| {
-            for clientid in before {
+            for clientid in former_ids {
                 edit.share(&StateOwner { clientid, name: owner.name.clone() }, None);
             }
-            edit.share(owner, Some(Shared { access: *access, deny: *deny }));
+            edit.share(owner, Some(ShareMode { access: *access, deny: *deny }));
         });
         Ok(())
     }
@@ -241,32 +241,32 @@ impl Locks {
 
     /// Releases all of a client's locks, share reservations and waiters, including unreclaimed state.
     pub(super) fn release_client(&mut self, clientid: u64, changes: &mut Changes) {
-        self.settle(clientid, changes);
+        self.release_unreclaimed(clientid, changes);
         self.release(clientid, changes);
     }
 
-    /// Reserves the state of client ID `before` for reclaim by the client's new ID, `clientid`.
-    pub(super) fn inherit(&mut self, before: u64, clientid: u64, changes: &mut Changes) {
-        for file in self.files_of(before) {
+    /// Reserves the state of client ID `former` for reclaim by the client's new ID, `clientid`.
+    pub(super) fn inherit(&mut self, former: u64, clientid: u64, changes: &mut Changes) {
+        for file in self.files_of(former) {
             self.edit(file, changes, |edit| {
-                for owner in edit.locks.owners(before) {
-                    edit.forget_waiter(&owner);
+                for owner in edit.locks.owners(former) {
+                    edit.remove_waiter(&owner);
                 }
             });
         }
-        let mut all = self.take_inherited(before, changes).unwrap_or_default();
+        let mut all = self.take_inherited(former, changes).unwrap_or_default();
         all.retain(|clientid| self.clients.contains_key(clientid));
-        all.push(before);
+        all.push(former);
         changes.put(Table::Inherited, number_key(clientid), &all);
         self.inherited.insert(clientid, all);
     }
 
     /// Releases the state that a client has not reclaimed. Returns whether the client was entitled to reclaim.
-    pub(super) fn settle(&mut self, clientid: u64, changes: &mut Changes) -> bool {
+    pub(super) fn release_unreclaimed(&mut self, clientid: u64, changes: &mut Changes) -> bool {
         let inherited = self.take_inherited(clientid, changes);
         let may_reclaim = inherited.is_some();
-        for before in inherited.unwrap_or_default() {
-            self.release(before, changes);
+        for former in inherited.unwrap_or_default() {
+            self.release(former, changes);
         }
         may_reclaim
     }
@@ -281,7 +281,7 @@ impl Locks {
         for file in self.files_of(clientid) {
             self.edit(file, changes, |edit| {
                 for owner in edit.locks.owners(clientid) {
-                    edit.forget_waiter(&owner);
+                    edit.remove_waiter(&owner);
                     edit.share(&owner, None);
                     edit.set(&owner, Range { first: 0, last: u64::MAX }, None);
                 }
@@ -298,16 +298,16 @@ impl Locks {
         let mut edit = Edit { file, locks, changes, counts: Vec::new() };
         step(&mut edit);
         let counts = edit.counts;
-        self.count(file, counts);
+        self.update_counts(file, counts);
     }
 
     /// Updates the entry counts and the per-client file index after an edit, and drops empty records.
-    fn count(&mut self, file: FileKey, counts: Vec<(u64, isize)>) {
-        for (clientid, more) in counts {
-            self.entries = self.entries.saturating_add_signed(more);
+    fn update_counts(&mut self, file: FileKey, counts: Vec<(u64, isize)>) {
+        for (clientid, delta) in counts {
+            self.entries = self.entries.saturating_add_signed(delta);
             let client = self.clients.entry(clientid).or_default();
-            client.entries = client.entries.saturating_add_signed(more);
-            if self.files.get(&file).is_some_and(|locks| locks.knows(clientid)) {
+            client.entries = client.entries.saturating_add_signed(delta);
+            if self.files.get(&file).is_some_and(|locks| locks.has_client(clientid)) {
                 client.files.insert(file);
             } else {
                 client.files.remove(&file);
@@ -328,15 +328,15 @@ impl Locks {
                     changes.put(Table::Locks, Key::encode(file, Kind::Piece, first, owner), &piece);
                 }
             }
-            for (owner, shared) in &locks.shares {
-                changes.put(Table::Locks, Key::encode(file, Kind::Share, 0, owner), shared);
+            for (owner, mode) in &locks.shares {
+                changes.put(Table::Locks, Key::encode(file, Kind::Share, 0, owner), mode);
             }
             for (owner, waiter) in &locks.waiters {
                 changes.put(Table::Locks, Key::encode(file, Kind::Waiter, 0, owner), waiter);
             }
         }
-        for (&clientid, before) in &self.inherited {
-            changes.put(Table::Inherited, number_key(clientid), before);
+        for (&clientid, former_ids) in &self.inherited {
+            changes.put(Table::Inherited, number_key(clientid), former_ids);
         }
     }
 
@@ -354,11 +354,11 @@ impl Locks {
             Kind::Share => drop(locks.shares.insert(owner, decode_row(Table::Locks, value)?)),
             Kind::Waiter => {
                 let waiter: Waiter = decode_row(Table::Locks, value)?;
-                let place = locks.waiters.partition_point(|(_, other)| other.number < waiter.number);
-                locks.waiters.insert(place, (owner, waiter));
+                let index = locks.waiters.partition_point(|(_, other)| other.number < waiter.number);
+                locks.waiters.insert(index, (owner, waiter));
             }
         }
-        self.count(file, vec![(clientid, 1)]);
+        self.update_counts(file, vec![(clientid, 1)]);
         Ok(())
     }
 
@@ -390,44 +390,44 @@ impl Edit<'_> {
         let pieces = |locks: &FileLocks| locks.ranges.get(owner).map_or(0, ranges::Pieces::len);
         let before = pieces(self.locks);
         let difference: Difference = self.locks.set(owner, range, exclusive);
-        let more = pieces(self.locks).cast_signed() - before.cast_signed();
+        let delta = pieces(self.locks).cast_signed() - before.cast_signed();
         for (first, piece) in &difference {
             self.put(Kind::Piece, *first, owner, piece.as_ref());
         }
-        self.counts.push((owner.clientid, more));
+        self.counts.push((owner.clientid, delta));
     }
 
-    fn share(&mut self, owner: &StateOwner, shared: Option<Shared>) {
-        let before = match shared {
-            Some(shared) => self.locks.shares.insert(owner.clone(), shared),
+    fn share(&mut self, owner: &StateOwner, mode: Option<ShareMode>) {
+        let before = match mode {
+            Some(mode) => self.locks.shares.insert(owner.clone(), mode),
             None => self.locks.shares.remove(owner),
         };
-        if before == shared {
+        if before == mode {
             return;
         }
-        self.put(Kind::Share, 0, owner, shared.as_ref());
-        let more = isize::from(shared.is_some()) - isize::from(before.is_some());
-        self.counts.push((owner.clientid, more));
+        self.put(Kind::Share, 0, owner, mode.as_ref());
+        let delta = isize::from(mode.is_some()) - isize::from(before.is_some());
+        self.counts.push((owner.clientid, delta));
     }
 
     /// Queues a waiter and drops those that have stopped polling.
-    fn wait(&mut self, owner: &StateOwner, range: Range, exclusive: bool, now_ms: u64, has_room: bool) {
-        for gone in self.locks.impatient(owner, now_ms) {
-            self.forget_waiter(&gone);
+    fn enqueue(&mut self, owner: &StateOwner, range: Range, exclusive: bool, now_ms: u64, has_room: bool) {
+        for expired in self.locks.expired_waiters(owner, now_ms) {
+            self.remove_waiter(&expired);
         }
         let before = self.locks.waiters.len();
-        if !has_room && !self.locks.waits(owner) {
+        if !has_room && !self.locks.is_waiting(owner) {
             return;
         }
-        let waiter = self.locks.wait(owner, range, exclusive, now_ms).cloned();
+        let waiter = self.locks.enqueue(owner, range, exclusive, now_ms).cloned();
         if waiter.is_some() {
             self.put(Kind::Waiter, 0, owner, waiter.as_ref());
             self.counts.push((owner.clientid, self.locks.waiters.len().cast_signed() - before.cast_signed()));
         }
     }
 
-    fn forget_waiter(&mut self, owner: &StateOwner) {
-        if self.locks.forget_waiter(owner) {
+    fn remove_waiter(&mut self, owner: &StateOwner) {
+        if self.locks.remove_waiter(owner) {
             self.put(Kind::Waiter, 0, owner, None::<&Waiter>);
             self.counts.push((owner.clientid, -1));
         }

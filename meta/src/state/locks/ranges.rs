@@ -67,7 +67,7 @@ impl Pieces {
     }
 
     /// Returns the first piece that conflicts with another lock-owner's request.
-    pub fn in_the_way(&self, range: Range, exclusive: bool) -> Option<(u64, Piece)> {
+    pub fn first_conflict(&self, range: Range, exclusive: bool) -> Option<(u64, Piece)> {
         self.overlapping(range).find(|(_, piece)| exclusive || piece.exclusive)
     }
 

@@ -27,8 +27,8 @@ use crate::{
     dentries::{DentryBudget, DentryCache},
     file::{self, CachedFile, FileIdentity, Freshness, Observation, RequestStamp, digest},
     for_client,
-    policy::{OPEN_SHARE, version_of},
-    wall,
+    policy::{OPEN_VALIDITY, version_of},
+    wall_clock,
 };
 
 pub(crate) struct AttributeCache {
@@ -39,13 +39,13 @@ pub(crate) struct AttributeCache {
     root: RwLock<Option<Arc<CachedFile>>>,
     nonce: AtomicU64,
     /// The mutation sequence number. It increases when a mutation begins or ends, and on invalidations.
-    changes: AtomicU64,
+    mutation_seq: AtomicU64,
     /// The reply to a request sent before this mutation sequence number cannot create a valid cache entry.
     floor: AtomicU64,
     /// The number of cache entries created so far.
     admitted: AtomicU64,
     /// The dentry limit that all directories share.
-    names: Arc<DentryBudget>,
+    dentry_budget: Arc<DentryBudget>,
     /// Locked after an entry's state, never before.
     reports: Mutex<RecentReports>,
 }
@@ -60,20 +60,20 @@ impl AttributeCache {
             table: Table::new(options.objects_max()),
             root: RwLock::new(None),
             nonce: AtomicU64::new(nonce),
-            changes: AtomicU64::new(0),
+            mutation_seq: AtomicU64::new(0),
             floor: AtomicU64::new(0),
             admitted: AtomicU64::new(0),
-            names: DentryBudget::new(options.dentries_max()),
+            dentry_budget: DentryBudget::new(options.dentries_max()),
             reports: Mutex::default(),
         }
     }
 
-    pub(crate) fn reconfigure(&self, before: &CachedOptions, now: &CachedOptions) {
+    pub(crate) fn reconfigure(&self, old: &CachedOptions, new: &CachedOptions) {
         // Advancing the sequence number voids validation stamps that were computed under the old timeouts.
-        self.next_change();
-        if before.metadata_bytes != now.metadata_bytes {
-            self.table.set_capacity(now.objects_max());
-            self.names.grow(now.dentries_max() - before.dentries_max());
+        self.next_mutation_seq();
+        if old.metadata_bytes != new.metadata_bytes {
+            self.table.set_capacity(new.objects_max());
+            self.dentry_budget.grow(new.dentries_max() - old.dentries_max());
         }
     }
 
@@ -88,7 +88,7 @@ impl AttributeCache {
 
     /// The mutation sequence number, and the number of entries created so far.
     pub(crate) fn generation(&self) -> (u64, u64) {
-        (self.changes.load(Ordering::Acquire), self.admitted.load(Ordering::Acquire))
+        (self.mutation_seq.load(Ordering::Acquire), self.admitted.load(Ordering::Acquire))
     }
 
     /// Keeps the replies to requests from before mutation `epoch` from creating valid entries.
@@ -98,7 +98,7 @@ impl AttributeCache {
 
     /// Records that a node has seen this version of an object at the source.
     pub(crate) fn record_report(&self, key: FileKey, version: u64) {
-        self.reports.lock().insert(key, version, self.next_change());
+        self.reports.lock().insert(key, version, self.next_mutation_seq());
     }
 
     /// Returns a new tentative version ID, random enough not to collide with another.
@@ -123,7 +123,7 @@ impl AttributeCache {
 
     /// As [`AttributeCache::is_valid`], for a client's use. Marks an entry that is about to expire.
     pub(crate) fn is_hit(&self, file: &CachedFile, state: &file::FileState, now: Instant) -> bool {
-        let is_hit = !state.gone && self.is_valid(file, state, Freshness::Window, now);
+        let is_hit = !state.gone && self.is_valid(file, state, Freshness::Timeout, now);
         if is_hit && state.is_expiring(now) {
             file.marks.set_expiring();
         }
@@ -132,9 +132,9 @@ impl AttributeCache {
 
     /// Whether no other node can have mutated the object since it was cached. Always true on a standalone node.
     pub(crate) fn is_coherent(&self, file: &CachedFile, state: &file::FileState) -> bool {
-        let Some(shared) = &self.context.cluster else { return true };
-        let Some(asked) = state.asked.filter(|_| state.changing == 0) else { return false };
-        shared.coherence().holds(file.cluster_key(), state.grant, asked)
+        let Some(cluster) = &self.context.cluster else { return true };
+        let Some(validated_at) = state.asked.filter(|_| state.changing == 0) else { return false };
+        cluster.coherence().is_valid(file.cluster_key(), state.grant, validated_at)
     }
 
     /// Whether a cache entry may be served while the source is unreachable. In a cluster another node may still reach
@@ -149,20 +149,20 @@ impl AttributeCache {
     /// Completes a request's stamp with the arrival time and origin of the reply. A reply from the source is tentative
     /// while the object is being mutated. A mutation that has ended since the request is detected by its sequence
     /// number.
-    pub(crate) fn answered(&self, asked: RequestStamp, told_by: &AttributeSource, key: FileKey) -> RequestStamp {
-        let asked = RequestStamp { received: Instant::now(), ..asked };
-        match told_by {
-            AttributeSource::Source if self.context.is_changing(key) => asked.told_by(&AttributeSource::Tentative),
-            told_by => asked.told_by(told_by),
+    pub(crate) fn stamp_reply(&self, stamp: RequestStamp, origin: &AttributeSource, key: FileKey) -> RequestStamp {
+        let stamp = RequestStamp { received: Instant::now(), ..stamp };
+        match origin {
+            AttributeSource::Source if self.context.is_changing(key) => stamp.with_origin(&AttributeSource::Tentative),
+            origin => stamp.with_origin(origin),
         }
     }
 
     /// Drops content that was cached for a tentative version before this node became the file owner, because it may
     /// belong to another version with the same attributes.
     pub(crate) fn renew_if_new_owner(&self, file: &CachedFile, state: &mut file::FileState) {
-        let Some(shared) = self.context.cluster.as_ref().filter(|_| !state.version.is_stable()) else { return };
-        let since = shared.coherence().owned_since(file.cluster_key());
-        if since.is_some_and(|since| state.asked.is_none_or(|asked| asked < since)) {
+        let Some(cluster) = self.context.cluster.as_ref().filter(|_| !state.version.is_stable()) else { return };
+        let owned_since = cluster.coherence().owned_since(file.cluster_key());
+        if owned_since.is_some_and(|since| state.asked.is_none_or(|validated_at| validated_at < since)) {
             state.renew(self.next_nonce());
         }
     }
@@ -173,18 +173,18 @@ impl AttributeCache {
         &self,
         file: &CachedFile,
         state: &mut file::FileState,
-        (attributes, asked): (&FileAttributes, RequestStamp),
-        told_by: &AttributeSource,
+        (attributes, stamp): (&FileAttributes, RequestStamp),
+        origin: &AttributeSource,
     ) -> bool {
-        let answered = self.answered(asked, told_by, file.cluster_key());
-        if answered.answered_by != file::AnsweredBy::Unverified {
+        let reply_stamp = self.stamp_reply(stamp, origin, file.cluster_key());
+        if reply_stamp.origin != file::ReplyOrigin::Unverified {
             self.renew_if_new_owner(file, state);
         }
-        let is_news = self.apply_reply(file, state, attributes, answered);
-        if let (true, AttributeSource::Owner(grant)) = (is_news, told_by) {
+        let is_current = self.apply_reply(file, state, attributes, reply_stamp);
+        if let (true, AttributeSource::Owner(grant)) = (is_current, origin) {
             grant.accept();
         }
-        is_news
+        is_current
     }
 
     /// Revalidates a granted entry with a reply from the source, if that shows the granted version. The grant still
@@ -194,12 +194,12 @@ impl AttributeCache {
         file: &CachedFile,
         state: &mut file::FileState,
         attributes: &FileAttributes,
-        asked: RequestStamp,
+        stamp: RequestStamp,
     ) -> bool {
         state.grant != 0
             && self.is_coherent(file, state)
-            && !self.is_superseded(file, attributes, asked)
-            && state.confirm(attributes, asked, &self.context.policy())
+            && !self.is_superseded(file, attributes, stamp)
+            && state.confirm(attributes, stamp, &self.context.policy())
     }
 
     /// Applies a reply to a cache entry. Returns whether the reply describes the cached version.
@@ -208,39 +208,41 @@ impl AttributeCache {
         file: &CachedFile,
         state: &mut file::FileState,
         attributes: &FileAttributes,
-        answered: RequestStamp,
+        reply_stamp: RequestStamp,
     ) -> bool {
-        if self.is_superseded(file, attributes, answered) {
+        if self.is_superseded(file, attributes, reply_stamp) {
             return false;
         }
         // Replies in quick succession, as to the READs of a stream, belong to one period of validity.
-        let was_old = state.asked.is_none_or(|known| answered.at.saturating_duration_since(known) > OPEN_SHARE / 4);
-        let observation = state.observe(attributes, answered, self.next_nonce(), &self.context.policy());
+        let was_expired = state
+            .asked
+            .is_none_or(|validated_at| reply_stamp.at.saturating_duration_since(validated_at) > OPEN_VALIDITY / 4);
+        let observation = state.observe(attributes, reply_stamp, self.next_nonce(), &self.context.policy());
         if observation == Observation::Conflict {
-            state.invalidate(Some(self.next_change()));
+            state.invalidate(Some(self.next_mutation_seq()));
         }
-        if observation == Observation::Current && was_old {
+        if observation == Observation::Current && was_expired {
             file.marks.reset();
         }
         observation == Observation::Current
     }
 
     /// Whether a node has reported another version of the file since the request was sent.
-    fn is_superseded(&self, file: &CachedFile, attributes: &FileAttributes, asked: RequestStamp) -> bool {
+    fn is_superseded(&self, file: &CachedFile, attributes: &FileAttributes, stamp: RequestStamp) -> bool {
         self.context.cluster.is_some()
-            && self.reports.lock().contradicts(file.cluster_key(), version_of(attributes), asked.epoch)
+            && self.reports.lock().contradicts(file.cluster_key(), version_of(attributes), stamp.epoch)
     }
 
     /// Records the time and the mutation sequence number. Call it before sending a request.
     pub(crate) fn stamp_request(&self) -> RequestStamp {
-        let epoch = self.changes.load(Ordering::Acquire);
+        let epoch = self.mutation_seq.load(Ordering::Acquire);
         let at = Instant::now();
-        RequestStamp { epoch, at, received: at, wall: wall(), answered_by: file::AnsweredBy::Source }
+        RequestStamp { epoch, at, received: at, wall: wall_clock(), origin: file::ReplyOrigin::Source }
     }
 
     /// Advances the mutation sequence number and returns the new value.
-    pub(crate) fn next_change(&self) -> u64 {
-        self.changes.fetch_add(1, Ordering::AcqRel) + 1
+    pub(crate) fn next_mutation_seq(&self) -> u64 {
+        self.mutation_seq.fetch_add(1, Ordering::AcqRel) + 1
     }
 
     /// Creates or updates the cache entry of an object.
@@ -248,13 +250,13 @@ impl AttributeCache {
         &self,
         id: &ObjectId,
         attributes: &FileAttributes,
-        asked: RequestStamp,
-        told_by: &AttributeSource,
+        stamp: RequestStamp,
+        origin: &AttributeSource,
     ) -> Arc<CachedFile> {
         let key = self.key_of(id);
         if let Some(file) = self.table.get(key) {
             if file.kind() == attributes.kind {
-                self.observe(&file, &mut file.state(), (attributes, asked), told_by);
+                self.observe(&file, &mut file.state(), (attributes, stamp), origin);
                 return file;
             }
             // The source has reused the filehandle for another object.
@@ -262,30 +264,30 @@ impl AttributeCache {
             self.table.remove(key);
         }
         let is_root = self.root.read().as_ref().is_some_and(|root| root.is(id));
-        let answered = self.answered(asked, told_by, FileKey::of_digest(key));
+        let reply_stamp = self.stamp_reply(stamp, origin, FileKey::of_digest(key));
         let mut is_new = false;
         let file = self.table.get_or_insert_with(key, || {
             is_new = true;
-            self.new_file(FileIdentity { id: *id, key, is_root }, attributes.clone(), answered)
+            self.new_file(FileIdentity { id: *id, key, is_root }, attributes.clone(), reply_stamp)
         });
         if !is_new {
             // Another reply created the entry in the meantime.
-            self.observe(&file, &mut file.state(), (attributes, asked), told_by);
-        } else if self.is_superseded(&file, attributes, asked) {
+            self.observe(&file, &mut file.state(), (attributes, stamp), origin);
+        } else if self.is_superseded(&file, attributes, stamp) {
             // Checked after the insertion: a report that arrives later finds the entry.
-            file.state().invalidate(Some(self.next_change()));
-        } else if let AttributeSource::Owner(grant) = told_by {
+            file.state().invalidate(Some(self.next_mutation_seq()));
+        } else if let AttributeSource::Owner(grant) = origin {
             grant.accept();
         }
         file
     }
 
-    fn new_file(&self, identity: FileIdentity, attributes: FileAttributes, asked: RequestStamp) -> CachedFile {
+    fn new_file(&self, identity: FileIdentity, attributes: FileAttributes, stamp: RequestStamp) -> CachedFile {
         self.admitted.fetch_add(1, Ordering::AcqRel);
-        let names = (attributes.kind == FileKind::Directory).then(|| DentryCache::new(self.names.clone()));
-        let file = CachedFile::new(identity, attributes, asked, names, self.next_nonce(), &self.context.policy());
+        let dentries = (attributes.kind == FileKind::Directory).then(|| DentryCache::new(self.dentry_budget.clone()));
+        let file = CachedFile::new(identity, attributes, stamp, dentries, self.next_nonce(), &self.context.policy());
         let floor = self.floor.load(Ordering::Acquire);
-        if asked.epoch < floor {
+        if stamp.epoch < floor {
             // A mutation that found no entry to invalidate may have happened since the request, so the new entry starts
             // out invalid.
             let mut state = file.state();
@@ -300,18 +302,18 @@ impl AttributeCache {
     }
 
     pub(crate) async fn root(&self, user: &Credentials) -> Result<Arc<CachedFile>, SourceError> {
-        let asked = self.stamp_request();
-        let seen = self.context.remote.root(&for_client(user)).await?;
-        let key = self.key_of(&seen.id);
-        let root = self.new_file(FileIdentity { id: seen.id, key, is_root: true }, seen.attributes, asked);
-        let mut known = self.root.write();
+        let stamp = self.stamp_request();
+        let info = self.context.remote.root(&for_client(user)).await?;
+        let key = self.key_of(&info.id);
+        let root = self.new_file(FileIdentity { id: info.id, key, is_root: true }, info.attributes, stamp);
+        let mut slot = self.root.write();
         // A concurrent call may have cached the root already.
-        if let Some(root) = known.as_ref().filter(|root| root.is(&seen.id) && !root.state().gone) {
+        if let Some(root) = slot.as_ref().filter(|root| root.is(&info.id) && !root.state().gone) {
             return Ok(root.clone());
         }
         let root = Arc::new(root);
         self.table.insert(root.clone());
-        *known = Some(root.clone());
+        *slot = Some(root.clone());
         Ok(root)
     }
 
@@ -341,19 +343,19 @@ impl AttributeCache {
             self.root(user).await?;
         }
         let id = ObjectId { fsid, handle: *handle };
-        let asked = self.stamp_request();
-        let seen = self.lookup_attributes(user, LookupTarget::Object(id), LookupOptions::default()).await?;
-        Ok(self.admit(&id, &seen.attributes, asked, &seen.attributes_from))
+        let stamp = self.stamp_request();
+        let info = self.lookup_attributes(user, LookupTarget::Object(id), LookupOptions::default()).await?;
+        Ok(self.admit(&id, &info.attributes, stamp, &info.attributes_from))
     }
 
     /// Looks up one target. A missing object is an error.
     pub(crate) async fn lookup_attributes(
         &self,
         user: &Credentials,
-        place: LookupTarget,
-        want: LookupOptions,
+        target: LookupTarget,
+        options: LookupOptions,
     ) -> Result<ObjectInfo, SourceError> {
-        self.context.remote.lookup_attributes(&for_client(user), &place, want).await?.object
+        self.context.remote.lookup_attributes(&for_client(user), &target, options).await?.object
     }
 
     /// The parent directory; `None` at the export's root.
@@ -365,33 +367,33 @@ impl AttributeCache {
         if dir.is_root() {
             return Ok(None);
         }
-        let asked = self.stamp_request();
-        let seen = self.context.remote.parent(&for_client(user), &dir.id()).await?;
-        Ok(Some(self.admit(&seen.id, &seen.attributes, asked, &seen.attributes_from)))
+        let stamp = self.stamp_request();
+        let info = self.context.remote.parent(&for_client(user), &dir.id()).await?;
+        Ok(Some(self.admit(&info.id, &info.attributes, stamp, &info.attributes_from)))
     }
 
     /// As [`AttributeCache::admit`], and also caches the piggybacked access mask.
     pub(crate) fn admit_with_access(
         &self,
         user: &Credentials,
-        seen: &ObjectInfo,
-        known: Option<&Arc<CachedFile>>,
-        asked: RequestStamp,
+        info: &ObjectInfo,
+        cached: Option<&Arc<CachedFile>>,
+        stamp: RequestStamp,
     ) -> Arc<CachedFile> {
-        let known = known.filter(|file| file.is(&seen.id) && file.kind() == seen.attributes.kind);
-        let file = match known {
+        let cached = cached.filter(|file| file.is(&info.id) && file.kind() == info.attributes.kind);
+        let file = match cached {
             Some(file) => {
-                self.observe(file, &mut file.state(), (&seen.attributes, asked), &seen.attributes_from);
+                self.observe(file, &mut file.state(), (&info.attributes, stamp), &info.attributes_from);
                 file.clone()
             }
-            None => self.admit(&seen.id, &seen.attributes, asked, &seen.attributes_from),
+            None => self.admit(&info.id, &info.attributes, stamp, &info.attributes_from),
         };
-        let asked = self.answered(asked, &seen.attributes_from, file.cluster_key());
-        if let Some(mask) = seen.access {
+        let stamp = self.stamp_reply(stamp, &info.attributes_from, file.cluster_key());
+        if let Some(mask) = info.access {
             let mut state = file.state();
-            let is_news = state.changing == 0 && state.epoch <= asked.epoch;
-            if is_news && state.attributes.change == seen.attributes.change {
-                state.set_rights(digest(user), mask, file::Stamp::at(asked.at));
+            let is_current = state.changing == 0 && state.epoch <= stamp.epoch;
+            if is_current && state.attributes.change == info.attributes.change {
+                state.set_access(digest(user), mask, file::CoarseTime::at(stamp.at));
             }
         }
         file

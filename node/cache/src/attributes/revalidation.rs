@@ -11,7 +11,7 @@ use forebay_vfs::{
 
 use super::AttributeCache;
 use crate::{
-    file::{CachedFile, FileState, Freshness, Stamp, Validated, digest},
+    file::{CachedFile, CoarseTime, FileState, Freshness, Validated, digest},
     for_client,
     single_flight::{self, Flight},
 };
@@ -23,16 +23,16 @@ impl AttributeCache {
         user: &Credentials,
         file: &CachedFile,
     ) -> Result<FileAttributes, SourceError> {
-        let (by, place, asked) = (for_client(user), LookupTarget::Object(file.id()), self.stamp_request());
-        let seen = match &self.context.cluster {
-            None => self.context.remote.lookup_attributes(&by, &place, LookupOptions::default()).await,
-            Some(sharing) => {
-                let mut all = sharing.source.lookup_at_source(&by, &[place], LookupOptions::default()).await?;
-                all.pop().unwrap_or(Err(SourceError::Unavailable))
+        let (ctx, target, stamp) = (for_client(user), LookupTarget::Object(file.id()), self.stamp_request());
+        let reply = match &self.context.cluster {
+            None => self.context.remote.lookup_attributes(&ctx, &target, LookupOptions::default()).await,
+            Some(cluster) => {
+                let mut replies = cluster.source.lookup_at_source(&ctx, &[target], LookupOptions::default()).await?;
+                replies.pop().unwrap_or(Err(SourceError::Unavailable))
             }
         };
-        let object = seen.and_then(|seen| seen.object).map_err(|error| self.mark_if_stale(file, error))?;
-        self.observe(file, &mut file.state(), (&object.attributes, asked), &object.attributes_from);
+        let object = reply.and_then(|reply| reply.object).map_err(|error| self.mark_if_stale(file, error))?;
+        self.observe(file, &mut file.state(), (&object.attributes, stamp), &object.attributes_from);
         Ok(object.attributes)
     }
 
@@ -54,13 +54,16 @@ impl AttributeCache {
     /// Adjusts attributes for clients, which validate their caches by the change attribute. If that is a timestamp, a
     /// further mutation could leave it unchanged. A tentative version therefore gets an offset, so that it differs from
     /// the value returned later.
-    pub(crate) fn client_attributes(&self, state: &FileState, told: FileAttributes) -> FileAttributes {
+    pub(crate) fn client_attributes(&self, state: &FileState, attributes: FileAttributes) -> FileAttributes {
         /// Half of the shortest clock tick, so that the values of different ticks never collide.
-        const OFFSETS: u64 = 500_000;
+        const CHANGE_OFFSETS: u64 = 500_000;
         if !self.context.is_nfs3 || state.version.is_stable() {
-            return told;
+            return attributes;
         }
-        FileAttributes { change: told.change.wrapping_add(1 + state.content() % (OFFSETS - 1)), ..told }
+        FileAttributes {
+            change: attributes.change.wrapping_add(1 + state.version_id() % (CHANGE_OFFSETS - 1)),
+            ..attributes
+        }
     }
 
     pub(crate) async fn attributes(
@@ -68,8 +71,8 @@ impl AttributeCache {
         user: &Credentials,
         file: &Arc<CachedFile>,
     ) -> Result<FileAttributes, SourceError> {
-        let told = self.revalidate(user, file, Freshness::Window).await?;
-        Ok(self.client_attributes(&file.state(), told))
+        let attributes = self.revalidate(user, file, Freshness::Timeout).await?;
+        Ok(self.client_attributes(&file.state(), attributes))
     }
 
     /// Returns attributes that satisfy `need`: from the cache, from a request in flight, or from a new request.
@@ -102,12 +105,12 @@ impl AttributeCache {
                     return Ok(Validated { attributes, is_stable, is_stale: false });
                 }
                 // A request in flight can be joined if it was sent recently enough.
-                let is_late_enough =
-                    |asked| may_join && state.would_be_fresh(asked, &self.context.policy(), need, began);
-                match state.flight().filter(|(asked, _)| is_late_enough(*asked)).cloned() {
+                let is_recent_enough =
+                    |sent| may_join && state.would_be_fresh(sent, &self.context.policy(), need, began);
+                match state.flight().filter(|(sent, _)| is_recent_enough(*sent)).cloned() {
                     Some((_, flight)) => (flight, true),
                     None => {
-                        let flight = self.ask(user, file, need, began);
+                        let flight = self.spawn_revalidation(user, file, need, began);
                         state.set_flight(Some((began, flight.clone())));
                         (flight, false)
                     }
@@ -128,59 +131,59 @@ impl AttributeCache {
         }
     }
 
-    /// Returns `answer`, or the cached attributes if the source is unreachable and the policy allows stale ones.
+    /// Returns `result`, or the cached attributes if the source is unreachable and the policy allows stale ones.
     pub(crate) fn or_stale(
         &self,
         file: &CachedFile,
-        answer: Result<FileAttributes, SourceError>,
+        result: Result<FileAttributes, SourceError>,
     ) -> Result<FileAttributes, SourceError> {
-        if answer == Err(SourceError::Unavailable) {
+        if result == Err(SourceError::Unavailable) {
             let state = file.state();
             if self.may_serve_stale(file, &state) {
                 self.context.counters.stale.increment(1);
                 return Ok(state.attributes.clone());
             }
         }
-        answer
+        result
     }
 
     /// Starts a revalidation as a task, which continues if its callers are cancelled.
-    fn ask(
+    fn spawn_revalidation(
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
         need: Freshness,
         began: Instant,
     ) -> Flight<Validated> {
-        let (source, file, by) = (self.clone(), file.clone(), for_client(user));
-        single_flight::spawn(trace::carry(async move {
-            let asked = source.stamp_request();
-            let want = LookupOptions { open: need == Freshness::Open, ..LookupOptions::default() };
-            let seen = source.context.remote.lookup_attributes(&by, &LookupTarget::Object(file.id()), want).await;
-            let seen = seen.and_then(|seen| seen.object).map(|seen| (seen.attributes, seen.attributes_from));
-            let (answer, told_by) = match seen {
-                Ok((attributes, told_by)) => (Ok(attributes), told_by),
+        let (this, file, ctx) = (self.clone(), file.clone(), for_client(user));
+        single_flight::spawn(trace::propagate(async move {
+            let stamp = this.stamp_request();
+            let options = LookupOptions { open: need == Freshness::Open, ..LookupOptions::default() };
+            let reply = this.context.remote.lookup_attributes(&ctx, &LookupTarget::Object(file.id()), options).await;
+            let reply = reply.and_then(|reply| reply.object).map(|reply| (reply.attributes, reply.attributes_from));
+            let (result, origin) = match reply {
+                Ok((attributes, origin)) => (Ok(attributes), origin),
                 Err(error) => (Err(error), AttributeSource::Source),
             };
             let mut state = file.state();
             // Clear only this task's own flight: another may have started after a mutation.
-            if state.flight().is_some_and(|(known, _)| *known == began) {
+            if state.flight().is_some_and(|(started, _)| *started == began) {
                 state.set_flight(None);
             }
-            match &answer {
+            match &result {
                 Ok(attributes) if attributes.kind != file.kind() => {
                     state.gone = true;
                     return Err(SourceError::Stale);
                 }
                 Ok(attributes) => {
-                    source.observe(&file, &mut state, (attributes, asked), &told_by);
+                    this.observe(&file, &mut state, (attributes, stamp), &origin);
                 }
                 Err(SourceError::Stale | SourceError::BadHandle) => state.gone = true,
                 Err(_) => {}
             }
-            let answered = source.answered(asked, &told_by, file.cluster_key());
-            answer.map(|attributes| Validated {
-                is_stable: answered.proves_stable(&attributes),
+            let reply_stamp = this.stamp_reply(stamp, &origin, file.cluster_key());
+            result.map(|attributes| Validated {
+                is_stable: reply_stamp.proves_stable(&attributes),
                 attributes,
                 is_stale: false,
             })
@@ -188,19 +191,23 @@ impl AttributeCache {
     }
 
     /// The oldest request time for which an access mask is still valid. Masks last for the maximum attribute timeout.
-    pub(crate) fn rights_since(&self, file: &CachedFile, now: Instant) -> Stamp {
-        now.checked_sub(self.context.policy().longest_window(file.kind())).map_or(Stamp::NEVER, Stamp::at)
+    pub(crate) fn access_cutoff(&self, file: &CachedFile, now: Instant) -> CoarseTime {
+        now.checked_sub(self.context.policy().max_timeout(file.kind())).map_or(CoarseTime::NEVER, CoarseTime::at)
     }
 
     /// A user's access mask, if it is cached and valid.
     pub(crate) fn access_now(&self, user: &Credentials, file: &CachedFile) -> Option<AccessMask> {
-        self.with_access(user, file, |may, _| may)
+        self.with_access(user, file, |access, _| access)
     }
 
     /// Combines [`AttributeCache::access_now`] and [`AttributeCache::attributes_now`].
-    pub(crate) fn look_now(&self, user: &Credentials, file: &CachedFile) -> Option<AccessAndAttributes> {
-        self.with_access(user, file, |may, state| AccessAndAttributes {
-            may,
+    pub(crate) fn access_and_attributes_now(
+        &self,
+        user: &Credentials,
+        file: &CachedFile,
+    ) -> Option<AccessAndAttributes> {
+        self.with_access(user, file, |access, state| AccessAndAttributes {
+            may: access,
             attributes: Some(self.client_attributes(state, state.attributes.clone())),
         })
     }
@@ -209,21 +216,21 @@ impl AttributeCache {
         &self,
         user: &Credentials,
         file: &CachedFile,
-        tell: impl FnOnce(AccessMask, &FileState) -> T,
+        build: impl FnOnce(AccessMask, &FileState) -> T,
     ) -> Option<T> {
         let now = Instant::now();
         let state = file.state();
         if !self.is_hit(file, &state, now) {
             return None;
         }
-        Some(tell(state.rights(digest(user), self.rights_since(file, now))?, &state))
+        Some(build(state.access(digest(user), self.access_cutoff(file, now))?, &state))
     }
 
     /// As [`AttributeCache::attributes_since`], for a user's access mask.
     pub(crate) fn access_since(&self, user: &Credentials, file: &CachedFile, began: Instant) -> Option<AccessMask> {
         let state = file.state();
-        let is_since = !state.gone && state.asked.is_some_and(|asked| asked >= began);
-        if is_since { state.rights(digest(user), self.rights_since(file, Instant::now())) } else { None }
+        let is_recent = !state.gone && state.asked.is_some_and(|validated_at| validated_at >= began);
+        if is_recent { state.access(digest(user), self.access_cutoff(file, Instant::now())) } else { None }
     }
 
     /// A user's access mask as the source reports it, from the cache if possible.
@@ -235,25 +242,26 @@ impl AttributeCache {
         if let Some(mask) = self.access_now(user, file) {
             return Ok(mask);
         }
-        let asked = self.stamp_request();
-        let seen = self
+        let stamp = self.stamp_request();
+        let info = self
             .lookup_attributes(
                 user,
                 LookupTarget::Object(file.id()),
                 LookupOptions { access: true, ..LookupOptions::default() },
             )
             .await;
-        let seen = match seen {
+        let info = match info {
             Err(SourceError::Unavailable) => {
                 let state = file.state();
-                let known = state.rights(digest(user), Stamp::NEVER).filter(|_| self.may_serve_stale(file, &state));
-                return known.ok_or(SourceError::Unavailable);
+                let cached =
+                    state.access(digest(user), CoarseTime::NEVER).filter(|_| self.may_serve_stale(file, &state));
+                return cached.ok_or(SourceError::Unavailable);
             }
             Err(error) => return Err(self.mark_if_stale(file, error)),
-            Ok(seen) => seen,
+            Ok(info) => info,
         };
-        self.admit_with_access(user, &seen, Some(file), asked);
-        seen.access.ok_or(SourceError::UNSUPPORTED)
+        self.admit_with_access(user, &info, Some(file), stamp);
+        info.access.ok_or(SourceError::UNSUPPORTED)
     }
 
     /// Marks the object as gone if the error shows that it no longer exists. Returns the error.

@@ -23,7 +23,7 @@ const HEDGE_FACTOR: u32 = 4;
 const HEDGE_MIN: Duration = Duration::from_millis(250);
 const HEDGE_MAX: Duration = Duration::from_secs(2);
 /// The number of chunks for which a recent fetch from a peer is recorded.
-const SEEN_SLOTS: usize = 32 << 10;
+const RECENT_SLOTS: usize = 32 << 10;
 
 /// The result of requesting a chunk from a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,14 +56,14 @@ pub struct ChunkRequest {
 #[async_trait]
 pub trait ChunkPeers: Send + Sync + 'static {
     /// Fetches a chunk of `length` bytes from a peer's cache.
-    async fn fetch(&self, from: NodeId, epoch: u64, key: ChunkKey, length: u64, ahead: bool) -> PeerFetch;
+    async fn fetch(&self, from: NodeId, epoch: u64, key: ChunkKey, length: u64, is_readahead: bool) -> PeerFetch;
 
     /// As [`ChunkPeers::fetch`], but on a miss the peer fills the chunk from the source. `Miss` means that it cannot do
     /// so in this request.
     async fn want(&self, from: NodeId, epoch: u64, request: ChunkRequest) -> PeerFetch {
-        let ChunkRequest { key, length, ahead, patience, .. } = request;
-        let fetched = self.fetch(from, epoch, key, length, ahead);
-        tokio::time::timeout(patience, fetched).await.unwrap_or(PeerFetch::Late)
+        let ChunkRequest { key, length, ahead: is_readahead, patience: timeout, .. } = request;
+        let fetched = self.fetch(from, epoch, key, length, is_readahead);
+        tokio::time::timeout(timeout, fetched).await.unwrap_or(PeerFetch::Late)
     }
 
     /// A peer's 95th-percentile latency, if there are enough samples.
@@ -77,14 +77,14 @@ pub struct ClusterContext {
     pub source: Arc<ClusterSource>,
     pub chunks: Arc<dyn ChunkPeers>,
     /// The fills in flight for chunks that this node owns.
-    pub(crate) pulls: SingleFlight<ChunkKey, Pulled>,
+    pub(crate) fills: SingleFlight<ChunkKey, Filled>,
     /// Hashes of chunks that were recently fetched from peers. A chunk that is fetched again is also cached on NVMe.
-    seen: Arc<[AtomicU64]>,
+    recent: Arc<[AtomicU64]>,
 }
 
 /// The result of a fill.
 #[derive(Clone, Debug)]
-pub(crate) struct Pulled {
+pub(crate) struct Filled {
     pub(crate) bytes: Bytes,
     /// The bytes are the complete chunk of the requested version.
     pub(crate) matches: bool,
@@ -92,8 +92,8 @@ pub(crate) struct Pulled {
 
 impl ClusterContext {
     pub fn new(source: Arc<ClusterSource>, chunks: Arc<dyn ChunkPeers>) -> Self {
-        let seen = (0..SEEN_SLOTS).map(|_| AtomicU64::new(0)).collect();
-        Self { source, chunks, pulls: SingleFlight::default(), seen }
+        let recent = (0..RECENT_SLOTS).map(|_| AtomicU64::new(0)).collect();
+        Self { source, chunks, fills: SingleFlight::default(), recent }
     }
 
     pub fn coherence(&self) -> &Arc<Coherence> {
@@ -101,18 +101,18 @@ impl ClusterContext {
     }
 
     pub(crate) fn hedge_after(&self, node: NodeId) -> Duration {
-        let usual = self.chunks.usual_time(node).unwrap_or(HEDGE_MAX);
-        usual.saturating_mul(HEDGE_FACTOR).clamp(HEDGE_MIN, HEDGE_MAX)
+        let p95 = self.chunks.usual_time(node).unwrap_or(HEDGE_MAX);
+        p95.saturating_mul(HEDGE_FACTOR).clamp(HEDGE_MIN, HEDGE_MAX)
     }
 
     /// Records that a chunk came from a peer, and returns whether it did so recently before.
-    pub(crate) fn comes_again(&self, key: &ChunkKey) -> bool {
+    pub(crate) fn record_peer_fetch(&self, key: &ChunkKey) -> bool {
         let mut bytes = [0_u8; 28];
         bytes[..16].copy_from_slice(&key.file.to_be_bytes());
         bytes[16..24].copy_from_slice(&key.version.to_be_bytes());
         bytes[24..].copy_from_slice(&key.index.to_be_bytes());
         let hash = xxhash_rust::xxh3::xxh3_64(&bytes).max(1);
-        let slot = &self.seen[(hash % SEEN_SLOTS as u64) as usize];
+        let slot = &self.recent[(hash % RECENT_SLOTS as u64) as usize];
         slot.swap(hash, Ordering::Relaxed) == hash
     }
 }

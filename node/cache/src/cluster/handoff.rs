@@ -8,14 +8,14 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cluster::{
-    control::{Answerer, MESSAGE_MAX, Topic},
-    form::{decode, encode},
-    life::Cluster,
+    codec::{decode, encode},
+    control::{Handler, MESSAGE_MAX, Topic},
+    membership::Cluster,
     peers::Peers,
 };
 use forebay_coherence::coherence::{Coherence, Route};
 use forebay_meta::state::{FileKey, NodeId};
-use forebay_store::{Cache, ChunkKey, Held, Placement};
+use forebay_store::{Cache, ChunkKey, Placement, ResidentChunk};
 use futures_util::{StreamExt as _, future::join_all};
 use serde::{Deserialize, Serialize};
 
@@ -24,20 +24,20 @@ use crate::ChunkPeers;
 use crate::PeerFetch;
 
 /// Chunks per message. A batch is some tens of megabytes, so little is lost if the node runs out of time during one.
-const BATCH: usize = 64;
+const BATCH_CHUNKS: usize = 64;
 /// The number of chunks that the receiver fetches concurrently.
-const AT_ONCE: usize = 4;
+const CONCURRENT_FETCHES: usize = 4;
 /// The timeout for one batch.
-const WITHIN: Duration = Duration::from_secs(10);
+const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A chunk's file key, version ID, index, length and expiry time.
-type Chunk = (u128, u64, u32, u32, Option<u64>);
+type OfferedChunk = (u128, u64, u32, u32, Option<u64>);
 
 /// A batch of offered chunks, with the ring epoch that assigns them to the receiver.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Left {
+struct Offer {
     epoch: u64,
-    chunks: Vec<Chunk>,
+    chunks: Vec<OfferedChunk>,
 }
 
 /// Fetches the chunks that draining nodes offer.
@@ -54,7 +54,7 @@ impl HandoffReceiver {
         cluster.register(Topic::Chunks, Arc::new(Self { cache, peers, coherence }));
     }
 
-    async fn take(&self, from: NodeId, (file, version, index, length, expires): Chunk) {
+    async fn fetch_chunk(&self, from: NodeId, (file, version, index, length, expires): OfferedChunk) {
         let key = ChunkKey { file, version, index };
         if self.cache.contains(&key).is_some() {
             return;
@@ -70,14 +70,16 @@ impl HandoffReceiver {
 }
 
 #[async_trait]
-impl Answerer for HandoffReceiver {
+impl Handler for HandoffReceiver {
     async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes> {
-        let Left { epoch, chunks } = decode(&message, MESSAGE_MAX)?;
-        if chunks.len() > BATCH {
+        let Offer { epoch, chunks } = decode(&message, MESSAGE_MAX)?;
+        if chunks.len() > BATCH_CHUNKS {
             return None;
         }
         self.coherence.wait_for_ring(epoch).await;
-        futures_util::stream::iter(chunks).for_each_concurrent(AT_ONCE, |chunk| self.take(from, chunk)).await;
+        futures_util::stream::iter(chunks)
+            .for_each_concurrent(CONCURRENT_FETCHES, |chunk| self.fetch_chunk(from, chunk))
+            .await;
         Some(Bytes::new())
     }
 }
@@ -85,27 +87,28 @@ impl Answerer for HandoffReceiver {
 /// Offers the chunks in RAM to their new stripe owners, and returns how many were in acknowledged batches. Call it
 /// after this node has left the ring.
 pub async fn hand_off(cluster: &Cluster, coherence: &Coherence, cache: &Cache) -> usize {
-    let mut heirs: HashMap<NodeId, Vec<Held>> = HashMap::new();
-    for held in cache.in_ram() {
-        let offset = u64::from(held.key.index) * CHUNK;
-        if let Route::At(node) = coherence.data_route(FileKey::of_digest(held.key.file), offset) {
-            heirs.entry(node).or_default().push(held);
+    let mut by_owner: HashMap<NodeId, Vec<ResidentChunk>> = HashMap::new();
+    for chunk in cache.in_ram() {
+        let offset = u64::from(chunk.key.index) * CHUNK;
+        if let Route::At(node) = coherence.data_route(FileKey::of_digest(chunk.key.file), offset) {
+            by_owner.entry(node).or_default().push(chunk);
         }
     }
     let epoch = coherence.epoch();
-    join_all(heirs.into_iter().map(|(node, chunks)| leave_to(cluster, epoch, node, chunks))).await.into_iter().sum()
+    join_all(by_owner.into_iter().map(|(node, chunks)| offer_to(cluster, epoch, node, chunks))).await.into_iter().sum()
 }
 
-async fn leave_to(cluster: &Cluster, epoch: u64, node: NodeId, chunks: Vec<Held>) -> usize {
-    let mut taken = 0;
-    for batch in chunks.chunks(BATCH) {
-        let told = |held: &Held| (held.key.file, held.key.version, held.key.index, held.length, held.expires);
-        let message = encode(&Left { epoch, chunks: batch.iter().map(told).collect() });
-        if let Err(error) = cluster.control.call(node, Topic::Chunks, message, WITHIN).await {
+async fn offer_to(cluster: &Cluster, epoch: u64, node: NodeId, chunks: Vec<ResidentChunk>) -> usize {
+    let mut acked = 0;
+    for batch in chunks.chunks(BATCH_CHUNKS) {
+        let describe =
+            |chunk: &ResidentChunk| (chunk.key.file, chunk.key.version, chunk.key.index, chunk.length, chunk.expires);
+        let message = encode(&Offer { epoch, chunks: batch.iter().map(describe).collect() });
+        if let Err(error) = cluster.control.call(node, Topic::Chunks, message, BATCH_TIMEOUT).await {
             tracing::info!(node = node.0, %error, "cache handoff to peer failed; skipping its remaining chunks");
             break;
         }
-        taken += batch.len();
+        acked += batch.len();
     }
-    taken
+    acked
 }

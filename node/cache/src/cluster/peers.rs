@@ -21,24 +21,24 @@ use forebay_telemetry::trace;
 use crate::{ChunkPeers, ChunkRequest, PeerFetch};
 
 /// The timeout for fetching a chunk from a peer.
-const FETCH_MAX: Duration = Duration::from_secs(10);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The same for a chunk that the peer has promised to fill from the source, which may be very slow. A peer that dies
 /// meanwhile is detected by the connection's pings.
-const FILL_MAX: Duration = Duration::from_secs(600);
+const FILL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The request for a whole chunk of `length` bytes.
-fn whole(key: ChunkKey, length: u64, ahead: bool) -> Option<Fetch> {
+fn whole_chunk(key: ChunkKey, length: u64, is_readahead: bool) -> Option<Fetch> {
     Some(Fetch {
         file: FileKey::from_u128(key.file)?,
-        version: Version::from_content(key.version),
+        version: Version::from_id(key.version),
         chunk: key.index,
         range: ChunkRange::new(0, u32::try_from(length).ok()?)?,
-        priority: if ahead { Priority::ReadAhead } else { Priority::Reader },
+        priority: if is_readahead { Priority::ReadAhead } else { Priority::Reader },
     })
 }
 
-fn told(fetched: Result<Fetched, PeerError>) -> PeerFetch {
+fn to_peer_fetch(fetched: Result<Fetched, PeerError>) -> PeerFetch {
     match fetched {
         Ok(Fetched::Data { bytes, .. }) => PeerFetch::Here(bytes),
         Ok(Fetched::Miss) => PeerFetch::Miss,
@@ -50,18 +50,24 @@ fn told(fetched: Result<Fetched, PeerError>) -> PeerFetch {
 
 #[async_trait]
 impl ChunkPeers for Peers {
-    async fn fetch(&self, from: NodeId, epoch: u64, key: ChunkKey, length: u64, ahead: bool) -> PeerFetch {
-        let (Some(peer), Some(fetch)) = (self.peer(from), whole(key, length, ahead)) else { return PeerFetch::Gone };
-        told(trace::asking("fetch chunk", from.0, peer.fetch(RingEpoch(epoch), fetch, FETCH_MAX)).await)
+    async fn fetch(&self, from: NodeId, epoch: u64, key: ChunkKey, length: u64, is_readahead: bool) -> PeerFetch {
+        let (Some(peer), Some(fetch)) = (self.peer(from), whole_chunk(key, length, is_readahead)) else {
+            return PeerFetch::Gone;
+        };
+        to_peer_fetch(
+            trace::client_span("fetch chunk", from.0, peer.fetch(RingEpoch(epoch), fetch, FETCH_TIMEOUT)).await,
+        )
     }
 
     async fn want(&self, from: NodeId, epoch: u64, request: ChunkRequest) -> PeerFetch {
-        let ChunkRequest { key, length, ahead, how, patience } = request;
-        let (Some(peer), Some(fetch)) = (self.peer(from), whole(key, length, ahead)) else { return PeerFetch::Gone };
+        let ChunkRequest { key, length, ahead: is_readahead, how: fill_request, patience: hedge_after } = request;
+        let (Some(peer), Some(fetch)) = (self.peer(from), whole_chunk(key, length, is_readahead)) else {
+            return PeerFetch::Gone;
+        };
         // If `how` is too long, as for a user with thousands of groups, it is omitted and the caller requests the fill
         // separately.
-        let wanted = peer.want(RingEpoch(epoch), fetch, Opaque::new(how), (patience, FILL_MAX));
-        told(trace::asking("fetch chunk", from.0, wanted).await)
+        let fetched = peer.want(RingEpoch(epoch), fetch, Opaque::new(fill_request), (hedge_after, FILL_TIMEOUT));
+        to_peer_fetch(trace::client_span("fetch chunk", from.0, fetched).await)
     }
 
     fn usual_time(&self, node: NodeId) -> Option<Duration> {

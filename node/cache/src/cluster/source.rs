@@ -17,10 +17,12 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_coherence::{
     SourceVersion,
-    coherence::{Asking, Coherence, Route, Subject},
-    holds::Hold,
-    joint::JointHolds,
-    messages::{Answer, AttributeGrant, Found, LookupReply, Named, PLACES_MAX, Question, Validity},
+    coherence::{Coherence, ExportCache, PendingGrant, Route},
+    intent::WriteIntent,
+    messages::{
+        AttributeGrant, FileRequest, LookupReply, NameResolution, ObjectReply, Response, TARGETS_MAX, Validity,
+    },
+    shared_intent::SharedIntents,
 };
 use forebay_meta::state::{FileKey, NodeId};
 use forebay_vfs::{
@@ -37,13 +39,13 @@ use crate::policy::{changed_within, version_of};
 type Result<T, E = SourceError> = std::result::Result<T, E>;
 
 /// The number of attempts at a file owner that is still taking over, before falling back to the source.
-const TRIES: usize = 4;
+const OWNER_ATTEMPTS: usize = 4;
 /// How long a request waits for an object with an orphaned local mutation, whose write intent the owner has dropped.
-const SHOW_WAIT: Duration = Duration::from_secs(4);
+const EXPOSE_WAIT: Duration = Duration::from_secs(4);
 
 /// A file that has not changed for this long is assumed not to be cached anywhere in an earlier version. It is the
 /// longest attribute timeout of any preset, and is used only when the file owner is unreachable.
-const RECENT: Duration = Duration::from_secs(3_600);
+const RECENT_CHANGE: Duration = Duration::from_secs(3_600);
 
 /// A lookup message has no priority. One without ACCESS marks a prefetch by this read length, which an earlier release
 /// takes for a harmless request.
@@ -56,9 +58,9 @@ pub struct ClusterSource {
     /// The source's cluster-wide name.
     name: String,
     /// The write intents that WRITEs of one file share.
-    writes: JointHolds,
+    writes: SharedIntents,
     /// The export's cache, which computes object keys. Set after the cache is constructed.
-    subject: std::sync::OnceLock<std::sync::Weak<dyn Subject>>,
+    cache: std::sync::OnceLock<std::sync::Weak<dyn ExportCache>>,
 }
 
 impl std::fmt::Debug for ClusterSource {
@@ -73,7 +75,7 @@ struct ReceivedGrant {
     content: u64,
     is_stable: bool,
     age: Duration,
-    asking: Arc<Asking>,
+    pending: Arc<PendingGrant>,
     from: NodeId,
     incarnation: u64,
 }
@@ -89,19 +91,19 @@ impl OwnerGrant for ReceivedGrant {
         self.age
     }
     fn number(&self) -> u64 {
-        self.asking.number
+        self.pending.number
     }
     fn accept(&self) {
-        self.asking.granted(self.from, self.incarnation);
+        self.pending.accept(self.from, self.incarnation);
     }
 }
 
 /// What to do when a file owner gives no usable reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum NoAnswer {
+enum Fallback {
     /// Retry at the owner shortly.
-    AskAgain,
-    AskSource,
+    Retry,
+    Source,
 }
 
 impl ClusterSource {
@@ -111,8 +113,8 @@ impl ClusterSource {
     pub fn new(direct: Arc<dyn RemoteSource>, coherence: Arc<Coherence>, (export, url): (&str, &str)) -> Arc<Self> {
         // The name is unambiguous, because a URL contains no space.
         let name = format!("{export} {url}");
-        let (writes, subject) = (JointHolds::default(), std::sync::OnceLock::new());
-        Arc::new(Self { direct, coherence, name, writes, subject })
+        let (writes, cache) = (SharedIntents::default(), std::sync::OnceLock::new());
+        Arc::new(Self { direct, coherence, name, writes, cache })
     }
 
     /// The source's cluster-wide name.
@@ -121,10 +123,10 @@ impl ClusterSource {
     }
 
     /// Registers the export's cache. Requests fail until this has been called.
-    pub fn serve(&self, subject: &Arc<dyn Subject>) {
-        self.coherence.register(&self.name, subject);
+    pub fn serve(&self, cache: &Arc<dyn ExportCache>) {
+        self.coherence.register(&self.name, cache);
         // An export has one cache, so this is set only once.
-        let _ = self.subject.set(Arc::downgrade(subject));
+        let _ = self.cache.set(Arc::downgrade(cache));
     }
 
     pub fn direct(&self) -> &Arc<dyn RemoteSource> {
@@ -136,109 +138,113 @@ impl ClusterSource {
     }
 
     fn key(&self, object: &ObjectId) -> Result<FileKey> {
-        let subject = self.subject.get().and_then(std::sync::Weak::upgrade);
-        subject.map(|subject| subject.key(object)).ok_or(SourceError::Unavailable)
+        let cache = self.cache.get().and_then(std::sync::Weak::upgrade);
+        cache.map(|cache| cache.key(object)).ok_or(SourceError::Unavailable)
     }
 
     /// Reports attributes that the source has returned, so that no node serves an older version afterwards.
-    pub(crate) async fn report<'a>(&self, seen: impl IntoIterator<Item = (&'a ObjectId, &'a FileAttributes)>) {
-        let now = crate::wall();
+    pub(crate) async fn report<'a>(&self, objects: impl IntoIterator<Item = (&'a ObjectId, &'a FileAttributes)>) {
+        let now = crate::wall_clock();
         let version = |(id, attributes): (&ObjectId, &FileAttributes)| {
-            let is_recent = changed_within(attributes, RECENT, now);
+            let is_recent = changed_within(attributes, RECENT_CHANGE, now);
             Some(SourceVersion::new(self.key(id).ok()?, version_of(attributes), is_recent))
         };
-        let versions = seen.into_iter().filter_map(version).collect();
+        let versions = objects.into_iter().filter_map(version).collect();
         self.coherence.report(&self.name, versions).await;
     }
 
-    async fn reported(&self, seen: Result<ObjectInfo>) -> Result<ObjectInfo> {
-        let seen = seen?;
-        self.report([(&seen.id, &seen.attributes)]).await;
-        Ok(seen)
+    async fn reported(&self, info: Result<ObjectInfo>) -> Result<ObjectInfo> {
+        let info = info?;
+        self.report([(&info.id, &info.attributes)]).await;
+        Ok(info)
     }
 
     /// Reads data of a version that the file owner knows of. Only another version needs a report.
     pub(crate) async fn fetch_version(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         (file, expected): (&ObjectId, &FileAttributes),
         offset: u64,
         count: u32,
     ) -> Result<DataRead> {
-        let read = self.direct.fetch(by, file, offset, count).await?;
+        let read = self.direct.fetch(ctx, file, offset, count).await?;
         if version_of(&read.attributes) != version_of(expected) {
             self.report([(file, &read.attributes)]).await;
         }
-        if self.may_show(&LookupTarget::Object(*file)) { Ok(read) } else { Err(SourceError::Unavailable) }
+        if self.can_expose(&LookupTarget::Object(*file)) { Ok(read) } else { Err(SourceError::Unavailable) }
     }
 
     /// As [`RemoteSource::read_directory`], from the source itself.
     pub(crate) async fn read_directory_at_source(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         dir: &ObjectId,
         cookie: u64,
         verifier: u64,
         bytes: u32,
     ) -> Result<Page> {
-        let page = self.direct.read_directory(by, dir, cookie, verifier, bytes).await?;
+        let page = self.direct.read_directory(ctx, dir, cookie, verifier, bytes).await?;
         let entries = page.entries.iter().filter_map(|entry| entry.object.as_ref().ok());
-        let seen: Vec<_> = entries.map(|seen| (&seen.id, &seen.attributes)).chain([(dir, &page.directory)]).collect();
-        self.report(seen).await;
+        let info: Vec<_> = entries.map(|info| (&info.id, &info.attributes)).chain([(dir, &page.directory)]).collect();
+        self.report(info).await;
         Ok(page)
     }
 
     /// Looks up targets at their file owner.
-    async fn ask_owner(
+    async fn query_owner(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         node: NodeId,
-        places: &[(usize, &LookupTarget)],
-        want: LookupOptions,
-    ) -> Result<Vec<(usize, Result<LookupResult>)>, NoAnswer> {
-        let mut asked = Vec::with_capacity(places.len());
-        for (at, place) in places {
-            let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = place;
-            let asking = self.key(id).ok().and_then(|key| self.coherence.ask(key)).ok_or(NoAnswer::AskSource)?;
-            asked.push((*at, (*place).clone(), Arc::new(asking)));
+        targets: &[(usize, &LookupTarget)],
+        opts: LookupOptions,
+    ) -> Result<Vec<(usize, Result<LookupResult>)>, Fallback> {
+        let mut calls = Vec::with_capacity(targets.len());
+        for (index, target) in targets {
+            let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = target;
+            let pending =
+                self.key(id).ok().and_then(|key| self.coherence.begin_request(key)).ok_or(Fallback::Source)?;
+            calls.push((*index, (*target).clone(), Arc::new(pending)));
         }
-        let places = asked.iter().map(|(_, place, asking)| (place.clone(), asking.number)).collect();
-        let read = match want.read {
-            0 if !want.access && by.purpose == Purpose::Ahead => PREFETCH_MARK,
-            PREFETCH_MARK if !want.access => PREFETCH_MARK + 1,
+        let targets = calls.iter().map(|(_, target, pending)| (target.clone(), pending.number)).collect();
+        let read = match opts.read {
+            0 if !opts.access && ctx.purpose == Purpose::Ahead => PREFETCH_MARK,
+            PREFETCH_MARK if !opts.access => PREFETCH_MARK + 1,
             read => read,
         };
-        let question = Question::Look { user: by.user.clone(), places, want: LookupOptions { read, ..want } };
-        match self.coherence.question_to_owner(node, &self.name, question).await {
-            Some(Ok(Answer::Seen(replies))) if replies.len() == asked.len() => {
-                let all = asked.into_iter().zip(replies);
-                let seen = |((at, place, asking), reply): ((usize, LookupTarget, Arc<Asking>), Result<LookupReply>)| {
-                    (at, reply.map(|reply| seen_in_reply(node, &place, asking, reply)))
-                };
-                Ok(all.map(seen).collect())
+        let request =
+            FileRequest::Look { user: ctx.user.clone(), places: targets, want: LookupOptions { read, ..opts } };
+        match self.coherence.request_owner(node, &self.name, request).await {
+            Some(Ok(Response::Seen(replies))) if replies.len() == calls.len() => {
+                let results = calls.into_iter().zip(replies);
+                let convert =
+                    |((index, target, pending), reply): (
+                        (usize, LookupTarget, Arc<PendingGrant>),
+                        Result<LookupReply>,
+                    )| { (index, reply.map(|reply| lookup_result(node, &target, pending, reply))) };
+                Ok(results.map(convert).collect())
             }
             // The node may still be taking over, or another node is.
-            None | Some(Ok(_)) => Err(NoAnswer::AskAgain),
+            None | Some(Ok(_)) => Err(Fallback::Retry),
             // The node is unreachable or has timed out.
-            Some(Err(_)) => Err(NoAnswer::AskSource),
+            Some(Err(_)) => Err(Fallback::Source),
         }
     }
 
     /// As [`RemoteSource::lookup_attributes`], at the file owner. `None` means that the caller must use the source.
     async fn lookup_at_owner(
         &self,
-        by: &RequestContext,
-        place: &LookupTarget,
-        want: LookupOptions,
+        ctx: &RequestContext,
+        target: &LookupTarget,
+        opts: LookupOptions,
     ) -> Option<Result<LookupResult>> {
-        let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = place;
+        let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = target;
         let key = self.key(id).ok()?;
-        for _ in 0..TRIES {
+        for _ in 0..OWNER_ATTEMPTS {
             let Route::At(node) = self.coherence.route(key) else { return None };
-            match self.ask_owner(by, node, &[(0, place)], want).await {
-                Ok(mut seen) => return seen.pop().map(|(_, seen)| seen),
-                Err(NoAnswer::AskAgain) => self.coherence.wait_a_little().await,
-                Err(NoAnswer::AskSource) => return None,
+            match self.query_owner(ctx, node, &[(0, target)], opts).await {
+                Ok(mut result) => return result.pop().map(|(_, result)| result),
+                Err(Fallback::Retry) => self.coherence.wait_to_retry().await,
+                Err(Fallback::Source) => return None,
             }
         }
         None
@@ -248,225 +254,225 @@ impl ClusterSource {
     /// ask the file owner, which may know of other nodes' mutations too.
     pub(crate) async fn lookup_at_source(
         &self,
-        by: &RequestContext,
-        places: &[LookupTarget],
-        want: LookupOptions,
+        ctx: &RequestContext,
+        targets: &[LookupTarget],
+        opts: LookupOptions,
     ) -> Result<Vec<Result<LookupResult>>> {
-        let changing = |place: &LookupTarget| {
-            let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = place;
+        let changing = |target: &LookupTarget| {
+            let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = target;
             self.key(id).is_ok_and(|key| self.coherence.is_changing(key))
         };
-        let changing: Vec<bool> = places.iter().map(changing).collect();
-        let mut all = match places {
-            [place] => {
-                self.wait_to_show(place).await;
-                vec![self.direct.lookup_attributes(by, place, want).await]
+        let changing: Vec<bool> = targets.iter().map(changing).collect();
+        let mut results = match targets {
+            [target] => {
+                self.wait_to_expose(target).await;
+                vec![self.direct.lookup_attributes(ctx, target, opts).await]
             }
-            places => self.direct.lookup_attributes_many(by, places, want).await?,
+            targets => self.direct.lookup_attributes_many(ctx, targets, opts).await?,
         };
-        let mut versions = Vec::with_capacity(all.len());
-        for (seen, LookupTarget::Object(id) | LookupTarget::Name(id, _)) in all.iter().zip(places) {
-            let Ok(seen) = seen else { continue };
-            versions.extend(seen.directory.iter().map(|attributes| (id, attributes)));
-            versions.extend(seen.object.iter().map(|object| (&object.id, &object.attributes)));
+        let mut versions = Vec::with_capacity(results.len());
+        for (result, LookupTarget::Object(id) | LookupTarget::Name(id, _)) in results.iter().zip(targets) {
+            let Ok(result) = result else { continue };
+            versions.extend(result.directory.iter().map(|attributes| (id, attributes)));
+            versions.extend(result.object.iter().map(|object| (&object.id, &object.attributes)));
         }
         self.report(versions).await;
-        for (seen, place) in all.iter_mut().zip(places) {
-            match seen {
-                _ if !self.may_show(place) => *seen = Err(SourceError::Unavailable),
+        for (result, target) in results.iter_mut().zip(targets) {
+            match result {
+                _ if !self.can_expose(target) => *result = Err(SourceError::Unavailable),
                 // The dentry may be served, but the object's attributes may not.
-                Ok(LookupResult { object: Ok(object), .. }) if !self.may_show(&LookupTarget::Object(object.id)) => {
+                Ok(LookupResult { object: Ok(object), .. }) if !self.can_expose(&LookupTarget::Object(object.id)) => {
                     object.attributes_from = AttributeSource::Unverified;
                 }
                 _ => {}
             }
         }
-        for ((seen, place), _) in all.iter_mut().zip(places).zip(changing).filter(|(_, changing)| *changing) {
-            match (seen, place) {
-                (Ok(seen), LookupTarget::Name(..)) => seen.directory_from = AttributeSource::Tentative,
+        for ((result, target), _) in results.iter_mut().zip(targets).zip(changing).filter(|(_, changing)| *changing) {
+            match (result, target) {
+                (Ok(result), LookupTarget::Name(..)) => result.directory_from = AttributeSource::Tentative,
                 (Ok(LookupResult { object: Ok(object), .. }), LookupTarget::Object(_)) => {
                     object.attributes_from = AttributeSource::Tentative
                 }
                 _ => {}
             }
         }
-        Ok(all)
+        Ok(results)
     }
 
     /// As [`ClusterSource::lookup_at_source`], for targets and results with their indices in a larger request.
     async fn lookup_some_at_source(
         &self,
-        by: &RequestContext,
-        some: &[(usize, &LookupTarget)],
-        want: LookupOptions,
+        ctx: &RequestContext,
+        subset: &[(usize, &LookupTarget)],
+        opts: LookupOptions,
     ) -> Result<Vec<(usize, Result<LookupResult>)>> {
-        if some.is_empty() {
+        if subset.is_empty() {
             return Ok(Vec::new());
         }
-        let places: Vec<LookupTarget> = some.iter().map(|(_, place)| (*place).clone()).collect();
-        Ok(some.iter().map(|(at, _)| *at).zip(self.lookup_at_source(by, &places, want).await?).collect())
+        let targets: Vec<LookupTarget> = subset.iter().map(|(_, target)| (*target).clone()).collect();
+        Ok(subset.iter().map(|(index, _)| *index).zip(self.lookup_at_source(ctx, &targets, opts).await?).collect())
     }
 
-    fn may_show(&self, place: &LookupTarget) -> bool {
-        let (id, name) = match place {
+    fn can_expose(&self, target: &LookupTarget) -> bool {
+        let (id, name) = match target {
             LookupTarget::Object(id) => (id, None),
             LookupTarget::Name(id, name) => (id, Some(&name[..])),
         };
-        self.key(id).is_ok_and(|key| self.coherence.may_show(key, name))
+        self.key(id).is_ok_and(|key| self.coherence.can_expose(key, name))
     }
 
     /// Waits while the source may show a mutation that no other node knows of. A short wait serves the client better
     /// than a retry.
-    async fn wait_to_show(&self, place: &LookupTarget) {
-        let until = Instant::now() + SHOW_WAIT;
-        while !self.may_show(place) && Instant::now() < until {
-            self.coherence.wait_a_little().await;
+    async fn wait_to_expose(&self, target: &LookupTarget) {
+        let deadline = Instant::now() + EXPOSE_WAIT;
+        while !self.can_expose(target) && Instant::now() < deadline {
+            self.coherence.wait_to_retry().await;
         }
     }
 
     /// Acquires a write intent for an object and for `names` in it. `own` means that the local cache already knows of
     /// the mutation.
-    async fn hold(&self, object: &ObjectId, names: Vec<Bytes>, own: bool) -> Result<Hold> {
-        self.coherence.hold(&self.name, (object, self.key(object)?), names, own).await
+    async fn intent(&self, object: &ObjectId, names: Vec<Bytes>, cache_knows: bool) -> Result<WriteIntent> {
+        self.coherence.acquire_intent(&self.name, (object, self.key(object)?), names, cache_knows).await
     }
 
-    /// Acquires a write intent for the object that a name resolves to, according to `known` or else to the source.
-    async fn hold_named(
+    /// Acquires a write intent for the object that a name resolves to, according to `resolved` or else to the source.
+    async fn intent_for_name(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
-        known: Option<Named>,
-    ) -> Result<Option<Hold>> {
-        let object = match known {
-            Some(Named::Object(known)) => Some(known),
-            Some(Named::Missing) => None,
-            Some(Named::Unknown) | None => {
-                let place = LookupTarget::Name(*dir, Bytes::copy_from_slice(name));
+        resolved: Option<NameResolution>,
+    ) -> Result<Option<WriteIntent>> {
+        let object = match resolved {
+            Some(NameResolution::Object(resolved)) => Some(resolved),
+            Some(NameResolution::Missing) => None,
+            Some(NameResolution::Unknown) | None => {
+                let target = LookupTarget::Name(*dir, Bytes::copy_from_slice(name));
                 // If the name does not resolve, the mutation itself gets the error.
                 self.direct
-                    .lookup_attributes(by, &place, LookupOptions::default())
+                    .lookup_attributes(ctx, &target, LookupOptions::default())
                     .await?
                     .object
                     .ok()
-                    .map(|seen| seen.id)
+                    .map(|info| info.id)
             }
         };
         match object {
-            Some(object) => self.hold(&object, Vec::new(), false).await.map(Some),
+            Some(object) => self.intent(&object, Vec::new(), false).await.map(Some),
             None => Ok(None),
         }
     }
 
-    async fn hold_for_link(&self, file: &ObjectId, dir: &ObjectId, name: &[u8]) -> Result<Vec<Hold>> {
-        let of_dir = self.hold(dir, vec![Bytes::copy_from_slice(name)], true).await?;
-        Ok(vec![of_dir, self.hold(file, Vec::new(), true).await?])
+    async fn link_intents(&self, file: &ObjectId, dir: &ObjectId, name: &[u8]) -> Result<Vec<WriteIntent>> {
+        let dir_intent = self.intent(dir, vec![Bytes::copy_from_slice(name)], true).await?;
+        Ok(vec![dir_intent, self.intent(file, Vec::new(), true).await?])
     }
 
     /// Acquires write intents for the directory and for the object that the name resolves to.
-    async fn hold_for_removal(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<Vec<Hold>> {
-        let of_dir = self.hold(dir, vec![Bytes::copy_from_slice(name)], true).await?;
-        let of_file = self.hold_named(by, dir, name, of_dir.names.first().copied()).await?;
-        Ok([Some(of_dir), of_file].into_iter().flatten().collect())
+    async fn remove_intents(&self, ctx: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<Vec<WriteIntent>> {
+        let dir_intent = self.intent(dir, vec![Bytes::copy_from_slice(name)], true).await?;
+        let file_intent = self.intent_for_name(ctx, dir, name, dir_intent.names.first().copied()).await?;
+        Ok([Some(dir_intent), file_intent].into_iter().flatten().collect())
     }
 
     /// Acquires write intents for both directories and for the objects that the names resolve to.
-    async fn hold_for_rename(
+    async fn rename_intents(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         (from, old): (&ObjectId, &[u8]),
         (to, new): (&ObjectId, &[u8]),
-    ) -> Result<Vec<Hold>> {
+    ) -> Result<Vec<WriteIntent>> {
         let (old_name, new_name) = (Bytes::copy_from_slice(old), Bytes::copy_from_slice(new));
-        let mut holds = Vec::with_capacity(4);
-        let (known_old, known_new);
+        let mut intents = Vec::with_capacity(4);
+        let (old_target, new_target);
         if from == to {
             let names = if old == new { vec![old_name] } else { vec![old_name, new_name] };
-            let hold = self.hold(from, names, true).await?;
-            (known_old, known_new) = (hold.names.first().copied(), hold.names.last().copied());
-            holds.push(hold);
+            let intent = self.intent(from, names, true).await?;
+            (old_target, new_target) = (intent.names.first().copied(), intent.names.last().copied());
+            intents.push(intent);
         } else {
             // All nodes acquire in key order, so that two renames cannot deadlock.
             let (first, second) = ((from, old_name, true), (to, new_name, false));
             let in_order = self.key(from)? < self.key(to)?;
             let (first, second) = if in_order { (first, second) } else { (second, first) };
-            let mut known = [None, None];
+            let mut resolved = [None, None];
             for (dir, name, is_old) in [first, second] {
-                let hold = self.hold(dir, vec![name], true).await?;
-                known[usize::from(!is_old)] = hold.names.first().copied();
-                holds.push(hold);
+                let intent = self.intent(dir, vec![name], true).await?;
+                resolved[usize::from(!is_old)] = intent.names.first().copied();
+                intents.push(intent);
             }
-            [known_old, known_new] = known;
+            [old_target, new_target] = resolved;
         }
-        holds.extend(self.hold_named(by, from, old, known_old).await?);
-        holds.extend(self.hold_named(by, to, new, known_new).await?);
-        Ok(holds)
+        intents.extend(self.intent_for_name(ctx, from, old, old_target).await?);
+        intents.extend(self.intent_for_name(ctx, to, new, new_target).await?);
+        Ok(intents)
     }
 
     /// Runs a mutation of one object under a write intent.
-    async fn change<T>(
+    async fn mutate<T>(
         &self,
         object: &ObjectId,
-        change: impl Future<Output = Result<T>> + Send,
+        mutation: impl Future<Output = Result<T>> + Send,
         after: impl FnOnce(&T) -> Option<FileAttributes>,
     ) -> Result<T> {
-        let hold = self.hold(object, Vec::new(), true).await?;
-        let done = change.await;
-        let attributes = done.as_ref().ok().and_then(after);
+        let intent = self.intent(object, Vec::new(), true).await?;
+        let reply = mutation.await;
+        let attributes = reply.as_ref().ok().and_then(after);
         // Released before the reply, because an OPEN that truncates the file may be granted a delegation next.
-        hold.release(attributes.as_ref()).await;
-        done
+        intent.release(attributes.as_ref()).await;
+        reply
     }
 
     /// Runs a mutation that creates a name, under a write intent for the directory and that name.
-    async fn change_name<T>(
+    async fn mutate_name<T>(
         &self,
         dir: &ObjectId,
         name: &[u8],
-        change: impl Future<Output = Result<T>> + Send,
+        mutation: impl Future<Output = Result<T>> + Send,
     ) -> Result<T> {
-        let hold = self.hold(dir, vec![Bytes::copy_from_slice(name)], true).await?;
-        let done = change.await;
-        hold.end().await;
-        done
+        let intent = self.intent(dir, vec![Bytes::copy_from_slice(name)], true).await?;
+        let reply = mutation.await;
+        intent.end().await;
+        reply
     }
 }
 
-async fn end_all(holds: impl IntoIterator<Item = Hold>) {
-    futures_util::future::join_all(holds.into_iter().map(Hold::end)).await;
+async fn end_all(intents: impl IntoIterator<Item = WriteIntent>) {
+    futures_util::future::join_all(intents.into_iter().map(WriteIntent::end)).await;
 }
 
 /// Converts a file owner's reply to a lookup result.
-fn seen_in_reply(node: NodeId, place: &LookupTarget, asking: Arc<Asking>, reply: LookupReply) -> LookupResult {
+fn lookup_result(node: NodeId, target: &LookupTarget, pending: Arc<PendingGrant>, reply: LookupReply) -> LookupResult {
     let LookupReply { directory, object } = reply;
-    let (of_directory, of_object) = match place {
-        LookupTarget::Object(_) => (None, Some(asking)),
-        LookupTarget::Name(..) => (Some(asking), None),
+    let (dir_pending, object_pending) = match target {
+        LookupTarget::Object(_) => (None, Some(pending)),
+        LookupTarget::Name(..) => (Some(pending), None),
     };
-    let directory_from = directory.as_ref().map(|grant| told_by(node, grant, of_directory)).unwrap_or_default();
-    let object = object.map(|found| seen_object(node, found, of_object));
+    let directory_from = directory.as_ref().map(|grant| origin_of(node, grant, dir_pending)).unwrap_or_default();
+    let object = object.map(|found| object_info(node, found, object_pending));
     LookupResult { directory: directory.map(|grant| grant.attributes), directory_from, object }
 }
 
-fn seen_object(node: NodeId, found: Found, asking: Option<Arc<Asking>>) -> ObjectInfo {
-    let Found { id, grant, access, data } = found;
-    let attributes_from = told_by(node, &grant, asking);
+fn object_info(node: NodeId, found: ObjectReply, pending: Option<Arc<PendingGrant>>) -> ObjectInfo {
+    let ObjectReply { id, grant, access, data } = found;
+    let attributes_from = origin_of(node, &grant, pending);
     let size = grant.attributes.size;
     // Release 0.1.0 may have cached zeros for small files. Its data is recognised by a different version ID.
-    let is_named_alike = !grant.is_stable || grant.content == version_of(&grant.attributes);
-    let data = data.filter(|_| is_named_alike).map(|bytes| Data { eof: bytes.len() as u64 >= size, bytes });
+    let is_same_id = !grant.is_stable || grant.content == version_of(&grant.attributes);
+    let data = data.filter(|_| is_same_id).map(|bytes| Data { eof: bytes.len() as u64 >= size, bytes });
     ObjectInfo { id, attributes: grant.attributes, access, data, attributes_from }
 }
 
 /// The origin of the attributes in a file owner's reply. It is the owner only if they come with a grant.
-fn told_by(from: NodeId, grant: &AttributeGrant, asking: Option<Arc<Asking>>) -> AttributeSource {
-    match (grant.validity, asking) {
+fn origin_of(from: NodeId, grant: &AttributeGrant, pending: Option<Arc<PendingGrant>>) -> AttributeSource {
+    match (grant.validity, pending) {
         (Validity::Unverified, _) => AttributeSource::Unverified,
         (Validity::Tentative, _) => AttributeSource::Tentative,
-        (Validity::Believe(incarnation), Some(asking)) => {
+        (Validity::Believe(incarnation), Some(pending)) => {
             let age = Duration::from_millis(u64::from(grant.age_ms));
             let (content, is_stable) = (grant.content, grant.is_stable);
-            AttributeSource::Owner(Arc::new(ReceivedGrant { content, is_stable, age, asking, from, incarnation }))
+            AttributeSource::Owner(Arc::new(ReceivedGrant { content, is_stable, age, pending, from, incarnation }))
         }
         // The owner relayed attributes for a single use.
         _ => AttributeSource::Source,
@@ -491,61 +497,61 @@ impl RemoteSource for ClusterSource {
         self.direct.has_xattrs()
     }
 
-    async fn root(&self, by: &RequestContext) -> Result<ObjectInfo> {
-        self.reported(self.direct.root(by).await).await
+    async fn root(&self, ctx: &RequestContext) -> Result<ObjectInfo> {
+        self.reported(self.direct.root(ctx).await).await
     }
 
     async fn lookup_attributes(
         &self,
-        by: &RequestContext,
-        place: &LookupTarget,
-        want: LookupOptions,
+        ctx: &RequestContext,
+        target: &LookupTarget,
+        opts: LookupOptions,
     ) -> Result<LookupResult> {
-        match self.lookup_at_owner(by, place, want).await {
-            Some(seen) => seen,
+        match self.lookup_at_owner(ctx, target, opts).await {
+            Some(result) => result,
             None => {
-                let seen = self.lookup_at_source(by, std::slice::from_ref(place), want).await?.pop();
-                seen.unwrap_or(Err(SourceError::Unavailable))
+                let result = self.lookup_at_source(ctx, std::slice::from_ref(target), opts).await?.pop();
+                result.unwrap_or(Err(SourceError::Unavailable))
             }
         }
     }
 
     async fn lookup_attributes_many(
         &self,
-        by: &RequestContext,
-        places: &[LookupTarget],
-        want: LookupOptions,
+        ctx: &RequestContext,
+        targets: &[LookupTarget],
+        opts: LookupOptions,
     ) -> Result<Vec<Result<LookupResult>>> {
         let mut by_owner: std::collections::BTreeMap<Option<NodeId>, Vec<(usize, &LookupTarget)>> =
             std::collections::BTreeMap::new();
-        for (at, place) in places.iter().enumerate() {
-            let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = place;
+        for (index, target) in targets.iter().enumerate() {
+            let (LookupTarget::Object(id) | LookupTarget::Name(id, _)) = target;
             let owner = match self.coherence.route(self.key(id)?) {
                 Route::At(node) => Some(node),
                 Route::Mine | Route::Nobody => None,
             };
-            by_owner.entry(owner).or_default().push((at, place));
+            by_owner.entry(owner).or_default().push((index, target));
         }
-        let mut answers: Vec<Option<Result<LookupResult>>> = places.iter().map(|_| None).collect();
-        let own = by_owner.remove(&None).unwrap_or_default();
-        let asked = by_owner.iter().flat_map(|(node, places)| {
-            places
-                .chunks(PLACES_MAX)
-                .map(move |places| (node.expect("targets without a remote file owner were removed"), places))
+        let mut ordered: Vec<Option<Result<LookupResult>>> = targets.iter().map(|_| None).collect();
+        let local = by_owner.remove(&None).unwrap_or_default();
+        let calls = by_owner.iter().flat_map(|(node, targets)| {
+            targets
+                .chunks(TARGETS_MAX)
+                .map(move |targets| (node.expect("targets without a remote file owner were removed"), targets))
         });
-        let asked = asked.map(|(node, part)| async move { (part, self.ask_owner(by, node, part, want).await) });
-        let (of_owners, of_source) =
-            tokio::join!(futures_util::future::join_all(asked), self.lookup_some_at_source(by, &own, want));
-        let (mut all, mut unanswered) = (of_source?, Vec::new());
-        for (part, seen) in of_owners {
-            match seen {
-                Ok(seen) => all.extend(seen),
-                Err(_) => unanswered.extend(part),
+        let calls = calls.map(|(node, part)| async move { (part, self.query_owner(ctx, node, part, opts).await) });
+        let (from_owners, from_source) =
+            tokio::join!(futures_util::future::join_all(calls), self.lookup_some_at_source(ctx, &local, opts));
+        let (mut results, mut failed) = (from_source?, Vec::new());
+        for (part, result) in from_owners {
+            match result {
+                Ok(result) => results.extend(result),
+                Err(_) => failed.extend(part),
             }
         }
-        all.extend(self.lookup_some_at_source(by, &unanswered, want).await?);
-        all.into_iter().for_each(|(at, seen)| answers[at] = Some(seen));
-        Ok(answers.into_iter().map(|answer| answer.unwrap_or(Err(SourceError::Unavailable))).collect())
+        results.extend(self.lookup_some_at_source(ctx, &failed, opts).await?);
+        results.into_iter().for_each(|(index, result)| ordered[index] = Some(result));
+        Ok(ordered.into_iter().map(|result| result.unwrap_or(Err(SourceError::Unavailable))).collect())
     }
 
     fn data_holders(&self, file: &ObjectId, offset: u64) -> Vec<NodeId> {
@@ -556,46 +562,46 @@ impl RemoteSource for ClusterSource {
         self.key(object).ok()
     }
 
-    async fn parent(&self, by: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo> {
-        self.reported(self.direct.parent(by, dir).await).await
+    async fn parent(&self, ctx: &RequestContext, dir: &ObjectId) -> Result<ObjectInfo> {
+        self.reported(self.direct.parent(ctx, dir).await).await
     }
 
-    async fn read(&self, by: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
-        let read = self.direct.read(by, file, offset, count).await;
+    async fn read(&self, ctx: &RequestContext, file: &ObjectId, offset: u64, count: u32) -> Result<DataRead> {
+        let read = self.direct.read(ctx, file, offset, count).await;
         if let Ok(read) = &read {
             self.report([(file, &read.attributes)]).await;
         }
-        if self.may_show(&LookupTarget::Object(*file)) { read } else { Err(SourceError::Unavailable) }
+        if self.can_expose(&LookupTarget::Object(*file)) { read } else { Err(SourceError::Unavailable) }
     }
 
-    async fn keep_open(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>> {
-        self.direct.keep_open(by, file).await
+    async fn keep_open(&self, ctx: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>> {
+        self.direct.keep_open(ctx, file).await
     }
 
-    async fn open_to_write(&self, by: &RequestContext, file: &ObjectId) -> Result<()> {
-        self.direct.open_to_write(by, file).await
+    async fn open_to_write(&self, ctx: &RequestContext, file: &ObjectId) -> Result<()> {
+        self.direct.open_to_write(ctx, file).await
     }
 
     async fn write(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         file: &ObjectId,
         offset: u64,
         data: Bytes,
         stable: bool,
     ) -> Result<Written> {
         let key = self.key(file)?;
-        let change = self.direct.write(by, file, offset, data, stable);
-        let after = |done: &Written| done.changed.attributes.clone();
+        let mutation = self.direct.write(ctx, file, offset, data, stable);
+        let after = |reply: &Written| reply.changed.attributes.clone();
         match self.coherence.route(key) {
             // Sharing the write intent saves two round trips to the file owner for each WRITE.
-            Route::At(_) => self.writes.change(key, || self.hold(file, Vec::new(), true), change, after).await,
-            Route::Mine | Route::Nobody => self.change(file, change, |done| Some(after(done))).await,
+            Route::At(_) => self.writes.change(key, || self.intent(file, Vec::new(), true), mutation, after).await,
+            Route::Mine | Route::Nobody => self.mutate(file, mutation, |reply| Some(after(reply))).await,
         }
     }
 
-    async fn commit(&self, by: &RequestContext, file: &ObjectId) -> Result<Committed> {
-        let committed = self.direct.commit(by, file).await;
+    async fn commit(&self, ctx: &RequestContext, file: &ObjectId) -> Result<Committed> {
+        let committed = self.direct.commit(ctx, file).await;
         // COMMIT usually precedes a close, after which other clients read the file, so the shared intent ends now.
         if let Ok(key) = self.key(file) {
             self.writes.finish(key);
@@ -603,175 +609,181 @@ impl RemoteSource for ClusterSource {
         committed
     }
 
-    async fn set_attributes(&self, by: &RequestContext, file: &ObjectId, set: &SetAttributes) -> Result<WccData> {
-        self.change(file, self.direct.set_attributes(by, file, set), |done| Some(done.attributes.clone())).await
+    async fn set_attributes(&self, ctx: &RequestContext, file: &ObjectId, set: &SetAttributes) -> Result<WccData> {
+        self.mutate(file, self.direct.set_attributes(ctx, file, set), |reply| Some(reply.attributes.clone())).await
     }
 
     async fn create(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         exclusive: bool,
         set: &SetAttributes,
     ) -> Result<CreateResult> {
-        let made = self.change_name(dir, name, self.direct.create(by, dir, name, exclusive, set)).await?;
-        if !made.created {
-            self.report([(&made.object.id, &made.object.attributes)]).await;
+        let created = self.mutate_name(dir, name, self.direct.create(ctx, dir, name, exclusive, set)).await?;
+        if !created.created {
+            self.report([(&created.object.id, &created.object.attributes)]).await;
         }
-        Ok(made)
+        Ok(created)
     }
 
     async fn make(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         object: &NewObject,
         set: &SetAttributes,
     ) -> Result<CreateResult> {
-        self.change_name(dir, name, self.direct.make(by, dir, name, object, set)).await
+        self.mutate_name(dir, name, self.direct.make(ctx, dir, name, object, set)).await
     }
 
-    async fn link(&self, by: &RequestContext, file: &ObjectId, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
-        let holds = self.coherence.in_one_ring(|| self.hold_for_link(file, dir, name)).await?;
-        let done = self.direct.link(by, file, dir, name).await;
-        end_all(holds).await;
-        done
+    async fn link(
+        &self,
+        ctx: &RequestContext,
+        file: &ObjectId,
+        dir: &ObjectId,
+        name: &[u8],
+    ) -> Result<DirectoryChange> {
+        let intents = self.coherence.retry_on_ring_change(|| self.link_intents(file, dir, name)).await?;
+        let reply = self.direct.link(ctx, file, dir, name).await;
+        end_all(intents).await;
+        reply
     }
 
-    async fn remove(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
-        let holds = self.coherence.in_one_ring(|| self.hold_for_removal(by, dir, name)).await?;
-        let done = self.direct.remove(by, dir, name).await;
-        end_all(holds).await;
-        done
+    async fn remove(&self, ctx: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
+        let intents = self.coherence.retry_on_ring_change(|| self.remove_intents(ctx, dir, name)).await?;
+        let reply = self.direct.remove(ctx, dir, name).await;
+        end_all(intents).await;
+        reply
     }
 
     async fn rename(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         from: (&ObjectId, &[u8]),
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange)> {
-        let holds = self.coherence.in_one_ring(|| self.hold_for_rename(by, from, to)).await?;
-        let done = self.direct.rename(by, from, to).await;
-        end_all(holds).await;
-        done
+        let intents = self.coherence.retry_on_ring_change(|| self.rename_intents(ctx, from, to)).await?;
+        let reply = self.direct.rename(ctx, from, to).await;
+        end_all(intents).await;
+        reply
     }
 
-    async fn remove_existing(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
-        let holds = self.coherence.in_one_ring(|| self.hold_for_removal(by, dir, name)).await?;
-        let done = self.direct.remove_existing(by, dir, name).await;
-        end_all(holds).await;
-        done
+    async fn remove_existing(&self, ctx: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<DirectoryChange> {
+        let intents = self.coherence.retry_on_ring_change(|| self.remove_intents(ctx, dir, name)).await?;
+        let reply = self.direct.remove_existing(ctx, dir, name).await;
+        end_all(intents).await;
+        reply
     }
 
     async fn rename_existing(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         object: &ObjectId,
         from: (&ObjectId, &[u8]),
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange)> {
-        let holds = self.coherence.in_one_ring(|| self.hold_for_rename(by, from, to)).await?;
-        let done = self.direct.rename_existing(by, object, from, to).await;
-        end_all(holds).await;
-        done
+        let intents = self.coherence.retry_on_ring_change(|| self.rename_intents(ctx, from, to)).await?;
+        let reply = self.direct.rename_existing(ctx, object, from, to).await;
+        end_all(intents).await;
+        reply
     }
 
-    async fn read_link(&self, by: &RequestContext, link: &ObjectId) -> Result<Bytes> {
-        self.direct.read_link(by, link).await
+    async fn read_link(&self, ctx: &RequestContext, link: &ObjectId) -> Result<Bytes> {
+        self.direct.read_link(ctx, link).await
     }
 
     async fn read_directory(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         dir: &ObjectId,
         cookie: u64,
         verifier: u64,
         bytes: u32,
     ) -> Result<Page> {
         let key = self.key(dir)?;
-        let asking = match self.coherence.route(key) {
-            Route::At(node) => self.coherence.ask(key).map(|asking| (node, asking)),
+        let pending = match self.coherence.route(key) {
+            Route::At(node) => self.coherence.begin_request(key).map(|pending| (node, pending)),
             Route::Mine | Route::Nobody => None,
         };
-        if let Some((node, asking)) = asking {
-            let user = by.user.clone();
-            let question = Question::List { user, dir: (*dir, asking.number), cookie, verifier, bytes };
-            match self.coherence.question_to_owner(node, &self.name, question).await {
-                Some(Ok(Answer::Page(listed))) => {
-                    let directory_from = told_by(node, &listed.directory, Some(Arc::new(asking)));
-                    let entries = listed.entries.into_iter().map(|entry| {
+        if let Some((node, pending)) = pending {
+            let user = ctx.user.clone();
+            let request = FileRequest::List { user, dir: (*dir, pending.number), cookie, verifier, bytes };
+            match self.coherence.request_owner(node, &self.name, request).await {
+                Some(Ok(Response::Page(page))) => {
+                    let directory_from = origin_of(node, &page.directory, Some(Arc::new(pending)));
+                    let entries = page.entries.into_iter().map(|entry| {
                         let attributes_from =
-                            if listed.fresh { AttributeSource::Source } else { AttributeSource::Unverified };
-                        let seen =
+                            if page.fresh { AttributeSource::Source } else { AttributeSource::Unverified };
+                        let to_info =
                             |(id, attributes)| ObjectInfo { id, attributes, access: None, data: None, attributes_from };
-                        PageEntry { cookie: entry.cookie, name: entry.name, object: entry.object.map(seen) }
+                        PageEntry { cookie: entry.cookie, name: entry.name, object: entry.object.map(to_info) }
                     });
                     return Ok(Page {
-                        directory: listed.directory.attributes,
-                        verifier: listed.verifier,
+                        directory: page.directory.attributes,
+                        verifier: page.verifier,
                         entries: entries.collect(),
-                        eof: listed.eof,
+                        eof: page.eof,
                         directory_from,
-                        fresh: listed.fresh,
+                        fresh: page.fresh,
                     });
                 }
-                Some(Ok(Answer::Failed(error))) if error != SourceError::Unavailable => return Err(error),
+                Some(Ok(Response::Failed(error))) if error != SourceError::Unavailable => return Err(error),
                 _ => {}
             }
         }
-        self.read_directory_at_source(by, dir, cookie, verifier, bytes).await
+        self.read_directory_at_source(ctx, dir, cookie, verifier, bytes).await
     }
 
-    async fn space(&self, by: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes> {
-        self.direct.space(by, object).await
+    async fn space(&self, ctx: &RequestContext, object: &ObjectId) -> Result<SpaceAttributes> {
+        self.direct.space(ctx, object).await
     }
 
-    async fn quota_available(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<u64>> {
-        self.direct.quota_available(by, file).await
+    async fn quota_available(&self, ctx: &RequestContext, file: &ObjectId) -> Result<Option<u64>> {
+        self.direct.quota_available(ctx, file).await
     }
 
-    async fn seek(&self, by: &RequestContext, file: &ObjectId, offset: u64, what: SeekWhat) -> Result<Option<u64>> {
-        self.direct.seek(by, file, offset, what).await
+    async fn seek(&self, ctx: &RequestContext, file: &ObjectId, offset: u64, what: SeekWhat) -> Result<Option<u64>> {
+        self.direct.seek(ctx, file, offset, what).await
     }
 
     async fn allocate(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         file: &ObjectId,
         offset: u64,
         length: u64,
         punch: bool,
     ) -> Result<WccData> {
-        let change = self.direct.allocate(by, file, offset, length, punch);
-        self.change(file, change, |done| Some(done.attributes.clone())).await
+        let mutation = self.direct.allocate(ctx, file, offset, length, punch);
+        self.mutate(file, mutation, |reply| Some(reply.attributes.clone())).await
     }
 
-    async fn xattr_get(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<Bytes> {
-        self.direct.xattr_get(by, file, name).await
+    async fn xattr_get(&self, ctx: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<Bytes> {
+        self.direct.xattr_get(ctx, file, name).await
     }
 
-    async fn xattr_list(&self, by: &RequestContext, file: &ObjectId) -> Result<Vec<Bytes>> {
-        self.direct.xattr_list(by, file).await
+    async fn xattr_list(&self, ctx: &RequestContext, file: &ObjectId) -> Result<Vec<Bytes>> {
+        self.direct.xattr_list(ctx, file).await
     }
 
     async fn xattr_set(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         file: &ObjectId,
         name: &[u8],
         value: &Bytes,
         how: XattrSet,
     ) -> Result<WccData> {
-        let change = self.direct.xattr_set(by, file, name, value, how);
-        self.change(file, change, |done| Some(done.attributes.clone())).await
+        let mutation = self.direct.xattr_set(ctx, file, name, value, how);
+        self.mutate(file, mutation, |reply| Some(reply.attributes.clone())).await
     }
 
-    async fn xattr_remove(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<WccData> {
-        let change = self.direct.xattr_remove(by, file, name);
-        self.change(file, change, |done| Some(done.attributes.clone())).await
+    async fn xattr_remove(&self, ctx: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<WccData> {
+        let mutation = self.direct.xattr_remove(ctx, file, name);
+        self.mutate(file, mutation, |reply| Some(reply.attributes.clone())).await
     }
 
     async fn close(&self) {

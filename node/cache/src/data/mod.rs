@@ -1,10 +1,10 @@
 //! File data: reads from RAM or NVMe, coalesced fetches on a miss, and read-ahead.
 
-mod ahead;
 mod atime;
 mod cluster;
 mod fetch_permit;
 mod open;
+mod prefetch;
 
 use std::{
     ops::Range,
@@ -23,14 +23,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::{atime::AtimeTracker, fetch_permit::FetchPermit};
 pub(crate) use self::{
-    cluster::{NotPulled, WantedChunk},
-    open::Stale,
+    cluster::{ChunkSpec, FillError},
+    open::StalePolicy,
 };
 use crate::{
     CHUNK, OnPartition, WaitCause,
     attributes::AttributeCache,
     context::Context,
-    file::{AnsweredBy, CachedFile, Freshness, RequestStamp, Validated},
+    file::{CachedFile, Freshness, ReplyOrigin, RequestStamp, Validated},
     for_client,
     ledger::Item,
     policy::version_of,
@@ -41,21 +41,21 @@ use crate::{
 /// How long a client's READ waits for a fetch. The fetch continues, and the client's retry joins it.
 const READ_WAIT: Duration = Duration::from_secs(8);
 /// The maximum number of read-ahead chunks in flight for one export.
-const AHEAD_MAX: u64 = 96;
+const READAHEAD_MAX: u64 = 96;
 /// Read-ahead in flight takes at most `1 / AHEAD_SHARE` of the RAM for data.
-const AHEAD_SHARE: u64 = 32;
+const READAHEAD_SHARE: u64 = 32;
 /// The lower bound of the read-ahead limit, however little RAM there is.
-const AHEAD_MIN: u64 = 4;
+const READAHEAD_MIN: u64 = 4;
 
 /// The number of chunks that may be in flight or waiting to be cached, given `ram` bytes for data. If the disk is
 /// slower than the source, this limit makes readers wait instead of filling memory.
 pub(crate) fn fetch_limit(ram: u64) -> usize {
-    2 * ahead_limit(ram)
+    2 * readahead_limit(ram)
 }
 
 /// The number of read-ahead chunks that may be in flight, given `ram` bytes for data.
-pub(crate) fn ahead_limit(ram: u64) -> usize {
-    (ram / AHEAD_SHARE / CHUNK).clamp(AHEAD_MIN, AHEAD_MAX) as usize
+pub(crate) fn readahead_limit(ram: u64) -> usize {
+    (ram / READAHEAD_SHARE / CHUNK).clamp(READAHEAD_MIN, READAHEAD_MAX) as usize
 }
 
 /// A chunk of a file's current version.
@@ -101,15 +101,15 @@ pub(crate) struct DataCache {
     fetching: SingleFlight<(ChunkKey, u64), Bytes>,
     atimes: AtimeTracker,
     /// Permits for read-ahead.
-    ahead: Arc<Semaphore>,
+    readahead_permits: Arc<Semaphore>,
     /// The number of those permits.
-    ahead_limit: usize,
+    readahead_limit: usize,
     /// Permits for the chunks of whole-file fetches, which also need one for read-ahead.
-    whole_files: Arc<Semaphore>,
-    fetches: Arc<Semaphore>,
-    /// Permits for fills on behalf of peers. They are separate from `fetches` to avoid a deadlock: a fetch that has one
+    whole_file_permits: Arc<Semaphore>,
+    fetch_permits: Arc<Semaphore>,
+    /// Permits for fills on behalf of peers. They are separate from `fetch_permits` to avoid a deadlock: a fetch that has one
     /// of those permits may wait for a peer's fetch, which may wait for one on this node.
-    for_peers: Arc<Semaphore>,
+    fill_permits: Arc<Semaphore>,
 }
 
 impl DataCache {
@@ -128,23 +128,23 @@ impl DataCache {
             export,
             fetching: SingleFlight::default(),
             atimes: AtimeTracker::new(url),
-            ahead: Arc::new(Semaphore::new(ahead_limit(ram))),
-            ahead_limit: ahead_limit(ram),
-            whole_files: Arc::new(Semaphore::new(ahead_limit(ram) / 4)),
-            fetches: Arc::new(Semaphore::new(fetch_limit(ram))),
-            for_peers: Arc::new(Semaphore::new(fetch_limit(ram))),
+            readahead_permits: Arc::new(Semaphore::new(readahead_limit(ram))),
+            readahead_limit: readahead_limit(ram),
+            whole_file_permits: Arc::new(Semaphore::new(readahead_limit(ram) / 4)),
+            fetch_permits: Arc::new(Semaphore::new(fetch_limit(ram))),
+            fill_permits: Arc::new(Semaphore::new(fetch_limit(ram))),
         }
     }
 
     /// Returns data and the EOF flag if the range lies within one chunk in RAM and needs no revalidation.
     pub(crate) fn read_now(self: &Arc<Self>, file: &CachedFile, offset: u64, count: usize) -> Option<(Bytes, bool)> {
         let now = Instant::now();
-        let (content, size) = {
+        let (version_id, size) = {
             let state = file.state();
             if state.changing > 0 || !self.attributes.is_hit(file, &state, now) {
                 return None;
             }
-            (state.content(), state.attributes.size)
+            (state.version_id(), state.attributes.size)
         };
         if offset >= size || count == 0 {
             return Some((Bytes::new(), offset >= size));
@@ -154,12 +154,12 @@ impl DataCache {
         if (end - 1) / CHUNK != index {
             return None;
         }
-        let key = chunk_key(file, content, index)?;
+        let key = chunk_key(file, version_id, index)?;
         let chunk = self.cache.ram(&key)?;
         if chunk.len() as u64 != chunk_length(size, index) {
             return None;
         }
-        self.note_read(None, file, offset, count as u64);
+        self.record_read(None, file, offset, count as u64);
         self.count_ram(file, key.index, end - offset);
         let start = index * CHUNK;
         let range = (offset - start) as usize..(end - start) as usize;
@@ -177,8 +177,8 @@ impl DataCache {
     }
 
     /// Whether a chunk is in RAM or on NVMe.
-    pub(crate) fn has_chunk(&self, file: &CachedFile, content: u64, index: u64) -> bool {
-        chunk_key(file, content, index).is_some_and(|key| self.cache.contains(&key).is_some())
+    pub(crate) fn has_chunk(&self, file: &CachedFile, version_id: u64, index: u64) -> bool {
+        chunk_key(file, version_id, index).is_some_and(|key| self.cache.contains(&key).is_some())
     }
 
     /// Returns data and the EOF flag. A read is short only at the end of the file.
@@ -189,21 +189,21 @@ impl DataCache {
         offset: u64,
         count: usize,
     ) -> Result<(Bytes, bool), SourceError> {
-        let validated = self.attributes.revalidate_or_stale(user, file, Freshness::Window).await?;
-        let content = self.content_now(file, &validated);
+        let validated = self.attributes.revalidate_or_stale(user, file, Freshness::Timeout).await?;
+        let version_id = self.usable_version_id(file, &validated);
         let (size, attributes) = (validated.attributes.size, validated.attributes);
         if offset >= size || count == 0 {
             return Ok((Bytes::new(), offset >= size));
         }
-        self.note_read(Some(user), file, offset, count as u64);
+        self.record_read(Some(user), file, offset, count as u64);
         let end = size.min(offset + count as u64);
         let indices = offset / CHUNK..(end - 1) / CHUNK + 1;
         let mut parts = Vec::with_capacity(2);
         for index in indices {
             let start = index * CHUNK;
-            let wanted = offset.max(start) - start..end.min(start + CHUNK) - start;
-            let part = self.part(user, file, (index, content), wanted.clone()).await?;
-            let is_short = (part.len() as u64) < wanted.end - wanted.start;
+            let range = offset.max(start) - start..end.min(start + CHUNK) - start;
+            let part = self.read_part(user, file, (index, version_id), range.clone()).await?;
+            let is_short = (part.len() as u64) < range.end - range.start;
             parts.push(part);
             if is_short {
                 // The source returns fewer bytes only at the end of the file, which has become shorter.
@@ -222,37 +222,37 @@ impl DataCache {
     /// revalidation showed a stable version, any copy of that version's data is correct. Without this rule all reads
     /// would go to the source during a ring change, or while a peer lease has lapsed. Otherwise coherence is waived only
     /// if the source was unreachable.
-    fn content_now(&self, file: &CachedFile, validated: &Validated) -> Option<u64> {
+    fn usable_version_id(&self, file: &CachedFile, validated: &Validated) -> Option<u64> {
         let state = file.state();
         if validated.is_stable && state.version == Version::stable(&validated.attributes) {
-            return Some(state.content());
+            return Some(state.version_id());
         }
         if state.asked.is_none() || version_of(&state.attributes) != version_of(&validated.attributes) {
             // The reply with these attributes was not cached, so the cached data may be older than they are.
             return None;
         }
         let may_serve = validated.is_stale && self.context.policy().on_partition == OnPartition::Serve;
-        let is_cut_off = may_serve && self.attributes.may_serve_stale(file, &state);
-        (is_cut_off || self.attributes.is_coherent(file, &state)).then_some(state.content())
+        let is_partitioned = may_serve && self.attributes.may_serve_stale(file, &state);
+        (is_partitioned || self.attributes.is_coherent(file, &state)).then_some(state.version_id())
     }
 
     /// Reads a range within one chunk.
-    async fn part(
+    async fn read_part(
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
-        (index, content): (u64, Option<u64>),
-        wanted: Range<u64>,
+        (index, version_id): (u64, Option<u64>),
+        range: Range<u64>,
     ) -> Result<Bytes, SourceError> {
-        let is_right = |target: &ChunkTarget| content == Some(target.key.version);
-        let Some(target) = self.target(file, index).filter(is_right) else {
+        let is_same_version = |target: &ChunkTarget| version_id == Some(target.key.version);
+        let Some(target) = self.target(file, index).filter(is_same_version) else {
             // The file is being mutated or its version is uncertain, so the data must not be cached.
-            return self.read_alone(user, file, index, wanted).await;
+            return self.read_uncached(user, file, index, range).await;
         };
         if let Some((chunk, tier)) = self.cache.get(&target.key).await
             && chunk.len() as u64 == target.length
         {
-            let part = slice(&chunk, &wanted);
+            let part = slice(&chunk, &range);
             match tier {
                 Tier::Ram => self.count_ram(file, target.key.index, part.len() as u64),
                 Tier::Nvme => {
@@ -267,22 +267,22 @@ impl DataCache {
             tokio::time::timeout(READ_WAIT, fetch).await.map(|fetched| (fetched, joined))
         };
         // A joined fetch may have been refused as read-ahead, or denied to another user.
-        let is_foreign = |(fetched, joined): &(Result<Bytes, SourceError>, bool)| {
+        let needs_own_fetch = |(fetched, joined): &(Result<Bytes, SourceError>, bool)| {
             *joined && fetched.as_ref().is_err_and(|error| *error != SourceError::Stale)
         };
         let began = Instant::now();
         let (mut waited, ()) =
-            tokio::join!(biased; wait(), async { self.note_wait(user, file, index * CHUNK + wanted.start) });
-        if waited.as_ref().is_ok_and(is_foreign) {
+            tokio::join!(biased; wait(), async { self.record_wait(user, file, index * CHUNK + range.start) });
+        if waited.as_ref().is_ok_and(needs_own_fetch) {
             waited = wait().await;
         }
         self.context.waits.record(WaitCause::Data, began);
         let chunk = match waited {
-            Ok(waited) if is_foreign(&waited) => return self.read_alone(user, file, index, wanted).await,
+            Ok(waited) if needs_own_fetch(&waited) => return self.read_uncached(user, file, index, range).await,
             Ok((fetched, _)) => fetched?,
             Err(_) => return Err(SourceError::Unavailable),
         };
-        let part = slice(&chunk, &wanted);
+        let part = slice(&chunk, &range);
         // The fetch may have started as read-ahead, but the chunk has now been read.
         self.take_unread(file, target.key.index);
         if self.context.cluster.is_none() {
@@ -293,38 +293,38 @@ impl DataCache {
     }
 
     /// Reads a range within one chunk from the source, without coalescing or caching.
-    async fn read_alone(
+    async fn read_uncached(
         &self,
         user: &Credentials,
         file: &CachedFile,
         index: u64,
-        wanted: Range<u64>,
+        range: Range<u64>,
     ) -> Result<Bytes, SourceError> {
-        let count = u32::try_from(wanted.end - wanted.start).unwrap_or(u32::MAX);
-        self.read_once(&for_client(user), file, index * CHUNK + wanted.start, count).await
+        let count = u32::try_from(range.end - range.start).unwrap_or(u32::MAX);
+        self.read_from_source(&for_client(user), file, index * CHUNK + range.start, count).await
     }
 
     /// Reads from the source without caching the data.
-    pub(crate) async fn read_once(
+    pub(crate) async fn read_from_source(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         file: &CachedFile,
         offset: u64,
         count: u32,
     ) -> Result<Bytes, SourceError> {
-        let asked = self.attributes.stamp_request();
+        let stamp = self.attributes.stamp_request();
         let read = self
             .context
             .remote
-            .read(by, &file.id(), offset, count)
+            .read(ctx, &file.id(), offset, count)
             .await
             .map_err(|error| self.attributes.mark_if_stale(file, error))?;
         // In a cluster, `ClusterSource` has already reported the version.
         if self.context.cluster.is_none() {
-            self.attributes.observe(file, &mut file.state(), (&read.attributes, asked), &AttributeSource::Source);
+            self.attributes.observe(file, &mut file.state(), (&read.attributes, stamp), &AttributeSource::Source);
         }
         self.context.counters.source_bytes.increment(read.data.bytes.len() as u64);
-        self.atimes.note(file.key());
+        self.atimes.record_read(file.key());
         Ok(read.data.bytes)
     }
 
@@ -334,39 +334,39 @@ impl DataCache {
         if state.changing > 0 {
             return None;
         }
-        let key = chunk_key(file, state.content(), index)?;
+        let key = chunk_key(file, state.version_id(), index)?;
         let (length, version) = (chunk_length(state.attributes.size, index), version_of(&state.attributes));
         Some(ChunkTarget { key, epoch: state.epoch, length, version })
     }
 
     /// Starts a fetch of a chunk, or joins the one in flight and returns `true`. The fetch continues if its callers are
-    /// cancelled. `held` is released once the chunk is cached.
+    /// cancelled. `guard` is released once the chunk is cached.
     fn fetch(
         self: &Arc<Self>,
-        by: RequestContext,
+        ctx: RequestContext,
         file: &Arc<CachedFile>,
         target: ChunkTarget,
-        held: impl Send + 'static,
+        guard: impl Send + 'static,
     ) -> (Flight<Bytes>, bool) {
         let (fetch, leader) = self.fetching.join((target.key, target.epoch));
         let Some(mut leader) = leader else { return (fetch, true) };
-        let (source, file) = (self.clone(), file.clone());
-        tokio::spawn(trace::carry(async move {
-            let mut permit = FetchPermit::acquire(&source.fetches).await;
-            let (read, to_cache) = match &source.context.cluster {
-                None => permit.during(source.fetch_from_source(&by, &file, target)).await,
-                Some(sharing) => permit.during(source.fetch_shared(sharing, &by, &file, target)).await,
+        let (this, file) = (self.clone(), file.clone());
+        tokio::spawn(trace::propagate(async move {
+            let mut permit = FetchPermit::acquire(&this.fetch_permits).await;
+            let (read, to_cache) = match &this.context.cluster {
+                None => permit.during(this.fetch_from_source(&ctx, &file, target)).await,
+                Some(cluster) => permit.during(this.fetch_in_cluster(cluster, &ctx, &file, target)).await,
             };
-            if read.is_err() && by.purpose == Purpose::Ahead {
-                source.context.ledger.record_failure(Item::Chunk(file.key().into(), target.key.index));
+            if read.is_err() && ctx.purpose == Purpose::Ahead {
+                this.context.ledger.record_failure(Item::Chunk(file.key().into(), target.key.index));
             }
             // Readers get the data first. The permit is held until the cache has room for it.
             leader.publish(read);
             if let Some(ToCache { key, bytes, placement }) = to_cache {
                 permit.reacquire().await;
-                source.insert_chunk(key, bytes, placement).await;
+                this.insert_chunk(key, bytes, placement).await;
             }
-            drop((leader, held));
+            drop((leader, guard));
         }));
         (fetch, false)
     }
@@ -374,66 +374,67 @@ impl DataCache {
     /// Fetches a chunk on a standalone node. Returns the data and what to cache, if anything.
     async fn fetch_from_source(
         &self,
-        by: &RequestContext,
+        ctx: &RequestContext,
         file: &CachedFile,
         target: ChunkTarget,
     ) -> (Result<Bytes, SourceError>, Option<ToCache>) {
-        let asked = self.attributes.stamp_request();
+        let stamp = self.attributes.stamp_request();
         let count = u32::try_from(target.length).unwrap_or(0);
-        let read = match self.context.remote.fetch(by, &file.id(), target.offset(), count).await {
+        let read = match self.context.remote.fetch(ctx, &file.id(), target.offset(), count).await {
             Ok(read) => read,
             Err(error) => return (Err(self.attributes.mark_if_stale(file, error)), None),
         };
-        self.atimes.note(file.key());
+        self.atimes.record_read(file.key());
         let bytes = read.data.bytes;
-        let kept = self.keep_under(file, &read.attributes, asked, u64::from(target.key.index), bytes.len() as u64);
-        (Ok(bytes.clone()), kept.map(|(key, placement)| ToCache { key, bytes, placement }))
+        let slot = self.cache_slot(file, &read.attributes, stamp, u64::from(target.key.index), bytes.len() as u64);
+        (Ok(bytes.clone()), slot.map(|(key, placement)| ToCache { key, bytes, placement }))
     }
 
-    /// Ensures that a chunk is cached. `held` is released once the cache has accepted it. Also returns `Unavailable`
+    /// Ensures that a chunk is cached. `guard` is released once the cache has accepted it. Also returns `Unavailable`
     /// while the file is being mutated.
     pub(crate) async fn warm_chunk(
         self: &Arc<Self>,
         user: &Credentials,
         file: &Arc<CachedFile>,
         index: u64,
-        held: OwnedSemaphorePermit,
+        guard: OwnedSemaphorePermit,
     ) -> Result<WarmChunk, SourceError> {
         let target = self.target(file, index).ok_or(SourceError::Unavailable)?;
         if self.cache.contains(&target.key).is_some() {
             return Ok(WarmChunk::Present(target.length));
         }
-        let bytes = self.fetch(for_client(user), file, target, held).0.await?;
+        let bytes = self.fetch(for_client(user), file, target, guard).0.await?;
         Ok(WarmChunk::Fetched(bytes.len() as u64))
     }
 
     /// The key and placement for data that arrived with `attributes`; `None` unless it is a complete chunk of the
     /// current version.
-    fn keep_under(
+    fn cache_slot(
         &self,
         file: &CachedFile,
         attributes: &FileAttributes,
-        asked: RequestStamp,
+        stamp: RequestStamp,
         index: u64,
         length: u64,
     ) -> Option<(ChunkKey, Placement)> {
         let mut state = file.state();
         // A reply from the file owner has already been applied.
-        let is_told = matches!(asked.answered_by, AnsweredBy::Owner { content, .. } if content == state.content());
-        let current = is_told
+        let is_from_owner =
+            matches!(stamp.origin, ReplyOrigin::Owner { version_id, .. } if version_id == state.version_id());
+        let current = is_from_owner
             || self.attributes.apply_reply(
                 file,
                 &mut state,
                 attributes,
-                RequestStamp { received: Instant::now(), ..asked },
+                RequestStamp { received: Instant::now(), ..stamp },
             );
         let same = version_of(attributes) == version_of(&state.attributes);
         if !current || !same || length != chunk_length(attributes.size, index) || length == 0 {
             return None;
         }
-        let key = chunk_key(file, state.content(), index)?;
+        let key = chunk_key(file, state.version_id(), index)?;
         // Data from the file owner is on that node's NVMe, so it stays in RAM here.
-        Some((key, self.placement(state.version.is_stable() && !is_told)))
+        Some((key, self.placement(state.version.is_stable() && !is_from_owner)))
     }
 
     pub(crate) async fn insert_chunk(&self, key: ChunkKey, bytes: Bytes, placement: Placement) {
@@ -448,41 +449,41 @@ impl DataCache {
     }
 
     /// Caches the piggybacked data of a small file.
-    pub(crate) async fn keep_small(
+    pub(crate) async fn insert_small(
         &self,
         file: &CachedFile,
         attributes: &FileAttributes,
         data: &Data,
-        asked: RequestStamp,
+        stamp: RequestStamp,
     ) {
-        self.atimes.note(file.key());
+        self.atimes.record_read(file.key());
         let length = data.bytes.len() as u64;
         if length != attributes.size || length > CHUNK {
             return;
         }
-        if let Some((key, placement)) = self.keep_under(file, attributes, asked, 0, length) {
+        if let Some((key, placement)) = self.cache_slot(file, attributes, stamp, 0, length) {
             file.state().set_unread(0);
             self.insert_chunk(key, data.bytes.clone(), placement).await;
         }
     }
 
     /// Caches a chunk in RAM under the tentative version ID that a local mutation created.
-    pub(crate) async fn keep_private(&self, file: &CachedFile, content: u64, index: u64, bytes: Bytes) {
-        if let Some(key) = chunk_key(file, content, index) {
+    pub(crate) async fn insert_tentative(&self, file: &CachedFile, version_id: u64, index: u64, bytes: Bytes) {
+        if let Some(key) = chunk_key(file, version_id, index) {
             self.insert_chunk(key, bytes, self.placement(false)).await;
         }
     }
 
     /// A chunk, if it is in RAM and complete.
-    pub(crate) fn whole_in_ram(&self, file: &CachedFile, content: u64, index: u64, size: u64) -> Option<Bytes> {
-        let chunk = self.cache.ram(&chunk_key(file, content, index)?)?;
+    pub(crate) fn whole_in_ram(&self, file: &CachedFile, version_id: u64, index: u64, size: u64) -> Option<Bytes> {
+        let chunk = self.cache.ram(&chunk_key(file, version_id, index)?)?;
         (chunk.len() as u64 == chunk_length(size, index)).then_some(chunk)
     }
 }
 
 /// Returns `None` if the index does not fit in 32 bits.
-pub(crate) fn chunk_key(file: &CachedFile, content: u64, index: u64) -> Option<ChunkKey> {
-    Some(ChunkKey { file: file.key(), version: content, index: u32::try_from(index).ok()? })
+pub(crate) fn chunk_key(file: &CachedFile, version_id: u64, index: u64) -> Option<ChunkKey> {
+    Some(ChunkKey { file: file.key(), version: version_id, index: u32::try_from(index).ok()? })
 }
 
 /// The length of chunk `index` in a file of `size` bytes.
@@ -490,9 +491,9 @@ pub(crate) fn chunk_length(size: u64, index: u64) -> u64 {
     size.saturating_sub(index * CHUNK).min(CHUNK)
 }
 
-fn slice(chunk: &Bytes, wanted: &Range<u64>) -> Bytes {
-    let end = (wanted.end as usize).min(chunk.len());
-    let start = (wanted.start as usize).min(end);
+fn slice(chunk: &Bytes, range: &Range<u64>) -> Bytes {
+    let end = (range.end as usize).min(chunk.len());
+    let start = (range.start as usize).min(end);
     chunk.slice(start..end)
 }
 
@@ -500,7 +501,7 @@ fn join(mut parts: Vec<Bytes>) -> Bytes {
     if parts.len() == 1 {
         return parts.remove(0);
     }
-    let mut all = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
-    parts.iter().for_each(|part| all.extend_from_slice(part));
-    all.freeze()
+    let mut joined = BytesMut::with_capacity(parts.iter().map(Bytes::len).sum());
+    parts.iter().for_each(|part| joined.extend_from_slice(part));
+    joined.freeze()
 }

@@ -12,8 +12,8 @@ use forebay_vfs::{
 use super::DirectoryCache;
 use crate::{
     NO_ENTRY,
-    data::Stale,
-    file::{CachedFile, Freshness, RequestStamp, Stamp, digest},
+    data::StalePolicy,
+    file::{CachedFile, CoarseTime, Freshness, RequestStamp, digest},
     for_client,
     policy::LookupCache,
 };
@@ -21,10 +21,10 @@ use crate::{
 const NO_ACCESS: SourceError = SourceError::Errno(libc::EACCES);
 const NOT_DIRECTORY: SourceError = SourceError::Errno(libc::ENOTDIR);
 
-pub(crate) enum KnownName {
-    Here(Arc<CachedFile>),
-    Missing,
-    Unknown,
+pub(crate) enum CachedName {
+    Positive(Arc<CachedFile>),
+    Negative,
+    Uncached,
 }
 
 impl DirectoryCache {
@@ -41,25 +41,25 @@ impl DirectoryCache {
         if !self.attributes.access_now(user, dir)?.execute {
             return Some(Err(NO_ACCESS));
         }
-        let answer = match (self.resolve_name(user, dir, name), self.context.policy().lookupcache) {
-            (KnownName::Here(file), LookupCache::All | LookupCache::Positive) => Ok(file),
-            (KnownName::Missing, LookupCache::All) => Err(NO_ENTRY),
+        let result = match (self.resolve_name(user, dir, name), self.context.policy().lookupcache) {
+            (CachedName::Positive(file), LookupCache::All | LookupCache::Positive) => Ok(file),
+            (CachedName::Negative, LookupCache::All) => Err(NO_ENTRY),
             _ => return None,
         };
         self.context.counters.name_hits.increment(1);
-        Some(answer)
+        Some(result)
     }
 
     /// What a name resolves to in the dentry cache, without validation.
-    pub(crate) fn known_name(&self, dir: &CachedFile, name: &[u8]) -> KnownName {
-        let known = dir.state().name(name);
-        match known {
-            None => KnownName::Unknown,
-            Some(None) => KnownName::Missing,
+    pub(crate) fn cached_name(&self, dir: &CachedFile, name: &[u8]) -> CachedName {
+        let cached = dir.state().name(name);
+        match cached {
+            None => CachedName::Uncached,
+            Some(None) => CachedName::Negative,
             // If the object was evicted, deleted or unlinked, the name may now resolve to another one.
             Some(Some(key)) => match self.attributes.table.get(key).filter(|file| file.state().has_names()) {
-                Some(file) => KnownName::Here(file),
-                None => KnownName::Unknown,
+                Some(file) => CachedName::Positive(file),
+                None => CachedName::Uncached,
             },
         }
     }
@@ -74,19 +74,19 @@ impl DirectoryCache {
             return Err(NOT_DIRECTORY);
         }
         let is_cached = match self.resolve_name(user, dir, name) {
-            KnownName::Here(_) => self.context.policy().lookupcache != LookupCache::None,
-            KnownName::Missing => self.context.policy().lookupcache == LookupCache::All,
-            KnownName::Unknown => false,
+            CachedName::Positive(_) => self.context.policy().lookupcache != LookupCache::None,
+            CachedName::Negative => self.context.policy().lookupcache == LookupCache::All,
+            CachedName::Uncached => false,
         };
         if is_cached {
             // Revalidating the directory revalidates all of its dentries.
             match self.attributes.access(user, dir).await {
                 // The user has no cached access mask, but an earlier lookup may prove search permission.
                 Err(SourceError::Unavailable) => return self.lookup_stale(user, dir, name),
-                asked => asked?,
+                result => result?,
             };
-            if let Some(answer) = self.lookup_now(user, dir, name) {
-                return answer;
+            if let Some(result) = self.lookup_now(user, dir, name) {
+                return result;
             }
         }
         self.lookup_uncached(user, dir, name).await.0
@@ -101,15 +101,17 @@ impl DirectoryCache {
         name: &[u8],
     ) -> (Result<Arc<CachedFile>, SourceError>, Option<FileAttributes>) {
         self.context.counters.name_misses.increment(1);
-        let asked = self.attributes.stamp_request();
-        let place = LookupTarget::Name(dir.id(), Bytes::copy_from_slice(name));
-        let seen = self
+        let stamp = self.attributes.stamp_request();
+        let target = LookupTarget::Name(dir.id(), Bytes::copy_from_slice(name));
+        let reply = self
             .context
             .remote
-            .lookup_attributes(&for_client(user), &place, LookupOptions { access: true, ..LookupOptions::default() })
+            .lookup_attributes(&for_client(user), &target, LookupOptions { access: true, ..LookupOptions::default() })
             .await;
-        match seen {
-            Ok(seen) => (self.note_name(user, dir, name, &seen, asked).await.map(|(file, _)| file), seen.directory),
+        match reply {
+            Ok(reply) => {
+                (self.cache_lookup(user, dir, name, &reply, stamp).await.map(|(file, _)| file), reply.directory)
+            }
             Err(SourceError::Unavailable) => (self.lookup_stale(user, dir, name), None),
             Err(error) => (Err(self.attributes.mark_if_stale(dir, error)), None),
         }
@@ -119,10 +121,10 @@ impl DirectoryCache {
     fn lookup_stale(&self, user: &Credentials, dir: &CachedFile, name: &[u8]) -> Result<Arc<CachedFile>, SourceError> {
         let may_search = {
             let state = dir.state();
-            self.attributes.may_serve_stale(dir, &state) && state.may_search(digest(user), Stamp::NEVER)
+            self.attributes.may_serve_stale(dir, &state) && state.may_search(digest(user), CoarseTime::NEVER)
         };
-        match self.known_name(dir, name) {
-            KnownName::Here(file) if may_search => {
+        match self.cached_name(dir, name) {
+            CachedName::Positive(file) if may_search => {
                 self.context.counters.stale.increment(1);
                 Ok(file)
             }
@@ -131,32 +133,34 @@ impl DirectoryCache {
     }
 
     /// Caches the result of a lookup. Returns the object and the directory's change attribute.
-    pub(super) async fn note_name(
+    pub(super) async fn cache_lookup(
         &self,
         user: &Credentials,
         dir: &Arc<CachedFile>,
         name: &[u8],
-        seen: &LookupResult,
-        asked: RequestStamp,
+        reply: &LookupResult,
+        stamp: RequestStamp,
     ) -> Result<(Arc<CachedFile>, Option<u64>), SourceError> {
-        let current =
-            seen.directory.as_ref().and_then(|told| self.observe_directory(dir, told, asked, &seen.directory_from));
-        let change = seen.directory.as_ref().map(|told| told.change);
-        match &seen.object {
+        let current = reply
+            .directory
+            .as_ref()
+            .and_then(|attributes| self.observe_directory(dir, attributes, stamp, &reply.directory_from));
+        let change = reply.directory.as_ref().map(|attributes| attributes.change);
+        match &reply.object {
             Ok(object) => {
-                let file = self.data.admit_seen(user, object, None, asked).await;
-                if let Some(content) = current {
-                    self.set_name_if(dir, name, Some(file.key()), asked, content);
+                let file = self.data.admit_object(user, object, None, stamp).await;
+                if let Some(version_id) = current {
+                    self.set_name_if(dir, name, Some(file.key()), stamp, version_id);
                 }
                 if current.is_some() && object.access.is_some() {
                     // A successful lookup proves search permission.
-                    self.note_search(user, dir);
+                    self.record_search(user, dir);
                 }
                 Ok((file, change))
             }
             Err(NO_ENTRY) => {
-                if let Some(content) = current {
-                    self.set_name_if(dir, name, None, asked, content);
+                if let Some(version_id) = current {
+                    self.set_name_if(dir, name, None, stamp, version_id);
                 }
                 Err(NO_ENTRY)
             }
@@ -168,35 +172,35 @@ impl DirectoryCache {
     fn observe_directory(
         &self,
         dir: &CachedFile,
-        told: &FileAttributes,
-        asked: RequestStamp,
-        told_by: &AttributeSource,
+        attributes: &FileAttributes,
+        stamp: RequestStamp,
+        origin: &AttributeSource,
     ) -> Option<u64> {
         let mut state = dir.state();
-        self.attributes.observe(dir, &mut state, (told, asked), told_by).then_some(state.content())
+        self.attributes.observe(dir, &mut state, (attributes, stamp), origin).then_some(state.version_id())
     }
 
     /// Caches a dentry unless the directory has changed since the request. A negative dentry is cached only if the
     /// policy would serve it.
-    fn set_name_if(&self, dir: &CachedFile, name: &[u8], key: Option<u128>, asked: RequestStamp, content: u64) {
+    fn set_name_if(&self, dir: &CachedFile, name: &[u8], key: Option<u128>, stamp: RequestStamp, version_id: u64) {
         let mut state = dir.state();
-        if state.changing > 0 || state.epoch > asked.epoch || state.content() != content {
+        if state.changing > 0 || state.epoch > stamp.epoch || state.version_id() != version_id {
             return;
         }
         if key.is_some() || self.context.policy().lookupcache == LookupCache::All {
             state.set_name(name, key);
         } else {
-            state.forget_name(name);
+            state.remove_name(name);
         }
     }
 
     /// Records that a lookup has proved the user's search permission. It proves no other permission.
-    fn note_search(&self, user: &Credentials, dir: &CachedFile) {
+    fn record_search(&self, user: &Credentials, dir: &CachedFile) {
         let (user, now) = (digest(user), Instant::now());
-        let since = self.attributes.rights_since(dir, now);
+        let cutoff = self.attributes.access_cutoff(dir, now);
         let mut state = dir.state();
-        if state.rights(user, since).is_none() && !state.may_search(user, since) {
-            state.more_mut().search_proven = Some((user, Stamp::at(now)));
+        if state.access(user, cutoff).is_none() && !state.may_search(user, cutoff) {
+            state.cold_mut().search_proven = Some((user, CoarseTime::at(now)));
         }
     }
 
@@ -207,7 +211,7 @@ impl DirectoryCache {
         user: &Credentials,
         dir: &Arc<CachedFile>,
         name: &[u8],
-        stale: Stale,
+        stale: StalePolicy,
     ) -> Result<(Arc<CachedFile>, u64), SourceError> {
         if dir.kind() != FileKind::Directory {
             return Err(NOT_DIRECTORY);
@@ -216,10 +220,10 @@ impl DirectoryCache {
             return Ok(found);
         }
         // An OPEN for writing always asks the source whether the name is missing.
-        if stale == Stale::Serve
+        if stale == StalePolicy::Serve
             && self.context.policy().lookupcache == LookupCache::All
-            && self.searched_now(user, dir, Instant::now()).is_some()
-            && matches!(self.resolve_name(user, dir, name), KnownName::Missing)
+            && self.searchable_change(user, dir, Instant::now()).is_some()
+            && matches!(self.resolve_name(user, dir, name), CachedName::Negative)
         {
             self.context.counters.name_hits.increment(1);
             return Err(NO_ENTRY);
@@ -234,30 +238,30 @@ impl DirectoryCache {
             }
             leader = self.opening.join(key.clone()).1;
         }
-        let found = self.ask_to_open(user, dir, &key.1, stale).await;
+        let found = self.open_uncached(user, dir, &key.1, stale).await;
         drop(leader);
         found
     }
 
     /// A directory's change attribute, if it is fresh enough for an OPEN and the user may search it.
-    fn searched_now(&self, user: &Credentials, dir: &CachedFile, now: Instant) -> Option<u64> {
+    fn searchable_change(&self, user: &Credentials, dir: &CachedFile, now: Instant) -> Option<u64> {
         let state = dir.state();
-        let since = self.attributes.rights_since(dir, now);
+        let cutoff = self.attributes.access_cutoff(dir, now);
         let fresh =
-            state.may_search(digest(user), since) && self.attributes.is_valid(dir, &state, Freshness::Open, now);
+            state.may_search(digest(user), cutoff) && self.attributes.is_valid(dir, &state, Freshness::Open, now);
         fresh.then_some(state.attributes.change)
     }
 
     /// The result of [`DirectoryCache::open_by_name`], if the directory and the file are fresh enough for an OPEN.
     pub(crate) fn open_now(&self, user: &Credentials, dir: &CachedFile, name: &[u8]) -> Option<(Arc<CachedFile>, u64)> {
         let now = Instant::now();
-        let change = self.searched_now(user, dir, now)?;
-        let KnownName::Here(file) = self.known_name(dir, name) else { return None };
+        let change = self.searchable_change(user, dir, now)?;
+        let CachedName::Positive(file) = self.cached_name(dir, name) else { return None };
         let ready = {
             let state = file.state();
             self.attributes.is_valid(&file, &state, Freshness::Open, now)
-                && state.rights(digest(user), self.attributes.rights_since(&file, now)).is_some()
-                && self.data.worth_reading(&file, &state) == 0
+                && state.access(digest(user), self.attributes.access_cutoff(&file, now)).is_some()
+                && self.data.piggyback_len(&file, &state) == 0
         };
         ready.then(|| {
             self.context.counters.name_hits.increment(1);
@@ -265,49 +269,49 @@ impl DirectoryCache {
         })
     }
 
-    async fn ask_to_open(
+    async fn open_uncached(
         self: &Arc<Self>,
         user: &Credentials,
         dir: &Arc<CachedFile>,
         name: &Bytes,
-        stale: Stale,
+        stale: StalePolicy,
     ) -> Result<(Arc<CachedFile>, u64), SourceError> {
         let began = Instant::now();
-        let known = match self.known_name(dir, name) {
-            KnownName::Here(file) => Some(file),
+        let cached = match self.cached_name(dir, name) {
+            CachedName::Positive(file) => Some(file),
             _ => None,
         };
         // If this node owns both the directory and the file, one request covers both.
-        let elsewhere =
-            known.as_ref().filter(|file| [dir, *file].iter().any(|it| !self.context.is_mine(it.cluster_key())));
-        let (named, refreshed) = match elsewhere {
+        let remote_file =
+            cached.as_ref().filter(|file| [dir, *file].iter().any(|it| !self.context.is_owner(it.cluster_key())));
+        let (lookup, refreshed) = match remote_file {
             None => {
                 // The size of an uncached file is unknown. Most files are small, and the source sends no more than
                 // exists.
-                let read = known.as_ref().map_or(32 << 10, |file| self.data.worth_reading(file, &file.state()));
-                (self.ask_for_name(user, dir, name, read).await, None)
+                let read = cached.as_ref().map_or(32 << 10, |file| self.data.piggyback_len(file, &file.state()));
+                (self.lookup_for_open(user, dir, name, read).await, None)
             }
             // Query both file owners concurrently, and skip whatever is still valid.
             Some(file) => {
-                let named = async {
-                    match self.searched_now(user, dir, began) {
+                let lookup = async {
+                    match self.searchable_change(user, dir, began) {
                         Some(change) => Ok((file.clone(), change, true)),
-                        None => self.ask_for_name(user, dir, name, 0).await,
+                        None => self.lookup_for_open(user, dir, name, 0).await,
                     }
                 };
-                let (named, refreshed) = tokio::join!(named, self.data.refresh_opened(user, file, stale));
-                (named, Some((file, refreshed)))
+                let (lookup, refreshed) = tokio::join!(lookup, self.data.revalidate_for_open(user, file, stale));
+                (lookup, Some((file, refreshed)))
             }
         };
-        let (found, change, is_current) = named?;
+        let (found, change, is_current) = lookup?;
         match refreshed {
-            _ if !is_current => stale.allowed()?,
+            _ if !is_current => stale.check()?,
             Some((file, refreshed)) if Arc::ptr_eq(file, &found) => refreshed?,
             // The directory's owner is authoritative only for the name, not for the file's attributes.
             _ if self.context.cluster.is_some()
                 && !self.attributes.is_valid(&found, &found.state(), Freshness::Open, began) =>
             {
-                self.data.refresh_opened(user, &found, stale).await?;
+                self.data.revalidate_for_open(user, &found, stale).await?;
             }
             _ => {}
         }
@@ -316,7 +320,7 @@ impl DirectoryCache {
 
     /// Looks up a name. Returns the file, the directory's change attribute, and whether they are current. They are
     /// stale if the source was unreachable.
-    async fn ask_for_name(
+    async fn lookup_for_open(
         self: &Arc<Self>,
         user: &Credentials,
         dir: &Arc<CachedFile>,
@@ -324,16 +328,16 @@ impl DirectoryCache {
         read: u32,
     ) -> Result<(Arc<CachedFile>, u64, bool), SourceError> {
         self.context.counters.name_misses.increment(1);
-        let asked = self.attributes.stamp_request();
-        let place = LookupTarget::Name(dir.id(), name.clone());
+        let stamp = self.attributes.stamp_request();
+        let target = LookupTarget::Name(dir.id(), name.clone());
         match self
             .context
             .remote
-            .lookup_attributes(&for_client(user), &place, LookupOptions { access: true, read, open: true })
+            .lookup_attributes(&for_client(user), &target, LookupOptions { access: true, read, open: true })
             .await
         {
-            Ok(seen) => {
-                let (file, change) = self.note_name(user, dir, name, &seen, asked).await?;
+            Ok(reply) => {
+                let (file, change) = self.cache_lookup(user, dir, name, &reply, stamp).await?;
                 let change = change.unwrap_or_else(|| dir.state().attributes.change);
                 Ok((file, change, true))
             }
@@ -347,27 +351,27 @@ impl DirectoryCache {
     }
 
     /// Caches the object and the dentry of a READDIR entry.
-    pub(crate) fn note_entry(
+    pub(crate) fn cache_entry(
         &self,
         dir: &CachedFile,
         name: &[u8],
-        seen: &ObjectInfo,
-        asked: RequestStamp,
+        info: &ObjectInfo,
+        stamp: RequestStamp,
         current: Option<u64>,
     ) -> Arc<CachedFile> {
-        let key = self.attributes.key_of(&seen.id);
-        let admit = |from| self.attributes.admit(&seen.id, &seen.attributes, asked, from);
+        let key = self.attributes.key_of(&info.id);
+        let admit = |origin| self.attributes.admit(&info.id, &info.attributes, stamp, origin);
         let confirm =
-            |file: &Arc<CachedFile>| self.attributes.confirm_grant(file, &mut file.state(), &seen.attributes, asked);
-        let file = match &seen.attributes_from {
+            |file: &Arc<CachedFile>| self.attributes.confirm_grant(file, &mut file.state(), &info.attributes, stamp);
+        let file = match &info.attributes_from {
             // Without a grant from the file owner, a mutation may be in flight without this node's knowledge.
-            AttributeSource::Source if !self.context.is_mine(FileKey::of_digest(key)) => {
+            AttributeSource::Source if !self.context.is_owner(FileKey::of_digest(key)) => {
                 self.attributes.table.get(key).filter(confirm).unwrap_or_else(|| admit(&AttributeSource::Tentative))
             }
-            from => admit(from),
+            origin => admit(origin),
         };
-        if let Some(content) = current {
-            self.set_name_if(dir, name, Some(file.key()), asked, content);
+        if let Some(version_id) = current {
+            self.set_name_if(dir, name, Some(file.key()), stamp, version_id);
         }
         file
     }

@@ -8,7 +8,7 @@ use forebay_vfs::{
     remote::{LookupOptions, LookupTarget, RequestContext},
 };
 
-use super::{DirectoryCache, KnownName, PAGE_BYTES, Unknown};
+use super::{CachedName, DirectoryCache, InvalidEntries, PAGE_BYTES};
 use crate::{
     LookupCache,
     dir_page::CachedDirPage,
@@ -34,22 +34,22 @@ impl DirectoryCache {
     }
 
     /// Whether listing a page again is cheaper than revalidating its `expired` entries at their file owners.
-    fn is_worth_relisting(&self, page: &ResolvedPage, expired: &Unknown) -> bool {
-        let is_revalidated = |(place, file): &(usize, &Arc<CachedFile>)| {
-            expired.places.binary_search(place).is_ok() && self.is_revalidated_by_listing(file, &file.state())
+    fn is_worth_relisting(&self, page: &ResolvedPage, expired: &InvalidEntries) -> bool {
+        let is_revalidated = |(index, file): &(usize, &Arc<CachedFile>)| {
+            expired.indices.binary_search(index).is_ok() && self.is_revalidated_by_listing(file, &file.state())
         };
         page.files().filter(is_revalidated).count() >= relisting_cost(page.page.len())
     }
 
     /// The first page of the directory's cached version, without validation.
     pub(crate) fn first_page(&self, dir: &CachedFile) -> Option<Arc<CachedDirPage>> {
-        let content = dir.state().content();
-        self.pages.peek(&(dir.key(), content, 0)).map(|part| part.page)
+        let version_id = dir.state().version_id();
+        self.pages.peek(&(dir.key(), version_id, 0)).map(|part| part.page)
     }
 
     /// Whether a READDIR of the first page, with attributes, would be a hit.
     pub(crate) fn has_listing(&self, dir: &CachedFile) -> bool {
-        self.page_now(dir, 0).is_some_and(|(page, _)| self.unknown(&page).files.is_empty())
+        self.page_now(dir, 0).is_some_and(|(page, _)| self.invalid_entries(&page).targets.is_empty())
     }
 
     pub(crate) fn listing_in_flight(&self, dir: &CachedFile) -> Option<Flight<()>> {
@@ -60,7 +60,7 @@ impl DirectoryCache {
     /// `needs` or `may_send` refuses. Returns the cookie of the next page, if the caller can continue.
     pub(crate) async fn prefetch_page(
         self: &Arc<Self>,
-        by: &RequestContext,
+        ctx: &RequestContext,
         dir: &Arc<CachedFile>,
         cookie: u64,
         needs: Needs,
@@ -73,13 +73,14 @@ impl DirectoryCache {
         }
         // Only the source's reply to this user is the user's own listing.
         let needs_own =
-            needs.has(Needs::FRESH) || needs.has(Needs::ALL_NAMES) && !dir.state().has_all_names(digest(&by.user));
+            needs.has(Needs::FRESH) || needs.has(Needs::ALL_NAMES) && !dir.state().has_all_names(digest(&ctx.user));
         let cached = self.page_now(dir, cookie).map(|(page, _)| page).filter(|_| !needs_own);
-        let unknown =
-            |page: &ResolvedPage| if needs.has(Needs::LISTING) { self.unknown(page) } else { Unknown::default() };
+        let invalid_entries = |page: &ResolvedPage| {
+            if needs.has(Needs::LISTING) { self.invalid_entries(page) } else { InvalidEntries::default() }
+        };
         let next = |page: &CachedDirPage| (!page.eof).then_some(page.last);
-        let cached = cached.map(|page| (unknown(&page), page));
-        if let Some((_, page)) = cached.as_ref().filter(|(invalid, _)| invalid.files.is_empty()) {
+        let cached = cached.map(|page| (invalid_entries(&page), page));
+        if let Some((_, page)) = cached.as_ref().filter(|(invalid, _)| invalid.targets.is_empty()) {
             return Ok(next(&page.page));
         }
         if !may_send() {
@@ -88,20 +89,21 @@ impl DirectoryCache {
         let (invalid, page) = match cached {
             Some((invalid, page)) if !self.is_worth_relisting(&page, &invalid) => (invalid, page),
             cached => {
-                let page = self.page(by, dir, (cookie, PAGE_BYTES), true, needs_own || cached.is_some()).await?.page;
-                (unknown(&page), page)
+                let page =
+                    self.fetch_page(ctx, dir, (cookie, PAGE_BYTES), true, needs_own || cached.is_some()).await?.page;
+                (invalid_entries(&page), page)
             }
         };
-        self.news_of(by, &invalid.files).await;
+        self.fetch_attributes(ctx, &invalid.targets).await;
         dir.marks.reset();
         Ok(next(&page.page))
     }
 
-    /// As [`DirectoryCache::known_name`], where the user's complete listing also shows that a name is missing.
-    pub(crate) fn resolve_name(&self, user: &Credentials, dir: &CachedFile, name: &[u8]) -> KnownName {
-        match self.known_name(dir, name) {
-            KnownName::Unknown if self.is_unlisted(user, dir, name) => KnownName::Missing,
-            known => known,
+    /// As [`DirectoryCache::cached_name`], where the user's complete listing also shows that a name is missing.
+    pub(crate) fn resolve_name(&self, user: &Credentials, dir: &CachedFile, name: &[u8]) -> CachedName {
+        match self.cached_name(dir, name) {
+            CachedName::Uncached if self.is_unlisted(user, dir, name) => CachedName::Negative,
+            cached => cached,
         }
     }
 
@@ -114,11 +116,11 @@ impl DirectoryCache {
     }
 
     /// Caches the dentry for a name, which is usually a negative one.
-    pub(crate) async fn prefetch_name(&self, by: &RequestContext, dir: &Arc<CachedFile>, name: &Bytes) {
-        let (target, asked) = (LookupTarget::Name(dir.id(), name.clone()), self.attributes.stamp_request());
-        if let Ok(seen) = self.context.remote.lookup_attributes(by, &target, LookupOptions::default()).await {
+    pub(crate) async fn prefetch_name(&self, ctx: &RequestContext, dir: &Arc<CachedFile>, name: &Bytes) {
+        let (target, stamp) = (LookupTarget::Name(dir.id(), name.clone()), self.attributes.stamp_request());
+        if let Ok(reply) = self.context.remote.lookup_attributes(ctx, &target, LookupOptions::default()).await {
             // Only the effect on the cache matters.
-            let _ = self.note_name(&by.user, dir, name, &seen, asked).await;
+            let _ = self.cache_lookup(&ctx.user, dir, name, &reply, stamp).await;
         }
     }
 }

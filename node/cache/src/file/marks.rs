@@ -109,8 +109,8 @@ impl Marks {
 
     /// Returns `true` once in a period of validity, after [`Marks::set_expiring`].
     pub(crate) fn take_expiring(&self) -> bool {
-        let seen = |bits| (bits & EXPIRING != 0).then_some(bits & !EXPIRING | EXPIRY_SEEN);
-        self.0.fetch_update(Relaxed, Relaxed, seen).is_ok()
+        let mark_seen = |bits| (bits & EXPIRING != 0).then_some(bits & !EXPIRING | EXPIRY_SEEN);
+        self.0.fetch_update(Relaxed, Relaxed, mark_seen).is_ok()
     }
 
     pub(crate) fn is_fetching(&self) -> bool {

@@ -9,32 +9,32 @@ impl FileState {
     /// The key that a name in this directory resolves to: `None` if it is not cached, `Some(None)` for a negative
     /// dentry.
     pub fn name(&self, name: &[u8]) -> Option<Option<u128>> {
-        self.more.as_ref()?.names.as_ref()?.get(name)
+        self.cold.as_ref()?.dentries.as_ref()?.get(name)
     }
 
-    pub fn set_name(&mut self, name: &[u8], stands_for: Option<u128>) {
-        if let Some(names) = self.names() {
-            names.set(name, stands_for);
+    pub fn set_name(&mut self, name: &[u8], target: Option<u128>) {
+        if let Some(dentries) = self.dentries() {
+            dentries.set(name, target);
         }
     }
 
     /// Drops a dentry.
-    pub fn forget_name(&mut self, name: &[u8]) {
-        if let Some(names) = self.names() {
-            names.remove(name);
+    pub fn remove_name(&mut self, name: &[u8]) {
+        if let Some(dentries) = self.dentries() {
+            dentries.remove(name);
         }
     }
 
     fn listed_names(&self) -> Option<&ListedNames> {
-        self.more.as_ref()?.names.as_ref().and_then(DentryCache::listed)
+        self.cold.as_ref()?.dentries.as_ref().and_then(DentryCache::listed)
     }
 
     /// Records the page after `cookie`, which the source returned to this user for the cached version.
     pub(crate) fn add_listed_page(&mut self, user: u64, cookie: u64, page: &Page) {
         let next_cookie = page.entries.last().filter(|_| !page.eof).map(|entry| entry.cookie);
-        if let Some(names) = self.names() {
+        if let Some(dentries) = self.dentries() {
             let page = page.entries.iter().map(|entry| &entry.name[..]);
-            names.update_listing(|listed| listed.add_page(user, cookie, next_cookie, page));
+            dentries.update_listing(|listed| listed.add_page(user, cookie, next_cookie, page));
         }
     }
 

@@ -8,19 +8,19 @@ const UNREAD_MAX: usize = 128;
 
 impl FileState {
     pub(super) fn set_changed(&mut self, has_changed: bool) {
-        if let Some(more) = &mut self.more {
-            more.has_changed = has_changed;
+        if let Some(cold) = &mut self.cold {
+            cold.has_changed = has_changed;
         }
     }
 
     /// Whether the file is being rewritten, so that data which no client has requested would probably be wasted.
     pub(crate) fn is_volatile(&self) -> bool {
-        self.more().is_some_and(|more| more.has_changed) || !is_stable(&self.attributes, crate::wall())
+        self.cold().is_some_and(|cold| cold.has_changed) || !is_stable(&self.attributes, crate::wall_clock())
     }
 
     /// Records that a chunk was fetched before its first read.
     pub fn set_unread(&mut self, index: u32) {
-        let unread = &mut self.more_mut().unread;
+        let unread = &mut self.cold_mut().unread;
         if unread.len() == UNREAD_MAX {
             unread.remove(0);
         }
@@ -29,8 +29,8 @@ impl FileState {
 
     /// Clears a chunk's unread mark and returns whether it was set.
     pub fn take_unread(&mut self, index: u32) -> bool {
-        let Some(more) = &mut self.more else { return false };
-        let place = more.unread.iter().position(|known| *known == index);
-        place.map(|place| more.unread.swap_remove(place)).is_some()
+        let Some(cold) = &mut self.cold else { return false };
+        let position = cold.unread.iter().position(|unread| *unread == index);
+        position.map(|position| cold.unread.swap_remove(position)).is_some()
     }
 }

@@ -8,14 +8,14 @@ use crate::{policy::is_stable, version::Version};
 
 /// The origin of a reply with attributes: an [`AttributeSource`], with the details of the file owner's grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AnsweredBy {
+pub enum ReplyOrigin {
     Source,
     /// The source, while a mutation of the object may be in flight.
     Tentative,
     /// The file owner, in a cluster.
     Owner {
         /// The owner's version ID.
-        content: u64,
+        version_id: u64,
         is_stable: bool,
         /// The request number under which the grant was issued.
         number: u64,
@@ -37,20 +37,20 @@ pub struct RequestStamp {
     pub received: Instant,
     /// The cache's mutation sequence number when the request was sent.
     pub epoch: u64,
-    pub answered_by: AnsweredBy,
+    pub origin: ReplyOrigin,
 }
 
 impl RequestStamp {
     /// Records the origin of the reply. A file owner's reply is backdated by the age that it reports.
-    pub fn told_by(self, source: &AttributeSource) -> Self {
+    pub fn with_origin(self, source: &AttributeSource) -> Self {
         match source {
             AttributeSource::Source => self,
-            AttributeSource::Tentative => Self { answered_by: AnsweredBy::Tentative, ..self },
-            AttributeSource::Unverified => Self { answered_by: AnsweredBy::Unverified, ..self },
+            AttributeSource::Tentative => Self { origin: ReplyOrigin::Tentative, ..self },
+            AttributeSource::Unverified => Self { origin: ReplyOrigin::Unverified, ..self },
             AttributeSource::Owner(grant) => {
                 let at = self.at.checked_sub(grant.age()).unwrap_or(self.at);
-                let (content, is_stable, number) = (grant.content(), grant.is_stable(), grant.number());
-                Self { at, answered_by: AnsweredBy::Owner { content, is_stable, number, age: grant.age() }, ..self }
+                let (version_id, is_stable, number) = (grant.content(), grant.is_stable(), grant.number());
+                Self { at, origin: ReplyOrigin::Owner { version_id, is_stable, number, age: grant.age() }, ..self }
             }
         }
     }
@@ -58,11 +58,11 @@ impl RequestStamp {
     /// The version that these attributes describe. `nonce` becomes its ID if it is tentative and no owner has assigned
     /// one.
     pub(super) fn version(&self, attributes: &FileAttributes, nonce: u64) -> Version {
-        match self.answered_by {
+        match self.origin {
             // The owner's ID is not used: release 0.1.0 computes another for small files, and may have cached zeros
             // under it.
-            AnsweredBy::Owner { is_stable: true, .. } => Version::stable(attributes),
-            AnsweredBy::Owner { content, .. } => Version::tentative(content),
+            ReplyOrigin::Owner { is_stable: true, .. } => Version::stable(attributes),
+            ReplyOrigin::Owner { version_id, .. } => Version::tentative(version_id),
             _ if self.is_stable(attributes) => Version::stable(attributes),
             _ => Version::tentative(nonce),
         }
@@ -70,11 +70,11 @@ impl RequestStamp {
 
     /// Whether the reply shows that these attributes are current, and describe a stable version.
     pub(crate) fn proves_stable(&self, attributes: &FileAttributes) -> bool {
-        self.answered_by != AnsweredBy::Unverified && self.version(attributes, 0).is_stable()
+        self.origin != ReplyOrigin::Unverified && self.version(attributes, 0).is_stable()
     }
 
     /// Whether the source's reply shows that no later version can have the same attributes.
     pub(super) fn is_stable(&self, attributes: &FileAttributes) -> bool {
-        self.answered_by != AnsweredBy::Tentative && is_stable(attributes, self.wall)
+        self.origin != ReplyOrigin::Tentative && is_stable(attributes, self.wall)
     }
 }

@@ -13,22 +13,22 @@ use std::{
 use super::walk::TreeEntry;
 use crate::CHUNK;
 use crate::CachedFile;
-use crate::policy::SMALL;
+use crate::policy::SMALL_FILE_MAX;
 
 /// The limits of one batch: about one COMPOUND at a source that allows replies of 1 MiB.
 const BATCH_FILES: usize = 128;
 const BATCH_BYTES: u64 = 1 << 20;
 /// Size classes. The files of a batch have similar sizes, because one read size applies to all of them.
-const CLASSES: [u64; 4] = [4 << 10, 16 << 10, 64 << 10, SMALL];
+const SIZE_CLASSES: [u64; 4] = [4 << 10, 16 << 10, 64 << 10, SMALL_FILE_MAX];
 
 /// A file that is fetched chunk by chunk.
-pub(super) struct Large {
-    pub(super) found: TreeEntry,
+pub(super) struct LargeFile {
+    pub(super) entry: TreeEntry,
     pub(super) file: Arc<CachedFile>,
-    pub(super) content: u64,
+    pub(super) version_id: u64,
     pub(super) size: u64,
     pub(super) attempt: u32,
-    pub(super) left: AtomicU64,
+    pub(super) chunks_left: AtomicU64,
     pub(super) fetched: AtomicU64,
     pub(super) failed: AtomicBool,
 }
@@ -39,7 +39,7 @@ pub(super) enum Job {
     /// A file to start fetching chunk by chunk, and the number of the attempt.
     Open(Box<TreeEntry>, u32),
     /// The chunk at this index. Dequeuing it queues the next one.
-    Chunk(Arc<Large>, u64),
+    Chunk(Arc<LargeFile>, u64),
     /// Cached files to pin.
     Pin(Vec<TreeEntry>),
 }
@@ -47,21 +47,21 @@ pub(super) enum Job {
 #[derive(Default)]
 pub(super) struct Queue {
     pub(super) ready: VecDeque<Job>,
-    bins: [Vec<TreeEntry>; CLASSES.len()],
-    pub(super) young: Vec<TreeEntry>,
+    bins: [Vec<TreeEntry>; SIZE_CLASSES.len()],
+    pub(super) deferred: Vec<TreeEntry>,
 }
 
 impl Queue {
-    pub(super) fn push(&mut self, found: TreeEntry) {
-        let size = found.attributes.size;
-        let Some(class) = CLASSES.iter().position(|most| size <= *most) else {
-            self.ready.push_back(Job::Open(Box::new(found), 1));
+    pub(super) fn push(&mut self, entry: TreeEntry) {
+        let size = entry.attributes.size;
+        let Some(class) = SIZE_CLASSES.iter().position(|limit| size <= *limit) else {
+            self.ready.push_back(Job::Open(Box::new(entry), 1));
             return;
         };
         let bin = &mut self.bins[class];
-        let most = (BATCH_BYTES / CLASSES[class]) as usize;
-        bin.push(found);
-        if bin.len() >= most.min(BATCH_FILES) {
+        let limit = (BATCH_BYTES / SIZE_CLASSES[class]) as usize;
+        bin.push(entry);
+        if bin.len() >= limit.min(BATCH_FILES) {
             self.ready.push_back(Job::Batch(std::mem::take(bin)));
         }
     }
@@ -91,7 +91,7 @@ mod tests {
 
     use super::*;
 
-    fn found(size: u64) -> TreeEntry {
+    fn tree_entry(size: u64) -> TreeEntry {
         let fsid = SourceFsid(1);
         let attributes = FileAttributes {
             fsid,
@@ -118,10 +118,10 @@ mod tests {
     #[test]
     fn batches_group_similar_sizes_within_limits() {
         let mut queue = Queue::default();
-        let sizes = (0..5000_u64).map(|number| number * 7919 % (2 * SMALL));
+        let sizes = (0..5000_u64).map(|number| number * 7919 % (2 * SMALL_FILE_MAX));
         let mut left = 0;
         for size in sizes {
-            queue.push(found(size));
+            queue.push(tree_entry(size));
             left += 1;
         }
         queue.flush();
@@ -129,15 +129,16 @@ mod tests {
         while let Some(job) = queue.next() {
             match job {
                 Job::Batch(files) => {
-                    let largest = files.iter().map(|found| found.attributes.size).max().unwrap();
+                    let largest = files.iter().map(|entry| entry.attributes.size).max().unwrap();
                     assert!(files.len() <= BATCH_FILES && files.len() as u64 * largest <= BATCH_BYTES);
-                    let class = |found: &TreeEntry| CLASSES.iter().position(|most| found.attributes.size <= *most);
-                    assert!(files.iter().all(|found| class(found) == class(&files[0])));
+                    let class =
+                        |entry: &TreeEntry| SIZE_CLASSES.iter().position(|limit| entry.attributes.size <= *limit);
+                    assert!(files.iter().all(|entry| class(entry) == class(&files[0])));
                     left -= files.len();
                     batches += 1;
                 }
-                Job::Open(found, 1) => {
-                    assert!(found.attributes.size > SMALL);
+                Job::Open(entry, 1) => {
+                    assert!(entry.attributes.size > SMALL_FILE_MAX);
                     left -= 1;
                 }
                 _ => panic!("no other jobs were queued"),

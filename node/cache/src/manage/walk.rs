@@ -18,13 +18,13 @@ use super::{CachedSource, Target};
 use crate::resolved::ResolvedPage;
 
 /// Concurrent READDIRs: enough to hide the source's latency, and few compared with the load from clients.
-const LISTINGS: usize = 8;
+const CONCURRENT_LISTINGS: usize = 8;
 /// The queue length at which the walk becomes depth-first. An element takes about 300 bytes.
-const WAITING_MAX: usize = 16_384;
+const QUEUED_DIRS_MAX: usize = 16_384;
 /// The maximum depth. Any path that a Linux client can name is shallower (PATH_MAX is 4,096 bytes).
 const DEPTH_MAX: u32 = 2048;
 /// The delay before a retry when the source is unavailable.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// An object other than a directory that the walk has found.
 #[derive(Clone, Debug)]
@@ -53,27 +53,27 @@ pub(super) enum Step {
 
 /// The retry timeout for an unavailable source.
 #[derive(Debug)]
-pub(super) struct Patience {
+pub(super) struct RetryTimer {
     limit: Duration,
-    answered: Mutex<Instant>,
+    last_reply: Mutex<Instant>,
 }
 
-impl Patience {
+impl RetryTimer {
     /// Gives up once the source has not replied for `limit`.
     pub fn new(limit: Duration) -> Self {
-        Self { limit, answered: Mutex::new(Instant::now()) }
+        Self { limit, last_reply: Mutex::new(Instant::now()) }
     }
 
-    pub fn answered(&self) {
-        *self.answered.lock() = Instant::now();
+    pub fn reset(&self) {
+        *self.last_reply.lock() = Instant::now();
     }
 
     /// Waits before a retry. Returns `false` if the caller should give up.
     pub async fn wait(&self) -> bool {
-        if self.answered.lock().elapsed() >= self.limit {
+        if self.last_reply.lock().elapsed() >= self.limit {
             return false;
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_DELAY).await;
         true
     }
 }
@@ -88,19 +88,19 @@ struct Listing {
 
 /// The queue of directories to list.
 #[derive(Debug, Default)]
-struct Waiting(VecDeque<Listing>);
+struct DirQueue(VecDeque<Listing>);
 
-impl Waiting {
-    fn take(&mut self) -> Option<Listing> {
-        if self.0.len() < WAITING_MAX { self.0.pop_front() } else { self.0.pop_back() }
+impl DirQueue {
+    fn pop(&mut self) -> Option<Listing> {
+        if self.0.len() < QUEUED_DIRS_MAX { self.0.pop_front() } else { self.0.pop_back() }
     }
 
     /// Queues the rest of a directory and the subdirectories found in its latest page.
-    fn put(&mut self, rest: Option<Listing>, below: Vec<Listing>) {
+    fn push(&mut self, rest: Option<Listing>, subdirectories: Vec<Listing>) {
         if let Some(rest) = rest {
             self.0.push_front(rest);
         }
-        self.0.extend(below);
+        self.0.extend(subdirectories);
     }
 }
 
@@ -111,28 +111,28 @@ type ListedPage = (Listing, Result<ResolvedPage, SourceError>);
 pub(super) struct Walk {
     source: Arc<CachedSource>,
     user: Credentials,
-    ask: bool,
-    patience: Arc<Patience>,
+    refetch: bool,
+    retry: Arc<RetryTimer>,
     /// Steps that can be returned without another READDIR.
     ready: VecDeque<Step>,
-    waiting: Waiting,
+    queue: DirQueue,
     running: FuturesUnordered<BoxFuture<'static, ListedPage>>,
 }
 
 impl Walk {
-    /// With `ask`, every page is fetched again. Otherwise valid cached pages are used.
-    pub fn new(target: &Target, ask: bool, patience: Arc<Patience>) -> Self {
+    /// With `refetch`, every page is fetched again. Otherwise valid cached pages are used.
+    pub fn new(target: &Target, refetch: bool, retry: Arc<RetryTimer>) -> Self {
         let (source, user) = (target.source.clone(), target.user.clone());
-        let (mut ready, mut waiting) = (VecDeque::new(), Waiting::default());
+        let (mut ready, mut queue) = (VecDeque::new(), DirQueue::default());
         if target.top.kind() == FileKind::Directory {
-            waiting.0.push_back(Listing { dir: target.top.id(), path: Bytes::new(), depth: 0, cookie: 0 });
+            queue.0.push_back(Listing { dir: target.top.id(), path: Bytes::new(), depth: 0, cookie: 0 });
         } else {
             let attributes = target.top.state().attributes.clone();
             let path = target.name.clone();
-            let found = TreeEntry { id: target.top.id(), key: target.top.key(), attributes, path: path.clone() };
-            ready.push_back(Step::Page { dir: None, path, entries: vec![found], complete: false });
+            let entry = TreeEntry { id: target.top.id(), key: target.top.key(), attributes, path: path.clone() };
+            ready.push_back(Step::Page { dir: None, path, entries: vec![entry], complete: false });
         }
-        Self { source, user, ask, patience, ready, waiting, running: FuturesUnordered::new() }
+        Self { source, user, refetch, retry, ready, queue, running: FuturesUnordered::new() }
     }
 
     /// The next step; `None` at the end. Cancel-safe.
@@ -141,25 +141,25 @@ impl Walk {
             if let Some(step) = self.ready.pop_front() {
                 return Some(step);
             }
-            while self.running.len() < LISTINGS
-                && let Some(listing) = self.waiting.take()
+            while self.running.len() < CONCURRENT_LISTINGS
+                && let Some(listing) = self.queue.pop()
             {
                 let (source, user) = (self.source.clone(), self.user.clone());
-                self.running.push(list(source, user, self.ask, self.patience.clone(), listing).boxed());
+                self.running.push(list(source, user, self.refetch, self.retry.clone(), listing).boxed());
             }
             let (listing, page) = self.running.next().await?;
             match page {
-                Ok(page) => self.sort(listing, &page),
+                Ok(page) => self.process_page(listing, &page),
                 Err(error) => self.ready.push_back(Step::Failed { path: listing.path, error }),
             }
         }
     }
 
-    fn sort(&mut self, mut listing: Listing, page: &ResolvedPage) {
+    fn process_page(&mut self, mut listing: Listing, page: &ResolvedPage) {
         listing.cookie = page.page.last;
         let dir = Some(self.source.attributes.key_of(&listing.dir));
         let mut entries = Vec::with_capacity(page.len());
-        let mut below = Vec::new();
+        let mut subdirectories = Vec::new();
         for entry in page.entries() {
             let path = join(&listing.path, &entry.name);
             match entry.object {
@@ -168,7 +168,7 @@ impl Walk {
                     if listing.depth == DEPTH_MAX {
                         self.ready.push_back(Step::Failed { path, error: SourceError::Errno(libc::ENAMETOOLONG) });
                     } else {
-                        below.push(Listing { dir: file.id(), path, depth: listing.depth + 1, cookie: 0 });
+                        subdirectories.push(Listing { dir: file.id(), path, depth: listing.depth + 1, cookie: 0 });
                     }
                 }
                 Ok(file) => {
@@ -182,7 +182,7 @@ impl Walk {
             }
         }
         self.ready.push_back(Step::Page { dir, path: listing.path.clone(), entries, complete: page.page.eof });
-        self.waiting.put((!page.page.eof).then_some(listing), below);
+        self.queue.push((!page.page.eof).then_some(listing), subdirectories);
     }
 }
 
@@ -190,8 +190,8 @@ impl Walk {
 async fn list(
     source: Arc<CachedSource>,
     user: Credentials,
-    ask: bool,
-    patience: Arc<Patience>,
+    refetch: bool,
+    retry: Arc<RetryTimer>,
     listing: Listing,
 ) -> ListedPage {
     loop {
@@ -201,14 +201,14 @@ async fn list(
             None => source.resolve(&user, id.fsid, &id.handle).await,
         };
         let page = match dir {
-            Ok(dir) => source.directories.page_to_walk(&user, &dir, listing.cookie, ask).await,
+            Ok(dir) => source.directories.page_to_walk(&user, &dir, listing.cookie, refetch).await,
             Err(error) => Err(error),
         };
         match page {
-            Err(SourceError::Unavailable) if patience.wait().await => {}
+            Err(SourceError::Unavailable) if retry.wait().await => {}
             page => {
                 if page.is_ok() {
-                    patience.answered();
+                    retry.reset();
                 }
                 return (listing, page);
             }
@@ -239,21 +239,21 @@ mod tests {
     /// directories listed completely, and the peak length of the queue.
     fn walk(fanout: &[u64]) -> (u64, usize) {
         let dir = ObjectId { fsid: SourceFsid(1), handle: SourceHandle::new(b"d").unwrap() };
-        let mut waiting = Waiting::default();
-        waiting.put(None, vec![Listing { dir, path: Bytes::new(), depth: 0, cookie: 0 }]);
-        let (mut listed, mut most) = (0, 0);
-        while let Some(mut listing) = waiting.take() {
-            let all = fanout.get(listing.depth as usize).copied().unwrap_or(0);
-            let end = all.min(listing.cookie + PAGE);
-            let below =
+        let mut queue = DirQueue::default();
+        queue.push(None, vec![Listing { dir, path: Bytes::new(), depth: 0, cookie: 0 }]);
+        let (mut listed, mut peak) = (0, 0);
+        while let Some(mut listing) = queue.pop() {
+            let total = fanout.get(listing.depth as usize).copied().unwrap_or(0);
+            let end = total.min(listing.cookie + PAGE);
+            let subdirectories =
                 (listing.cookie..end).map(|_| Listing { cookie: 0, depth: listing.depth + 1, ..listing_of(&listing) });
-            let below = below.collect();
+            let subdirectories = subdirectories.collect();
             listing.cookie = end;
-            listed += u64::from(end == all);
-            waiting.put((end < all).then_some(listing), below);
-            most = most.max(waiting.0.len());
+            listed += u64::from(end == total);
+            queue.push((end < total).then_some(listing), subdirectories);
+            peak = peak.max(queue.0.len());
         }
-        (listed, most)
+        (listed, peak)
     }
 
     fn listing_of(listing: &Listing) -> Listing {
@@ -262,16 +262,16 @@ mod tests {
 
     #[test]
     fn walk_lists_each_directory_once_with_a_bounded_queue() {
-        for (fanout, all) in [
+        for (fanout, total) in [
             (vec![1_000_000], 1_000_001),
             (vec![3000, 300, 1], 1 + 3000 + 2 * 900_000),
             (vec![1; 2000], 2001),
             (vec![2; 19], (1 << 20) - 1),
         ] {
-            let (listed, most) = walk(&fanout);
-            assert_eq!(listed, all, "{} levels", fanout.len());
-            let bound = WAITING_MAX + (fanout.len() + 1) * PAGE as usize;
-            assert!(most <= bound, "{most} waited, {} levels", fanout.len());
+            let (listed, peak) = walk(&fanout);
+            assert_eq!(listed, total, "{} levels", fanout.len());
+            let bound = QUEUED_DIRS_MAX + (fanout.len() + 1) * PAGE as usize;
+            assert!(peak <= bound, "{peak} waited, {} levels", fanout.len());
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::{key::Key, ledger::CALL_COST};
 
 /// Activity starts afresh after a pause of this length.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// After the first page, each further page of a directory fetch takes this many lookups that missed.
 const MISSES_PER_PAGE: u32 = 16;
 const PAGES_MAX: u32 = 16;
@@ -15,7 +15,7 @@ const PAGES_MAX: u32 = 16;
 const SIBLINGS_PER_MISS: u32 = 16;
 const SIBLINGS_PER_USE: u32 = 2;
 /// Sibling prefetch stops after this many misses without a used prefetch.
-const FRUITLESS_MAX: u32 = 4;
+const UNUSED_ROUNDS_MAX: u32 = 4;
 /// The budget for siblings is spent in portions of at least this size, and is limited to the maximum.
 const BUDGET_MIN: u32 = 16 * CALL_COST;
 const BUDGET_MAX: u32 = 256 * CALL_COST;
@@ -32,7 +32,7 @@ pub(super) struct Activity {
     /// The first file that missed, until a second one does.
     first_miss: Option<Key>,
     has_several_misses: bool,
-    fruitless: u32,
+    unused_rounds: u32,
     budget: u32,
     /// The subdirectory that a client has entered last.
     entered: Option<Key>,
@@ -46,7 +46,7 @@ impl Activity {
             name_misses: 0,
             first_miss: None,
             has_several_misses: false,
-            fruitless: 0,
+            unused_rounds: 0,
             budget: 0,
             entered: None,
             is_listed: false,
@@ -54,7 +54,7 @@ impl Activity {
     }
 
     pub(super) fn touch(&mut self, now: Instant) {
-        if now.saturating_duration_since(std::mem::replace(&mut self.last, now)) > IDLE {
+        if now.saturating_duration_since(std::mem::replace(&mut self.last, now)) > IDLE_TIMEOUT {
             *self = Self::new(now);
         }
     }
@@ -72,13 +72,13 @@ impl Activity {
     /// budget to spend on its siblings now, if any.
     pub(super) fn on_file(&mut self, file: Key, cost: u32, is_miss: bool, was_prefetched: bool) -> Option<u32> {
         if was_prefetched {
-            self.fruitless = 0;
+            self.unused_rounds = 0;
             self.budget += SIBLINGS_PER_USE * cost;
         }
         if is_miss {
             self.has_several_misses |= *self.first_miss.get_or_insert(file) != file;
-            if self.has_several_misses && self.fruitless < FRUITLESS_MAX {
-                self.fruitless += 1;
+            if self.has_several_misses && self.unused_rounds < UNUSED_ROUNDS_MAX {
+                self.unused_rounds += 1;
                 self.budget += SIBLINGS_PER_MISS * cost.max(CALL_COST);
             }
         }
@@ -112,7 +112,7 @@ impl Probe {
     }
 
     /// Records that the name is missing in a directory. Returns in how many others to look it up now.
-    pub(super) fn on_denial(&mut self, dir: Key, now: Instant) -> usize {
+    pub(super) fn on_missing(&mut self, dir: Key, now: Instant) -> usize {
         let (before, at) = std::mem::replace(&mut self.last, (dir, now));
         self.moves =
             if now.saturating_duration_since(at) > PROBE_IDLE { 0 } else { self.moves + u32::from(dir != before) };
@@ -138,7 +138,7 @@ mod tests {
         let mut miss =
             |file: u128, was_prefetched| activity.on_file(file.into(), CALL_COST, true, was_prefetched).is_some();
         assert!(!miss(1, false) && !miss(1, false));
-        assert_eq!((2..1_000).filter(|file| miss(*file, false)).count(), FRUITLESS_MAX as usize);
+        assert_eq!((2..1_000).filter(|file| miss(*file, false)).count(), UNUSED_ROUNDS_MAX as usize);
         assert!(miss(1_000, true));
     }
 }

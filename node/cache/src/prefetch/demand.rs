@@ -13,7 +13,7 @@ use forebay_vfs::{Credentials, SourceError};
 use super::{Event, Prefetcher};
 use crate::{
     Consistency, NO_ENTRY, WaitCause,
-    directory::KnownName,
+    directory::CachedName,
     file::{CachedFile, Needs},
     single_flight::Flight,
 };
@@ -59,31 +59,31 @@ impl Prefetcher {
         operation: impl Future<Output = T>,
     ) -> T {
         let mut operation = pin!(operation);
-        let mut lacking =
-            if file.marks.is_fetching() { self.lacking(user, file, needs, Duration::ZERO) } else { Needs::NONE };
-        let joins = !lacking.is_empty();
+        let mut missing =
+            if file.marks.is_fetching() { self.missing_needs(user, file, needs, Duration::ZERO) } else { Needs::NONE };
+        let joins = !missing.is_empty();
         if !joins {
             // An operation that completes at once was a hit, which spares the hit path a second validity check.
-            if let Poll::Ready(done) = std::future::poll_fn(|cx| Poll::Ready(operation.as_mut().poll(cx))).await {
+            if let Poll::Ready(result) = std::future::poll_fn(|cx| Poll::Ready(operation.as_mut().poll(cx))).await {
                 self.on_hit(Some(user), file, needs);
-                return done;
+                return result;
             }
-            lacking = self.lacking(user, file, needs, Duration::ZERO);
+            missing = self.missing_needs(user, file, needs, Duration::ZERO);
         }
         let began = Instant::now();
         // The data cache measures the waits of READs for data.
-        let cause = self.cause(file, lacking).filter(|cause| *cause != WaitCause::Data || needs.has(Needs::ACCESS));
-        self.on_demand(user, file, None, needs, lacking);
+        let cause = self.cause(file, missing).filter(|cause| *cause != WaitCause::Data || needs.has(Needs::ACCESS));
+        self.on_demand(user, file, None, needs, missing);
         if joins {
             self.join(self.fetching.get(&file.key())).await;
         }
-        let done = operation.await;
+        let result = operation.await;
         // The reply has reset the marks, but this use has been reported.
         file.marks.add_use(needs);
         if let Some(cause) = cause {
             self.context.waits.record(cause, began);
         }
-        done
+        result
     }
 
     /// Runs a client's lookup of a name. `needs` are those of the object, which `object` extracts from the result.
@@ -96,39 +96,39 @@ impl Prefetcher {
         object: fn(&T) -> &Arc<CachedFile>,
     ) -> Result<T, SourceError> {
         let (began, parent) = (Instant::now(), Some(&**dir));
-        let of_dir = self.lacking(user, dir, Needs::METADATA | needs & Needs::FRESH, Duration::ZERO);
-        let mut cause = self.cause(dir, of_dir);
-        self.on_demand(user, dir, None, SEARCH, of_dir & Needs::METADATA);
-        if !of_dir.is_empty() {
+        let dir_missing = self.missing_needs(user, dir, Needs::METADATA | needs & Needs::FRESH, Duration::ZERO);
+        let mut cause = self.cause(dir, dir_missing);
+        self.on_demand(user, dir, None, SEARCH, dir_missing & Needs::METADATA);
+        if !dir_missing.is_empty() {
             self.join(self.fetching.get(&dir.key())).await;
         }
-        let mut known = self.directories.resolve_name(user, dir, name);
-        if let (KnownName::Unknown, Some(listing)) = (&known, self.directories.listing_in_flight(dir)) {
+        let mut cached = self.directories.resolve_name(user, dir, name);
+        if let (CachedName::Uncached, Some(listing)) = (&cached, self.directories.listing_in_flight(dir)) {
             cause = Some(WaitCause::Metadata);
             self.join(Some(listing)).await;
-            known = self.directories.resolve_name(user, dir, name);
+            cached = self.directories.resolve_name(user, dir, name);
         }
-        match &known {
-            KnownName::Here(file) if !needs.is_empty() => {
-                let lacking = self.lacking(user, file, needs, Duration::ZERO);
-                cause = self.cause(file, lacking).or(cause);
-                self.on_demand(user, file, parent, needs, lacking | of_dir & Needs::FRESH);
-                if !lacking.is_empty() {
+        match &cached {
+            CachedName::Positive(file) if !needs.is_empty() => {
+                let missing = self.missing_needs(user, file, needs, Duration::ZERO);
+                cause = self.cause(file, missing).or(cause);
+                self.on_demand(user, file, parent, needs, missing | dir_missing & Needs::FRESH);
+                if !missing.is_empty() {
                     self.join(self.fetching.get(&file.key())).await;
                 }
             }
-            KnownName::Unknown => self.on_name_miss(user, dir),
-            KnownName::Here(_) | KnownName::Missing => {}
+            CachedName::Uncached => self.on_name_miss(user, dir),
+            CachedName::Positive(_) | CachedName::Negative => {}
         }
         let found = lookup.await;
         dir.marks.add_use(SEARCH);
-        match (&found, known) {
-            (Ok(found), KnownName::Unknown) => {
+        match (&found, cached) {
+            (Ok(found), CachedName::Uncached) => {
                 cause = Some(WaitCause::Metadata);
                 self.on_demand(user, object(found), parent, needs | Needs::ATTRIBUTES, Needs::ATTRIBUTES);
             }
             (Ok(found), _) => drop(object(found).marks.add_use(needs)),
-            (Err(NO_ENTRY), KnownName::Unknown) => {
+            (Err(NO_ENTRY), CachedName::Uncached) => {
                 cause = Some(WaitCause::MissingName);
                 self.on_missing_name(user, dir, name);
             }
@@ -146,15 +146,15 @@ impl Prefetcher {
         file: &CachedFile,
         parent: Option<&CachedFile>,
         needs: Needs,
-        lacking: Needs,
+        missing: Needs,
     ) {
-        if lacking.is_empty() && file.marks.is_repeat(needs) {
+        if missing.is_empty() && file.marks.is_repeat(needs) {
             return;
         }
         let parent = parent.map(|dir| dir.key().into());
-        self.on_event(Event { user: Some(user), file, parent, needs, is_miss: !lacking.is_empty() });
+        self.on_event(Event { user: Some(user), file, parent, needs, is_miss: !missing.is_empty() });
         // A large file's first chunk is fetched while its OPEN waits.
-        if needs.has(Needs::ACCESS) && lacking.has(Needs::DATA) && !file.is_small() {
+        if needs.has(Needs::ACCESS) && missing.has(Needs::DATA) && !file.is_small() {
             self.start(user, crate::ledger::Mechanism::ReadAhead, vec![(file.key().into(), Needs::DATA)]);
         }
     }
@@ -168,16 +168,16 @@ impl Prefetcher {
     }
 
     /// The main reason why an operation that lacks these needs must wait.
-    fn cause(&self, file: &CachedFile, lacking: Needs) -> Option<WaitCause> {
-        let is_data = lacking.has(Needs::DATA) && (lacking == Needs::DATA || file.is_small());
+    fn cause(&self, file: &CachedFile, missing: Needs) -> Option<WaitCause> {
+        let is_data = missing.has(Needs::DATA) && (missing == Needs::DATA || file.is_small());
         Some(match () {
             () if is_data => WaitCause::Data,
-            () if lacking.has(Needs::FRESH) && self.context.policy().consistency != Consistency::Scratch => {
+            () if missing.has(Needs::FRESH) && self.context.policy().consistency != Consistency::Scratch => {
                 WaitCause::Open
             }
-            () if lacking.has(Needs::ATTRIBUTES | Needs::FRESH) => WaitCause::Expired,
-            () if lacking.has(Needs::LISTING) => WaitCause::Metadata,
-            () if lacking.has(Needs::ACCESS) => WaitCause::Permissions,
+            () if missing.has(Needs::ATTRIBUTES | Needs::FRESH) => WaitCause::Expired,
+            () if missing.has(Needs::LISTING) => WaitCause::Metadata,
+            () if missing.has(Needs::ACCESS) => WaitCause::Permissions,
             () => return None,
         })
     }

@@ -18,8 +18,8 @@ use crate::{
     directory::relisting_cost,
     file::{CachedFile, Freshness, Needs, digest},
     key::Key,
-    ledger::{CALL_COST, Item, Mechanism, QUEUE_MAX},
-    policy::{REFRESH_SHARE, SMALL},
+    ledger::{CALL_COST, Item, Mechanism, QUEUE_TIMEOUT},
+    policy::{REFRESH_SHARE, SMALL_FILE_MAX},
     single_flight::Leader,
     speculative,
 };
@@ -54,13 +54,13 @@ type Want = (Arc<CachedFile>, Needs);
 struct Revalidation {
     file: Arc<CachedFile>,
     needs: Needs,
-    lacking: Needs,
+    missing: Needs,
 }
 
 impl Revalidation {
     /// Whether it serves a close-to-open OPEN, which must pay for it.
     fn is_for_open(&self, mechanism: Mechanism) -> bool {
-        self.lacking.has(Needs::FRESH) && mechanism != Mechanism::Refresh
+        self.missing.has(Needs::FRESH) && mechanism != Mechanism::Refresh
     }
 }
 
@@ -72,51 +72,51 @@ fn suffix(name: &[u8]) -> &[u8] {
 
 impl Prefetcher {
     /// Which of `needs` the cache will not satisfy `margin` from now.
-    pub(super) fn lacking(&self, user: &Credentials, file: &CachedFile, needs: Needs, margin: Duration) -> Needs {
-        let (at, user, mut lacking) = (Instant::now() + margin, digest(user), Needs::NONE);
+    pub(super) fn missing_needs(&self, user: &Credentials, file: &CachedFile, needs: Needs, margin: Duration) -> Needs {
+        let (at, user, mut missing) = (Instant::now() + margin, digest(user), Needs::NONE);
         let mut check = |need: Needs, is_cached: &dyn Fn() -> bool| {
             if needs.has(need) && !is_cached() {
-                lacking = lacking | need;
+                missing = missing | need;
             }
         };
         let state = file.state();
         if state.gone || state.changing > 0 {
             return Needs::NONE;
         }
-        check(Needs::ATTRIBUTES, &|| self.attributes.is_valid(file, &state, Freshness::Window, at));
+        check(Needs::ATTRIBUTES, &|| self.attributes.is_valid(file, &state, Freshness::Timeout, at));
         check(Needs::FRESH, &|| self.attributes.is_valid(file, &state, Freshness::Open, at));
-        check(Needs::ACCESS, &|| state.rights(user, self.attributes.rights_since(file, at)).is_some());
+        check(Needs::ACCESS, &|| state.access(user, self.attributes.access_cutoff(file, at)).is_some());
         if file.kind() == FileKind::Regular && state.attributes.size > 0 {
-            check(Needs::DATA, &|| self.data.has_chunk(file, state.content(), 0));
+            check(Needs::DATA, &|| self.data.has_chunk(file, state.version_id(), 0));
         }
         if file.kind() == FileKind::Directory {
             check(Needs::ALL_NAMES, &|| state.has_all_names(user));
             drop(state);
             check(Needs::LISTING, &|| self.directories.has_listing(file));
         }
-        lacking
+        missing
     }
 
     /// Which of `needs` are worth prefetching.
     fn wanted(&self, user: &Credentials, mechanism: Mechanism, file: &CachedFile, needs: Needs) -> Needs {
         let policy = self.context.policy();
         let margin = match mechanism {
-            Mechanism::Refresh => 2 * policy.longest_window(file.kind()) / REFRESH_SHARE,
+            Mechanism::Refresh => 2 * policy.max_timeout(file.kind()) / REFRESH_SHARE,
             _ => policy.prefetch_margin(file.kind()),
         };
-        let lacking = self.lacking(user, file, self.satisfiable(needs), margin);
-        if !lacking.has(Needs::DATA) {
-            return lacking;
+        let missing = self.missing_needs(user, file, self.satisfiable(needs), margin);
+        if !missing.has(Needs::DATA) {
+            return missing;
         }
         let state = file.state();
         let is_offline = state.attributes.space_used == 0 && state.attributes.size > INLINE_MAX;
-        if state.is_volatile() || is_offline && mechanism == Mechanism::Siblings { Needs::NONE } else { lacking }
+        if state.is_volatile() || is_offline && mechanism == Mechanism::Siblings { Needs::NONE } else { missing }
     }
 
     /// Waits until this many speculative calls may be sent. `None` if the prediction should be dropped.
     pub(super) async fn admit(&self, calls: usize) -> Option<OwnedSemaphorePermit> {
         let permit = self.calls.clone().acquire_many_owned(u32::try_from(calls).ok()?);
-        tokio::time::timeout(QUEUE_MAX, permit).await.ok()?.ok().filter(|_| self.context.may_speculate())
+        tokio::time::timeout(QUEUE_TIMEOUT, permit).await.ok()?.ok().filter(|_| self.context.may_speculate())
     }
 
     /// Starts the requests for predicted needs: attributes first, and otherwise in the given order.
@@ -124,25 +124,25 @@ impl Prefetcher {
         if !self.context.may_speculate() {
             return;
         }
-        let (mut seen, mut metadata, mut small) = (HashMap::<Key, Needs>::new(), Vec::new(), Vec::new());
+        let (mut merged, mut metadata, mut small) = (HashMap::<Key, Needs>::new(), Vec::new(), Vec::new());
         let (mut large, mut listings) = (Vec::new(), Vec::new());
         for (key, needs) in wants {
-            let earlier = seen.entry(key).or_default();
+            let earlier = merged.entry(key).or_default();
             let needs = needs - std::mem::replace(earlier, *earlier | needs);
             let Some(file) = self.attributes.table.peek(key.into()).filter(|_| !needs.is_empty()) else { continue };
-            let lacking = self.wanted(&user, mechanism, &file, needs);
-            if lacking.has(Needs::DATA) && file.is_small() {
+            let missing = self.wanted(&user, mechanism, &file, needs);
+            if missing.has(Needs::DATA) && file.is_small() {
                 small.push((file, needs));
                 continue;
             }
-            if lacking.has(Needs::DATA) {
+            if missing.has(Needs::DATA) {
                 large.push(file.clone());
             }
-            if lacking.has(Needs::LISTING | Needs::ALL_NAMES) {
+            if missing.has(Needs::LISTING | Needs::ALL_NAMES) {
                 listings.push((file.clone(), needs - Needs::FRESH));
             }
-            if lacking.has(Needs::OPEN - Needs::DATA) && !file.marks.is_fetching() {
-                metadata.push(Revalidation { file, needs: needs & (Needs::OPEN - Needs::DATA), lacking });
+            if missing.has(Needs::OPEN - Needs::DATA) && !file.marks.is_fetching() {
+                metadata.push(Revalidation { file, needs: needs & (Needs::OPEN - Needs::DATA), missing });
             }
         }
         self.relist(&user, mechanism, &mut metadata);
@@ -164,7 +164,7 @@ impl Prefetcher {
         // Deducted in the order of the predictions, so that the nearest opens are served first.
         due.retain(|it| !it.is_for_open(mechanism) || self.context.ledger.take_validations(1));
         // A request has one set of options, so the objects that need ACCESS go together.
-        due.sort_by_key(|it| !it.lacking.has(Needs::ACCESS));
+        due.sort_by_key(|it| !it.missing.has(Needs::ACCESS));
         let sorted: Vec<_> = due.into_iter().map(|it| (it.file, it.needs)).collect();
         for wants in sorted.chunks(OBJECTS_PER_REQUEST) {
             let Some(permit) = self.admit(if self.context.is_nfs3 { wants.len() } else { 1 }).await else { return };
@@ -178,7 +178,7 @@ impl Prefetcher {
     /// expire too soon to be predicted singly.
     fn relist(self: &Arc<Self>, user: &Credentials, mechanism: Mechanism, due: &mut Vec<Revalidation>) {
         let directory_of = |it: &Revalidation| {
-            let is_candidate = !it.lacking.has(Needs::ACCESS) && (self.context.is_nfs3 || it.is_for_open(mechanism));
+            let is_candidate = !it.missing.has(Needs::ACCESS) && (self.context.is_nfs3 || it.is_for_open(mechanism));
             let state = it.file.state();
             state
                 .listed()
@@ -214,7 +214,7 @@ impl Prefetcher {
                 this.clone().fetch_listing(user.clone(), mechanism, dir, Needs::FRESH, 1).await;
                 claims.into_iter().for_each(|claim| claim.file.marks.reset());
                 // The listing may have been refused, or may have come without attributes.
-                rest.retain(|it| !this.lacking(&user, &it.file, it.lacking, Duration::ZERO).is_empty());
+                rest.retain(|it| !this.missing_needs(&user, &it.file, it.missing, Duration::ZERO).is_empty());
                 this.revalidate(&user, mechanism, rest).await;
             });
         }
@@ -223,7 +223,7 @@ impl Prefetcher {
 
     /// Whether the cached permissions let a user list a directory, and the listing would stay valid.
     fn may_list(&self, user: &Credentials, dir: &CachedFile) -> bool {
-        self.attributes.access_now(user, dir).is_some_and(|may| may.read && may.execute)
+        self.attributes.access_now(user, dir).is_some_and(|access| access.read && access.execute)
             && dir.state().version.is_stable()
     }
 
@@ -238,35 +238,35 @@ impl Prefetcher {
     fn send(self: &Arc<Self>, user: &Credentials, mechanism: Mechanism, wants: &[Want], permit: OwnedSemaphorePermit) {
         let (mut claims, mut options) = (Vec::with_capacity(wants.len()), LookupOptions::default());
         for (file, needs) in wants {
-            let lacking = self.wanted(user, mechanism, file, *needs);
-            if lacking.is_empty() {
+            let missing = self.wanted(user, mechanism, file, *needs);
+            if missing.is_empty() {
                 continue;
             }
             let (key, size) = (file.key().into(), file.state().attributes.size);
-            let item = if lacking.has(Needs::DATA) { Item::Head(key) } else { Item::Metadata(key) };
-            let Some(claim) = self.claim(file, item, mechanism, self.cost_of(lacking, size)) else { continue };
-            if lacking.has(Needs::DATA) {
+            let item = if missing.has(Needs::DATA) { Item::Head(key) } else { Item::Metadata(key) };
+            let Some(claim) = self.claim(file, item, mechanism, self.cost_of(missing, size)) else { continue };
+            if missing.has(Needs::DATA) {
                 self.context.counters.ahead_files.increment(1);
-                options.read = options.read.max(size.min(SMALL) as u32);
+                options.read = options.read.max(size.min(SMALL_FILE_MAX) as u32);
             }
-            options.access |= lacking.has(Needs::ACCESS | Needs::DATA);
+            options.access |= missing.has(Needs::ACCESS | Needs::DATA);
             options.open |= self.satisfiable(*needs).has(Needs::FRESH);
             claims.push(claim);
         }
         if claims.is_empty() {
             return;
         }
-        let (this, by) = (self.clone(), speculative(user));
+        let (this, ctx) = (self.clone(), speculative(user));
         tokio::spawn(async move {
             let targets: Vec<_> = claims.iter().map(|claim| LookupTarget::Object(claim.file.id())).collect();
-            let asked = this.attributes.stamp_request();
-            let replies = this.context.remote.lookup_attributes_many(&by, &targets, options).await;
+            let stamp = this.attributes.stamp_request();
+            let replies = this.context.remote.lookup_attributes_many(&ctx, &targets, options).await;
             drop(permit);
             let mut replies = replies.unwrap_or_default().into_iter();
             for claim in claims {
                 match replies.next().map(|reply| reply.and_then(|reply| reply.object)) {
                     Some(Ok(object)) => {
-                        this.data.admit_seen(&by.user, &object, Some(&claim.file), asked).await;
+                        this.data.admit_object(&ctx.user, &object, Some(&claim.file), stamp).await;
                         claim.file.marks.reset();
                     }
                     // The error is left for a client's own request to find.
@@ -297,11 +297,11 @@ impl Prefetcher {
         if !self.may_list(&user, &dir) {
             return;
         }
-        let (by, item, mut cookie) = (speculative(&user), Item::Listing(dir.key().into()), 0);
+        let (ctx, item, mut cookie) = (speculative(&user), Item::Listing(dir.key().into()), 0);
         for _ in 0..pages {
             let Some(_permit) = self.admit(1).await else { return };
             let may_send = || self.context.ledger.issue(item, mechanism, LISTING_COST);
-            match self.directories.prefetch_page(&by, &dir, cookie, needs, may_send).await {
+            match self.directories.prefetch_page(&ctx, &dir, cookie, needs, may_send).await {
                 Ok(Some(next)) => cookie = next,
                 Ok(None) => return,
                 Err(_) => return self.context.ledger.record_failure(item),
@@ -323,20 +323,20 @@ impl Prefetcher {
         if let Some(listing) = self.directories.listing_in_flight(&directory) {
             let _ = listing.await;
         }
-        let Some((page, place)) = file.state().listed() else { return };
-        let is_alike = |other| !needs.has(Needs::DATA) || suffix(page.name(other)) == suffix(page.name(place));
+        let Some((page, position)) = file.state().listed() else { return };
+        let is_alike = |other| !needs.has(Needs::DATA) || suffix(page.name(other)) == suffix(page.name(position));
         let mut wants = Vec::new();
-        for other in (place + 1..page.len()).chain(0..place).filter(|other| is_alike(*other)) {
+        for other in (position + 1..page.len()).chain(0..position).filter(|other| is_alike(*other)) {
             let Some(sibling) = page.key(other).ok().and_then(|key| table.peek(key)) else { continue };
             let is_candidate =
                 !sibling.marks.is_fetching() && (!needs.has(Needs::DATA) || sibling.kind() == file.kind());
-            let lacking =
+            let missing =
                 if is_candidate { self.wanted(&user, Mechanism::Siblings, &sibling, needs) } else { Needs::NONE };
             // A file that was opened within its attribute timeout is unlikely to be opened again next.
-            if lacking.is_empty() || lacking == Needs::FRESH && sibling.marks.used().has(Needs::FRESH) {
+            if missing.is_empty() || missing == Needs::FRESH && sibling.marks.used().has(Needs::FRESH) {
                 continue;
             }
-            let Some(left) = budget.checked_sub(self.cost_of(lacking, sibling.state().attributes.size)) else { break };
+            let Some(left) = budget.checked_sub(self.cost_of(missing, sibling.state().attributes.size)) else { break };
             budget = left;
             wants.push((sibling.key().into(), needs));
         }

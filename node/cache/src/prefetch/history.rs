@@ -25,7 +25,7 @@ const WINDOW_MAX: u64 = 2_048;
 /// entries as the client will reach within the horizon.
 const OPEN_INTERVAL: Duration = Duration::from_millis(300);
 const OPEN_HORIZON: Duration = Duration::from_millis(800);
-const OPEN_REACH_MIN: u64 = 16;
+const OPEN_DISTANCE_MIN: u64 = 16;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Use {
@@ -51,7 +51,7 @@ struct Cursor {
     position: u64,
     hits: u64,
     /// The first entry that has not been predicted.
-    ahead: u64,
+    next_predicted: u64,
     /// The position, the time and the reach of the last prediction of opens.
     opens: (u64, Instant, u64),
     used_at: Instant,
@@ -103,7 +103,7 @@ impl History {
         self.cursors.retain(|cursor| now.saturating_duration_since(cursor.used_at) < CURSOR_IDLE);
         let is_near = |cursor: &&mut Cursor| {
             user.is_none_or(|user| user == cursor.user)
-                && (cursor.position.saturating_sub(SLACK)..cursor.ahead + SLACK).contains(&position)
+                && (cursor.position.saturating_sub(SLACK)..cursor.next_predicted + SLACK).contains(&position)
         };
         let near = self.cursors.iter_mut().filter(is_near);
         let nearest = match user {
@@ -121,10 +121,11 @@ impl History {
         if position > cursor.position {
             (cursor.position, cursor.hits) = (position, cursor.hits + 1);
         }
-        if outcome == Outcome::Miss && (is_behind || position < cursor.ahead && !used.needs.has(Needs::FRESH)) {
+        if outcome == Outcome::Miss && (is_behind || position < cursor.next_predicted && !used.needs.has(Needs::FRESH))
+        {
             // The prediction has expired or was dropped, so it is repeated from here, with less confidence. Otherwise
             // a loop over a few files would keep confirming the cursor.
-            (cursor.position, cursor.ahead, cursor.opens.0) = (position, position + 1, position);
+            (cursor.position, cursor.next_predicted, cursor.opens.0) = (position, position + 1, position);
             cursor.hits /= 2;
         }
         if cursor.hits == 0 {
@@ -164,7 +165,7 @@ impl History {
         let slot = (self.end % self.capacity) as u32;
         match log.get_mut(slot as usize) {
             Some(oldest) => {
-                if let Ok(entry) = index.find_entry(hasher.hash_one(oldest.key), |known| *known == slot) {
+                if let Ok(entry) = index.find_entry(hasher.hash_one(oldest.key), |indexed| *indexed == slot) {
                     entry.remove();
                 }
                 *oldest = used;
@@ -177,7 +178,8 @@ impl History {
     }
 
     fn start(&mut self, user: u64, position: u64, now: Instant) {
-        let cursor = Cursor { user, position, hits: 0, ahead: position + 1, opens: (position, now, 0), used_at: now };
+        let cursor =
+            Cursor { user, position, hits: 0, next_predicted: position + 1, opens: (position, now, 0), used_at: now };
         if self.cursors.len() < CURSORS_MAX {
             self.cursors.push(cursor);
         } else if let Some(oldest) = self.cursors.iter_mut().min_by_key(|cursor| cursor.used_at) {
@@ -191,20 +193,20 @@ impl Cursor {
     fn advance(&mut self, is_late: bool, now: Instant) -> (std::ops::Range<u64>, std::ops::Range<u64>) {
         let (next, window) = (self.position + 1, (WINDOW_PER_HIT * self.hits).min(WINDOW_MAX));
         let mut general = 0..0;
-        if self.ahead <= next + window / 2 {
-            general = self.ahead.max(next)..next + window;
-            self.ahead = general.end;
+        if self.next_predicted <= next + window / 2 {
+            general = self.next_predicted.max(next)..next + window;
+            self.next_predicted = general.end;
         }
-        let (from, at, reach) = self.opens;
+        let (from, at, distance) = self.opens;
         let (consumed, elapsed) = (self.position.saturating_sub(from), now.saturating_duration_since(at));
-        if !is_late && consumed < reach / 2 && elapsed < OPEN_INTERVAL {
+        if !is_late && consumed < distance / 2 && elapsed < OPEN_INTERVAL {
             return (general, 0..0);
         }
         let paced = (consumed as f64 * OPEN_HORIZON.as_secs_f64() / elapsed.as_secs_f64().max(1e-3)) as u64;
         // A short interval says little about the pace, so the reach changes by a bounded factor.
-        let reach = paced.clamp(reach / 2, 4 * reach).min(window).max(OPEN_REACH_MIN);
-        self.opens = (self.position, now, reach);
-        (general, next..next + reach)
+        let distance = paced.clamp(distance / 2, 4 * distance).min(window).max(OPEN_DISTANCE_MIN);
+        self.opens = (self.position, now, distance);
+        (general, next..next + distance)
     }
 }
 

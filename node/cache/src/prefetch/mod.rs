@@ -130,9 +130,9 @@ impl Prefetcher {
         Self { context, attributes, data, directories, fetching, probing: SingleFlight::default(), calls, state }
     }
 
-    pub(crate) fn reconfigure(&self, before: &CachedOptions, now: &CachedOptions) {
-        if before.metadata_bytes != now.metadata_bytes {
-            self.state.lock().history = new_history(now);
+    pub(crate) fn reconfigure(&self, old: &CachedOptions, new: &CachedOptions) {
+        if old.metadata_bytes != new.metadata_bytes {
+            self.state.lock().history = new_history(new);
         }
     }
 
@@ -214,8 +214,8 @@ impl Prefetcher {
         }
         // Siblings are likely to be used in all the ways in which this file was.
         let needs = needs | self.satisfiable(earlier & Needs::OPEN);
-        if let Some((page, place)) = listed.as_ref().filter(|_| event.needs.has(Needs::DATA)) {
-            let next = page.on_open(*place, outcome == Outcome::Late, || now);
+        if let Some((page, index)) = listed.as_ref().filter(|_| event.needs.has(Needs::DATA)) {
+            let next = page.on_open(*index, outcome == Outcome::Late, || now);
             let parent = event.parent.filter(|_| !next.is_empty()).map(|dir| (dir, needs - Needs::DATA));
             let wants = parent.into_iter().chain(next.into_iter().map(|key| (key.into(), needs)));
             self.start(&acting, Mechanism::Siblings, wants.collect());
@@ -287,9 +287,9 @@ impl Prefetcher {
         if !is_walking {
             return;
         }
-        let own = self.directories.first_page(dir);
+        let own_page = self.directories.first_page(dir);
         let mut state = self.state.lock();
-        state.walks.retain(|_, walk| !walk.is_over(now));
+        state.walks.retain(|_, walk| !walk.is_expired(now));
         if state.walks.len() == WALKS_MAX && !state.walks.contains_key(&digest(user)) {
             return;
         }
@@ -297,15 +297,15 @@ impl Prefetcher {
         walk.on_step(step, now);
         let siblings = parent.as_ref().map_or(&[][..], |page| &page.subdirectories);
         let (before, from) = siblings.split_at(siblings.iter().position(|sibling| *sibling == key).unwrap_or(0));
-        let children = own.iter().flat_map(|page| &page.subdirectories);
+        let children = own_page.iter().flat_map(|page| &page.subdirectories);
         walk.expect(children.chain(from).chain(before).copied());
         let due = walk.take_due();
         drop(state);
-        self.walk_on(user, due);
+        self.continue_walk(user, due);
     }
 
     /// Lists directories for a user's walk, and then those that are due next.
-    fn walk_on(self: &Arc<Self>, user: &Credentials, due: Vec<Key>) {
+    fn continue_walk(self: &Arc<Self>, user: &Credentials, due: Vec<Key>) {
         if due.is_empty() {
             return;
         }
@@ -323,7 +323,7 @@ impl Prefetcher {
                     walk.on_listed(page.iter().flat_map(|page| &page.subdirectories).copied());
                     walk.take_due()
                 });
-                this.walk_on(&user, due.unwrap_or_default());
+                this.continue_walk(&user, due.unwrap_or_default());
             };
             futures_util::future::join_all(due.into_iter().map(step)).await;
         });
@@ -333,7 +333,7 @@ impl Prefetcher {
     fn refresh_soon(self: &Arc<Self>, user: &Credentials, file: &CachedFile, used: Needs) {
         // Another file owner would return what it has cached, unless the request is for a close-to-open OPEN.
         let needs = self.satisfiable(used & Needs::ACCESS | Needs::ATTRIBUTES | Needs::FRESH);
-        if !needs.has(Needs::FRESH) && !self.context.is_mine(file.cluster_key()) {
+        if !needs.has(Needs::FRESH) && !self.context.is_owner(file.cluster_key()) {
             return;
         }
         let mut state = self.state.lock();

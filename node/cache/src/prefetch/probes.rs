@@ -35,19 +35,19 @@ impl Prefetcher {
         let count = {
             let (probes, now) = (&mut self.state.lock().probes, Instant::now());
             let mut probe = probes.get(&name).copied().unwrap_or_else(|| super::activity::Probe::new(key, now));
-            let count = probe.on_denial(key, now);
+            let count = probe.on_missing(key, now);
             probes.insert(name.clone(), probe);
             count
         };
         if count == 0 {
             return;
         }
-        let (this, by) = (self.clone(), speculative(user));
+        let (this, ctx) = (self.clone(), speculative(user));
         tokio::spawn(async move {
             let probe = async |dir: Arc<CachedFile>| {
                 let Some(_permit) = this.admit(1).await else { return };
                 if this.context.ledger.issue(Item::Name(dir.key().into()), Mechanism::Tree, CALL_COST) {
-                    this.directories.prefetch_name(&by, &dir, &name).await;
+                    this.directories.prefetch_name(&ctx, &dir, &name).await;
                 }
             };
             stream::iter(this.nearby_directories(key, &name, count)).for_each_concurrent(CALLS_MAX, probe).await;

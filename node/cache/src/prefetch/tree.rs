@@ -8,7 +8,7 @@ use std::{
 use crate::key::Key;
 
 /// A walk ends after a pause of this length.
-const IDLE: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of listings in flight, and of listings that a walk may be ahead of its user.
 const RUNNING_MAX: usize = 48;
 const ALLOWANCE_MAX: usize = 512;
@@ -52,8 +52,8 @@ impl Walk {
         Self { frontier: VecDeque::new(), visited, entered, allowance: 0, unused: 0, running: 0, last: now }
     }
 
-    pub(super) fn is_over(&self, now: Instant) -> bool {
-        now.saturating_duration_since(self.last) > IDLE
+    pub(super) fn is_expired(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.last) > IDLE_TIMEOUT
     }
 
     /// Records a step of the user, which pays for further listings.
@@ -87,8 +87,8 @@ impl Walk {
         }
         let mut due = Vec::new();
         // Waiting for half of the listings lets the next ones share a request for permissions.
-        let room = if self.running <= RUNNING_MAX / 2 { RUNNING_MAX - self.running } else { 0 };
-        while due.len() < room.min(self.allowance)
+        let free_slots = if self.running <= RUNNING_MAX / 2 { RUNNING_MAX - self.running } else { 0 };
+        while due.len() < free_slots.min(self.allowance)
             && let Some(key) = self.frontier.pop_front()
         {
             due.extend(self.visited.insert(key).then_some(key));

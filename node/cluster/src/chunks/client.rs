@@ -19,7 +19,7 @@ use std::{
 use forebay_proto::{
     cluster::{
         NodeId, RingEpoch,
-        frame::{Fetch, HOW_MAX, IN_FLIGHT_MAX, Want},
+        frame::{FILL_REQUEST_MAX, Fetch, IN_FLIGHT_MAX, Want},
     },
     xdr::Opaque,
 };
@@ -31,10 +31,10 @@ use tokio_util::sync::CancellationToken;
 
 pub use super::shared::{Fetched, PeerError, PeerOptions};
 use super::{
-    connecting,
     latency::Latency,
-    link::{Link, Wanted, WantedPart},
+    link::{CancelGuard, Link, PartRequest},
     metrics::{PeerGauges, PeerMetrics},
+    reconnect,
     shared::PeerShared,
 };
 use crate::identity::PeerIdentity;
@@ -42,7 +42,7 @@ use crate::identity::PeerIdentity;
 /// Maximum connections to one peer. Several are useful because one core encrypts only about 1 GB/s.
 pub const CONNECTIONS_MAX: usize = 4;
 /// The latency quantile after which a read is hedged.
-const HEDGE_SHARE: f64 = 0.95;
+const HEDGE_QUANTILE: f64 = 0.95;
 /// Minimum hedge delay. Hedging sooner would load the source for no noticeable gain.
 const HEDGE_MIN: Duration = Duration::from_millis(1);
 /// Maximum hedge delay. A peer that is slower than this is not useful as a cache.
@@ -78,8 +78,8 @@ impl Peer {
         });
         let count = options.connections.clamp(1, CONNECTIONS_MAX);
         let links: Vec<_> = (0..count).map(|_| Arc::new(Link::new(IN_FLIGHT_MAX))).collect();
-        let keep = |link: &Arc<Link>| tokio::spawn(connecting::keep(shared.clone(), link.clone(), links.clone()));
-        let tasks = links.iter().map(keep).collect();
+        let spawn = |link: &Arc<Link>| tokio::spawn(reconnect::maintain(shared.clone(), link.clone(), links.clone()));
+        let tasks = links.iter().map(spawn).collect();
         Self { shared, links, tasks: Mutex::new(tasks) }
     }
 
@@ -109,7 +109,7 @@ impl Peer {
     /// How long a caller should wait before hedging: the 95th percentile of recent latencies, clamped. `None` while
     /// there are too few samples.
     pub fn hedge_after(&self) -> Option<Duration> {
-        self.shared.latency.quantile(HEDGE_SHARE).map(|time| time.clamp(HEDGE_MIN, HEDGE_MAX))
+        self.shared.latency.quantile(HEDGE_QUANTILE).map(|time| time.clamp(HEDGE_MIN, HEDGE_MAX))
     }
 
     /// Requests part of a chunk under ring epoch `epoch`. Dropping the future cancels the request.
@@ -117,7 +117,7 @@ impl Peer {
     /// # Errors
     /// The peer is down, the connection is lost, or `deadline` passes.
     pub async fn fetch(&self, epoch: RingEpoch, fetch: Fetch, deadline: Duration) -> Result<Fetched, PeerError> {
-        self.counted(timeout(deadline, self.ask(epoch, WantedPart { fetch, how: None }))).await
+        self.count_outcome(timeout(deadline, self.request(epoch, PartRequest { fetch, fill: None }))).await
     }
 
     /// Like [`Peer::fetch`], but on a miss the peer fills the chunk from the source as `how` describes.
@@ -131,47 +131,47 @@ impl Peer {
         &self,
         epoch: RingEpoch,
         fetch: Fetch,
-        how: Option<Opaque<HOW_MAX>>,
-        (patience, deadline): (Duration, Duration),
+        fill: Option<Opaque<FILL_REQUEST_MAX>>,
+        (hedge_after, deadline): (Duration, Duration),
     ) -> Result<Fetched, PeerError> {
-        let (coming, comes) = oneshot::channel();
-        let (call, trace) = Call::current().map(|call| call.carried()).unwrap_or_default();
+        let (fill_sender, fill_started) = oneshot::channel();
+        let (call, trace) = Call::current().map(|call| call.to_wire()).unwrap_or_default();
         let trace = Opaque::new(trace).unwrap_or_default();
-        let how = how.map(|how| (Want { fetch, how, call, trace }, coming));
-        let patient = async {
-            let mut asking = pin!(self.ask(epoch, WantedPart { fetch, how }));
-            let comes = pin!(async {
+        let fill = fill.map(|fill| (Want { fetch, how: fill, call, trace }, fill_sender));
+        let hedged = async {
+            let mut request = pin!(self.request(epoch, PartRequest { fetch, fill }));
+            let fill_started = pin!(async {
                 // The sender is dropped if the request went out without `how`; no notice will arrive then.
-                if comes.await.is_err() {
+                if fill_started.await.is_err() {
                     std::future::pending().await
                 }
             });
-            match timeout(patience, select(asking.as_mut(), comes)).await {
+            match timeout(hedge_after, select(request.as_mut(), fill_started)).await {
                 Ok(Either::Left((result, _))) => result,
-                Ok(Either::Right(_)) => asking.await,
+                Ok(Either::Right(_)) => request.await,
                 Err(_) => Err(PeerError::Deadline),
             }
         };
-        self.counted(timeout(deadline, patient)).await
+        self.count_outcome(timeout(deadline, hedged)).await
     }
 
-    async fn counted(
+    async fn count_outcome(
         &self,
-        asking: impl Future<Output = Result<Result<Fetched, PeerError>, tokio::time::error::Elapsed>>,
+        request: impl Future<Output = Result<Result<Fetched, PeerError>, tokio::time::error::Elapsed>>,
     ) -> Result<Fetched, PeerError> {
-        let asked = &self.shared.metrics.asked;
-        let mut counted = CountedCancel(Some(self.shared.metrics.as_ref()));
-        let result = asking.await.unwrap_or(Err(PeerError::Deadline));
-        counted.0 = None;
+        let outcomes = &self.shared.metrics.asked;
+        let mut guard = CancelCounter(Some(self.shared.metrics.as_ref()));
+        let result = request.await.unwrap_or(Err(PeerError::Deadline));
+        guard.0 = None;
         match &result {
             Ok(Fetched::Data { bytes, .. }) => {
-                asked.data.increment(1);
+                outcomes.data.increment(1);
                 self.shared.metrics.asked_bytes.increment(bytes.len() as u64);
             }
-            Ok(Fetched::Miss) => asked.miss.increment(1),
-            Ok(Fetched::Stale(_)) => asked.stale.increment(1),
-            Ok(Fetched::Busy) => asked.busy.increment(1),
-            Ok(Fetched::Refused(_)) => asked.refused.increment(1),
+            Ok(Fetched::Miss) => outcomes.miss.increment(1),
+            Ok(Fetched::Stale(_)) => outcomes.stale.increment(1),
+            Ok(Fetched::Busy) => outcomes.busy.increment(1),
+            Ok(Fetched::Refused(_)) => outcomes.refused.increment(1),
             Err(PeerError::Down) => self.shared.metrics.asked_down.increment(1),
             Err(PeerError::Lost) => self.shared.metrics.asked_lost.increment(1),
             Err(PeerError::Deadline) => self.shared.metrics.asked_deadline.increment(1),
@@ -179,20 +179,20 @@ impl Peer {
         result
     }
 
-    async fn ask(&self, epoch: RingEpoch, wanted: WantedPart) -> Result<Fetched, PeerError> {
-        self.shared.saw(epoch);
-        let mut wanted = Some(wanted);
+    async fn request(&self, epoch: RingEpoch, part: PartRequest) -> Result<Fetched, PeerError> {
+        self.shared.observe_epoch(epoch);
+        let mut part = Some(part);
         loop {
-            let link = self.links.iter().filter(|link| link.takes_requests()).max_by_key(|link| link.free());
+            let link = self.links.iter().filter(|link| link.accepts_requests()).max_by_key(|link| link.score());
             let link = link.ok_or(PeerError::Down)?;
-            let slot = link.slot().await;
-            let (told, replied) = oneshot::channel();
+            let slot = link.acquire_slot().await;
+            let (sender, receiver) = oneshot::channel();
             // The link may have gone down during the wait for a slot; try another.
-            let Some(id) = link.request(epoch, &mut wanted, told, slot) else { continue };
+            let Some(id) = link.request(epoch, &mut part, sender, slot) else { continue };
             // The guard cancels the request if this future is dropped, as it is at the deadline.
-            let mut request = Wanted::new(link, id);
-            let result = replied.await;
-            request.done();
+            let mut guard = CancelGuard::new(link, id);
+            let result = receiver.await;
+            guard.disarm();
             return result.unwrap_or(Err(PeerError::Lost));
         }
     }
@@ -223,9 +223,9 @@ impl std::fmt::Debug for Peer {
 }
 
 /// Counts a request that was dropped before it ended.
-struct CountedCancel<'a>(Option<&'a PeerMetrics>);
+struct CancelCounter<'a>(Option<&'a PeerMetrics>);
 
-impl Drop for CountedCancel<'_> {
+impl Drop for CancelCounter<'_> {
     fn drop(&mut self) {
         if let Some(metrics) = self.0 {
             metrics.asked.cancelled.increment(1);

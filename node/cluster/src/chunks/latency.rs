@@ -14,9 +14,9 @@ const BUCKETS: usize = 80;
 /// Upper bound of the first bucket.
 const FIRST_US: f64 = 16.0;
 /// Sample count at which all buckets are halved. Samples much older than this many requests have little weight.
-const KEPT: u32 = 512;
+const DECAY_AT: u32 = 512;
 /// Minimum number of samples for a quantile.
-const ENOUGH: u32 = 16;
+const SAMPLES_MIN: u32 = 16;
 
 /// A decaying histogram and a moving average of latencies.
 #[derive(Debug)]
@@ -42,19 +42,19 @@ impl Latency {
         // A gain of 1/8, as in TCP's RTT estimate. A concurrent update may be lost, which is harmless for a mean.
         let next = if mean == 0 { us } else { mean - mean / 8 + us / 8 };
         self.mean_us.store(next.max(1), Ordering::Relaxed);
-        if self.count.fetch_add(1, Ordering::Relaxed) + 1 >= KEPT {
+        if self.count.fetch_add(1, Ordering::Relaxed) + 1 >= DECAY_AT {
             self.halve();
         }
     }
 
     fn halve(&self) {
-        let mut left = 0;
+        let mut remaining = 0;
         for bucket in &self.buckets {
             let half = bucket.load(Ordering::Relaxed) / 2;
             bucket.store(half, Ordering::Relaxed);
-            left += half;
+            remaining += half;
         }
-        self.count.store(left, Ordering::Relaxed);
+        self.count.store(remaining, Ordering::Relaxed);
     }
 
     /// The moving average; `None` before the first sample.
@@ -63,20 +63,20 @@ impl Latency {
         (us > 0).then(|| Duration::from_micros(u64::from(us)))
     }
 
-    /// The latency at quantile `share`, rounded up to a bucket's upper bound; `None` while there are too few samples.
-    pub fn quantile(&self, share: f64) -> Option<Duration> {
+    /// The latency at quantile `quantile`, rounded up to a bucket's upper bound; `None` while there are too few samples.
+    pub fn quantile(&self, quantile: f64) -> Option<Duration> {
         let counts = self.buckets.each_ref().map(|bucket| bucket.load(Ordering::Relaxed));
         let total: u32 = counts.iter().sum();
-        if total < ENOUGH {
+        if total < SAMPLES_MIN {
             return None;
         }
-        let wanted = f64::from(total) * share.clamp(0.0, 1.0);
-        let mut seen = 0;
-        let place = counts.iter().position(|count| {
-            seen += count;
-            f64::from(seen) >= wanted
+        let target = f64::from(total) * quantile.clamp(0.0, 1.0);
+        let mut cumulative = 0;
+        let index = counts.iter().position(|count| {
+            cumulative += count;
+            f64::from(cumulative) >= target
         });
-        Some(Duration::from_secs_f64(end_us(place.unwrap_or(BUCKETS - 1)) / 1e6))
+        Some(Duration::from_secs_f64(end_us(index.unwrap_or(BUCKETS - 1)) / 1e6))
     }
 }
 
@@ -85,8 +85,8 @@ fn end_us(bucket: usize) -> f64 {
 }
 
 fn bucket(us: u32) -> usize {
-    let place = ((f64::from(us) / FIRST_US).log2() * 4.0).ceil().max(0.0);
-    (place as usize).min(BUCKETS - 1)
+    let index = ((f64::from(us) / FIRST_US).log2() * 4.0).ceil().max(0.0);
+    (index as usize).min(BUCKETS - 1)
 }
 
 #[cfg(test)]
@@ -99,9 +99,9 @@ mod tests {
     fn quantiles_are_within_a_bucket() {
         let latency = Latency::default();
         (1..=400_u32).for_each(|ms| latency.record(MS * ms));
-        for (share, ms) in [(0.5, 200.0), (0.95, 380.0), (1.0, 400.0)] {
-            let told = latency.quantile(share).unwrap().as_secs_f64() * 1e3;
-            assert!(told >= ms && told <= ms * 1.2, "{share}: {told}");
+        for (quantile, ms) in [(0.5, 200.0), (0.95, 380.0), (1.0, 400.0)] {
+            let measured = latency.quantile(quantile).unwrap().as_secs_f64() * 1e3;
+            assert!(measured >= ms && measured <= ms * 1.2, "{quantile}: {measured}");
         }
     }
 

@@ -32,124 +32,124 @@ pub(super) enum LinkState {
 pub(super) type ReplySender = oneshot::Sender<Result<Fetched, PeerError>>;
 
 /// The requested part of a chunk.
-pub(super) struct WantedPart {
+pub(super) struct PartRequest {
     pub(super) fetch: Fetch,
     /// How the peer fills the chunk on a miss, and the channel that signals the start of the fill.
-    pub(super) how: Option<(Want, oneshot::Sender<()>)>,
+    pub(super) fill: Option<(Want, oneshot::Sender<()>)>,
 }
 
 /// A request that was not sent yet.
-pub(super) struct Unsent {
+pub(super) struct QueuedRequest {
     pub(super) id: u64,
     pub(super) epoch: RingEpoch,
-    pub(super) wanted: WantedPart,
-    pub(super) told: ReplySender,
+    pub(super) part: PartRequest,
+    pub(super) reply: ReplySender,
     pub(super) slot: OwnedSemaphorePermit,
-    pub(super) since: Instant,
+    pub(super) queued_at: Instant,
 }
 
 /// Requests and cancellations queued for the connection's task. The number of slots bounds both lists.
 struct Inbox {
     state: LinkState,
-    unsent: Vec<Unsent>,
-    unwanted: Vec<u64>,
+    unsent: Vec<QueuedRequest>,
+    cancelled: Vec<u64>,
 }
 
 pub(super) struct Link {
     inbox: Mutex<Inbox>,
-    left: Notify,
+    queued: Notify,
     slots: Arc<Semaphore>,
-    next: AtomicU64,
+    next_id: AtomicU64,
 }
 
 impl Link {
     pub(super) fn new(slots: usize) -> Self {
-        let inbox = Inbox { state: LinkState::Unknown, unsent: Vec::new(), unwanted: Vec::new() };
-        let (left, slots) = (Notify::new(), Arc::new(Semaphore::new(slots)));
-        Self { inbox: Mutex::new(inbox), left, slots, next: AtomicU64::new(1) }
+        let inbox = Inbox { state: LinkState::Unknown, unsent: Vec::new(), cancelled: Vec::new() };
+        let (queued, slots) = (Notify::new(), Arc::new(Semaphore::new(slots)));
+        Self { inbox: Mutex::new(inbox), queued, slots, next_id: AtomicU64::new(1) }
     }
 
     pub(super) fn is_up(&self) -> bool {
         self.inbox.lock().state == LinkState::Up
     }
 
-    pub(super) fn takes_requests(&self) -> bool {
+    pub(super) fn accepts_requests(&self) -> bool {
         self.inbox.lock().state != LinkState::Down
     }
 
     /// A score for choosing a link: its free slots plus one if it is up, otherwise 0.
-    pub(super) fn free(&self) -> usize {
+    pub(super) fn score(&self) -> usize {
         if self.is_up() { self.slots.available_permits() + 1 } else { 0 }
     }
 
     /// Waits for a free request slot.
-    pub(super) async fn slot(&self) -> OwnedSemaphorePermit {
+    pub(super) async fn acquire_slot(&self) -> OwnedSemaphorePermit {
         self.slots.clone().acquire_owned().await.expect("the semaphore is never closed")
     }
 
-    /// Takes the request out of `wanted`, queues it and returns its ID. Returns `None` and leaves `wanted` in place if
+    /// Takes the request out of `part`, queues it and returns its ID. Returns `None` and leaves `part` in place if
     /// the link is down.
     pub(super) fn request(
         &self,
         epoch: RingEpoch,
-        wanted: &mut Option<WantedPart>,
-        told: ReplySender,
+        part: &mut Option<PartRequest>,
+        reply: ReplySender,
         slot: OwnedSemaphorePermit,
     ) -> Option<u64> {
-        let id = self.next.fetch_add(1, Ordering::Relaxed);
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let mut inbox = self.inbox.lock();
         if inbox.state == LinkState::Down {
             return None;
         }
-        let wanted = wanted.take()?;
-        inbox.unsent.push(Unsent { id, epoch, wanted, told, slot, since: Instant::now() });
+        let part = part.take()?;
+        inbox.unsent.push(QueuedRequest { id, epoch, part, reply, slot, queued_at: Instant::now() });
         drop(inbox);
-        self.left.notify_one();
+        self.queued.notify_one();
         Some(id)
     }
 
     /// Waits until a request or cancellation has been queued since the previous call returned.
-    pub(super) async fn left(&self) {
-        self.left.notified().await;
+    pub(super) async fn wait_for_work(&self) {
+        self.queued.notified().await;
     }
 
     /// Takes the queued requests and the IDs of the requests to cancel.
-    pub(super) fn take(&self) -> (Vec<Unsent>, Vec<u64>) {
+    pub(super) fn take(&self) -> (Vec<QueuedRequest>, Vec<u64>) {
         let mut inbox = self.inbox.lock();
-        (std::mem::take(&mut inbox.unsent), std::mem::take(&mut inbox.unwanted))
+        (std::mem::take(&mut inbox.unsent), std::mem::take(&mut inbox.cancelled))
     }
 
-    pub(super) fn set(&self, state: LinkState) {
+    pub(super) fn set_state(&self, state: LinkState) {
         let unsent = {
             let mut inbox = self.inbox.lock();
             inbox.state = state;
-            inbox.unwanted.clear();
+            inbox.cancelled.clear();
             if state == LinkState::Down { std::mem::take(&mut inbox.unsent) } else { Vec::new() }
         };
         for request in unsent {
             // The caller may have stopped waiting.
-            let _ = request.told.send(Err(PeerError::Down));
+            let _ = request.reply.send(Err(PeerError::Down));
         }
     }
 }
 
-/// A guard that cancels its request on drop, unless `done` was called.
-pub(super) struct Wanted<'a> {
+/// A guard that cancels its request on drop, unless `disarm` was called.
+pub(super) struct CancelGuard<'a> {
     link: &'a Link,
     id: Option<u64>,
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> CancelGuard<'a> {
     pub(super) fn new(link: &'a Link, id: u64) -> Self {
         Self { link, id: Some(id) }
     }
 
-    pub(super) fn done(&mut self) {
+    pub(super) fn disarm(&mut self) {
         self.id = None;
     }
 }
 
-impl Drop for Wanted<'_> {
+impl Drop for CancelGuard<'_> {
     fn drop(&mut self) {
         let Some(id) = self.id else { return };
         let mut inbox = self.link.inbox.lock();
@@ -157,9 +157,9 @@ impl Drop for Wanted<'_> {
         let before = inbox.unsent.len();
         inbox.unsent.retain(|request| request.id != id);
         if inbox.unsent.len() == before && inbox.state == LinkState::Up {
-            inbox.unwanted.push(id);
+            inbox.cancelled.push(id);
             drop(inbox);
-            self.link.left.notify_one();
+            self.link.queued.notify_one();
         }
     }
 }

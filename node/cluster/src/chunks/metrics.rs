@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use forebay_proto::cluster::NodeId;
-use forebay_telemetry::metrics::Times;
+use forebay_telemetry::metrics::Histogram;
 use metrics::{Counter, Gauge, counter, gauge};
 
 use super::latency::Latency;
@@ -94,13 +94,13 @@ pub struct PeerMetrics {
     pub asked_bytes: Counter,
     pub connections_out: Gauge,
     pub connect_failures: Counter,
-    pub fetch: Times,
+    pub fetch: Histogram,
     refused: [Counter; Refused::ALL.len()],
 }
 
 impl Default for PeerMetrics {
     fn default() -> Self {
-        let asked = |outcome: &'static str| counter!("forebay_peer_requests_total", "outcome" => outcome);
+        let requests = |outcome: &'static str| counter!("forebay_peer_requests_total", "outcome" => outcome);
         let connections = |side: &'static str| gauge!("forebay_peer_connections", "side" => side);
         let refused = |reason: Refused| counter!("forebay_peer_refused_total", "reason" => reason.name());
         Self {
@@ -109,13 +109,13 @@ impl Default for PeerMetrics {
             connections_in: connections("in"),
             held_bytes: gauge!("forebay_peer_held_bytes"),
             asked: Outcomes::new("forebay_peer_requests_total"),
-            asked_down: asked("down"),
-            asked_lost: asked("lost"),
-            asked_deadline: asked("deadline"),
+            asked_down: requests("down"),
+            asked_lost: requests("lost"),
+            asked_deadline: requests("deadline"),
             asked_bytes: counter!("forebay_peer_received_bytes_total"),
             connections_out: connections("out"),
             connect_failures: counter!("forebay_peer_connect_failures_total"),
-            fetch: Times::default(),
+            fetch: Histogram::default(),
             refused: Refused::ALL.map(refused),
         }
     }
@@ -124,8 +124,8 @@ impl Default for PeerMetrics {
 impl PeerMetrics {
     /// Counts a connection that was refused.
     pub fn refuse(&self, reason: Refused) {
-        if let Some(place) = Refused::ALL.iter().position(|known| *known == reason) {
-            self.refused[place].increment(1);
+        if let Some(index) = Refused::ALL.iter().position(|other| *other == reason) {
+            self.refused[index].increment(1);
         }
     }
 
@@ -151,10 +151,10 @@ impl PeerGauges {
         Self { up, p50: quantile("0.5"), p95: quantile("0.95") }
     }
 
-    pub(super) fn tell(&self, up: bool, latency: &Latency) {
+    pub(super) fn update(&self, up: bool, latency: &Latency) {
         self.up.set(f64::from(u8::from(up)));
-        for (gauge, share) in [(&self.p50, 0.5), (&self.p95, 0.95)] {
-            if let Some(time) = latency.quantile(share) {
+        for (gauge, quantile) in [(&self.p50, 0.5), (&self.p95, 0.95)] {
+            if let Some(time) = latency.quantile(quantile) {
                 gauge.set(time.as_secs_f64());
             }
         }

@@ -4,21 +4,24 @@
 //! one node. The frames are defined in `forebay_proto::cluster::frame`. Callers choose the peer from the ring and do
 //! the caching.
 
-mod asking;
 pub mod buffers;
 pub mod client;
-mod connecting;
-mod greet;
+mod client_connection;
+mod handshake;
 pub mod latency;
 mod link;
 pub mod metrics;
 mod provider;
+mod reconnect;
 pub mod server;
-mod serving;
+mod server_connection;
 mod shared;
 mod stream;
 
 pub use client::{Fetched, Peer, PeerError, PeerOptions};
 pub use latency::Latency;
 pub use metrics::{PeerMetrics, Refused};
-pub use server::{Caller, ChunkProvider, Coming, PeerServerOptions, Provided};
+pub use server::{Caller, ChunkProvider, FillNotifier, PeerServerOptions, Provided};
+
+#[doc(hidden)]
+pub use crate::compat::chunks::*;

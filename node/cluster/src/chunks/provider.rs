@@ -56,13 +56,13 @@ pub trait ChunkProvider: Send + Sync + 'static {
 
     /// Like [`ChunkProvider::fetch`], but fills a miss from the source as `how` describes. Calls `coming` when the fill
     /// starts.
-    fn want(&self, caller: Caller, fetch: Fetch, _how: Bytes, _coming: Coming) -> BoxFuture<'_, Provided> {
+    fn want(&self, caller: Caller, fetch: Fetch, _fill: Bytes, _notify: FillNotifier) -> BoxFuture<'_, Provided> {
         self.fetch(caller, fetch)
     }
 }
 
 /// Notifies the requesting node that its chunk is being filled from the source.
-pub type Coming = Box<dyn FnOnce() + Send>;
+pub type FillNotifier = Box<dyn FnOnce() + Send>;
 
 /// Limits of the chunk server. The defaults suit a node with a few gigabytes of memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,23 +87,23 @@ pub(super) struct Shared {
     pub(super) provider: Arc<dyn ChunkProvider>,
     pub(super) metrics: Arc<PeerMetrics>,
     pub(super) options: PeerServerOptions,
-    pub(super) held: AtomicUsize,
+    pub(super) held_bytes: AtomicUsize,
     pub(super) handshakes: Arc<Semaphore>,
 }
 
 impl Shared {
-    /// Updates the total after one connection's usage changed from `before` to `now` bytes.
-    pub(super) fn hold(&self, before: usize, now: usize) {
-        if now > before {
-            self.held.fetch_add(now - before, Ordering::Relaxed);
+    /// Updates the total after one connection's usage changed from `before` to `after` bytes.
+    pub(super) fn update_held(&self, before: usize, after: usize) {
+        if after > before {
+            self.held_bytes.fetch_add(after - before, Ordering::Relaxed);
         } else {
-            self.held.fetch_sub(before - now, Ordering::Relaxed);
+            self.held_bytes.fetch_sub(before - after, Ordering::Relaxed);
         }
-        self.metrics.held_bytes.increment(now as f64 - before as f64);
+        self.metrics.held_bytes.increment(after as f64 - before as f64);
     }
 
     /// Bytes that all connections hold.
-    pub(super) fn held(&self) -> usize {
-        self.held.load(Ordering::Relaxed)
+    pub(super) fn held_bytes(&self) -> usize {
+        self.held_bytes.load(Ordering::Relaxed)
     }
 }

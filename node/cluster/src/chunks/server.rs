@@ -14,20 +14,22 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub use super::provider::{Caller, ChunkProvider, Coming, PeerServerOptions, Provided};
+pub use super::provider::{Caller, ChunkProvider, FillNotifier, PeerServerOptions, Provided};
 use super::{
-    greet,
+    handshake,
     metrics::{PeerMetrics, Refused},
     provider::Shared,
-    serving::Serving,
+    server_connection::ServerConnection,
 };
-use crate::{identity::PeerIdentity, listen::Accepting};
+#[doc(hidden)]
+pub use crate::compat::chunks::*;
+use crate::{identity::PeerIdentity, listen::Acceptor};
 
 /// Maximum concurrent handshakes. They cost signatures, and unauthenticated hosts can start them.
 const HANDSHAKES_MAX: usize = 256;
 /// Allows four connections from each of 500 nodes, plus some for peers that reconnect before their old connection is
 /// found dead.
-const ACCEPTING: Accepting = Accepting { whose: "peers", connections_max: 2_048, drain: Duration::from_secs(5) };
+const ACCEPTOR: Acceptor = Acceptor { whose: "peers", connections_max: 2_048, drain: Duration::from_secs(5) };
 
 /// Serves peers until `drain` is cancelled, then waits a few seconds at most for requests in flight.
 pub async fn serve(
@@ -38,30 +40,30 @@ pub async fn serve(
     listener: TcpListener,
     drain: CancellationToken,
 ) {
-    let (held, handshakes) = (AtomicUsize::new(0), Arc::new(Semaphore::new(HANDSHAKES_MAX)));
-    let shared = Arc::new(Shared { identity, provider, metrics, options, held, handshakes });
-    let begin = |stream, address| {
+    let (held_bytes, handshakes) = (AtomicUsize::new(0), Arc::new(Semaphore::new(HANDSHAKES_MAX)));
+    let shared = Arc::new(Shared { identity, provider, metrics, options, held_bytes, handshakes });
+    let on_accept = |stream, address| {
         let Ok(permit) = shared.handshakes.clone().try_acquire_owned() else {
             shared.metrics.refuse(Refused::Busy);
             return None;
         };
-        let serving = serve_one(shared.clone(), stream, permit, drain.clone());
+        let connection = serve_one(shared.clone(), stream, permit, drain.clone());
         Some(async move {
-            if let Err(error) = serving.await {
+            if let Err(error) = connection.await {
                 tracing::debug!(%address, %error, "peer connection closed");
             }
         })
     };
-    ACCEPTING.run(listener, drain.clone(), begin).await;
+    ACCEPTOR.run(listener, drain.clone(), on_accept).await;
 }
 
 /// Why a connection ended, other than by the peer closing it.
 #[derive(Debug, thiserror::Error)]
 enum ServeError {
     #[error("{0}")]
-    Greet(#[from] greet::GreetError),
+    Handshake(#[from] handshake::HandshakeError),
     #[error("{0}")]
-    Serving(#[from] super::serving::ServingError),
+    Connection(#[from] super::server_connection::ConnectionError),
 }
 
 async fn serve_one(
@@ -71,21 +73,21 @@ async fn serve_one(
     drain: CancellationToken,
 ) -> Result<(), ServeError> {
     let epoch = shared.provider.epoch();
-    let greeted = tokio::select! {
-        greeted = greet::accept(&shared.identity, epoch, stream) => greeted,
+    let established = tokio::select! {
+        established = handshake::accept(&shared.identity, epoch, stream) => established,
         () = drain.cancelled() => return Ok(()),
     };
     drop(handshake);
-    let greeted = greeted.inspect_err(|error| {
+    let established = established.inspect_err(|error| {
         if let Some(reason) = error.refusal() {
             shared.metrics.refuse(reason);
             tracing::warn!(%error, "peer handshake rejected");
         }
     })?;
     shared.metrics.connections_in.increment(1.0);
-    let served = Serving::new(&shared, greeted).run(&drain).await;
+    let result = ServerConnection::new(&shared, established).run(&drain).await;
     shared.metrics.connections_in.decrement(1.0);
-    served.inspect_err(|error| {
+    result.inspect_err(|error| {
         if let Some(reason) = error.refusal() {
             shared.metrics.refuse(reason);
         }

@@ -94,7 +94,7 @@ impl PeerShared {
         RingEpoch(self.epoch.load(Ordering::Relaxed))
     }
 
-    pub(super) fn saw(&self, epoch: RingEpoch) {
+    pub(super) fn observe_epoch(&self, epoch: RingEpoch) {
         self.epoch.fetch_max(epoch.0, Ordering::Relaxed);
     }
 }

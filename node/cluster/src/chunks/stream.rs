@@ -23,11 +23,11 @@ use tokio::{
 };
 use tokio_rustls::TlsStream;
 
-use crate::identity::{CLEAR, PeerIdentity};
+use crate::identity::{ALPN_CLEAR, PeerIdentity};
 
 /// Read size when no payload is expected. Frame headers are a few dozen bytes, and any payload read with them costs an
 /// extra copy.
-const HEADS_BYTES: usize = 8 << 10;
+const HEADER_READ_BYTES: usize = 8 << 10;
 /// Maximum slices in one `writev`.
 const SLICES_MAX: usize = 64;
 /// Read buffer under rustls, which on its own reads 4 KiB at a time.
@@ -35,7 +35,7 @@ const TLS_READ_BYTES: usize = 128 << 10;
 /// Limit on the data that rustls buffers for sending.
 const TLS_WRITE_BYTES: usize = 256 << 10;
 /// How long to wait for the peer to close after this side has shut down writing.
-const FINISH: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// TCP keepalive time. It lets the kernel detect a dead peer on the server side, which sends no pings.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
@@ -64,36 +64,36 @@ impl Stream {
     ///
     /// # Errors
     /// The peer sent unexpected data after its greeting, or the kernel rejects the keys.
-    fn settled(self, identity: &PeerIdentity) -> io::Result<Self> {
+    fn finish_handshake(self, identity: &PeerIdentity) -> io::Result<Self> {
         let Self::Tls(stream) = self else { return Ok(self) };
-        let (buffered, agreed) = stream.get_ref();
-        let is_clear = agreed.alpn_protocol() == Some(CLEAR);
+        let (buffered, connection) = stream.get_ref();
+        let is_clear = connection.alpn_protocol() == Some(ALPN_CLEAR);
         let is_all_read = buffered.buffer().is_empty();
-        let kernel_takes_it = || {
-            identity.gives_keys_to_kernel()
+        let prepare_kernel_tls = || {
+            identity.allows_kernel_tls()
                 && is_all_read
-                && agreed.wants_read()
-                && agreed.negotiated_cipher_suite().is_some_and(forebay_ktls::takes)
+                && connection.wants_read()
+                && connection.negotiated_cipher_suite().is_some_and(forebay_ktls::supports)
                 && forebay_ktls::prepare(buffered.get_ref()).is_ok()
         };
-        if !is_clear && !kernel_takes_it() {
+        if !is_clear && !prepare_kernel_tls() {
             return Ok(Self::Tls(stream));
         }
         if !is_all_read {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected data after the handshake"));
         }
         let (tcp, session) = match *stream {
-            TlsStream::Client(stream) => apart(stream.into_inner()),
-            TlsStream::Server(stream) => apart(stream.into_inner()),
+            TlsStream::Client(stream) => into_parts(stream.into_inner()),
+            TlsStream::Server(stream) => into_parts(stream.into_inner()),
         };
         if is_clear {
             return Ok(Self::Plain(tcp));
         }
         let secrets = session.dangerous_extract_secrets().map_err(io::Error::other)?;
-        forebay_ktls::Stream::begin(tcp, &secrets).map(Self::Kernel)
+        forebay_ktls::Stream::start(tcp, &secrets).map(Self::Kernel)
     }
 
-    /// The peer's certificate chain. Only reliable during the handshake: `settled` may discard it.
+    /// The peer's certificate chain. Only reliable during the handshake: `finish_handshake` may discard it.
     pub(super) fn certificates(&self) -> Option<&[CertificateDer<'static>]> {
         match self {
             Self::Plain(_) | Self::Kernel(_) => None,
@@ -102,7 +102,7 @@ impl Stream {
     }
 }
 
-fn apart((buffered, session): (BufReader<TcpStream>, impl Into<Connection>)) -> (TcpStream, Connection) {
+fn into_parts((buffered, session): (BufReader<TcpStream>, impl Into<Connection>)) -> (TcpStream, Connection) {
     (buffered.into_inner(), session.into())
 }
 
@@ -204,8 +204,8 @@ impl Wire {
     ///
     /// # Errors
     /// The peer sent unexpected data after its greeting, or the kernel rejects the keys.
-    pub(super) fn settled(self, identity: &PeerIdentity) -> io::Result<Self> {
-        Ok(Self { stream: self.stream.settled(identity)?, ..self })
+    pub(super) fn finish_handshake(self, identity: &PeerIdentity) -> io::Result<Self> {
+        Ok(Self { stream: self.stream.finish_handshake(identity)?, ..self })
     }
 
     /// Appends to the output queue.
@@ -250,7 +250,7 @@ impl Wire {
 
     /// Writes queued output until the stream would block. Ready if there was any progress.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut any = false;
+        let mut progressed = false;
         while !self.output.is_empty() {
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
             let pairs = slices.iter_mut().zip(&self.output);
@@ -258,8 +258,8 @@ impl Wire {
             match pin!(self.stream.write_vectored(&slices[..used])).poll(context) {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 Poll::Ready(Ok(count)) => {
-                    self.sent(count);
-                    (any, self.unflushed) = (true, matches!(self.stream, Stream::Tls(_)));
+                    self.advance(count);
+                    (progressed, self.unflushed) = (true, matches!(self.stream, Stream::Tls(_)));
                 }
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
                 Poll::Pending => break,
@@ -267,15 +267,15 @@ impl Wire {
         }
         if self.output.is_empty() && self.unflushed {
             match pin!(self.stream.flush()).poll(context) {
-                Poll::Ready(Ok(())) => (any, self.unflushed) = (true, false),
+                Poll::Ready(Ok(())) => (progressed, self.unflushed) = (true, false),
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(error)),
                 Poll::Pending => {}
             }
         }
-        if any { Poll::Ready(Ok(())) } else { Poll::Pending }
+        if progressed { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
-    fn sent(&mut self, mut count: usize) {
+    fn advance(&mut self, mut count: usize) {
         self.output_bytes -= count;
         while let Some(first) = self.output.front_mut() {
             if count < first.len() {
@@ -294,13 +294,13 @@ impl Wire {
         payload: Option<&mut Payload>,
     ) -> Poll<io::Result<(usize, bool)>> {
         if self.input.is_empty()
-            && let Some(mut room) = payload.and_then(Payload::room)
+            && let Some(mut buffer) = payload.and_then(Payload::unfilled)
         {
-            return pin!(self.stream.read_buf(&mut room)).poll(context).map(|read| read.map(|count| (count, true)));
+            return pin!(self.stream.read_buf(&mut buffer)).poll(context).map(|read| read.map(|count| (count, true)));
         }
-        self.input.reserve(HEADS_BYTES);
-        let mut room = bytes::BufMut::limit(&mut self.input, HEADS_BYTES);
-        pin!(self.stream.read_buf(&mut room)).poll(context).map(|read| read.map(|count| (count, false)))
+        self.input.reserve(HEADER_READ_BYTES);
+        let mut buffer = bytes::BufMut::limit(&mut self.input, HEADER_READ_BYTES);
+        pin!(self.stream.read_buf(&mut buffer)).poll(context).map(|read| read.map(|count| (count, false)))
     }
 
     /// Sends all queued output without reading.
@@ -314,7 +314,7 @@ impl Wire {
     /// Shuts down writing and discards input until the peer closes. Closing a socket with unread input would reset the
     /// connection, and the peer could lose replies that it has not read yet.
     pub(super) async fn finish(&mut self) {
-        let ending = async {
+        let close = async {
             if self.stream.shutdown().await.is_err() {
                 return;
             }
@@ -323,6 +323,6 @@ impl Wire {
             }
         };
         // On timeout the socket is closed regardless.
-        let _ = tokio::time::timeout(FINISH, ending).await;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
     }
 }

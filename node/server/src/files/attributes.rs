@@ -13,7 +13,9 @@ use forebay_proto::{
 };
 use forebay_vfs::{FileAttributes, FileKind, ObjectId, SetAttributes, SetTime, SpaceAttributes, Time};
 
-use super::{Caller, FileNode, Namespace, Node, names::NAME_MAX, tree::PseudoDirectory};
+use super::{Caller, ExportObject, Namespace, Node, names::NAME_MAX, tree::PseudoDirectory};
+#[doc(hidden)]
+pub use crate::compat::attributes::*;
 
 /// The attributes that GETATTR can return.
 pub const READABLE: Bitmap = Bitmap::of(&[
@@ -77,7 +79,7 @@ const WRITE_ONLY: Bitmap =
 pub const DELEGATED: Bitmap = Bitmap::of(&[Attr::TimeDelegAccess, Attr::TimeDelegModify]);
 
 /// The attributes that NFSv4.1 lacks.
-const OF_MINOR_2: Bitmap =
+const MINOR_2_ONLY: Bitmap =
     Bitmap::of(&[Attr::ChangeAttrType, Attr::ModeUmask, Attr::XattrSupport, Attr::OpenArguments])
         .union_const(DELEGATED);
 
@@ -86,13 +88,13 @@ pub const WRITABLE: Bitmap =
     Bitmap::of(&[Attr::Size, Attr::Mode, Attr::Owner, Attr::OwnerGroup]).union_const(WRITE_ONLY);
 
 /// The attributes that are supported only where pNFS is enabled.
-const OF_LAYOUTS: Bitmap = Bitmap::of(&[Attr::FsLayoutTypes, Attr::MdsThreshold]);
+const PNFS_ONLY: Bitmap = Bitmap::of(&[Attr::FsLayoutTypes, Attr::MdsThreshold]);
 
 /// Smaller files get no layout and are read through the home node.
 pub const SMALLEST_LAYOUT: u64 = 4 << 20;
 
 /// `supported_attrs`.
-pub const SUPPORTED: Bitmap = READABLE.union_const(WRITE_ONLY).union_const(DELEGATED).without_const(OF_LAYOUTS);
+pub const SUPPORTED: Bitmap = READABLE.union_const(WRITE_ONLY).union_const(DELEGATED).without_const(PNFS_ONLY);
 
 /// The attributes that EXCLUSIVE4_1 can set. The timestamps are excluded because they store the verifier.
 const EXCLUSIVE: Bitmap =
@@ -117,14 +119,14 @@ const CHANGE_IS_UNDEFINED: u32 = 4;
 
 /// The attributes that GETATTR can return in a minor version.
 pub fn readable(minor_version: u32) -> Bitmap {
-    if minor_version == 1 { READABLE.without_const(OF_MINOR_2) } else { READABLE }
+    if minor_version == 1 { READABLE.without_const(MINOR_2_ONLY) } else { READABLE }
 }
 
 /// Removes attributes that the client's minor version lacks from the bitmaps of supported attributes.
-pub fn in_words_of(minor_version: u32, told: &mut Attributes) {
+pub fn restrict_to_version(minor_version: u32, attrs: &mut Attributes) {
     if minor_version == 1 {
-        for supported in [&mut told.supported_attrs, &mut told.suppattr_exclcreat] {
-            *supported = supported.map(|all| all.without_const(OF_MINOR_2));
+        for supported in [&mut attrs.supported_attrs, &mut attrs.suppattr_exclcreat] {
+            *supported = supported.map(|all| all.without_const(MINOR_2_ONLY));
         }
     }
 }
@@ -141,21 +143,21 @@ pub async fn of_node(
         Node::Pseudo(directory) => return of_pseudo(namespace, directory, mask, lease_seconds),
         Node::File(file) => file,
     };
-    let told = file.attributes(caller).await?;
-    with_space(namespace, file, &told, mask, lease_seconds, caller).await
+    let attrs = file.attributes(caller).await?;
+    with_space(namespace, file, &attrs, mask, lease_seconds, caller).await
 }
 
 /// Like [`of_file`], but first fetches the file system's space attributes if `mask` needs them.
 pub(crate) async fn with_space(
     namespace: &Namespace,
-    file: &FileNode,
-    told: &FileAttributes,
+    file: &ExportObject,
+    attrs: &FileAttributes,
     mask: &Bitmap,
     lease_seconds: u32,
     caller: &Caller,
 ) -> Result<Attributes, Status> {
     let space = if wants_space(mask) { Some(file.space(caller).await?) } else { None };
-    of_file(namespace, file, (told, space), mask, lease_seconds)
+    of_file(namespace, file, (attrs, space), mask, lease_seconds)
 }
 
 /// The attributes of a pseudo directory that `mask` asks for.
@@ -169,7 +171,7 @@ pub fn of_pseudo(
     if mask.has(Attr::FileHandle) {
         attributes.filehandle = Some(namespace.handle(&Node::Pseudo(directory.clone()))?);
     }
-    pseudo(namespace, directory, &mut attributes);
+    fill_pseudo(namespace, directory, &mut attributes);
     Ok(attributes)
 }
 
@@ -177,15 +179,15 @@ pub fn of_pseudo(
 /// pseudo directory that contains it, and the caller sets the file ID.
 pub fn mounted_on(namespace: &Namespace, directory: &PseudoDirectory, mask: &Bitmap, lease_seconds: u32) -> Attributes {
     let mut attributes = common(mask, lease_seconds);
-    pseudo(namespace, directory, &mut attributes);
+    fill_pseudo(namespace, directory, &mut attributes);
     attributes
 }
 
 /// The attributes of an object that `mask` asks for, built from the source's attributes.
 pub fn of_file(
     namespace: &Namespace,
-    file: &FileNode,
-    (told, space): (&FileAttributes, Option<SpaceAttributes>),
+    file: &ExportObject,
+    (attrs, space): (&FileAttributes, Option<SpaceAttributes>),
     mask: &Bitmap,
     lease_seconds: u32,
 ) -> Result<Attributes, Status> {
@@ -193,22 +195,22 @@ pub fn of_file(
     if mask.has(Attr::FileHandle) {
         attributes.filehandle = Some(namespace.file_handle(file.fsid, &file.file.handle())?);
     }
-    told_by_source(namespace, file.fsid, told, &mut attributes);
+    fill_from_source(namespace, file.fsid, attrs, &mut attributes);
     if !mask.has(KNOWS_REMOVED) {
         // Linux treats an object with a link count of 0 as stale, even if it has it open.
-        attributes.num_links = Some(told.links.max(1));
+        attributes.num_links = Some(attrs.links.max(1));
     }
     if file.file.is_root() {
         attributes.mounted_on_fileid = Some(namespace.mounted_on(&file.export));
     }
-    let is_asked = !mask.intersection(&OF_LAYOUTS).is_empty() || mask.has(Attr::SupportedAttrs);
-    if is_asked && file.export.options.gives_layouts() && namespace.gives_layouts() {
+    let is_requested = !mask.intersection(&PNFS_ONLY).is_empty() || mask.has(Attr::SupportedAttrs);
+    if is_requested && file.export.options.allows_layouts() && namespace.layouts_enabled() {
         attributes.fs_layout_types = List::new(vec![flex_files::LAYOUT_TYPE]);
         // Linux requests this with each OPEN, and then saves two calls per smaller file. Layouts are never for writing.
         attributes.mds_threshold =
             List::new(vec![MdsThreshold::new(flex_files::LAYOUT_TYPE, SMALLEST_LAYOUT, u64::MAX)]);
         if let Some(supported) = &mut attributes.supported_attrs {
-            *supported = supported.union_const(OF_LAYOUTS);
+            *supported = supported.union_const(PNFS_ONLY);
         }
     }
     if mask.has(Attr::XattrSupport) {
@@ -224,10 +226,10 @@ pub fn wants_space(mask: &Bitmap) -> bool {
 }
 
 /// The attributes of a directory entry on the file system with index `fsid`.
-pub fn of_told(
+pub fn of_entry(
     namespace: &Namespace,
     (fsid, id): (u32, &ObjectId),
-    (told, space): (&FileAttributes, Option<SpaceAttributes>),
+    (attrs, space): (&FileAttributes, Option<SpaceAttributes>),
     mask: &Bitmap,
     lease_seconds: u32,
 ) -> Result<Attributes, Status> {
@@ -235,7 +237,7 @@ pub fn of_told(
     if mask.has(Attr::FileHandle) {
         attributes.filehandle = Some(namespace.file_handle(fsid, &id.handle)?);
     }
-    told_by_source(namespace, fsid, told, &mut attributes);
+    fill_from_source(namespace, fsid, attrs, &mut attributes);
     set_space(space, &mut attributes);
     Ok(attributes)
 }
@@ -274,14 +276,14 @@ fn common(mask: &Bitmap, lease_seconds: u32) -> Attributes {
     let mut attributes =
         Attributes { rdattr_error: Some(Status::Ok), unique_handles: Some(true), ..Attributes::default() };
     // A client asks for these once per mount; the hot GETATTR skips them all.
-    const OFTEN: Bitmap = Bitmap::OF_LINUX.union_const(Bitmap::of(&[
+    const COMMON: Bitmap = Bitmap::LINUX_DEFAULT.union_const(Bitmap::of(&[
         Attr::FileHandle,
         Attr::RdattrError,
         KNOWS_REMOVED,
         Attr::MdsThreshold,
     ]));
-    const RARE: Bitmap = READABLE.without_const(OFTEN);
-    if mask.intersection(&RARE).is_empty() {
+    const UNCOMMON: Bitmap = READABLE.without_const(COMMON);
+    if mask.intersection(&UNCOMMON).is_empty() {
         return attributes;
     }
     attributes.supported_attrs = Some(SUPPORTED);
@@ -316,9 +318,9 @@ fn common(mask: &Bitmap, lease_seconds: u32) -> Attributes {
     attributes
 }
 
-fn pseudo(namespace: &Namespace, directory: &PseudoDirectory, attributes: &mut Attributes) {
+fn fill_pseudo(namespace: &Namespace, directory: &PseudoDirectory, attributes: &mut Attributes) {
     // Nodes could not agree on timestamps. Clients rely on the change attribute, which is a hash of the entries.
-    let never = NfsTime { seconds: 0, nanoseconds: 0 };
+    let epoch = NfsTime { seconds: 0, nanoseconds: 0 };
     attributes.kind = Some(FileType::Directory);
     attributes.change = Some(directory.change);
     attributes.size = Some(4096);
@@ -331,29 +333,29 @@ fn pseudo(namespace: &Namespace, directory: &PseudoDirectory, attributes: &mut A
     attributes.owner_group = Some(Principal::Id(0));
     attributes.raw_dev = Some(DeviceNumbers { major: 0, minor: 0 });
     attributes.space_used = Some(4096);
-    attributes.time_access = Some(never);
-    attributes.time_create = Some(never);
-    attributes.time_metadata = Some(never);
-    attributes.time_modify = Some(never);
+    attributes.time_access = Some(epoch);
+    attributes.time_create = Some(epoch);
+    attributes.time_metadata = Some(epoch);
+    attributes.time_modify = Some(epoch);
 }
 
-fn told_by_source(namespace: &Namespace, fsid: u32, told: &FileAttributes, attributes: &mut Attributes) {
-    attributes.kind = Some(file_type(told.kind));
-    attributes.change = Some(told.change);
-    attributes.size = Some(told.size);
+fn fill_from_source(namespace: &Namespace, fsid: u32, attrs: &FileAttributes, attributes: &mut Attributes) {
+    attributes.kind = Some(file_type(attrs.kind));
+    attributes.change = Some(attrs.change);
+    attributes.size = Some(attrs.size);
     attributes.fsid = Some(Fsid { major: namespace.fsid_major(), minor: u64::from(fsid) });
-    attributes.fileid = Some(told.fileid);
-    attributes.mounted_on_fileid = Some(told.mounted_on_fileid);
-    attributes.mode = Some(told.mode);
-    attributes.num_links = Some(told.links);
-    attributes.owner = Some(Principal::Id(told.uid));
-    attributes.owner_group = Some(Principal::Id(told.gid));
-    attributes.raw_dev = Some(DeviceNumbers { major: told.device.0, minor: told.device.1 });
-    attributes.space_used = Some(told.space_used);
-    attributes.time_access = Some(nfs_time(told.accessed));
-    attributes.time_create = told.created.map(nfs_time);
-    attributes.time_metadata = Some(nfs_time(told.changed));
-    attributes.time_modify = Some(nfs_time(told.modified));
+    attributes.fileid = Some(attrs.fileid);
+    attributes.mounted_on_fileid = Some(attrs.mounted_on_fileid);
+    attributes.mode = Some(attrs.mode);
+    attributes.num_links = Some(attrs.links);
+    attributes.owner = Some(Principal::Id(attrs.uid));
+    attributes.owner_group = Some(Principal::Id(attrs.gid));
+    attributes.raw_dev = Some(DeviceNumbers { major: attrs.device.0, minor: attrs.device.1 });
+    attributes.space_used = Some(attrs.space_used);
+    attributes.time_access = Some(nfs_time(attrs.accessed));
+    attributes.time_create = attrs.created.map(nfs_time);
+    attributes.time_metadata = Some(nfs_time(attrs.changed));
+    attributes.time_modify = Some(nfs_time(attrs.modified));
 }
 
 /// `nfs_ftype4` of a kind.
@@ -375,15 +377,15 @@ fn nfs_time(time: Time) -> NfsTime {
 
 /// Validates the attributes that SETATTR, CREATE or OPEN is to set (RFC 8881 §5.6, §18.30.3). `current_mode` is used
 /// only for `mode_set_masked`.
-pub fn to_set(wanted: &Attributes, current_mode: u32) -> Result<SetAttributes, Status> {
-    let mask = wanted.mask();
+pub fn to_set(requested: &Attributes, current_mode: u32) -> Result<SetAttributes, Status> {
+    let mask = requested.mask();
     if !mask.is_subset_of(&SUPPORTED) {
         return Err(Status::AttrNotSupp);
     }
     if !mask.is_subset_of(&WRITABLE) {
         return Err(Status::Inval);
     }
-    let (mode, umask) = match (wanted.mode, wanted.mode_set_masked, wanted.mode_umask) {
+    let (mode, umask) = match (requested.mode, requested.mode_set_masked, requested.mode_umask) {
         (None, None, None) => (None, None),
         (Some(mode), None, None) => (Some(mode), None),
         (None, Some(masked), None) => (Some(current_mode & !masked.mask | masked.mode & masked.mask), None),
@@ -393,23 +395,23 @@ pub fn to_set(wanted: &Attributes, current_mode: u32) -> Result<SetAttributes, S
     if mode.is_some_and(|mode| mode > 0o7777) {
         return Err(Status::Inval);
     }
-    if wanted.size.is_some_and(|size| size > i64::MAX.cast_unsigned()) {
+    if requested.size.is_some_and(|size| size > i64::MAX.cast_unsigned()) {
         return Err(Status::Fbig);
     }
     Ok(SetAttributes {
-        size: wanted.size,
+        size: requested.size,
         mode,
         umask,
-        uid: wanted.owner.as_ref().map(id).transpose()?,
-        gid: wanted.owner_group.as_ref().map(id).transpose()?,
-        accessed: wanted.time_access_set.map(set_time).transpose()?,
-        modified: wanted.time_modify_set.map(set_time).transpose()?,
+        uid: requested.owner.as_ref().map(id).transpose()?,
+        gid: requested.owner_group.as_ref().map(id).transpose()?,
+        accessed: requested.time_access_set.map(set_time).transpose()?,
+        modified: requested.time_modify_set.map(set_time).transpose()?,
     })
 }
 
-/// The attributes of `wanted` that a successful operation has set.
-pub fn set_mask(wanted: &Attributes) -> Bitmap {
-    wanted.mask().intersection(&WRITABLE)
+/// The attributes of `requested` that a successful operation has set.
+pub fn set_mask(requested: &Attributes) -> Bitmap {
+    requested.mask().intersection(&WRITABLE)
 }
 
 fn id(principal: &Principal) -> Result<u32, Status> {
@@ -420,9 +422,9 @@ fn id(principal: &Principal) -> Result<u32, Status> {
     }
 }
 
-fn set_time(how: forebay_proto::nfs4::attr::SetTime) -> Result<SetTime, Status> {
+fn set_time(time: forebay_proto::nfs4::attr::SetTime) -> Result<SetTime, Status> {
     use forebay_proto::nfs4::attr::SetTime as Wire;
-    match how {
+    match time {
         Wire::ServerTime => Ok(SetTime::Now),
         Wire::ClientTime(time) if time.nanoseconds < 1_000_000_000 => {
             Ok(SetTime::To(Time { seconds: time.seconds, nanoseconds: time.nanoseconds }))

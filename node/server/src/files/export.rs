@@ -13,7 +13,9 @@ use forebay_vfs::{Credentials, volume::Volume};
 use ipnet::IpNet;
 
 use super::security::Security;
-use crate::encryption::Shown;
+#[doc(hidden)]
+pub use crate::compat::export::*;
+use crate::encryption::TlsIdentity;
 
 /// The conventional ID of `nobody`.
 pub const ANONYMOUS: u32 = 65_534;
@@ -116,7 +118,7 @@ impl Default for ExportOptions {
 
 /// Why a client may not use an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeptOut {
+pub enum DenyReason {
     /// It is in none of the export's networks.
     Network,
     /// It does not use TLS.
@@ -127,29 +129,29 @@ pub enum KeptOut {
 
 impl ExportOptions {
     /// Whether clients may get layouts. Data servers speak NFSv3, so this needs AUTH_SYS.
-    pub fn gives_layouts(&self) -> bool {
-        self.pnfs && self.security.trusts()
+    pub fn allows_layouts(&self) -> bool {
+        self.pnfs && self.security.accepts_sys()
     }
 
     /// Whether the export is served over NFSv3, which needs AUTH_SYS.
     pub fn serves_nfs3(&self) -> bool {
-        self.nfs3 && self.security.trusts()
+        self.nfs3 && self.security.accepts_sys()
     }
 
     /// Whether the export requires TLS.
-    pub fn wants_tls(&self) -> bool {
+    pub fn requires_tls(&self) -> bool {
         self.encrypted || !self.certificates.is_empty()
     }
 
     /// Returns why a client may not use the export, or `None` if it may. For `shown`, see [`Caller::shown`].
-    pub fn keeps_out(&self, address: IpAddr, shown: Option<&Shown>) -> Option<KeptOut> {
-        let is_named = |shown: &Shown| self.certificates.iter().any(|name| shown.is_called(name));
+    pub fn deny_reason(&self, address: IpAddr, tls: Option<&TlsIdentity>) -> Option<DenyReason> {
+        let has_name = |tls: &TlsIdentity| self.certificates.iter().any(|name| tls.matches_name(name));
         if !self.admits(address) {
-            Some(KeptOut::Network)
-        } else if !self.certificates.is_empty() && !shown.is_some_and(is_named) {
-            Some(KeptOut::Certificate)
-        } else if self.encrypted && shown.is_none() {
-            Some(KeptOut::Clear)
+            Some(DenyReason::Network)
+        } else if !self.certificates.is_empty() && !tls.is_some_and(has_name) {
+            Some(DenyReason::Certificate)
+        } else if self.encrypted && tls.is_none() {
+            Some(DenyReason::Clear)
         } else {
             None
         }
@@ -170,7 +172,7 @@ pub struct Caller {
     /// The user's groups from the name service. `None` if no export uses them or the lookup found none.
     pub groups: Option<Arc<[u32]>>,
     /// The client's TLS identity, or `None` on an unencrypted connection.
-    pub shown: Option<Shown>,
+    pub shown: Option<TlsIdentity>,
 }
 
 /// Identifies an export within this process across option changes. An export that is added again gets a new ID.
@@ -214,8 +216,8 @@ impl Export {
     }
 
     /// Whether a caller may use the export at all.
-    pub fn is_for(&self, caller: &Caller) -> bool {
-        self.options.keeps_out(caller.address, caller.shown.as_ref()).is_none()
+    pub fn allows(&self, caller: &Caller) -> bool {
+        self.options.deny_reason(caller.address, caller.shown.as_ref()).is_none()
     }
 
     /// Whether the export's networks include an address.
@@ -228,21 +230,21 @@ impl Export {
         let options = &self.options;
         let anonymous =
             || Credentials { uid: options.anonymous_uid, gid: options.anonymous_gid, groups: Arc::from([]) };
-        let Some((uid, gid, told)) = caller.credential.user() else { return anonymous() };
+        let Some((uid, gid, sent_groups)) = caller.credential.user() else { return anonymous() };
         // The primary group is always the client's, so that `newgrp` works there.
-        let known = caller.groups.as_ref().filter(|_| options.looks_up_groups);
+        let looked_up = caller.groups.as_ref().filter(|_| options.looks_up_groups);
         match options.squash {
             Squash::All => anonymous(),
             Squash::None => {
-                let groups = known.cloned().unwrap_or_else(|| Arc::from(told));
+                let groups = looked_up.cloned().unwrap_or_else(|| Arc::from(sent_groups));
                 Credentials { uid, gid, groups }
             }
             Squash::Root => {
                 let group = |gid: u32| if gid == 0 { options.anonymous_gid } else { gid };
-                let groups = match known {
-                    Some(known) if !known.contains(&0) => known.clone(),
-                    Some(known) => known.iter().copied().map(group).collect(),
-                    None => told.iter().copied().map(group).collect(),
+                let groups = match looked_up {
+                    Some(all) if !all.contains(&0) => all.clone(),
+                    Some(all) => all.iter().copied().map(group).collect(),
+                    None => sent_groups.iter().copied().map(group).collect(),
                 };
                 let uid = if uid == 0 { options.anonymous_uid } else { uid };
                 Credentials { uid, gid: group(gid), groups }

@@ -18,9 +18,9 @@ const KIND_INLINE: u8 = 1;
 const KIND_TABLE: u8 = 2;
 
 /// Flag in the kind: the handle is a pNFS read capability, which lets any bearer read the file until it expires.
-const TO_READ: u8 = 0x10;
+const READ_CAPABILITY: u8 = 0x10;
 /// Size of a read capability's timestamp.
-const AGE: usize = 2;
+const PERIOD_BYTES: usize = 2;
 
 /// Longest source handle that fits into ours.
 pub const INLINE_MAX: usize = WIRE_MAX - HEADER - MAC;
@@ -100,39 +100,40 @@ impl HandleCodec {
         Some(wire)
     }
 
-    /// Encodes a read capability for the object, issued in period `age`. Returns `None` if it does not fit.
-    pub fn to_read(&self, parsed: &Parsed, age: u16) -> Option<FileHandle> {
+    /// Encodes a read capability for the object, issued in period `period`. Returns `None` if it does not fit.
+    pub fn encode_capability(&self, parsed: &Parsed, period: u16) -> Option<FileHandle> {
         let plain = self.wire(parsed)?;
         let (header, rest) = plain.as_bytes()[..plain.length - MAC].split_at(HEADER);
         let mut wire = WireHandle { length: 0, bytes: [0; WIRE_MAX] };
-        wire.put(&[&[VERSION, header[1] | TO_READ], &header[2..], &age.to_be_bytes(), rest])?;
+        wire.put(&[&[VERSION, header[1] | READ_CAPABILITY], &header[2..], &period.to_be_bytes(), rest])?;
         wire.put(&[&self.hasher.hash(wire.as_bytes()).to_be_bytes()])?;
         FileHandle::new(Bytes::copy_from_slice(wire.as_bytes()))
     }
 
     /// Decodes a read capability and its period of issue. Returns `None` for any other handle or a wrong MAC.
-    pub fn decode_to_read(&self, handle: &Bytes) -> Option<(Parsed, u16)> {
-        let (kind, fsid, rest) = self.genuine(handle)?;
-        let (age, rest) = rest.split_first_chunk::<AGE>()?;
-        let kind = (kind & TO_READ != 0).then_some(kind & !TO_READ).filter(|kind| *kind != KIND_PSEUDO)?;
-        Some((parsed(kind, fsid, rest)?, u16::from_be_bytes(*age)))
+    pub fn decode_capability(&self, handle: &Bytes) -> Option<(Parsed, u16)> {
+        let (kind, fsid, rest) = self.verify(handle)?;
+        let (period, rest) = rest.split_first_chunk::<PERIOD_BYTES>()?;
+        let kind =
+            (kind & READ_CAPABILITY != 0).then_some(kind & !READ_CAPABILITY).filter(|kind| *kind != KIND_PSEUDO)?;
+        Some((parse(kind, fsid, rest)?, u16::from_be_bytes(*period)))
     }
 
     /// Fails with BADHANDLE for anything that was not encoded with this key.
     pub fn decode(&self, handle: &Bytes) -> Result<Parsed, Status> {
-        self.genuine(handle).and_then(|(kind, fsid, rest)| parsed(kind, fsid, rest)).ok_or(Status::BadHandle)
+        self.verify(handle).and_then(|(kind, fsid, rest)| parse(kind, fsid, rest)).ok_or(Status::BadHandle)
     }
 
     /// Verifies the MAC, and returns the kind, the fsid index and the payload.
-    fn genuine<'a>(&self, handle: &'a Bytes) -> Option<(u8, u32, &'a [u8])> {
+    fn verify<'a>(&self, handle: &'a Bytes) -> Option<(u8, u32, &'a [u8])> {
         let (body, mac) = handle.split_at_checked(handle.len().checked_sub(MAC)?)?;
         let (header, rest) = body.split_at_checked(HEADER)?;
-        let is_ours = header[0] == VERSION && mac == self.hasher.hash(body).to_be_bytes();
-        is_ours.then(|| (header[1], u32::from_be_bytes([header[2], header[3], header[4], header[5]]), rest))
+        let is_valid = header[0] == VERSION && mac == self.hasher.hash(body).to_be_bytes();
+        is_valid.then(|| (header[1], u32::from_be_bytes([header[2], header[3], header[4], header[5]]), rest))
     }
 }
 
-fn parsed(kind: u8, fsid: u32, rest: &[u8]) -> Option<Parsed> {
+fn parse(kind: u8, fsid: u32, rest: &[u8]) -> Option<Parsed> {
     match kind {
         KIND_PSEUDO => rest.try_into().map(u64::from_be_bytes).ok().map(Parsed::Pseudo),
         KIND_INLINE => SourceHandle::new(rest).map(|handle| Parsed::Inline(fsid, handle)),
@@ -164,16 +165,16 @@ mod tests {
             assert_eq!(other.decode(wire.as_bytes()), Err(Status::BadHandle), "another cluster's handle");
         }
         let (short, key) =
-            (Parsed::Inline(3, SourceHandle::new(&[5; INLINE_MAX - AGE]).unwrap()), Parsed::Table(4, [6; 16]));
+            (Parsed::Inline(3, SourceHandle::new(&[5; INLINE_MAX - PERIOD_BYTES]).unwrap()), Parsed::Table(4, [6; 16]));
         for parsed in [short, key] {
-            let leave = codec.to_read(&parsed, 700).unwrap();
-            assert_eq!(codec.decode_to_read(leave.as_bytes()), Some((parsed.clone(), 700)));
-            assert_eq!(codec.decode(leave.as_bytes()), Err(Status::BadHandle), "valid only for pNFS reads");
-            assert_eq!(codec.decode_to_read(codec.encode(&parsed).unwrap().as_bytes()), None);
-            for bit in 0..leave.len() * 8 {
-                let mut altered = leave.to_vec();
+            let capability = codec.encode_capability(&parsed, 700).unwrap();
+            assert_eq!(codec.decode_capability(capability.as_bytes()), Some((parsed.clone(), 700)));
+            assert_eq!(codec.decode(capability.as_bytes()), Err(Status::BadHandle), "valid only for pNFS reads");
+            assert_eq!(codec.decode_capability(codec.encode(&parsed).unwrap().as_bytes()), None);
+            for bit in 0..capability.len() * 8 {
+                let mut altered = capability.to_vec();
                 altered[bit / 8] ^= 1 << (bit % 8);
-                assert_eq!(codec.decode_to_read(&altered.into()), None, "bit {bit}");
+                assert_eq!(codec.decode_capability(&altered.into()), None, "bit {bit}");
             }
         }
         let long = Parsed::Inline(1, SourceHandle::new(&[1; INLINE_MAX + 1]).unwrap());

@@ -14,7 +14,7 @@ use forebay_vfs::{Credentials, ObjectId, SourceError, SourceHandle};
 use tokio::time::sleep;
 
 use super::{
-    Caller, FileNode, Namespace,
+    Caller, ExportObject, Namespace,
     handle_candidates::{BATCH, DELAYS, Row},
 };
 
@@ -31,7 +31,7 @@ pub(crate) struct Unlinking(Option<Row>);
 
 impl Unlinking {
     /// Looks the name up only where the directory's own handle is in the table.
-    pub(crate) async fn begin(namespace: &Namespace, caller: &Caller, directory: &FileNode, name: &[u8]) -> Self {
+    pub(crate) async fn begin(namespace: &Namespace, caller: &Caller, directory: &ExportObject, name: &[u8]) -> Self {
         if !namespace.is_tabled(directory.fsid, &directory.file.handle()) {
             return Self(None);
         }
@@ -56,7 +56,7 @@ pub async fn run(namespace: &Namespace) {
 async fn follow_removals(namespace: &Namespace) {
     let mut seen = 0;
     loop {
-        let removals = namespace.plane.read(|state| state.exports.handle_removals());
+        let removals = namespace.metadata.read(|state| state.exports.handle_removals());
         if std::mem::replace(&mut seen, removals) != removals {
             namespace.table.clear_cache();
         }
@@ -65,7 +65,7 @@ async fn follow_removals(namespace: &Namespace) {
 }
 
 fn is_enabled(namespace: &Namespace) -> bool {
-    namespace.plane.read(|state| state.supports(Feature::HandleRemoval))
+    namespace.metadata.read(|state| state.supports(Feature::HandleRemoval))
 }
 
 async fn check_candidates(namespace: &Namespace) {
@@ -89,19 +89,19 @@ async fn check_candidates(namespace: &Namespace) {
 }
 
 async fn sweep(namespace: &Namespace) {
-    let (mut pause, mut count) = (SWEEP_IDLE, SWEEP_SAMPLE);
+    let (mut delay, mut count) = (SWEEP_IDLE, SWEEP_SAMPLE);
     loop {
-        sleep(pause).await;
-        let is_my_turn = is_enabled(namespace) && namespace.plane.group().status().leads;
-        let rows = if is_my_turn { random_slice(namespace, count) } else { Vec::new() };
+        sleep(delay).await;
+        let is_leader = is_enabled(namespace) && namespace.metadata.group().status().leads;
+        let rows = if is_leader { random_slice(namespace, count) } else { Vec::new() };
         let removed = collect(namespace, &rows).await.removed;
-        (pause, count) = if removed * 10 > rows.len() { (TICK, BATCH) } else { (SWEEP_IDLE, SWEEP_SAMPLE) };
+        (delay, count) = if removed * 10 > rows.len() { (TICK, BATCH) } else { (SWEEP_IDLE, SWEEP_SAMPLE) };
     }
 }
 
 /// Keys are hashes, so consecutive rows are a random sample. Rows of exports that are not served are left out.
 fn random_slice(namespace: &Namespace, count: usize) -> Vec<Row> {
-    let rows_from = |start: &[u8]| namespace.plane.rows_from(Table::Handles, start, count).unwrap_or_default();
+    let rows_from = |start: &[u8]| namespace.metadata.rows_from(Table::Handles, start, count).unwrap_or_default();
     let start = uuid::Uuid::new_v4().into_bytes();
     let wrapped = rows_from(&[]).into_iter().filter(|(key, _)| key[..] < start[..]);
     let fsids: Vec<u32> = namespace.tree().exports().iter().flat_map(|export| namespace.indices(export)).collect();
@@ -140,7 +140,7 @@ async fn collect(namespace: &Namespace, rows: &[Row]) -> Outcome {
     if stale.is_empty() {
         return outcome;
     }
-    match namespace.plane.propose(Command::RemoveHandles(stale.iter().map(|(_, key)| *key).collect())).await {
+    match namespace.metadata.propose(Command::RemoveHandles(stale.iter().map(|(_, key)| *key).collect())).await {
         Ok(_) => outcome.removed = stale.len(),
         Err(_) => outcome.unchecked.extend(stale),
     }
@@ -150,7 +150,9 @@ async fn collect(namespace: &Namespace, rows: &[Row]) -> Outcome {
 
 /// Checks which handles are stale at the source. `None` means that the check has to be retried.
 async fn are_stale(namespace: &Namespace, index: u32, handles: &[(HandleKey, SourceHandle)]) -> Option<Vec<bool>> {
-    let Some((export, fsid)) = namespace.known(index).filter(|_| !handles.is_empty()) else { return Some(Vec::new()) };
+    let Some((export, fsid)) = namespace.cached_fsid(index).filter(|_| !handles.is_empty()) else {
+        return Some(Vec::new());
+    };
     let user = Credentials { uid: 0, gid: 0, groups: Arc::from([]) };
     let root = match export.volume.root_now() {
         Some(root) => root.id(),

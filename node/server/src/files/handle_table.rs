@@ -24,7 +24,7 @@ use siphasher::sip128::{Hasher128, SipHasher24};
 use super::handle_candidates::Candidates;
 
 /// Capacity of the cache of rows: the working set of a busy node, at about 200 bytes each.
-const KNOWN_MAX: usize = 32_768;
+const CACHE_MAX: usize = 32_768;
 /// Maximum number of handles awaiting registration, enough for all listings in progress. Further ones get DELAY.
 const PENDING_MAX: usize = 65_536;
 /// How long a reply waits for the registration of its handles, including the wait behind other replies.
@@ -33,9 +33,9 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maps keys to source handles.
 #[derive(Debug)]
 pub struct HandleTable {
-    plane: MetadataStore,
+    metadata: MetadataStore,
     hasher: SipHasher24,
-    known: Cache<HandleKey, SourceHandle>,
+    cache: Cache<HandleKey, SourceHandle>,
     pending: Mutex<HashMap<HandleKey, SourceHandle>>,
     /// Whether any handle is pending or being registered. Most replies have nothing to wait for.
     dirty: AtomicBool,
@@ -48,11 +48,11 @@ pub struct HandleTable {
 
 impl HandleTable {
     /// Creates the table with the cluster's key, so that all nodes derive the same handle keys.
-    pub fn new(plane: MetadataStore, key: &[u8; 16]) -> Self {
+    pub fn new(metadata: MetadataStore, key: &[u8; 16]) -> Self {
         Self {
-            plane,
+            metadata,
             hasher: SipHasher24::new_with_key(key),
-            known: Cache::new(KNOWN_MAX),
+            cache: Cache::new(CACHE_MAX),
             pending: Mutex::default(),
             dirty: AtomicBool::new(false),
             flush: tokio::sync::Mutex::default(),
@@ -63,13 +63,13 @@ impl HandleTable {
 
     /// Returns the key of a handle on the file system with index `fsid`, and queues it for registration if it is new.
     /// The caller must await [`HandleTable::registered`] before a client sees the key.
-    pub fn tell(&self, fsid: u32, handle: &SourceHandle) -> Result<HandleKey, Status> {
+    pub fn key_for(&self, fsid: u32, handle: &SourceHandle) -> Result<HandleKey, Status> {
         let key = self.key(fsid, handle);
-        if self.known.get(&key).is_some() {
+        if self.cache.get(&key).is_some() {
             return Ok(key);
         }
         if self.row(&key)?.is_some() {
-            self.known.insert(key, *handle);
+            self.cache.insert(key, *handle);
             return Ok(key);
         }
         let mut pending = self.pending.lock();
@@ -86,7 +86,7 @@ impl HandleTable {
         self.dirty.load(Ordering::Acquire)
     }
 
-    /// Whether this handle was passed to [`HandleTable::tell`] and is not in the metadata store yet.
+    /// Whether this handle was passed to [`HandleTable::key_for`] and is not in the metadata store yet.
     pub(crate) fn is_pending(&self, fsid: u32, handle: &SourceHandle) -> bool {
         self.has_pending() && self.pending.lock().contains_key(&self.key(fsid, handle))
     }
@@ -100,13 +100,13 @@ impl HandleTable {
     }
 
     async fn flush_pending(&self) -> Result<(), Status> {
-        let _one = self.flush.lock().await;
-        let told: Vec<_> = self.pending.lock().iter().map(|(key, handle)| (*key, *handle)).collect();
-        for part in told.chunks(HANDLES_MAX) {
+        let _guard = self.flush.lock().await;
+        let batch: Vec<_> = self.pending.lock().iter().map(|(key, handle)| (*key, *handle)).collect();
+        for part in batch.chunks(HANDLES_MAX) {
             self.register(part).await?;
         }
         let mut pending = self.pending.lock();
-        for (key, _) in &told {
+        for (key, _) in &batch {
             pending.remove(key);
         }
         if pending.is_empty() {
@@ -123,9 +123,9 @@ impl HandleTable {
     async fn register(&self, handles: &[(HandleKey, SourceHandle)]) -> Result<(), Status> {
         self.proposals.fetch_add(1, Ordering::Relaxed);
         let rows = handles.iter().map(|(key, handle)| (*key, Bytes::from(handle.as_bytes())));
-        match self.plane.propose(Command::RegisterHandles(rows.collect())).await {
+        match self.metadata.propose(Command::RegisterHandles(rows.collect())).await {
             Ok(Reply::Done) => {
-                handles.iter().for_each(|(key, handle)| self.known.insert(*key, *handle));
+                handles.iter().for_each(|(key, handle)| self.cache.insert(*key, *handle));
                 metrics::counter!("forebay_handles_registered_total").increment(handles.len() as u64);
                 Ok(())
             }
@@ -141,17 +141,17 @@ impl HandleTable {
     }
 
     pub fn find(&self, key: &HandleKey) -> Result<SourceHandle, Status> {
-        if let Some(handle) = self.known.get(key) {
+        if let Some(handle) = self.cache.get(key) {
             return Ok(handle);
         }
         let handle = self.row(key)?.as_deref().and_then(SourceHandle::new).ok_or(Status::Stale)?;
-        self.known.insert(*key, handle);
+        self.cache.insert(*key, handle);
         Ok(handle)
     }
 
     /// Reads a row. A read error becomes DELAY, because clients treat STALE as permanent.
     fn row(&self, key: &HandleKey) -> Result<Option<Vec<u8>>, Status> {
-        self.plane.row(Table::Handles, key).map_err(|error| {
+        self.metadata.row(Table::Handles, key).map_err(|error| {
             tracing::error!(%error, "cannot read the filehandle table; the client will retry");
             Status::Delay
         })
@@ -159,7 +159,7 @@ impl HandleTable {
 
     /// Clears the cache of rows, after some have been removed.
     pub(super) fn clear_cache(&self) {
-        self.known.clear();
+        self.cache.clear();
     }
 
     pub(super) fn key(&self, fsid: u32, handle: &SourceHandle) -> HandleKey {
@@ -186,9 +186,9 @@ mod tests {
 
     #[tokio::test]
     async fn keys_are_stable_and_survive_a_restart() {
-        let plane = plane();
-        let first = HandleTable::new(plane.clone(), &[1; 16]);
-        let keys: Vec<_> = (0..10_000).map(|number| first.tell(1, &handle(number)).unwrap()).collect();
+        let metadata = plane();
+        let first = HandleTable::new(metadata.clone(), &[1; 16]);
+        let keys: Vec<_> = (0..10_000).map(|number| first.key_for(1, &handle(number)).unwrap()).collect();
         assert!(
             first.has_pending() && first.find(&keys[0]).is_err(),
             "a key resolves only once it is in the metadata store"
@@ -196,11 +196,11 @@ mod tests {
         first.registered().await.unwrap();
         assert!(!first.has_pending());
         assert_eq!(first.find(&keys[9_999]), Ok(handle(9_999)));
-        assert_ne!(first.tell(2, &handle(7)), Ok(keys[7]), "the same bytes on another file system");
+        assert_ne!(first.key_for(2, &handle(7)), Ok(keys[7]), "the same bytes on another file system");
         drop(first);
-        let second = HandleTable::new(plane, &[1; 16]);
+        let second = HandleTable::new(metadata, &[1; 16]);
         for number in [0, 7, 9_999_u32] {
-            assert_eq!(second.tell(1, &handle(number)), Ok(keys[number as usize]), "keys never change");
+            assert_eq!(second.key_for(1, &handle(number)), Ok(keys[number as usize]), "keys never change");
         }
         assert!(!second.has_pending(), "all keys were already in the metadata store");
         assert_eq!(second.find(&[9; 16]), Err(Status::Stale));
@@ -214,8 +214,8 @@ mod tests {
             tokio::spawn(async move {
                 for number in 0..40 {
                     // Half of the handles are shared with other tasks.
-                    let told = handle(if number % 2 == 0 { number } else { task << 16 | number });
-                    let key = table.tell(1, &told).unwrap();
+                    let source = handle(if number % 2 == 0 { number } else { task << 16 | number });
+                    let key = table.key_for(1, &source).unwrap();
                     table.registered().await.unwrap();
                     assert!(table.row(&key).unwrap().is_some());
                 }
@@ -230,9 +230,9 @@ mod tests {
     #[tokio::test]
     async fn full_pending_queue_returns_delay() {
         let table = HandleTable::new(plane(), &[1; 16]);
-        let full = (0..).find(|&number| table.tell(1, &handle(number)) == Err(Status::Delay));
+        let full = (0..).find(|&number| table.key_for(1, &handle(number)) == Err(Status::Delay));
         assert_eq!(full, Some(PENDING_MAX as u32));
         table.registered().await.unwrap();
-        assert!(table.tell(1, &handle(PENDING_MAX as u32)).is_ok());
+        assert!(table.key_for(1, &handle(PENDING_MAX as u32)).is_ok());
     }
 }

@@ -5,11 +5,14 @@ use std::fmt;
 use forebay_vfs::SOURCE_HANDLE_MAX;
 use xxhash_rust::xxh3::xxh3_128;
 
+#[doc(hidden)]
+pub use crate::compat::key::*;
+
 /// A 128-bit digest of a file's fsid index and source handle.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub struct FileKey(pub u128);
+pub struct StateKey(pub u128);
 
-impl FileKey {
+impl StateKey {
     /// Computes the key from the fsid index and the source's handle.
     pub(crate) fn of(fsid: u32, handle: &[u8]) -> Self {
         let mut bytes = [0_u8; 4 + SOURCE_HANDLE_MAX];
@@ -19,8 +22,8 @@ impl FileKey {
     }
 }
 
-impl fmt::Debug for FileKey {
+impl fmt::Debug for StateKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "FileKey({:032x})", self.0)
+        write!(f, "StateKey({:032x})", self.0)
     }
 }

@@ -4,6 +4,7 @@
 
 pub mod attributes;
 pub mod export;
+pub(crate) mod fast_attributes;
 pub mod handle;
 mod handle_candidates;
 pub mod handle_collector;
@@ -11,12 +12,14 @@ mod handle_table;
 pub mod key;
 pub mod names;
 pub mod namespace;
-pub mod node;
+pub mod object;
 pub(crate) mod opened;
 pub mod security;
-pub(crate) mod told;
 pub mod tree;
 
 pub use export::{Caller, Delegations, Export, ExportId, ExportOptions, HIDDEN_DIRECTORY, Squash};
 pub use namespace::{Namespace, Node};
-pub use node::FileNode;
+pub use object::ExportObject;
+
+#[doc(hidden)]
+pub use crate::compat::files::*;

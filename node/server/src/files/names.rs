@@ -2,11 +2,14 @@
 
 use forebay_proto::nfs4::Status;
 
+#[doc(hidden)]
+pub use crate::compat::names::*;
+
 /// Longest name of any Linux file system.
 pub const NAME_MAX: usize = 255;
 
 /// Validates a name. UTF-8 is not required, because old directory trees have names in legacy encodings.
-pub fn judge(name: &[u8]) -> Result<&[u8], Status> {
+pub fn validate(name: &[u8]) -> Result<&[u8], Status> {
     match name {
         [] => Err(Status::Inval),
         b"." | b".." => Err(Status::BadName),
@@ -36,7 +39,7 @@ mod tests {
             (&long, Err(Status::NameTooLong)),
             (b"caf\xe9", Ok(())),
         ] {
-            assert_eq!(judge(name).map(|_| ()), result, "{name:?}");
+            assert_eq!(validate(name).map(|_| ()), result, "{name:?}");
         }
     }
 }

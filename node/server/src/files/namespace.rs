@@ -22,7 +22,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub use super::tree::NamespaceError;
 use super::{
-    Caller, Export, ExportId, FileNode,
+    Caller, Export, ExportId, ExportObject,
     handle::{HandleCodec, INLINE_MAX, Parsed, WireHandle},
     handle_table::HandleTable,
     tree::{Child, PseudoDirectory, Tree, directory_id},
@@ -34,7 +34,7 @@ pub enum Node {
     /// A snapshot of a directory of the pseudo file system.
     Pseudo(Arc<PseudoDirectory>),
     /// An object of an export.
-    File(FileNode),
+    File(ExportObject),
 }
 
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ struct FsidIndex {
 }
 
 impl FsidIndex {
-    fn learn(&mut self, index: u32, key: (ExportId, SourceFsid)) {
+    fn insert(&mut self, index: u32, key: (ExportId, SourceFsid)) {
         self.by_source.insert(key, index);
         self.by_index.insert(index, key);
     }
@@ -57,29 +57,29 @@ pub struct Namespace {
     tree: RwLock<Arc<Tree>>,
     codec: HandleCodec,
     pub(super) table: HandleTable,
-    pub(super) plane: MetadataStore,
+    pub(super) metadata: MetadataStore,
     fsids: RwLock<FsidIndex>,
     fsid_major: u64,
-    gives_layouts: AtomicBool,
+    layouts_enabled: AtomicBool,
     looks_up_groups: AtomicBool,
 }
 
 impl Namespace {
     /// Builds the namespace of `exports`. Known file systems keep their indices.
-    pub fn new(exports: Vec<Export>, plane: MetadataStore, identity: &Identity) -> Result<Self, NamespaceError> {
+    pub fn new(exports: Vec<Export>, metadata: MetadataStore, identity: &Identity) -> Result<Self, NamespaceError> {
         let tree = Tree::new(exports.into_iter().map(Arc::new).collect())?;
         let looks_up_groups = AtomicBool::new(tree.looks_up_groups());
         let namespace = Self {
             tree: RwLock::new(Arc::new(tree)),
             codec: HandleCodec::new(&identity.handle_key),
-            table: HandleTable::new(plane.clone(), &identity.handle_key),
-            plane,
+            table: HandleTable::new(metadata.clone(), &identity.handle_key),
+            metadata,
             fsids: RwLock::default(),
             fsid_major: xxh3_64(identity.cluster.as_bytes()),
-            gives_layouts: AtomicBool::new(false),
+            layouts_enabled: AtomicBool::new(false),
             looks_up_groups,
         };
-        namespace.learn_fsids(namespace.tree().exports());
+        namespace.load_fsids(namespace.tree().exports());
         Ok(namespace)
     }
 
@@ -94,29 +94,29 @@ impl Namespace {
         let before = self.tree();
         let new: Vec<_> =
             tree.exports().iter().filter(|export| before.export(export.id()).is_none()).cloned().collect();
-        self.learn_fsids(&new);
+        self.load_fsids(&new);
         self.looks_up_groups.store(tree.looks_up_groups(), Ordering::Relaxed);
         *self.tree.write() = tree.clone();
         let mut fsids = self.fsids.write();
         let is_served = |key: &(ExportId, SourceFsid)| tree.export(key.0).is_some();
-        let gone = fsids.by_source.iter().filter(|(key, _)| !is_served(key)).map(|(_, index)| *index).collect();
+        let removed = fsids.by_source.iter().filter(|(key, _)| !is_served(key)).map(|(_, index)| *index).collect();
         fsids.by_source.retain(|key, _| is_served(key));
         fsids.by_index.retain(|_, key| is_served(key));
-        Ok(gone)
+        Ok(removed)
     }
 
-    fn learn_fsids(&self, exports: &[Arc<Export>]) {
+    fn load_fsids(&self, exports: &[Arc<Export>]) {
         if exports.is_empty() {
             return;
         }
         let sources: HashMap<String, ExportId> =
             exports.iter().map(|export| (source_name(&export.name, &export.url), export.id())).collect();
-        let known: Vec<_> = self.plane.read(|state| {
+        let indices: Vec<_> = self.metadata.read(|state| {
             let all = (1..).map_while(|index| state.fsids.key(index).map(|key| (index, key)));
             all.filter_map(|(index, key)| Some((index, (*sources.get(&key.source)?, SourceFsid(key.fsid))))).collect()
         });
         let mut fsids = self.fsids.write();
-        known.into_iter().for_each(|(index, key)| fsids.learn(index, key));
+        indices.into_iter().for_each(|(index, key)| fsids.insert(index, key));
     }
 
     /// `fsid.major` of everything here; `minor` is the index, 0 for the pseudo file system.
@@ -125,12 +125,12 @@ impl Namespace {
     }
 
     /// Advertises pNFS layouts to clients from now on.
-    pub fn give_layouts(&self) {
-        self.gives_layouts.store(true, Ordering::Relaxed);
+    pub fn enable_layouts(&self) {
+        self.layouts_enabled.store(true, Ordering::Relaxed);
     }
 
-    pub fn gives_layouts(&self) -> bool {
-        self.gives_layouts.load(Ordering::Relaxed)
+    pub fn layouts_enabled(&self) -> bool {
+        self.layouts_enabled.load(Ordering::Relaxed)
     }
 
     /// Whether any export takes users' groups from the name service.
@@ -152,7 +152,7 @@ impl Namespace {
     pub async fn root(&self, caller: &Caller) -> Result<Node, Status> {
         let tree = self.tree();
         match tree.root_export() {
-            Some(export) if !export.is_for(caller) => Err(Status::Access),
+            Some(export) if !export.allows(caller) => Err(Status::Access),
             Some(export) => self.export_root(export, caller).await,
             None => Ok(Node::Pseudo(tree.root().clone())),
         }
@@ -168,34 +168,34 @@ impl Namespace {
     }
 
     /// Wraps an object as a node, if its file system already has an index.
-    pub fn known_node(&self, export: &Arc<Export>, file: Arc<dyn Object>) -> Option<FileNode> {
-        Some(FileNode { fsid: self.known_index(export, file.fsid())?, export: export.clone(), file })
+    pub fn cached_node(&self, export: &Arc<Export>, file: Arc<dyn Object>) -> Option<ExportObject> {
+        Some(ExportObject { fsid: self.cached_index(export, file.fsid())?, export: export.clone(), file })
     }
 
     /// Wraps an object as a node, and assigns its file system an index if it has none.
-    pub async fn node(&self, export: &Arc<Export>, file: Arc<dyn Object>) -> Result<FileNode, Status> {
-        let fsid = match self.known_index(export, file.fsid()) {
+    pub async fn node(&self, export: &Arc<Export>, file: Arc<dyn Object>) -> Result<ExportObject, Status> {
+        let fsid = match self.cached_index(export, file.fsid()) {
             Some(index) => index,
             None => Box::pin(self.index_of(export, file.fsid())).await?,
         };
-        Ok(FileNode { fsid, export: export.clone(), file })
+        Ok(ExportObject { fsid, export: export.clone(), file })
     }
 
     /// The index of an export's file system, if it has one.
-    pub fn known_index(&self, export: &Export, fsid: SourceFsid) -> Option<u32> {
+    pub fn cached_index(&self, export: &Export, fsid: SourceFsid) -> Option<u32> {
         self.fsids.read().by_source.get(&(export.id(), fsid)).copied()
     }
 
     /// The indices of all of an export's file systems that were seen here.
     pub fn indices(&self, export: &Export) -> Vec<u32> {
         let fsids = self.fsids.read();
-        let mine = fsids.by_source.iter().filter(|((id, _), _)| *id == export.id());
-        mine.map(|(_, index)| *index).collect()
+        let matching = fsids.by_source.iter().filter(|((id, _), _)| *id == export.id());
+        matching.map(|(_, index)| *index).collect()
     }
 
     /// The index of an export's file system, which is assigned on first use.
     pub async fn index_of(&self, export: &Export, fsid: SourceFsid) -> Result<u32, Status> {
-        match self.known_index(export, fsid) {
+        match self.cached_index(export, fsid) {
             Some(index) => Ok(index),
             None if !self.serves(export) => Err(Status::Stale),
             None => self.assign(fsid, export).await,
@@ -204,9 +204,9 @@ impl Namespace {
 
     async fn assign(&self, fsid: SourceFsid, export: &Export) -> Result<u32, Status> {
         let command = Command::AssignFsid(FsidKey::new(source_name(&export.name, &export.url), fsid.0));
-        match self.plane.propose(command).await {
+        match self.metadata.propose(command).await {
             Ok(Reply::Fsid(index)) => {
-                self.fsids.write().learn(index, (export.id(), fsid));
+                self.fsids.write().insert(index, (export.id(), fsid));
                 Ok(index)
             }
             Ok(_) => Err(Status::ServerFault),
@@ -234,7 +234,7 @@ impl Namespace {
     /// Like [`Namespace::file_handle`], without an allocation.
     pub fn wire_handle(&self, fsid: u32, handle: &SourceHandle) -> Result<WireHandle, Status> {
         let wire = match self.is_tabled(fsid, handle) {
-            true => self.codec.wire(&Parsed::Table(fsid, self.table.tell(fsid, handle)?)),
+            true => self.codec.wire(&Parsed::Table(fsid, self.table.key_for(fsid, handle)?)),
             false => self.codec.inline(fsid, handle),
         };
         wire.ok_or(Status::ServerFault)
@@ -245,15 +245,15 @@ impl Namespace {
     /// # Errors
     ///
     /// LAYOUTUNAVAILABLE: the capability does not fit into a filehandle.
-    pub fn handle_to_read(&self, node: &FileNode) -> Result<FileHandle, Status> {
+    pub fn read_capability(&self, node: &ExportObject) -> Result<FileHandle, Status> {
         let parsed = self.parsed(node.fsid, &node.file.handle())?;
-        self.codec.to_read(&parsed, self.age()).ok_or(Status::LayoutUnavailable)
+        self.codec.encode_capability(&parsed, self.period()).ok_or(Status::LayoutUnavailable)
     }
 
     /// Resolves a read capability. Returns `None` if the handle is of another kind.
-    pub async fn resolve_to_read(&self, handle: &Bytes, caller: &Caller) -> Option<Result<FileNode, Status>> {
-        let (parsed, age) = self.codec.decode_to_read(handle)?;
-        if self.age().wrapping_sub(age) > 1 {
+    pub async fn resolve_capability(&self, handle: &Bytes, caller: &Caller) -> Option<Result<ExportObject, Status>> {
+        let (parsed, period) = self.codec.decode_capability(handle)?;
+        if self.period().wrapping_sub(period) > 1 {
             return Some(Err(Status::Stale));
         }
         match self.resolve_parsed(parsed, caller).await {
@@ -264,13 +264,13 @@ impl Namespace {
     }
 
     /// The cluster's clock in periods of about 19 hours. A read capability is valid in its own period and the next.
-    fn age(&self) -> u16 {
-        self.plane.read(|state| (state.now_ms >> 26) as u16)
+    fn period(&self) -> u16 {
+        self.metadata.read(|state| (state.now_ms >> 26) as u16)
     }
 
     fn parsed(&self, fsid: u32, handle: &SourceHandle) -> Result<Parsed, Status> {
         Ok(if self.is_tabled(fsid, handle) {
-            Parsed::Table(fsid, self.table.tell(fsid, handle)?)
+            Parsed::Table(fsid, self.table.key_for(fsid, handle)?)
         } else {
             Parsed::Inline(fsid, *handle)
         })
@@ -334,12 +334,12 @@ impl Namespace {
             Ok(Parsed::Table(..)) => return None,
             Err(status) => return Some(Err(status)),
         };
-        let (export, fsid) = self.known(index)?;
-        if !export.is_for(caller) {
+        let (export, fsid) = self.cached_fsid(index)?;
+        if !export.allows(caller) {
             return Some(Err(Status::Access));
         }
         let file = export.volume.resolve_now(fsid, &handle)?;
-        Some(file.map(|file| Node::File(FileNode { export, fsid: index, file })).map_err(Status::from))
+        Some(file.map(|file| Node::File(ExportObject { export, fsid: index, file })).map_err(Status::from))
     }
 
     /// Resolves a filehandle, if the caller may use its export.
@@ -371,18 +371,18 @@ impl Namespace {
     /// Updates this replica before a handle is declared stale, since another node may have just issued it. Only handles
     /// with a valid MAC get this far.
     async fn catch_up(&self) -> Result<(), Status> {
-        self.plane.catch_up().await.map_err(|_| Status::Delay)
+        self.metadata.catch_up().await.map_err(|_| Status::Delay)
     }
 
     /// Maps an fsid index to its export and file system, using only this node's cache.
-    pub(super) fn known(&self, index: u32) -> Option<(Arc<Export>, SourceFsid)> {
+    pub(super) fn cached_fsid(&self, index: u32) -> Option<(Arc<Export>, SourceFsid)> {
         let (id, fsid) = *self.fsids.read().by_index.get(&index)?;
         Some((self.tree.read().export(id)?.clone(), fsid))
     }
 
     /// Maps an fsid index to its export and file system.
     async fn of_index(&self, index: u32) -> Result<(Arc<Export>, SourceFsid), Status> {
-        match self.known(index) {
+        match self.cached_fsid(index) {
             Some(found) => Ok(found),
             None => Box::pin(self.find_index(index)).await,
         }
@@ -390,18 +390,18 @@ impl Namespace {
 
     async fn find_index(&self, index: u32) -> Result<(Arc<Export>, SourceFsid), Status> {
         self.catch_up().await?;
-        let told = self.plane.read(|state| {
+        let entry = self.metadata.read(|state| {
             let key = state.fsids.key(index)?;
             let mut all = state.exports.iter();
             Some((key.clone(), all.any(|(name, record)| source_name(name, &record.source) == key.source)))
         });
-        let (key, is_served) = told.ok_or(Status::Stale)?;
+        let (key, is_served) = entry.ok_or(Status::Stale)?;
         let tree = self.tree();
         let found = tree.exports().iter().find(|export| source_name(&export.name, &export.url) == key.source);
         match found {
             Some(export) => {
                 let fsid = SourceFsid(key.fsid);
-                self.fsids.write().learn(index, (export.id(), fsid));
+                self.fsids.write().insert(index, (export.id(), fsid));
                 Ok((export.clone(), fsid))
             }
             // The export exists in the cluster, and this node is about to serve it.
@@ -412,7 +412,7 @@ impl Namespace {
 
     async fn resolve_file(&self, index: u32, handle: SourceHandle, caller: &Caller) -> Result<Node, Status> {
         let (export, fsid) = self.of_index(index).await?;
-        if !export.is_for(caller) {
+        if !export.allows(caller) {
             return Err(Status::Access);
         }
         let user = export.credentials(caller);
@@ -425,7 +425,7 @@ impl Namespace {
         index: u32,
         handle: &SourceHandle,
         user: &Credentials,
-    ) -> Result<FileNode, Status> {
+    ) -> Result<ExportObject, Status> {
         let (export, fsid) = self.of_index(index).await?;
         find_file(export, (index, fsid), handle, user).await
     }
@@ -437,7 +437,7 @@ impl Namespace {
             Ok(file) => file,
             Err(error) => return Some(Err(error.into())),
         };
-        Some(Ok(Node::File(self.known_node(&node.export, file)?)))
+        Some(Ok(Node::File(self.cached_node(&node.export, file)?)))
     }
 
     /// Looks up a name in a directory.
@@ -449,7 +449,7 @@ impl Namespace {
                     Some(Child::Directory(id)) => {
                         self.tree().directory(*id).cloned().map(Node::Pseudo).ok_or(Status::NoEnt)
                     }
-                    Some(Child::Export(export)) if export.is_for(caller) => self.export_root(export, caller).await,
+                    Some(Child::Export(export)) if export.allows(caller) => self.export_root(export, caller).await,
                     _ => Err(Status::NoEnt),
                 }
             }
@@ -464,20 +464,20 @@ impl Namespace {
     pub async fn parent(&self, node: &Node, caller: &Caller) -> Result<Node, Status> {
         match node {
             Node::Pseudo(directory) => {
-                let above = directory.parent.ok_or(Status::NoEnt)?;
-                self.tree().directory(above).cloned().map(Node::Pseudo).ok_or(Status::Stale)
+                let parent = directory.parent.ok_or(Status::NoEnt)?;
+                self.tree().directory(parent).cloned().map(Node::Pseudo).ok_or(Status::Stale)
             }
             Node::File(node) => match node.parent(caller).await? {
                 Some(file) => self.node(&node.export, file).await.map(Node::File),
-                None => self.above_export(&node.export),
+                None => self.export_parent(&node.export),
             },
         }
     }
 
-    fn above_export(&self, export: &Export) -> Result<Node, Status> {
+    fn export_parent(&self, export: &Export) -> Result<Node, Status> {
         let tree = self.tree();
         match tree.export(export.id()) {
-            Some(export) => tree.above(export).cloned().map(Node::Pseudo).ok_or(Status::NoEnt),
+            Some(export) => tree.parent_of(export).cloned().map(Node::Pseudo).ok_or(Status::NoEnt),
             None => Err(Status::Stale),
         }
     }
@@ -499,10 +499,10 @@ async fn find_file(
     (index, fsid): (u32, SourceFsid),
     handle: &SourceHandle,
     user: &Credentials,
-) -> Result<FileNode, Status> {
+) -> Result<ExportObject, Status> {
     let file = match export.volume.resolve_now(fsid, handle) {
         Some(file) => file?,
         None => export.volume.resolve(user, fsid, handle).await?,
     };
-    Ok(FileNode { export, fsid: index, file })
+    Ok(ExportObject { export, fsid: index, file })
 }

@@ -3,13 +3,13 @@
 use forebay_vfs::Credentials;
 use tokio::time::Instant;
 
-use super::FileNode;
+use super::ExportObject;
 
 /// A small file that was opened, with the time and the user.
 #[derive(Debug)]
 pub struct Opened {
     pub(crate) at: Instant,
-    pub(crate) node: FileNode,
+    pub(crate) node: ExportObject,
     pub(crate) user: Credentials,
     pub(crate) reads: bool,
 }

@@ -71,12 +71,12 @@ impl Security {
         &self.0
     }
 
-    pub fn takes(&self, credential: &Credential) -> bool {
+    pub fn accepts(&self, credential: &Credential) -> bool {
         self.0.contains(&Flavor::of(credential))
     }
 
     /// Whether unauthenticated callers (AUTH_SYS) are accepted.
-    pub fn trusts(&self) -> bool {
+    pub fn accepts_sys(&self) -> bool {
         self.0.contains(&Flavor::Sys)
     }
 }
@@ -88,8 +88,8 @@ impl FromStr for Security {
     fn from_str(text: &str) -> Result<Self, String> {
         let mut flavors = Vec::new();
         for name in text.split(':') {
-            let known = Flavor::ALL.into_iter().find(|flavor| flavor.name() == name);
-            let flavor = known.ok_or(format!(
+            let found = Flavor::ALL.into_iter().find(|flavor| flavor.name() == name);
+            let flavor = found.ok_or(format!(
                 "sec={text}: expected one or more of sys, krb5, krb5i and krb5p, such as krb5p:krb5i"
             ))?;
             if !flavors.contains(&flavor) {
@@ -102,27 +102,33 @@ impl FromStr for Security {
 
 #[cfg(test)]
 mod tests {
-    use forebay_proto::{rpc::Vouched, xdr::Opaque};
+    use forebay_proto::{rpc::RelayedIdentity, xdr::Opaque};
 
     use super::*;
 
     #[test]
     fn export_accepts_exactly_its_listed_flavours() {
-        let by = |service| Credential::Vouched(Vouched { service, principal: Opaque::default(), user: None });
-        let all = [Credential::None, by(GssService::None), by(GssService::Integrity), by(GssService::Privacy)];
-        for (text, taken) in [
+        let kerberos =
+            |service| Credential::Vouched(RelayedIdentity { service, principal: Opaque::default(), user: None });
+        let all = [
+            Credential::None,
+            kerberos(GssService::None),
+            kerberos(GssService::Integrity),
+            kerberos(GssService::Privacy),
+        ];
+        for (text, accepted) in [
             ("sys", [true, false, false, false]),
             ("krb5", [false, true, false, false]),
             ("krb5p:krb5i", [false, false, true, true]),
             ("sys:krb5p:sys", [true, false, false, true]),
         ] {
             let security: Security = text.parse().unwrap();
-            assert_eq!(all.each_ref().map(|credential| security.takes(credential)), taken, "{text}");
+            assert_eq!(all.each_ref().map(|credential| security.accepts(credential)), accepted, "{text}");
         }
         assert_eq!("krb5p:krb5i".parse::<Security>().unwrap().flavors(), [Flavor::Krb5p, Flavor::Krb5i], "in order");
-        for wrong in ["", "krb5p:", "krb6", "krb5p,krb5i", "none"] {
-            assert!(wrong.parse::<Security>().unwrap_err().contains("krb5p:krb5i"), "{wrong}");
+        for invalid in ["", "krb5p:", "krb6", "krb5p,krb5i", "none"] {
+            assert!(invalid.parse::<Security>().unwrap_err().contains("krb5p:krb5i"), "{invalid}");
         }
-        assert!(all.iter().all(|credential| Security::any().takes(credential)));
+        assert!(all.iter().all(|credential| Security::any().accepts(credential)));
     }
 }

@@ -89,7 +89,7 @@ impl Tree {
     ///
     /// Two exports have the same name, or one is inside another.
     pub fn new(exports: Vec<Arc<Export>>) -> Result<Self, NamespaceError> {
-        let drafts = gather(&exports)?;
+        let drafts = build_drafts(&exports)?;
         let directories: HashMap<u64, _> =
             drafts.into_iter().map(|(id, draft)| (id, Arc::new(draft.finish(id)))).collect();
         let root = directories[&directory_id("/")].clone();
@@ -120,9 +120,9 @@ impl Tree {
     }
 
     /// The pseudo directory that contains an export, or `None` for an export at the root.
-    pub fn above(&self, export: &Export) -> Option<&Arc<PseudoDirectory>> {
-        let (above, last) = export.name.rsplit_once('/')?;
-        if last.is_empty() { None } else { self.directory(directory_id(if above.is_empty() { "/" } else { above })) }
+    pub fn parent_of(&self, export: &Export) -> Option<&Arc<PseudoDirectory>> {
+        let (parent, last) = export.name.rsplit_once('/')?;
+        if last.is_empty() { None } else { self.directory(directory_id(if parent.is_empty() { "/" } else { parent })) }
     }
 
     /// Whether any export wants all its handles in the table.
@@ -141,35 +141,35 @@ pub fn directory_id(path: &str) -> u64 {
     xxh3_64(path.as_bytes())
 }
 
-fn gather(exports: &[Arc<Export>]) -> Result<HashMap<u64, Draft>, NamespaceError> {
+fn build_drafts(exports: &[Arc<Export>]) -> Result<HashMap<u64, Draft>, NamespaceError> {
     let root = directory_id("/");
     let mut drafts: HashMap<u64, Draft> = [(root, Draft::default())].into_iter().collect();
     for export in exports {
         let parts: Vec<_> = export.name.split('/').filter(|part| !part.is_empty()).collect();
-        let Some((last, above)) = parts.split_last() else {
+        let Some((last, parents)) = parts.split_last() else {
             match exports.iter().find(|other| !Arc::ptr_eq(other, export)) {
                 Some(other) => return Err(overlap(export, other)),
                 None => continue,
             }
         };
-        let (mut here, mut path) = (root, String::new());
-        for part in above {
+        let (mut current, mut path) = (root, String::new());
+        for part in parents {
             path = format!("{path}/{part}");
             let next = directory_id(&path);
-            let draft = drafts.entry(here).or_default();
+            let draft = drafts.entry(current).or_default();
             match draft.children.get(part.as_bytes()) {
                 Some(Child::Directory(_)) => {}
                 Some(Child::Export(other)) => return Err(overlap(other, export)),
                 None => {
                     draft.children.insert(Bytes::copy_from_slice(part.as_bytes()), Child::Directory(next));
-                    drafts.insert(next, Draft { parent: Some(here), children: BTreeMap::new() });
+                    drafts.insert(next, Draft { parent: Some(current), children: BTreeMap::new() });
                 }
             }
-            here = next;
+            current = next;
         }
-        let draft = drafts.entry(here).or_default();
-        let taken = draft.children.insert(Bytes::copy_from_slice(last.as_bytes()), Child::Export(export.clone()));
-        match taken {
+        let draft = drafts.entry(current).or_default();
+        let replaced = draft.children.insert(Bytes::copy_from_slice(last.as_bytes()), Child::Export(export.clone()));
+        match replaced {
             None => {}
             Some(Child::Export(other)) => return Err(overlap(&other, export)),
             Some(Child::Directory(_)) => {
@@ -189,14 +189,14 @@ fn overlap(one: &Export, other: &Export) -> NamespaceError {
 
 impl Draft {
     fn finish(self, id: u64) -> PseudoDirectory {
-        let mut seen = Vec::new();
+        let mut visible = Vec::new();
         let mut cookies = BTreeMap::new();
         for (name, child) in self.children {
-            seen.extend_from_slice(&name);
-            seen.push(b'/');
+            visible.extend_from_slice(&name);
+            visible.push(b'/');
             if let Child::Export(export) = &child {
                 // The export's networks decide who sees the entry, so they affect the change attribute.
-                export.options.clients.iter().for_each(|net| seen.extend_from_slice(format!("{net}/").as_bytes()));
+                export.options.clients.iter().for_each(|net| visible.extend_from_slice(format!("{net}/").as_bytes()));
             }
             let mut cookie = COOKIE_MIN + xxh3_64(&name) % (COOKIE_MAX - COOKIE_MIN);
             while cookies.contains_key(&cookie) {
@@ -206,7 +206,7 @@ impl Draft {
             cookies.insert(cookie, (name, child));
         }
         let children = cookies.into_iter().map(|(cookie, (name, child))| PseudoEntry { cookie, name, child }).collect();
-        PseudoDirectory { id, parent: self.parent, change: xxh3_64(&seen) | 1, children }
+        PseudoDirectory { id, parent: self.parent, change: xxh3_64(&visible) | 1, children }
     }
 }
 
@@ -218,9 +218,9 @@ mod tests {
     use super::*;
     use crate::files::ExportOptions;
 
-    struct Place(tempfile::TempDir);
+    struct Fixture(tempfile::TempDir);
 
-    impl Place {
+    impl Fixture {
         fn export(&self, name: &str) -> Arc<Export> {
             let source = LocalSource::open(self.0.path(), LocalOptions::default()).unwrap();
             let options = ExportOptions::default();
@@ -238,14 +238,14 @@ mod tests {
         }
     }
 
-    fn place() -> Place {
-        Place(tempfile::tempdir().unwrap())
+    fn fixture() -> Fixture {
+        Fixture(tempfile::tempdir().unwrap())
     }
 
     #[test]
     fn nested_and_duplicate_exports_are_rejected() {
-        let place = place();
-        for (names, fits) in [
+        let fixture = fixture();
+        for (names, is_valid) in [
             (&["/a", "/b", "/c/d", "/c/e", "/ab"][..], true),
             (&["/"], true),
             (&[], true),
@@ -256,16 +256,16 @@ mod tests {
             (&["/a/b/c", "/a"], false),
             (&["/a", "/a"], false),
         ] {
-            assert_eq!(place.tree(names).is_ok(), fits, "{names:?}");
+            assert_eq!(fixture.tree(names).is_ok(), is_valid, "{names:?}");
         }
     }
 
     /// A listing that resumes in another snapshot neither skips nor repeats a name that existed throughout.
     #[test]
     fn ids_and_cookies_are_stable_while_change_attributes_track_exports() {
-        let place = place();
-        let before = place.tree(&["/a", "/c/d", "/c/e/f"]).unwrap();
-        let after = place.tree(&["/b", "/a", "/c/e/g", "/c/d"]).unwrap();
+        let fixture = fixture();
+        let before = fixture.tree(&["/a", "/c/d", "/c/e/f"]).unwrap();
+        let after = fixture.tree(&["/b", "/a", "/c/e/g", "/c/d"]).unwrap();
         let cookie = |tree: &Tree, id: u64, name: &str| {
             let directory = tree.directory(id).unwrap();
             directory.children.iter().find(|entry| entry.name == name).unwrap().cookie
@@ -280,8 +280,8 @@ mod tests {
         let e = directory_id("/c/e");
         assert_ne!(before.directory(e).unwrap().change, after.directory(e).unwrap().change);
         assert_eq!(after.directory(e).unwrap().parent, Some(c));
-        let back = place.tree(&["/c/e/f", "/c/d", "/a"]).unwrap();
-        assert_eq!(back.root().change, before.root().change, "as before, whatever the order");
+        let reverted = fixture.tree(&["/c/e/f", "/c/d", "/a"]).unwrap();
+        assert_eq!(reverted.root().change, before.root().change, "as before, whatever the order");
         for directory in after.directories.values() {
             assert!(directory.children.is_sorted_by_key(|entry| entry.cookie));
             assert!(directory.children.iter().all(|entry| (COOKIE_MIN..COOKIE_MAX).contains(&entry.cookie)));
@@ -291,16 +291,16 @@ mod tests {
 
     #[test]
     fn changing_allowed_clients_updates_the_change_attribute() {
-        let place = place();
-        let export = place.export("/a");
+        let fixture = fixture();
+        let export = fixture.export("/a");
         let before = Tree::new(vec![export.clone()]).unwrap();
         let options = ExportOptions { clients: vec!["10.0.0.0/8".parse().unwrap()], ..ExportOptions::default() };
         let after = Tree::new(vec![Arc::new(export.with_options(options))]).unwrap();
         assert_ne!(before.root().change, after.root().change);
         assert_eq!(after.export(export.id()).unwrap().options.clients.len(), 1, "it is the same export");
-        let above = after.above(after.export(export.id()).unwrap()).unwrap();
-        assert_eq!(above.id, directory_id("/"));
-        let alone = place.tree(&["/"]).unwrap();
-        assert!(alone.above(alone.root_export().unwrap()).is_none());
+        let parent = after.parent_of(after.export(export.id()).unwrap()).unwrap();
+        assert_eq!(parent.id, directory_id("/"));
+        let root_only = fixture.tree(&["/"]).unwrap();
+        assert!(root_only.parent_of(root_only.root_export().unwrap()).is_none());
     }
 }

@@ -20,17 +20,19 @@ use xxhash_rust::xxh3::xxh3_64;
 pub use super::outcome::Outcome;
 use super::{
     dispatch,
-    relay::{self, Relay, Settled},
-    route::Subject,
-    sequence::{self, Begun, CallShape, SlotGuard},
+    relay::{self, Relay, Routed},
+    route::RoutingKey,
+    sequence::{self, CallShape, SequenceStart, SlotGuard},
 };
+#[doc(hidden)]
+pub use crate::compat::compound::*;
 use crate::{
     connection_load::Admission,
-    encryption::is_same,
+    encryption::suffix_matches,
     files::Caller,
-    load::Results,
+    load::ResultCharge,
     nfs3,
-    ops::{Apart, Context},
+    ops::{Context, OutOfLine},
     server::Server,
     state::clients::ClientShared,
 };
@@ -39,30 +41,30 @@ use crate::{
 const DIGEST_BYTES: usize = 512;
 
 /// Handles one RPC record.
-pub async fn answer(server: &Arc<Server>, relay: &Relay, record: bytes::Bytes) -> Outcome {
+pub async fn handle(server: &Arc<Server>, relay: &Relay, record: bytes::Bytes) -> Outcome {
     // In a cluster the record may have to be relayed unchanged.
-    let whole = server.shared_locks().map(|_| record.clone());
+    let raw = server.shared_locks().map(|_| record.clone());
     let length = record.len();
     let call = match Call::decode(Reader::new(record)) {
         Ok(call) => call,
         Err(RpcError::NotACall(_)) => return Outcome::Close,
-        Err(RpcError::Version { xid, .. }) => return Outcome::Reply(ReplyHeader::RpcMismatch.alone(xid)),
+        Err(RpcError::Version { xid, .. }) => return Outcome::Reply(ReplyHeader::RpcMismatch.without_results(xid)),
         Err(RpcError::Credential { xid, .. }) => {
-            return Outcome::Reply(ReplyHeader::AuthError(AuthStatus::BAD_CREDENTIAL).alone(xid));
+            return Outcome::Reply(ReplyHeader::AuthError(AuthStatus::BAD_CREDENTIAL).without_results(xid));
         }
     };
-    if call.header.program == relay::PROGRAM && whole.is_some() {
-        return relay.greet(server, call);
+    if call.header.program == relay::PROGRAM && raw.is_some() {
+        return relay.handshake(server, call);
     }
     // Only a relaying node may vouch for a user.
     if matches!(call.header.credential, Credential::Vouched(_)) && !relay.is_relayed() {
-        return Outcome::Reply(ReplyHeader::AuthError(AuthStatus::BAD_CREDENTIAL).alone(call.header.xid));
+        return Outcome::Reply(ReplyHeader::AuthError(AuthStatus::BAD_CREDENTIAL).without_results(call.header.xid));
     }
-    run(server, relay, Arrived { call, whole, length }).await
+    run(server, relay, ReceivedCall { call, whole: raw, length }).await
 }
 
 /// A received call.
-pub struct Arrived {
+pub struct ReceivedCall {
     pub call: Call,
     /// The call's record, if it can be relayed as it is.
     pub whole: Option<bytes::Bytes>,
@@ -71,13 +73,13 @@ pub struct Arrived {
 }
 
 /// Handles a decoded call.
-pub async fn run(server: &Arc<Server>, relay: &Relay, arrived: Arrived) -> Outcome {
-    let header = &arrived.call.header;
-    let refuse = |status| Outcome::Reply(ReplyHeader::Accepted(status).alone(header.xid));
+pub async fn run(server: &Arc<Server>, relay: &Relay, received: ReceivedCall) -> Outcome {
+    let header = &received.call.header;
+    let refuse = |status| Outcome::Reply(ReplyHeader::Accepted(status).without_results(header.xid));
     if let (PROC_NULL, Credential::Other(AuthFlavor::TLS, _)) = (header.procedure, &header.credential) {
-        let may_begin = !relay.is_encrypted() && !relay.has_begun();
-        return match server.encryption().filter(|_| may_begin).and_then(|offered| offered.config()) {
-            Some(config) => Outcome::Encrypt(rpc::begin_tls(header.xid), config),
+        let may_start_tls = !relay.is_encrypted() && !relay.has_seen_compound();
+        return match server.encryption().filter(|_| may_start_tls).and_then(|encryption| encryption.config()) {
+            Some(config) => Outcome::Encrypt(rpc::starttls_reply(header.xid), config),
             // A reply without the STARTTLS verifier declines TLS.
             None => refuse(AcceptStatus::Success),
         };
@@ -87,14 +89,14 @@ pub async fn run(server: &Arc<Server>, relay: &Relay, arrived: Arrived) -> Outco
     if header.procedure != PROC_NULL
         && !is_mount
         && !relay.is_encrypted()
-        && server.encryption().is_some_and(|offered| offered.is_required)
+        && server.encryption().is_some_and(|encryption| encryption.is_required)
     {
         server.metrics.in_the_clear.increment(1);
-        return Outcome::Reply(ReplyHeader::AuthError(AuthStatus::TOO_WEAK).alone(header.xid));
+        return Outcome::Reply(ReplyHeader::AuthError(AuthStatus::TOO_WEAK).without_results(header.xid));
     }
-    if server.serves_nfs3() && nfs3::is_meant(header) {
-        let connection = Some((&relay.load, arrived.length));
-        let reply = Box::pin(nfs3::answer_on(server, relay.sender(), connection, arrived.call)).await;
+    if server.serves_nfs3() && nfs3::is_nfs3_call(header) {
+        let connection = Some((&relay.load, received.length));
+        let reply = Box::pin(nfs3::handle_on(server, relay.sender(), connection, received.call)).await;
         return reply.map_or(Outcome::Close, Outcome::Reply);
     }
     if header.program != PROGRAM {
@@ -103,16 +105,16 @@ pub async fn run(server: &Arc<Server>, relay: &Relay, arrived: Arrived) -> Outco
     if header.version != VERSION {
         let low = if server.serves_nfs3() { forebay_proto::nfs3::VERSION } else { VERSION };
         let mismatch = AcceptStatus::ProgramMismatch { low, high: VERSION };
-        let reply = ReplyHeader::Accepted(mismatch).alone(header.xid);
+        let reply = ReplyHeader::Accepted(mismatch).without_results(header.xid);
         return Outcome::WrongVersion(reply, header.version);
     }
     match header.procedure {
         PROC_NULL => refuse(AcceptStatus::Success),
         PROC_COMPOUND => {
             if let Credential::Other(AuthFlavor(_), _) = header.credential {
-                return Outcome::Reply(ReplyHeader::AuthError(AuthStatus::TOO_WEAK).alone(header.xid));
+                return Outcome::Reply(ReplyHeader::AuthError(AuthStatus::TOO_WEAK).without_results(header.xid));
             }
-            compound(server, relay, arrived).await
+            compound(server, relay, received).await
         }
         _ => refuse(AcceptStatus::ProcedureUnavailable),
     }
@@ -120,20 +122,22 @@ pub async fn run(server: &Arc<Server>, relay: &Relay, arrived: Arrived) -> Outco
 
 /// Whether the sender's TLS identity matches the session or client in the call's first operation. Always true if TLS is
 /// not configured.
-fn is_his_own(server: &Server, caller: &Caller, operations: &[u8]) -> bool {
+fn matches_tls_identity(server: &Server, caller: &Caller, operations: &[u8]) -> bool {
     if server.encryption().is_none() {
         return true;
     }
-    let is_his = |client: &ClientShared| is_same(client.mark.as_deref(), caller.shown.as_ref());
-    match Subject::read(operations) {
-        Some(Subject::Session(session)) => server.sessions.find(&session).map_or(true, |found| is_his(&found.client)),
-        Some(Subject::Client(client)) => server.clients.lock().shared(client).is_none_or(|client| is_his(client)),
+    let matches = |client: &ClientShared| suffix_matches(client.mark.as_deref(), caller.shown.as_ref());
+    match RoutingKey::parse(operations) {
+        Some(RoutingKey::Session(session)) => {
+            server.sessions.find(&session).map_or(true, |found| matches(&found.client))
+        }
+        Some(RoutingKey::Client(client)) => server.clients.lock().shared(client).is_none_or(|client| matches(client)),
         _ => true,
     }
 }
 
 /// A COMPOUND reply under construction.
-struct Answer {
+struct ReplyBuilder {
     writer: Writer,
     head: Mark,
     count_at: Mark,
@@ -141,7 +145,7 @@ struct Answer {
     status: Status,
 }
 
-impl Answer {
+impl ReplyBuilder {
     fn begin(xid: u32, header: &CompoundHeader) -> Self {
         let mut writer = Writer::new();
         ReplyHeader::Accepted(AcceptStatus::Success).encode(xid, &mut writer);
@@ -166,61 +170,75 @@ impl Answer {
     }
 }
 
-async fn compound(server: &Arc<Server>, relay: &Relay, arrived: Arrived) -> Outcome {
-    let Arrived { call, whole, length } = arrived;
+async fn compound(server: &Arc<Server>, relay: &Relay, received: ReceivedCall) -> Outcome {
+    let ReceivedCall { call, whole: raw, length } = received;
     let xid = call.header.xid;
     // In a cluster a call that was unwrapped from RPCSEC_GSS here may also have to be relayed.
-    let unwrapped = (whole.is_none() && server.shared_locks().is_some()).then(|| call.arguments.rest());
+    let unwrapped = (raw.is_none() && server.shared_locks().is_some()).then(|| call.arguments.rest());
     let mut reader = call.arguments;
     let Ok(header) = CompoundHeader::decode(&mut reader) else {
         let garbage = ReplyHeader::Accepted(AcceptStatus::GarbageArguments);
-        return Outcome::Reply(garbage.alone(xid));
+        return Outcome::Reply(garbage.without_results(xid));
     };
-    let mut answer = Answer::begin(xid, &header);
+    let mut builder = ReplyBuilder::begin(xid, &header);
     if !matches!(header.minor_version, 1 | 2) {
-        answer.status = Status::MinorVersMismatch;
-        return Outcome::WrongVersion(answer.finish(), header.minor_version);
+        builder.status = Status::MinorVersMismatch;
+        return Outcome::WrongVersion(builder.finish(), header.minor_version);
     }
     if std::str::from_utf8(&header.tag).is_err() {
-        answer.status = Status::Inval;
-        return Outcome::Reply(answer.finish());
+        builder.status = Status::Inval;
+        return Outcome::Reply(builder.finish());
     }
-    relay.begins();
+    relay.record_compound();
     // Look up the groups before routing, because the client's home node may change during the wait.
     let groups = server.groups_of(&call.header.credential).await;
-    if (whole.is_some() || unwrapped.is_some()) && !relay.is_here(server, reader.rest_slice()) {
-        let whole = whole.unwrap_or_else(|| call.header.record(&unwrapped.unwrap_or_default()));
-        match Box::pin(relay.settle(server, &whole, &reader.rest())).await {
-            Settled::Here => {}
-            Settled::Answered(reply) => return Outcome::Reply(reply),
-            Settled::Nobody => return Outcome::Close,
+    if (raw.is_some() || unwrapped.is_some()) && !relay.is_here(server, reader.rest_slice()) {
+        let raw = raw.unwrap_or_else(|| call.header.record(&unwrapped.unwrap_or_default()));
+        match Box::pin(relay.route(server, &raw, &reader.rest())).await {
+            Routed::Here => {}
+            Routed::Answered(reply) => return Outcome::Reply(reply),
+            Routed::Nobody => return Outcome::Close,
         }
     }
     let caller = relay.caller(call.header.credential, groups);
-    let is_his_own = is_his_own(server, &caller, reader.rest_slice());
+    let is_identity_valid = matches_tls_identity(server, &caller, reader.rest_slice());
     let shape = CallShape { length, operations: header.operations };
     let mut cx = Context::new(server, &caller, header.minor_version);
     cx.callbacks = relay.callbacks();
     cx.admission = Some(Admission::new(&relay.load, length));
     let watch = Stopwatch::started(cx.began);
-    let results = Results::default();
-    Run { cx, relay, reader, answer, is_his_own, slot: None, shape, index: 0, watch, results, piped: None }.run().await
+    let results = ResultCharge::default();
+    Execution {
+        cx,
+        relay,
+        reader,
+        reply: builder,
+        is_identity_valid,
+        slot: None,
+        shape,
+        index: 0,
+        watch,
+        results,
+        piped: None,
+    }
+    .run()
+    .await
 }
 
 /// A COMPOUND in progress.
-struct Run<'a> {
+struct Execution<'a> {
     cx: Context<'a>,
     relay: &'a Relay,
     reader: Reader,
-    answer: Answer,
+    reply: ReplyBuilder,
     /// See [`is_his_own`].
-    is_his_own: bool,
+    is_identity_valid: bool,
     slot: Option<SlotGuard>,
     shape: CallShape,
     /// The number of operations started.
     index: u32,
     watch: Stopwatch,
-    results: Results,
+    results: ResultCharge,
     /// Piped data that ends the reply.
     piped: Option<Piped>,
 }
@@ -228,22 +246,22 @@ struct Run<'a> {
 /// How far a COMPOUND got without waiting.
 enum Step {
     /// To its end, or to the first operation that failed.
-    Ended,
+    Finished,
     /// The call is a retransmission, and this is the cached reply.
     Replayed(Encoded),
     /// To this operation, which has to wait.
-    Waits(Box<Op>),
+    Pending(Box<Op>),
 }
 
-impl Run<'_> {
+impl Execution<'_> {
     async fn run(&mut self) -> Outcome {
         loop {
             match self.advance() {
-                Step::Ended => break,
+                Step::Finished => break,
                 Step::Replayed(reply) => return Outcome::Reply(reply),
                 // Boxed, because the state of waiting operations would make every call's future large.
-                Step::Waits(op) => match Box::pin(self.wait(*op)).await {
-                    Ok(reply) if self.judge(&reply) => {}
+                Step::Pending(op) => match Box::pin(self.wait(*op)).await {
+                    Ok(reply) if self.add_checked(&reply) => {}
                     Ok(_) => break,
                     Err(replayed) => return Outcome::Reply(replayed),
                 },
@@ -252,7 +270,7 @@ impl Run<'_> {
         if let Ok(node) = self.cx.file() {
             self.relay.load.record_use(&node.export);
         }
-        let encoded = self.answer.finish();
+        let encoded = self.reply.finish();
         if let Some(slot) = self.slot.take() {
             slot.finish(&encoded);
         }
@@ -268,57 +286,57 @@ impl Run<'_> {
             let first = self.index == 0;
             self.index += 1;
             self.cx.last = self.index == self.shape.operations;
-            let number = match self.number() {
+            let number = match self.read_op_number() {
                 Ok(number) => number,
                 Err((number, status)) => return self.end(&OpReply::Other(number, status)),
             };
-            if first && !self.is_his_own {
-                let of_client = matches!(number, OpNumber::CreateSession | OpNumber::DestroyClientid);
-                let status = if of_client { Status::StaleClientid } else { Status::BadSession };
+            if first && !self.is_identity_valid {
+                let has_clientid = matches!(number, OpNumber::CreateSession | OpNumber::DestroyClientid);
+                let status = if has_clientid { Status::StaleClientid } else { Status::BadSession };
                 return self.end(&OpReply::failed(number, status));
             }
             // Arguments and results are used by reference. They are large, and moving them costs more than most
             // operations.
-            let read = Op::decode_arguments(number, &mut self.reader);
-            let goes_on = match &read {
+            let decoded = Op::decode_arguments(number, &mut self.reader);
+            let proceed = match &decoded {
                 Err(_) => return self.end(&OpReply::failed(number, Status::BadXdr)),
                 Ok(Op::Sequence(args)) if first => match self.sequence_now(args) {
                     Some(Err(replayed)) => return Step::Replayed(replayed),
                     Some(Ok(reply)) => Some(self.add(&reply)),
                     None => None,
                 },
-                Ok(op) => match self.judge_position(number, first).and_then(|()| self.judge_proof(op)) {
-                    Ok(()) => self.execute_now(op).as_ref().map(|reply| self.judge(reply)),
+                Ok(op) => match self.check_position(number, first).and_then(|()| self.check_flavor(op)) {
+                    Ok(()) => self.execute_now(op).as_ref().map(|reply| self.add_checked(reply)),
                     Err(status) => return self.end(&OpReply::failed(number, status)),
                 },
             };
-            match goes_on {
+            match proceed {
                 Some(true) => {}
                 Some(false) => break,
-                None => return read.map_or(Step::Ended, |op| Step::Waits(Box::new(op))),
+                None => return decoded.map_or(Step::Finished, |op| Step::Pending(Box::new(op))),
             }
         }
-        Step::Ended
+        Step::Finished
     }
 
     /// Ends the COMPOUND with an operation that could not be run.
     fn end(&mut self, reply: &OpReply) -> Step {
         self.add(reply);
-        Step::Ended
+        Step::Finished
     }
 
-    /// Runs an operation at which [`Run::advance`] stopped. `Err` is the cached reply to a retransmission.
+    /// Runs an operation at which [`Execution::advance`] stopped. `Err` is the cached reply to a retransmission.
     async fn wait(&mut self, op: Op) -> Result<OpReply, Encoded> {
         match op {
             Op::Sequence(args) => {
-                let begun = sequence::begin(self.cx.server, &args, self.shape, self.digest()).await;
-                self.begun(begun)
+                let start = sequence::begin(self.cx.server, &args, self.shape, self.digest()).await;
+                self.apply_sequence(start)
             }
             op => {
-                let is_kept = self.slot.as_ref().is_none_or(SlotGuard::caches);
+                let is_cached = self.slot.as_ref().is_none_or(SlotGuard::caches);
                 let is_wrapped =
-                    !self.relay.takes_pages() || matches!(self.cx.caller.credential, Credential::Vouched(_));
-                self.cx.may_pipe = self.cx.last && !is_kept && !is_wrapped;
+                    !self.relay.can_splice() || matches!(self.cx.caller.credential, Credential::Vouched(_));
+                self.cx.may_pipe = self.cx.last && !is_cached && !is_wrapped;
                 Ok(dispatch::run(&mut self.cx, op).await)
             }
         }
@@ -327,32 +345,32 @@ impl Run<'_> {
     /// Appends an operation's result. Returns whether the next operation is to run.
     fn add(&mut self, reply: &OpReply) -> bool {
         let number = reply.number();
-        let status = self.fit(reply);
-        let took = self.watch.lap();
-        self.cx.server.metrics.operation(number, status, took, || self.cx.asker());
-        trace::ended(took, status != Status::Ok, || (operation_name(number), Vec::new()));
+        let status = self.append_within_limit(reply);
+        let elapsed = self.watch.lap();
+        self.cx.server.metrics.operation(number, status, elapsed, || self.cx.origin());
+        trace::record_span(elapsed, status != Status::Ok, || (operation_name(number), Vec::new()));
         if status != Status::Ok {
             return false;
         }
         self.count_bytes(reply);
-        if let Some(apart) = self.cx.apart.take() {
-            self.fill(apart);
+        if let Some(payload) = self.cx.out_of_line.take() {
+            self.attach_payload(payload);
         }
-        self.results.have(self.answer.writer.len());
+        self.results.grow_to(self.reply.writer.len());
         true
     }
 
     /// Attaches the out-of-line data to the last result. The read was sized to fit the reply.
-    fn fill(&mut self, apart: Apart) {
+    fn attach_payload(&mut self, payload: OutOfLine) {
         let read_bytes = &self.cx.server.metrics.read_bytes;
-        match apart {
-            Apart::Pieces(pieces) => {
+        match payload {
+            OutOfLine::Pieces(pieces) => {
                 read_bytes.increment(pieces.iter().map(|piece| piece.len() as u64).sum());
-                self.answer.writer.fill(pieces);
+                self.reply.writer.fill(pieces);
             }
-            Apart::Piped(piped) => {
+            OutOfLine::Piped(piped) => {
                 read_bytes.increment(piped.len() as u64);
-                self.answer.writer.announce(piped.len());
+                self.reply.writer.announce(piped.len());
                 self.piped = Some(piped);
             }
         }
@@ -369,7 +387,7 @@ impl Run<'_> {
     }
 
     /// Reads the next operation number. `Err` has the number and status to reply with if it cannot be run.
-    fn number(&mut self) -> Result<OpNumber, (u32, Status)> {
+    fn read_op_number(&mut self) -> Result<OpNumber, (u32, Status)> {
         let Ok(number) = self.reader.u32() else { return Err((OP_ILLEGAL, Status::BadXdr)) };
         let last = if self.cx.minor_version == 1 { LAST_MINOR_1 } else { LAST_MINOR_2 };
         if number < 3 || number > last {
@@ -381,11 +399,11 @@ impl Run<'_> {
     }
 
     /// Checks that an operation is allowed at this position (RFC 8881 §2.10.6.3 and §18.35 to §18.50).
-    fn judge_position(&self, number: OpNumber, first: bool) -> Result<(), Status> {
-        let alone = self.shape.operations == 1;
+    fn check_position(&self, number: OpNumber, first: bool) -> Result<(), Status> {
+        let is_only_op = self.shape.operations == 1;
         match number {
             OpNumber::Sequence => Err(Status::SequencePos),
-            OpNumber::BindConnToSession if !alone => Err(Status::NotOnlyOp),
+            OpNumber::BindConnToSession if !is_only_op => Err(Status::NotOnlyOp),
             OpNumber::ExchangeId
             | OpNumber::CreateSession
             | OpNumber::DestroySession
@@ -393,7 +411,7 @@ impl Run<'_> {
             | OpNumber::BindConnToSession
                 if first =>
             {
-                if alone {
+                if is_only_op {
                     Ok(())
                 } else {
                     Err(Status::NotOnlyOp)
@@ -405,16 +423,18 @@ impl Run<'_> {
     }
 
     /// Fails with WRONGSEC if the current filehandle's export does not accept the call's flavour (RFC 8881 §2.6.3.1).
-    /// Normally the operation that set the filehandle fails first (see [`Run::has_led`]), but a SAVEFH may come
+    /// Normally the operation that set the filehandle fails first (see [`Execution::reports_wrongsec`]), but a SAVEFH may come
     /// between.
-    fn judge_proof(&self, op: &Op) -> Result<(), Status> {
-        if self.cx.is_too_weak && !is_free(op) { Err(Status::WrongSec) } else { Ok(()) }
+    fn check_flavor(&self, op: &Op) -> Result<(), Status> {
+        if self.cx.is_too_weak && !allows_any_flavor(op) { Err(Status::WrongSec) } else { Ok(()) }
     }
 
     /// Appends an operation's result, or WRONGSEC if it entered an export that does not accept the call's flavour.
     /// Returns whether the next operation is to run.
-    fn judge(&mut self, reply: &OpReply) -> bool {
-        match OpNumber::from_number(reply.number()).filter(|number| self.cx.is_too_weak && self.has_led(*number)) {
+    fn add_checked(&mut self, reply: &OpReply) -> bool {
+        match OpNumber::from_number(reply.number())
+            .filter(|number| self.cx.is_too_weak && self.reports_wrongsec(*number))
+        {
             Some(number) if reply.status() == Status::Ok => self.add(&OpReply::failed(number, Status::WrongSec)),
             _ => self.add(reply),
         }
@@ -422,12 +442,12 @@ impl Run<'_> {
 
     /// Whether WRONGSEC is reported on this operation. One that puts a filehandle does not report it if the next
     /// operation does so itself or is allowed with any flavour.
-    fn has_led(&self, number: OpNumber) -> bool {
-        if !puts(number) {
+    fn reports_wrongsec(&self, number: OpNumber) -> bool {
+        if !puts_filehandle(number) {
             return matches!(number, OpNumber::Lookup | OpNumber::LookupP);
         }
         let next = if self.cx.last { None } else { Op::decode(&mut self.reader.clone()).ok() };
-        next.is_some_and(|op| !is_free(&op) && !matches!(op, Op::Lookup(_) | Op::LookupP(()) | Op::Open(_)))
+        next.is_some_and(|op| !allows_any_flavor(&op) && !matches!(op, Op::Lookup(_) | Op::LookupP(()) | Op::Open(_)))
     }
 
     /// Hashes what follows SEQUENCE. SEQUENCE itself is excluded, because a retransmission may have another highest
@@ -440,21 +460,21 @@ impl Run<'_> {
     /// Runs SEQUENCE, or returns `None` if it has to wait. `Err` is the cached reply to a retransmission.
     fn sequence_now(&mut self, args: &SequenceArgs) -> Option<Result<OpReply, Encoded>> {
         let now = self.cx.server.at(self.cx.began);
-        let begun = sequence::begin_now(self.cx.server, args, self.shape, self.digest(), now)?;
-        Some(self.begun(begun))
+        let start = sequence::begin_now(self.cx.server, args, self.shape, self.digest(), now)?;
+        Some(self.apply_sequence(start))
     }
 
-    fn begun(&mut self, begun: Result<Begun, Status>) -> Result<OpReply, Encoded> {
-        match begun {
+    fn apply_sequence(&mut self, start: Result<SequenceStart, Status>) -> Result<OpReply, Encoded> {
+        match start {
             Err(status) => Ok(OpReply::Sequence(Err(status))),
-            Ok(Begun::Replay(reply)) => Err(with_xid(&reply, &self.answer.writer)),
-            Ok(Begun::New(mut reply, slot)) => {
+            Ok(SequenceStart::Replay(reply)) => Err(with_xid(&reply, &self.reply.writer)),
+            Ok(SequenceStart::New(mut reply, slot)) => {
                 let now = self.cx.server.at(self.cx.began);
                 if self.cx.callbacks.is_some() {
                     reply.status_flags = slot.session.status_flags(now);
                 }
-                self.relay.used_by(&slot.session.client);
-                slot.session.client.called(now, self.relay.is_relayed());
+                self.relay.set_client(&slot.session.client);
+                slot.session.client.record_call(now, self.relay.is_relayed());
                 self.cx.session = Some(slot.session.clone());
                 self.cx.slot = slot.slot;
                 self.slot = Some(slot);
@@ -466,11 +486,11 @@ impl Run<'_> {
     /// Runs an operation, or returns `None` if it has to wait.
     fn execute_now(&mut self, op: &Op) -> Option<OpReply> {
         let (limit, too_big) = self.limit();
-        self.cx.room = limit.saturating_sub(self.answer.writer.len());
+        self.cx.room = limit.saturating_sub(self.reply.writer.len());
         if dispatch::result_bound(op) > self.cx.room {
             return Some(OpReply::failed(op.number(), too_big));
         }
-        dispatch::now(&mut self.cx, op)
+        dispatch::run_now(&mut self.cx, op)
     }
 
     fn limit(&self) -> (usize, Status) {
@@ -484,42 +504,42 @@ impl Run<'_> {
     }
 
     /// Appends a result, or an error if it does not fit. Returns the status that was appended.
-    fn fit(&mut self, reply: &OpReply) -> Status {
+    fn append_within_limit(&mut self, reply: &OpReply) -> Status {
         let (limit, too_big) = self.limit();
-        let mark = self.answer.writer.mark();
-        self.answer.push(reply);
-        if self.answer.writer.len() <= limit {
-            return self.answer.status;
+        let mark = self.reply.writer.mark();
+        self.reply.push(reply);
+        if self.reply.writer.len() <= limit {
+            return self.reply.status;
         }
         // Even a failure can be too large: DENIED names the lock's owner in up to a kilobyte.
-        self.answer.writer.truncate(mark);
-        self.answer.results -= 1;
+        self.reply.writer.truncate(mark);
+        self.reply.results -= 1;
         let refused = match OpNumber::from_number(reply.number()) {
             Some(number) => OpReply::failed(number, too_big),
             None => OpReply::Other(reply.number(), too_big),
         };
-        self.answer.push(&refused);
+        self.reply.push(&refused);
         too_big
     }
 }
 
 /// Whether an operation is allowed with any security flavour, because it reveals nothing about the current object. The
 /// lease time is included because Linux requests it with its machine credential.
-fn is_free(op: &Op) -> bool {
+fn allows_any_flavor(op: &Op) -> bool {
     match op {
         Op::SaveFh(()) | Op::SecInfo(_) | Op::SecInfoNoName(_) => true,
         Op::GetAttr(args) => args.attributes.is_subset_of(&Bitmap::of(&[Attr::LeaseTime])),
-        op => puts(op.number()),
+        op => puts_filehandle(op.number()),
     }
 }
 
 /// Whether an operation replaces the current filehandle without using it.
-fn puts(number: OpNumber) -> bool {
+fn puts_filehandle(number: OpNumber) -> bool {
     matches!(number, OpNumber::PutFh | OpNumber::PutRootFh | OpNumber::PutPubFh | OpNumber::RestoreFh)
 }
 
 fn operation_name(number: u32) -> String {
-    OpNumber::from_number(number).map_or_else(|| format!("operation {number}"), |known| known.name().to_owned())
+    OpNumber::from_number(number).map_or_else(|| format!("operation {number}"), |op| op.name().to_owned())
 }
 
 /// Returns a cached reply with the XID of the retransmission.

@@ -24,14 +24,16 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{READ_BYTES, outcome::Outcome, output::Output, relay::Relay, secured, stream::Stream};
+use super::{READ_BYTES, outcome::Outcome, output::Output, relay::Relay, rpcsec_gss, stream::Stream};
 use crate::{
-    encryption::Shown,
-    load::{ALL_REPLY_BYTES, CALL_BYTES_MAX, CALLS_IN_FLIGHT_CROWDED, CALLS_IN_FLIGHT_MAX, Waits, is_crowded},
+    encryption::TlsIdentity,
+    load::{
+        ALL_REPLY_BYTES, CALL_BYTES_MAX, CALLS_IN_FLIGHT_CONGESTED, CALLS_IN_FLIGHT_MAX, WaitingCall, is_congested,
+    },
     server::Server,
     state::{
         callbacks::Callbacks,
-        clients::{ClientShared, Stay},
+        clients::{ClientShared, MigrationState},
     },
 };
 
@@ -40,15 +42,15 @@ const REPLY_BYTES_MAX: usize = 3 << 20;
 /// Limit on queued reply bytes over all connections. Beyond it each connection may queue only one reply.
 const ALL_REPLY_BYTES_MAX: usize = 512 << 20;
 /// A connection that always has input yields to other tasks after this time.
-const TURN: Duration = Duration::from_micros(200);
+const YIELD_AFTER: Duration = Duration::from_micros(200);
 /// How long a connection busy-polls for the next call.
-const AWAKE: Duration = Duration::from_micros(50);
+const BUSY_POLL: Duration = Duration::from_micros(50);
 /// Replies are batched, but wait at most this long for those of later calls.
-const TOGETHER: Duration = Duration::from_micros(400);
+const BATCH_DELAY_MAX: Duration = Duration::from_micros(400);
 /// Half a batch of replies is sent early only if its calls took at least this long.
-const HALF_MIN: Duration = Duration::from_micros(30);
+const HALF_BATCH_MIN: Duration = Duration::from_micros(30);
 /// Number of stall checks per stall timeout.
-const WATCHES: u32 = 4;
+const STALL_CHECKS: u32 = 4;
 /// A record must arrive within this many stall timeouts, even if it makes progress: a megabyte at 15 kbit/s.
 const RECORD_STALLS: u32 = 10;
 
@@ -62,7 +64,7 @@ type Running<'a> = Pin<Box<dyn Future<Output = (Outcome, usize)> + Send + 'a>>;
 /// answered.
 pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::SocketAddr, drain: CancellationToken) {
     server.metrics.connections.increment(1.0);
-    let (callbacks, calls) = Callbacks::new();
+    let (callbacks, callback_queue) = Callbacks::new();
     let relay = Relay::new(peer.ip(), callbacks.clone());
     relay.load.term.get_or_init(|| server.mutations.lease.term());
     let mut connection = Connection {
@@ -70,22 +72,22 @@ pub async fn serve(server: Arc<Server>, stream: TcpStream, peer: std::net::Socke
         relay: &relay,
         client: None,
         callbacks,
-        calls,
+        callback_queue,
         peer,
         stream: Stream::new(stream),
-        encrypts: None,
+        pending_tls: None,
         input: BytesMut::new(),
         records: RecordReader::new(RECORD_MAX),
         running: FuturesUnordered::new(),
         running_bytes: 0,
         output: Output::default(),
-        moved: Instant::now(),
+        last_progress: Instant::now(),
         record_began: Instant::now(),
-        turn: None,
+        busy_since: None,
         is_quick: false,
-        takes_turns: false,
+        is_lockstep: false,
         eof: false,
-        told_version: false,
+        logged_version: false,
     };
     if let Err(error) = connection.run(&drain).await {
         tracing::debug!(%peer, %error, "connection closed");
@@ -105,103 +107,103 @@ struct Connection<'a> {
     server: &'a Arc<Server>,
     relay: &'a Relay,
     /// The client that uses the connection, and its migration state.
-    client: Option<(Arc<ClientShared>, watch::Receiver<Stay>)>,
+    client: Option<(Arc<ClientShared>, watch::Receiver<MigrationState>)>,
     /// Receives the replies to callbacks.
     callbacks: Arc<Callbacks>,
     /// Callbacks waiting to be sent.
-    calls: mpsc::Receiver<Encoded>,
+    callback_queue: mpsc::Receiver<Encoded>,
     peer: std::net::SocketAddr,
     stream: Stream,
     /// The configuration for a TLS handshake that starts once all earlier output is sent.
-    encrypts: Option<Arc<ServerConfig>>,
+    pending_tls: Option<Arc<ServerConfig>>,
     input: BytesMut,
     records: RecordReader,
     running: FuturesUnordered<Running<'a>>,
     running_bytes: usize,
     output: Output,
-    moved: Instant,
+    last_progress: Instant,
     /// When the first bytes of the current record arrived.
     record_began: Instant,
     /// Since when the socket has had input without a break.
-    turn: Option<Instant>,
-    /// The client's last call arrived within [`AWAKE`] of the previous replies.
+    busy_since: Option<Instant>,
+    /// The client's last call arrived within [`BUSY_POLL`] of the previous replies.
     is_quick: bool,
     /// The buffered calls arrived soon after the last replies, with idle time between: client and node are in lockstep.
-    takes_turns: bool,
+    is_lockstep: bool,
     eof: bool,
-    told_version: bool,
+    logged_version: bool,
 }
 
 impl Connection<'_> {
     async fn run(&mut self, drain: &CancellationToken) -> io::Result<()> {
-        let every = self.server.stall() / WATCHES;
-        let mut watch = tokio::time::interval_at(tokio::time::Instant::now() + every, every);
+        let period = self.server.stall() / STALL_CHECKS;
+        let mut stall_checks = tokio::time::interval_at(tokio::time::Instant::now() + period, period);
         let mut draining = false;
         loop {
             // Sending makes room for calls that are already buffered, which no socket event would announce.
             loop {
-                let waiting = self.calls().await?;
+                let has_more = self.run_calls().await?;
                 self.send()?;
-                if !waiting || !self.has_room() {
+                if !has_more || !self.has_capacity() {
                     break;
                 }
             }
             if self.output.is_empty()
-                && let Some(config) = self.encrypts.take()
+                && let Some(config) = self.pending_tls.take()
             {
-                self.encrypt(config)?;
+                self.start_tls(config)?;
             }
-            let sends = !self.output.is_empty() || self.stream.behind() > 0;
-            let idle = self.running.is_empty() && !sends;
-            draining |= self.stream.is_worn();
-            let stay = self.stay();
-            if idle && (draining || self.eof || stay == Stay::Gone) {
+            let has_output = !self.output.is_empty() || self.stream.unsent_bytes() > 0;
+            let idle = self.running.is_empty() && !has_output;
+            draining |= self.stream.is_exhausted();
+            let migration = self.migration();
+            if idle && (draining || self.eof || migration == MigrationState::Gone) {
                 return Ok(());
             }
-            if self.turn.is_some_and(|began| began.elapsed() > TURN) {
+            if self.busy_since.is_some_and(|began| began.elapsed() > YIELD_AFTER) {
                 tokio::task::yield_now().await;
-                self.turn = None;
+                self.busy_since = None;
             }
-            let may_read = !draining && !self.eof && stay == Stay::Here && self.has_room();
+            let may_read = !draining && !self.eof && migration == MigrationState::Here && self.has_capacity();
             // Do not busy-poll within a record, since only the timer below detects a stall.
-            let is_between_calls = idle && may_read && !self.half_read();
+            let is_between_calls = idle && may_read && !self.has_partial_record();
             // Callbacks and a drain are handled only below, so they must interrupt the busy-polling.
-            let has_news = || !self.calls.is_empty() || drain.is_cancelled();
-            if is_between_calls && self.is_quick && !has_news() && self.more_comes().await? {
+            let has_events = || !self.callback_queue.is_empty() || drain.is_cancelled();
+            if is_between_calls && self.is_quick && !has_events() && self.busy_poll().await? {
                 continue;
             }
-            let waits = Instant::now();
+            let wait_began = Instant::now();
             tokio::select! {
                 Some((outcome, bytes)) = self.running.next(), if !self.running.is_empty() => {
                     self.running_bytes -= bytes;
-                    self.take(outcome)?;
+                    self.apply_outcome(outcome)?;
                 }
                 ready = self.stream.readable(), if may_read => {
                     ready?;
-                    let waited = waits.elapsed();
-                    self.is_quick = waited < AWAKE;
-                    self.takes_turns = self.turn.is_none() && waited < TURN;
+                    let waited = wait_began.elapsed();
+                    self.is_quick = waited < BUSY_POLL;
+                    self.is_lockstep = self.busy_since.is_none() && waited < YIELD_AFTER;
                     self.receive()?;
                 }
-                ready = self.stream.writable(), if sends => ready?,
+                ready = self.stream.writable(), if has_output => ready?,
                 () = drain.cancelled(), if !draining => draining = true,
-                () = changed(&mut self.client) => {}
-                Some(call) = self.calls.recv(), if !draining && !self.eof => self.output.push(call),
-                _ = watch.tick() => self.watch()?,
+                () = migration_changed(&mut self.client) => {}
+                Some(call) = self.callback_queue.recv(), if !draining && !self.eof => self.output.push(call),
+                _ = stall_checks.tick() => self.check_stall()?,
             }
         }
     }
 
     /// Busy-polls briefly for the next call, yielding to other tasks. Putting a CPU to sleep and waking it takes longer
     /// than most calls. Returns whether input arrived.
-    async fn more_comes(&mut self) -> io::Result<bool> {
+    async fn busy_poll(&mut self) -> io::Result<bool> {
         let began = Instant::now();
-        while began.elapsed() < AWAKE {
+        while began.elapsed() < BUSY_POLL {
             self.receive()?;
             if self.eof || !self.input.is_empty() {
                 return Ok(true);
             }
-            self.takes_turns = true;
+            self.is_lockstep = true;
             tokio::task::yield_now().await;
         }
         self.is_quick = false;
@@ -209,33 +211,33 @@ impl Connection<'_> {
     }
 
     /// The migration state of the client that uses the connection.
-    fn stay(&mut self) -> Stay {
-        let known = self.client.as_ref().map(|(client, _)| client.id);
-        if let Some(client) = self.relay.client(known) {
-            let stays = client.stays();
-            self.client = Some((client, stays));
+    fn migration(&mut self) -> MigrationState {
+        let current = self.client.as_ref().map(|(client, _)| client.id);
+        if let Some(client) = self.relay.client(current) {
+            let migration = client.watch_migration();
+            self.client = Some((client, migration));
         }
-        self.client.as_ref().map_or(Stay::Here, |(client, _)| client.stay())
+        self.client.as_ref().map_or(MigrationState::Here, |(client, _)| client.migration())
     }
 
     /// Whether a record has been received only in part.
-    fn half_read(&self) -> bool {
-        !self.input.is_empty() || self.records.in_record() || self.stream.is_half_read()
+    fn has_partial_record(&self) -> bool {
+        !self.input.is_empty() || self.records.in_record() || self.stream.has_partial_record()
     }
 
     /// Starts TLS. The client must send nothing more until it has read the reply to its AUTH_TLS probe.
-    fn encrypt(&mut self, config: Arc<ServerConfig>) -> io::Result<()> {
+    fn start_tls(&mut self, config: Arc<ServerConfig>) -> io::Result<()> {
         if !self.input.is_empty() || !self.running.is_empty() || self.stream.is_encrypted() {
             return Err(invalid("cannot start TLS: calls are in flight or TLS is already active"));
         }
-        (self.moved, self.record_began) = (Instant::now(), Instant::now());
-        self.stream.encrypt(config)
+        (self.last_progress, self.record_began) = (Instant::now(), Instant::now());
+        self.stream.start_tls(config)
     }
 
     /// Records a completed TLS handshake, or logs a failed one.
-    fn agreed(&mut self, read: &io::Result<usize>) {
-        if self.stream.is_agreed() {
-            self.relay.encrypts(Shown::of(self.stream.certificates()));
+    fn on_handshake(&mut self, read: &io::Result<usize>) {
+        if self.stream.is_established() {
+            self.relay.set_tls_identity(TlsIdentity::from_chain(self.stream.certificates()));
             self.server.metrics.encrypted.increment(1);
         } else if let Err(error) = read
             && error.kind() == io::ErrorKind::InvalidData
@@ -244,43 +246,43 @@ impl Connection<'_> {
         }
     }
 
-    fn has_room(&self) -> bool {
-        if self.encrypts.is_some() {
+    fn has_capacity(&self) -> bool {
+        if self.pending_tls.is_some() {
             return false;
         }
-        let crowded = ALL_REPLY_BYTES.load(Ordering::Relaxed) > ALL_REPLY_BYTES_MAX;
-        let bytes_max = if crowded { 1 } else { REPLY_BYTES_MAX };
+        let is_backlogged = ALL_REPLY_BYTES.load(Ordering::Relaxed) > ALL_REPLY_BYTES_MAX;
+        let bytes_max = if is_backlogged { 1 } else { REPLY_BYTES_MAX };
         // Mutations have small replies, and those for a hung source never end.
-        let crowded_max = CALLS_IN_FLIGHT_CROWDED + self.relay.load.mutations();
-        let calls_max = if is_crowded() { crowded_max.min(CALLS_IN_FLIGHT_MAX) } else { CALLS_IN_FLIGHT_MAX };
+        let congested_max = CALLS_IN_FLIGHT_CONGESTED + self.relay.load.mutations();
+        let calls_max = if is_congested() { congested_max.min(CALLS_IN_FLIGHT_MAX) } else { CALLS_IN_FLIGHT_MAX };
         let calls = self.running.len() < calls_max && self.running_bytes < CALL_BYTES_MAX;
         calls && self.output.len() < bytes_max
     }
 
     /// Reads from the socket once, so that a fast sender cannot starve the replies.
     fn receive(&mut self) -> io::Result<()> {
-        if !self.half_read() {
+        if !self.has_partial_record() {
             self.record_began = Instant::now();
         }
-        self.records.make_room(&mut self.input, READ_BYTES);
-        let was_agreed = self.stream.is_agreed();
+        self.records.reserve(&mut self.input, READ_BYTES);
+        let was_established = self.stream.is_established();
         let read = self.stream.try_read_buf(&mut self.input);
-        if !was_agreed {
-            self.agreed(&read);
+        if !was_established {
+            self.on_handshake(&read);
         }
         match read {
             Ok(0) => self.eof = true,
             Ok(count) => {
                 self.server.metrics.received_bytes.increment(count as u64);
-                self.moved = Instant::now();
-                self.turn.get_or_insert(self.moved);
-                self.hand_over()?;
+                self.last_progress = Instant::now();
+                self.busy_since.get_or_insert(self.last_progress);
+                self.offload_tls()?;
             }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.turn = None,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.busy_since = None,
             // Only TLS control data arrived, and much more of it may follow.
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {
-                self.turn.get_or_insert_with(Instant::now);
-                self.hand_over()?;
+                self.busy_since.get_or_insert_with(Instant::now);
+                self.offload_tls()?;
             }
             Err(error) => return Err(error),
         }
@@ -289,9 +291,9 @@ impl Connection<'_> {
 
     /// Passes the TLS keys to the kernel if possible. This is safe only after a successful read, because the socket is
     /// then read again before the task waits.
-    fn hand_over(&mut self) -> io::Result<()> {
-        if self.stream.hand_over()? {
-            self.relay.kernel_encrypts();
+    fn offload_tls(&mut self) -> io::Result<()> {
+        if self.stream.offload_tls()? {
+            self.relay.set_kernel_tls();
             self.server.metrics.encrypted_by_kernel.increment(1);
         }
         Ok(())
@@ -299,58 +301,58 @@ impl Connection<'_> {
 
     /// Runs the buffered calls, and returns whether some may remain because of the limits. A call that need not wait is
     /// answered inline.
-    async fn calls(&mut self) -> io::Result<bool> {
-        let (mut arrived, mut due) = (None, TOGETHER);
+    async fn run_calls(&mut self) -> io::Result<bool> {
+        let (mut received_at, mut due) = (None, BATCH_DELAY_MAX);
         // Send the first half of the replies early, so that the client makes new calls while the second half runs.
-        let mut half = std::mem::take(&mut self.takes_turns).then_some(self.input.len() / 2);
-        while self.has_room() && self.stay() == Stay::Here {
+        let mut half = std::mem::take(&mut self.is_lockstep).then_some(self.input.len() / 2);
+        while self.has_capacity() && self.migration() == MigrationState::Here {
             let Some(record) = self.records.next_record(&mut self.input).map_err(invalid)? else { return Ok(false) };
-            let arrived = *arrived.get_or_insert_with(Instant::now);
-            self.record_began = arrived;
+            let received_at = *received_at.get_or_insert_with(Instant::now);
+            self.record_began = received_at;
             if record.get(4..8) == Some(&REPLY) {
-                if !self.callbacks.answered(record) {
+                if !self.callbacks.deliver_reply(record) {
                     return Err(invalid("reply matches no callback"));
                 }
                 continue;
             }
-            let queued = arrived.elapsed();
+            let queued = received_at.elapsed();
             self.server.metrics.queued(queued);
-            let is_half_time = half.take_if(|half| self.input.len() < *half).is_some() && queued > HALF_MIN;
-            if is_half_time || queued > due {
+            let is_half_batch = half.take_if(|half| self.input.len() < *half).is_some() && queued > HALF_BATCH_MIN;
+            if is_half_batch || queued > due {
                 self.send()?;
-                (half, due) = (None, queued + TOGETHER);
+                (half, due) = (None, queued + BATCH_DELAY_MAX);
             }
             let bytes = record.len();
-            let answer = secured::answer(self.server, self.relay, record);
-            let mut call = trace::call(self.peer.ip(), answer);
+            let handling = rpcsec_gss::handle(self.server, self.relay, record);
+            let mut call = trace::call(self.peer.ip(), handling);
             match poll_fn(|context| Poll::Ready(Pin::new(&mut call).poll(context))).await {
-                Poll::Ready(outcome) => self.take(outcome)?,
+                Poll::Ready(outcome) => self.apply_outcome(outcome)?,
                 Poll::Pending => {
                     self.running_bytes += bytes;
-                    let waits = Waits::begin();
+                    let guard = WaitingCall::begin();
                     self.running.push(Box::pin(async move {
                         let outcome = call.await;
-                        drop(waits);
+                        drop(guard);
                         (outcome, bytes)
                     }));
                 }
             }
         }
         // No more calls are started for a client that is migrating.
-        Ok(self.stay() == Stay::Here)
+        Ok(self.migration() == MigrationState::Here)
     }
 
-    fn take(&mut self, outcome: Outcome) -> io::Result<()> {
+    fn apply_outcome(&mut self, outcome: Outcome) -> io::Result<()> {
         match outcome {
             Outcome::Reply(reply) => self.output.push(reply),
             Outcome::Piped(reply, piped) => self.output.push_piped(reply, piped),
             Outcome::Encrypt(reply, config) => {
                 self.output.push(reply);
-                self.encrypts = Some(config);
+                self.pending_tls = Some(config);
             }
             Outcome::WrongVersion(reply, version) => {
                 self.server.metrics.wrong_version.increment(1);
-                if !std::mem::replace(&mut self.told_version, true) {
+                if !std::mem::replace(&mut self.logged_version, true) {
                     let (peer, version) = (self.peer, version_name(version));
                     tracing::warn!(%peer, %version, "client refused: mount with vers=4.2 or 4.1");
                 }
@@ -368,46 +370,46 @@ impl Connection<'_> {
             match self.output.send(&mut self.stream) {
                 Ok(count) => {
                     self.server.metrics.sent_bytes.increment(count as u64);
-                    self.moved = Instant::now();
+                    self.last_progress = Instant::now();
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => return Err(error),
             }
         }
-        self.output.tell();
-        let behind = self.stream.behind();
-        if behind > 0 {
-            self.stream.catch_up()?;
-            if self.stream.behind() < behind {
-                self.moved = Instant::now();
+        self.output.update_global_count();
+        let unsent = self.stream.unsent_bytes();
+        if unsent > 0 {
+            self.stream.flush()?;
+            if self.stream.unsent_bytes() < unsent {
+                self.last_progress = Instant::now();
             }
         }
         Ok(())
     }
 
-    fn watch(&mut self) -> io::Result<()> {
+    fn check_stall(&mut self) -> io::Result<()> {
         let stall = self.server.stall();
-        let half_read = self.half_read();
-        let half_done = half_read || !self.output.is_empty() || self.stream.behind() > 0;
-        if half_done && self.running.is_empty() && self.moved.elapsed() > stall {
+        let is_partial = self.has_partial_record();
+        let is_mid_transfer = is_partial || !self.output.is_empty() || self.stream.unsent_bytes() > 0;
+        if is_mid_transfer && self.running.is_empty() && self.last_progress.elapsed() > stall {
             return Err(invalid("client stalled within an RPC record"));
         }
-        if half_read && self.has_room() && self.record_began.elapsed() > stall * RECORD_STALLS {
+        if is_partial && self.has_capacity() && self.record_began.elapsed() > stall * RECORD_STALLS {
             return Err(invalid("timed out receiving an RPC record"));
         }
         // Free the buffers of an idle connection. Hundreds of clients may have sixteen each, mostly idle.
         if self.input.is_empty() {
             self.input = BytesMut::new();
-            self.stream.rest();
+            self.stream.free_buffers();
         }
         Ok(())
     }
 }
 
 /// Waits until the client's migration state changes.
-async fn changed(client: &mut Option<(Arc<ClientShared>, watch::Receiver<Stay>)>) {
-    let Some((_, stays)) = client else { return std::future::pending().await };
-    if stays.changed().await.is_err() {
+async fn migration_changed(client: &mut Option<(Arc<ClientShared>, watch::Receiver<MigrationState>)>) {
+    let Some((_, migration)) = client else { return std::future::pending().await };
+    if migration.changed().await.is_err() {
         std::future::pending().await
     }
 }

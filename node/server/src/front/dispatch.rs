@@ -11,21 +11,21 @@ use crate::ops::{
 
 /// The fast path: answers frequent operations from memory without a future, which would cost more than most of them do.
 /// `None` means that nothing was changed and [`run`] must be called.
-pub fn now(cx: &mut Context<'_>, op: &Op) -> Option<OpReply> {
+pub fn run_now(cx: &mut Context<'_>, op: &Op) -> Option<OpReply> {
     ops::recalls::install_unresolved(cx);
     if !matches!(op, Op::Access(_) | Op::GetAttr(_) | Op::GetFh(())) {
-        cx.looked = None;
+        cx.cached_access = None;
     }
     Some(match op {
-        Op::Access(args) => OpReply::Access(ops::access::now(cx, args)?),
-        Op::Close(args) => OpReply::Close(ops::close::now(cx, args)?),
-        Op::GetAttr(args) => OpReply::GetAttr(ops::getattr::now(cx, args)?),
-        Op::GetFh(()) => OpReply::GetFh(ops::getfh::now(cx)?),
-        Op::Lookup(args) => OpReply::Lookup(ops::lookup::now(cx, args)?),
-        Op::Open(args) => OpReply::Open(ops::open::now(cx, args)?),
-        Op::PutFh(args) => OpReply::PutFh(ops::putfh::now(cx, args)?),
-        Op::Read(args) => OpReply::Read(ops::read::now(cx, args)?),
-        Op::ReadPlus(args) => OpReply::ReadPlus(ops::read_plus::now(cx, args)?),
+        Op::Access(args) => OpReply::Access(ops::access::run_now(cx, args)?),
+        Op::Close(args) => OpReply::Close(ops::close::run_now(cx, args)?),
+        Op::GetAttr(args) => OpReply::GetAttr(ops::getattr::run_now(cx, args)?),
+        Op::GetFh(()) => OpReply::GetFh(ops::getfh::run_now(cx)?),
+        Op::Lookup(args) => OpReply::Lookup(ops::lookup::run_now(cx, args)?),
+        Op::Open(args) => OpReply::Open(ops::open::run_now(cx, args)?),
+        Op::PutFh(args) => OpReply::PutFh(ops::putfh::run_now(cx, args)?),
+        Op::Read(args) => OpReply::Read(ops::read::run_now(cx, args)?),
+        Op::ReadPlus(args) => OpReply::ReadPlus(ops::read_plus::run_now(cx, args)?),
         Op::RestoreFh(()) => OpReply::RestoreFh(cx.restore()),
         Op::SaveFh(()) => OpReply::SaveFh(cx.save()),
         _ => return None,
@@ -34,14 +34,14 @@ pub fn now(cx: &mut Context<'_>, op: &Op) -> Option<OpReply> {
 
 pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
     ops::recalls::install_unresolved(cx);
-    cx.looked = None;
-    let is_change = changes(&op);
-    if (is_change || uses_source(&op))
-        && let Err(status) = admission::admit(cx, is_change || matches!(op, Op::Commit(_))).await
+    cx.cached_access = None;
+    let is_mutation = may_mutate(&op);
+    if (is_mutation || uses_source(&op))
+        && let Err(status) = admission::admit(cx, is_mutation || matches!(op, Op::Commit(_))).await
     {
         return OpReply::failed(op.number(), status);
     }
-    let _in_flight = match is_change {
+    let _in_flight = match is_mutation {
         false => None,
         true => match admission::begin_mutation(cx).await {
             Ok(in_flight) => in_flight,
@@ -50,12 +50,12 @@ pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
     };
     // These operations leave all attributes that they affect in the cache. After others, earlier attributes may be
     // stale.
-    let tells_all = !is_change || matches!(op, Op::Write(_) | Op::Open(_));
+    let updates_cache = !is_mutation || matches!(op, Op::Write(_) | Op::Open(_));
     let _by_holder = match cx.file() {
-        Ok(node) if is_change => holder::begin(cx, node, PreOp::InReply).await,
+        Ok(node) if is_mutation => holder::begin(cx, node, PreOp::InReply).await,
         _ => None,
     };
-    let permit = is_change.then(|| admission::permit(cx));
+    let permit = is_mutation.then(|| admission::permit(cx));
     let reply = {
         let running = pin!(run_op(cx, op));
         match permit {
@@ -64,7 +64,7 @@ pub async fn run(cx: &mut Context<'_>, op: Op) -> OpReply {
         }
     };
     ops::recalls::check_space(cx, reply.status());
-    if !tells_all {
+    if !updates_cache {
         cx.began = Instant::now();
     }
     reply
@@ -102,11 +102,11 @@ async fn run_op(cx: &mut Context<'_>, op: Op) -> OpReply {
         Op::SetAttr(args) => OpReply::SetAttr(ops::setattr::run(cx, &args).await),
         Op::Verify(args) => OpReply::Verify(ops::verify::verify(cx, &args).await),
         Op::Write(args) => OpReply::Write(ops::write::run(cx, args).await),
-        op => sessions_and_later(cx, op).await,
+        op => run_v41_op(cx, op).await,
     }
 }
 
-async fn sessions_and_later(cx: &mut Context<'_>, op: Op) -> OpReply {
+async fn run_v41_op(cx: &mut Context<'_>, op: Op) -> OpReply {
     match op {
         Op::ExchangeId(args) => OpReply::ExchangeId(ops::exchange_id::run(cx, &args).await),
         Op::CreateSession(args) => OpReply::CreateSession(ops::create_session::run(cx, &args).await),
@@ -115,8 +115,8 @@ async fn sessions_and_later(cx: &mut Context<'_>, op: Op) -> OpReply {
         Op::DestroySession(args) => OpReply::DestroySession(ops::session::destroy(cx, &args)),
         Op::DestroyClientid(args) => OpReply::DestroyClientid(ops::session::destroy_client(cx, &args).await),
         Op::ReclaimComplete(args) => OpReply::ReclaimComplete(ops::session::reclaim_complete(cx, &args).await),
-        Op::DelegReturn(args) => OpReply::DelegReturn(ops::delegations::give_back(cx, &args)),
-        Op::GetDirDelegation(_) => OpReply::GetDirDelegation(ops::delegations::of_directory(cx).await),
+        Op::DelegReturn(args) => OpReply::DelegReturn(ops::delegations::deleg_return(cx, &args)),
+        Op::GetDirDelegation(_) => OpReply::GetDirDelegation(ops::delegations::get_dir_delegation(cx).await),
         // Delegations do not survive a client restart.
         Op::DelegPurge(_) => OpReply::DelegPurge(Err(Status::NotSupp)),
         Op::FreeStateid(args) => OpReply::FreeStateid(ops::stateids::free(cx, &args)),
@@ -131,26 +131,26 @@ async fn sessions_and_later(cx: &mut Context<'_>, op: Op) -> OpReply {
         Op::SetXattr(args) => OpReply::SetXattr(ops::xattr::set(cx, &args).await),
         Op::ListXattrs(args) => OpReply::ListXattrs(ops::xattr::list(cx, &args).await),
         Op::RemoveXattr(args) => OpReply::RemoveXattr(ops::xattr::remove(cx, &args).await),
-        layouts if cx.server.devices().is_some() => with_layouts(cx, layouts).await,
+        layouts if cx.server.devices().is_some() => run_layout_op(cx, layouts).await,
         // SEQUENCE is valid only as the first operation. Named attributes and SSV are not supported.
-        other => not_served(&other),
+        other => unsupported(&other),
     }
 }
 
 /// Dispatches the pNFS operations, if pNFS is enabled.
-async fn with_layouts(cx: &mut Context<'_>, op: Op) -> OpReply {
+async fn run_layout_op(cx: &mut Context<'_>, op: Op) -> OpReply {
     match op {
         Op::LayoutGet(args) => OpReply::LayoutGet(ops::layouts::get(cx, &args).await),
         Op::GetDeviceInfo(args) => OpReply::GetDeviceInfo(ops::layouts::device_info(cx, &args)),
-        Op::LayoutReturn(args) => OpReply::LayoutReturn(ops::layouts::give_back(cx, &args)),
+        Op::LayoutReturn(args) => OpReply::LayoutReturn(ops::layouts::layout_return(cx, &args)),
         Op::LayoutError(args) => OpReply::LayoutError(ops::layouts::error(cx, &args)),
         // Data servers count their reads themselves.
         Op::LayoutStats(_) => OpReply::LayoutStats(Ok(())),
-        other => not_served(&other),
+        other => unsupported(&other),
     }
 }
 
-fn not_served(op: &Op) -> OpReply {
+fn unsupported(op: &Op) -> OpReply {
     let status = if matches!(op, Op::Sequence(_)) { Status::SequencePos } else { Status::NotSupp };
     OpReply::failed(op.number(), status)
 }
@@ -175,7 +175,7 @@ fn uses_source(op: &Op) -> bool {
 }
 
 /// Whether an operation may be a mutation.
-fn changes(op: &Op) -> bool {
+fn may_mutate(op: &Op) -> bool {
     match op {
         Op::Write(_) | Op::SetAttr(_) | Op::Create(_) | Op::Remove(_) | Op::Rename(_) | Op::Link(_) => true,
         Op::Open(args) => args.how != OpenHow::NoCreate,
@@ -195,7 +195,7 @@ pub fn result_bound(op: &Op) -> usize {
         Op::Write(_) | Op::SetAttr(_) | Op::LockU(_) | Op::Close(_) | Op::OpenDowngrade(_) | Op::Copy(_) => 64,
         Op::SetXattr(_) | Op::RemoveXattr(_) => 32,
         // At least a byte.
-        Op::Read(args) | Op::ReadPlus(args) if args.count > 0 => ops::AROUND + 1,
+        Op::Read(args) | Op::ReadPlus(args) if args.count > 0 => ops::RESULT_OVERHEAD + 1,
         _ => 8,
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use forebay_cluster::listen::Accepting;
+use forebay_cluster::listen::Acceptor;
 pub use forebay_cluster::listen::bind;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpListener;
@@ -12,7 +12,7 @@ use super::connection;
 use crate::server::Server;
 
 /// An idle connection costs a few hundred bytes and a descriptor. A draining node exits within ten seconds.
-const ACCEPTING: Accepting = Accepting { whose: "clients", connections_max: 16_384, drain: Duration::from_secs(8) };
+const ACCEPTOR: Acceptor = Acceptor { whose: "clients", connections_max: 16_384, drain: Duration::from_secs(8) };
 /// A load balancer drops idle flows after 350 s. With this setting a dead client is detected in about two minutes.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 /// The connection is closed if sent data stays unacknowledged for this long.
@@ -20,14 +20,14 @@ const USER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Serves connections until `drain` is cancelled, then until their calls are answered, for a few seconds at most.
 pub async fn serve(server: Arc<Server>, listener: TcpListener, drain: CancellationToken) {
-    let begin = |stream, peer| {
+    let on_accept = |stream, peer| {
         server.metrics.connections_accepted.increment(1);
         if let Err(error) = tune(&stream) {
             tracing::debug!(%peer, %error, "cannot set socket options");
         }
         Some(connection::serve(server.clone(), stream, peer, drain.clone()))
     };
-    ACCEPTING.run(listener, drain.clone(), begin).await;
+    ACCEPTOR.run(listener, drain.clone(), on_accept).await;
 }
 
 fn tune(stream: &tokio::net::TcpStream) -> io::Result<()> {

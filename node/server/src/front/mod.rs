@@ -11,7 +11,7 @@ mod outcome;
 mod output;
 pub mod relay;
 mod route;
-mod secured;
+mod rpcsec_gss;
 mod sequence;
 mod stream;
 

@@ -29,7 +29,7 @@ pub(super) struct Output {
     /// The total number of queued bytes.
     bytes: usize,
     /// The bytes that are accounted for in [`ALL_REPLY_BYTES`].
-    told: usize,
+    accounted: usize,
 }
 
 #[derive(Debug)]
@@ -74,7 +74,7 @@ impl Output {
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let used = self.slices(&mut slices);
         let count = stream.try_write_vectored(&slices[..used], used < self.pieces.len())?;
-        self.sent(count);
+        self.advance(count);
         Ok(count)
     }
 
@@ -117,7 +117,7 @@ impl Output {
         used
     }
 
-    fn sent(&mut self, mut count: usize) {
+    fn advance(&mut self, mut count: usize) {
         self.bytes -= count;
         while let Some(first) = self.pieces.front_mut() {
             let length = match first {
@@ -125,17 +125,17 @@ impl Output {
                 Piece::Long(bytes) => bytes.len(),
                 Piece::Piped(_) => return,
             };
-            let gone = length.min(count);
-            count -= gone;
+            let consumed = length.min(count);
+            count -= consumed;
             match first {
                 Piece::Short(length) => {
-                    self.short.advance(gone);
-                    *length -= gone;
+                    self.short.advance(consumed);
+                    *length -= consumed;
                 }
-                Piece::Long(bytes) => bytes.advance(gone),
+                Piece::Long(bytes) => bytes.advance(consumed),
                 Piece::Piped(_) => {}
             }
-            if gone < length {
+            if consumed < length {
                 return;
             }
             self.pieces.pop_front();
@@ -143,17 +143,17 @@ impl Output {
     }
 
     /// Updates the global count of queued bytes after sending.
-    pub(super) fn tell(&mut self) {
-        if self.bytes != self.told {
-            ALL_REPLY_BYTES.fetch_add(self.bytes.wrapping_sub(self.told), Ordering::Relaxed);
-            self.told = self.bytes;
+    pub(super) fn update_global_count(&mut self) {
+        if self.bytes != self.accounted {
+            ALL_REPLY_BYTES.fetch_add(self.bytes.wrapping_sub(self.accounted), Ordering::Relaxed);
+            self.accounted = self.bytes;
         }
     }
 }
 
 impl Drop for Output {
     fn drop(&mut self) {
-        ALL_REPLY_BYTES.fetch_sub(self.told, Ordering::Relaxed);
+        ALL_REPLY_BYTES.fetch_sub(self.accounted, Ordering::Relaxed);
     }
 }
 
@@ -183,7 +183,7 @@ mod tests {
                 let mut slices = [IoSlice::new(&[]); SLICES_MAX];
                 let used = output.slices(&mut slices);
                 let all: Vec<u8> = slices[..used].iter().flat_map(|slice| slice.to_vec()).take(step).collect();
-                output.sent(all.len());
+                output.advance(all.len());
                 sent.extend(all);
             }
             assert_eq!((sent, output.bytes), (expected, 0), "step {step}");

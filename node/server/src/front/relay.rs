@@ -23,7 +23,7 @@ use std::{
 use bytes::Bytes;
 use forebay_client::{
     Connection,
-    encrypted::{ask, within},
+    encrypted::{handshake, round_trip},
 };
 use forebay_meta::state::NodeId;
 use forebay_proto::{
@@ -41,11 +41,13 @@ use tokio::{net::TcpStream, sync::mpsc};
 
 use super::{
     outcome::Outcome,
-    route::{Place, Subject, place},
+    route::{Route, RoutingKey, locate},
 };
+#[doc(hidden)]
+pub use crate::compat::relay::*;
 use crate::{
     connection_load::ConnectionLoad,
-    encryption::{Links, Shown, named},
+    encryption::{Links, TlsIdentity, qualify_owner},
     files::Caller,
     nfs3::Sender,
     server::Server,
@@ -69,28 +71,28 @@ const PASS_CALLBACKS: u32 = 5;
 const PURPOSE: &[u8] = b"forebay relay 1\0";
 const PURPOSE_ENCRYPTED: &[u8] = b"forebay relay encrypted 1\0";
 const CHALLENGE_BYTES: usize = 16;
-const PROOF_BYTES: usize = 32;
+const MAC_BYTES: usize = 32;
 /// Maximum length of an address as text, alone and with the certificate's names.
 const ADDRESS_MAX: usize = 64;
 const NAMES_MAX: usize = 32 << 10;
 /// Timeout for establishing a link. A live node on the same network responds sooner.
-const CONNECT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a call waits for a home node: longer than a failed node's lease plus an election.
-const PATIENCE: Duration = Duration::from_secs(30);
+const ROUTE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The retry delay.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How often a relayed call checks that its target is still the home node.
-const LOOK: Duration = Duration::from_millis(200);
+const HOME_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Maximum number of callbacks in flight on a link: one per session, plus those that the sender has abandoned.
 const CALLBACKS_MAX: usize = 16;
 
 /// For this long after a connection was made, its calls may be retransmissions from an earlier one.
-const SENT_AGAIN: Duration = Duration::from_secs(60);
+const RETRANSMIT_WINDOW: Duration = Duration::from_secs(60);
 
 /// The result of routing a call.
 #[derive(Debug)]
-pub enum Settled {
+pub enum Routed {
     /// It is run here.
     Here,
     /// Another node has answered it, or refused it.
@@ -104,15 +106,15 @@ pub enum Settled {
 struct Client {
     address: IpAddr,
     /// See [`Caller::shown`].
-    shown: Option<Shown>,
+    tls: Option<TlsIdentity>,
 }
 
 /// The identity of a connection's peer, and the connection's relay links to other nodes.
 #[derive(Debug)]
 pub struct Relay {
     peer: IpAddr,
-    shown: OnceLock<Shown>,
-    since: Instant,
+    tls: OnceLock<TlsIdentity>,
+    connected_at: Instant,
     speaks_for: OnceLock<Client>,
     challenge: Mutex<Option<[u8; CHALLENGE_BYTES]>>,
     /// The links, by address and by whether they use TLS.
@@ -120,11 +122,11 @@ pub struct Relay {
     client: Mutex<Option<Arc<ClientShared>>>,
     clientid: AtomicU64,
     /// A COMPOUND has arrived, so TLS can no longer be started.
-    has_begun: AtomicBool,
+    has_compound: AtomicBool,
     kernel_has_keys: AtomicBool,
     callbacks: Arc<Callbacks>,
     /// See [`PASS_CALLBACKS`].
-    passes_callbacks: AtomicBool,
+    forwards_callbacks: AtomicBool,
     pub(crate) load: ConnectionLoad,
 }
 
@@ -133,70 +135,70 @@ impl Relay {
     pub fn new(peer: IpAddr, callbacks: Arc<Callbacks>) -> Self {
         Self {
             peer,
-            shown: OnceLock::new(),
-            since: Instant::now(),
+            tls: OnceLock::new(),
+            connected_at: Instant::now(),
             speaks_for: OnceLock::new(),
             challenge: Mutex::default(),
             links: tokio::sync::Mutex::default(),
             client: Mutex::default(),
             clientid: AtomicU64::new(u64::MAX),
-            has_begun: AtomicBool::new(false),
+            has_compound: AtomicBool::new(false),
             kernel_has_keys: AtomicBool::new(false),
             callbacks,
-            passes_callbacks: AtomicBool::new(false),
+            forwards_callbacks: AtomicBool::new(false),
             load: ConnectionLoad::default(),
         }
     }
 
     /// The connection's callback channel, if it reaches the client.
     pub fn callbacks(&self) -> Option<&Arc<Callbacks>> {
-        (!self.is_relayed() || self.passes_callbacks.load(Ordering::Relaxed)).then_some(&self.callbacks)
+        (!self.is_relayed() || self.forwards_callbacks.load(Ordering::Relaxed)).then_some(&self.callbacks)
     }
 
-    fn at_the_end(&self) -> Client {
-        let itself = || Client { address: self.peer, shown: self.shown.get().cloned() };
-        self.speaks_for.get().cloned().unwrap_or_else(itself)
+    fn origin(&self) -> Client {
+        let direct = || Client { address: self.peer, tls: self.tls.get().cloned() };
+        self.speaks_for.get().cloned().unwrap_or_else(direct)
     }
 
     /// The identity of a caller. For `groups`, see [`Caller::groups`].
     pub fn caller(&self, credential: Credential, groups: Option<Arc<[u32]>>) -> Caller {
-        let Client { address, shown } = self.at_the_end();
-        Caller { address, credential, groups, shown }
+        let Client { address, tls } = self.origin();
+        Caller { address, credential, groups, shown: tls }
     }
 
     /// The sender of calls without a session.
     pub fn sender(&self) -> Sender {
-        let Client { address, shown } = self.at_the_end();
-        Sender { address, shown, is_new: self.since.elapsed() < SENT_AGAIN }
+        let Client { address, tls } = self.origin();
+        Sender { address, shown: tls, is_new: self.connected_at.elapsed() < RETRANSMIT_WINDOW }
     }
 
     /// Records the peer's TLS identity after the handshake.
-    pub fn encrypts(&self, shown: Shown) {
-        let _ = self.shown.set(shown);
+    pub fn set_tls_identity(&self, tls: TlsIdentity) {
+        let _ = self.tls.set(tls);
     }
 
     /// From now on the kernel encrypts this connection.
-    pub(super) fn kernel_encrypts(&self) {
+    pub(super) fn set_kernel_tls(&self) {
         self.kernel_has_keys.store(true, Ordering::Relaxed);
     }
 
     /// Whether replies go to the socket unchanged: the connection is unencrypted or uses kernel TLS.
-    pub(super) fn takes_pages(&self) -> bool {
-        self.shown.get().is_none() || self.kernel_has_keys.load(Ordering::Relaxed)
+    pub(super) fn can_splice(&self) -> bool {
+        self.tls.get().is_none() || self.kernel_has_keys.load(Ordering::Relaxed)
     }
 
     /// Records that a COMPOUND has arrived.
-    pub fn begins(&self) {
-        self.has_begun.store(true, Ordering::Relaxed);
+    pub fn record_compound(&self) {
+        self.has_compound.store(true, Ordering::Relaxed);
     }
 
-    pub fn has_begun(&self) -> bool {
-        self.has_begun.load(Ordering::Relaxed)
+    pub fn has_seen_compound(&self) -> bool {
+        self.has_compound.load(Ordering::Relaxed)
     }
 
     /// Whether the client's own connection is encrypted.
     pub fn is_encrypted(&self) -> bool {
-        self.speaks_for.get().map_or(self.shown.get().is_some(), |client| client.shown.is_some())
+        self.speaks_for.get().map_or(self.tls.get().is_some(), |client| client.tls.is_some())
     }
 
     /// Whether the peer is a node that relays a client's calls.
@@ -205,44 +207,44 @@ impl Relay {
     }
 
     /// Records that a client has used a session on this connection.
-    pub fn used_by(&self, client: &Arc<ClientShared>) {
+    pub fn set_client(&self, client: &Arc<ClientShared>) {
         if self.clientid.swap(client.id.0, Ordering::Relaxed) != client.id.0 {
             *self.client.lock() = Some(client.clone());
         }
     }
 
-    /// The client that last used the connection, unless that is `known`.
-    pub fn client(&self, known: Option<ClientId>) -> Option<Arc<ClientShared>> {
-        if known.map_or(u64::MAX, |known| known.0) == self.clientid.load(Ordering::Relaxed) {
+    /// The client that last used the connection, unless that is `current`.
+    pub fn client(&self, current: Option<ClientId>) -> Option<Arc<ClientShared>> {
+        if current.map_or(u64::MAX, |current| current.0) == self.clientid.load(Ordering::Relaxed) {
             return None;
         }
         self.client.lock().clone()
     }
 
     /// Finds the home node for a COMPOUND and relays it there if necessary. `operations` is what follows its header.
-    pub async fn settle(&self, server: &Arc<Server>, record: &Bytes, operations: &Bytes) -> Settled {
+    pub async fn route(&self, server: &Arc<Server>, record: &Bytes, operations: &Bytes) -> Routed {
         let mut name = Vec::new();
-        let Some(subject) = self.subject(operations, &mut name) else { return Settled::Here };
+        let Some(subject) = self.subject(operations, &mut name) else { return Routed::Here };
         let (began, mut is_current) = (Instant::now(), false);
         loop {
-            match place(server, subject) {
-                Place::Here if is_current || is_known(server, subject) => return Settled::Here,
+            match locate(server, subject) {
+                Route::Local if is_current || is_local(server, subject) => return Routed::Here,
                 // This replica knows no home node, but it may be lagging.
-                Place::Here => is_current = server.plane.catch_up().await.is_ok() || began.elapsed() > PATIENCE,
-                Place::There(..) if self.is_relayed() => return Settled::Answered(refusal(record)),
-                Place::There(node, address) => match self.ask(server, subject, (node, address), record).await {
-                    Some(reply) => return Settled::Answered(reply),
-                    None => tokio::time::sleep(PAUSE).await,
+                Route::Local => is_current = server.plane.catch_up().await.is_ok() || began.elapsed() > ROUTE_TIMEOUT,
+                Route::Remote(..) if self.is_relayed() => return Routed::Answered(refusal(record)),
+                Route::Remote(node, address) => match self.forward(server, subject, (node, address), record).await {
+                    Some(reply) => return Routed::Answered(reply),
+                    None => tokio::time::sleep(RETRY_DELAY).await,
                 },
-                Place::Vacant(client) => match server.take_over(client).await {
+                Route::Orphaned(client) => match server.adopt(client).await {
                     // The client was not adopted and has to reclaim, which the reply from this node tells it.
-                    Ok(()) if matches!(place(server, subject), Place::Vacant(_)) => return Settled::Here,
+                    Ok(()) if matches!(locate(server, subject), Route::Orphaned(_)) => return Routed::Here,
                     Ok(()) => {}
-                    Err(_) => tokio::time::sleep(PAUSE).await,
+                    Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                 },
             }
-            if began.elapsed() > PATIENCE {
-                return Settled::Nobody;
+            if began.elapsed() > ROUTE_TIMEOUT {
+                return Routed::Nobody;
             }
         }
     }
@@ -251,43 +253,43 @@ impl Relay {
     pub fn is_here(&self, server: &Server, operations: &[u8]) -> bool {
         let mut name = Vec::new();
         let subject = self.subject(operations, &mut name);
-        subject.is_none_or(|subject| place(server, subject) == Place::Here && is_known(server, subject))
+        subject.is_none_or(|subject| locate(server, subject) == Route::Local && is_local(server, subject))
     }
 
     /// Returns the routing key of a call. A client owner gets its TLS suffix.
-    fn subject<'a>(&self, operations: &'a [u8], name: &'a mut Vec<u8>) -> Option<Subject<'a>> {
-        match Subject::read(operations)? {
-            Subject::Owner(told) => {
-                *name = named(told, self.at_the_end().shown.as_ref());
-                Some(Subject::Owner(name))
+    fn subject<'a>(&self, operations: &'a [u8], name: &'a mut Vec<u8>) -> Option<RoutingKey<'a>> {
+        match RoutingKey::parse(operations)? {
+            RoutingKey::Owner(owner) => {
+                *name = qualify_owner(owner, self.origin().tls.as_ref());
+                Some(RoutingKey::Owner(name))
             }
             subject => Some(subject),
         }
     }
 
     /// Relays the call. Returns `None` if there is no reply and the call has to be routed again.
-    async fn ask(
+    async fn forward(
         &self,
         server: &Arc<Server>,
-        subject: Subject<'_>,
+        subject: RoutingKey<'_>,
         (node, address): (NodeId, SocketAddr),
         record: &Bytes,
     ) -> Option<Encoded> {
-        let client = self.at_the_end();
+        let client = self.origin();
         // Calls that Kerberos has authenticated need a TLS link too, so that they cannot be read or forged between
         // nodes.
         let is_vouched = is_vouched(record);
-        let links = server.links().filter(|_| client.shown.is_some() || is_vouched);
+        let links = server.links().filter(|_| client.tls.is_some() || is_vouched);
         let key = (address, links.is_some());
         let link = self.link(server, (node, address), &client, links).await?;
-        let is_there = async {
-            while matches!(place(server, subject), Place::There(_, now) if now == address) {
-                tokio::time::sleep(LOOK).await;
+        let home_changed = async {
+            while matches!(locate(server, subject), Route::Remote(_, current) if current == address) {
+                tokio::time::sleep(HOME_CHECK_INTERVAL).await;
             }
         };
         let reply = tokio::select! {
             reply = link.raw(record.clone().into()) => reply.ok(),
-            () = is_there => None,
+            () = home_changed => None,
         };
         match reply {
             Some(reply) if !is_refused(&reply) => {
@@ -307,7 +309,7 @@ impl Relay {
             }
             None => {
                 let mut links = self.links.lock().await;
-                if links.get(&key).is_some_and(|known| Arc::ptr_eq(known, &link)) {
+                if links.get(&key).is_some_and(|current| Arc::ptr_eq(current, &link)) {
                     links.remove(&key);
                 }
                 None
@@ -320,31 +322,31 @@ impl Relay {
         server: &Server,
         to: (NodeId, SocketAddr),
         client: &Client,
-        within: Option<&Links>,
+        tls_links: Option<&Links>,
     ) -> Option<Arc<Connection>> {
-        let (mut links, key) = (self.links.lock().await, (to.1, within.is_some()));
+        let (mut links, key) = (self.links.lock().await, (to.1, tls_links.is_some()));
         if let Some(link) = links.get(&key) {
             return Some(link.clone());
         }
-        let connecting = introduce(server, to, client, within);
-        let link = Arc::new(tokio::time::timeout(CONNECT, connecting).await.ok()??);
-        tokio::spawn(pass_callbacks(link.calls(), Arc::downgrade(&link), self.callbacks.clone()));
+        let connecting = connect(server, to, client, tls_links);
+        let link = Arc::new(tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.ok()??);
+        tokio::spawn(forward_callbacks(link.calls(), Arc::downgrade(&link), self.callbacks.clone()));
         links.insert(key, link.clone());
         Some(link)
     }
 
     /// Handles a call of the relay handshake.
-    pub fn greet(&self, server: &Server, call: Call) -> Outcome {
+    pub fn handshake(&self, server: &Server, call: Call) -> Outcome {
         let success = ReplyHeader::Accepted(AcceptStatus::Success);
         if let (VERSION, ENCRYPT, Some(links)) = (call.header.version, call.header.procedure, server.links()) {
-            return Outcome::Encrypt(success.alone(call.header.xid), links.server.clone());
+            return Outcome::Encrypt(success.without_results(call.header.xid), links.server.clone());
         }
-        Outcome::Reply(self.introduced(server, call))
+        Outcome::Reply(self.authenticate(server, call))
     }
 
-    fn introduced(&self, server: &Server, call: Call) -> Encoded {
+    fn authenticate(&self, server: &Server, call: Call) -> Encoded {
         let (header, mut arguments) = (call.header, call.arguments);
-        let answer = |reply: ReplyHeader, results: &[u8]| {
+        let respond = |reply: ReplyHeader, results: &[u8]| {
             let mut writer = Writer::with_capacity(64);
             reply.encode(header.xid, &mut writer);
             writer.raw(results);
@@ -354,42 +356,42 @@ impl Relay {
             (VERSION, CHALLENGE) => {
                 let mut challenge = [0; CHALLENGE_BYTES];
                 if SystemRandom::new().fill(&mut challenge).is_err() {
-                    return answer(ReplyHeader::Accepted(AcceptStatus::SystemError), &[]);
+                    return respond(ReplyHeader::Accepted(AcceptStatus::SystemError), &[]);
                 }
                 *self.challenge.lock() = Some(challenge);
-                answer(ReplyHeader::Accepted(AcceptStatus::Success), &challenge)
+                respond(ReplyHeader::Accepted(AcceptStatus::Success), &challenge)
             }
             (VERSION, procedure @ (SPEAK_FOR | SPEAK_FOR_ENCRYPTED)) => {
                 let is_encrypted = procedure == SPEAK_FOR_ENCRYPTED;
-                let proved =
-                    |challenge: [u8; CHALLENGE_BYTES]| proved(server, &challenge, &mut arguments, is_encrypted);
-                let told = self.challenge.lock().take().and_then(proved);
+                let verify =
+                    |challenge: [u8; CHALLENGE_BYTES]| verify_claim(server, &challenge, &mut arguments, is_encrypted);
+                let verified = self.challenge.lock().take().and_then(verify);
                 // A link's client can be set only once.
-                match told.map(|client| self.speaks_for.set(client)) {
-                    Some(Ok(())) => answer(ReplyHeader::Accepted(AcceptStatus::Success), &[]),
+                match verified.map(|client| self.speaks_for.set(client)) {
+                    Some(Ok(())) => respond(ReplyHeader::Accepted(AcceptStatus::Success), &[]),
                     _ => {
                         server.metrics.connections_refused.increment(1);
                         tracing::warn!(peer = %self.peer, "relay request rejected: not from a node of this cluster");
-                        answer(ReplyHeader::AuthError(AuthStatus::TOO_WEAK), &[])
+                        respond(ReplyHeader::AuthError(AuthStatus::TOO_WEAK), &[])
                     }
                 }
             }
             (VERSION, PASS_CALLBACKS) if self.is_relayed() => {
-                self.passes_callbacks.store(true, Ordering::Relaxed);
-                answer(ReplyHeader::Accepted(AcceptStatus::Success), &[])
+                self.forwards_callbacks.store(true, Ordering::Relaxed);
+                respond(ReplyHeader::Accepted(AcceptStatus::Success), &[])
             }
-            _ => answer(ReplyHeader::Accepted(AcceptStatus::ProcedureUnavailable), &[]),
+            _ => respond(ReplyHeader::Accepted(AcceptStatus::ProcedureUnavailable), &[]),
         }
     }
 }
 
 /// Whether the call's session or client is in this node's tables, so that the metadata store need not be consulted.
-fn is_known(server: &Server, subject: Subject<'_>) -> bool {
+fn is_local(server: &Server, subject: RoutingKey<'_>) -> bool {
     match subject {
-        Subject::Session(session) => server.sessions.find(&session).is_ok(),
-        Subject::Client(client) => server.clients.lock().shared(client).is_some(),
+        RoutingKey::Session(session) => server.sessions.find(&session).is_ok(),
+        RoutingKey::Client(client) => server.clients.lock().shared(client).is_some(),
         // EXCHANGE_ID asks the metadata store itself.
-        Subject::Owner(_) => true,
+        RoutingKey::Owner(_) => true,
     }
 }
 
@@ -397,29 +399,29 @@ fn key(server: &Server) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, &server.identity.handle_key)
 }
 
-fn message(challenge: &[u8], told: &[u8], is_encrypted: bool) -> Vec<u8> {
-    [if is_encrypted { PURPOSE_ENCRYPTED } else { PURPOSE }, challenge, told].concat()
+fn message(challenge: &[u8], claim: &[u8], is_encrypted: bool) -> Vec<u8> {
+    [if is_encrypted { PURPOSE_ENCRYPTED } else { PURPOSE }, challenge, claim].concat()
 }
 
 /// Verifies the HMAC and returns the client that the peer speaks for.
-fn proved(server: &Server, challenge: &[u8], arguments: &mut Reader, is_encrypted: bool) -> Option<Client> {
-    let told = arguments.opaque(if is_encrypted { NAMES_MAX } else { ADDRESS_MAX }).ok()?;
-    let proof: [u8; PROOF_BYTES] = arguments.array().ok()?;
-    hmac::verify(&key(server), &message(challenge, &told, is_encrypted), &proof).ok()?;
-    let mut lines = std::str::from_utf8(&told).ok()?.split('\n');
+fn verify_claim(server: &Server, challenge: &[u8], arguments: &mut Reader, is_encrypted: bool) -> Option<Client> {
+    let claim = arguments.opaque(if is_encrypted { NAMES_MAX } else { ADDRESS_MAX }).ok()?;
+    let mac: [u8; MAC_BYTES] = arguments.array().ok()?;
+    hmac::verify(&key(server), &message(challenge, &claim, is_encrypted), &mac).ok()?;
+    let mut lines = std::str::from_utf8(&claim).ok()?.split('\n');
     let address = lines.next()?.parse().ok()?;
-    Some(Client { address, shown: is_encrypted.then(|| Shown::new(lines)) })
+    Some(Client { address, tls: is_encrypted.then(|| TlsIdentity::new(lines)) })
 }
 
 /// Connects to a node's NFS port and performs the relay handshake, over TLS if `within` is given.
-async fn introduce(
+async fn connect(
     server: &Server,
     (node, address): (NodeId, SocketAddr),
     client: &Client,
-    within: Option<&Links>,
+    tls_links: Option<&Links>,
 ) -> Option<Connection> {
-    let link = match within {
-        Some(links) => encrypted(links, node, address).await.ok()?,
+    let link = match tls_links {
+        Some(links) => connect_tls(links, node, address).await.ok()?,
         None => Connection::connect(address, Credential::None).await.ok()?,
     };
     let call = |procedure, arguments: &dyn Fn(&mut Writer)| {
@@ -429,34 +431,34 @@ async fn introduce(
         link.raw(writer.finish())
     };
     let challenge = accepted(call(CHALLENGE, &|_| {}).await.ok()?)?.array::<CHALLENGE_BYTES>().ok()?;
-    let mut told = client.address.to_string();
-    let names = client.shown.iter().flat_map(|shown| shown.names());
-    names.for_each(|name| told.extend(["\n", name]));
-    let is_encrypted = client.shown.is_some();
-    let proof = hmac::sign(&key(server), &message(&challenge, told.as_bytes(), is_encrypted));
-    let speak = |writer: &mut Writer| {
-        writer.opaque(told.as_bytes());
-        writer.raw(proof.as_ref());
+    let mut claim = client.address.to_string();
+    let names = client.tls.iter().flat_map(|tls| tls.names());
+    names.for_each(|name| claim.extend(["\n", name]));
+    let is_encrypted = client.tls.is_some();
+    let mac = hmac::sign(&key(server), &message(&challenge, claim.as_bytes(), is_encrypted));
+    let write_claim = |writer: &mut Writer| {
+        writer.opaque(claim.as_bytes());
+        writer.raw(mac.as_ref());
     };
     let procedure = if is_encrypted { SPEAK_FOR_ENCRYPTED } else { SPEAK_FOR };
-    accepted(call(procedure, &speak).await.ok()?)?;
+    accepted(call(procedure, &write_claim).await.ok()?)?;
     // A node of an earlier release refuses this, and sends no callbacks.
     call(PASS_CALLBACKS, &|_| {}).await.ok()?;
     Some(link)
 }
 
 /// Forwards the home node's callbacks to the client, and the replies back, as long as the link lasts.
-async fn pass_callbacks(mut calls: mpsc::Receiver<Bytes>, link: Weak<Connection>, client: Arc<Callbacks>) {
+async fn forward_callbacks(mut calls: mpsc::Receiver<Bytes>, link: Weak<Connection>, client: Arc<Callbacks>) {
     let (link, client) = (&link, &client);
-    let pass = |call| async move {
-        if let Some(answer) = client.pass_on(call).await
+    let forward = |call| async move {
+        if let Some(reply) = client.forward(call).await
             && let Some(link) = link.upgrade()
         {
             // The home notices a broken link itself.
-            let _ = link.send(&answer).await;
+            let _ = link.send(&reply).await;
         }
     };
-    stream::poll_fn(|context| calls.poll_recv(context)).for_each_concurrent(CALLBACKS_MAX, pass).await;
+    stream::poll_fn(|context| calls.poll_recv(context)).for_each_concurrent(CALLBACKS_MAX, forward).await;
 }
 
 fn header(xid: u32, procedure: u32) -> CallHeader {
@@ -464,14 +466,14 @@ fn header(xid: u32, procedure: u32) -> CallHeader {
 }
 
 /// Opens a link with mutual TLS. A node of a release without this gets no calls from TLS clients.
-async fn encrypted(links: &Links, node: NodeId, address: SocketAddr) -> io::Result<Connection> {
+async fn connect_tls(links: &Links, node: NodeId, address: SocketAddr) -> io::Result<Connection> {
     let mut tcp = TcpStream::connect(address).await?;
     tcp.set_nodelay(true)?;
     let mut writer = Writer::with_capacity(64);
     header(0, ENCRYPT).encode(&mut writer);
-    accepted(ask(&mut tcp, &writer.finish()).await?).ok_or(io::ErrorKind::Unsupported)?;
-    let (reader, writer) = tokio::io::split(within(tcp, links.client.clone(), (links.name)(node)).await?);
-    Ok(Connection::within(reader, writer, Credential::None))
+    accepted(round_trip(&mut tcp, &writer.finish()).await?).ok_or(io::ErrorKind::Unsupported)?;
+    let (reader, writer) = tokio::io::split(handshake(tcp, links.client.clone(), (links.name)(node)).await?);
+    Ok(Connection::from_halves(reader, writer, Credential::None))
 }
 
 fn accepted(reply: Bytes) -> Option<Reader> {
@@ -492,7 +494,7 @@ fn is_denied(reply: &Bytes) -> bool {
 /// The reply that tells a relaying node that this node is not the call's home node.
 fn refusal(record: &Bytes) -> Encoded {
     let xid = record.first_chunk::<4>().map_or(0, |xid| u32::from_be_bytes(*xid));
-    ReplyHeader::Accepted(AcceptStatus::SystemError).alone(xid)
+    ReplyHeader::Accepted(AcceptStatus::SystemError).without_results(xid)
 }
 
 /// Whether a reply is a [`refusal`] or malformed. Any other reply is for the client.

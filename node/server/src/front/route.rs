@@ -15,18 +15,18 @@ use crate::server::Server;
 
 /// Where a call is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum Route {
     /// At this node, which also reports the error if the call belongs nowhere.
-    Here,
+    Local,
     /// At another node, which serves at this address.
-    There(NodeId, SocketAddr),
+    Remote(NodeId, SocketAddr),
     /// The client's home node is gone, and this node may adopt it.
-    Vacant(ClientId),
+    Orphaned(ClientId),
 }
 
 /// The routing key in a COMPOUND's first operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Subject<'a> {
+pub enum RoutingKey<'a> {
     Session(SessionId),
     /// A client ID.
     Client(ClientId),
@@ -34,9 +34,9 @@ pub enum Subject<'a> {
     Owner(&'a [u8]),
 }
 
-impl<'a> Subject<'a> {
+impl<'a> RoutingKey<'a> {
     /// Parses what follows a COMPOUND's header. Returns `None` if any node may run the call.
-    pub fn read(operations: &'a [u8]) -> Option<Self> {
+    pub fn parse(operations: &'a [u8]) -> Option<Self> {
         let (number, arguments) = operations.split_first_chunk::<4>()?;
         match OpNumber::from_number(u32::from_be_bytes(*number))? {
             OpNumber::Sequence | OpNumber::BindConnToSession | OpNumber::DestroySession => {
@@ -56,33 +56,35 @@ impl<'a> Subject<'a> {
 }
 
 /// Routes a call using this node's replica of the metadata store.
-pub fn place(server: &Server, subject: Subject<'_>) -> Place {
-    if let Subject::Session(session) = subject {
+pub fn locate(server: &Server, key: RoutingKey<'_>) -> Route {
+    if let RoutingKey::Session(session) = key {
         let epoch = epoch_of(session);
-        return if epoch == server.home().epoch { Place::Here } else { by_epoch(server, epoch) };
+        return if epoch == server.home().epoch { Route::Local } else { by_epoch(server, epoch) };
     }
-    if let Subject::Client(client) = subject
+    if let RoutingKey::Client(client) = key
         && server.clients.lock().shared(client).is_some()
     {
-        return Place::Here;
+        return Route::Local;
     }
     server.plane.read(|state| {
-        let record = match subject {
-            Subject::Client(client) => state.clients.client(client.0),
-            Subject::Owner(owner) => state.clients.of_owner(owner),
-            Subject::Session(_) => None,
+        let record = match key {
+            RoutingKey::Client(client) => state.clients.client(client.0),
+            RoutingKey::Owner(owner) => state.clients.of_owner(owner),
+            RoutingKey::Session(_) => None,
         };
-        match (subject, record) {
-            (Subject::Client(client), Some(record)) if state.is_vacant(record.home) || server.was_given(record) => {
-                successor(server, state, client.0).unwrap_or(Place::Vacant(client))
+        match (key, record) {
+            (RoutingKey::Client(client), Some(record))
+                if state.is_vacant(record.home) || server.is_assigned_here(record) =>
+            {
+                successor(server, state, client.0).unwrap_or(Route::Orphaned(client))
             }
-            (_, Some(record)) if state.lives(record.home) => at(server, state, record.home),
+            (_, Some(record)) if state.is_alive(record.home) => by_home(server, state, record.home),
             // An unconfirmed client belongs to the node whose boot epoch is in its client ID.
-            (Subject::Client(client), None) => by_epoch_in(server, state, (client.0 >> 32) as u32),
-            (Subject::Owner(owner), _) => {
-                successor(server, state, xxhash_rust::xxh3::xxh3_64(owner)).unwrap_or(Place::Here)
+            (RoutingKey::Client(client), None) => by_epoch_in(server, state, (client.0 >> 32) as u32),
+            (RoutingKey::Owner(owner), _) => {
+                successor(server, state, xxhash_rust::xxh3::xxh3_64(owner)).unwrap_or(Route::Local)
             }
-            _ => Place::Here,
+            _ => Route::Local,
         }
     })
 }
@@ -92,21 +94,21 @@ fn epoch_of(session: SessionId) -> u32 {
     u32::from_be_bytes(*session.0.first_chunk().expect("four of sixteen bytes"))
 }
 
-fn by_epoch(server: &Server, epoch: u32) -> Place {
+fn by_epoch(server: &Server, epoch: u32) -> Route {
     server.plane.read(|state| by_epoch_in(server, state, epoch))
 }
 
-fn by_epoch_in(server: &Server, state: &State, epoch: u32) -> Place {
+fn by_epoch_in(server: &Server, state: &State, epoch: u32) -> Route {
     let node = state.nodes.iter().find(|(_, node)| node.epoch == epoch && node.state != NodeState::Lost);
-    node.map_or(Place::Here, |(node, _)| at(server, state, Home { node, epoch }))
+    node.map_or(Route::Local, |(node, _)| by_home(server, state, Home { node, epoch }))
 }
 
-fn at(server: &Server, state: &State, home: Home) -> Place {
+fn by_home(server: &Server, state: &State, home: Home) -> Route {
     if home == server.home() {
-        return Place::Here;
+        return Route::Local;
     }
     let address = state.nodes.node(home.node).and_then(address);
-    address.map_or(Place::Here, |address| Place::There(home.node, address))
+    address.map_or(Route::Local, |address| Route::Remote(home.node, address))
 }
 
 fn address(node: &NodeRecord) -> Option<SocketAddr> {
@@ -115,14 +117,14 @@ fn address(node: &NodeRecord) -> Option<SocketAddr> {
 
 /// If this node is draining, picks another serving node, always the same for one client. Returns `None` if this node is
 /// not draining or is alone.
-fn successor(server: &Server, state: &State, client: u64) -> Option<Place> {
-    if !server.leaves() {
+fn successor(server: &Server, state: &State, client: u64) -> Option<Route> {
+    if !server.is_draining() {
         return None;
     }
     let others = state.nodes.iter().filter(|(id, node)| *id != server.home().node && node.state == NodeState::Serving);
     let others: Vec<_> = others.filter_map(|(id, node)| Some((id, address(node)?))).collect();
     let chosen = others.get((client % others.len().max(1) as u64) as usize)?;
-    Some(Place::There(chosen.0, chosen.1))
+    Some(Route::Remote(chosen.0, chosen.1))
 }
 
 #[cfg(test)]
@@ -138,16 +140,16 @@ mod tests {
         let session = [7; 16];
         for number in [OpNumber::Sequence, OpNumber::BindConnToSession, OpNumber::DestroySession] {
             let read = operation(number, &session);
-            assert_eq!(Subject::read(&read), Some(Subject::Session(SessionId(session))));
-            assert_eq!(Subject::read(&read[..19]), None, "a truncated call is left to the decoder to reject");
+            assert_eq!(RoutingKey::parse(&read), Some(RoutingKey::Session(SessionId(session))));
+            assert_eq!(RoutingKey::parse(&read[..19]), None, "a truncated call is left to the decoder to reject");
         }
         let client = operation(OpNumber::CreateSession, &[0, 0, 0, 2, 0, 0, 0, 1, 9]);
-        assert_eq!(Subject::read(&client), Some(Subject::Client(ClientId(0x2_0000_0001))));
+        assert_eq!(RoutingKey::parse(&client), Some(RoutingKey::Client(ClientId(0x2_0000_0001))));
         let owner = [&[1; 8][..], &[0, 0, 0, 3], b"abc\0"].concat();
         let owner = operation(OpNumber::ExchangeId, &owner);
-        assert_eq!(Subject::read(&owner), Some(Subject::Owner(b"abc")));
-        let lie = operation(OpNumber::ExchangeId, &[&[1; 8][..], &[0xff; 4], b"abc\0"].concat());
-        assert_eq!((Subject::read(&lie), Subject::read(&[])), (None, None));
-        assert_eq!(Subject::read(&operation(OpNumber::PutRootFh, &[])), None);
+        assert_eq!(RoutingKey::parse(&owner), Some(RoutingKey::Owner(b"abc")));
+        let overlong = operation(OpNumber::ExchangeId, &[&[1; 8][..], &[0xff; 4], b"abc\0"].concat());
+        assert_eq!((RoutingKey::parse(&overlong), RoutingKey::parse(&[])), (None, None));
+        assert_eq!(RoutingKey::parse(&operation(OpNumber::PutRootFh, &[])), None);
     }
 }

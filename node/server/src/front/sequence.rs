@@ -14,7 +14,7 @@ use crate::{
     server::Server,
     state::{
         Now,
-        clients::Stay,
+        clients::MigrationState,
         sessions::{Sequenced, Session},
     },
 };
@@ -61,7 +61,7 @@ impl Drop for SlotGuard {
 }
 
 /// The result of SEQUENCE.
-pub enum Begun {
+pub enum SequenceStart {
     /// A new call, with its SEQUENCE result and slot.
     New(SequenceOk, SlotGuard),
     /// A retransmission, with the cached reply.
@@ -72,10 +72,15 @@ pub enum Begun {
 ///
 /// If the client is migrating, this waits for the outcome. Linux pauses for three seconds before it reconnects if it
 /// got no reply on a connection.
-pub async fn begin(server: &Server, args: &SequenceArgs, shape: CallShape, digest: u64) -> Result<Begun, Status> {
+pub async fn begin(
+    server: &Server,
+    args: &SequenceArgs,
+    shape: CallShape,
+    digest: u64,
+) -> Result<SequenceStart, Status> {
     loop {
-        if let Some(begun) = begin_now(server, args, shape, digest, server.now()) {
-            return begun;
+        if let Some(start) = begin_now(server, args, shape, digest, server.now()) {
+            return start;
         }
         let client = server.sessions.find(&args.session)?.client.clone();
         if client.has_left().await {
@@ -91,23 +96,28 @@ pub fn begin_now(
     shape: CallShape,
     digest: u64,
     now: Now,
-) -> Option<Result<Begun, Status>> {
+) -> Option<Result<SequenceStart, Status>> {
     let session = match server.sessions.find(&args.session) {
-        Ok(session) if session.client.stay() == Stay::Here => session,
+        Ok(session) if session.client.migration() == MigrationState::Here => session,
         Ok(_) => return None,
         Err(status) => return Some(Err(status)),
     };
     let client = session.client.clone();
-    let begun = match take_slot(session, args, shape, digest) {
-        Ok(begun) => begun,
+    let start = match take_slot(session, args, shape, digest) {
+        Ok(start) => start,
         Err(status) => return Some(Err(status)),
     };
     client.renew(now);
     // Check again after taking the slot, because a migration first sets the state and then checks the slots.
-    (matches!(begun, Begun::Replay(_)) || client.stay() == Stay::Here).then_some(Ok(begun))
+    (matches!(start, SequenceStart::Replay(_)) || client.migration() == MigrationState::Here).then_some(Ok(start))
 }
 
-fn take_slot(session: Arc<Session>, args: &SequenceArgs, shape: CallShape, digest: u64) -> Result<Begun, Status> {
+fn take_slot(
+    session: Arc<Session>,
+    args: &SequenceArgs,
+    shape: CallShape,
+    digest: u64,
+) -> Result<SequenceStart, Status> {
     if shape.length > session.fore.max_request_size as usize {
         return Err(Status::ReqTooBig);
     }
@@ -118,7 +128,7 @@ fn take_slot(session: Arc<Session>, args: &SequenceArgs, shape: CallShape, diges
         return Err(Status::RepTooBigToCache);
     }
     if let Sequenced::Replay(reply) = session.sequence(args, digest)? {
-        return Ok(Begun::Replay(reply));
+        return Ok(SequenceStart::Replay(reply));
     }
     let highest = session.highest_slot();
     let reply = SequenceOk {
@@ -129,5 +139,5 @@ fn take_slot(session: Arc<Session>, args: &SequenceArgs, shape: CallShape, diges
         target_highest_slot: highest,
         status_flags: 0,
     };
-    Ok(Begun::New(reply, SlotGuard { session, slot: args.slot, cache: args.cache_this, finished: false }))
+    Ok(SequenceStart::New(reply, SlotGuard { session, slot: args.slot, cache: args.cache_this, finished: false }))
 }

@@ -45,12 +45,20 @@ impl Stream {
     }
 
     /// Starts the TLS handshake.
-    pub(super) fn encrypt(&mut self, config: Arc<ServerConfig>) -> io::Result<()> {
-        let stays = !config.enable_secret_extraction;
+    pub(super) fn start_tls(&mut self, config: Arc<ServerConfig>) -> io::Result<()> {
+        let is_user_space = !config.enable_secret_extraction;
         let session = UnbufferedServerConnection::new(config).map_err(io::Error::other)?;
-        let (arrived, leaving) = (BytesMut::new(), Vec::new());
-        self.tls =
-            Some(Box::new(Tls { session, arrived, leaving, sent: 0, end: 0, records: 0, is_over: false, stays }));
+        let (input, output) = (BytesMut::new(), Vec::new());
+        self.tls = Some(Box::new(Tls {
+            session,
+            input,
+            output,
+            sent: 0,
+            end: 0,
+            records: 0,
+            peer_closed: false,
+            is_user_space,
+        }));
         Ok(())
     }
 
@@ -60,13 +68,13 @@ impl Stream {
     /// # Errors
     ///
     /// The kernel refused the keys, which are lost by then.
-    pub(super) fn hand_over(&mut self) -> io::Result<bool> {
-        let Some(tls) = self.tls.as_mut().filter(|tls| tls.may_leave()) else { return Ok(false) };
+    pub(super) fn offload_tls(&mut self) -> io::Result<bool> {
+        let Some(tls) = self.tls.as_mut().filter(|tls| tls.can_offload()) else { return Ok(false) };
         // This fails, for example, if the peer has already closed the connection.
-        tls.stays = kernel_tls::prepare(&self.tcp).is_err();
-        let Some(tls) = self.tls.take_if(|tls| !tls.stays) else { return Ok(false) };
+        tls.is_user_space = kernel_tls::prepare(&self.tcp).is_err();
+        let Some(tls) = self.tls.take_if(|tls| !tls.is_user_space) else { return Ok(false) };
         let (secrets, _) = tls.session.dangerous_into_kernel_connection().map_err(io::Error::other)?;
-        self.kernel = Some(Kernel::begin(&self.tcp, &secrets)?);
+        self.kernel = Some(Kernel::install(&self.tcp, &secrets)?);
         Ok(true)
     }
 
@@ -75,7 +83,7 @@ impl Stream {
     }
 
     /// Whether no TLS handshake is in progress.
-    pub(super) fn is_agreed(&self) -> bool {
+    pub(super) fn is_established(&self) -> bool {
         self.tls.as_ref().is_none_or(|tls| !tls.session.is_handshaking())
     }
 
@@ -85,7 +93,7 @@ impl Stream {
     }
 
     /// Whether the keys have reached their record limit.
-    pub(super) fn is_worn(&self) -> bool {
+    pub(super) fn is_exhausted(&self) -> bool {
         let records = self.kernel.as_ref().map(Kernel::records).or(self.tls.as_ref().map(|tls| tls.records));
         records.is_some_and(|records| records > RECORDS_MAX)
     }
@@ -105,16 +113,16 @@ impl Stream {
             return kernel.try_read_buf(&self.tcp, into);
         }
         let Some(tls) = &mut self.tls else { return self.tcp.try_read_buf(into) };
-        tls.arrived.reserve(READ_BYTES);
-        if self.tcp.try_read_buf(&mut tls.arrived)? == 0 {
+        tls.input.reserve(READ_BYTES);
+        if self.tcp.try_read_buf(&mut tls.input)? == 0 {
             return Ok(0);
         }
-        let opened = tls.open(into);
+        let decrypted = tls.decrypt(into);
         // Flush even after an error, so that a rejected client gets the alert.
         let flushed = tls.flush(&self.tcp);
-        match (opened?, flushed) {
+        match (decrypted?, flushed) {
             (_, Err(error)) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
-            (0, _) if !tls.is_over => Err(io::ErrorKind::Interrupted.into()),
+            (0, _) if !tls.peer_closed => Err(io::ErrorKind::Interrupted.into()),
             (count, _) => Ok(count),
         }
     }
@@ -128,10 +136,10 @@ impl Stream {
             return self.tcp.try_io(Interest::WRITABLE, || forebay_pages::send(self.tcp.as_fd(), slices, more_follows));
         };
         tls.flush(&self.tcp)?;
-        let taken = tls.seal(slices)?;
+        let consumed = tls.encrypt(slices)?;
         match tls.flush(&self.tcp) {
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
-            _ => Ok(taken),
+            _ => Ok(consumed),
         }
     }
 
@@ -141,21 +149,21 @@ impl Stream {
             return Err(io::Error::other("cannot splice file pages into a user-space TLS connection"));
         }
         let count = self.tcp.try_io(Interest::WRITABLE, || piped.send(self.tcp.as_fd()))?;
-        self.kernel.as_mut().map_or(Ok(count), |kernel| kernel.moved(&self.tcp, count))
+        self.kernel.as_mut().map_or(Ok(count), |kernel| kernel.record_transfer(&self.tcp, count))
     }
 
     /// The number of encrypted bytes that wait to be sent.
-    pub(super) fn behind(&self) -> usize {
+    pub(super) fn unsent_bytes(&self) -> usize {
         self.tls.as_ref().map_or(0, |tls| tls.end - tls.sent)
     }
 
     /// Whether a handshake or a TLS record is incomplete.
-    pub(super) fn is_half_read(&self) -> bool {
-        self.tls.as_ref().is_some_and(|tls| tls.session.is_handshaking() || !tls.arrived.is_empty())
+    pub(super) fn has_partial_record(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.session.is_handshaking() || !tls.input.is_empty())
     }
 
     /// Sends as much of the encrypted output as the socket accepts.
-    pub(super) fn catch_up(&mut self) -> io::Result<()> {
+    pub(super) fn flush(&mut self) -> io::Result<()> {
         match &mut self.tls {
             Some(tls) => tls.flush(&self.tcp).or_else(|error| match error.kind() {
                 io::ErrorKind::WouldBlock => Ok(()),
@@ -166,9 +174,9 @@ impl Stream {
     }
 
     /// Frees the buffers of an idle connection.
-    pub(super) fn rest(&mut self) {
-        if let Some(tls) = self.tls.as_mut().filter(|tls| tls.sent == tls.end && tls.arrived.is_empty()) {
-            (tls.arrived, tls.leaving, tls.sent, tls.end) = (BytesMut::new(), Vec::new(), 0, 0);
+    pub(super) fn free_buffers(&mut self) {
+        if let Some(tls) = self.tls.as_mut().filter(|tls| tls.sent == tls.end && tls.input.is_empty()) {
+            (tls.input, tls.output, tls.sent, tls.end) = (BytesMut::new(), Vec::new(), 0, 0);
         }
     }
 }
@@ -176,17 +184,17 @@ impl Stream {
 struct Tls {
     session: UnbufferedServerConnection,
     /// Received records, of which the last may be incomplete.
-    arrived: BytesMut,
+    input: BytesMut,
     /// Outgoing records. The bytes from `sent` to `end` are unsent.
-    leaving: Vec<u8>,
+    output: Vec<u8>,
     sent: usize,
     end: usize,
     /// The number of records sent and received.
     records: u64,
     /// The client has sent `close_notify`.
-    is_over: bool,
+    peer_closed: bool,
     /// The connection does not switch to kernel TLS.
-    stays: bool,
+    is_user_space: bool,
 }
 
 impl std::fmt::Debug for Tls {
@@ -197,121 +205,123 @@ impl std::fmt::Debug for Tls {
 
 impl Tls {
     /// Whether the kernel can take over now. Buffered input prevents it, since it cannot be put back into the socket.
-    fn may_leave(&self) -> bool {
-        let is_between = !self.session.is_handshaking() && self.arrived.is_empty() && self.sent == self.end;
+    fn can_offload(&self) -> bool {
+        let is_idle = !self.session.is_handshaking() && self.input.is_empty() && self.sent == self.end;
         let suite = self.session.negotiated_cipher_suite();
-        !self.stays && !self.is_over && is_between && suite.is_some_and(kernel_tls::takes)
+        !self.is_user_space && !self.peer_closed && is_idle && suite.is_some_and(kernel_tls::supports)
     }
 
     /// Decrypts complete records and advances the handshake. Returns the number of plaintext bytes.
-    fn open(&mut self, into: &mut BytesMut) -> io::Result<usize> {
+    fn decrypt(&mut self, into: &mut BytesMut) -> io::Result<usize> {
         let before = into.len();
         loop {
-            let UnbufferedStatus { mut discard, state } = self.session.process_tls_records(&mut self.arrived);
-            let mut goes_on = true;
+            let UnbufferedStatus { mut discard, state } = self.session.process_tls_records(&mut self.input);
+            let mut proceed = true;
             match state {
                 Ok(ConnectionState::ReadTraffic(mut traffic)) => {
                     while let Some(record) = traffic.next_record() {
-                        let record = record.map_err(refused)?;
+                        let record = record.map_err(invalid_data)?;
                         self.records += 1;
                         into.extend_from_slice(record.payload);
                         discard += record.discard;
                     }
                 }
                 Ok(ConnectionState::EncodeTlsData(mut data)) => {
-                    let room = self.end + HANDSHAKE_BYTES;
-                    if self.leaving.len() < room {
-                        self.leaving.resize(room, 0);
+                    let capacity = self.end + HANDSHAKE_BYTES;
+                    if self.output.len() < capacity {
+                        self.output.resize(capacity, 0);
                     }
-                    self.end += match data.encode(&mut self.leaving[self.end..]) {
+                    self.end += match data.encode(&mut self.output[self.end..]) {
                         Ok(count) => count,
                         Err(EncodeError::InsufficientSize(needed)) => {
-                            self.leaving.resize(self.end + needed.required_size, 0);
-                            data.encode(&mut self.leaving[self.end..]).map_err(io::Error::other)?
+                            self.output.resize(self.end + needed.required_size, 0);
+                            data.encode(&mut self.output[self.end..]).map_err(io::Error::other)?
                         }
                         Err(error) => return Err(io::Error::other(error)),
                     };
                 }
                 // The caller flushes the output.
                 Ok(ConnectionState::TransmitTlsData(data)) => data.done(),
-                Ok(ConnectionState::PeerClosed | ConnectionState::Closed) => (self.is_over, goes_on) = (true, false),
-                Ok(_) => goes_on = false,
+                Ok(ConnectionState::PeerClosed | ConnectionState::Closed) => {
+                    (self.peer_closed, proceed) = (true, false)
+                }
+                Ok(_) => proceed = false,
                 Err(error) => {
-                    self.arrived.advance(discard);
-                    self.say_why();
-                    return Err(refused(error));
+                    self.input.advance(discard);
+                    self.queue_alert();
+                    return Err(invalid_data(error));
                 }
             }
-            self.arrived.advance(discard);
-            if !goes_on {
+            self.input.advance(discard);
+            if !proceed {
                 return Ok(into.len() - before);
             }
         }
     }
 
     /// Queues the alert that tells the peer what went wrong.
-    fn say_why(&mut self) {
+    fn queue_alert(&mut self) {
         let status = self.session.process_tls_records(&mut []);
         if let Ok(ConnectionState::EncodeTlsData(mut data)) = status.state {
-            self.leaving.resize(self.end + HANDSHAKE_BYTES, 0);
-            self.end += data.encode(&mut self.leaving[self.end..]).unwrap_or(0);
+            self.output.resize(self.end + HANDSHAKE_BYTES, 0);
+            self.end += data.encode(&mut self.output[self.end..]).unwrap_or(0);
         }
     }
 
     /// Encrypts up to [`SEND_BYTES`]. Returns the number of bytes consumed.
-    fn seal(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+    fn encrypt(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         let bytes = slices.iter().map(|slice| slice.len()).sum::<usize>().min(SEND_BYTES);
-        let room = self.end + bytes + (bytes / RECORD_BYTES + SLICES) * RECORD_OVERHEAD;
-        if self.leaving.len() < room {
-            self.leaving.resize(room, 0);
+        let capacity = self.end + bytes + (bytes / RECORD_BYTES + SLICES) * RECORD_OVERHEAD;
+        if self.output.len() < capacity {
+            self.output.resize(capacity, 0);
         }
-        let status = self.session.process_tls_records(&mut self.arrived);
+        let status = self.session.process_tls_records(&mut self.input);
         let Ok(ConnectionState::WriteTraffic(mut traffic)) = status.state else {
             return Err(io::ErrorKind::BrokenPipe.into());
         };
-        let (leaving, end, records) = (&mut self.leaving, &mut self.end, &mut self.records);
-        let mut seal = |plain: &[u8]| {
-            *end += traffic.encrypt(plain, &mut leaving[*end..]).map_err(io::Error::other)?;
+        let (output, end, records) = (&mut self.output, &mut self.end, &mut self.records);
+        let mut encrypt = |plain: &[u8]| {
+            *end += traffic.encrypt(plain, &mut output[*end..]).map_err(io::Error::other)?;
             *records += plain.len().div_ceil(RECORD_BYTES) as u64;
             io::Result::Ok(())
         };
         // Small slices share a record, since a record costs both ends more than the copy.
-        let (mut taken, mut together) = (0, Vec::with_capacity(RECORD_BYTES.min(bytes)));
+        let (mut consumed, mut batch) = (0, Vec::with_capacity(RECORD_BYTES.min(bytes)));
         for slice in slices.iter().take(SLICES) {
-            let mut part = &slice[..slice.len().min(SEND_BYTES - taken)];
-            taken += part.len();
+            let mut part = &slice[..slice.len().min(SEND_BYTES - consumed)];
+            consumed += part.len();
             while !part.is_empty() {
-                let is_whole = together.is_empty() && part.len() >= RECORD_BYTES;
-                let room =
-                    if is_whole { part.len() / RECORD_BYTES * RECORD_BYTES } else { RECORD_BYTES - together.len() };
-                let (first, rest) = part.split_at(part.len().min(room));
+                let is_whole = batch.is_empty() && part.len() >= RECORD_BYTES;
+                let capacity =
+                    if is_whole { part.len() / RECORD_BYTES * RECORD_BYTES } else { RECORD_BYTES - batch.len() };
+                let (first, rest) = part.split_at(part.len().min(capacity));
                 part = rest;
                 if is_whole {
-                    seal(first)?;
+                    encrypt(first)?;
                     continue;
                 }
-                together.extend_from_slice(first);
-                if together.len() == RECORD_BYTES {
-                    seal(&together)?;
-                    together.clear();
+                batch.extend_from_slice(first);
+                if batch.len() == RECORD_BYTES {
+                    encrypt(&batch)?;
+                    batch.clear();
                 }
             }
         }
-        if !together.is_empty() {
-            seal(&together)?;
+        if !batch.is_empty() {
+            encrypt(&batch)?;
         }
-        Ok(taken)
+        Ok(consumed)
     }
 
     fn flush(&mut self, tcp: &TcpStream) -> io::Result<()> {
         while self.sent < self.end {
-            self.sent += tcp.try_write(&self.leaving[self.sent..self.end])?;
+            self.sent += tcp.try_write(&self.output[self.sent..self.end])?;
         }
         (self.sent, self.end) = (0, 0);
         Ok(())
     }
 }
 
-fn refused(error: rustls::Error) -> io::Error {
+fn invalid_data(error: rustls::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }

@@ -3,7 +3,7 @@
 //! Invariants: file access and work on large messages run on blocking threads, never on a connection's task. An unknown
 //! context is not an error, since the client creates a new one by itself.
 
-mod elsewhere;
+mod peer_contexts;
 mod table;
 mod window;
 
@@ -24,12 +24,12 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::sync::Semaphore;
 
 use self::{
-    elsewhere::{Exported, Others},
+    peer_contexts::{ExportedContext, PeerContexts},
     table::Table,
     window::Window,
 };
 pub use self::{table::Handle, window::WINDOW};
-use crate::users::Who;
+use crate::users::UserKey;
 
 /// The service name of the keys (RFC 5661 §2.2.1.1.1.1).
 const SERVICE: &str = "nfs";
@@ -38,11 +38,11 @@ const CONTEXTS_MAX: usize = 32 << 10;
 /// Maximum number of contexts per address, which many clients may share.
 const CONTEXTS_PER_ADDRESS_MAX: usize = 8 << 10;
 /// Maximum number of contexts being established concurrently.
-const MAKING_MAX: usize = 32;
+const ESTABLISHING_MAX: usize = 32;
 /// Maximum lifetime of a context, whatever its ticket says.
-const LASTS_MAX: Duration = Duration::from_secs(7 * 86_400);
+const LIFETIME_MAX: Duration = Duration::from_secs(7 * 86_400);
 /// Messages from this size on are processed on a blocking thread. The library takes 10 ms per megabyte.
-const LARGE: usize = 16 << 10;
+const OFFLOAD_BYTES: usize = 16 << 10;
 
 /// A GSS context and its user.
 #[derive(Debug)]
@@ -53,28 +53,28 @@ pub struct Peer {
     /// For example `ann@FARM.EXAMPLE`.
     pub principal: Opaque<OPAQUE_LIMIT>,
     /// The local user that the principal maps to.
-    pub local: Option<Who>,
+    pub local: Option<UserKey>,
     window: Mutex<Window>,
-    ends: Instant,
+    expires: Instant,
 }
 
 impl Peer {
-    fn new(exported: Bytes, principal: String, local: Option<String>, lasts: Duration) -> Result<Self, GssError> {
+    fn new(exported: Bytes, principal: String, local: Option<String>, lifetime: Duration) -> Result<Self, GssError> {
         let context = Context::import(&exported)?;
         // The limit exceeds the length of any real principal.
         let principal = Opaque::new(principal).unwrap_or_default();
-        let local = local.map(|name| Who::Name(name.into()));
-        let ends = Instant::now() + lasts.min(LASTS_MAX);
-        Ok(Self { context, exported, principal, local, window: Mutex::default(), ends })
+        let local = local.map(|name| UserKey::Name(name.into()));
+        let expires = Instant::now() + lifetime.min(LIFETIME_MAX);
+        Ok(Self { context, exported, principal, local, window: Mutex::default(), expires })
     }
 
     /// Records a sequence number in the replay window. Returns whether it is new.
-    pub fn is_new(&self, sequence: u32) -> bool {
-        self.window.lock().take(sequence)
+    pub fn accept_sequence(&self, sequence: u32) -> bool {
+        self.window.lock().accept(sequence)
     }
 
     /// Verifies the MIC of a short message.
-    pub fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
+    pub fn verify(&self, message: &[u8], signature: &[u8]) -> bool {
         self.context.verify(message, signature).is_ok()
     }
 
@@ -97,16 +97,18 @@ impl Peer {
         message: Bytes,
         work: impl FnOnce(&Context, &[u8]) -> Result<T, GssError> + Send + 'static,
     ) -> Result<T, GssError> {
-        if message.len() < LARGE {
+        if message.len() < OFFLOAD_BYTES {
             return work(&self.context, &message);
         }
         let exported = self.exported.clone();
-        off(move || work(&Context::import(&exported)?, &message)).await
+        run_blocking(move || work(&Context::import(&exported)?, &message)).await
     }
 }
 
 /// Runs slow work on a blocking thread.
-async fn off<T: Send + 'static>(work: impl FnOnce() -> Result<T, GssError> + Send + 'static) -> Result<T, GssError> {
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, GssError> + Send + 'static,
+) -> Result<T, GssError> {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|_| Err(GssError::Missing("the GSS task failed".into())))
 }
 
@@ -115,9 +117,9 @@ async fn off<T: Send + 'static>(work: impl FnOnce() -> Result<T, GssError> + Sen
 pub struct Kerberos {
     acceptor: Arc<Acceptor>,
     peers: RwLock<Table<Peer>>,
-    making: Semaphore,
+    establishing: Semaphore,
     epoch: u32,
-    others: OnceLock<Others>,
+    peer_contexts: OnceLock<PeerContexts>,
     count: Gauge,
 }
 
@@ -131,16 +133,16 @@ impl Kerberos {
         Ok(Self {
             acceptor: Arc::new(Acceptor::new(keytab, SERVICE)?),
             peers: RwLock::new(Table::new(CONTEXTS_MAX, CONTEXTS_PER_ADDRESS_MAX)),
-            making: Semaphore::new(MAKING_MAX),
+            establishing: Semaphore::new(ESTABLISHING_MAX),
             epoch,
-            others: OnceLock::new(),
+            peer_contexts: OnceLock::new(),
             count: gauge!("forebay_kerberos_contexts"),
         })
     }
 
     /// Lets clients use a context at any node, whichever node created it.
     pub fn share(self: &Arc<Self>, node: &ThisNode) {
-        let _ = self.others.set(Others::begin(node, self));
+        let _ = self.peer_contexts.set(PeerContexts::start(node, self));
     }
 
     /// Creates a context from a client's initial token. Returns its handle, the context and the reply token.
@@ -149,11 +151,11 @@ impl Kerberos {
     ///
     /// The token is not a valid ticket for any of the keys.
     pub async fn accept(&self, address: IpAddr, token: Bytes) -> Result<(Handle, Arc<Peer>, Bytes), GssError> {
-        let _making = self.making.acquire().await;
+        let _permit = self.establishing.acquire().await;
         let acceptor = self.acceptor.clone();
-        let accepted = off(move || {
-            let Accepted { context, token, principal, local, lasts } = acceptor.accept(&token)?;
-            Ok((Peer::new(context.export()?, principal, local, lasts)?, token))
+        let accepted = run_blocking(move || {
+            let Accepted { context, token, principal, local, lasts: lifetime } = acceptor.accept(&token)?;
+            Ok((Peer::new(context.export()?, principal, local, lifetime)?, token))
         });
         let (peer, token) = accepted.await?;
         let mut handle = Handle::default();
@@ -167,30 +169,30 @@ impl Kerberos {
     /// Finds a context by its handle, at this node or at the one that created it.
     pub async fn find(&self, handle: &[u8], address: IpAddr) -> Option<Arc<Peer>> {
         let handle: Handle = handle.try_into().ok()?;
-        if let Some(peer) = self.known(&handle) {
+        if let Some(peer) = self.find_local(&handle) {
             return Some(peer);
         }
-        let exported = self.others.get()?.ask(handle).await?;
-        let Exported { context, principal, local, seconds } = exported;
-        let lasts = Duration::from_secs(seconds);
-        let peer = off(move || Peer::new(context.into(), principal, local, lasts)).await;
+        let exported = self.peer_contexts.get()?.fetch(handle).await?;
+        let ExportedContext { context, principal, local, seconds } = exported;
+        let lifetime = Duration::from_secs(seconds);
+        let peer = run_blocking(move || Peer::new(context.into(), principal, local, lifetime)).await;
         let peer = peer.inspect_err(|error| tracing::warn!(%error, "cannot import a peer's GSS context"));
         Some(self.add(handle, address, peer.ok()?))
     }
 
-    fn known(&self, handle: &Handle) -> Option<Arc<Peer>> {
+    fn find_local(&self, handle: &Handle) -> Option<Arc<Peer>> {
         self.peers.read().find(handle, Instant::now()).cloned()
     }
 
     fn add(&self, handle: Handle, address: IpAddr, peer: Peer) -> Arc<Peer> {
         let mut peers = self.peers.write();
-        let peer = peers.add(handle, (address, peer.ends), Arc::new(peer), Instant::now());
+        let peer = peers.add(handle, (address, peer.expires), Arc::new(peer), Instant::now());
         self.count.set(peers.len() as f64);
         peer
     }
 
     /// Removes a context that the client has destroyed.
-    pub fn forget(&self, handle: &[u8]) {
+    pub fn remove(&self, handle: &[u8]) {
         let Ok(handle) = handle.try_into() else { return };
         let mut peers = self.peers.write();
         peers.remove(&handle);

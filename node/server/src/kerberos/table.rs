@@ -17,12 +17,12 @@ use ahash::HashMap;
 pub type Handle = [u8; 16];
 
 /// At a limit, one in this many entries is evicted, which amortizes the search for the oldest.
-const SHARE_THAT_GOES: usize = 16;
+const EVICT_ONE_IN: usize = 16;
 
 #[derive(Debug)]
 struct Entry<T> {
     address: IpAddr,
-    ends: Instant,
+    expires: Instant,
     /// The value of the table's use counter at the last use.
     used: AtomicU64,
     value: Arc<T>,
@@ -31,19 +31,19 @@ struct Entry<T> {
 #[derive(Debug)]
 pub struct Table<T> {
     entries: HashMap<Handle, Entry<T>>,
-    at: HashMap<IpAddr, usize>,
+    per_address: HashMap<IpAddr, usize>,
     uses: AtomicU64,
     /// The total limit and the limit per address.
     limits: (usize, usize),
 }
 
 impl<T> Table<T> {
-    pub fn new(all: usize, at_one_address: usize) -> Self {
+    pub fn new(total_max: usize, address_max: usize) -> Self {
         Self {
             entries: HashMap::default(),
-            at: HashMap::default(),
+            per_address: HashMap::default(),
             uses: AtomicU64::new(1),
-            limits: (all, at_one_address),
+            limits: (total_max, address_max),
         }
     }
 
@@ -52,49 +52,55 @@ impl<T> Table<T> {
     }
 
     pub fn find(&self, handle: &Handle, now: Instant) -> Option<&Arc<T>> {
-        let entry = self.entries.get(handle).filter(|entry| entry.ends > now)?;
+        let entry = self.entries.get(handle).filter(|entry| entry.expires > now)?;
         entry.used.store(self.uses.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
         Some(&entry.value)
     }
 
     /// Inserts an entry unless the handle has an unexpired one. Returns the entry that is in the table.
-    pub fn add(&mut self, handle: Handle, (address, ends): (IpAddr, Instant), value: Arc<T>, now: Instant) -> Arc<T> {
-        if let Some(known) = self.find(&handle, now) {
-            return known.clone();
+    pub fn add(
+        &mut self,
+        handle: Handle,
+        (address, expires): (IpAddr, Instant),
+        value: Arc<T>,
+        now: Instant,
+    ) -> Arc<T> {
+        if let Some(existing) = self.find(&handle, now) {
+            return existing.clone();
         }
         self.remove(&handle);
-        let (all, at_one_address) = self.limits;
-        if self.at.get(&address).is_some_and(|there| *there >= at_one_address) {
-            self.make_room(at_one_address / SHARE_THAT_GOES, |entry| entry.address == address, now);
+        let (total_max, address_max) = self.limits;
+        if self.per_address.get(&address).is_some_and(|count| *count >= address_max) {
+            self.evict(address_max / EVICT_ONE_IN, |entry| entry.address == address, now);
         }
-        if self.entries.len() >= all {
-            self.make_room(all / SHARE_THAT_GOES, |_| true, now);
+        if self.entries.len() >= total_max {
+            self.evict(total_max / EVICT_ONE_IN, |_| true, now);
         }
         let used = AtomicU64::new(self.uses.fetch_add(1, Ordering::Relaxed));
-        *self.at.entry(address).or_default() += 1;
-        self.entries.insert(handle, Entry { address, ends, used, value: value.clone() });
+        *self.per_address.entry(address).or_default() += 1;
+        self.entries.insert(handle, Entry { address, expires, used, value: value.clone() });
         value
     }
 
     pub fn remove(&mut self, handle: &Handle) {
         let Some(entry) = self.entries.remove(handle) else { return };
-        if let Some(there) = self.at.get_mut(&entry.address) {
-            *there -= 1;
-            if *there == 0 {
-                self.at.remove(&entry.address);
+        if let Some(count) = self.per_address.get_mut(&entry.address) {
+            *count -= 1;
+            if *count == 0 {
+                self.per_address.remove(&entry.address);
             }
         }
     }
 
-    /// Evicts the expired entries among those `concerned`, then the least recently used until `count` are gone.
-    fn make_room(&mut self, count: usize, concerned: impl Fn(&Entry<T>) -> bool, now: Instant) {
-        let all = self.entries.iter().filter(|(_, entry)| concerned(entry));
-        let use_of = |entry: &Entry<T>| if entry.ends > now { entry.used.load(Ordering::Relaxed) } else { 0 };
-        let mut all: Vec<(u64, Handle)> = all.map(|(handle, entry)| (use_of(entry), *handle)).collect();
-        all.sort_unstable();
-        let over = all.iter().take_while(|(used, _)| *used == 0).count();
-        all.truncate(over.max(count).max(1));
-        all.iter().for_each(|(_, handle)| self.remove(handle));
+    /// Evicts the expired entries among those `filter`, then the least recently used until `count` are gone.
+    fn evict(&mut self, count: usize, filter: impl Fn(&Entry<T>) -> bool, now: Instant) {
+        let candidates = self.entries.iter().filter(|(_, entry)| filter(entry));
+        let last_use = |entry: &Entry<T>| if entry.expires > now { entry.used.load(Ordering::Relaxed) } else { 0 };
+        let mut candidates: Vec<(u64, Handle)> = candidates.map(|(handle, entry)| (last_use(entry), *handle)).collect();
+        candidates.sort_unstable();
+        let expired = candidates.iter().take_while(|(used, _)| *used == 0).count();
+        candidates.truncate(expired.max(count).max(1));
+        candidates.iter().for_each(|(_, handle)| self.remove(handle));
     }
 }
 
@@ -130,23 +136,23 @@ mod tests {
             add(&mut table, [10, 0, (number >> 8) as u8, number as u8].into(), number);
             assert!(table.len() <= 64);
         }
-        assert_eq!(table.at.values().sum::<usize>(), table.len());
+        assert_eq!(table.per_address.values().sum::<usize>(), table.len());
     }
 
     #[test]
     fn expired_contexts_are_not_found_and_are_evicted_first() {
         let (now, address) = (Instant::now(), "fd00::1".parse().unwrap());
         let mut table = Table::new(32, 32);
-        let ends = |number: u32| now + Duration::from_secs(if number < 10 { 1 } else { 100 });
-        (0..32).for_each(|number| drop(table.add(handle(number), (address, ends(number)), Arc::new(number), now)));
+        let expires = |number: u32| now + Duration::from_secs(if number < 10 { 1 } else { 100 });
+        (0..32).for_each(|number| drop(table.add(handle(number), (address, expires(number)), Arc::new(number), now)));
         let later = now + Duration::from_secs(2);
         assert!(table.find(&handle(3), now).is_some() && table.find(&handle(3), later).is_none());
-        table.add(handle(50), (address, ends(50)), Arc::new(50), later);
+        table.add(handle(50), (address, expires(50)), Arc::new(50), later);
         assert_eq!(table.len(), 23);
         // An existing entry is not replaced.
-        assert_eq!(*table.add(handle(50), (address, ends(50)), Arc::new(51), later), 50);
+        assert_eq!(*table.add(handle(50), (address, expires(50)), Arc::new(51), later), 50);
         table.remove(&handle(50));
         table.remove(&handle(50));
-        assert_eq!((table.len(), table.at[&address]), (22, 22));
+        assert_eq!((table.len(), table.per_address[&address]), (22, 22));
     }
 }

@@ -13,23 +13,23 @@ pub struct Window {
 
 impl Window {
     /// Records a number and returns whether it is new. A number below the window counts as seen.
-    pub fn take(&mut self, number: u32) -> bool {
+    pub fn accept(&mut self, number: u32) -> bool {
         if number > self.highest {
             if number - self.highest >= WINDOW {
                 self.seen = Default::default();
             } else {
                 for skipped in self.highest + 1..number {
-                    let (word, bit) = self.place(skipped);
+                    let (word, bit) = self.bit(skipped);
                     *word &= !bit;
                 }
             }
             self.highest = number;
-            let (word, bit) = self.place(number);
+            let (word, bit) = self.bit(number);
             *word |= bit;
             return true;
         }
         let is_recent = self.highest - number < WINDOW;
-        let (word, bit) = self.place(number);
+        let (word, bit) = self.bit(number);
         let is_new = is_recent && *word & bit == 0;
         if is_new {
             *word |= bit;
@@ -37,9 +37,9 @@ impl Window {
         is_new
     }
 
-    fn place(&mut self, number: u32) -> (&mut u64, u64) {
-        let place = number % WINDOW;
-        (&mut self.seen[place as usize / 64], 1 << (place % 64))
+    fn bit(&mut self, number: u32) -> (&mut u64, u64) {
+        let index = number % WINDOW;
+        (&mut self.seen[index as usize / 64], 1 << (index % 64))
     }
 }
 
@@ -53,12 +53,12 @@ mod tests {
     fn sequence_number_is_accepted_once_from_any_start() {
         for first in [0, 1, 5, WINDOW, u32::MAX - 1] {
             let mut window = Window::default();
-            assert!(window.take(first), "{first}");
-            assert!(!window.take(first), "{first}");
-            assert!(window.take(first + 1));
+            assert!(window.accept(first), "{first}");
+            assert!(!window.accept(first), "{first}");
+            assert!(window.accept(first + 1));
         }
         let mut window = Window::default();
-        assert!(window.take(5000) && window.take(5000 - WINDOW + 1) && !window.take(5000 - WINDOW));
+        assert!(window.accept(5000) && window.accept(5000 - WINDOW + 1) && !window.accept(5000 - WINDOW));
     }
 
     /// Compares the window with a set of all numbers seen.
@@ -71,15 +71,15 @@ mod tests {
             random ^= random << 17;
             (random % u64::from(below)) as u32
         };
-        let (mut window, mut taken, mut highest) = (Window::default(), BTreeSet::new(), 0_u32);
+        let (mut window, mut accepted, mut highest) = (Window::default(), BTreeSet::new(), 0_u32);
         for _ in 0..200_000 {
             let number = match next(8) {
                 0 => highest + next(3 * WINDOW),
                 1..=3 => highest + 1,
                 _ => highest.saturating_sub(next(2 * WINDOW)),
             };
-            let is_new = (number + WINDOW > highest) && taken.insert(number);
-            assert_eq!(window.take(number), is_new, "{number} after {highest}");
+            let is_new = (number + WINDOW > highest) && accepted.insert(number);
+            assert_eq!(window.accept(number), is_new, "{number} after {highest}");
             highest = highest.max(number);
         }
     }

@@ -3,12 +3,12 @@
 //! NLM is not supported, so clients lock locally (`nolock`). Invariants: any node answers any call. A retransmitted
 //! mutation does not fail because it was already executed, whichever node receives it.
 
-mod changing;
-mod listing;
+mod convert;
 mod mount;
+mod mutations;
 mod object;
-mod reading;
-mod words;
+mod readdir;
+mod reads;
 
 use std::{
     net::IpAddr,
@@ -19,7 +19,7 @@ use std::{
 
 use forebay_proto::{
     limits::RECORD_MAX,
-    nfs3::{self, Answer, Call, Reply},
+    nfs3::{self, Call, ProcedureResult, Reply},
     nfs4::{OpNumber, Status},
     rpc::{self, AcceptStatus, AuthFlavor, AuthStatus, CallHeader, Credential, ReplyHeader},
     xdr::{Encoded, Reader, Writer, XdrError},
@@ -27,68 +27,70 @@ use forebay_proto::{
 use forebay_telemetry::{metrics::Stopwatch, trace};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
+#[doc(hidden)]
+pub use crate::compat::nfs3::*;
 use crate::{
     connection_load::{Admission, ConnectionLoad},
-    encryption::Shown,
+    encryption::TlsIdentity,
     files::Caller,
     ops::{Context, WithoutSession, admission},
     server::Server,
-    state::replies::CallId,
+    state::drc::CallId,
 };
 
 /// How long a call is retried internally before the client gets JUKEBOX. Linux retries that after five seconds with a
 /// new XID, so an executed mutation would not be recognized. It retransmits after a minute.
-const PATIENCE: Duration = Duration::from_secs(25);
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(25);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Maximum size of a reply without its payload.
-const AROUND: usize = 512;
+const REPLY_OVERHEAD: usize = 512;
 
 /// Where a call comes from.
 #[derive(Clone, Debug)]
 pub struct Sender {
     pub address: IpAddr,
     /// See [`Caller::shown`].
-    pub shown: Option<Shown>,
+    pub shown: Option<TlsIdentity>,
     /// The connection is recent, so the call may be a retransmission from an earlier one.
     pub is_new: bool,
 }
 
 /// Whether a call is for this module.
-pub fn is_meant(header: &CallHeader) -> bool {
+pub fn is_nfs3_call(header: &CallHeader) -> bool {
     let program = (header.program, header.version);
     program == (nfs3::PROGRAM, nfs3::VERSION) || header.program == nfs3::mount::PROGRAM
 }
 
 /// Handles a call.
-pub async fn answer(server: &Arc<Server>, sender: Sender, call: rpc::Call) -> Encoded {
+pub async fn handle(server: &Arc<Server>, sender: Sender, call: rpc::Call) -> Encoded {
     let xid = call.header.xid;
-    let reply = answer_on(server, sender, None, call).await;
-    reply.unwrap_or_else(|| ReplyHeader::Accepted(AcceptStatus::SystemError).alone(xid))
+    let reply = handle_on(server, sender, None, call).await;
+    reply.unwrap_or_else(|| ReplyHeader::Accepted(AcceptStatus::SystemError).without_results(xid))
 }
 
 /// A call's connection, and the size of its record.
 type Origin<'a> = Option<(&'a ConnectionLoad, usize)>;
 
-/// Like [`answer`]. `None` means that the connection must be closed, because the call is a mutation and the node lease
+/// Like [`handle`]. `None` means that the connection must be closed, because the call is a mutation and the node lease
 /// has lapsed since the connection was accepted. The client has retried elsewhere or will retransmit.
-pub(crate) async fn answer_on(
+pub(crate) async fn handle_on(
     server: &Arc<Server>,
     sender: Sender,
     origin: Origin<'_>,
     call: rpc::Call,
 ) -> Option<Encoded> {
     let rpc::Call { header, mut arguments } = call;
-    let refuse = |status| Some(ReplyHeader::Accepted(status).alone(header.xid));
+    let refuse = |status| Some(ReplyHeader::Accepted(status).without_results(header.xid));
     if let Credential::Other(AuthFlavor(_), _) = header.credential {
-        return Some(ReplyHeader::AuthError(AuthStatus::TOO_WEAK).alone(header.xid));
+        return Some(ReplyHeader::AuthError(AuthStatus::TOO_WEAK).without_results(header.xid));
     }
     if header.program == nfs3::mount::PROGRAM && header.version != nfs3::mount::VERSION {
         return refuse(AcceptStatus::ProgramMismatch { low: nfs3::mount::VERSION, high: nfs3::mount::VERSION });
     }
-    let rest = changes_names(&header).then(|| arguments.rest());
-    let work = match read(&header, &mut arguments) {
-        Ok(Some(work)) => work,
+    let rest = is_non_idempotent(&header).then(|| arguments.rest());
+    let request = match decode(&header, &mut arguments) {
+        Ok(Some(request)) => request,
         Ok(None) => return refuse(AcceptStatus::ProcedureUnavailable),
         Err(_) => return refuse(AcceptStatus::GarbageArguments),
     };
@@ -96,33 +98,33 @@ pub(crate) async fn answer_on(
     let groups = server.groups_of(&header.credential).await;
     let (address, xid) = (sender.address, header.xid);
     let caller = Caller { address, credential: header.credential, groups, shown: sender.shown };
-    let Some(rest) = rest else { return run(context(server, &caller, origin, None), xid, work).await };
+    let Some(rest) = rest else { return run(context(server, &caller, origin, None), xid, request).await };
     let call = CallId { address, xid, digest: xxh3_64(&rest) ^ u64::from(header.procedure) };
     // Identify the client by its machine name, because another node may see another address for it.
-    let mut whole = Xxh3::new();
+    let mut hasher = Xxh3::new();
     if let Credential::Sys(sys) = &caller.credential {
-        whole.update(&sys.machine_name);
+        hasher.update(&sys.machine_name);
     }
-    whole.update(&xid.to_le_bytes());
-    let sent = WithoutSession { call: whole.digest(), may_repeat: sender.is_new };
-    server.replies.try_once(call, Box::pin(run(context(server, &caller, origin, Some(sent)), xid, work))).await
+    hasher.update(&xid.to_le_bytes());
+    let retransmit = WithoutSession { call: hasher.digest(), may_repeat: sender.is_new };
+    server.replies.try_once(call, Box::pin(run(context(server, &caller, origin, Some(retransmit)), xid, request))).await
 }
 
 /// A call of either program.
-enum Work {
-    Files(Call),
-    Mounts(nfs3::mount::Call),
+enum Request {
+    Nfs(Call),
+    Mount(nfs3::mount::Call),
 }
 
-fn read(header: &CallHeader, arguments: &mut Reader) -> Result<Option<Work>, XdrError> {
+fn decode(header: &CallHeader, arguments: &mut Reader) -> Result<Option<Request>, XdrError> {
     if header.program == nfs3::mount::PROGRAM {
-        return nfs3::mount::Call::decode(header.procedure, arguments).transpose().map(|call| call.map(Work::Mounts));
+        return nfs3::mount::Call::decode(header.procedure, arguments).transpose().map(|call| call.map(Request::Mount));
     }
-    Call::decode(header.procedure, arguments).transpose().map(|call| call.map(Work::Files))
+    Call::decode(header.procedure, arguments).transpose().map(|call| call.map(Request::Nfs))
 }
 
 /// Whether a call is non-idempotent: a second execution would fail, or undo what others did in between.
-fn changes_names(header: &CallHeader) -> bool {
+fn is_non_idempotent(header: &CallHeader) -> bool {
     // SETATTR; CREATE, MKDIR, SYMLINK, MKNOD, REMOVE, RMDIR, RENAME, LINK.
     header.program == nfs3::PROGRAM && matches!(header.procedure, 2 | 8..=15)
 }
@@ -131,11 +133,11 @@ fn context<'a>(
     server: &'a Arc<Server>,
     caller: &'a Caller,
     origin: Origin<'a>,
-    sent: Option<WithoutSession>,
+    retransmit: Option<WithoutSession>,
 ) -> Context<'a> {
     let mut cx = Context::new(server, caller, 1);
-    cx.without_session = sent;
-    cx.room = RECORD_MAX as usize - AROUND;
+    cx.without_session = retransmit;
+    cx.room = RECORD_MAX as usize - REPLY_OVERHEAD;
     if let Some((load, bytes)) = origin {
         cx.term = load.term.get().copied().unwrap_or(cx.term);
         cx.admission = Some(Admission::new(load, bytes));
@@ -143,18 +145,18 @@ fn context<'a>(
     cx
 }
 
-async fn run(mut cx: Context<'_>, xid: u32, work: Work) -> Option<Encoded> {
+async fn run(mut cx: Context<'_>, xid: u32, request: Request) -> Option<Encoded> {
     let mut writer = Writer::new();
     ReplyHeader::Accepted(AcceptStatus::Success).encode(xid, &mut writer);
-    match work {
-        Work::Mounts(call) => Box::pin(mount::run(&mut cx, call)).await.encode(&mut writer),
-        Work::Files(call) => {
+    match request {
+        Request::Mount(call) => Box::pin(mount::run(&mut cx, call)).await.encode(&mut writer),
+        Request::Nfs(call) => {
             let (mut watch, operation) = (Stopwatch::started(cx.began), operation(&call));
-            let (reply, status) = patiently(&mut cx, &call).await?;
-            let took = watch.lap();
+            let (reply, status) = run_with_retries(&mut cx, &call).await?;
+            let elapsed = watch.lap();
             if let Some(operation) = operation {
-                cx.server.metrics.operation(operation as u32, status, took, || cx.asker());
-                trace::ended(took, status != Status::Ok, || (operation.name().to_owned(), Vec::new()));
+                cx.server.metrics.operation(operation as u32, status, elapsed, || cx.origin());
+                trace::record_span(elapsed, status != Status::Ok, || (operation.name().to_owned(), Vec::new()));
             }
             reply.encode(&mut writer);
         }
@@ -182,8 +184,8 @@ fn operation(call: &Call) -> Option<OpNumber> {
     })
 }
 
-/// Runs [`procedure`], and retries it after DELAY for up to [`PATIENCE`]. `None` means close the connection.
-async fn patiently(cx: &mut Context<'_>, call: &Call) -> Option<(Reply, Status)> {
+/// Runs [`procedure`], and retries it after DELAY for up to [`RETRY_TIMEOUT`]. `None` means close the connection.
+async fn run_with_retries(cx: &mut Context<'_>, call: &Call) -> Option<(Reply, Status)> {
     let began = cx.began;
     let is_mutation = matches!(
         operation(call),
@@ -211,10 +213,10 @@ async fn patiently(cx: &mut Context<'_>, call: &Call) -> Option<(Reply, Status)>
             return None;
         }
         let is_refused = cx.admission.as_ref().is_some_and(|admission| admission.is_refused);
-        if status != Status::Delay || is_refused || began.elapsed() > PATIENCE {
+        if status != Status::Delay || is_refused || began.elapsed() > RETRY_TIMEOUT {
             return Some((reply, status));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
         cx.began = Instant::now();
     }
 }
@@ -222,7 +224,7 @@ async fn patiently(cx: &mut Context<'_>, call: &Call) -> Option<(Reply, Status)>
 /// Runs a procedure, and returns its reply and status.
 async fn procedure(cx: &mut Context<'_>, call: &Call) -> (Reply, Status) {
     /// Wraps a procedure's results as a reply with its status. Both versions number the statuses alike.
-    macro_rules! told {
+    macro_rules! with_status {
         ($name:ident, $results:expr) => {{
             let results = $results;
             let status = Status::from(results.status().number());
@@ -232,26 +234,26 @@ async fn procedure(cx: &mut Context<'_>, call: &Call) -> (Reply, Status) {
     // This future is moved for every call, so the large futures of the less frequent procedures are boxed.
     match call {
         Call::Null(()) => (Reply::Null(()), Status::Ok),
-        Call::GetAttr(file) => told!(GetAttr, reading::getattr(cx, file).await),
-        Call::SetAttr(args) => told!(SetAttr, Box::pin(changing::set_attr(cx, args)).await),
-        Call::Lookup(args) => told!(Lookup, reading::lookup(cx, args).await),
-        Call::Access(args) => told!(Access, reading::access(cx, args).await),
-        Call::ReadLink(link) => told!(ReadLink, Box::pin(reading::read_link(cx, link)).await),
-        Call::Read(args) => told!(Read, reading::read(cx, args).await),
-        Call::Write(args) => told!(Write, Box::pin(changing::write(cx, args)).await),
-        Call::Create(args) => told!(Create, Box::pin(changing::create(cx, args)).await),
-        Call::Mkdir(args) => told!(Mkdir, Box::pin(changing::mkdir(cx, args)).await),
-        Call::Symlink(args) => told!(Symlink, Box::pin(changing::symlink(cx, args)).await),
-        Call::Mknod(args) => told!(Mknod, Box::pin(changing::mknod(cx, args)).await),
-        Call::Remove(args) => told!(Remove, Box::pin(changing::remove(cx, args, false)).await),
-        Call::Rmdir(args) => told!(Rmdir, Box::pin(changing::remove(cx, args, true)).await),
-        Call::Rename(args) => told!(Rename, Box::pin(changing::rename(cx, args)).await),
-        Call::Link(args) => told!(Link, Box::pin(changing::link(cx, args)).await),
-        Call::ReadDir(args) => told!(ReadDir, Box::pin(listing::read_dir(cx, args)).await),
-        Call::ReadDirPlus(args) => told!(ReadDirPlus, Box::pin(listing::read_dir_plus(cx, args)).await),
-        Call::FsStat(root) => told!(FsStat, Box::pin(reading::fs_stat(cx, root)).await),
-        Call::FsInfo(root) => told!(FsInfo, Box::pin(reading::fs_info(cx, root)).await),
-        Call::PathConf(file) => told!(PathConf, Box::pin(reading::path_conf(cx, file)).await),
-        Call::Commit(args) => told!(Commit, Box::pin(changing::commit(cx, args)).await),
+        Call::GetAttr(file) => with_status!(GetAttr, reads::getattr(cx, file).await),
+        Call::SetAttr(args) => with_status!(SetAttr, Box::pin(mutations::set_attr(cx, args)).await),
+        Call::Lookup(args) => with_status!(Lookup, reads::lookup(cx, args).await),
+        Call::Access(args) => with_status!(Access, reads::access(cx, args).await),
+        Call::ReadLink(link) => with_status!(ReadLink, Box::pin(reads::read_link(cx, link)).await),
+        Call::Read(args) => with_status!(Read, reads::read(cx, args).await),
+        Call::Write(args) => with_status!(Write, Box::pin(mutations::write(cx, args)).await),
+        Call::Create(args) => with_status!(Create, Box::pin(mutations::create(cx, args)).await),
+        Call::Mkdir(args) => with_status!(Mkdir, Box::pin(mutations::mkdir(cx, args)).await),
+        Call::Symlink(args) => with_status!(Symlink, Box::pin(mutations::symlink(cx, args)).await),
+        Call::Mknod(args) => with_status!(Mknod, Box::pin(mutations::mknod(cx, args)).await),
+        Call::Remove(args) => with_status!(Remove, Box::pin(mutations::remove(cx, args, false)).await),
+        Call::Rmdir(args) => with_status!(Rmdir, Box::pin(mutations::remove(cx, args, true)).await),
+        Call::Rename(args) => with_status!(Rename, Box::pin(mutations::rename(cx, args)).await),
+        Call::Link(args) => with_status!(Link, Box::pin(mutations::link(cx, args)).await),
+        Call::ReadDir(args) => with_status!(ReadDir, Box::pin(readdir::read_dir(cx, args)).await),
+        Call::ReadDirPlus(args) => with_status!(ReadDirPlus, Box::pin(readdir::read_dir_plus(cx, args)).await),
+        Call::FsStat(root) => with_status!(FsStat, Box::pin(reads::fs_stat(cx, root)).await),
+        Call::FsInfo(root) => with_status!(FsInfo, Box::pin(reads::fs_info(cx, root)).await),
+        Call::PathConf(file) => with_status!(PathConf, Box::pin(reads::path_conf(cx, file)).await),
+        Call::Commit(args) => with_status!(Commit, Box::pin(mutations::commit(cx, args)).await),
     }
 }

@@ -14,8 +14,8 @@ use forebay_proto::{
 use forebay_vfs::FileKind;
 
 use super::{
-    PATIENCE, PAUSE,
-    object::{failed, handle, may_be_used},
+    RETRY_DELAY, RETRY_TIMEOUT,
+    object::{check_export, failed, handle},
 };
 use crate::{
     files::Node,
@@ -35,26 +35,26 @@ pub async fn run(cx: &mut Context<'_>, call: Call) -> Reply {
 }
 
 async fn mount(cx: &mut Context<'_>, path: &DirPath) -> Outcome<MountOk, ()> {
-    let (client, shown) = (cx.caller.address, String::from_utf8_lossy(path).into_owned());
+    let (client, path_text) = (cx.caller.address, String::from_utf8_lossy(path).into_owned());
     let found = find_with_retries(cx, path).await;
     match &found {
         Ok(_) => {
-            tracing::info!(%client, path = %shown, "NFSv3 mount; there is no lock manager, so mount with `nolock`")
+            tracing::info!(%client, path = %path_text, "NFSv3 mount; there is no lock manager, so mount with `nolock`")
         }
-        Err(status) => tracing::warn!(%client, path = %shown, why = status.name(), "NFSv3 mount refused"),
+        Err(status) => tracing::warn!(%client, path = %path_text, why = status.name(), "NFSv3 mount refused"),
     }
     let root = found.map_err(|status| failed(status, ()))?;
     let flavors = List::new(vec![AuthFlavor::SYS.0, AuthFlavor::NONE.0]).ok_or(failed(Status::ServerFault, ()))?;
     Ok(MountOk { root, flavors })
 }
 
-/// Retries [`find`] on DELAY, for which MOUNT has no status. After [`PATIENCE`] the result is an I/O error.
+/// Retries [`find`] on DELAY, for which MOUNT has no status. After [`RETRY_TIMEOUT`] the result is an I/O error.
 async fn find_with_retries(cx: &mut Context<'_>, path: &[u8]) -> Result<FileHandle, Status> {
     let began = cx.began;
     loop {
         match find(cx, path).await {
-            Err(Status::Delay) if began.elapsed() > PATIENCE => return Err(Status::Io),
-            Err(Status::Delay) => tokio::time::sleep(PAUSE).await,
+            Err(Status::Delay) if began.elapsed() > RETRY_TIMEOUT => return Err(Status::Io),
+            Err(Status::Delay) => tokio::time::sleep(RETRY_DELAY).await,
             found => return found,
         }
         cx.began = Instant::now();
@@ -68,9 +68,9 @@ const LINKS_MAX: usize = 40;
 async fn find(cx: &mut Context<'_>, path: &[u8]) -> Result<FileHandle, Status> {
     let root = cx.server.namespace.root(cx.caller).await?;
     cx.set_current(root.clone());
-    let (mut left, mut links) = (Vec::new(), 0);
-    put_before(&mut left, path);
-    while let Some(name) = left.pop() {
+    let (mut remaining, mut links) = (Vec::new(), 0);
+    push_components(&mut remaining, path);
+    while let Some(name) = remaining.pop() {
         let directory = cx.current()?.clone();
         match &name[..] {
             b".." => {
@@ -91,31 +91,31 @@ async fn find(cx: &mut Context<'_>, path: &[u8]) -> Result<FileHandle, Status> {
                 return Err(Status::Inval);
             }
             cx.set_current(if target.starts_with(b"/") { root.clone() } else { directory });
-            put_before(&mut left, &target);
+            push_components(&mut remaining, &target);
         }
     }
     let node = cx.current()?;
-    may_be_used(node)?;
+    check_export(node)?;
     match node {
         Node::File(file) if file.kind() != FileKind::Directory => Err(Status::NotDir),
         node => handle(cx, node).await,
     }
 }
 
-/// Pushes the components of a path onto the stack `left`, so that the first is popped next.
-fn put_before(left: &mut Vec<Vec<u8>>, path: &[u8]) {
+/// Pushes the components of a path onto the stack `remaining`, so that the first is popped next.
+fn push_components(remaining: &mut Vec<Vec<u8>>, path: &[u8]) {
     let parts = path.split(|byte| *byte == b'/').filter(|part| !part.is_empty() && *part != b".");
-    left.extend(parts.rev().map(<[u8]>::to_vec));
+    remaining.extend(parts.rev().map(<[u8]>::to_vec));
 }
 
 /// Lists the exports that this client may mount, each with its allowed networks.
 fn exports(cx: &Context<'_>) -> Vec<ExportNode> {
     let tree = cx.server.namespace.tree();
-    let mine = tree.exports().iter().filter(|export| export.options.serves_nfs3() && export.is_for(cx.caller));
+    let allowed = tree.exports().iter().filter(|export| export.options.serves_nfs3() && export.allows(cx.caller));
     let node = |name: &String, groups: Vec<String>| {
         let groups = groups.into_iter().filter_map(Opaque::new).collect();
         Some(ExportNode { path: Opaque::new(name.clone())?, groups: Chain(groups) })
     };
     let networks = |export: &crate::files::Export| export.options.clients.iter().map(ToString::to_string).collect();
-    mine.filter_map(|export| node(&export.name, networks(export))).collect()
+    allowed.filter_map(|export| node(&export.name, networks(export))).collect()
 }

@@ -6,28 +6,28 @@ use forebay_proto::{
     xdr::Opaque,
 };
 
-use super::words;
+use super::convert;
 use crate::{
     files::{Node, attributes},
-    ops::{Context, admission, ahead},
+    ops::{Context, admission, write_delegation},
 };
 
 /// The object of a handle, which becomes the current one.
-pub async fn enter(cx: &mut Context<'_>, handle: &FileHandle) -> Result<Node, Status> {
-    enter_as(cx, handle, false).await
+pub async fn resolve(cx: &mut Context<'_>, handle: &FileHandle) -> Result<Node, Status> {
+    resolve_as(cx, handle, false).await
 }
 
-/// As [`enter`]. `is_mutation`: the call waits through an outage of the source.
-pub async fn enter_as(cx: &mut Context<'_>, handle: &FileHandle, is_mutation: bool) -> Result<Node, Status> {
+/// As [`resolve`]. `is_mutation`: the call waits through an outage of the source.
+pub async fn resolve_as(cx: &mut Context<'_>, handle: &FileHandle, is_mutation: bool) -> Result<Node, Status> {
     let node = cx.server.namespace.resolve(handle.as_bytes(), cx.caller).await?;
-    may_be_used(&node)?;
+    check_export(&node)?;
     cx.set_current(node.clone());
     admission::admit(cx, is_mutation).await?;
     Ok(node)
 }
 
 /// Fails with ACCES for an export that is not served over NFSv3.
-pub fn may_be_used(node: &Node) -> Result<(), Status> {
+pub fn check_export(node: &Node) -> Result<(), Status> {
     match node {
         Node::File(node) if !node.export.options.serves_nfs3() => Err(Status::Access),
         _ => Ok(()),
@@ -44,27 +44,27 @@ pub async fn handle(cx: &Context<'_>, node: &Node) -> Result<FileHandle, Status>
 /// Returns attributes that are as fresh as the export's policy requires.
 pub async fn attributes_of(cx: &Context<'_>, node: &Node) -> Result<Fattr, Status> {
     let (namespace, lease) = (&cx.server.namespace, cx.server.lease_seconds());
-    let told = match node {
-        Node::Pseudo(directory) => attributes::of_pseudo(namespace, directory, &words::FATTR, lease)?,
+    let attrs = match node {
+        Node::Pseudo(directory) => attributes::of_pseudo(namespace, directory, &convert::FATTR, lease)?,
         Node::File(file) => {
-            let told = ahead::attributes(cx, file).await?;
-            attributes::of_file(namespace, file, (&told, None), &words::FATTR, lease)?
+            let source = write_delegation::attributes(cx, file).await?;
+            attributes::of_file(namespace, file, (&source, None), &convert::FATTR, lease)?
         }
     };
-    Ok(words::fattr(&told))
+    Ok(convert::fattr(&attrs))
 }
 
 /// Returns optional post-operation attributes, if that needs no waiting.
-pub fn known_of(cx: &Context<'_>, node: &Node) -> Option<Fattr> {
+pub fn cached_attributes(cx: &Context<'_>, node: &Node) -> Option<Fattr> {
     let (namespace, lease) = (&cx.server.namespace, cx.server.lease_seconds());
-    let told = match node {
-        Node::Pseudo(directory) => attributes::of_pseudo(namespace, directory, &words::FATTR, lease),
+    let attrs = match node {
+        Node::Pseudo(directory) => attributes::of_pseudo(namespace, directory, &convert::FATTR, lease),
         Node::File(file) => {
-            let told = ahead::attributes_known(cx, file)?.ok()?;
-            attributes::of_file(namespace, file, (&told, None), &words::FATTR, lease)
+            let source = write_delegation::attributes_cached(cx, file)?.ok()?;
+            attributes::of_file(namespace, file, (&source, None), &convert::FATTR, lease)
         }
     };
-    told.ok().as_ref().map(words::fattr)
+    attrs.ok().as_ref().map(convert::fattr)
 }
 
 /// Returns the WCC data after a mutation. It has no pre-operation attributes, because atomicity cannot be guaranteed.
@@ -73,6 +73,6 @@ pub async fn wcc(cx: &Context<'_>, node: &Node) -> WccData {
 }
 
 /// Builds a failed result.
-pub fn failed<F>(status: Status, told: F) -> Failed<F> {
-    Failed { status: words::status(status), told }
+pub fn failed<F>(status: Status, body: F) -> Failed<F> {
+    Failed { status: convert::status(status), told: body }
 }

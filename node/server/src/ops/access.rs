@@ -6,52 +6,52 @@ use forebay_proto::nfs4::{
 };
 use forebay_vfs::{AccessMask, FileKind};
 
-use super::{Context, Now, ahead};
-use crate::files::{FileNode, Node};
+use super::{Context, FastResult, write_delegation};
+use crate::files::{ExportObject, Node};
 
-const EVERY: u32 = access::READ | access::LOOKUP | access::MODIFY | access::EXTEND | access::DELETE | access::EXECUTE;
+const BASE: u32 = access::READ | access::LOOKUP | access::MODIFY | access::EXTEND | access::DELETE | access::EXECUTE;
 const XATTR: u32 = access::XATTR_READ | access::XATTR_WRITE | access::XATTR_LIST;
 
-pub(crate) fn now(cx: &mut Context<'_>, args: &AccessArgs) -> Now<AccessOk> {
-    let before = cx.looked.take();
-    let (Ok(known), Ok(Node::File(node))) = (known(cx, args), cx.current()) else { return None };
-    let looked = match before.map(Ok).or_else(|| ahead::look_now(cx, node, &cx.credentials(node)))? {
-        Ok(looked) => looked,
+pub(crate) fn run_now(cx: &mut Context<'_>, args: &AccessArgs) -> FastResult<AccessOk> {
+    let cached = cx.cached_access.take();
+    let (Ok(requested), Ok(Node::File(node))) = (requested_bits(cx, args), cx.current()) else { return None };
+    let rights = match cached.map(Ok).or_else(|| write_delegation::access_now(cx, node, &cx.credentials(node)))? {
+        Ok(rights) => rights,
         Err(error) => return Some(Err(error.into())),
     };
-    let told = tell(known, node, looked.may);
-    cx.looked = Some(looked);
-    Some(Ok(told))
+    let reply = build_reply(requested, node, rights.may);
+    cx.cached_access = Some(rights);
+    Some(Ok(reply))
 }
 
 pub async fn run(cx: &Context<'_>, args: &AccessArgs) -> Result<AccessOk, Status> {
-    let known = known(cx, args)?;
+    let requested = requested_bits(cx, args)?;
     match cx.current()? {
-        Node::Pseudo(_) => Ok(AccessOk { supported: known, access: (access::READ | access::LOOKUP) & args.access }),
-        Node::File(node) => Ok(tell(known, node, node.access_in_call(cx.caller, cx.began).await?)),
+        Node::Pseudo(_) => Ok(AccessOk { supported: requested, access: (access::READ | access::LOOKUP) & args.access }),
+        Node::File(node) => Ok(build_reply(requested, node, node.access_in_call(cx.caller, cx.began).await?)),
     }
 }
 
 /// Returns those of the requested bits that the client's minor version has.
-fn known(cx: &Context<'_>, args: &AccessArgs) -> Result<u32, Status> {
-    if args.access & !(EVERY | XATTR) != 0 {
+fn requested_bits(cx: &Context<'_>, args: &AccessArgs) -> Result<u32, Status> {
+    if args.access & !(BASE | XATTR) != 0 {
         return Err(Status::Inval);
     }
-    Ok(args.access & if cx.minor_version >= 2 { EVERY | XATTR } else { EVERY })
+    Ok(args.access & if cx.minor_version >= 2 { BASE | XATTR } else { BASE })
 }
 
-fn tell(known: u32, node: &FileNode, may: AccessMask) -> AccessOk {
+fn build_reply(requested: u32, node: &ExportObject, rights: AccessMask) -> AccessOk {
     let directory = node.kind() == FileKind::Directory;
     // DELETE asks about an entry's removal, EXECUTE and LOOKUP exclude each other: RFC 8881 §18.1.3.
-    let supported = known & !if directory { access::EXECUTE } else { access::LOOKUP | access::DELETE };
+    let supported = requested & !if directory { access::EXECUTE } else { access::LOOKUP | access::DELETE };
     let mut granted = 0;
-    if may.read {
+    if rights.read {
         granted |= access::READ | access::XATTR_READ | access::XATTR_LIST;
     }
-    if may.execute {
+    if rights.execute {
         granted |= access::LOOKUP | access::EXECUTE;
     }
-    if may.write && node.export.writable().is_ok() {
+    if rights.write && node.export.writable().is_ok() {
         granted |= access::MODIFY | access::EXTEND | access::DELETE | access::XATTR_WRITE;
     }
     AccessOk { supported, access: granted & supported }

@@ -47,8 +47,8 @@ pub(crate) async fn begin_mutation<'a>(cx: &Context<'a>) -> Result<Option<InFlig
     if let (Some(client), Some(admission)) = (nfs3_client, &cx.admission) {
         let settled = admission.earlier_mutations_settled(&export);
         let settle = || async {
-            let here = server.mutations.settled(&export.name, Selection::OfClient(client), server.mutations.horizon());
-            timeout(WAIT_MAX, here).await.map_err(|_| Status::Delay)?;
+            let local = server.mutations.settled(&export.name, Selection::OfClient(client), server.mutations.horizon());
+            timeout(WAIT_MAX, local).await.map_err(|_| Status::Delay)?;
             match server.fencing.get() {
                 Some(fencing) => fencing.client_settled(&export.name, client).await,
                 None => Ok(()),

@@ -2,7 +2,7 @@
 
 use forebay_proto::nfs4::{Status, open, ops::allocate::AllocateArgs};
 
-use super::{Context, authorize, changes, regular};
+use super::{Context, authorize, break_delegation, regular};
 
 pub async fn run(cx: &Context<'_>, args: &AllocateArgs, punch: bool) -> Result<(), Status> {
     let node = regular(cx.file()?)?;
@@ -15,6 +15,6 @@ pub async fn run(cx: &Context<'_>, args: &AllocateArgs, punch: bool) -> Result<(
     if args.length == 0 {
         return Ok(());
     }
-    let _change = changes::change_without_open(cx, node, &args.stateid).await?;
+    let _guard = break_delegation::begin_without_open(cx, node, &args.stateid).await?;
     node.allocate(cx.caller, args.offset, args.length, punch).await
 }

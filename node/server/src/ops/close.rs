@@ -2,9 +2,9 @@
 
 use forebay_proto::nfs4::{Stateid, Status, ops::close::CloseArgs};
 
-use super::{Context, Now};
+use super::{Context, FastResult};
 
-pub(crate) fn now(cx: &mut Context<'_>, args: &CloseArgs) -> Now<Stateid> {
+pub(crate) fn run_now(cx: &mut Context<'_>, args: &CloseArgs) -> FastResult<Stateid> {
     let (stateid, node, client) = (cx.real_stateid(&args.stateid).ok()?, cx.file().ok()?, cx.client().ok()?);
     let key = node.key();
     if client.taken_over {
@@ -19,15 +19,15 @@ pub(crate) fn now(cx: &mut Context<'_>, args: &CloseArgs) -> Now<Stateid> {
                 return None;
             }
         }
-        if files.keeps(key) {
+        if files.has_pin(key) {
             return None;
         }
         files.close(key, client.id, &stateid)
     };
-    Some(closed.map(|_| gone(cx)))
+    Some(closed.map(|_| invalidate_stateid(cx)))
 }
 
-fn gone(cx: &mut Context<'_>) -> Stateid {
+fn invalidate_stateid(cx: &mut Context<'_>) -> Stateid {
     cx.set_stateid(Stateid::INVALID);
     Stateid::INVALID
 }
@@ -36,7 +36,7 @@ pub async fn run(cx: &mut Context<'_>, args: &CloseArgs) -> Result<Stateid, Stat
     let stateid = cx.real_stateid(&args.stateid)?;
     let key = cx.file()?.key();
     let client = cx.client()?.id;
-    cx.take_in(cx.file()?, &stateid)?;
+    cx.adopt_stateid(cx.file()?, &stateid)?;
     if let Some(shared) = cx.server.shared_locks() {
         let (owner, deny, lockers) = cx.server.files.of(key).of_open(key, client, &stateid)?;
         for locker in lockers {
@@ -50,11 +50,11 @@ pub async fn run(cx: &mut Context<'_>, args: &CloseArgs) -> Result<Stateid, Stat
             shared.release_all(key, client).await?;
         }
     }
-    let kept = cx.server.files.of(key).close(key, client, &stateid)?;
-    if kept.is_some() {
+    let pin = cx.server.files.of(key).close(key, client, &stateid)?;
+    if pin.is_some() {
         // The last close of an unlinked file frees its blocks, which may block.
-        let freed = tokio::task::spawn_blocking(move || drop(kept)).await;
+        let freed = tokio::task::spawn_blocking(move || drop(pin)).await;
         freed.map_err(|_| Status::ServerFault)?;
     }
-    Ok(gone(cx))
+    Ok(invalidate_stateid(cx))
 }

@@ -3,7 +3,7 @@
 use forebay_proto::nfs4::{Status, Verifier, ops::commit::CommitArgs};
 
 use super::{Context, regular};
-use crate::files::FileNode;
+use crate::files::ExportObject;
 
 pub async fn run(cx: &Context<'_>, args: &CommitArgs) -> Result<Verifier, Status> {
     let node = regular(cx.file()?)?.clone();
@@ -11,11 +11,11 @@ pub async fn run(cx: &Context<'_>, args: &CommitArgs) -> Result<Verifier, Status
     node.export.writable()?;
     let verifier = local_verifier(cx, &node);
     match node.commit(cx.caller).await {
-        Ok(sources) => Ok(mixed(verifier, sources)),
+        Ok(source) => Ok(combine_verifiers(verifier, source)),
         Err(error) => {
             // A failed write-back is reported only once, so all clients must resend their unstable data.
             if node.volume().is_local() {
-                cx.server.lost_writes();
+                cx.server.bump_write_verifier();
             }
             Err(error)
         }
@@ -26,11 +26,11 @@ pub async fn run(cx: &Context<'_>, args: &CommitArgs) -> Result<Verifier, Status
 ///
 /// A cached export writes through, so only its source can lose data. Without a part of its own, a node can also commit
 /// what a client wrote through another node.
-pub(super) fn local_verifier(cx: &Context<'_>, node: &FileNode) -> Verifier {
+pub(super) fn local_verifier(cx: &Context<'_>, node: &ExportObject) -> Verifier {
     if node.volume().is_local() { cx.server.write_verifier() } else { Verifier::default() }
 }
 
 /// Combines this node's verifier with the source's. The result changes when either does.
-pub(super) fn mixed(ours: Verifier, source: u64) -> Verifier {
-    (u64::from_be_bytes(ours) ^ source).to_be_bytes()
+pub(super) fn combine_verifiers(local: Verifier, source: u64) -> Verifier {
+    (u64::from_be_bytes(local) ^ source).to_be_bytes()
 }

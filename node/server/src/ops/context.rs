@@ -14,9 +14,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::directory_of;
 use crate::{
     connection_load::Admission,
-    files::{Caller, FileNode, Node, Squash},
+    files::{Caller, ExportObject, Node, Squash},
     server::Server,
-    slowest::Asker,
+    slowest::Origin,
     state::{
         callbacks::Callbacks,
         clients::{ClientPrincipal, ClientShared},
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Maximum size of a result without its payload.
-pub(crate) const AROUND: usize = 64;
+pub(crate) const RESULT_OVERHEAD: usize = 64;
 
 /// Identifies an NFSv3 call, which the client may have sent to another node before.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,7 @@ pub struct WithoutSession {
 
 /// READ data that is carried outside the result, to avoid a copy.
 #[derive(Debug)]
-pub(crate) enum Apart {
+pub(crate) enum OutOfLine {
     Pieces(Vec<Bytes>),
     Piped(Piped),
 }
@@ -70,9 +70,9 @@ pub struct Context<'a> {
     /// This operation's result ends a reply that is neither cached nor wrapped, so its data may be piped.
     pub(crate) may_pipe: bool,
     /// The out-of-line data of the latest result.
-    pub(crate) apart: Option<Apart>,
+    pub(crate) out_of_line: Option<OutOfLine>,
     /// The current object's rights and attributes, reused while only ACCESS, GETATTR and GETFH follow.
-    pub(crate) looked: Option<Box<AccessAndAttributes>>,
+    pub(crate) cached_access: Option<Box<AccessAndAttributes>>,
     /// The term of the node's lease in which the call arrived.
     pub(crate) term: u64,
     /// `None` for a call that did not come from a connection.
@@ -101,8 +101,8 @@ impl<'a> Context<'a> {
             without_session: None,
             is_too_weak: false,
             may_pipe: false,
-            apart: None,
-            looked: None,
+            out_of_line: None,
+            cached_access: None,
             term: server.mutations.lease.term(),
             admission: None,
             mutation: None,
@@ -117,7 +117,7 @@ impl<'a> Context<'a> {
     }
 
     /// The current filehandle, if it is an object of an export.
-    pub fn file(&self) -> Result<&FileNode, Status> {
+    pub fn file(&self) -> Result<&ExportObject, Status> {
         match self.current()? {
             Node::File(node) => Ok(node),
             Node::Pseudo(_) => Err(Status::IsDir),
@@ -130,7 +130,7 @@ impl<'a> Context<'a> {
     }
 
     /// The current filehandle, if it is a directory that may be changed.
-    pub fn directory_to_change(&self) -> Result<&FileNode, Status> {
+    pub fn directory_to_change(&self) -> Result<&ExportObject, Status> {
         match self.directory()? {
             Node::File(node) => node.export.writable().map(|()| node),
             Node::Pseudo(_) => Err(Status::Rofs),
@@ -139,13 +139,13 @@ impl<'a> Context<'a> {
 
     /// Sets the current filehandle and clears the current stateid.
     pub fn set_current(&mut self, node: Node) {
-        self.is_too_weak = self.is_too_weak_for(&node);
+        self.is_too_weak = self.is_wrong_flavor(&node);
         self.current = Some(node);
         self.current_stateid = None;
     }
 
-    fn is_too_weak_for(&self, node: &Node) -> bool {
-        matches!(node, Node::File(node) if !node.export.options.security.takes(&self.caller.credential))
+    fn is_wrong_flavor(&self, node: &Node) -> bool {
+        matches!(node, Node::File(node) if !node.export.options.security.accepts(&self.caller.credential))
     }
 
     /// Clears the current filehandle and stateid.
@@ -196,14 +196,14 @@ impl<'a> Context<'a> {
     }
 
     /// Imports a stateid that an adopted client has from its former home node. Does nothing for other clients.
-    pub fn take_in(&self, node: &FileNode, stateid: &Stateid) -> Result<(), Status> {
+    pub fn adopt_stateid(&self, node: &ExportObject, stateid: &Stateid) -> Result<(), Status> {
         let client = self.client()?;
         if client.taken_over {
             let (key, shared) = (node.key(), self.server.shared_locks());
             let owners = || shared.map_or_else(Vec::new, |shared| shared.owners(key, client.id));
-            let is_new = self.server.files.of(key).take_in((key, node.fsid), client.id, stateid, owners);
+            let is_new = self.server.files.of(key).adopt_stateid((key, node.fsid), client.id, stateid, owners);
             if is_new {
-                super::kept::opened(self.server, node, self.credentials(node), false);
+                super::open_pin::on_open(self.server, node, self.credentials(node), false);
             }
         }
         Ok(())
@@ -233,23 +233,23 @@ impl<'a> Context<'a> {
     }
 
     /// The caller and the export, for the list of slow operations.
-    pub fn asker(&self) -> Asker {
+    pub fn origin(&self) -> Origin {
         let host = match &self.caller.credential {
             rpc::Credential::Sys(sys) => String::from_utf8_lossy(&sys.machine_name).into_owned(),
             rpc::Credential::Vouched(vouched) => String::from_utf8_lossy(&vouched.principal).into_owned(),
             _ => String::new(),
         };
         let export = self.file().map(|node| node.export.name.clone()).unwrap_or_default();
-        Asker { address: self.caller.address.to_canonical(), host, export }
+        Origin { address: self.caller.address.to_canonical(), host, export }
     }
 
     /// The credentials with which operations on `node` run.
-    pub fn credentials(&self, node: &FileNode) -> Credentials {
+    pub fn credentials(&self, node: &ExportObject) -> Credentials {
         node.export.credentials(self.caller)
     }
 
     /// The uid alone, which costs no allocation.
-    pub fn uid(&self, node: &FileNode) -> u32 {
+    pub fn uid(&self, node: &ExportObject) -> u32 {
         let options = &node.export.options;
         match self.caller.credential.user() {
             Some((uid, ..)) if options.squash == Squash::None => uid,
@@ -260,6 +260,6 @@ impl<'a> Context<'a> {
 
     /// The number of payload bytes that still fit into the reply.
     pub fn payload_room(&self) -> u32 {
-        u32::try_from(self.room.saturating_sub(AROUND)).unwrap_or(u32::MAX)
+        u32::try_from(self.room.saturating_sub(RESULT_OVERHEAD)).unwrap_or(u32::MAX)
     }
 }

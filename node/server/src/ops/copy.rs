@@ -10,8 +10,8 @@ use forebay_proto::{
 use forebay_vfs::volume::WriteDone;
 
 use super::{
-    Context, authorize, changes,
-    commit::{local_verifier, mixed},
+    Context, authorize, break_delegation,
+    commit::{combine_verifiers, local_verifier},
     regular,
 };
 use crate::files::Node;
@@ -24,7 +24,7 @@ pub async fn run(cx: &Context<'_>, args: &CopyArgs) -> CopyReply {
         Ok(written) => {
             let count = written.count;
             let local = cx.file().map(|target| local_verifier(cx, target)).unwrap_or_default();
-            let verifier = mixed(local, written.verifier);
+            let verifier = combine_verifiers(local, written.verifier);
             let committed = if written.stable { StableHow::FileSync } else { StableHow::Unstable };
             let response = WriteResponse { callback_id: List::default(), count, committed, verifier };
             let requirements = CopyRequirements { consecutive: true, synchronous: true };
@@ -62,6 +62,6 @@ async fn copy(cx: &Context<'_>, args: &CopyArgs) -> Result<WriteDone, Status> {
     if source.key() == target.key() && overlap {
         return Err(Status::Inval);
     }
-    let _change = changes::change_without_open(cx, target, &args.target_stateid).await?;
+    let _guard = break_delegation::begin_without_open(cx, target, &args.target_stateid).await?;
     source.copy_to(cx.caller, args.source_offset, target, args.target_offset, count.min(COPY_MAX)).await
 }

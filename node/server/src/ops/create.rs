@@ -7,35 +7,35 @@ use forebay_proto::nfs4::{
 use forebay_vfs::{NewObject, SetTime};
 
 use super::{
-    Context, changes,
-    duplicate::{Unrepeatable, change_before},
-    durable,
+    Context, break_delegation,
+    failover_replay::{NonIdempotentCall, replayed_change_info},
+    sync_mutated,
 };
 use crate::files::{Node, attributes, names};
 
 pub async fn run(cx: &mut Context<'_>, args: &CreateArgs) -> Result<CreateOk, Status> {
-    let name = names::judge(&args.name)?;
+    let name = names::validate(&args.name)?;
     let directory = cx.directory_to_change()?.clone();
     let object = new_object(&args.kind)?;
-    let wanted = Attributes::from_fattr(&args.attributes)?;
-    let mut set = attributes::to_set(&wanted, 0)?;
+    let requested = Attributes::from_fattr(&args.attributes)?;
+    let mut set = attributes::to_set(&requested, 0)?;
     set.mode.get_or_insert(if matches!(object, NewObject::Directory) { 0o755 } else { 0o644 });
-    let mut call = Unrepeatable::new(cx, OpNumber::Create, &[(&directory, name)]);
-    let _change = changes::change(cx, &directory).await?;
+    let mut call = NonIdempotentCall::new(cx, OpNumber::Create, &[(&directory, name)]);
+    let _guard = break_delegation::begin(cx, &directory).await?;
     if set.accessed.is_none() {
         set.accessed = call.begin_creation().map(SetTime::To);
     }
-    let made = match directory.make(cx.caller, name, &object, &set).await {
+    let created = match directory.make(cx.caller, name, &object, &set).await {
         Err(Status::Exist) if call.has_created(cx, &directory, name).await => {
-            Ok((directory.lookup(cx.caller, name).await?, change_before(cx, &directory).await?))
+            Ok((directory.lookup(cx.caller, name).await?, replayed_change_info(cx, &directory).await?))
         }
-        made => made,
+        created => created,
     };
-    let (file, change) = call.finish_creation(cx, made)?;
-    durable(cx, [&directory]).await?;
+    let (file, change) = call.finish_creation(cx, created)?;
+    sync_mutated(cx, [&directory]).await?;
     let node = cx.server.namespace.node(&directory.export, file).await?;
     cx.set_current(Node::File(node));
-    Ok(CreateOk { change, attributes_set: attributes::set_mask(&wanted) })
+    Ok(CreateOk { change, attributes_set: attributes::set_mask(&requested) })
 }
 
 fn new_object(kind: &CreateType) -> Result<NewObject, Status> {

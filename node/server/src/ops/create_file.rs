@@ -3,28 +3,28 @@
 use forebay_proto::nfs4::{OpNumber, Stateid, Status, open as share, ops::open::CreateHow};
 use forebay_vfs::SetAttributes;
 
-use super::{Context, authorize, changes, duplicate::Unrepeatable, durable, open};
-use crate::files::{FileNode, names};
+use super::{Context, authorize, break_delegation, failover_replay::NonIdempotentCall, open, sync_mutated};
+use crate::files::{ExportObject, names};
 
-pub async fn run(cx: &Context<'_>, name: &[u8], how: &CreateHow) -> Result<FileNode, Status> {
-    let name = names::judge(name)?;
+pub async fn run(cx: &Context<'_>, name: &[u8], how: &CreateHow) -> Result<ExportObject, Status> {
+    let name = names::validate(name)?;
     let directory = cx.directory_to_change()?;
-    let mut call = Unrepeatable::new(cx, OpNumber::Open, &[(directory, name)]);
+    let mut call = NonIdempotentCall::new(cx, OpNumber::Open, &[(directory, name)]);
     // An exclusive creation is recognised by its verifier, and an unchecked one is idempotent.
     let mark = matches!(how, CreateHow::Guarded(_)).then(|| call.begin_creation()).flatten();
     let found = match open::create(cx, name, how, mark).await {
         Err(Status::Exist) if mark.is_some() && call.has_created(cx, directory, name).await => {
             open::by_name(cx, name, true).await
         }
-        made => made,
+        created => created,
     };
     let found = call.finish_creation(cx, found)?;
     if let Some(directory) = &found.changed {
-        durable(cx, [directory]).await?;
+        sync_mutated(cx, [directory]).await?;
     }
     if found.truncate {
         authorize(cx, &found.node, &Stateid::ANONYMOUS, share::ACCESS_WRITE).await?;
-        let _change = changes::change(cx, &found.node).await?;
+        let _guard = break_delegation::begin(cx, &found.node).await?;
         let truncate = SetAttributes { size: Some(0), ..SetAttributes::default() };
         found.node.set_attributes(cx.caller, &truncate, false).await?;
     }

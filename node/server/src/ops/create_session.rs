@@ -21,39 +21,40 @@ use crate::state::{
 const REPLACED_WAIT: Duration = Duration::from_secs(8);
 
 pub async fn run(cx: &Context<'_>, args: &CreateSessionArgs) -> Result<CreateSessionOk, Status> {
-    let known = create_session::PERSIST | create_session::CONN_BACK_CHAN | create_session::CONN_RDMA;
+    let known_flags = create_session::PERSIST | create_session::CONN_BACK_CHAN | create_session::CONN_RDMA;
     let server = cx.server;
-    let (judged, client) = {
+    let (request, client) = {
         let clients = server.clients.lock();
-        let judged = clients.judge_session(args, cx.principal(), server.home())?;
-        (judged, clients.shared(args.clientid).cloned().ok_or(Status::StaleClientid)?)
+        let request = clients.check_session(args, cx.principal(), server.home())?;
+        (request, clients.shared(args.clientid).cloned().ok_or(Status::StaleClientid)?)
     };
-    let record = match judged {
+    let record = match request {
         SessionRequest::Replay(reply) => return Ok(reply),
         SessionRequest::New(record) => record,
     };
-    if args.flags & !known != 0 {
+    if args.flags & !known_flags != 0 {
         return Err(Status::Inval);
     }
     let (fore, back) = negotiate(args, server.channel_limits())?;
-    if record.is_none() && !server.is_on_record(args.clientid).await? {
+    if record.is_none() && !server.is_recorded(args.clientid).await? {
         server.supersede(args.clientid);
         return Err(Status::StaleClientid);
     }
-    if let Some((mut record, known)) = record {
+    if let Some((mut record, previous)) = record {
         // Keep the reclaim deadline: all nodes wait for this client until it sends RECLAIM_COMPLETE.
-        let earlier = |known: &&ClientRecord| known.verifier == record.verifier && known.principal == record.principal;
+        let is_same_client = |old: &&ClientRecord| old.verifier == record.verifier && old.principal == record.principal;
         record.reclaim_until_ms = server.plane.read(|state| {
-            state.clients.of_owner(&record.owner.0).filter(earlier).and_then(|known| known.reclaim_until_ms)
+            state.clients.of_owner(&record.owner.0).filter(is_same_client).and_then(|old| old.reclaim_until_ms)
         });
         // Persist the record before the reply, so that the client may reclaim after a crash.
-        let recorded = server.plane.propose(Command::RecordClientAfter { record, known }).await.map_err(|error| {
-            tracing::error!(%error, "cannot record the client in the metadata store; the client will retry");
-            Status::Delay
-        })?;
+        let recorded =
+            server.plane.propose(Command::RecordClientAfter { record, known: previous }).await.map_err(|error| {
+                tracing::error!(%error, "cannot record the client in the metadata store; the client will retry");
+                Status::Delay
+            })?;
         match recorded {
-            Reply::Refused(why) => {
-                tracing::error!(why, "metadata store rejected the client record; session refused");
+            Reply::Refused(reason) => {
+                tracing::error!(reason, "metadata store rejected the client record; session refused");
                 return Err(Status::NoSpc);
             }
             // Another incarnation of the same client was faster.
@@ -62,7 +63,7 @@ pub async fn run(cx: &Context<'_>, args: &CreateSessionArgs) -> Result<CreateSes
         }
     }
     let reply = CreateSessionOk {
-        session: server.fresh_session(args.clientid),
+        session: server.new_session_id(args.clientid),
         sequence: args.sequence,
         flags: args.flags & create_session::CONN_BACK_CHAN,
         fore: fore.clone(),
@@ -74,11 +75,11 @@ pub async fn run(cx: &Context<'_>, args: &CreateSessionArgs) -> Result<CreateSes
         let added = clients.add_session(&reply, args.clientid, server.now());
         if let Ok(added) = &added {
             let client = added.client.clone();
-            let wants_calls = reply.flags & create_session::CONN_BACK_CHAN != 0;
-            let session = Session::new(reply.session, client, fore, args.callback_program, wants_calls);
+            let wants_callbacks = reply.flags & create_session::CONN_BACK_CHAN != 0;
+            let session = Session::new(reply.session, client, fore, args.callback_program, wants_callbacks);
             // If no offered flavour is supported, callbacks use the default credential.
-            session.call_as(&args.callback_security);
-            if let Some(callbacks) = cx.callbacks.filter(|_| wants_calls) {
+            session.set_callback_security(&args.callback_security);
+            if let Some(callbacks) = cx.callbacks.filter(|_| wants_callbacks) {
                 session.back.bind(callbacks, cx.minor_version);
             }
             server.sessions.insert(Arc::new(session));
@@ -89,8 +90,8 @@ pub async fn run(cx: &Context<'_>, args: &CreateSessionArgs) -> Result<CreateSes
         Ok(added) => added.replaced,
         Err(status) => {
             // If the client was removed while it was being recorded, nothing else would remove the record.
-            let is_elsewhere = server.is_still_here(&client).await == Err(Status::Delay);
-            return Err(if is_elsewhere { Status::Delay } else { status });
+            let has_migrated = server.ensure_client_present(&client).await == Err(Status::Delay);
+            return Err(if has_migrated { Status::Delay } else { status });
         }
     };
     if let Some(replaced) = replaced {

@@ -11,8 +11,8 @@ use forebay_proto::{
 
 use super::Context;
 use crate::{
-    encryption::named,
-    state::clients::{Ahead, ExchangeRequest},
+    encryption::qualify_owner,
+    state::clients::{DelegationCapabilities, ExchangeRequest},
 };
 
 pub async fn run(cx: &Context<'_>, args: &ExchangeIdArgs) -> Result<ExchangeIdOk, Status> {
@@ -26,33 +26,43 @@ pub async fn run(cx: &Context<'_>, args: &ExchangeIdArgs) -> Result<ExchangeIdOk
         StateProtectArgs::MachineCredential(_) | StateProtectArgs::Ssv(_) => return Err(Status::Inval),
     }
     let server = cx.server;
-    let shown = cx.caller.shown.as_ref();
-    let owner = &LimitedOpaque::new(named(&args.owner.owner, shown)).ok_or(Status::Inval)?;
+    let tls = cx.caller.shown.as_ref();
+    let owner = &LimitedOpaque::new(qualify_owner(&args.owner.owner, tls)).ok_or(Status::Inval)?;
     let verifier = args.owner.verifier;
     // Read in this order, because a client is recorded before it is confirmed.
-    let here = server.clients.lock().confirmed(owner);
-    let on_record = server.on_record(owner).await?;
-    let known = on_record.as_ref().map(|record| record.clientid);
-    if let Some(here) = here.filter(|here| Some(here.0) != known) {
+    let local = server.clients.lock().confirmed(owner);
+    let recorded = server.client_record(owner).await?;
+    let recorded_id = recorded.as_ref().map(|record| record.clientid);
+    if let Some(local) = local.filter(|local| Some(local.0) != recorded_id) {
         // The client has since re-registered at another node.
-        server.supersede(here);
+        server.supersede(local);
     }
-    let was_here = |then: Home| then.node == server.home().node && then.epoch < server.home().epoch;
-    let homeless = |record: &&ClientRecord| {
+    let was_here = |home: Home| home.node == server.home().node && home.epoch < server.home().epoch;
+    let is_orphaned = |record: &&ClientRecord| {
         !was_here(record.home) && server.plane.read(|state| state.is_vacant(record.home)) && record.verifier == verifier
     };
-    if let Some(record) = on_record.as_ref().filter(homeless) {
+    if let Some(record) = recorded.as_ref().filter(is_orphaned) {
         // The client may reclaim at whichever node it reaches.
         server.open_reclaim(record.home).await?;
     }
     let had_state = |record: &ClientRecord| {
-        record.verifier == verifier && (was_here(record.home) || record.reclaim_until_ms.is_some() || homeless(&record))
+        record.verifier == verifier
+            && (was_here(record.home) || record.reclaim_until_ms.is_some() || is_orphaned(&record))
     };
-    let may_reclaim = server.in_grace() && on_record.as_ref().is_some_and(had_state);
+    let may_reclaim = server.in_grace() && recorded.as_ref().is_some_and(had_state);
     let principal = cx.principal();
     let (software, flags) = (&software(&args.implementation), args.flags);
-    let ahead = may_keep(&args.implementation);
-    let request = ExchangeRequest { owner, verifier, principal, flags, may_reclaim, known, software, ahead };
+    let capabilities = delegation_capabilities(&args.implementation);
+    let request = ExchangeRequest {
+        owner,
+        verifier,
+        principal,
+        flags,
+        may_reclaim,
+        known: recorded_id,
+        software,
+        ahead: capabilities,
+    };
     let has_state = |client| server.files.has_state(client);
     let exchanged = server.clients.lock().exchange_id(request, has_state, server.lease_ms(), server.now())?;
     if let Some(removed) = exchanged.removed {
@@ -60,13 +70,13 @@ pub async fn run(cx: &Context<'_>, args: &ExchangeIdArgs) -> Result<ExchangeIdOk
     }
     let confirmed = if exchanged.confirmed { exchange_id::CONFIRMED_R } else { 0 };
     let scope = LimitedOpaque::new(server.identity.cluster.clone()).ok_or(Status::ServerFault)?;
-    let major_id = LimitedOpaque::new(named(&scope, shown)).ok_or(Status::ServerFault)?;
+    let major_id = LimitedOpaque::new(qualify_owner(&scope, tls)).ok_or(Status::ServerFault)?;
     // Linux 6.12 reads from data servers unencrypted even on a TLS mount.
-    let gives_layouts = server.devices().is_some() && shown.is_none();
+    let allows_layouts = server.devices().is_some() && tls.is_none();
     Ok(ExchangeIdOk {
         clientid: exchanged.clientid,
         sequence: exchanged.sequence,
-        flags: if gives_layouts { exchange_id::USE_PNFS_MDS } else { exchange_id::USE_NON_PNFS } | confirmed,
+        flags: if allows_layouts { exchange_id::USE_PNFS_MDS } else { exchange_id::USE_NON_PNFS } | confirmed,
         state_protect: StateProtectReply::None,
         server_owner: ServerOwner { minor_id: 0, major_id },
         server_scope: scope,
@@ -94,19 +104,19 @@ fn software(client: &[ImplementationId]) -> String {
 /// Linux before 6.7 reacts to a revoked write delegation with thousands of calls per second. Before 6.18, 6.17.9 and
 /// 6.12.59 it let any user who could write a file set its timestamps. A client that does not identify itself gets
 /// neither.
-fn may_keep(client: &[ImplementationId]) -> Ahead {
-    let [client] = client else { return Ahead::default() };
+fn delegation_capabilities(client: &[ImplementationId]) -> DelegationCapabilities {
+    let [client] = client else { return DelegationCapabilities::default() };
     let name = String::from_utf8_lossy(&client.name);
-    let Some(release) = name.strip_prefix("Linux ") else { return Ahead { data: true, times: true } };
+    let Some(release) = name.strip_prefix("Linux ") else { return DelegationCapabilities { data: true, times: true } };
     let mut parts = release.split(|c: char| !c.is_ascii_digit()).map(|part| part.parse::<u32>().unwrap_or(0));
     let mut next = || parts.next().unwrap_or(0);
     let release = (next(), next(), next());
-    let judges_times = match release {
+    let checks_times = match release {
         (6, 12, update) => update >= 59,
         (6, 17, update) => update >= 9,
         newer => newer >= (6, 18, 0),
     };
-    Ahead { data: release >= (6, 7, 0), times: judges_times }
+    DelegationCapabilities { data: release >= (6, 7, 0), times: checks_times }
 }
 
 #[cfg(test)]
@@ -118,7 +128,7 @@ mod tests {
         let of = |name: &str| {
             let (domain, name) =
                 (LimitedOpaque::new("kernel.org").unwrap(), LimitedOpaque::new(name.to_owned()).unwrap());
-            may_keep(&[ImplementationId { domain, name, date: NfsTime::default() }])
+            delegation_capabilities(&[ImplementationId { domain, name, date: NfsTime::default() }])
         };
         for (release, data, times) in [
             ("6.1.0-31-amd64 #1 SMP x86_64", false, false),
@@ -133,9 +143,9 @@ mod tests {
             ("6", false, false),
             ("", false, false),
         ] {
-            assert_eq!(of(&format!("Linux {release}")), Ahead { data, times }, "{release}");
+            assert_eq!(of(&format!("Linux {release}")), DelegationCapabilities { data, times }, "{release}");
         }
-        assert_eq!(of("macOS 15"), Ahead { data: true, times: true }, "not a Linux client");
-        assert_eq!(may_keep(&[]), Ahead::default(), "the implementation is unknown");
+        assert_eq!(of("macOS 15"), DelegationCapabilities { data: true, times: true }, "not a Linux client");
+        assert_eq!(delegation_capabilities(&[]), DelegationCapabilities::default(), "the implementation is unknown");
     }
 }

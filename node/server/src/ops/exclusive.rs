@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 const SECOND: u32 = 1_000_000_000;
 const MILLISECOND: u32 = 1_000_000;
 /// The tolerated offset of the source's clock, in seconds.
-const NEAR: u64 = 1;
+const CLOCK_SKEW_MAX: u64 = 1;
 
 /// The low digits of a new file's timestamps, derived from the verifier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,16 +23,16 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// `by` identifies the client. Linux builds verifiers from a clock and a process ID, which two machines can share.
-    pub fn new(verifier: Verifier, by: u64) -> Self {
-        let digest = xxh3_64_with_seed(&verifier, by);
+    /// `client` identifies the client. Linux builds verifiers from a clock and a process ID, which two machines can share.
+    pub fn new(verifier: Verifier, client: u64) -> Self {
+        let digest = xxh3_64_with_seed(&verifier, client);
         let [low, high] = [digest as u32, (digest >> 32) as u32];
         Self { verifier, accessed: low % SECOND, modified: high % MILLISECOND }
     }
 
     /// Returns the latest atime and mtime up to `now` that carry this mark.
     pub fn times(self, now: Time) -> (Time, Time) {
-        (ending(now, self.accessed, SECOND), ending(now, self.modified, MILLISECOND))
+        (latest_with_digits(now, self.accessed, SECOND), latest_with_digits(now, self.modified, MILLISECOND))
     }
 
     /// The fallback for a source with coarse timestamps or another clock: the verifier as whole seconds. The client
@@ -45,14 +45,14 @@ impl Mark {
     }
 
     /// Whether a file's atime and mtime carry this mark, in either form.
-    pub fn is_on(self, told @ (accessed, modified): (Time, Time)) -> bool {
-        let ends = (accessed.nanoseconds, modified.nanoseconds % MILLISECOND);
-        ends == (self.accessed, self.modified) || told == self.plain()
+    pub fn is_on(self, stored @ (accessed, modified): (Time, Time)) -> bool {
+        let digits = (accessed.nanoseconds, modified.nanoseconds % MILLISECOND);
+        digits == (self.accessed, self.modified) || stored == self.plain()
     }
 }
 
 /// Returns the latest time up to `now` whose nanoseconds modulo `step` equal `digits`.
-fn ending(now: Time, digits: u32, step: u32) -> Time {
+fn latest_with_digits(now: Time, digits: u32, step: u32) -> Time {
     let nanoseconds = now.nanoseconds - now.nanoseconds % step + digits;
     if nanoseconds <= now.nanoseconds {
         Time { nanoseconds, ..now }
@@ -64,8 +64,8 @@ fn ending(now: Time, digits: u32, step: u32) -> Time {
 }
 
 /// Whether the source stored the wanted times exactly, and they are close to its own clock, which `changed` shows.
-pub fn are_right(told: (Time, Time), changed: Time, wanted: (Time, Time)) -> bool {
-    told == wanted && changed.seconds.abs_diff(wanted.1.seconds) <= NEAR
+pub fn are_stored_exactly(stored: (Time, Time), changed: Time, requested: (Time, Time)) -> bool {
+    stored == requested && changed.seconds.abs_diff(requested.1.seconds) <= CLOCK_SKEW_MAX
 }
 
 pub fn with_times(set: SetAttributes, (accessed, modified): (Time, Time)) -> SetAttributes {
@@ -83,11 +83,11 @@ mod tests {
         let now = Time { seconds: 1_800_000_000, nanoseconds: 123_456_789 };
         let mark = Mark::new(*b"verifier", 7);
         let times = mark.times(now);
-        assert!(are_right(times, now, times) && mark.is_on(times));
-        assert!(!are_right(times, Time { seconds: now.seconds + 5, ..now }, times));
+        assert!(are_stored_exactly(times, now, times) && mark.is_on(times));
+        assert!(!are_stored_exactly(times, Time { seconds: now.seconds + 5, ..now }, times));
         let whole = |time: Time| Time { nanoseconds: 0, ..time };
         let coarse = (whole(times.0), whole(times.1));
-        assert!(!are_right(coarse, now, times) && !mark.is_on(coarse));
+        assert!(!are_stored_exactly(coarse, now, times) && !mark.is_on(coarse));
         assert!(mark.is_on(mark.plain()));
     }
 
@@ -100,14 +100,14 @@ mod tests {
             let random = |what: u64| xxh3_64(&[number, what].map(u64::to_be_bytes).concat());
             let now =
                 Time { seconds: random(0) as u32 as i64 - 5, nanoseconds: (random(1) % u64::from(SECOND)) as u32 };
-            let (verifier, by) = (random(2).to_be_bytes(), random(3));
-            let mark = Mark::new(verifier, by);
+            let (verifier, client) = (random(2).to_be_bytes(), random(3));
+            let mark = Mark::new(verifier, client);
             let times @ (accessed, modified) = mark.times(now);
             assert!((0..i64::from(SECOND)).contains(&since(now, accessed)), "{now:?} {accessed:?}");
             assert!((0..i64::from(MILLISECOND)).contains(&since(now, modified)), "{now:?} {modified:?}");
             assert!(accessed.nanoseconds < SECOND && modified.nanoseconds < SECOND);
             assert!(mark.is_on(times));
-            let others = [Mark::new(random(4).to_be_bytes(), by), Mark::new(verifier, by ^ 1)];
+            let others = [Mark::new(random(4).to_be_bytes(), client), Mark::new(verifier, client ^ 1)];
             assert!(others.iter().all(|other| !other.is_on(times)), "{number}");
         }
     }

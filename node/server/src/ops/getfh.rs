@@ -2,9 +2,9 @@
 
 use forebay_proto::nfs4::{Status, ops::getfh::GetFhOk};
 
-use super::{Context, Now};
+use super::{Context, FastResult};
 
-pub(crate) fn now(cx: &Context<'_>) -> Now<GetFhOk> {
+pub(crate) fn run_now(cx: &Context<'_>) -> FastResult<GetFhOk> {
     let handle = cx.current().and_then(|node| cx.server.namespace.handle(node));
     let is_pending = cx.current().is_ok_and(|node| cx.server.namespace.is_node_pending(node));
     (!is_pending).then(|| handle.map(|handle| GetFhOk { handle }))

@@ -6,7 +6,7 @@ use super::{
     Context,
     recalls::{caller, is_unchanged, recall_changed},
 };
-use crate::{files::FileNode, server::Server, state::files::Delegated};
+use crate::{files::ExportObject, server::Server, state::files::DelegationInfo};
 
 /// How the file's state just before a mutation is obtained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,55 +21,55 @@ pub(crate) enum PreOp {
 #[derive(Debug)]
 pub(crate) struct HolderMutation<'a> {
     server: &'a Arc<Server>,
-    held: Delegated,
+    info: DelegationInfo,
 }
 
-fn pause(server: &Server, held: &Delegated) -> Option<u64> {
-    let key = held.node.key();
-    server.files.of(key).write_watch(key, &held.stateid)?.pause()
+fn current_pause(server: &Server, info: &DelegationInfo) -> Option<u64> {
+    let key = info.node.key();
+    server.files.of(key).write_watch(key, &info.stateid)?.pause()
 }
 
 /// Begins a mutation of a file. `None`: the caller holds no write delegation of it.
-pub(crate) async fn begin<'a>(cx: &Context<'a>, node: &FileNode, pre_op: PreOp) -> Option<HolderMutation<'a>> {
+pub(crate) async fn begin<'a>(cx: &Context<'a>, node: &ExportObject, pre_op: PreOp) -> Option<HolderMutation<'a>> {
     let server = cx.server;
-    if !server.files.are_written_ahead() {
+    if !server.files.has_write_delegations() {
         return None;
     }
     let key = node.key();
-    let held = server.files.of(key).written_by_another(key, None);
-    let held = held.filter(|held| Some(held.client) == caller(cx))?;
-    if let pause @ Some(_) = pause(server, &held) {
+    let info = server.files.of(key).other_writer(key, None);
+    let info = info.filter(|info| Some(info.client) == caller(cx))?;
+    if let pause @ Some(_) = current_pause(server, &info) {
         let before = match pre_op {
             PreOp::InReply => node.volume().last_attributes(&*node.file),
-            PreOp::Separate => node.volume().attributes_at_source(&held.user, &node.file).await.ok(),
+            PreOp::Separate => node.volume().attributes_at_source(&info.user, &node.file).await.ok(),
         };
         // A finding from before the delegation was granted is not about this burst.
         node.volume().take_out_of_band_change(&*node.file);
-        if before.is_some_and(|before| !is_unchanged(server, &held, pause, &before)) {
+        if before.is_some_and(|before| !is_unchanged(server, &info, pause, &before)) {
             recall_changed(server, key);
         }
     }
-    let is_held = server.files.of(key).write_watch(key, &held.stateid).map(|watch| watch.begin_mutation()).is_some();
-    is_held.then(|| HolderMutation { server, held })
+    let is_held = server.files.of(key).write_watch(key, &info.stateid).map(|watch| watch.begin_mutation()).is_some();
+    is_held.then(|| HolderMutation { server, info })
 }
 
 impl Drop for HolderMutation<'_> {
     fn drop(&mut self) {
-        let (server, held) = (self.server, &self.held);
-        let (key, volume, file) = (held.node.key(), held.node.volume(), &held.node.file);
-        if server.files.of(key).write_watch(key, &held.stateid).is_none_or(|watch| !watch.end_mutation()) {
+        let (server, info) = (self.server, &self.info);
+        let (key, volume, file) = (info.node.key(), info.node.volume(), &info.node.file);
+        if server.files.of(key).write_watch(key, &info.stateid).is_none_or(|watch| !watch.end_mutation()) {
             return;
         }
-        let pause = pause(server, held);
+        let pause = current_pause(server, info);
         if volume.take_out_of_band_change(&**file) {
             recall_changed(server, key);
         } else if let Some(after) = volume.last_attributes(&**file) {
-            is_unchanged(server, held, pause, &after);
+            is_unchanged(server, info, pause, &after);
         } else {
-            let (server, held) = (server.clone(), held.clone());
+            let (server, info) = (server.clone(), info.clone());
             tokio::spawn(async move {
-                if let Ok(after) = held.node.volume().attributes_at_source(&held.user, &held.node.file).await
-                    && !is_unchanged(&server, &held, pause, &after)
+                if let Ok(after) = info.node.volume().attributes_at_source(&info.user, &info.node.file).await
+                    && !is_unchanged(&server, &info, pause, &after)
                 {
                     recall_changed(&server, key);
                 }

@@ -20,7 +20,7 @@ pub async fn run(cx: &Context<'_>, args: &IoAdviseArgs) -> Result<IoAdviseOk, St
     let node = regular(cx.file()?)?;
     authorize(cx, node, &args.stateid, open::ACCESS_READ).await?;
     args.offset.checked_add(args.count).ok_or(Status::Inval)?;
-    let known = [
+    let supported = [
         (NORMAL, Advice::Normal),
         (SEQUENTIAL, Advice::Sequential),
         (RANDOM, Advice::Random),
@@ -28,12 +28,12 @@ pub async fn run(cx: &Context<'_>, args: &IoAdviseArgs) -> Result<IoAdviseOk, St
         (DONTNEED, Advice::DontNeed),
         (NOREUSE, Advice::NoReuse),
     ];
-    let mut taken = Bitmap::EMPTY;
-    for (number, advice) in known {
-        let asked = args.hints.has_number(number);
-        if asked && node.advise(args.offset, args.count, advice) {
-            taken.insert_number(number);
+    let mut accepted = Bitmap::EMPTY;
+    for (number, advice) in supported {
+        let is_requested = args.hints.has_number(number);
+        if is_requested && node.advise(args.offset, args.count, advice) {
+            accepted.insert_number(number);
         }
     }
-    Ok(IoAdviseOk { hints: taken })
+    Ok(IoAdviseOk { hints: accepted })
 }

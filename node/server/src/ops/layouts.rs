@@ -29,28 +29,30 @@ use forebay_proto::{
 use forebay_vfs::Credentials;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Context, authorize, by_permission, regular};
+use super::{Context, authorize, authorize_by_permission, regular};
+#[doc(hidden)]
+pub use crate::compat::layouts::*;
 use crate::{
-    files::{FileNode, attributes},
+    files::{ExportObject, attributes},
     server::Server,
     state::{clients::ClientShared, sessions::Session},
 };
 
 /// Smaller files get no layout and are read through the home node.
-pub(super) const SMALLEST: u64 = attributes::SMALLEST_LAYOUT;
+pub(super) const FILE_SIZE_MIN: u64 = attributes::SMALLEST_LAYOUT;
 /// Equal for all mirrors, because Linux keeps only the first value that it got for each device. Among equal mirrors it
 /// reads from the first.
 const EFFICIENCY: u32 = 1;
 /// The retry interval of layout recalls.
-const AGAIN: Duration = Duration::from_millis(500);
+const RECALL_RETRY: Duration = Duration::from_millis(500);
 /// The prefix of a layout stateid. No other stateid begins with these bytes.
-const OF_LAYOUT: [u8; 4] = [0xff; 4];
+const STATEID_PREFIX: [u8; 4] = [0xff; 4];
 
 /// The stateid of all of a client's layouts of a file.
-fn stateid(cx: &Context<'_>, client: &ClientShared, node: &FileNode) -> Stateid {
+fn stateid(cx: &Context<'_>, client: &ClientShared, node: &ExportObject) -> Stateid {
     let name = [&client.id.0.to_be_bytes()[..], &node.key().0.to_be_bytes(), &cx.server.epoch().to_be_bytes()].concat();
     let mut other = [0; 12];
-    other[..4].copy_from_slice(&OF_LAYOUT);
+    other[..4].copy_from_slice(&STATEID_PREFIX);
     other[4..].copy_from_slice(&xxh3_64(&name).to_be_bytes());
     Stateid { seqid: client.next_layout(), other }
 }
@@ -66,8 +68,8 @@ async fn layout(cx: &Context<'_>, args: &LayoutGetArgs) -> Result<LayoutGetOk, S
     let node = regular(cx.file()?)?;
     // Data servers are read over unencrypted NFSv3 with AUTH_SYS.
     let is_plain = cx.caller.shown.is_none() && !matches!(cx.caller.credential, Credential::Vouched(_));
-    let may_have = node.export.options.gives_layouts() && is_plain;
-    let devices = cx.server.devices().filter(|_| may_have).ok_or(Status::LayoutUnavailable)?;
+    let is_allowed = node.export.options.allows_layouts() && is_plain;
+    let devices = cx.server.devices().filter(|_| is_allowed).ok_or(Status::LayoutUnavailable)?;
     match (args.layout_type, args.iomode) {
         (LAYOUT_TYPE, IOMODE_READ) => {}
         // Writes must go through the home node.
@@ -75,34 +77,34 @@ async fn layout(cx: &Context<'_>, args: &LayoutGetArgs) -> Result<LayoutGetOk, S
         (LAYOUT_TYPE, _) => return Err(Status::BadIomode),
         _ => return Err(Status::UnknownLayoutType),
     }
-    if cx.stateid(&args.stateid)?.other[..4] == OF_LAYOUT {
-        by_permission(cx, node, open::ACCESS_READ).await?;
+    if cx.stateid(&args.stateid)?.other[..4] == STATEID_PREFIX {
+        authorize_by_permission(cx, node, open::ACCESS_READ).await?;
     } else {
         authorize(cx, node, &args.stateid, open::ACCESS_READ).await?;
     }
-    let told = node.attributes(cx.caller).await?;
-    if told.size < SMALLEST || cx.client()?.is_layout_refused(node.key(), cx.server.now()) {
+    let attrs = node.attributes(cx.caller).await?;
+    if attrs.size < FILE_SIZE_MIN || cx.client()?.is_layout_refused(node.key(), cx.server.now()) {
         return Err(Status::LayoutUnavailable);
     }
     // Data servers read as the file's owner, whom the source may squash or refuse.
-    let owner = Credentials { uid: told.uid, gid: told.gid, groups: Arc::from([]) };
+    let owner = Credentials { uid: attrs.uid, gid: attrs.gid, groups: Arc::from([]) };
     if !node.volume().access(&owner, &node.file).await?.read {
         return Err(Status::LayoutUnavailable);
     }
     let holders = node.volume().data_holders(&*node.file, args.offset);
-    let reached = holders.into_iter().filter_map(|holder| devices.device(holder));
-    let (handle, stateid) = (cx.server.namespace.handle_to_read(node)?, stateid(cx, cx.client()?, node));
+    let reachable = holders.into_iter().filter_map(|holder| devices.device(holder));
+    let (handle, stateid) = (cx.server.namespace.read_capability(node)?, stateid(cx, cx.client()?, node));
     cx.server.namespace.node_registered(cx.current()?).await?;
     // The client reads as the file's owner, because it sends no supplementary groups to a data server.
     let digits = |id: u32| Opaque::new(id.to_string()).ok_or(Status::ServerFault);
-    let (user, group) = (digits(told.uid)?, digits(told.gid)?);
+    let (user, group) = (digits(attrs.uid)?, digits(attrs.gid)?);
     let mirror = |device| {
         let handles = List::new(vec![handle.clone()])?;
         let (stateid, user, group) = (Stateid::ANONYMOUS, user.clone(), group.clone());
         let server = DataServer { device, efficiency: EFFICIENCY, stateid, handles, user, group };
         Some(Mirror { servers: List::new(vec![server])? })
     };
-    let mirrors: Vec<Mirror> = reached.filter_map(mirror).collect();
+    let mirrors: Vec<Mirror> = reachable.filter_map(mirror).collect();
     if mirrors.is_empty() {
         return Err(Status::LayoutUnavailable);
     }
@@ -142,24 +144,24 @@ fn device(at: SocketAddr) -> Option<forebay_proto::nfs4::Blob> {
 }
 
 /// LAYOUTRETURN, which may include error reports.
-pub fn give_back(cx: &Context<'_>, args: &LayoutReturnArgs) -> Result<LayoutReturnOk, Status> {
+pub fn layout_return(cx: &Context<'_>, args: &LayoutReturnArgs) -> Result<LayoutReturnOk, Status> {
     if args.layout_type != LAYOUT_TYPE {
         return Err(Status::UnknownLayoutType);
     }
     if let LayoutReturnWhat::File(file) = &args.what {
         let errors = List::<IoErrors, 64>::decode(&mut Reader::new(file.body.as_bytes().clone()));
-        errors.iter().flat_map(|errors| errors.iter()).for_each(|error| failed(cx, &error.errors));
+        errors.iter().flat_map(|errors| errors.iter()).for_each(|error| record_errors(cx, &error.errors));
     }
     Ok(LayoutReturnOk { stateid: None })
 }
 
 /// LAYOUTERROR: the client failed to read from a data server.
 pub fn error(cx: &Context<'_>, args: &LayoutErrorArgs) -> Result<(), Status> {
-    failed(cx, &args.errors);
+    record_errors(cx, &args.errors);
     Ok(())
 }
 
-fn failed(cx: &Context<'_>, errors: &[DeviceError]) {
+fn record_errors(cx: &Context<'_>, errors: &[DeviceError]) {
     // An unreachable data server is replaced when the ring changes. Any other error would recur, and Linux would
     // request layouts for ever instead of reading through this node.
     if errors.iter().any(|error| error.status != Status::Nxio)
@@ -176,19 +178,19 @@ fn failed(cx: &Context<'_>, errors: &[DeviceError]) {
 }
 
 /// Recalls all layouts after each ring change, since clients would otherwise wait for data servers that are gone.
-pub async fn recall_as_the_ring_turns(server: Arc<Server>) {
-    let Some(mut turns) = server.devices().map(|devices| devices.turns()) else { return };
+pub async fn recall_on_ring_change(server: Arc<Server>) {
+    let Some(mut ring_changes) = server.devices().map(|devices| devices.ring_changes()) else { return };
     loop {
-        match tokio::time::timeout(AGAIN, turns.changed()).await {
+        match tokio::time::timeout(RECALL_RETRY, ring_changes.changed()).await {
             Ok(Ok(())) => server.clients.lock().recall_layouts(),
             Ok(Err(_)) => return,
             // Retry the clients that had no session yet or were busy.
             Err(_) => {}
         }
-        let clients = server.clients.lock().asked_for_layouts(server.now());
+        let clients = server.clients.lock().take_layout_recalls(server.now());
         // One task per client, so that an unresponsive one delays no other.
         for (client, tries) in clients {
-            let session = server.sessions.to_call(client.id);
+            let session = server.sessions.with_back_channel(client.id);
             tokio::spawn(recall(client, session, tries));
         }
     }
@@ -197,11 +199,11 @@ pub async fn recall_as_the_ring_turns(server: Arc<Server>) {
 async fn recall(client: Arc<ClientShared>, session: Option<Arc<Session>>, tries: u32) {
     let what = LayoutRecallWhat::All;
     let recall = CbLayoutRecallArgs { layout_type: LAYOUT_TYPE, iomode: IOMODE_ANY, changed: true, what };
-    let told = match session {
-        Some(session) => session.ask(CallbackOp::LayoutRecall(recall)).await,
+    let status = match session {
+        Some(session) => session.callback_status(CallbackOp::LayoutRecall(recall)).await,
         None => None,
     };
-    client.recall_again(match told {
+    client.recall_again(match status {
         // Linux replies NOMATCHING_LAYOUT whatever it had. Recall once more, in case a layout was in flight.
         Some(Status::Ok | Status::NoMatchingLayout) => u32::from(tries > 1),
         _ => tries - 1,

@@ -4,14 +4,14 @@ use forebay_proto::nfs4::{ChangeInfo, OpNumber, Status, ops::link::LinkArgs};
 use forebay_vfs::FileKind;
 
 use super::{
-    Context, changes,
-    duplicate::{Evidence, Unrepeatable, change_before},
-    durable,
+    Context, break_delegation,
+    failover_replay::{Evidence, NonIdempotentCall, replayed_change_info},
+    sync_mutated,
 };
 use crate::files::{Node, names};
 
 pub async fn run(cx: &Context<'_>, args: &LinkArgs) -> Result<ChangeInfo, Status> {
-    let name = names::judge(&args.name)?;
+    let name = names::validate(&args.name)?;
     let directory = cx.directory_to_change()?;
     let Node::File(node) = cx.saved()? else { return Err(Status::IsDir) };
     if node.kind() == FileKind::Directory {
@@ -20,14 +20,14 @@ pub async fn run(cx: &Context<'_>, args: &LinkArgs) -> Result<ChangeInfo, Status
     if node.export.id() != directory.export.id() || node.fsid != directory.fsid {
         return Err(Status::Xdev);
     }
-    let mut call = Unrepeatable::new(cx, OpNumber::Link, &[(directory, name), (node, b"")]);
-    let _changes = (changes::change(cx, directory).await?, changes::change(cx, node).await?);
+    let mut call = NonIdempotentCall::new(cx, OpNumber::Link, &[(directory, name), (node, b"")]);
+    let _guards = (break_delegation::begin(cx, directory).await?, break_delegation::begin(cx, node).await?);
     call.begin(Evidence::Object(node.key()));
     let linked = match directory.link(cx.caller, &node.file, name).await {
-        Err(Status::Exist) if call.has_named(cx, directory, name).await => change_before(cx, directory).await,
+        Err(Status::Exist) if call.has_named(cx, directory, name).await => replayed_change_info(cx, directory).await,
         linked => linked,
     };
     let change = call.finish(cx, linked).await?;
-    durable(cx, [directory]).await?;
+    sync_mutated(cx, [directory]).await?;
     Ok(change)
 }

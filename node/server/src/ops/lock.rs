@@ -7,13 +7,13 @@ use forebay_proto::nfs4::{
     ops::lock::{LockArgs, LockDenied, LockReply, Locker},
 };
 
-use super::{Context, EXPIRY_TRIES, changes, regular, waiting};
+use super::{Context, EXPIRY_TRIES, break_delegation, lock_notify, regular};
 use crate::{
-    shared::locks::{Refusal, SharedLocks},
+    cluster_state::locks::{Refusal, SharedLocks},
     state::{
-        FileKey,
+        StateKey,
         files::{Conflict, Denied},
-        locks::{Held, LockOwner, Range},
+        locks::{LockConflict, LockOwner, Range},
         recovery,
         waiting::Waiter,
     },
@@ -25,19 +25,19 @@ pub async fn run(cx: &mut Context<'_>, args: &LockArgs) -> LockReply<Stateid> {
             cx.set_stateid(stateid);
             LockReply::Ok(stateid)
         }
-        Err(Refused::Held(held)) => {
+        Err(Refused::Conflict(conflict)) => {
             if args.kind.waits() {
                 // The client gets DENIED even if it cannot be notified later.
-                let _ = wait(cx, args);
+                let _ = register_waiter(cx, args);
             }
-            LockReply::Denied(denied(&held))
+            LockReply::Denied(denied(&conflict))
         }
         Err(Refused::Status(status)) => LockReply::Err(status),
     }
 }
 
 /// Registers the client for CB_NOTIFY_LOCK, if it has a back channel.
-fn wait(cx: &Context<'_>, args: &LockArgs) -> Result<(), Status> {
+fn register_waiter(cx: &Context<'_>, args: &LockArgs) -> Result<(), Status> {
     let session = cx.session()?.clone();
     if !session.back.is_up() {
         return Ok(());
@@ -53,13 +53,13 @@ fn wait(cx: &Context<'_>, args: &LockArgs) -> Result<(), Status> {
     };
     let handle = cx.server.namespace.file_handle(node.fsid, &node.file.handle())?;
     let (range, write) = (Range::from_wire(args.offset, args.length)?, args.kind.is_write());
-    waiting::wait(cx.server, Waiter { session, handle, key, owner, range, write });
+    lock_notify::register(cx.server, Waiter { session, handle, key, owner, range, write });
     Ok(())
 }
 
 /// Why a lock is not granted.
 enum Refused {
-    Held(Held),
+    Conflict(LockConflict),
     Status(Status),
 }
 
@@ -70,33 +70,34 @@ impl From<Status> for Refused {
 }
 
 /// Describes a conflicting lock for a DENIED reply.
-pub fn denied(held: &Held) -> LockDenied {
+pub fn denied(conflict: &LockConflict) -> LockDenied {
     let owner = StateOwner {
-        clientid: held.owner.client,
-        owner: LimitedOpaque::new(held.owner.owner.clone()).expect("the lock-owner was decoded with the same limit"),
+        clientid: conflict.owner.client,
+        owner: LimitedOpaque::new(conflict.owner.owner.clone())
+            .expect("the lock-owner was decoded with the same limit"),
     };
-    let kind = if held.write { LockType::Write } else { LockType::Read };
-    LockDenied { offset: held.range.first, length: held.range.wire_length(), kind, owner }
+    let kind = if conflict.write { LockType::Write } else { LockType::Read };
+    LockDenied { offset: conflict.range.first, length: conflict.range.wire_length(), kind, owner }
 }
 
 async fn lock(cx: &mut Context<'_>, args: &LockArgs) -> Result<Stateid, Refused> {
     let range = Range::from_wire(args.offset, args.length)?;
     let node = regular(cx.file()?)?;
     let (key, client) = (node.key(), cx.client()?.clone());
-    let known = match &args.locker {
+    let stateid = match &args.locker {
         Locker::New(new) => &new.open_stateid,
         Locker::Existing(existing) => &existing.lock_stateid,
     };
-    cx.take_in(node, &cx.real_stateid(known)?)?;
-    recovery::judge(&client, args.reclaim, cx.server.in_grace_for(&client, false))?;
-    let shared = lock_for_all(cx, args, key, range).await?;
+    cx.adopt_stateid(node, &cx.real_stateid(stateid)?)?;
+    recovery::check_grace(&client, args.reclaim, cx.server.in_grace_for(&client, false))?;
+    let shared = lock_in_cluster(cx, args, key, range).await?;
     let owner = shared.as_ref().map(|(_, owner)| owner.clone());
-    let locked = lock_here(cx, args, key, range, owner.as_deref()).await;
+    let locked = lock_locally(cx, args, key, range, owner.as_deref()).await;
     if let (Err(_), Some((locks, owner))) = (&locked, shared) {
         // Release the range in the metadata store, unless this owner already held part of it. In that case, or if the
         // release fails, CLOSE or the client's removal releases it.
-        let had_some = cx.server.files.of(key).holds_any_of(key, &owner, range);
-        if !had_some {
+        let was_held = cx.server.files.of(key).holds_any_of(key, &owner, range);
+        if !was_held {
             let _ = locks.unlock(key, &owner, range).await;
         }
     }
@@ -104,10 +105,10 @@ async fn lock(cx: &mut Context<'_>, args: &LockArgs) -> Result<Stateid, Refused>
 }
 
 /// In a cluster, acquires the lock in the metadata store and returns its lock-owner.
-async fn lock_for_all(
+async fn lock_in_cluster(
     cx: &Context<'_>,
     args: &LockArgs,
-    key: FileKey,
+    key: StateKey,
     range: Range,
 ) -> Result<Option<(Arc<SharedLocks>, Arc<LockOwner>)>, Refused> {
     let Some(shared) = cx.server.shared_locks().cloned() else { return Ok(None) };
@@ -123,7 +124,7 @@ async fn lock_for_all(
             cx.server.files.of(key).lock_owner(key, client, &stateid, Some(write))?
         }
     };
-    if write && !changes::clear_elsewhere(cx, cx.file()?).await {
+    if write && !break_delegation::recall_all(cx, cx.file()?).await {
         return Err(Status::Delay.into());
     }
     for _ in 0..EXPIRY_TRIES {
@@ -131,9 +132,9 @@ async fn lock_for_all(
             Ok(()) => return Ok(Some((shared, owner))),
             Err(Refusal::Status(status)) => {
                 if status == Status::Delay {
-                    cx.server.files.of(key).doubt(key, &owner);
+                    cx.server.files.of(key).mark_in_doubt(key, &owner);
                 }
-                if status == Status::BadStateid && cx.server.is_on_record(client).await == Ok(false) {
+                if status == Status::BadStateid && cx.server.is_recorded(client).await == Ok(false) {
                     // A client without a record would be refused forever. Drop it, so that its retry makes it register
                     // again.
                     cx.server.supersede(client);
@@ -142,9 +143,13 @@ async fn lock_for_all(
                 return Err(status.into());
             }
             Err(Refusal::Shared(_)) => return Err(Status::ServerFault.into()),
-            Err(Refusal::Held(held)) => {
-                if !shared.expire(cx.server, held.owner.client).await {
-                    return Err(if args.reclaim { Status::ReclaimConflict.into() } else { Refused::Held(held) });
+            Err(Refusal::Held(conflict)) => {
+                if !shared.expire(cx.server, conflict.owner.client).await {
+                    return Err(if args.reclaim {
+                        Status::ReclaimConflict.into()
+                    } else {
+                        Refused::Conflict(conflict)
+                    });
                 }
             }
         }
@@ -152,21 +157,21 @@ async fn lock_for_all(
     Err(Status::Delay.into())
 }
 
-/// Acquires the lock in this node's table. `given` is the lock-owner to which the metadata store granted it, in which
+/// Acquires the lock in this node's table. `granted_to` is the lock-owner to which the metadata store granted it, in which
 /// case conflicting local entries are obsolete.
-async fn lock_here(
+async fn lock_locally(
     cx: &Context<'_>,
     args: &LockArgs,
-    key: FileKey,
+    key: StateKey,
     range: Range,
-    given: Option<&LockOwner>,
+    granted_to: Option<&LockOwner>,
 ) -> Result<Stateid, Refused> {
     let (client, write) = (cx.client()?.clone(), args.kind.is_write());
     for _ in 0..EXPIRY_TRIES {
         let result = {
             let mut files = cx.server.files.of(key);
-            if let Some(owner) = given {
-                files.give_way(key, owner, range, write);
+            if let Some(owner) = granted_to {
+                files.drop_conflicting(key, owner, range, write);
             }
             match &args.locker {
                 Locker::New(new) => {
@@ -182,13 +187,14 @@ async fn lock_here(
         };
         match result {
             Ok(stateid) => {
-                cx.server.is_still_here(&client).await?;
+                cx.server.ensure_client_present(&client).await?;
                 return Ok(stateid);
             }
             Err(Conflict::Status(status)) => return Err(status.into()),
-            Err(Conflict::Held(holder, Denied::Lock(held))) => {
-                let refused = || if args.reclaim { Status::ReclaimConflict.into() } else { Refused::Held(held) };
-                cx.server.conflict(holder, Status::Denied).await.map_err(|_| refused())?;
+            Err(Conflict::Held(holder, Denied::Lock(conflict))) => {
+                let refused =
+                    || if args.reclaim { Status::ReclaimConflict.into() } else { Refused::Conflict(conflict) };
+                cx.server.resolve_conflict(holder, Status::Denied).await.map_err(|_| refused())?;
             }
             Err(Conflict::Held(_, Denied::Share) | Conflict::Delegated) => return Err(Status::ServerFault.into()),
         }

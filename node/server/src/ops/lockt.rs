@@ -6,17 +6,17 @@ use forebay_proto::nfs4::{
 };
 
 use super::{Context, EXPIRY_TRIES, regular};
-use crate::state::locks::{Held, LockOwner, Range};
+use crate::state::locks::{LockConflict, LockOwner, Range};
 
 pub async fn run(cx: &Context<'_>, args: &LockTArgs) -> LockReply<()> {
     match test(cx, args).await {
         Ok(None) => LockReply::Ok(()),
-        Ok(Some(held)) => LockReply::Denied(super::lock::denied(&held)),
+        Ok(Some(conflict)) => LockReply::Denied(super::lock::denied(&conflict)),
         Err(status) => LockReply::Err(status),
     }
 }
 
-async fn test(cx: &Context<'_>, args: &LockTArgs) -> Result<Option<Held>, Status> {
+async fn test(cx: &Context<'_>, args: &LockTArgs) -> Result<Option<LockConflict>, Status> {
     let range = Range::from_wire(args.offset, args.length)?;
     let key = regular(cx.file()?)?.key();
     if cx.server.in_grace_for(cx.client()?, false) {
@@ -25,18 +25,18 @@ async fn test(cx: &Context<'_>, args: &LockTArgs) -> Result<Option<Held>, Status
     let owner = LockOwner { client: cx.client()?.id, owner: args.owner.owner.as_bytes().clone() };
     if let Some(shared) = cx.server.shared_locks() {
         for _ in 0..EXPIRY_TRIES {
-            let held = shared.test(key, &owner, range, args.kind.is_write()).await?;
-            match held {
-                Some(held) if shared.expire(cx.server, held.owner.client).await => {}
+            let conflict = shared.test(key, &owner, range, args.kind.is_write()).await?;
+            match conflict {
+                Some(conflict) if shared.expire(cx.server, conflict.owner.client).await => {}
                 other => return Ok(other),
             }
         }
         return Err(Status::Delay);
     }
     loop {
-        let held = cx.server.files.of(key).test_lock(key, &owner, range, args.kind.is_write());
-        match held {
-            Some(held) if cx.server.expire_if_over(held.owner.client).await => {}
+        let conflict = cx.server.files.of(key).test_lock(key, &owner, range, args.kind.is_write());
+        match conflict {
+            Some(conflict) if cx.server.expire_if_due(conflict.owner.client).await => {}
             other => return Ok(other),
         }
     }

@@ -10,7 +10,7 @@ pub async fn run(cx: &mut Context<'_>, args: &LockUArgs) -> Result<Stateid, Stat
     let stateid = cx.real_stateid(&args.stateid)?;
     let key = cx.file()?.key();
     let client = cx.client()?.id;
-    cx.take_in(cx.file()?, &stateid)?;
+    cx.adopt_stateid(cx.file()?, &stateid)?;
     if let Some(shared) = cx.server.shared_locks() {
         let owner = cx.server.files.of(key).lock_owner(key, client, &stateid, None)?;
         shared.unlock(key, &owner, range).await?;

@@ -2,11 +2,11 @@
 
 use forebay_proto::nfs4::{Status, ops::lookup::LookupArgs};
 
-use super::{Context, Now};
+use super::{Context, FastResult};
 use crate::files::names;
 
-pub(crate) fn now(cx: &mut Context<'_>, args: &LookupArgs) -> Now<()> {
-    let found = match names::judge(&args.name).and_then(|name| Ok((name, cx.directory()?))) {
+pub(crate) fn run_now(cx: &mut Context<'_>, args: &LookupArgs) -> FastResult<()> {
+    let found = match names::validate(&args.name).and_then(|name| Ok((name, cx.directory()?))) {
         Ok((name, node)) => cx.server.namespace.lookup_now(node, name, cx.caller)?,
         Err(status) => Err(status),
     };
@@ -14,7 +14,7 @@ pub(crate) fn now(cx: &mut Context<'_>, args: &LookupArgs) -> Now<()> {
 }
 
 pub async fn run(cx: &mut Context<'_>, args: &LookupArgs) -> Result<(), Status> {
-    let name = names::judge(&args.name)?;
+    let name = names::validate(&args.name)?;
     let node = cx.directory()?;
     let found = cx.server.namespace.lookup(node, name, cx.caller).await?;
     cx.set_current(found);

@@ -4,9 +4,8 @@
 
 pub mod access;
 pub(crate) mod admission;
-pub mod ahead;
 pub mod allocate;
-pub mod changes;
+pub mod break_delegation;
 pub mod close;
 pub mod commit;
 pub mod copy;
@@ -14,23 +13,24 @@ pub mod create;
 pub mod create_file;
 pub mod create_session;
 pub mod delegations;
-mod duplicate;
 pub mod exchange_id;
 mod exclusive;
+mod failover_replay;
 pub mod getattr;
 pub mod getfh;
 pub(crate) mod holder;
 pub mod io_advise;
-mod kept;
 pub(crate) mod large_read;
 pub mod layouts;
 pub mod link;
 pub mod lock;
+mod lock_notify;
 pub mod lockt;
 pub mod locku;
 pub mod lookup;
 pub mod open;
 pub mod open_downgrade;
+mod open_pin;
 pub mod putfh;
 pub mod read;
 pub mod read_plus;
@@ -45,27 +45,29 @@ pub mod session;
 pub mod setattr;
 pub mod stateids;
 pub mod verify;
-mod waiting;
 pub mod write;
+pub mod write_delegation;
 pub mod xattr;
 
 mod context;
 
-pub(crate) use context::{AROUND, Apart};
 pub use context::{Context, WithoutSession};
+pub(crate) use context::{OutOfLine, RESULT_OVERHEAD};
 use forebay_proto::nfs4::{Stateid, Status, open as share};
 use forebay_vfs::{FileKind, Time};
 
+#[doc(hidden)]
+pub use crate::compat::ops::*;
 use crate::{
-    files::{FileNode, Node},
+    files::{ExportObject, Node},
     state::files::Need,
 };
 
 /// The result of an operation's fast path. `None` means that nothing was changed and its `run` must be called.
-pub(crate) type Now<T> = Option<Result<T, Status>>;
+pub(crate) type FastResult<T> = Option<Result<T, Status>>;
 
 /// The wall-clock time.
-pub(crate) fn wall() -> Time {
+pub(crate) fn wall_clock() -> Time {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     Time { seconds: now.as_secs().cast_signed(), nanoseconds: now.subsec_nanos() }
 }
@@ -74,21 +76,21 @@ pub(crate) fn wall() -> Time {
 const EXPIRY_TRIES: usize = 64;
 
 /// Syncs mutated names and attributes to disk, if the export requires it. Data is synced by COMMIT.
-pub(crate) async fn durable<const N: usize>(cx: &Context<'_>, changed: [&FileNode; N]) -> Result<(), Status> {
+pub(crate) async fn sync_mutated<const N: usize>(cx: &Context<'_>, changed: [&ExportObject; N]) -> Result<(), Status> {
     // All nodes belong to one export, since names cannot move between exports.
     let Some(first) = changed.first().filter(|node| node.must_sync()) else { return Ok(()) };
     match first.volume().sync(changed.map(|node| node.file.clone()).into()).await {
         Ok(()) => Ok(()),
         Err(error) => {
             // The error may be a failed write-back of a client's data, which the kernel reports only once.
-            cx.server.lost_writes();
+            cx.server.bump_write_verifier();
             Err(error.into())
         }
     }
 }
 
 /// The node, if it is a regular file (RFC 8881 §18.22.3 names the errors).
-pub(crate) fn regular(node: &FileNode) -> Result<&FileNode, Status> {
+pub(crate) fn regular(node: &ExportObject) -> Result<&ExportObject, Status> {
     match node.kind() {
         FileKind::Regular => Ok(node),
         FileKind::Directory => Err(Status::IsDir),
@@ -107,18 +109,23 @@ pub(crate) fn directory_of(node: &Node) -> Result<&Node, Status> {
 }
 
 /// Like [`authorize`], but returns `None` unless the stateid alone decides.
-pub(crate) fn authorize_now(cx: &Context<'_>, node: &FileNode, stateid: &Stateid, access: u32) -> Now<()> {
+pub(crate) fn authorize_now(cx: &Context<'_>, node: &ExportObject, stateid: &Stateid, access: u32) -> FastResult<()> {
     match cx.stateid(stateid) {
         Ok(Stateid::ANONYMOUS | Stateid::READ_BYPASS) => None,
-        Ok(_) if ahead::is_written(cx, node) => None,
-        Ok(stateid) => by_open(cx, node, &stateid, access).transpose(),
+        Ok(_) if write_delegation::has_writer(cx, node) => None,
+        Ok(stateid) => authorize_by_open(cx, node, &stateid, access).transpose(),
         Err(status) => Some(Err(status)),
     }
 }
 
 /// Authorizes by a stateid. Returns `None` if the file's permissions have to decide.
-fn by_open(cx: &Context<'_>, node: &FileNode, stateid: &Stateid, access: u32) -> Result<Option<()>, Status> {
-    cx.take_in(node, stateid)?;
+fn authorize_by_open(
+    cx: &Context<'_>,
+    node: &ExportObject,
+    stateid: &Stateid,
+    access: u32,
+) -> Result<Option<()>, Status> {
+    cx.adopt_stateid(node, stateid)?;
     let key = node.key();
     let granted = cx.server.files.of(key).granted(key, cx.client()?.id, stateid)?;
     let covered = granted.access & access != 0;
@@ -130,36 +137,46 @@ fn by_open(cx: &Context<'_>, node: &FileNode, stateid: &Stateid, access: u32) ->
 }
 
 /// Authorizes a read or write by its stateid, or else by the file's permissions (RFC 8881 §8.2.5, §9.1.2).
-pub(crate) async fn authorize(cx: &Context<'_>, node: &FileNode, stateid: &Stateid, access: u32) -> Result<(), Status> {
+pub(crate) async fn authorize(
+    cx: &Context<'_>,
+    node: &ExportObject,
+    stateid: &Stateid,
+    access: u32,
+) -> Result<(), Status> {
     let stateid = cx.stateid(stateid)?;
     let key = node.key();
     if stateid == Stateid::ANONYMOUS || stateid == Stateid::READ_BYPASS {
         let bypass = stateid == Stateid::READ_BYPASS && access == share::ACCESS_READ;
         loop {
-            // A separate statement, so that the table is unlocked before `conflict`, which may lock it again.
+            // A separate statement, so that the table is unlocked before `resolve_conflict`, which may lock it again.
             let holder = cx.server.files.of(key).denied(key, access);
-            let elsewhere = || cx.server.shared_locks()?.denies(key, forebay_proto::nfs4::ClientId(0), &[], access);
-            let holder = holder.or_else(elsewhere);
+            let remote_holder = || cx.server.shared_locks()?.denies(key, forebay_proto::nfs4::ClientId(0), &[], access);
+            let holder = holder.or_else(remote_holder);
             match holder {
-                Some(holder) if !bypass => cx.server.conflict(holder, Status::Locked).await?,
+                Some(holder) if !bypass => cx.server.resolve_conflict(holder, Status::Locked).await?,
                 _ => break,
             }
         }
-        by_permission(cx, node, access).await?;
+        authorize_by_permission(cx, node, access).await?;
         // A writer recalls delegations itself, when it begins its mutation.
-        return if access == share::ACCESS_READ { ahead::wait_for_writers(cx, node, Need::Look).await } else { Ok(()) };
+        return if access == share::ACCESS_READ {
+            write_delegation::wait_for_writers(cx, node, Need::Look).await
+        } else {
+            Ok(())
+        };
     }
-    if by_open(cx, node, &stateid, access)?.is_none() {
-        by_permission(cx, node, access).await?;
+    if authorize_by_open(cx, node, &stateid, access)?.is_none() {
+        authorize_by_permission(cx, node, access).await?;
     }
     // An open excludes local write delegations, but not those at other nodes or those that a client migrated with.
-    ahead::wait_for_writers(cx, node, if access == share::ACCESS_READ { Need::Look } else { Need::Change }).await
+    write_delegation::wait_for_writers(cx, node, if access == share::ACCESS_READ { Need::Look } else { Need::Change })
+        .await
 }
 
-pub(crate) async fn by_permission(cx: &Context<'_>, node: &FileNode, access: u32) -> Result<(), Status> {
-    let may = node.access(cx.caller).await?;
-    let wanted = if access == share::ACCESS_READ { may.read || may.execute } else { may.write };
-    if wanted {
+pub(crate) async fn authorize_by_permission(cx: &Context<'_>, node: &ExportObject, access: u32) -> Result<(), Status> {
+    let rights = node.access(cx.caller).await?;
+    let is_allowed = if access == share::ACCESS_READ { rights.read || rights.execute } else { rights.write };
+    if is_allowed {
         return Ok(());
     }
     // The owner's own descriptor may be older than the mode it has now. The source checks each write itself.

@@ -9,15 +9,15 @@ use forebay_proto::nfs4::{
 use forebay_vfs::{AccessMask, Credentials, SetAttributes, SetTime, Time};
 
 use super::{
-    Context, EXPIRY_TRIES, Now, ahead, authorize, changes, delegations, durable,
+    Context, EXPIRY_TRIES, FastResult, authorize, break_delegation, delegations,
     exclusive::{self, Mark, with_times},
-    kept, recalls, regular, wall,
+    open_pin, recalls, regular, sync_mutated, wall_clock, write_delegation,
 };
 use crate::{
-    files::{FileNode, Node, attributes, names},
-    shared::locks::{Refusal, SharedLocks},
+    cluster_state::locks::{Refusal, SharedLocks},
+    files::{ExportObject, Node, attributes, names},
     state::{
-        FileKey,
+        StateKey,
         clients::ClientShared,
         files::{Conflict, Denied, Need, OpenRequest, ShareBits},
         recovery,
@@ -26,9 +26,9 @@ use crate::{
 
 /// The file that an OPEN found or created.
 pub(super) struct Found {
-    pub(super) node: FileNode,
+    pub(super) node: ExportObject,
     /// The directory that got a new name.
-    pub(super) changed: Option<FileNode>,
+    pub(super) changed: Option<ExportObject>,
     created: bool,
     change: ChangeInfo,
     attributes_set: Bitmap,
@@ -36,22 +36,22 @@ pub(super) struct Found {
 }
 
 /// The fast path, for a conflict-free open of an existing file by name. All else, including errors, is left to [`run`].
-pub(crate) fn now(cx: &mut Context<'_>, args: &OpenArgs) -> Now<OpenOk> {
+pub(crate) fn run_now(cx: &mut Context<'_>, args: &OpenArgs) -> FastResult<OpenOk> {
     let (OpenClaim::Null(name), OpenHow::NoCreate) = (&args.claim, &args.how) else { return None };
-    let (access, client) = judge(cx, args).ok()?;
+    let (access, client) = validate(cx, args).ok()?;
     let Ok(Node::File(directory)) = cx.directory() else { return None };
     let user = cx.credentials(directory);
-    let (file, change) = directory.lookup_to_open_now(&user, names::judge(name).ok()?)?.ok()?;
-    let node = cx.server.namespace.known_node(&directory.export, file)?;
+    let (file, change) = directory.lookup_to_open_now(&user, names::validate(name).ok()?)?.ok()?;
+    let node = cx.server.namespace.cached_node(&directory.export, file)?;
     regular(&node).ok()?;
     if access & open::ACCESS_WRITE != 0 {
         node.export.writable().ok()?;
     }
-    let looked = ahead::look_now(cx, &node, &user)?.ok()?;
-    if permits(looked.may, access) != (true, true) {
+    let rights = write_delegation::access_now(cx, &node, &user)?.ok()?;
+    if permits(rights.may, access) != (true, true) {
         return None;
     }
-    if delegations::must_ask(cx, args, &node) {
+    if delegations::needs_rpc(cx, args, &node) {
         return None;
     }
     let request = request(args, &client, &node, &user);
@@ -62,7 +62,7 @@ pub(crate) fn now(cx: &mut Context<'_>, args: &OpenArgs) -> Now<OpenOk> {
             return None;
         }
     }
-    let stateid = open_here(cx, key, &request).ok()?;
+    let stateid = open_locally(cx, key, &request).ok()?;
     // The client or the export was removed concurrently, and its state is being freed.
     if !cx.server.has_client(&client) || !cx.server.namespace.serves(&node.export) {
         return None;
@@ -71,13 +71,13 @@ pub(crate) fn now(cx: &mut Context<'_>, args: &OpenArgs) -> Now<OpenOk> {
     let delegation = delegations::offer_now(cx, args, &node, &user);
     // Reuse these attributes only without a delegation. With one, the client must get attributes from after the grant.
     if matches!(delegation, OpenDelegation::None | OpenDelegation::NoneExtended(_)) {
-        cx.looked = Some(looked);
+        cx.cached_access = Some(rights);
     }
-    Some(opened(cx, args, unchanged(node, change), (stateid, delegation), user))
+    Some(complete(cx, args, unchanged(node, change), (stateid, delegation), user))
 }
 
 pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status> {
-    let (access, client) = judge(cx, &args)?;
+    let (access, client) = validate(cx, &args)?;
     let reclaim = matches!(args.claim, OpenClaim::Previous(_));
     let found = find(cx, &args).await?;
     let node = &found.node;
@@ -85,24 +85,24 @@ pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status>
         node.export.writable()?;
     }
     if let Some(directory) = &found.changed {
-        durable(cx, [directory]).await?;
+        sync_mutated(cx, [directory]).await?;
     }
     let credentials = cx.credentials(node);
     if !found.created {
         // With a reclaim or a delegation claim the file was already open, and its owner may have changed the mode
         // since.
-        let had_it =
+        let was_open =
             reclaim || matches!(args.claim, OpenClaim::DelegateCurrent(_) | OpenClaim::DelegateCurrentFileHandle(_));
-        if !had_it || !node.is_owner(credentials.uid, &node.attributes(cx.caller).await?) {
-            permit(cx, node, access).await?;
+        if !was_open || !node.is_owner(credentials.uid, &node.attributes(cx.caller).await?) {
+            check_access(cx, node, access).await?;
         }
     }
     let writes = access & open::ACCESS_WRITE != 0;
-    let mut _change = None;
+    let mut _guard = None;
     if found.truncate && !writes {
         // Truncation is a write, which the open's access mode does not cover.
         authorize(cx, node, &Stateid::ANONYMOUS, open::ACCESS_WRITE).await?;
-        _change = changes::change(cx, node).await?;
+        _guard = break_delegation::begin(cx, node).await?;
     }
     let stateid =
         reserve(cx, node, request(&args, &client, node, &credentials)).await.map_err(|status| match status {
@@ -121,11 +121,11 @@ pub async fn run(cx: &mut Context<'_>, args: OpenArgs) -> Result<OpenOk, Status>
         }
     }
     let delegation = delegations::offer(cx, &args, &found.node, &credentials).await;
-    opened(cx, &args, found, (stateid, delegation), credentials)
+    complete(cx, &args, found, (stateid, delegation), credentials)
 }
 
 /// Validates the share bits and applies the grace period. Returns the access bits and the client.
-fn judge(cx: &Context<'_>, args: &OpenArgs) -> Result<(ShareBits, Arc<ClientShared>), Status> {
+fn validate(cx: &Context<'_>, args: &OpenArgs) -> Result<(ShareBits, Arc<ClientShared>), Status> {
     const KNOWN: u32 = open::ACCESS_BOTH
         | open::WANT_DELEG_MASK
         | open::WANT_SIGNAL_DELEG_WHEN_RESRC_AVAIL
@@ -138,30 +138,30 @@ fn judge(cx: &Context<'_>, args: &OpenArgs) -> Result<(ShareBits, Arc<ClientShar
     }
     let client = cx.client()?.clone();
     let reclaim = matches!(args.claim, OpenClaim::Previous(_));
-    recovery::judge(&client, reclaim, cx.server.in_grace_for(&client, args.share_deny != 0))?;
+    recovery::check_grace(&client, reclaim, cx.server.in_grace_for(&client, args.share_deny != 0))?;
     Ok((access, client))
 }
 
-fn request(args: &OpenArgs, client: &ClientShared, node: &FileNode, user: &Credentials) -> OpenRequest {
+fn request(args: &OpenArgs, client: &ClientShared, node: &ExportObject, user: &Credentials) -> OpenRequest {
     let (owner, access) = (args.owner.owner.as_bytes().clone(), args.share_access & 3);
     OpenRequest { client: client.id, owner, access, deny: args.share_deny, uid: user.uid, fsid: node.fsid }
 }
 
 /// Completes an OPEN: pins the file, sets the current filehandle and stateid, and builds the result.
-fn opened(
+fn complete(
     cx: &mut Context<'_>,
     args: &OpenArgs,
     found: Found,
     (stateid, delegation): (Stateid, OpenDelegation),
     user: Credentials,
 ) -> Result<OpenOk, Status> {
-    kept::opened(cx.server, &found.node, user, args.share_access & open::ACCESS_READ != 0);
+    open_pin::on_open(cx.server, &found.node, user, args.share_access & open::ACCESS_READ != 0);
     let (change, attributes_set) = (found.change, found.attributes_set);
-    let in_place = delegations::in_place_of_open(cx, args, &found.node, &delegation, &stateid);
+    let replacement = delegations::replace_open(cx, args, &found.node, &delegation, &stateid);
     cx.set_current(Node::File(found.node));
-    cx.set_stateid(in_place.unwrap_or(stateid));
+    cx.set_stateid(replacement.unwrap_or(stateid));
     let notifies = if cx.session()?.back.is_up() { open::RESULT_MAY_NOTIFY_LOCK } else { 0 };
-    let (stateid, no_open) = match in_place {
+    let (stateid, no_open) = match replacement {
         Some(_) => (Stateid::ANONYMOUS, open::RESULT_NO_OPEN_STATEID),
         None => (stateid, 0),
     };
@@ -169,46 +169,46 @@ fn opened(
     Ok(OpenOk { stateid, change, flags, attributes_set, delegation })
 }
 
-async fn reserve(cx: &Context<'_>, node: &FileNode, request: OpenRequest) -> Result<Stateid, Status> {
+async fn reserve(cx: &Context<'_>, node: &ExportObject, request: OpenRequest) -> Result<Stateid, Status> {
     let key = node.key();
     let shared = cx.server.shared_locks();
     let mut is_current = shared.is_none();
     for _ in 0..EXPIRY_TRIES {
-        let denying = match shared {
-            Some(shared) => reserve_for_all(cx, shared, node, &request).await?,
+        let reserved = match shared {
+            Some(shared) => reserve_in_cluster(cx, shared, node, &request).await?,
             None => None,
         };
-        let result = open_here(cx, key, &request);
-        if let (Some(before), Err(_), Some(shared)) = (denying, &result, shared) {
+        let result = open_locally(cx, key, &request);
+        if let (Some(before), Err(_), Some(shared)) = (reserved, &result, shared) {
             shared.restore(key, (request.client, &request.owner), before).await?;
         }
         match result {
             Ok(stateid) => {
-                cx.server.is_still_here(cx.client()?).await?;
+                cx.server.ensure_client_present(cx.client()?).await?;
                 // The export was removed meanwhile, so release this open like all its others.
                 if !cx.server.namespace.serves(&node.export) {
                     let freed = cx.server.files.release_file_systems(&[node.fsid].into());
-                    cx.server.give_up_freed(&freed).await;
+                    cx.server.release_freed(&freed).await;
                     return Err(Status::Stale);
                 }
                 return Ok(stateid);
             }
             Err(Conflict::Status(status)) => return Err(status),
             Err(Conflict::Delegated) => {
-                recalls::make_way(cx, &[key], Need::of_open(request.access, request.deny)).await?;
+                recalls::recall_conflicting(cx, &[key], Need::of_open(request.access, request.deny)).await?;
             }
             // The share reservation may have been released at another node, and this replica may be lagging.
             Err(Conflict::Held(..)) if !is_current => {
                 cx.server.plane.catch_up().await.map_err(|_| Status::Delay)?;
                 is_current = true;
             }
-            Err(Conflict::Held(holder, _)) => cx.server.conflict(holder, Status::ShareDenied).await?,
+            Err(Conflict::Held(holder, _)) => cx.server.resolve_conflict(holder, Status::ShareDenied).await?,
         }
     }
     Err(Status::Delay)
 }
 
-fn open_here(cx: &Context<'_>, key: FileKey, request: &OpenRequest) -> Result<Stateid, Conflict> {
+fn open_locally(cx: &Context<'_>, key: StateKey, request: &OpenRequest) -> Result<Stateid, Conflict> {
     let mut files = cx.server.files.of(key);
     // Checked under the table's lock, so that a concurrent share reservation either is seen here or finds this open.
     let shared = cx.server.shared_locks();
@@ -221,10 +221,10 @@ fn open_here(cx: &Context<'_>, key: FileKey, request: &OpenRequest) -> Result<St
 
 /// In a cluster, registers the share reservation if the open has a deny mode, new or existing. Returns the previous
 /// bits for a rollback.
-async fn reserve_for_all(
+async fn reserve_in_cluster(
     cx: &Context<'_>,
     shared: &SharedLocks,
-    node: &FileNode,
+    node: &ExportObject,
     request: &OpenRequest,
 ) -> Result<Option<(ShareBits, ShareBits)>, Status> {
     let key = node.key();
@@ -233,7 +233,7 @@ async fn reserve_for_all(
     if deny == 0 {
         return Ok(None);
     }
-    if !changes::clear_elsewhere(cx, node).await {
+    if !break_delegation::recall_all(cx, node).await {
         return Err(Status::Delay);
     }
     let reserved = shared.reserve(key, (request.client, &request.owner), (access, deny)).await;
@@ -254,15 +254,15 @@ async fn reserve_for_all(
 
 /// Whether the requested read and write access are permitted. Unlike with open(2), execute permission allows reading,
 /// because the client must load the program.
-fn permits(may: AccessMask, access: ShareBits) -> (bool, bool) {
-    let read = access & open::ACCESS_READ == 0 || may.read || (may.execute && access == open::ACCESS_READ);
-    (read, access & open::ACCESS_WRITE == 0 || may.write)
+fn permits(rights: AccessMask, access: ShareBits) -> (bool, bool) {
+    let read = access & open::ACCESS_READ == 0 || rights.read || (rights.execute && access == open::ACCESS_READ);
+    (read, access & open::ACCESS_WRITE == 0 || rights.write)
 }
 
-async fn permit(cx: &Context<'_>, node: &FileNode, access: ShareBits) -> Result<(), Status> {
+async fn check_access(cx: &Context<'_>, node: &ExportObject, access: ShareBits) -> Result<(), Status> {
     match permits(node.access(cx.caller).await?, access) {
         (true, true) => Ok(()),
-        (true, false) => Err(node.why_not_written(cx.caller).await),
+        (true, false) => Err(node.write_denied_status(cx.caller).await),
         _ => Err(Status::Access),
     }
 }
@@ -271,7 +271,7 @@ async fn find(cx: &Context<'_>, args: &OpenArgs) -> Result<Found, Status> {
     let writes = args.share_access & open::ACCESS_WRITE != 0;
     match &args.claim {
         OpenClaim::Null(name) => {
-            let name = names::judge(name)?;
+            let name = names::validate(name)?;
             match &args.how {
                 OpenHow::NoCreate => by_name(cx, name, writes).await,
                 OpenHow::Create(how) => create(cx, name, how, None).await,
@@ -295,11 +295,11 @@ async fn find(cx: &Context<'_>, args: &OpenArgs) -> Result<Found, Status> {
         }
         // During a recall, the client registers the opens that it made locally under the delegation.
         OpenClaim::DelegateCurrent(claim) => {
-            delegations::judge_claim(cx, &claim.stateid)?;
-            by_name(cx, names::judge(&claim.name)?, false).await
+            delegations::check_claim(cx, &claim.stateid)?;
+            by_name(cx, names::validate(&claim.name)?, false).await
         }
         OpenClaim::DelegateCurrentFileHandle(stateid) => {
-            delegations::judge_claim(cx, stateid)?;
+            delegations::check_claim(cx, stateid)?;
             Ok(unchanged(regular(cx.file()?)?.clone(), ChangeInfo::default()))
         }
         // Delegations do not survive a client restart.
@@ -307,27 +307,27 @@ async fn find(cx: &Context<'_>, args: &OpenArgs) -> Result<Found, Status> {
     }
 }
 
-fn unchanged(node: FileNode, change: ChangeInfo) -> Found {
+fn unchanged(node: ExportObject, change: ChangeInfo) -> Found {
     Found { node, changed: None, created: false, change, attributes_set: Bitmap::EMPTY, truncate: false }
 }
 
 pub(super) async fn by_name(cx: &Context<'_>, name: &[u8], writes: bool) -> Result<Found, Status> {
     let directory = cx.directory()?;
     let namespace = &cx.server.namespace;
-    let (found, now) = match directory {
+    let (found, change) = match directory {
         Node::File(directory) => {
             let found = match writes {
                 true => directory.lookup_to_write(cx.caller, name).await,
                 false => directory.lookup_to_open(cx.caller, name).await,
             };
-            let (file, now) = found?;
-            (Node::File(namespace.node(&directory.export, file).await?), now)
+            let (file, change) = found?;
+            (Node::File(namespace.node(&directory.export, file).await?), change)
         }
         Node::Pseudo(_) => (namespace.lookup(directory, name, cx.caller).await?, 0),
     };
     let Node::File(node) = found else { return Err(Status::IsDir) };
     let node = regular(&node)?.clone();
-    Ok(unchanged(node, ChangeInfo { atomic: false, before: now, after: now }))
+    Ok(unchanged(node, ChangeInfo { atomic: false, before: change, after: change }))
 }
 
 pub(super) async fn create(
@@ -342,15 +342,15 @@ pub(super) async fn create(
         CreateHow::Exclusive(verifier) => (Fattr::default(), Some(*verifier)),
         CreateHow::Exclusive41(exclusive) => (exclusive.attributes.clone(), Some(exclusive.verifier)),
     };
-    let wanted = Attributes::from_fattr(&fattr)?;
-    let mut set = attributes::to_set(&wanted, 0)?;
-    let mut attributes_set = attributes::set_mask(&wanted);
+    let requested = Attributes::from_fattr(&fattr)?;
+    let mut set = attributes::to_set(&requested, 0)?;
+    let mut attributes_set = attributes::set_mask(&requested);
     if verifier.is_some() && (set.accessed.is_some() || set.modified.is_some()) {
         return Err(Status::Inval);
     }
     let marked = verifier.map(|verifier| {
         let mark = Mark::new(verifier, cx.client().map_or(0, |client| client.digest));
-        (mark, mark.times(wall()))
+        (mark, mark.times(wall_clock()))
     });
     if let Some((_, times)) = marked {
         set = with_times(set, times);
@@ -358,19 +358,19 @@ pub(super) async fn create(
     set.mode.get_or_insert(0o600);
     set.accessed = set.accessed.or(atime.map(SetTime::To));
     let guarded = matches!(how, CreateHow::Guarded(_));
-    let begun = changes::new_name(cx, directory, name).await?;
-    let made = directory.create(cx.caller, name, guarded, &set).await?;
-    let (file, created, change) = made;
-    if created && begun.is_none() && cx.server.files.are_delegated() {
+    let guard = break_delegation::begin_create(cx, directory, name).await?;
+    let result = directory.create(cx.caller, name, guarded, &set).await?;
+    let (file, created, change) = result;
+    if created && guard.is_none() && cx.server.files.has_delegations() {
         // The name existed a moment ago, so the directory's delegations were not recalled.
-        recalls::make_way(cx, &[directory.key()], Need::Change).await?;
+        recalls::recall_conflicting(cx, &[directory.key()], Need::Change).await?;
     }
     let node = cx.server.namespace.node(&directory.export, file).await?;
     regular(&node)?;
     if created {
         if let Some((mark, times)) = marked {
-            let told = node.attributes_in_call(cx.caller, cx.began).await?;
-            if !exclusive::are_right((told.accessed, told.modified), told.changed, times) {
+            let attrs = node.attributes_in_call(cx.caller, cx.began).await?;
+            if !exclusive::are_stored_exactly((attrs.accessed, attrs.modified), attrs.changed, times) {
                 // Report that the times store the verifier, so that the client sets them afterwards.
                 node.set_attributes(cx.caller, &with_times(SetAttributes::default(), mark.plain()), true).await?;
                 attributes_set.insert(Attr::TimeAccess);
@@ -387,13 +387,13 @@ pub(super) async fn create(
             Ok(Found { attributes_set, truncate, ..unchanged(node, change) })
         }
         Some((mark, _)) => {
-            let told = node.attributes(cx.caller).await?;
+            let attrs = node.attributes(cx.caller).await?;
             // Succeed only for a retransmission that finds the file which this client created (RFC 8881 §18.16.3).
-            if !mark.is_on((told.accessed, told.modified)) || told.size != set.size.unwrap_or(0) {
+            if !mark.is_on((attrs.accessed, attrs.modified)) || attrs.size != set.size.unwrap_or(0) {
                 return Err(Status::Exist);
             }
             // Timestamps can match by chance, so permissions are still checked for another user's file.
-            let created = node.is_owner(cx.uid(&node), &told);
+            let created = node.is_owner(cx.uid(&node), &attrs);
             Ok(Found { node, changed: Some(directory.clone()), created, change, attributes_set, truncate: false })
         }
     }

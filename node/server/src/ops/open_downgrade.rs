@@ -12,7 +12,7 @@ pub async fn run(cx: &mut Context<'_>, args: &OpenDowngradeArgs) -> Result<State
     }
     let key = cx.file()?.key();
     let client = cx.client()?.id;
-    cx.take_in(cx.file()?, &stateid)?;
+    cx.adopt_stateid(cx.file()?, &stateid)?;
     let denied = match cx.server.shared_locks() {
         Some(shared) => {
             let (owner, deny, _) = cx.server.files.of(key).of_open(key, client, &stateid)?;

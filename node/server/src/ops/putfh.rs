@@ -2,9 +2,9 @@
 
 use forebay_proto::nfs4::{Status, ops::putfh::PutFhArgs};
 
-use super::{Context, Now};
+use super::{Context, FastResult};
 
-pub(crate) fn now(cx: &mut Context<'_>, args: &PutFhArgs) -> Now<()> {
+pub(crate) fn run_now(cx: &mut Context<'_>, args: &PutFhArgs) -> FastResult<()> {
     let node = cx.server.namespace.resolve_now(args.handle.as_bytes(), cx.caller)?;
     Some(node.map(|node| cx.set_current(node)))
 }

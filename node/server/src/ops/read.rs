@@ -11,37 +11,37 @@ use forebay_proto::{
 };
 use forebay_telemetry::trace;
 
-use super::{Context, Now, authorize, authorize_now, layouts, regular};
-use crate::{files::FileNode, load::Results};
+use super::{Context, FastResult, authorize, authorize_now, layouts, regular};
+use crate::{files::ExportObject, load::ResultCharge};
 
 /// From this size on, copying a local file's data takes longer than handing the read to another thread.
-pub(super) const SPREAD: u32 = 128 << 10;
+pub(super) const OFFLOAD_BYTES: u32 = 128 << 10;
 
-pub(crate) fn now(cx: &Context<'_>, args: &ReadArgs) -> Now<ReadOk> {
-    Some(data_now(cx, args)?.and_then(told))
+pub(crate) fn run_now(cx: &Context<'_>, args: &ReadArgs) -> FastResult<ReadOk> {
+    Some(data_now(cx, args)?.and_then(build_reply))
 }
 
 pub async fn run(cx: &Context<'_>, args: &ReadArgs) -> Result<ReadOk, Status> {
-    told(data(cx, args).await?)
+    build_reply(data(cx, args).await?)
 }
 
-pub(super) fn told((data, eof): (Bytes, bool)) -> Result<ReadOk, Status> {
+pub(super) fn build_reply((data, eof): (Bytes, bool)) -> Result<ReadOk, Status> {
     let data = Opaque::new(data).ok_or(Status::ServerFault)?;
     Ok(ReadOk { eof, data })
 }
 
 /// Like [`data`], if the data is cached and small enough to be returned inline.
-pub(super) fn data_now(cx: &Context<'_>, args: &ReadArgs) -> Now<(Bytes, bool)> {
+pub(super) fn data_now(cx: &Context<'_>, args: &ReadArgs) -> FastResult<(Bytes, bool)> {
     let node = cx.file().and_then(regular).ok()?;
-    if args.offset >= layouts::SMALLEST
-        && node.export.options.gives_layouts()
+    if args.offset >= layouts::FILE_SIZE_MIN
+        && node.export.options.allows_layouts()
         && cx.server.devices().is_some()
         && let Ok(client) = cx.client()
     {
-        client.reads_here();
+        client.count_local_read();
     }
     let count = count(cx, args);
-    if count > IO_MAX || (count >= SPREAD && node.volume().is_local()) {
+    if count > IO_MAX || (count >= OFFLOAD_BYTES && node.volume().is_local()) {
         return None;
     }
     match authorize_now(cx, node, &args.stateid, open::ACCESS_READ)? {
@@ -60,23 +60,27 @@ pub(super) fn count(cx: &Context<'_>, args: &ReadArgs) -> u32 {
 pub(super) async fn data(cx: &Context<'_>, args: &ReadArgs) -> Result<(Bytes, bool), Status> {
     let node = regular(cx.file()?)?;
     authorize(cx, node, &args.stateid, open::ACCESS_READ).await?;
-    permitted(cx, node, args).await
+    read_authorized(cx, node, args).await
 }
 
 /// Like [`data`], for a read that is already authorized.
-pub(crate) async fn permitted(cx: &Context<'_>, node: &FileNode, args: &ReadArgs) -> Result<(Bytes, bool), Status> {
+pub(crate) async fn read_authorized(
+    cx: &Context<'_>,
+    node: &ExportObject,
+    args: &ReadArgs,
+) -> Result<(Bytes, bool), Status> {
     let count = count(cx, args);
     if count > IO_MAX {
-        let (pieces, eof) = in_pieces(cx, node, args.offset, count as usize).await?;
+        let (pieces, eof) = read_pieces(cx, node, args.offset, count as usize).await?;
         return Ok((pieces.concat().into(), eof));
     }
-    if count < SPREAD || !node.volume().is_local() {
+    if count < OFFLOAD_BYTES || !node.volume().is_local() {
         return node.read(cx.caller, args.offset, count as usize).await;
     }
     // Read in another task, so that the connection's task keeps sending earlier replies.
     let (node, caller, offset) = (node.clone(), cx.caller.clone(), args.offset);
     let reading = async move { node.read(&caller, offset, count as usize).await };
-    let reading = tokio::spawn(trace::carry(reading));
+    let reading = tokio::spawn(trace::propagate(reading));
     reading.await.map_err(|_| Status::ServerFault)?
 }
 
@@ -86,23 +90,23 @@ pub(super) fn to_boundary(offset: u64) -> usize {
 }
 
 /// Reads chunk by chunk, without copying the pieces together.
-pub(super) async fn in_pieces(
+pub(super) async fn read_pieces(
     cx: &Context<'_>,
-    node: &FileNode,
+    node: &ExportObject,
     offset: u64,
     count: usize,
 ) -> Result<(Vec<Bytes>, bool), Status> {
-    let (mut pieces, mut length, mut held) = (Vec::new(), 0, Results::default());
+    let (mut pieces, mut length, mut charge) = (Vec::new(), 0, ResultCharge::default());
     loop {
         let at = offset + length as u64;
-        let most = (count - length).min(to_boundary(at));
-        let (piece, eof) = match node.read(cx.caller, at, most).await {
+        let wanted = (count - length).min(to_boundary(at));
+        let (piece, eof) = match node.read(cx.caller, at, wanted).await {
             Err(_) if length > 0 => return Ok((pieces, false)),
             read => read?,
         };
         length += piece.len();
-        held.have(length);
-        let is_last = eof || piece.len() < most || length == count;
+        charge.grow_to(length);
+        let is_last = eof || piece.len() < wanted || length == count;
         pieces.push(piece);
         if is_last {
             return Ok((pieces, eof));

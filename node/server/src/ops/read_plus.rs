@@ -15,19 +15,19 @@ use forebay_proto::{
     xdr::{List, Opaque},
 };
 
-use super::{Context, Now, read};
+use super::{Context, FastResult, read};
 
 const PAGE: usize = 4096;
 
-pub(crate) fn now(cx: &Context<'_>, args: &ReadArgs) -> Now<ReadPlusOk> {
-    Some(read::data_now(cx, args)?.and_then(|read| told(args, read)))
+pub(crate) fn run_now(cx: &Context<'_>, args: &ReadArgs) -> FastResult<ReadPlusOk> {
+    Some(read::data_now(cx, args)?.and_then(|read| build_reply(args, read)))
 }
 
 pub async fn run(cx: &Context<'_>, args: &ReadArgs) -> Result<ReadPlusOk, Status> {
-    told(args, read::data(cx, args).await?)
+    build_reply(args, read::data(cx, args).await?)
 }
 
-pub(super) fn told(args: &ReadArgs, (data, eof): (Bytes, bool)) -> Result<ReadPlusOk, Status> {
+pub(super) fn build_reply(args: &ReadArgs, (data, eof): (Bytes, bool)) -> Result<ReadPlusOk, Status> {
     let (offset, length) = (args.offset, data.len() as u64);
     let contents = if data.is_empty() {
         Vec::new()

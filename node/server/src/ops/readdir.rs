@@ -15,12 +15,11 @@ use forebay_vfs::{
     volume::{ListLimits, Object},
 };
 
-use super::{Context, ahead, recalls};
+use super::{Context, recalls, write_delegation};
 use crate::{
     files::{
-        Export, FileNode, Namespace, Node, attributes,
-        key::FileKey,
-        told,
+        Export, ExportObject, Namespace, Node, attributes, fast_attributes,
+        key::StateKey,
         tree::{Child, PseudoDirectory},
     },
     state::files::Need,
@@ -31,7 +30,7 @@ use crate::{
 const VERIFIER: Verifier = [0; 8];
 
 /// Bytes of a reply around its entries: verifier, end of list, eof.
-const FRAME: usize = 16;
+const REPLY_OVERHEAD: usize = 16;
 
 /// Maximum number of entries per reply, which bounds the duration of a call.
 const ENTRIES_MAX: usize = 8192;
@@ -53,11 +52,11 @@ pub async fn run(cx: &Context<'_>, args: &ReadDirArgs) -> Result<ReadDirOk, Stat
     if !args.attributes.intersection(&write_only).is_empty() {
         return Err(Status::Inval);
     }
-    let room = args.max_count.min(cx.payload_room()) as usize;
+    let space_left = args.max_count.min(cx.payload_room()) as usize;
     let mut listing = Listing {
         cx,
         mask: args.attributes.intersection(&attributes::readable(cx.minor_version)),
-        room: room.checked_sub(FRAME).ok_or(Status::TooSmall)?,
+        space_left: space_left.checked_sub(REPLY_OVERHEAD).ok_or(Status::TooSmall)?,
         entries: Vec::new(),
         failed: None,
         has_pending_handle: false,
@@ -81,7 +80,7 @@ pub async fn run(cx: &Context<'_>, args: &ReadDirArgs) -> Result<ReadDirOk, Stat
 struct Listing<'a, 'b> {
     cx: &'a Context<'b>,
     mask: Bitmap,
-    room: usize,
+    space_left: usize,
     entries: Vec<Entry>,
     failed: Option<Status>,
     /// An entry has a handle that is not in the metadata store yet.
@@ -95,10 +94,10 @@ impl Listing<'_, '_> {
         // Following flag, cookie, name, bitmap, values: each padded to four bytes.
         let bitmap = 4 + attributes.mask.encoded_words() * 4;
         let size = 4 + 8 + 4 + name.len().next_multiple_of(4) + bitmap + 4 + attributes.values.len();
-        let Some(left) = self.room.checked_sub(size) else { return ControlFlow::Break(()) };
-        self.room = left;
+        let Some(remaining) = self.space_left.checked_sub(size) else { return ControlFlow::Break(()) };
+        self.space_left = remaining;
         if self.entries.len() == ENTRIES_FEW {
-            self.entries.reserve((left / size + ENTRIES_FEW).min(ENTRIES_MAX));
+            self.entries.reserve((remaining / size + ENTRIES_FEW).min(ENTRIES_MAX));
         }
         self.entries.push(Entry { cookie, name, attributes });
         ControlFlow::Continue(())
@@ -117,20 +116,20 @@ impl Listing<'_, '_> {
         for entry in &directory.children {
             let visible = match &entry.child {
                 Child::Directory(_) => true,
-                Child::Export(export) => export.is_for(self.cx.caller),
+                Child::Export(export) => export.allows(self.cx.caller),
             };
             if entry.cookie <= cookie || !visible {
                 continue;
             }
-            let told = match &entry.child {
+            let attrs = match &entry.child {
                 Child::Directory(id) => match namespace.tree().directory(*id) {
-                    Some(below) => attributes::of_pseudo(namespace, below, &self.mask, self.cx.server.lease_seconds()),
+                    Some(child) => attributes::of_pseudo(namespace, child, &self.mask, self.cx.server.lease_seconds()),
                     None => Err(Status::Stale),
                 },
                 Child::Export(export) => self.export(export, directory).await,
             };
-            let told = told.map(|told| told.to_fattr(&self.mask));
-            if self.told(entry.cookie, entry.name.clone(), told).is_break() {
+            let attrs = attrs.map(|attrs| attrs.to_fattr(&self.mask));
+            if self.push_result(entry.cookie, entry.name.clone(), attrs).is_break() {
                 return false;
             }
         }
@@ -141,9 +140,9 @@ impl Listing<'_, '_> {
     /// the mount point, so that the other exports can still be listed.
     async fn export(&mut self, export: &Arc<Export>, directory: &PseudoDirectory) -> Result<Attributes, Status> {
         let (server, caller) = (self.cx.server, self.cx.caller);
-        let told = match server.namespace.export_root(export, caller).await {
+        let attrs = match server.namespace.export_root(export, caller).await {
             // A caller with the wrong flavour sees the entry, and gets WRONGSEC when it tries to enter.
-            _ if !export.options.security.takes(&caller.credential) => Err(Status::WrongSec),
+            _ if !export.options.security.accepts(&caller.credential) => Err(Status::WrongSec),
             Ok(node) => {
                 let root =
                     attributes::of_node(&server.namespace, &node, &self.mask, server.lease_seconds(), caller).await;
@@ -152,82 +151,85 @@ impl Listing<'_, '_> {
             }
             Err(status) => Err(status),
         };
-        match told {
+        match attrs {
             Err(Status::Delay | Status::WrongSec) => {
-                let mut told = attributes::mounted_on(&server.namespace, directory, &self.mask, server.lease_seconds());
+                let mut attrs =
+                    attributes::mounted_on(&server.namespace, directory, &self.mask, server.lease_seconds());
                 let id = server.namespace.mounted_on(export);
-                (told.fileid, told.mounted_on_fileid) = (Some(id), Some(id));
-                Ok(told)
+                (attrs.fileid, attrs.mounted_on_fileid) = (Some(id), Some(id));
+                Ok(attrs)
             }
-            told => told,
+            attrs => attrs,
         }
     }
 
-    async fn source(&mut self, node: &FileNode, cookie: u64) -> Result<bool, Status> {
+    async fn source(&mut self, node: &ExportObject, cookie: u64) -> Result<bool, Status> {
         let cx = self.cx;
         let (namespace, caller) = (&cx.server.namespace, cx.caller);
         let want_files = !self.mask.is_subset_of(&attributes::FROM_DIRECTORY);
         // Use the directory's space attributes for all entries. Mount points within a listing are rare.
         let space = if attributes::wants_space(&self.mask) { Some(node.space(caller).await?) } else { None };
-        let (room, mask) = (self.room, self.mask);
-        let mut telling = told::Telling::new(namespace, mask, space, self.cx.server.lease_seconds());
+        let (space_left, mask) = (self.space_left, self.mask);
+        let mut encoder = fast_attributes::AttrEncoder::new(namespace, mask, space, self.cx.server.lease_seconds());
         for first in [true, false] {
-            let (mut unknown, mut written, mut listed) = (Vec::new(), Vec::new(), ahead::Listed::default());
+            let (mut unknown, mut written, mut listed) =
+                (Vec::new(), Vec::new(), write_delegation::ListedFiles::default());
             // Cache the last index, since nearly all entries are on one file system.
             let mut last = None;
             let mut index = |fsid: SourceFsid| match last {
-                Some((known, index)) if known == fsid => Ok(index),
+                Some((cached, index)) if cached == fsid => Ok(index),
                 _ => {
-                    let found = known(namespace, node, fsid, &mut unknown);
+                    let found = fsid_index(namespace, node, fsid, &mut unknown);
                     last = found.ok().map(|index| (fsid, index));
                     found
                 }
             };
-            let mut judge = |fsid: u32, handle: &[u8]| {
-                if first && cx.server.files.are_written_ahead() {
-                    let file = FileKey::of(fsid, handle);
-                    written.extend(ahead::is_written_here(cx, file).then_some(file));
+            let mut note_writer = |fsid: u32, handle: &[u8]| {
+                if first && cx.server.files.has_write_delegations() {
+                    let file = StateKey::of(fsid, handle);
+                    written.extend(write_delegation::has_local_writer(cx, file).then_some(file));
                 }
             };
             let mut sink = |entry: DirectoryEntry<Arc<dyn Object>>| match entry.file {
-                None => self.push(entry.cookie, entry.name, plain(&mask)),
+                None => self.push(entry.cookie, entry.name, empty_attributes(&mask)),
                 // The entry was removed during the listing, so skip it.
                 Some(Err(SourceError::Stale | SourceError::Errno(libc::ENOENT))) => ControlFlow::Continue(()),
-                Some(Err(error)) => self.told(entry.cookie, entry.name, Err(error.into())),
+                Some(Err(error)) => self.push_result(entry.cookie, entry.name, Err(error.into())),
                 Some(Ok(EntryObject::Open(file))) => {
                     let found = index(file.fsid());
-                    let told = found
-                        .inspect(|fsid| judge(*fsid, file.handle_bytes()))
-                        .map(|fsid| FileNode { fsid, export: node.export.clone(), file })
+                    let attrs = found
+                        .inspect(|fsid| note_writer(*fsid, file.handle_bytes()))
+                        .map(|fsid| ExportObject { fsid, export: node.export.clone(), file })
                         .and_then(|found| {
-                            let entry = telling.of_file(&found, &found.attributes_now().ok_or(Status::Delay)??);
+                            let entry = encoder.of_file(&found, &found.attributes_now().ok_or(Status::Delay)??);
                             self.check_handle(found.fsid, || found.file.handle());
                             entry
                         });
-                    self.told(entry.cookie, entry.name, told)
+                    self.push_result(entry.cookie, entry.name, attrs)
                 }
-                Some(Ok(EntryObject::Told { ref id, attributes: ref told })) => {
+                Some(Ok(EntryObject::Told { ref id, attributes: ref attrs })) => {
                     if first {
-                        listed.add(cx, node, id, told.kind);
+                        listed.add(cx, node, id, attrs.kind);
                     }
-                    let told = index(id.fsid).inspect(|fsid| judge(*fsid, id.handle.as_bytes())).and_then(|fsid| {
-                        let entry = telling.of_told(fsid, id, told);
-                        self.check_handle(fsid, || id.handle);
-                        entry
-                    });
-                    self.told(entry.cookie, entry.name, told)
+                    let attrs =
+                        index(id.fsid).inspect(|fsid| note_writer(*fsid, id.handle.as_bytes())).and_then(|fsid| {
+                            let entry = encoder.of_entry(fsid, id, attrs);
+                            self.check_handle(fsid, || id.handle);
+                            entry
+                        });
+                    self.push_result(entry.cookie, entry.name, attrs)
                 }
             };
-            let limits = ListLimits { entries: ENTRIES_MAX, bytes: room };
+            let limits = ListLimits { entries: ENTRIES_MAX, bytes: space_left };
             let end = node.read_directory(caller, cookie, limits, want_files, &mut sink).await?;
             // Attributes are wrong while a client has dirty data. Recall local holders first, since they may migrate.
             if !written.is_empty() {
-                recalls::make_way(cx, &written, Need::Look).await?;
+                recalls::recall_conflicting(cx, &written, Need::Look).await?;
             }
-            let were_written = listed.are_sent(cx).await?;
+            let were_written = listed.flush(cx).await?;
             if unknown.is_empty() && written.is_empty() && !were_written || !first {
                 if !end && self.has_pending_handle {
-                    self.tell_on(node).await;
+                    self.prefetch_handles(node).await;
                 }
                 return Ok(end);
             }
@@ -236,28 +238,28 @@ impl Listing<'_, '_> {
                 namespace.index_of(&node.export, fsid).await?;
             }
             self.entries.clear();
-            (self.room, self.failed) = (room, None);
+            (self.space_left, self.failed) = (space_left, None);
         }
         Err(Status::Delay)
     }
 
     /// Queues the handles of the following pages for registration, so that a long listing needs few Raft proposals.
     /// Errors are ignored, since they recur when those pages are listed.
-    async fn tell_on(&self, node: &FileNode) {
+    async fn prefetch_handles(&self, node: &ExportObject) {
         let (namespace, Some(last)) = (&self.cx.server.namespace, self.entries.last()) else { return };
         let mut sink = |entry: DirectoryEntry<Arc<dyn Object>>| {
-            let told = match entry.file {
+            let handle = match entry.file {
                 Some(Ok(EntryObject::Open(file))) => {
-                    let fsid = namespace.known_index(&node.export, file.fsid());
+                    let fsid = namespace.cached_index(&node.export, file.fsid());
                     fsid.map(|fsid| namespace.file_handle(fsid, &file.handle()))
                 }
                 Some(Ok(EntryObject::Told { id, .. })) => {
-                    let fsid = namespace.known_index(&node.export, id.fsid);
+                    let fsid = namespace.cached_index(&node.export, id.fsid);
                     fsid.map(|fsid| namespace.file_handle(fsid, &id.handle))
                 }
                 _ => None,
             };
-            if told == Some(Err(Status::Delay)) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if handle == Some(Err(Status::Delay)) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
         let limits = ListLimits { entries: ENTRIES_MAX, bytes: RECORD_MAX as usize };
         if let Err(status) = node.read_directory(self.cx.caller, last.cookie, limits, true, &mut sink).await {
@@ -265,13 +267,13 @@ impl Listing<'_, '_> {
         }
     }
 
-    fn told(&mut self, cookie: u64, name: Bytes, told: Result<Fattr, Status>) -> ControlFlow<()> {
-        match told {
-            Ok(told) => self.push(cookie, name, told),
+    fn push_result(&mut self, cookie: u64, name: Bytes, attrs: Result<Fattr, Status>) -> ControlFlow<()> {
+        match attrs {
+            Ok(attrs) => self.push(cookie, name, attrs),
             Err(Status::Stale) => ControlFlow::Continue(()),
             Err(status) if self.mask.has(Attr::RdattrError) => {
-                let told = Attributes { rdattr_error: Some(status), ..Attributes::default() };
-                self.push(cookie, name, told.to_fattr(&self.mask))
+                let attrs = Attributes { rdattr_error: Some(status), ..Attributes::default() };
+                self.push(cookie, name, attrs.to_fattr(&self.mask))
             }
             Err(status) => {
                 self.failed = Some(status);
@@ -282,19 +284,19 @@ impl Listing<'_, '_> {
 }
 
 /// Returns the index of an entry's file system. One without an index is added to `unknown` for the second pass.
-fn known(
+fn fsid_index(
     namespace: &Namespace,
-    node: &FileNode,
+    node: &ExportObject,
     fsid: SourceFsid,
     unknown: &mut Vec<SourceFsid>,
 ) -> Result<u32, Status> {
-    let index = namespace.known_index(&node.export, fsid);
+    let index = namespace.cached_index(&node.export, fsid);
     if index.is_none() && !unknown.contains(&fsid) && unknown.len() < UNKNOWN_MAX {
         unknown.push(fsid);
     }
     index.ok_or(Status::Delay)
 }
 
-fn plain(mask: &Bitmap) -> Fattr {
+fn empty_attributes(mask: &Bitmap) -> Fattr {
     Attributes { rdattr_error: Some(Status::Ok), ..Attributes::default() }.to_fattr(mask)
 }

@@ -20,9 +20,9 @@ use crate::files::{
 const KERBEROS: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x12, 0x01, 0x02, 0x02];
 
 pub async fn run(cx: &mut Context<'_>, args: &SecInfoArgs) -> Result<SecInfoOk, Status> {
-    let name = names::judge(&args.name)?;
+    let name = names::validate(&args.name)?;
     let found = cx.server.namespace.lookup(cx.directory()?, name, cx.caller).await?;
-    Ok(told(cx, &found))
+    Ok(build_reply(cx, &found))
 }
 
 pub async fn no_name(cx: &mut Context<'_>, args: &SecInfoNoNameArgs) -> Result<SecInfoOk, Status> {
@@ -30,16 +30,16 @@ pub async fn no_name(cx: &mut Context<'_>, args: &SecInfoNoNameArgs) -> Result<S
         SecInfoStyle::CurrentFh => cx.current()?.clone(),
         SecInfoStyle::Parent => cx.server.namespace.parent(cx.directory()?, cx.caller).await?,
     };
-    Ok(told(cx, &node))
+    Ok(build_reply(cx, &node))
 }
 
-fn told(cx: &mut Context<'_>, node: &Node) -> SecInfoOk {
+fn build_reply(cx: &mut Context<'_>, node: &Node) -> SecInfoOk {
     // RFC 8881 §2.6.3.1.1.8: a reply with flavours consumes the current filehandle.
     cx.clear_current();
-    let names = if cx.server.kerberos().is_some() { Security::any() } else { Security::default() };
+    let pseudo = if cx.server.kerberos().is_some() { Security::any() } else { Security::default() };
     let security = match node {
         Node::File(node) => &node.export.options.security,
-        Node::Pseudo(_) => &names,
+        Node::Pseudo(_) => &pseudo,
     };
     let flavors = security.flavors().iter().flat_map(|flavor| entries(*flavor)).collect();
     SecInfoOk { flavors: List::new(flavors).expect("the security flavors fit in the list") }

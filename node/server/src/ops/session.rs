@@ -30,13 +30,13 @@ pub fn bind(cx: &Context<'_>, args: &BindConnArgs) -> Result<BindConnOk, Status>
     match cx.callbacks {
         _ if matches!(args.direction, ChannelFromClient::Fore) => {}
         Some(callbacks) => session.bind(callbacks, cx.minor_version),
-        None => session.back.offered_elsewhere(),
+        None => session.back.set_unreachable(),
     }
     Ok(BindConnOk { session: args.session, direction, use_rdma: false })
 }
 
 pub fn backchannel(cx: &Context<'_>, args: &BackchannelCtlArgs) -> Result<(), Status> {
-    if !cx.session()?.call_as(&args.security) {
+    if !cx.session()?.set_callback_security(&args.security) {
         return Err(Status::Inval);
     }
     cx.session()?.callback_program.store(args.program, Ordering::Relaxed);
@@ -49,13 +49,13 @@ pub fn destroy(cx: &Context<'_>, args: &DestroySessionArgs) -> Result<(), Status
         return Err(Status::NotOnlyOp);
     }
     let session = cx.server.sessions.find(&args.session)?;
-    cx.server.clients.lock().may_end(session.client.id, cx.principal())?;
+    cx.server.clients.lock().check_destroy(session.client.id, cx.principal())?;
     // Running calls would reply into a destroyed session.
     if session.busy(own.then_some(cx.slot)) {
         return Err(Status::Delay);
     }
     cx.server.sessions.remove(&args.session).ok_or(Status::BadSession)?;
-    cx.server.clients.lock().forget_session(session.client.id, session.id);
+    cx.server.clients.lock().remove_session(session.client.id, session.id);
     Ok(())
 }
 
@@ -63,7 +63,7 @@ pub async fn destroy_client(cx: &Context<'_>, args: &DestroyClientidArgs) -> Res
     let has_state = cx.server.files.has_state(args.clientid);
     let owner = {
         let mut clients = cx.server.clients.lock();
-        clients.may_end(args.clientid, cx.principal())?;
+        clients.check_destroy(args.clientid, cx.principal())?;
         let owner = clients.owner(args.clientid).cloned();
         clients.destroy(args.clientid, has_state)?;
         owner
@@ -85,7 +85,7 @@ pub async fn reclaim_complete(cx: &Context<'_>, args: &ReclaimCompleteArgs) -> R
         return Err(Status::CompleteAlready);
     }
     // Update the metadata store first, or unreclaimed locks would stay reserved.
-    cx.server.give_up_unreclaimed(client.id).await?;
+    cx.server.release_unreclaimed(client.id).await?;
     if !client.complete_reclaim() {
         return Err(Status::CompleteAlready);
     }

@@ -5,7 +5,7 @@ use forebay_proto::nfs4::{
     ops::setattr::{SetAttrArgs, SetAttrReply},
 };
 
-use super::{Context, authorize, changes, delegations, durable, regular};
+use super::{Context, authorize, break_delegation, delegations, regular, sync_mutated};
 use crate::files::{Node, attributes};
 
 pub async fn run(cx: &Context<'_>, args: &SetAttrArgs) -> SetAttrReply {
@@ -18,27 +18,27 @@ pub async fn run(cx: &Context<'_>, args: &SetAttrArgs) -> SetAttrReply {
 async fn set(cx: &Context<'_>, args: &SetAttrArgs) -> Result<Bitmap, Status> {
     let Node::File(node) = cx.current()? else { return Err(Status::Rofs) };
     node.export.writable()?;
-    let wanted = Attributes::from_fattr(&args.attributes)?;
-    let asked = wanted.mask();
-    let wanted = delegations::with_times(cx, node.key(), wanted, &args.stateid)?;
+    let requested = Attributes::from_fattr(&args.attributes)?;
+    let mask = requested.mask();
+    let requested = delegations::with_times(cx, node.key(), requested, &args.stateid)?;
     // RFC 8275 §4.2: a umask is valid only on creation.
-    if wanted.mode_umask.is_some() {
+    if requested.mode_umask.is_some() {
         return Err(Status::Inval);
     }
-    let mode = if wanted.mode_set_masked.is_some() { node.attributes(cx.caller).await?.mode } else { 0 };
-    let set = attributes::to_set(&wanted, mode)?;
+    let mode = if requested.mode_set_masked.is_some() { node.attributes(cx.caller).await?.mode } else { 0 };
+    let set = attributes::to_set(&requested, mode)?;
     let sized = set.size.is_some();
     if sized {
         regular(node)?;
         authorize(cx, node, &args.stateid, open::ACCESS_WRITE).await?;
     }
-    let _change = changes::change(cx, node).await?;
+    let _guard = break_delegation::begin(cx, node).await?;
     // Resizing was authorized above. The mode may have changed since the open, and is not checked again.
     match node.set_attributes(cx.caller, &set, sized).await {
         // The file's owner has changed, so it keeps the timestamps of the last write.
-        Err(Status::Perm | Status::Access) if asked.is_subset_of(&attributes::DELEGATED) => return Ok(Bitmap::EMPTY),
+        Err(Status::Perm | Status::Access) if mask.is_subset_of(&attributes::DELEGATED) => return Ok(Bitmap::EMPTY),
         set => set?,
     }
-    durable(cx, [node]).await?;
-    Ok(asked)
+    sync_mutated(cx, [node]).await?;
+    Ok(mask)
 }

@@ -18,7 +18,7 @@ pub fn free(cx: &Context<'_>, args: &FreeStateidArgs) -> Result<(), Status> {
     let client = cx.client()?;
     let mut table = cx.server.files.of_stateid(&stateid)?;
     if table.free_revoked(client.id, &stateid) {
-        client.has_freed_delegation();
+        client.count_freed();
         return Ok(());
     }
     // A former home node's stateid that was never used here has no state to free.
@@ -27,12 +27,12 @@ pub fn free(cx: &Context<'_>, args: &FreeStateidArgs) -> Result<(), Status> {
 
 pub fn test(cx: &Context<'_>, args: &TestStateidArgs) -> Result<TestStateidOk, Status> {
     let client = cx.client()?;
-    let judge = |stateid: &Stateid| {
+    let status_of = |stateid: &Stateid| {
         let result = cx.server.files.of_stateid(stateid).and_then(|table| {
             if client.taken_over && table.is_unseen(stateid) { Ok(()) } else { table.test(client.id, stateid) }
         });
         result.err().unwrap_or(Status::Ok)
     };
-    let statuses = args.stateids.iter().map(judge).collect();
+    let statuses = args.stateids.iter().map(status_of).collect();
     Ok(TestStateidOk { statuses: List::new(statuses).ok_or(Status::ServerFault)? })
 }

@@ -15,7 +15,7 @@ pub async fn run(cx: &Context<'_>, args: &VerifyArgs) -> Result<bool, Status> {
     }
     // Reading the values proves that they are well-formed; comparing them needs only the bytes.
     Attributes::from_fattr(&args.attributes)?;
-    Ok(getattr::tell(cx, &mask).await? == args.attributes)
+    Ok(getattr::encode(cx, &mask).await? == args.attributes)
 }
 
 /// VERIFY: succeeds if the attributes are equal.

@@ -6,8 +6,8 @@ use forebay_proto::nfs4::{
 };
 
 use super::{
-    Context, authorize, changes,
-    commit::{local_verifier, mixed},
+    Context, authorize, break_delegation,
+    commit::{combine_verifiers, local_verifier},
     regular,
 };
 
@@ -23,17 +23,17 @@ pub async fn run(cx: &Context<'_>, args: WriteArgs) -> Result<WriteOk, Status> {
     if args.data.is_empty() {
         return Ok(WriteOk { count: 0, committed: args.stable, verifier });
     }
-    let _change = changes::change_without_open(cx, node, &args.stateid).await?;
+    let _guard = break_delegation::begin_without_open(cx, node, &args.stateid).await?;
     let stable = args.stable != StableHow::Unstable;
     let data = args.data.as_bytes().clone();
     let written = node.write(cx.caller, args.offset, data, stable).await;
     // A stable write may report the error of an earlier write-back, which the kernel reports only once.
     let written = written.inspect_err(|_| {
         if stable && node.volume().is_local() {
-            cx.server.lost_writes();
+            cx.server.bump_write_verifier();
         }
     })?;
     let count = u32::try_from(written.count).map_err(|_| Status::ServerFault)?;
     let committed = if written.stable && !stable { StableHow::FileSync } else { args.stable };
-    Ok(WriteOk { count, committed, verifier: mixed(verifier, written.verifier) })
+    Ok(WriteOk { count, committed, verifier: combine_verifiers(verifier, written.verifier) })
 }

@@ -15,13 +15,13 @@ use forebay_proto::{
 };
 use forebay_vfs::XattrSet;
 
-use super::{Context, changes, durable};
-use crate::files::{FileNode, Node};
+use super::{Context, break_delegation, sync_mutated};
+use crate::files::{ExportObject, Node};
 
 /// Maximum length of a Linux xattr name without the prefix `user.`.
 const XATTR_NAME_MAX: usize = 255 - 5;
 
-fn judge_name(name: &[u8]) -> Result<&[u8], Status> {
+fn validate_name(name: &[u8]) -> Result<&[u8], Status> {
     match name {
         [] => Err(Status::Inval),
         _ if name.contains(&0) || std::str::from_utf8(name).is_err() => Err(Status::Inval),
@@ -30,7 +30,7 @@ fn judge_name(name: &[u8]) -> Result<&[u8], Status> {
     }
 }
 
-fn object<'a>(cx: &'a Context<'_>) -> Result<&'a FileNode, Status> {
+fn object<'a>(cx: &'a Context<'_>) -> Result<&'a ExportObject, Status> {
     match cx.current()? {
         Node::File(node) => Ok(node),
         Node::Pseudo(_) => Err(Status::NoXattr),
@@ -39,7 +39,7 @@ fn object<'a>(cx: &'a Context<'_>) -> Result<&'a FileNode, Status> {
 
 pub async fn get(cx: &Context<'_>, args: &GetXattrArgs) -> Result<GetXattrOk, Status> {
     let node = object(cx)?;
-    let name = judge_name(&args.name)?;
+    let name = validate_name(&args.name)?;
     let value = node.xattr_get(cx.caller, name).await?;
     if value.len() > cx.payload_room() as usize {
         return Err(Status::RepTooBig);
@@ -50,7 +50,7 @@ pub async fn get(cx: &Context<'_>, args: &GetXattrArgs) -> Result<GetXattrOk, St
 pub async fn set(cx: &Context<'_>, args: &SetXattrArgs) -> Result<ChangeInfo, Status> {
     let Node::File(node) = cx.current()? else { return Err(Status::Rofs) };
     node.export.writable()?;
-    let name = judge_name(&args.name)?;
+    let name = validate_name(&args.name)?;
     if args.value.len() > XATTR_VALUE_MAX {
         return Err(Status::Xattr2Big);
     }
@@ -59,24 +59,24 @@ pub async fn set(cx: &Context<'_>, args: &SetXattrArgs) -> Result<ChangeInfo, St
         SetXattrOption::Create => XattrSet::Create,
         SetXattrOption::Replace => XattrSet::Replace,
     };
-    let _change = changes::change(cx, node).await?;
+    let _guard = break_delegation::begin(cx, node).await?;
     let set = node.xattr_set(cx.caller, name, args.value.as_bytes(), how).await;
     let change = set.map_err(|error| match Status::from(error) {
         // ENOSPC here means that the inode has no space left for extended attributes.
         Status::NoSpc => Status::Xattr2Big,
         status => status,
     })?;
-    durable(cx, [node]).await?;
+    sync_mutated(cx, [node]).await?;
     Ok(change)
 }
 
 pub async fn remove(cx: &Context<'_>, args: &RemoveXattrArgs) -> Result<ChangeInfo, Status> {
     let Node::File(node) = cx.current()? else { return Err(Status::Rofs) };
     node.export.writable()?;
-    let name = judge_name(&args.name)?;
-    let _change = changes::change(cx, node).await?;
+    let name = validate_name(&args.name)?;
+    let _guard = break_delegation::begin(cx, node).await?;
     let change = node.xattr_remove(cx.caller, name).await?;
-    durable(cx, [node]).await?;
+    sync_mutated(cx, [node]).await?;
     Ok(change)
 }
 
@@ -90,19 +90,19 @@ pub async fn list(cx: &Context<'_>, args: &ListXattrsArgs) -> Result<ListXattrsO
             names
         }
     };
-    let told = usize::try_from(args.cookie).ok().filter(|told| *told <= names.len()).ok_or(Status::BadCookie)?;
+    let start = usize::try_from(args.cookie).ok().filter(|start| *start <= names.len()).ok_or(Status::BadCookie)?;
     // The cookie, the count and the EOF flag take 16 bytes.
-    let mut room = (args.max_count.min(cx.payload_room()) as usize).checked_sub(16).ok_or(Status::TooSmall)?;
-    let mut fits = Vec::new();
-    for name in &names[told..] {
-        let Some(left) = room.checked_sub(4 + name.len().next_multiple_of(4)) else { break };
-        room = left;
-        fits.push(Component::new(name.clone()).ok_or(Status::ServerFault)?);
+    let mut space_left = (args.max_count.min(cx.payload_room()) as usize).checked_sub(16).ok_or(Status::TooSmall)?;
+    let mut page = Vec::new();
+    for name in &names[start..] {
+        let Some(remaining) = space_left.checked_sub(4 + name.len().next_multiple_of(4)) else { break };
+        space_left = remaining;
+        page.push(Component::new(name.clone()).ok_or(Status::ServerFault)?);
     }
-    let next = told + fits.len();
-    if fits.is_empty() && next < names.len() {
+    let next = start + page.len();
+    if page.is_empty() && next < names.len() {
         return Err(Status::TooSmall);
     }
     let eof = next == names.len();
-    Ok(ListXattrsOk { cookie: next as u64, names: List::new(fits).ok_or(Status::ServerFault)?, eof })
+    Ok(ListXattrsOk { cookie: next as u64, names: List::new(page).ok_or(Status::ServerFault)?, eof })
 }

@@ -17,8 +17,8 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cluster::{
-    control::{Answerer, CallError, MESSAGE_MAX, ThisNode, Topic},
-    form::{decode, encode},
+    codec::{decode, encode},
+    control::{CallError, Handler, MESSAGE_MAX, ThisNode, Topic},
 };
 use forebay_meta::state::{Home, NodeId, NodeState, State};
 use forebay_proto::nfs4::Status;
@@ -79,7 +79,7 @@ struct Reply {
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Settled,
-    AskAgain,
+    Retry,
     Fence,
 }
 
@@ -91,7 +91,7 @@ impl Verdict {
             Ok(reply) if reply.is_settled => Self::Settled,
             _ if failure_age < FAILURE_RECENT => Self::Fence,
             Err(error) if error.is_unknown_topic() => Self::Settled,
-            _ if waited < CONFIRMATION_WAIT => Self::AskAgain,
+            _ if waited < CONFIRMATION_WAIT => Self::Retry,
             _ => Self::Fence,
         }
     }
@@ -239,10 +239,10 @@ impl Fencing {
         let began = Instant::now();
         for attempt in 0.. {
             while let Some(failure_age) = self.age_if_back(node) {
-                let reply = self.ask(node, export, Selection::Expired, None).await;
+                let reply = self.call(node, export, Selection::Expired, None).await;
                 match Verdict::of(&reply, failure_age, began.elapsed()) {
                     Verdict::Settled => return,
-                    Verdict::AskAgain => sleep(RETRY).await,
+                    Verdict::Retry => sleep(RETRY).await,
                     Verdict::Fence => break,
                 }
             }
@@ -276,8 +276,8 @@ impl Fencing {
         let deadline = Instant::now() + WAIT_MAX;
         let settled_at = async |home: Home| {
             let mut horizon = None;
-            while self.node.plane.read(|state| state.lives(home)) {
-                let reply = self.ask(home.node, export, Selection::OfClient(client), horizon).await;
+            while self.node.plane.read(|state| state.is_alive(home)) {
+                let reply = self.call(home.node, export, Selection::OfClient(client), horizon).await;
                 horizon = reply.as_ref().map_or(horizon, |reply| Some(reply.horizon));
                 match reply {
                     Ok(reply) if reply.is_settled => break,
@@ -293,7 +293,7 @@ impl Fencing {
         join_all(others.into_iter().map(settled_at)).await.into_iter().collect()
     }
 
-    async fn ask(
+    async fn call(
         &self,
         node: NodeId,
         export: &str,
@@ -307,7 +307,7 @@ impl Fencing {
 }
 
 #[async_trait]
-impl Answerer for Fencing {
+impl Handler for Fencing {
     async fn answer(&self, _from: NodeId, message: Bytes) -> Option<Bytes> {
         let Request::Settle { export, selection, horizon } = decode(&message, MESSAGE_MAX)?;
         let server = self.server.upgrade()?;
@@ -333,7 +333,7 @@ mod tests {
         assert_eq!(Verdict::of(&released, now, now), Verdict::Fence);
         for unconfirmed in [reply(false), lost] {
             assert_eq!(Verdict::of(&unconfirmed, now, now), Verdict::Fence);
-            assert_eq!(Verdict::of(&unconfirmed, long, now), Verdict::AskAgain);
+            assert_eq!(Verdict::of(&unconfirmed, long, now), Verdict::Retry);
             assert_eq!(Verdict::of(&unconfirmed, long, CONFIRMATION_WAIT), Verdict::Fence);
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use forebay_proto::{limits::AUTH_SYS_GROUPS_MAX, rpc::Credential};
 
 use super::Server;
-use crate::users::{Known, Who};
+use crate::users::{UserKey, UserLookup};
 
 impl Server {
     /// Returns the user's groups from the name service, if any export uses them and the user exists. A cached user
@@ -18,14 +18,14 @@ impl Server {
         if !self.namespace.looks_up_groups() {
             return None;
         }
-        let who = Who::Uid(sys.uid);
-        let known = match self.users.now(&who) {
-            Some(known) => known,
-            None => Box::pin(self.users.find(&who)).await,
+        let key = UserKey::Uid(sys.uid);
+        let lookup = match self.users.cached(&key) {
+            Some(lookup) => lookup,
+            None => Box::pin(self.users.find(&key)).await,
         };
-        match known {
-            Known::Is(user) => Some(user.groups.clone()),
-            Known::Nobody | Known::Unsaid => None,
+        match lookup {
+            UserLookup::Is(user) => Some(user.groups.clone()),
+            UserLookup::Nobody | UserLookup::Unsaid => None,
         }
     }
 }

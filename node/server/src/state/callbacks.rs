@@ -26,16 +26,19 @@ use forebay_proto::{
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 
+#[doc(hidden)]
+pub use crate::compat::callbacks::*;
+
 /// Capacity of a connection's queue of outgoing callbacks.
-const QUEUE: usize = 64;
+const QUEUE_MAX: usize = 64;
 /// Timeout of a callback. After it the connection is no longer used as the back channel.
-const PATIENCE: Duration = Duration::from_secs(10);
+const CALLBACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this long without a reply, the client's next SEQUENCE asks it to bind another connection.
-const SILENCE: Duration = Duration::from_secs(1);
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(1);
 /// The retry delay after DELAY, which a client returns briefly while it changes its session.
-const LATER: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of attempts per callback.
-const TRIES: usize = 20;
+const ATTEMPTS_MAX: usize = 20;
 
 /// The callback direction of a connection.
 #[derive(Debug)]
@@ -48,7 +51,7 @@ pub struct Callbacks {
 impl Callbacks {
     /// Creates the channel. The connection must send the records that come out of the receiver.
     pub fn new() -> (Arc<Self>, mpsc::Receiver<Encoded>) {
-        let (outgoing, queued) = mpsc::channel(QUEUE);
+        let (outgoing, queued) = mpsc::channel(QUEUE_MAX);
         (Arc::new(Self { outgoing, waiting: Mutex::default(), next_xid: AtomicU32::new(1) }), queued)
     }
 
@@ -58,7 +61,7 @@ impl Callbacks {
     }
 
     /// Delivers a reply. Returns `false` if its XID was never used on this connection.
-    pub fn answered(&self, record: Bytes) -> bool {
+    pub fn deliver_reply(&self, record: Bytes) -> bool {
         let Some(xid) = record.first_chunk::<4>().map(|xid| u32::from_be_bytes(*xid)) else { return false };
         if let Some(waiting) = self.waiting.lock().remove(&xid) {
             // The caller may have timed out.
@@ -68,10 +71,10 @@ impl Callbacks {
     }
 
     /// Forwards another node's callback with an XID of this connection. The reply gets the original XID back.
-    pub(crate) async fn pass_on(&self, call: Bytes) -> Option<Encoded> {
-        let theirs = *call.first_chunk::<4>()?;
-        let answer = self.call(|xid| Encoded::from(call).with_prefix(&xid.to_be_bytes())).await?;
-        Some(Encoded::from(answer).with_prefix(&theirs))
+    pub(crate) async fn forward(&self, call: Bytes) -> Option<Encoded> {
+        let original_xid = *call.first_chunk::<4>()?;
+        let reply = self.call(|xid| Encoded::from(call).with_prefix(&xid.to_be_bytes())).await?;
+        Some(Encoded::from(reply).with_prefix(&original_xid))
     }
 
     /// Sends a callback and waits for its reply.
@@ -79,22 +82,22 @@ impl Callbacks {
         let xid = self.next_xid.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         self.waiting.lock().insert(xid, sender);
-        let _waiting = Waiting { callbacks: self, xid };
-        let answer = async {
+        let _guard = XidGuard { callbacks: self, xid };
+        let reply = async {
             self.outgoing.send(build(xid)).await.ok()?;
             receiver.await.ok()
         };
-        tokio::time::timeout(PATIENCE, answer).await.ok().flatten()
+        tokio::time::timeout(CALLBACK_TIMEOUT, reply).await.ok().flatten()
     }
 }
 
 /// Guard that unregisters an awaited XID on drop.
-struct Waiting<'a> {
+struct XidGuard<'a> {
     callbacks: &'a Callbacks,
     xid: u32,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for XidGuard<'_> {
     fn drop(&mut self) {
         self.callbacks.waiting.lock().remove(&self.xid);
     }
@@ -105,35 +108,35 @@ impl Drop for Waiting<'_> {
 pub struct BackChannel {
     path: watch::Sender<Option<(Arc<Callbacks>, u32)>>,
     /// The client offered its back channel to a relaying node that passes no callbacks.
-    is_elsewhere: AtomicBool,
+    is_unreachable: AtomicBool,
     /// A callback has been unanswered for a while, so the connection may be dead.
-    is_silent: AtomicBool,
+    is_unresponsive: AtomicBool,
     /// The `csa_sequenceid` of the last callback that the client accepted.
     sequence: tokio::sync::Mutex<u32>,
 }
 
 /// The client's response to CB_SEQUENCE.
 #[derive(Debug, PartialEq, Eq)]
-enum Heard {
+enum SequenceOutcome {
     /// The client ran the call. This has the overall status and the operation's result.
     Ran(Status, Option<CallbackReply>),
     /// The client returned DELAY because it is changing its session.
-    Later,
+    Delay,
     /// The client had already received this sequence ID, in a call whose reply was lost.
-    Used,
+    Replayed,
 }
 
 impl BackChannel {
     /// Binds the back channel to a connection, with this minor version.
     pub fn bind(&self, to: &Arc<Callbacks>, minor_version: u32) {
-        self.is_elsewhere.store(false, Ordering::Relaxed);
-        self.is_silent.store(false, Ordering::Relaxed);
+        self.is_unreachable.store(false, Ordering::Relaxed);
+        self.is_unresponsive.store(false, Ordering::Relaxed);
         self.path.send_replace(Some((to.clone(), minor_version)));
     }
 
     /// Records that the client offered a connection on which this node cannot send callbacks.
-    pub fn offered_elsewhere(&self) {
-        self.is_elsewhere.store(true, Ordering::Relaxed);
+    pub fn set_unreachable(&self) {
+        self.is_unreachable.store(true, Ordering::Relaxed);
     }
 
     fn path(&self) -> Option<(Arc<Callbacks>, u32)> {
@@ -151,47 +154,48 @@ impl BackChannel {
     }
 
     /// Whether the client should be asked to bind a connection.
-    pub fn is_wanting(&self) -> bool {
-        let is_doubtful = || self.is_silent.load(Ordering::Relaxed) || !self.is_up();
-        !self.is_elsewhere.load(Ordering::Relaxed) && is_doubtful()
+    pub fn needs_binding(&self) -> bool {
+        let is_suspect = || self.is_unresponsive.load(Ordering::Relaxed) || !self.is_up();
+        !self.is_unreachable.load(Ordering::Relaxed) && is_suspect()
     }
 
-    /// Waits until the client binds a connection other than `than`.
-    async fn offered_another(&self, than: &Arc<Callbacks>) {
-        let is_another =
-            |now: &Option<(Arc<Callbacks>, u32)>| now.as_ref().is_some_and(|(now, _)| !Arc::ptr_eq(now, than));
+    /// Waits until the client binds a connection other than `old`.
+    async fn rebound(&self, old: &Arc<Callbacks>) {
+        let is_another = |current: &Option<(Arc<Callbacks>, u32)>| {
+            current.as_ref().is_some_and(|(current, _)| !Arc::ptr_eq(current, old))
+        };
         // Cannot fail: `self` owns the sender.
         let _ = self.path.subscribe().wait_for(is_another).await;
     }
 
     /// Sends a callback. Returns `None` if the client binds another connection first, and `Some(None)` without a reply.
     async fn call(&self, path: &Arc<Callbacks>, build: impl FnOnce(u32) -> Encoded) -> Option<Option<Bytes>> {
-        let mut answer = pin!(path.call(build));
-        let answer = tokio::select! {
-            answer = &mut answer => return Some(answer),
-            () = tokio::time::sleep(SILENCE) => {
-                self.is_silent.store(true, Ordering::Relaxed);
+        let mut reply = pin!(path.call(build));
+        let reply = tokio::select! {
+            reply = &mut reply => return Some(reply),
+            () = tokio::time::sleep(UNRESPONSIVE_AFTER) => {
+                self.is_unresponsive.store(true, Ordering::Relaxed);
                 tokio::select! {
-                    answer = answer => Some(answer),
-                    () = self.offered_another(path) => None,
+                    reply = reply => Some(reply),
+                    () = self.rebound(path) => None,
                 }
             }
-            () = self.offered_another(path) => None,
+            () = self.rebound(path) => None,
         };
-        self.is_silent.store(false, Ordering::Relaxed);
-        answer
+        self.is_unresponsive.store(false, Ordering::Relaxed);
+        reply
     }
 
     /// Sends one operation to the callback program of `session`. Returns the status and the result, or `None` if the
     /// client may not have received it.
-    pub async fn ask(
+    pub async fn send(
         &self,
         session: SessionId,
         (program, credential): (u32, &Credential),
         op: CallbackOp,
     ) -> Option<(Status, Option<CallbackReply>)> {
         let mut last = self.sequence.lock().await;
-        for _ in 0..TRIES {
+        for _ in 0..ATTEMPTS_MAX {
             let (path, minor_version) = self.path()?;
             let sequence = last.wrapping_add(1);
             let first = CallbackOp::Sequence(CbSequenceArgs {
@@ -205,18 +209,20 @@ impl BackChannel {
             let ops = [first, op.clone()];
             let build = |xid| encode(xid, (program, credential), minor_version, &ops);
             // The client may or may not have received it on the former connection, so reuse the sequence ID.
-            let Some(answer) = self.call(&path, build).await else { continue };
-            match answer.and_then(heard) {
-                Some(Heard::Ran(status, reply)) => {
+            let Some(record) = self.call(&path, build).await else { continue };
+            match record.and_then(decode_reply) {
+                Some(SequenceOutcome::Ran(status, reply)) => {
                     *last = sequence;
                     return Some((status, reply));
                 }
-                Some(Heard::Used) => *last = sequence,
-                Some(Heard::Later) => tokio::time::sleep(LATER).await,
+                Some(SequenceOutcome::Replayed) => *last = sequence,
+                Some(SequenceOutcome::Delay) => tokio::time::sleep(RETRY_DELAY).await,
                 None => {
                     // Unbind the connection, unless it was just replaced, so that the client is asked to bind another.
                     // The next callback reuses the sequence ID, since the client may not have seen it.
-                    self.path.send_if_modified(|now| now.take_if(|(now, _)| Arc::ptr_eq(now, &path)).is_some());
+                    self.path.send_if_modified(|current| {
+                        current.take_if(|(current, _)| Arc::ptr_eq(current, &path)).is_some()
+                    });
                     return None;
                 }
             }
@@ -226,7 +232,7 @@ impl BackChannel {
 }
 
 /// The callback credential for a client that specified none that is supported. Linux accepts only this one.
-pub fn usual_caller() -> Credential {
+pub fn default_credential() -> Credential {
     let machine_name = Opaque::new("forebay").unwrap_or_default();
     Credential::Sys(AuthSys { stamp: 0, machine_name, uid: 0, gid: 0, groups: List::default() })
 }
@@ -242,7 +248,7 @@ fn encode(xid: u32, (program, credential): (u32, &Credential), minor_version: u3
 }
 
 /// Decodes a callback reply. Returns `None` if it is malformed or makes the connection unusable.
-fn heard(record: Bytes) -> Option<Heard> {
+fn decode_reply(record: Bytes) -> Option<SequenceOutcome> {
     let mut reply = Reply::decode(Reader::new(record)).ok()?;
     let ReplyHeader::Accepted(AcceptStatus::Success) = reply.header else { return None };
     let results = &mut reply.results;
@@ -253,11 +259,11 @@ fn heard(record: Bytes) -> Option<Heard> {
     match first {
         CallbackReply::Sequence(Ok(_)) => {
             let reply = if count > 1 { CallbackReply::decode(results).ok() } else { None };
-            Some(Heard::Ran(status, reply))
+            Some(SequenceOutcome::Ran(status, reply))
         }
-        CallbackReply::Sequence(Err(Status::Delay)) => Some(Heard::Later),
+        CallbackReply::Sequence(Err(Status::Delay)) => Some(SequenceOutcome::Delay),
         CallbackReply::Sequence(Err(Status::RetryUncachedRep | Status::SeqFalseRetry | Status::SeqMisordered)) => {
-            Some(Heard::Used)
+            Some(SequenceOutcome::Replayed)
         }
         _ => None,
     }
@@ -272,36 +278,36 @@ mod tests {
     #[tokio::test]
     async fn callback_reply_reaches_its_caller_and_unsolicited_replies_do_not() {
         let (callbacks, mut queued) = Callbacks::new();
-        assert!(!callbacks.answered(Bytes::from_static(&[0, 0, 0, 1, 0, 0, 0, 1])), "no callback is outstanding");
-        let asking = tokio::spawn({
+        assert!(!callbacks.deliver_reply(Bytes::from_static(&[0, 0, 0, 1, 0, 0, 0, 1])), "no callback is outstanding");
+        let task = tokio::spawn({
             let callbacks = callbacks.clone();
-            async move { callbacks.call(|xid| encode(xid, (7, &usual_caller()), 1, &[])).await }
+            async move { callbacks.call(|xid| encode(xid, (7, &default_credential()), 1, &[])).await }
         });
         let sent = queued.recv().await.unwrap().to_bytes();
-        let answer = Bytes::from([&sent[..4], &[0, 0, 0, 1]].concat());
-        assert!(callbacks.answered(answer.clone()));
-        assert_eq!(asking.await.unwrap(), Some(answer.clone()));
-        assert!(callbacks.answered(answer), "a late reply is not an error");
+        let reply = Bytes::from([&sent[..4], &[0, 0, 0, 1]].concat());
+        assert!(callbacks.deliver_reply(reply.clone()));
+        assert_eq!(task.await.unwrap(), Some(reply.clone()));
+        assert!(callbacks.deliver_reply(reply), "a late reply is not an error");
         drop(queued);
         assert!(!callbacks.is_open());
-        assert_eq!(callbacks.call(|xid| encode(xid, (7, &usual_caller()), 1, &[])).await, None);
+        assert_eq!(callbacks.call(|xid| encode(xid, (7, &default_credential()), 1, &[])).await, None);
     }
 
-    /// Runs three callbacks against a client that responds as in `answers`. Returns the sequence IDs that the client
+    /// Runs three callbacks against a client that responds as in `replies`. Returns the sequence IDs that the client
     /// saw, and which callbacks succeeded.
-    async fn sequences(answers: &[(Status, bool)]) -> (Vec<u32>, Vec<bool>) {
+    async fn sequences(replies: &[(Status, bool)]) -> (Vec<u32>, Vec<bool>) {
         let (callbacks, mut queued) = Callbacks::new();
         let back = BackChannel::default();
         back.bind(&callbacks, 1);
         let client = async {
             let mut seen = Vec::new();
-            for (status, is_heard) in answers {
+            for (status, is_delivered) in replies {
                 let call = queued.recv().await.unwrap().to_bytes();
                 // `session` and `sequence` follow the first operation's number, 11.
                 let at =
                     call.windows(20).position(|bytes| bytes[..4] == [0, 0, 0, 11] && bytes[4..] == [7; 16]).unwrap();
                 seen.push(u32::from_be_bytes(call[at + 20..at + 24].try_into().unwrap()));
-                if !is_heard {
+                if !is_delivered {
                     callbacks.waiting.lock().clear();
                     continue;
                 }
@@ -318,14 +324,14 @@ mod tests {
                     highest_slot: 0,
                     target_highest_slot: 0,
                 };
-                let told = if *status == Status::Ok { Ok(ok) } else { Err(*status) };
-                CallbackReply::Sequence(told).encode(&mut writer);
-                assert!(callbacks.answered(writer.finish().to_bytes()));
+                let result = if *status == Status::Ok { Ok(ok) } else { Err(*status) };
+                CallbackReply::Sequence(result).encode(&mut writer);
+                assert!(callbacks.deliver_reply(writer.finish().to_bytes()));
             }
             seen
         };
-        let ask = async {
-            let mut told = Vec::new();
+        let server = async {
+            let mut results = Vec::new();
             for _ in 0..3 {
                 let op = CallbackOp::Sequence(CbSequenceArgs {
                     session: SessionId([9; 16]),
@@ -336,12 +342,12 @@ mod tests {
                     referring: List::default(),
                 });
                 back.bind(&callbacks, 1);
-                let said = back.ask(SessionId([7; 16]), (7, &usual_caller()), op).await;
-                told.push(said == Some((Status::Ok, None)));
+                let reply = back.send(SessionId([7; 16]), (7, &default_credential()), op).await;
+                results.push(reply == Some((Status::Ok, None)));
             }
-            told
+            results
         };
-        tokio::join!(client, ask)
+        tokio::join!(client, server)
     }
 
     #[tokio::test]
@@ -349,8 +355,8 @@ mod tests {
         let ok = (Status::Ok, true);
         assert_eq!(sequences(&[ok, ok, ok]).await, (vec![1, 2, 3], vec![true; 3]));
         // While the client changes its session.
-        let later = (Status::Delay, true);
-        assert_eq!(sequences(&[ok, later, later, ok, ok]).await, (vec![1, 2, 2, 2, 3], vec![true; 3]));
+        let delay = (Status::Delay, true);
+        assert_eq!(sequences(&[ok, delay, delay, ok, ok]).await, (vec![1, 2, 2, 2, 3], vec![true; 3]));
         // First a lost call, then a lost reply.
         let lost = (Status::Ok, false);
         assert_eq!(sequences(&[lost, ok, ok]).await, (vec![1, 1, 2], vec![false, true, true]));

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use forebay_meta::state::{self as plane, ClientRecord, Home};
+use forebay_meta::state::{self as meta, ClientRecord, Home};
 use forebay_proto::{
     nfs4::{
         ClientId, SessionId, Status, Verifier, exchange_id,
@@ -24,8 +24,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{FileKey, Now};
-use crate::encryption::mark_of;
+use super::{Now, StateKey};
+#[doc(hidden)]
+pub use crate::compat::clients::*;
+use crate::encryption::owner_suffix;
 
 /// Maximum number of clients. Each confirmed one costs about a kilobyte and a record in the metadata store.
 const CLIENTS_MAX: usize = 100_000;
@@ -36,14 +38,14 @@ const SESSIONS_PER_CLIENT_MAX: usize = 64;
 /// A client whose calls were all relayed for this long counts as having no direct connection.
 const RELAYED_MS: u64 = 10_000;
 /// How long after a failover a client's calls may be retransmissions. It may get DELAY in between.
-const REPEATS_MS: u64 = 60_000;
+const RETRANSMIT_MS: u64 = 60_000;
 
 /// Maximum number of attempts at a layout recall. The client may be creating a session or using the layouts.
-const RECALLS: u32 = 10;
+const RECALL_TRIES: u32 = 10;
 
 /// Delay before the first layout recall after an adoption. Linux blocks callbacks while it creates a session, and a
 /// blocked callback can in turn block the session.
-const SETTLED_MS: u64 = 5_000;
+const RECALL_DELAY_MS: u64 = 5_000;
 
 /// A client's principal. A caller must have the same one to modify the client's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +71,7 @@ impl ClientPrincipal {
 
 /// A client's migration state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stay {
+pub enum MigrationState {
     Here,
     /// The client is migrating. Running calls finish, and no new ones start.
     Leaving,
@@ -79,24 +81,24 @@ pub enum Stay {
 
 /// What a client's software may safely cache under a write delegation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ahead {
+pub struct DelegationCapabilities {
     /// Dirty data, which any write delegation implies.
     pub data: bool,
     /// Delegated timestamps.
     pub times: bool,
 }
 
-/// The low word of a client ID is a counter below this bit, followed by the client's [`Ahead`]. The node that adopts a
+/// The low word of a client ID is a counter below this bit, followed by the client's [`DelegationCapabilities`]. The node that adopts a
 /// client never sees its EXCHANGE_ID, and so reads the capabilities there. Earlier releases left both bits zero.
 const CAPABILITY_BIT: u32 = 30;
 
-impl Ahead {
+impl DelegationCapabilities {
     fn to_bits(self) -> u64 {
         (u64::from(self.data) | u64::from(self.times) << 1) << CAPABILITY_BIT
     }
 
     /// Adds the capabilities that a client ID contains.
-    fn with_those_of(self, id: ClientId) -> Self {
+    fn with_id_bits(self, id: ClientId) -> Self {
         let bits = id.0 >> CAPABILITY_BIT;
         Self { data: self.data || bits & 1 != 0, times: self.times || bits & 2 != 0 }
     }
@@ -108,44 +110,44 @@ pub struct ClientShared {
     pub id: ClientId,
     renewed: AtomicU64,
     /// The times of its last direct call and its last relayed call.
-    called: [AtomicU64; 2],
+    last_call: [AtomicU64; 2],
     reclaim_complete: AtomicBool,
     /// The client had a record from before the grace period, so it may reclaim.
     pub may_reclaim: bool,
     /// The client was adopted, and may have stateids from its former home node.
     pub taken_over: bool,
     /// When the client was adopted, if its former home node failed. It will resend its unanswered calls.
-    lost_its_home: Option<Now>,
+    failed_over_at: Option<Now>,
     layouts: Layouts,
     /// The number of revoked delegations that the client has not freed.
     revoked: AtomicU32,
     /// Delegations from its former home node may have been lost, so it must be told once to test them.
-    may_lack_some: AtomicBool,
+    needs_test: AtomicBool,
     /// A recall is pending, but no callback from this node can reach the client.
-    is_missed: AtomicBool,
-    pub ahead: Ahead,
-    /// Its TLS identity. See [`mark_of`].
+    is_unreachable: AtomicBool,
+    pub ahead: DelegationCapabilities,
+    /// Its TLS identity. See [`owner_suffix`].
     pub mark: Option<Box<[u8]>>,
     /// A hash of its client owner, which survives restarts of the client and of this node.
     pub digest: u64,
-    stay: watch::Sender<Stay>,
-    /// Whether `stay` is [`Stay::Here`], cached because every call checks it.
-    is_here: AtomicBool,
+    migration: watch::Sender<MigrationState>,
+    /// Whether `stay` is [`MigrationState::Here`], cached because every call checks it.
+    is_local: AtomicBool,
 }
 
 /// A client's pNFS state.
 #[derive(Debug, Default)]
 struct Layouts {
     /// The number of layouts granted so far.
-    given: AtomicU32,
+    granted: AtomicU32,
     /// The remaining attempts to recall all its layouts.
     recalls: AtomicU32,
     /// No recall is sent before this time.
     not_before: Now,
     /// READs at this node for which the client could have used a layout.
-    read_here: AtomicU64,
+    local_reads: AtomicU64,
     /// Files that the client failed to read from a data server, and when. The oldest first.
-    failed: Mutex<VecDeque<(FileKey, Now)>>,
+    failed: Mutex<VecDeque<(StateKey, Now)>>,
 }
 
 /// How long a client gets no layout for a file after a data server failed to read it.
@@ -156,11 +158,11 @@ const LAYOUT_FAILURES_MAX: usize = 1_024;
 impl ClientShared {
     /// Counts a new layout, and returns the `seqid` of its stateid.
     pub fn next_layout(&self) -> u32 {
-        self.layouts.given.fetch_add(1, Ordering::Relaxed).wrapping_add(1)
+        self.layouts.granted.fetch_add(1, Ordering::Relaxed).wrapping_add(1)
     }
 
     /// Records that a data server failed to read a file for this client.
-    pub(crate) fn layout_failed(&self, file: FileKey, now: Now) {
+    pub(crate) fn layout_failed(&self, file: StateKey, now: Now) {
         let mut failed = self.layouts.failed.lock();
         failed.retain(|(other, at)| *other != file && now.since(*at) < LAYOUT_BACKOFF_MS);
         if failed.len() >= LAYOUT_FAILURES_MAX {
@@ -170,19 +172,19 @@ impl ClientShared {
     }
 
     /// Whether the client must read the file through this node after such a failure.
-    pub(crate) fn is_layout_refused(&self, file: FileKey, now: Now) -> bool {
+    pub(crate) fn is_layout_refused(&self, file: StateKey, now: Now) -> bool {
         self.layouts.failed.lock().iter().any(|(other, at)| *other == file && now.since(*at) < LAYOUT_BACKOFF_MS)
     }
 
     /// Counts a READ at this node for which the client could have used a layout.
-    pub fn reads_here(&self) {
-        self.layouts.read_here.fetch_add(1, Ordering::Relaxed);
+    pub fn count_local_read(&self) {
+        self.layouts.local_reads.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Schedules a recall of the client's layouts, if it has any.
     fn recall_layouts(&self) {
-        if self.layouts.given.load(Ordering::Relaxed) > 0 {
-            self.layouts.recalls.store(RECALLS, Ordering::Relaxed);
+        if self.layouts.granted.load(Ordering::Relaxed) > 0 {
+            self.layouts.recalls.store(RECALL_TRIES, Ordering::Relaxed);
         }
     }
 
@@ -193,29 +195,29 @@ impl ClientShared {
 
     /// Takes the remaining attempts if a layout recall is due. Only the caller that gets them sends the recall.
     fn take_recalls(&self, now: Now) -> Option<u32> {
-        let is_time = now >= self.layouts.not_before;
-        is_time.then(|| self.layouts.recalls.swap(0, Ordering::Relaxed)).filter(|tries| *tries > 0)
+        let is_due = now >= self.layouts.not_before;
+        is_due.then(|| self.layouts.recalls.swap(0, Ordering::Relaxed)).filter(|tries| *tries > 0)
     }
 
     /// Counts a revoked delegation.
-    pub fn loses_delegation(&self) {
+    pub fn count_revoked(&self) {
         self.revoked.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Records that the client has freed a revoked delegation.
-    pub fn has_freed_delegation(&self) {
+    pub fn count_freed(&self) {
         self.revoked.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Records that some of the client's delegations may have been lost.
-    pub fn may_lack_delegations(&self) {
-        self.may_lack_some.store(true, Ordering::Relaxed);
+    pub fn flag_lost_delegations(&self) {
+        self.needs_test.store(true, Ordering::Relaxed);
     }
 
     /// Whether the client must be told to test its delegations. A possible loss in a failover is reported only once.
-    pub fn has_lost_delegations(&self) -> bool {
-        let may_lack_some = || self.may_lack_some.load(Ordering::Relaxed);
-        self.revoked.load(Ordering::Relaxed) > 0 || may_lack_some() && self.may_lack_some.swap(false, Ordering::Relaxed)
+    pub fn take_lost_delegations(&self) -> bool {
+        let needs_test = || self.needs_test.load(Ordering::Relaxed);
+        self.revoked.load(Ordering::Relaxed) > 0 || needs_test() && self.needs_test.swap(false, Ordering::Relaxed)
     }
 
     /// Renews the lease.
@@ -224,27 +226,27 @@ impl ClientShared {
     }
 
     /// Records a direct or relayed call.
-    pub fn called(&self, now: Now, relayed: bool) {
-        self.called[usize::from(relayed)].store(now.0, Ordering::Relaxed);
+    pub fn record_call(&self, now: Now, relayed: bool) {
+        self.last_call[usize::from(relayed)].store(now.0, Ordering::Relaxed);
     }
 
     fn last_calls(&self) -> [Now; 2] {
-        [0, 1].map(|way| Now(self.called[way].load(Ordering::Relaxed)))
+        [0, 1].map(|kind| Now(self.last_call[kind].load(Ordering::Relaxed)))
     }
 
     /// Records that a callback cannot reach the client. It is marked for migration if a call was relayed after `since`,
-    /// or if it `waits` for a relayed call. Returns whether it was marked.
-    pub(crate) fn miss(&self, since: Now, waits: bool) -> bool {
-        let [directly, through] = self.last_calls();
-        let is_relayed = through > since || waits && through > directly;
-        self.is_missed.fetch_or(is_relayed, Ordering::Relaxed);
+    /// or if it `is_busy` for a relayed call. Returns whether it was marked.
+    pub(crate) fn mark_unreachable(&self, since: Now, is_busy: bool) -> bool {
+        let [direct, relayed] = self.last_calls();
+        let is_relayed = relayed > since || is_busy && relayed > direct;
+        self.is_unreachable.fetch_or(is_relayed, Ordering::Relaxed);
         is_relayed
     }
 
     /// Whether the client is active and all its recent calls were relayed.
     fn is_only_relayed(&self, now: Now) -> bool {
-        let [directly, through] = self.last_calls();
-        through.0 != 0 && now.since(through) < RELAYED_MS && now.since(directly) > RELAYED_MS
+        let [direct, relayed] = self.last_calls();
+        relayed.0 != 0 && now.since(relayed) < RELAYED_MS && now.since(direct) > RELAYED_MS
     }
 
     /// When the lease was last renewed.
@@ -253,8 +255,8 @@ impl ClientShared {
     }
 
     /// Whether its calls may be retransmissions that its failed home node has already executed.
-    pub fn may_repeat(&self, now: Now) -> bool {
-        self.lost_its_home.is_some_and(|came| now.since(came) < REPEATS_MS)
+    pub fn may_retransmit(&self, now: Now) -> bool {
+        self.failed_over_at.is_some_and(|at| now.since(at) < RETRANSMIT_MS)
     }
 
     /// RECLAIM_COMPLETE has been seen.
@@ -263,39 +265,43 @@ impl ClientShared {
     }
 
     /// The client's migration state.
-    pub fn stay(&self) -> Stay {
-        if self.is_here.load(Ordering::Acquire) { Stay::Here } else { *self.stay.borrow() }
+    pub fn migration(&self) -> MigrationState {
+        if self.is_local.load(Ordering::Acquire) { MigrationState::Here } else { *self.migration.borrow() }
     }
 
     /// Subscribes to the migration state.
-    pub fn stays(&self) -> watch::Receiver<Stay> {
-        self.stay.subscribe()
+    pub fn watch_migration(&self) -> watch::Receiver<MigrationState> {
+        self.migration.subscribe()
     }
 
     /// Whether the client has migrated. Waits for the outcome of a migration in progress.
     pub async fn has_left(&self) -> bool {
-        match self.stay() {
-            Stay::Here => false,
-            _ => self.stays().wait_for(|stay| *stay != Stay::Leaving).await.is_ok_and(|stay| *stay == Stay::Gone),
+        match self.migration() {
+            MigrationState::Here => false,
+            _ => self
+                .watch_migration()
+                .wait_for(|state| *state != MigrationState::Leaving)
+                .await
+                .is_ok_and(|state| *state == MigrationState::Gone),
         }
     }
 
     /// Cancels a migration, unless it has completed.
-    pub fn stays_after_all(&self) {
-        self.stay.send_if_modified(|stay| {
-            let was_leaving = *stay == Stay::Leaving;
+    pub fn cancel_migration(&self) {
+        self.migration.send_if_modified(|state| {
+            let was_leaving = *state == MigrationState::Leaving;
             if was_leaving {
-                *stay = Stay::Here;
-                self.is_here.store(true, Ordering::Release);
+                *state = MigrationState::Here;
+                self.is_local.store(true, Ordering::Release);
             }
             was_leaving
         });
     }
 
-    pub fn set_stay(&self, stay: Stay) {
-        self.stay.send_modify(|now| {
-            *now = stay;
-            self.is_here.store(stay == Stay::Here, Ordering::Release);
+    pub fn set_migration(&self, state: MigrationState) {
+        self.migration.send_modify(|current| {
+            *current = state;
+            self.is_local.store(state == MigrationState::Here, Ordering::Release);
         });
     }
 
@@ -314,7 +320,7 @@ struct Client {
     verifier: Verifier,
     principal: ClientPrincipal,
     /// The client ID that its owner had in the metadata store at EXCHANGE_ID.
-    known: Option<u64>,
+    recorded_id: Option<u64>,
     confirmed: bool,
     sequence: u32,
     replay: Option<CreateSessionOk>,
@@ -382,10 +388,10 @@ impl Clients {
         lease_ms: u64,
         now: Now,
     ) -> Result<Exchanged, Status> {
-        let known = self.confirmed.get(request.owner).and_then(|id| self.clients.get(id));
+        let existing = self.confirmed.get(request.owner).and_then(|id| self.clients.get(id));
         let update = request.flags & exchange_id::UPD_CONFIRMED_REC_A != 0;
         let mut removed = None;
-        match known {
+        match existing {
             None if update => return Err(Status::NoEnt),
             None => {}
             Some(client) if update => {
@@ -430,20 +436,20 @@ impl Clients {
         let shared = ClientShared {
             id,
             renewed: AtomicU64::new(now.0),
-            called: Default::default(),
+            last_call: Default::default(),
             reclaim_complete: AtomicBool::new(false),
             may_reclaim: request.may_reclaim,
             taken_over: false,
-            lost_its_home: None,
+            failed_over_at: None,
             layouts: Layouts::default(),
             revoked: AtomicU32::new(0),
-            may_lack_some: AtomicBool::new(false),
-            is_missed: AtomicBool::new(false),
+            needs_test: AtomicBool::new(false),
+            is_unreachable: AtomicBool::new(false),
             ahead: request.ahead,
-            mark: mark_of(request.owner),
+            mark: owner_suffix(request.owner),
             digest: xxh3_64(request.owner),
-            stay: watch::Sender::new(Stay::Here),
-            is_here: AtomicBool::new(true),
+            migration: watch::Sender::new(MigrationState::Here),
+            is_local: AtomicBool::new(true),
         };
         let client = Client {
             shared: Arc::new(shared),
@@ -451,7 +457,7 @@ impl Clients {
             software: request.software.to_owned(),
             verifier: request.verifier,
             principal: request.principal,
-            known: request.known,
+            recorded_id: request.known,
             confirmed: false,
             sequence: 0,
             replay: None,
@@ -464,12 +470,12 @@ impl Clients {
     }
 
     /// Adopts a client under its existing client ID. Returns `false` if its record is invalid or it is already here.
-    pub fn take_over(&mut self, record: &ClientRecord, now: Now) -> bool {
-        self.take_over_with(record, Ahead::default(), now)
+    pub fn adopt(&mut self, record: &ClientRecord, now: Now) -> bool {
+        self.adopt_with(record, DelegationCapabilities::default(), now)
     }
 
-    /// Like [`Clients::take_over`], with the capabilities that the client's delegation records show.
-    pub fn take_over_with(&mut self, record: &ClientRecord, ahead: Ahead, now: Now) -> bool {
+    /// Like [`Clients::adopt`], with the capabilities that the client's delegation records show.
+    pub fn adopt_with(&mut self, record: &ClientRecord, caps: DelegationCapabilities, now: Now) -> bool {
         let id = ClientId(record.clientid);
         let Some(principal) = ClientPrincipal::from_bytes(&record.principal.0) else { return false };
         if self.clients.contains_key(&id) {
@@ -479,28 +485,28 @@ impl Clients {
         let shared = ClientShared {
             id,
             renewed: AtomicU64::new(now.0),
-            called: Default::default(),
+            last_call: Default::default(),
             // An adopted client has nothing to reclaim.
             reclaim_complete: AtomicBool::new(true),
             may_reclaim: false,
             taken_over: true,
             // After a graceful migration no call is unanswered.
-            lost_its_home: (record.home != Home::NONE).then_some(now),
+            failed_over_at: (record.home != Home::NONE).then_some(now),
             // It may have layouts from its former home node that point to failed nodes.
             layouts: Layouts {
-                given: AtomicU32::new(1),
-                recalls: AtomicU32::new(RECALLS),
-                not_before: Now(now.0.saturating_add(SETTLED_MS)),
+                granted: AtomicU32::new(1),
+                recalls: AtomicU32::new(RECALL_TRIES),
+                not_before: Now(now.0.saturating_add(RECALL_DELAY_MS)),
                 ..Layouts::default()
             },
             revoked: AtomicU32::new(0),
-            may_lack_some: AtomicBool::new(false),
-            is_missed: AtomicBool::new(false),
-            ahead: ahead.with_those_of(id),
-            mark: mark_of(&record.owner.0),
+            needs_test: AtomicBool::new(false),
+            is_unreachable: AtomicBool::new(false),
+            ahead: caps.with_id_bits(id),
+            mark: owner_suffix(&record.owner.0),
             digest: xxh3_64(&record.owner.0),
-            stay: watch::Sender::new(Stay::Here),
-            is_here: AtomicBool::new(true),
+            migration: watch::Sender::new(MigrationState::Here),
+            is_local: AtomicBool::new(true),
         };
         let client = Client {
             shared: Arc::new(shared),
@@ -508,7 +514,7 @@ impl Clients {
             software: String::new(),
             verifier: record.verifier,
             principal,
-            known: Some(record.clientid),
+            recorded_id: Some(record.clientid),
             confirmed: true,
             sequence: record.sequence,
             replay: None,
@@ -525,9 +531,9 @@ impl Clients {
     }
 
     /// Returns and clears the clients that were [marked for migration](ClientShared::miss).
-    pub(crate) fn take_missed(&self) -> Vec<ClientId> {
+    pub(crate) fn take_unreachable(&self) -> Vec<ClientId> {
         let all = self.clients.values().map(|client| &client.shared);
-        all.filter(|client| client.is_missed.swap(false, Ordering::Relaxed)).map(|client| client.id).collect()
+        all.filter(|client| client.is_unreachable.swap(false, Ordering::Relaxed)).map(|client| client.id).collect()
     }
 
     /// Returns a client whose recent calls were all relayed.
@@ -544,7 +550,7 @@ impl Clients {
     }
 
     /// Takes the clients whose layout recall is due, each with its remaining attempts.
-    pub fn asked_for_layouts(&self, now: Now) -> Vec<(Arc<ClientShared>, u32)> {
+    pub fn take_layout_recalls(&self, now: Now) -> Vec<(Arc<ClientShared>, u32)> {
         let all = self.clients.values().map(|client| &client.shared);
         all.filter_map(|client| Some((client.clone(), client.take_recalls(now)?))).collect()
     }
@@ -553,10 +559,10 @@ impl Clients {
     pub fn without_layouts(&self) -> Vec<(String, u64)> {
         let read = |client: &Client| {
             let layouts = &client.shared.layouts;
-            let read = layouts.read_here.load(Ordering::Relaxed);
+            let read = layouts.local_reads.load(Ordering::Relaxed);
             let owner = String::from_utf8_lossy(&client.owner);
             let name = if client.software.is_empty() { owner.into() } else { format!("{owner} ({})", client.software) };
-            (read > 0 && layouts.given.load(Ordering::Relaxed) == 0).then_some((name, read))
+            (read > 0 && layouts.granted.load(Ordering::Relaxed) == 0).then_some((name, read))
         };
         self.clients.values().filter_map(read).collect()
     }
@@ -572,7 +578,7 @@ impl Clients {
     }
 
     /// Validates CREATE_SESSION without changing anything (RFC 8881 §18.36.4, phases 1 to 3).
-    pub fn judge_session(
+    pub fn check_session(
         &self,
         request: &CreateSessionArgs,
         principal: ClientPrincipal,
@@ -598,18 +604,18 @@ impl Clients {
             return Err(Status::ClidInUse);
         }
         let record = ClientRecord {
-            owner: plane::Bytes(client.owner.to_vec()),
+            owner: meta::Bytes(client.owner.to_vec()),
             clientid: client.shared.id.0,
             verifier: client.verifier,
-            principal: plane::Bytes(principal.to_bytes().to_vec()),
+            principal: meta::Bytes(principal.to_bytes().to_vec()),
             home,
             sequence: request.sequence,
             reclaim_until_ms: None,
         };
-        Ok(SessionRequest::New(Some((record, client.known))))
+        Ok(SessionRequest::New(Some((record, client.recorded_id))))
     }
 
-    /// Adds a session, confirms the client and caches the reply. Call it after [`Clients::judge_session`] returned
+    /// Adds a session, confirms the client and caches the reply. Call it after [`Clients::check_session`] returned
     /// `New`. The sequence ID is checked again, because another thread may have been faster.
     pub fn add_session(
         &mut self,
@@ -651,18 +657,18 @@ impl Clients {
 
     /// Checks that a caller may destroy a client or its session. Session IDs are guessable, so a client that Kerberos
     /// authenticated can be destroyed only by the same principal.
-    pub fn may_end(&self, id: ClientId, caller: ClientPrincipal) -> Result<(), Status> {
-        let is_proved = |client: &&Client| client.principal.flavor == AuthFlavor::RPCSEC_GSS.0;
-        match self.clients.get(&id).filter(is_proved) {
+    pub fn check_destroy(&self, id: ClientId, caller: ClientPrincipal) -> Result<(), Status> {
+        let is_kerberos = |client: &&Client| client.principal.flavor == AuthFlavor::RPCSEC_GSS.0;
+        match self.clients.get(&id).filter(is_kerberos) {
             Some(client) if client.principal != caller => Err(Status::WrongCred),
             _ => Ok(()),
         }
     }
 
     /// Removes a session from its client's list.
-    pub fn forget_session(&mut self, id: ClientId, session: SessionId) {
+    pub fn remove_session(&mut self, id: ClientId, session: SessionId) {
         if let Some(client) = self.clients.get_mut(&id) {
-            client.sessions.retain(|known| *known != session);
+            client.sessions.retain(|other| *other != session);
         }
     }
 
@@ -695,18 +701,18 @@ impl Clients {
         let stale = |client: &Client| !client.confirmed && now.since(client.shared.renewed()) > lease_ms;
         let unconfirmed = &mut self.unconfirmed;
         self.clients.retain(|id, client| {
-            let goes = stale(client);
-            if goes && unconfirmed.get(&client.owner) == Some(id) {
+            let is_stale = stale(client);
+            if is_stale && unconfirmed.get(&client.owner) == Some(id) {
                 unconfirmed.remove(&client.owner);
             }
-            !goes
+            !is_stale
         });
     }
 
     /// Clients whose lease is over.
     pub fn expired(&self, lease_ms: u64, now: Now) -> Vec<ClientId> {
-        let over = |client: &&Client| now.since(client.shared.renewed()) > lease_ms;
-        self.clients.values().filter(over).map(|client| client.shared.id).collect()
+        let is_expired = |client: &&Client| now.since(client.shared.renewed()) > lease_ms;
+        self.clients.values().filter(is_expired).map(|client| client.shared.id).collect()
     }
 
     /// Whether this client's lease is over, or the client unknown.
@@ -736,7 +742,7 @@ pub struct ExchangeRequest<'a> {
     pub known: Option<u64>,
     /// The client's implementation name and version.
     pub software: &'a str,
-    pub ahead: Ahead,
+    pub ahead: DelegationCapabilities,
 }
 
 fn exchanged(client: &Client) -> Exchanged {
@@ -766,24 +772,24 @@ mod tests {
                 may_reclaim: false,
                 known: None,
                 software: "",
-                ahead: Ahead::default(),
+                ahead: DelegationCapabilities::default(),
             };
             clients.exchange_id(request, |_| false, 90_000, now).unwrap();
         }
-        let asked = |clients: &Clients| clients.asked_for_layouts(now).len();
+        let due = |clients: &Clients| clients.take_layout_recalls(now).len();
         clients.recall_layouts();
-        assert_eq!(asked(&clients), 0, "no client has layouts");
+        assert_eq!(due(&clients), 0, "no client has layouts");
         assert!(clients.clients.values().all(|client| client.shared.next_layout() == 1));
         clients.recall_layouts();
-        let [(silent, tries), (_, _)] = &clients.asked_for_layouts(now)[..] else {
+        let [(unresponsive, tries), (_, _)] = &clients.take_layout_recalls(now)[..] else {
             panic!("both clients have layouts")
         };
-        assert_eq!((*tries, asked(&clients)), (RECALLS, 0));
-        silent.recall_again(1);
-        assert_eq!(clients.asked_for_layouts(now).iter().map(|(_, tries)| *tries).collect::<Vec<_>>(), [1]);
-        silent.recall_again(0);
-        assert_eq!(asked(&clients), 0, "retries are exhausted");
+        assert_eq!((*tries, due(&clients)), (RECALL_TRIES, 0));
+        unresponsive.recall_again(1);
+        assert_eq!(clients.take_layout_recalls(now).iter().map(|(_, tries)| *tries).collect::<Vec<_>>(), [1]);
+        unresponsive.recall_again(0);
+        assert_eq!(due(&clients), 0, "retries are exhausted");
         clients.recall_layouts();
-        assert_eq!(asked(&clients), 2, "the ring changed while a client was unresponsive");
+        assert_eq!(due(&clients), 2, "the ring changed while a client was unresponsive");
     }
 }

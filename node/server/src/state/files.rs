@@ -1,6 +1,6 @@
 //! Opens and locks by file: share reservations, stateids and byte ranges (RFC 8881 §9).
 //!
-//! [`Files`] is sharded by file into [`FileTable`]s, so calls on different files rarely contend. Invariants: a
+//! [`StateTable`] is sharded by file into [`FileTable`]s, so calls on different files rarely contend. Invariants: a
 //! stateid's first byte names its shard, and a file without opens has no entry.
 
 mod delegations;
@@ -19,20 +19,22 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub use self::delegations::{Applicant, Delegated, DelegationKind, KeptAs, Need};
-use self::delegations::{Delegations, Tally, is_delegation};
+pub use self::delegations::{DelegationInfo, DelegationKind, DelegationRequest, Need, RegistryId};
+use self::delegations::{Delegations, Totals, is_delegation};
 use super::{
-    FileKey,
-    locks::{Held, LockOwner, Range, Ranges},
+    StateKey,
+    locks::{LockConflict, LockOwner, Range, Ranges},
 };
+#[doc(hidden)]
+pub use crate::compat::state_files::*;
 
 /// Number of shards, enough for little contention on a busy machine. A stateid's first byte has the shard number.
 const SHARDS: usize = 64;
 /// Flag in a stateid's first byte for lock stateids. Their last bytes are a hash of the lock-owner, by which another
 /// node finds its locks in the metadata store.
-const OF_LOCK: u8 = 0x80;
+const LOCK_FLAG: u8 = 0x80;
 /// The uid of an open from a former home node. It matches no user, so each call is checked against the permissions.
-const NOBODY: u32 = u32::MAX;
+const NO_UID: u32 = u32::MAX;
 
 /// Access or deny bits: 1 read, 2 write.
 pub type ShareBits = u32;
@@ -59,7 +61,7 @@ struct Open {
     /// The user who opened the file. As with a file descriptor, that user's calls need no further permission check.
     uid: u32,
     /// A placeholder for the open of an imported lock, until the client uses the real open stateid here.
-    is_made_up: bool,
+    is_placeholder: bool,
 }
 
 #[derive(Debug)]
@@ -71,7 +73,7 @@ struct LockState {
 }
 
 /// Maximum number of in-doubt lock-owners per file. The locks of further ones are released with their clients.
-const DOUBTFUL_MAX: usize = 1_024;
+const IN_DOUBT_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]
 struct FileState {
@@ -81,8 +83,8 @@ struct FileState {
     locks: Vec<LockState>,
     ranges: Ranges,
     /// Lock-owners whose requests are in doubt: the metadata store may have granted locks that this table lacks.
-    doubtful: Vec<Arc<LockOwner>>,
-    kept: Option<Box<dyn OpenPin>>,
+    in_doubt: Vec<Arc<LockOwner>>,
+    pin: Option<Box<dyn OpenPin>>,
 }
 
 /// Why an open or a lock is refused.
@@ -101,7 +103,7 @@ pub enum Conflict {
 pub enum Denied {
     Share,
     /// A byte-range lock.
-    Lock(Held),
+    Lock(LockConflict),
 }
 
 impl From<Status> for Conflict {
@@ -112,7 +114,7 @@ impl From<Status> for Conflict {
 
 /// What a stateid allows, for READ and WRITE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Granted {
+pub struct StateidAccess {
     /// Access bits of the open.
     pub access: ShareBits,
     /// Who opened the file.
@@ -138,7 +140,7 @@ pub struct OpenRequest {
 /// The state that was freed for a file of a removed export.
 #[derive(Debug)]
 pub struct Freed {
-    pub file: FileKey,
+    pub file: StateKey,
     /// How many opens there were.
     pub opens: usize,
     /// The open-owners that had share reservations.
@@ -149,18 +151,18 @@ pub struct Freed {
 
 /// All opens, locks and delegations of this node.
 #[derive(Debug)]
-pub struct Files {
+pub struct StateTable {
     shards: Box<[Mutex<FileTable>]>,
-    delegated: Arc<Tally>,
+    delegated: Arc<Totals>,
     pub(crate) unresolved: unresolved::UnresolvedDelegations,
     /// Notified when a delegation is returned or revoked.
     pub returned: Notify,
 }
 
-impl Files {
+impl StateTable {
     /// Creates empty tables. Stateids contain the boot epoch `epoch`.
     pub fn new(epoch: u32) -> Self {
-        let delegated = Arc::new(Tally::default());
+        let delegated = Arc::new(Totals::default());
         let table = |shard| {
             let delegations = Delegations::new(delegated.clone());
             Mutex::new(FileTable { delegations, ..FileTable::new(shard as u8, epoch) })
@@ -174,41 +176,41 @@ impl Files {
     }
 
     /// The shard of a file.
-    pub fn of(&self, file: FileKey) -> MutexGuard<'_, FileTable> {
+    pub fn of(&self, file: StateKey) -> MutexGuard<'_, FileTable> {
         self.shards[file.0 as usize % SHARDS].lock()
     }
 
     /// The shard a stateid names.
     pub fn of_stateid(&self, stateid: &Stateid) -> Result<MutexGuard<'_, FileTable>, Status> {
-        let shard = stateid.other[0] & !OF_LOCK & !delegations::OF_DELEGATION;
+        let shard = stateid.other[0] & !LOCK_FLAG & !delegations::DELEGATION_FLAG;
         self.shards.get(usize::from(shard)).map(Mutex::lock).ok_or(Status::BadStateid)
     }
 
     /// Whether any client has a delegation.
-    pub fn are_delegated(&self) -> bool {
+    pub fn has_delegations(&self) -> bool {
         self.delegated.all.load(Ordering::Acquire) > 0
     }
 
     /// Whether any client has a write delegation.
-    pub fn are_written_ahead(&self) -> bool {
-        self.delegated.to_write.load(Ordering::Acquire) > 0
+    pub fn has_write_delegations(&self) -> bool {
+        self.delegated.writes.load(Ordering::Acquire) > 0
     }
 
     /// Returns the delegations to revalidate in one of `parts` groups of shards.
-    pub fn delegated(&self, part: usize, parts: usize) -> Vec<Delegated> {
-        self.shards.iter().skip(part % parts).step_by(parts).flat_map(|shard| shard.lock().to_watch()).collect()
+    pub fn delegated(&self, part: usize, parts: usize) -> Vec<DelegationInfo> {
+        self.shards.iter().skip(part % parts).step_by(parts).flat_map(|shard| shard.lock().to_revalidate()).collect()
     }
 
     /// The sum of the space limits of all write delegations.
-    pub fn promised(&self) -> u64 {
-        self.delegated.ahead.load(Ordering::Acquire)
+    pub fn reserved_space(&self) -> u64 {
+        self.delegated.reserved_space.load(Ordering::Acquire)
     }
 
     /// The numbers of read and of write delegations, for metrics.
     pub fn delegations(&self) -> (usize, usize) {
-        let Tally { all, to_write, .. } = &*self.delegated;
-        let to_write = to_write.load(Ordering::Acquire);
-        (all.load(Ordering::Acquire).saturating_sub(to_write), to_write)
+        let Totals { all, writes, .. } = &*self.delegated;
+        let writes = writes.load(Ordering::Acquire);
+        (all.load(Ordering::Acquire).saturating_sub(writes), writes)
     }
 
     /// Whether a client has any open, and thus possibly locks. Delegations do not count.
@@ -220,8 +222,8 @@ impl Files {
     pub fn release_client(&self, client: ClientId) {
         self.unresolved.release_client(client);
         for shard in &self.shards {
-            let kept = shard.lock().release_client(client);
-            drop(kept);
+            let pins = shard.lock().release_client(client);
+            drop(pins);
         }
         self.returned.notify_waiters();
     }
@@ -230,9 +232,9 @@ impl Files {
     pub fn release_file_systems(&self, fsids: &HashSet<u32>) -> Vec<Freed> {
         let mut all = Vec::new();
         for shard in &self.shards {
-            let (freed, kept) = shard.lock().release_file_systems(fsids);
+            let (freed, pins) = shard.lock().release_file_systems(fsids);
             all.extend(freed);
-            drop(kept);
+            drop(pins);
         }
         all
     }
@@ -259,8 +261,8 @@ pub struct FileTable {
     shard: u8,
     epoch: u32,
     next: u64,
-    files: HashMap<FileKey, FileState>,
-    stateids: HashMap<Other, FileKey>,
+    files: HashMap<StateKey, FileState>,
+    stateids: HashMap<Other, StateKey>,
     delegations: Delegations,
 }
 
@@ -271,7 +273,7 @@ impl FileTable {
     }
 
     /// Returns the `other` field of a new stateid: shard, boot epoch and a unique number.
-    fn fresh(&mut self) -> Other {
+    fn new_other(&mut self) -> Other {
         let mut other = [0; 12];
         other[0] = self.shard;
         other[1..5].copy_from_slice(&self.epoch.to_be_bytes());
@@ -281,13 +283,13 @@ impl FileTable {
     }
 
     /// Returns the `other` field of a new lock stateid: shard, boot epoch, a number and the lock-owner's hash.
-    fn fresh_lock(&mut self, owner: &[u8]) -> Other {
+    fn new_lock_other(&mut self, owner: &[u8]) -> Other {
         loop {
-            let mut other = self.fresh();
-            other[0] |= OF_LOCK;
+            let mut other = self.new_other();
+            other[0] |= LOCK_FLAG;
             // Only three bytes of the number fit, so skip values that are still in use.
             other.copy_within(9.., 5);
-            other[8..].copy_from_slice(&tag(owner));
+            other[8..].copy_from_slice(&owner_hash(owner));
             if !self.stateids.contains_key(&other) {
                 return other;
             }
@@ -297,9 +299,9 @@ impl FileTable {
     /// Imports an adopted client's stateid from its former home node, and returns whether it was new. The resulting
     /// open allows whatever the file's permissions do. For a lock, `owners` returns the client's lock-owners in the
     /// metadata store.
-    pub fn take_in(
+    pub fn adopt_stateid(
         &mut self,
-        (file, fsid): (FileKey, u32),
+        (file, fsid): (StateKey, u32),
         client: ClientId,
         stateid: &Stateid,
         owners: impl FnOnce() -> Vec<Bytes>,
@@ -312,11 +314,11 @@ impl FileTable {
             self.learn_seqid(file, stateid);
             return false;
         }
-        let is_lock = stateid.other[0] & OF_LOCK != 0;
-        let phantom = self.fresh();
+        let is_lock = stateid.other[0] & LOCK_FLAG != 0;
+        let placeholder = self.new_other();
         let state = self.files.entry(file).or_default();
         state.fsid = fsid;
-        let opened = |other: Other, seqid, is_made_up| Open {
+        let opened = |other: Other, seqid, is_placeholder| Open {
             other,
             seqid,
             client,
@@ -324,21 +326,21 @@ impl FileTable {
             access: open::ACCESS_BOTH,
             deny: 0,
             history: 1 << 4 | 1 << 8 | 1 << 12,
-            uid: NOBODY,
-            is_made_up,
+            uid: NO_UID,
+            is_placeholder,
         };
         if !is_lock {
             state.opens.push(opened(stateid.other, stateid.seqid, false));
         } else {
-            let known = state.opens.iter().find(|open| open.client == client).map(|open| open.other);
-            let open = known.unwrap_or(phantom);
-            if known.is_none() {
+            let existing = state.opens.iter().find(|open| open.client == client).map(|open| open.other);
+            let open = existing.unwrap_or(placeholder);
+            if existing.is_none() {
                 // The client has not used its open stateid here yet, so create a placeholder.
-                state.opens.push(opened(phantom, 1, true));
-                self.stateids.insert(phantom, file);
+                state.opens.push(opened(placeholder, 1, true));
+                self.stateids.insert(placeholder, file);
             }
-            let named = owners().into_iter().find(|owner| tag(owner) == stateid.other[8..]);
-            let owner = named.unwrap_or_else(|| Bytes::copy_from_slice(&stateid.other));
+            let matching = owners().into_iter().find(|owner| owner_hash(owner) == stateid.other[8..]);
+            let owner = matching.unwrap_or_else(|| Bytes::copy_from_slice(&stateid.other));
             let owner = Arc::new(LockOwner { client, owner });
             state.locks.push(LockState { other: stateid.other, seqid: stateid.seqid, owner, open });
         }
@@ -347,7 +349,7 @@ impl FileTable {
     }
 
     /// Sets the seqid of an imported stateid from the first call that has one. READ and WRITE send 0.
-    fn learn_seqid(&mut self, file: FileKey, stateid: &Stateid) {
+    fn learn_seqid(&mut self, file: StateKey, stateid: &Stateid) {
         let Some(state) = self.files.get_mut(&file) else { return };
         let open = state.opens.iter_mut().filter(|open| open.other == stateid.other).map(|open| &mut open.seqid);
         let lock = state.locks.iter_mut().filter(|lock| lock.other == stateid.other).map(|lock| &mut lock.seqid);
@@ -355,29 +357,29 @@ impl FileTable {
     }
 
     /// Whether this is the client's last open of a file, not counting placeholders.
-    pub fn is_last_open(&self, file: FileKey, client: ClientId, stateid: &Stateid) -> bool {
+    pub fn is_last_open(&self, file: StateKey, client: ClientId, stateid: &Stateid) -> bool {
         let opens = self.files.get(&file).map_or(&[][..], |state| &state.opens);
-        !opens.iter().any(|open| open.client == client && open.other != stateid.other && !open.is_made_up)
+        !opens.iter().any(|open| open.client == client && open.other != stateid.other && !open.is_placeholder)
     }
 
     /// OPEN: creates an open, or upgrades the open-owner's existing one (RFC 8881 §9.7).
-    pub fn open(&mut self, file: FileKey, request: OpenRequest) -> Result<Stateid, Conflict> {
-        let fresh = self.fresh();
+    pub fn open(&mut self, file: StateKey, request: OpenRequest) -> Result<Stateid, Conflict> {
+        let other = self.new_other();
         let state = self.files.entry(file).or_default();
         state.fsid = request.fsid;
-        let mine = |open: &Open| open.client == request.client && open.owner == request.owner;
-        let excludes = |open: &&Open| request.access & open.deny != 0 || request.deny & open.access != 0;
-        let conflict = state.opens.iter().filter(|open| !mine(open)).find(excludes).map(|open| open.client);
+        let is_own = |open: &Open| open.client == request.client && open.owner == request.owner;
+        let conflicts = |open: &&Open| request.access & open.deny != 0 || request.deny & open.access != 0;
+        let conflict = state.opens.iter().filter(|open| !is_own(open)).find(conflicts).map(|open| open.client);
         if let Some(holder) = conflict {
-            self.tidy(file);
+            self.prune(file);
             return Err(Conflict::Held(holder, Denied::Share));
         }
-        if self.delegations.exclude(file, Some(request.client), Need::of_open(request.access, request.deny)) {
-            self.tidy(file);
+        if self.delegations.has_conflict(file, Some(request.client), Need::of_open(request.access, request.deny)) {
+            self.prune(file);
             return Err(Conflict::Delegated);
         }
         let history = 1_u16 << (request.access * 4 + request.deny);
-        if let Some(open) = state.opens.iter_mut().find(|open| mine(open)) {
+        if let Some(open) = state.opens.iter_mut().find(|open| is_own(open)) {
             open.access |= request.access;
             open.deny |= request.deny;
             open.history |= history;
@@ -388,22 +390,22 @@ impl FileTable {
         // The owner's bytes are copied: a slice would keep the whole call's record in memory as long as the open.
         let OpenRequest { client, owner, access, deny, uid, fsid: _ } = request;
         let owner = Bytes::copy_from_slice(&owner);
-        state.opens.push(Open { other: fresh, seqid: 1, client, owner, access, deny, history, uid, is_made_up: false });
-        self.stateids.insert(fresh, file);
-        Ok(Stateid { seqid: 1, other: fresh })
+        state.opens.push(Open { other, seqid: 1, client, owner, access, deny, history, uid, is_placeholder: false });
+        self.stateids.insert(other, file);
+        Ok(Stateid { seqid: 1, other })
     }
 
     /// The access and deny bits of an open-owner's open of a file.
-    pub fn open_bits(&self, file: FileKey, client: ClientId, owner: &[u8]) -> (ShareBits, ShareBits) {
+    pub fn open_bits(&self, file: StateKey, client: ClientId, owner: &[u8]) -> (ShareBits, ShareBits) {
         let opens = self.files.get(&file).map_or(&[][..], |state| &state.opens);
-        let mine = opens.iter().find(|open| open.client == client && open.owner == owner);
-        mine.map_or((0, 0), |open| (open.access, open.deny))
+        let own = opens.iter().find(|open| open.client == client && open.owner == owner);
+        own.map_or((0, 0), |open| (open.access, open.deny))
     }
 
     /// Returns a client with an open by another open-owner that conflicts with these bits.
-    pub fn opened_against(
+    pub fn conflicting_open(
         &self,
-        file: FileKey,
+        file: StateKey,
         (client, owner): (ClientId, &[u8]),
         access: ShareBits,
         deny: ShareBits,
@@ -414,17 +416,17 @@ impl FileTable {
     }
 
     /// Records that the outcome of a lock-owner's request to the metadata store is unknown.
-    pub fn doubt(&mut self, file: FileKey, owner: &Arc<LockOwner>) {
+    pub fn mark_in_doubt(&mut self, file: StateKey, owner: &Arc<LockOwner>) {
         let Some(state) = self.files.get_mut(&file) else { return };
-        if state.doubtful.len() < DOUBTFUL_MAX && !state.doubtful.contains(owner) {
-            state.doubtful.push(owner.clone());
+        if state.in_doubt.len() < IN_DOUBT_MAX && !state.in_doubt.contains(owner) {
+            state.in_doubt.push(owner.clone());
         }
     }
 
     /// Returns an open's owner, its deny bits, and the lock-owners to release with it, including those in doubt.
     pub fn of_open(
         &self,
-        file: FileKey,
+        file: StateKey,
         client: ClientId,
         stateid: &Stateid,
     ) -> Result<(Bytes, ShareBits, Vec<Arc<LockOwner>>), Status> {
@@ -432,16 +434,16 @@ impl FileTable {
         let open = state.opens.iter().find(|open| open.other == stateid.other && open.client == client);
         let open = open.ok_or(Status::BadStateid)?;
         check_seqid(stateid.seqid, open.seqid)?;
-        let through = state.locks.iter().filter(|lock| lock.open == open.other && state.ranges.holds(&lock.owner));
-        let doubtful = state.doubtful.iter().filter(|owner| owner.client == client && !state.ranges.holds(owner));
-        let lockers = through.map(|lock| &lock.owner).chain(doubtful).cloned().collect();
+        let held = state.locks.iter().filter(|lock| lock.open == open.other && state.ranges.holds(&lock.owner));
+        let in_doubt = state.in_doubt.iter().filter(|owner| owner.client == client && !state.ranges.holds(owner));
+        let lockers = held.map(|lock| &lock.owner).chain(in_doubt).cloned().collect();
         Ok((open.owner.clone(), open.deny, lockers))
     }
 
     /// Returns the lock-owner of a lock stateid. Unless `write` is `None`, the open must allow that kind of lock.
     pub fn lock_owner(
         &self,
-        file: FileKey,
+        file: StateKey,
         client: ClientId,
         stateid: &Stateid,
         write: Option<bool>,
@@ -461,44 +463,44 @@ impl FileTable {
     /// the disk, so the caller must unlock the table first.
     pub fn close(
         &mut self,
-        file: FileKey,
+        file: StateKey,
         client: ClientId,
         stateid: &Stateid,
     ) -> Result<Option<Box<dyn OpenPin>>, Status> {
         let state = self.files.get_mut(&file).ok_or(Status::BadStateid)?;
-        let place = state.opens.iter().position(|open| open.other == stateid.other && open.client == client);
-        let place = place.ok_or(Status::BadStateid)?;
-        check_seqid(stateid.seqid, state.opens[place].seqid)?;
-        let closed = state.opens.swap_remove(place);
+        let index = state.opens.iter().position(|open| open.other == stateid.other && open.client == client);
+        let index = index.ok_or(Status::BadStateid)?;
+        check_seqid(stateid.seqid, state.opens[index].seqid)?;
+        let closed = state.opens.swap_remove(index);
         if closed.access & open::ACCESS_WRITE != 0 {
             self.delegations.closed_by(file, client);
         }
-        state.doubtful.retain(|owner| owner.client != client);
-        let mut gone = vec![stateid.other];
-        let theirs = |open: &&Open| open.client == client;
-        if state.opens.iter().filter(theirs).all(|open| open.is_made_up) {
-            gone.extend(state.opens.iter().filter(theirs).map(|open| open.other));
+        state.in_doubt.retain(|owner| owner.client != client);
+        let mut removed = vec![stateid.other];
+        let is_own = |open: &&Open| open.client == client;
+        if state.opens.iter().filter(is_own).all(|open| open.is_placeholder) {
+            removed.extend(state.opens.iter().filter(is_own).map(|open| open.other));
             state.opens.retain(|open| open.client != client);
         }
         let (stateids, ranges) = (&mut self.stateids, &mut state.ranges);
-        for other in &gone {
+        for other in &removed {
             stateids.remove(other);
         }
         state.locks.retain(|lock| {
-            let stays = !gone.contains(&lock.open);
-            if !stays {
+            let remains = !removed.contains(&lock.open);
+            if !remains {
                 stateids.remove(&lock.other);
                 ranges.release(&lock.owner);
             }
-            stays
+            remains
         });
-        Ok(self.tidy(file))
+        Ok(self.prune(file))
     }
 
     /// OPEN_DOWNGRADE. The new bits must be the union of some earlier OPENs (RFC 8881 §18.18.3).
     pub fn downgrade(
         &mut self,
-        file: FileKey,
+        file: StateKey,
         client: ClientId,
         stateid: &Stateid,
         access: ShareBits,
@@ -510,12 +512,12 @@ impl FileTable {
         check_seqid(stateid.seqid, open.seqid)?;
         let within = |bits: u32| (bits / 4) & !access == 0 && (bits % 4) & !deny == 0;
         let parts = (0..16_u32).filter(|&bits| open.history & (1 << bits) != 0 && within(bits));
-        let (mut have, mut history) = ((0, 0), 0);
+        let (mut union, mut history) = ((0, 0), 0);
         for bits in parts {
-            have = (have.0 | (bits / 4), have.1 | (bits % 4));
+            union = (union.0 | (bits / 4), union.1 | (bits % 4));
             history |= 1 << bits;
         }
-        if have != (access, deny) {
+        if union != (access, deny) {
             return Err(Status::Inval);
         }
         (open.access, open.deny, open.history) = (access, deny, history);
@@ -524,7 +526,7 @@ impl FileTable {
     }
 
     /// What a stateid allows on a file: the open's access, also through a lock's stateid.
-    pub fn granted(&self, file: FileKey, client: ClientId, stateid: &Stateid) -> Result<Granted, Status> {
+    pub fn granted(&self, file: StateKey, client: ClientId, stateid: &Stateid) -> Result<StateidAccess, Status> {
         if is_delegation(&stateid.other) {
             return self.granted_by_delegation(file, client, stateid);
         }
@@ -540,11 +542,11 @@ impl FileTable {
                 open
             }
         };
-        open.map(|open| Granted { access: open.access, uid: open.uid }).ok_or(Status::BadStateid)
+        open.map(|open| StateidAccess { access: open.access, uid: open.uid }).ok_or(Status::BadStateid)
     }
 
     /// Returns a client whose deny mode forbids this access without an open.
-    pub fn denied(&self, file: FileKey, access: ShareBits) -> Option<ClientId> {
+    pub fn denied(&self, file: StateKey, access: ShareBits) -> Option<ClientId> {
         let state = self.files.get(&file)?;
         state.opens.iter().find(|open| open.deny & access != 0).map(|open| open.client)
     }
@@ -552,28 +554,28 @@ impl FileTable {
     /// LOCK by an owner that has no lock stateid for this open yet.
     pub fn lock_new(
         &mut self,
-        file: FileKey,
+        file: StateKey,
         open: &Stateid,
         owner: LockOwner,
         range: Range,
         write: bool,
     ) -> Result<Stateid, Conflict> {
         self.check_lock_open(file, owner.client, open, write)?;
-        let fresh = self.fresh_lock(&owner.owner);
+        let other = self.new_lock_other(&owner.owner);
         let state = self.files.get_mut(&file).ok_or(Status::BadStateid)?;
         if let Some(held) = state.ranges.conflict(&owner, range, write) {
             return Err(Conflict::Held(held.owner.client, Denied::Lock(held)));
         }
-        let known = state.locks.iter_mut().find(|lock| *lock.owner == owner && lock.open == open.other);
-        let lock = match known {
+        let existing = state.locks.iter_mut().find(|lock| *lock.owner == owner && lock.open == open.other);
+        let lock = match existing {
             Some(lock) => {
                 lock.seqid = next_seqid(lock.seqid);
                 lock
             }
             None => {
                 let owner = LockOwner { owner: Bytes::copy_from_slice(&owner.owner), ..owner };
-                self.stateids.insert(fresh, file);
-                let lock = LockState { other: fresh, seqid: 1, owner: Arc::new(owner), open: open.other };
+                self.stateids.insert(other, file);
+                let lock = LockState { other, seqid: 1, owner: Arc::new(owner), open: open.other };
                 state.locks.push(lock);
                 state.locks.last_mut().expect("pushed in the line above")
             }
@@ -585,7 +587,7 @@ impl FileTable {
     /// LOCK by an owner that has a lock stateid.
     pub fn lock_more(
         &mut self,
-        file: FileKey,
+        file: StateKey,
         client: ClientId,
         stateid: &Stateid,
         range: Range,
@@ -606,34 +608,34 @@ impl FileTable {
     }
 
     /// Removes local locks that conflict with one that the metadata store has granted, since they are obsolete.
-    pub fn give_way(&mut self, file: FileKey, owner: &LockOwner, range: Range, write: bool) {
+    pub fn drop_conflicting(&mut self, file: StateKey, owner: &LockOwner, range: Range, write: bool) {
         if let Some(state) = self.files.get_mut(&file) {
-            state.ranges.give_way(owner, range, write);
+            state.ranges.drop_conflicting(owner, range, write);
         }
     }
 
     /// Whether a lock-owner holds any part of a range, according to this table.
-    pub fn holds_any_of(&self, file: FileKey, owner: &LockOwner, range: Range) -> bool {
+    pub fn holds_any_of(&self, file: StateKey, owner: &LockOwner, range: Range) -> bool {
         self.files.get(&file).is_some_and(|state| state.ranges.holds_any_of(owner, range))
     }
 
     /// Checks that an open stateid is valid and allows this kind of lock.
-    pub fn check_lock_open(&self, file: FileKey, client: ClientId, open: &Stateid, write: bool) -> Result<(), Status> {
+    pub fn check_lock_open(&self, file: StateKey, client: ClientId, open: &Stateid, write: bool) -> Result<(), Status> {
         let state = self.files.get(&file).ok_or(Status::BadStateid)?;
-        let known = state.opens.iter().find(|known| known.other == open.other && known.client == client);
-        let known = known.ok_or(Status::BadStateid)?;
-        check_seqid(open.seqid, known.seqid)?;
-        if known.access & lock_access(write) == 0 { Err(Status::OpenMode) } else { Ok(()) }
+        let found = state.opens.iter().find(|found| found.other == open.other && found.client == client);
+        let found = found.ok_or(Status::BadStateid)?;
+        check_seqid(open.seqid, found.seqid)?;
+        if found.access & lock_access(write) == 0 { Err(Status::OpenMode) } else { Ok(()) }
     }
 
     /// LOCKT: returns a conflicting lock, if any.
-    pub fn test_lock(&self, file: FileKey, owner: &LockOwner, range: Range, write: bool) -> Option<Held> {
+    pub fn test_lock(&self, file: StateKey, owner: &LockOwner, range: Range, write: bool) -> Option<LockConflict> {
         self.files.get(&file)?.ranges.conflict(owner, range, write)
     }
 
     pub fn unlock(
         &mut self,
-        file: FileKey,
+        file: StateKey,
         client: ClientId,
         stateid: &Stateid,
         range: Range,
@@ -661,7 +663,7 @@ impl FileTable {
         }
         state.locks.retain(|lock| lock.other != stateid.other);
         self.stateids.remove(&stateid.other);
-        self.tidy(file);
+        self.prune(file);
         Ok(())
     }
 
@@ -679,25 +681,25 @@ impl FileTable {
     }
 
     /// Whether any client has the file open.
-    pub fn is_open(&self, file: FileKey) -> bool {
+    pub fn is_open(&self, file: StateKey) -> bool {
         self.files.get(&file).is_some_and(|state| !state.opens.is_empty())
     }
 
     /// Whether an open file has an effective pin, so that it stays usable without a name.
-    pub fn is_kept(&self, file: FileKey) -> bool {
-        self.files.get(&file).is_some_and(|state| state.kept.as_ref().is_some_and(|kept| kept.holds()))
+    pub fn is_pinned(&self, file: StateKey) -> bool {
+        self.files.get(&file).is_some_and(|state| state.pin.as_ref().is_some_and(|pin| pin.holds()))
     }
 
     /// Whether the file has a pin, effective or not. Dropping a pin may wait for the disk.
-    pub fn keeps(&self, file: FileKey) -> bool {
-        self.files.get(&file).is_some_and(|state| state.kept.is_some())
+    pub fn has_pin(&self, file: StateKey) -> bool {
+        self.files.get(&file).is_some_and(|state| state.pin.is_some())
     }
 
     /// Stores a pin until the file's last CLOSE. Returns the pin that it replaces, or `kept` if the file is not open.
-    pub fn keep(&mut self, file: FileKey, kept: Box<dyn OpenPin>) -> Option<Box<dyn OpenPin>> {
+    pub fn set_pin(&mut self, file: StateKey, pin: Box<dyn OpenPin>) -> Option<Box<dyn OpenPin>> {
         match self.files.get_mut(&file) {
-            Some(state) => state.kept.replace(kept),
-            None => Some(kept),
+            Some(state) => state.pin.replace(pin),
+            None => Some(pin),
         }
     }
 
@@ -706,7 +708,7 @@ impl FileTable {
     }
 
     fn release_client(&mut self, client: ClientId) -> Vec<Box<dyn OpenPin>> {
-        let mut kept = Vec::new();
+        let mut pins = Vec::new();
         for delegation in self.delegations.release_client(client) {
             self.stateids.remove(&delegation);
         }
@@ -715,18 +717,18 @@ impl FileTable {
             state.locks.retain(|lock| lock.owner.client != client || stateids.remove(&lock.other).is_none());
             state.opens.retain(|open| open.client != client || stateids.remove(&open.other).is_none());
             state.ranges.release_client(client);
-            state.doubtful.retain(|owner| owner.client != client);
-            let stays = !state.opens.is_empty();
-            if !stays {
-                kept.extend(state.kept.take());
+            state.in_doubt.retain(|owner| owner.client != client);
+            let remains = !state.opens.is_empty();
+            if !remains {
+                pins.extend(state.pin.take());
             }
-            stays
+            remains
         });
-        kept
+        pins
     }
 
     fn release_file_systems(&mut self, fsids: &HashSet<u32>) -> (Vec<Freed>, Vec<Box<dyn OpenPin>>) {
-        let (mut freed, mut kept) = (Vec::new(), Vec::new());
+        let (mut freed, mut pins) = (Vec::new(), Vec::new());
         for (file, state) in self.files.extract_if(|_, state| fsids.contains(&state.fsid)) {
             let opened = state.opens.iter().map(|open| open.other);
             for other in opened.chain(state.locks.iter().map(|lock| lock.other)) {
@@ -737,11 +739,11 @@ impl FileTable {
                 file,
                 opens: state.opens.len(),
                 denials: denying.map(|open| (open.client, open.owner.clone())).collect(),
-                owners: state.locks.into_iter().map(|lock| lock.owner).chain(state.doubtful).collect(),
+                owners: state.locks.into_iter().map(|lock| lock.owner).chain(state.in_doubt).collect(),
             });
-            kept.extend(state.kept);
+            pins.extend(state.pin);
         }
-        (freed, kept)
+        (freed, pins)
     }
 
     fn counts(&self) -> (usize, usize) {
@@ -750,15 +752,15 @@ impl FileTable {
     }
 
     /// Removes the entry of a file without opens, which has no locks either, and returns its pin.
-    fn tidy(&mut self, file: FileKey) -> Option<Box<dyn OpenPin>> {
+    fn prune(&mut self, file: StateKey) -> Option<Box<dyn OpenPin>> {
         let empty = self.files.get(&file).is_some_and(|state| state.opens.is_empty());
-        empty.then(|| self.files.remove(&file))?.and_then(|state| state.kept)
+        empty.then(|| self.files.remove(&file))?.and_then(|state| state.pin)
     }
 }
 
 fn find_lock<'a>(locks: &'a mut [LockState], client: ClientId, stateid: &Stateid) -> Result<&'a mut LockState, Status> {
-    let known = |lock: &&mut LockState| lock.other == stateid.other && lock.owner.client == client;
-    let lock = locks.iter_mut().find(known).ok_or(Status::BadStateid)?;
+    let is_match = |lock: &&mut LockState| lock.other == stateid.other && lock.owner.client == client;
+    let lock = locks.iter_mut().find(is_match).ok_or(Status::BadStateid)?;
     check_seqid(stateid.seqid, lock.seqid)?;
     Ok(lock)
 }
@@ -768,19 +770,19 @@ fn lock_access(write: bool) -> ShareBits {
 }
 
 /// Checks a seqid (RFC 8881 §8.2.2). 0 means the current one, and older and newer ones get different errors.
-fn check_seqid(given: u32, current: u32) -> Result<(), Status> {
-    match given {
+fn check_seqid(seqid: u32, current: u32) -> Result<(), Status> {
+    match seqid {
         0 => Ok(()),
         // The stateid was imported, and its seqid is not known yet.
         _ if current == 0 => Ok(()),
-        given if given == current => Ok(()),
-        given if given < current => Err(Status::OldStateid),
+        seqid if seqid == current => Ok(()),
+        seqid if seqid < current => Err(Status::OldStateid),
         _ => Err(Status::BadStateid),
     }
 }
 
 /// The hash of a lock-owner in its lock stateids.
-fn tag(owner: &[u8]) -> [u8; 4] {
+fn owner_hash(owner: &[u8]) -> [u8; 4] {
     xxh3_64(owner).to_be_bytes()[4..].try_into().expect("four of eight bytes")
 }
 

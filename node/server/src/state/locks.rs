@@ -9,6 +9,9 @@ use forebay_meta::state::Pieces;
 pub use forebay_meta::state::Range;
 use forebay_proto::nfs4::ClientId;
 
+#[doc(hidden)]
+pub use crate::compat::locks::*;
+
 /// A lock-owner.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LockOwner {
@@ -18,7 +21,7 @@ pub struct LockOwner {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct LockConflict {
     pub range: Range,
     /// Exclusive or shared.
     pub write: bool,
@@ -33,20 +36,24 @@ pub struct Ranges {
 
 impl Ranges {
     /// Returns a conflicting lock of another lock-owner.
-    pub fn conflict(&self, owner: &LockOwner, range: Range, write: bool) -> Option<Held> {
+    pub fn conflict(&self, owner: &LockOwner, range: Range, write: bool) -> Option<LockConflict> {
         self.held.iter().filter(|(other, _)| **other != *owner).find_map(|(other, pieces)| {
-            let (first, piece) = pieces.in_the_way(range, write)?;
-            Some(Held { range: Range { first, last: piece.last }, write: piece.exclusive, owner: other.clone() })
+            let (first, piece) = pieces.first_conflict(range, write)?;
+            Some(LockConflict {
+                range: Range { first, last: piece.last },
+                write: piece.exclusive,
+                owner: other.clone(),
+            })
         })
     }
 
     /// Adds a lock. The caller must have checked [`Ranges::conflict`].
     pub fn lock(&mut self, owner: &Arc<LockOwner>, range: Range, write: bool) {
-        let place = self.held.iter().position(|(other, _)| other == owner).unwrap_or_else(|| {
+        let index = self.held.iter().position(|(other, _)| other == owner).unwrap_or_else(|| {
             self.held.push((owner.clone(), Pieces::default()));
             self.held.len() - 1
         });
-        self.held[place].1.set(range, Some(write));
+        self.held[index].1.set(range, Some(write));
     }
 
     /// Unlocks a range, splitting locks that reach beyond it.
@@ -60,15 +67,15 @@ impl Ranges {
     }
 
     /// Unlocks the range for all other lock-owners that conflict with it.
-    pub fn give_way(&mut self, owner: &LockOwner, range: Range, write: bool) {
-        while let Some(held) = self.conflict(owner, range, write) {
-            self.unlock(&held.owner, range);
+    pub fn drop_conflicting(&mut self, owner: &LockOwner, range: Range, write: bool) {
+        while let Some(conflict) = self.conflict(owner, range, write) {
+            self.unlock(&conflict.owner, range);
         }
     }
 
     /// Whether an owner holds any of a range.
     pub fn holds_any_of(&self, owner: &LockOwner, range: Range) -> bool {
-        self.held.iter().any(|(other, pieces)| **other == *owner && pieces.in_the_way(range, true).is_some())
+        self.held.iter().any(|(other, pieces)| **other == *owner && pieces.first_conflict(range, true).is_some())
     }
 
     /// Releases all locks of one lock-owner.
@@ -109,15 +116,15 @@ mod tests {
         let range = |first, last| Range { first, last };
         ranges.lock(&owner(1), range(0, 9), false);
         ranges.lock(&owner(2), range(5, 19), false);
-        let against = |ranges: &Ranges, who, range, write| ranges.conflict(&owner(who), range, write);
+        let against = |ranges: &Ranges, client, range, write| ranges.conflict(&owner(client), range, write);
         assert_eq!(against(&ranges, 3, all, false), None, "readers share");
         assert_eq!(against(&ranges, 1, range(0, 4), true), None, "an owner does not conflict with itself");
-        let held = Held { range: range(5, 19), write: false, owner: owner(2) };
-        assert_eq!(against(&ranges, 1, range(0, 9), true), Some(held));
-        ranges.give_way(&owner(1), range(0, 9), true);
+        let conflict = LockConflict { range: range(5, 19), write: false, owner: owner(2) };
+        assert_eq!(against(&ranges, 1, range(0, 9), true), Some(conflict));
+        ranges.drop_conflicting(&owner(1), range(0, 9), true);
         ranges.lock(&owner(1), range(0, 9), true);
         assert!(ranges.holds_any_of(&owner(2), range(10, 10)) && !ranges.holds_any_of(&owner(2), range(0, 9)));
-        assert!(against(&ranges, 2, range(9, 9), false).is_some_and(|held| held.write));
+        assert!(against(&ranges, 2, range(9, 9), false).is_some_and(|conflict| conflict.write));
         assert_eq!(ranges.len(), 2);
         ranges.unlock(&owner(1), all);
         assert!(!ranges.holds(&owner(1)) && ranges.holds(&owner(2)));

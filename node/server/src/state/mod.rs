@@ -5,18 +5,20 @@
 
 pub mod callbacks;
 pub mod clients;
+pub mod drc;
 pub(crate) mod fair_share;
 pub mod files;
+pub mod free_space;
 pub mod locks;
 pub(crate) mod mutations;
 pub mod recovery;
-pub mod replies;
-pub mod rooms;
 pub mod sessions;
 pub(crate) mod waiting;
 pub(crate) mod write_watch;
 
-pub use crate::files::key::FileKey;
+#[doc(hidden)]
+pub use crate::compat::state::*;
+pub use crate::files::key::StateKey;
 
 /// Milliseconds since this process started. Leases use this clock because wall clocks can jump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default)]

@@ -5,6 +5,8 @@ use std::collections::HashSet;
 use forebay_proto::nfs4::Status;
 
 use super::{Now, clients::ClientShared};
+#[doc(hidden)]
+pub use crate::compat::recovery::*;
 
 /// The state of the grace period.
 #[derive(Debug)]
@@ -54,7 +56,7 @@ impl Recovery {
 }
 
 /// Applies the grace rules to an OPEN or LOCK: reclaims are allowed only during grace, and other requests only after.
-pub fn judge(client: &ClientShared, reclaim: bool, in_grace: bool) -> Result<(), Status> {
+pub fn check_grace(client: &ClientShared, reclaim: bool, in_grace: bool) -> Result<(), Status> {
     match (reclaim, in_grace) {
         (true, _) if client.reclaim_complete() => Err(Status::NoGrace),
         (true, false) => Err(Status::NoGrace),
@@ -73,8 +75,8 @@ mod tests {
 
     #[test]
     fn grace_ends_after_the_last_reclaim_or_on_timeout() {
-        let mut nobody = Recovery::new([], Now(100));
-        assert!(!nobody.in_grace() && !nobody.tick(Now(200)));
+        let mut empty = Recovery::new([], Now(100));
+        assert!(!empty.in_grace() && !empty.tick(Now(200)));
         let mut two = Recovery::new([vec![1], vec![2]], Now(100));
         assert!(!two.done(&[1]) && !two.done(&[3]) && two.in_grace());
         assert!(two.done(&[2]) && !two.in_grace());

@@ -26,10 +26,12 @@ use parking_lot::{Mutex, RwLock};
 
 use super::{
     Now,
-    callbacks::{BackChannel, Callbacks, usual_caller},
+    callbacks::{BackChannel, Callbacks, default_credential},
     clients::ClientShared,
     fair_share::Pool,
 };
+#[doc(hidden)]
+pub use crate::compat::sessions::*;
 
 /// The server's limits for a fore channel.
 #[derive(Clone, Copy, Debug)]
@@ -72,28 +74,28 @@ pub struct Session {
     /// Program to call back, which BACKCHANNEL_CTL may change.
     pub callback_program: AtomicU32,
     /// The credential for callbacks.
-    caller: Mutex<Credential>,
+    credential: Mutex<Credential>,
     /// The back channel.
     pub back: BackChannel,
     /// Set if the client requested a back channel. It has the time at which the client was last told that the path is
     /// down.
-    wants_calls: Option<AtomicU64>,
+    path_down_reported: Option<AtomicU64>,
 }
 
 /// Counts a call that waits for another client, until dropped.
 #[derive(Debug)]
-pub struct Waiting<'a>(&'a AtomicU32);
+pub struct WaitGuard<'a>(&'a AtomicU32);
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// Minimum interval between reports that the callback path is down. The client may have no better connection.
-const TELL_PATH_MS: u64 = 30_000;
+const PATH_DOWN_INTERVAL_MS: u64 = 30_000;
 /// The same interval if the back channel's connection is closed. A client that still calls must have another.
-const TELL_CLOSED_MS: u64 = 2_000;
+const PATH_CLOSED_INTERVAL_MS: u64 = 2_000;
 
 /// The classification of a SEQUENCE.
 #[derive(Debug)]
@@ -111,13 +113,13 @@ impl Session {
         client: Arc<ClientShared>,
         fore: ChannelAttributes,
         callback_program: u32,
-        wants_calls: bool,
+        wants_callbacks: bool,
     ) -> Self {
         let slots = (0..fore.max_requests).map(|_| Mutex::default()).collect();
         let callback_program = AtomicU32::new(callback_program);
-        let wants_calls = wants_calls.then(AtomicU64::default);
+        let path_down_reported = wants_callbacks.then(AtomicU64::default);
         let (highest_used, waiting, back) = (AtomicU32::new(0), AtomicU32::new(0), BackChannel::default());
-        let caller = Mutex::new(usual_caller());
+        let credential = Mutex::new(default_credential());
         Self {
             id,
             client,
@@ -127,61 +129,63 @@ impl Session {
             slot_pool: Arc::default(),
             waiting,
             callback_program,
-            caller,
+            credential,
             back,
-            wants_calls,
+            path_down_reported,
         }
     }
 
     /// Sets the callback credential to the first offered one that is not RPCSEC_GSS. Returns `false` if there is none.
-    pub fn call_as(&self, security: &[CallbackSecurity]) -> bool {
-        let caller = security.iter().find_map(|security| match security {
+    pub fn set_callback_security(&self, security: &[CallbackSecurity]) -> bool {
+        let credential = security.iter().find_map(|security| match security {
             CallbackSecurity::None => Some(Credential::None),
             CallbackSecurity::Sys(sys) => Some(Credential::Sys(sys.clone())),
             CallbackSecurity::Gss(_) => None,
         });
-        caller.map(|caller| *self.caller.lock() = caller).is_some()
+        credential.map(|credential| *self.credential.lock() = credential).is_some()
     }
 
     /// Binds the back channel to a connection. If that fails too, the client is told without delay.
     pub(crate) fn bind(&self, to: &Arc<Callbacks>, minor_version: u32) {
         self.back.bind(to, minor_version);
-        self.wants_calls.iter().for_each(|told| told.store(0, Ordering::Relaxed));
+        self.path_down_reported.iter().for_each(|reported| reported.store(0, Ordering::Relaxed));
     }
 
     /// Sends a callback and returns its status, or `None` if the client may not have received it.
-    pub async fn ask(&self, op: CallbackOp) -> Option<Status> {
+    pub async fn callback_status(&self, op: CallbackOp) -> Option<Status> {
         self.call(op).await.map(|(status, _)| status)
     }
 
     /// Sends a callback and returns the operation's result.
-    pub async fn question(&self, op: CallbackOp) -> Option<CallbackReply> {
+    pub async fn callback_result(&self, op: CallbackOp) -> Option<CallbackReply> {
         self.call(op).await.and_then(|(_, reply)| reply)
     }
 
     async fn call(&self, op: CallbackOp) -> Option<(Status, Option<CallbackReply>)> {
-        let (program, caller) = (self.callback_program.load(Ordering::Relaxed), self.caller.lock().clone());
-        self.back.ask(self.id, (program, &caller), op).await
+        let (program, credential) = (self.callback_program.load(Ordering::Relaxed), self.credential.lock().clone());
+        self.back.send(self.id, (program, &credential), op).await
     }
 
     /// The `sr_status_flags`: whether delegations were revoked, and whether the client should bind a back channel.
     pub fn status_flags(&self, now: Now) -> u32 {
-        let lost = if self.client.has_lost_delegations() { sequence_status::RECALLABLE_STATE_REVOKED } else { 0 };
-        let Some(told) = self.wants_calls.as_ref().filter(|_| self.back.is_wanting()) else { return lost };
-        let before = told.load(Ordering::Relaxed);
-        let pause = if self.back.is_closed() { TELL_CLOSED_MS } else { TELL_PATH_MS };
-        if before != 0 && now.since(Now(before)) < pause {
+        let lost = if self.client.take_lost_delegations() { sequence_status::RECALLABLE_STATE_REVOKED } else { 0 };
+        let Some(reported) = self.path_down_reported.as_ref().filter(|_| self.back.needs_binding()) else {
+            return lost;
+        };
+        let before = reported.load(Ordering::Relaxed);
+        let interval = if self.back.is_closed() { PATH_CLOSED_INTERVAL_MS } else { PATH_DOWN_INTERVAL_MS };
+        if before != 0 && now.since(Now(before)) < interval {
             return lost;
         }
-        told.store(now.0.max(1), Ordering::Relaxed);
+        reported.store(now.0.max(1), Ordering::Relaxed);
         lost | sequence_status::CB_PATH_DOWN_SESSION
     }
 
     /// Counts a call that waits for another client. Returns `None` if half of the slots are waiting already. The rest
     /// is reserved for other calls, including those that other clients wait for.
-    pub fn wait_for_others(&self) -> Option<Waiting<'_>> {
+    pub fn wait_for_others(&self) -> Option<WaitGuard<'_>> {
         let before = self.waiting.fetch_add(1, Ordering::Relaxed);
-        let waiting = Waiting(&self.waiting);
+        let waiting = WaitGuard(&self.waiting);
         (before < self.fore.max_requests.div_ceil(2)).then_some(waiting)
     }
 
@@ -241,8 +245,8 @@ pub fn negotiate(
     // A client without use for a back channel may leave it all zeros.
     let unused = back.max_request_size | back.max_response_size | back.max_operations | back.max_requests == 0;
     let wanted = request.flags & forebay_proto::nfs4::create_session::CONN_BACK_CHAN != 0;
-    let useless = small(back) || back.max_operations < BACK_OPERATIONS_MIN || back.max_requests == 0;
-    if useless && (wanted || !unused) {
+    let is_unusable = small(back) || back.max_operations < BACK_OPERATIONS_MIN || back.max_requests == 0;
+    if is_unusable && (wanted || !unused) {
         return Err(Status::TooSmall);
     }
     let granted = ChannelAttributes {
@@ -282,7 +286,7 @@ impl Sessions {
     }
 
     /// Returns a session of the client whose back channel is up.
-    pub fn to_call(&self, client: ClientId) -> Option<Arc<Session>> {
+    pub fn with_back_channel(&self, client: ClientId) -> Option<Arc<Session>> {
         self.of_client(client).into_iter().find(|session| session.back.is_up())
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use forebay_proto::nfs4::FileHandle;
 
 use super::{
-    FileKey,
+    StateKey,
     locks::{LockOwner, Range},
     sessions::Session,
 };
@@ -15,7 +15,7 @@ use super::{
 pub struct Waiter {
     pub session: Arc<Session>,
     pub handle: FileHandle,
-    pub key: FileKey,
+    pub key: StateKey,
     pub owner: LockOwner,
     pub range: Range,
     pub write: bool,
@@ -24,7 +24,7 @@ pub struct Waiter {
 impl Waiter {
     /// Whether both are the same lock-owner waiting for the same lock.
     pub fn is_same(&self, other: &Self) -> bool {
-        let what = |waiter: &Self| (waiter.key, waiter.range, waiter.write);
-        what(self) == what(other) && self.owner == other.owner
+        let lock = |waiter: &Self| (waiter.key, waiter.range, waiter.write);
+        lock(self) == lock(other) && self.owner == other.owner
     }
 }

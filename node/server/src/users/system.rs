@@ -5,48 +5,48 @@ use std::{
     io, mem, ptr,
 };
 
-use super::{NameService, User, Who};
+use super::{NameService, User, UserKey};
 
 /// Maximum number of groups per user, as in the Linux NFS server.
 const GROUPS_MAX: usize = 8 << 10;
 /// Maximum size of a passwd entry: name, home directory and shell.
-const LINE_MAX: usize = 1 << 20;
+const ENTRY_MAX: usize = 1 << 20;
 
 pub struct System;
 
 impl NameService for System {
-    fn find(&self, who: &Who) -> io::Result<Option<User>> {
-        let name = match who {
-            Who::Uid(_) => None,
-            Who::Name(name) => match CString::new(name.as_bytes()) {
+    fn find(&self, key: &UserKey) -> io::Result<Option<User>> {
+        let name = match key {
+            UserKey::Uid(_) => None,
+            UserKey::Name(name) => match CString::new(name.as_bytes()) {
                 Ok(name) => Some(name),
                 Err(_) => return Ok(None),
             },
         };
-        let mut line = vec![0; 1 << 10];
+        let mut buffer = vec![0; 1 << 10];
         loop {
             // SAFETY: all of `passwd` may be zero; it is read only after it was filled in.
             let mut entry: libc::passwd = unsafe { mem::zeroed() };
             let mut found = ptr::null_mut();
-            let (room, length) = (line.as_mut_ptr(), line.len());
-            // SAFETY: the buffers are as long as is said, and outlive `entry`, which points into `line`.
-            let failed = unsafe {
-                match (who, &name) {
-                    (Who::Uid(uid), _) => libc::getpwuid_r(*uid, &mut entry, room, length, &mut found),
-                    (_, Some(name)) => libc::getpwnam_r(name.as_ptr(), &mut entry, room, length, &mut found),
+            let (pointer, length) = (buffer.as_mut_ptr(), buffer.len());
+            // SAFETY: the buffers are as long as is said, and outlive `entry`, which points into `buffer`.
+            let errno = unsafe {
+                match (key, &name) {
+                    (UserKey::Uid(uid), _) => libc::getpwuid_r(*uid, &mut entry, pointer, length, &mut found),
+                    (_, Some(name)) => libc::getpwnam_r(name.as_ptr(), &mut entry, pointer, length, &mut found),
                     _ => return Ok(None),
                 }
             };
-            match failed {
+            match errno {
                 0 if found.is_null() => return Ok(None),
                 0 => {
-                    // SAFETY: it was found, so its name is a string, in `line`.
+                    // SAFETY: it was found, so its name is a string, in `buffer`.
                     let name = unsafe { CStr::from_ptr(entry.pw_name) };
                     let groups = groups(name, entry.pw_gid)?.into();
                     return Ok(Some(User { uid: entry.pw_uid, gid: entry.pw_gid, groups }));
                 }
                 libc::EINTR => {}
-                libc::ERANGE if length < LINE_MAX => line.resize(length * 2, 0),
+                libc::ERANGE if length < ENTRY_MAX => buffer.resize(length * 2, 0),
                 // This includes an unavailable service, such as SSSD during a restart. The user may still exist.
                 error => return Err(io::Error::from_raw_os_error(error)),
             }

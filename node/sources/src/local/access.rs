@@ -34,19 +34,23 @@ impl LocalSource {
     /// The caller's access mask, including ACLs. The general path takes one check if everything is allowed, and
     /// otherwise one more per bit.
     pub fn access(&self, cred: &Credentials, file: &LocalFile) -> Result<AccessMask, SourceError> {
-        Self::judge(cred, file, plain_permissions(cred, file)?.as_ref())
+        Self::compute_access(cred, file, plain_permissions(cred, file)?.as_ref())
     }
 
     /// Like `access`, and also returns a regular file's attributes if the fast path has read them.
-    pub(super) fn look(&self, cred: &Credentials, file: &LocalFile) -> Result<AccessAndAttributes, SourceError> {
+    pub(super) fn access_and_attributes(
+        &self,
+        cred: &Credentials,
+        file: &LocalFile,
+    ) -> Result<AccessAndAttributes, SourceError> {
         let stat = plain_permissions(cred, file)?;
-        let may = Self::judge(cred, file, stat.as_ref())?;
+        let mask = Self::compute_access(cred, file, stat.as_ref())?;
         // Directories and unlinked files need the additional checks of `attributes`.
         let stat = stat.as_ref().filter(|stat| file.kind() == FileKind::Regular && stat.stx_nlink > 0);
-        Ok(AccessAndAttributes { may, attributes: stat.map(|stat| self.attributes_by(file, stat)) })
+        Ok(AccessAndAttributes { may: mask, attributes: stat.map(|stat| self.attributes_from(file, stat)) })
     }
 
-    fn judge(cred: &Credentials, file: &LocalFile, plain: Option<&Statx>) -> Result<AccessMask, SourceError> {
+    fn compute_access(cred: &Credentials, file: &LocalFile, plain: Option<&Statx>) -> Result<AccessMask, SourceError> {
         if let Some(stat) = plain {
             let mut mask = from_mode(cred, stat);
             if mask.write || mask.execute {
@@ -94,8 +98,9 @@ impl LocalSource {
         file: &LocalFile,
         mask: AccessMask,
     ) -> Result<(), SourceError> {
-        let has = self.access(cred, file)?;
-        let is_enough = (has.read || !mask.read) && (has.write || !mask.write) && (has.execute || !mask.execute);
+        let granted = self.access(cred, file)?;
+        let is_enough =
+            (granted.read || !mask.read) && (granted.write || !mask.write) && (granted.execute || !mask.execute);
         if is_enough { Ok(()) } else { Err(Errno::ACCESS.into()) }
     }
 }
@@ -162,9 +167,9 @@ pub(super) fn plain_permissions(cred: &Credentials, file: &LocalFile) -> Result<
     let path = ProcPath::new(file.as_fd());
     let acl = rustix::fs::getxattr_query(path.as_c_str(), c"system.posix_acl_access");
     // Do not cache the result if the object changed between `statx` and `getxattr`.
-    let is_same = sys::stat(file.as_fd())?.stx_ctime;
+    let ctime_after = sys::stat(file.as_fd())?.stx_ctime;
     if !matches!(acl, Err(Errno::NODATA | Errno::OPNOTSUPP))
-        || (is_same.tv_sec, is_same.tv_nsec) != (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec)
+        || (ctime_after.tv_sec, ctime_after.tv_nsec) != (stat.stx_ctime.tv_sec, stat.stx_ctime.tv_nsec)
     {
         return Ok(None);
     }

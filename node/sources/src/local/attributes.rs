@@ -17,26 +17,26 @@ impl LocalSource {
     /// The object's attributes. `Stale` if it is unlinked and not pinned.
     pub fn attributes(&self, file: &LocalFile) -> Result<FileAttributes, SourceError> {
         if file.kind() == FileKind::Directory {
-            self.hear_of_others();
+            self.process_change_events();
         }
-        self.attributes_as_heard(file)
+        self.stat_attributes(file)
     }
 
-    pub(super) fn attributes_as_heard(&self, file: &LocalFile) -> Result<FileAttributes, SourceError> {
-        Ok(self.attributes_by(file, &self.live_stat(file)?))
+    pub(super) fn stat_attributes(&self, file: &LocalFile) -> Result<FileAttributes, SourceError> {
+        Ok(self.attributes_from(file, &self.live_stat(file)?))
     }
 
-    pub(super) fn attributes_by(&self, file: &LocalFile, stat: &Statx) -> FileAttributes {
+    pub(super) fn attributes_from(&self, file: &LocalFile, stat: &Statx) -> FileAttributes {
         let is_mount_root = stat.stx_attributes.contains(rustix::fs::StatxAttributes::MOUNT_ROOT) && !file.is_root();
-        let mut told = self.told_by(stat, file.fsid(), file.key, &file.mount);
+        let mut attrs = self.convert_stat(stat, file.fsid(), file.key, &file.mount);
         if is_mount_root {
-            told.mounted_on_fileid = self.covered_by(file, stat);
+            attrs.mounted_on_fileid = self.covered_by(file, stat);
         }
-        told
+        attrs
     }
 
     /// Converts the `statx` result of the object `key` on `mount`.
-    pub(super) fn told_by(&self, stat: &Statx, fsid: SourceFsid, key: u128, mount: &Mount) -> FileAttributes {
+    pub(super) fn convert_stat(&self, stat: &Statx, fsid: SourceFsid, key: u128, mount: &Mount) -> FileAttributes {
         let changed = changed_at(stat);
         let has_birth = stat.stx_mask & rustix::fs::StatxFlags::BTIME.bits() != 0;
         let kind = sys::kind_of_mode(u32::from(stat.stx_mode));
@@ -68,7 +68,7 @@ impl LocalSource {
     pub(super) fn live_stat(&self, file: &LocalFile) -> Result<Statx, SourceError> {
         let stat = sys::stat(file.as_fd())?;
         if stat.stx_nlink == 0 && !self.shared.is_pinned(file.key) {
-            self.shared.forget(file.key);
+            self.shared.evict(file.key);
             return Err(SourceError::Stale);
         }
         Ok(stat)

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use bytes::BytesMut;
 
 /// Slabs kept by each thread.
-const KEPT: usize = 4;
+const SLABS_MAX: usize = 4;
 /// Size of a slab: one full READ.
 const SLAB: usize = 1 << 20;
 
@@ -27,7 +27,7 @@ pub fn take(capacity: usize) -> BytesMut {
         }
         let mut slab = BytesMut::with_capacity(SLAB.max(capacity));
         let buffer = hand_out(&mut slab);
-        if slabs.len() == KEPT {
+        if slabs.len() == SLABS_MAX {
             slabs.remove(0);
         }
         slabs.push(slab);
@@ -51,10 +51,10 @@ mod tests {
     fn slab_is_reused_only_after_its_last_reader_is_dropped() {
         let mut first = take(SLAB);
         first.extend_from_slice(&[1; 8]);
-        let place = first.as_ptr();
+        let address = first.as_ptr();
         let held = first.freeze();
         let second = take(SLAB);
-        assert_ne!(second.as_ptr(), place);
+        assert_ne!(second.as_ptr(), address);
         assert_eq!(held[..], [1; 8]);
         drop((held, second));
         let third = take(SLAB);

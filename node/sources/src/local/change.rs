@@ -53,13 +53,13 @@ impl CoarseChanges {
         Self { counter: AtomicU32::new(start), entries: Cache::new(TABLE_ENTRIES) }
     }
 
-    fn draw(&self) -> u32 {
+    fn next_offset(&self) -> u32 {
         self.counter.fetch_add(1, Ordering::Relaxed) % OFFSETS
     }
 
     /// Records a mutation through this source that left the object's `ctime` at `changed`.
     pub(super) fn record(&self, object: u128, changed: Time) {
-        self.entries.insert(object, (nanoseconds(changed), self.draw()));
+        self.entries.insert(object, (nanoseconds(changed), self.next_offset()));
     }
 
     /// The change attribute of an object whose `ctime` is `changed`; `now` is the coarse clock.
@@ -70,7 +70,7 @@ impl CoarseChanges {
         {
             return tick.wrapping_add(u64::from(offset));
         }
-        let offset = if is_settled(changed, now) { SETTLED } else { u64::from(self.draw()) };
+        let offset = if is_settled(changed, now) { SETTLED } else { u64::from(self.next_offset()) };
         tick.wrapping_add(offset)
     }
 }

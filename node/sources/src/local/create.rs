@@ -47,9 +47,9 @@ impl LocalSource {
                 Ok((fd, is_exact)) => {
                     let file = self.admit_created(fd)?;
                     // A change of owner or group clears suid and sgid.
-                    let is_cut = mode & 0o6000 != 0 && (rest.uid.is_some() || rest.gid.is_some());
+                    let loses_setid = mode & 0o6000 != 0 && (rest.uid.is_some() || rest.gid.is_some());
                     let rest = SetAttributes {
-                        mode: (is_cut || !is_exact).then_some(mode & !umask),
+                        mode: (loses_setid || !is_exact).then_some(mode & !umask),
                         size: rest.size.filter(|&size| size != 0),
                         ..rest.clone()
                     };
@@ -74,7 +74,7 @@ impl LocalSource {
         let path =
             self.retry_open(|| Ok(rustix::fs::openat(rustix::fs::CWD, link.as_c_str(), flags, Mode::empty())?))?;
         let file = self.admit_open(path)?;
-        self.shared.keep_data(file.key, true, fd);
+        self.shared.insert_data(file.key, true, fd);
         Ok(file)
     }
 
@@ -103,9 +103,12 @@ impl LocalSource {
         let file = self.lookup(cred, dir, name)?;
         let is_link = matches!(object, NewObject::Symlink { .. });
         // mkdir ignores the suid and sgid bits.
-        let is_cut = matches!(object, NewObject::Directory) && mode & 0o6000 != 0;
-        let mode =
-            if !is_link && (is_cut || !is_exact) { Some(mode & !umask | (mode_of(&file)? & 0o2000)) } else { None };
+        let loses_setid = matches!(object, NewObject::Directory) && mode & 0o6000 != 0;
+        let mode = if !is_link && (loses_setid || !is_exact) {
+            Some(mode & !umask | (mode_of(&file)? & 0o2000))
+        } else {
+            None
+        };
         self.finish(cred, dir, &parsed, &file, &SetAttributes { mode, size: None, ..rest.clone() })?;
         Ok(file)
     }
@@ -128,7 +131,7 @@ impl LocalSource {
             // Remove the name only if it still refers to the new object.
             if sys::name_to_handle(dir.as_fd(), name.as_c_str()).is_ok_and(|(handle, _)| handle == *file.handle()) {
                 let flags = if require_directory(file).is_ok() { AtFlags::REMOVEDIR } else { AtFlags::empty() };
-                let _gone = rustix::fs::unlinkat(dir.as_fd(), name.as_c_str(), flags);
+                let _removed = rustix::fs::unlinkat(dir.as_fd(), name.as_c_str(), flags);
             }
         }
         result

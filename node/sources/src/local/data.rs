@@ -7,7 +7,7 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use bytes::BytesMut;
-use forebay_pages::{Piped, WORTH};
+use forebay_pages::{Piped, ZERO_COPY_MIN};
 use forebay_vfs::{Credentials, FileKind, ReadOutcome, SourceError};
 use rustix::{
     fs::{Mode, OFlags},
@@ -25,12 +25,12 @@ use super::{
 
 /// A call of [`LocalSource::write`] with at least this many bytes MUST run on a blocking thread. The write takes longer
 /// than the thread switch, and the connection can receive the next call in the meantime.
-pub(super) const SPREAD: usize = 128 << 10;
+pub(super) const BLOCKING_WRITE_MIN: usize = 128 << 10;
 /// A file that changed more recently is not read by zero-copy: it is likely to change again, and pages in flight would
 /// show a partial write.
-const QUIET_NS: u64 = 1_000_000_000;
+const ZERO_COPY_MIN_AGE_NS: u64 = 1_000_000_000;
 /// Number of bytes sampled to establish that a range is not all zeros.
-const GLANCE: usize = 512;
+const ZERO_PROBE_BYTES: usize = 512;
 
 impl LocalSource {
     /// Appends up to `len` bytes at `offset` to `buf`, fewer only at the end of the file.
@@ -72,9 +72,9 @@ impl LocalSource {
             // No file has a byte at or beyond 2^63 - 1, and the kernel refuses ranges that reach beyond.
             let position = i64::try_from(offset.saturating_add(bytes as u64)).unwrap_or(i64::MAX);
             let last = usize::try_from(i64::MAX - position).unwrap_or(usize::MAX);
-            let room = buf.spare_capacity_mut();
-            let wanted = (len - bytes).min(room.len()).min(last);
-            let read = match sys::read_at(data.as_fd(), &mut room[..wanted], position, flags) {
+            let spare = buf.spare_capacity_mut();
+            let wanted = (len - bytes).min(spare.len()).min(last);
+            let read = match sys::read_at(data.as_fd(), &mut spare[..wanted], position, flags) {
                 Ok(read) => read,
                 Err(Errno::AGAIN | Errno::OPNOTSUPP) if flags != 0 => return Ok(ReadOutcome::WouldBlock),
                 Err(errno) => return Err(errno.into()),
@@ -95,10 +95,10 @@ impl LocalSource {
     }
 
     /// The number of bytes from `offset` to the end of the file, if a zero-copy read is worthwhile.
-    pub(super) fn worth_pages(&self, file: &LocalFile, offset: u64) -> Option<usize> {
+    pub(super) fn zero_copy_length(&self, file: &LocalFile, offset: u64) -> Option<usize> {
         let stat = self.live_stat(file).ok()?;
-        let is_quiet = nanoseconds(coarse_now()).abs_diff(nanoseconds(changed_at(&stat))) > QUIET_NS;
-        usize::try_from(stat.stx_size.checked_sub(offset)?).ok().filter(|length| is_quiet && *length >= WORTH)
+        let is_stable = nanoseconds(coarse_now()).abs_diff(nanoseconds(changed_at(&stat))) > ZERO_COPY_MIN_AGE_NS;
+        usize::try_from(stat.stx_size.checked_sub(offset)?).ok().filter(|length| is_stable && *length >= ZERO_COPY_MIN)
     }
 
     /// Splices exactly `count` bytes from the page cache. With `no_zeros`, returns `None` if they begin with zeros.
@@ -106,8 +106,9 @@ impl LocalSource {
     pub(super) fn read_pages(&self, file: &LocalFile, offset: u64, count: usize, no_zeros: bool) -> Option<Piped> {
         let data = self.reader(file).ok()?;
         let piped = Piped::of_file(data.as_fd(), offset, count).filter(|piped| piped.len() == count)?;
-        let mut first = [0; GLANCE];
-        if no_zeros && (rustix::io::pread(data.as_fd(), &mut first, offset).is_err() || first == [0; GLANCE]) {
+        let mut first = [0; ZERO_PROBE_BYTES];
+        if no_zeros && (rustix::io::pread(data.as_fd(), &mut first, offset).is_err() || first == [0; ZERO_PROBE_BYTES])
+        {
             return None;
         }
         self.read_bytes.fetch_add(count as u64, Ordering::Relaxed);
@@ -119,7 +120,7 @@ impl LocalSource {
         let mask = rustix::fs::StatxFlags::SIZE | rustix::fs::StatxFlags::NLINK;
         let stat = rustix::fs::statx(data.as_fd(), c"", rustix::fs::AtFlags::EMPTY_PATH, mask)?;
         if stat.stx_nlink == 0 && !self.shared.is_pinned(file.key) {
-            self.shared.forget(file.key);
+            self.shared.evict(file.key);
             return Err(SourceError::Stale);
         }
         Ok(stat)
@@ -209,7 +210,7 @@ impl LocalSource {
         let flags = access | OFlags::CLOEXEC | OFlags::NOCTTY;
         let path = ProcPath::new(file.as_fd());
         let fd = self.retry_open(|| Ok(rustix::fs::openat(rustix::fs::CWD, path.as_c_str(), flags, Mode::empty())?))?;
-        Ok(self.shared.keep_data(file.key, writable, fd))
+        Ok(self.shared.insert_data(file.key, writable, fd))
     }
 }
 
@@ -232,7 +233,7 @@ fn write_all(target: &DataFile, offset: u64, data: &[u8], stable: bool) -> Resul
             target.mark_dirty();
             target.sync()?;
         } else {
-            target.wrote(written, written >= SPREAD);
+            target.record_write(written, written >= BLOCKING_WRITE_MIN);
         }
     }
     Ok(written)

@@ -2,7 +2,7 @@
 //!
 //! A cookie is the kernel's position (`d_off`) plus [`COOKIE_OFFSET`], so it is valid for any descriptor and across
 //! restarts. ext4, xfs, btrfs and (since Linux 6.6) tmpfs keep positions stable across changes. A few descriptors stay
-//! open between calls, only to save the seek. Entries are cached in `known_handles.rs` and `kept_listings.rs`.
+//! open between calls, only to save the seek. Entries are cached in `handle_cache.rs` and `readdir_cache.rs`.
 
 use std::{
     collections::VecDeque,
@@ -35,9 +35,9 @@ pub(super) const COOKIE_OFFSET: u64 = 3;
 /// Directory descriptors that stay open between calls, so that as many listings can resume without a seek.
 const STREAMS_MAX: usize = 64;
 /// Entries looked up per identity switch. Lookups beyond what fits into one reply would be wasted.
-const BATCH: usize = 128;
+const BATCH_ENTRIES: usize = 128;
 /// What one `getdents` returns at most: about 1,000 short names.
-const BUFFER: usize = 32 << 10;
+const BUFFER_BYTES: usize = 32 << 10;
 
 /// Open directories, each where its listing stopped.
 #[derive(Debug, Default)]
@@ -69,11 +69,11 @@ impl Streams {
         drop(oldest);
     }
 
-    pub(super) fn forget(&self, key: u128) {
-        let mut gone = Vec::new();
+    pub(super) fn evict(&self, key: u128) {
+        let mut evicted = Vec::new();
         let mut streams = self.0.lock();
         while let Some(index) = streams.iter().position(|stream| stream.key == key) {
-            gone.extend(streams.remove(index));
+            evicted.extend(streams.remove(index));
         }
         drop(streams);
     }
@@ -102,7 +102,7 @@ pub(super) struct Span {
 }
 
 /// The handle and attributes of an entry, obtained by name; `None` if the entry has to be opened.
-pub(super) type Told = Result<Option<EntryObject<Found>>, SourceError>;
+pub(super) type EntryInfo = Result<Option<EntryObject<Found>>, SourceError>;
 
 impl LocalSource {
     /// Passes at most `max_entries` entries after `cookie` (0: from the start) to `sink`, as the caller. With
@@ -126,25 +126,25 @@ impl LocalSource {
         let mut taken = 0;
         let mut position = position;
         if want_files {
-            let told = self.tell_again(cred, dir, position, max_entries, sink)?;
-            if let Some(is_end) = told.over {
+            let progress = self.list_from_cache(cred, dir, position, max_entries, sink)?;
+            if let Some(is_end) = progress.finished {
                 return Ok(is_end);
             }
-            (position, taken) = (told.position, told.taken);
+            (position, taken) = (progress.position, progress.taken);
         }
         let mut stream = self.retry_open(|| self.open_stream(cred, dir, position))?;
         if stream.needs_seek {
             rustix::fs::seek(&stream.fd, SeekFrom::Start(stream.position))?;
         }
-        let mut buffer = Vec::with_capacity(BUFFER);
+        let mut buffer = Vec::with_capacity(BUFFER_BYTES);
         let mut entries = RawDir::new(stream.fd.as_fd(), buffer.spare_capacity_mut());
         let mut batch = Vec::new();
         let is_end = loop {
-            let room = max_entries - taken;
-            if room == 0 {
+            let remaining = max_entries - taken;
+            if remaining == 0 {
                 break false;
             }
-            let is_end = next_batch(&mut entries, room.min(BATCH), &mut batch)?;
+            let is_end = next_batch(&mut entries, remaining.min(BATCH_ENTRIES), &mut batch)?;
             let count = batch.len();
             let span = Span { begin: stream.position, is_end };
             let sent = self.send(cred, dir, span, &mut batch, want_files, sink)?;
@@ -209,8 +209,8 @@ impl LocalSource {
                 },
             };
             // Skip an entry that was removed since the directory was read.
-            let is_gone = matches!(file, Some(Err(SourceError::Errno(libc::ENOENT))));
-            if !is_gone {
+            let is_removed = matches!(file, Some(Err(SourceError::Errno(libc::ENOENT))));
+            if !is_removed {
                 let (name, fileid, kind) = (entry.name.clone(), entry.fileid, entry.kind);
                 let cookie = entry.position.wrapping_add(COOKIE_OFFSET);
                 if sink(DirectoryEntry { cookie, name, fileid, kind, file }).is_break() {
@@ -241,42 +241,48 @@ impl LocalSource {
             let found = self.find_name(&right, dir, &Name::parse(&entry.name)?)?;
             Ok(EntryObject::Open(found))
         };
-        let asked = Instant::now();
-        let Some(before) = quiet_since(dir)? else { return Ok(batch.iter().map(open).collect()) };
+        let fetched_at = Instant::now();
+        let Some(before) = stable_ctime(dir)? else { return Ok(batch.iter().map(open).collect()) };
         let begin = batch.first().map_or(0, |entry| entry.position);
-        let known = self.known_handles.find(dir.key, begin, before);
-        let handle = |place, inode| known.as_ref().and_then(|known| known.handle(place, inode));
+        let cached = self.handle_cache.find(dir.key, begin, before);
+        let handle = |index, inode| cached.as_ref().and_then(|cached| cached.handle(index, inode));
         // Fetch the previous batch before reading attributes, so that its watches cover all later changes.
-        let last = self.kept_listings.last(dir.key, span.begin);
-        let mut told: Vec<Told> = batch
+        let last = self.readdir_cache.last(dir.key, span.begin);
+        let mut infos: Vec<EntryInfo> = batch
             .iter()
             .enumerate()
-            .map(|(place, entry)| self.told(&right, dir, &entry.name, handle(place, entry.fileid)))
+            .map(|(index, entry)| self.entry_info(&right, dir, &entry.name, handle(index, entry.fileid)))
             .collect();
-        let watched = last.and_then(|last| self.watch_batch(&right, dir, (&last, before), batch, &mut told));
-        if quiet_since(dir)? != Some(before) {
+        let watched = last.and_then(|last| self.watch_batch(&right, dir, (&last, before), batch, &mut infos));
+        if stable_ctime(dir)? != Some(before) {
             return Ok(batch.iter().map(open).collect());
         }
-        if known.is_none_or(|known| known.len() < batch.len()) {
-            let handles = told.iter().map(|told| match told {
+        if cached.is_none_or(|cached| cached.len() < batch.len()) {
+            let handles = infos.iter().map(|info| match info {
                 Ok(Some(EntryObject::Told { id, .. })) => Some(&id.handle),
                 _ => None,
             });
-            self.known_handles.keep(dir.key, begin, before, batch.iter().map(|entry| entry.fileid).zip(handles));
+            self.handle_cache.insert(dir.key, begin, before, batch.iter().map(|entry| entry.fileid).zip(handles));
         }
-        self.keep_batch(dir, (span, before), asked, batch.iter().zip(&told), watched);
-        let found = batch.iter().zip(told).map(|(entry, told)| told.transpose().unwrap_or_else(|| open(entry)));
+        self.cache_batch(dir, (span, before), fetched_at, batch.iter().zip(&infos), watched);
+        let found = batch.iter().zip(infos).map(|(entry, info)| info.transpose().unwrap_or_else(|| open(entry)));
         Ok(found.collect())
     }
 
-    /// Gets an entry's handle and attributes by name. This takes two system calls (one if the handle is `known`)
+    /// Gets an entry's handle and attributes by name. This takes two system calls (one if the handle is `cached`)
     /// instead of five for opening it. The results describe the same object only if the directory did not change in
     /// between, which the caller MUST verify. `None` if the entry has to be opened, such as the root of another file
     /// system.
-    pub(super) fn told(&self, _right: &SearchRight, dir: &LocalFile, name: &[u8], known: Option<SourceHandle>) -> Told {
+    pub(super) fn entry_info(
+        &self,
+        _right: &SearchRight,
+        dir: &LocalFile,
+        name: &[u8],
+        cached: Option<SourceHandle>,
+    ) -> EntryInfo {
         let name = Name::parse(name)?;
         let stat = sys::stat_name(dir.as_fd(), name.as_c_str())?;
-        let (handle, mount) = match known {
+        let (handle, mount) = match cached {
             Some(handle) => (handle, stat.stx_mnt_id),
             None => sys::name_to_handle(dir.as_fd(), name.as_c_str())?,
         };
@@ -284,21 +290,21 @@ impl LocalSource {
             return Ok(None);
         }
         let id = ObjectId { fsid: dir.mount.fsid, handle };
-        let attributes = self.told_by(&stat, id.fsid, key_of(id.fsid, &id.handle), &dir.mount);
+        let attributes = self.convert_stat(&stat, id.fsid, key_of(id.fsid, &id.handle), &dir.mount);
         Ok(Some(EntryObject::Told { id, attributes }))
     }
 }
 
 /// The directory's `ctime`, if any further change is certain to alter it.
-pub(super) fn quiet_since(dir: &LocalFile) -> Result<Option<Time>, SourceError> {
+pub(super) fn stable_ctime(dir: &LocalFile) -> Result<Option<Time>, SourceError> {
     if !dir.mount.is_uniform {
         return Ok(None);
     }
-    Ok(quiet_time(dir, &sys::stat(dir.as_fd())?))
+    Ok(stable_ctime_from(dir, &sys::stat(dir.as_fd())?))
 }
 
-/// Like `quiet_since`, from the `statx` result of a directory on a uniform mount.
-pub(super) fn quiet_time(dir: &LocalFile, stat: &Statx) -> Option<Time> {
+/// Like `stable_ctime`, from the `statx` result of a directory on a uniform mount.
+pub(super) fn stable_ctime_from(dir: &LocalFile, stat: &Statx) -> Option<Time> {
     let changed = changed_at(stat);
     (dir.mount.has_fine_directories || is_settled(changed, coarse_now())).then_some(changed)
 }

@@ -94,8 +94,8 @@ impl LocalSource {
     /// Closes the cached descriptors of an object that has lost its last link, unless it is pinned.
     fn after_unlink(&self, file: &Arc<LocalFile>) {
         if sys::stat(file.as_fd()).is_ok_and(|stat| stat.stx_nlink == 0) {
-            self.shared.forget(file.key);
-            self.streams.forget(file.key);
+            self.shared.evict(file.key);
+            self.streams.evict(file.key);
         } else {
             self.record_change(file);
         }

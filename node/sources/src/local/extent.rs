@@ -131,7 +131,7 @@ fn copy_all(from: &DataFile, from_offset: u64, to: &DataFile, to_offset: u64, le
             Ok(bytes) => copied += bytes as u64,
             Err(Errno::INTR) => {}
             Err(Errno::XDEV | Errno::OPNOTSUPP | Errno::INVAL | Errno::NOSYS) if copied == 0 => {
-                return copy_by_hand(from, from_offset, to, to_offset, len);
+                return copy_buffered(from, from_offset, to, to_offset, len);
             }
             Err(_) if copied > 0 => break,
             Err(errno) => return Err(errno.into()),
@@ -141,7 +141,7 @@ fn copy_all(from: &DataFile, from_offset: u64, to: &DataFile, to_offset: u64, le
 }
 
 /// Copies in user space, for file systems and kernels on which `copy_file_range` fails.
-fn copy_by_hand(
+fn copy_buffered(
     from: &DataFile,
     from_offset: u64,
     to: &DataFile,
@@ -152,10 +152,10 @@ fn copy_by_hand(
     let mut copied = 0;
     while copied < len {
         buffer.clear();
-        let room = buffer.spare_capacity_mut();
-        let step = usize::try_from(len - copied).unwrap_or(COPY_BUFFER).min(room.len());
+        let spare = buffer.spare_capacity_mut();
+        let step = usize::try_from(len - copied).unwrap_or(COPY_BUFFER).min(spare.len());
         let position = i64::try_from(from_offset + copied).map_err(|_| Errno::FBIG)?;
-        let read = match sys::read_at(from.as_fd(), &mut room[..step], position, 0) {
+        let read = match sys::read_at(from.as_fd(), &mut spare[..step], position, 0) {
             Ok(0) => break,
             Ok(read) => read,
             Err(_) if copied > 0 => break,

@@ -33,7 +33,7 @@ const PIN_SHARDS: usize = 64;
 const FAILURES_MAX: usize = 4096;
 /// Uncommitted bytes after which write-back of a file is started early. Smaller files may be deleted before they cause
 /// any disk I/O.
-const STREAM: u64 = 8 << 20;
+const WRITE_BACK_BYTES: u64 = 8 << 20;
 
 /// An object of a local source. It keeps the object (not its names) alive in the kernel.
 pub struct LocalFile {
@@ -123,7 +123,7 @@ impl LocalFile {
             return;
         }
         if sys::stat(&self.path).is_ok_and(|stat| stat.stx_nlink == 0) {
-            shared.forget(self.key);
+            shared.evict(self.key);
         } else {
             shared.release_unpinned_writer(self.key);
         }
@@ -152,7 +152,7 @@ pub(super) struct DataFile {
     /// There is written data that has not been flushed.
     dirty: AtomicBool,
     /// Bytes written since write-back was last started.
-    unsent: AtomicU64,
+    unflushed: AtomicU64,
     shared: Weak<Shared>,
 }
 
@@ -167,11 +167,11 @@ impl DataFile {
 
     /// Records an unstable write. With `may_block`, starts write-back of a long stream, which the client's COMMIT would
     /// require anyway.
-    pub(super) fn wrote(&self, bytes: usize, may_block: bool) {
+    pub(super) fn record_write(&self, bytes: usize, may_block: bool) {
         self.mark_dirty();
-        let unsent = self.unsent.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
-        if unsent >= STREAM && may_block {
-            self.unsent.store(0, Ordering::Relaxed);
+        let unflushed = self.unflushed.fetch_add(bytes as u64, Ordering::Relaxed) + bytes as u64;
+        if unflushed >= WRITE_BACK_BYTES && may_block {
+            self.unflushed.store(0, Ordering::Relaxed);
             sys::begin_write_back(&self.fd);
         }
     }
@@ -180,7 +180,7 @@ impl DataFile {
     pub(super) fn sync(&self) -> Result<(), Errno> {
         // Clear the flag first, so that a concurrent write sets it again.
         self.dirty.store(false, Ordering::Relaxed);
-        self.unsent.store(0, Ordering::Relaxed);
+        self.unflushed.store(0, Ordering::Relaxed);
         rustix::fs::fdatasync(&self.fd).inspect_err(|_| self.mark_dirty())
     }
 }
@@ -245,12 +245,12 @@ impl Shared {
         (file.fsid == fsid && file.handle == *handle).then_some(file)
     }
 
-    pub(super) fn keep(&self, file: &Arc<LocalFile>) {
+    pub(super) fn insert(&self, file: &Arc<LocalFile>) {
         self.files.insert(file.key, Arc::clone(file));
     }
 
     /// Closes an object's cached descriptors, unless it is pinned.
-    pub(super) fn forget(&self, key: u128) {
+    pub(super) fn evict(&self, key: u128) {
         if self.is_pinned(key) {
             return;
         }
@@ -268,12 +268,12 @@ impl Shared {
         self.data.get(&(key, writable))
     }
 
-    pub(super) fn keep_data(self: &Arc<Self>, key: u128, writable: bool, fd: OwnedFd) -> Arc<DataFile> {
+    pub(super) fn insert_data(self: &Arc<Self>, key: u128, writable: bool, fd: OwnedFd) -> Arc<DataFile> {
         let file = Arc::new(DataFile {
             fd,
             key,
             dirty: AtomicBool::new(false),
-            unsent: AtomicU64::new(0),
+            unflushed: AtomicU64::new(0),
             shared: Arc::downgrade(self),
         });
         self.data.insert((key, writable), Arc::clone(&file));

@@ -22,7 +22,7 @@ use rustix::{
 };
 
 /// An invalid ID: `setfsuid` and `setfsgid` change nothing for it, and return the current ID.
-const NOBODY_CHANGES: u32 = u32::MAX;
+const INVALID_ID: u32 = u32::MAX;
 
 thread_local! {
     /// An [`Identity`] exists on this thread.
@@ -38,7 +38,7 @@ thread_local! {
 #[derive(Debug)]
 pub struct Identity {
     switched: bool,
-    of_this_thread: PhantomData<*const ()>,
+    not_send: PhantomData<*const ()>,
 }
 
 impl Identity {
@@ -49,14 +49,14 @@ impl Identity {
         }
         assume_groups(&cred.groups)?;
         if cred.uid == 0 && cred.gid == 0 {
-            return Ok(Self { switched: false, of_this_thread: PhantomData });
+            return Ok(Self { switched: false, not_send: PhantomData });
         }
         // Create the guard first, so that every return path restores root.
         ACTIVE.set(true);
-        let guard = Self { switched: true, of_this_thread: PhantomData };
+        let guard = Self { switched: true, not_send: PhantomData };
         set_fsgid(cred.gid);
         set_fsuid(cred.uid);
-        if set_fsuid(NOBODY_CHANGES) != cred.uid || set_fsgid(NOBODY_CHANGES) != cred.gid {
+        if set_fsuid(INVALID_ID) != cred.uid || set_fsgid(INVALID_ID) != cred.gid {
             return Err(Errno::PERM.into());
         }
         Ok(guard)
@@ -70,7 +70,7 @@ impl Drop for Identity {
         }
         set_fsuid(0);
         set_fsgid(0);
-        if set_fsuid(NOBODY_CHANGES) != 0 || set_fsgid(NOBODY_CHANGES) != 0 {
+        if set_fsuid(INVALID_ID) != 0 || set_fsgid(INVALID_ID) != 0 {
             // The kernel cannot refuse this if the real user is 0. If it does, later operations could run as the wrong
             // user.
             std::process::abort();
@@ -120,7 +120,7 @@ fn set_fsgid(gid: u32) -> u32 {
 #[derive(Debug)]
 pub(super) struct Umask {
     before: Option<u32>,
-    of_this_thread: PhantomData<*const ()>,
+    not_send: PhantomData<*const ()>,
 }
 
 impl Umask {
@@ -135,7 +135,7 @@ impl Umask {
         });
         // SAFETY: takes and returns a number, of this thread alone as seen above.
         let before = own.then(|| unsafe { libc::umask(umask) });
-        Self { before, of_this_thread: PhantomData }
+        Self { before, not_send: PhantomData }
     }
 
     /// False where a sandbox forbids `unshare`: the mode must then be set after creation.

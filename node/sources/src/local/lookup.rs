@@ -24,17 +24,17 @@ pub(super) const WALK: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlag
 
 /// Maximum attempts to look up a name that keeps being replaced. Against a process that only replaces it, more than
 /// half of the attempts fail. Each takes microseconds, and a missing name ends the loop at once.
-const LOOKS_MAX: usize = 1_000;
+const ATTEMPTS_MAX: usize = 1_000;
 
 /// Maps `Stale` to `ENOENT`, for a name that was removed during its lookup.
-fn gone(error: SourceError) -> SourceError {
+fn stale_to_enoent(error: SourceError) -> SourceError {
     if error == SourceError::Stale { Errno::NOENT.into() } else { error }
 }
 
 /// The result of the part of a lookup that runs with the caller's permissions.
 pub(super) enum Found {
     /// It is open already.
-    Known(Arc<LocalFile>),
+    Cached(Arc<LocalFile>),
     /// It had to be opened.
     Open(OwnedFd),
 }
@@ -45,16 +45,16 @@ impl LocalSource {
     pub fn lookup(&self, cred: &Credentials, dir: &LocalFile, name: &[u8]) -> Result<Arc<LocalFile>, SourceError> {
         require_directory(dir)?;
         let name = Name::parse(name)?;
-        let mut looked = Err(SourceError::Stale);
+        let mut result = Err(SourceError::Stale);
         // A stale result may mean that the name was atomically replaced. It then never ceased to exist, so retry.
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..ATTEMPTS_MAX {
             let found = self.retry_open(|| self.find_name(&self.search_right(cred, dir)?, dir, &name))?;
-            looked = self.admit_found(found);
-            if !matches!(looked, Err(SourceError::Stale)) {
+            result = self.admit_found(found);
+            if !matches!(result, Err(SourceError::Stale)) {
                 break;
             }
         }
-        looked.map_err(gone)
+        result.map_err(stale_to_enoent)
     }
 
     /// The part of a lookup that needs the caller's right: one system call for an object that is already open.
@@ -67,8 +67,8 @@ impl LocalSource {
         } else {
             self.mounts.by_id(mount).and_then(|mount| uniform(&mount))
         };
-        match fsid.and_then(|fsid| self.known(fsid, &handle)) {
-            Some(file) => Ok(Found::Known(file)),
+        match fsid.and_then(|fsid| self.find_open(fsid, &handle)) {
+            Some(file) => Ok(Found::Cached(file)),
             None => Ok(Found::Open(rustix::fs::openat(dir.as_fd(), name.as_c_str(), WALK, Mode::empty())?)),
         }
     }
@@ -76,7 +76,7 @@ impl LocalSource {
     /// The part of a lookup that is done as root.
     pub(super) fn admit_found(&self, found: Found) -> Result<Arc<LocalFile>, SourceError> {
         match found {
-            Found::Known(file) => Ok(file),
+            Found::Cached(file) => Ok(file),
             Found::Open(path) => self.admit_open(path),
         }
     }
@@ -115,10 +115,10 @@ impl LocalSource {
     /// because it checks the location and not the caller's permissions.
     fn require_below_root(&self, dir: &OwnedFd) -> Result<(), SourceError> {
         let stat = sys::stat(dir)?;
-        let mut here = (sys::device(&stat), stat.stx_ino);
+        let mut position = (sys::device(&stat), stat.stx_ino);
         let mut above: Option<OwnedFd> = None;
         for _ in 0..DEPTH_MAX {
-            if here == self.root_identity {
+            if position == self.root_identity {
                 return Ok(());
             }
             let current = above.as_ref().unwrap_or(dir);
@@ -126,10 +126,10 @@ impl LocalSource {
                 .map_err(|errno| if errno == Errno::NOENT { SourceError::Stale } else { errno.into() })?;
             let stat = sys::stat(&next)?;
             let next_identity = (sys::device(&stat), stat.stx_ino);
-            if next_identity == here {
+            if next_identity == position {
                 break;
             }
-            here = next_identity;
+            position = next_identity;
             above = Some(next);
         }
         Err(SourceError::Stale)

@@ -21,23 +21,23 @@
 //! changes concurrently may miss or repeat an entry.
 
 mod access;
-mod alone;
 mod attributes;
 mod buffers;
+mod cached_readdir;
 mod change;
+mod change_info;
 mod create;
 mod data;
 mod directory;
 mod entries;
 mod extent;
 mod file;
+mod handle_cache;
 mod identity;
-mod kept_listings;
-mod known_handles;
-mod listed_again;
 mod lookup;
 mod mounts;
 mod quota;
+mod readdir_cache;
 mod set_attributes;
 mod sys;
 #[cfg(test)]
@@ -64,13 +64,13 @@ use rustix::{
 };
 
 use self::{
-    alone::Alone,
     change::CoarseChanges,
+    change_info::ChangeTracker,
     directory::Streams,
     file::Shared,
-    kept_listings::KeptListings,
-    known_handles::KnownHandles,
+    handle_cache::HandleCache,
     mounts::{Mount, Mounts},
+    readdir_cache::ReaddirCache,
     watches::Watches,
 };
 pub use self::{
@@ -107,10 +107,10 @@ pub struct LocalSource {
     mounts: Mounts,
     changes: CoarseChanges,
     streams: Streams,
-    known_handles: KnownHandles,
-    kept_listings: KeptListings,
+    handle_cache: HandleCache,
+    readdir_cache: ReaddirCache,
     watches: Watches,
-    alone: Alone,
+    change_tracker: ChangeTracker,
     root: Arc<LocalFile>,
     /// `st_dev` and inode number of the root, to recognise it when walking up.
     root_identity: (u64, u64),
@@ -162,10 +162,10 @@ impl LocalSource {
             mounts,
             changes: CoarseChanges::new(),
             streams: Streams::default(),
-            known_handles: KnownHandles::new(),
-            kept_listings: KeptListings::new(),
+            handle_cache: HandleCache::new(),
+            readdir_cache: ReaddirCache::new(),
             watches: Watches::default(),
-            alone: Alone::default(),
+            change_tracker: ChangeTracker::default(),
             root,
             root_identity: (sys::device(&stat), stat.stx_ino),
             read_bytes: AtomicU64::new(0),
@@ -185,7 +185,7 @@ impl LocalSource {
     /// Resolves a handle: `Stale` if the object is gone, `BadHandle` if the handle is malformed. Permissions are
     /// checked only when the object is used.
     pub fn resolve(&self, fsid: SourceFsid, handle: &SourceHandle) -> Result<Arc<LocalFile>, SourceError> {
-        if let Some(file) = self.known(fsid, handle) {
+        if let Some(file) = self.find_open(fsid, handle) {
             return Ok(file);
         }
         let mut mount = self.mounts.by_fsid(fsid);
@@ -202,7 +202,7 @@ impl LocalSource {
     }
 
     /// An object that is open already.
-    fn known(&self, fsid: SourceFsid, handle: &SourceHandle) -> Option<Arc<LocalFile>> {
+    fn find_open(&self, fsid: SourceFsid, handle: &SourceHandle) -> Option<Arc<LocalFile>> {
         let is_root = fsid == self.root.fsid() && handle == self.root.handle();
         if is_root { Some(self.root()) } else { self.shared.find(fsid, handle) }
     }
@@ -227,7 +227,7 @@ impl LocalSource {
     fn admit(&self, path: OwnedFd, mount: Arc<Mount>, handle: SourceHandle) -> Result<Arc<LocalFile>, SourceError> {
         let stat = sys::stat(&path)?;
         let id = ObjectId { fsid: mount.fsid_of(path.as_fd(), &stat)?, handle };
-        if let Some(file) = self.known(id.fsid, &id.handle) {
+        if let Some(file) = self.find_open(id.fsid, &id.handle) {
             return Ok(file);
         }
         if stat.stx_nlink == 0 {
@@ -235,7 +235,7 @@ impl LocalSource {
         }
         let kind = sys::kind_of_mode(u32::from(stat.stx_mode));
         let file = Arc::new(LocalFile::new(&self.shared, path, mount, &id, kind, false));
-        self.shared.keep(&file);
+        self.shared.insert(&file);
         Ok(file)
     }
 
@@ -246,13 +246,13 @@ impl LocalSource {
     pub fn release_deleted(&self) -> usize {
         self.streams.clear();
         self.watches.sweep();
-        self.sweep_alone();
+        self.sweep_change_tracker();
         self.shared.sweep_writers();
         let cached = self.shared.cached();
         let deleted = cached.iter().filter(|file| {
             !self.shared.is_pinned(file.key) && sys::stat(&file.path).is_ok_and(|stat| stat.stx_nlink == 0)
         });
-        deleted.map(|file| self.shared.forget(file.key)).count()
+        deleted.map(|file| self.shared.evict(file.key)).count()
     }
 
     /// Runs `open`. If the process is out of descriptors, empties the caches and retries once.

@@ -46,7 +46,7 @@ const F2FS: u64 = 0xF2F5_2010;
 const MOUNTINFO_MAX: u64 = 32 << 20;
 
 /// Nanoseconds for which mount flags are cached. The kernel still enforces the current flags on writes.
-const FLAGS_NS: u64 = 100_000_000;
+const FLAGS_TTL_NS: u64 = 100_000_000;
 /// Resolution in nanoseconds of the timestamp in `Mount::flags`. The bits below it hold the flags.
 const FLAGS_TICK: u64 = 1 << 16;
 
@@ -73,7 +73,7 @@ pub(super) struct Mount {
     /// Reads never wait for a disk.
     pub(super) is_memory: bool,
     /// All changes go through this kernel, so inotify reports them.
-    pub(super) tells_changes: bool,
+    pub(super) supports_inotify: bool,
     /// The time at which [`Mount::flags`] last queried the kernel, with the result in the low bits.
     flags: AtomicU64,
 }
@@ -139,10 +139,10 @@ impl Mounts {
         let (Ok(_), Ok(path)) = (read, path) else {
             return;
         };
-        let known = self.list.read().clone();
-        let mut found: Vec<Arc<Mount>> = known.first().cloned().into_iter().collect();
+        let cached = self.list.read().clone();
+        let mut found: Vec<Arc<Mount>> = cached.first().cloned().into_iter().collect();
         for line in text.split(|&byte| byte == b'\n').filter_map(|line| MountLine::parse(line, path.to_bytes())) {
-            let old = known.iter().find(|mount| mount.id == line.id).cloned();
+            let old = cached.iter().find(|mount| mount.id == line.id).cloned();
             if found.iter().any(|mount| mount.id == line.id) {
                 continue;
             }
@@ -188,8 +188,8 @@ impl Mount {
         let raw_fsid = raw_fsid(&fd)?;
         let device = sys::device(stat);
         // ext4 with 128-byte inodes keeps whole seconds only, and no time of creation.
-        let keeps_nanoseconds = stat.stx_mask & rustix::fs::StatxFlags::BTIME.bits() != 0;
-        let fine_clocks = fine_clocks && keeps_nanoseconds;
+        let has_nanoseconds = stat.stx_mask & rustix::fs::StatxFlags::BTIME.bits() != 0;
+        let fine_clocks = fine_clocks && has_nanoseconds;
         Ok(Self {
             id,
             fsid: SourceFsid(unique(raw_fsid, device)),
@@ -202,21 +202,21 @@ impl Mount {
             // object's time was never read (observed on Linux 6.18). btrfs is unverified.
             has_fine_directories: fine_clocks && matches!(magic, EXT | XFS),
             is_memory: magic == TMPFS,
-            tells_changes: matches!(magic, EXT | XFS | TMPFS | BTRFS | F2FS),
+            supports_inotify: matches!(magic, EXT | XFS | TMPFS | BTRFS | F2FS),
             flags: AtomicU64::new(0),
             fd,
         })
     }
 
-    /// The mount's `RDONLY` and `NOEXEC` flags, cached for `FLAGS_NS`.
+    /// The mount's `RDONLY` and `NOEXEC` flags, cached for `FLAGS_TTL_NS`.
     pub(super) fn flags(&self) -> Result<StatVfsMountFlags, Errno> {
-        let (now, known) = (nanoseconds(coarse_now()), self.flags.load(Ordering::Relaxed));
-        if now.wrapping_sub(known & !(FLAGS_TICK - 1)) < FLAGS_NS {
-            return Ok(StatVfsMountFlags::from_bits_retain(known & (FLAGS_TICK - 1)));
+        let (now, cached) = (nanoseconds(coarse_now()), self.flags.load(Ordering::Relaxed));
+        if now.wrapping_sub(cached & !(FLAGS_TICK - 1)) < FLAGS_TTL_NS {
+            return Ok(StatVfsMountFlags::from_bits_retain(cached & (FLAGS_TICK - 1)));
         }
-        let asked = (StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOEXEC) & rustix::fs::fstatvfs(&self.fd)?.f_flag;
-        self.flags.store(now & !(FLAGS_TICK - 1) | asked.bits(), Ordering::Relaxed);
-        Ok(asked)
+        let flags = (StatVfsMountFlags::RDONLY | StatVfsMountFlags::NOEXEC) & rustix::fs::fstatvfs(&self.fd)?.f_flag;
+        self.flags.store(now & !(FLAGS_TICK - 1) | flags.bits(), Ordering::Relaxed);
+        Ok(flags)
     }
 
     /// The fsid of an object on this mount.

@@ -116,10 +116,10 @@ fn change_mode(file: &LocalFile, mode: u32) -> Result<(), SourceError> {
 fn set_times(file: &LocalFile, times: &Timestamps) -> Result<(), SourceError> {
     let result = rustix::fs::utimensat(file.as_fd(), c"", times, AtFlags::EMPTY_PATH);
     let is_now = |time: &Timespec| time.tv_nsec == UTIME_NOW;
-    let is_left = |time: &Timespec| time.tv_nsec == UTIME_OMIT;
+    let is_omitted = |time: &Timespec| time.tv_nsec == UTIME_OMIT;
     let both = [times.last_access, times.last_modification];
     // Write permission suffices to set times to now, but the kernel allows a non-owner only to set both.
-    if result == Err(Errno::PERM) && both.iter().all(|time| is_now(time) || is_left(time)) {
+    if result == Err(Errno::PERM) && both.iter().all(|time| is_now(time) || is_omitted(time)) {
         let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
         let times = Timestamps { last_access: now, last_modification: now };
         return Ok(rustix::fs::utimensat(file.as_fd(), c"", &times, AtFlags::EMPTY_PATH)?);

@@ -10,12 +10,12 @@ use forebay_vfs::{
     ReadOutcome, SeekWhat, SetAttributes, SourceError, SourceFsid, SourceHandle, SpaceAttributes, XattrSet,
     remote::{DirectoryChange, OpenPin},
     volume::{
-        AccessAndAttributes, Created, EntrySink, FileAt, ListLimits, NameIn, NeedsKeeping, Object, PinnedFile, Renamed,
-        Volume, WriteDone, own, own_shared,
+        AccessAndAttributes, Created, EntrySink, FileAt, ListLimits, NameIn, NeedsPin, Object, PinnedFile, Renamed,
+        Volume, WriteDone, downcast, downcast_arc,
     },
 };
 
-use super::{LocalFile, LocalSource, alone::Name, buffers, data::SPREAD};
+use super::{LocalFile, LocalSource, buffers, change_info::EntryChange, data::BLOCKING_WRITE_MIN};
 
 type Result<T> = std::result::Result<T, SourceError>;
 
@@ -74,7 +74,7 @@ impl Drop for Pinned {
 
 impl LocalVolume {
     fn find_to_open(&self, user: &Credentials, dir: &dyn Object, name: &[u8]) -> Result<(Arc<dyn Object>, u64)> {
-        let dir = own(dir)?;
+        let dir = downcast(dir)?;
         let found = self.0.lookup(user, dir, name)?;
         Ok((found, self.0.attributes(dir)?.change))
     }
@@ -85,7 +85,7 @@ impl LocalVolume {
         file: &Arc<dyn Object>,
         work: impl FnOnce(&LocalSource, &Arc<LocalFile>) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (source, file) = (self.0.clone(), own_shared(file)?);
+        let (source, file) = (self.0.clone(), downcast_arc(file)?);
         tokio::task::spawn_blocking(move || work(&source, &file)).await.unwrap_or_else(|error| {
             tracing::error!(%error, "blocking file system task failed");
             Err(SourceError::Errno(libc::EIO))
@@ -130,39 +130,39 @@ impl Volume for LocalVolume {
     }
 
     fn attributes_now(&self, object: &dyn Object) -> Option<Result<FileAttributes>> {
-        Some(own(object).and_then(|file| self.0.attributes(file)))
+        Some(downcast(object).and_then(|file| self.0.attributes(file)))
     }
 
     async fn attributes(&self, _user: &Credentials, object: &Arc<dyn Object>) -> Result<FileAttributes> {
-        self.0.attributes(own(&**object)?)
+        self.0.attributes(downcast(&**object)?)
     }
 
     async fn quota_available(&self, _user: &Credentials, file: &Arc<dyn Object>) -> Result<Option<u64>> {
-        self.0.quota_available(own(&**file)?)
+        self.0.quota_available(downcast(&**file)?)
     }
 
     async fn space(&self, _user: &Credentials, object: &Arc<dyn Object>) -> Result<SpaceAttributes> {
-        self.0.space(own(&**object)?)
+        self.0.space(downcast(&**object)?)
     }
 
     fn access_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessMask>> {
-        Some(own(object).and_then(|file| self.0.access(user, file)))
+        Some(downcast(object).and_then(|file| self.0.access(user, file)))
     }
 
     fn look_now(&self, user: &Credentials, object: &dyn Object) -> Option<Result<AccessAndAttributes>> {
-        Some(own(object).and_then(|file| self.0.look(user, file)))
+        Some(downcast(object).and_then(|file| self.0.access_and_attributes(user, file)))
     }
 
     async fn access(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<AccessMask> {
-        self.0.access(user, own(&**object)?)
+        self.0.access(user, downcast(&**object)?)
     }
 
     fn lookup_now(&self, user: &Credentials, dir: &dyn Object, name: &[u8]) -> Option<Result<Arc<dyn Object>>> {
-        Some(own(dir).and_then(|dir| self.0.lookup(user, dir, name)).map(|file| file as _))
+        Some(downcast(dir).and_then(|dir| self.0.lookup(user, dir, name)).map(|file| file as _))
     }
 
     async fn lookup(&self, user: &Credentials, dir: &Arc<dyn Object>, name: &[u8]) -> Result<Arc<dyn Object>> {
-        Ok(self.0.lookup(user, own(&**dir)?, name)?)
+        Ok(self.0.lookup(user, downcast(&**dir)?, name)?)
     }
 
     fn lookup_to_open_now(
@@ -184,12 +184,12 @@ impl Volume for LocalVolume {
     }
 
     async fn parent(&self, user: &Credentials, dir: &Arc<dyn Object>) -> Result<Option<Arc<dyn Object>>> {
-        Ok(self.0.parent(user, own(&**dir)?)?.map(|dir| dir as _))
+        Ok(self.0.parent(user, downcast(&**dir)?)?.map(|dir| dir as _))
     }
 
     fn read_now(&self, file: &dyn Object, offset: u64, count: usize) -> Option<Result<(Bytes, bool)>> {
         let mut buffer = buffers::take(count);
-        match own(file).and_then(|file| self.0.read(file, offset, count, &mut buffer, true)) {
+        match downcast(file).and_then(|file| self.0.read(file, offset, count, &mut buffer, true)) {
             Ok(ReadOutcome::Done { eof, .. }) => Some(Ok((buffer.freeze(), eof))),
             Ok(ReadOutcome::WouldBlock) => None,
             Err(error) => Some(Err(error)),
@@ -203,7 +203,7 @@ impl Volume for LocalVolume {
         count: usize,
         no_zeros: bool,
     ) -> Option<(Piped, bool)> {
-        let length = self.0.worth_pages(own(&**file).ok()?, offset)?;
+        let length = self.0.zero_copy_length(downcast(&**file).ok()?, offset)?;
         let piped = move |source: &LocalSource, file: &Arc<LocalFile>| {
             Ok(source.read_pages(file, offset, count.min(length), no_zeros))
         };
@@ -239,11 +239,11 @@ impl Volume for LocalVolume {
         data: Bytes,
         stable: bool,
     ) -> Result<WriteDone> {
-        let count = if stable || data.len() >= SPREAD {
+        let count = if stable || data.len() >= BLOCKING_WRITE_MIN {
             let user = user.clone();
             self.on_disk(file, move |source, file| source.write(&user, file, offset, &data, stable)).await?
         } else {
-            self.0.write(user, own(&**file)?, offset, &data, false)?
+            self.0.write(user, downcast(&**file)?, offset, &data, false)?
         };
         Ok(WriteDone { count: count as u64, stable, verifier: 0 })
     }
@@ -256,7 +256,7 @@ impl Volume for LocalVolume {
     async fn sync(&self, objects: Vec<Arc<dyn Object>>) -> Result<()> {
         let Some(first) = objects.first().cloned() else { return Ok(()) };
         let all = move |source: &LocalSource, _: &Arc<LocalFile>| {
-            objects.iter().try_for_each(|object| source.commit_all(own(&**object)?))
+            objects.iter().try_for_each(|object| source.commit_all(downcast(&**object)?))
         };
         self.on_disk(&first, all).await
     }
@@ -269,7 +269,7 @@ impl Volume for LocalVolume {
         by_open: bool,
     ) -> Result<()> {
         if set.size.is_none() {
-            return self.0.set_attributes(user, own(&**object)?, set, by_open);
+            return self.0.set_attributes(user, downcast(&**object)?, set, by_open);
         }
         // Truncating a large file frees many blocks and can be slow.
         let (user, set) = (user.clone(), set.clone());
@@ -284,9 +284,10 @@ impl Volume for LocalVolume {
         exclusive: bool,
         set: &SetAttributes,
     ) -> Result<Created> {
-        let (dir, mode) = (&own_shared(dir)?, set.mode.unwrap_or(0));
+        let (dir, mode) = (&downcast_arc(dir)?, set.mode.unwrap_or(0));
         let make = || self.0.create(user, dir, name, mode, exclusive, set);
-        let ((file, is_new), directory) = with_name(&self.0, (dir, Name::Made(name)), make, |(_, is_new)| *is_new)?;
+        let ((file, is_new), directory) =
+            with_name(&self.0, (dir, EntryChange::Created(name)), make, |(_, is_new)| *is_new)?;
         Ok(Created { file, is_new, directory })
     }
 
@@ -298,9 +299,9 @@ impl Volume for LocalVolume {
         object: &NewObject,
         set: &SetAttributes,
     ) -> Result<(Arc<dyn Object>, DirectoryChange)> {
-        let (dir, mode) = (&own_shared(dir)?, set.mode.unwrap_or(0));
+        let (dir, mode) = (&downcast_arc(dir)?, set.mode.unwrap_or(0));
         let make = || self.0.make(user, dir, name, object, mode, set);
-        let (file, change) = with_name(&self.0, (dir, Name::Made(name)), make, |_| true)?;
+        let (file, change) = with_name(&self.0, (dir, EntryChange::Created(name)), make, |_| true)?;
         Ok((file, change))
     }
 
@@ -311,23 +312,23 @@ impl Volume for LocalVolume {
         dir: &Arc<dyn Object>,
         name: &[u8],
     ) -> Result<DirectoryChange> {
-        let (object, dir) = (own(&**object)?, &own_shared(dir)?);
+        let (object, dir) = (downcast(&**object)?, &downcast_arc(dir)?);
         let link = || self.0.link(user, object, dir, name);
-        Ok(with_name(&self.0, (dir, Name::Made(name)), link, |()| true)?.1)
+        Ok(with_name(&self.0, (dir, EntryChange::Created(name)), link, |()| true)?.1)
     }
 
     async fn remove(
         &self,
         user: &Credentials,
         what: NameIn<'_>,
-        _needs: NeedsKeeping<'_>,
+        _needs: NeedsPin<'_>,
     ) -> Result<(DirectoryChange, Option<PinnedFile>)> {
         let (user, name) = (user.clone(), what.name.clone());
         // Freeing a large file's blocks can take seconds.
         let remove = move |source: &LocalSource, dir: &Arc<LocalFile>| {
-            let kept = Self::pin_name(source, &user, dir, &name);
+            let pinned = Self::pin_name(source, &user, dir, &name);
             let remove = || source.remove(&user, dir, &name);
-            with_name(source, (dir, Name::Removed(&name)), remove, |_| true).map(|(_, change)| (change, kept))
+            with_name(source, (dir, EntryChange::Removed(&name)), remove, |_| true).map(|(_, change)| (change, pinned))
         };
         self.on_disk(what.directory, remove).await
     }
@@ -337,23 +338,23 @@ impl Volume for LocalVolume {
         user: &Credentials,
         from: NameIn<'_>,
         to: NameIn<'_>,
-        _needs: NeedsKeeping<'_>,
+        _needs: NeedsPin<'_>,
     ) -> Result<Renamed> {
         let (user, old, new) = (user.clone(), from.name.clone(), to.name.clone());
-        let target: Arc<LocalFile> = own_shared(to.directory)?;
+        let target: Arc<LocalFile> = downcast_arc(to.directory)?;
         // A large file that is replaced is freed, which can take seconds.
         let rename = move |source: &LocalSource, from: &Arc<LocalFile>| {
             let replaced = Self::pin_name(source, &user, &target, &new);
             let moved = || source.rename(&user, from, &old, &target, &new);
-            let made = || with_name(source, (&target, Name::Made(&new)), moved, |_| true);
-            let ((_, to), from) = with_name(source, (from, Name::Removed(&old)), made, |_| true)?;
+            let into_target = || with_name(source, (&target, EntryChange::Created(&new)), moved, |_| true);
+            let ((_, to), from) = with_name(source, (from, EntryChange::Removed(&old)), into_target, |_| true)?;
             Ok(Renamed { from, to, replaced })
         };
         self.on_disk(from.directory, rename).await
     }
 
     async fn read_link(&self, _user: &Credentials, link: &Arc<dyn Object>) -> Result<Bytes> {
-        self.0.read_link(own(&**link)?)
+        self.0.read_link(downcast(&**link)?)
     }
 
     async fn read_directory(
@@ -366,11 +367,11 @@ impl Volume for LocalVolume {
         sink: EntrySink<'_>,
     ) -> Result<bool> {
         let mut sink = |entry: DirectoryEntry<Arc<LocalFile>>| -> ControlFlow<()> { sink(any_entry(entry)) };
-        self.0.read_directory(user, own(&**dir)?, cookie, limits.entries, want_objects, &mut sink)
+        self.0.read_directory(user, downcast(&**dir)?, cookie, limits.entries, want_objects, &mut sink)
     }
 
     async fn seek(&self, _user: &Credentials, from: FileAt<'_>, what: SeekWhat) -> Result<Option<u64>> {
-        self.0.seek(own(&**from.file)?, from.offset, what)
+        self.0.seek(downcast(&**from.file)?, from.offset, what)
     }
 
     async fn allocate(&self, user: &Credentials, from: FileAt<'_>, length: u64, punch: bool) -> Result<()> {
@@ -384,7 +385,7 @@ impl Volume for LocalVolume {
 
     async fn copy(&self, user: &Credentials, from: FileAt<'_>, to: FileAt<'_>, length: u64) -> Result<WriteDone> {
         let (user, offset, at) = (user.clone(), from.offset, to.offset);
-        let target: Arc<LocalFile> = own_shared(to.file)?;
+        let target: Arc<LocalFile> = downcast_arc(to.file)?;
         let copy = move |source: &LocalSource, file: &Arc<LocalFile>| {
             source.copy_range(&user, file, offset, &target, at, length)
         };
@@ -393,15 +394,15 @@ impl Volume for LocalVolume {
     }
 
     fn advise(&self, file: &dyn Object, offset: u64, length: u64, advice: Advice) -> bool {
-        own(file).and_then(|file| self.0.advise(file, offset, length, advice)).is_ok()
+        downcast(file).and_then(|file| self.0.advise(file, offset, length, advice)).is_ok()
     }
 
     async fn xattr_get(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8]) -> Result<Bytes> {
-        self.0.xattr_get(user, own(&**object)?, name)
+        self.0.xattr_get(user, downcast(&**object)?, name)
     }
 
     async fn xattr_list(&self, user: &Credentials, object: &Arc<dyn Object>) -> Result<Vec<Bytes>> {
-        self.0.xattr_list(user, own(&**object)?)
+        self.0.xattr_list(user, downcast(&**object)?)
     }
 
     async fn xattr_set(
@@ -412,12 +413,12 @@ impl Volume for LocalVolume {
         value: &Bytes,
         how: XattrSet,
     ) -> Result<DirectoryChange> {
-        let file = own(&**object)?;
+        let file = downcast(&**object)?;
         Ok(with_change(&self.0, file, || self.0.xattr_set(user, file, name, value, how))?.1)
     }
 
     async fn xattr_remove(&self, user: &Credentials, object: &Arc<dyn Object>, name: &[u8]) -> Result<DirectoryChange> {
-        let file = own(&**object)?;
+        let file = downcast(&**object)?;
         Ok(with_change(&self.0, file, || self.0.xattr_remove(user, file, name))?.1)
     }
 }
@@ -438,10 +439,10 @@ fn with_change<T>(
     file: &LocalFile,
     change: impl FnOnce() -> Result<T>,
 ) -> Result<(T, DirectoryChange)> {
-    let before = source.attributes_as_heard(file)?.change;
+    let before = source.stat_attributes(file)?.change;
     let done = change()?;
     // The mutation has succeeded, so a failure to read attributes must not fail the call.
-    let after = source.attributes_as_heard(file).map_or(before.wrapping_add(1), |told| told.change);
+    let after = source.stat_attributes(file).map_or(before.wrapping_add(1), |attrs| attrs.change);
     Ok((done, DirectoryChange { atomic: false, before, after, attributes: None }))
 }
 
@@ -449,13 +450,13 @@ fn with_change<T>(
 /// concurrently. `is_done` returns whether the mutation changed anything.
 pub(super) fn with_name<T>(
     source: &LocalSource,
-    (dir, name): (&Arc<LocalFile>, Name<'_>),
+    (dir, name): (&Arc<LocalFile>, EntryChange<'_>),
     change: impl FnOnce() -> Result<T>,
     is_done: impl FnOnce(&T) -> bool,
 ) -> Result<(T, DirectoryChange)> {
-    let claim = source.begin_alone(dir, name);
+    let pending = source.begin_mutation(dir, name);
     let done = with_change(source, dir, change);
     let is_done = done.as_ref().is_ok_and(|(done, _)| is_done(done));
-    let atomic = claim.is_some_and(|claim| source.end_alone(claim, name, is_done));
+    let atomic = pending.is_some_and(|pending| source.end_mutation(pending, name, is_done));
     done.map(|(done, change)| (done, DirectoryChange { atomic, ..change }))
 }

@@ -28,16 +28,16 @@ use super::sys::ProcPath;
 /// Maximum number of watches in the process. Each pins an inode of about 1 KiB in kernel memory.
 const WATCHES_MAX: usize = 65_536;
 /// Maximum number of watches over a queue's lifetime, at two bits each. The next sweep replaces an exhausted queue.
-const NUMBERS: usize = 1 << 20;
+const DESCRIPTORS_MAX: usize = 1 << 20;
 /// Buffer size for reading events, which take 16 bytes each.
-const BUFFER: usize = 4 << 10;
+const BUFFER_BYTES: usize = 4 << 10;
 
 /// Number of live watches of all exports.
-static TAKEN: AtomicUsize = AtomicUsize::new(0);
+static LIVE_WATCHES: AtomicUsize = AtomicUsize::new(0);
 /// The next epoch. Epochs are unique across all queues.
 static EPOCHS: AtomicU64 = AtomicU64::new(1);
 /// The watch limit. All of root's processes share the kernel's limit, so this process uses at most a quarter.
-static ALLOWED: LazyLock<usize> = LazyLock::new(|| {
+static WATCH_LIMIT: LazyLock<usize> = LazyLock::new(|| {
     let limit = read_to_string("/proc/sys/fs/inotify/max_user_watches").ok().and_then(|text| text.trim().parse().ok());
     limit.map_or(0, |limit: usize| (limit / 4).min(WATCHES_MAX))
 });
@@ -61,8 +61,8 @@ pub(super) struct Queue {
     reading: Mutex<()>,
     /// Changes when events are lost, which invalidates all earlier watches.
     epoch: AtomicU64,
-    made: Box<[AtomicU64]>,
-    changed: Box<[AtomicU64]>,
+    created: Box<[AtomicU64]>,
+    fired: Box<[AtomicU64]>,
     /// Number of watches that have not fired yet.
     alive: AtomicUsize,
     is_full: AtomicBool,
@@ -97,13 +97,13 @@ impl Watches {
 
 impl Queue {
     fn new() -> Result<Self, Errno> {
-        let bits = || (0..NUMBERS / 64).map(|_| AtomicU64::new(0)).collect();
+        let bits = || (0..DESCRIPTORS_MAX / 64).map(|_| AtomicU64::new(0)).collect();
         Ok(Self {
             fd: inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?,
             reading: Mutex::default(),
             epoch: AtomicU64::new(EPOCHS.fetch_add(1, Ordering::Relaxed)),
-            made: bits(),
-            changed: bits(),
+            created: bits(),
+            fired: bits(),
             alive: AtomicUsize::new(0),
             is_full: AtomicBool::new(false),
             is_used: AtomicBool::new(true),
@@ -115,7 +115,7 @@ impl Queue {
         self.is_used.store(true, Ordering::Relaxed);
         let _reading = self.reading.lock();
         take_events(&self.fd, |event| match event {
-            Some(event) => self.note(event.wd()),
+            Some(event) => self.mark_fired(event.wd()),
             None => {
                 self.epoch.store(EPOCHS.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
                 // It is unknown which watches remain, so have the next sweep replace the queue.
@@ -125,25 +125,25 @@ impl Queue {
         self.epoch.load(Ordering::Relaxed)
     }
 
-    fn note(&self, number: i32) {
+    fn mark_fired(&self, number: i32) {
         if let Ok(number) = u32::try_from(number)
-            && set(&self.changed, number) == Some(false)
+            && set(&self.fired, number) == Some(false)
         {
             self.alive.fetch_sub(1, Ordering::Relaxed);
-            TAKEN.fetch_sub(1, Ordering::Relaxed);
+            LIVE_WATCHES.fetch_sub(1, Ordering::Relaxed);
         }
     }
 
     /// Whether the watch had not fired at the last [`Queue::catch_up`].
-    pub(super) fn is_quiet(&self, watch: Watch) -> bool {
+    pub(super) fn is_armed(&self, watch: Watch) -> bool {
         let bit = 1 << (watch.number % 64);
-        self.changed.get(watch.number as usize / 64).is_some_and(|word| word.load(Ordering::Relaxed) & bit == 0)
+        self.fired.get(watch.number as usize / 64).is_some_and(|word| word.load(Ordering::Relaxed) & bit == 0)
     }
 
     /// Watches the object that `name` resolves to, without following a symbolic link. With `access`, reads fire the
     /// watch too. `None` if the limit is reached or the kernel refuses.
     pub(super) fn watch(&self, dir: BorrowedFd<'_>, name: &CStr, access: bool) -> Option<Watch> {
-        if TAKEN.load(Ordering::Relaxed) >= *ALLOWED {
+        if LIVE_WATCHES.load(Ordering::Relaxed) >= *WATCH_LIMIT {
             // Have the next sweep release the watches, since some are for directories that are no longer listed.
             self.is_full.store(true, Ordering::Relaxed);
         }
@@ -159,11 +159,11 @@ impl Queue {
         let number =
             inotify::add_watch(self.fd.as_fd(), path, flags).ok().and_then(|number| u32::try_from(number).ok())?;
         // The kernel returns the existing number for an object that is already watched.
-        match set(&self.made, number) {
+        match set(&self.created, number) {
             Some(true) => {}
             Some(false) => {
                 self.alive.fetch_add(1, Ordering::Relaxed);
-                TAKEN.fetch_add(1, Ordering::Relaxed);
+                LIVE_WATCHES.fetch_add(1, Ordering::Relaxed);
             }
             None => {
                 self.is_full.store(true, Ordering::Relaxed);
@@ -176,13 +176,13 @@ impl Queue {
 
 impl Drop for Queue {
     fn drop(&mut self) {
-        TAKEN.fetch_sub(self.alive.load(Ordering::Relaxed), Ordering::Relaxed);
+        LIVE_WATCHES.fetch_sub(self.alive.load(Ordering::Relaxed), Ordering::Relaxed);
     }
 }
 
 /// Drains an inotify queue. `take` receives `None` if events were lost.
 pub(super) fn take_events(queue: &OwnedFd, mut take: impl FnMut(Option<&inotify::Event<'_>>)) {
-    let mut buffer = [MaybeUninit::uninit(); BUFFER];
+    let mut buffer = [MaybeUninit::uninit(); BUFFER_BYTES];
     let mut events = inotify::Reader::new(queue, &mut buffer);
     loop {
         match events.next() {

@@ -20,24 +20,24 @@ pub(super) fn before(wcc: &WccData) -> Option<u64> {
     wcc.before.map(|attributes| change(attributes.changed))
 }
 
-pub(super) fn object(told: &Fattr) -> FileAttributes {
+pub(super) fn object(fattr: &Fattr) -> FileAttributes {
     FileAttributes {
-        fsid: SourceFsid(told.fsid),
-        fileid: told.fileid,
-        mounted_on_fileid: told.fileid,
-        kind: kind(told.kind),
-        mode: told.mode & 0o7777,
-        links: told.links,
-        uid: told.uid,
-        gid: told.gid,
-        size: told.size,
-        space_used: told.used,
-        device: (told.device.major, told.device.minor),
-        accessed: time(told.accessed),
-        modified: time(told.modified),
-        changed: time(told.changed),
+        fsid: SourceFsid(fattr.fsid),
+        fileid: fattr.fileid,
+        mounted_on_fileid: fattr.fileid,
+        kind: kind(fattr.kind),
+        mode: fattr.mode & 0o7777,
+        links: fattr.links,
+        uid: fattr.uid,
+        gid: fattr.gid,
+        size: fattr.size,
+        space_used: fattr.used,
+        device: (fattr.device.major, fattr.device.minor),
+        accessed: time(fattr.accessed),
+        modified: time(fattr.modified),
+        changed: time(fattr.changed),
         created: None,
-        change: change(told.changed),
+        change: change(fattr.changed),
     }
 }
 
@@ -55,7 +55,7 @@ pub(super) fn access_mask(kind: FileKind, granted: u32) -> AccessMask {
 ///
 /// # Errors
 /// `EINVAL` for times before 1970 or after 2106, which NFSv3 cannot represent.
-pub(super) fn to_set(set: &SetAttributes) -> Result<Sattr, SourceError> {
+pub(super) fn to_sattr(set: &SetAttributes) -> Result<Sattr, SourceError> {
     Ok(Sattr {
         mode: set.masked_mode(),
         uid: set.uid,
@@ -104,11 +104,11 @@ mod tests {
             ..SetAttributes::default()
         };
         for seconds in [-1, 1 << 32] {
-            assert_eq!(to_set(&set(seconds)), Err(SourceError::Errno(libc::EINVAL)));
+            assert_eq!(to_sattr(&set(seconds)), Err(SourceError::Errno(libc::EINVAL)));
         }
-        let told = to_set(&set(u32::MAX.into())).unwrap();
-        assert_eq!(told.modified, WireSetTime::ClientTime(NfsTime { seconds: u32::MAX, nanoseconds: 7 }));
-        assert_eq!(told.accessed, WireSetTime::Leave);
+        let sattr = to_sattr(&set(u32::MAX.into())).unwrap();
+        assert_eq!(sattr.modified, WireSetTime::ClientTime(NfsTime { seconds: u32::MAX, nanoseconds: 7 }));
+        assert_eq!(sattr.accessed, WireSetTime::Leave);
     }
 
     #[test]

@@ -26,17 +26,17 @@ use tokio::{
 };
 
 use super::{
-    engine::{DecodeError, Engine, Facts, Request, Root, decode},
+    engine::{DecodeError, Engine, Request, Root, ServerLimits, decode},
     errors::source_error,
-    look::filehandle,
+    lookup::filehandle,
 };
 use crate::{
     counters::Kind,
     resolve,
     rpc::{
+        backoff::{RECONNECT_DELAY_MAX, RECONNECT_DELAY_MIN, jittered},
         link::Link,
-        pause::{PAUSE_MAX, PAUSE_MIN, jittered},
-        secure::{self, Wanted},
+        tls::{self, ConnectParams},
     },
 };
 
@@ -45,11 +45,11 @@ const NFS_PORT: u16 = 2049;
 /// Default MOUNT port, as on Linux.
 const MOUNT_PORT: u16 = 20_048;
 /// Connect timeout per address.
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the port mapper, which is often behind a firewall that drops packets.
-const PORTMAP_LIMIT: Duration = Duration::from_secs(2);
+const PORTMAP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between probes of a source that is down.
-const PROBE: Duration = Duration::from_millis(500);
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The authentication flavours AUTH_NONE and AUTH_SYS, as MNT lists them.
 const FLAVORS: [u32; 2] = [0, 1];
 
@@ -61,7 +61,7 @@ pub(super) enum ConnectError {
     #[error("the connection was closed")]
     Closed,
     #[error("timed out")]
-    Silent,
+    TimedOut,
     #[error("{0}")]
     Reply(#[from] DecodeError),
     #[error("MNT: MNT3ERR_{}", .0.name())]
@@ -73,67 +73,67 @@ pub(super) enum ConnectError {
 }
 
 pub(super) fn start(engine: &Arc<Engine>) -> Vec<JoinHandle<()>> {
-    let links = (0..engine.options.connections).map(|place| tokio::spawn(keep_link(engine.clone(), place)));
+    let links = (0..engine.options.connections).map(|index| tokio::spawn(maintain_link(engine.clone(), index)));
     let mut tasks: Vec<_> = links.collect();
-    tasks.push(tokio::spawn(keep_mounted(engine.clone())));
+    tasks.push(tokio::spawn(maintain_mount(engine.clone())));
     tasks.push(tokio::spawn(probe(engine.clone())));
     tasks
 }
 
-/// Sleeps for `pause`, or until the source is closed.
-async fn rest(engine: &Engine, pause: Duration) {
+/// Sleeps for `delay`, or until the source is closed.
+async fn sleep_unless_closed(engine: &Engine, delay: Duration) {
     tokio::select! {
-        () = sleep(pause) => {}
+        () = sleep(delay) => {}
         () = engine.closed.cancelled() => {}
     }
 }
 
-/// Maintains the connection at index `place`, and reconnects with backoff.
-async fn keep_link(engine: Arc<Engine>, place: usize) {
-    let (mut pause, mut told) = (PAUSE_MIN, String::new());
+/// Maintains the connection at index `index`, and reconnects with backoff.
+async fn maintain_link(engine: Arc<Engine>, index: usize) {
+    let (mut delay, mut last_error) = (RECONNECT_DELAY_MIN, String::new());
     while !engine.closed.is_cancelled() {
         let dialled = tokio::select! {
             dialled = dial_nfs(&engine) => dialled,
             () = engine.closed.cancelled() => return,
         };
-        let (mut useful, mut is_redundant) = (false, false);
+        let (mut was_healthy, mut is_redundant) = (false, false);
         match dialled {
             Ok(link) => {
-                engine.install(place, &link);
+                engine.install(index, &link);
                 is_redundant = engine.links().first().is_some_and(|first| first.peer.ip() != link.peer.ip());
                 engine.counters.connected();
-                let begun = Instant::now();
+                let start = Instant::now();
                 link.closed.cancelled().await;
                 engine.counters.disconnected();
-                useful = link.has_answered() || begun.elapsed() > PAUSE_MAX;
+                was_healthy = link.has_received() || start.elapsed() > RECONNECT_DELAY_MAX;
             }
             // MOUNT may still succeed, and then no other message would explain why the source is unusable.
-            Err(error) if place == 0 && engine.options.encrypts.is_some() && error.to_string() != told => {
+            Err(error) if index == 0 && engine.options.encrypts.is_some() && error.to_string() != last_error => {
                 tracing::warn!(
                     source = %engine.options.host,
                     %error,
                     "cannot connect to the source with TLS; retrying"
                 );
-                told = error.to_string();
+                last_error = error.to_string();
             }
-            Err(error) => tracing::debug!(%error, place, "cannot connect to the source"),
+            Err(error) => tracing::debug!(%error, index, "cannot connect to the source"),
         }
-        if useful {
-            pause = PAUSE_MIN;
+        if was_healthy {
+            delay = RECONNECT_DELAY_MIN;
             continue;
         }
         // The connection failed, or was closed before any reply.
-        if !is_redundant && !engine.links().iter().any(|link| link.has_answered()) {
+        if !is_redundant && !engine.links().iter().any(|link| link.has_received()) {
             engine.set_down(true);
         }
-        rest(&engine, jittered(pause)).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        sleep_unless_closed(&engine, jittered(delay)).await;
+        delay = (delay * 2).min(RECONNECT_DELAY_MAX);
     }
 }
 
 /// Connects to the address that the other connections use, or resolves the name if there is none.
 async fn dial_nfs(engine: &Engine) -> Result<Arc<Link>, ConnectError> {
-    let nfs = wanted(engine, (nfs3::PROGRAM, nfs3::VERSION), CONNECT_LIMIT);
+    let nfs = connect_params(engine, (nfs3::PROGRAM, nfs3::VERSION), CONNECT_TIMEOUT);
     if let Some(address) = engine.links().first().map(|link| link.peer) {
         return Ok(connect(engine, address, &nfs).await?);
     }
@@ -145,17 +145,17 @@ async fn dial_nfs(engine: &Engine) -> Result<Arc<Link>, ConnectError> {
 }
 
 /// The connection parameters for an RPC program. The port mapper is always queried without TLS.
-fn wanted(engine: &Engine, program: (u32, u32), limit: Duration) -> Wanted<'_> {
-    let encrypts = engine.options.encrypts.as_ref().filter(|_| program.0 != portmap::PROGRAM);
-    Wanted { program, encrypts, host: &engine.options.host, limit }
+fn connect_params(engine: &Engine, program: (u32, u32), limit: Duration) -> ConnectParams<'_> {
+    let tls = engine.options.encrypts.as_ref().filter(|_| program.0 != portmap::PROGRAM);
+    ConnectParams { program, tls, host: &engine.options.host, timeout: limit }
 }
 
 /// Connects to the first address that accepts.
-async fn dial(engine: &Engine, port: u16, wanted: Wanted<'_>) -> Result<Arc<Link>, ConnectError> {
-    let before = engine.links().first().map(|link| SocketAddr::new(link.peer.ip(), port));
+async fn dial(engine: &Engine, port: u16, params: ConnectParams<'_>) -> Result<Arc<Link>, ConnectError> {
+    let preferred = engine.links().first().map(|link| SocketAddr::new(link.peer.ip(), port));
     let mut failed = None;
-    for address in resolve::addresses(wanted.host, port, before).await? {
-        match connect(engine, address, &wanted).await {
+    for address in resolve::addresses(params.host, port, preferred).await? {
+        match connect(engine, address, &params).await {
             Ok(link) => return Ok(link),
             Err(error) => failed = Some(error),
         }
@@ -163,34 +163,34 @@ async fn dial(engine: &Engine, port: u16, wanted: Wanted<'_>) -> Result<Arc<Link
     Err(failed.unwrap_or_else(|| io::ErrorKind::NotFound.into()).into())
 }
 
-async fn connect(engine: &Engine, address: SocketAddr, wanted: &Wanted<'_>) -> io::Result<Arc<Link>> {
-    let reserved = engine.options.reserved_port && wanted.program.0 != portmap::PROGRAM;
-    let stream = async || resolve::connect(address, reserved, wanted.limit).await;
-    match secure::begin(stream().await?, wanted, engine.callbacks.clone()).await {
+async fn connect(engine: &Engine, address: SocketAddr, params: &ConnectParams<'_>) -> io::Result<Arc<Link>> {
+    let reserved = engine.options.reserved_port && params.program.0 != portmap::PROGRAM;
+    let stream = async || resolve::connect(address, reserved, params.timeout).await;
+    match tls::start_link(stream().await?, params, engine.callbacks.clone()).await {
         // Linux's mountd has no TLS. It only returns the root handle, and every use of that handle is encrypted.
-        Err(error) if error.kind() == io::ErrorKind::Unsupported && wanted.program.0 == mount::PROGRAM => {
+        Err(error) if error.kind() == io::ErrorKind::Unsupported && params.program.0 == mount::PROGRAM => {
             Link::start(stream().await?, engine.callbacks.clone())
         }
-        begun => begun,
+        result => result,
     }
 }
 
 /// One call on a connection of its own.
-async fn once<P: Procedure>(
+async fn call_once<P: Procedure>(
     engine: &Engine,
     port: u16,
     limit: Duration,
     arguments: &P::Arguments,
 ) -> Result<P::Reply, ConnectError> {
-    let link = dial(engine, port, wanted(engine, (P::PROGRAM, P::VERSION), limit)).await?;
+    let link = dial(engine, port, connect_params(engine, (P::PROGRAM, P::VERSION), limit)).await?;
     let credential = Request::machine(engine).credential;
-    let asking = async {
+    let call = async {
         let build = |xid| call_record::<P>(xid, &credential, arguments);
         let reply = link.send(0, build).await.map_err(|_| ConnectError::Closed)?;
         engine.counters.sent(Kind::Session, Duration::ZERO);
         reply.await.map_err(|_| ConnectError::Closed)
     };
-    let record = timeout(limit, asking).await.unwrap_or(Err(ConnectError::Silent));
+    let record = timeout(limit, call).await.unwrap_or(Err(ConnectError::TimedOut));
     link.closed.cancel();
     Ok(decode::<P>(record?)?)
 }
@@ -198,7 +198,7 @@ async fn once<P: Procedure>(
 /// Queries the port mapper. `None` if it is unreachable or the program is not registered.
 async fn port_of(engine: &Engine, program: u32, version: u32) -> Option<u16> {
     let mapping = Mapping { program, version, protocol: portmap::TCP, port: 0 };
-    match once::<GetPort>(engine, portmap::PORT, PORTMAP_LIMIT, &mapping).await {
+    match call_once::<GetPort>(engine, portmap::PORT, PORTMAP_TIMEOUT, &mapping).await {
         Ok(port) => u16::try_from(port).ok().filter(|port| *port != 0),
         Err(error) => {
             tracing::debug!(%error, program, "port mapper query failed");
@@ -212,8 +212,8 @@ async fn mount_ports(engine: &Engine) -> Vec<u16> {
     if let Some(port) = engine.options.mount_port {
         return vec![port];
     }
-    let known = u16::try_from(engine.mount_port.load(Ordering::Relaxed)).ok().filter(|port| *port != 0);
-    let mut ports: Vec<_> = known.into_iter().collect();
+    let last = u16::try_from(engine.mount_port.load(Ordering::Relaxed)).ok().filter(|port| *port != 0);
+    let mut ports: Vec<_> = last.into_iter().collect();
     ports.extend(port_of(engine, mount::PROGRAM, mount::VERSION).await);
     ports.extend([engine.options.port.unwrap_or(NFS_PORT), MOUNT_PORT]);
     let mut seen = Vec::new();
@@ -233,9 +233,9 @@ fn path(engine: &Engine) -> Result<DirPath, ConnectError> {
 }
 
 /// Mounts, and mounts again when the root turned stale.
-async fn keep_mounted(engine: Arc<Engine>) {
-    let (mut pause, mut told, mut number) = (PAUSE_MIN, String::new(), 0);
-    let mut watching = engine.root.subscribe();
+async fn maintain_mount(engine: Arc<Engine>) {
+    let (mut delay, mut last_error, mut number) = (RECONNECT_DELAY_MIN, String::new(), 0);
+    let mut receiver = engine.root.subscribe();
     while !engine.closed.is_cancelled() {
         number += 1;
         let mounted = tokio::select! {
@@ -244,14 +244,14 @@ async fn keep_mounted(engine: Arc<Engine>) {
         };
         let error = match mounted {
             Ok(root) => {
-                (pause, told) = (PAUSE_MIN, String::new());
+                (delay, last_error) = (RECONNECT_DELAY_MIN, String::new());
                 tracing::info!(
-                    source = %engine.options.host, path = %engine.options.path, facts = ?root.facts, "source mounted"
+                    source = %engine.options.host, path = %engine.options.path, limits = ?root.limits, "source mounted"
                 );
                 engine.root.send_replace(Some(Ok(root)));
                 engine.set_down(false);
                 tokio::select! {
-                    _ = watching.wait_for(Option::is_none) => {}
+                    _ = receiver.wait_for(Option::is_none) => {}
                     () = engine.closed.cancelled() => {}
                 }
                 continue;
@@ -269,17 +269,17 @@ async fn keep_mounted(engine: Arc<Engine>) {
         }
         let error = error.to_string();
         // Log each distinct error once, not on every attempt.
-        if error != told {
+        if error != last_error {
             tracing::warn!(
                 source = %engine.options.host,
                 path = %engine.options.path,
                 %error,
                 "cannot mount the source; retrying"
             );
-            told = error;
+            last_error = error;
         }
-        rest(&engine, jittered(pause)).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        sleep_unless_closed(&engine, jittered(delay)).await;
+        delay = (delay * 2).min(RECONNECT_DELAY_MAX);
     }
 }
 
@@ -288,8 +288,8 @@ async fn mount(engine: &Engine, number: u64) -> Result<Root, ConnectError> {
     let path = path(engine)?;
     let mut failed = ConnectError::Closed;
     for port in mount_ports(engine).await {
-        let told = once::<Mnt>(engine, port, CONNECT_LIMIT.min(engine.options.call_timeout), &path).await;
-        let mounted = match told {
+        let reply = call_once::<Mnt>(engine, port, CONNECT_TIMEOUT.min(engine.options.call_timeout), &path).await;
+        let mounted = match reply {
             Ok(Ok(mounted)) => mounted,
             Ok(Err(refused)) => {
                 failed = ConnectError::Refused(refused.status);
@@ -309,38 +309,38 @@ async fn mount(engine: &Engine, number: u64) -> Result<Root, ConnectError> {
         }
         engine.mount_port.store(port.into(), Ordering::Relaxed);
         let handle = SourceHandle::new(&mounted.root).ok_or(ConnectError::Refused(Status::BadHandle))?;
-        let facts = timeout(engine.options.call_timeout, facts(engine, &handle)).await;
-        let facts = facts.map_err(|_| ConnectError::Silent)??;
-        return Ok(Root { handle, number, facts });
+        let limits = timeout(engine.options.call_timeout, fetch_limits(engine, &handle)).await;
+        let limits = limits.map_err(|_| ConnectError::TimedOut)??;
+        return Ok(Root { handle, number, limits });
     }
     Err(failed)
 }
 
-async fn facts(engine: &Engine, root: &SourceHandle) -> Result<Facts, SourceError> {
+async fn fetch_limits(engine: &Engine, root: &SourceHandle) -> Result<ServerLimits, SourceError> {
     let request = Request::machine(engine);
     let root = filehandle(root)?;
-    let (info, names) =
+    let (info, pathconf) =
         futures_util::future::join(engine.call::<FsInfo>(&request, &root), engine.call::<PathConf>(&request, &root))
             .await;
-    let mut facts = Facts::default();
+    let mut limits = ServerLimits::default();
     // The defaults stay if the server does not report its limits.
     if let Ok(info) = info?.reply {
-        let size = |most: u32| most.clamp(512, IO_MAX);
-        (facts.read_max, facts.write_max) = (size(info.read_max), size(info.write_max));
+        let size = |max: u32| max.clamp(512, IO_MAX);
+        (limits.read_max, limits.write_max) = (size(info.read_max), size(info.write_max));
     }
-    match names.map(|names| names.reply) {
-        Ok(Ok(names)) => facts.name_max = names.name_max,
+    match pathconf.map(|pathconf| pathconf.reply) {
+        Ok(Ok(pathconf)) => limits.name_max = pathconf.name_max,
         Ok(Err(_)) => {}
         Err(error) => tracing::debug!(%error, "cannot get the source's maximum name length"),
     }
-    Ok(facts)
+    Ok(limits)
 }
 
 /// UMNT, if there was a MNT.
 pub(super) async fn unmount(engine: &Engine) {
     let port = u16::try_from(engine.mount_port.load(Ordering::Relaxed)).unwrap_or(0);
     let (Ok(path), true) = (path(engine), port != 0 && !engine.is_down()) else { return };
-    if let Err(error) = once::<Umnt>(engine, port, CONNECT_LIMIT, &path).await {
+    if let Err(error) = call_once::<Umnt>(engine, port, CONNECT_TIMEOUT, &path).await {
         tracing::debug!(%error, "cannot unmount the source");
     }
 }
@@ -348,7 +348,7 @@ pub(super) async fn unmount(engine: &Engine) {
 /// Probes a source that is down until it responds.
 async fn probe(engine: Arc<Engine>) {
     while !engine.closed.is_cancelled() {
-        rest(&engine, PROBE).await;
+        sleep_unless_closed(&engine, PROBE_INTERVAL).await;
         if engine.is_down() && !engine.links().is_empty() {
             let request = Request::machine(&engine);
             // The engine marks the source as up on any reply.

@@ -14,7 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use forebay_proto::{
-    nfs3::{Answer, PROGRAM, Procedure, Status, VERSION, call_record},
+    nfs3::{PROGRAM, Procedure, ProcedureResult, Status, VERSION, call_record},
     rpc::{self, AcceptStatus, Credential, Reply},
     xdr::{Reader, Xdr, XdrError},
 };
@@ -30,23 +30,23 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{Nfs3Options, steady::Known};
+use super::{Nfs3Options, pre_op_attributes::AttrCache};
 use crate::{
     counters::{Kind, SourceCounters},
     rpc::{
+        backoff::Backoff,
         credential,
+        deadline::{Outage, guarded, with_deadline, with_watchdog},
         link::{Callback, Link},
-        patience::{Outage, asking, fetching, guarded},
-        pause::Backoff,
     },
 };
 
 /// Maximum concurrent calls, including queued ones. It is far above the slot count and only bounds memory.
 const CALLS_MAX: usize = 8192;
 /// A call is retransmitted after this many call timeouts, because a server may drop it without closing the connection.
-const LOST_AFTER: u32 = 6;
+const RETRANSMIT_TIMEOUTS: u32 = 6;
 /// Estimated size of a small call and its reply, for balancing load across connections.
-const SMALL: usize = 512;
+const SMALL_CALL_BYTES: usize = 512;
 
 /// The credentials and scheduling properties of a call.
 #[derive(Debug)]
@@ -54,30 +54,30 @@ pub(super) struct Request {
     pub kind: Kind,
     pub credential: Credential,
     /// The call is read-ahead: no client waits for it.
-    pub ahead: bool,
+    pub is_prefetch: bool,
     /// Payload bytes in both directions.
     pub payload: usize,
     /// Whether to retry on NFS3ERR_JUKEBOX.
-    pub patient: bool,
+    pub retry_jukebox: bool,
 }
 
 impl Request {
     /// A call with a user's credentials.
     pub fn new(engine: &Engine, kind: Kind, by: &RequestContext) -> Self {
         let credential = credential::credential(&engine.options.machine_name, &by.user);
-        Self { kind, credential, ahead: by.purpose == Purpose::Ahead, payload: 0, patient: true }
+        Self { kind, credential, is_prefetch: by.purpose == Purpose::Ahead, payload: 0, retry_jukebox: true }
     }
 
     /// A call with the machine's credentials.
     pub fn machine(engine: &Engine) -> Self {
         let credential = credential::machine_credential(&engine.options.machine_name);
-        Self { kind: Kind::Session, credential, ahead: false, payload: 0, patient: true }
+        Self { kind: Kind::Session, credential, is_prefetch: false, payload: 0, retry_jukebox: true }
     }
 }
 
 /// The reply to a procedure call.
 #[derive(Debug)]
-pub(super) struct Told<T> {
+pub(super) struct Response<T> {
     pub reply: T,
     /// The call was retransmitted and may have run twice, so an error such as EXIST may be caused by its first run.
     pub resent: bool,
@@ -85,9 +85,9 @@ pub(super) struct Told<T> {
     record: usize,
 }
 
-impl<T> Told<T> {
+impl<T> Response<T> {
     /// Copies `bytes` out of the record if they are only a small part of it, so that they do not keep it allocated.
-    pub fn own(&self, bytes: Bytes) -> Bytes {
+    pub fn detach(&self, bytes: Bytes) -> Bytes {
         if bytes.len() + bytes.len() / 8 + 4096 < self.record { Bytes::copy_from_slice(&bytes) } else { bytes }
     }
 }
@@ -99,12 +99,12 @@ pub(super) struct Root {
     /// Sequence number of the MNT attempt that returned the handle.
     pub number: u64,
     /// FSINFO and PATHCONF.
-    pub facts: Facts,
+    pub limits: ServerLimits,
 }
 
 /// The server's limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Facts {
+pub(super) struct ServerLimits {
     /// Maximum bytes per READ.
     pub read_max: u32,
     /// Maximum bytes per WRITE.
@@ -113,7 +113,7 @@ pub(super) struct Facts {
     pub name_max: u32,
 }
 
-impl Default for Facts {
+impl Default for ServerLimits {
     /// Conservative limits for a server that reports none.
     fn default() -> Self {
         Self { read_max: 32 << 10, write_max: 32 << 10, name_max: 255 }
@@ -126,7 +126,7 @@ pub(super) struct Engine {
     pub options: Nfs3Options,
     pub counters: Arc<SourceCounters>,
     /// The most recent attributes received for each object.
-    pub known: Known,
+    pub attr_cache: AttrCache,
     /// The export, or why MOUNT refused it; `None` while that is not known.
     pub root: watch::Sender<Option<Result<Root, SourceError>>>,
     /// Cancelled when the source is closed.
@@ -138,14 +138,14 @@ pub(super) struct Engine {
     /// The callback channel that connections require. NFSv3 has no callbacks, so it has no receiver.
     pub callbacks: mpsc::Sender<Callback>,
     links: Mutex<Vec<Option<Arc<Link>>>>,
-    arrived: watch::Sender<()>,
+    link_added: watch::Sender<()>,
     next_xid: AtomicU32,
     slots: Semaphore,
-    ahead: Semaphore,
+    prefetch_slots: Semaphore,
     calls: Semaphore,
     outage: Outage,
     /// Mutations in flight.
-    changing: AtomicUsize,
+    mutations: AtomicUsize,
 }
 
 impl Engine {
@@ -157,32 +157,32 @@ impl Engine {
         Arc::new(Self {
             options,
             counters,
-            known: Known::default(),
+            attr_cache: AttrCache::default(),
             root: watch::Sender::new(None),
             closed: CancellationToken::new(),
             no_plus: AtomicBool::new(false),
             mount_port: AtomicU32::new(0),
             callbacks: mpsc::channel(1).0,
             links: Mutex::new(links),
-            arrived: watch::Sender::new(()),
+            link_added: watch::Sender::new(()),
             next_xid: AtomicU32::new(uuid::Uuid::new_v4().as_u128() as u32),
             slots: Semaphore::new(slots),
             // Read-ahead leaves a quarter of the slots for client requests.
-            ahead: Semaphore::new((slots * 3 / 4).max(1)),
+            prefetch_slots: Semaphore::new((slots * 3 / 4).max(1)),
             calls: Semaphore::new(CALLS_MAX),
             // The source counts as down until it first responds.
             outage: Outage::new(),
-            changing: AtomicUsize::new(0),
+            mutations: AtomicUsize::new(0),
         })
     }
 
     /// Whether the source is known to be unreachable.
     pub fn is_down(&self) -> bool {
-        self.outage.is_on()
+        self.outage.is_down()
     }
 
     /// Shuts the engine down and closes its connections.
-    pub fn end(&self) {
+    pub fn shutdown(&self) {
         self.closed.cancel();
         self.links.lock().iter().flatten().for_each(|link| link.closed.cancel());
         self.outage.set(true);
@@ -206,19 +206,19 @@ impl Engine {
     }
 
     /// The server's limits. Waits for the mount if necessary.
-    pub async fn facts(&self) -> Result<Facts, SourceError> {
+    pub async fn limits(&self) -> Result<ServerLimits, SourceError> {
         Ok(match self.mounted().await {
-            Ok(root) => root.facts,
+            Ok(root) => root.limits,
             // Handles from an earlier mount may still be valid although MOUNT now refuses.
             Err(SourceError::Unavailable) => return Err(SourceError::Unavailable),
-            Err(_) => Facts::default(),
+            Err(_) => ServerLimits::default(),
         })
     }
 
     /// Waits until the export is mounted or MOUNT has refused.
     pub async fn mounted(&self) -> Result<Root, SourceError> {
-        let mut watching = self.root.subscribe();
-        let found = async { watching.wait_for(Option::is_some).await.ok().and_then(|found| *found) };
+        let mut receiver = self.root.subscribe();
+        let found = async { receiver.wait_for(Option::is_some).await.ok().and_then(|found| *found) };
         tokio::select! {
             biased;
             () = self.closed.cancelled() => Err(SourceError::Unavailable),
@@ -227,7 +227,7 @@ impl Engine {
     }
 
     /// Triggers a new MNT because the root handle from mount `number` is stale.
-    pub fn stale_root(&self, number: u64) {
+    pub fn invalidate_root(&self, number: u64) {
         self.root.send_if_modified(|now| {
             let same = matches!(now, Some(Ok(root)) if root.number == number);
             if same {
@@ -239,19 +239,19 @@ impl Engine {
 
     /// Adds a connection, or closes it if the others lead to another address. The heads of a scale-out filer share a
     /// name, but a COMMIT at one head does not commit a WRITE at another.
-    pub fn install(&self, place: usize, link: &Arc<Link>) {
+    pub fn install(&self, index: usize, link: &Arc<Link>) {
         let mut links = self.links.lock();
         if links.iter().flatten().any(|other| !other.closed.is_cancelled() && other.peer.ip() != link.peer.ip()) {
             return link.closed.cancel();
         }
-        if let Some(slot) = links.get_mut(place) {
+        if let Some(slot) = links.get_mut(index) {
             *slot = Some(link.clone());
         }
         drop(links);
         if self.closed.is_cancelled() {
             link.closed.cancel();
         }
-        self.arrived.send_replace(());
+        self.link_added.send_replace(());
     }
 
     /// The open connections.
@@ -261,7 +261,7 @@ impl Engine {
 
     /// The least loaded connection. Waits if there is none.
     async fn link(&self) -> Result<Arc<Link>, SourceError> {
-        let mut arrived = self.arrived.subscribe();
+        let mut link_added = self.link_added.subscribe();
         loop {
             if self.closed.is_cancelled() {
                 return Err(SourceError::Unavailable);
@@ -270,38 +270,38 @@ impl Engine {
                 return Ok(link);
             }
             tokio::select! {
-                _ = arrived.changed() => {}
+                _ = link_added.changed() => {}
                 () = self.closed.cancelled() => {}
             }
         }
     }
 
     /// Runs a read-only request. It fails after the call timeout, or sooner if the source is down.
-    pub async fn asking<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
-        asking(work, &self.outage, self.options.call_timeout, || self.drop_silent()).await
+    pub async fn with_deadline<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
+        with_deadline(work, &self.outage, self.options.call_timeout, || self.close_unresponsive()).await
     }
 
     /// Runs a READ whose data will be cached. It is abandoned only if the source is down.
-    pub async fn fetching<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
+    pub async fn with_watchdog<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
         let limit = self.options.call_timeout;
         let check_links = || {
-            self.drop_silent();
+            self.close_unresponsive();
             for link in self.links() {
                 link.probe(limit / 4, (PROGRAM, VERSION), Some(self.next_xid.fetch_add(1, Ordering::Relaxed)));
             }
         };
-        fetching(work, &self.outage, limit, check_links).await
+        with_watchdog(work, &self.outage, limit, check_links).await
     }
 
     /// Closes connections that have been unresponsive for the call timeout.
-    fn drop_silent(&self) {
+    fn close_unresponsive(&self) {
         // Wait longer during a mutation: a slow server must not receive it again over another connection.
-        let patience = if self.changing.load(Ordering::Relaxed) > 0 { LOST_AFTER } else { 1 };
+        let timeouts = if self.mutations.load(Ordering::Relaxed) > 0 { RETRANSMIT_TIMEOUTS } else { 1 };
         for link in self.links() {
-            let silent = link.silent_for() + Duration::from_millis(100);
-            if silent >= self.options.call_timeout * patience {
+            let silence = link.silent_for() + Duration::from_millis(100);
+            if silence >= self.options.call_timeout * timeouts {
                 self.drop_link(&link);
-            } else if silent >= self.options.call_timeout {
+            } else if silence >= self.options.call_timeout {
                 self.set_down(true);
             }
         }
@@ -318,42 +318,42 @@ impl Engine {
         &self,
         request: &Request,
         arguments: &P::Arguments,
-    ) -> Result<Told<P::Reply>, SourceError> {
+    ) -> Result<Response<P::Reply>, SourceError> {
         let _counted = self.calls.try_acquire().map_err(|_| SourceError::Unavailable)?;
-        let begun = Instant::now();
-        let permit = Permit::current().filter(|_| request.kind.is_change());
+        let start = Instant::now();
+        let permit = Permit::current().filter(|_| request.kind.is_mutation());
         if permit.as_ref().is_some_and(|permit| !permit.is_valid()) {
             return Err(SourceError::Unavailable);
         }
-        let told = guarded(permit.as_ref(), self.attempts::<P>(request, arguments, begun)).await.unwrap_or_else(|| {
+        let response = guarded(permit.as_ref(), self.call_with_retry::<P>(request, arguments, start)).await.unwrap_or_else(|| {
             // NFSv3 has no session to destroy. A reset at least discards what has not left this machine.
             tracing::warn!(source = %self.options.host, "node lease expired during a mutation; resetting connections");
             self.links().iter().for_each(|link| link.closed.cancel());
             Err(SourceError::Unavailable)
         });
-        let failed = told.as_ref().map_or(true, |told| told.reply.status() != Status::Ok);
-        self.counters.ended(request.kind, begun.elapsed(), failed);
-        told
+        let failed = response.as_ref().map_or(true, |response| response.reply.status() != Status::Ok);
+        self.counters.ended(request.kind, start.elapsed(), failed);
+        response
     }
 
-    async fn attempts<P: Procedure>(
+    async fn call_with_retry<P: Procedure>(
         &self,
         request: &Request,
         arguments: &P::Arguments,
-        begun: Instant,
-    ) -> Result<Told<P::Reply>, SourceError> {
-        let (mut resent, mut pause, mut queued) = (false, Backoff::default(), Some(begun));
+        start: Instant,
+    ) -> Result<Response<P::Reply>, SourceError> {
+        let (mut resent, mut backoff, mut queued) = (false, Backoff::default(), Some(start));
         loop {
             let (record, again) = self.attempt::<P>(request, arguments, &mut queued).await?;
             resent |= again;
             let length = record.len();
-            let reply = decode::<P>(record).map_err(|error| error.judged(P::NAME))?;
-            if reply.status() != Status::Jukebox || !request.patient {
-                return Ok(Told { reply, resent, record: length });
+            let reply = decode::<P>(record).map_err(|error| error.into_source_error(P::NAME))?;
+            if reply.status() != Status::Jukebox || !request.retry_jukebox {
+                return Ok(Response { reply, resent, record: length });
             }
             // The server did not execute the call, so the retry gets a new XID.
             self.counters.retried(request.kind);
-            pause.wait().await;
+            backoff.wait().await;
         }
     }
 
@@ -365,16 +365,19 @@ impl Engine {
         queued: &mut Option<Instant>,
     ) -> Result<(Bytes, bool), SourceError> {
         let closed = |_| SourceError::Unavailable;
-        let _ahead = if request.ahead { Some(self.ahead.acquire().await.map_err(closed)?) } else { None };
+        let _prefetch =
+            if request.is_prefetch { Some(self.prefetch_slots.acquire().await.map_err(closed)?) } else { None };
         let _slot = self.slots.acquire().await.map_err(closed)?;
         let xid = self.next_xid.fetch_add(1, Ordering::Relaxed);
-        let _changing = request.kind.is_change().then(|| Changing::begin(&self.changing));
+        let _mutation = request.kind.is_mutation().then(|| MutationGuard::begin(&self.mutations));
         let mut sends = 0_u32;
         loop {
             let link = self.link().await?;
             let build = |xid| call_record::<P>(xid, &request.credential, arguments);
-            let permit = Permit::current().filter(|_| request.kind.is_change());
-            let Ok(reply) = link.send_as(xid, permit, SMALL + request.payload, build).await else { continue };
+            let permit = Permit::current().filter(|_| request.kind.is_mutation());
+            let Ok(reply) = link.send_as(xid, permit, SMALL_CALL_BYTES + request.payload, build).await else {
+                continue;
+            };
             let sent = Instant::now();
             self.counters.sent(request.kind, queued.take().map_or(Duration::ZERO, |since| sent - since));
             sends += 1;
@@ -390,11 +393,11 @@ impl Engine {
         }
     }
 
-    /// Waits for a reply. `None` means retransmit, which happens only after `LOST_AFTER` timeouts or when the
+    /// Waits for a reply. `None` means retransmit, which happens only after `RETRANSMIT_TIMEOUTS` timeouts or when the
     /// connection is lost: on another connection, a slow server may not recognise a call that it is still executing.
     /// TCP keep-alive detects a dead peer.
     async fn reply(&self, mut reply: tokio::sync::oneshot::Receiver<Bytes>) -> Option<Bytes> {
-        for _ in 0..LOST_AFTER {
+        for _ in 0..RETRANSMIT_TIMEOUTS {
             if let Ok(record) = timeout(self.options.call_timeout, &mut reply).await {
                 return record.ok();
             }
@@ -404,16 +407,16 @@ impl Engine {
 }
 
 /// A guard that counts a mutation in flight.
-struct Changing<'a>(&'a AtomicUsize);
+struct MutationGuard<'a>(&'a AtomicUsize);
 
-impl<'a> Changing<'a> {
+impl<'a> MutationGuard<'a> {
     fn begin(count: &'a AtomicUsize) -> Self {
         count.fetch_add(1, Ordering::Relaxed);
         Self(count)
     }
 }
 
-impl Drop for Changing<'_> {
+impl Drop for MutationGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -432,7 +435,7 @@ pub(super) enum DecodeError {
 
 impl DecodeError {
     /// Logs the error and converts it for the caller.
-    fn judged(self, procedure: &'static str) -> SourceError {
+    fn into_source_error(self, procedure: &'static str) -> SourceError {
         tracing::warn!(error = %self, procedure, "call to the source failed at the RPC level");
         match self {
             Self::Refused(rpc::ReplyHeader::AuthError(_)) => SourceError::Errno(libc::EACCES),
@@ -461,12 +464,13 @@ mod tests {
     #[tokio::test]
     async fn all_connections_use_one_address() {
         let engine = Engine::new(Nfs3Options::new("filer", "/"), Arc::new(SourceCounters::new("filer")));
-        let mut far_ends = Vec::new();
-        let mut connect = |place: usize, address: &str| {
-            let (near, far) = tokio::io::duplex(64);
-            far_ends.push(far);
-            let (reader, writer) = tokio::io::split(near);
-            engine.install(place, &Link::within(address.parse().unwrap(), reader, writer, engine.callbacks.clone()));
+        let mut server_ends = Vec::new();
+        let mut connect = |index: usize, address: &str| {
+            let (client, server) = tokio::io::duplex(64);
+            server_ends.push(server);
+            let (reader, writer) = tokio::io::split(client);
+            engine
+                .install(index, &Link::from_stream(address.parse().unwrap(), reader, writer, engine.callbacks.clone()));
             engine.links().iter().map(|link| link.peer.ip().to_string()).collect::<Vec<_>>()
         };
         connect(0, "192.0.2.1:2049");

@@ -9,13 +9,13 @@ mod attributes;
 mod connect;
 mod engine;
 mod errors;
-mod look;
+mod lookup;
 mod names;
+mod pre_op_attributes;
 mod read;
 mod readdir;
 mod remote;
 mod remove;
-mod steady;
 mod write;
 
 use std::{sync::Arc, time::Duration};
@@ -28,7 +28,7 @@ use self::engine::Engine;
 use super::counters::SourceCounters;
 
 /// Timeout for each step of closing the source.
-const CLOSE_LIMIT: Duration = Duration::from_secs(3);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Connection options of an NFSv3 source.
 #[derive(Clone, Debug)]
@@ -93,19 +93,19 @@ impl Nfs3Source {
     }
 
     /// Unmounts and stops the background tasks.
-    async fn go_away(&self) {
+    async fn shutdown(&self) {
         // An unreachable source must not delay shutdown. A leftover entry in its mount list is harmless.
-        let _ = timeout(CLOSE_LIMIT, connect::unmount(&self.engine)).await;
-        self.engine.end();
+        let _ = timeout(CLOSE_TIMEOUT, connect::unmount(&self.engine)).await;
+        self.engine.shutdown();
         let tasks = std::mem::take(&mut *self.tasks.lock());
         for task in tasks {
-            let _ = timeout(CLOSE_LIMIT, task).await;
+            let _ = timeout(CLOSE_TIMEOUT, task).await;
         }
     }
 }
 
 impl Drop for Nfs3Source {
     fn drop(&mut self) {
-        self.engine.end();
+        self.engine.shutdown();
     }
 }

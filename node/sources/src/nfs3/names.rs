@@ -18,9 +18,9 @@ use forebay_vfs::{
 
 use super::{
     Nfs3Source, attributes,
-    engine::{Request, Told},
+    engine::{Request, Response},
     errors::source_error,
-    look,
+    lookup,
 };
 use crate::{counters::Kind, rpc::mark::marked};
 
@@ -37,23 +37,25 @@ impl Nfs3Source {
         exclusive: bool,
         set: &SetAttributes,
     ) -> Result<CreateResult, SourceError> {
-        if exclusive && let Some(made) = self.create_exclusive(by, dir, name, set).await? {
-            return Ok(made);
+        if exclusive && let Some(result) = self.create_exclusive(by, dir, name, set).await? {
+            return Ok(result);
         }
         let (wanted, mark) = marked(set);
         let wanted = SetAttributes { mode: set.masked_mode().or(Some(FILE_MODE)), umask: None, ..wanted };
-        let arguments =
-            CreateArgs { place: look::at(dir, name)?, how: CreateHow::Guarded(attributes::to_set(&wanted)?) };
-        let told = self.engine.call::<Create>(&self.making(by, Kind::Create), &arguments).await?;
-        let resent = told.resent;
-        match told.reply {
-            Ok(created) => self.made(by, dir, name, created).await,
+        let arguments = CreateArgs {
+            place: lookup::dir_op_args(dir, name)?,
+            how: CreateHow::Guarded(attributes::to_sattr(&wanted)?),
+        };
+        let response = self.engine.call::<Create>(&self.mutation_request(by, Kind::Create), &arguments).await?;
+        let resent = response.resent;
+        match response.reply {
+            Ok(created) => self.create_result(by, dir, name, created).await,
             Err(failed) if failed.status == Status::Exist && resent => {
-                let made = self.found(by, dir, name, false).await?;
-                let object = &made.object.attributes;
+                let result = self.result_by_lookup(by, dir, name, false).await?;
+                let object = &result.object.attributes;
                 let ours = object.kind == FileKind::Regular && mark == Some(object.accessed);
                 if ours || !exclusive {
-                    Ok(CreateResult { created: ours, ..made })
+                    Ok(CreateResult { created: ours, ..result })
                 } else {
                     Err(source_error(Status::Exist))
                 }
@@ -63,7 +65,7 @@ impl Nfs3Source {
                 if exclusive || !taken {
                     return Err(source_error(if taken { Status::Exist } else { failed.status }));
                 }
-                self.found(by, dir, name, false).await
+                self.result_by_lookup(by, dir, name, false).await
             }
         }
     }
@@ -77,7 +79,7 @@ impl Nfs3Source {
         name: &[u8],
         set: &SetAttributes,
     ) -> Result<Option<CreateResult>, SourceError> {
-        let mut wanted = attributes::to_set(set)?;
+        let mut wanted = attributes::to_sattr(set)?;
         wanted.mode = wanted.mode.or(Some(FILE_MODE));
         for time in [&mut wanted.accessed, &mut wanted.modified] {
             if *time == WireSetTime::Leave {
@@ -85,17 +87,17 @@ impl Nfs3Source {
             }
         }
         let verifier = uuid::Uuid::new_v4().as_u64_pair().0.to_be_bytes();
-        let arguments = CreateArgs { place: look::at(dir, name)?, how: CreateHow::Exclusive(verifier) };
-        let told = self.engine.call::<Create>(&self.making(by, Kind::Create), &arguments).await?;
-        let created = match told.reply {
+        let arguments = CreateArgs { place: lookup::dir_op_args(dir, name)?, how: CreateHow::Exclusive(verifier) };
+        let response = self.engine.call::<Create>(&self.mutation_request(by, Kind::Create), &arguments).await?;
+        let created = match response.reply {
             Ok(created) => created,
             Err(failed) if failed.status == Status::NotSupp => return Ok(None),
             Err(failed) => return Err(source_error(failed.status)),
         };
-        let mut made = self.made(by, dir, name, created).await?;
-        let (wcc, _) = self.setattr(by, &made.object.id, wanted).await?;
-        made.object.attributes = self.or_getattr(by, &made.object.id.handle, wcc.after).await?;
-        Ok(Some(made))
+        let mut result = self.create_result(by, dir, name, created).await?;
+        let (wcc, _) = self.setattr(by, &result.object.id, wanted).await?;
+        result.object.attributes = self.or_getattr(by, &result.object.id.handle, wcc.after).await?;
+        Ok(Some(result))
     }
 
     pub(super) async fn make_object(
@@ -107,61 +109,63 @@ impl Nfs3Source {
         set: &SetAttributes,
     ) -> Result<CreateResult, SourceError> {
         let (set, mark) = marked(set);
-        let (place, mut attributes) = (look::at(dir, name)?, attributes::to_set(&set)?);
-        let request = self.making(by, Kind::Make);
-        let told: Told<Outcome<Created, WccData>> = match object {
+        let (location, mut attributes) = (lookup::dir_op_args(dir, name)?, attributes::to_sattr(&set)?);
+        let request = self.mutation_request(by, Kind::Make);
+        let response: Response<Outcome<Created, WccData>> = match object {
             NewObject::Directory => {
                 attributes.mode = attributes.mode.or(Some(DIRECTORY_MODE));
-                self.engine.call::<Mkdir>(&request, &MkdirArgs { place, attributes }).await?
+                self.engine.call::<Mkdir>(&request, &MkdirArgs { place: location, attributes }).await?
             }
             NewObject::Symlink { target } => {
                 let target = Opaque::new(target.clone()).ok_or(SourceError::Errno(libc::ENAMETOOLONG))?;
-                self.engine.call::<Symlink>(&request, &SymlinkArgs { place, attributes, target }).await?
+                self.engine.call::<Symlink>(&request, &SymlinkArgs { place: location, attributes, target }).await?
             }
             special => {
                 attributes.mode = attributes.mode.or(Some(FILE_MODE));
-                let what = node(special, attributes);
-                self.engine.call::<Mknod>(&request, &MknodArgs { place, what }).await?
+                let what = mknod_data(special, attributes);
+                self.engine.call::<Mknod>(&request, &MknodArgs { place: location, what }).await?
             }
         };
-        match told.reply {
-            Ok(created) => self.made(by, dir, name, created).await,
-            Err(failed) if failed.status == Status::Exist && told.resent => self.made_before(by, dir, name, mark).await,
+        match response.reply {
+            Ok(created) => self.create_result(by, dir, name, created).await,
+            Err(failed) if failed.status == Status::Exist && response.resent => {
+                self.recover_create(by, dir, name, mark).await
+            }
             Err(failed) => Err(source_error(failed.status)),
         }
     }
 
     /// A retransmitted creation found the name taken. It has succeeded only if the object has its mark.
-    async fn made_before(
+    async fn recover_create(
         &self,
         by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         mark: Option<Time>,
     ) -> Result<CreateResult, SourceError> {
-        let made = self.found(by, dir, name, true).await?;
-        if mark == Some(made.object.attributes.accessed) { Ok(made) } else { Err(source_error(Status::Exist)) }
+        let result = self.result_by_lookup(by, dir, name, true).await?;
+        if mark == Some(result.object.attributes.accessed) { Ok(result) } else { Err(source_error(Status::Exist)) }
     }
 
     /// A request for a mutation, which is never scheduled as read-ahead.
-    pub(super) fn making(&self, by: &RequestContext, kind: Kind) -> Request {
-        Request { ahead: false, ..Request::new(&self.engine, kind, by) }
+    pub(super) fn mutation_request(&self, by: &RequestContext, kind: Kind) -> Request {
+        Request { is_prefetch: false, ..Request::new(&self.engine, kind, by) }
     }
 
     /// Builds the result of a creation from its reply, with a lookup if the reply has no handle.
-    async fn made(
+    async fn create_result(
         &self,
         by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
-        told: Created,
+        reply: Created,
     ) -> Result<CreateResult, SourceError> {
-        let directory = self.change_of(by, dir, &told.directory).await?;
-        let Some(file) = told.file else {
-            return Ok(CreateResult { directory, ..self.found(by, dir, name, true).await? });
+        let directory = self.change_of(by, dir, &reply.directory).await?;
+        let Some(file) = reply.file else {
+            return Ok(CreateResult { directory, ..self.result_by_lookup(by, dir, name, true).await? });
         };
-        let handle: SourceHandle = look::handle(&file)?;
-        let attributes = self.or_getattr(by, &handle, told.attributes).await?;
+        let handle: SourceHandle = lookup::handle(&file)?;
+        let attributes = self.or_getattr(by, &handle, reply.attributes).await?;
         let id = ObjectId { fsid: attributes.fsid, handle };
         Ok(CreateResult {
             object: ObjectInfo { id, attributes, access: None, data: None, attributes_from: AttributeSource::Source },
@@ -171,16 +175,16 @@ impl Nfs3Source {
     }
 
     /// Builds a creation result by looking up the name. The directory change is reported as unknown.
-    pub(super) async fn found(
+    pub(super) async fn result_by_lookup(
         &self,
         by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         created: bool,
     ) -> Result<CreateResult, SourceError> {
-        let place = LookupTarget::Name(*dir, Bytes::copy_from_slice(name));
-        let seen = self.look_at(by, &place, LookupOptions::default()).await?;
-        Ok(CreateResult { object: seen.object?, created, directory: unknown(seen.directory) })
+        let target = LookupTarget::Name(*dir, Bytes::copy_from_slice(name));
+        let result = self.lookup_target(by, &target, LookupOptions::default()).await?;
+        Ok(CreateResult { object: result.object?, created, directory: unknown_change(result.directory) })
     }
 
     /// Converts a directory's WCC data.
@@ -197,19 +201,19 @@ impl Nfs3Source {
                 let after = attributes.change;
                 Ok(DirectoryChange { atomic: true, before, after, attributes: Some(attributes) })
             }
-            _ => Ok(unknown(Some(attributes))),
+            _ => Ok(unknown_change(Some(attributes))),
         }
     }
 }
 
 /// A non-atomic change with an unknown prior state: a cache must not carry the directory's entries across it.
-pub(super) fn unknown(attributes: Option<FileAttributes>) -> DirectoryChange {
+pub(super) fn unknown_change(attributes: Option<FileAttributes>) -> DirectoryChange {
     let after = attributes.as_ref().map_or(0, |attributes| attributes.change);
     DirectoryChange { atomic: false, before: after, after, attributes }
 }
 
 /// The MKNOD arguments. Callers never pass a directory or symbolic link.
-fn node(object: &NewObject, attributes: Sattr) -> MknodData {
+fn mknod_data(object: &NewObject, attributes: Sattr) -> MknodData {
     let device = |major: u32, minor: u32| DeviceData { attributes, numbers: DeviceNumbers { major, minor } };
     match object {
         NewObject::BlockDevice { major, minor } => MknodData::BlockDevice(device(*major, *minor)),

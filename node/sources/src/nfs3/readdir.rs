@@ -16,11 +16,11 @@ use forebay_vfs::{
     remote::{AttributeSource, LookupOptions, LookupTarget, ObjectInfo, Page, PageEntry, Purpose, RequestContext},
 };
 
-use super::{Nfs3Source, attributes, engine::Request, errors::source_error, look, steady::same};
+use super::{Nfs3Source, attributes, engine::Request, errors::source_error, lookup, pre_op_attributes::same_version};
 use crate::counters::Kind;
 
 /// Below this not even one entry with all its attributes is sure to fit.
-const LEAST: u32 = 2048;
+const PAGE_BYTES_MIN: u32 = 2048;
 
 /// The most entries without attributes that a speculative listing looks up. A few are normal, such as mount points.
 const SPECULATIVE_LOOKUPS_MAX: usize = 8;
@@ -34,7 +34,7 @@ struct Position {
 }
 
 impl Nfs3Source {
-    pub(super) async fn page(
+    pub(super) async fn read_page(
         &self,
         by: &RequestContext,
         dir: &ObjectId,
@@ -42,11 +42,11 @@ impl Nfs3Source {
         verifier: u64,
         bytes: u32,
     ) -> Result<Page, SourceError> {
-        let mut at = Position { cookie, verifier, bytes: bytes.clamp(LEAST, IO_MAX) };
+        let mut at = Position { cookie, verifier, bytes: bytes.clamp(PAGE_BYTES_MIN, IO_MAX) };
         let mut first: Option<Fattr> = None;
         loop {
-            let remembered = self.engine.known.of(&dir.handle);
-            let before = match first.or(remembered) {
+            let cached = self.engine.attr_cache.get(&dir.handle);
+            let before = match first.or(cached) {
                 Some(before) => before,
                 None => self.getattr(by, &dir.handle).await?,
             };
@@ -59,11 +59,11 @@ impl Nfs3Source {
                 Err(failed) => return Err(source_error(failed.status)),
             };
             if let Some(after) = &ok.directory {
-                self.engine.known.note(&dir.handle, after);
+                self.engine.attr_cache.insert(&dir.handle, after);
             }
             // Cached attributes may be old, so they are returned only if this reply confirms them.
-            let unchanged = ok.directory.is_some_and(|after| same(&after, &before));
-            if !unchanged && first.is_none() && remembered.is_some() {
+            let unchanged = ok.directory.is_some_and(|after| same_version(&after, &before));
+            if !unchanged && first.is_none() && cached.is_some() {
                 first = Some(match ok.directory {
                     Some(after) => after,
                     None => self.getattr(by, &dir.handle).await?,
@@ -72,7 +72,7 @@ impl Nfs3Source {
             }
             let last = ok.entries.0.last().map(|entry| entry.cookie);
             let verifier = u64::from_be_bytes(ok.verifier);
-            let entries = self.told_entries(by, dir, ok.entries.0).await?;
+            let entries = self.convert_entries(by, dir, ok.entries.0).await?;
             if entries.is_empty() && !ok.eof {
                 // The page has no real entry, so the caller would have no cookie to resume from.
                 let next = last.filter(|next| *next != at.cookie).ok_or(SourceError::Errno(libc::EIO))?;
@@ -99,7 +99,7 @@ impl Nfs3Source {
     ) -> Result<Outcome<ReadDirPlusOk, Option<Fattr>>, SourceError> {
         let payload = at.bytes as usize;
         let request = Request { payload, ..Request::new(&self.engine, Kind::ReadDir, by) };
-        let (directory, cookie) = (look::filehandle(&dir.handle)?, at.cookie);
+        let (directory, cookie) = (lookup::filehandle(&dir.handle)?, at.cookie);
         let verifier = at.verifier.to_be_bytes();
         if !self.engine.no_plus.load(Ordering::Relaxed) {
             let arguments = ReadDirPlusArgs {
@@ -111,15 +111,15 @@ impl Nfs3Source {
                 max_count: at.bytes,
             };
             match self.engine.call::<ReadDirPlus>(&request, &arguments).await {
-                Ok(told) if !matches!(&told.reply, Err(failed) if failed.status == Status::NotSupp) => {
-                    return Ok(told.reply);
+                Ok(response) if !matches!(&response.reply, Err(failed) if failed.status == Status::NotSupp) => {
+                    return Ok(response.reply);
                 }
                 Ok(_) | Err(SourceError::UNSUPPORTED) => self.engine.no_plus.store(true, Ordering::Relaxed),
                 Err(error) => return Err(error),
             }
         }
         let arguments = ReadDirArgs { directory, cookie, verifier, count: at.bytes.min(64 << 10) };
-        let told = self.engine.call::<ReadDir>(&request, &arguments).await?;
+        let response = self.engine.call::<ReadDir>(&request, &arguments).await?;
         let bare = |entry: forebay_proto::nfs3::Entry| EntryPlus {
             fileid: entry.fileid,
             name: entry.name,
@@ -127,7 +127,7 @@ impl Nfs3Source {
             attributes: None,
             file: None,
         };
-        Ok(told.reply.map(|ok| ReadDirPlusOk {
+        Ok(response.reply.map(|ok| ReadDirPlusOk {
             directory: ok.directory,
             verifier: ok.verifier,
             entries: forebay_proto::nfs3::Chain(ok.entries.0.into_iter().map(bare).collect()),
@@ -136,7 +136,7 @@ impl Nfs3Source {
     }
 
     /// Converts entries. Those without a handle or attributes are looked up in one batch.
-    async fn told_entries(
+    async fn convert_entries(
         &self,
         by: &RequestContext,
         dir: &ObjectId,
@@ -144,12 +144,12 @@ impl Nfs3Source {
     ) -> Result<Vec<PageEntry>, SourceError> {
         let named: Vec<_> = entries.into_iter().filter(|entry| !matches!(&entry.name[..], b"." | b"..")).collect();
         let mut missing = Vec::new();
-        let mut told = Vec::with_capacity(named.len());
+        let mut page = Vec::with_capacity(named.len());
         for entry in named {
             let name = Bytes::copy_from_slice(&entry.name);
             let object = match (&entry.file, &entry.attributes) {
-                (Some(file), Some(attributes)) => look::handle(file).map(|handle| {
-                    let attributes = self.told(&handle, attributes);
+                (Some(file), Some(attributes)) => lookup::handle(file).map(|handle| {
+                    let attributes = self.record_attributes(&handle, attributes);
                     ObjectInfo {
                         id: ObjectId { fsid: attributes.fsid, handle },
                         attributes,
@@ -159,26 +159,26 @@ impl Nfs3Source {
                     }
                 }),
                 _ => {
-                    missing.push((told.len(), LookupTarget::Name(*dir, name.clone())));
+                    missing.push((page.len(), LookupTarget::Name(*dir, name.clone())));
                     Err(SourceError::Unavailable)
                 }
             };
-            told.push(PageEntry { cookie: entry.cookie, name, object });
+            page.push(PageEntry { cookie: entry.cookie, name, object });
         }
         if missing.is_empty() {
-            return Ok(told);
+            return Ok(page);
         }
         // A prefetch is not worth a call for each entry.
         if by.purpose == Purpose::Ahead && missing.len() > SPECULATIVE_LOOKUPS_MAX {
             return Err(SourceError::Unavailable);
         }
-        let (indices, places): (Vec<_>, Vec<_>) = missing.into_iter().unzip();
-        let seen = self.look_at_many(by, &places, LookupOptions::default()).await?;
-        for (index, seen) in indices.into_iter().zip(seen) {
-            told[index].object = seen.and_then(|seen| seen.object);
+        let (indices, targets): (Vec<_>, Vec<_>) = missing.into_iter().unzip();
+        let results = self.lookup_targets(by, &targets, LookupOptions::default()).await?;
+        for (index, result) in indices.into_iter().zip(results) {
+            page[index].object = result.and_then(|result| result.object);
         }
         // Drop entries that were removed since the listing.
-        told.retain(|entry| entry.object != Err(SourceError::Errno(libc::ENOENT)));
-        Ok(told)
+        page.retain(|entry| entry.object != Err(SourceError::Errno(libc::ENOENT)));
+        Ok(page)
     }
 }

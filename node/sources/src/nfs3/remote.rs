@@ -15,6 +15,6 @@ remote_source!(Nfs3Source {
     }
 
     async fn open_to_write(&self, by: &RequestContext, file: &ObjectId) -> Result<(), SourceError> {
-        self.write_nothing(by, file).await
+        self.check_write_access(by, file).await
     }
 });

@@ -9,7 +9,7 @@ use forebay_vfs::{
     remote::{DirectoryChange, RequestContext},
 };
 
-use super::{Nfs3Source, errors::source_error, look, names::unknown};
+use super::{Nfs3Source, errors::source_error, lookup, names::unknown_change};
 use crate::counters::Kind;
 
 impl Nfs3Source {
@@ -20,21 +20,21 @@ impl Nfs3Source {
         dir: &ObjectId,
         name: &[u8],
     ) -> Result<DirectoryChange, SourceError> {
-        let arguments = LinkArgs { file: look::filehandle(&file.handle)?, to: look::at(dir, name)? };
-        let told = self.engine.call::<Link>(&self.making(by, Kind::Link), &arguments).await?;
-        match told.reply {
+        let arguments = LinkArgs { file: lookup::filehandle(&file.handle)?, to: lookup::dir_op_args(dir, name)? };
+        let response = self.engine.call::<Link>(&self.mutation_request(by, Kind::Link), &arguments).await?;
+        match response.reply {
             Ok(done) => {
                 if let Some(after) = &done.attributes {
-                    self.engine.known.note(&file.handle, after);
+                    self.engine.attr_cache.insert(&file.handle, after);
                 }
                 self.change_of(by, dir, &done.directory).await
             }
-            Err(failed) if failed.status == Status::Exist && told.resent => {
-                let made = self.found(by, dir, name, true).await?;
+            Err(failed) if failed.status == Status::Exist && response.resent => {
+                let found = self.result_by_lookup(by, dir, name, true).await?;
                 // Servers may have more than one handle for an object.
-                let ours = made.object.id == *file
-                    || made.object.attributes.fileid == self.getattr(by, &file.handle).await?.fileid;
-                if ours { Ok(made.directory) } else { Err(source_error(Status::Exist)) }
+                let ours = found.object.id == *file
+                    || found.object.attributes.fileid == self.getattr(by, &file.handle).await?.fileid;
+                if ours { Ok(found.directory) } else { Err(source_error(Status::Exist)) }
             }
             Err(failed) => Err(source_error(failed.status)),
         }
@@ -65,7 +65,7 @@ impl Nfs3Source {
     }
 
     async fn is_directory(&self, by: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<bool, SourceError> {
-        match self.found(by, dir, name, false).await {
+        match self.result_by_lookup(by, dir, name, false).await {
             Ok(found) => Ok(found.object.attributes.kind == FileKind::Directory),
             Err(SourceError::Unavailable) => Err(SourceError::Unavailable),
             Err(_) => Ok(false),
@@ -82,12 +82,13 @@ impl Nfs3Source {
     where
         P: Procedure<Arguments = <Remove as Procedure>::Arguments, Reply = <Remove as Procedure>::Reply>,
     {
-        let told = self.engine.call::<P>(&self.making(by, Kind::Remove), &look::at(dir, name)?).await?;
-        match told.reply {
+        let response =
+            self.engine.call::<P>(&self.mutation_request(by, Kind::Remove), &lookup::dir_op_args(dir, name)?).await?;
+        match response.reply {
             Ok(wcc) => self.change_of(by, dir, &wcc).await.map(Ok),
             // The name existed just before the first transmission.
-            Err(failed) if failed.status == Status::NoEnt && told.resent && existed => {
-                Ok(Ok(unknown(Some(self.or_getattr(by, &dir.handle, None).await?))))
+            Err(failed) if failed.status == Status::NoEnt && response.resent && existed => {
+                Ok(Ok(unknown_change(Some(self.or_getattr(by, &dir.handle, None).await?))))
             }
             Err(failed) => Ok(Err(failed.status)),
         }
@@ -100,21 +101,21 @@ impl Nfs3Source {
         from: (&ObjectId, &[u8]),
         to: (&ObjectId, &[u8]),
     ) -> Result<(DirectoryChange, DirectoryChange), SourceError> {
-        let arguments = RenameArgs { from: look::at(from.0, from.1)?, to: look::at(to.0, to.1)? };
-        let told = self.engine.call::<Rename>(&self.making(by, Kind::Rename), &arguments).await?;
-        match told.reply {
+        let arguments = RenameArgs { from: lookup::dir_op_args(from.0, from.1)?, to: lookup::dir_op_args(to.0, to.1)? };
+        let response = self.engine.call::<Rename>(&self.mutation_request(by, Kind::Rename), &arguments).await?;
+        match response.reply {
             Ok(wcc) => {
                 let source = self.change_of(by, from.0, &wcc.from).await?;
                 Ok((source, self.change_of(by, to.0, &wcc.to).await?))
             }
-            Err(failed) if failed.status == Status::NoEnt && told.resent => {
+            Err(failed) if failed.status == Status::NoEnt && response.resent => {
                 // The first transmission succeeded only if the new name resolves to the object that was to be moved.
-                let found = self.found(by, to.0, to.1, true).await?;
+                let found = self.result_by_lookup(by, to.0, to.1, true).await?;
                 if object != Some(&found.object.id) {
                     return Err(source_error(Status::NoEnt));
                 }
                 let target = found.directory;
-                let source = unknown(Some(self.or_getattr(by, &from.0.handle, None).await?));
+                let source = unknown_change(Some(self.or_getattr(by, &from.0.handle, None).await?));
                 Ok((source, target))
             }
             Err(failed) => Err(source_error(failed.status)),

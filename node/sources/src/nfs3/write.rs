@@ -14,8 +14,8 @@ use forebay_vfs::{
 };
 use futures_util::{StreamExt, stream::FuturesOrdered};
 
-use super::{Nfs3Source, attributes, engine::Request, errors::source_error, look::filehandle};
-use crate::{counters::Kind, rpc::pieces::pieces};
+use super::{Nfs3Source, attributes, engine::Request, errors::source_error, lookup::filehandle};
+use crate::{counters::Kind, rpc::split::pieces};
 
 /// Maximum bytes per call. A larger request results in a short write.
 const WRITE_MAX: u32 = 1 << 30;
@@ -49,9 +49,9 @@ impl Nfs3Source {
         data: Bytes,
         stable: bool,
     ) -> Result<Written, SourceError> {
-        let most = self.engine.facts().await?.write_max;
+        let max = self.engine.limits().await?.write_max;
         let count = u32::try_from(data.len()).unwrap_or(WRITE_MAX).min(WRITE_MAX);
-        let parts: Vec<_> = pieces(count, most).collect();
+        let parts: Vec<_> = pieces(count, max).collect();
         // The last piece is sent after the others, so that its attributes reflect all of them.
         let Some((last, others)) = parts.split_last() else { return Err(SourceError::Errno(libc::EINVAL)) };
         let write = |(at, size): (u32, u32)| {
@@ -59,12 +59,12 @@ impl Nfs3Source {
             self.write_piece(by, file, offset.saturating_add(at.into()), part, stable)
         };
         let mut writing: FuturesOrdered<_> = others.iter().map(|part| write(*part)).collect();
-        let (mut written, mut failed, mut place): (Option<Piece>, _, _) = (None, None, 0);
+        let (mut written, mut failed, mut index): (Option<Piece>, _, _) = (None, None, 0);
         while let Some(piece) = writing.next().await {
             match piece {
                 // Pieces after a gap may be written, but are not counted.
                 Ok(piece) if failed.is_none() => {
-                    if piece.count < others[place].1 {
+                    if piece.count < others[index].1 {
                         failed = Some(SourceError::Errno(libc::EIO));
                     }
                     // A concurrent piece's pre-operation attributes need not predate the other pieces.
@@ -73,7 +73,7 @@ impl Nfs3Source {
                 Ok(_) => {}
                 Err(error) => failed = failed.or(Some(error)),
             }
-            place += 1;
+            index += 1;
         }
         if failed.is_none() {
             match write(*last).await {
@@ -94,7 +94,7 @@ impl Nfs3Source {
     }
 
     /// Checks write permission with an empty WRITE, because NFSv3 has no OPEN.
-    pub(super) async fn write_nothing(&self, by: &RequestContext, file: &ObjectId) -> Result<(), SourceError> {
+    pub(super) async fn check_write_access(&self, by: &RequestContext, file: &ObjectId) -> Result<(), SourceError> {
         self.write_once(by, file, 0, Bytes::new(), false).await.map(drop)
     }
 
@@ -134,7 +134,8 @@ impl Nfs3Source {
         stable: bool,
     ) -> Result<Piece, SourceError> {
         let length = u32::try_from(data.len()).expect("writes are split to fit in a call");
-        let request = Request { payload: data.len(), ahead: false, ..Request::new(&self.engine, Kind::Write, by) };
+        let request =
+            Request { payload: data.len(), is_prefetch: false, ..Request::new(&self.engine, Kind::Write, by) };
         let arguments = WriteArgs {
             file: filehandle(&file.handle)?,
             offset,
@@ -142,31 +143,31 @@ impl Nfs3Source {
             stable: if stable { StableHow::FileSync } else { StableHow::Unstable },
             data: Opaque::new(data).expect("writes are split to fit in a call"),
         };
-        let told = self.engine.call::<Write>(&request, &arguments).await?;
-        let ok = told.reply.map_err(|failed| source_error(failed.status))?;
+        let response = self.engine.call::<Write>(&request, &arguments).await?;
+        let ok = response.reply.map_err(|failed| source_error(failed.status))?;
         if ok.count == 0 && length > 0 {
             return Err(SourceError::Errno(libc::EIO));
         }
         let count = ok.count.min(length);
         self.engine.counters.written(count as usize);
         if let Some(after) = &ok.file.after {
-            self.engine.known.note(&file.handle, after);
+            self.engine.attr_cache.insert(&file.handle, after);
         }
         Ok(Piece {
             count,
             stable: ok.committed == StableHow::FileSync,
             verifier: u64::from_be_bytes(ok.verifier),
             is_mixed: false,
-            before: attributes::before(&ok.file).filter(|_| !told.resent),
+            before: attributes::before(&ok.file).filter(|_| !response.resent),
             after: ok.file.after,
         })
     }
 
     pub(super) async fn commit_data(&self, by: &RequestContext, file: &ObjectId) -> Result<Committed, SourceError> {
-        let request = Request { ahead: false, ..Request::new(&self.engine, Kind::Commit, by) };
+        let request = Request { is_prefetch: false, ..Request::new(&self.engine, Kind::Commit, by) };
         let arguments = CommitArgs { file: filehandle(&file.handle)?, offset: 0, count: 0 };
-        let told = self.engine.call::<Commit>(&request, &arguments).await?;
-        let ok = told.reply.map_err(|failed| source_error(failed.status))?;
+        let response = self.engine.call::<Commit>(&request, &arguments).await?;
+        let ok = response.reply.map_err(|failed| source_error(failed.status))?;
         let attributes = self.or_getattr(by, &file.handle, ok.file.after).await?;
         Ok(Committed { verifier: u64::from_be_bytes(ok.verifier), attributes })
     }
@@ -177,7 +178,7 @@ impl Nfs3Source {
         file: &ObjectId,
         set: &SetAttributes,
     ) -> Result<WccData, SourceError> {
-        let (wcc, resent) = self.setattr(by, file, attributes::to_set(set)?).await?;
+        let (wcc, resent) = self.setattr(by, file, attributes::to_sattr(set)?).await?;
         let attributes = self.or_getattr(by, &file.handle, wcc.after).await?;
         Ok(WccData { before: attributes::before(&wcc).filter(|_| !resent), attributes })
     }
@@ -189,11 +190,11 @@ impl Nfs3Source {
         file: &ObjectId,
         set: Sattr,
     ) -> Result<(nfs3::WccData, bool), SourceError> {
-        let request = Request { ahead: false, ..Request::new(&self.engine, Kind::SetAttr, by) };
+        let request = Request { is_prefetch: false, ..Request::new(&self.engine, Kind::SetAttr, by) };
         let arguments = SetAttrArgs { file: filehandle(&file.handle)?, attributes: set, guard: None };
-        let told = self.engine.call::<SetAttr>(&request, &arguments).await?;
-        match told.reply {
-            Ok(wcc) => Ok((wcc, told.resent)),
+        let response = self.engine.call::<SetAttr>(&request, &arguments).await?;
+        match response.reply {
+            Ok(wcc) => Ok((wcc, response.resent)),
             Err(failed) => Err(source_error(failed.status)),
         }
     }

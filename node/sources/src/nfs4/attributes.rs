@@ -20,52 +20,52 @@ pub(super) fn fsid(fsid: Fsid) -> SourceFsid {
 
 /// Decodes attributes of an object.
 pub(super) async fn object(identities: &Identities, fattr: &Fattr) -> Result<FileAttributes, Status> {
-    told(identities, &Attributes::from_fattr(fattr)?).await
+    convert(identities, &Attributes::from_fattr(fattr)?).await
 }
 
 /// Converts decoded attributes.
-pub(super) async fn told(identities: &Identities, told: &Attributes) -> Result<FileAttributes, Status> {
+pub(super) async fn convert(identities: &Identities, attrs: &Attributes) -> Result<FileAttributes, Status> {
     // Caching depends on these, and they are REQUIRED attributes (RFC 8881 §5.6).
-    let required = (told.kind, told.change, told.size, told.fsid);
+    let required = (attrs.kind, attrs.change, attrs.size, attrs.fsid);
     let (Some(kind), Some(change), Some(size), Some(fs)) = required else { return Err(Status::ServerFault) };
-    let uid = identities.number(Table::Users, told.owner.as_ref()).await;
-    let gid = identities.number(Table::Groups, told.owner_group.as_ref()).await;
-    let changed = told.time_metadata.or(told.time_modify).unwrap_or_default();
-    let modified = told.time_modify.unwrap_or(changed);
-    let fileid = told.fileid.unwrap_or(0);
-    let device = told.raw_dev.unwrap_or(DeviceNumbers { major: 0, minor: 0 });
+    let uid = identities.numeric_id(Table::Users, attrs.owner.as_ref()).await;
+    let gid = identities.numeric_id(Table::Groups, attrs.owner_group.as_ref()).await;
+    let changed = attrs.time_metadata.or(attrs.time_modify).unwrap_or_default();
+    let modified = attrs.time_modify.unwrap_or(changed);
+    let fileid = attrs.fileid.unwrap_or(0);
+    let device = attrs.raw_dev.unwrap_or(DeviceNumbers { major: 0, minor: 0 });
     Ok(FileAttributes {
         fsid: fsid(fs),
         fileid,
-        mounted_on_fileid: told.mounted_on_fileid.unwrap_or(fileid),
+        mounted_on_fileid: attrs.mounted_on_fileid.unwrap_or(fileid),
         kind: kind_of(kind),
-        mode: told.mode.unwrap_or(if kind == FileType::Directory { 0o755 } else { 0o644 }) & 0o7777,
-        links: told.num_links.unwrap_or(1),
+        mode: attrs.mode.unwrap_or(if kind == FileType::Directory { 0o755 } else { 0o644 }) & 0o7777,
+        links: attrs.num_links.unwrap_or(1),
         uid,
         gid,
         size,
-        space_used: told.space_used.unwrap_or(size),
+        space_used: attrs.space_used.unwrap_or(size),
         device: (device.major, device.minor),
-        accessed: time(told.time_access.unwrap_or(modified)),
+        accessed: time(attrs.time_access.unwrap_or(modified)),
         modified: time(modified),
         changed: time(changed),
-        created: told.time_create.map(time),
+        created: attrs.time_create.map(time),
         change,
     })
 }
 
 /// Decodes attributes of a file system.
 pub(super) fn space(fattr: &Fattr) -> Result<SpaceAttributes, Status> {
-    let told = Attributes::from_fattr(fattr)?;
-    let free = told.space_free.or(told.space_avail).unwrap_or(0);
-    let files_free = told.files_free.or(told.files_avail).unwrap_or(0);
+    let attrs = Attributes::from_fattr(fattr)?;
+    let free = attrs.space_free.or(attrs.space_avail).unwrap_or(0);
+    let files_free = attrs.files_free.or(attrs.files_avail).unwrap_or(0);
     Ok(SpaceAttributes {
-        space_total: told.space_total.unwrap_or(0),
+        space_total: attrs.space_total.unwrap_or(0),
         space_free: free,
-        space_available: told.space_avail.unwrap_or(free),
-        files_total: told.files_total.unwrap_or(0),
+        space_available: attrs.space_avail.unwrap_or(free),
+        files_total: attrs.files_total.unwrap_or(0),
         files_free,
-        name_max: told.max_name.unwrap_or(255),
+        name_max: attrs.max_name.unwrap_or(255),
     })
 }
 
@@ -83,7 +83,7 @@ pub(super) fn to_set(set: &SetAttributes) -> Attributes {
 }
 
 /// Converts attributes for a creation. If the server supports `mode_umask`, it decides whether the umask applies.
-pub(super) fn to_make(set: &SetAttributes, exclusive: &Bitmap) -> Attributes {
+pub(super) fn to_create(set: &SetAttributes, exclusive: &Bitmap) -> Attributes {
     match (set.mode, set.umask) {
         (Some(mode), Some(umask)) if exclusive.has(Attr::ModeUmask) => {
             Attributes { mode: None, mode_umask: Some(ModeUmask { mode, umask }), ..to_set(set) }
@@ -119,7 +119,7 @@ fn kind_of(kind: FileType) -> FileKind {
 mod tests {
     use super::*;
 
-    fn least() -> Attributes {
+    fn minimal() -> Attributes {
         Attributes {
             kind: Some(FileType::Regular),
             change: Some(9),
@@ -132,16 +132,16 @@ mod tests {
     #[tokio::test]
     async fn optional_attributes_have_defaults_and_required_ones_do_not() {
         let identities = Identities::default();
-        let fattr = Attributes { fileid: Some(7), ..least() }.to_fattr(&Attributes::NAMED);
+        let fattr = Attributes { fileid: Some(7), ..minimal() }.to_fattr(&Attributes::NAMED);
         let found = object(&identities, &fattr).await.unwrap();
         assert_eq!((found.mounted_on_fileid, found.space_used, found.created, found.uid), (7, 10, None, 65_534));
         for without in [
-            Attributes { kind: None, ..least() },
-            Attributes { change: None, ..least() },
-            Attributes { size: None, ..least() },
-            Attributes { fsid: None, ..least() },
+            Attributes { kind: None, ..minimal() },
+            Attributes { change: None, ..minimal() },
+            Attributes { size: None, ..minimal() },
+            Attributes { fsid: None, ..minimal() },
         ] {
-            assert_eq!(told(&identities, &without).await, Err(Status::ServerFault));
+            assert_eq!(convert(&identities, &without).await, Err(Status::ServerFault));
         }
     }
 

@@ -17,7 +17,7 @@ pub(super) const SLOTS: u32 = 16;
 #[derive(Clone, Debug, Default)]
 struct Slot {
     sequence: u32,
-    answer: Option<Encoded>,
+    reply: Option<Encoded>,
 }
 
 /// The back channel's state.
@@ -29,7 +29,7 @@ pub(super) struct BackChannel {
 /// The outcome of CB_SEQUENCE: execute, replay the cached reply, or fail.
 pub(super) enum Sequenced {
     Run(CbSequenceOk),
-    Again(Encoded),
+    Replay(Encoded),
     Refuse(Status),
 }
 
@@ -43,14 +43,14 @@ impl BackChannel {
         let mut slots = self.slots.lock();
         let Some(slot) = slots.get_mut(args.slot as usize) else { return Sequenced::Refuse(Status::BadSlot) };
         if args.sequence == slot.sequence
-            && let Some(answer) = &slot.answer
+            && let Some(reply) = &slot.reply
         {
-            return Sequenced::Again(answer.clone());
+            return Sequenced::Replay(reply.clone());
         }
         if args.sequence != slot.sequence.wrapping_add(1) {
             return Sequenced::Refuse(Status::SeqMisordered);
         }
-        *slot = Slot { sequence: args.sequence, answer: None };
+        *slot = Slot { sequence: args.sequence, reply: None };
         Sequenced::Run(CbSequenceOk {
             session: args.session,
             sequence: args.sequence,
@@ -60,9 +60,9 @@ impl BackChannel {
         })
     }
 
-    pub fn keep(&self, slot: u32, answer: &Encoded) {
+    pub fn cache_reply(&self, slot: u32, reply: &Encoded) {
         if let Some(slot) = self.slots.lock().get_mut(slot as usize) {
-            slot.answer = Some(answer.clone());
+            slot.reply = Some(reply.clone());
         }
     }
 }
@@ -88,10 +88,10 @@ mod tests {
         assert!(matches!(back.sequence(&args(1, 0)), Sequenced::Run(_)));
         let mut writer = Writer::new();
         CallbackReply::Recall(Ok(())).encode(&mut writer);
-        let answer = writer.finish();
-        back.keep(0, &answer);
+        let reply = writer.finish();
+        back.cache_reply(0, &reply);
         match back.sequence(&args(1, 0)) {
-            Sequenced::Again(again) => assert_eq!(again.to_bytes(), answer.to_bytes()),
+            Sequenced::Replay(replayed) => assert_eq!(replayed.to_bytes(), reply.to_bytes()),
             _ => panic!("not repeated"),
         }
         assert!(matches!(back.sequence(&args(3, 0)), Sequenced::Refuse(Status::SeqMisordered)));

@@ -36,17 +36,17 @@ pub(super) async fn serve(engine: std::sync::Arc<Engine>, mut callbacks: mpsc::R
         };
         let Some(Callback { record, link }) = callback else { return };
         let mut recalled = Vec::new();
-        if let Some(answer) = answer(&engine, record, &mut recalled) {
-            link.answer(answer);
+        if let Some(reply) = handle_call(&engine, record, &mut recalled) {
+            link.send_reply(reply);
         }
         for recall in recalled {
-            give_back(&engine, recall.handle, recall.stateid);
+            return_delegation(&engine, recall.handle, recall.stateid);
         }
     }
 }
 
 /// Returns a delegation in the background. No local state depends on it.
-pub(super) fn give_back(
+pub(super) fn return_delegation(
     engine: &std::sync::Arc<Engine>,
     handle: forebay_proto::nfs4::FileHandle,
     stateid: forebay_proto::nfs4::Stateid,
@@ -55,45 +55,45 @@ pub(super) fn give_back(
     let ops = vec![Op::PutFh(PutFhArgs { handle }), Op::DelegReturn(DelegReturnArgs { stateid })];
     tokio::spawn(async move {
         let request = Request::machine(&engine, Kind::Session, ops);
-        if let Err(error) = engine.asking(engine.call(request)).await {
+        if let Err(error) = engine.with_deadline(engine.call(request)).await {
             tracing::debug!(%error, "cannot return a delegation to the source");
         }
     });
 }
 
 /// The reply to a callback record, or `None` if the record is not a valid RPC call.
-fn answer(engine: &Engine, record: Bytes, recalled: &mut Vec<CbRecallArgs>) -> Option<Encoded> {
+fn handle_call(engine: &Engine, record: Bytes, recalled: &mut Vec<CbRecallArgs>) -> Option<Encoded> {
     let call = Call::decode(Reader::new(record)).ok()?;
     let header = call.header;
-    let refused = |status| {
+    let rpc_reply = |status| {
         let mut writer = Writer::new();
         ReplyHeader::Accepted(status).encode(header.xid, &mut writer);
         Some(writer.finish())
     };
     if header.program != PROGRAM {
-        return refused(AcceptStatus::ProgramUnavailable);
+        return rpc_reply(AcceptStatus::ProgramUnavailable);
     }
     if header.version != CALLBACK_VERSION {
-        return refused(AcceptStatus::ProgramMismatch { low: CALLBACK_VERSION, high: CALLBACK_VERSION });
+        return rpc_reply(AcceptStatus::ProgramMismatch { low: CALLBACK_VERSION, high: CALLBACK_VERSION });
     }
     match header.procedure {
-        PROC_CB_NULL => refused(AcceptStatus::Success),
+        PROC_CB_NULL => rpc_reply(AcceptStatus::Success),
         PROC_CB_COMPOUND => {
-            compound(engine, header.xid, call.arguments, recalled).or_else(|| refused(AcceptStatus::GarbageArguments))
+            compound(engine, header.xid, call.arguments, recalled).or_else(|| rpc_reply(AcceptStatus::GarbageArguments))
         }
-        _ => refused(AcceptStatus::ProcedureUnavailable),
+        _ => rpc_reply(AcceptStatus::ProcedureUnavailable),
     }
 }
 
 fn compound(engine: &Engine, xid: u32, mut reader: Reader, recalled: &mut Vec<CbRecallArgs>) -> Option<Encoded> {
     let header = CallbackHeader::decode(&mut reader).ok()?;
     let (mut replies, mut slot, mut status) = (Vec::new(), None, Status::Ok);
-    for place in 0..header.operations.min(OPERATIONS_MAX) {
+    for index in 0..header.operations.min(OPERATIONS_MAX) {
         let (reply, result) = match CallbackOp::decode(&mut reader) {
             // Unknown operations and undecodable arguments are indistinguishable here.
             Err(_) => (CallbackReply::Illegal(Err(Status::OpIllegal)), Status::OpIllegal),
-            Ok(CallbackOp::Sequence(args)) if place == 0 => match engine.back.sequence(&args) {
-                Sequenced::Again(first) => return Some(first.with_prefix(&xid.to_be_bytes())),
+            Ok(CallbackOp::Sequence(args)) if index == 0 => match engine.back.sequence(&args) {
+                Sequenced::Replay(first) => return Some(first.with_prefix(&xid.to_be_bytes())),
                 Sequenced::Refuse(status) => (CallbackReply::Sequence(Err(status)), status),
                 Sequenced::Run(ok) => {
                     slot = Some(ok.slot);
@@ -115,11 +115,11 @@ fn compound(engine: &Engine, xid: u32, mut reader: Reader, recalled: &mut Vec<Cb
     Opaque::encode(&header.tag, &mut writer);
     writer.u32(replies.len() as u32);
     replies.iter().for_each(|reply| reply.encode(&mut writer));
-    let answer = writer.finish();
+    let reply = writer.finish();
     if let Some(slot) = slot {
-        engine.back.keep(slot, &answer);
+        engine.back.cache_reply(slot, &reply);
     }
-    Some(answer)
+    Some(reply)
 }
 
 fn run(engine: &Engine, op: CallbackOp, recalled: &mut Vec<CbRecallArgs>) -> (CallbackReply, Status) {

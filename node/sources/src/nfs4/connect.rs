@@ -25,27 +25,27 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     back_channel,
-    engine::{ConnectError, Engine, Request, one},
+    engine::{ConnectError, Engine, Request, call_sessionless},
     errors::source_error,
     link::Link,
-    session::{Facts, Origin, Session},
+    session::{Exchange, ServerInfo, Session},
     wire::{self, take},
 };
-pub(super) use crate::rpc::pause::{PAUSE_MAX, PAUSE_MIN, jittered};
+pub(super) use crate::rpc::backoff::{RECONNECT_DELAY_MAX, RECONNECT_DELAY_MIN, jittered};
 use crate::{
     counters::Kind,
     resolve,
-    rpc::secure::{self, Wanted},
+    rpc::tls::{self, ConnectParams},
 };
 
 /// Room in a record around the largest payload.
-const FRAME: u32 = 8 << 10;
+const FRAME_OVERHEAD: u32 = 8 << 10;
 /// Maximum size of a reply in the server's reply cache: a mutation's result with attributes.
-const CACHED: u32 = 4 << 10;
+const CACHED_REPLY_MAX: u32 = 4 << 10;
 /// How long a new session waits for calls of the old one that the source is still executing.
-const DESTROY_LIMIT: Duration = Duration::from_secs(5);
+const DESTROY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connect timeout per address.
-const CONNECT_LIMIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What is known of our client record at the source.
 #[derive(Debug)]
@@ -66,15 +66,15 @@ impl Client {
 }
 
 /// Connects to the first address that accepts.
-pub(super) async fn dial(engine: &Engine, before: Option<SocketAddr>) -> Result<Arc<Link>, ConnectError> {
+pub(super) async fn dial(engine: &Engine, preferred: Option<SocketAddr>) -> Result<Arc<Link>, ConnectError> {
     let options = &engine.options;
-    let (program, host, encrypts) = ((PROGRAM, VERSION), options.host.as_str(), options.encrypts.as_ref());
-    let wanted = Wanted { program, encrypts, host, limit: CONNECT_LIMIT };
+    let (program, host, tls) = ((PROGRAM, VERSION), options.host.as_str(), options.encrypts.as_ref());
+    let params = ConnectParams { program, tls, host, timeout: CONNECT_TIMEOUT };
     let mut failed = None;
-    for address in resolve::addresses(host, options.port, before).await? {
+    for address in resolve::addresses(host, options.port, preferred).await? {
         let connecting = async {
-            let stream = resolve::connect(address, options.reserved_port, CONNECT_LIMIT).await?;
-            secure::begin(stream, &wanted, engine.callbacks.clone()).await
+            let stream = resolve::connect(address, options.reserved_port, CONNECT_TIMEOUT).await?;
+            tls::start_link(stream, &params, engine.callbacks.clone()).await
         };
         match connecting.await {
             Ok(link) => return Ok(link),
@@ -85,9 +85,9 @@ pub(super) async fn dial(engine: &Engine, before: Option<SocketAddr>) -> Result<
 }
 
 /// Sends one operation without SEQUENCE during shutdown. An error is only logged.
-pub(super) async fn last_word(engine: &Engine, session: &Session, op: Op) {
+pub(super) async fn send_final(engine: &Engine, session: &Session, op: Op) {
     if let Some(link) = session.links().first()
-        && let Err(error) = one(engine, link, session.minor_version, op).await
+        && let Err(error) = call_sessionless(engine, link, session.minor_version, op).await
     {
         tracing::debug!(%error, "cannot release state at the source during shutdown");
     }
@@ -97,14 +97,14 @@ pub(super) async fn last_word(engine: &Engine, session: &Session, op: Op) {
 pub(super) async fn establish(engine: &Arc<Engine>, client: &mut Client) -> Result<Arc<Session>, ConnectError> {
     let link = dial(engine, None).await?;
     let limit = engine.options.call_timeout.max(Duration::from_secs(5)) * 3;
-    let made = tokio::select! {
-        made = timeout(limit, establish_on(engine, client, &link)) => made.unwrap_or(Err(ConnectError::Silent)),
+    let result = tokio::select! {
+        result = timeout(limit, establish_on(engine, client, &link)) => result.unwrap_or(Err(ConnectError::TimedOut)),
         () = link.closed.cancelled() => Err(ConnectError::Closed),
     };
-    if made.is_err() {
+    if result.is_err() {
         link.closed.cancel();
     }
-    made
+    result
 }
 
 async fn establish_on(
@@ -114,14 +114,14 @@ async fn establish_on(
 ) -> Result<Arc<Session>, ConnectError> {
     let before = client.id;
     let origin = exchange_id(engine, client, link).await?;
-    let exchanged = &origin.told;
+    let exchanged = &origin.reply;
     let confirmed = exchanged.flags & forebay_proto::nfs4::exchange_id::CONFIRMED_R != 0;
-    let known = confirmed && before == Some(exchanged.clientid);
-    if !known {
+    let is_known = confirmed && before == Some(exchanged.clientid);
+    if !is_known {
         client.sequence = exchanged.sequence;
     }
     client.id = Some(exchanged.clientid);
-    if let Some(old) = client.session.filter(|_| known) {
+    if let Some(old) = client.session.filter(|_| is_known) {
         destroy_old_session(engine, link, client.minor_version.unwrap_or(1), old).await?;
     }
     engine.back.reset();
@@ -129,11 +129,11 @@ async fn establish_on(
     let mut created = create_session(engine, client, link, clientid).await?;
     client.session = Some(created.session);
     // A server may grant more than was requested, which this client is not sized for.
-    created.fore.max_request_size = created.fore.max_request_size.min(IO_MAX + FRAME);
-    created.fore.max_response_size = created.fore.max_response_size.min(IO_MAX + FRAME);
+    created.fore.max_request_size = created.fore.max_request_size.min(IO_MAX + FRAME_OVERHEAD);
+    created.fore.max_response_size = created.fore.max_response_size.min(IO_MAX + FRAME_OVERHEAD);
     created.fore.max_operations = created.fore.max_operations.min(engine.options.operations);
     client.sequence = client.sequence.wrapping_add(1);
-    let facts = Facts { lease: 30, max_read: IO_MAX, max_write: IO_MAX, exclusive: Bitmap::EMPTY, xattrs: false };
+    let info = ServerInfo { lease: 30, max_read: IO_MAX, max_write: IO_MAX, exclusive: Bitmap::EMPTY, xattrs: false };
     let minor_version = client.minor_version.unwrap_or(1);
     let connections = engine.options.connections.clamp(1, 16);
     let session = Session::new(
@@ -141,16 +141,16 @@ async fn establish_on(
         origin,
         minor_version,
         created.fore,
-        facts,
+        info,
         engine.operations_cap.clone(),
         connections,
     );
-    session.prove(link.peer);
+    session.mark_verified(link.peer);
     session.install(0, link);
-    if let Err(error) = prepare(engine, &session, known).await {
+    if let Err(error) = prepare(engine, &session, is_known).await {
         // Otherwise each failed attempt would leak a session at the server.
         let destroy = Op::DestroySession(DestroySessionArgs { session: session.id });
-        let _ = one(engine, link, minor_version, destroy).await;
+        let _ = call_sessionless(engine, link, minor_version, destroy).await;
         session.kill();
         return Err(error);
     }
@@ -161,7 +161,7 @@ async fn establish_on(
         operations = session.fore.max_operations,
         request = session.fore.max_request_size,
         response = session.fore.max_response_size,
-        reclaiming = !known && before.is_some(),
+        reclaiming = !is_known && before.is_some(),
         "session established with the source"
     );
     Ok(session)
@@ -176,13 +176,15 @@ async fn destroy_old_session(
 ) -> Result<(), ConnectError> {
     let destroy = async {
         let bind = BindConnArgs { session, direction: ChannelFromClient::Fore, use_rdma: false };
-        one(engine, link, minor_version, Op::BindConnToSession(bind)).await?;
-        let began = Instant::now();
+        call_sessionless(engine, link, minor_version, Op::BindConnToSession(bind)).await?;
+        let start = Instant::now();
         loop {
-            match one(engine, link, minor_version, Op::DestroySession(DestroySessionArgs { session })).await {
+            match call_sessionless(engine, link, minor_version, Op::DestroySession(DestroySessionArgs { session }))
+                .await
+            {
                 // The source is still executing a call of that session.
-                Err(ConnectError::Status { status: Status::Delay, .. }) if began.elapsed() < DESTROY_LIMIT => {
-                    sleep(PAUSE_MIN).await;
+                Err(ConnectError::Status { status: Status::Delay, .. }) if start.elapsed() < DESTROY_TIMEOUT => {
+                    sleep(RECONNECT_DELAY_MIN).await;
                 }
                 done => return done,
             }
@@ -194,7 +196,7 @@ async fn destroy_old_session(
     }
 }
 
-async fn exchange_id(engine: &Engine, client: &mut Client, link: &Link) -> Result<Origin, ConnectError> {
+async fn exchange_id(engine: &Engine, client: &mut Client, link: &Link) -> Result<Exchange, ConnectError> {
     let owner = LimitedOpaque::new(engine.options.owner.clone().into_bytes()).unwrap_or_default();
     let sent = ExchangeIdArgs {
         owner: ClientOwner { verifier: client.verifier, owner },
@@ -202,13 +204,13 @@ async fn exchange_id(engine: &Engine, client: &mut Client, link: &Link) -> Resul
         state_protect: StateProtectArgs::None,
         implementation: List::default(),
     };
-    let wanted = client.minor_version.map_or_else(|| engine.options.minor_versions.clone(), |known| vec![known]);
+    let wanted = client.minor_version.map_or_else(|| engine.options.minor_versions.clone(), |version| vec![version]);
     let mut failed = ConnectError::Closed;
     for minor_version in wanted {
         match exchange(engine, link, minor_version, &sent).await {
-            Ok(told) => {
+            Ok(reply) => {
                 client.minor_version = Some(minor_version);
-                return Ok(Origin { sent, told });
+                return Ok(Exchange { sent, reply });
             }
             Err(ConnectError::Status { status: Status::MinorVersMismatch, operation }) => {
                 // The server may have been replaced, so negotiate the minor version again.
@@ -227,21 +229,21 @@ pub(super) async fn exchange(
     minor_version: u32,
     sent: &ExchangeIdArgs,
 ) -> Result<ExchangeIdOk, ConnectError> {
-    match one(engine, link, minor_version, Op::ExchangeId(sent.clone())).await? {
-        OpReply::ExchangeId(told) => told.map_err(|status| ConnectError::Status { operation: "EXCHANGE_ID", status }),
+    match call_sessionless(engine, link, minor_version, Op::ExchangeId(sent.clone())).await? {
+        OpReply::ExchangeId(reply) => reply.map_err(|status| ConnectError::Status { operation: "EXCHANGE_ID", status }),
         _ => Err(ConnectError::Status { operation: "EXCHANGE_ID", status: Status::ServerFault }),
     }
 }
 
 /// Whether a further connection leads to the server that has the session: a name may have the addresses of several.
 pub(super) async fn is_same_server(engine: &Engine, session: &Session, link: &Link) -> Result<bool, ConnectError> {
-    if session.is_proven(link.peer) {
+    if session.is_verified(link.peer) {
         return Ok(true);
     }
-    let told = exchange(engine, link, session.minor_version, &session.origin.sent).await?;
-    let is_same = session.origin.is_same_server(&told);
+    let reply = exchange(engine, link, session.minor_version, &session.exchange.sent).await?;
+    let is_same = session.exchange.is_same_server(&reply);
     if is_same {
-        session.prove(link.peer);
+        session.mark_verified(link.peer);
     }
     Ok(is_same)
 }
@@ -255,9 +257,9 @@ pub(super) async fn create_session(
     let io = engine.options.io_max.clamp(4096, IO_MAX);
     let fore = ChannelAttributes {
         header_pad_size: 0,
-        max_request_size: io + FRAME,
-        max_response_size: io + FRAME,
-        max_response_size_cached: CACHED,
+        max_request_size: io + FRAME_OVERHEAD,
+        max_response_size: io + FRAME_OVERHEAD,
+        max_response_size_cached: CACHED_REPLY_MAX,
         max_operations: engine.options.operations.clamp(8, OPERATIONS_MAX),
         max_requests: engine.options.slots.clamp(1, 128),
         rdma_ird: List::default(),
@@ -281,7 +283,7 @@ pub(super) async fn create_session(
         callback_security: List::new(security).unwrap_or_default(),
     };
     let minor_version = client.minor_version.unwrap_or(1);
-    match one(engine, link, minor_version, Op::CreateSession(args)).await {
+    match call_sessionless(engine, link, minor_version, Op::CreateSession(args)).await {
         Ok(OpReply::CreateSession(Ok(created))) => Ok(created),
         Ok(_) => Err(ConnectError::Status { operation: "CREATE_SESSION", status: Status::ServerFault }),
         Err(ConnectError::Status { status: Status::SeqMisordered, operation }) => {
@@ -294,8 +296,8 @@ pub(super) async fn create_session(
 }
 
 /// Prepares a new session: reclaims opens, sends RECLAIM_COMPLETE, and fetches the server's limits.
-async fn prepare(engine: &Arc<Engine>, session: &Arc<Session>, known: bool) -> Result<(), ConnectError> {
-    if !known {
+async fn prepare(engine: &Arc<Engine>, session: &Arc<Session>, is_known: bool) -> Result<(), ConnectError> {
+    if !is_known {
         engine.opens.reclaim(engine, session).await;
     }
     reclaim_complete(engine, session).await?;
@@ -303,12 +305,12 @@ async fn prepare(engine: &Arc<Engine>, session: &Arc<Session>, known: bool) -> R
     let ops = vec![Op::PutRootFh(()), wire::getattr(lease)];
     let mut results = engine.call_in(session, Request::machine(engine, Kind::Session, ops)).await?;
     take!(results, PutRootFh).map_err(source_error)?;
-    let told = take!(results, GetAttr).and_then(|fattr| Attributes::from_fattr(&fattr)).map_err(source_error)?;
-    note_facts(session, &told);
+    let attrs = take!(results, GetAttr).and_then(|fattr| Attributes::from_fattr(&fattr)).map_err(source_error)?;
+    update_info(session, &attrs);
     // The path may not exist yet, or be inaccessible to root. User requests will report that.
-    if let Some(told) = export_facts(engine, session).await {
-        note_facts(session, &told);
-        if told.fh_expire_type.is_some_and(|kind| kind != 0) {
+    if let Some(attrs) = export_attributes(engine, session).await {
+        update_info(session, &attrs);
+        if attrs.fh_expire_type.is_some_and(|kind| kind != 0) {
             tracing::warn!(
                 source = %engine.options.host,
                 "the source uses volatile filehandles; they may become stale after a restart or rename"
@@ -327,7 +329,7 @@ pub(super) async fn reclaim_complete(engine: &Arc<Engine>, session: &Arc<Session
     }
 }
 
-async fn export_facts(engine: &Arc<Engine>, session: &Arc<Session>) -> Option<Attributes> {
+async fn export_attributes(engine: &Arc<Engine>, session: &Arc<Session>) -> Option<Attributes> {
     let mut wanted = Bitmap::of(&[Attr::FhExpireType, Attr::MaxRead, Attr::MaxWrite, Attr::SuppattrExclcreat]);
     if session.minor_version >= 2 {
         wanted.insert(Attr::XattrSupport);
@@ -351,12 +353,12 @@ async fn export_facts(engine: &Arc<Engine>, session: &Arc<Session>) -> Option<At
     take!(results, GetAttr).and_then(|fattr| Attributes::from_fattr(&fattr)).ok()
 }
 
-fn note_facts(session: &Session, told: &Attributes) {
+fn update_info(session: &Session, attrs: &Attributes) {
     let size = |value: u64| u32::try_from(value.clamp(512, u64::from(IO_MAX))).unwrap_or(IO_MAX);
-    let mut facts = session.facts.lock();
-    facts.lease = told.lease_time.map_or(facts.lease, |lease| lease.clamp(1, 3600));
-    facts.max_read = told.max_read.map_or(facts.max_read, size);
-    facts.max_write = told.max_write.map_or(facts.max_write, size);
-    facts.exclusive = told.suppattr_exclcreat.unwrap_or(facts.exclusive);
-    facts.xattrs = told.xattr_support.unwrap_or(facts.xattrs);
+    let mut info = session.info.lock();
+    info.lease = attrs.lease_time.map_or(info.lease, |lease| lease.clamp(1, 3600));
+    info.max_read = attrs.max_read.map_or(info.max_read, size);
+    info.max_write = attrs.max_write.map_or(info.max_write, size);
+    info.exclusive = attrs.suppattr_exclcreat.unwrap_or(info.exclusive);
+    info.xattrs = attrs.xattr_support.unwrap_or(info.xattrs);
 }

@@ -25,7 +25,7 @@ use super::{
     wire::{self, Results, take},
 };
 use crate::counters::Kind;
-pub(super) use crate::rpc::pieces::pieces;
+pub(super) use crate::rpc::split::pieces;
 
 /// Maximum number of times that one call opens or reopens a file.
 pub(super) const OPEN_TRIES: usize = 3;
@@ -40,19 +40,19 @@ impl Nfs4Source {
         if self.engine.options.anonymous {
             return Ok(self.engine.opens.stateid(key));
         }
-        self.kept_stateid(key).await
+        self.open_stateid(key).await
     }
 
     /// The stateid of a cached open. Opens the file if there is none.
-    async fn kept_stateid(&self, key: &Key) -> Result<Stateid, Failure> {
+    async fn open_stateid(&self, key: &Key) -> Result<Stateid, Failure> {
         match self.engine.opens.stateid(key) {
             Stateid::ANONYMOUS => self.engine.opens.open(&self.engine, key, Stateid::ANONYMOUS).await,
-            kept => Ok(kept),
+            stateid => Ok(stateid),
         }
     }
 
     /// Opens the file and returns a new stateid if `failure` is a stateid error. Otherwise returns the failure.
-    pub(super) async fn other_stateid(&self, key: &Key, used: Stateid, failure: Failure) -> Result<Stateid, Failure> {
+    pub(super) async fn recover_stateid(&self, key: &Key, used: Stateid, failure: Failure) -> Result<Stateid, Failure> {
         match failure {
             Failure::Status(status) if refuses_stateid(status) => self.engine.opens.open(&self.engine, key, used).await,
             failure => Err(failure),
@@ -66,11 +66,11 @@ impl Nfs4Source {
         offset: u64,
         count: u32,
     ) -> Result<DataRead, SourceError> {
-        let most = self.engine.current().await?.read_max();
-        if count <= most {
+        let max = self.engine.current().await?.read_max();
+        if count <= max {
             return Ok(self.read_piece(by, file, offset, count).await?);
         }
-        let parts: Vec<_> = pieces(count, most).collect();
+        let parts: Vec<_> = pieces(count, max).collect();
         let mut reading: FuturesOrdered<_> = parts
             .iter()
             .map(|(at, size)| self.read_piece(by, file, offset.saturating_add((*at).into()), *size))
@@ -87,9 +87,9 @@ impl Nfs4Source {
         drop(reading);
         // A piece with another change attribute may predate the first piece's attributes, so read it again.
         let change = read[0].attributes.change;
-        for (place, piece) in read.iter_mut().enumerate() {
+        for (index, piece) in read.iter_mut().enumerate() {
             if piece.attributes.change != change {
-                let (at, size) = parts[place];
+                let (at, size) = parts[index];
                 *piece = self.read_piece(by, file, offset.saturating_add(at.into()), size).await?;
             }
         }
@@ -133,7 +133,7 @@ impl Nfs4Source {
                 }
                 Err(failure) if tries < OPEN_TRIES => {
                     tries += 1;
-                    stateid = self.other_stateid(&key, stateid, failure).await?;
+                    stateid = self.recover_stateid(&key, stateid, failure).await?;
                 }
                 Err(failure) => return Err(failure),
             }
@@ -149,15 +149,15 @@ impl Nfs4Source {
         count: u32,
     ) -> Result<DataRead, Failure> {
         let ops = vec![wire::putfh(&file.handle), wire::getattr(wire::OBJECT), wire::read(stateid, offset, count)];
-        let request = Request { payload: count as usize, ..Request::asking(&self.engine, Kind::Read, by, ops) };
+        let request = Request { payload: count as usize, ..Request::read_only(&self.engine, Kind::Read, by, ops) };
         let mut results = self.engine.call(request).await?;
         take!(results, PutFh)?;
-        let told = take!(results, GetAttr)?;
+        let fattr = take!(results, GetAttr)?;
         let ok = take!(results, Read)?;
-        let attributes = self.attributes_of(&told).await?;
+        let attributes = self.attributes_of(&fattr).await?;
         let mut bytes = ok.data.into_bytes();
         bytes.truncate(count as usize);
-        let bytes = results.own(bytes);
+        let bytes = results.detach(bytes);
         self.engine.counters.read(bytes.len());
         Ok(DataRead { attributes, data: Data { bytes, eof: ok.eof } })
     }
@@ -179,7 +179,7 @@ impl Nfs4Source {
                 wire::setattr(stateid, wanted.clone()),
                 wire::getattr(wire::OBJECT),
             ];
-            let mut results = self.engine.call(Request::changing(&self.engine, Kind::SetAttr, by, ops, 2)).await?;
+            let mut results = self.engine.call(Request::mutation(&self.engine, Kind::SetAttr, by, ops, 2)).await?;
             take!(results, PutFh).map_err(source_error)?;
             let before = change_in(&take!(results, GetAttr).map_err(source_error)?).filter(|_| !results.resent);
             match results.next() {
@@ -188,7 +188,7 @@ impl Nfs4Source {
                     return Ok(WccData { before, attributes });
                 }
                 Some(OpReply::SetAttr(reply)) if sized => {
-                    stateid = self.other_stateid(&key, stateid, reply.status.into()).await?;
+                    stateid = self.recover_stateid(&key, stateid, reply.status.into()).await?;
                 }
                 Some(reply) => return Err(source_error(reply.status())),
                 None => return Err(source_error(Status::ServerFault)),
@@ -205,24 +205,24 @@ impl Nfs4Source {
         file: &ObjectId,
     ) -> Result<FileAttributes, SourceError> {
         match take!(results, GetAttr) {
-            Ok(told) => self.attributes_of(&told).await.map_err(source_error),
+            Ok(fattr) => self.attributes_of(&fattr).await.map_err(source_error),
             Err(_) => Ok(self.attributes_by_handle(by, file).await?),
         }
     }
 
     /// Fails unless the session uses minor version 2 and the operation is not known to be unsupported on this file
     /// system.
-    pub(super) async fn has(&self, file: &ObjectId, what: Optional) -> Result<(), SourceError> {
-        if self.unsupported.has(file.fsid, what) || self.engine.current().await?.minor_version < 2 {
+    pub(super) async fn require_feature(&self, file: &ObjectId, feature: Optional) -> Result<(), SourceError> {
+        if self.unsupported.has(file.fsid, feature) || self.engine.current().await?.minor_version < 2 {
             return Err(SourceError::UNSUPPORTED);
         }
         Ok(())
     }
 
     /// Converts an error, and records the operation as unsupported if the status means that.
-    pub(super) fn lacks(&self, file: &ObjectId, what: Optional, status: Status) -> SourceError {
+    pub(super) fn feature_error(&self, file: &ObjectId, feature: Optional, status: Status) -> SourceError {
         if matches!(status, Status::NotSupp | Status::OpIllegal) {
-            self.unsupported.insert(file.fsid, what);
+            self.unsupported.insert(file.fsid, feature);
             return SourceError::UNSUPPORTED;
         }
         source_error(status)
@@ -235,15 +235,15 @@ impl Nfs4Source {
         offset: u64,
         what: SeekWhat,
     ) -> Result<Option<u64>, SourceError> {
-        self.has(file, Optional::Seek).await?;
+        self.require_feature(file, Optional::Seek).await?;
         let key = Self::key(by, file, open::ACCESS_READ);
         // With the anonymous stateid, Ganesha 4.3 always reports a hole at offset 0.
-        let mut stateid = self.kept_stateid(&key).await?;
+        let mut stateid = self.open_stateid(&key).await?;
         let content = if what == SeekWhat::Data { SeekContent::Data } else { SeekContent::Hole };
         for _ in 0..OPEN_TRIES {
             let seek = Op::Seek(SeekArgs { stateid, offset, what: content });
             let ops = vec![wire::putfh(&file.handle), seek];
-            let mut results = self.engine.call(Request::asking(&self.engine, Kind::Seek, by, ops)).await?;
+            let mut results = self.engine.call(Request::read_only(&self.engine, Kind::Seek, by, ops)).await?;
             take!(results, PutFh).map_err(source_error)?;
             match take!(results, Seek) {
                 // RFC 7862 §15.11.3: `sr_eof` means that no data follows. For a hole, the offset is then the end of the
@@ -252,9 +252,9 @@ impl Nfs4Source {
                 Ok(ok) => return Ok(Some(ok.offset)),
                 Err(Status::Nxio) => return Ok(None),
                 Err(status) if refuses_stateid(status) => {
-                    stateid = self.other_stateid(&key, stateid, status.into()).await?;
+                    stateid = self.recover_stateid(&key, stateid, status.into()).await?;
                 }
-                Err(status) => return Err(self.lacks(file, Optional::Seek, status)),
+                Err(status) => return Err(self.feature_error(file, Optional::Seek, status)),
             }
         }
         Err(SourceError::Errno(libc::EIO))
@@ -268,7 +268,7 @@ impl Nfs4Source {
         punch: bool,
     ) -> Result<WccData, SourceError> {
         let optional = if punch { Optional::Deallocate } else { Optional::Allocate };
-        self.has(file, optional).await?;
+        self.require_feature(file, optional).await?;
         let key = Self::key(by, file, open::ACCESS_WRITE);
         let mut stateid = self.first_stateid(&key).await?;
         for _ in 0..OPEN_TRIES {
@@ -276,7 +276,7 @@ impl Nfs4Source {
             let op = if punch { Op::Deallocate(args) } else { Op::Allocate(args) };
             let (handle, change) = (wire::putfh(&file.handle), wire::getattr(wire::CHANGE));
             let ops = vec![handle, change, op, wire::getattr(wire::OBJECT)];
-            let mut results = self.engine.call(Request::changing(&self.engine, Kind::Allocate, by, ops, 2)).await?;
+            let mut results = self.engine.call(Request::mutation(&self.engine, Kind::Allocate, by, ops, 2)).await?;
             take!(results, PutFh).map_err(source_error)?;
             let before = change_in(&take!(results, GetAttr).map_err(source_error)?).filter(|_| !results.resent);
             match results.next().map_or(Status::ServerFault, |reply| reply.status()) {
@@ -285,9 +285,9 @@ impl Nfs4Source {
                     return Ok(WccData { before, attributes });
                 }
                 status if refuses_stateid(status) => {
-                    stateid = self.other_stateid(&key, stateid, status.into()).await?;
+                    stateid = self.recover_stateid(&key, stateid, status.into()).await?;
                 }
-                status => return Err(self.lacks(file, optional, status)),
+                status => return Err(self.feature_error(file, optional, status)),
             }
         }
         Err(SourceError::Errno(libc::EIO))
@@ -296,7 +296,7 @@ impl Nfs4Source {
 
 /// The change attribute alone.
 pub(super) fn change_in(fattr: &forebay_proto::nfs4::Fattr) -> Option<u64> {
-    Attributes::from_fattr(fattr).ok().and_then(|told| told.change)
+    Attributes::from_fattr(fattr).ok().and_then(|attrs| attrs.change)
 }
 
 /// Concatenates pieces up to and including the first short one.

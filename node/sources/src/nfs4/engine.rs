@@ -40,26 +40,26 @@ use tokio_util::sync::CancellationToken;
 use super::{
     Nfs4Options,
     back_channel::BackChannel,
-    errors::is_later,
+    errors::is_retryable,
     identity::Identities,
     link::{Callback, Link},
     open_table::Opens,
-    session::{Session, Ticket},
-    verdict::{self, Verdict},
+    sequence_outcome::{self, SequenceOutcome},
+    session::{Session, SlotGuard},
     wire::{self, Results},
 };
-pub(super) use crate::rpc::pause::Backoff;
+pub(super) use crate::rpc::backoff::Backoff;
 use crate::{
     counters::{Kind, SourceCounters},
-    rpc::patience::{Outage, asking, fetching, guarded},
+    rpc::deadline::{Outage, guarded, with_deadline, with_watchdog},
 };
 
 /// Maximum concurrent calls, including queued ones. It is far above the slot count and only bounds memory.
 const CALLS_MAX: usize = 8192;
 /// The COMPOUND had more operations than the server accepts. The limit has been lowered for later calls.
-pub(super) const TOO_MANY: SourceError = SourceError::Errno(libc::EMSGSIZE);
+pub(super) const TOO_MANY_OPS: SourceError = SourceError::Errno(libc::EMSGSIZE);
 /// Estimated size of a small call and its reply, for balancing load across connections.
-const SMALL: usize = 1024;
+const SMALL_CALL_BYTES: usize = 1024;
 
 /// A COMPOUND to run.
 #[derive(Debug)]
@@ -67,11 +67,11 @@ pub(super) struct Request {
     pub kind: Kind,
     pub credential: Credential,
     /// The call is read-ahead: no client waits for it.
-    pub ahead: bool,
+    pub is_prefetch: bool,
     /// Operations after SEQUENCE.
     pub ops: Vec<Op>,
     /// The call is a mutation, so the server must cache its reply (`sa_cachethis`).
-    pub changes: bool,
+    pub is_mutation: bool,
     /// The whole COMPOUND is retried if one of the first `essential` operations fails with DELAY or GRACE.
     pub essential: usize,
     /// Payload bytes in both directions.
@@ -80,21 +80,21 @@ pub(super) struct Request {
 
 impl Request {
     /// A read-only call. All its operations are essential.
-    pub fn asking(engine: &Engine, kind: Kind, by: &RequestContext, ops: Vec<Op>) -> Self {
+    pub fn read_only(engine: &Engine, kind: Kind, by: &RequestContext, ops: Vec<Op>) -> Self {
         let essential = ops.len();
-        let (credential, ahead) = (engine.credential(by), by.purpose == Purpose::Ahead);
-        Self { kind, credential, ahead, ops, changes: false, essential, payload: 0 }
+        let (credential, is_prefetch) = (engine.credential(by), by.purpose == Purpose::Ahead);
+        Self { kind, credential, is_prefetch, ops, is_mutation: false, essential, payload: 0 }
     }
 
-    /// A mutation whose modifying operation is at index `place`.
-    pub fn changing(engine: &Engine, kind: Kind, by: &RequestContext, ops: Vec<Op>, place: usize) -> Self {
-        Self { changes: true, ahead: false, essential: place + 1, ..Self::asking(engine, kind, by, ops) }
+    /// A mutation whose modifying operation is at index `index`.
+    pub fn mutation(engine: &Engine, kind: Kind, by: &RequestContext, ops: Vec<Op>, index: usize) -> Self {
+        Self { is_mutation: true, is_prefetch: false, essential: index + 1, ..Self::read_only(engine, kind, by, ops) }
     }
 
     /// A call with the machine's credentials, which own the session and lease.
     pub fn machine(engine: &Engine, kind: Kind, ops: Vec<Op>) -> Self {
         let (credential, essential) = (engine.machine(), ops.len());
-        Self { kind, credential, ahead: false, ops, changes: false, essential, payload: 0 }
+        Self { kind, credential, is_prefetch: false, ops, is_mutation: false, essential, payload: 0 }
     }
 }
 
@@ -106,7 +106,7 @@ pub(super) enum ConnectError {
     #[error("the connection was closed")]
     Closed,
     #[error("timed out")]
-    Silent,
+    TimedOut,
     #[error("{0}")]
     Reply(#[from] wire::DecodeError),
     #[error("{operation}: NFS4ERR_{}", status.name())]
@@ -122,7 +122,7 @@ enum Attempt {
     /// The session is lost. `unknown`: the server may have executed the call.
     Lost { unknown: bool },
     /// The call must be sent as a new request. The server may have executed it.
-    Anew,
+    Resend,
     /// The call failed and is not retried.
     Failed(SourceError),
 }
@@ -191,11 +191,11 @@ impl Engine {
 
     /// Whether the source is known to be unreachable.
     pub fn is_down(&self) -> bool {
-        self.outage.is_on()
+        self.outage.is_down()
     }
 
     /// Shuts the engine down.
-    pub fn end(&self) {
+    pub fn shutdown(&self) {
         self.closed.cancel();
         self.outage.set(true);
         self.counters.set_up(false);
@@ -216,8 +216,8 @@ impl Engine {
 
     /// The current session. Waits if there is none.
     pub async fn current(&self) -> Result<Arc<Session>, SourceError> {
-        let mut watching = self.session.subscribe();
-        let found = async { watching.wait_for(|session| session.is_some()).await.ok().and_then(|found| found.clone()) };
+        let mut receiver = self.session.subscribe();
+        let found = async { receiver.wait_for(|session| session.is_some()).await.ok().and_then(|found| found.clone()) };
         tokio::select! {
             biased;
             () = self.closed.cancelled() => Err(SourceError::Unavailable),
@@ -226,7 +226,7 @@ impl Engine {
     }
 
     /// Marks a session as lost, so that the background task creates a new one.
-    pub fn lost(&self, session: &Arc<Session>) {
+    pub fn mark_lost(&self, session: &Arc<Session>) {
         session.kill();
         self.session.send_if_modified(|now| {
             let same = now.as_ref().is_some_and(|now| Arc::ptr_eq(now, session));
@@ -244,18 +244,18 @@ impl Engine {
     }
 
     /// Runs a read-only request. It fails after the call timeout, or sooner if the source is down.
-    pub async fn asking<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
-        asking(work, &self.outage, self.options.call_timeout, || self.drop_silent()).await
+    pub async fn with_deadline<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
+        with_deadline(work, &self.outage, self.options.call_timeout, || self.close_unresponsive()).await
     }
 
     /// Runs a READ whose data will be cached. It is abandoned only if the source is down.
-    pub async fn fetching<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
+    pub async fn with_watchdog<T>(&self, work: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
         let limit = self.options.call_timeout;
         let check_links = || {
-            self.drop_silent();
+            self.close_unresponsive();
             self.links().iter().for_each(|link| link.probe(limit / 4, (PROGRAM, VERSION), None));
         };
-        fetching(work, &self.outage, limit, check_links).await
+        with_watchdog(work, &self.outage, limit, check_links).await
     }
 
     fn links(&self) -> Vec<Arc<Link>> {
@@ -264,7 +264,7 @@ impl Engine {
     }
 
     /// Closes connections that have been unresponsive for the call timeout.
-    fn drop_silent(&self) {
+    fn close_unresponsive(&self) {
         let links = self.links();
         for link in
             links.iter().filter(|link| link.silent_for() + Duration::from_millis(100) >= self.options.call_timeout)
@@ -295,21 +295,21 @@ impl Engine {
             Some(_) => None,
             None => Some(self.calls.try_acquire().map_err(|_| SourceError::Unavailable)?),
         };
-        let begun = Instant::now();
-        let results = self.attempts(only, &request, begun).await;
+        let start = Instant::now();
+        let results = self.call_with_retry(only, &request, start).await;
         let failed = results.as_ref().map_or(true, |results| results.failed().is_some());
-        self.counters.ended(request.kind, begun.elapsed(), failed);
+        self.counters.ended(request.kind, start.elapsed(), failed);
         results
     }
 
-    async fn attempts(
+    async fn call_with_retry(
         &self,
         only: Option<&Arc<Session>>,
         request: &Request,
-        begun: Instant,
+        start: Instant,
     ) -> Result<Results, SourceError> {
-        let (mut resent, mut pause, mut first) = (false, Backoff::default(), true);
-        let permit = Permit::current().filter(|_| request.changes);
+        let (mut resent, mut backoff, mut first) = (false, Backoff::default(), true);
+        let permit = Permit::current().filter(|_| request.is_mutation);
         loop {
             if !std::mem::take(&mut first) {
                 self.counters.retried(request.kind);
@@ -321,27 +321,28 @@ impl Engine {
                     None => return self.abandon(resent).await,
                 },
             };
-            let Some(attempt) = guarded(permit.as_ref(), self.attempt(&session, request, resent, begun)).await else {
-                self.lost(&session);
+            let Some(attempt) = guarded(permit.as_ref(), self.attempt(&session, request, resent, start)).await else {
+                self.mark_lost(&session);
                 return self.abandon(true).await;
             };
             match attempt {
                 Attempt::Done(replies, record) => {
                     let results = Results::new(replies, resent, record);
-                    let late = (0..request.essential).any(|place| results.status_at(place).is_some_and(is_later));
-                    if !late {
+                    let must_retry =
+                        (0..request.essential).any(|index| results.status_at(index).is_some_and(is_retryable));
+                    if !must_retry {
                         return Ok(results);
                     }
-                    pause.wait().await;
+                    backoff.wait().await;
                 }
                 Attempt::Lost { unknown } => {
                     resent |= unknown;
                     if only.is_some() {
                         return Err(SourceError::Unavailable);
                     }
-                    self.lost(&session);
+                    self.mark_lost(&session);
                 }
-                Attempt::Anew => resent = true,
+                Attempt::Resend => resent = true,
                 Attempt::Failed(error) => return Err(error),
             }
         }
@@ -358,19 +359,21 @@ impl Engine {
     }
 
     /// Sends the call on one slot, and retransmits it until its outcome is known or the session is lost.
-    async fn attempt(&self, session: &Arc<Session>, request: &Request, resent: bool, begun: Instant) -> Attempt {
-        let Ok(mut ticket) = session.ticket(request.ahead).await else { return Attempt::Lost { unknown: false } };
+    async fn attempt(&self, session: &Arc<Session>, request: &Request, resent: bool, start: Instant) -> Attempt {
+        let Ok(mut ticket) = session.acquire_slot(request.is_prefetch).await else {
+            return Attempt::Lost { unknown: false };
+        };
         let mut ops = Vec::with_capacity(request.ops.len() + 1);
-        ops.push(session.sequence(ticket.taken, request.changes));
+        ops.push(session.sequence(ticket.taken, request.is_mutation));
         ops.extend(request.ops.iter().cloned());
-        let (mut pause, mut queued) = (Backoff::default(), Some(begun).filter(|_| !resent));
+        let (mut backoff, mut queued) = (Backoff::default(), Some(start).filter(|_| !resent));
         // Whether the server may have run it, and the reply was lost.
         let mut unknown = false;
         loop {
             let Ok(link) = session.link().await else { return Attempt::Lost { unknown } };
             let build = |xid| compound_record(xid, &request.credential, session.minor_version, &ops);
-            let permit = Permit::current().filter(|_| request.changes);
-            let Ok(reply) = link.send_with(permit, SMALL + request.payload, build).await else { continue };
+            let permit = Permit::current().filter(|_| request.is_mutation);
+            let Ok(reply) = link.send_with(permit, SMALL_CALL_BYTES + request.payload, build).await else { continue };
             let sent = Instant::now();
             self.counters.sent(request.kind, queued.take().map_or(Duration::ZERO, |since| sent - since));
             ticket.sent(reply);
@@ -387,44 +390,44 @@ impl Engine {
             };
             self.counters.replied(request.kind, sent.elapsed());
             let length = record.len();
-            match verdict::judge(record, unknown) {
-                Verdict::Done { sequence, replies } => {
-                    self.note(session, &sequence);
+            match sequence_outcome::classify(record, unknown) {
+                SequenceOutcome::Done { sequence, replies } => {
+                    self.on_sequence(session, &sequence);
                     ticket.done(true);
                     return Attempt::Done(replies, length);
                 }
-                Verdict::Repeat => {
+                SequenceOutcome::Retry => {
                     self.counters.retried(request.kind);
-                    pause.wait().await;
+                    backoff.wait().await;
                 }
-                Verdict::Bind => {
-                    pause.wait().await;
+                SequenceOutcome::Bind => {
+                    backoff.wait().await;
                     if !bind(self, session, &link, false).await {
                         link.closed.cancel();
                     }
                 }
-                Verdict::Used => {
+                SequenceOutcome::Consumed => {
                     ticket.done(true);
-                    return Attempt::Anew;
+                    return Attempt::Resend;
                 }
-                Verdict::Unknown if session.disown(&link) => {
+                SequenceOutcome::UnknownSession if session.reject_link(&link) => {
                     tracing::debug!(peer = %link.peer, "the server on this connection does not know the session");
                     self.counters.retried(request.kind);
                 }
-                Verdict::Unknown | Verdict::Lost => return Attempt::Lost { unknown },
+                SequenceOutcome::UnknownSession | SequenceOutcome::Lost => return Attempt::Lost { unknown },
                 // The server may have run it: the slot's sequence is settled before another call uses it.
-                Verdict::Failed(error) => return Attempt::Failed(error),
-                Verdict::TooMany => {
+                SequenceOutcome::Failed(error) => return Attempt::Failed(error),
+                SequenceOutcome::TooManyOps => {
                     ticket.done(false);
-                    let less = session.lower_operations(request.ops.len());
-                    return Attempt::Failed(if less { TOO_MANY } else { SourceError::Errno(libc::EIO) });
+                    let can_shrink = session.lower_operations(request.ops.len());
+                    return Attempt::Failed(if can_shrink { TOO_MANY_OPS } else { SourceError::Errno(libc::EIO) });
                 }
             }
         }
     }
 
     /// Waits for a reply. Closes the connection if it receives nothing at all for the call timeout.
-    async fn reply(&self, ticket: &mut Ticket, link: &Link) -> Option<bytes::Bytes> {
+    async fn reply(&self, ticket: &mut SlotGuard, link: &Link) -> Option<bytes::Bytes> {
         loop {
             match timeout(self.options.call_timeout, ticket.reply()).await {
                 Ok(record) => return record,
@@ -435,9 +438,9 @@ impl Engine {
     }
 
     /// Processes a SEQUENCE result: records the lease renewal, and passes status flags to the background task.
-    fn note(&self, session: &Session, told: &SequenceOk) {
-        session.set_target(told.target_highest_slot);
-        let flags = told.status_flags;
+    fn on_sequence(&self, session: &Session, reply: &SequenceOk) {
+        session.set_target(reply.target_highest_slot);
+        let flags = reply.status_flags;
         let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.renewed_ms.store(now, Ordering::Relaxed);
         if self.is_down() {
@@ -454,13 +457,18 @@ impl Engine {
 }
 
 /// One operation outside of a session.
-pub(super) async fn one(engine: &Engine, link: &Link, minor_version: u32, op: Op) -> Result<OpReply, ConnectError> {
+pub(super) async fn call_sessionless(
+    engine: &Engine,
+    link: &Link,
+    minor_version: u32,
+    op: Op,
+) -> Result<OpReply, ConnectError> {
     let operation = op.number().name();
     let (credential, ops) = (engine.machine(), [op]);
     let build = |xid| compound_record(xid, &credential, minor_version, &ops);
     let reply = link.send(512, build).await.map_err(|_| ConnectError::Closed)?;
     engine.counters.sent(Kind::Session, Duration::ZERO);
-    let record = timeout(engine.options.call_timeout, reply).await.map_err(|_| ConnectError::Silent)?;
+    let record = timeout(engine.options.call_timeout, reply).await.map_err(|_| ConnectError::TimedOut)?;
     let (status, replies) = wire::decode(record.map_err(|_| ConnectError::Closed)?)?;
     match replies.into_iter().next() {
         Some(reply) if reply.status() == Status::Ok => Ok(reply),
@@ -473,11 +481,11 @@ pub(super) async fn one(engine: &Engine, link: &Link, minor_version: u32, op: Op
 pub(super) async fn bind(engine: &Engine, session: &Arc<Session>, link: &Link, back: bool) -> bool {
     let direction = if back { ChannelFromClient::ForeOrBoth } else { ChannelFromClient::Fore };
     let op = Op::BindConnToSession(BindConnArgs { session: session.id, direction, use_rdma: false });
-    match one(engine, link, session.minor_version, op).await {
+    match call_sessionless(engine, link, session.minor_version, op).await {
         Ok(_) => true,
         Err(ConnectError::Status { status: Status::BadSession | Status::DeadSession, .. }) => {
-            if !session.disown(link) {
-                engine.lost(session);
+            if !session.reject_link(link) {
+                engine.mark_lost(session);
             }
             false
         }

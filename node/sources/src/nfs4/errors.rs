@@ -33,7 +33,7 @@ impl From<Failure> for SourceError {
 }
 
 /// Whether the status means that the call should be retried later.
-pub(super) fn is_later(status: Status) -> bool {
+pub(super) fn is_retryable(status: Status) -> bool {
     matches!(status, Status::Delay | Status::Grace | Status::LayoutTryLater)
 }
 
@@ -60,8 +60,8 @@ pub(crate) fn source_error(status: Status) -> SourceError {
         Status::Delay | Status::Grace => return SourceError::Unavailable,
         // A retryable error would make clients wait forever.
         Status::Moved => {
-            static TOLD: std::sync::Once = std::sync::Once::new();
-            TOLD.call_once(|| {
+            static LOGGED: std::sync::Once = std::sync::Once::new();
+            LOGGED.call_once(|| {
                 tracing::error!(
                     "a source file system has moved to another server (NFS4ERR_MOVED); clients get I/O errors until \
                      the export's URL names the new location"

@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 use super::{
     Nfs4Options,
     connect::{Client, create_session, dial, exchange},
-    engine::{ConnectError, Engine, one},
+    engine::{ConnectError, Engine, call_sessionless},
 };
 use crate::{counters::SourceCounters, rpc::link::Link};
 
@@ -73,8 +73,8 @@ async fn fence_owner(engine: &Engine, link: &Link, owner: &str) -> Result<(), Co
     client.sequence = exchanged.sequence;
     let session = create_session(engine, &mut client, link, exchanged.clientid).await?.session;
     // The node is fenced now. What this leaves behind would expire with its lease.
-    let _ = one(engine, link, MINOR_VERSION, Op::DestroySession(DestroySessionArgs { session })).await;
+    let _ = call_sessionless(engine, link, MINOR_VERSION, Op::DestroySession(DestroySessionArgs { session })).await;
     let destroy = Op::DestroyClientid(DestroyClientidArgs { clientid: exchanged.clientid });
-    let _ = one(engine, link, MINOR_VERSION, destroy).await;
+    let _ = call_sessionless(engine, link, MINOR_VERSION, destroy).await;
     Ok(())
 }

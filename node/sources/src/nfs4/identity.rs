@@ -24,51 +24,51 @@ pub(super) enum Table {
 }
 
 /// A name in a table, and its number.
-type Known = HashMap<(Table, Vec<u8>), Number>;
+type IdCache = HashMap<(Table, Vec<u8>), CachedId>;
 
 /// How long a failed lookup is cached.
-const UNKNOWN_FOR: Duration = Duration::from_secs(60);
+const NEGATIVE_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy)]
-enum Number {
+enum CachedId {
     Found(u32),
-    NotFound { asked: Instant },
+    NotFound { checked_at: Instant },
 }
 
 /// The cache of lookups, including failed ones.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Identities {
-    known: Arc<Mutex<Known>>,
+    cache: Arc<Mutex<IdCache>>,
 }
 
 impl Identities {
     /// The numeric ID of an owner or group. `NOBODY` if it is absent or unknown.
-    pub async fn number(&self, table: Table, principal: Option<&Principal>) -> u32 {
+    pub async fn numeric_id(&self, table: Table, principal: Option<&Principal>) -> u32 {
         let name = match principal {
             None => return NOBODY,
             Some(Principal::Id(id)) => return *id,
             Some(Principal::Name(name)) => name.to_vec(),
         };
         let key = (table, name);
-        match self.known.lock().get(&key) {
-            Some(Number::Found(id)) => return *id,
-            Some(Number::NotFound { asked }) if asked.elapsed() < UNKNOWN_FOR => return NOBODY,
+        match self.cache.lock().get(&key) {
+            Some(CachedId::Found(id)) => return *id,
+            Some(CachedId::NotFound { checked_at }) if checked_at.elapsed() < NEGATIVE_TTL => return NOBODY,
             _ => {}
         }
-        let (name, asked) = (key.1.clone(), key.0);
+        let (name, table) = (key.1.clone(), key.0);
         // The lookup may go to a slow directory service.
-        let found = tokio::task::spawn_blocking(move || ask(asked, &name)).await.unwrap_or_default();
-        let number = found.map_or_else(|| Number::NotFound { asked: Instant::now() }, Number::Found);
-        let mut known = self.known.lock();
-        if known.len() >= NAMES_MAX {
-            known.clear();
+        let found = tokio::task::spawn_blocking(move || resolve_name(table, &name)).await.unwrap_or_default();
+        let number = found.map_or_else(|| CachedId::NotFound { checked_at: Instant::now() }, CachedId::Found);
+        let mut cache = self.cache.lock();
+        if cache.len() >= NAMES_MAX {
+            cache.clear();
         }
-        known.insert(key, number);
+        cache.insert(key, number);
         found.unwrap_or(NOBODY)
     }
 }
 
-fn ask(table: Table, name: &[u8]) -> Option<u32> {
+fn resolve_name(table: Table, name: &[u8]) -> Option<u32> {
     let text = String::from_utf8_lossy(name);
     let local = text.split('@').next().unwrap_or_default();
     let found = match table {
@@ -91,13 +91,13 @@ mod tests {
     async fn numeric_ids_pass_through_and_names_are_resolved_locally() {
         let identities = Identities::default();
         let name = |name: &'static str| Principal::Name(Opaque::new(name).unwrap());
-        assert_eq!(identities.number(Table::Users, Some(&Principal::Id(7))).await, 7);
+        assert_eq!(identities.numeric_id(Table::Users, Some(&Principal::Id(7))).await, 7);
         for _ in 0..2 {
-            assert_eq!(identities.number(Table::Users, Some(&name("root@example.org"))).await, 0);
-            assert_eq!(identities.number(Table::Groups, Some(&name("root"))).await, 0);
-            assert_eq!(identities.number(Table::Users, Some(&name("no such user@x"))).await, NOBODY);
+            assert_eq!(identities.numeric_id(Table::Users, Some(&name("root@example.org"))).await, 0);
+            assert_eq!(identities.numeric_id(Table::Groups, Some(&name("root"))).await, 0);
+            assert_eq!(identities.numeric_id(Table::Users, Some(&name("no such user@x"))).await, NOBODY);
         }
-        assert_eq!(identities.number(Table::Users, None).await, NOBODY);
-        assert_eq!(identities.known.lock().len(), 3);
+        assert_eq!(identities.numeric_id(Table::Users, None).await, NOBODY);
+        assert_eq!(identities.cache.lock().len(), 3);
     }
 }

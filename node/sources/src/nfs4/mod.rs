@@ -4,7 +4,6 @@
 //! source can be created while the server is unreachable. Each call carries its user's credentials, except that session
 //! and lease operations always use the machine's. Mutations run exactly once as far as the protocol allows.
 
-mod attend;
 mod attributes;
 mod back_channel;
 mod callback;
@@ -14,8 +13,8 @@ mod engine;
 pub(crate) mod errors;
 pub mod fence;
 mod identity;
-mod look;
-mod look_many;
+mod lookup;
+mod lookup_batch;
 mod names;
 mod open_table;
 mod opens;
@@ -23,10 +22,11 @@ pub(crate) mod paths;
 mod quota;
 mod readdir;
 mod remote;
+mod sequence_outcome;
 mod session;
+mod session_monitor;
 mod slots;
 pub mod vector;
-mod verdict;
 mod wire;
 mod write;
 mod xattr;
@@ -49,9 +49,9 @@ use self::engine::Engine;
 use super::{counters::SourceCounters, rpc::link};
 
 /// Capacity of the callback queue.
-const CALLBACKS: usize = 64;
+const CALLBACK_QUEUE: usize = 64;
 /// Timeout for each step of closing the source.
-const CLOSE_LIMIT: Duration = Duration::from_secs(3);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Connection options of an NFSv4 source.
 #[derive(Clone, Debug)]
@@ -142,26 +142,28 @@ enum Optional {
 }
 
 impl Unsupported {
-    fn has(&self, fsid: SourceFsid, what: Optional) -> bool {
-        self.0.lock().contains(&(fsid, what))
+    fn has(&self, fsid: SourceFsid, feature: Optional) -> bool {
+        self.0.lock().contains(&(fsid, feature))
     }
 
-    fn insert(&self, fsid: SourceFsid, what: Optional) {
+    fn insert(&self, fsid: SourceFsid, feature: Optional) {
         let mut all = self.0.lock();
         if all.len() >= UNSUPPORTED_MAX {
             all.clear();
         }
-        all.insert((fsid, what));
+        all.insert((fsid, feature));
     }
 }
 
 impl Nfs4Source {
     /// Starts connecting in the background, and reconnects until closed. Must be called in a tokio runtime.
     pub fn connect(options: Nfs4Options, counters: Arc<SourceCounters>) -> Arc<Self> {
-        let (callbacks, called) = mpsc::channel(CALLBACKS);
+        let (callbacks, receiver) = mpsc::channel(CALLBACK_QUEUE);
         let engine = Engine::new(options, counters, callbacks);
-        let tasks =
-            vec![tokio::spawn(attend::keep(engine.clone())), tokio::spawn(callback::serve(engine.clone(), called))];
+        let tasks = vec![
+            tokio::spawn(session_monitor::run(engine.clone())),
+            tokio::spawn(callback::serve(engine.clone(), receiver)),
+        ];
         Arc::new(Self { engine, unsupported: Unsupported::default(), tasks: Mutex::new(tasks) })
     }
 
@@ -174,38 +176,38 @@ impl Nfs4Source {
         &self,
         work: impl Future<Output = Result<T, SourceError>>,
     ) -> Result<T, SourceError> {
-        self.engine.asking(work).await
+        self.engine.with_deadline(work).await
     }
 
-    fn is_healthy(&self) -> Health {
+    fn current_health(&self) -> Health {
         if self.engine.is_down() { Health::Down } else { Health::Up }
     }
 
     /// Releases the opens, session and client ID at the server, and stops the background tasks.
-    async fn go_away(&self) {
+    async fn shutdown(&self) {
         let session = self.engine.session.borrow().clone();
-        let leaving = async {
+        let release = async {
             let Some(session) = session else { return };
             self.engine.opens.close_all(&self.engine).await;
             let destroy = Op::DestroySession(DestroySessionArgs { session: session.id });
-            connect::last_word(&self.engine, &session, destroy).await;
+            connect::send_final(&self.engine, &session, destroy).await;
             let destroy = Op::DestroyClientid(DestroyClientidArgs { clientid: session.clientid });
-            connect::last_word(&self.engine, &session, destroy).await;
+            connect::send_final(&self.engine, &session, destroy).await;
         };
         // An unreachable source must not delay shutdown. The lease expires by itself.
-        let _ = timeout(CLOSE_LIMIT, leaving).await;
+        let _ = timeout(CLOSE_TIMEOUT, release).await;
         self.stop();
         let tasks = std::mem::take(&mut *self.tasks.lock());
         for task in tasks {
-            let _ = timeout(CLOSE_LIMIT, task).await;
+            let _ = timeout(CLOSE_TIMEOUT, task).await;
         }
     }
 
     fn stop(&self) {
-        self.engine.end();
+        self.engine.shutdown();
         let session = self.engine.session.borrow().clone();
         if let Some(session) = session {
-            self.engine.lost(&session);
+            self.engine.mark_lost(&session);
         }
     }
 }

@@ -52,45 +52,45 @@ impl Nfs4Source {
         set: &SetAttributes,
     ) -> Result<CreateResult, SourceError> {
         let session = self.engine.current().await?;
-        let creation = creation(&session.facts.lock().exclusive, set, exclusive);
+        let creation = creation(&session.info.lock().exclusive, set, exclusive);
         let (after, mark) = (creation.after.is_some(), creation.mark);
         // Also fetch the access mask and the directory's attributes, if four more operations fit.
-        let whole = session.has_room(10);
-        let ops = creating(by, dir, name, creation, whole)?;
-        let place = ops.iter().position(|op| matches!(op, Op::Open(_))).unwrap_or(0);
-        let request = Request::changing(&self.engine, Kind::Create, by, ops, place);
+        let extended = session.has_room(10);
+        let ops = create_ops(by, dir, name, creation, extended)?;
+        let index = ops.iter().position(|op| matches!(op, Op::Open(_))).unwrap_or(0);
+        let request = Request::mutation(&self.engine, Kind::Create, by, ops, index);
         let mut results = self.engine.call(request).await?;
         take!(results, PutFh).map_err(source_error)?;
-        if whole {
+        if extended {
             take!(results, SaveFh).map_err(source_error)?;
         }
         match take!(results, Open) {
-            Ok(opened) => self.created(by, dir, name, opened, after, whole, results).await,
-            Err(Status::Exist) if results.resent => self.created_before(by, dir, name, mark, exclusive).await,
+            Ok(opened) => self.create_result(by, dir, name, opened, after, extended, results).await,
+            Err(Status::Exist) if results.resent => self.recover_open(by, dir, name, mark, exclusive).await,
             Err(status) => {
                 let taken = matches!(status, Status::Exist | Status::IsDir | Status::Symlink | Status::WrongType);
                 if exclusive || !taken {
                     return Err(source_error(if taken { Status::Exist } else { status }));
                 }
-                self.found(by, dir, name, false).await
+                self.result_by_lookup(by, dir, name, false).await
             }
         }
     }
 
     #[expect(clippy::too_many_arguments, reason = "the parts of one reply")]
-    async fn created(
+    async fn create_result(
         &self,
         by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         opened: OpenOk,
         after: bool,
-        whole: bool,
+        extended: bool,
         mut results: Results,
     ) -> Result<CreateResult, SourceError> {
         let Ok(handle) = take!(results, GetFh).and_then(|ok| wire::handle(&ok.handle)) else {
             // The file was created, but its handle is unknown, so look it up.
-            return self.found(by, dir, name, true).await;
+            return self.result_by_lookup(by, dir, name, true).await;
         };
         opens::return_delegation(&self.engine, &handle, &opened);
         if after {
@@ -100,19 +100,19 @@ impl Nfs4Source {
                 return Err(source_error(status));
             }
         }
-        let told = match take!(results, GetAttr) {
+        let attrs = match take!(results, GetAttr) {
             Ok(fattr) => self.attributes_of(&fattr).await.ok(),
             Err(_) => None,
         };
-        let granted = if whole { take!(results, Access).ok() } else { None };
+        let granted = if extended { take!(results, Access).ok() } else { None };
         opens::close_left_open(&self.engine, &handle, &opened, results.next());
         let mut directory = change(opened.change);
-        if whole && take!(results, RestoreFh).is_ok() {
+        if extended && take!(results, RestoreFh).is_ok() {
             directory.attributes = self.directory_after(&mut results).await;
         }
-        let attributes = match told {
+        let attributes = match attrs {
             Some(attributes) => attributes,
-            None => return Ok(CreateResult { directory, ..self.found(by, dir, name, true).await? }),
+            None => return Ok(CreateResult { directory, ..self.result_by_lookup(by, dir, name, true).await? }),
         };
         let id = ObjectId { fsid: attributes.fsid, handle };
         let access = granted.map(|granted| wire::access_mask(attributes.kind, granted.access));
@@ -124,7 +124,7 @@ impl Nfs4Source {
     }
 
     /// A retransmitted OPEN found the name taken. It created the file only if the file has its mark.
-    async fn created_before(
+    async fn recover_open(
         &self,
         by: &RequestContext,
         dir: &ObjectId,
@@ -132,28 +132,28 @@ impl Nfs4Source {
         mark: Option<Time>,
         exclusive: bool,
     ) -> Result<CreateResult, SourceError> {
-        let made = self.found(by, dir, name, false).await?;
-        let ours = made.object.attributes.kind == FileKind::Regular && mark == Some(made.object.attributes.accessed);
-        if ours || !exclusive { Ok(CreateResult { created: ours, ..made }) } else { Err(source_error(Status::Exist)) }
+        let found = self.result_by_lookup(by, dir, name, false).await?;
+        let ours = found.object.attributes.kind == FileKind::Regular && mark == Some(found.object.attributes.accessed);
+        if ours || !exclusive { Ok(CreateResult { created: ours, ..found }) } else { Err(source_error(Status::Exist)) }
     }
 
     /// Builds a creation result by looking up the name. The directory change is reported as unknown.
-    async fn found(
+    async fn result_by_lookup(
         &self,
         by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         created: bool,
     ) -> Result<CreateResult, SourceError> {
-        let place = LookupTarget::Name(*dir, bytes::Bytes::copy_from_slice(name));
-        let seen = self.look_at(by, &place, LookupOptions::default()).await?;
-        let directory = unknown(seen.directory);
-        Ok(CreateResult { object: seen.object?, created, directory })
+        let target = LookupTarget::Name(*dir, bytes::Bytes::copy_from_slice(name));
+        let result = self.lookup_target(by, &target, LookupOptions::default()).await?;
+        let directory = unknown_change(result.directory);
+        Ok(CreateResult { object: result.object?, created, directory })
     }
 
     async fn directory_after(&self, results: &mut Results) -> Option<FileAttributes> {
-        let told = take!(results, GetAttr).ok()?;
-        self.attributes_of(&told).await.ok()
+        let fattr = take!(results, GetAttr).ok()?;
+        self.attributes_of(&fattr).await.ok()
     }
 
     pub(super) async fn make_object(
@@ -165,49 +165,52 @@ impl Nfs4Source {
         set: &SetAttributes,
     ) -> Result<CreateResult, SourceError> {
         let session = self.engine.current().await?;
-        let whole = session.has_room(8);
-        let exclusive = session.facts.lock().exclusive;
+        let extended = session.has_room(8);
+        let exclusive = session.info.lock().exclusive;
         let (set, mark) = marked(set);
-        let attributes = attributes::to_make(&set, &exclusive).to_fattr(&Attributes::NAMED);
+        let attributes = attributes::to_create(&set, &exclusive).to_fattr(&Attributes::NAMED);
         let create = Op::Create(CreateArgs { kind: create_type(object)?, name: wire::component(name)?, attributes });
         let mut ops = vec![wire::putfh(&dir.handle)];
-        ops.extend(whole.then_some(Op::SaveFh(())));
-        let place = ops.len();
+        ops.extend(extended.then_some(Op::SaveFh(())));
+        let index = ops.len();
         ops.extend([create, wire::getfh(), wire::getattr(wire::OBJECT)]);
-        if whole {
+        if extended {
             ops.extend([wire::all_access(), Op::RestoreFh(()), wire::getattr(wire::OBJECT)]);
         }
-        let request = Request::changing(&self.engine, Kind::Make, by, ops, place);
+        let request = Request::mutation(&self.engine, Kind::Make, by, ops, index);
         let mut results = self.engine.call(request).await?;
         take!(results, PutFh).map_err(source_error)?;
-        if whole {
+        if extended {
             take!(results, SaveFh).map_err(source_error)?;
         }
-        let made = match take!(results, Create) {
-            Ok(made) => made,
-            Err(Status::Exist) if results.resent => return self.made_before(by, dir, name, mark).await,
+        let ok = match take!(results, Create) {
+            Ok(ok) => ok,
+            Err(Status::Exist) if results.resent => return self.recover_create(by, dir, name, mark).await,
             Err(status) => return Err(source_error(status)),
         };
-        let Ok((seen, _)) = self.object_from(&mut results, None, whole, 0).await else {
-            return Ok(CreateResult { directory: change(made.change), ..self.found(by, dir, name, true).await? });
+        let Ok((info, _)) = self.object_from(&mut results, None, extended, 0).await else {
+            return Ok(CreateResult {
+                directory: change(ok.change),
+                ..self.result_by_lookup(by, dir, name, true).await?
+            });
         };
-        let mut directory = change(made.change);
-        if whole && take!(results, RestoreFh).is_ok() {
+        let mut directory = change(ok.change);
+        if extended && take!(results, RestoreFh).is_ok() {
             directory.attributes = self.directory_after(&mut results).await;
         }
-        Ok(CreateResult { object: seen, created: true, directory })
+        Ok(CreateResult { object: info, created: true, directory })
     }
 
     /// A retransmitted creation found the name taken. It has succeeded only if the object has its mark.
-    async fn made_before(
+    async fn recover_create(
         &self,
         by: &RequestContext,
         dir: &ObjectId,
         name: &[u8],
         mark: Option<Time>,
     ) -> Result<CreateResult, SourceError> {
-        let made = self.found(by, dir, name, true).await?;
-        if mark == Some(made.object.attributes.accessed) { Ok(made) } else { Err(source_error(Status::Exist)) }
+        let found = self.result_by_lookup(by, dir, name, true).await?;
+        if mark == Some(found.object.attributes.accessed) { Ok(found) } else { Err(source_error(Status::Exist)) }
     }
 
     pub(super) async fn link_name(
@@ -218,17 +221,17 @@ impl Nfs4Source {
         name: &[u8],
     ) -> Result<DirectoryChange, SourceError> {
         let link = Op::Link(LinkArgs { name: wire::component(name)? });
-        let (saved, here) = (wire::putfh(&file.handle), wire::putfh(&dir.handle));
-        let ops = vec![saved, Op::SaveFh(()), here, link, wire::getattr(wire::OBJECT)];
-        let mut results = self.engine.call(Request::changing(&self.engine, Kind::Link, by, ops, 3)).await?;
+        let (saved, parent) = (wire::putfh(&file.handle), wire::putfh(&dir.handle));
+        let ops = vec![saved, Op::SaveFh(()), parent, link, wire::getattr(wire::OBJECT)];
+        let mut results = self.engine.call(Request::mutation(&self.engine, Kind::Link, by, ops, 3)).await?;
         take!(results, PutFh).map_err(source_error)?;
         take!(results, SaveFh).map_err(source_error)?;
         take!(results, PutFh).map_err(source_error)?;
         match take!(results, Link) {
             Ok(info) => Ok(DirectoryChange { attributes: self.directory_after(&mut results).await, ..change(info) }),
             Err(Status::Exist) if results.resent => {
-                let made = self.found(by, dir, name, true).await?;
-                if made.object.id == *file { Ok(made.directory) } else { Err(source_error(Status::Exist)) }
+                let found = self.result_by_lookup(by, dir, name, true).await?;
+                if found.object.id == *file { Ok(found.directory) } else { Err(source_error(Status::Exist)) }
             }
             Err(status) => Err(source_error(status)),
         }
@@ -243,12 +246,12 @@ impl Nfs4Source {
     ) -> Result<DirectoryChange, SourceError> {
         let remove = Op::Remove(RemoveArgs { name: wire::component(name)? });
         let ops = vec![wire::putfh(&dir.handle), remove, wire::getattr(wire::OBJECT)];
-        let mut results = self.engine.call(Request::changing(&self.engine, Kind::Remove, by, ops, 1)).await?;
+        let mut results = self.engine.call(Request::mutation(&self.engine, Kind::Remove, by, ops, 1)).await?;
         take!(results, PutFh).map_err(source_error)?;
         match take!(results, Remove) {
             Ok(info) => Ok(DirectoryChange { attributes: self.directory_after(&mut results).await, ..change(info) }),
             Err(Status::NoEnt) if results.resent && existed => {
-                Ok(unknown(Some(self.attributes_by_handle(by, dir).await?)))
+                Ok(unknown_change(Some(self.attributes_by_handle(by, dir).await?)))
             }
             Err(status) => Err(source_error(status)),
         }
@@ -271,7 +274,7 @@ impl Nfs4Source {
             Op::RestoreFh(()),
             wire::getattr(wire::OBJECT),
         ];
-        let mut results = self.engine.call(Request::changing(&self.engine, Kind::Rename, by, ops, 3)).await?;
+        let mut results = self.engine.call(Request::mutation(&self.engine, Kind::Rename, by, ops, 3)).await?;
         take!(results, PutFh).map_err(source_error)?;
         take!(results, SaveFh).map_err(source_error)?;
         take!(results, PutFh).map_err(source_error)?;
@@ -285,12 +288,12 @@ impl Nfs4Source {
             }
             Err(Status::NoEnt) if results.resent => {
                 // The first transmission succeeded only if the new name resolves to the object that was to be moved.
-                let found = self.found(by, to.0, to.1, true).await?;
+                let found = self.result_by_lookup(by, to.0, to.1, true).await?;
                 if object != Some(&found.object.id) {
                     return Err(source_error(Status::NoEnt));
                 }
                 let target = found.directory;
-                Ok((unknown(Some(self.attributes_by_handle(by, from.0).await?)), target))
+                Ok((unknown_change(Some(self.attributes_by_handle(by, from.0).await?)), target))
             }
             Err(status) => Err(source_error(status)),
         }
@@ -301,7 +304,7 @@ impl Nfs4Source {
 /// Servers store the verifier in the timestamps, which are set right afterwards, so `atime` then serves as the mark.
 fn creation(exclusive: &Bitmap, set: &SetAttributes, must_be_new: bool) -> Creation {
     let (marked, mark) = marked(set);
-    let wanted = attributes::to_make(&marked, exclusive);
+    let wanted = attributes::to_create(&marked, exclusive);
     // If the caller sets both times, they identify the file. A verifier would displace them, and setting them
     // afterwards would cost the source a second sync.
     let has_times = matches!((set.accessed, set.modified), (Some(SetTime::To(_)), Some(SetTime::To(_))));
@@ -317,15 +320,15 @@ fn creation(exclusive: &Bitmap, set: &SetAttributes, must_be_new: bool) -> Creat
     Creation { how, after, mark }
 }
 
-fn creating(
+fn create_ops(
     by: &RequestContext,
     dir: &ObjectId,
     name: &[u8],
     creation: Creation,
-    whole: bool,
+    extended: bool,
 ) -> Result<Vec<Op>, SourceError> {
     let mut ops = vec![wire::putfh(&dir.handle)];
-    ops.extend(whole.then_some(Op::SaveFh(())));
+    ops.extend(extended.then_some(Op::SaveFh(())));
     ops.push(Op::Open(OpenArgs {
         seqid: 0,
         share_access: open::ACCESS_WRITE | open::WANT_NO_DELEG,
@@ -338,9 +341,9 @@ fn creating(
     ops.push(wire::getfh());
     ops.extend(creation.after.map(|after| wire::setattr(Stateid::CURRENT, after)));
     ops.push(wire::getattr(wire::OBJECT));
-    ops.extend(whole.then(wire::all_access));
+    ops.extend(extended.then(wire::all_access));
     ops.push(Op::Close(CloseArgs { seqid: 0, stateid: Stateid::CURRENT }));
-    if whole {
+    if extended {
         ops.extend([Op::RestoreFh(()), wire::getattr(wire::OBJECT)]);
     }
     Ok(ops)
@@ -366,7 +369,7 @@ fn change(info: ChangeInfo) -> DirectoryChange {
 }
 
 /// A non-atomic change with an unknown prior state: a cache must not carry the directory's entries across it.
-fn unknown(attributes: Option<FileAttributes>) -> DirectoryChange {
+fn unknown_change(attributes: Option<FileAttributes>) -> DirectoryChange {
     let after = attributes.as_ref().map_or(0, |attributes| attributes.change);
     DirectoryChange { atomic: false, before: after, after, attributes }
 }

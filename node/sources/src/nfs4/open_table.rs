@@ -22,14 +22,14 @@ pub(super) struct Key {
 
 /// A cached open that no client holds.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Kept {
+pub(super) struct CachedOpen {
     pub(super) stateid: Stateid,
     pub(super) used: u64,
 }
 
 /// An open that clients hold.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Holding {
+pub(super) struct HeldOpen {
     pub(super) holders: u32,
     /// `None` while the OPEN is in flight, or after the source has lost the state.
     pub(super) stateid: Option<Stateid>,
@@ -38,10 +38,10 @@ pub(super) struct Holding {
 /// Stateids are stored with their seqid, so that a CLOSE cannot close a later open of the same file.
 #[derive(Debug, Default)]
 pub(super) struct Table {
-    pub(super) kept: HashMap<Key, Kept>,
-    pub(super) held: HashMap<Key, Holding>,
+    pub(super) cached: HashMap<Key, CachedOpen>,
+    pub(super) held: HashMap<Key, HeldOpen>,
     /// Opens that still have to be closed. They accumulate while the source is unreachable.
-    pub(super) owed: Vec<(SourceHandle, Stateid)>,
+    pub(super) to_close: Vec<(SourceHandle, Stateid)>,
     pub(super) closing: usize,
     pub(super) clock: u64,
     /// `clock` at the last sweep for idle opens.
@@ -53,15 +53,15 @@ pub(super) struct Table {
 impl Table {
     pub(super) fn find(&self, key: &Key) -> Option<Stateid> {
         match self.held.get(key) {
-            Some(holding) => holding.stateid,
-            None => self.kept.get(key).map(|kept| kept.stateid),
+            Some(held_open) => held_open.stateid,
+            None => self.cached.get(key).map(|cached| cached.stateid),
         }
     }
 
-    pub(super) fn forget(&mut self, key: &Key) {
+    pub(super) fn invalidate(&mut self, key: &Key) {
         match self.held.get_mut(key) {
-            Some(holding) => holding.stateid = None,
-            None => drop(self.kept.remove(key)),
+            Some(held_open) => held_open.stateid = None,
+            None => drop(self.cached.remove(key)),
         }
     }
 }
@@ -75,47 +75,48 @@ impl Opens {
     /// The stateid for I/O: that of a held or cached open, or else the anonymous stateid.
     pub fn stateid(&self, key: &Key) -> Stateid {
         let mut table = self.table.lock();
-        if let Some(stateid) = table.held.get(key).and_then(|holding| holding.stateid) {
+        if let Some(stateid) = table.held.get(key).and_then(|held_open| held_open.stateid) {
             return current(stateid);
         }
-        if table.kept.is_empty() {
+        if table.cached.is_empty() {
             return Stateid::ANONYMOUS;
         }
         table.clock += 1;
         let clock = table.clock;
-        table.kept.get_mut(key).map_or(Stateid::ANONYMOUS, |kept| {
-            kept.used = clock;
-            current(kept.stateid)
+        table.cached.get_mut(key).map_or(Stateid::ANONYMOUS, |cached| {
+            cached.used = clock;
+            current(cached.stateid)
         })
     }
 
     /// Releases one hold. After the last, returns the stateid to close.
-    pub(super) fn let_go(&self, key: &Key) -> Option<Stateid> {
+    pub(super) fn release(&self, key: &Key) -> Option<Stateid> {
         let mut table = self.table.lock();
-        let holding = table.held.get_mut(key)?;
-        holding.holders -= 1;
-        if holding.holders > 0 {
+        let held_open = table.held.get_mut(key)?;
+        held_open.holders -= 1;
+        if held_open.holders > 0 {
             return None;
         }
         table.held.remove(key)?.stateid
     }
 
     /// Records an open. If the cache is full, evicts the least recently used open and returns it to be closed.
-    pub(super) fn keep(&self, key: Key, stateid: Stateid) -> Option<(Key, Stateid)> {
+    pub(super) fn insert(&self, key: Key, stateid: Stateid) -> Option<(Key, Stateid)> {
         let mut table = self.table.lock();
-        if let Some(holding) = table.held.get_mut(&key) {
-            holding.stateid = Some(newer(holding.stateid, stateid));
+        if let Some(held_open) = table.held.get_mut(&key) {
+            held_open.stateid = Some(newer(held_open.stateid, stateid));
             return None;
         }
-        let stateid = newer(table.kept.get(&key).map(|kept| kept.stateid), stateid);
+        let stateid = newer(table.cached.get(&key).map(|cached| cached.stateid), stateid);
         table.clock += 1;
         let used = table.clock;
-        let is_full = table.kept.len() >= OPENS_MAX && !table.kept.contains_key(&key);
-        let oldest = is_full.then(|| table.kept.iter().min_by_key(|(_, kept)| kept.used)).flatten();
+        let is_full = table.cached.len() >= OPENS_MAX && !table.cached.contains_key(&key);
+        let oldest = is_full.then(|| table.cached.iter().min_by_key(|(_, cached)| cached.used)).flatten();
         let oldest = oldest.map(|(key, _)| key.clone());
-        let gone = oldest.and_then(|oldest| table.kept.remove_entry(&oldest)).map(|(key, kept)| (key, kept.stateid));
-        table.kept.insert(key, Kept { stateid, used });
-        gone
+        let evicted =
+            oldest.and_then(|oldest| table.cached.remove_entry(&oldest)).map(|(key, cached)| (key, cached.stateid));
+        table.cached.insert(key, CachedOpen { stateid, used });
+        evicted
     }
 
     /// Keeps a file's opens from being idle until the result is dropped.
@@ -127,20 +128,20 @@ impl Opens {
     /// Removes the unheld opens that have not been used since the previous call, and returns them to be closed. A file
     /// that a client has open keeps all its opens: after a `chmod`, the source may refuse a new one.
     pub(super) fn take_idle(&self) -> Vec<(Key, Stateid)> {
-        let Table { kept, held, busy, clock, swept, .. } = &mut *self.table.lock();
+        let Table { cached, held, busy, clock, swept, .. } = &mut *self.table.lock();
         let previous = std::mem::replace(swept, *clock);
-        if kept.values().all(|open| open.used > previous) {
+        if cached.values().all(|open| open.used > previous) {
             return Vec::new();
         }
         let in_use: HashSet<_> = held.keys().map(|key| &key.file).chain(busy.keys()).collect();
-        let idle = kept.extract_if(|key, open| open.used <= previous && !in_use.contains(&key.file));
+        let idle = cached.extract_if(|key, open| open.used <= previous && !in_use.contains(&key.file));
         idle.map(|(key, open)| (key, open.stateid)).collect()
     }
 
     pub(super) fn all(&self) -> Vec<(Key, Stateid)> {
         let table = self.table.lock();
-        let held = table.held.iter().filter_map(|(key, holding)| Some((key.clone(), holding.stateid?)));
-        held.chain(table.kept.iter().map(|(key, kept)| (key.clone(), kept.stateid))).collect()
+        let held = table.held.iter().filter_map(|(key, held_open)| Some((key.clone(), held_open.stateid?)));
+        held.chain(table.cached.iter().map(|(key, cached)| (key.clone(), cached.stateid))).collect()
     }
 
     #[cfg(test)]
@@ -149,9 +150,9 @@ impl Opens {
     }
 
     /// The next open for a closing task to close. `None` also deregisters the task, which must then exit.
-    pub(super) fn next_owed(&self) -> Option<(SourceHandle, Stateid)> {
+    pub(super) fn next_to_close(&self) -> Option<(SourceHandle, Stateid)> {
         let mut table = self.table.lock();
-        let next = table.owed.pop();
+        let next = table.to_close.pop();
         table.closing -= usize::from(next.is_none());
         next
     }
@@ -180,8 +181,8 @@ pub(super) fn current(stateid: Stateid) -> Stateid {
 }
 
 /// Picks the newer stateid, because replies to concurrent OPENs can arrive in any order.
-fn newer(known: Option<Stateid>, told: Stateid) -> Stateid {
-    known.filter(|known| known.other == told.other && known.seqid > told.seqid).unwrap_or(told)
+fn newer(existing: Option<Stateid>, received: Stateid) -> Stateid {
+    existing.filter(|existing| existing.other == received.other && existing.seqid > received.seqid).unwrap_or(received)
 }
 
 #[cfg(test)]
@@ -201,10 +202,10 @@ mod tests {
         let opens = Opens::default();
         let stateid = |number: u16| Stateid { seqid: 0, other: [number as u8 | 1; 12] };
         for number in 0..OPENS_MAX as u16 {
-            assert_eq!(opens.keep(key(number), stateid(number)), None);
+            assert_eq!(opens.insert(key(number), stateid(number)), None);
         }
         assert_eq!(opens.stateid(&key(0)), stateid(0));
-        assert_eq!(opens.keep(key(5000), stateid(7)), Some((key(1), stateid(1))));
+        assert_eq!(opens.insert(key(5000), stateid(7)), Some((key(1), stateid(1))));
         assert_eq!(opens.stateid(&key(1)), Stateid::ANONYMOUS);
         assert_eq!(opens.len(), OPENS_MAX);
     }
@@ -213,8 +214,8 @@ mod tests {
     fn open_is_not_idle_during_a_request_or_while_a_client_has_the_file_open() {
         let opens = Opens::default();
         let for_writing = |number| Key { access: open::ACCESS_WRITE, ..key(number) };
-        (0..3).for_each(|number| drop(opens.keep(for_writing(number), Stateid { seqid: 0, other: [1; 12] })));
-        opens.table.lock().held.insert(key(0), Holding { holders: 1, stateid: None });
+        (0..3).for_each(|number| drop(opens.insert(for_writing(number), Stateid { seqid: 0, other: [1; 12] })));
+        opens.table.lock().held.insert(key(0), HeldOpen { holders: 1, stateid: None });
         let request = opens.busy(key(1).file);
         let idle = || opens.take_idle().into_iter().map(|(key, _)| key).collect::<Vec<_>>();
         assert_eq!((idle(), idle()), (vec![], vec![for_writing(2)]));
@@ -226,14 +227,14 @@ mod tests {
     fn pinned_open_is_not_evicted_and_closes_with_its_last_holder() {
         let opens = Opens::default();
         let stateid = Stateid { seqid: 0, other: [9; 12] };
-        opens.table.lock().held.insert(key(0), Holding { holders: 2, stateid: None });
-        assert_eq!(opens.keep(key(0), stateid), None);
+        opens.table.lock().held.insert(key(0), HeldOpen { holders: 2, stateid: None });
+        assert_eq!(opens.insert(key(0), stateid), None);
         for number in 1..3 * OPENS_MAX as u16 {
-            let gone = opens.keep(key(number), Stateid { seqid: 0, other: [1; 12] });
-            assert!(gone.is_none_or(|(gone, _)| gone != key(0)), "{number}");
+            let evicted = opens.insert(key(number), Stateid { seqid: 0, other: [1; 12] });
+            assert!(evicted.is_none_or(|(evicted, _)| evicted != key(0)), "{number}");
         }
         assert_eq!((opens.stateid(&key(0)), opens.len()), (stateid, OPENS_MAX + 1));
-        assert_eq!(opens.let_go(&key(0)), None);
-        assert_eq!(opens.let_go(&key(0)), Some(stateid));
+        assert_eq!(opens.release(&key(0)), None);
+        assert_eq!(opens.release(&key(0)), Some(stateid));
     }
 }

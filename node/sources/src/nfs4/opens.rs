@@ -44,24 +44,24 @@ const LINGER: Duration = Duration::from_secs(3);
 /// An open that no client holds is closed after one to two of these periods without use.
 const IDLE_SWEEP: Duration = Duration::from_secs(3);
 /// Maximum concurrent reclaims after a server restart.
-const RECLAIMS: usize = 32;
+const RECLAIMS_MAX: usize = 32;
 /// Maximum concurrent CLOSEs.
-const CLOSERS: usize = 8;
+const CLOSERS_MAX: usize = 8;
 
 /// Keeps a file open at the source until `LINGER` after it is dropped.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct OpenGuard {
     engine: Arc<Engine>,
     key: Key,
 }
 
-impl OpenPin for Held {
+impl OpenPin for OpenGuard {
     fn holds(&self) -> bool {
-        self.engine.opens.table.lock().held.get(&self.key).is_some_and(|holding| holding.stateid.is_some())
+        self.engine.opens.table.lock().held.get(&self.key).is_some_and(|held_open| held_open.stateid.is_some())
     }
 }
 
-impl Drop for Held {
+impl Drop for OpenGuard {
     fn drop(&mut self) {
         // Without a runtime, no further call can be sent.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
@@ -71,7 +71,7 @@ impl Drop for Held {
                 () = tokio::time::sleep(LINGER) => {}
                 () = engine.closed.cancelled() => return,
             }
-            if let Some(stateid) = engine.opens.let_go(&key) {
+            if let Some(stateid) = engine.opens.release(&key) {
                 close(&engine, &key.file.handle, stateid);
             }
         });
@@ -85,34 +85,34 @@ impl Opens {
             let mut table = self.table.lock();
             match table.find(key).map(current) {
                 Some(stateid) if stateid != refused => return Ok(stateid),
-                _ => table.forget(key),
+                _ => table.invalidate(key),
             }
         }
         let by = RequestContext { user: key.user.clone(), purpose: Purpose::Client };
         let ops = vec![wire::putfh(&key.file.handle), open_file(key, OpenClaim::FileHandle)];
-        let mut results = engine.call(Request::changing(engine, Kind::Open, &by, ops, 1)).await?;
+        let mut results = engine.call(Request::mutation(engine, Kind::Open, &by, ops, 1)).await?;
         take!(results, PutFh)?;
         let opened = take!(results, Open)?;
         return_delegation(engine, &key.file.handle, &opened);
-        if let Some((old, stateid)) = self.keep(key.clone(), opened.stateid) {
+        if let Some((old, stateid)) = self.insert(key.clone(), opened.stateid) {
             close(engine, &old.file.handle, stateid);
         }
         Ok(current(opened.stateid))
     }
 
     /// Opens a file and holds it open. `None` if too many opens are held.
-    pub async fn hold(&self, engine: &Arc<Engine>, key: Key) -> Result<Option<Held>, Failure> {
+    pub async fn hold(&self, engine: &Arc<Engine>, key: Key) -> Result<Option<OpenGuard>, Failure> {
         {
             let mut table = self.table.lock();
             if table.held.len() >= HELD_MAX {
                 return Ok(None);
             }
-            let before = table.kept.remove(&key).map(|kept| kept.stateid);
-            let holding = table.held.entry(key.clone()).or_default();
-            holding.holders += 1;
-            holding.stateid = holding.stateid.or(before);
+            let before = table.cached.remove(&key).map(|cached| cached.stateid);
+            let held_open = table.held.entry(key.clone()).or_default();
+            held_open.holders += 1;
+            held_open.stateid = held_open.stateid.or(before);
         }
-        let held = Held { engine: engine.clone(), key };
+        let held = OpenGuard { engine: engine.clone(), key };
         // Run in a task, so that the open is recorded and later closed even if the caller is cancelled.
         let opening = tokio::spawn(async move {
             held.engine.opens.open(&held.engine, &held.key, Stateid::ANONYMOUS).await?;
@@ -125,14 +125,14 @@ impl Opens {
     /// otherwise dropped.
     pub async fn reclaim(&self, engine: &Arc<Engine>, session: &Arc<Session>) {
         let all = futures_util::stream::iter(self.all());
-        all.for_each_concurrent(RECLAIMS, |(key, before)| self.reclaim_one(engine, session, key, before)).await;
-        self.open_again(engine);
+        all.for_each_concurrent(RECLAIMS_MAX, |(key, before)| self.reclaim_one(engine, session, key, before)).await;
+        self.reopen_held(engine);
     }
 
     async fn reclaim_one(&self, engine: &Arc<Engine>, session: &Arc<Session>, key: Key, before: Stateid) {
         let by = RequestContext { user: key.user.clone(), purpose: Purpose::Client };
         let ops = vec![wire::putfh(&key.file.handle), open_file(&key, OpenClaim::Previous(0))];
-        let request = Request { essential: 0, ..Request::changing(engine, Kind::Open, &by, ops, 1) };
+        let request = Request { essential: 0, ..Request::mutation(engine, Kind::Open, &by, ops, 1) };
         let reclaimed = match engine.call_in(session, request).await {
             Ok(mut results) => take!(results, PutFh).and_then(|()| take!(results, Open)),
             // The session was lost again. The next one reclaims.
@@ -144,21 +144,21 @@ impl Opens {
         }
         match reclaimed {
             Ok(opened) => match table.held.get_mut(&key) {
-                Some(holding) => holding.stateid = Some(opened.stateid),
-                None => drop(table.kept.entry(key).and_modify(|kept| kept.stateid = opened.stateid)),
+                Some(held_open) => held_open.stateid = Some(opened.stateid),
+                None => drop(table.cached.entry(key).and_modify(|cached| cached.stateid = opened.stateid)),
             },
             Err(status) => {
                 tracing::debug!(status = status.name(), "cannot reclaim an open at the source");
-                table.forget(&key);
+                table.invalidate(&key);
             }
         }
     }
 
     /// Reopens held files whose state the source has lost, in the background, before they can be replaced or removed.
-    fn open_again(&self, engine: &Arc<Engine>) {
+    fn reopen_held(&self, engine: &Arc<Engine>) {
         let lost: Vec<Key> = {
             let table = self.table.lock();
-            table.held.iter().filter(|(_, holding)| holding.stateid.is_none()).map(|(key, _)| key.clone()).collect()
+            table.held.iter().filter(|(_, held_open)| held_open.stateid.is_none()).map(|(key, _)| key.clone()).collect()
         };
         if lost.is_empty() {
             return;
@@ -168,27 +168,27 @@ impl Opens {
         tokio::spawn(async move {
             let all = futures_util::stream::iter(lost);
             // A temporary hold ensures that the new opens are eventually closed.
-            all.for_each_concurrent(RECLAIMS, |key| async { drop(engine.opens.hold(&engine, key).await) }).await;
+            all.for_each_concurrent(RECLAIMS_MAX, |key| async { drop(engine.opens.hold(&engine, key).await) }).await;
         });
     }
 
     /// Finds revoked opens with TEST_STATEID, frees them, and reopens those that are held.
     pub async fn free_revoked(&self, engine: &Arc<Engine>, session: &Arc<Session>) {
-        for some in self.all().chunks(TEST_STATEIDS_MAX.min(64)) {
-            let stateids = List::new(some.iter().map(|(_, stateid)| current(*stateid)).collect()).unwrap_or_default();
+        for batch in self.all().chunks(TEST_STATEIDS_MAX.min(64)) {
+            let stateids = List::new(batch.iter().map(|(_, stateid)| current(*stateid)).collect()).unwrap_or_default();
             let ops = vec![Op::TestStateid(TestStateidArgs { stateids })];
             let results = engine.call_in(session, Request::machine(engine, Kind::Session, ops)).await;
             let Ok(Ok(tested)) = results.map(|mut results| take!(results, TestStateid)) else { return };
-            for ((key, stateid), status) in some.iter().zip(tested.statuses.iter()) {
+            for ((key, stateid), status) in batch.iter().zip(tested.statuses.iter()) {
                 if *status == Status::Ok {
                     continue;
                 }
-                self.table.lock().forget(key);
+                self.table.lock().invalidate(key);
                 let ops = vec![Op::FreeStateid(FreeStateidArgs { stateid: current(*stateid) })];
                 let _ = engine.call_in(session, Request::machine(engine, Kind::Session, ops)).await;
             }
         }
-        self.open_again(engine);
+        self.reopen_held(engine);
     }
 
     /// Closes idle opens that no client holds, since an open keeps a removed file's space allocated. Never returns.
@@ -203,14 +203,14 @@ impl Opens {
 
     pub async fn close_all(&self, engine: &Arc<Engine>) {
         let all = self.all().into_iter().map(|(key, stateid)| (key.file.handle, stateid));
-        let all: Vec<_> = all.chain(std::mem::take(&mut self.table.lock().owed)).collect();
+        let all: Vec<_> = all.chain(std::mem::take(&mut self.table.lock().to_close)).collect();
         for (file, stateid) in all {
-            let _ = engine.call(Request::machine(engine, Kind::Close, closing(&file, stateid))).await;
+            let _ = engine.call(Request::machine(engine, Kind::Close, close_ops(&file, stateid))).await;
         }
     }
 }
 
-fn closing(file: &SourceHandle, stateid: Stateid) -> Vec<Op> {
+fn close_ops(file: &SourceHandle, stateid: Stateid) -> Vec<Op> {
     vec![wire::putfh(file), Op::Close(CloseArgs { seqid: 0, stateid })]
 }
 
@@ -219,20 +219,20 @@ fn closing(file: &SourceHandle, stateid: Stateid) -> Vec<Op> {
 pub(super) fn close(engine: &Arc<Engine>, file: &SourceHandle, stateid: Stateid) {
     {
         let mut table = engine.opens.table.lock();
-        table.owed.push((*file, stateid));
-        if table.closing >= CLOSERS {
+        table.to_close.push((*file, stateid));
+        if table.closing >= CLOSERS_MAX {
             return;
         }
         table.closing += 1;
     }
     let engine = engine.clone();
     tokio::spawn(async move {
-        while let Some((file, stateid)) = engine.opens.next_owed() {
-            let request = Request::machine(&engine, Kind::Close, closing(&file, stateid));
+        while let Some((file, stateid)) = engine.opens.next_to_close() {
+            let request = Request::machine(&engine, Kind::Close, close_ops(&file, stateid));
             match engine.call(request).await {
                 // The call limit is reached, so retry later.
                 Err(SourceError::Unavailable) if !engine.closed.is_cancelled() => {
-                    engine.opens.table.lock().owed.push((file, stateid));
+                    engine.opens.table.lock().to_close.push((file, stateid));
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
                 Err(error) => tracing::debug!(%error, "cannot close an open at the source"),
@@ -245,7 +245,7 @@ pub(super) fn close(engine: &Arc<Engine>, file: &SourceHandle, stateid: Stateid)
 /// Returns a delegation that the server granted although none was wanted.
 pub(super) fn return_delegation(engine: &Arc<Engine>, file: &SourceHandle, opened: &OpenOk) {
     if let Some(stateid) = opened.delegation.stateid() {
-        callback::give_back(engine, wire::filehandle(file), stateid);
+        callback::return_delegation(engine, wire::filehandle(file), stateid);
     }
 }
 

@@ -21,9 +21,9 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 
 use super::{
     Nfs4Source,
-    engine::{Backoff, Request, TOO_MANY},
-    errors::{Failure, is_later, refuses_stateid, source_error},
-    look_many::Grant,
+    engine::{Backoff, Request, TOO_MANY_OPS},
+    errors::{Failure, is_retryable, refuses_stateid, source_error},
+    lookup_batch::Capacity,
     opens,
     wire::{self, Results, take},
 };
@@ -65,9 +65,9 @@ pub(crate) enum Outcome {
 }
 
 /// Maximum encoded path length that keeps the following WRITE within the first page of a request.
-const NEAR: usize = 2048;
+const WRITE_PATH_MAX: usize = 2048;
 
-type Answer = Result<Outcome, SourceError>;
+type ItemResult = Result<Outcome, SourceError>;
 
 /// One item in a COMPOUND.
 #[derive(Clone, Copy, Debug)]
@@ -82,36 +82,36 @@ struct Step {
 /// The outcome of a COMPOUND.
 #[derive(Default)]
 struct Batch {
-    answers: Vec<(usize, Answer)>,
+    outcomes: Vec<(usize, ItemResult)>,
     /// Items that must run separately.
-    alone: Vec<usize>,
+    separate: Vec<usize>,
     rest: Vec<usize>,
-    later: bool,
+    must_wait: bool,
 }
 
 /// The outcome for one item.
-enum Settled {
-    Answer(Answer),
-    Alone,
-    Later,
+enum ItemOutcome {
+    Done(ItemResult),
+    Separate,
+    Retry,
 }
 
 /// Upper bound of the resources that an item needs.
-fn need(item: &Item, enters: bool) -> Grant {
+fn need(item: &Item, enters: bool) -> Capacity {
     let name = item.name.as_ref().map_or(0, Bytes::len);
     let (operations, request, reply) = match &item.action {
         Action::Read { count, .. } => (2, name + 64, 40 + *count as usize),
-        Action::Attributes => (2, name + 64, 24 + wire::ATTRIBUTES_ROOM),
+        Action::Attributes => (2, name + 64, 24 + wire::ATTRIBUTES_BYTES),
         Action::Write { data, create, .. } => (2 + 2 * usize::from(create.is_some()), name + 256 + data.len(), 192),
     };
     let reads = usize::from(matches!(item.action, Action::Read { .. }));
     let writes = usize::from(matches!(item.action, Action::Write { .. }));
     if !enters {
-        return Grant { reads, writes, operations: operations + 1, request: request + 4, reply: reply + 8 };
+        return Capacity { reads, writes, operations: operations + 1, request: request + 4, reply: reply + 8 };
     }
     let path: usize = item.parent.iter().map(|part| part.len() + 12).sum();
     let walk = item.parent.len() + 2;
-    Grant {
+    Capacity {
         reads,
         writes,
         operations: operations + walk,
@@ -124,12 +124,12 @@ fn path_length(item: &Item) -> usize {
     item.parent.iter().chain(&item.name).map(|part| part.len() + 12).sum()
 }
 
-fn grant_is_low(session: &super::session::Session) -> bool {
+fn allows_one_write(session: &super::session::Session) -> bool {
     session.writes() == 1
 }
 
-fn pack(queue: &mut VecDeque<usize>, items: &[Item], grant: Grant) -> Vec<Step> {
-    let mut left = grant;
+fn pack(queue: &mut VecDeque<usize>, items: &[Item], capacity: Capacity) -> Vec<Step> {
+    let mut left = capacity;
     let mut steps: Vec<Step> = Vec::new();
     while let Some(&index) = queue.front() {
         let item = &items[index];
@@ -165,13 +165,13 @@ fn operations(
         } else {
             ops.push(Op::RestoreFh(()));
         }
-        act(&mut ops, by, item)?;
+        push_item_ops(&mut ops, by, item)?;
     }
     Ok(ops)
 }
 
 /// Appends the item's operations. The current filehandle must be its directory.
-fn act(ops: &mut Vec<Op>, by: &RequestContext, item: &Item) -> Result<(), SourceError> {
+fn push_item_ops(ops: &mut Vec<Op>, by: &RequestContext, item: &Item) -> Result<(), SourceError> {
     let (create, name) = (matches!(item.action, Action::Write { create: Some(_), .. }), item.name.as_ref());
     if let Some(name) = name.filter(|_| !create) {
         ops.push(wire::lookup(name)?);
@@ -206,29 +206,31 @@ impl Nfs4Source {
         by: &RequestContext,
         root: &ObjectId,
         items: &[Item],
-    ) -> Result<Vec<Answer>, SourceError> {
+    ) -> Result<Vec<ItemResult>, SourceError> {
         let session = self.engine.current().await?;
         let reads = items.iter().any(|item| matches!(item.action, Action::Read { .. }));
-        let parallel = session.side_by_side(reads);
-        let mut answers: Vec<Option<Answer>> = (0..items.len()).map(|_| None).collect();
+        let parallel = session.batch_concurrency(reads);
+        let mut outcomes: Vec<Option<ItemResult>> = (0..items.len()).map(|_| None).collect();
         // Group the items by directory.
         let mut order: Vec<usize> = (0..items.len()).collect();
         order.sort_by(|a, b| items[*a].parent.cmp(&items[*b].parent));
         // A server that allows only one WRITE per COMPOUND also needs it near the start of the request.
-        let far = |index: &usize| {
-            grant_is_low(&session) && need(&items[*index], true).writes > 0 && path_length(&items[*index]) > NEAR
+        let is_too_deep = |index: &usize| {
+            allows_one_write(&session)
+                && need(&items[*index], true).writes > 0
+                && path_length(&items[*index]) > WRITE_PATH_MAX
         };
-        let (mut alone, order): (Vec<_>, Vec<_>) = order.into_iter().partition(far);
+        let (mut separate, order): (Vec<_>, Vec<_>) = order.into_iter().partition(is_too_deep);
         let mut queues = VecDeque::from([VecDeque::from(order)]);
         let mut running = FuturesUnordered::new();
-        let mut pause = Backoff::default();
+        let mut backoff = Backoff::default();
         loop {
             while running.len() < parallel
                 && let Some(queue) = queues.front_mut()
             {
-                let steps = pack(queue, items, Grant::of(&session));
+                let steps = pack(queue, items, Capacity::of(&session));
                 // If not even the first item fits, it is too large for a COMPOUND.
-                alone.extend(if steps.is_empty() { queue.pop_front() } else { None });
+                separate.extend(if steps.is_empty() { queue.pop_front() } else { None });
                 if queue.is_empty() {
                     queues.pop_front();
                 }
@@ -238,23 +240,23 @@ impl Nfs4Source {
             }
             let Some(batch) = running.next().await else { break };
             let batch = batch?;
-            batch.answers.into_iter().for_each(|(index, answer)| answers[index] = Some(answer));
-            alone.extend(batch.alone);
-            if batch.later {
-                pause.wait().await;
+            batch.outcomes.into_iter().for_each(|(index, result)| outcomes[index] = Some(result));
+            separate.extend(batch.separate);
+            if batch.must_wait {
+                backoff.wait().await;
             }
             let (first, second) = batch.rest.split_at(batch.rest.len() / 2);
             queues.extend(
                 [second, first].into_iter().filter(|half| !half.is_empty()).map(|half| half.iter().copied().collect()),
             );
         }
-        let mut lonely = futures_util::stream::iter(alone)
-            .map(|index| async move { (index, self.item_alone(by, root, &items[index]).await) })
+        let mut separate_runs = futures_util::stream::iter(separate)
+            .map(|index| async move { (index, self.run_separately(by, root, &items[index]).await) })
             .buffer_unordered(parallel);
-        while let Some((index, answer)) = lonely.next().await {
-            answers[index] = Some(answer);
+        while let Some((index, result)) = separate_runs.next().await {
+            outcomes[index] = Some(result);
         }
-        Ok(answers.into_iter().map(|answer| answer.unwrap_or(Err(SourceError::Unavailable))).collect())
+        Ok(outcomes.into_iter().map(|result| result.unwrap_or(Err(SourceError::Unavailable))).collect())
     }
 
     async fn batch_of_items(
@@ -268,7 +270,7 @@ impl Nfs4Source {
         let ops = match operations(root, by, &steps, items) {
             Ok(ops) => ops,
             Err(error) if steps.len() == 1 => {
-                batch.answers.push((steps[0].index, Err(error)));
+                batch.outcomes.push((steps[0].index, Err(error)));
                 return Ok(batch);
             }
             Err(_) => {
@@ -282,52 +284,52 @@ impl Nfs4Source {
             Action::Write { .. } => Kind::Write,
         };
         let payload = steps.iter().map(|step| payload(&items[step.index])).sum();
-        let request = Request { essential: 0, payload, ..Request::asking(&self.engine, kind, by, ops) };
+        let request = Request { essential: 0, payload, ..Request::read_only(&self.engine, kind, by, ops) };
         let mut results = match self.engine.call(request).await {
-            Err(TOO_MANY) if steps.len() > 1 => {
+            Err(TOO_MANY_OPS) if steps.len() > 1 => {
                 batch.rest.extend(steps.iter().map(|step| step.index));
                 return Ok(batch);
             }
             results => results?,
         };
-        for (place, step) in steps.iter().enumerate() {
-            let settled = self.settle_item(&mut results, by, root, step, &items[step.index]).await;
-            let stops = match settled {
-                Settled::Answer(answer) => {
-                    let failed = answer.is_err();
-                    batch.answers.push((step.index, answer));
+        for (position, step) in steps.iter().enumerate() {
+            let outcome = self.take_item_outcome(&mut results, by, root, step, &items[step.index]).await;
+            let stops = match outcome {
+                ItemOutcome::Done(result) => {
+                    let failed = result.is_err();
+                    batch.outcomes.push((step.index, result));
                     failed
                 }
-                Settled::Alone => {
-                    batch.alone.push(step.index);
+                ItemOutcome::Separate => {
+                    batch.separate.push(step.index);
                     results.failed().is_some() && results.status_at(0).is_none()
                 }
-                Settled::Later => {
-                    batch.later = true;
+                ItemOutcome::Retry => {
+                    batch.must_wait = true;
                     batch.rest.push(step.index);
                     true
                 }
             };
             if stops || results.status_at(0).is_none() {
-                batch.rest.extend(steps[place + 1..].iter().map(|step| step.index));
+                batch.rest.extend(steps[position + 1..].iter().map(|step| step.index));
                 break;
             }
         }
         Ok(batch)
     }
 
-    async fn settle_item(
+    async fn take_item_outcome(
         &self,
         results: &mut Results,
         by: &RequestContext,
         root: &SourceHandle,
         step: &Step,
         item: &Item,
-    ) -> Settled {
+    ) -> ItemOutcome {
         let before = if step.enters { 1 + item.parent.len() + usize::from(step.saves) } else { 1 };
         let creates = matches!(item.action, Action::Write { create: Some(_), .. });
-        let looks = usize::from(item.name.is_some() && !creates);
-        for _ in 0..before + looks {
+        let lookups = usize::from(item.name.is_some() && !creates);
+        for _ in 0..before + lookups {
             match results.next().map_or(Status::ServerFault, |reply| reply.status()) {
                 Status::Ok => {}
                 status => return failed(status),
@@ -336,17 +338,17 @@ impl Nfs4Source {
         match &item.action {
             Action::Read { count, .. } => match take!(results, Read) {
                 Ok(ok) if ok.eof || ok.data.len() >= *count as usize => {
-                    let bytes = results.own(ok.data.into_bytes());
+                    let bytes = results.detach(ok.data.into_bytes());
                     self.engine.counters.read(bytes.len());
-                    Settled::Answer(Ok(Outcome::Data(Data { bytes, eof: ok.eof })))
+                    ItemOutcome::Done(Ok(Outcome::Data(Data { bytes, eof: ok.eof })))
                 }
-                Ok(_) => Settled::Alone,
+                Ok(_) => ItemOutcome::Separate,
                 Err(status) => failed(status),
             },
             Action::Attributes => match take!(results, GetAttr) {
-                Ok(told) => {
-                    let told = self.attributes_of(&told).await.map_err(source_error);
-                    Settled::Answer(told.map(|told| Outcome::Attributes(Box::new(told))))
+                Ok(fattr) => {
+                    let attrs = self.attributes_of(&fattr).await.map_err(source_error);
+                    ItemOutcome::Done(attrs.map(|attrs| Outcome::Attributes(Box::new(attrs))))
                 }
                 Err(status) => failed(status),
             },
@@ -367,9 +369,9 @@ impl Nfs4Source {
                     Ok(ok) if ok.count as usize >= data.len() => {
                         self.engine.counters.written(data.len());
                         let stable = ok.committed == StableHow::FileSync;
-                        Settled::Answer(Ok(Outcome::Written { count: ok.count, stable }))
+                        ItemOutcome::Done(Ok(Outcome::Written { count: ok.count, stable }))
                     }
-                    Ok(_) => Settled::Alone,
+                    Ok(_) => ItemOutcome::Separate,
                     Err(status) => failed(status),
                 }
             }
@@ -378,35 +380,35 @@ impl Nfs4Source {
 
     /// Finds the object at an item's path, however deep.
     async fn id_of(&self, by: &RequestContext, root: &SourceHandle, item: &Item) -> Result<ObjectId, Failure> {
-        let room = self.engine.current().await?.operations().saturating_sub(3).max(1);
+        let max_lookups = self.engine.current().await?.operations().saturating_sub(3).max(1);
         let parts: Vec<&Bytes> = item.parent.iter().chain(item.name.as_ref()).collect();
-        let mut steps: Vec<&[&Bytes]> = parts.chunks(room).collect();
+        let mut steps: Vec<&[&Bytes]> = parts.chunks(max_lookups).collect();
         if steps.is_empty() {
             steps.push(&[]);
         }
-        let (mut here, mut found) = (*root, None);
+        let (mut current, mut found) = (*root, None);
         for step in steps {
-            let mut ops = vec![wire::putfh(&here)];
+            let mut ops = vec![wire::putfh(&current)];
             for part in step {
                 ops.push(wire::lookup(part)?);
             }
-            super::look::ask_of_current(&mut ops, true, false, 0);
-            let mut results = self.engine.call(Request::asking(&self.engine, Kind::Lookup, by, ops)).await?;
+            super::lookup::push_object_ops(&mut ops, true, false, 0);
+            let mut results = self.engine.call(Request::read_only(&self.engine, Kind::Lookup, by, ops)).await?;
             for _ in 0..=step.len() {
                 match results.next().map_or(Status::ServerFault, |reply| reply.status()) {
                     Status::Ok => {}
                     status => return Err(status.into()),
                 }
             }
-            let (seen, _) = self.object_from(&mut results, None, false, 0).await?;
-            here = seen.id.handle;
-            found = Some(seen.id);
+            let (info, _) = self.object_from(&mut results, None, false, 0).await?;
+            current = info.id.handle;
+            found = Some(info.id);
         }
         found.ok_or(Failure::Status(Status::ServerFault))
     }
 
     /// Runs an item separately, because it is too large, was cut short, or needs an open.
-    async fn item_alone(&self, by: &RequestContext, root: &ObjectId, item: &Item) -> Answer {
+    async fn run_separately(&self, by: &RequestContext, root: &ObjectId, item: &Item) -> ItemResult {
         let id = match (self.id_of(by, &root.handle, item).await, &item.action) {
             (Ok(id), _) => id,
             (Err(Failure::Status(Status::NoEnt)), Action::Write { create: Some(mode), .. }) => {
@@ -452,12 +454,12 @@ fn payload(item: &Item) -> usize {
     }
 }
 
-fn failed(status: Status) -> Settled {
-    if is_later(status) {
-        Settled::Later
+fn failed(status: Status) -> ItemOutcome {
+    if is_retryable(status) {
+        ItemOutcome::Retry
     } else if refuses_stateid(status) {
-        Settled::Alone
+        ItemOutcome::Separate
     } else {
-        Settled::Answer(Err(source_error(status)))
+        ItemOutcome::Done(Err(source_error(status)))
     }
 }

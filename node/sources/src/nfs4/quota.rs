@@ -22,7 +22,7 @@ impl Nfs4Source {
             return Ok(None);
         }
         let ops = vec![wire::putfh(&file.handle), wire::getattr(mask())];
-        let mut results = self.engine.call(Request::asking(&self.engine, Kind::Space, by, ops)).await?;
+        let mut results = self.engine.call(Request::read_only(&self.engine, Kind::Space, by, ops)).await?;
         take!(results, PutFh).map_err(source_error)?;
         let available = decode(&take!(results, GetAttr).map_err(source_error)?);
         if available.is_none() {

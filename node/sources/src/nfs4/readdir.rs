@@ -19,10 +19,10 @@ use super::{
 use crate::counters::Kind;
 
 /// Below this not even one entry with all its attributes is sure to fit.
-const LEAST: u32 = 2048;
+const PAGE_BYTES_MIN: u32 = 2048;
 
 impl Nfs4Source {
-    pub(super) async fn page(
+    pub(super) async fn read_page(
         &self,
         by: &RequestContext,
         dir: &ObjectId,
@@ -30,8 +30,8 @@ impl Nfs4Source {
         verifier: u64,
         bytes: u32,
     ) -> Result<Page, SourceError> {
-        let most = u32::try_from(self.engine.current().await?.reply_room().saturating_sub(1024)).unwrap_or(u32::MAX);
-        let mut wanted = bytes.clamp(LEAST.min(most), most.max(1));
+        let max = u32::try_from(self.engine.current().await?.reply_room().saturating_sub(1024)).unwrap_or(u32::MAX);
+        let mut wanted = bytes.clamp(PAGE_BYTES_MIN.min(max), max.max(1));
         loop {
             let args = ReadDirArgs {
                 cookie,
@@ -43,14 +43,14 @@ impl Nfs4Source {
             };
             let ops = vec![wire::putfh(&dir.handle), wire::getattr(wire::OBJECT), Op::ReadDir(args)];
             let payload = wanted as usize;
-            let request = Request { payload, ..Request::asking(&self.engine, Kind::ReadDir, by, ops) };
+            let request = Request { payload, ..Request::read_only(&self.engine, Kind::ReadDir, by, ops) };
             let mut results = self.engine.call(request).await?;
             take!(results, PutFh).map_err(source_error)?;
-            let told = take!(results, GetAttr).map_err(source_error)?;
-            let directory = self.attributes_of(&told).await.map_err(source_error)?;
+            let fattr = take!(results, GetAttr).map_err(source_error)?;
+            let directory = self.attributes_of(&fattr).await.map_err(source_error)?;
             let read = match take!(results, ReadDir) {
-                Err(Status::TooSmall) if wanted < most => {
-                    wanted = wanted.saturating_mul(4).min(most);
+                Err(Status::TooSmall) if wanted < max => {
+                    wanted = wanted.saturating_mul(4).min(max);
                     continue;
                 }
                 read => read.map_err(source_error)?,
@@ -77,12 +77,12 @@ impl Nfs4Source {
     }
 
     async fn entry_object(&self, entry: &Entry) -> Result<ObjectInfo, Status> {
-        let told = Attributes::from_fattr(&entry.attributes)?;
-        if let Some(status) = told.rdattr_error.filter(|status| *status != Status::Ok) {
+        let attrs = Attributes::from_fattr(&entry.attributes)?;
+        if let Some(status) = attrs.rdattr_error.filter(|status| *status != Status::Ok) {
             return Err(status);
         }
-        let handle = wire::handle(told.filehandle.as_ref().ok_or(Status::ServerFault)?)?;
-        let attributes = attributes::told(&self.engine.identities, &told).await?;
+        let handle = wire::handle(attrs.filehandle.as_ref().ok_or(Status::ServerFault)?)?;
+        let attributes = attributes::convert(&self.engine.identities, &attrs).await?;
         let id = ObjectId { fsid: attributes.fsid, handle };
         Ok(ObjectInfo { id, attributes, access: None, data: None, attributes_from: AttributeSource::Source })
     }

@@ -11,28 +11,28 @@ use crate::adapter::remote_source;
 
 remote_source!(Nfs4Source {
     fn health(&self) -> Health {
-        self.is_healthy()
+        self.current_health()
     }
 
     fn has_xattrs(&self) -> bool {
         let session = self.engine.session.borrow().clone();
-        session.is_some_and(|session| session.facts.lock().xattrs)
+        session.is_some_and(|session| session.info.lock().xattrs)
     }
 
     async fn keep_open(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<Box<dyn OpenPin>>, SourceError> {
         let key = Self::key(by, file, open::ACCESS_READ);
-        let held = self.engine.asking(async { Ok(self.engine.opens.hold(&self.engine, key).await?) }).await?;
+        let held = self.engine.with_deadline(async { Ok(self.engine.opens.hold(&self.engine, key).await?) }).await?;
         Ok(held.map(|held| Box::new(held) as Box<dyn OpenPin>))
     }
 
     async fn open_to_write(&self, by: &RequestContext, file: &ObjectId) -> Result<(), SourceError> {
         let key = Self::key(by, file, open::ACCESS_WRITE);
         let opening = async { Ok(self.engine.opens.open(&self.engine, &key, Stateid::ANONYMOUS).await?) };
-        self.engine.asking(opening).await.map(drop)
+        self.engine.with_deadline(opening).await.map(drop)
     }
 
     async fn quota_available(&self, by: &RequestContext, file: &ObjectId) -> Result<Option<u64>, SourceError> {
-        self.engine.asking(self.quota_of(by, file)).await
+        self.engine.with_deadline(self.quota_of(by, file)).await
     }
 
     async fn seek(
@@ -42,7 +42,7 @@ remote_source!(Nfs4Source {
         offset: u64,
         what: SeekWhat,
     ) -> Result<Option<u64>, SourceError> {
-        self.engine.asking(self.seek_in(by, file, offset, what)).await
+        self.engine.with_deadline(self.seek_in(by, file, offset, what)).await
     }
 
     async fn allocate(
@@ -57,11 +57,11 @@ remote_source!(Nfs4Source {
     }
 
     async fn xattr_get(&self, by: &RequestContext, file: &ObjectId, name: &[u8]) -> Result<Bytes, SourceError> {
-        self.engine.asking(self.xattr_value(by, file, name)).await
+        self.engine.with_deadline(self.xattr_value(by, file, name)).await
     }
 
     async fn xattr_list(&self, by: &RequestContext, file: &ObjectId) -> Result<Vec<Bytes>, SourceError> {
-        self.engine.asking(self.xattr_names(by, file)).await
+        self.engine.with_deadline(self.xattr_names(by, file)).await
     }
 
     async fn xattr_set(

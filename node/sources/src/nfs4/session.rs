@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     link::Link,
-    slots::{Permits, Slots, Taken},
+    slots::{Permits, SlotUse, Slots},
     wire,
 };
 
@@ -38,13 +38,13 @@ const REQUEST_FRAME: u32 = 1024;
 /// Room for everything in a reply around its payload.
 const REPLY_FRAME: u32 = 2048;
 /// Lower bound of the operation limit. Any server accepts this many, because the Linux client needs them.
-const OPERATIONS_LEAST: usize = 7;
+const OPERATIONS_MIN: usize = 7;
 /// READ and WRITE sizes are multiples of this.
 const PAGE: u32 = 4096;
 
 /// Attributes of the server and of the file system at the source's path.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Facts {
+pub(super) struct ServerInfo {
     /// `lease_time` in seconds.
     pub lease: u32,
     /// `maxread`.
@@ -60,17 +60,17 @@ pub(super) struct Facts {
 /// The session's EXCHANGE_ID, which is repeated to verify that a new connection reaches the same server (RFC 8881
 /// §2.10.5).
 #[derive(Clone, Debug)]
-pub(super) struct Origin {
+pub(super) struct Exchange {
     pub sent: ExchangeIdArgs,
     /// The server's reply.
-    pub told: ExchangeIdOk,
+    pub reply: ExchangeIdOk,
 }
 
-impl Origin {
+impl Exchange {
     /// Whether a server that gave this reply to the same EXCHANGE_ID shares the session.
-    pub fn is_same_server(&self, told: &ExchangeIdOk) -> bool {
-        let who = |told: &ExchangeIdOk| (told.clientid, told.server_owner.clone(), told.server_scope.clone());
-        who(told) == who(&self.told)
+    pub fn is_same_server(&self, reply: &ExchangeIdOk) -> bool {
+        let identity = |reply: &ExchangeIdOk| (reply.clientid, reply.server_owner.clone(), reply.server_scope.clone());
+        identity(reply) == identity(&self.reply)
     }
 }
 
@@ -87,11 +87,11 @@ pub(super) struct Session {
     /// The negotiated fore channel attributes.
     pub fore: ChannelAttributes,
     /// The EXCHANGE_ID request and reply.
-    pub origin: Origin,
+    pub exchange: Exchange,
     /// Addresses that are verified to reach the session's server.
-    proven: Mutex<Vec<SocketAddr>>,
+    verified: Mutex<Vec<SocketAddr>>,
     /// Set before the session is used by others.
-    pub facts: Mutex<Facts>,
+    pub info: Mutex<ServerInfo>,
     /// The learned limit on operations per COMPOUND, which may be lower than the negotiated one.
     cap: Arc<AtomicUsize>,
     /// Cancelled when the session is lost or closed.
@@ -99,7 +99,7 @@ pub(super) struct Session {
     slots: Mutex<Slots>,
     free: Semaphore,
     /// Limits read-ahead to half of the slots.
-    ahead: Arc<Semaphore>,
+    prefetch_slots: Arc<Semaphore>,
     links: Mutex<Vec<Option<Arc<Link>>>>,
     linked: Notify,
 }
@@ -108,27 +108,27 @@ impl Session {
     /// A session without connections yet.
     pub fn new(
         id: SessionId,
-        origin: Origin,
+        exchange: Exchange,
         minor_version: u32,
         fore: ChannelAttributes,
-        facts: Facts,
+        info: ServerInfo,
         cap: Arc<AtomicUsize>,
         connections: usize,
     ) -> Arc<Self> {
         let slots = fore.max_requests.clamp(1, 1024) as usize;
         Arc::new(Self {
             id,
-            clientid: origin.told.clientid,
-            origin,
-            proven: Mutex::default(),
+            clientid: exchange.reply.clientid,
+            exchange,
+            verified: Mutex::default(),
             minor_version,
             fore,
-            facts: Mutex::new(facts),
+            info: Mutex::new(info),
             cap,
             dead: CancellationToken::new(),
             slots: Mutex::new(Slots::new(slots)),
             free: Semaphore::new(slots),
-            ahead: Arc::new(Semaphore::new((slots / 2).max(1))),
+            prefetch_slots: Arc::new(Semaphore::new((slots / 2).max(1))),
             links: Mutex::new(vec![None; connections]),
             linked: Notify::new(),
         })
@@ -143,9 +143,9 @@ impl Session {
     /// Lowers the operation limit after the server rejected a COMPOUND with `refused` operations, excluding SEQUENCE.
     /// Returns whether a smaller COMPOUND can help.
     pub fn lower_operations(&self, refused: usize) -> bool {
-        let less = refused * 3 / 4;
-        self.cap.fetch_min(less.max(OPERATIONS_LEAST), Ordering::Relaxed);
-        refused > OPERATIONS_LEAST
+        let lowered = refused * 3 / 4;
+        self.cap.fetch_min(lowered.max(OPERATIONS_MIN), Ordering::Relaxed);
+        refused > OPERATIONS_MIN
     }
 
     /// Whether a mutation may be extended to `operations` operations with optional attributes. The reply must also fit
@@ -173,12 +173,12 @@ impl Session {
 
     pub fn read_max(&self) -> u32 {
         let granted = self.fore.max_response_size.saturating_sub(REPLY_FRAME).max(512);
-        paged(granted.min(self.facts.lock().max_read))
+        round_to_pages(granted.min(self.info.lock().max_read))
     }
 
     pub fn write_max(&self) -> u32 {
         let granted = self.fore.max_request_size.saturating_sub(REQUEST_FRAME).max(512);
-        paged(granted.min(self.facts.lock().max_write))
+        round_to_pages(granted.min(self.info.lock().max_write))
     }
 
     /// Slots granted.
@@ -188,14 +188,14 @@ impl Session {
 
     /// Maximum concurrent COMPOUNDs of one batch. Reads get more, because each needs a COMPOUND of its own and a batch
     /// should take one round trip.
-    pub fn side_by_side(&self, reads: bool) -> usize {
-        let most = if reads { 64 } else { 16 };
-        (self.slot_count() / 2).clamp(1, most)
+    pub fn batch_concurrency(&self, reads: bool) -> usize {
+        let max = if reads { 64 } else { 16 };
+        (self.slot_count() / 2).clamp(1, max)
     }
 
-    /// Installs a connection at index `place`. It is closed when the session ends.
-    pub fn install(&self, place: usize, link: &Arc<Link>) {
-        if let Some(entry) = self.links.lock().get_mut(place) {
+    /// Installs a connection at index `index`. It is closed when the session ends.
+    pub fn install(&self, index: usize, link: &Arc<Link>) {
+        if let Some(entry) = self.links.lock().get_mut(index) {
             *entry = Some(link.clone());
         }
         if self.dead.is_cancelled() {
@@ -230,20 +230,20 @@ impl Session {
     }
 
     /// Whether this address is verified to reach the session's server.
-    pub fn is_proven(&self, address: SocketAddr) -> bool {
-        self.proven.lock().contains(&address)
+    pub fn is_verified(&self, address: SocketAddr) -> bool {
+        self.verified.lock().contains(&address)
     }
 
     /// Records that this address reaches the session's server.
-    pub fn prove(&self, address: SocketAddr) {
-        self.proven.lock().push(address);
+    pub fn mark_verified(&self, address: SocketAddr) {
+        self.verified.lock().push(address);
     }
 
     /// Closes a connection whose server does not know the session. Returns whether another working connection remains.
-    pub fn disown(&self, link: &Link) -> bool {
+    pub fn reject_link(&self, link: &Link) -> bool {
         link.closed.cancel();
-        self.proven.lock().retain(|address| *address != link.peer);
-        self.links().iter().any(|other| other.has_answered())
+        self.verified.lock().retain(|address| *address != link.peer);
+        self.links().iter().any(|other| other.has_received())
     }
 
     /// Ends the session: closes its connections and wakes all waiting calls.
@@ -253,45 +253,45 @@ impl Session {
     }
 
     /// Acquires a slot for one call.
-    pub async fn ticket(self: &Arc<Self>, ahead: bool) -> Result<Ticket, Dead> {
-        let taking = async {
-            let ahead = if ahead { self.ahead.clone().acquire_owned().await.ok() } else { None };
-            (ahead, self.free.acquire().await)
+    pub async fn acquire_slot(self: &Arc<Self>, is_prefetch: bool) -> Result<SlotGuard, Dead> {
+        let acquire = async {
+            let prefetch = if is_prefetch { self.prefetch_slots.clone().acquire_owned().await.ok() } else { None };
+            (prefetch, self.free.acquire().await)
         };
-        let (ahead, permit) = tokio::select! {
+        let (prefetch, permit) = tokio::select! {
             biased;
             () = self.dead.cancelled() => return Err(Dead),
-            taken = taking => taken,
+            taken = acquire => taken,
         };
         permit.map_err(|_| Dead)?.forget();
         let taken = self.slots.lock().take().ok_or(Dead)?;
-        Ok(Ticket { session: self.clone(), taken, sent: None, done: false, _ahead: ahead })
+        Ok(SlotGuard { session: self.clone(), taken, sent: None, done: false, _prefetch: prefetch })
     }
 
-    fn permits(&self, change: Permits) {
+    fn adjust_permits(&self, change: Permits) {
         match change {
             Permits::Keep => {}
             Permits::Add(more) => self.free.add_permits(more),
             Permits::Forget(wanted) => {
                 let got = self.free.forget_permits(wanted);
-                self.slots.lock().swallowed(wanted, got);
+                self.slots.lock().record_forgotten(wanted, got);
             }
         }
     }
 
-    fn release(&self, taken: Taken, advanced: bool) {
+    fn release(&self, taken: SlotUse, advanced: bool) {
         let change = self.slots.lock().release(taken, advanced);
-        self.permits(change);
+        self.adjust_permits(change);
     }
 
     /// Applies the server's target for the highest slot ID.
     pub fn set_target(&self, highest: u32) {
         let change = self.slots.lock().set_target(highest);
-        self.permits(change);
+        self.adjust_permits(change);
     }
 
     /// Builds the SEQUENCE operation for a slot.
-    pub fn sequence(&self, taken: Taken, cache_this: bool) -> Op {
+    pub fn sequence(&self, taken: SlotUse, cache_this: bool) -> Op {
         let highest_slot = self.slots.lock().highest_busy().max(taken.slot);
         Op::Sequence(SequenceArgs {
             session: self.id,
@@ -304,24 +304,24 @@ impl Session {
 }
 
 /// Rounds down to whole pages, unless `bytes` is less than one page.
-fn paged(bytes: u32) -> u32 {
+fn round_to_pages(bytes: u32) -> u32 {
     if bytes >= PAGE { bytes - bytes % PAGE } else { bytes.max(1) }
 }
 
 /// A slot that one call holds. If the ticket is dropped before the reply, the slot stays busy until its sequence ID is
 /// known again.
 #[derive(Debug)]
-pub(super) struct Ticket {
+pub(super) struct SlotGuard {
     session: Arc<Session>,
     /// Slot and sequence.
-    pub taken: Taken,
+    pub taken: SlotUse,
     /// `None` until the call is sent, then the receiver of the pending reply, if any.
     sent: Option<Option<oneshot::Receiver<Bytes>>>,
     done: bool,
-    _ahead: Option<tokio::sync::OwnedSemaphorePermit>,
+    _prefetch: Option<tokio::sync::OwnedSemaphorePermit>,
 }
 
-impl Ticket {
+impl SlotGuard {
     /// Records that the call was sent, and where its reply will arrive.
     pub fn sent(&mut self, reply: oneshot::Receiver<Bytes>) {
         self.sent = Some(Some(reply));
@@ -342,7 +342,7 @@ impl Ticket {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for SlotGuard {
     fn drop(&mut self) {
         if self.done || self.session.dead.is_cancelled() {
             return;
@@ -354,21 +354,21 @@ impl Drop for Ticket {
         let (session, taken) = (self.session.clone(), self.taken);
         // Outside of a runtime nothing will be sent any more.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(settle(session, taken, waiting));
+            runtime.spawn(recover_slot(session, taken, waiting));
         }
     }
 }
 
 /// How long to wait for the reply to an abandoned call before probing its slot.
-const SETTLE_AFTER: Duration = Duration::from_secs(5);
+const SLOT_PROBE_DELAY: Duration = Duration::from_secs(5);
 
 /// Recovers the slot of an abandoned call. If no late reply arrives, sends a lone SEQUENCE with the same slot and
 /// sequence ID. The server treats it as a retry or as a new request, and either way the sequence ID is then consumed
 /// (RFC 8881 §2.10.6.1.3).
-async fn settle(session: Arc<Session>, taken: Taken, waiting: Option<oneshot::Receiver<Bytes>>) {
+async fn recover_slot(session: Arc<Session>, taken: SlotUse, waiting: Option<oneshot::Receiver<Bytes>>) {
     if let Some(waiting) = waiting {
         let late = tokio::select! {
-            late = tokio::time::timeout(SETTLE_AFTER, waiting) => late.ok().and_then(Result::ok),
+            late = tokio::time::timeout(SLOT_PROBE_DELAY, waiting) => late.ok().and_then(Result::ok),
             () = session.dead.cancelled() => return,
         };
         if late.is_some_and(|record| wire::sequence_result(record).is_some_and(|result| result.is_ok())) {
@@ -378,7 +378,7 @@ async fn settle(session: Arc<Session>, taken: Taken, waiting: Option<oneshot::Re
     }
     loop {
         let result = tokio::select! {
-            result = ask(&session, taken) => result,
+            result = probe_slot(&session, taken) => result,
             () = session.dead.cancelled() => return,
         };
         match result {
@@ -401,15 +401,15 @@ async fn settle(session: Arc<Session>, taken: Taken, waiting: Option<oneshot::Re
     }
 }
 
-async fn ask(session: &Arc<Session>, taken: Taken) -> Option<Result<SequenceOk, Status>> {
+async fn probe_slot(session: &Arc<Session>, taken: SlotUse) -> Option<Result<SequenceOk, Status>> {
     let link = session.link().await.ok()?;
     let ops = [session.sequence(taken, false)];
     let credential = wire::machine_credential("forebay");
     let minor = session.minor_version;
     let reply = link.send(256, |xid| forebay_client::compound_record(xid, &credential, minor, &ops)).await.ok()?;
-    let record = tokio::time::timeout(SETTLE_AFTER, reply).await.ok()?.ok()?;
+    let record = tokio::time::timeout(SLOT_PROBE_DELAY, reply).await.ok()?.ok()?;
     match wire::sequence_result(record) {
-        Some(Err(Status::BadSession)) if session.disown(&link) => None,
+        Some(Err(Status::BadSession)) if session.reject_link(&link) => None,
         result => result,
     }
 }

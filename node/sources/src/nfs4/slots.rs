@@ -12,7 +12,7 @@ struct Slot {
 
 /// A slot taken for one call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Taken {
+pub(super) struct SlotUse {
     /// Its number.
     pub slot: u32,
     /// The sequence to send.
@@ -33,7 +33,7 @@ pub(super) struct Slots {
 pub(super) enum Permits {
     Keep,
     Add(usize),
-    /// Remove up to this many free permits, and report the number to [`Slots::swallowed`].
+    /// Remove up to this many free permits, and report the number to [`Slots::record_forgotten`].
     Forget(usize),
 }
 
@@ -45,15 +45,15 @@ impl Slots {
     }
 
     /// Takes the lowest free slot. The caller must hold a permit.
-    pub fn take(&mut self) -> Option<Taken> {
-        let place = self.slots.iter().position(|slot| !slot.busy)?;
-        let slot = &mut self.slots[place];
+    pub fn take(&mut self) -> Option<SlotUse> {
+        let index = self.slots.iter().position(|slot| !slot.busy)?;
+        let slot = &mut self.slots[index];
         slot.busy = true;
-        Some(Taken { slot: place as u32, sequence: slot.sequence.wrapping_add(1) })
+        Some(SlotUse { slot: index as u32, sequence: slot.sequence.wrapping_add(1) })
     }
 
     /// Releases a slot. `advanced`: the server has consumed its sequence ID.
-    pub fn release(&mut self, taken: Taken, advanced: bool) -> Permits {
+    pub fn release(&mut self, taken: SlotUse, advanced: bool) -> Permits {
         if let Some(slot) = self.slots.get_mut(taken.slot as usize) {
             slot.busy = false;
             if advanced {
@@ -81,7 +81,7 @@ impl Slots {
     }
 
     /// Records that `got` of `wanted` permits were removed. The rest are withheld as slots are released.
-    pub fn swallowed(&mut self, wanted: usize, got: usize) {
+    pub fn record_forgotten(&mut self, wanted: usize, got: usize) {
         self.debt += wanted.saturating_sub(got);
     }
 
@@ -103,13 +103,13 @@ mod tests {
     fn sequence_id_advances_only_if_the_server_advanced_it() {
         let mut slots = Slots::new(2);
         let one = slots.take().unwrap();
-        assert_eq!((one, slots.take().unwrap().slot, slots.take()), (Taken { slot: 0, sequence: 1 }, 1, None));
+        assert_eq!((one, slots.take().unwrap().slot, slots.take()), (SlotUse { slot: 0, sequence: 1 }, 1, None));
         assert_eq!(slots.highest_busy(), 1);
         assert_eq!(slots.release(one, false), Permits::Add(1));
         let again = slots.take().unwrap();
         assert_eq!(again, one);
         slots.release(again, true);
-        assert_eq!(slots.take().unwrap(), Taken { slot: 0, sequence: 2 });
+        assert_eq!(slots.take().unwrap(), SlotUse { slot: 0, sequence: 2 });
     }
 
     /// A holder of a permit always finds a free slot, for any sequence of targets and calls.
@@ -139,7 +139,7 @@ mod tests {
                 Permits::Forget(wanted) => {
                     let got = wanted.min(free);
                     free -= got;
-                    slots.swallowed(wanted, got);
+                    slots.record_forgotten(wanted, got);
                 }
             }
             assert_eq!(free + held.len(), slots.usable + slots.debt, "step {step}");

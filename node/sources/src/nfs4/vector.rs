@@ -19,7 +19,7 @@ use crate::nfs4::paths::Item;
 use crate::nfs4::paths::Outcome;
 
 /// Timeout for the initial connection.
-const CONNECT_LIMIT: Duration = Duration::from_secs(15);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A read request. A result is shorter than `count` only at the end of the file, and then has `eof` set.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,13 +114,13 @@ impl VectorClient {
         let counters = SourceCounters::new(format!("nfs://{}:{}{}", options.host, options.port, options.path));
         let source = Nfs4Source::connect(options, Arc::new(counters));
         let by = RequestContext { user, purpose: Purpose::Client };
-        let reaching = async {
+        let connecting = async {
             while source.health() == Health::Down {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
             source.root(&by).await
         };
-        let root = tokio::time::timeout(CONNECT_LIMIT, reaching).await.unwrap_or(Err(SourceError::Unavailable))?.id;
+        let root = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or(Err(SourceError::Unavailable))?.id;
         Ok(Self { source, root, by })
     }
 
@@ -135,11 +135,11 @@ impl VectorClient {
     /// The call as a whole fails only if the server does not respond. Each item has its own result.
     pub async fn readv(&self, reads: &[ReadAt]) -> Result<Vec<Result<Data, SourceError>>, SourceError> {
         let items = reads.iter().map(|read| item(&read.path, Action::Read { offset: read.offset, count: read.count }));
-        let done = self.asking(&items.collect::<Vec<_>>()).await?;
+        let done = self.run_with_deadline(&items.collect::<Vec<_>>()).await?;
         Ok(done
             .into_iter()
-            .map(|answer| {
-                answer.and_then(|outcome| match outcome {
+            .map(|result| {
+                result.and_then(|outcome| match outcome {
                     Outcome::Data(data) => Ok(data),
                     _ => Err(SourceError::Errno(libc::EIO)),
                 })
@@ -153,11 +153,11 @@ impl VectorClient {
     /// As [`VectorClient::readv`].
     pub async fn getattrsv(&self, paths: &[&str]) -> Result<Vec<Result<FileAttributes, SourceError>>, SourceError> {
         let items: Vec<_> = paths.iter().map(|path| item(path, Action::Attributes)).collect();
-        let done = self.asking(&items).await?;
+        let done = self.run_with_deadline(&items).await?;
         Ok(done
             .into_iter()
-            .map(|answer| {
-                answer.and_then(|outcome| match outcome {
+            .map(|result| {
+                result.and_then(|outcome| match outcome {
                     Outcome::Attributes(attributes) => Ok(*attributes),
                     _ => Err(SourceError::Errno(libc::EIO)),
                 })
@@ -181,8 +181,8 @@ impl VectorClient {
         let done = self.source.run_items(&self.by, &self.root, &items).await?;
         Ok(done
             .into_iter()
-            .map(|answer| {
-                answer.and_then(|outcome| match outcome {
+            .map(|result| {
+                result.and_then(|outcome| match outcome {
                     Outcome::Written { count, stable } => Ok(WroteAt { count, stable }),
                     _ => Err(SourceError::Errno(libc::EIO)),
                 })
@@ -190,7 +190,7 @@ impl VectorClient {
             .collect())
     }
 
-    async fn asking(&self, items: &[Item]) -> Result<Vec<Result<Outcome, SourceError>>, SourceError> {
+    async fn run_with_deadline(&self, items: &[Item]) -> Result<Vec<Result<Outcome, SourceError>>, SourceError> {
         self.source.within_deadline(self.source.run_items(&self.by, &self.root, items)).await
     }
 

@@ -19,7 +19,7 @@ use forebay_vfs::{AccessMask, FileKind, SourceError, SourceHandle};
 pub(super) use crate::rpc::credential::{credential, machine_credential, machine_sys};
 
 /// The attributes requested for every object.
-pub(super) const OBJECT: Bitmap = Bitmap::OF_LINUX.union_const(Bitmap::of(&[Attr::TimeCreate, KNOWS_REMOVED]));
+pub(super) const OBJECT: Bitmap = Bitmap::LINUX_DEFAULT.union_const(Bitmap::of(&[Attr::TimeCreate, KNOWS_REMOVED]));
 
 /// The attributes requested for every directory entry.
 pub(super) const ENTRY: Bitmap = OBJECT.union_const(Bitmap::of(&[Attr::RdattrError, Attr::FileHandle]));
@@ -28,7 +28,7 @@ pub(super) const ENTRY: Bitmap = OBJECT.union_const(Bitmap::of(&[Attr::RdattrErr
 pub(super) const CHANGE: Bitmap = Bitmap::of(&[Attr::Change]);
 
 /// Estimated encoded size of one object's attributes, with owner and group names of typical length.
-pub(super) const ATTRIBUTES_ROOM: usize = 384;
+pub(super) const ATTRIBUTES_BYTES: usize = 384;
 
 const ALL_ACCESS: u32 =
     access::READ | access::LOOKUP | access::MODIFY | access::EXTEND | access::DELETE | access::EXECUTE;
@@ -124,8 +124,8 @@ pub(super) enum DecodeError {
     Xdr(#[from] XdrError),
 }
 
-fn why(told: &rpc::ReplyHeader) -> String {
-    match told {
+fn why(header: &rpc::ReplyHeader) -> String {
+    match header {
         rpc::ReplyHeader::AuthError(rpc::AuthStatus::TOO_WEAK) => {
             "the source requires TLS (source_tls=on) or Kerberos (AUTH_TOOWEAK)".into()
         }
@@ -159,13 +159,13 @@ impl Results {
         self.replies.as_slice().last().map(OpReply::status).filter(|status| *status != Status::Ok)
     }
 
-    /// The status of the result `place` positions after the cursor; `None` if that operation did not run.
-    pub fn status_at(&self, place: usize) -> Option<Status> {
-        self.replies.as_slice().get(place).map(OpReply::status)
+    /// The status of the result `index` positions after the cursor; `None` if that operation did not run.
+    pub fn status_at(&self, index: usize) -> Option<Status> {
+        self.replies.as_slice().get(index).map(OpReply::status)
     }
 
     /// Copies `bytes` out of the record if they are only a small part of it, so that they do not keep it allocated.
-    pub fn own(&self, bytes: Bytes) -> Bytes {
+    pub fn detach(&self, bytes: Bytes) -> Bytes {
         if bytes.len() + bytes.len() / 8 + 4096 < self.record { Bytes::copy_from_slice(&bytes) } else { bytes }
     }
 }

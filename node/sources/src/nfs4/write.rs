@@ -41,10 +41,10 @@ impl Nfs4Source {
         data: Bytes,
         stable: bool,
     ) -> Result<Written, SourceError> {
-        let most = self.engine.current().await?.write_max();
+        let max = self.engine.current().await?.write_max();
         // A request above 1 GiB results in a short write, which the trait allows.
         let count = u32::try_from(data.len()).unwrap_or(1 << 30).min(1 << 30);
-        let parts: Vec<_> = pieces(count, most).collect();
+        let parts: Vec<_> = pieces(count, max).collect();
         let part = |(at, size): (u32, u32)| data.slice(at as usize..(at + size) as usize);
         // The last piece is sent after the others, so that its attributes reflect all of them.
         let Some((last, others)) = parts.split_last() else { return Err(SourceError::Errno(libc::EINVAL)) };
@@ -56,12 +56,12 @@ impl Nfs4Source {
             .collect();
         let mut written: Option<PieceWritten> = None;
         let mut failed = None;
-        let mut whole = true;
+        let mut is_contiguous = true;
         while let Some(piece) = writing.next().await {
             // Pieces after a gap may be written, but are not counted.
             match piece {
-                Ok(piece) if whole => {
-                    whole = piece.count == others[0].1;
+                Ok(piece) if is_contiguous => {
+                    is_contiguous = piece.count == others[0].1;
                     written = Some(written.map_or_else(
                         || PieceWritten { before: None, ..no_attributes(&piece) },
                         |sum| add(sum, &piece),
@@ -70,17 +70,17 @@ impl Nfs4Source {
                 Ok(_) => {}
                 Err(failure) => {
                     failed = failed.or(Some(failure));
-                    whole = false;
+                    is_contiguous = false;
                 }
             }
         }
-        if whole {
+        if is_contiguous {
             match self.write_piece(by, file, offset.saturating_add(last.0.into()), part(*last), stable).await {
                 Ok(piece) => written = Some(written.map_or_else(|| copy_of(&piece), |sum| add(sum, &piece))),
                 Err(failure) => failed = Some(failure),
             }
         }
-        if failed.is_some() || !whole {
+        if failed.is_some() || !is_contiguous {
             // Other pieces may have been written after the one whose attributes these are.
             written = written.map(|sum| PieceWritten { before: None, attributes: None, ..sum });
         }
@@ -89,12 +89,12 @@ impl Nfs4Source {
                 let rewritten = Box::pin(self.write_data(by, file, offset, data.clone(), true)).await?;
                 Ok(Written { changed: WccData { before: None, ..rewritten.changed }, ..rewritten })
             }
-            (Some(written), _) => self.told_written(by, file, written).await,
+            (Some(written), _) => self.finish_write(by, file, written).await,
             (None, failed) => Err(failed.map_or(SourceError::Errno(libc::EIO), SourceError::from)),
         }
     }
 
-    async fn told_written(
+    async fn finish_write(
         &self,
         by: &RequestContext,
         file: &ObjectId,
@@ -138,7 +138,7 @@ impl Nfs4Source {
                 }
                 Err(failure) if tries < OPEN_TRIES => {
                     tries += 1;
-                    match (self.other_stateid(&key, stateid, failure).await, sum.take()) {
+                    match (self.recover_stateid(&key, stateid, failure).await, sum.take()) {
                         (Ok(other), before) => (stateid, sum) = (other, before),
                         (Err(_), Some(sum)) => return Ok(PieceWritten { before: None, attributes: None, ..sum }),
                         (Err(failure), None) => return Err(failure),
@@ -167,7 +167,7 @@ impl Nfs4Source {
             wire::write(stateid, offset, data, stable),
             wire::getattr(wire::OBJECT),
         ];
-        let request = Request { payload: length, ..Request::changing(&self.engine, Kind::Write, by, ops, 2) };
+        let request = Request { payload: length, ..Request::mutation(&self.engine, Kind::Write, by, ops, 2) };
         let mut results = self.engine.call(request).await?;
         take!(results, PutFh)?;
         let before = change_in(&take!(results, GetAttr)?);
@@ -178,7 +178,7 @@ impl Nfs4Source {
         let count = ok.count.min(u32::try_from(length).unwrap_or(u32::MAX));
         self.engine.counters.written(count as usize);
         let attributes = match take!(results, GetAttr) {
-            Ok(told) => self.attributes_of(&told).await.ok(),
+            Ok(fattr) => self.attributes_of(&fattr).await.ok(),
             Err(_) => None,
         };
         let before = before.filter(|_| !results.resent);
@@ -196,7 +196,7 @@ impl Nfs4Source {
     pub(super) async fn commit_data(&self, by: &RequestContext, file: &ObjectId) -> Result<Committed, SourceError> {
         let commit = Op::Commit(CommitArgs { offset: 0, count: 0 });
         let ops = vec![wire::putfh(&file.handle), commit, wire::getattr(wire::OBJECT)];
-        let mut results = self.engine.call(Request::changing(&self.engine, Kind::Commit, by, ops, 1)).await?;
+        let mut results = self.engine.call(Request::mutation(&self.engine, Kind::Commit, by, ops, 1)).await?;
         take!(results, PutFh).map_err(source_error)?;
         let verifier = u64::from_be_bytes(take!(results, Commit).map_err(source_error)?);
         let attributes = self.attributes_after(&mut results, by, file).await?;

@@ -14,8 +14,8 @@ use forebay_vfs::Credentials;
 pub(crate) fn credential(machine: &str, user: &Credentials) -> Credential {
     let fits = user.groups.len() <= AUTH_SYS_GROUPS_MAX;
     if !fits {
-        static TOLD: Once = Once::new();
-        TOLD.call_once(|| {
+        static WARNED: Once = Once::new();
+        WARNED.call_once(|| {
             let groups = user.groups.len();
             tracing::warn!(
                 uid = user.uid,
@@ -25,8 +25,8 @@ pub(crate) fn credential(machine: &str, user: &Credentials) -> Credential {
         });
     }
     // The primary group has its own field.
-    let told = user.groups.iter().copied().filter(|group| fits || *group != user.gid);
-    let groups = told.take(AUTH_SYS_GROUPS_MAX).collect();
+    let eligible = user.groups.iter().copied().filter(|group| fits || *group != user.gid);
+    let groups = eligible.take(AUTH_SYS_GROUPS_MAX).collect();
     Credential::Sys(AuthSys {
         stamp: 0,
         machine_name: machine_name(machine),
@@ -56,12 +56,12 @@ mod tests {
 
     #[test]
     fn excess_groups_are_truncated_to_the_lowest_without_the_primary() {
-        let told = |gid, groups: std::ops::Range<u32>| {
+        let sent = |gid, groups: std::ops::Range<u32>| {
             let user = Credentials { uid: 1, gid, groups: groups.collect() };
             let Credential::Sys(sys) = credential("test", &user) else { panic!("AUTH_SYS") };
             (sys.gid, sys.groups.to_vec())
         };
-        assert_eq!(told(3, 1..17), (3, (1..17).collect()), "16 groups are sent unchanged");
-        assert_eq!(told(3, 1..41), (3, (1..18).filter(|gid| *gid != 3).collect()));
+        assert_eq!(sent(3, 1..17), (3, (1..17).collect()), "16 groups are sent unchanged");
+        assert_eq!(sent(3, 1..41), (3, (1..18).filter(|gid| *gid != 3).collect()));
     }
 }

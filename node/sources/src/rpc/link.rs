@@ -34,11 +34,11 @@ const REPLY_MAX: usize = 8 << 20;
 /// Maximum fragments per record. Real servers send at most a few.
 const FRAGMENTS_MAX: u32 = 64;
 /// Capacity of the send queue. It exceeds a session's slot count.
-const QUEUE: usize = 160;
+const QUEUE_CAPACITY: usize = 160;
 /// Size of the read buffer, which can take several small replies at once.
-const BUFFER: usize = 16 << 10;
+const BUFFER_BYTES: usize = 16 << 10;
 /// Segments up to this size are coalesced into one write.
-const GATHER: usize = 16 << 10;
+const COALESCE_MAX: usize = 16 << 10;
 
 /// A callback from the server.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ pub(crate) struct Callback {
 
 /// A call that awaits its reply.
 #[derive(Debug)]
-struct Waiting {
+struct PendingCall {
     reply: oneshot::Sender<Bytes>,
     weight: usize,
 }
@@ -70,12 +70,12 @@ pub(crate) struct Link {
     /// Cancelled when the connection is closed.
     pub closed: CancellationToken,
     queue: mpsc::Sender<Outgoing>,
-    waiting: Mutex<Option<HashMap<u32, Waiting>>>,
+    pending: Mutex<Option<HashMap<u32, PendingCall>>>,
     next_xid: AtomicU32,
     load: AtomicUsize,
     started: Instant,
-    heard_ms: AtomicU64,
-    answered: AtomicBool,
+    last_received_ms: AtomicU64,
+    received: AtomicBool,
     /// A NULL call was sent and nothing has been received since.
     is_probed: AtomicBool,
 }
@@ -85,27 +85,27 @@ impl Link {
     pub fn start(stream: TcpStream, callbacks: mpsc::Sender<Callback>) -> io::Result<Arc<Self>> {
         let peer = stream.peer_addr()?;
         let (reader, writer) = stream.into_split();
-        Ok(Self::within(peer, reader, writer, callbacks))
+        Ok(Self::from_stream(peer, reader, writer, callbacks))
     }
 
     /// Like `start`, on any byte stream.
-    pub fn within(
+    pub fn from_stream(
         peer: SocketAddr,
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,
         callbacks: mpsc::Sender<Callback>,
     ) -> Arc<Self> {
-        let (queue, queued) = mpsc::channel(QUEUE);
+        let (queue, queued) = mpsc::channel(QUEUE_CAPACITY);
         let link = Arc::new(Self {
             peer,
             closed: CancellationToken::new(),
             queue,
-            waiting: Mutex::new(Some(HashMap::new())),
+            pending: Mutex::new(Some(HashMap::new())),
             next_xid: AtomicU32::new(uuid::Uuid::new_v4().as_u128() as u32),
             load: AtomicUsize::new(0),
             started: Instant::now(),
-            heard_ms: AtomicU64::new(0),
-            answered: AtomicBool::new(false),
+            last_received_ms: AtomicU64::new(0),
+            received: AtomicBool::new(false),
             is_probed: AtomicBool::new(false),
         });
         tokio::spawn(write_all(queued, writer, link.closed.clone()));
@@ -142,26 +142,26 @@ impl Link {
         weight: usize,
         build: impl FnOnce(u32) -> Encoded,
     ) -> Result<oneshot::Receiver<Bytes>, Closed> {
-        let place = tokio::select! {
-            place = self.queue.reserve() => place.map_err(|_| Closed)?,
+        let slot = tokio::select! {
+            slot = self.queue.reserve() => slot.map_err(|_| Closed)?,
             () = self.closed.cancelled() => return Err(Closed),
         };
         let (reply, receiver) = oneshot::channel();
-        match self.waiting.lock().as_mut() {
-            Some(waiting) => {
-                if waiting.is_empty() {
+        match self.pending.lock().as_mut() {
+            Some(pending) => {
+                if pending.is_empty() {
                     // Measure silence from the first outstanding call.
-                    self.hear();
+                    self.reset_silence();
                 }
                 // A retransmission on the same connection replaces the earlier waiter.
-                if let Some(before) = waiting.insert(xid, Waiting { reply, weight }) {
+                if let Some(before) = pending.insert(xid, PendingCall { reply, weight }) {
                     self.load.fetch_sub(before.weight, Ordering::Relaxed);
                 }
             }
             None => return Err(Closed),
         }
         self.load.fetch_add(weight, Ordering::Relaxed);
-        place.send((build(xid), permit));
+        slot.send((build(xid), permit));
         Ok(receiver)
     }
 
@@ -178,7 +178,7 @@ impl Link {
     }
 
     /// Sends the reply to a callback. It is dropped if the queue is full, and the server then retries.
-    pub fn answer(&self, record: Encoded) {
+    pub fn send_reply(&self, record: Encoded) {
         let _ = self.queue.try_send((record, None));
     }
 
@@ -189,32 +189,33 @@ impl Link {
 
     /// How long nothing has been received while calls were outstanding.
     pub fn silent_for(&self) -> Duration {
-        if self.waiting.lock().as_ref().is_none_or(HashMap::is_empty) {
+        if self.pending.lock().as_ref().is_none_or(HashMap::is_empty) {
             return Duration::ZERO;
         }
-        let heard = Duration::from_millis(self.heard_ms.load(Ordering::Relaxed));
-        self.started.elapsed().saturating_sub(heard)
+        let last_received = Duration::from_millis(self.last_received_ms.load(Ordering::Relaxed));
+        self.started.elapsed().saturating_sub(last_received)
     }
 
     /// Whether any data has been received on this connection.
-    pub fn has_answered(&self) -> bool {
-        self.answered.load(Ordering::Relaxed)
+    pub fn has_received(&self) -> bool {
+        self.received.load(Ordering::Relaxed)
     }
 
-    fn hear(&self) {
+    fn reset_silence(&self) {
         let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.heard_ms.store(now, Ordering::Relaxed);
+        self.last_received_ms.store(now, Ordering::Relaxed);
     }
 
     fn deliver(self: &Arc<Self>, record: Bytes, callbacks: &mpsc::Sender<Callback>) {
-        let word =
-            |place: usize| record.get(place..place + 4).and_then(|word| word.try_into().ok()).map(u32::from_be_bytes);
+        let word = |offset: usize| {
+            record.get(offset..offset + 4).and_then(|word| word.try_into().ok()).map(u32::from_be_bytes)
+        };
         match (word(0), word(4)) {
             (Some(xid), Some(1)) => {
-                let waiting = self.waiting.lock().as_mut().and_then(|waiting| waiting.remove(&xid));
-                if let Some(waiting) = waiting {
-                    self.load.fetch_sub(waiting.weight, Ordering::Relaxed);
-                    let _ = waiting.reply.send(record);
+                let pending = self.pending.lock().as_mut().and_then(|pending| pending.remove(&xid));
+                if let Some(pending) = pending {
+                    self.load.fetch_sub(pending.weight, Ordering::Relaxed);
+                    let _ = pending.reply.send(record);
                 }
             }
             (Some(_), Some(0)) => {
@@ -241,7 +242,7 @@ async fn write_all(
                 }
                 small.extend_from_slice(&marker(record.len()));
                 for segment in record.segments() {
-                    if segment.len() <= GATHER {
+                    if segment.len() <= COALESCE_MAX {
                         small.extend_from_slice(segment);
                         continue;
                     }
@@ -265,7 +266,7 @@ async fn write_all(
 }
 
 async fn read_all(link: Arc<Link>, reader: impl AsyncRead + Unpin, callbacks: mpsc::Sender<Callback>) {
-    let mut records = Records { reader, buffer: BytesMut::with_capacity(BUFFER), link: link.clone() };
+    let mut records = Records { reader, buffer: BytesMut::with_capacity(BUFFER_BYTES), link: link.clone() };
     let reading = async {
         while let Ok(record) = records.next().await {
             link.deliver(record, &callbacks);
@@ -276,7 +277,7 @@ async fn read_all(link: Arc<Link>, reader: impl AsyncRead + Unpin, callbacks: mp
         () = link.closed.cancelled() => {}
     }
     link.closed.cancel();
-    link.waiting.lock().take();
+    link.pending.lock().take();
 }
 
 /// Cuts the stream into records.
@@ -297,13 +298,13 @@ impl<R: AsyncRead + Unpin> Records<R> {
             // Allocate no more than the record needs, because slices of it are cached for a long time.
             body.reserve(length);
             let end = body.len() + length;
-            let here = length.min(self.buffer.len());
-            body.extend_from_slice(&self.buffer[..here]);
-            self.buffer.advance(here);
+            let buffered = length.min(self.buffer.len());
+            body.extend_from_slice(&self.buffer[..buffered]);
+            self.buffer.advance(buffered);
             while body.len() < end {
                 let missing = end - body.len();
                 let read = self.reader.read_buf(&mut (&mut body).limit(missing)).await?;
-                self.heard(read)?;
+                self.on_read(read)?;
             }
             if last {
                 return Ok(body.freeze());
@@ -319,19 +320,19 @@ impl<R: AsyncRead + Unpin> Records<R> {
                 self.buffer.advance(4);
                 return Ok(((marker & !(1 << 31)) as usize, marker >> 31 == 1));
             }
-            self.buffer.reserve(BUFFER);
-            let read = self.reader.read_buf(&mut (&mut self.buffer).limit(BUFFER)).await?;
-            self.heard(read)?;
+            self.buffer.reserve(BUFFER_BYTES);
+            let read = self.reader.read_buf(&mut (&mut self.buffer).limit(BUFFER_BYTES)).await?;
+            self.on_read(read)?;
         }
     }
 
-    fn heard(&self, read: usize) -> io::Result<()> {
+    fn on_read(&self, read: usize) -> io::Result<()> {
         if read == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        self.link.answered.store(true, Ordering::Relaxed);
+        self.link.received.store(true, Ordering::Relaxed);
         self.link.is_probed.store(false, Ordering::Relaxed);
-        self.link.hear();
+        self.link.reset_silence();
         Ok(())
     }
 }

@@ -2,11 +2,11 @@
 
 use forebay_meta::state::LATEST_VERSION;
 
-use super::{Finding, Severity, say};
+use super::{Finding, Severity, add_finding};
 use crate::admin::AdminState;
 
 pub(super) fn findings(admin: &AdminState) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     let (version, nodes) = admin.server.plane.read(|state| (state.cluster_version(), state.nodes.ring().members.len()));
     if version < LATEST_VERSION {
         let why = format!(
@@ -14,7 +14,7 @@ pub(super) fn findings(admin: &AdminState) -> Vec<Finding> {
              removed from the metadata store"
         );
         let advice = "Run `forebay upgrade finalize` once all nodes run this release and you do not need to roll back.";
-        say(&mut found, Severity::Info, "upgrade-not-finalised", why, advice);
+        add_finding(&mut findings, Severity::Info, "upgrade-not-finalised", why, advice);
     }
     for source in admin.network.sources() {
         if nodes > 1 && matches!(source.limiting_budget(), Some((_, _, false))) {
@@ -23,8 +23,8 @@ pub(super) fn findings(admin: &AdminState) -> Vec<Finding> {
                 "Set `budget=` to the file system's total and share it: forebay export set {} budget_scope=cluster",
                 source.export
             );
-            say(&mut found, Severity::Info, "budget-per-node", why, &advice);
+            add_finding(&mut findings, Severity::Info, "budget-per-node", why, &advice);
         }
     }
-    found
+    findings
 }

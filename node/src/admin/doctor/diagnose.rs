@@ -4,10 +4,12 @@
 //! Little's law, total waiting time divided by elapsed time is the average number of waiting requests.
 
 use super::{
-    Figures, Finding, Severity, certificates,
+    Activity, Finding, Severity, add_finding, certificates,
     sample::{CacheSample, LinkSample, NfsSample, ProcessSample, Sample, SourceSample},
-    say,
 };
+
+#[doc(hidden)]
+pub use crate::compat::diagnose::*;
 
 /// Average number of outstanding calls below which a source is not a bottleneck.
 const WAITING_MIN: f64 = 0.5;
@@ -20,7 +22,7 @@ const QUEUE_HIGH_S: f64 = 0.001;
 /// Queueing time, in round trips, above which more slots would help.
 const QUEUE_ROUND_TRIPS: f64 = 2.0;
 /// Warn this many hours before a balance is empty, so that an operator can react.
-const EMPTY_SOON_HOURS: f64 = 24.0;
+const BALANCE_WARNING_HOURS: f64 = 24.0;
 /// Average number of insertions waiting for the device, below which the queue is only absorbing bursts.
 const INSERTS_WAITING: f64 = 0.5;
 /// Fill level at which the write queue counts as full.
@@ -50,58 +52,58 @@ const CALL_QUEUE_HIGH_S: f64 = 0.005;
 /// Minimum layout errors to report. Fewer may be an isolated problem of one client.
 const LAYOUT_ERRORS_MIN: u64 = 3;
 /// Minimum READs at large offsets by one client without layouts to report.
-const READS_HERE_MIN: u64 = 50;
+const NON_PNFS_READS_MIN: u64 = 50;
 /// Minimum client calls between two samples for a meaningful mean queueing time.
-const CALLS_IN_MIN: u64 = 100;
+const CLIENT_CALLS_MIN: u64 = 100;
 
 /// Returns the node's findings, most severe first.
 pub fn diagnose(before: &Sample, after: &Sample) -> Vec<Finding> {
     let seconds = (after.at_s - before.at_s).max(0.001);
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     let none = SourceSample::default();
-    for now in &after.sources {
-        let then = before.sources.iter().find(|then| then.export == now.export).unwrap_or(&none);
-        source(then, now, seconds, &mut found);
-        budget(then, now, seconds, &mut found);
+    for new in &after.sources {
+        let old = before.sources.iter().find(|old| old.export == new.export).unwrap_or(&none);
+        check_source(old, new, seconds, &mut findings);
+        check_budget(old, new, seconds, &mut findings);
     }
-    if let (Some(then), Some(now)) = (&before.cache, &after.cache) {
-        store(then, now, seconds, &mut found);
-        working_set(then, now, &mut found);
+    if let (Some(old), Some(new)) = (&before.cache, &after.cache) {
+        check_store(old, new, seconds, &mut findings);
+        check_working_set(old, new, &mut findings);
     }
-    process(&before.process, &after.process, seconds, &mut found);
-    for now in &after.links {
-        if let Some(then) = before.links.iter().find(|then| then.name == now.name) {
-            link(then, now, seconds, &mut found);
+    check_process(&before.process, &after.process, seconds, &mut findings);
+    for new in &after.links {
+        if let Some(old) = before.links.iter().find(|old| old.name == new.name) {
+            check_link(old, new, seconds, &mut findings);
         }
     }
-    clients(before, after, seconds, &mut found);
-    groups(before, after, &mut found);
-    tickets(before, after, &mut found);
-    certificates::judge(&after.certificates, &mut found);
-    found.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
-    found
+    check_clients(before, after, seconds, &mut findings);
+    check_groups(before, after, &mut findings);
+    check_tickets(before, after, &mut findings);
+    certificates::check(&after.certificates, &mut findings);
+    findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+    findings
 }
 
 /// Computes the node's activity between two samples.
-pub fn figures(before: &Sample, after: &Sample) -> Figures {
+pub fn activity(before: &Sample, after: &Sample) -> Activity {
     let seconds = (after.at_s - before.at_s).max(0.001);
-    let rate = |then: u64, now: u64| now.saturating_sub(then) as f64 / seconds;
-    let (then, now) = (&before.nfs, &after.nfs);
-    let total = |sample: &Sample, of: fn(&SourceSample) -> u64| sample.sources.iter().map(of).sum::<u64>();
-    let sources = |of: fn(&SourceSample) -> u64| rate(total(before, of), total(after, of));
-    let hits = before.cache.as_ref().zip(after.cache.as_ref()).and_then(|(then, now)| {
-        let (ram, nvme, misses) = asked(then, now);
+    let rate = |old: u64, new: u64| new.saturating_sub(old) as f64 / seconds;
+    let (old, new) = (&before.nfs, &after.nfs);
+    let total = |sample: &Sample, field: fn(&SourceSample) -> u64| sample.sources.iter().map(field).sum::<u64>();
+    let sources = |field: fn(&SourceSample) -> u64| rate(total(before, field), total(after, field));
+    let hits = before.cache.as_ref().zip(after.cache.as_ref()).and_then(|(old, new)| {
+        let (ram, nvme, misses) = lookups(old, new);
         let all = ram + nvme + misses;
         (all > 0).then(|| (ram + nvme) as f64 / all as f64)
     });
-    Figures {
+    Activity {
         seconds,
-        operations: rate(then.operations, now.operations),
-        reads: rate(then.read, now.read),
-        metadata: rate(metadata(then), metadata(now)),
+        operations: rate(old.operations, new.operations),
+        reads: rate(old.read, new.read),
+        metadata: rate(metadata(old), metadata(new)),
         source_calls: sources(|source| source.round_trips),
         source_read_bytes: sources(|source| source.read_bytes),
-        sent_bytes: rate(then.sent_bytes, now.sent_bytes),
+        sent_bytes: rate(old.sent_bytes, new.sent_bytes),
         hit_ratio: hits,
         cores_used: (after.process.cpu_s - before.process.cpu_s) / seconds,
         cores: after.process.cores,
@@ -109,174 +111,175 @@ pub fn figures(before: &Sample, after: &Sample) -> Figures {
     }
 }
 
-fn source(then: &SourceSample, now: &SourceSample, seconds: f64, found: &mut Vec<Finding>) {
-    let (url, export) = (&now.url, &now.export);
-    let stale = now.stale.saturating_sub(then.stale);
-    if !now.up {
-        let told = match stale {
+fn check_source(old: &SourceSample, new: &SourceSample, seconds: f64, findings: &mut Vec<Finding>) {
+    let (url, export) = (&new.url, &new.export);
+    let stale = new.stale.saturating_sub(old.stale);
+    if !new.up {
+        let stale_note = match stale {
             0 => String::new(),
             stale => format!("; {stale} replies were served from stale cache entries"),
         };
-        let why = format!("the source of {export}, {url}, does not respond{told}");
+        let why = format!("the source of {export}, {url}, does not respond{stale_note}");
         let advice = "Check the file server and the network path to it. Cached data is served for as long as the \
             export's attribute timeouts and `serve_stale` allow.";
-        return say(found, Severity::Critical, "source-down", why, advice);
+        return add_finding(findings, Severity::Critical, "source-down", why, advice);
     }
     if stale > 0 {
         let why = format!("{url} responded too late {stale} times, so {export} served stale data");
         let advice = "The source is unhealthy or overloaded; check its monitoring. Raise `timeout` to wait longer, or \
             set `serve_stale=0` to never serve stale data.";
-        say(found, Severity::Warning, "served-stale", why, advice);
+        add_finding(findings, Severity::Warning, "served-stale", why, advice);
     }
-    let messages = now.round_trips.saturating_sub(then.round_trips) as f64;
-    let (answering, queueing) = (now.rtt_s - then.rtt_s, now.queue_s - then.queue_s);
-    if messages < CALLS_MIN || (answering + queueing) / seconds < WAITING_MIN {
+    let messages = new.round_trips.saturating_sub(old.round_trips) as f64;
+    let (in_service, queueing) = (new.rtt_s - old.rtt_s, new.queue_s - old.queue_s);
+    if messages < CALLS_MIN || (in_service + queueing) / seconds < WAITING_MIN {
         return;
     }
-    let (rtt, queue) = (answering / messages, queueing / messages);
+    let (rtt, queue) = (in_service / messages, queueing / messages);
     if queue > QUEUE_HIGH_S && queue > rtt * QUEUE_ROUND_TRIPS {
-        let connections = now.connections;
+        let connections = new.connections;
         let why = format!(
             "calls to {url} wait {} for a free slot and then complete in {} ({connections} connections)",
             millis(queue),
             millis(rtt)
         );
         let advice = "Allow more calls in flight: raise the export's `connections=` and `slots=`.";
-        say(found, Severity::Warning, "source-slots", why, advice);
+        add_finding(findings, Severity::Warning, "source-slots", why, advice);
     } else if rtt > RTT_HIGH_S {
         let why = format!(
             "{url} takes {} to respond, with {:.1} calls in flight on average and {} of queueing on this node",
             millis(rtt),
-            answering / seconds,
+            in_service / seconds,
             millis(queue)
         );
         let advice = "The source or the network path to it is slow. Warm the cache (`forebay warm`), revalidate less \
             often (acregmin, acdirmin, policy=read-mostly), or move the node closer to the source.";
-        say(found, Severity::Warning, "source-latency", why, advice);
+        add_finding(findings, Severity::Warning, "source-latency", why, advice);
     }
 }
 
-fn budget(then: &SourceSample, now: &SourceSample, seconds: f64, found: &mut Vec<Finding>) {
+fn check_budget(old: &SourceSample, new: &SourceSample, seconds: f64, findings: &mut Vec<Finding>) {
     let advice = "Reduce the load on the source with longer attribute timeouts (acregmin, acdirmin), \
         policy=read-mostly or a cache that fits the working set. Or switch it to provisioned or elastic throughput, \
         and set `budget=` to match.";
-    let url = &now.url;
-    let delayed = now.delayed.saturating_sub(then.delayed);
-    let refused = now.refused.saturating_sub(then.refused);
+    let url = &new.url;
+    let delayed = new.delayed.saturating_sub(old.delayed);
+    let refused = new.refused.saturating_sub(old.refused);
     if delayed + refused > 0 {
-        let waited = (now.delayed_s - then.delayed_s).max(0.0);
+        let waited = (new.delayed_s - old.delayed_s).max(0.0);
         let why = format!(
             "the budget of {url} is exhausted: in {seconds:.1} s, {delayed} calls were delayed by {} each and \
              {refused} not sent (read-ahead is dropped first)",
             millis(waited / delayed.max(1) as f64)
         );
-        say(found, Severity::Warning, "source-budget", why, advice);
+        add_finding(findings, Severity::Warning, "source-budget", why, advice);
     }
-    if let Some(hours) = now.hours_to_empty.filter(|hours| now.slope < 0.0 && *hours < EMPTY_SOON_HOURS) {
+    if let Some(hours) = new.hours_to_empty.filter(|hours| new.slope < 0.0 && *hours < BALANCE_WARNING_HOURS) {
         let why = format!(
             "the burst balance of {url} is falling by {}/s and will be empty in {hours:.1} hours; throughput then \
              drops to the baseline",
-            bytes(-now.slope)
+            bytes(-new.slope)
         );
-        say(found, Severity::Warning, "source-budget-drains", why, advice);
+        add_finding(findings, Severity::Warning, "source-budget-drains", why, advice);
     }
 }
 
-fn store(then: &CacheSample, now: &CacheSample, seconds: f64, found: &mut Vec<Finding>) {
-    if now.degraded {
+fn check_store(old: &CacheSample, new: &CacheSample, seconds: f64, findings: &mut Vec<Finding>) {
+    if new.degraded {
         let why = "the NVMe store has failed; data is cached in RAM only".to_owned();
         let advice = "Check the log and the disk (smartctl, dmesg). The node retries the store automatically, and \
             fetches lost data from the source again.";
-        say(found, Severity::Critical, "nvme-degraded", why, advice);
+        add_finding(findings, Severity::Critical, "nvme-degraded", why, advice);
     }
-    let damaged = now.checksum_failures.saturating_sub(then.checksum_failures);
-    let errors = now.store_errors.saturating_sub(then.store_errors);
+    let damaged = new.checksum_failures.saturating_sub(old.checksum_failures);
+    let errors = new.store_errors.saturating_sub(old.store_errors);
     if damaged + errors > 0 {
         let why = format!(
             "{damaged} chunks failed their checksum and {errors} reads or writes of the NVMe store failed; the data \
              was fetched from the source instead"
         );
-        say(
-            found,
+        add_finding(
+            findings,
             Severity::Critical,
             "nvme-damage",
             why,
             "The disk is failing, or another program writes to it. Check it, and replace it if necessary.",
         );
-    } else if now.checksum_failures > 0 {
+    } else if new.checksum_failures > 0 {
         let why = format!(
             "{} chunks have failed their checksum since startup, but none in this interval",
-            now.checksum_failures
+            new.checksum_failures
         );
-        say(
-            found,
+        add_finding(
+            findings,
             Severity::Info,
             "nvme-damage-before",
             why,
             "Monitor the disk (smartctl). Clients received correct data.",
         );
     }
-    let waiting = (now.insert_wait_s - then.insert_wait_s) / seconds;
-    let full = now.queue_limit > 0 && now.queued_bytes as f64 >= now.queue_limit as f64 * QUEUE_FULL;
+    let waiting = (new.insert_wait_s - old.insert_wait_s) / seconds;
+    let full = new.queue_limit > 0 && new.queued_bytes as f64 >= new.queue_limit as f64 * QUEUE_FULL;
     if waiting >= INSERTS_WAITING || full {
         let why = format!(
             "{waiting:.1} chunks on average are waiting for the NVMe store; {} are queued for writing",
-            bytes(now.queued_bytes as f64)
+            bytes(new.queued_bytes as f64)
         );
         let advice = "The disk writes more slowly than the source delivers. Use a faster disk, or stripe several (md \
             RAID 0). This slows warming, but not clients' reads.";
-        say(found, Severity::Warning, "nvme-writes", why, advice);
+        add_finding(findings, Severity::Warning, "nvme-writes", why, advice);
     }
 }
 
 /// RAM hits, NVMe hits and misses between two samples.
-fn asked(then: &CacheSample, now: &CacheSample) -> (u64, u64, u64) {
-    let since = |of: fn(&CacheSample) -> u64| of(now).saturating_sub(of(then));
+fn lookups(old: &CacheSample, new: &CacheSample) -> (u64, u64, u64) {
+    let since = |field: fn(&CacheSample) -> u64| field(new).saturating_sub(field(old));
     (since(|cache| cache.ram_hits), since(|cache| cache.nvme_hits), since(|cache| cache.misses))
 }
 
-fn working_set(then: &CacheSample, now: &CacheSample, found: &mut Vec<Finding>) {
-    let (ram, nvme, misses) = asked(then, now);
+fn check_working_set(old: &CacheSample, new: &CacheSample, findings: &mut Vec<Finding>) {
+    let (ram, nvme, misses) = lookups(old, new);
     let all = ram + nvme + misses;
     if all < CHUNKS_MIN {
         return;
     }
     let share = |part: u64| part as f64 / all as f64;
-    let pushed = |then: u64, now: u64| share(now.saturating_sub(then)) > EVICTIONS_HIGH;
-    let has_store = now.nvme_capacity > 0;
+    let is_evicting = |old: u64, new: u64| share(new.saturating_sub(old)) > EVICTIONS_HIGH;
+    let has_store = new.nvme_capacity > 0;
     let last_evicts = match has_store {
-        true => pushed(then.nvme_evictions, now.nvme_evictions),
-        false => pushed(then.ram_evictions, now.ram_evictions),
+        true => is_evicting(old.nvme_evictions, new.nvme_evictions),
+        false => is_evicting(old.ram_evictions, new.ram_evictions),
     };
-    let capacity = if has_store { now.nvme_capacity } else { now.ram_capacity };
+    let capacity = if has_store { new.nvme_capacity } else { new.ram_capacity };
     if share(ram + nvme) < HIT_RATIO_LOW && last_evicts {
         let why = format!(
             "only {} of chunk lookups hit the cache, and it is evicting: the working set is {} the {} of cache, or \
              data is read only once",
             percent(share(ram + nvme)),
-            larger(share(ram + nvme)),
+            working_set_multiple(share(ram + nvme)),
             bytes(capacity as f64)
         );
         let advice = match has_store {
             true => "Use a larger --cache, add nodes, or pin important files (`forebay pin`).",
             false => "Add an NVMe store (--cache DIR), or raise --ram-cache.",
         };
-        say(found, Severity::Warning, "working-set", why, advice);
-    } else if has_store && share(ram) < HIT_RATIO_LOW && pushed(then.ram_evictions, now.ram_evictions) && nvme > ram {
+        add_finding(findings, Severity::Warning, "working-set", why, advice);
+    } else if has_store && share(ram) < HIT_RATIO_LOW && is_evicting(old.ram_evictions, new.ram_evictions) && nvme > ram
+    {
         let why = format!(
             "{} of chunks are read from NVMe and {} from RAM, which is evicting: the working set is {} the {} of RAM \
              cache",
             percent(share(nvme)),
             percent(share(ram)),
-            larger(share(ram)),
-            bytes(now.ram_capacity as f64)
+            working_set_multiple(share(ram)),
+            bytes(new.ram_capacity as f64)
         );
-        say(found, Severity::Info, "ram", why, "If clients wait for the disk, raise --ram-cache.");
+        add_finding(findings, Severity::Info, "ram", why, "If clients wait for the disk, raise --ram-cache.");
     }
 }
 
 /// Estimates the working set as a multiple of the cache. With uniform access, the hit ratio is the fraction that fits.
-fn larger(hits: f64) -> String {
+fn working_set_multiple(hits: f64) -> String {
     let multiple = 1.0 / hits.max(0.001);
     if multiple > MULTIPLE_MAX {
         format!("more than {MULTIPLE_MAX:.0} times")
@@ -285,30 +288,30 @@ fn larger(hits: f64) -> String {
     }
 }
 
-fn process(then: &ProcessSample, now: &ProcessSample, seconds: f64, found: &mut Vec<Finding>) {
-    let used = (now.cpu_s - then.cpu_s) / seconds;
-    if now.cores > 0.0 && used >= now.cores * CPU_HIGH {
-        let why = format!("the process uses {used:.1} of the {:.0} cores available to it", now.cores);
+fn check_process(old: &ProcessSample, new: &ProcessSample, seconds: f64, findings: &mut Vec<Finding>) {
+    let used = (new.cpu_s - old.cpu_s) / seconds;
+    if new.cores > 0.0 && used >= new.cores * CPU_HIGH {
+        let why = format!("the process uses {used:.1} of the {:.0} cores available to it", new.cores);
         let advice = "Add cores, raise the CPU quota, or add nodes.";
-        say(found, Severity::Warning, "cpu", why, advice);
+        add_finding(findings, Severity::Warning, "cpu", why, advice);
     }
-    let (resident, limit) = (now.resident_bytes as f64, now.memory_limit as f64);
+    let (resident, limit) = (new.resident_bytes as f64, new.memory_limit as f64);
     if limit > 0.0 && resident >= limit * MEMORY_HIGH {
         let why = format!("the process uses {} of the {} of memory available to it", bytes(resident), bytes(limit));
         let advice = "The process risks an OOM kill. Lower --ram-cache, or raise the memory limit.";
-        say(found, Severity::Critical, "memory", why, advice);
+        add_finding(findings, Severity::Critical, "memory", why, advice);
     }
 }
 
-fn link(then: &LinkSample, now: &LinkSample, seconds: f64, found: &mut Vec<Finding>) {
-    for (way, then, now_bytes) in
-        [("receives", then.received_bytes, now.received_bytes), ("sends", then.sent_bytes, now.sent_bytes)]
+fn check_link(old: &LinkSample, new: &LinkSample, seconds: f64, findings: &mut Vec<Finding>) {
+    for (direction, old, new_bytes) in
+        [("receives", old.received_bytes, new.received_bytes), ("sends", old.sent_bytes, new.sent_bytes)]
     {
-        let rate = now_bytes.saturating_sub(then) as f64 / seconds;
-        if now.speed > 0.0 && rate >= now.speed * LINK_HIGH {
-            let why = format!("{} {way} {}/s on a link of {}/s", now.name, bytes(rate), bytes(now.speed));
+        let rate = new_bytes.saturating_sub(old) as f64 / seconds;
+        if new.speed > 0.0 && rate >= new.speed * LINK_HIGH {
+            let why = format!("{} {direction} {}/s on a link of {}/s", new.name, bytes(rate), bytes(new.speed));
             let advice = "The link is saturated. Use a faster interface, or add nodes.";
-            say(found, Severity::Warning, "network", why, advice);
+            add_finding(findings, Severity::Warning, "network", why, advice);
         }
     }
 }
@@ -317,29 +320,31 @@ fn metadata(nfs: &NfsSample) -> u64 {
     nfs.getattr + nfs.lookup + nfs.access
 }
 
-fn clients(before: &Sample, after: &Sample, seconds: f64, found: &mut Vec<Finding>) {
-    let (then, now) = (&before.nfs, &after.nfs);
-    let calls = now.calls.saturating_sub(then.calls);
-    let wait = (now.queue_s - then.queue_s) / calls.max(1) as f64;
-    if calls >= CALLS_IN_MIN && wait >= CALL_QUEUE_HIGH_S {
+fn check_clients(before: &Sample, after: &Sample, seconds: f64, findings: &mut Vec<Finding>) {
+    let (old, new) = (&before.nfs, &after.nfs);
+    let calls = new.calls.saturating_sub(old.calls);
+    let wait = (new.queue_s - old.queue_s) / calls.max(1) as f64;
+    if calls >= CLIENT_CALLS_MIN && wait >= CALL_QUEUE_HIGH_S {
         let why = format!("client calls are queued for {} in the node before they start", millis(wait));
         let advice =
             "The worker threads are busy. See the other findings, and check whether other programs use the CPUs.";
-        say(found, Severity::Warning, "node-queue", why, advice);
+        add_finding(findings, Severity::Warning, "node-queue", why, advice);
     }
-    let failed = now.layout_errors.saturating_sub(then.layout_errors);
+    let failed = new.layout_errors.saturating_sub(old.layout_errors);
     if failed >= LAYOUT_ERRORS_MIN {
         let why = format!("pNFS reads failed {failed} times, as reported by clients");
         let advice = "Unless a node has just left, clients cannot reach some node's --client-address on its NFS port. \
             Open firewalls and security groups, or remove the option to disable pNFS.";
-        say(found, Severity::Warning, "direct-reads", why, advice);
+        add_finding(findings, Severity::Warning, "direct-reads", why, advice);
     }
-    let known =
-        |name: &String| before.without_layouts.iter().find(|(known, _)| known == name).map_or(0, |known| known.1);
-    let of_late = |(name, reads): &(String, u64)| reads.saturating_sub(known(name)) >= READS_HERE_MIN;
-    let unaware: Vec<&String> = after.without_layouts.iter().filter(|one| of_late(one)).map(|one| &one.0).collect();
-    if let [first, ..] = unaware[..] {
-        let others = match unaware.len() - 1 {
+    let reads_before =
+        |name: &String| before.without_layouts.iter().find(|(entry, _)| entry == name).map_or(0, |entry| entry.1);
+    let has_recent_reads =
+        |(name, reads): &(String, u64)| reads.saturating_sub(reads_before(name)) >= NON_PNFS_READS_MIN;
+    let without_pnfs: Vec<&String> =
+        after.without_layouts.iter().filter(|client| has_recent_reads(client)).map(|client| &client.0).collect();
+    if let [first, ..] = without_pnfs[..] {
+        let others = match without_pnfs.len() - 1 {
             0 => String::new(),
             1 => " and another client".into(),
             more => format!(" and {more} others"),
@@ -349,11 +354,11 @@ fn clients(before: &Sample, after: &Sample, seconds: f64, found: &mut Vec<Findin
         let why = format!("{first}{others}: large files are read through this node, without pNFS");
         let advice = "These clients never requested a layout: the kernel module nfs_layout_flexfiles is missing or \
             not loaded. Run `modprobe nfs_layout_flexfiles`, then remount.";
-        say(found, Severity::Info, "no-direct-reads", why, advice);
+        add_finding(findings, Severity::Info, "no-direct-reads", why, advice);
     }
-    let asked = metadata(now).saturating_sub(metadata(then)) as f64 / seconds;
-    let reads = now.read.saturating_sub(then.read) as f64 / seconds;
-    if asked < METADATA_HIGH || asked < reads * METADATA_PER_READ {
+    let metadata_rate = metadata(new).saturating_sub(metadata(old)) as f64 / seconds;
+    let reads = new.read.saturating_sub(old.read) as f64 / seconds;
+    if metadata_rate < METADATA_HIGH || metadata_rate < reads * METADATA_PER_READ {
         return;
     }
     let names = |sample: &Sample| {
@@ -363,10 +368,11 @@ fn clients(before: &Sample, after: &Sample, seconds: f64, found: &mut Vec<Findin
             .fold((0, 0), |(hits, misses), source| (hits + source.name_hits, misses + source.name_misses));
         (sums.0 as f64, sums.1 as f64)
     };
-    let ((hits_then, misses_then), (hits_now, misses_now)) = (names(before), names(after));
-    let (hits, misses) = ((hits_now - hits_then).max(0.0), (misses_now - misses_then).max(0.0));
-    let mut why =
-        format!("clients send {asked:.0} GETATTR, LOOKUP and ACCESS operations and {reads:.0} READs per second");
+    let ((hits_before, misses_before), (hits_after, misses_after)) = (names(before), names(after));
+    let (hits, misses) = ((hits_after - hits_before).max(0.0), (misses_after - misses_before).max(0.0));
+    let mut why = format!(
+        "clients send {metadata_rate:.0} GETATTR, LOOKUP and ACCESS operations and {reads:.0} READs per second"
+    );
     let mut advice =
         "On the clients, mount with longer acregmin and acdirmin (or actimeo=60), and with nocto if files do not \
          change while they are read."
@@ -379,10 +385,10 @@ fn clients(before: &Sample, after: &Sample, seconds: f64, found: &mut Vec<Findin
                 names less often.";
         }
     }
-    say(found, Severity::Warning, "metadata", why, &advice);
+    add_finding(findings, Severity::Warning, "metadata", why, &advice);
 }
 
-fn groups(before: &Sample, after: &Sample, found: &mut Vec<Finding>) {
+fn check_groups(before: &Sample, after: &Sample, findings: &mut Vec<Finding>) {
     let calls = after.nfs.full_groups.saturating_sub(before.nfs.full_groups);
     if calls > 0 && !after.groups_sent.is_empty() {
         let exports = after.groups_sent.join(", ");
@@ -390,18 +396,18 @@ fn groups(before: &Sample, after: &Sample, found: &mut Vec<Finding>) {
             format!("{calls} calls carried 16 groups, the AUTH_SYS limit, so users may lack some groups in {exports}");
         let advice = "If users are denied access that a group should grant, set groups=server. The node then looks up \
             all groups, provided that it knows the users (`id USER`).";
-        say(found, Severity::Info, "groups", why, advice);
+        add_finding(findings, Severity::Info, "groups", why, advice);
     }
 }
 
-fn tickets(before: &Sample, after: &Sample, found: &mut Vec<Finding>) {
+fn check_tickets(before: &Sample, after: &Sample, findings: &mut Vec<Finding>) {
     let refused = after.nfs.refused_tickets.saturating_sub(before.nfs.refused_tickets);
     if refused > 0 {
         let why = format!("{refused} Kerberos tickets were rejected, so their users have no access");
         let advice = "See the log for the reason. The keytab needs the current key of nfs/NAME, where NAME is the \
             host name that clients mount, and clocks must be synchronised. kadmin's ktadd generates a new key, so \
             give all nodes the same keytab.";
-        say(found, Severity::Warning, "tickets", why, advice);
+        add_finding(findings, Severity::Warning, "tickets", why, advice);
     }
 }
 

@@ -3,66 +3,71 @@
 
 use std::collections::BTreeMap;
 
-use super::{ClusterDiagnosis, Diagnosis, Finding, Found, NodeFigures, Severity};
+use super::{ClusterDiagnosis, Diagnosis, Finding, NodeActivity, NodeFinding, Severity};
 use crate::admin::cluster::{Member, Members};
 
+#[doc(hidden)]
+pub use crate::compat::members::*;
+
 /// All findings, most severe first. `members` is `None` for a standalone node.
-pub fn gather(members: Option<&Members>, told: BTreeMap<u64, Result<Diagnosis, String>>) -> ClusterDiagnosis {
-    let silent = told.iter().filter_map(|(node, told)| Some((*node, told.as_ref().err()?.clone()))).collect();
-    let mut findings = members.map_or_else(Vec::new, |members| of_members(members, &silent));
+pub fn gather(members: Option<&Members>, results: BTreeMap<u64, Result<Diagnosis, String>>) -> ClusterDiagnosis {
+    let unresponsive =
+        results.iter().filter_map(|(node, result)| Some((*node, result.as_ref().err()?.clone()))).collect();
+    let mut findings = members.map_or_else(Vec::new, |members| membership_findings(members, &unresponsive));
     let mut nodes = Vec::new();
-    for (node, told) in told {
-        let Ok(Diagnosis { findings: of_node, figures }) = told else { continue };
-        findings.extend(of_node.into_iter().map(|finding| Found { node: Some(node), finding }));
-        nodes.push(NodeFigures { node, figures });
+    for (node, result) in results {
+        let Ok(Diagnosis { findings: node_findings, figures: activity }) = result else { continue };
+        findings.extend(node_findings.into_iter().map(|finding| NodeFinding { node: Some(node), finding }));
+        nodes.push(NodeActivity { node, figures: activity });
     }
     sort(&mut findings);
     ClusterDiagnosis { findings, nodes }
 }
 
 /// Sorts by descending severity, then by kind, then by node.
-pub fn sort(findings: &mut [Found]) {
-    findings.sort_by_cached_key(|Found { node, finding }| {
+pub fn sort(findings: &mut [NodeFinding]) {
+    findings.sort_by_cached_key(|NodeFinding { node, finding }| {
         (std::cmp::Reverse(finding.severity), finding.what.clone(), *node)
     });
 }
 
-/// Findings about membership. `silent` maps each node that did not respond to its error.
-pub fn of_members(members: &Members, silent: &BTreeMap<u64, String>) -> Vec<Found> {
-    let mut found = Vec::new();
-    let mut say = |node, severity, what: &str, why: String, advice: &str| {
-        found.push(Found { node, finding: Finding { severity, what: what.into(), why, advice: advice.into() } });
+/// Findings about membership. `unresponsive` maps each node that did not respond to its error.
+pub fn membership_findings(members: &Members, unresponsive: &BTreeMap<u64, String>) -> Vec<NodeFinding> {
+    let mut findings = Vec::new();
+    let mut add = |node, severity, what: &str, why: String, advice: &str| {
+        findings
+            .push(NodeFinding { node, finding: Finding { severity, what: what.into(), why, advice: advice.into() } });
     };
     if members.leader.is_none() {
         let advice = "If this lasts more than a few seconds, there is no quorum. Start the stopped voters with their \
             data directories.";
         let why = "the cluster has no leader: reads continue, but mutations and locks wait".to_owned();
-        say(None, Severity::Critical, "no-leader", why, advice);
+        add(None, Severity::Critical, "no-leader", why, advice);
     }
     for Member { node, state, role, control, .. } in &members.nodes {
-        match (silent.get(node), state.as_str()) {
+        match (unresponsive.get(node), state.as_str()) {
             (_, "lost") if role == "voter" => {
                 let why = format!(
                     "node {node} is a voter and is down: another failure may cost the quorum and stop all mutations"
                 );
                 let advice = "Restart it, or start a new node, which replaces it as a voter.";
-                say(Some(*node), Severity::Warning, "voter-lost", why, advice);
+                add(Some(*node), Severity::Warning, "voter-lost", why, advice);
             }
             (_, "lost") => {
                 let why = format!("node {node} has failed or left; other nodes own its files");
                 let advice = "No action is needed if this is expected. The node is removed within four hours.";
-                say(Some(*node), Severity::Info, "node-lost", why, advice);
+                add(Some(*node), Severity::Info, "node-lost", why, advice);
             }
             (Some(why), "serving" | "draining") => {
                 let why = format!("node {node} does not respond: {why}");
                 let advice =
                     format!("Check that its process is running, and that the other nodes can reach it at {control}.");
-                say(Some(*node), Severity::Critical, "node-silent", why, &advice);
+                add(Some(*node), Severity::Critical, "node-silent", why, &advice);
             }
             _ => {}
         }
     }
-    found
+    findings
 }
 
 #[cfg(test)]
@@ -76,12 +81,12 @@ mod tests {
     #[test]
     fn findings_of_all_nodes_are_sorted_by_severity() {
         let diagnosis = |findings| Ok(Diagnosis { findings, ..Diagnosis::default() });
-        let told = BTreeMap::from([
+        let results = BTreeMap::from([
             (1, diagnosis(vec![finding(Severity::Warning, "cpu"), finding(Severity::Info, "ram")])),
             (2, diagnosis(vec![finding(Severity::Critical, "source-down"), finding(Severity::Warning, "cpu")])),
             (3, Err("no answer: connection refused".to_owned())),
         ]);
-        let all = gather(Some(&Members::example(&["serving"; 3])), told);
+        let all = gather(Some(&Members::example(&["serving"; 3])), results);
         let rows: Vec<_> = all.findings.iter().map(|found| (found.node, found.finding.what.as_str())).collect();
         let expected =
             [(Some(3), "node-silent"), (Some(2), "source-down"), (Some(1), "cpu"), (Some(2), "cpu"), (Some(1), "ram")];
@@ -94,9 +99,9 @@ mod tests {
 
     #[test]
     fn missing_node_finding_depends_on_state_and_role() {
-        let silent = BTreeMap::from([(2, "refused".to_owned())]);
-        type Said = Option<(&'static str, Severity)>;
-        let table: &[(&str, &str, Said)] = &[
+        let unresponsive = BTreeMap::from([(2, "refused".to_owned())]);
+        type Expected = Option<(&'static str, Severity)>;
+        let table: &[(&str, &str, Expected)] = &[
             ("serving", "voter", Some(("node-silent", Severity::Critical))),
             ("draining", "learner", Some(("node-silent", Severity::Critical))),
             ("lost", "voter", Some(("voter-lost", Severity::Warning))),
@@ -106,11 +111,11 @@ mod tests {
         for (state, role, expected) in table {
             let mut members = Members::example(&["serving"; 3]);
             (members.nodes[1].state, members.nodes[1].role) = ((*state).into(), (*role).into());
-            let found = of_members(&members, &silent);
-            let found = found.first().map(|found| (found.finding.what.as_str(), found.finding.severity));
+            let findings = membership_findings(&members, &unresponsive);
+            let found = findings.first().map(|found| (found.finding.what.as_str(), found.finding.severity));
             assert_eq!(found, *expected, "{state} {role}");
         }
         let leaderless = Members { leader: None, ..Members::example(&["serving"; 3]) };
-        assert_eq!(of_members(&leaderless, &BTreeMap::new())[0].finding.what, "no-leader");
+        assert_eq!(membership_findings(&leaderless, &BTreeMap::new())[0].finding.what, "no-leader");
     }
 }

@@ -143,14 +143,21 @@ impl Sample {
             links: links(Path::new("/sys/class/net")),
             without_layouts: state.server.clients.lock().without_layouts(),
             groups_sent: groups_sent(&tree),
-            certificates: certificate_sample(state, tree.exports().iter().map(|one| (&one.name, &one.options))),
+            certificates: certificate_sample(
+                state,
+                tree.exports().iter().map(|export| (&export.name, &export.options)),
+            ),
         }
     }
 }
 
 fn groups_sent(tree: &Tree) -> Vec<String> {
-    let goes_by_clients = |options: &ExportOptions| !options.looks_up_groups && options.squash != Squash::All;
-    tree.exports().iter().filter(|one| goes_by_clients(&one.options)).map(|one| one.name.clone()).collect()
+    let uses_client_groups = |options: &ExportOptions| !options.looks_up_groups && options.squash != Squash::All;
+    tree.exports()
+        .iter()
+        .filter(|export| uses_client_groups(&export.options))
+        .map(|export| export.name.clone())
+        .collect()
 }
 
 /// Samples the node's TLS configuration for these exports.
@@ -165,7 +172,7 @@ fn certificate_sample<'a>(
         believes_clients: tls.is_some_and(|tls| tls.clients.is_some()),
         ..CertificateSample::default()
     };
-    exports.for_each(|(name, options)| sample.serves(name, options));
+    exports.for_each(|(name, options)| sample.add_export(name, options));
     sample
 }
 
@@ -175,27 +182,27 @@ pub fn certificates_at_start(state: &AdminState) -> CertificateSample {
 }
 
 fn uptime() -> f64 {
-    static BEGAN: std::sync::LazyLock<Instant> = std::sync::LazyLock::new(Instant::now);
-    BEGAN.elapsed().as_secs_f64()
+    static STARTED: std::sync::LazyLock<Instant> = std::sync::LazyLock::new(Instant::now);
+    STARTED.elapsed().as_secs_f64()
 }
 
 fn source_sample(source: &NetworkSource) -> SourceSample {
-    let counted = source.counters.snapshot();
+    let counters = source.counters.snapshot();
     let (outlook, _) = source.metered.outlook();
-    let (kept_back, cached) = (source.metered.kept_back(), source.cached.counters());
+    let (throttled, cached) = (source.metered.throttle_stats(), source.cached.counters());
     SourceSample {
         export: source.export.clone(),
         url: source.url.clone(),
-        up: counted.up,
-        connections: counted.connections,
-        round_trips: counted.round_trips,
-        rtt_s: counted.kinds.iter().map(|kind| kind.rtt.as_secs_f64()).sum(),
-        queue_s: counted.kinds.iter().map(|kind| kind.queue.as_secs_f64()).sum(),
-        read_bytes: counted.read_bytes,
-        write_bytes: counted.write_bytes,
-        delayed: kept_back.delayed,
-        delayed_s: kept_back.waited.as_secs_f64(),
-        refused: kept_back.refused,
+        up: counters.up,
+        connections: counters.connections,
+        round_trips: counters.round_trips,
+        rtt_s: counters.kinds.iter().map(|kind| kind.rtt.as_secs_f64()).sum(),
+        queue_s: counters.kinds.iter().map(|kind| kind.queue.as_secs_f64()).sum(),
+        read_bytes: counters.read_bytes,
+        write_bytes: counters.write_bytes,
+        delayed: throttled.delayed,
+        delayed_s: throttled.waited.as_secs_f64(),
+        refused: throttled.refused,
         slope: outlook.slope,
         hours_to_empty: outlook.hours_to_empty,
         stale: cached.stale.sum(),
@@ -207,13 +214,14 @@ fn source_sample(source: &NetworkSource) -> SourceSample {
 
 fn nfs_sample(state: &AdminState) -> NfsSample {
     let (operations, (calls, queue)) = state.server.metrics.counted();
-    let of = |name: &str| operations.iter().filter(|(known, _)| *known == name).map(|(_, count)| *count).sum();
+    let count_of =
+        |name: &str| operations.iter().filter(|(operation, _)| *operation == name).map(|(_, count)| *count).sum();
     NfsSample {
         operations: operations.iter().map(|(_, count)| *count).sum(),
-        getattr: of("GETATTR"),
-        lookup: of("LOOKUP"),
-        access: of("ACCESS"),
-        read: of("READ") + of("READ_PLUS"),
+        getattr: count_of("GETATTR"),
+        lookup: count_of("LOOKUP"),
+        access: count_of("ACCESS"),
+        read: count_of("READ") + count_of("READ_PLUS"),
         calls,
         queue_s: queue.as_secs_f64(),
         sent_bytes: state.server.metrics.sent_bytes.sum(),
@@ -232,14 +240,14 @@ pub fn cpu_now() -> f64 {
     cpu_seconds(&std::fs::read_to_string("/proc/self/stat").unwrap_or_default())
 }
 
-fn process_sample(process: &Path, group: &Path) -> ProcessSample {
+fn process_sample(process: &Path, cgroup: &Path) -> ProcessSample {
     let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
     let status = read(&process.join("status"));
     let machine = kilobytes(&read(Path::new("/proc/meminfo")), "MemTotal:");
     // Only cgroup v2 is supported. Otherwise no cgroup limit is found.
     let own = read(&process.join("cgroup"));
     let own = own.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
-    let limit = read(&group.join(own).join("memory.max")).trim().parse::<u64>().ok();
+    let limit = read(&cgroup.join(own).join("memory.max")).trim().parse::<u64>().ok();
     ProcessSample {
         cpu_s: cpu_seconds(&read(&process.join("stat"))),
         cores: std::thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64),

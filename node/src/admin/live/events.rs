@@ -10,18 +10,21 @@ use forebay_meta::state::NodeState;
 use super::view::EventView;
 use crate::admin::doctor::Severity;
 
+#[doc(hidden)]
+pub use crate::compat::events::*;
+
 /// Capacity of the event log.
-const EVENTS: usize = 100;
+const EVENTS_MAX: usize = 100;
 /// Grant invalidations per second at which a storm begins. Each costs the file's next reader a request.
-const STORM: f64 = 500.0;
+const STORM_START_RATE: f64 = 500.0;
 /// The rate below which the storm is over.
-const CALM: f64 = 50.0;
+const STORM_END_RATE: f64 = 50.0;
 /// Samples without growth after which adopted clients are reported. They arrive one by one, but make one event.
-const SETTLED: u32 = 3;
+const STABLE_SAMPLES: u32 = 3;
 
 /// A snapshot of the state from which events are derived.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Scene {
+pub struct Snapshot {
     /// The cluster's nodes, each with its membership state and boot epoch.
     pub nodes: BTreeMap<u64, (NodeState, u32)>,
     /// Nodes that recently announced a graceful departure.
@@ -52,20 +55,20 @@ pub struct Event {
 }
 
 /// Whether the invalidation rate amounts to a storm, with hysteresis. `was`: the previous result.
-pub fn is_stormy(was: bool, recalls_per_second: f64) -> bool {
-    recalls_per_second >= if was { CALM } else { STORM }
+pub fn is_stormy(was: bool, invalidations_per_second: f64) -> bool {
+    invalidations_per_second >= if was { STORM_END_RATE } else { STORM_START_RATE }
 }
 
 /// A debounced counter, whose value is reported once it has stopped growing.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Settling {
+pub struct Debouncer {
     latest: u64,
-    looks: u32,
-    told: u64,
+    unchanged: u32,
+    reported: u64,
 }
 
-impl Settling {
-    /// The name that [`Settling::record`] had in release 0.1.0.
+impl Debouncer {
+    /// The name that [`Debouncer::record`] had in release 0.1.0.
     #[deprecated(note = "use `record`")]
     pub fn look(&mut self, now: u64) -> u64 {
         self.record(now)
@@ -73,44 +76,44 @@ impl Settling {
 
     /// Records the current count, and returns the last settled one.
     pub fn record(&mut self, now: u64) -> u64 {
-        self.looks = if now == self.latest { self.looks.saturating_add(1) } else { 0 };
+        self.unchanged = if now == self.latest { self.unchanged.saturating_add(1) } else { 0 };
         self.latest = now;
-        if self.looks >= SETTLED {
-            self.told = now;
+        if self.unchanged >= STABLE_SAMPLES {
+            self.reported = now;
         }
-        self.told
+        self.reported
     }
 }
 
 /// The events between two snapshots.
-pub fn changes(before: &Scene, after: &Scene) -> Vec<Event> {
+pub fn changes(before: &Snapshot, after: &Snapshot) -> Vec<Event> {
     let mut events = Vec::new();
-    let mut say = |severity, what, text, is_own| events.push(Event { severity, what, text, is_own });
+    let mut emit = |severity, what, text, is_own| events.push(Event { severity, what, text, is_own });
     for (node, now) in &after.nodes {
-        let said_so = after.departed.contains(node);
-        if let Some((severity, what, text)) = fate(before.nodes.get(node), now, said_so) {
-            say(severity, what, format!("node {node} {text}"), false);
+        let announced = after.departed.contains(node);
+        if let Some((severity, what, text)) = node_event(before.nodes.get(node), now, announced) {
+            emit(severity, what, format!("node {node} {text}"), false);
         }
     }
     for node in before.nodes.keys().filter(|node| !after.nodes.contains_key(node)) {
-        say(Severity::Info, "node-forgotten", format!("node {node} is forgotten"), false);
+        emit(Severity::Info, "node-forgotten", format!("node {node} is forgotten"), false);
     }
     if let (Some(_), Some(leader)) = (before.leader, after.leader)
         && before.leader != after.leader
     {
-        say(Severity::Info, "leader", format!("node {leader} leads"), false);
+        emit(Severity::Info, "leader", format!("node {leader} leads"), false);
     }
     if before.ring.0 != 0 && before.ring.0 != after.ring.0 {
-        let owners = counted(after.ring.1 as u64, "node owns", "nodes own");
-        say(Severity::Info, "ring", format!("the ring turned: {owners} files"), false);
+        let owners = pluralize(after.ring.1 as u64, "node owns", "nodes own");
+        emit(Severity::Info, "ring", format!("the ring turned: {owners} files"), false);
     }
-    for (export, answers) in &after.sources {
-        match (before.sources.get(export), answers) {
+    for (export, is_up) in &after.sources {
+        match (before.sources.get(export), is_up) {
             (Some(true), false) => {
-                say(Severity::Critical, "source-away", format!("the source of {export} does not answer"), true);
+                emit(Severity::Critical, "source-away", format!("the source of {export} does not answer"), true);
             }
             (Some(false), true) => {
-                say(Severity::Info, "source-back", format!("the source of {export} answers again"), true);
+                emit(Severity::Info, "source-back", format!("the source of {export} answers again"), true);
             }
             _ => {}
         }
@@ -118,43 +121,43 @@ pub fn changes(before: &Scene, after: &Scene) -> Vec<Event> {
     match (before.store_failed, after.store_failed) {
         (false, true) => {
             let text = "the cache store failed: data is cached in memory alone";
-            say(Severity::Critical, "store-failed", text.into(), true);
+            emit(Severity::Critical, "store-failed", text.into(), true);
         }
-        (true, false) => say(Severity::Info, "store-back", "the cache store works again".into(), true),
+        (true, false) => emit(Severity::Info, "store-back", "the cache store works again".into(), true),
         _ => {}
     }
     match (before.is_stormy, after.is_stormy) {
         (false, true) => {
             let text = "recall storm: others change what is read here, hundreds of files a second";
-            say(Severity::Warning, "recall-storm", text.into(), true);
+            emit(Severity::Warning, "recall-storm", text.into(), true);
         }
-        (true, false) => say(Severity::Info, "recall-storm-over", "the recall storm is over".into(), true),
+        (true, false) => emit(Severity::Info, "recall-storm-over", "the recall storm is over".into(), true),
         _ => {}
     }
     if after.taken_over > before.taken_over {
         let clients =
-            counted(after.taken_over - before.taken_over, "client of a lost node goes", "clients of a lost node go");
-        say(Severity::Info, "clients-taken-over", format!("{clients} on here"), true);
+            pluralize(after.taken_over - before.taken_over, "client of a lost node goes", "clients of a lost node go");
+        emit(Severity::Info, "clients-taken-over", format!("{clients} on here"), true);
     }
     events
 }
 
-fn counted(count: u64, one: &str, many: &str) -> String {
+fn pluralize(count: u64, one: &str, many: &str) -> String {
     if count == 1 { format!("1 {one}") } else { format!("{count} {many}") }
 }
 
-/// The event for a node's change of state. `said_so`: the node announced its departure, which identifies a drain that
+/// The event for a node's change of state. `announced`: the node announced its departure, which identifies a drain that
 /// completed between two snapshots.
-fn fate(
+fn node_event(
     before: Option<&(NodeState, u32)>,
     after: &(NodeState, u32),
-    said_so: bool,
+    announced: bool,
 ) -> Option<(Severity, &'static str, &'static str)> {
     use NodeState::{Draining, Joining, Lost, Serving};
     let Some((was, epoch)) = before else { return Some((Severity::Info, "node-joined", "has joined")) };
     match (was, after.0) {
         (Lost, Joining | Serving) => Some((Severity::Info, "node-back", "is back")),
-        (Joining | Serving, Lost) if !said_so => Some((Severity::Warning, "node-lost", "is lost")),
+        (Joining | Serving, Lost) if !announced => Some((Severity::Warning, "node-lost", "is lost")),
         (Joining | Serving | Draining, Lost) => Some((Severity::Info, "node-left", "has left")),
         (Joining | Serving, Draining) => Some((Severity::Info, "node-drains", "drains")),
         // A new node has epoch 0 until just after it joins. That first change is not a restart.
@@ -171,15 +174,15 @@ pub struct Log(VecDeque<(u64, Event)>);
 
 impl Log {
     /// Appends an event, and drops the oldest if the log is full.
-    pub fn note(&mut self, at_ms: u64, event: Event) {
-        if self.0.len() == EVENTS {
+    pub fn push(&mut self, at_ms: u64, event: Event) {
+        if self.0.len() == EVENTS_MAX {
             self.0.pop_front();
         }
         self.0.push_back((at_ms, event));
     }
 
     /// The events, newest first, as node `me` reports them.
-    pub fn told(&self, now_ms: u64, me: u64) -> Vec<EventView> {
+    pub fn views(&self, now_ms: u64, me: u64) -> Vec<EventView> {
         let view = |(at_ms, event): &(u64, Event)| EventView {
             age_ms: now_ms.saturating_sub(*at_ms),
             severity: event.severity,
@@ -195,17 +198,17 @@ impl Log {
 mod tests {
     use super::*;
 
-    fn scene() -> Scene {
-        Scene {
+    fn snapshot() -> Snapshot {
+        Snapshot {
             nodes: [(1, (NodeState::Serving, 4)), (2, (NodeState::Serving, 5)), (3, (NodeState::Draining, 6))].into(),
             leader: Some(1),
             ring: (7, 2),
             sources: [("/a".to_owned(), true), ("/b".to_owned(), false)].into(),
-            ..Scene::default()
+            ..Snapshot::default()
         }
     }
 
-    type Change = fn(&mut Scene);
+    type Change = fn(&mut Snapshot);
 
     #[test]
     fn each_state_change_yields_one_event() {
@@ -284,23 +287,23 @@ mod tests {
             (|now| now.taken_over = 3, &["3 clients of a lost node go on here"]),
         ];
         for (number, (change, expected)) in table.iter().enumerate() {
-            let mut after = scene();
+            let mut after = snapshot();
             change(&mut after);
-            let texts: Vec<_> = changes(&scene(), &after).into_iter().map(|event| event.text).collect();
+            let texts: Vec<_> = changes(&snapshot(), &after).into_iter().map(|event| event.text).collect();
             assert_eq!(texts, *expected, "row {number}");
         }
     }
 
     #[test]
     fn recoveries_yield_events_and_storms_have_hysteresis() {
-        let mut before = scene();
+        let mut before = snapshot();
         (before.store_failed, before.is_stormy) = (true, true);
         before.nodes.insert(2, (NodeState::Lost, 5));
-        let whats: Vec<_> = changes(&before, &scene()).into_iter().map(|event| event.what).collect();
-        assert_eq!(whats, ["node-back", "store-back", "recall-storm-over"]);
+        let kinds: Vec<_> = changes(&before, &snapshot()).into_iter().map(|event| event.what).collect();
+        assert_eq!(kinds, ["node-back", "store-back", "recall-storm-over"]);
         // The first start of a node that has just joined is not a separate event.
-        before = Scene { nodes: [(4, (NodeState::Joining, 0))].into(), ..Scene::default() };
-        let after = Scene { nodes: [(4, (NodeState::Serving, 9))].into(), ..Scene::default() };
+        before = Snapshot { nodes: [(4, (NodeState::Joining, 0))].into(), ..Snapshot::default() };
+        let after = Snapshot { nodes: [(4, (NodeState::Serving, 9))].into(), ..Snapshot::default() };
         assert_eq!(changes(&before, &after), []);
         for (was, rate, expected) in
             [(false, 499.0, false), (false, 500.0, true), (true, 60.0, true), (true, 9.0, false)]
@@ -311,9 +314,9 @@ mod tests {
 
     #[test]
     fn consecutive_failovers_are_reported_together() {
-        let mut settling = Settling::default();
-        let told: Vec<u64> = [0, 1, 4, 4, 9, 9, 9, 9, 9, 10].map(|now| settling.record(now)).into();
-        assert_eq!(told, [0, 0, 0, 0, 0, 0, 0, 9, 9, 9]);
+        let mut debouncer = Debouncer::default();
+        let reported: Vec<u64> = [0, 1, 4, 4, 9, 9, 9, 9, 9, 10].map(|now| debouncer.record(now)).into();
+        assert_eq!(reported, [0, 0, 0, 0, 0, 0, 0, 9, 9, 9]);
     }
 
     #[test]
@@ -322,10 +325,10 @@ mod tests {
         for number in 0..500 {
             let event =
                 Event { severity: Severity::Info, what: "x", text: number.to_string(), is_own: number % 2 == 1 };
-            log.note(number * 10, event);
+            log.push(number * 10, event);
         }
-        let told = log.told(5_000, 3);
-        assert_eq!((told.len(), told[0].text.as_str(), told[0].age_ms), (EVENTS, "499", 10));
-        assert_eq!((&told[0].nodes[..], &told[1].nodes[..]), (&[3][..], &[][..]));
+        let views = log.views(5_000, 3);
+        assert_eq!((views.len(), views[0].text.as_str(), views[0].age_ms), (EVENTS_MAX, "499", 10));
+        assert_eq!((&views[0].nodes[..], &views[1].nodes[..]), (&[3][..], &[][..]));
     }
 }

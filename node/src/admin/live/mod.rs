@@ -1,17 +1,17 @@
 //! The live view of the cluster, available from any node: `GET /v1/live`, and the page at `/` that shows it.
 //!
 //! Each node samples itself once per second into fixed-size buffers. The responding node queries its peers at most once
-//! per [`FRESH`], however many viewers there are.
+//! per [`RESPONSE_TTL`], however many viewers there are.
 //!
-//! [`recorder`], [`events`] and [`whole`] are pure, [`look`] reads this node's counters, and [`view`] defines the
+//! [`recorder`], [`events`] and [`aggregate`] are pure, [`sample`] reads the counters, and [`view`] defines the
 //! response.
 
+pub mod aggregate;
 pub mod events;
-mod look;
 mod page;
 pub mod recorder;
+mod sample;
 pub mod view;
-pub mod whole;
 
 use std::{
     collections::BTreeMap,
@@ -31,42 +31,45 @@ use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
 
 use self::{
-    events::{Log, Scene, Settling, changes},
+    events::{Debouncer, Log, Snapshot, changes},
     recorder::{Exports, Recorder, STEP_MS},
-    view::{Told, Whole},
+    view::{LiveView, NodeReport},
 };
 use super::{
     AdminState,
     cluster::Members,
-    others::{self, Answered, Question},
+    fanout::{self, AdminRequest, Responses},
     waits::{RecentWaits, Waits, WithWaits},
 };
 
+#[doc(hidden)]
+pub use crate::compat::live::*;
+
 /// The sampling interval.
-const TICK: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a response is cached: slightly less than the page's polling interval.
-const FRESH: Duration = Duration::from_millis(700);
+const RESPONSE_TTL: Duration = Duration::from_millis(700);
 /// Timeout for a peer's response. A slower peer is shown without metrics.
-const WITHIN: Duration = Duration::from_millis(900);
+const PEER_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The state behind the live view.
 #[derive(Debug)]
 pub struct Live {
     pub(super) admin: AdminState,
-    began: Instant,
-    kept: Mutex<Kept>,
+    started: Instant,
+    recorded: Mutex<Recorded>,
     /// The cached response and its time. The lock coalesces concurrent requests.
     latest: tokio::sync::Mutex<Option<(Instant, Bytes)>>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Recorded {
     recorder: Recorder,
     exports: Exports,
     waits: RecentWaits,
-    scene: Option<Scene>,
+    snapshot: Option<Snapshot>,
     log: Log,
-    taken_over: Settling,
+    adopted: Debouncer,
     /// A ring epoch, and each node's share of that ring.
     shares: (u64, BTreeMap<u64, f64>),
 }
@@ -74,12 +77,17 @@ struct Kept {
 impl Live {
     /// Creates the state. It has no samples until [`Live::watch`] runs.
     pub fn new(admin: AdminState) -> Arc<Self> {
-        Arc::new(Self { admin, began: Instant::now(), kept: Mutex::default(), latest: tokio::sync::Mutex::default() })
+        Arc::new(Self {
+            admin,
+            started: Instant::now(),
+            recorded: Mutex::default(),
+            latest: tokio::sync::Mutex::default(),
+        })
     }
 
     /// Takes a sample every second. Never returns.
     pub async fn watch(&self) {
-        let mut ticks = tokio::time::interval(TICK);
+        let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             ticks.tick().await;
@@ -88,24 +96,24 @@ impl Live {
     }
 
     fn now_ms(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     fn refresh(&self) {
         let now_ms = self.now_ms();
         let metrics = &self.admin.server.metrics;
-        metrics.slowest.turn();
-        let (exports, cache) = (look::exports(&self.admin), look::cache(&self.admin));
-        let kept = &mut *self.kept.lock();
-        let served = kept.exports.record(now_ms, exports);
-        kept.recorder.record(now_ms, look::sums(&self.admin, &cache, served));
-        kept.waits.record(now_ms, || Waits::of(&self.admin.network));
-        let taken_over = kept.taken_over.record(metrics.taken_over.sum());
-        let scene = look::scene(&self.admin, &cache, &kept.recorder, kept.scene.as_ref(), taken_over);
-        if let Some(before) = &kept.scene {
-            changes(before, &scene).into_iter().for_each(|event| kept.log.note(now_ms, event));
+        metrics.slowest.rotate();
+        let (exports, cache) = (sample::exports(&self.admin), sample::cache(&self.admin));
+        let recorded = &mut *self.recorded.lock();
+        let served = recorded.exports.record(now_ms, exports);
+        recorded.recorder.record(now_ms, sample::sums(&self.admin, &cache, served));
+        recorded.waits.record(now_ms, || Waits::of(&self.admin.network));
+        let adopted = recorded.adopted.record(metrics.taken_over.sum());
+        let snapshot = sample::snapshot(&self.admin, &cache, &recorded.recorder, recorded.snapshot.as_ref(), adopted);
+        if let Some(before) = &recorded.snapshot {
+            changes(before, &snapshot).into_iter().for_each(|event| recorded.log.push(now_ms, event));
         }
-        kept.scene = Some(scene);
+        recorded.snapshot = Some(snapshot);
     }
 
     fn me(&self) -> u64 {
@@ -113,59 +121,61 @@ impl Live {
     }
 
     /// This node's report. `into_ms`: the time since the last history step boundary.
-    pub fn told(&self, into_ms: u64) -> Told {
+    pub fn report(&self, into_ms: u64) -> NodeReport {
         let (me, now_ms) = (self.me(), self.now_ms());
         let mut slowest = self.admin.server.metrics.slowest.all();
         slowest.iter_mut().for_each(|slow| slow.node = me);
-        let kept = self.kept.lock();
-        let (lately, seconds) = kept.recorder.lately();
-        Told {
-            now: look::node(&self.admin, &kept.recorder),
-            served: lately.served.map(|bytes| (bytes as f64 / seconds) as u64),
-            history: kept.recorder.history(now_ms, into_ms),
-            exports: kept.exports.in_window(),
-            sources: look::sources(&self.admin, me),
+        let recorded = self.recorded.lock();
+        let (recent, seconds) = recorded.recorder.recent();
+        NodeReport {
+            now: sample::node(&self.admin, &recorded.recorder),
+            served: recent.served.map(|bytes| (bytes as f64 / seconds) as u64),
+            history: recorded.recorder.history(now_ms, into_ms),
+            exports: recorded.exports.in_window(),
+            sources: sample::sources(&self.admin, me),
             slowest,
-            events: kept.log.told(now_ms, me),
+            events: recorded.log.views(now_ms, me),
         }
     }
 
     /// The waits of this node's clients in the last ten minutes.
     pub(super) fn waits(&self) -> Waits {
-        self.kept.lock().waits.in_window(Waits::of(&self.admin.network))
+        self.recorded.lock().waits.in_window(Waits::of(&self.admin.network))
     }
 
     /// Collects and merges the reports of all nodes.
-    async fn whole(&self) -> WithWaits<Whole> {
+    async fn collect(&self) -> WithWaits<LiveView> {
         // Read the membership first: a node that fails during the request was still expected to respond.
         let members = self.admin.cluster.as_deref().map(Members::of);
         let into_ms = self.now_ms() % STEP_MS;
-        let mine = self.told(into_ms);
+        let local = self.report(into_ms);
         let reports = match &self.admin.cluster {
-            Some(cluster) => others::ask_all::<WithWaits<Told>>(cluster, Question::Live { into_ms }, WITHIN).await,
-            None => Answered::new(),
+            Some(cluster) => {
+                fanout::call_all::<WithWaits<NodeReport>>(cluster, AdminRequest::Live { into_ms }, PEER_TIMEOUT).await
+            }
+            None => Responses::new(),
         };
         let mut waits = self.waits();
-        let mut split = |report: WithWaits<Told>| {
+        let mut split = |report: WithWaits<NodeReport>| {
             waits.add(report.waits);
             report.rest
         };
-        let mut told: Answered<Told> =
+        let mut by_node: Responses<NodeReport> =
             reports.into_iter().map(|(node, report)| (node, report.map(&mut split))).collect();
-        let own_sources = mine.sources.clone();
-        told.insert(self.me(), Ok(mine));
-        let mut whole = whole::whole(self.me(), members.as_ref(), &self.shares(), told);
+        let own_sources = local.sources.clone();
+        by_node.insert(self.me(), Ok(local));
+        let mut view = aggregate::merge(self.me(), members.as_ref(), &self.shares(), by_node);
         // Every node reports all of a cluster-wide budget, so the sum over the nodes is wrong for it.
         for source in
             self.admin.network.sources().iter().filter(|source| matches!(source.limiting_budget(), Some((.., true))))
         {
             let own = own_sources.iter().find(|own| own.export == source.export);
-            if let (Some(own), Some(sum)) = (own, whole.sources.iter_mut().find(|sum| sum.export == source.export)) {
+            if let (Some(own), Some(sum)) = (own, view.sources.iter_mut().find(|sum| sum.export == source.export)) {
                 sum.budget = own.budget;
             }
         }
-        whole.takes_token = self.admin.access.takes_token();
-        WithWaits { rest: whole, waits }
+        view.takes_token = self.admin.access.takes_token();
+        WithWaits { rest: view, waits }
     }
 
     /// Each node's share of the ring, cached per ring epoch.
@@ -175,35 +185,35 @@ impl Live {
         };
         let epoch = ring.epoch().0;
         {
-            let kept = self.kept.lock();
-            if kept.shares.0 == epoch {
-                return kept.shares.1.clone();
+            let recorded = self.recorded.lock();
+            if recorded.shares.0 == epoch {
+                return recorded.shares.1.clone();
             }
         }
         let shares: BTreeMap<u64, f64> = ring.shares().into_iter().map(|(node, share)| (node.0, share)).collect();
-        self.kept.lock().shares = (epoch, shares.clone());
+        self.recorded.lock().shares = (epoch, shares.clone());
         shares
     }
 
-    async fn answer(&self) -> Bytes {
+    async fn response(&self) -> Bytes {
         let mut latest = self.latest.lock().await;
-        if let Some((made, answer)) = &*latest
-            && made.elapsed() < FRESH
+        if let Some((created, body)) = &*latest
+            && created.elapsed() < RESPONSE_TTL
         {
-            return answer.clone();
+            return body.clone();
         }
-        let answer =
-            Bytes::from(serde_json::to_vec(&self.whole().await).expect("the live view is serialisable as JSON"));
-        *latest = Some((Instant::now(), answer.clone()));
-        answer
+        let body =
+            Bytes::from(serde_json::to_vec(&self.collect().await).expect("the live view is serialisable as JSON"));
+        *latest = Some((Instant::now(), body.clone()));
+        body
     }
 }
 
 pub fn routes(live: Arc<Live>) -> Router {
-    Router::new().route("/", get(page::answer)).route("/v1/live", get(answer)).with_state(live)
+    Router::new().route("/", get(page::handle)).route("/v1/live", get(handle)).with_state(live)
 }
 
-async fn answer(State(live): State<Arc<Live>>) -> Response {
+async fn handle(State(live): State<Arc<Live>>) -> Response {
     let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
-    (StatusCode::OK, headers, live.answer().await).into_response()
+    (StatusCode::OK, headers, live.response().await).into_response()
 }

@@ -18,7 +18,7 @@ const SCRIPT: &str = concat!(
     include_str!("page/main.js"),
 );
 
-pub(super) async fn answer() -> Response {
+pub(super) async fn handle() -> Response {
     // The browser accepts only scripts and styles that carry this unpredictable nonce.
     let nonce = uuid::Uuid::new_v4().simple().to_string();
     let policy = format!(
@@ -47,8 +47,8 @@ mod tests {
         assert!(!page.contains("{nonce}") && !page.contains("{style}") && !page.contains("{script}"));
         assert_eq!(page.matches("nonce=\"abc\"").count(), 2, "a style and a script");
         // The SVG namespace URI is never fetched.
-        let elsewhere = page.replace("http://www.w3.org/2000/svg", "");
-        assert!(!elsewhere.contains("http://") && !elsewhere.contains("https://") && !elsewhere.contains("url("));
+        let stripped = page.replace("http://www.w3.org/2000/svg", "");
+        assert!(!stripped.contains("http://") && !stripped.contains("https://") && !stripped.contains("url("));
         // Constructs that the policy would block.
         for refused in [" style=\"", " onclick", "innerHTML", "eval("] {
             assert!(!page.contains(refused), "{refused}");

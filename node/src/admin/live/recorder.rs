@@ -16,9 +16,9 @@ const STEPS: u64 = WINDOW_MS / STEP_MS;
 /// A step is reported only once all nodes have a sample after its end. Otherwise the last bar would grow later.
 const LAG_MS: u64 = 1_500;
 /// The window for rates. One second is too noisy, and ten seconds lag too much.
-const LATELY_MS: u64 = 3_000;
+const RATE_WINDOW_MS: u64 = 3_000;
 /// Capacity: the window, the current step, and a margin for irregular ticks.
-const SAMPLES: usize = 620;
+const SAMPLES_MAX: usize = 620;
 /// Rows per export: the window and the current minute.
 const MINUTES: usize = 11;
 const MINUTE_MS: u64 = 60_000;
@@ -43,7 +43,7 @@ pub struct Sums {
 }
 
 impl Sums {
-    fn with(self, other: Self, f: impl Fn(u64, u64) -> u64) -> Self {
+    fn combine(self, other: Self, f: impl Fn(u64, u64) -> u64) -> Self {
         Self {
             served: self.served.zip(other.served).map(|(one, other)| f(one, other)),
             read: f(self.read, other.read),
@@ -60,7 +60,7 @@ impl Sums {
     }
 
     fn since(self, before: Self) -> Self {
-        self.with(before, u64::saturating_sub)
+        self.combine(before, u64::saturating_sub)
     }
 }
 
@@ -76,37 +76,37 @@ impl Recorder {
         if self.samples.back().is_some_and(|(last, _)| *last >= at_ms) {
             return;
         }
-        if self.samples.len() == SAMPLES {
+        if self.samples.len() == SAMPLES_MAX {
             self.samples.pop_front();
         }
         self.samples.push_back((at_ms, sums));
     }
 
-    /// The growth of the totals in the `within_ms` before the last sample, and the seconds covered.
-    fn within(&self, within_ms: u64) -> (Sums, f64) {
+    /// The growth of the totals in the `window_ms` before the last sample, and the seconds covered.
+    fn growth(&self, window_ms: u64) -> (Sums, f64) {
         let (Some((first, _)), Some((last, now))) = (self.samples.front(), self.samples.back()) else {
             return (Sums::default(), 1.0);
         };
-        let from = last.saturating_sub(within_ms).max(*first);
+        let from = last.saturating_sub(window_ms).max(*first);
         (now.since(self.at(from)), ((last - from) as f64 / 1000.0).max(0.001))
     }
 
     /// The growth of the totals over the rate window, and the seconds covered.
-    pub fn lately(&self) -> (Sums, f64) {
-        self.within(LATELY_MS)
+    pub fn recent(&self) -> (Sums, f64) {
+        self.growth(RATE_WINDOW_MS)
     }
 
     /// The growth of the totals over the whole window.
     pub fn in_window(&self) -> Sums {
-        self.within(WINDOW_MS).0
+        self.growth(WINDOW_MS).0
     }
 
     /// The totals at `at_ms`, interpolated linearly between samples and constant outside them.
     fn at(&self, at_ms: u64) -> Sums {
-        let place = self.samples.partition_point(|(at, _)| *at <= at_ms);
-        let before = place.checked_sub(1).and_then(|place| self.samples.get(place));
-        match (before, self.samples.get(place)) {
-            (Some((from, before)), Some((to, after))) => before.with(*after, |before, after| {
+        let index = self.samples.partition_point(|(at, _)| *at <= at_ms);
+        let before = index.checked_sub(1).and_then(|index| self.samples.get(index));
+        match (before, self.samples.get(index)) {
+            (Some((from, before)), Some((to, after))) => before.combine(*after, |before, after| {
                 let grown = u128::from(after.saturating_sub(before)) * u128::from(at_ms - from) / u128::from(to - from);
                 before.saturating_add(u64::try_from(grown).unwrap_or(u64::MAX))
             }),
@@ -215,15 +215,15 @@ mod tests {
         let steps = recorder.history(20_000, 2_000).served.ram;
         assert_eq!(steps[..116], [0; 116]);
         assert_eq!(steps[117..], [500; 3]);
-        assert_eq!(recorder.lately(), (Sums { served: served(1500, 0), operations: 30, ..Sums::default() }, 3.0));
+        assert_eq!(recorder.recent(), (Sums { served: served(1500, 0), operations: 30, ..Sums::default() }, 3.0));
         assert_eq!(Recorder::default().history(5, 0).served.ram.len(), 120);
-        assert_eq!(Recorder::default().lately(), (Sums::default(), 1.0));
+        assert_eq!(Recorder::default().recent(), (Sums::default(), 1.0));
     }
 
     #[test]
     fn memory_and_the_window_are_bounded() {
         let recorder = steady(1000, (0..5_000).map(|second| second * 1000));
-        assert_eq!(recorder.samples.len(), SAMPLES);
+        assert_eq!(recorder.samples.len(), SAMPLES_MAX);
         assert_eq!(recorder.in_window().served.ram, 600_000);
         let mut recorder = steady(1000, [5_000]);
         recorder.record(5_000, Sums::default());
@@ -242,9 +242,9 @@ mod tests {
             total = exports.record(minute * 60_000, all(&[("/a", minute * 90, minute * 10), ("/b", 0, minute)]));
         }
         assert_eq!(total, served(2700, 330));
-        let seen = exports.in_window();
-        assert_eq!((seen[0].served, seen[1].served), (served(900, 100), served(0, 10)));
-        assert_eq!(seen[0].served.hit_ratio(), Some(0.9));
+        let views = exports.in_window();
+        assert_eq!((views[0].served, views[1].served), (served(900, 100), served(0, 10)));
+        assert_eq!(views[0].served.hit_ratio(), Some(0.9));
         // An export that is removed and added again counts from zero.
         assert_eq!(exports.record(31 * 60_000, all(&[("/b", 0, 30)])), served(2700, 330));
         assert_eq!(exports.record(32 * 60_000, all(&[("/a", 5, 0), ("/b", 0, 30)])), served(2705, 330));

@@ -8,7 +8,10 @@ pub use forebay_cache::tiers::Tiers;
 pub use forebay_server::slowest::SlowView;
 use serde::{Deserialize, Serialize};
 
-use crate::admin::doctor::{Found, Severity};
+use crate::admin::doctor::{NodeFinding, Severity};
+
+#[doc(hidden)]
+pub use crate::compat::view::*;
 
 /// One cache tier of a node: RAM or NVMe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,7 +150,7 @@ pub struct EventView {
 /// One node's report about itself.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Told {
+pub struct NodeReport {
     pub now: NodeView,
     /// Bytes per second by tier.
     pub served: Tiers<u64>,
@@ -194,7 +197,7 @@ pub struct NodeRow {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Whole {
+pub struct LiveView {
     /// The responding node.
     pub me: u64,
     /// `None` for a standalone node.
@@ -216,5 +219,5 @@ pub struct Whole {
     /// Events, newest first.
     pub events: Vec<EventView>,
     /// Current problems, most severe first.
-    pub troubles: Vec<Found>,
+    pub troubles: Vec<NodeFinding>,
 }

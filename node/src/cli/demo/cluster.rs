@@ -15,13 +15,13 @@ use crate::admin::Status;
 /// Total number of clients.
 const CLIENTS: usize = 30;
 /// Timeout for the ring to reach the expected size.
-const TOGETHER: Duration = Duration::from_secs(30);
+const RING_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time allowed for the handoff after a ring change.
-const SETTLED: Duration = Duration::from_secs(4);
+const HANDOFF_DELAY: Duration = Duration::from_secs(4);
 
-pub(super) async fn show(arguments: &Arguments, tree: &Path, place: &Path) -> anyhow::Result<()> {
-    let (_source, wire) = super::start_source(arguments, tree, place).await?;
-    let nodes = start_nodes(arguments, place, wire)?;
+pub(super) async fn show(arguments: &Arguments, tree: &Path, work_dir: &Path) -> anyhow::Result<()> {
+    let (_source, link) = super::start_source(arguments, tree, work_dir).await?;
+    let nodes = start_nodes(arguments, work_dir, link)?;
     let address = balance(arguments.listen, nodes.iter().map(|node| node.nfs).collect()).await?;
     println!("  {:<22} {address}, distributes connections across the nodes", "balancer");
     println!();
@@ -29,9 +29,9 @@ pub(super) async fn show(arguments: &Arguments, tree: &Path, place: &Path) -> an
     pass("cold: every client reads the whole file through the balancer", &nodes, (address, unique), arguments).await?;
     pass("warm: the same reads again", &nodes, (address, unique), arguments).await?;
     let mut nodes = nodes;
-    let gone = nodes.pop().context("the cluster has no nodes")?;
-    println!("\n  node {} killed with SIGKILL", gone.nfs);
-    drop(gone);
+    let killed = nodes.pop().context("the cluster has no nodes")?;
+    println!("\n  node {} killed with SIGKILL", killed.nfs);
+    drop(killed);
     let address = balance(LOOPBACK, nodes.iter().map(|node| node.nfs).collect()).await?;
     wait_for_ring(&nodes, nodes.len())?;
     pass(
@@ -52,17 +52,17 @@ pub(super) async fn show(arguments: &Arguments, tree: &Path, place: &Path) -> an
     Ok(())
 }
 
-fn start_nodes(arguments: &Arguments, place: &Path, wire: SocketAddr) -> anyhow::Result<Vec<Process>> {
-    let token = place.join("token");
+fn start_nodes(arguments: &Arguments, work_dir: &Path, link: SocketAddr) -> anyhow::Result<Vec<Process>> {
+    let token = work_dir.join("token");
     std::fs::write(&token, uuid::Uuid::new_v4().to_string())?;
     let at = |node: usize, port: u16| SocketAddr::from(([127, 0, 1, 1 + node as u8], port));
     // All nodes use the same free ports, each on its own loopback address.
     let (control, peer) = (super::nodes::free_port()?, super::nodes::free_port()?);
     let seeds: Vec<String> = (0..arguments.nodes).map(|node| at(node, control).to_string()).collect();
-    let ram = (u64::from(arguments.megabytes) << 20) + super::ROOM;
+    let ram = (u64::from(arguments.megabytes) << 20) + super::RAM_HEADROOM;
     let mut nodes = Vec::new();
     for node in 0..arguments.nodes {
-        let store = place.join(format!("cache-{node}"));
+        let store = work_dir.join(format!("cache-{node}"));
         let parts = [
             ["--cluster", "demo"].map(str::to_owned),
             ["--join".to_owned(), seeds.join(",")],
@@ -70,12 +70,12 @@ fn start_nodes(arguments: &Arguments, place: &Path, wire: SocketAddr) -> anyhow:
             ["--token-file".to_owned(), token.display().to_string()],
             ["--control".to_owned(), at(node, control).to_string()],
             ["--peer".to_owned(), at(node, peer).to_string()],
-            ["--export".to_owned(), format!("/demo=nfs://{wire}/demo,no_root_squash")],
+            ["--export".to_owned(), format!("/demo=nfs://{link}/demo,no_root_squash")],
             ["--ram-cache".to_owned(), ram.to_string()],
             ["--cache".to_owned(), store.display().to_string()],
             ["--cache-size".to_owned(), (2 * ram).to_string()],
         ];
-        let home = place.join(format!("node-{node}"));
+        let home = work_dir.join(format!("node-{node}"));
         nodes.push(Process::spawn(SocketAddr::from(([127, 0, 1, 1 + node as u8], 0)), &home, &parts.concat())?);
     }
     for node in &mut nodes {
@@ -90,17 +90,17 @@ fn start_nodes(arguments: &Arguments, place: &Path, wire: SocketAddr) -> anyhow:
 
 /// Waits until every node sees a ring of `members` nodes, and then for the handoff.
 fn wait_for_ring(nodes: &[Process], members: usize) -> anyhow::Result<()> {
-    let begun = Instant::now();
-    let there = |node: &Process| {
-        let asked = minreq::get(format!("http://{}/status", node.admin)).with_timeout(2).send().ok()?;
-        let status: Status = serde_json::from_str(asked.as_str().ok()?).ok()?;
+    let started = Instant::now();
+    let ring_size = |node: &Process| {
+        let response = minreq::get(format!("http://{}/status", node.admin)).with_timeout(2).send().ok()?;
+        let status: Status = serde_json::from_str(response.as_str().ok()?).ok()?;
         Some(status.members?.ring_members)
     };
-    while !nodes.iter().all(|node| there(node) == Some(members)) {
-        anyhow::ensure!(begun.elapsed() < TOGETHER, "timed out waiting for the nodes to form a ring");
+    while !nodes.iter().all(|node| ring_size(node) == Some(members)) {
+        anyhow::ensure!(started.elapsed() < RING_TIMEOUT, "timed out waiting for the nodes to form a ring");
         std::thread::sleep(Duration::from_millis(50));
     }
-    std::thread::sleep(SETTLED);
+    std::thread::sleep(HANDOFF_DELAY);
     Ok(())
 }
 
@@ -110,13 +110,13 @@ async fn balance(listen: SocketAddr, nodes: Vec<SocketAddr>) -> anyhow::Result<S
     let address = listener.local_addr()?;
     tokio::spawn(async move {
         for node in nodes.iter().cycle() {
-            let Ok((mut near, _)) = listener.accept().await else { return };
+            let Ok((mut client, _)) = listener.accept().await else { return };
             let node = *node;
             tokio::spawn(async move {
-                let Ok(mut far) = TcpStream::connect(node).await else { return };
-                let _ = (near.set_nodelay(true), far.set_nodelay(true));
+                let Ok(mut server) = TcpStream::connect(node).await else { return };
+                let _ = (client.set_nodelay(true), server.set_nodelay(true));
                 // An error on either side just ends the connection.
-                let _ = tokio::io::copy_bidirectional(&mut near, &mut far).await;
+                let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
             });
         }
     });
@@ -132,7 +132,7 @@ async fn pass(
 ) -> anyhow::Result<()> {
     println!("{what}");
     let before: Vec<_> = nodes.iter().map(Process::served).collect::<anyhow::Result<_>>()?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let megabytes = u64::from(arguments.megabytes);
     let mut clients = tokio::task::JoinSet::new();
     for client in 0..CLIENTS {
@@ -142,13 +142,13 @@ async fn pass(
             let large = driver.open(&root, b"large", false).await?;
             driver.read(&large, megabytes).await?;
             driver.close(&large).await?;
-            driver.leave().await
+            driver.disconnect().await
         });
     }
     while let Some(done) = clients.join_next().await {
         done.context("a client failed")??;
     }
-    let seconds = begun.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     let read = CLIENTS as f64 * unique as f64;
     println!(
         "  {CLIENTS} clients read {:.1} GiB in {seconds:.1} s, {:.0} MiB/s",

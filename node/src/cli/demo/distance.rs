@@ -9,8 +9,8 @@ use std::{
 use super::{
     LOOPBACK,
     driver::{Driver, SMALL_FILE, pattern},
+    link::{self, LinkShape},
     nodes::Process,
-    wire::{self, Slowness},
 };
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);
@@ -19,7 +19,7 @@ const FILES: u32 = 100;
 /// A step that is coprime to [`FILES`], so that the job visits each file once, in no order of a listing.
 const STEP: u32 = 37;
 /// The warm run begins after this attribute timeout has expired.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const ATTRIBUTE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Creates the job's files below `tree`.
 pub(super) fn make_files(tree: &Path) -> std::io::Result<()> {
@@ -33,19 +33,19 @@ pub(super) fn make_files(tree: &Path) -> std::io::Result<()> {
 }
 
 /// Runs the job without a cache, and through a new cache twice.
-pub(super) async fn show(source: SocketAddr, place: &Path) -> anyhow::Result<()> {
-    let distant = wire::start(source, Slowness { delay: ROUND_TRIP / 2, rate: 125_000_000 }).await?;
+pub(super) async fn show(source: SocketAddr, work_dir: &Path) -> anyhow::Result<()> {
+    let distant = link::start(source, LinkShape { delay: ROUND_TRIP / 2, rate: 125_000_000 }).await?;
     println!(
         "\ndistant source: a job reads {} small files one at a time, {ROUND_TRIP:?} from the file server",
         DIRECTORIES * FILES
     );
     let direct = job(distant).await?;
     println!("  {:<22} {direct:6.2} s", "no cache");
-    let export = format!("/demo=nfs://{distant}/demo,no_root_squash,actimeo={}s", TIMEOUT.as_secs());
+    let export = format!("/demo=nfs://{distant}/demo,no_root_squash,actimeo={}s", ATTRIBUTE_TIMEOUT.as_secs());
     let arguments = ["--export".into(), export, "--ram-cache".into(), "128MiB".into()];
-    let cache = Process::start(LOOPBACK, &place.join("distant"), &arguments)?;
-    for (what, pause) in [("cold", Duration::ZERO), ("warm, timeouts expired", TIMEOUT)] {
-        tokio::time::sleep(pause).await;
+    let cache = Process::start(LOOPBACK, &work_dir.join("distant"), &arguments)?;
+    for (what, delay) in [("cold", Duration::ZERO), ("warm, timeouts expired", ATTRIBUTE_TIMEOUT)] {
+        tokio::time::sleep(delay).await;
         let seconds = job(cache.nfs).await?;
         println!("  {what:<22} {seconds:6.2} s   {:.0} times as fast", direct / seconds);
     }
@@ -56,14 +56,14 @@ pub(super) async fn show(source: SocketAddr, place: &Path) -> anyhow::Result<()>
 async fn job(server: SocketAddr) -> anyhow::Result<f64> {
     let driver = Driver::connect(server).await?;
     driver.handle(&[b"demo", b"job"]).await?;
-    let began = Instant::now();
+    let started = Instant::now();
     for directory in 0..DIRECTORIES {
         let directory = driver.handle(&[b"demo", b"job", directory.to_string().as_bytes()]).await?;
         for step in 0..FILES {
             driver.read_small_file(&directory, step * STEP % FILES).await?;
         }
     }
-    let seconds = began.elapsed().as_secs_f64();
-    driver.leave().await?;
+    let seconds = started.elapsed().as_secs_f64();
+    driver.disconnect().await?;
     Ok(seconds)
 }

@@ -31,8 +31,8 @@ pub(super) const SMALL_FILE: usize = 4096;
 /// Generates position-dependent data, so that a misplaced block is detected.
 pub(super) fn pattern(seed: u64, length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];
-    for (place, word) in bytes.chunks_exact_mut(8).zip(0..) {
-        place.copy_from_slice(&pattern_word(seed, word));
+    for (slot, word) in bytes.chunks_exact_mut(8).zip(0..) {
+        slot.copy_from_slice(&pattern_word(seed, word));
     }
     bytes
 }
@@ -46,7 +46,7 @@ pub(super) fn is_pattern(data: &[u8], seed: u64, first: u64) -> bool {
     data.chunks_exact(8).zip(first..).all(|(bytes, word)| bytes == pattern_word(seed, word))
 }
 
-pub(super) struct Opened {
+pub(super) struct OpenFile {
     handle: FileHandle,
     stateid: Stateid,
 }
@@ -69,7 +69,7 @@ impl Driver {
     }
 
     /// Closes the session.
-    pub(super) async fn leave(self) -> anyhow::Result<()> {
+    pub(super) async fn disconnect(self) -> anyhow::Result<()> {
         Ok(self.session.close().await?)
     }
 
@@ -85,7 +85,7 @@ impl Driver {
     }
 
     /// Opens a file by name, or makes it.
-    pub(super) async fn open(&self, directory: &FileHandle, name: &[u8], create: bool) -> anyhow::Result<Opened> {
+    pub(super) async fn open(&self, directory: &FileHandle, name: &[u8], create: bool) -> anyhow::Result<OpenFile> {
         let attributes = Attributes { mode: Some(0o644), ..Attributes::default() };
         let fattr = attributes.to_fattr(&Bitmap::of(&[Attr::Mode]));
         let how = if create { OpenHow::Create(CreateHow::Unchecked(fattr)) } else { OpenHow::NoCreate };
@@ -97,20 +97,20 @@ impl Driver {
         let replies = self.session.call(vec![put(directory), Op::Open(open), Op::GetFh(())]).await?;
         match replies.as_slice() {
             [_, OpReply::Open(Ok(opened)), OpReply::GetFh(Ok(found))] => {
-                Ok(Opened { handle: found.handle.clone(), stateid: opened.stateid })
+                Ok(OpenFile { handle: found.handle.clone(), stateid: opened.stateid })
             }
             other => anyhow::bail!("unexpected OPEN reply: {other:?}"),
         }
     }
 
-    pub(super) async fn close(&self, file: &Opened) -> anyhow::Result<()> {
+    pub(super) async fn close(&self, file: &OpenFile) -> anyhow::Result<()> {
         let close = Op::Close(CloseArgs { seqid: 0, stateid: file.stateid });
         self.session.call(vec![put(&file.handle), close]).await?;
         Ok(())
     }
 
     /// Writes the file sequentially, 1 MiB per call, and commits it.
-    pub(super) async fn write(&self, file: &Opened, chunks: u64) -> anyhow::Result<()> {
+    pub(super) async fn write(&self, file: &OpenFile, chunks: u64) -> anyhow::Result<()> {
         let calls = stream::iter(0..chunks).map(|chunk| async move {
             let data =
                 Opaque::new(pattern(chunk, self.chunk as usize)).context("the chunk is too large for a WRITE")?;
@@ -127,7 +127,7 @@ impl Driver {
         Ok(())
     }
 
-    async fn read_at(&self, file: &Opened, offset: u64, count: u32) -> anyhow::Result<Bytes> {
+    async fn read_at(&self, file: &OpenFile, offset: u64, count: u32) -> anyhow::Result<Bytes> {
         let read = Op::Read(ReadArgs { stateid: file.stateid, offset, count });
         match self.session.call(vec![put(&file.handle), read]).await?.pop() {
             Some(OpReply::Read(Ok(read))) if read.data.len() == count as usize => Ok(read.data.into_bytes()),
@@ -136,7 +136,7 @@ impl Driver {
     }
 
     /// Reads the file sequentially and verifies it.
-    pub(super) async fn read(&self, file: &Opened, chunks: u64) -> anyhow::Result<()> {
+    pub(super) async fn read(&self, file: &OpenFile, chunks: u64) -> anyhow::Result<()> {
         let calls = stream::iter(0..chunks).map(|chunk| async move {
             let data = self.read_at(file, chunk * u64::from(self.chunk), self.chunk).await?;
             ensure!(is_pattern(&data, chunk, 0), "chunk {chunk} has wrong data");

@@ -5,8 +5,8 @@
 mod cluster;
 mod distance;
 mod driver;
+mod link;
 mod nodes;
-mod wire;
 
 use std::{
     future::Future,
@@ -20,8 +20,8 @@ use forebay_telemetry::trace::log::LogFormat;
 
 use self::{
     driver::{Driver, SMALL_FILE, is_pattern, pattern},
+    link::LinkShape,
     nodes::{Process, Served},
-    wire::Slowness,
 };
 use forebay_vfs::units;
 
@@ -33,11 +33,11 @@ Examples:
   forebay demo --keep        (keeps serving, so that you can mount it)";
 
 /// Wait for the source's clock to advance, so that the sample files have stable versions.
-const SETTLE: Duration = Duration::from_millis(2200);
+const STABLE_VERSION_DELAY: Duration = Duration::from_millis(2200);
 /// Loopback, with any free port.
 const LOOPBACK: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 /// RAM cache in addition to the size of the large file.
-const ROOM: u64 = 128 << 20;
+const RAM_HEADROOM: u64 = 128 << 20;
 
 /// Arguments.
 #[derive(Debug, clap::Args)]
@@ -79,7 +79,7 @@ fn parse_nodes(text: &str) -> Result<usize, String> {
 /// Runs the demo.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     super::log("warn", LogFormat::Text);
-    let place = match &arguments.directory {
+    let work_dir = match &arguments.directory {
         Some(directory) => tempfile::Builder::new().prefix("forebay-demo-").tempdir_in(directory),
         None => tempfile::Builder::new().prefix("forebay-demo-").tempdir(),
     }
@@ -89,30 +89,30 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         nodes => format!("a cluster of {nodes} caches in front of it, clients"),
     };
     println!("forebay {} demo: a file server, {caches}; NFSv4.2 over loopback\n", env!("CARGO_PKG_VERSION"));
-    let tree = place.path().join("tree");
+    let tree = work_dir.path().join("tree");
     step("sample tree", || make_tree(&tree, arguments))?;
     let runtime = super::runtime(true)?;
     let result = runtime.block_on(async {
         match arguments.nodes {
-            1 => show(arguments, &tree, place.path()).await,
-            _ => cluster::show(arguments, &tree, place.path()).await,
+            1 => show(arguments, &tree, work_dir.path()).await,
+            _ => cluster::show(arguments, &tree, work_dir.path()).await,
         }
     });
     runtime.shutdown_timeout(Duration::from_millis(500));
     result?;
-    drop(place);
+    drop(work_dir);
     println!("Stopped; the sample tree is removed.");
     Ok(())
 }
 
-async fn show(arguments: &Arguments, tree: &Path, place: &Path) -> anyhow::Result<()> {
-    let (source, wire) = start_source(arguments, tree, place).await?;
-    let store = place.join("cache");
+async fn show(arguments: &Arguments, tree: &Path, work_dir: &Path) -> anyhow::Result<()> {
+    let (source, proxy) = start_source(arguments, tree, work_dir).await?;
+    let store = work_dir.join("cache");
     let start = || {
-        let ram = (u64::from(arguments.megabytes) << 20) + ROOM;
+        let ram = (u64::from(arguments.megabytes) << 20) + RAM_HEADROOM;
         let parts = [
             "--export".to_owned(),
-            format!("/demo=nfs://{wire}/demo,no_root_squash"),
+            format!("/demo=nfs://{proxy}/demo,no_root_squash"),
             "--ram-cache".to_owned(),
             ram.to_string(),
             "--cache".to_owned(),
@@ -120,10 +120,10 @@ async fn show(arguments: &Arguments, tree: &Path, place: &Path) -> anyhow::Resul
             "--cache-size".to_owned(),
             (2 * ram).to_string(),
         ];
-        Process::start(arguments.listen, &place.join("node"), &parts)
+        Process::start(arguments.listen, &work_dir.join("node"), &parts)
     };
     let cache = start()?;
-    println!("  {:<22} {} serves nfs://{wire}/demo", "cache", cache.nfs);
+    println!("  {:<22} {} serves nfs://{proxy}/demo", "cache", cache.nfs);
     pass("cold: the cache is empty", &cache, arguments).await?;
     pass("warm: the same reads again", &cache, arguments).await?;
     // Let the most recently read data reach the disk.
@@ -132,7 +132,7 @@ async fn show(arguments: &Arguments, tree: &Path, place: &Path) -> anyhow::Resul
     let cache = start()?;
     pass("restarted: the cache was killed with SIGKILL and started again", &cache, arguments).await?;
     write_through(&cache, tree, arguments).await?;
-    distance::show(source.nfs, place).await?;
+    distance::show(source.nfs, work_dir).await?;
     println!("\nTo mount a cache that runs with --listen 0.0.0.0:2049 from a Linux host:");
     println!("  mount -t nfs -o vers=4.2,hard HOST:/demo /mnt");
     if arguments.keep {
@@ -144,16 +144,16 @@ async fn show(arguments: &Arguments, tree: &Path, place: &Path) -> anyhow::Resul
 }
 
 /// Starts the file server behind an emulated link. Returns its process and the link's address.
-async fn start_source(arguments: &Arguments, tree: &Path, place: &Path) -> anyhow::Result<(Process, SocketAddr)> {
+async fn start_source(arguments: &Arguments, tree: &Path, work_dir: &Path) -> anyhow::Result<(Process, SocketAddr)> {
     let export = format!("/demo=file://{},no_root_squash", tree.display().to_string().replace(',', "%2C"));
-    let source = Process::start(LOOPBACK, &place.join("source"), &["--export".into(), export])?;
+    let source = Process::start(LOOPBACK, &work_dir.join("source"), &["--export".into(), export])?;
     println!("  {:<22} {} serves {}", "source", source.nfs, tree.display());
-    let slowness = Slowness { delay: arguments.source_delay, rate: arguments.source_rate.max(1) };
-    let wire = wire::start(source.nfs, slowness).await?;
-    let rate = units::show_size(slowness.rate);
-    println!("  {:<22} {:?} each way, {rate}/s on each of four connections", "link to the source", slowness.delay);
-    tokio::time::sleep(SETTLE).await;
-    Ok((source, wire))
+    let shape = LinkShape { delay: arguments.source_delay, rate: arguments.source_rate.max(1) };
+    let proxy = link::start(source.nfs, shape).await?;
+    let rate = units::show_size(shape.rate);
+    println!("  {:<22} {:?} each way, {rate}/s on each of four connections", "link to the source", shape.delay);
+    tokio::time::sleep(STABLE_VERSION_DELAY).await;
+    Ok((source, proxy))
 }
 
 /// Reads everything once, and prints the rates and the tiers that served the data.
@@ -168,7 +168,7 @@ async fn pass(what: &str, cache: &Process, arguments: &Arguments) -> anyhow::Res
     let small = driver.handle(&[b"demo", b"small"]).await?;
     rate(cache, "list directory", files, "entries/s", driver.list(&small, arguments.files)).await?;
     rate(cache, "open, read, close", files, "files/s", driver.read_small(&small, arguments.files)).await?;
-    driver.leave().await
+    driver.disconnect().await
 }
 
 /// Writes a file through the cache, and verifies it at the source.
@@ -181,13 +181,13 @@ async fn write_through(cache: &Process, tree: &Path, arguments: &Arguments) -> a
     let work = driver.write(&file, megabytes.into());
     rate(cache, "sequential write", megabytes.into(), "MiB/s", work).await?;
     driver.close(&file).await?;
-    let there = std::fs::read(tree.join("written"))?;
-    let right = there.chunks(1 << 20).zip(0..).all(|(chunk, seed)| is_pattern(chunk, seed, 0));
+    let at_source = std::fs::read(tree.join("written"))?;
+    let matches = at_source.chunks(1 << 20).zip(0..).all(|(chunk, seed)| is_pattern(chunk, seed, 0));
     anyhow::ensure!(
-        right && there.len() == (megabytes as usize) << 20,
+        matches && at_source.len() == (megabytes as usize) << 20,
         "the file at the source differs from what was written"
     );
-    driver.leave().await
+    driver.disconnect().await
 }
 
 async fn rate(
@@ -198,16 +198,16 @@ async fn rate(
     work: impl Future<Output = anyhow::Result<()>>,
 ) -> anyhow::Result<()> {
     let before = cache.served()?;
-    let begun = Instant::now();
+    let started = Instant::now();
     work.await.with_context(|| what.to_owned())?;
-    let seconds = begun.elapsed().as_secs_f64();
-    let from = came_from(before, cache.served()?);
+    let seconds = started.elapsed().as_secs_f64();
+    let from = tier_shares(before, cache.served()?);
     println!("  {what:<22} {:>9.0} {unit:<10} {seconds:6.2} s   {from}", units / seconds);
     Ok(())
 }
 
 /// Formats each tier's share of the bytes, and the number of source calls.
-fn came_from(before: Served, after: Served) -> String {
+fn tier_shares(before: Served, after: Served) -> String {
     let tiers =
         [("RAM", after.ram - before.ram), ("NVMe", after.nvme - before.nvme), ("source", after.source - before.source)];
     let all: f64 = tiers.iter().map(|(_, bytes)| bytes).sum();
@@ -220,9 +220,9 @@ fn came_from(before: Served, after: Served) -> String {
 
 /// Runs one preparation step and prints its duration.
 fn step(what: &str, work: impl FnOnce() -> anyhow::Result<String>) -> anyhow::Result<()> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let done = work()?;
-    println!("  {what:<22} {done} in {:.1} s", begun.elapsed().as_secs_f64());
+    println!("  {what:<22} {done} in {:.1} s", started.elapsed().as_secs_f64());
     Ok(())
 }
 

@@ -11,7 +11,7 @@ use std::{
 use anyhow::Context as _;
 
 /// Timeout for a node to start serving.
-const START_MAX: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A node in a child process. Dropping this value kills it with SIGKILL.
 pub(super) struct Process {
@@ -65,10 +65,10 @@ impl Process {
 
     /// Waits until it serves.
     pub(super) fn wait(&mut self) -> anyhow::Result<()> {
-        let begun = Instant::now();
-        while !self.serves() {
-            let ended = self.child.try_wait()?;
-            if ended.is_some() || begun.elapsed() > START_MAX {
+        let started = Instant::now();
+        while !self.is_serving() {
+            let exit = self.child.try_wait()?;
+            if exit.is_some() || started.elapsed() > START_TIMEOUT {
                 let log = std::fs::read_to_string(&self.log).unwrap_or_default();
                 anyhow::bail!("a node failed to start:\n{log}");
             }
@@ -77,9 +77,9 @@ impl Process {
         Ok(())
     }
 
-    fn serves(&self) -> bool {
-        let asked = minreq::get(format!("http://{}/healthz", self.admin)).with_timeout(1).send();
-        asked.is_ok_and(|reply| reply.status_code == 200)
+    fn is_serving(&self) -> bool {
+        let response = minreq::get(format!("http://{}/healthz", self.admin)).with_timeout(1).send();
+        response.is_ok_and(|reply| reply.status_code == 200)
     }
 
     /// Reads the node's totals from its metrics.

@@ -26,7 +26,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use self::screen::{Pane, State};
 use super::node::fetch;
-use crate::{admin::live::view::Whole, config::DEFAULT_ADMIN};
+use crate::{admin::live::view::LiveView, config::DEFAULT_ADMIN};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -38,11 +38,11 @@ Any node reports on the whole cluster. Its live page shows the same data: http:/
 Exit status: 0 success, 1 the node is unreachable, 2 invalid arguments.";
 
 /// The polling interval.
-const EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Request timeout. A node responds within a second, even if its peers do not.
-const PATIENCE_S: u64 = 3;
+const TIMEOUT_SECONDS: u64 = 3;
 /// Maximum delay until a key press or response is noticed.
-const LOOK: Duration = Duration::from_millis(100);
+const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Arguments.
 #[derive(Debug, clap::Args)]
@@ -59,7 +59,7 @@ pub struct Arguments {
 /// Shows the cluster until the user quits.
 pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
     if arguments.once {
-        print!("{}", text::plain(&ask(arguments.admin)?));
+        print!("{}", text::plain(&fetch_view(arguments.admin)?));
         return Ok(());
     }
     anyhow::ensure!(
@@ -67,40 +67,40 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<()> {
         "standard output is not a terminal; use `forebay top --once` for plain text"
     );
     // Fetch before switching screens, so that the error for a wrong address stays visible.
-    let first = ask(arguments.admin)?;
-    let is_over = watch_signals()?;
-    let news = follow(arguments.admin);
-    Screen(ratatui::try_init()?).show(State::new(first), &news, &is_over)
+    let first = fetch_view(arguments.admin)?;
+    let should_quit = watch_signals()?;
+    let updates = spawn_poller(arguments.admin);
+    Screen(ratatui::try_init()?).show(State::new(first), &updates, &should_quit)
 }
 
-fn ask(admin: SocketAddr) -> anyhow::Result<Whole> {
-    serde_json::from_str(&fetch(admin, "/v1/live", PATIENCE_S)?).context("cannot decode the node's response")
+fn fetch_view(admin: SocketAddr) -> anyhow::Result<LiveView> {
+    serde_json::from_str(&fetch(admin, "/v1/live", TIMEOUT_SECONDS)?).context("cannot decode the node's response")
 }
 
 /// Polls in a thread until the receiver is dropped.
-fn follow(admin: SocketAddr) -> Receiver<anyhow::Result<Whole>> {
-    let (told, news) = mpsc::sync_channel(1);
+fn spawn_poller(admin: SocketAddr) -> Receiver<anyhow::Result<LiveView>> {
+    let (sender, updates) = mpsc::sync_channel(1);
     std::thread::spawn(move || {
         loop {
-            let begun = Instant::now();
-            if told.send(ask(admin)).is_err() {
+            let started = Instant::now();
+            if sender.send(fetch_view(admin)).is_err() {
                 return;
             }
-            std::thread::sleep(EVERY.saturating_sub(begun.elapsed()));
+            std::thread::sleep(REFRESH_INTERVAL.saturating_sub(started.elapsed()));
         }
     });
-    news
+    updates
 }
 
 /// Returns a flag that termination signals set. Their default action would leave the terminal in raw mode.
 fn watch_signals() -> anyhow::Result<Arc<AtomicBool>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let is_over = Arc::new(AtomicBool::new(false));
+    let should_quit = Arc::new(AtomicBool::new(false));
     let (mut terminate, mut interrupt, mut hangup) = {
-        let _inside = runtime.enter();
+        let _guard = runtime.enter();
         (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::hangup())?)
     };
-    let told = is_over.clone();
+    let flag = should_quit.clone();
     std::thread::spawn(move || {
         runtime.block_on(async {
             tokio::select! {
@@ -109,9 +109,9 @@ fn watch_signals() -> anyhow::Result<Arc<AtomicBool>> {
                 _ = hangup.recv() => {}
             }
         });
-        told.store(true, Ordering::Relaxed);
+        flag.store(true, Ordering::Relaxed);
     });
-    Ok(is_over)
+    Ok(should_quit)
 }
 
 /// A guard that restores the terminal on drop.
@@ -127,16 +127,16 @@ impl Screen {
     fn show(
         mut self,
         mut state: State,
-        news: &Receiver<anyhow::Result<Whole>>,
-        is_over: &AtomicBool,
+        updates: &Receiver<anyhow::Result<LiveView>>,
+        should_quit: &AtomicBool,
     ) -> anyhow::Result<()> {
-        while !is_over.load(Ordering::Relaxed) {
-            news.try_iter().for_each(|answer| state.take(answer));
+        while !should_quit.load(Ordering::Relaxed) {
+            updates.try_iter().for_each(|update| state.update(update));
             self.0.draw(|frame| screen::draw(frame, &mut state))?;
-            if event::poll(LOOK)?
+            if event::poll(INPUT_POLL_INTERVAL)?
                 && let Event::Key(key) = event::read()?
                 && key.kind == KeyEventKind::Press
-                && !press(&mut state, key.code, key.modifiers)
+                && !handle_key(&mut state, key.code, key.modifiers)
             {
                 break;
             }
@@ -146,10 +146,10 @@ impl Screen {
 }
 
 /// Handles a key press. Returns `false` to quit.
-fn press(state: &mut State, key: KeyCode, with: KeyModifiers) -> bool {
+fn handle_key(state: &mut State, key: KeyCode, modifiers: KeyModifiers) -> bool {
     match key {
         KeyCode::Char('q') | KeyCode::Esc => return false,
-        KeyCode::Char('c') if with.contains(KeyModifiers::CONTROL) => return false,
+        KeyCode::Char('c') if modifiers.contains(KeyModifiers::CONTROL) => return false,
         KeyCode::Char('p') => state.is_paused = !state.is_paused,
         KeyCode::Char(digit @ '1'..='4') => state.choose(Pane::ALL[digit as usize - '1' as usize]),
         KeyCode::Tab | KeyCode::Right => state.choose(state.pane.next(1)),
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn keys_select_panes_scroll_pause_and_quit() {
-        let mut state = State::new(Whole::default());
+        let mut state = State::new(LiveView::default());
         let none = KeyModifiers::NONE;
         for (key, pane) in [
             (KeyCode::Char('3'), Pane::Sources),
@@ -175,14 +175,14 @@ mod tests {
             (KeyCode::Tab, Pane::Slowest),
             (KeyCode::BackTab, Pane::Exports),
         ] {
-            assert!(press(&mut state, key, none));
+            assert!(handle_key(&mut state, key, none));
             assert_eq!(state.pane, pane, "{key:?}");
         }
-        assert!(press(&mut state, KeyCode::Down, none) && press(&mut state, KeyCode::Char('p'), none));
+        assert!(handle_key(&mut state, KeyCode::Down, none) && handle_key(&mut state, KeyCode::Char('p'), none));
         assert_eq!((state.scroll, state.is_paused), (1, true));
-        assert!(press(&mut state, KeyCode::Char('c'), none));
-        for (key, with) in [('q', none), ('c', KeyModifiers::CONTROL)] {
-            assert!(!press(&mut state, KeyCode::Char(key), with), "{key}");
+        assert!(handle_key(&mut state, KeyCode::Char('c'), none));
+        for (key, modifiers) in [('q', none), ('c', KeyModifiers::CONTROL)] {
+            assert!(!handle_key(&mut state, KeyCode::Char(key), modifiers), "{key}");
         }
     }
 }

@@ -13,7 +13,7 @@ use ratatui::{
 
 use super::text::{self, COLOURS};
 use crate::admin::live::view::History;
-use crate::admin::live::view::Whole;
+use crate::admin::live::view::LiveView;
 use forebay_cache::tiers::Tiers;
 
 /// Minimum size for showing all lists at once.
@@ -53,20 +53,20 @@ impl Pane {
         }
     }
 
-    fn lines(self, whole: &Whole) -> Vec<Line<'static>> {
+    fn lines(self, view: &LiveView) -> Vec<Line<'static>> {
         match self {
-            Self::Slowest => text::slowest(whole),
-            Self::Events => text::events(whole),
-            Self::Sources => text::sources(whole),
-            Self::Exports => text::exports(whole),
+            Self::Slowest => text::slowest(view),
+            Self::Events => text::events(view),
+            Self::Sources => text::sources(view),
+            Self::Exports => text::exports(view),
         }
     }
 }
 
 #[derive(Debug)]
 pub struct State {
-    whole: Whole,
-    told: Instant,
+    view: LiveView,
+    updated: Instant,
     failed: Option<String>,
     /// The selected list, which is the only one shown on a small screen.
     pub pane: Pane,
@@ -78,17 +78,17 @@ pub struct State {
 
 impl State {
     /// Creates the state from the first response.
-    pub fn new(whole: Whole) -> Self {
-        Self { whole, told: Instant::now(), failed: None, pane: Pane::Slowest, scroll: 0, is_paused: false }
+    pub fn new(view: LiveView) -> Self {
+        Self { view, updated: Instant::now(), failed: None, pane: Pane::Slowest, scroll: 0, is_paused: false }
     }
 
     /// Records a response or an error. After an error, the previous data stays visible.
-    pub fn take(&mut self, answer: anyhow::Result<Whole>) {
+    pub fn update(&mut self, response: anyhow::Result<LiveView>) {
         if self.is_paused {
             return;
         }
-        match answer {
-            Ok(whole) => (self.whole, self.told, self.failed) = (whole, Instant::now(), None),
+        match response {
+            Ok(view) => (self.view, self.updated, self.failed) = (view, Instant::now(), None),
             Err(error) => self.failed = Some(error.to_string()),
         }
     }
@@ -98,13 +98,13 @@ impl State {
         (self.pane, self.scroll) = (pane, 0);
     }
 
-    fn troubles(&self) -> Vec<Line<'static>> {
+    fn problems(&self) -> Vec<Line<'static>> {
         match &self.failed {
-            Some(why) => {
-                let age = self.told.elapsed().as_secs();
-                vec![Line::from(format!("{why} Showing data from {age} s ago.")).fg(Color::Red).bold()]
+            Some(reason) => {
+                let age = self.updated.elapsed().as_secs();
+                vec![Line::from(format!("{reason} Showing data from {age} s ago.")).fg(Color::Red).bold()]
             }
-            None => text::troubles(&self.whole),
+            None => text::problems(&self.view),
         }
     }
 }
@@ -112,17 +112,17 @@ impl State {
 pub fn draw(frame: &mut Frame<'_>, state: &mut State) {
     let area = frame.area();
     let is_wide = area.width >= WIDE;
-    let nodes = text::nodes(&state.whole, is_wide);
-    let mut troubles = state.troubles();
-    let more = troubles.len().saturating_sub(1);
-    troubles.truncate(1);
-    if let (Some(first), 1..) = (troubles.first_mut(), more) {
+    let nodes = text::nodes(&state.view, is_wide);
+    let mut problems = state.problems();
+    let more = problems.len().saturating_sub(1);
+    problems.truncate(1);
+    if let (Some(first), 1..) = (problems.first_mut(), more) {
         first.push_span(format!("  (and {more} more)"));
     }
     // Nodes get at most a third of the height. The rest are summarised as a count.
     let nodes_height = (nodes.len() as u16).min((area.height / 3).max(4));
     let chart_height = (area.height / 4).clamp(CHART_MIN, CHART_MAX);
-    let [head, above, chart, legend, _, lists, keys] = Layout::vertical([
+    let [head, node_table, chart, legend, _, lists, keys] = Layout::vertical([
         Constraint::Length(3),
         Constraint::Length(nodes_height + 1),
         Constraint::Length(chart_height),
@@ -132,17 +132,17 @@ pub fn draw(frame: &mut Frame<'_>, state: &mut State) {
         Constraint::Length(1),
     ])
     .areas(area);
-    let title = Line::from(text::title(&state.whole)).bold();
-    let top = [title].into_iter().chain(troubles).chain([text::sums(&state.whole, is_wide)]);
+    let title = Line::from(text::title(&state.view)).bold();
+    let top = [title].into_iter().chain(problems).chain([text::sums(&state.view, is_wide)]);
     frame.render_widget(Paragraph::new(top.collect::<Vec<_>>()), head);
     let hidden = nodes.len().saturating_sub(usize::from(nodes_height));
     let mut shown: Vec<_> = nodes.into_iter().take(usize::from(nodes_height)).collect();
     if let (Some(last), 1..) = (shown.last_mut(), hidden) {
         *last = Line::from(format!("and {} more nodes", hidden + 1)).dim();
     }
-    frame.render_widget(Paragraph::new(shown), above);
-    draw_chart(frame.buffer_mut(), chart, &state.whole.history);
-    frame.render_widget(text::legend(&state.whole), legend);
+    frame.render_widget(Paragraph::new(shown), node_table);
+    draw_chart(frame.buffer_mut(), chart, &state.view.history);
+    frame.render_widget(text::legend(&state.view), legend);
     if area.width >= LARGE.0 && area.height >= LARGE.1 {
         let halves = Layout::vertical([Constraint::Fill(1); 2]).split(lists);
         for (half, panes) in halves.iter().zip(Pane::ALL.chunks(2)) {
@@ -152,22 +152,22 @@ pub fn draw(frame: &mut Frame<'_>, state: &mut State) {
     } else {
         draw_list(frame, lists, state.pane, state);
     }
-    let keys_told = "q quit   1-4 Tab lists   ↑↓ scroll   p pause";
+    let key_help = "q quit   1-4 Tab lists   ↑↓ scroll   p pause";
     let paused = if state.is_paused { "   PAUSED" } else { "" };
-    frame.render_widget(Line::from(vec![Span::from(keys_told).dim(), Span::from(paused).bold()]), keys);
+    frame.render_widget(Line::from(vec![Span::from(key_help).dim(), Span::from(paused).bold()]), keys);
 }
 
 fn draw_list(frame: &mut Frame<'_>, area: Rect, pane: Pane, state: &mut State) {
-    let mut lines = pane.lines(&state.whole);
+    let mut lines = pane.lines(&state.view);
     let head = Line::from(format!("{} {}", pane as usize + 1, pane.name())).bold();
     if lines.len() == 1 {
         lines = vec![Line::from("none").dim()];
     }
-    let room = usize::from(area.height.saturating_sub(1));
+    let height = usize::from(area.height.saturating_sub(1));
     if pane == state.pane {
         // Keep the table's header, and stop scrolling once the last row is visible.
-        let most = lines.len().saturating_sub(room.max(1));
-        state.scroll = state.scroll.min(u16::try_from(most).unwrap_or(u16::MAX));
+        let scroll_max = lines.len().saturating_sub(height.max(1));
+        state.scroll = state.scroll.min(u16::try_from(scroll_max).unwrap_or(u16::MAX));
         lines.drain(1..1 + usize::from(state.scroll));
     }
     let all: Vec<_> = std::iter::once(head).chain(lines).collect();
@@ -179,28 +179,28 @@ fn draw_chart(buffer: &mut Buffer, area: Rect, history: &History) {
     if area.is_empty() {
         return;
     }
-    let columns = fit(history, usize::from(area.width));
-    let most = columns.iter().map(|column| column.total()).max().unwrap_or(0).max(1);
+    let columns = resample(history, usize::from(area.width));
+    let peak = columns.iter().map(|column| column.total()).max().unwrap_or(0).max(1);
     for (x, column) in (area.x..area.right()).zip(&columns) {
-        for (y, (block, colour)) in (area.y..area.bottom()).rev().zip(stack(*column, most, area.height)) {
+        for (y, (block, colour)) in (area.y..area.bottom()).rev().zip(stack(*column, peak, area.height)) {
             if let Some(cell) = buffer.cell_mut((x, y)) {
                 cell.set_char(block).set_fg(colour);
             }
         }
     }
-    let label = if most == 1 { "no reads in the last ten minutes".into() } else { text::most(most) };
+    let label = if peak == 1 { "no reads in the last ten minutes".into() } else { text::peak_label(peak) };
     buffer.set_stringn(area.x, area.y, label, usize::from(area.width), ratatui::style::Style::new().dim());
 }
 
 /// Resamples the history to `width` columns, oldest first.
-fn fit(history: &History, width: usize) -> Vec<Tiers<u64>> {
+fn resample(history: &History, width: usize) -> Vec<Tiers<u64>> {
     let steps = history.served.ram.len();
     let column = |number: usize| {
         let from = number * steps / width;
         let to = ((number + 1) * steps / width).clamp(from + 1, steps.max(from + 1));
         let mean = |values: &Vec<u64>| {
-            let some = values.get(from..to).unwrap_or_default();
-            some.iter().sum::<u64>() / some.len().max(1) as u64
+            let slice = values.get(from..to).unwrap_or_default();
+            slice.iter().sum::<u64>() / slice.len().max(1) as u64
         };
         let Tiers { ram, nvme, peer, source, local, .. } = &history.served;
         let [ram, nvme, peer, source, local] = [ram, nvme, peer, source, local].map(mean);
@@ -210,8 +210,8 @@ fn fit(history: &History, width: usize) -> Vec<Tiers<u64>> {
 }
 
 /// The cells of a column from the bottom up, in eighths of a cell. Each has the colour of the tier at its middle.
-fn stack(column: Tiers<u64>, most: u64, height: u16) -> impl Iterator<Item = (char, Color)> {
-    let eighths = |bytes: u64| (bytes as f64 * f64::from(height) * 8.0 / most as f64).round() as u64;
+fn stack(column: Tiers<u64>, peak: u64, height: u16) -> impl Iterator<Item = (char, Color)> {
+    let eighths = |bytes: u64| (bytes as f64 * f64::from(height) * 8.0 / peak as f64).round() as u64;
     let mut below = 0;
     let tops = column.named().map(|(_, bytes)| {
         below += bytes;
@@ -270,13 +270,13 @@ mod tests {
     fn any_terminal_size_and_response_can_be_drawn() {
         let mut many = farm();
         many.nodes = (0..200).map(|node| crate::admin::live::view::NodeRow { node, ..Default::default() }).collect();
-        for whole in [Whole::default(), farm(), many] {
-            let mut state = State::new(whole);
+        for view in [LiveView::default(), farm(), many] {
+            let mut state = State::new(view);
             state.scroll = 99;
             for (width, height) in [(1, 1), (20, 5), (80, 24), (300, 100)] {
                 drawn(width, height, &mut state);
             }
-            state.take(Err(anyhow::anyhow!("cannot reach a node.")));
+            state.update(Err(anyhow::anyhow!("cannot reach a node.")));
             assert!(drawn(80, 24, &mut state).contains("cannot reach a node. Showing data from 0 s ago."));
         }
     }
@@ -287,7 +287,7 @@ mod tests {
         let stacked: Vec<_> = stack(column, 100, 2).collect();
         assert_eq!(stacked, [('█', Color::Blue), ('▄', Color::Red)]);
         let history = History { served: Tiers { ram: vec![1, 3, 5, 7], ..Tiers::default() }, ..History::default() };
-        let ram = |width| fit(&history, width).iter().map(|column| column.ram).collect::<Vec<_>>();
+        let ram = |width| resample(&history, width).iter().map(|column| column.ram).collect::<Vec<_>>();
         assert_eq!((ram(2), ram(8)), (vec![2, 6], vec![1, 1, 3, 3, 5, 5, 7, 7]));
     }
 }

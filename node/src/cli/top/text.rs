@@ -10,7 +10,7 @@ use ratatui::{
 
 use crate::admin::{
     doctor::Severity,
-    live::view::{BudgetView, EventView, ExportView, NodeRow, NodeView, SourceView, StoreView, Whole},
+    live::view::{BudgetView, EventView, ExportView, LiveView, NodeRow, NodeView, SourceView, StoreView},
 };
 
 /// A table; columns whose head begins with a space are right-aligned.
@@ -53,13 +53,13 @@ fn bytes(count: f64) -> String {
     if unit == "B" { format!("{value:.0} B") } else { format!("{value:.digits$} {unit}") }
 }
 
-fn rate(bytes_a_second: u64) -> String {
-    if bytes_a_second == 0 { "0".into() } else { format!("{}/s", bytes(bytes_a_second as f64)) }
+fn rate(bytes_per_second: u64) -> String {
+    if bytes_per_second == 0 { "0".into() } else { format!("{}/s", bytes(bytes_per_second as f64)) }
 }
 
 /// The label above the chart.
-pub fn most(bytes_a_second: u64) -> String {
-    format!("peak of the last ten minutes: {}", rate(bytes_a_second))
+pub fn peak_label(bytes_per_second: u64) -> String {
+    format!("peak of the last ten minutes: {}", rate(bytes_per_second))
 }
 
 /// Formats a count, with `k` or `M` if it is large.
@@ -94,71 +94,73 @@ fn colour(severity: Severity) -> Style {
 /// The colour of each tier, in the order of [`Tiers::named`].
 pub const COLOURS: [Color; 5] = [Color::Blue, Color::Cyan, Color::Yellow, Color::Red, Color::Green];
 
-pub fn title(whole: &Whole) -> String {
-    let Some(cluster) = &whole.cluster else { return "Forebay  standalone node".into() };
-    let serving = whole.nodes.iter().filter(|node| node.state == "serving").count();
+pub fn title(view: &LiveView) -> String {
+    let Some(cluster) = &view.cluster else { return "Forebay  standalone node".into() };
+    let serving = view.nodes.iter().filter(|node| node.state == "serving").count();
     let leader = cluster.leader.map_or_else(|| "no leader".into(), |leader| format!("leader: node {leader}"));
-    let (name, ring, me) = (&cluster.name, cluster.ring, whole.me);
+    let (name, ring, me) = (&cluster.name, cluster.ring, view.me);
     format!("{name}  {serving} nodes serving  {leader}  ring epoch {ring}  reported by node {me}")
 }
 
 /// Current problems, most severe first.
-pub fn troubles(whole: &Whole) -> Vec<Line<'static>> {
-    let bad = whole.troubles.iter().map(|found| &found.finding).filter(|finding| finding.severity != Severity::Info);
-    let bad: Vec<_> = bad.map(|finding| Line::from(finding.why.clone()).style(colour(finding.severity))).collect();
-    if bad.is_empty() { vec![Line::from("healthy").fg(Color::Green)] } else { bad }
+pub fn problems(view: &LiveView) -> Vec<Line<'static>> {
+    let problems =
+        view.troubles.iter().map(|found| &found.finding).filter(|finding| finding.severity != Severity::Info);
+    let problems: Vec<_> =
+        problems.map(|finding| Line::from(finding.why.clone()).style(colour(finding.severity))).collect();
+    if problems.is_empty() { vec![Line::from("healthy").fg(Color::Green)] } else { problems }
 }
 
 /// Sums of all nodes. A wide screen has room for more.
-pub fn sums(whole: &Whole, is_wide: bool) -> Line<'static> {
-    let nodes = || whole.nodes.iter().filter_map(|node| node.now.as_ref());
-    let sum = |of: fn(&NodeView) -> f64| nodes().map(of).sum::<f64>();
+pub fn sums(view: &LiveView, is_wide: bool) -> Line<'static> {
+    let nodes = || view.nodes.iter().filter_map(|node| node.now.as_ref());
+    let sum = |field: fn(&NodeView) -> f64| nodes().map(field).sum::<f64>();
     let read = nodes().map(|node| node.read).sum();
-    let hits = whole.exports.iter().fold(Tiers::default(), |sum, export| export.served.plus(sum)).hit_ratio();
-    let mut figures = vec![
+    let hits = view.exports.iter().fold(Tiers::default(), |sum, export| export.served.plus(sum)).hit_ratio();
+    let mut stats = vec![
         (rate(read), "read"),
         (percent(hits), "from cache"),
         (count(sum(|node| node.operations)), "ops/s"),
         (count(sum(|node| node.clients as f64)), "clients"),
         (count(sum(|node| node.relayed)), "relayed/s"),
     ];
-    let straight: u64 = nodes().map(|node| node.straight).sum();
-    if straight > 0 {
-        figures.insert(1, (rate(straight), "through pNFS"));
+    let pnfs: u64 = nodes().map(|node| node.straight).sum();
+    if pnfs > 0 {
+        stats.insert(1, (rate(pnfs), "through pNFS"));
     }
     let delegated = sum(|node| node.delegated as f64);
     if delegated > 0.0 {
-        figures.push((count(delegated), "delegations held"));
+        stats.push((count(delegated), "delegations held"));
     }
     if is_wide {
-        figures.push((count(sum(|node| node.connections as f64)), "connections"));
+        stats.push((count(sum(|node| node.connections as f64)), "connections"));
     }
-    let spans = figures.into_iter().flat_map(|(figure, what)| [Span::from(figure).bold(), format!(" {what}  ").into()]);
+    let spans = stats.into_iter().flat_map(|(value, what)| [Span::from(value).bold(), format!(" {what}  ").into()]);
     spans.collect::<Vec<_>>().into()
 }
 
 /// The chart's legend, with each tier's current rate.
-pub fn legend(whole: &Whole) -> Line<'static> {
-    let told =
-        whole.served.named().into_iter().zip(COLOURS).filter(|((name, value), _)| *name != "local" || *value > 0);
-    let spans = told
+pub fn legend(view: &LiveView) -> Line<'static> {
+    let tiers =
+        view.served.named().into_iter().zip(COLOURS).filter(|((name, value), _)| *name != "local" || *value > 0);
+    let spans = tiers
         .flat_map(|((name, value), colour)| [Span::from("■ ").fg(colour), format!("{name} {}   ", rate(value)).into()]);
     spans.collect::<Vec<_>>().into()
 }
 
 /// All nodes. A wide screen has room for more columns.
-pub fn nodes(whole: &Whole, is_wide: bool) -> Vec<Line<'static>> {
-    let leader = whole.cluster.as_ref().and_then(|cluster| cluster.leader);
+pub fn nodes(view: &LiveView, is_wide: bool) -> Vec<Line<'static>> {
+    let leader = view.cluster.as_ref().and_then(|cluster| cluster.leader);
     let mut head = vec![" NODE", "STATE", "ROLE", " OWNS", " RAM", " NVME", " HITS", " CLIENTS", " READ", " CPU"];
     if is_wide {
         head.extend([" CONNECTIONS", " RELAYED", " MEMORY", "ZONE", "ADDRESS"]);
     }
-    let rows = whole.nodes.iter().map(|node| node_row(node, leader == Some(node.node), is_wide)).collect();
+    let rows = view.nodes.iter().map(|node| node_row(node, leader == Some(node.node), is_wide)).collect();
     Table { head, rows }.lines()
 }
 
-fn node_row(node: &NodeRow, leads: bool, is_wide: bool) -> (Vec<String>, Style) {
-    let role = if leads { "leader".into() } else { node.role.clone() };
+fn node_row(node: &NodeRow, is_leader: bool, is_wide: bool) -> (Vec<String>, Style) {
+    let role = if is_leader { "leader".into() } else { node.role.clone() };
     let share = format!("{:.0} %", node.share * 100.0);
     let Some(now) = &node.now else {
         let (state, severity) = match &node.silence {
@@ -172,7 +174,7 @@ fn node_row(node: &NodeRow, leads: bool, is_wide: bool) -> (Vec<String>, Style) 
         capacity if is_wide => format!("{} of {}", bytes(store.used as f64), bytes(capacity as f64)),
         _ => bytes(store.used as f64),
     };
-    let (found, asked) = (now.ram.hits + now.nvme.hits, now.ram.hits + now.nvme.hits + now.misses);
+    let (hits, lookups) = (now.ram.hits + now.nvme.hits, now.ram.hits + now.nvme.hits + now.misses);
     let mut row = vec![
         node.node.to_string(),
         now.state.clone(),
@@ -180,7 +182,7 @@ fn node_row(node: &NodeRow, leads: bool, is_wide: bool) -> (Vec<String>, Style) 
         share,
         store(now.ram),
         store(now.nvme),
-        if asked == 0 { "-".into() } else { format!("{:.0} %", found as f64 * 100.0 / asked as f64) },
+        if lookups == 0 { "-".into() } else { format!("{:.0} %", hits as f64 * 100.0 / lookups as f64) },
         count(now.clients as f64),
         rate(now.read),
         format!("{:.1}", now.cores_used),
@@ -194,12 +196,12 @@ fn node_row(node: &NodeRow, leads: bool, is_wide: bool) -> (Vec<String>, Style) 
     (row, style)
 }
 
-pub fn slowest(whole: &Whole) -> Vec<Line<'static>> {
+pub fn slowest(view: &LiveView) -> Vec<Line<'static>> {
     let row = |slow: &SlowView| {
         let client = if slow.host.is_empty() { slow.client.clone() } else { format!("{} {}", slow.host, slow.client) };
-        let took = format!("{:.1} ms", slow.took_ms);
+        let duration = format!("{:.1} ms", slow.took_ms);
         let cells = vec![
-            took,
+            duration,
             slow.operation.clone(),
             slow.status.clone(),
             ago(slow.age_ms),
@@ -210,19 +212,19 @@ pub fn slowest(whole: &Whole) -> Vec<Line<'static>> {
         (cells, Style::new())
     };
     let head = vec![" DURATION", "OPERATION", "STATUS", " AGO", "CLIENT", "EXPORT", " NODE"];
-    Table { head, rows: whole.slowest.iter().map(row).collect() }.lines()
+    Table { head, rows: view.slowest.iter().map(row).collect() }.lines()
 }
 
-pub fn events(whole: &Whole) -> Vec<Line<'static>> {
+pub fn events(view: &LiveView) -> Vec<Line<'static>> {
     let row = |event: &EventView| {
         let nodes: Vec<_> = event.nodes.iter().map(ToString::to_string).collect();
         (vec![ago(event.age_ms), nodes.join(" "), event.text.clone()], colour(event.severity))
     };
-    Table { head: vec![" AGO", "NODE", "EVENT"], rows: whole.events.iter().map(row).collect() }.lines()
+    Table { head: vec![" AGO", "NODE", "EVENT"], rows: view.events.iter().map(row).collect() }.lines()
 }
 
 /// File servers and their budgets.
-pub fn sources(whole: &Whole) -> Vec<Line<'static>> {
+pub fn sources(view: &LiveView) -> Vec<Line<'static>> {
     let row = |source: &SourceView| {
         let BudgetView { used, baseline, balance, slope, hours_to_empty } = source.budget;
         let (state, severity) = match source.silent_to.len() {
@@ -230,20 +232,20 @@ pub fn sources(whole: &Whole) -> Vec<Line<'static>> {
             nodes => (format!("unreachable ({nodes})"), Severity::Critical),
         };
         let baseline = baseline.map_or_else(|| "-".into(), |baseline| format!("{}/s", bytes(baseline)));
-        let balance_told = balance.map_or_else(|| "-".into(), bytes);
+        let balance_text = balance.map_or_else(|| "-".into(), bytes);
         let sign = if slope < 0.0 { "-" } else { "+" };
         let slope = balance.map_or_else(|| "-".into(), |_| format!("{sign}{}/s", bytes(slope.abs())));
         let empty = hours_to_empty.map_or_else(|| "-".into(), |hours| format!("{hours:.1} h"));
         let used = format!("{}/s", bytes(used));
-        let cells = vec![source.export.clone(), state, used, baseline, balance_told, slope, empty, source.url.clone()];
+        let cells = vec![source.export.clone(), state, used, baseline, balance_text, slope, empty, source.url.clone()];
         (cells, colour(severity))
     };
     let head = vec!["EXPORT", "STATE", " METERED USE", " BASELINE", " BALANCE", " TREND", " EMPTY IN", "SOURCE"];
-    Table { head, rows: whole.sources.iter().map(row).collect() }.lines()
+    Table { head, rows: view.sources.iter().map(row).collect() }.lines()
 }
 
 /// Bytes served per export.
-pub fn exports(whole: &Whole) -> Vec<Line<'static>> {
+pub fn exports(view: &LiveView) -> Vec<Line<'static>> {
     let row = |export: &ExportView| {
         let served = export.served.named().map(|(_, value)| bytes(value as f64));
         let [ram, nvme, peer, source, local] = served;
@@ -254,21 +256,21 @@ pub fn exports(whole: &Whole) -> Vec<Line<'static>> {
         )
     };
     let head = vec!["EXPORT", " HITS", " READ", " RAM", " NVME", " PEER", " SOURCE", " LOCAL"];
-    Table { head, rows: whole.exports.iter().map(row).collect() }.lines()
+    Table { head, rows: view.exports.iter().map(row).collect() }.lines()
 }
 
 /// The whole view as plain text, for `--once`.
-pub fn plain(whole: &Whole) -> String {
+pub fn plain(view: &LiveView) -> String {
     let sections = [
-        ("nodes", nodes(whole, true)),
-        ("sources and budgets", sources(whole)),
-        ("exports, last ten minutes", exports(whole)),
-        ("slowest operations, last ten minutes", slowest(whole)),
-        ("events", events(whole)),
+        ("nodes", nodes(view, true)),
+        ("sources and budgets", sources(view)),
+        ("exports, last ten minutes", exports(view)),
+        ("slowest operations, last ten minutes", slowest(view)),
+        ("events", events(view)),
     ];
-    let mut lines = vec![Line::from(title(whole))];
-    lines.extend(troubles(whole));
-    lines.extend([sums(whole, true), legend(whole)]);
+    let mut lines = vec![Line::from(title(view))];
+    lines.extend(problems(view));
+    lines.extend([sums(view, true), legend(view)]);
     for (name, section) in sections {
         lines.extend([Line::default(), Line::from(name)]);
         if section.len() > 1 { lines.extend(section) } else { lines.push("none".into()) }
@@ -280,12 +282,12 @@ pub fn plain(whole: &Whole) -> String {
 pub mod tests {
     use super::*;
     use crate::admin::{
-        doctor::{Finding, Found},
+        doctor::{Finding, NodeFinding},
         live::view::{ClusterView, History},
     };
 
     /// A cluster of three nodes, one of them unresponsive.
-    pub fn farm() -> Whole {
+    pub fn farm() -> LiveView {
         let served = Tiers { ram: 900 << 20, nvme: 80 << 20, peer: 10 << 20, source: 10 << 20, ..Tiers::default() };
         let now = NodeView {
             state: "serving".into(),
@@ -318,7 +320,7 @@ pub mod tests {
             why: "node 3 does not respond: connection refused".into(),
             advice: String::new(),
         };
-        Whole {
+        LiveView {
             me: 1,
             cluster: Some(ClusterView { name: "farm".into(), leader: Some(2), ring: 7 }),
             nodes: vec![
@@ -352,8 +354,8 @@ pub mod tests {
                 text: "node 3 is lost".into(),
                 nodes: vec![],
             }],
-            troubles: vec![Found { node: Some(3), finding }],
-            ..Whole::default()
+            troubles: vec![NodeFinding { node: Some(3), finding }],
+            ..LiveView::default()
         }
     }
 
@@ -372,7 +374,7 @@ pub mod tests {
             assert!(text.lines().any(|found| found == line), "{line}\n{text}");
         }
         assert!(!text.contains('\u{1b}'), "no colours");
-        let empty = plain(&Whole::default());
+        let empty = plain(&LiveView::default());
         assert!(empty.starts_with("Forebay  standalone node\nhealthy\n0 read  - from cache"), "{empty}");
         assert!(empty.contains("events\nnone\n"), "{empty}");
     }

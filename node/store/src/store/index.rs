@@ -168,7 +168,7 @@ impl Index {
     }
 
     fn export_slot(&mut self, export: u64) -> u16 {
-        if let Some(slot) = self.usage.exports.iter().position(|known| known.export == export) {
+        if let Some(slot) = self.usage.exports.iter().position(|usage| usage.export == export) {
             return slot as u16;
         }
         // Exports beyond this unrealistic number share the last slot.
@@ -321,11 +321,11 @@ impl Index {
     }
 
     /// Whether `file` has chunks that are charged to `export`.
-    pub fn is_of(&self, file: u128, export: u64) -> bool {
+    pub fn belongs_to(&self, file: u128, export: u64) -> bool {
         let (hash, at) = self.hash(file);
         let words = file_words(file);
-        let of = |entry: &FileEntry| self.usage.exports.get(usize::from(entry.export)).map(|usage| usage.export);
-        self.shards[at].files.iter_hash(hash).any(|entry| entry.file == words && of(entry) == Some(export))
+        let export_of = |entry: &FileEntry| self.usage.exports.get(usize::from(entry.export)).map(|usage| usage.export);
+        self.shards[at].files.iter_hash(hash).any(|entry| entry.file == words && export_of(entry) == Some(export))
     }
 
     /// Iterates over all chunks. This is a full scan, meant for corruption handling and tests.

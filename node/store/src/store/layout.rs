@@ -8,6 +8,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::super::key::{CHUNK_MAX, ChunkKey};
 
+#[doc(hidden)]
+pub use crate::compat::layout::*;
+
 /// The block size. All device I/O is in whole blocks.
 pub const BLOCK: usize = 4096;
 /// The format version that this binary reads and writes.
@@ -429,13 +432,13 @@ pub fn chunk_blocks(length: u32) -> u32 {
 
 /// A summary entry: a record and its position in its segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Placed {
+pub struct SummaryEntry {
     /// The record's first block, relative to the start of the segment.
     pub block: u32,
     pub record: Record,
 }
 
-impl Placed {
+impl SummaryEntry {
     /// Appends the 64-byte summary entry.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let record = &self.record;
@@ -471,12 +474,12 @@ impl Placed {
 ///
 /// # Errors
 /// The hash does not match, or an entry is invalid.
-pub fn decode_summary(bytes: &[u8], footer: &Footer) -> Result<Vec<Placed>, DecodeError> {
+pub fn decode_summary(bytes: &[u8], footer: &Footer) -> Result<Vec<SummaryEntry>, DecodeError> {
     let bytes = bytes.get(..footer.entries as usize * SUMMARY_ENTRY).ok_or(DecodeError::Damaged)?;
     if xxh3_64(bytes) != footer.summary_hash {
         return Err(DecodeError::Damaged);
     }
-    bytes.chunks_exact(SUMMARY_ENTRY).map(Placed::decode).collect()
+    bytes.chunks_exact(SUMMARY_ENTRY).map(SummaryEntry::decode).collect()
 }
 
 /// Encodes the payload of a tombstone list.

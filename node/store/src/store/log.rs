@@ -18,7 +18,7 @@ use super::{
     aligned::AlignedBuffer,
     index::Chunk,
     layout::{
-        BLOCK, Placed, RECORD_HEADER, Record, RecordKind, SEGMENT_HEADER_BLOCKS, SegmentHeader, Superblock,
+        BLOCK, RECORD_HEADER, Record, RecordKind, SEGMENT_HEADER_BLOCKS, SegmentHeader, SummaryEntry, Superblock,
         chunk_blocks, summary_blocks,
     },
     medium::Medium,
@@ -54,14 +54,14 @@ impl Sealed {
 struct Open {
     sealed: Sealed,
     next_block: u32,
-    entries: Vec<Placed>,
+    entries: Vec<SummaryEntry>,
 }
 
 /// The bookkeeping to do once a record is written.
 pub enum Commit {
     New {
         ticket: u64,
-        _room: OwnedSemaphorePermit,
+        _permit: OwnedSemaphorePermit,
     },
     /// A chunk that reclamation copied from device block `from`.
     Copied {
@@ -69,12 +69,12 @@ pub enum Commit {
     },
     /// A single tombstone, or a pin or unpin record.
     Control {
-        _room: Option<OwnedSemaphorePermit>,
+        _permit: Option<OwnedSemaphorePermit>,
         done: Option<oneshot::Sender<()>>,
-        unsettled: usize,
+        unsynced: usize,
     },
     /// A tombstone list with this many keys. No caller waits for it.
-    Forgotten(usize),
+    TombstoneList(usize),
 }
 
 /// Records encoded but not written.
@@ -82,7 +82,7 @@ struct Batch {
     buffer: AlignedBuffer,
     first_block: u32,
     used: usize,
-    entries: Vec<(Placed, Commit)>,
+    entries: Vec<(SummaryEntry, Commit)>,
 }
 
 /// The state of the log. Only the writer thread uses it.
@@ -99,20 +99,20 @@ pub struct Log {
     session: u64,
     batch: Batch,
     /// Waiters to notify after the next sync.
-    pub waiting: Vec<oneshot::Sender<()>>,
-    /// The part of `Core::unsettled` that has been written since the last sync.
-    forgotten: usize,
-    /// The record number in the last checkpoint. `turn` selects which of the two checkpoint blocks is written.
+    pub waiters: Vec<oneshot::Sender<()>>,
+    /// The part of `Core::unsynced` that has been written since the last sync.
+    written_tombstones: usize,
+    /// The record number in the last checkpoint. `checkpoint_index` selects one of the two checkpoint blocks.
     checkpoint: u64,
-    turn: u64,
+    checkpoint_index: u64,
 }
 
 /// The limit on pinned bytes: [`super::PINNED_PERCENT`] of the space that 1 MiB chunks are sure to fit in, excluding
 /// the reserved segments.
 pub fn pin_limit(superblock: &Superblock) -> u64 {
     let segments = u64::from(superblock.segments.saturating_sub(FREE_TARGET as u32 + 2));
-    let left_over = chunk_blocks(1 << 20).min(superblock.segment_blocks / 4);
-    let blocks = u64::from(superblock.segment_blocks - left_over);
+    let slack = chunk_blocks(1 << 20).min(superblock.segment_blocks / 4);
+    let blocks = u64::from(superblock.segment_blocks - slack);
     segments * blocks * BLOCK as u64 / 100 * super::PINNED_PERCENT
 }
 
@@ -142,14 +142,14 @@ impl Log {
             next_segment,
             session,
             batch,
-            waiting: Vec::new(),
-            forgotten: 0,
+            waiters: Vec::new(),
+            written_tombstones: 0,
             checkpoint: 0,
-            turn: next_segment,
+            checkpoint_index: next_segment,
         }
     }
 
-    fn has_room(&self, blocks: u32) -> bool {
+    fn has_space(&self, blocks: u32) -> bool {
         self.open.as_ref().is_some_and(|open| {
             let summary = summary_blocks(open.entries.len() + 1);
             open.next_block + blocks + summary < self.medium.superblock.segment_blocks
@@ -157,7 +157,7 @@ impl Log {
     }
 
     /// Approximately how many blocks of records still fit in the open segment.
-    pub fn room(&self) -> u32 {
+    pub fn free_blocks(&self) -> u32 {
         let segment = self.medium.superblock.segment_blocks;
         self.open.as_ref().map_or(0, |open| {
             let left = segment.saturating_sub(open.next_block + summary_blocks(open.entries.len()) + 2);
@@ -167,7 +167,7 @@ impl Log {
     }
 
     /// The open segment and its entries.
-    pub fn open_entries(&self) -> Option<(Sealed, &[Placed])> {
+    pub fn open_entries(&self) -> Option<(Sealed, &[SummaryEntry])> {
         self.open.as_ref().map(|open| (open.sealed, open.entries.as_slice()))
     }
 
@@ -179,7 +179,7 @@ impl Log {
         let blocks = record.blocks();
         // Pinned chunks copied by reclamation can fill a new segment. The pin limit ensures that not every one does.
         let mut rolls = self.medium.superblock.segments;
-        while !self.has_room(blocks) {
+        while !self.has_space(blocks) {
             rolls = rolls.checked_sub(1).ok_or_else(|| io::Error::other("no segment has room for a record"))?;
             self.roll(store)?;
         }
@@ -203,11 +203,11 @@ impl Log {
                 encode_record(copy, &record.encode(uuid, open.sealed.tag, hash, number == 1), payload);
             }
         }
-        let placed = Placed { block: open.next_block, record };
-        open.entries.push(placed);
+        let entry = SummaryEntry { block: open.next_block, record };
+        open.entries.push(entry);
         open.next_block += blocks;
         self.batch.used += blocks as usize;
-        self.batch.entries.push((placed, commit));
+        self.batch.entries.push((entry, commit));
         Ok(())
     }
 
@@ -225,17 +225,17 @@ impl Log {
         let medium = Arc::clone(&self.medium);
         let entries = std::mem::take(&mut self.batch.entries);
         let mut core = store.core.lock();
-        for (placed, commit) in entries {
-            let block = u32::try_from(medium.block(slot, placed.block)).expect("the superblock bounds blocks");
+        for (entry, commit) in entries {
+            let block = u32::try_from(medium.block(slot, entry.block)).expect("the superblock bounds blocks");
             match commit {
-                Commit::New { ticket, .. } => core.commit_new(&placed.record, ticket, block),
-                Commit::Copied { from } => core.commit_copied(&placed.record, from, block),
-                Commit::Control { done, unsettled, .. } => {
-                    self.forgotten += unsettled;
-                    self.waiting.extend(done);
-                    core.commit_control(&placed.record);
+                Commit::New { ticket, .. } => core.commit_new(&entry.record, ticket, block),
+                Commit::Copied { from } => core.commit_copied(&entry.record, from, block),
+                Commit::Control { done, unsynced, .. } => {
+                    self.written_tombstones += unsynced;
+                    self.waiters.extend(done);
+                    core.commit_control(&entry.record);
                 }
-                Commit::Forgotten(count) => self.forgotten += count,
+                Commit::TombstoneList(count) => self.written_tombstones += count,
             }
         }
         Ok(())
@@ -245,28 +245,28 @@ impl Log {
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn settle(&mut self, store: &Store) -> io::Result<()> {
+    pub fn sync(&mut self, store: &Store) -> io::Result<()> {
         self.write_batch(store)?;
         self.medium.device.sync()?;
         if self.checkpoint + 1 < self.next_record {
             // The checkpoint itself is not synced: after a power cut it may lag, but it is never ahead of the log.
-            self.turn += 1;
+            self.checkpoint_index += 1;
             self.checkpoint = self.next_record - 1;
-            self.medium.write_checkpoint(self.checkpoint, self.turn)?;
+            self.medium.write_checkpoint(self.checkpoint, self.checkpoint_index)?;
         }
-        let forgotten = std::mem::take(&mut self.forgotten);
+        let written = std::mem::take(&mut self.written_tombstones);
         let mut core = store.core.lock();
-        core.unsettled = core.unsettled.saturating_sub(forgotten);
+        core.unsynced = core.unsynced.saturating_sub(written);
         drop(core);
-        self.waiting.drain(..).for_each(|done| {
+        self.waiters.drain(..).for_each(|done| {
             done.send(()).ok();
         });
         Ok(())
     }
 
-    /// Whether a waiter or a tombstone needs [`Log::settle`].
-    pub fn unsettled(&self) -> bool {
-        !self.waiting.is_empty() || self.forgotten > 0
+    /// Whether a waiter or a tombstone needs [`Log::sync`].
+    pub fn needs_sync(&self) -> bool {
+        !self.waiters.is_empty() || self.written_tombstones > 0
     }
 
     /// Writes the summary of the open segment and syncs the device.
@@ -280,7 +280,7 @@ impl Log {
             self.medium.write_summary(slot, tag, open.next_block, &open.entries)?;
             self.sealed.push_back(open.sealed);
         }
-        self.settle(store)
+        self.sync(store)
     }
 
     /// Seals the open segment, opens the next one, and reclaims segments to refill the free list.
@@ -305,7 +305,7 @@ impl Log {
             self.reclaim_oldest(store)?;
         }
         let half = self.medium.superblock.segment_blocks / 2;
-        if self.free.len() < FREE_TARGET && self.room() > half {
+        if self.free.len() < FREE_TARGET && self.free_blocks() > half {
             self.reclaim_within(store, half)?;
         }
         Ok(())

@@ -63,7 +63,7 @@ impl Store {
             };
             let read = medium.read_chunk(key, &chunk);
             let mut core = self.core.lock();
-            let same_place = core.index.find(key).is_some_and(|now| now.block == chunk.block);
+            let same_block = core.index.find(key).is_some_and(|now| now.block == chunk.block);
             let same_medium = core.medium.as_ref().is_some_and(|now| Arc::ptr_eq(now, &medium));
             match read {
                 Err(ReadError::Io(error)) => {
@@ -72,7 +72,7 @@ impl Store {
                     tracing::debug!(%error, "cannot read a chunk from the NVMe store");
                     return None;
                 }
-                _ if !(same_place && same_medium) => {}
+                _ if !(same_block && same_medium) => {}
                 Err(ReadError::Corrupt) => {
                     self.drop_corrupt(&mut core, key);
                     self.wake(core);
@@ -80,9 +80,9 @@ impl Store {
                 }
                 Ok(bytes) => {
                     let expires = (chunk.expires != 0).then(|| u64::from(chunk.expires));
-                    let pushed_out = self.ram.insert(*key, bytes.clone(), expires);
+                    let evicted = self.ram.insert(*key, bytes.clone(), expires);
                     drop(core);
-                    self.metrics.evicted_ram.increment(self.ram.settle(pushed_out));
+                    self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
                     return Some((bytes, Tier::Nvme));
                 }
             }
@@ -93,7 +93,7 @@ impl Store {
     /// Removes a corrupt chunk and schedules a tombstone, so that it is not read again after a restart either.
     fn drop_corrupt(&self, core: &mut Core, key: &ChunkKey) {
         core.index.remove(key);
-        core.forget_later(*key);
+        core.queue_tombstone(*key);
         self.metrics.checksum_failures.increment(1);
     }
 

@@ -19,8 +19,8 @@ use super::{
     device::Device,
     index::Chunk,
     layout::{
-        self, BLOCK, Checkpoint, DecodeError, Footer, Placed, RECORD_HEADER, Record, RecordKind, SEGMENT_HEADER_BLOCKS,
-        SegmentHeader, Superblock,
+        self, BLOCK, Checkpoint, DecodeError, Footer, RECORD_HEADER, Record, RecordKind, SEGMENT_HEADER_BLOCKS,
+        SegmentHeader, SummaryEntry, Superblock,
     },
 };
 
@@ -59,8 +59,8 @@ impl Medium {
 
     /// Records the tag of a slot's new segment.
     pub fn set_tag(&self, slot: u32, tag: u64) {
-        if let Some(place) = self.tags.get(slot as usize) {
-            place.store(tag, Ordering::Release);
+        if let Some(stored) = self.tags.get(slot as usize) {
+            stored.store(tag, Ordering::Release);
         }
     }
 
@@ -123,14 +123,14 @@ impl Medium {
         self.device.write(self.block(slot, 0), &blocks)
     }
 
-    /// Records that the log is on stable storage up to `record`. `turn` selects one of the two checkpoint blocks.
+    /// Records that the log is on stable storage up to `record`. `index` selects one of the two checkpoint blocks.
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn write_checkpoint(&self, record: u64, turn: u64) -> io::Result<()> {
+    pub fn write_checkpoint(&self, record: u64, index: u64) -> io::Result<()> {
         let mut block = AlignedBuffer::zeroed(1);
         block.copy_from_slice(&Checkpoint { record }.encode(self.superblock.uuid));
-        self.device.write(Checkpoint::BLOCK + turn % 2, &block)
+        self.device.write(Checkpoint::BLOCK + index % 2, &block)
     }
 
     /// The highest record number that a checkpoint shows to have been on stable storage, or 0.
@@ -157,7 +157,7 @@ impl Medium {
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn summary(&self, slot: u32, tag: u64) -> io::Result<Option<Vec<Placed>>> {
+    pub fn summary(&self, slot: u32, tag: u64) -> io::Result<Option<Vec<SummaryEntry>>> {
         let Some(footer) = self.footer(slot, tag)? else { return Ok(None) };
         if footer.entries == 0 {
             return Ok(Some(Vec::new()));
@@ -165,17 +165,18 @@ impl Medium {
         let blocks = layout::summary_blocks(footer.entries as usize);
         let bytes = self.device.read(self.block(slot, footer.summary_block), blocks as usize)?;
         let last = self.superblock.segment_blocks;
-        let within = |placed: &Placed| u64::from(placed.block) + u64::from(placed.record.blocks()) < u64::from(last);
-        Ok(layout::decode_summary(&bytes, &footer).ok().filter(|entries| entries.iter().all(within)))
+        let is_in_segment =
+            |entry: &SummaryEntry| u64::from(entry.block) + u64::from(entry.record.blocks()) < u64::from(last);
+        Ok(layout::decode_summary(&bytes, &footer).ok().filter(|entries| entries.iter().all(is_in_segment)))
     }
 
     /// Writes the summary and footer of a segment whose records end before block `end`.
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn write_summary(&self, slot: u32, tag: u64, end: u32, entries: &[Placed]) -> io::Result<()> {
+    pub fn write_summary(&self, slot: u32, tag: u64, end: u32, entries: &[SummaryEntry]) -> io::Result<()> {
         let mut bytes = Vec::with_capacity(entries.len() * layout::SUMMARY_ENTRY);
-        entries.iter().for_each(|placed| placed.encode(&mut bytes));
+        entries.iter().for_each(|entry| entry.encode(&mut bytes));
         let blocks = layout::summary_blocks(entries.len());
         if !bytes.is_empty() {
             let mut buffer = AlignedBuffer::zeroed(blocks as usize);
@@ -197,14 +198,14 @@ impl Medium {
     ///
     /// # Errors
     /// Device I/O fails.
-    pub fn tombstones(&self, slot: u32, placed: &Placed) -> io::Result<Option<Vec<ChunkKey>>> {
-        let bytes = self.device.read(self.block(slot, placed.block), 2)?;
+    pub fn tombstones(&self, slot: u32, entry: &SummaryEntry) -> io::Result<Option<Vec<ChunkKey>>> {
+        let bytes = self.device.read(self.block(slot, entry.block), 2)?;
         let tag = self.tag(slot);
         Ok(bytes.chunks_exact(BLOCK).find_map(|copy| {
             let header = Record::decode(copy, self.superblock.uuid, tag).ok()?;
             let payload = copy.get(RECORD_HEADER..RECORD_HEADER + header.record.length as usize)?;
-            let whole = header.record.sequence == placed.record.sequence && xxh3_64(payload) == header.payload_hash;
-            layout::decode_keys(payload).ok().filter(|_| whole)
+            let is_intact = header.record.sequence == entry.record.sequence && xxh3_64(payload) == header.payload_hash;
+            layout::decode_keys(payload).ok().filter(|_| is_intact)
         }))
     }
 }

@@ -1,6 +1,6 @@
 //! The NVMe tier: a log of segments, an in-memory index and one writer thread.
 //!
-//! * [`keep`] inserts and removes chunks, and [`lookup`] reads them.
+//! * [`insert`] inserts and removes chunks, and [`lookup`] reads them.
 //! * [`layout`] defines the on-disk format, which [`medium`] reads and verifies on a [`device`].
 //! * [`writer`] appends to the [`log`]; [`reclaim`] and [`quota`] evict.
 //! * [`recovery`] rebuilds the index at startup.
@@ -8,7 +8,7 @@
 //! One lock protects [`Core`], and is never held across I/O or an await. These invariants hold under it:
 //!
 //! * A chunk that is neither pending nor indexed reappears after a restart only with the content last stored under its
-//!   key. A replaced or removed chunk has a later tombstone in the log, or `unsettled` counts one that is not durable
+//!   key. A replaced or removed chunk has a later tombstone in the log, or `unsynced` counts one that is not durable
 //!   yet.
 //! * Data read from the device enters RAM only if the index still has the location from which it was read.
 //! * A chunk waiting to be written is in `pending` with its job's ticket. A job whose ticket no longer matches is
@@ -37,7 +37,7 @@ use super::{
 pub mod aligned;
 pub mod device;
 pub mod index;
-mod keep;
+mod insert;
 pub mod layout;
 mod log;
 mod lookup;
@@ -82,10 +82,10 @@ struct Pending {
 /// A job for the writer thread.
 enum Job {
     /// Write a pending chunk, if it still has this ticket.
-    Write { key: ChunkKey, ticket: u64, room: OwnedSemaphorePermit },
-    /// Write a record without payload, and signal `done` once it is durable. `unsettled` is its share of
-    /// `Core::unsettled`.
-    Control { record: Record, room: Option<OwnedSemaphorePermit>, done: Option<oneshot::Sender<()>>, unsettled: usize },
+    Write { key: ChunkKey, ticket: u64, space: OwnedSemaphorePermit },
+    /// Write a record without payload, and signal `done` once it is durable. `unsynced` is its share of
+    /// `Core::unsynced`.
+    Control { record: Record, space: Option<OwnedSemaphorePermit>, done: Option<oneshot::Sender<()>>, unsynced: usize },
     /// Signal once all earlier jobs are durable.
     Flush(oneshot::Sender<()>),
 }
@@ -107,9 +107,9 @@ struct Core {
     /// Pinned files, each with the sequence number of its `Pin` record, or 0 until that is written.
     pinned_files: HashMap<u128, u64>,
     /// Keys that still need a tombstone: corrupt chunks, quota evictions and cancelled insertions.
-    forget: Vec<ChunkKey>,
+    pending_tombstones: Vec<ChunkKey>,
     /// The number of tombstones that are not durable yet, for keys that have already left the index.
-    unsettled: usize,
+    unsynced: usize,
     tickets: u64,
     health: Health,
 }
@@ -128,14 +128,14 @@ impl Core {
     }
 
     /// Schedules a tombstone for a key that has left the index.
-    fn forget_later(&mut self, key: ChunkKey) {
-        self.forget.push(key);
-        self.unsettled += 1;
+    fn queue_tombstone(&mut self, key: ChunkKey) {
+        self.pending_tombstones.push(key);
+        self.unsynced += 1;
     }
 
     /// Whether the key could reappear after a restart unless a tombstone is written.
     fn needs_tombstone(&self, key: &ChunkKey) -> bool {
-        self.unsettled > 0 || self.pending.contains_key(key) || self.index.find(key).is_some()
+        self.unsynced > 0 || self.pending.contains_key(key) || self.index.find(key).is_some()
     }
 }
 
@@ -161,8 +161,8 @@ pub struct Limits {
 pub struct Store {
     core: Mutex<Core>,
     wake: Condvar,
-    room: Arc<Semaphore>,
-    room_blocks: u32,
+    queue_space: Arc<Semaphore>,
+    queue_blocks: u32,
     limits: Limits,
     /// Current quotas in bytes, by export.
     quotas: Mutex<HashMap<u64, u64>>,
@@ -183,13 +183,14 @@ impl Store {
     }
 
     /// Reserves `blocks` blocks in the write queue, waiting if it is full.
-    async fn room(&self, blocks: u32) -> OwnedSemaphorePermit {
-        let blocks = blocks.min(self.room_blocks);
-        if let Ok(permit) = Arc::clone(&self.room).try_acquire_many_owned(blocks) {
+    async fn reserve(&self, blocks: u32) -> OwnedSemaphorePermit {
+        let blocks = blocks.min(self.queue_blocks);
+        if let Ok(permit) = Arc::clone(&self.queue_space).try_acquire_many_owned(blocks) {
             return permit;
         }
         let started = Instant::now();
-        let permit = Arc::clone(&self.room).acquire_many_owned(blocks).await.expect("the semaphore is never closed");
+        let permit =
+            Arc::clone(&self.queue_space).acquire_many_owned(blocks).await.expect("the semaphore is never closed");
         self.metrics.waited(started.elapsed());
         permit
     }
@@ -204,12 +205,12 @@ impl Store {
     /// # Errors
     /// The store is degraded or closed, or fails during the flush.
     pub async fn flush(&self) -> Result<(), Unavailable> {
-        let (done, settled) = oneshot::channel();
-        self.ask_for_flush(done);
-        settled.await.map_err(|_| Unavailable)
+        let (done, synced) = oneshot::channel();
+        self.request_flush(done);
+        synced.await.map_err(|_| Unavailable)
     }
 
-    fn ask_for_flush(&self, done: oneshot::Sender<()>) {
+    fn request_flush(&self, done: oneshot::Sender<()>) {
         let mut core = self.core.lock();
         if core.health == Health::Healthy {
             core.queue.push_back(Job::Flush(done));
@@ -230,7 +231,7 @@ impl Store {
     pub async fn unpin_export(&self, export: u64) {
         let files: Vec<u128> = {
             let core = self.core.lock();
-            core.pinned_files.keys().filter(|file| core.index.is_of(**file, export)).copied().collect()
+            core.pinned_files.keys().filter(|file| core.index.belongs_to(**file, export)).copied().collect()
         };
         for file in files {
             // Only pinning can fail.
@@ -248,11 +249,11 @@ impl Store {
     /// Returns the usage totals, the capacity and queued bytes, and whether the store is degraded.
     pub fn snapshot(&self) -> Snapshot {
         let core = self.core.lock();
-        let free = self.room.available_permits() as u64;
+        let free = self.queue_space.available_permits() as u64;
         Snapshot {
             usage: core.index.usage().clone(),
             capacity: core.medium.as_ref().map_or(0, |medium| medium.superblock.blocks() * BLOCK as u64),
-            queued: u64::from(self.room_blocks).saturating_sub(free) * BLOCK as u64,
+            queued: u64::from(self.queue_blocks).saturating_sub(free) * BLOCK as u64,
             degraded: core.health == Health::Degraded,
         }
     }

@@ -179,7 +179,7 @@ pub fn probe(device: &dyn Device, at: &Path, length: u64) -> Result<Option<Super
 
 /// Describes the foreign data at the start of a device; `None` if `bytes` is all zeros.
 pub fn foreign(bytes: &[u8]) -> Option<&'static str> {
-    const MARKS: &[(usize, &[u8], &str)] = &[
+    const SIGNATURES: &[(usize, &[u8], &str)] = &[
         (1080, b"\x53\xef", "an ext2, ext3 or ext4 file system"),
         (0, b"XFSB", "an XFS file system"),
         (0x10040, b"_BHRfS_M", "a btrfs file system"),
@@ -194,8 +194,8 @@ pub fn foreign(bytes: &[u8]) -> Option<&'static str> {
         (32769, b"CD001", "an ISO 9660 image"),
         (510, b"\x55\xaa", "a partition table or boot sector"),
     ];
-    let has = |(at, mark, _): &&(usize, &[u8], &str)| bytes.get(*at..at + mark.len()) == Some(*mark);
-    let found = MARKS.iter().find(has).map(|(_, _, name)| *name);
+    let has = |(at, signature, _): &&(usize, &[u8], &str)| bytes.get(*at..at + signature.len()) == Some(*signature);
+    let found = SIGNATURES.iter().find(has).map(|(_, _, name)| *name);
     found.or_else(|| bytes.iter().any(|byte| *byte != 0).then_some("data of an unknown kind"))
 }
 

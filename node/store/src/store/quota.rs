@@ -7,7 +7,7 @@ use std::{collections::HashMap, io};
 
 use super::{
     Store,
-    layout::{Placed, RecordKind},
+    layout::{RecordKind, SummaryEntry},
     log::{Log, Sealed},
 };
 
@@ -18,7 +18,7 @@ struct Cursor {
     quota: u64,
     segment: u64,
     entry: usize,
-    entries: Option<Vec<Placed>>,
+    entries: Option<Vec<SummaryEntry>>,
 }
 
 /// Cursors of exports that have a quota.
@@ -35,7 +35,7 @@ impl Quotas {
     pub fn enforce(&mut self, log: &Log, store: &Store) -> io::Result<()> {
         let quotas = store.quotas.lock().clone();
         for (export, quota) in quotas {
-            while excess(store, export, quota) {
+            while is_over_quota(store, export, quota) {
                 let cursor = self.cursors.entry(export).or_default();
                 if cursor.quota != quota {
                     // Chunks that were skipped under the old quota may have to be evicted now.
@@ -50,7 +50,7 @@ impl Quotas {
     }
 }
 
-fn excess(store: &Store, export: u64, quota: u64) -> bool {
+fn is_over_quota(store: &Store, export: u64, quota: u64) -> bool {
     let core = store.core.lock();
     let usage = core.index.usage();
     usage.exports.iter().any(|usage| usage.export == export && usage.bytes > quota)
@@ -93,7 +93,7 @@ fn evict(
     log: &Log,
     store: &Store,
     segment: Sealed,
-    entries: &[Placed],
+    entries: &[SummaryEntry],
     from: usize,
     (export, quota): (u64, u64),
 ) -> usize {
@@ -104,7 +104,7 @@ fn evict(
     };
     let mut at = from;
     while at < entries.len() && bytes(&core) > quota {
-        let Placed { block, record } = entries[at];
+        let SummaryEntry { block, record } = entries[at];
         at += 1;
         if record.kind != RecordKind::Chunk || record.export != export {
             continue;
@@ -113,7 +113,7 @@ fn evict(
         let chunk = core.index.find(&record.key);
         if chunk.is_some_and(|chunk| u64::from(chunk.block) == block && !chunk.pinned()) {
             core.index.remove(&record.key);
-            core.forget_later(record.key);
+            core.queue_tombstone(record.key);
             store.metrics.evicted_quota.increment(1);
         }
     }

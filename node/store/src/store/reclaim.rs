@@ -8,14 +8,14 @@ use std::io;
 use super::{
     Store, control,
     index::Chunk,
-    layout::{Placed, Record, RecordKind},
+    layout::{Record, RecordKind, SummaryEntry},
     log::{Commit, Log, Sealed},
     medium::ReadError,
 };
 use crate::key::ChunkKey;
 
 /// Entries processed per acquisition of the lock.
-const AT_ONCE: usize = 256;
+const BATCH: usize = 256;
 
 impl Log {
     /// Copies the chunks worth keeping out of the oldest segment, evicts the rest and frees the segment.
@@ -25,8 +25,9 @@ impl Log {
     pub fn reclaim_oldest(&mut self, store: &Store) -> io::Result<()> {
         let Some(oldest) = self.sealed.front().copied() else { return Ok(()) };
         let entries = self.medium.summary(oldest.slot, oldest.tag)?;
-        let worth = entries.as_deref().map(|entries| self.worth_keeping(store, oldest, entries)).unwrap_or_default();
-        self.reclaim(store, oldest, entries, &worth)
+        let survivors =
+            entries.as_deref().map(|entries| self.select_survivors(store, oldest, entries)).unwrap_or_default();
+        self.reclaim(store, oldest, entries, &survivors)
     }
 
     /// Like [`Log::reclaim_oldest`], but does nothing if more than `blocks` blocks would have to be copied.
@@ -36,13 +37,14 @@ impl Log {
     pub fn reclaim_within(&mut self, store: &Store, blocks: u32) -> io::Result<()> {
         let Some(oldest) = self.sealed.front().copied() else { return Ok(()) };
         let entries = self.medium.summary(oldest.slot, oldest.tag)?;
-        let worth = entries.as_deref().map(|entries| self.worth_keeping(store, oldest, entries)).unwrap_or_default();
+        let survivors =
+            entries.as_deref().map(|entries| self.select_survivors(store, oldest, entries)).unwrap_or_default();
         let pins = self.pins(store, oldest).len() as u64;
-        let needed: u64 = worth.iter().map(|(record, _)| u64::from(record.blocks())).sum();
+        let needed: u64 = survivors.iter().map(|(record, _)| u64::from(record.blocks())).sum();
         if needed + 2 * pins > u64::from(blocks) {
             return Ok(());
         }
-        self.reclaim(store, oldest, entries, &worth)
+        self.reclaim(store, oldest, entries, &survivors)
     }
 
     /// Frees the oldest segment and evicts all its chunks, including pinned ones.
@@ -59,18 +61,18 @@ impl Log {
         &mut self,
         store: &Store,
         oldest: Sealed,
-        entries: Option<Vec<Placed>>,
-        worth: &[(Record, Chunk)],
+        entries: Option<Vec<SummaryEntry>>,
+        survivors: &[(Record, Chunk)],
     ) -> io::Result<()> {
         self.sealed.pop_front();
-        for (record, chunk) in worth {
+        for (record, chunk) in survivors {
             self.copy(store, record, chunk)?;
         }
         for file in self.pins(store, oldest) {
             let record = control(RecordKind::Pin, ChunkKey { file, version: 0, index: 0 });
-            self.append(store, record, &[], Commit::Control { _room: None, done: None, unsettled: 0 })?;
+            self.append(store, record, &[], Commit::Control { _permit: None, done: None, unsynced: 0 })?;
         }
-        self.settle(store)?;
+        self.sync(store)?;
         self.sealed.push_front(oldest);
         self.free_segment(store, oldest, entries)
     }
@@ -80,32 +82,32 @@ impl Log {
         let end = self.sealed.iter().find(|next| next.sequence > segment.sequence).map(|next| next.first_record);
         let end = end.or_else(|| self.open_entries().map(|(open, _)| open.first_record)).unwrap_or(self.next_record);
         let core = store.core.lock();
-        let within = core.pinned_files.iter().filter(|(_, at)| (segment.first_record..end).contains(at));
-        within.map(|(file, _)| *file).collect()
+        let in_segment = core.pinned_files.iter().filter(|(_, at)| (segment.first_record..end).contains(at));
+        in_segment.map(|(file, _)| *file).collect()
     }
 
     /// Selects all pinned chunks, and up to half a segment of chunks that have been read or are in RAM.
-    fn worth_keeping(&self, store: &Store, segment: Sealed, entries: &[Placed]) -> Vec<(Record, Chunk)> {
+    fn select_survivors(&self, store: &Store, segment: Sealed, entries: &[SummaryEntry]) -> Vec<(Record, Chunk)> {
         let mut budget = self.medium.superblock.segment_blocks / 2;
         let now = (store.limits.clock)();
-        let mut worth = Vec::new();
-        for some in entries.chunks(AT_ONCE) {
+        let mut survivors = Vec::new();
+        for batch in entries.chunks(BATCH) {
             let core = store.core.lock();
-            for placed in some.iter().filter(|placed| placed.record.kind == RecordKind::Chunk) {
-                let at = self.medium.block(segment.slot, placed.block);
-                let chunk = core.index.find(&placed.record.key).filter(|chunk| u64::from(chunk.block) == at);
+            for entry in batch.iter().filter(|entry| entry.record.kind == RecordKind::Chunk) {
+                let at = self.medium.block(segment.slot, entry.block);
+                let chunk = core.index.find(&entry.record.key).filter(|chunk| u64::from(chunk.block) == at);
                 let Some(chunk) = chunk.filter(|chunk| !chunk.expired(now)) else { continue };
-                let blocks = placed.record.blocks();
-                let read = blocks <= budget && (chunk.hit() || store.ram.contains(&placed.record.key));
+                let blocks = entry.record.blocks();
+                let read = blocks <= budget && (chunk.hit() || store.ram.contains(&entry.record.key));
                 if chunk.pinned() {
-                    worth.push((placed.record, chunk));
+                    survivors.push((entry.record, chunk));
                 } else if read {
                     budget -= blocks;
-                    worth.push((placed.record, chunk));
+                    survivors.push((entry.record, chunk));
                 }
             }
         }
-        worth
+        survivors
     }
 
     fn copy(&mut self, store: &Store, record: &Record, chunk: &Chunk) -> io::Result<()> {
@@ -126,23 +128,23 @@ impl Log {
     }
 
     /// Marks the segment free on the device, then evicts the chunks that the index still locates in it.
-    fn free_segment(&mut self, store: &Store, segment: Sealed, entries: Option<Vec<Placed>>) -> io::Result<()> {
+    fn free_segment(&mut self, store: &Store, segment: Sealed, entries: Option<Vec<SummaryEntry>>) -> io::Result<()> {
         let slot = segment.slot;
         self.medium.write_segment_header(slot, &segment.header(true))?;
         self.medium.device.sync()?;
         let (start, end) = (self.medium.block(slot, 0), self.medium.block(slot, self.medium.superblock.segment_blocks));
         let keys: Vec<ChunkKey> = match entries {
-            Some(entries) => entries.iter().map(|placed| placed.record.key).collect(),
+            Some(entries) => entries.iter().map(|entry| entry.record.key).collect(),
             None => {
                 let core = store.core.lock();
-                let within = core.index.all().filter(|(_, chunk)| (start..end).contains(&u64::from(chunk.block)));
-                within.map(|(key, _)| key).collect()
+                let in_segment = core.index.all().filter(|(_, chunk)| (start..end).contains(&u64::from(chunk.block)));
+                in_segment.map(|(key, _)| key).collect()
             }
         };
         let now = (store.limits.clock)();
-        for some in keys.chunks(AT_ONCE) {
+        for batch in keys.chunks(BATCH) {
             let mut core = store.core.lock();
-            for key in some {
+            for key in batch {
                 let chunk = core.index.find(key).filter(|chunk| (start..end).contains(&u64::from(chunk.block)));
                 if let Some(chunk) = chunk {
                     core.index.remove(key);

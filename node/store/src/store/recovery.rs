@@ -15,7 +15,7 @@ use std::{
 use super::{
     aligned::AlignedBuffer,
     index::{Chunk, Index},
-    layout::{BLOCK, DecodeError, Placed, Record, RecordKind, SEGMENT_HEADER_BLOCKS, SegmentHeader},
+    layout::{BLOCK, DecodeError, Record, RecordKind, SEGMENT_HEADER_BLOCKS, SegmentHeader, SummaryEntry},
     log::{Log, Sealed},
     medium::Medium,
 };
@@ -35,7 +35,7 @@ pub struct Recovered {
 
 /// Records of a segment.
 struct Contents {
-    entries: Vec<Placed>,
+    entries: Vec<SummaryEntry>,
     /// Whether the entries come from a scan of the record headers, because the summary is missing or corrupt.
     scanned: bool,
     /// The summary's first block, if the footer is valid.
@@ -98,7 +98,7 @@ pub fn recover(medium: Arc<Medium>, now: u64, session: u64) -> io::Result<Recove
 fn make_durable(
     medium: &Medium,
     discarded: &[Sealed],
-    reseal: &[(Sealed, u32, Vec<Placed>)],
+    reseal: &[(Sealed, u32, Vec<SummaryEntry>)],
     unknown: &[u32],
 ) -> io::Result<()> {
     for segment in discarded {
@@ -116,12 +116,12 @@ fn make_durable(
 
 /// Applies `read` to `items` on up to [`READERS`] threads, and returns the results in order.
 fn in_parallel<I: Sync, T: Send>(items: &[I], read: impl Fn(&I) -> io::Result<T> + Sync) -> io::Result<Vec<T>> {
-    let share = items.len().div_ceil(READERS).max(1);
+    let per_thread = items.len().div_ceil(READERS).max(1);
     std::thread::scope(|scope| {
         let read = &read;
         let threads: Vec<_> = items
-            .chunks(share)
-            .map(|share| scope.spawn(move || share.iter().map(read).collect::<io::Result<Vec<T>>>()))
+            .chunks(per_thread)
+            .map(|part| scope.spawn(move || part.iter().map(read).collect::<io::Result<Vec<T>>>()))
             .collect();
         let mut all = Vec::with_capacity(items.len());
         for thread in threads {
@@ -146,7 +146,7 @@ struct Replay<'a> {
     /// Entries of the current segment before this index must be discarded.
     keep_from: usize,
     /// Segments that need a new summary, each with the summary's first block and entries.
-    reseal: Vec<(Sealed, u32, Vec<Placed>)>,
+    reseal: Vec<(Sealed, u32, Vec<SummaryEntry>)>,
 }
 
 impl<'a> Replay<'a> {
@@ -171,15 +171,15 @@ impl<'a> Replay<'a> {
     /// may have been the newest segment. In that case, or if the checkpoint shows a lost tail, everything is discarded.
     fn run(&mut self, live: &[Sealed], unknown: usize) -> io::Result<()> {
         let mut gaps = 0;
-        for (at, some) in live.chunks(READERS).enumerate() {
-            let contents = in_parallel(some, |segment| read_segment(self.medium, *segment))?;
-            for (within, (segment, contents)) in some.iter().zip(contents).enumerate() {
-                let at = at * READERS + within;
+        for (at, batch) in live.chunks(READERS).enumerate() {
+            let contents = in_parallel(batch, |segment| read_segment(self.medium, *segment))?;
+            for (offset, (segment, contents)) in batch.iter().zip(contents).enumerate() {
+                let at = at * READERS + offset;
                 self.position = (segment.sequence, 0);
                 self.keep_from = 0;
                 if at > 0 && live[at - 1].sequence + 1 != segment.sequence {
                     gaps += 1;
-                    self.forget_older();
+                    self.discard_older();
                 }
                 let next = live.get(at + 1).filter(|next| next.sequence == segment.sequence + 1);
                 self.apply_segment(*segment, contents, next.map(|next| next.first_record))?;
@@ -187,12 +187,12 @@ impl<'a> Replay<'a> {
         }
         if unknown > gaps || self.last_record < self.medium.checkpoint()? {
             self.position = (u64::MAX, 0);
-            self.forget_older();
+            self.discard_older();
         }
         Ok(())
     }
 
-    fn forget_older(&mut self) {
+    fn discard_older(&mut self) {
         self.damaged += 1;
         self.index = Index::default();
         (self.discard_before, self.keep_from) = self.position;
@@ -200,13 +200,13 @@ impl<'a> Replay<'a> {
 
     fn apply_segment(&mut self, segment: Sealed, contents: Contents, end: Option<u64>) -> io::Result<()> {
         let mut expected = (segment.first_record, SEGMENT_HEADER_BLOCKS);
-        for (at, placed) in contents.entries.iter().enumerate() {
+        for (at, entry) in contents.entries.iter().enumerate() {
             self.position = (segment.sequence, at);
             if contents.scanned {
-                self.check_gap(expected, placed.record.sequence, Some(placed.block));
+                self.check_gap(expected, entry.record.sequence, Some(entry.block));
             }
-            expected = (placed.record.sequence + 1, placed.block + placed.record.blocks());
-            self.apply(segment, placed)?;
+            expected = (entry.record.sequence + 1, entry.block + entry.record.blocks());
+            self.apply(segment, entry)?;
         }
         self.position = (segment.sequence, contents.entries.len());
         if let (true, Some(end)) = (contents.scanned, end) {
@@ -231,16 +231,16 @@ impl<'a> Replay<'a> {
         if missing == 1 && blocks.is_some_and(|blocks| blocks != 2) {
             self.damaged += 1;
         } else {
-            self.forget_older();
+            self.discard_older();
         }
     }
 
-    fn apply(&mut self, segment: Sealed, placed: &Placed) -> io::Result<()> {
-        let record = &placed.record;
+    fn apply(&mut self, segment: Sealed, entry: &SummaryEntry) -> io::Result<()> {
+        let record = &entry.record;
         let key = record.key;
         match record.kind {
             RecordKind::Chunk => {
-                let block = self.medium.block(segment.slot, placed.block);
+                let block = self.medium.block(segment.slot, entry.block);
                 let block = u32::try_from(block).expect("the superblock bounds blocks");
                 let pinned = record.pinned || self.pinned_files.contains_key(&key.file);
                 let chunk = Chunk::new(key.index, block, record.length, pinned, record.expires);
@@ -267,11 +267,11 @@ impl<'a> Replay<'a> {
                 self.pinned_files.remove(&key.file);
                 self.pin(key.file, false);
             }
-            RecordKind::TombstoneList => match self.medium.tombstones(segment.slot, placed)? {
+            RecordKind::TombstoneList => match self.medium.tombstones(segment.slot, entry)? {
                 Some(keys) => keys.iter().for_each(|key| {
                     self.index.remove(key);
                 }),
-                None => self.forget_older(),
+                None => self.discard_older(),
             },
         }
         Ok(())
@@ -299,18 +299,18 @@ fn read_segment(medium: &Medium, segment: Sealed) -> io::Result<Contents> {
 fn scan(medium: &Medium, segment: Sealed, summary_at: Option<u32>) -> io::Result<Contents> {
     let end = summary_at.unwrap_or(medium.superblock.segment_blocks - 1);
     let mut window: Option<(u32, AlignedBuffer)> = None;
-    let mut entries: Vec<Placed> = Vec::new();
+    let mut entries: Vec<SummaryEntry> = Vec::new();
     let mut block = SEGMENT_HEADER_BLOCKS;
     while block < end {
-        let within = |start: u32, buffer: &AlignedBuffer| (block - start) as usize * BLOCK < buffer.len();
-        if !window.as_ref().is_some_and(|(start, buffer)| *start <= block && within(*start, buffer)) {
+        let in_window = |start: u32, buffer: &AlignedBuffer| (block - start) as usize * BLOCK < buffer.len();
+        if !window.as_ref().is_some_and(|(start, buffer)| *start <= block && in_window(*start, buffer)) {
             let blocks = WINDOW.min(end - block);
             window = Some((block, medium.device.read(medium.block(segment.slot, block), blocks as usize)?));
         }
         let Some((start, buffer)) = &window else { break };
         let bytes = &buffer[(block - start) as usize * BLOCK..];
         let header = Record::decode(bytes, medium.superblock.uuid, segment.tag).ok();
-        let newest = entries.last().map_or(0, |placed| placed.record.sequence);
+        let newest = entries.last().map_or(0, |entry| entry.record.sequence);
         let header = header.filter(|header| header.record.sequence > newest);
         let Some(header) = header else {
             block += 1;
@@ -322,7 +322,7 @@ fn scan(medium: &Medium, segment: Sealed, summary_at: Option<u32>) -> io::Result
         if next > end {
             break;
         }
-        entries.push(Placed { block: first, record: header.record });
+        entries.push(SummaryEntry { block: first, record: header.record });
         block = next;
     }
     Ok(Contents { entries, scanned: true, summary_at })

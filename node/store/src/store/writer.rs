@@ -27,7 +27,7 @@ use super::{
 use crate::{key::ChunkKey, metrics::CacheMetrics, ram::Ram};
 
 /// Jobs taken from the queue at once.
-const JOBS_AT_ONCE: usize = 256;
+const JOB_BATCH: usize = 256;
 
 /// Opens the store, and empties it if the argument is `true`.
 pub type Opener = Box<dyn Fn(bool) -> Result<Opened, OpenError> + Send>;
@@ -52,9 +52,9 @@ impl Store {
     ) -> Result<(Arc<Self>, JoinHandle<()>), OpenError> {
         let recovered = read_store(opener(false)?, (limits.clock)())?;
         metrics.recovered_damage.increment(recovered.damaged);
-        let room_blocks = u32::try_from(limits.queue_bytes / BLOCK as u64).unwrap_or(u32::MAX).clamp(2, 1 << 28);
-        let unsaid = recovered.pinned_files.iter().filter(|(_, written)| **written == 0);
-        let queue = unsaid.map(|(file, _)| say_pinned(*file)).collect();
+        let queue_blocks = u32::try_from(limits.queue_bytes / BLOCK as u64).unwrap_or(u32::MAX).clamp(2, 1 << 28);
+        let unwritten = recovered.pinned_files.iter().filter(|(_, written)| **written == 0);
+        let queue = unwritten.map(|(file, _)| pin_job(*file)).collect();
         let core = Core {
             index: recovered.index,
             medium: Some(Arc::clone(&recovered.log.medium)),
@@ -62,16 +62,16 @@ impl Store {
             pending_pinned: 0,
             queue,
             pinned_files: recovered.pinned_files,
-            forget: Vec::new(),
-            unsettled: 0,
+            pending_tombstones: Vec::new(),
+            unsynced: 0,
             tickets: 0,
             health: Health::Healthy,
         };
         let store = Arc::new(Self {
             core: Mutex::new(core),
             wake: Condvar::new(),
-            room: Arc::new(Semaphore::new(room_blocks as usize)),
-            room_blocks,
+            queue_space: Arc::new(Semaphore::new(queue_blocks as usize)),
+            queue_blocks,
             quotas: Mutex::new(limits.quotas.clone()),
             limits,
             ram,
@@ -92,20 +92,20 @@ fn read_store(opened: Opened, now: u64) -> Result<Recovered, OpenError> {
         .map_err(|source| OpenError::Io { path: std::path::PathBuf::from("(reading the store)"), source })
 }
 
-fn say_pinned(file: u128) -> Job {
+fn pin_job(file: u128) -> Job {
     let record = super::control(RecordKind::Pin, ChunkKey { file, version: 0, index: 0 });
-    Job::Control { record, room: None, done: None, unsettled: 0 }
+    Job::Control { record, space: None, done: None, unsynced: 0 }
 }
 
 impl Writer {
     fn run(mut self) {
         let result = self.enforce_quotas();
-        self.judge(result);
+        self.degrade_on_error(result);
         loop {
-            let (mut jobs, forget, closing) = self.next_jobs();
-            let idle = jobs.is_empty() && forget.is_empty();
-            let result = if idle && !closing { self.look_after() } else { self.work(&mut jobs, forget) };
-            self.judge(result);
+            let (mut jobs, tombstones, closing) = self.next_jobs();
+            let idle = jobs.is_empty() && tombstones.is_empty();
+            let result = if idle && !closing { self.check_health() } else { self.work(&mut jobs, tombstones) };
+            self.degrade_on_error(result);
             self.store.publish();
             if closing && self.store.core.lock().queue.is_empty() {
                 break;
@@ -113,7 +113,7 @@ impl Writer {
         }
         if let Some(log) = self.log.as_mut() {
             let result = log.seal(&self.store);
-            self.judge(result);
+            self.degrade_on_error(result);
         }
     }
 
@@ -121,45 +121,45 @@ impl Writer {
     /// whether the store is closing.
     fn next_jobs(&self) -> (VecDeque<Job>, Vec<ChunkKey>, bool) {
         let mut core = self.store.core.lock();
-        if core.queue.is_empty() && core.forget.is_empty() && core.health != Health::Closing {
+        if core.queue.is_empty() && core.pending_tombstones.is_empty() && core.health != Health::Closing {
             self.store.wake.wait_for(&mut core, self.store.limits.retry.min(Duration::from_secs(10)));
         }
-        let count = core.queue.len().min(JOBS_AT_ONCE);
+        let count = core.queue.len().min(JOB_BATCH);
         let jobs = core.queue.drain(..count).collect();
-        (jobs, std::mem::take(&mut core.forget), core.health == Health::Closing)
+        (jobs, std::mem::take(&mut core.pending_tombstones), core.health == Health::Closing)
     }
 
     /// Writes the jobs and tombstones. After an error the caller drops the remaining `jobs`, but only once the store is
     /// marked degraded.
-    fn work(&mut self, jobs: &mut VecDeque<Job>, forget: Vec<ChunkKey>) -> io::Result<()> {
+    fn work(&mut self, jobs: &mut VecDeque<Job>, tombstones: Vec<ChunkKey>) -> io::Result<()> {
         let Some(log) = self.log.as_mut() else { return Ok(()) };
         while let Some(job) = jobs.pop_front() {
             match job {
-                Job::Write { key, ticket, room } => {
+                Job::Write { key, ticket, space: permit } => {
                     if let Some((record, bytes)) = self.store.pending_record(&key, ticket) {
-                        log.append(&self.store, record, &bytes, Commit::New { ticket, _room: room })?;
+                        log.append(&self.store, record, &bytes, Commit::New { ticket, _permit: permit })?;
                     }
                 }
-                Job::Control { record, room, done, unsettled } => {
-                    log.append(&self.store, record, &[], Commit::Control { _room: room, done, unsettled })?;
+                Job::Control { record, space: permit, done, unsynced } => {
+                    log.append(&self.store, record, &[], Commit::Control { _permit: permit, done, unsynced })?;
                 }
                 Job::Flush(done) => {
-                    log.waiting.push(done);
+                    log.waiters.push(done);
                     log.write_batch(&self.store)?;
                 }
             }
         }
-        for keys in forget.chunks(TOMBSTONES_MAX) {
+        for keys in tombstones.chunks(TOMBSTONES_MAX) {
             let payload = encode_keys(keys);
             let length = u32::try_from(payload.len()).expect("at most a block");
             let record = Record { kind: RecordKind::TombstoneList, length, ..CHUNK_RECORD_DEFAULTS };
-            log.append(&self.store, record, &payload, Commit::Forgotten(keys.len()))?;
+            log.append(&self.store, record, &payload, Commit::TombstoneList(keys.len()))?;
         }
         log.write_batch(&self.store)?;
         // Enforce quotas before completing flushes, so that they hold when `flush` returns.
         self.enforce_quotas()?;
         match self.log.as_mut() {
-            Some(log) if log.unsettled() => log.settle(&self.store),
+            Some(log) if log.needs_sync() => log.sync(&self.store),
             _ => Ok(()),
         }
     }
@@ -169,23 +169,23 @@ impl Writer {
     }
 
     /// While idle, checks that the device is still in place, or tries to reopen a failed store.
-    fn look_after(&mut self) -> io::Result<()> {
+    fn check_health(&mut self) -> io::Result<()> {
         match &self.log {
             Some(log) => log.medium.device.check(),
             None => {
-                self.come_back();
+                self.reopen();
                 Ok(())
             }
         }
     }
 
-    fn judge(&mut self, result: io::Result<()>) {
+    fn degrade_on_error(&mut self, result: io::Result<()>) {
         if let Err(error) = result {
-            self.give_up(&error);
+            self.degrade(&error);
         }
     }
 
-    fn give_up(&mut self, error: &io::Error) {
+    fn degrade(&mut self, error: &io::Error) {
         let Some(log) = self.log.take() else { return };
         self.store.metrics.errors_write.increment(1);
         self.store.metrics.degraded.set(1.0);
@@ -203,8 +203,8 @@ impl Writer {
         let pending = std::mem::take(&mut core.pending);
         core.pending_pinned = 0;
         core.pinned_files.values_mut().for_each(|written| *written = 0);
-        core.forget.clear();
-        core.unsettled = 0;
+        core.pending_tombstones.clear();
+        core.unsynced = 0;
         drop(core);
         let renamed = Superblock { uuid: uuid::Uuid::new_v4().as_u128(), ..log.medium.superblock };
         // Best effort on a failed device. This matters only if the process restarts before the store is reopened.
@@ -213,7 +213,7 @@ impl Writer {
         drop((log, dropped, pending));
     }
 
-    fn come_back(&mut self) {
+    fn reopen(&mut self) {
         let now = (self.store.limits.clock)();
         let recovered = match (self.opener)(true).and_then(|opened| read_store(opened, now)) {
             Ok(recovered) => recovered,
@@ -230,7 +230,7 @@ impl Writer {
         core.medium = Some(Arc::clone(&recovered.log.medium));
         core.health = Health::Healthy;
         let pinned: Vec<u128> = core.pinned_files.keys().copied().collect();
-        core.queue.extend(pinned.into_iter().map(say_pinned));
+        core.queue.extend(pinned.into_iter().map(pin_job));
         drop(core);
         self.log = Some(recovered.log);
         self.quotas = Quotas::default();

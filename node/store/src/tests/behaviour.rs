@@ -87,7 +87,7 @@ async fn replaced_and_removed_chunks_do_not_come_back() {
     cache.flush().await.unwrap();
     cache.replace_in_ram(key(1, 0), content(9, 9000), durable()).await;
     // The tombstone is already on stable storage, without a flush.
-    let image = device.after_power_cut(&mut super::Dice::new(0));
+    let image = device.after_power_cut(&mut super::Rng::new(0));
     let after = without_ram(&std::sync::Arc::new(super::TestDevice::new(image)));
     assert_eq!(after.contains(&key(1, 0)), None);
     assert_eq!(after.contains(&key(1, 1)), Some(Tier::Nvme));
@@ -242,7 +242,7 @@ async fn eviction_spares_recently_read_chunks() {
 
 static CLOCK: AtomicU64 = AtomicU64::new(1000);
 
-fn moved_clock() -> u64 {
+fn test_clock() -> u64 {
     CLOCK.load(Ordering::Relaxed)
 }
 
@@ -250,7 +250,7 @@ fn moved_clock() -> u64 {
 async fn expired_chunks_are_misses_in_both_tiers_and_after_a_restart() {
     let device = formatted(&superblock(64, 16));
     let open =
-        |ram| Cache::open_with(&options(ram), Some(opener(&device)), moved_clock, Duration::from_secs(1)).unwrap();
+        |ram| Cache::open_with(&options(ram), Some(opener(&device)), test_clock, Duration::from_secs(1)).unwrap();
     for ram in [1, 1 << 20] {
         CLOCK.store(1000, Ordering::Relaxed);
         let cache = open(ram);
@@ -274,12 +274,12 @@ async fn insertions_wait_for_a_slow_device_and_nothing_is_dropped() {
     device.write_delay_ms.store(20, Ordering::Relaxed);
     let cache = cache_on(&device, &CacheOptions { queue_bytes: 300_000, ..options(1) });
     let started = Instant::now();
-    let mut most = 0;
+    let mut peak = 0;
     for index in 0..100 {
         cache.insert(key(1, index), content(u64::from(index), 100_000), durable()).await.unwrap();
-        most = most.max(cache.stats().queued_bytes);
+        peak = peak.max(cache.stats().queued_bytes);
     }
-    assert!(most <= 300_000, "{most} bytes were queued");
+    assert!(peak <= 300_000, "{peak} bytes were queued");
     assert!(started.elapsed() > Duration::from_millis(300), "insertions did not wait");
     cache.flush().await.unwrap();
     assert_eq!(cache.stats().nvme.chunks, 100);
@@ -313,12 +313,12 @@ fn index_memory_per_chunk_is_bounded() {
         let chunk = crate::store::index::Chunk::new(0, file + 16, 100, false, 0);
         index.insert(&key(u128::from(file) << 64, 0), 1, chunk);
     }
-    let of_small = index.memory() / 100_000;
+    let per_small = index.memory() / 100_000;
     for number in 0..100_000_u32 {
         let chunk = crate::store::index::Chunk::new(number, number + 16, 100, false, 0);
         index.insert(&key(77, number), 1, chunk);
     }
-    let of_large = index.memory() / 100_000 - of_small;
-    println!("{of_small} bytes for a file of one chunk, {of_large} for a chunk of a large file");
-    assert!(of_small <= 104 && of_large <= 33);
+    let per_large = index.memory() / 100_000 - per_small;
+    println!("{per_small} bytes for a file of one chunk, {per_large} for a chunk of a large file");
+    assert!(per_small <= 104 && per_large <= 33);
 }

@@ -9,8 +9,8 @@ use crate::{
     ChunkKey, Placement, Tier,
     store::{
         layout::{
-            BLOCK, Checkpoint, DecodeError, Footer, Placed, RECORD_HEADER, Record, RecordKind, SUMMARY_ENTRY,
-            SegmentHeader, Superblock, TOMBSTONES_MAX, chunk_blocks, decode_keys, decode_summary, encode_keys,
+            BLOCK, Checkpoint, DecodeError, Footer, RECORD_HEADER, Record, RecordKind, SUMMARY_ENTRY, SegmentHeader,
+            SummaryEntry, Superblock, TOMBSTONES_MAX, chunk_blocks, decode_keys, decode_summary, encode_keys,
         },
         open,
     },
@@ -42,10 +42,10 @@ fn structures_round_trip() {
     assert_eq!(Checkpoint::decode(&checkpoint.encode(UUID), UUID), Ok(checkpoint));
     let decoded = Record::decode(&record().encode(UUID, 9, 0x55, true), UUID, 9).unwrap();
     assert_eq!((decoded.record, decoded.payload_hash, decoded.copy), (record(), 0x55, true));
-    let placed = Placed { block: 17, record: record() };
+    let placed = SummaryEntry { block: 17, record: record() };
     let mut bytes = Vec::new();
     placed.encode(&mut bytes);
-    assert_eq!((bytes.len(), Placed::decode(&bytes)), (SUMMARY_ENTRY, Ok(placed)));
+    assert_eq!((bytes.len(), SummaryEntry::decode(&bytes)), (SUMMARY_ENTRY, Ok(placed)));
     let keys = vec![record().key; TOMBSTONES_MAX];
     assert_eq!(decode_keys(&encode_keys(&keys)), Ok(keys.clone()));
     assert!(RECORD_HEADER + encode_keys(&keys).len() <= BLOCK);
@@ -98,7 +98,7 @@ proptest! {
         let _ = SegmentHeader::decode(&bytes, UUID);
         let _ = Checkpoint::decode(&bytes, UUID);
         let _ = Record::decode(&bytes, UUID, tag);
-        let _ = Placed::decode(&bytes);
+        let _ = SummaryEntry::decode(&bytes);
         let _ = decode_keys(&bytes);
         let _ = open::foreign(&bytes);
         let _ = Footer::decode(&bytes, UUID, tag, 64);
@@ -123,7 +123,7 @@ proptest! {
             let _ = SegmentHeader::decode(&bytes, UUID);
             let _ = Footer::decode(&bytes, UUID, 3, 64);
             let _ = Record::decode(&bytes, UUID, 3);
-            let _ = Placed::decode(&bytes);
+            let _ = SummaryEntry::decode(&bytes);
         }
     }
 }

@@ -6,9 +6,9 @@ use super::{cache_on, content, durable, formatted, key, options, superblock, wit
 use crate::{Tier, Unavailable};
 
 /// Waits up to ten seconds for the condition to hold.
-async fn eventually(mut holds: impl FnMut() -> bool) {
+async fn eventually(mut condition: impl FnMut() -> bool) {
     for _ in 0..1000 {
-        if holds() {
+        if condition() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -63,9 +63,9 @@ async fn a_failed_read_is_a_miss_and_the_chunk_is_there_when_reads_work_again() 
 async fn missing_device_degrades_the_store_until_it_returns() {
     let device = formatted(&superblock(256, 8));
     let cache = without_ram(&device);
-    device.gone.store(true, Ordering::Relaxed);
+    device.is_missing.store(true, Ordering::Relaxed);
     eventually(|| cache.stats().degraded).await;
-    device.gone.store(false, Ordering::Relaxed);
+    device.is_missing.store(false, Ordering::Relaxed);
     eventually(|| !cache.stats().degraded).await;
 }
 

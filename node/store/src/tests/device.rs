@@ -8,12 +8,12 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::Dice;
+use super::Rng;
 use crate::store::{aligned::AlignedBuffer, device::Device, layout::BLOCK};
 
 #[derive(Default)]
 struct Image {
-    now: Vec<u8>,
+    current: Vec<u8>,
     durable: Vec<u8>,
     /// Blocks written since the last sync.
     unsynced: Vec<u64>,
@@ -24,7 +24,7 @@ pub struct TestDevice {
     image: Mutex<Image>,
     pub fail_writes: AtomicBool,
     pub fail_reads: AtomicBool,
-    pub gone: AtomicBool,
+    pub is_missing: AtomicBool,
     /// Blocks writes while it is set. Clear it before the cache is dropped, which waits for the writer thread.
     pub block_writes: AtomicBool,
     pub write_delay_ms: AtomicU64,
@@ -40,36 +40,36 @@ impl std::fmt::Debug for TestDevice {
 
 impl TestDevice {
     pub fn new(bytes: Vec<u8>) -> Self {
-        let image = Image { durable: bytes.clone(), now: bytes, unsynced: Vec::new() };
+        let image = Image { durable: bytes.clone(), current: bytes, unsynced: Vec::new() };
         Self { image: Mutex::new(image), ..Self::default() }
     }
 
     pub fn len(&self) -> u64 {
-        self.image.lock().now.len() as u64
+        self.image.lock().current.len() as u64
     }
 
     /// A session number that differs on each call, but is deterministic across test runs.
     pub fn next_session(&self) -> u64 {
         let image = self.image.lock();
-        self.sessions.fetch_add(1 << 32, Ordering::Relaxed) + (xxhash_rust::xxh3::xxh3_64(&image.now) >> 33 << 16)
+        self.sessions.fetch_add(1 << 32, Ordering::Relaxed) + (xxhash_rust::xxh3::xxh3_64(&image.current) >> 33 << 16)
     }
 
     pub fn bytes(&self) -> Vec<u8> {
-        self.image.lock().now.clone()
+        self.image.lock().current.clone()
     }
 
     /// The image after a power cut: a random subset of the unsynced blocks survives.
-    pub fn after_power_cut(&self, dice: &mut Dice) -> Vec<u8> {
+    pub fn after_power_cut(&self, rng: &mut Rng) -> Vec<u8> {
         let image = self.image.lock();
-        let mut left = image.durable.clone();
-        let kept = dice.below(5);
+        let mut survived = image.durable.clone();
+        let survival = rng.below(5);
         for block in &image.unsynced {
-            if dice.below(4) < kept {
+            if rng.below(4) < survival {
                 let at = usize::try_from(*block).unwrap() * BLOCK;
-                left[at..at + BLOCK].copy_from_slice(&image.now[at..at + BLOCK]);
+                survived[at..at + BLOCK].copy_from_slice(&image.current[at..at + BLOCK]);
             }
         }
-        left
+        survived
     }
 }
 
@@ -80,7 +80,7 @@ impl Device for TestDevice {
         }
         let image = self.image.lock();
         let at = usize::try_from(block).unwrap() * BLOCK;
-        let bytes = image.now.get(at..at + blocks * BLOCK).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let bytes = image.current.get(at..at + blocks * BLOCK).ok_or(io::ErrorKind::UnexpectedEof)?;
         let mut buffer = AlignedBuffer::zeroed(blocks);
         buffer.copy_from_slice(bytes);
         Ok(buffer)
@@ -101,7 +101,7 @@ impl Device for TestDevice {
         self.writes.fetch_add(1, Ordering::Relaxed);
         let mut image = self.image.lock();
         let at = usize::try_from(block).unwrap() * BLOCK;
-        image.now[at..at + bytes.len()].copy_from_slice(bytes);
+        image.current[at..at + bytes.len()].copy_from_slice(bytes);
         image.unsynced.extend((0..bytes.len() / BLOCK).map(|more| block + more as u64));
         Ok(())
     }
@@ -111,7 +111,7 @@ impl Device for TestDevice {
             return Err(io::Error::from_raw_os_error(libc::EIO));
         }
         let mut image = self.image.lock();
-        let Image { now, durable, unsynced } = &mut *image;
+        let Image { current: now, durable, unsynced } = &mut *image;
         for block in unsynced.drain(..) {
             let at = usize::try_from(block).unwrap() * BLOCK;
             durable[at..at + BLOCK].copy_from_slice(&now[at..at + BLOCK]);
@@ -120,6 +120,6 @@ impl Device for TestDevice {
     }
 
     fn check(&self) -> io::Result<()> {
-        if self.gone.load(Ordering::Relaxed) { Err(io::ErrorKind::NotFound.into()) } else { Ok(()) }
+        if self.is_missing.load(Ordering::Relaxed) { Err(io::ErrorKind::NotFound.into()) } else { Ok(()) }
     }
 }

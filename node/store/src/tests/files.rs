@@ -12,7 +12,7 @@ use std::{
 
 use parking_lot::Mutex;
 
-use super::{Dice, content, durable, key, now};
+use super::{Rng, content, durable, key, now};
 use crate::{
     Cache, CacheOptions, StoreOptions,
     store::{
@@ -76,10 +76,10 @@ fn foreign_data_is_not_overwritten() {
     ext4[1080..1082].copy_from_slice(b"\x53\xef");
     let mut unknown = vec![0_u8; 1 << 20];
     unknown[70_000] = 1;
-    for (bytes, said) in [(ext4, "ext4"), (unknown, "unknown kind"), (vec![7; 100], "100 bytes")] {
+    for (bytes, expected) in [(ext4, "ext4"), (unknown, "unknown kind"), (vec![7; 100], "100 bytes")] {
         fs::write(&file, &bytes).unwrap();
         let error = Cache::open(at(dir.path(), 32 << 20)).unwrap_err();
-        assert!(matches!(error, OpenError::Foreign { .. }) && error.to_string().contains(said), "{error}");
+        assert!(matches!(error, OpenError::Foreign { .. }) && error.to_string().contains(expected), "{error}");
         assert_eq!(fs::read(&file).unwrap(), bytes);
     }
     let mut newer = super::superblock(1024, 8).encode();
@@ -121,7 +121,7 @@ async fn a_shortened_store_starts_empty() {
 }
 
 /// Like [`Cache::open`], with a health check every 50 ms.
-fn open_impatient(options: &CacheOptions) -> Arc<Cache> {
+fn open_with_fast_retry(options: &CacheOptions) -> Arc<Cache> {
     let store = options.store.clone().unwrap();
     let opener: Opener = Box::new(move |fresh| open::open(&store, fresh, now()));
     Cache::open_with(options, Some(opener), now, Duration::from_millis(50)).unwrap()
@@ -140,7 +140,7 @@ async fn a_removed_directory_degrades_the_store_and_it_comes_back_with_the_direc
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("cache");
     fs::create_dir(&dir).unwrap();
-    let cache = open_impatient(&at(&dir, 32 << 20));
+    let cache = open_with_fast_retry(&at(&dir, 32 << 20));
     cache.insert(key(1, 0), content(1, 1 << 20), durable()).await.unwrap();
     fs::remove_dir_all(&dir).unwrap();
     until_degraded(&cache, true).await;
@@ -201,15 +201,15 @@ async fn flipped_bits_are_misses() {
     }
     cache.close().await;
     drop(cache);
-    let mut dice = Dice::new(5);
+    let mut rng = Rng::new(5);
     let file = File::options().read(true).write(true).open(dir.path().join(FILE_NAME)).unwrap();
     let length = file.metadata().unwrap().len();
     let flips = length * 8 / 1_000_000;
     for _ in 0..flips {
-        let at = 2 * BLOCK as u64 + dice.below(length - 2 * BLOCK as u64);
+        let at = 2 * BLOCK as u64 + rng.below(length - 2 * BLOCK as u64);
         let mut byte = [0];
         file.read_exact_at(&mut byte, at).unwrap();
-        file.write_all_at(&[byte[0] ^ 1 << dice.below(8)], at).unwrap();
+        file.write_all_at(&[byte[0] ^ 1 << rng.below(8)], at).unwrap();
     }
     file.sync_all().unwrap();
     drop(file);

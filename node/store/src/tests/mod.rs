@@ -27,9 +27,9 @@ mod simulation;
 use device::TestDevice;
 
 /// A seeded pseudo-random number generator (splitmix64).
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
+impl Rng {
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
@@ -57,10 +57,10 @@ pub fn durable() -> Placement {
 
 /// Pseudo-random content that `seed` determines.
 pub fn content(seed: u64, length: usize) -> Bytes {
-    let mut dice = Dice::new(seed);
+    let mut rng = Rng::new(seed);
     let mut bytes = Vec::with_capacity(length + 8);
     while bytes.len() < length {
-        bytes.extend_from_slice(&dice.next().to_le_bytes());
+        bytes.extend_from_slice(&rng.next().to_le_bytes());
     }
     bytes.truncate(length);
     bytes.into()

@@ -6,14 +6,14 @@ use std::{
     sync::Arc,
 };
 
-use super::{Dice, TestDevice, content, durable, formatted, key, opener, options, superblock};
+use super::{Rng, TestDevice, content, durable, formatted, key, opener, options, superblock};
 use crate::{Cache, ChunkKey, Placement, store::layout::BLOCK};
 
 const FILES: u64 = 6;
 const CHUNKS: u64 = 8;
 
 #[derive(Default)]
-struct Known {
+struct KeyState {
     /// Identifies the key's current content.
     generation: u64,
     /// Generations whose removal is not flushed, and may be undone by a crash.
@@ -22,17 +22,17 @@ struct Known {
 
 struct Model {
     seed: u64,
-    keys: HashMap<ChunkKey, Known>,
+    keys: HashMap<ChunkKey, KeyState>,
     hits: u64,
 }
 
 fn length_of(key: &ChunkKey, generation: u64) -> usize {
-    let mut dice = Dice::new(key.file as u64 * 1000 + u64::from(key.index) * 31 + generation);
-    match dice.below(4) {
+    let mut rng = Rng::new(key.file as u64 * 1000 + u64::from(key.index) * 31 + generation);
+    match rng.below(4) {
         0 => 0,
-        1 => dice.below(3000) as usize,
-        2 => dice.below(20_000) as usize,
-        _ => dice.below(150_000) as usize,
+        1 => rng.below(3000) as usize,
+        2 => rng.below(20_000) as usize,
+        _ => rng.below(150_000) as usize,
     }
 }
 
@@ -44,21 +44,21 @@ impl Model {
         )
     }
 
-    fn known(&mut self, key: &ChunkKey) -> &mut Known {
+    fn state(&mut self, key: &ChunkKey) -> &mut KeyState {
         self.keys.entry(*key).or_default()
     }
 
     /// Advances the key to a new generation of content.
     fn change(&mut self, key: &ChunkKey) -> u64 {
-        let known = self.known(key);
-        known.unflushed.insert(known.generation);
-        known.generation += 1;
-        known.generation
+        let state = self.state(key);
+        state.unflushed.insert(state.generation);
+        state.generation += 1;
+        state.generation
     }
 
     async fn check(&mut self, cache: &Arc<Cache>, key: &ChunkKey) {
         if let Some((bytes, _)) = cache.get(key).await {
-            let generation = self.known(key).generation;
+            let generation = self.state(key).generation;
             assert_eq!(bytes, self.bytes(key, generation), "seed {}: {key:?} generation {generation}", self.seed);
             self.hits += 1;
         }
@@ -69,28 +69,28 @@ impl Model {
     async fn after_crash(&mut self, cache: &Arc<Cache>) {
         let keys: Vec<ChunkKey> = self.keys.keys().copied().collect();
         for key in &keys {
-            let Known { generation, unflushed } = self.keys.get(key).unwrap();
+            let KeyState { generation, unflushed } = self.keys.get(key).unwrap();
             let (generation, allowed) = (*generation, unflushed.clone());
             if let Some((bytes, _)) = cache.get(key).await {
                 let same = |generation: &u64| bytes == self.bytes(key, *generation);
-                let known = same(&generation) || allowed.iter().any(same);
-                assert!(known, "seed {}: {key:?} came back, generation {generation}", self.seed);
+                let is_valid = same(&generation) || allowed.iter().any(same);
+                assert!(is_valid, "seed {}: {key:?} came back, generation {generation}", self.seed);
             }
             if !allowed.is_empty() {
                 cache.remove(key).await;
             }
         }
         cache.flush().await.unwrap();
-        self.keys.values_mut().for_each(|known| known.unflushed.clear());
+        self.keys.values_mut().for_each(|state| state.unflushed.clear());
     }
 
-    async fn step(&mut self, cache: &Arc<Cache>, dice: &mut Dice) {
-        let (file, index) = (u128::from(dice.below(FILES)), dice.below(CHUNKS) as u32);
+    async fn step(&mut self, cache: &Arc<Cache>, rng: &mut Rng) {
+        let (file, index) = (u128::from(rng.below(FILES)), rng.below(CHUNKS) as u32);
         let key = key(file, index);
-        match dice.below(100) {
+        match rng.below(100) {
             0..50 => {
-                let generation = self.known(&key).generation;
-                let pinned = dice.below(20) == 0;
+                let generation = self.state(&key).generation;
+                let pinned = rng.below(20) == 0;
                 let placement = Placement { pinned, ..durable() };
                 cache.insert(key, self.bytes(&key, generation), placement).await.ok();
             }
@@ -98,7 +98,7 @@ impl Model {
             75..83 => {
                 let generation = self.change(&key);
                 cache.replace_in_ram(key, self.bytes(&key, generation), durable()).await;
-                self.known(&key).unflushed.clear();
+                self.state(&key).unflushed.clear();
             }
             83..90 => {
                 self.change(&key);
@@ -111,39 +111,39 @@ impl Model {
                 cache.remove_file(file).await;
             }
             92..95 => {
-                cache.pin_file(file, dice.below(3) == 0).await.ok();
+                cache.pin_file(file, rng.below(3) == 0).await.ok();
             }
             _ => {
                 cache.flush().await.unwrap();
-                self.keys.values_mut().for_each(|known| known.unflushed.clear());
+                self.keys.values_mut().for_each(|state| state.unflushed.clear());
             }
         }
     }
 }
 
-fn flip_bits(image: &mut [u8], dice: &mut Dice, count: u64) {
+fn flip_bits(image: &mut [u8], rng: &mut Rng, count: u64) {
     // Spare the superblocks: losing both would leave no store to test.
     let first = 2 * BLOCK as u64;
     for _ in 0..count {
-        let at = first + dice.below(image.len() as u64 - first);
-        image[usize::try_from(at).unwrap()] ^= 1 << dice.below(8);
+        let at = first + rng.below(image.len() as u64 - first);
+        image[usize::try_from(at).unwrap()] ^= 1 << rng.below(8);
     }
 }
 
 /// Simulates a crash, possibly with corruption, and returns the resulting device image.
-async fn crash(cache: Arc<Cache>, device: &TestDevice, dice: &mut Dice) -> Vec<u8> {
-    let power_cut = dice.below(2) == 0;
-    if dice.below(4) == 0 {
+async fn crash(cache: Arc<Cache>, device: &TestDevice, rng: &mut Rng) -> Vec<u8> {
+    let power_cut = rng.below(2) == 0;
+    if rng.below(4) == 0 {
         cache.close().await;
     }
-    let mut image = if power_cut { device.after_power_cut(dice) } else { device.bytes() };
-    match dice.below(4) {
-        0 => flip_bits(&mut image, dice, 40),
+    let mut image = if power_cut { device.after_power_cut(rng) } else { device.bytes() };
+    match rng.below(4) {
+        0 => flip_bits(&mut image, rng, 40),
         // Overwrite a range of the device. Not after a power cut, when the checkpoint may be too old to reveal a lost
         // log tail: see docs/cache-format.md.
         1 if !power_cut => {
-            let start = 2 * BLOCK + dice.below(image.len() as u64 - 65 * BLOCK as u64) as usize;
-            let length = dice.below(60) as usize * BLOCK;
+            let start = 2 * BLOCK + rng.below(image.len() as u64 - 65 * BLOCK as u64) as usize;
+            let length = rng.below(60) as usize * BLOCK;
             image[start..start + length].fill(0xa5);
         }
         _ => {}
@@ -153,10 +153,10 @@ async fn crash(cache: Arc<Cache>, device: &TestDevice, dice: &mut Dice) -> Vec<u
 
 async fn simulate(seed: u64, steps: u64) -> (u64, u64, u64) {
     println!("seed {seed}");
-    let mut dice = Dice::new(seed);
-    let shape = superblock(96 + 32 * dice.below(4) as u32, 4 + dice.below(5) as u32);
+    let mut rng = Rng::new(seed);
+    let shape = superblock(96 + 32 * rng.below(4) as u32, 4 + rng.below(5) as u32);
     let mut device = formatted(&shape);
-    let ram = if dice.below(2) == 0 { 1 } else { 400_000 };
+    let ram = if rng.below(2) == 0 { 1 } else { 400_000 };
     let open = |device: &Arc<TestDevice>| {
         Cache::open_with(&options(ram), Some(opener(device)), super::now, std::time::Duration::from_secs(1))
     };
@@ -164,11 +164,11 @@ async fn simulate(seed: u64, steps: u64) -> (u64, u64, u64) {
     let mut model = Model { seed, keys: HashMap::new(), hits: 0 };
     let (mut failures, mut evictions) = (0, 0);
     for step in 0..steps {
-        model.step(&cache, &mut dice).await;
+        model.step(&cache, &mut rng).await;
         if step % 97 == 96 {
             failures += cache.stats().checksum_failures;
             evictions += cache.stats().nvme.evictions;
-            let image = crash(cache, &device, &mut dice).await;
+            let image = crash(cache, &device, &mut rng).await;
             device = Arc::new(TestDevice::new(image));
             cache = open(&device).unwrap();
             model.after_crash(&cache).await;

@@ -24,6 +24,9 @@ use opentelemetry_sdk::{
     trace::{IdGenerator, RandomIdGenerator, Sampler, SdkTracer, SdkTracerProvider},
 };
 
+#[doc(hidden)]
+pub use crate::compat::export::*;
+
 /// The trace export settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TraceConfig {
@@ -34,13 +37,13 @@ pub struct TraceConfig {
 }
 
 /// Timeout for flushing the remaining spans at shutdown.
-const FLUSH: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 static EXPORT: OnceLock<Export> = OnceLock::new();
 
 thread_local! {
     /// Passes the ID of the call whose trace is starting to the ID generator.
-    static BEGINS: Cell<u64> = const { Cell::new(0) };
+    static STARTING_CALL: Cell<u64> = const { Cell::new(0) };
 }
 
 #[derive(Debug)]
@@ -52,14 +55,14 @@ struct Export {
 
 /// The running trace exporter.
 #[derive(Debug)]
-pub struct Exporting(SdkTracerProvider);
+pub struct Exporter(SdkTracerProvider);
 
-impl Exporting {
+impl Exporter {
     /// Starts tracing calls. Requires a Tokio runtime, and may be called once per process.
     ///
     /// # Errors
     /// The collector's URL is invalid, or the exporter has already been started.
-    pub fn begin(config: &TraceConfig, cluster: &str, node: u64) -> anyhow::Result<Self> {
+    pub fn start(config: &TraceConfig, cluster: &str, node: u64) -> anyhow::Result<Self> {
         let exporter = opentelemetry_otlp::SpanExporter::builder().with_tonic().with_endpoint(&config.to).build();
         let exporter = exporter.with_context(|| format!("cannot export traces to {}", config.to))?;
         let resource = Resource::builder().with_service_name("forebay").with_attributes([
@@ -81,9 +84,9 @@ impl Exporting {
     }
 
     /// Flushes the remaining spans and stops the exporter.
-    pub async fn end(self) {
-        let ended = tokio::task::spawn_blocking(move || self.0.shutdown_with_timeout(FLUSH)).await;
-        if let Ok(Err(error)) = ended {
+    pub async fn shutdown(self) {
+        let result = tokio::task::spawn_blocking(move || self.0.shutdown_with_timeout(FLUSH_TIMEOUT)).await;
+        if let Ok(Err(error)) = result {
             tracing::info!(%error, "cannot flush the remaining traces");
         }
     }
@@ -96,7 +99,7 @@ struct Ids(RandomIdGenerator);
 impl IdGenerator for Ids {
     fn new_trace_id(&self) -> TraceId {
         let random = u128::from_be_bytes(self.0.new_trace_id().to_bytes());
-        TraceId::from(random & !u128::from(u64::MAX) | u128::from(BEGINS.get()))
+        TraceId::from(random & !u128::from(u64::MAX) | u128::from(STARTING_CALL.get()))
     }
 
     fn new_span_id(&self) -> SpanId {
@@ -120,39 +123,45 @@ pub fn is_on() -> bool {
     EXPORT.get().is_some()
 }
 
-/// Starts the root span of a call if it is sampled. `tell` supplies the span's attributes.
-pub fn sampled(call: u64, tell: impl FnOnce() -> Vec<KeyValue>) -> Option<Span> {
+/// Starts the root span of a call if it is sampled. `attributes` supplies the span's attributes.
+pub fn sampled(call: u64, attributes: impl FnOnce() -> Vec<KeyValue>) -> Option<Span> {
     let export = EXPORT.get().filter(|export| call <= export.up_to)?;
-    BEGINS.set(call);
-    let builder = SpanBuilder::from_name("COMPOUND").with_kind(SpanKind::Server).with_attributes(tell());
+    STARTING_CALL.set(call);
+    let builder = SpanBuilder::from_name("COMPOUND").with_kind(SpanKind::Server).with_attributes(attributes());
     Some(Span(Box::new(export.tracer.build_with_context(builder, &Context::new()))))
 }
 
-/// Starts a child span of `above`, which may belong to this node or another.
-pub fn below(
-    above: &SpanContext,
+/// Starts a child span of `parent`, which may belong to this node or another.
+pub fn child_span(
+    parent: &SpanContext,
     kind: SpanKind,
     name: Cow<'static, str>,
-    tell: impl FnOnce() -> Vec<KeyValue>,
+    attributes: impl FnOnce() -> Vec<KeyValue>,
 ) -> Option<Span> {
     let export = EXPORT.get()?;
-    let builder = SpanBuilder::from_name(name).with_kind(kind).with_attributes(tell());
-    Some(Span(Box::new(export.tracer.build_with_context(builder, &context(above)))))
+    let builder = SpanBuilder::from_name(name).with_kind(kind).with_attributes(attributes());
+    Some(Span(Box::new(export.tracer.build_with_context(builder, &context(parent)))))
 }
 
-/// Records a child span of `above` that has just ended and lasted `took`.
-pub fn past(above: &SpanContext, name: String, took: Duration, failed: bool, tell: Vec<KeyValue>) {
+/// Records a child span of `parent` that has just ended and lasted `elapsed`.
+pub fn record_child_span(
+    parent: &SpanContext,
+    name: String,
+    elapsed: Duration,
+    failed: bool,
+    attributes: Vec<KeyValue>,
+) {
     let Some(export) = EXPORT.get() else { return };
     let now = SystemTime::now();
-    let began = now.checked_sub(took).unwrap_or(now);
-    let builder = SpanBuilder::from_name(name).with_start_time(began).with_attributes(tell);
-    let mut span = export.tracer.build_with_context(builder, &context(above));
+    let started = now.checked_sub(elapsed).unwrap_or(now);
+    let builder = SpanBuilder::from_name(name).with_start_time(started).with_attributes(attributes);
+    let mut span = export.tracer.build_with_context(builder, &context(parent));
     if failed {
         span.set_status(Status::error(""));
     }
     span.end_with_timestamp(now);
 }
 
-fn context(above: &SpanContext) -> Context {
-    Context::new().with_remote_span_context(above.clone())
+fn context(parent: &SpanContext) -> Context {
+    Context::new().with_remote_span_context(parent.clone())
 }

@@ -78,20 +78,20 @@ mod tests {
         }
     }
 
-    fn tell() {
+    fn emit() {
         tracing::warn!(file = "a \"b\"", "outside");
-        let told = super::super::call(IpAddr::from([127, 0, 0, 1]), async { tracing::warn!("inside") });
-        futures_util::FutureExt::now_or_never(told).expect("it does not wait");
+        let call = super::super::call(IpAddr::from([127, 0, 0, 1]), async { tracing::warn!("inside") });
+        futures_util::FutureExt::now_or_never(call).expect("it does not wait");
     }
 
     #[test]
     fn log_lines_carry_the_call_id_in_text_and_json() {
         let lines = Lines::default();
         let written = lines.clone();
-        let form = WithCall { form: format().json().flatten_event(true), format: LogFormat::Json };
-        let layer = tracing_subscriber::fmt::layer().fmt_fields(format::JsonFields::new()).event_format(form);
+        let formatter = WithCall { form: format().json().flatten_event(true), format: LogFormat::Json };
+        let layer = tracing_subscriber::fmt::layer().fmt_fields(format::JsonFields::new()).event_format(formatter);
         let json = tracing_subscriber::registry().with(layer.with_writer(move || written.clone()));
-        tracing::subscriber::with_default(json, tell);
+        tracing::subscriber::with_default(json, emit);
         let text = String::from_utf8(std::mem::take(&mut *lines.0.lock())).expect("it is text");
         let objects: Vec<serde_json::Value> =
             text.lines().map(|line| serde_json::from_str(line).expect("each line is an object")).collect();
@@ -100,9 +100,9 @@ mod tests {
         assert_eq!(objects[1]["call"].as_str().map(str::len), Some(16), "{text}");
 
         let written = lines.clone();
-        let form = WithCall { form: format().with_ansi(false), format: LogFormat::Text };
-        let layer = tracing_subscriber::fmt::layer().event_format(form).with_writer(move || written.clone());
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), tell);
+        let formatter = WithCall { form: format().with_ansi(false), format: LogFormat::Text };
+        let layer = tracing_subscriber::fmt::layer().event_format(formatter).with_writer(move || written.clone());
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), emit);
         let text = String::from_utf8(std::mem::take(&mut *lines.0.lock())).expect("it is text");
         let lines: Vec<_> = text.lines().collect();
         assert!(lines.len() == 2 && !lines[0].contains("call="), "{text}");

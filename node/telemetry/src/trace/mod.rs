@@ -25,12 +25,15 @@ use opentelemetry::{
 };
 use pin_project_lite::pin_project;
 
+#[doc(hidden)]
+pub use crate::compat::trace::*;
+
 /// Size of the trace context sent to other nodes: a 16-byte trace ID and an 8-byte parent span ID.
-const CARRIED_BYTES: usize = 24;
+const CONTEXT_BYTES: usize = 24;
 
 thread_local! {
     static CURRENT: Cell<Option<Call>> = const { Cell::new(None) };
-    static NUMBERS: Cell<u64> = Cell::new(uuid::Uuid::new_v4().as_u64_pair().0);
+    static ID_STATE: Cell<u64> = Cell::new(uuid::Uuid::new_v4().as_u64_pair().0);
 }
 
 /// The context of a client call in progress.
@@ -39,7 +42,7 @@ pub struct Call {
     /// The call ID. If the call is traced, this is also the low half of the trace ID.
     id: u64,
     /// The current span, if the call is traced.
-    step: Option<Arc<SpanContext>>,
+    span: Option<Arc<SpanContext>>,
 }
 
 impl Call {
@@ -53,28 +56,28 @@ impl Call {
     }
 
     /// The call ID and the encoded trace context, to send with a request to another node.
-    pub fn carried(&self) -> (u64, Bytes) {
-        let step =
-            self.step.as_ref().map(|step| [&step.trace_id().to_bytes()[..], &step.span_id().to_bytes()].concat());
-        (self.id, step.unwrap_or_default().into())
+    pub fn to_wire(&self) -> (u64, Bytes) {
+        let span =
+            self.span.as_ref().map(|span| [&span.trace_id().to_bytes()[..], &span.span_id().to_bytes()].concat());
+        (self.id, span.unwrap_or_default().into())
     }
 
     /// Decodes a context received from another node. ID 0 means no call, and an invalid trace context is ignored.
-    fn of_other(id: u64, carried: &[u8]) -> Option<Self> {
-        let step = <&[u8; CARRIED_BYTES]>::try_from(carried).ok().map(|bytes| {
-            let (trace, step) = bytes.split_at(16);
+    fn from_wire(id: u64, context: &[u8]) -> Option<Self> {
+        let span = <&[u8; CONTEXT_BYTES]>::try_from(context).ok().map(|bytes| {
+            let (trace, span) = bytes.split_at(16);
             let trace = TraceId::from_bytes(trace.try_into().expect("a trace ID has 16 bytes"));
-            let step = SpanId::from_bytes(step.try_into().expect("a span ID has 8 bytes"));
-            SpanContext::new(trace, step, TraceFlags::SAMPLED, true, TraceState::default())
+            let span = SpanId::from_bytes(span.try_into().expect("a span ID has 8 bytes"));
+            SpanContext::new(trace, span, TraceFlags::SAMPLED, true, TraceState::default())
         });
-        let step = step.filter(SpanContext::is_valid).map(Arc::new);
-        (id != 0).then_some(Self { id, step })
+        let span = span.filter(SpanContext::is_valid).map(Arc::new);
+        (id != 0).then_some(Self { id, span })
     }
 }
 
 pin_project! {
     /// A future that runs in a call's context, and ends its span when it completes.
-    pub struct Within<F> {
+    pub struct InContext<F> {
         #[pin]
         work: F,
         call: Option<Call>,
@@ -82,7 +85,7 @@ pin_project! {
     }
 }
 
-impl<F: Future> Future for Within<F> {
+impl<F: Future> Future for InContext<F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
@@ -111,50 +114,50 @@ impl Drop for Entered<'_> {
 }
 
 /// Runs `work` as a new client call, with a fresh ID and, if it is sampled, a root span.
-pub fn call<F: Future>(client: IpAddr, work: F) -> Within<F> {
-    let id = number();
+pub fn call<F: Future>(client: IpAddr, work: F) -> InContext<F> {
+    let id = next_id();
     let span = export::sampled(id, || vec![KeyValue::new("client.address", client.to_string())]);
-    Within { work, call: Some(Call { id, step: span.as_ref().map(Span::context) }), span }
+    InContext { work, call: Some(Call { id, span: span.as_ref().map(Span::context) }), span }
 }
 
 /// Attaches the current call's context to `work`, so that it can run in another task.
-pub fn carry<F: Future>(work: F) -> Within<F> {
-    Within { work, call: Call::current(), span: None }
+pub fn propagate<F: Future>(work: F) -> InContext<F> {
+    InContext { work, call: Call::current(), span: None }
 }
 
 /// Runs `work`, a request to `node`, in a client span.
-pub fn asking<F: Future>(what: &'static str, node: u64, work: F) -> Within<F> {
-    step(Call::current(), SpanKind::Client, what, node, work)
+pub fn client_span<F: Future>(name: &'static str, node: u64, work: F) -> InContext<F> {
+    in_span(Call::current(), SpanKind::Client, name, node, work)
 }
 
 /// Runs `work`, the handling of a request from `node`, in a server span under the context that `node` sent.
-pub fn answering<F: Future>(what: &'static str, node: u64, (id, carried): (u64, &[u8]), work: F) -> Within<F> {
-    step(Call::of_other(id, carried), SpanKind::Server, what, node, work)
+pub fn server_span<F: Future>(name: &'static str, node: u64, (id, context): (u64, &[u8]), work: F) -> InContext<F> {
+    in_span(Call::from_wire(id, context), SpanKind::Server, name, node, work)
 }
 
-fn step<F>(call: Option<Call>, kind: SpanKind, what: &'static str, node: u64, work: F) -> Within<F> {
-    let tell = || vec![KeyValue::new("forebay.node", i64::try_from(node).unwrap_or(i64::MAX))];
-    let above = call.as_ref().and_then(|call| call.step.as_ref());
-    let span = above.and_then(|above| export::below(above, kind, what.into(), tell));
-    let step = span.as_ref().map(Span::context);
-    Within { work, call: call.map(|call| Call { step: step.or(call.step), ..call }), span }
+fn in_span<F>(call: Option<Call>, kind: SpanKind, name: &'static str, node: u64, work: F) -> InContext<F> {
+    let attributes = || vec![KeyValue::new("forebay.node", i64::try_from(node).unwrap_or(i64::MAX))];
+    let parent = call.as_ref().and_then(|call| call.span.as_ref());
+    let span = parent.and_then(|parent| export::child_span(parent, kind, name.into(), attributes));
+    let context = span.as_ref().map(Span::context);
+    InContext { work, call: call.map(|call| Call { span: context.or(call.span), ..call }), span }
 }
 
-/// Records a span that has just ended. `what` supplies its name and attributes, and runs only if the call is traced.
-pub fn ended(took: Duration, failed: bool, what: impl FnOnce() -> (String, Vec<KeyValue>)) {
+/// Records a span that has just ended. `describe` supplies its name and attributes, if the call is traced.
+pub fn record_span(elapsed: Duration, failed: bool, describe: impl FnOnce() -> (String, Vec<KeyValue>)) {
     if !export::is_on() {
         return;
     }
-    let Some(above) = Call::current().and_then(|call| call.step) else { return };
-    let (name, tell) = what();
-    export::past(&above, name, took, failed, tell);
+    let Some(parent) = Call::current().and_then(|call| call.span) else { return };
+    let (name, attributes) = describe();
+    export::record_child_span(&parent, name, elapsed, failed, attributes);
 }
 
 /// Generates a non-zero call ID with splitmix64. Each thread has a random seed, so collisions between threads and nodes
 /// are improbable.
-fn number() -> u64 {
-    let next = NUMBERS.get().wrapping_add(0x9E37_79B9_7F4A_7C15);
-    NUMBERS.set(next);
+fn next_id() -> u64 {
+    let next = ID_STATE.get().wrapping_add(0x9E37_79B9_7F4A_7C15);
+    ID_STATE.set(next);
     let mixed = (next ^ (next >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
     (mixed ^ (mixed >> 31)).max(1)
@@ -166,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    fn now() -> Option<u64> {
+    fn current_id() -> Option<u64> {
         Call::current().map(|call| call.id)
     }
 
@@ -174,19 +177,19 @@ mod tests {
     async fn each_task_sees_its_own_call_context() {
         let one = |yields: u32| {
             call(IpAddr::from([127, 0, 0, 1]), async move {
-                let mine = now().expect("a call is in progress");
+                let id = current_id().expect("a call is in progress");
                 for _ in 0..yields {
                     tokio::task::yield_now().await;
-                    assert_eq!(now(), Some(mine));
+                    assert_eq!(current_id(), Some(id));
                 }
-                let elsewhere = tokio::spawn(carry(async { now() }));
-                assert_eq!(elsewhere.await.expect("it does not panic"), Some(mine));
-                mine
+                let spawned = tokio::spawn(propagate(async { current_id() }));
+                assert_eq!(spawned.await.expect("it does not panic"), Some(id));
+                id
             })
         };
         let (first, second, third) = tokio::join!(one(3), one(1), one(7));
         assert_eq!(HashSet::from([first, second, third]).len(), 3);
-        assert_eq!(now(), None, "nothing is left behind");
+        assert_eq!(current_id(), None, "nothing is left behind");
     }
 
     #[tokio::test]
@@ -197,17 +200,17 @@ mod tests {
             Poll::Ready(polled.is_err())
         });
         assert!(polled.await);
-        assert_eq!(now(), None);
+        assert_eq!(current_id(), None);
     }
 
     #[test]
     fn malformed_trace_context_from_a_peer_is_ignored() {
         let bytes: Vec<u8> = (1..=24).collect();
-        let call = Call::of_other(7, &bytes).expect("the context is valid");
-        assert_eq!(call.carried(), (7, bytes.clone().into()));
-        assert!(Call::of_other(0, &bytes).is_none());
-        for none in [&bytes[..23], &[0; 24], &[], &[1; 25]] {
-            assert_eq!(Call::of_other(7, none).expect("the call ID is valid").carried(), (7, Bytes::new()));
+        let call = Call::from_wire(7, &bytes).expect("the context is valid");
+        assert_eq!(call.to_wire(), (7, bytes.clone().into()));
+        assert!(Call::from_wire(0, &bytes).is_none());
+        for invalid in [&bytes[..23], &[0; 24], &[], &[1; 25]] {
+            assert_eq!(Call::from_wire(7, invalid).expect("the call ID is valid").to_wire(), (7, Bytes::new()));
         }
     }
 }

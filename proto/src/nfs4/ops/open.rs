@@ -77,8 +77,8 @@ impl OpenDelegation {
     /// Returns the delegation's stateid, if one was granted.
     pub fn stateid(&self) -> Option<Stateid> {
         match self {
-            Self::Read(given) | Self::ReadAttributes(given) => Some(given.stateid),
-            Self::Write(given) | Self::WriteAttributes(given) => Some(given.stateid),
+            Self::Read(delegation) | Self::ReadAttributes(delegation) => Some(delegation.stateid),
+            Self::Write(delegation) | Self::WriteAttributes(delegation) => Some(delegation.stateid),
             Self::None | Self::NoneExtended(_) => None,
         }
     }

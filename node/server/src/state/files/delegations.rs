@@ -10,20 +10,20 @@ use forebay_vfs::Credentials;
 
 use super::*;
 use crate::{
-    files::FileNode,
+    files::ExportObject,
     state::{Now, write_watch::WriteWatch},
 };
 
 /// Flag in a stateid's first byte for delegation stateids.
-pub(super) const OF_DELEGATION: u8 = 0x40;
+pub(super) const DELEGATION_FLAG: u8 = 0x40;
 /// The cooldown after a recall, in which a file is not delegated. Clients that share it would only wait for recalls.
-const REST_MS: u64 = 30_000;
+const COOLDOWN_MS: u64 = 30_000;
 /// The limits per shard for all clients and for one client, at about 250 bytes per delegation.
 const ALL_MAX: usize = (512 << 10) / SHARDS;
 const CLIENT_MAX: u32 = (32 << 10) / SHARDS as u32;
-/// At a limit, the oldest one in `OLDEST` delegations is recalled, at most once per `OLDEST_MS`.
-const OLDEST: usize = 16;
-const OLDEST_MS: u64 = 1_000;
+/// At a limit, the oldest one in `RECALL_ONE_IN` delegations is recalled, at most once per `RECALL_INTERVAL_MS`.
+const RECALL_ONE_IN: usize = 16;
+const RECALL_INTERVAL_MS: u64 = 1_000;
 
 /// What a delegation allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,11 +36,11 @@ pub enum DelegationKind {
 
 /// A request for a delegation.
 #[derive(Clone, Debug)]
-pub struct Applicant {
+pub struct DelegationRequest {
     pub client: ClientId,
     /// Who opened the file.
     pub user: Credentials,
-    pub node: FileNode,
+    pub node: ExportObject,
     pub kind: DelegationKind,
     /// The space limit in bytes.
     pub ahead: u64,
@@ -68,12 +68,12 @@ impl Need {
 
 /// A delegation, with all that a callback to its holder needs.
 #[derive(Clone, Debug)]
-pub struct Delegated {
+pub struct DelegationInfo {
     pub client: ClientId,
     /// Who opened the file.
     pub user: Credentials,
     pub stateid: Stateid,
-    pub node: FileNode,
+    pub node: ExportObject,
     pub kind: DelegationKind,
     /// The space limit in bytes.
     pub ahead: u64,
@@ -82,55 +82,55 @@ pub struct Delegated {
     /// The change attribute at the time of the grant.
     pub change: u64,
     /// In a cluster: its ID in the delegation registry.
-    pub kept_as: Option<KeptAs>,
+    pub kept_as: Option<RegistryId>,
 }
 
 /// A delegation's ID in the registry: the file and the delegation number.
-pub type KeptAs = (cluster::FileKey, u64);
+pub type RegistryId = (cluster::FileKey, u64);
 
 #[derive(Debug)]
 struct Delegation {
-    held: Delegated,
+    info: DelegationInfo,
     is_recalled: bool,
     /// The order in which delegations were granted.
     number: u64,
     /// Of a read delegation: the change attribute at the last check. `None`: the holder has changed the file since.
-    seen: Option<u64>,
+    baseline: Option<u64>,
     /// Set for a write delegation.
     watch: Option<WriteWatch>,
     /// How many change attributes were synthesized for the holder's dirty data.
-    told: u64,
+    change_offset: u64,
 }
 
 impl Delegation {
-    fn excludes(&self, by: Option<ClientId>, need: Need) -> bool {
-        Some(self.held.client) != by && (self.held.kind == DelegationKind::Write || need == Need::Change)
+    fn conflicts_with(&self, by: Option<ClientId>, need: Need) -> bool {
+        Some(self.info.client) != by && (self.info.kind == DelegationKind::Write || need == Need::Change)
     }
 }
 
 /// Delegation counts over all shards, which every call checks without a lock.
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct Totals {
     pub(super) all: AtomicUsize,
-    pub(super) to_write: AtomicUsize,
+    pub(super) writes: AtomicUsize,
     /// The sum of the space limits.
-    pub(super) ahead: AtomicU64,
+    pub(super) reserved_space: AtomicU64,
 }
 
-impl Tally {
-    fn add(&self, held: &Delegated) {
+impl Totals {
+    fn add(&self, info: &DelegationInfo) {
         self.all.fetch_add(1, Ordering::AcqRel);
-        self.ahead.fetch_add(held.ahead, Ordering::AcqRel);
-        if held.kind == DelegationKind::Write {
-            self.to_write.fetch_add(1, Ordering::AcqRel);
+        self.reserved_space.fetch_add(info.ahead, Ordering::AcqRel);
+        if info.kind == DelegationKind::Write {
+            self.writes.fetch_add(1, Ordering::AcqRel);
         }
     }
 
-    fn take(&self, held: &Delegated) {
+    fn subtract(&self, info: &DelegationInfo) {
         self.all.fetch_sub(1, Ordering::AcqRel);
-        self.ahead.fetch_sub(held.ahead, Ordering::AcqRel);
-        if held.kind == DelegationKind::Write {
-            self.to_write.fetch_sub(1, Ordering::AcqRel);
+        self.reserved_space.fetch_sub(info.ahead, Ordering::AcqRel);
+        if info.kind == DelegationKind::Write {
+            self.writes.fetch_sub(1, Ordering::AcqRel);
         }
     }
 }
@@ -138,60 +138,60 @@ impl Tally {
 /// The delegations of one shard.
 #[derive(Debug, Default)]
 pub(super) struct Delegations {
-    files: HashMap<FileKey, Vec<Delegation>>,
+    files: HashMap<StateKey, Vec<Delegation>>,
     /// How many each client has.
     counts: HashMap<ClientId, u32>,
     count: usize,
     /// Revoked delegations that their clients have not freed yet.
     revoked: HashMap<Other, ClientId>,
     /// Objects being mutated without an open, with the mutating clients.
-    changing: HashMap<FileKey, Vec<Option<ClientId>>>,
+    changing: HashMap<StateKey, Vec<Option<ClientId>>>,
     /// Files in cooldown, with its end.
-    resting: HashMap<FileKey, Now>,
+    cooldowns: HashMap<StateKey, Now>,
     /// The number of delegations granted so far.
-    given: u64,
+    granted: u64,
     /// No delegation is recalled to make room before this time.
     full_until: Now,
-    tally: Arc<Tally>,
+    totals: Arc<Totals>,
 }
 
 impl Delegations {
-    pub(super) fn new(tally: Arc<Tally>) -> Self {
-        Self { tally, ..Self::default() }
+    pub(super) fn new(totals: Arc<Totals>) -> Self {
+        Self { totals, ..Self::default() }
     }
 
     /// Whether another client has a conflicting delegation.
-    pub(super) fn exclude(&self, file: FileKey, by: Option<ClientId>, need: Need) -> bool {
-        self.files.get(&file).is_some_and(|held| held.iter().any(|one| one.excludes(by, need)))
+    pub(super) fn has_conflict(&self, file: StateKey, by: Option<ClientId>, need: Need) -> bool {
+        self.files.get(&file).is_some_and(|entries| entries.iter().any(|entry| entry.conflicts_with(by, need)))
     }
 
-    fn find(&self, file: FileKey, client: ClientId, other: &Other) -> Option<&Delegation> {
-        let held = self.files.get(&file)?;
-        held.iter().find(|one| one.held.stateid.other == *other && one.held.client == client)
+    fn find(&self, file: StateKey, client: ClientId, other: &Other) -> Option<&Delegation> {
+        let entries = self.files.get(&file)?;
+        entries.iter().find(|entry| entry.info.stateid.other == *other && entry.info.client == client)
     }
 
-    fn find_mut(&mut self, file: FileKey, stateid: &Stateid) -> Option<&mut Delegation> {
-        self.files.get_mut(&file)?.iter_mut().find(|one| one.held.stateid.other == stateid.other)
+    fn find_mut(&mut self, file: StateKey, stateid: &Stateid) -> Option<&mut Delegation> {
+        self.files.get_mut(&file)?.iter_mut().find(|entry| entry.info.stateid.other == stateid.other)
     }
 
-    /// Removes and returns a file's delegations for which `goes` is true.
-    fn remove(&mut self, file: FileKey, goes: impl Fn(&Delegation) -> bool) -> Vec<Delegation> {
-        let Some(held) = self.files.get_mut(&file) else { return Vec::new() };
-        let gone: Vec<Delegation> = held.extract_if(.., |one| goes(one)).collect();
-        if held.is_empty() {
+    /// Removes and returns a file's delegations for which `filter` is true.
+    fn remove(&mut self, file: StateKey, filter: impl Fn(&Delegation) -> bool) -> Vec<Delegation> {
+        let Some(entries) = self.files.get_mut(&file) else { return Vec::new() };
+        let removed: Vec<Delegation> = entries.extract_if(.., |entry| filter(entry)).collect();
+        if entries.is_empty() {
             self.files.remove(&file);
         }
-        for one in &gone {
+        for entry in &removed {
             self.count -= 1;
-            self.tally.take(&one.held);
-            if let Some(count) = self.counts.get_mut(&one.held.client) {
+            self.totals.subtract(&entry.info);
+            if let Some(count) = self.counts.get_mut(&entry.info.client) {
                 *count -= 1;
                 if *count == 0 {
-                    self.counts.remove(&one.held.client);
+                    self.counts.remove(&entry.info.client);
                 }
             }
         }
-        gone
+        removed
     }
 
     pub(super) fn release_client(&mut self, client: ClientId) -> Vec<Other> {
@@ -199,23 +199,27 @@ impl Delegations {
         if !self.counts.contains_key(&client) {
             return Vec::new();
         }
-        let of_client = |held: &Vec<Delegation>| held.iter().any(|one| one.held.client == client);
-        let files: Vec<FileKey> =
-            self.files.iter().filter(|(_, held)| of_client(held)).map(|(file, _)| *file).collect();
-        let gone = files.into_iter().flat_map(|file| self.remove(file, |one| one.held.client == client));
-        gone.map(|one| one.held.stateid.other).collect()
+        let of_client = |entries: &Vec<Delegation>| entries.iter().any(|entry| entry.info.client == client);
+        let files: Vec<StateKey> =
+            self.files.iter().filter(|(_, entries)| of_client(entries)).map(|(file, _)| *file).collect();
+        let removed = files.into_iter().flat_map(|file| self.remove(file, |entry| entry.info.client == client));
+        removed.map(|entry| entry.info.stateid.other).collect()
     }
 
     /// Records a mutation by `by`. If it has a delegation, the next change attribute from the source is the new
     /// baseline.
-    pub(super) fn changed_by(&mut self, file: FileKey, by: Option<ClientId>) {
-        let held = self.files.get_mut(&file).into_iter().flatten();
-        held.filter(|one| Some(one.held.client) == by).for_each(|one| one.seen = None);
+    pub(super) fn changed_by(&mut self, file: StateKey, by: Option<ClientId>) {
+        let entries = self.files.get_mut(&file).into_iter().flatten();
+        entries.filter(|entry| Some(entry.info.client) == by).for_each(|entry| entry.baseline = None);
     }
 
     /// Treats the close of an open for writing as a mutation. A write delegation tracks each mutation itself.
-    pub(super) fn closed_by(&mut self, file: FileKey, by: ClientId) {
-        if self.files.get(&file).is_some_and(|held| held.iter().all(|one| one.held.kind == DelegationKind::Read)) {
+    pub(super) fn closed_by(&mut self, file: StateKey, by: ClientId) {
+        if self
+            .files
+            .get(&file)
+            .is_some_and(|entries| entries.iter().all(|entry| entry.info.kind == DelegationKind::Read))
+        {
             self.changed_by(file, Some(by));
         }
     }
@@ -224,167 +228,193 @@ impl Delegations {
         self.counts.get(&client).is_some_and(|count| *count >= CLIENT_MAX)
     }
 
-    fn rest(&mut self, file: FileKey, now: Now) {
-        const ENOUGH: usize = 4096;
-        if self.resting.len() >= ENOUGH {
-            self.resting.retain(|_, until| *until > now);
+    fn start_cooldown(&mut self, file: StateKey, now: Now) {
+        const PRUNE_THRESHOLD: usize = 4096;
+        if self.cooldowns.len() >= PRUNE_THRESHOLD {
+            self.cooldowns.retain(|_, until| *until > now);
         }
-        self.resting.insert(file, Now(now.0 + REST_MS));
+        self.cooldowns.insert(file, Now(now.0 + COOLDOWN_MS));
     }
 }
 
 /// Whether a stateid is, or was, a delegation's.
 pub(super) fn is_delegation(other: &Other) -> bool {
-    other[0] & OF_DELEGATION != 0
+    other[0] & DELEGATION_FLAG != 0
 }
 
 impl FileTable {
     /// Grants a delegation, or returns why not. A client can have only one per file.
-    pub fn delegate(&mut self, file: FileKey, to: Applicant, now: Now) -> Result<Stateid, NoDelegation> {
-        let Applicant { client, user, node, kind, ahead, keeps_times, change } = to;
+    pub fn delegate(&mut self, file: StateKey, request: DelegationRequest, now: Now) -> Result<Stateid, NoDelegation> {
+        let DelegationRequest { client, user, node, kind, ahead: limit, keeps_times: delegates_times, change } =
+            request;
         let opens = self.files.get(&file).map_or(&[][..], |state| &state.opens);
         let need = if kind == DelegationKind::Write { Need::Change } else { Need::Look };
-        let is_in_the_way = |open: &&Open| {
+        let conflicts = |open: &&Open| {
             open.client != client && (need == Need::Change || Need::of_open(open.access, open.deny) == Need::Change)
         };
         let delegations = &self.delegations;
-        if delegations.files.get(&file).is_some_and(|held| held.iter().any(|one| one.held.client == client)) {
+        if delegations.files.get(&file).is_some_and(|entries| entries.iter().any(|entry| entry.info.client == client)) {
             return Err(NoDelegation::NotSupportedUpgrade);
         }
-        let is_resting = delegations.resting.get(&file).is_some_and(|until| *until > now);
+        let in_cooldown = delegations.cooldowns.get(&file).is_some_and(|until| *until > now);
         let is_changing = delegations.changing.contains_key(&file);
-        if is_resting
+        if in_cooldown
             || is_changing
-            || opens.iter().any(|open| is_in_the_way(&open))
-            || delegations.exclude(file, Some(client), need)
+            || opens.iter().any(|open| conflicts(&open))
+            || delegations.has_conflict(file, Some(client), need)
         {
             return Err(NoDelegation::Contention(false));
         }
         if delegations.has_too_many(client) || delegations.count >= ALL_MAX {
             return Err(NoDelegation::Resource(false));
         }
-        let mut other = self.fresh();
-        other[0] |= OF_DELEGATION;
+        let mut other = self.new_other();
+        other[0] |= DELEGATION_FLAG;
         let stateid = Stateid { seqid: 1, other };
-        let held = Delegated { client, user, stateid, node, kind, ahead, keeps_times, change, kept_as: None };
-        self.insert_delegation(file, held);
+        let info = DelegationInfo {
+            client,
+            user,
+            stateid,
+            node,
+            kind,
+            ahead: limit,
+            keeps_times: delegates_times,
+            change,
+            kept_as: None,
+        };
+        self.insert_delegation(file, info);
         Ok(stateid)
     }
 
     /// If a limit on delegations is reached, marks the oldest as recalled and returns them.
-    pub fn make_room(&mut self, client: ClientId, now: Now) -> Vec<Delegated> {
+    pub fn recall_oldest(&mut self, client: ClientId, now: Now) -> Vec<DelegationInfo> {
         let delegations = &mut self.delegations;
-        let its_own = delegations.has_too_many(client);
-        if !its_own && delegations.count < ALL_MAX || now < delegations.full_until {
+        let is_client_limit = delegations.has_too_many(client);
+        if !is_client_limit && delegations.count < ALL_MAX || now < delegations.full_until {
             return Vec::new();
         }
-        delegations.full_until = Now(now.0 + OLDEST_MS);
+        delegations.full_until = Now(now.0 + RECALL_INTERVAL_MS);
         let all = delegations.files.values_mut().flatten();
-        let mut old: Vec<_> = all.filter(|one| !one.is_recalled && (!its_own || one.held.client == client)).collect();
-        let most = old.len().div_ceil(OLDEST);
-        old.sort_unstable_by_key(|one| one.number);
-        old.truncate(most);
+        let mut old: Vec<_> =
+            all.filter(|entry| !entry.is_recalled && (!is_client_limit || entry.info.client == client)).collect();
+        let count = old.len().div_ceil(RECALL_ONE_IN);
+        old.sort_unstable_by_key(|entry| entry.number);
+        old.truncate(count);
         old.into_iter()
-            .map(|one| {
-                one.is_recalled = true;
-                one.held.clone()
+            .map(|entry| {
+                entry.is_recalled = true;
+                entry.info.clone()
             })
             .collect()
     }
 
-    fn insert_delegation(&mut self, file: FileKey, held: Delegated) {
-        self.stateids.insert(held.stateid.other, file);
+    fn insert_delegation(&mut self, file: StateKey, info: DelegationInfo) {
+        self.stateids.insert(info.stateid.other, file);
         let delegations = &mut self.delegations;
         delegations.count += 1;
-        *delegations.counts.entry(held.client).or_default() += 1;
-        delegations.tally.add(&held);
-        delegations.given += 1;
-        let (seen, number) = (Some(held.change), delegations.given);
-        let watch = (held.kind == DelegationKind::Write).then(|| WriteWatch::new(held.change));
+        *delegations.counts.entry(info.client).or_default() += 1;
+        delegations.totals.add(&info);
+        delegations.granted += 1;
+        let (baseline, number) = (Some(info.change), delegations.granted);
+        let watch = (info.kind == DelegationKind::Write).then(|| WriteWatch::new(info.change));
         delegations.files.entry(file).or_default().push(Delegation {
-            held,
+            info,
             is_recalled: false,
             number,
-            seen,
+            baseline,
             watch,
-            told: 0,
+            change_offset: 0,
         });
     }
 
     /// Imports a delegation of an adopted client.
-    pub fn take_in_delegation(&mut self, file: FileKey, held: Delegated) {
-        if !self.stateids.contains_key(&held.stateid.other) {
-            self.insert_delegation(file, held);
+    pub fn adopt_delegation(&mut self, file: StateKey, info: DelegationInfo) {
+        if !self.stateids.contains_key(&info.stateid.other) {
+            self.insert_delegation(file, info);
         }
     }
 
     /// Stores a delegation's ID in the registry. Returns `false` if it was recalled or removed during registration.
-    pub fn is_known_as(&mut self, file: FileKey, stateid: &Stateid, kept_as: KeptAs) -> bool {
-        let one = self.delegations.find_mut(file, stateid);
-        one.is_some_and(|one| {
-            one.held.kept_as = Some(kept_as);
-            !one.is_recalled
+    pub fn set_registration(&mut self, file: StateKey, stateid: &Stateid, id: RegistryId) -> bool {
+        let entry = self.delegations.find_mut(file, stateid);
+        entry.is_some_and(|entry| {
+            entry.info.kept_as = Some(id);
+            !entry.is_recalled
         })
     }
 
     /// Marks other clients' conflicting delegations as recalled, and starts the cooldown. Returns those that were not
     /// recalled before, or `None` if there is no conflict.
-    pub fn ask_back(&mut self, file: FileKey, by: Option<ClientId>, need: Need, now: Now) -> Option<Vec<Delegated>> {
-        let held = self.delegations.files.get_mut(&file)?;
-        let mut in_the_way = held.iter_mut().filter(|one| one.excludes(by, need)).peekable();
-        in_the_way.peek()?;
-        let first_asked = |one: &mut Delegation| {
-            let was_asked = std::mem::replace(&mut one.is_recalled, true);
-            (!was_asked).then(|| one.held.clone())
+    pub fn begin_recall(
+        &mut self,
+        file: StateKey,
+        by: Option<ClientId>,
+        need: Need,
+        now: Now,
+    ) -> Option<Vec<DelegationInfo>> {
+        let entries = self.delegations.files.get_mut(&file)?;
+        let mut conflicting = entries.iter_mut().filter(|entry| entry.conflicts_with(by, need)).peekable();
+        conflicting.peek()?;
+        let mark_recalled = |entry: &mut Delegation| {
+            let was_recalled = std::mem::replace(&mut entry.is_recalled, true);
+            (!was_recalled).then(|| entry.info.clone())
         };
-        let asked = in_the_way.filter_map(first_asked).collect();
-        self.delegations.rest(file, now);
-        Some(asked)
+        let recalled = conflicting.filter_map(mark_recalled).collect();
+        self.delegations.start_cooldown(file, now);
+        Some(recalled)
     }
 
     /// Whether a client other than `by` has a delegation of the file.
-    pub fn is_delegated_to_another(&self, file: FileKey, by: Option<ClientId>) -> bool {
-        self.delegations.exclude(file, by, Need::Change)
+    pub fn is_delegated_to_another(&self, file: StateKey, by: Option<ClientId>) -> bool {
+        self.delegations.has_conflict(file, by, Need::Change)
     }
 
     /// Whether a client of this node has a delegation of the file that is in the registry.
-    pub fn is_known_of(&self, file: FileKey) -> bool {
-        self.delegations.files.get(&file).is_some_and(|held| held.iter().any(|one| one.held.kept_as.is_some()))
+    pub fn is_registered(&self, file: StateKey) -> bool {
+        self.delegations
+            .files
+            .get(&file)
+            .is_some_and(|entries| entries.iter().any(|entry| entry.info.kept_as.is_some()))
     }
 
     /// Finds a client's delegation by stateid.
-    pub fn delegation(&self, file: FileKey, client: ClientId, stateid: &Stateid) -> Option<Delegated> {
-        self.delegations.find(file, client, &stateid.other).map(|one| one.held.clone())
+    pub fn delegation(&self, file: StateKey, client: ClientId, stateid: &Stateid) -> Option<DelegationInfo> {
+        self.delegations.find(file, client, &stateid.other).map(|entry| entry.info.clone())
     }
 
     /// Whether a client still holds a delegation.
-    pub fn is_delegated(&self, file: FileKey, client: ClientId, stateid: &Stateid) -> bool {
+    pub fn is_delegated(&self, file: StateKey, client: ClientId, stateid: &Stateid) -> bool {
         self.delegations.find(file, client, &stateid.other).is_some()
     }
 
     /// DELEGRETURN.
-    pub fn return_delegation(&mut self, client: ClientId, stateid: &Stateid, now: Now) -> Result<Delegated, Status> {
-        self.judge_revoked(client, stateid)?;
+    pub fn return_delegation(
+        &mut self,
+        client: ClientId,
+        stateid: &Stateid,
+        now: Now,
+    ) -> Result<DelegationInfo, Status> {
+        self.check_revoked(client, stateid)?;
         let file = *self.stateids.get(&stateid.other).ok_or(Status::BadStateid)?;
-        let one = self.take_delegation(file, client, stateid).ok_or(Status::BadStateid)?;
-        if one.is_recalled {
-            self.delegations.rest(file, now);
+        let entry = self.take_delegation(file, client, stateid).ok_or(Status::BadStateid)?;
+        if entry.is_recalled {
+            self.delegations.start_cooldown(file, now);
         }
-        Ok(one.held)
+        Ok(entry.info)
     }
 
     /// Revokes a delegation. Returns `None` if the client has returned it.
-    pub fn revoke(&mut self, file: FileKey, client: ClientId, stateid: &Stateid) -> Option<Delegated> {
-        let taken = self.take_delegation(file, client, stateid)?;
+    pub fn revoke(&mut self, file: StateKey, client: ClientId, stateid: &Stateid) -> Option<DelegationInfo> {
+        let entry = self.take_delegation(file, client, stateid)?;
         self.delegations.revoked.insert(stateid.other, client);
-        Some(taken.held)
+        Some(entry.info)
     }
 
-    fn take_delegation(&mut self, file: FileKey, client: ClientId, stateid: &Stateid) -> Option<Delegation> {
-        let is_it = |one: &Delegation| one.held.client == client && one.held.stateid.other == stateid.other;
-        let one = self.delegations.remove(file, is_it).pop()?;
+    fn take_delegation(&mut self, file: StateKey, client: ClientId, stateid: &Stateid) -> Option<Delegation> {
+        let is_match = |entry: &Delegation| entry.info.client == client && entry.info.stateid.other == stateid.other;
+        let entry = self.delegations.remove(file, is_match).pop()?;
         self.stateids.remove(&stateid.other);
-        Some(one)
+        Some(entry)
     }
 
     /// FREE_STATEID for a revoked delegation. Returns whether the stateid was one.
@@ -393,7 +423,7 @@ impl FileTable {
         is_revoked && self.delegations.revoked.remove(&stateid.other).is_some()
     }
 
-    fn judge_revoked(&self, client: ClientId, stateid: &Stateid) -> Result<(), Status> {
+    fn check_revoked(&self, client: ClientId, stateid: &Stateid) -> Result<(), Status> {
         let is_revoked = self.delegations.revoked.get(&stateid.other) == Some(&client);
         if is_revoked { Err(Status::DelegRevoked) } else { Ok(()) }
     }
@@ -401,36 +431,36 @@ impl FileTable {
     /// What a delegation's stateid allows.
     pub(super) fn granted_by_delegation(
         &self,
-        file: FileKey,
+        file: StateKey,
         client: ClientId,
         stateid: &Stateid,
-    ) -> Result<Granted, Status> {
-        self.judge_revoked(client, stateid)?;
-        let one = self.delegations.find(file, client, &stateid.other).ok_or(Status::BadStateid)?;
-        check_seqid(stateid.seqid, one.held.stateid.seqid)?;
-        let access = if one.held.kind == DelegationKind::Write { open::ACCESS_BOTH } else { open::ACCESS_READ };
-        Ok(Granted { access, uid: one.held.user.uid })
+    ) -> Result<StateidAccess, Status> {
+        self.check_revoked(client, stateid)?;
+        let entry = self.delegations.find(file, client, &stateid.other).ok_or(Status::BadStateid)?;
+        check_seqid(stateid.seqid, entry.info.stateid.seqid)?;
+        let access = if entry.info.kind == DelegationKind::Write { open::ACCESS_BOTH } else { open::ACCESS_READ };
+        Ok(StateidAccess { access, uid: entry.info.user.uid })
     }
 
     /// Checks that a stateid is that of a delegation which includes the timestamps.
-    pub fn keeps_times(&self, file: FileKey, client: ClientId, stateid: &Stateid) -> Result<(), Status> {
+    pub fn check_delegated_times(&self, file: StateKey, client: ClientId, stateid: &Stateid) -> Result<(), Status> {
         self.granted_by_delegation(file, client, stateid)?;
-        let held = self.delegations.find(file, client, &stateid.other).filter(|one| one.held.keeps_times);
-        held.map(|_| ()).ok_or(Status::BadStateid)
+        let found = self.delegations.find(file, client, &stateid.other).filter(|entry| entry.info.keeps_times);
+        found.map(|_| ()).ok_or(Status::BadStateid)
     }
 
     /// TEST_STATEID for a delegation stateid.
     pub(super) fn test_delegation(&self, client: ClientId, stateid: &Stateid) -> Result<(), Status> {
-        self.judge_revoked(client, stateid)?;
+        self.check_revoked(client, stateid)?;
         let file = *self.stateids.get(&stateid.other).ok_or(Status::BadStateid)?;
         self.granted_by_delegation(file, client, stateid).map(|_| ())
     }
 
     /// Whether a client has a delegation of a file that another client is mutating or may mutate. That can happen only
     /// after an adoption.
-    pub fn is_changed_by_another(&self, file: FileKey, client: ClientId) -> bool {
-        let held = self.delegations.files.get(&file);
-        if !held.is_some_and(|held| held.iter().any(|one| one.held.client == client)) {
+    pub fn is_changed_by_another(&self, file: StateKey, client: ClientId) -> bool {
+        let entries = self.delegations.files.get(&file);
+        if !entries.is_some_and(|entries| entries.iter().any(|entry| entry.info.client == client)) {
             return false;
         }
         let opens = self.files.get(&file).map_or(&[][..], |state| &state.opens);
@@ -440,15 +470,15 @@ impl FileTable {
     }
 
     /// Begins a mutation without an open. No delegation of the file is granted until [`FileTable::end_change`].
-    pub fn begin_change(&mut self, file: FileKey, by: Option<ClientId>) {
+    pub fn begin_change(&mut self, file: StateKey, by: Option<ClientId>) {
         self.delegations.changing.entry(file).or_default().push(by);
     }
 
     /// Ends the mutation. It does not count as an out-of-band change for a delegation of `by`.
-    pub fn end_change(&mut self, file: FileKey, by: Option<ClientId>) {
+    pub fn end_change(&mut self, file: StateKey, by: Option<ClientId>) {
         if let Some(changing) = self.delegations.changing.get_mut(&file) {
-            if let Some(place) = changing.iter().position(|one| *one == by) {
-                changing.swap_remove(place);
+            if let Some(index) = changing.iter().position(|entry| *entry == by) {
+                changing.swap_remove(index);
             }
             if changing.is_empty() {
                 self.delegations.changing.remove(&file);
@@ -459,44 +489,45 @@ impl FileTable {
 
     /// Returns the delegations to revalidate. Recalled ones are skipped, as are read delegations whose holder has the
     /// file open for writing.
-    pub fn to_watch(&mut self) -> Vec<Delegated> {
+    pub fn to_revalidate(&mut self) -> Vec<DelegationInfo> {
         let mut watched = Vec::new();
-        for (file, held) in &mut self.delegations.files {
+        for (file, entries) in &mut self.delegations.files {
             let opens = self.files.get(file).map_or(&[][..], |state| &state.opens);
-            for one in held.iter_mut().filter(|one| !one.is_recalled) {
-                let writes = |open: &Open| open.client == one.held.client && open.access & open::ACCESS_WRITE != 0;
-                if one.watch.is_none() && opens.iter().any(writes) {
-                    one.seen = None;
+            for entry in entries.iter_mut().filter(|entry| !entry.is_recalled) {
+                let writes = |open: &Open| open.client == entry.info.client && open.access & open::ACCESS_WRITE != 0;
+                if entry.watch.is_none() && opens.iter().any(writes) {
+                    entry.baseline = None;
                 } else {
-                    watched.push(one.held.clone());
+                    watched.push(entry.info.clone());
                 }
             }
         }
         watched
     }
 
-    pub(crate) fn write_watch(&mut self, file: FileKey, stateid: &Stateid) -> Option<&mut WriteWatch> {
+    pub(crate) fn write_watch(&mut self, file: StateKey, stateid: &Stateid) -> Option<&mut WriteWatch> {
         self.delegations.find_mut(file, stateid)?.watch.as_mut()
     }
 
     /// Whether the file's current change attribute matches the baseline of a read delegation.
-    pub fn is_as_known(&mut self, file: FileKey, stateid: &Stateid, change: u64) -> bool {
-        self.delegations.find_mut(file, stateid).is_none_or(|one| *one.seen.get_or_insert(change) == change)
+    pub fn check_unchanged(&mut self, file: StateKey, stateid: &Stateid, change: u64) -> bool {
+        self.delegations.find_mut(file, stateid).is_none_or(|entry| *entry.baseline.get_or_insert(change) == change)
     }
 
     /// Returns the write delegation of a client other than `by`.
-    pub fn written_by_another(&self, file: FileKey, by: Option<ClientId>) -> Option<Delegated> {
-        let held = self.delegations.files.get(&file)?;
-        held.iter()
-            .find(|one| one.held.kind == DelegationKind::Write && Some(one.held.client) != by)
-            .map(|one| one.held.clone())
+    pub fn other_writer(&self, file: StateKey, by: Option<ClientId>) -> Option<DelegationInfo> {
+        let entries = self.delegations.files.get(&file)?;
+        entries
+            .iter()
+            .find(|entry| entry.info.kind == DelegationKind::Write && Some(entry.info.client) != by)
+            .map(|entry| entry.info.clone())
     }
 
     /// Counts a synthesized change attribute for the holder's dirty data, and returns the count.
-    pub fn tells_ahead(&mut self, file: FileKey, stateid: &Stateid) -> u64 {
-        self.delegations.find_mut(file, stateid).map_or(0, |one| {
-            one.told += 1;
-            one.told
+    pub fn next_change_offset(&mut self, file: StateKey, stateid: &Stateid) -> u64 {
+        self.delegations.find_mut(file, stateid).map_or(0, |entry| {
+            entry.change_offset += 1;
+            entry.change_offset
         })
     }
 }

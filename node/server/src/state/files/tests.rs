@@ -2,7 +2,7 @@
 
 use super::*;
 
-const FILE: FileKey = FileKey(7);
+const FILE: StateKey = StateKey(7);
 
 fn request(client: u64, owner: &'static str, access: u32, deny: u32) -> OpenRequest {
     let owner = Bytes::from_static(owner.as_bytes());
@@ -19,7 +19,7 @@ fn lock_owner(client: u64, owner: &'static str) -> LockOwner {
 
 #[test]
 fn share_reservations_conflict_only_with_other_open_owners() {
-    for (first, second, fits) in [
+    for (first, second, is_compatible) in [
         ((1, 0), (1, 0), true),
         ((1, 1), (2, 0), true),
         ((1, 1), (1, 0), false),
@@ -31,7 +31,7 @@ fn share_reservations_conflict_only_with_other_open_owners() {
         let mut table = table();
         table.open(FILE, request(1, "a", first.0, first.1)).unwrap();
         let other_owner = table.open(FILE, request(1, "b", second.0, second.1)).is_ok();
-        assert_eq!(other_owner, fits, "{first:?} {second:?}");
+        assert_eq!(other_owner, is_compatible, "{first:?} {second:?}");
     }
     let mut table = table();
     table.open(FILE, request(1, "a", 1, 3)).unwrap();
@@ -48,7 +48,7 @@ fn an_open_upgrades_downgrades_and_closes() {
     assert_eq!(table.granted(FILE, client, &read), Err(Status::OldStateid));
     assert_eq!(table.granted(FILE, client, &Stateid { seqid: 9, ..both }), Err(Status::BadStateid));
     assert_eq!(table.granted(FILE, ClientId(2), &both), Err(Status::BadStateid), "another client's stateid");
-    assert_eq!(table.granted(FileKey(71), client, &both), Err(Status::BadStateid), "another file's stateid");
+    assert_eq!(table.granted(StateKey(71), client, &both), Err(Status::BadStateid), "another file's stateid");
     assert_eq!(table.granted(FILE, client, &both).unwrap().access, 3);
     assert_eq!(table.downgrade(FILE, client, &both, 1, 2), Err(Status::Inval), "no open had deny alone");
     let down = table.downgrade(FILE, client, &both, 1, 0).unwrap();
@@ -99,65 +99,65 @@ fn stateids_survive_failover() {
     let (client, names) = (ClientId(1), || vec![Bytes::from_static(b"q"), Bytes::from_static(b"p")]);
     for (order, epoch) in [([opened, locked], 2), ([locked, opened], 2), ([locked, opened], 1)] {
         // The epoch is the same if the client came back to its former home node.
-        let mut now = FileTable::new(7, epoch);
-        assert!(now.is_unseen(&opened) && now.granted(FILE, client, &opened).is_err());
+        let mut after = FileTable::new(7, epoch);
+        assert!(after.is_unseen(&opened) && after.granted(FILE, client, &opened).is_err());
         for stateid in order {
             // READ and WRITE send a seqid of 0.
-            now.take_in((FILE, 1), client, &Stateid { seqid: 0, ..stateid }, names);
-            now.take_in((FILE, 1), client, &stateid, names);
-            let granted = now.granted(FILE, client, &stateid).unwrap();
-            assert_eq!((granted.access, granted.uid), (3, NOBODY), "permissions are checked again");
-            assert_eq!(now.granted(FILE, ClientId(2), &stateid), Err(Status::BadStateid), "another client's stateid");
+            after.adopt_stateid((FILE, 1), client, &Stateid { seqid: 0, ..stateid }, names);
+            after.adopt_stateid((FILE, 1), client, &stateid, names);
+            let granted = after.granted(FILE, client, &stateid).unwrap();
+            assert_eq!((granted.access, granted.uid), (3, NO_UID), "permissions are checked again");
+            assert_eq!(after.granted(FILE, ClientId(2), &stateid), Err(Status::BadStateid), "another client's stateid");
         }
-        assert_eq!(*now.lock_owner(FILE, client, &locked, Some(true)).unwrap(), lock_owner(1, "p"));
-        let unlocked = now.unlock(FILE, client, &locked, Range { first: 0, last: 9 }).unwrap();
+        assert_eq!(*after.lock_owner(FILE, client, &locked, Some(true)).unwrap(), lock_owner(1, "p"));
+        let unlocked = after.unlock(FILE, client, &locked, Range { first: 0, last: 9 }).unwrap();
         assert_eq!((unlocked.other, unlocked.seqid), (locked.other, locked.seqid + 1));
-        assert!(now.is_last_open(FILE, client, &opened));
-        drop(now.close(FILE, client, &opened).unwrap());
-        assert!(now.files.is_empty() && now.stateids.is_empty(), "nothing is left behind");
+        assert!(after.is_last_open(FILE, client, &opened));
+        drop(after.close(FILE, client, &opened).unwrap());
+        assert!(after.files.is_empty() && after.stateids.is_empty(), "nothing is left behind");
     }
 }
 
 #[test]
 fn releasing_a_file_system_drops_its_opens_and_locks() {
-    let files = Files::new(1);
-    let (stays, goes) = (FileKey(1), FileKey(1 + SHARDS as u128));
+    let files = StateTable::new(1);
+    let (retained, released) = (StateKey(1), StateKey(1 + SHARDS as u128));
     let all = Range { first: 0, last: 9 };
-    let kept = files.of(stays).open(stays, request(1, "a", 3, 0)).unwrap();
-    let opened = files.of(goes).open(goes, OpenRequest { fsid: 2, ..request(1, "a", 3, 2) }).unwrap();
-    let locked = files.of(goes).lock_new(goes, &opened, lock_owner(1, "p"), all, true).unwrap();
-    let gone = HashSet::from([2, 3]);
-    assert_eq!(files.opens_on(&gone), 1);
-    let freed = files.release_file_systems(&gone);
+    let retained_open = files.of(retained).open(retained, request(1, "a", 3, 0)).unwrap();
+    let opened = files.of(released).open(released, OpenRequest { fsid: 2, ..request(1, "a", 3, 2) }).unwrap();
+    let locked = files.of(released).lock_new(released, &opened, lock_owner(1, "p"), all, true).unwrap();
+    let fsids = HashSet::from([2, 3]);
+    assert_eq!(files.opens_on(&fsids), 1);
+    let freed = files.release_file_systems(&fsids);
     assert_eq!(freed.len(), 1);
-    assert_eq!((freed[0].file, freed[0].opens), (goes, 1));
+    assert_eq!((freed[0].file, freed[0].opens), (released, 1));
     assert_eq!(freed[0].denials, [(ClientId(1), Bytes::from_static(b"a"))]);
     assert_eq!(*freed[0].owners[0], lock_owner(1, "p"));
     for stateid in [opened, locked] {
         let table = files.of_stateid(&stateid).unwrap();
         assert_eq!(table.test(ClientId(1), &stateid), Err(Status::BadStateid));
     }
-    assert_eq!(files.of(stays).test(ClientId(1), &kept), Ok(()));
-    assert_eq!((files.counts(), files.opens_on(&gone)), ((1, 0), 0));
+    assert_eq!(files.of(retained).test(ClientId(1), &retained_open), Ok(()));
+    assert_eq!((files.counts(), files.opens_on(&fsids)), ((1, 0), 0));
 }
 
 #[test]
 fn in_doubt_locks_are_released_with_the_open() {
     let mut table = FileTable::new(0, 1);
     let all = Range { first: 0, last: 9 };
-    let mine = table.open(FILE, request(1, "a", 3, 0)).unwrap();
+    let own = table.open(FILE, request(1, "a", 3, 0)).unwrap();
     table.open(FILE, request(2, "b", 3, 0)).unwrap();
     for (client, name) in [(1, "p"), (1, "p"), (1, "q"), (2, "r")] {
-        table.doubt(FILE, &Arc::new(lock_owner(client, name)));
+        table.mark_in_doubt(FILE, &Arc::new(lock_owner(client, name)));
     }
     // This in-doubt lock-owner does get its lock.
-    table.lock_new(FILE, &mine, lock_owner(1, "q"), all, true).unwrap();
+    table.lock_new(FILE, &own, lock_owner(1, "q"), all, true).unwrap();
     let other = table.open(FILE, request(1, "c", 3, 0)).unwrap();
     let (_, _, lockers) = table.of_open(FILE, ClientId(1), &other).unwrap();
     assert_eq!(lockers, [Arc::new(lock_owner(1, "p"))], "a lock-owner with another open is unaffected");
     drop(table.close(FILE, ClientId(1), &other).unwrap());
-    let (_, _, lockers) = table.of_open(FILE, ClientId(1), &mine).unwrap();
+    let (_, _, lockers) = table.of_open(FILE, ClientId(1), &own).unwrap();
     assert_eq!(lockers, [Arc::new(lock_owner(1, "q"))]);
     table.release_client(ClientId(2));
-    assert!(table.files[&FILE].doubtful.is_empty());
+    assert!(table.files[&FILE].in_doubt.is_empty());
 }

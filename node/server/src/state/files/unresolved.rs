@@ -9,9 +9,9 @@ use forebay_proto::nfs4::ClientId;
 use forebay_vfs::delegation::DelegationRecord;
 use parking_lot::Mutex;
 
-use crate::state::FileKey;
+use crate::state::StateKey;
 
-type Records = HashMap<FileKey, DelegationRecord>;
+type Records = HashMap<StateKey, DelegationRecord>;
 
 /// A file has at most one write delegation. The lock is taken before a shard of the file table, never after.
 #[derive(Debug, Default)]
@@ -26,20 +26,20 @@ impl UnresolvedDelegations {
         !self.has_any.load(Ordering::Acquire)
     }
 
-    pub(crate) fn contains(&self, file: FileKey) -> bool {
+    pub(crate) fn contains(&self, file: StateKey) -> bool {
         self.records.lock().contains_key(&file)
     }
 
-    pub(crate) fn all(&self) -> Vec<(FileKey, DelegationRecord)> {
+    pub(crate) fn all(&self) -> Vec<(StateKey, DelegationRecord)> {
         self.records.lock().iter().map(|(file, record)| (*file, record.clone())).collect()
     }
 
-    pub(crate) fn insert(&self, file: FileKey, record: DelegationRecord) {
+    pub(crate) fn insert(&self, file: StateKey, record: DelegationRecord) {
         self.edit(|records| drop(records.insert(file, record)));
     }
 
     /// Passes a file's record to `consume` under the lock, so that a recall finds it either here or in the file table.
-    pub(crate) fn take(&self, file: FileKey, consume: impl FnOnce(DelegationRecord)) {
+    pub(crate) fn take(&self, file: StateKey, consume: impl FnOnce(DelegationRecord)) {
         self.edit(|records| records.remove(&file).map_or((), consume));
     }
 

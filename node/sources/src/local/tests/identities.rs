@@ -25,11 +25,11 @@ fn another_users_private_file_is_refused() {
         assert_eq!(source.access(&bob, &file), Ok(AccessMask::default()));
         let own = source.access(&alice, &file).expect("works");
         assert_eq!((own.read, own.write, own.execute), (true, true, false));
-        let cut = SetAttributes { size: Some(0), ..SetAttributes::default() };
-        assert_eq!(source.set_attributes(&bob, &file, &cut, false), Err(errno(libc::EACCES)));
+        let truncate = SetAttributes { size: Some(0), ..SetAttributes::default() };
+        assert_eq!(source.set_attributes(&bob, &file, &truncate, false), Err(errno(libc::EACCES)));
         assert_eq!(source.set_attributes(&bob, &file, &with_mode(0o666), false), Err(errno(libc::EPERM)));
-        let give = SetAttributes { uid: Some(BOB), ..SetAttributes::default() };
-        assert_eq!(source.set_attributes(&alice, &file, &give, false), Err(errno(libc::EPERM)));
+        let chown = SetAttributes { uid: Some(BOB), ..SetAttributes::default() };
+        assert_eq!(source.set_attributes(&alice, &file, &chown, false), Err(errno(libc::EPERM)));
         assert_eq!(source.xattr_get(&bob, &file, b"x"), Err(errno(libc::EACCES)));
         assert_eq!(source.xattr_list(&bob, &file), Err(errno(libc::EACCES)));
 
@@ -58,8 +58,8 @@ fn another_users_private_file_is_refused() {
 /// The kernel's access check, run as the caller.
 fn kernel_access(cred: &Credentials, file: &LocalFile) -> AccessMask {
     let _as_caller = Identity::assume(cred).expect("root may");
-    let may = |mode| crate::local::sys::effective_access(file.as_fd(), mode).is_ok();
-    AccessMask { read: may(libc::R_OK), write: may(libc::W_OK), execute: may(libc::X_OK) }
+    let allows = |mode| crate::local::sys::effective_access(file.as_fd(), mode).is_ok();
+    AccessMask { read: allows(libc::R_OK), write: allows(libc::W_OK), execute: allows(libc::X_OK) }
 }
 
 #[test]
@@ -163,9 +163,9 @@ fn open_for_write_can_truncate_after_chmod_to_read_only() {
         let file = export.file(&alice, "log");
         source.write(&alice, &file, 0, b"0123456789", false).expect("space");
         source.set_attributes(&alice, &file, &with_mode(0o444), false).expect("own");
-        let cut = SetAttributes { size: Some(4), ..SetAttributes::default() };
-        assert_eq!(source.set_attributes(&alice, &file, &cut, false), Err(errno(libc::EACCES)));
-        source.set_attributes(&alice, &file, &cut, true).expect("open for write");
+        let truncate = SetAttributes { size: Some(4), ..SetAttributes::default() };
+        assert_eq!(source.set_attributes(&alice, &file, &truncate, false), Err(errno(libc::EACCES)));
+        source.set_attributes(&alice, &file, &truncate, true).expect("open for write");
         assert_eq!(source.attributes(&file).map(|a| a.size), Ok(4));
         let huge = SetAttributes { size: Some(u64::MAX), ..SetAttributes::default() };
         assert_eq!(source.set_attributes(&alice, &file, &huge, true), Err(errno(libc::EFBIG)));
@@ -178,9 +178,9 @@ fn times_modes_and_owners_are_set_as_requested() {
         let source = &export.source;
         let alice = user(ALICE, &[44]);
         let rest = SetAttributes { gid: Some(44), ..SetAttributes::default() };
-        let (file, made) = source.create(&alice, &source.root(), b"f", 0o666, true, &rest).expect("new");
+        let (file, is_new) = source.create(&alice, &source.root(), b"f", 0o666, true, &rest).expect("new");
         let attributes = source.attributes(&file).expect("there");
-        assert!(made);
+        assert!(is_new);
         assert_eq!((attributes.mode, attributes.uid, attributes.gid), (0o666, ALICE, 44), "whatever the umask");
         let rest = SetAttributes { uid: Some(BOB), ..SetAttributes::default() };
         let (tool, _) = source.create(&root(), &source.root(), b"tool", 0o4755, true, &rest).expect("root may");

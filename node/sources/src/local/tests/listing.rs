@@ -17,9 +17,9 @@ fn list(export: &Export, mut cookie: u64, step: usize, want_files: bool) -> Vec<
     let source = &export.source;
     let mut all = Vec::new();
     loop {
-        let mut took = 0;
+        let mut taken = 0;
         let end = source.read_directory(&root(), &source.root(), cookie, usize::MAX, want_files, &mut |entry| {
-            if took == step {
+            if taken == step {
                 return ControlFlow::Break(());
             }
             assert!(entry.cookie > 2);
@@ -31,7 +31,7 @@ fn list(export: &Export, mut cookie: u64, step: usize, want_files: bool) -> Vec<
                 };
                 assert_eq!(Some(kind), entry.kind);
             }
-            took += 1;
+            taken += 1;
             cookie = entry.cookie;
             all.push((String::from_utf8(entry.name.to_vec()).expect("ours"), entry.cookie));
             ControlFlow::Continue(())
@@ -39,7 +39,7 @@ fn list(export: &Export, mut cookie: u64, step: usize, want_files: bool) -> Vec<
         if end.expect("a directory") {
             return all;
         }
-        assert!(took > 0, "a step makes progress");
+        assert!(taken > 0, "a step makes progress");
     }
 }
 
@@ -143,11 +143,11 @@ fn entry_handle_and_attributes_match_during_renames() {
         for name in ["a", "b"] {
             std::fs::write(path.join(name), name).expect("writable");
         }
-        let over = std::sync::atomic::AtomicBool::new(false);
+        let stop = std::sync::atomic::AtomicBool::new(false);
         let relaxed = std::sync::atomic::Ordering::Relaxed;
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                while !over.load(relaxed) {
+                while !stop.load(relaxed) {
                     for (from, to) in [("a", "t"), ("b", "a"), ("t", "b")] {
                         std::fs::rename(path.join(from), path.join(to)).expect("there");
                     }
@@ -169,7 +169,7 @@ fn entry_handle_and_attributes_match_during_renames() {
                     })
                     .expect("a directory");
             }
-            over.store(true, relaxed);
+            stop.store(true, relaxed);
             eprintln!("{quick} entries told without opening them");
         });
     });

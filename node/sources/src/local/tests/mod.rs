@@ -1,10 +1,10 @@
 //! Tests of the local source on real file systems, as root: ext4 (`/var/tmp`) and tmpfs (`/dev/shm`).
 
-mod alone;
+mod cached_readdir;
+mod change_info;
 mod content;
 mod handles;
 mod identities;
-mod listed_again;
 mod listing;
 mod mounted;
 mod names;

@@ -38,9 +38,9 @@ fn read_only_remount_is_detected_promptly() {
         let may_write = || export.source.access(&root(), &mounted).expect("there").write;
         assert!(may_write());
         rustix::mount::mount_remount(export.path("mnt"), MountFlags::RDONLY, c"").expect("own namespace");
-        let began = std::time::Instant::now();
+        let start = std::time::Instant::now();
         while may_write() {
-            assert!(began.elapsed() < std::time::Duration::from_secs(5), "it is read-only");
+            assert!(start.elapsed() < std::time::Duration::from_secs(5), "it is read-only");
             std::thread::yield_now();
         }
     });
@@ -95,10 +95,10 @@ fn cross(parent: &str) {
         let again = restarted.resolve(file.fsid(), file.handle()).expect("found below the export");
         assert_eq!(again.id(), file.id());
         // Omit the change attribute: within one clock tick it may differ between sources.
-        let told = |source: &LocalSource, file: &LocalFile| {
+        let attrs = |source: &LocalSource, file: &LocalFile| {
             source.attributes(file).map(|a| (a.fileid, a.mounted_on_fileid, a.kind, a.size, a.changed))
         };
-        assert_eq!(told(&restarted, &again), told(source, file));
+        assert_eq!(attrs(&restarted, &again), attrs(source, file));
     }
     // Mounted after the first scan, and only ever named by its handle.
     fs::create_dir(export.path("late")).expect("new");

@@ -37,8 +37,8 @@ fn symbolic_links_are_objects_and_never_followed() {
         assert_eq!(link.kind(), FileKind::Symlink);
         assert_eq!(source.read_link(&link), Ok(Bytes::from_static(b"/etc/passwd")));
         assert_eq!(source.lookup(&root(), &link, b"x").map(|_| ()), Err(errno(libc::ENOTDIR)));
-        let (found, made) = source.create(&root(), &source.root(), b"l", 0o644, false, &rest).expect("there");
-        assert!(!made && found.id() == link.id());
+        let (found, is_new) = source.create(&root(), &source.root(), b"l", 0o644, false, &rest).expect("there");
+        assert!(!is_new && found.id() == link.id());
         assert_eq!(source.read(&link, 0, 10, &mut BytesMut::new(), false), Err(errno(libc::EINVAL)));
         let again = source.resolve(link.fsid(), link.handle()).expect("there");
         assert_eq!(again.id(), link.id());
@@ -54,10 +54,10 @@ fn symbolic_links_are_objects_and_never_followed() {
             (b"s", NewObject::Socket, FileKind::Socket),
             (b"b", NewObject::BlockDevice { major: 240, minor: 1 }, FileKind::BlockDevice),
         ] {
-            let made = source.make(&root(), &source.root(), name, &object, 0o640, &rest).expect("new");
-            assert_eq!(made.kind(), kind);
-            assert_eq!(source.attributes(&made).map(|a| a.mode), Ok(0o640));
-            assert!(source.write(&root(), &made, 0, b"x", false).is_err(), "no data of a device is ever touched");
+            let created = source.make(&root(), &source.root(), name, &object, 0o640, &rest).expect("new");
+            assert_eq!(created.kind(), kind);
+            assert_eq!(source.attributes(&created).map(|a| a.mode), Ok(0o640));
+            assert!(source.write(&root(), &created, 0, b"x", false).is_err(), "no data of a device is ever touched");
         }
     });
 }
@@ -84,8 +84,9 @@ fn hard_links_renames_and_removals() {
         assert_eq!(source.attributes(&e), Err(SourceError::Stale));
         assert!(source.create(&root(), &e, b"x", 0o644, false, &SetAttributes::default()).is_err());
         assert_eq!(source.remove(&root(), &dir, b"nothing"), Err(errno(libc::ENOENT)));
-        let (same, made) = source.create(&root(), &dir, b"b", 0o600, false, &SetAttributes::default()).expect("there");
-        assert!(!made && same.id() == file.id());
+        let (same, is_new) =
+            source.create(&root(), &dir, b"b", 0o600, false, &SetAttributes::default()).expect("there");
+        assert!(!is_new && same.id() == file.id());
         let taken = source.create(&root(), &dir, b"b", 0o600, true, &SetAttributes::default());
         assert_eq!(taken.map(|_| ()), Err(errno(libc::EEXIST)));
     });

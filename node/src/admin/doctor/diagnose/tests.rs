@@ -5,7 +5,7 @@ use super::*;
 type Change = fn(&mut Sample);
 
 /// Samples of a healthy node, with two seconds of moderate load between them.
-fn well() -> (Sample, Sample) {
+fn healthy() -> (Sample, Sample) {
     let source = SourceSample {
         export: "/x".into(),
         url: "nfs://far/x".into(),
@@ -27,7 +27,7 @@ fn well() -> (Sample, Sample) {
         ..Sample::default()
     };
     let mut after = Sample { at_s: 12.0, ..before.clone() };
-    of_source(&mut after, 1000, 0.5, 0.01);
+    set_source(&mut after, 1000, 0.5, 0.01);
     after.nfs = NfsSample {
         operations: 9000,
         getattr: 900,
@@ -38,13 +38,13 @@ fn well() -> (Sample, Sample) {
         queue_s: 0.03,
         ..NfsSample::default()
     };
-    chunks(&mut after, (1200, 250, 50), (0, 0));
+    set_chunks(&mut after, (1200, 250, 50), (0, 0));
     after.process.cpu_s = 2.0;
     after.links[0].sent_bytes = 1 << 30;
     (before, after)
 }
 
-fn of_source(sample: &mut Sample, round_trips: u64, rtt_s: f64, queue_s: f64) {
+fn set_source(sample: &mut Sample, round_trips: u64, rtt_s: f64, queue_s: f64) {
     let source = &mut sample.sources[0];
     (source.round_trips, source.rtt_s, source.queue_s) = (round_trips, rtt_s, queue_s);
 }
@@ -53,14 +53,14 @@ fn cache(sample: &mut Sample) -> &mut CacheSample {
     sample.cache.as_mut().expect("a sample here has a cache")
 }
 
-fn chunks(sample: &mut Sample, hits: (u64, u64, u64), evictions: (u64, u64)) {
+fn set_chunks(sample: &mut Sample, hits: (u64, u64, u64), evictions: (u64, u64)) {
     let cache = cache(sample);
     (cache.ram_hits, cache.nvme_hits, cache.misses) = hits;
     (cache.ram_evictions, cache.nvme_evictions) = evictions;
 }
 
-fn found(change: Change) -> Vec<Finding> {
-    let (before, mut after) = well();
+fn findings_after(change: Change) -> Vec<Finding> {
+    let (before, mut after) = healthy();
     change(&mut after);
     diagnose(&before, &after)
 }
@@ -70,8 +70,8 @@ fn each_bottleneck_yields_exactly_its_finding() {
     let rows: [(&str, Severity, &str, Change); 25] = [
         ("source-down", Severity::Critical, "does not respond", |after| after.sources[0].up = false),
         ("served-stale", Severity::Warning, "7 times", |after| after.sources[0].stale = 7),
-        ("source-latency", Severity::Warning, "40.0 ms", |after| of_source(after, 1000, 40.0, 0.5)),
-        ("source-slots", Severity::Warning, "wait 20.0 ms", |after| of_source(after, 1000, 2.0, 20.0)),
+        ("source-latency", Severity::Warning, "40.0 ms", |after| set_source(after, 1000, 40.0, 0.5)),
+        ("source-slots", Severity::Warning, "wait 20.0 ms", |after| set_source(after, 1000, 2.0, 20.0)),
         ("source-budget", Severity::Warning, "10 calls were delayed by 500.0 ms each", |after| {
             (after.sources[0].delayed, after.sources[0].delayed_s) = (10, 5.0);
         }),
@@ -85,13 +85,13 @@ fn each_bottleneck_yields_exactly_its_finding() {
         ("nvme-writes", Severity::Warning, "4.0 chunks", |after| cache(after).insert_wait_s = 8.0),
         ("nvme-writes", Severity::Warning, "64.0 MiB", |after| cache(after).queued_bytes = 64 << 20),
         ("working-set", Severity::Warning, "about 4.0 times the 1.0 TiB", |after| {
-            chunks(after, (100, 150, 750), (900, 700));
+            set_chunks(after, (100, 150, 750), (900, 700));
         }),
         ("working-set", Severity::Warning, "more than 10 times the 1.0 GiB", |after| {
             cache(after).nvme_capacity = 0;
-            chunks(after, (10, 0, 990), (900, 0));
+            set_chunks(after, (10, 0, 990), (900, 0));
         }),
-        ("ram", Severity::Info, "about 5.0 times", |after| chunks(after, (200, 790, 10), (700, 0))),
+        ("ram", Severity::Info, "about 5.0 times", |after| set_chunks(after, (200, 790, 10), (700, 0))),
         ("cpu", Severity::Warning, "3.9 of the 4 cores", |after| after.process.cpu_s = 7.8),
         ("memory", Severity::Critical, "7.9 GiB of the 8.0 GiB", |after| {
             after.process.resident_bytes = (79 << 30) / 10
@@ -118,12 +118,12 @@ fn each_bottleneck_yields_exactly_its_finding() {
         ("tickets", Severity::Warning, "3 Kerberos tickets", |after| after.nfs.refused_tickets = 3),
         ("node-queue", Severity::Warning, "10.0 ms", |after| after.nfs.queue_s = 30.0),
     ];
-    for (what, severity, said, change) in rows {
-        let found = found(change);
-        assert_eq!(found.iter().map(|one| one.what.as_str()).collect::<Vec<_>>(), [what], "{found:?}");
-        assert_eq!(found[0].severity, severity, "{found:?}");
-        assert!(found[0].why.contains(said), "{said}: {found:?}");
-        assert!(found[0].advice.len() > 20, "{found:?}");
+    for (what, severity, expected, change) in rows {
+        let findings = findings_after(change);
+        assert_eq!(findings.iter().map(|finding| finding.what.as_str()).collect::<Vec<_>>(), [what], "{findings:?}");
+        assert_eq!(findings[0].severity, severity, "{findings:?}");
+        assert!(findings[0].why.contains(expected), "{expected}: {findings:?}");
+        assert!(findings[0].advice.len() > 20, "{findings:?}");
     }
 }
 
@@ -131,16 +131,16 @@ fn each_bottleneck_yields_exactly_its_finding() {
 fn healthy_node_has_no_findings() {
     let rows: [(&str, Change); 13] = [
         ("moderate work", |_| {}),
-        ("idle", |after| *after = Sample { at_s: 12.0, ..well().0 }),
-        ("a slow source that hardly anybody asks", |after| of_source(after, 12, 0.9, 0.0)),
-        ("a single slow call", |after| of_source(after, 1, 5.0, 0.0)),
-        ("a busy source that answers quickly", |after| of_source(after, 100_000, 80.0, 20.0)),
+        ("idle", |after| *after = Sample { at_s: 12.0, ..healthy().0 }),
+        ("a slow source that hardly anybody asks", |after| set_source(after, 12, 0.9, 0.0)),
+        ("a single slow call", |after| set_source(after, 1, 5.0, 0.0)),
+        ("a busy source that answers quickly", |after| set_source(after, 100_000, 80.0, 20.0)),
         ("a balance that lasts for days", |after| {
             (after.sources[0].slope, after.sources[0].hours_to_empty) = (-1024.0, Some(72.0));
         }),
-        ("a cold cache that fills", |after| chunks(after, (10, 0, 5000), (0, 0))),
-        ("RAM that turns over while NVMe has little to do", |after| chunks(after, (900, 90, 10), (500, 0))),
-        ("a few chunks of a large set", |after| chunks(after, (1, 1, 40), (40, 40))),
+        ("a cold cache that fills", |after| set_chunks(after, (10, 0, 5000), (0, 0))),
+        ("RAM that turns over while NVMe has little to do", |after| set_chunks(after, (900, 90, 10), (500, 0))),
+        ("a few chunks of a large set", |after| set_chunks(after, (1, 1, 40), (40, 40))),
         ("a burst that the write queue absorbs", |after| {
             (cache(after).insert_wait_s, cache(after).queued_bytes) = (0.2, 32 << 20);
         }),
@@ -151,30 +151,33 @@ fn healthy_node_has_no_findings() {
         }),
     ];
     for (what, change) in rows {
-        assert_eq!(found(change), [], "{what}");
+        assert_eq!(findings_after(change), [], "{what}");
     }
 }
 
 #[test]
 fn findings_are_sorted_by_severity_and_old_corruption_is_informational() {
-    let found = found(|after| {
+    let findings = findings_after(|after| {
         after.process.cpu_s = 8.0;
         after.sources[0].up = false;
         cache(after).degraded = true;
     });
-    assert_eq!(found.iter().map(|one| one.what.as_str()).collect::<Vec<_>>(), ["source-down", "nvme-degraded", "cpu"]);
-    let (mut before, mut after) = well();
+    assert_eq!(
+        findings.iter().map(|finding| finding.what.as_str()).collect::<Vec<_>>(),
+        ["source-down", "nvme-degraded", "cpu"]
+    );
+    let (mut before, mut after) = healthy();
     cache(&mut before).checksum_failures = 4;
     cache(&mut after).checksum_failures = 4;
-    let found = diagnose(&before, &after);
-    assert_eq!((found.len(), found[0].severity), (1, Severity::Info), "{found:?}");
+    let findings = diagnose(&before, &after);
+    assert_eq!((findings.len(), findings[0].severity), (1, Severity::Info), "{findings:?}");
 }
 
 #[test]
 fn counters_are_reported_as_rates() {
-    let (before, after) = well();
-    let figures = figures(&before, &after);
-    assert_eq!((figures.seconds, figures.operations, figures.reads, figures.metadata), (2.0, 4500.0, 750.0, 750.0));
-    assert_eq!((figures.source_calls, figures.cores_used), (500.0, 1.0));
-    assert!((figures.hit_ratio.unwrap_or(0.0) - 1450.0 / 1500.0).abs() < 1e-9);
+    let (before, after) = healthy();
+    let activity = activity(&before, &after);
+    assert_eq!((activity.seconds, activity.operations, activity.reads, activity.metadata), (2.0, 4500.0, 750.0, 750.0));
+    assert_eq!((activity.source_calls, activity.cores_used), (500.0, 1.0));
+    assert!((activity.hit_ratio.unwrap_or(0.0) - 1450.0 / 1500.0).abs() < 1e-9);
 }

@@ -1,0 +1,458 @@
+//! A complete cluster on one host: a source, nodes behind a [`Balancer`], and a namespace for clients.
+//!
+//! ```text
+//!  light clients ─┐ lab0            nodes0 ┌─ node 0 … n     each a network namespace with its own address
+//!  kernel clients ┴──── the balancer ──────┴─ source
+//! ```
+//!
+//! [`Cluster`] owns the processes and their disk state. It provides the primitives for fault injection and checks no
+//! outcomes.
+//!
+//! A process is killed when the thread that started it exits. All processes must therefore be started from one thread
+//! that lives as long as the cluster.
+
+use std::{
+    fs::{self, File},
+    net::{Ipv4Addr, SocketAddr, SocketAddrV4},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    time::{Duration, Instant, SystemTime},
+};
+
+use anyhow::{Context, Result, bail, ensure};
+
+use super::{
+    auto_scaling::{self, Group},
+    balancer::{self, Balancer},
+    disk::Disk,
+    imds::{self, Imds},
+    in_namespace,
+    namespace::{Bridge, Namespace},
+    net::{BRIDGE, Net},
+    run,
+    server::forebay_binary,
+    signal_group,
+};
+
+mod status;
+
+const NFS_PORT: u16 = 2049;
+const PEER_PORT: u16 = 2050;
+const CONTROL_PORT: u16 = 2051;
+const ADMIN_PORT: u16 = 9049;
+const NODES_BRIDGE: &str = "nodes0";
+pub(crate) const NODES_GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 72, 0, 1);
+const SOURCE: Ipv4Addr = Ipv4Addr::new(10, 72, 0, 2);
+const LIGHT_CLIENTS: Ipv4Addr = Ipv4Addr::new(10, 71, 0, 2);
+/// The light clients' subnet, all of which is local to their namespace.
+const LIGHT_NET: &str = "10.73.0.0/16";
+/// Timeout for a process to start serving and for a cluster to form.
+const START_TIMEOUT: Duration = Duration::from_secs(45);
+/// Size of a node's cache disk, slightly above its 256 MiB cache.
+const DISK_BYTES: u64 = 288 << 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Initial number of nodes.
+    pub nodes: usize,
+    /// The NFSv4 client lease.
+    pub lease_seconds: u32,
+    /// Extra options for every node, such as `--failover=reclaim`.
+    pub node_options: Vec<String>,
+    /// Environment variables for every node.
+    pub environment: Vec<(&'static str, PathBuf)>,
+    /// Whether nodes have clocks that can be set, see [`Cluster::set_clock`].
+    pub clocks: bool,
+    pub balancer: balancer::Options,
+    /// The binary for nodes and source. `None` selects the one from the same build.
+    pub binary: Option<PathBuf>,
+    /// Runs the nodes as instances of an Auto Scaling group, through which they discover each other.
+    pub group: Option<auto_scaling::Options>,
+    /// Extra instances in the group that run none of the cluster's nodes. See [`super::machine`].
+    pub other_instances: usize,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            nodes: 3,
+            lease_seconds: 15,
+            node_options: Vec::new(),
+            environment: Vec::new(),
+            clocks: false,
+            balancer: balancer::Options::default(),
+            binary: None,
+            group: None,
+            other_instances: 0,
+        }
+    }
+}
+
+/// An emulated host and its process, if running.
+#[derive(Debug)]
+struct Machine {
+    child: Option<Child>,
+    /// The metadata service, which delivers Spot notices.
+    imds: Option<Imds>,
+    namespace: Namespace,
+    /// The cache disk.
+    disk: Option<Disk>,
+}
+
+impl Machine {
+    fn signal(&self, signal: libc::c_int) {
+        if let Some(child) = &self.child {
+            signal_group(child.id(), signal);
+        }
+    }
+
+    fn kill(&mut self) {
+        self.signal(libc::SIGKILL);
+        if let Some(mut child) = self.child.take() {
+            let _ = child.wait();
+        }
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+/// A running cluster with its source and balancer.
+#[derive(Debug)]
+pub struct Cluster<'net> {
+    // Fields are declared in drop order.
+    balancer: Balancer,
+    nodes: Vec<Machine>,
+    source: Machine,
+    group: Option<Group>,
+    clients: Namespace,
+    dir: tempfile::TempDir,
+    options: Options,
+    binary: PathBuf,
+    net: &'net Net,
+}
+
+impl<'net> Cluster<'net> {
+    /// Starts a cluster in an empty network, and waits until all nodes are in the ring and healthy at the balancer.
+    ///
+    /// # Errors
+    /// Fails if a prerequisite is missing or a process does not serve in time. The error includes the nodes' logs.
+    pub fn start(net: &'net Net, options: Options) -> Result<Self> {
+        let nodes_bridge = Bridge { namespace: net.name(), name: NODES_BRIDGE, gateway: NODES_GATEWAY };
+        make_bridge(&nodes_bridge)?;
+        let source =
+            Machine { namespace: Namespace::create(nodes_bridge, SOURCE)?, child: None, imds: None, disk: None };
+        let clients_bridge = Bridge { namespace: net.name(), name: BRIDGE, gateway: net.server_address() };
+        let clients = Namespace::create(clients_bridge, LIGHT_CLIENTS)?;
+        clients.ip(&["route", "add", "local", LIGHT_NET, "dev", "lo"])?;
+        let return_route = ["route", "add", LIGHT_NET, "via", &LIGHT_CLIENTS.to_string()];
+        run(Command::new("ip").args(["-n", net.name()]).args(return_route))?;
+        let frontend = SocketAddrV4::new(net.server_address(), NFS_PORT);
+        let balancer = Balancer::start(net.name(), frontend, ADMIN_PORT, options.balancer)?;
+        let dir = tempfile::Builder::new().prefix("forebay-fleet-").tempdir().context("a directory for the fleet")?;
+        fs::create_dir(dir.path().join("tree"))?;
+        fs::write(dir.path().join("token"), "a token for the laboratory\n")?;
+        let binary = options.binary.clone().map_or_else(forebay_binary, Ok)?;
+        let addresses: Vec<Ipv4Addr> = (0..options.nodes + options.other_instances).map(node_address).collect();
+        let group = options.group.clone();
+        let group = group.map(|group| Group::start(net, NODES_GATEWAY, &addresses, dir.path(), group)).transpose()?;
+        let mut cluster = Self { balancer, nodes: Vec::new(), source, group, clients, dir, options, binary, net };
+        cluster.start_source()?;
+        for _ in 0..cluster.options.nodes {
+            cluster.add_node()?;
+        }
+        cluster.wait_until_converged()?;
+        Ok(cluster)
+    }
+
+    /// The balancer's NFS address.
+    pub fn frontend(&self) -> SocketAddr {
+        SocketAddr::from((self.net.server_address(), NFS_PORT))
+    }
+
+    /// The network that kernel clients boot into.
+    pub fn net(&self) -> &'net Net {
+        self.net
+    }
+
+    /// The namespace of light clients. Each may use an address of its own, see [`light_address`].
+    pub fn client_namespace(&self) -> &str {
+        self.clients.name()
+    }
+
+    pub fn balancer(&self) -> &Balancer {
+        &self.balancer
+    }
+
+    /// The directory that the source exports as `/data`.
+    pub fn tree(&self) -> PathBuf {
+        self.dir.path().join("tree")
+    }
+
+    /// Number of nodes, including stopped ones.
+    pub fn len(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// Whether the cluster has no nodes.
+    pub fn is_empty(&self) -> bool {
+        self.nodes.is_empty()
+    }
+
+    /// Indices of the running nodes.
+    pub fn running(&self) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|node| self.nodes[*node].child.is_some()).collect()
+    }
+
+    pub fn address(&self, node: usize) -> Ipv4Addr {
+        self.nodes[node].namespace.address()
+    }
+
+    /// The bridge that nodes are on, in the namespace of [`Cluster::net`].
+    pub fn bridge(&self) -> &'static str {
+        NODES_BRIDGE
+    }
+
+    /// The nodes' default gateway.
+    pub fn gateway(&self) -> Ipv4Addr {
+        NODES_GATEWAY
+    }
+
+    pub fn source_address(&self) -> Ipv4Addr {
+        SOURCE
+    }
+
+    /// Starts a node on a new machine, registers it with the balancer and returns its index.
+    ///
+    /// # Errors
+    /// Fails if the node cannot be started.
+    pub fn add_node(&mut self) -> Result<usize> {
+        let node = self.nodes.len();
+        let bridge = Bridge { namespace: self.net.name(), name: NODES_BRIDGE, gateway: NODES_GATEWAY };
+        let namespace = Namespace::create(bridge, node_address(node))?;
+        let disk = Some(Disk::mount(self.cache_dir(node), DISK_BYTES)?);
+        let imds = Imds::start(&namespace)?;
+        if let Some(group) = &mut self.group {
+            group.configure_instance(&namespace, &imds)?;
+        }
+        self.nodes.push(Machine { namespace, child: None, imds: Some(imds), disk });
+        self.start_node(node)?;
+        self.balancer.register(node_address(node));
+        Ok(node)
+    }
+
+    /// Starts a node with its existing disk state.
+    ///
+    /// # Errors
+    /// Fails if the node cannot be started or is already running.
+    pub fn start_node(&mut self, node: usize) -> Result<()> {
+        ensure!(self.nodes[node].child.is_none(), "node {node} runs already");
+        let node_dir = self.dir.path().join(format!("node-{node}"));
+        let mut command = in_namespace(self.nodes[node].namespace.name(), &self.binary);
+        command.arg("serve").envs(self.options.environment.iter().cloned());
+        match &self.group {
+            // All instances get the same options.
+            Some(group) => {
+                command.args(["--join=asg", "--bootstrap-expect=3", "--cloudwatch=Forebay"]);
+                command.arg(format!("--admin=0.0.0.0:{ADMIN_PORT}")).env("AWS_ENDPOINT_URL", group.endpoint());
+            }
+            None => self.add_cluster_arguments(node, &mut command),
+        }
+        command.arg("--data-dir").arg(node_dir.join("data")).arg("--cache").arg(self.cache_dir(node));
+        command.args(["--cache-size=256MiB", "--ram-cache=64MiB", "--cluster=chaos", "--backup=off"]);
+        command.arg("--token-file").arg(self.dir.path().join("token"));
+        command.arg(format!("--lease-seconds={}", self.options.lease_seconds));
+        command.arg(format!("--export=/data=nfs://{SOURCE}:{NFS_PORT}/data,no_root_squash,delegations=on"));
+        command.arg(format!("--imds={}", imds::ENDPOINT)).args(&self.options.node_options);
+        if self.options.clocks {
+            self.preload_faketime(node, &mut command)?;
+        }
+        self.nodes[node].child = Some(self.spawn(command, &format!("node-{node}"))?);
+        Ok(())
+    }
+
+    /// Adds a node's listen addresses, seeds and bootstrap options.
+    fn add_cluster_arguments(&self, node: usize, command: &mut Command) {
+        let address = node_address(node);
+        let seeds: Vec<String> =
+            (0..self.options.nodes).map(|seed| format!("{}:{CONTROL_PORT}", node_address(seed))).collect();
+        for (flag, port) in
+            [("listen", NFS_PORT), ("admin", ADMIN_PORT), ("control", CONTROL_PORT), ("peer", PEER_PORT)]
+        {
+            command.arg(format!("--{flag}={address}:{port}"));
+        }
+        command.arg(format!("--join={}", seeds.join(",")));
+        if node < self.options.nodes {
+            command.arg(format!("--bootstrap-expect={}", self.options.nodes));
+        }
+    }
+
+    /// Kills a node with SIGKILL.
+    pub fn kill_node(&mut self, node: usize) {
+        self.nodes[node].kill();
+    }
+
+    /// Sends a node a signal: SIGSTOP, SIGCONT, SIGTERM.
+    pub fn signal_node(&self, node: usize, signal: libc::c_int) {
+        self.nodes[node].signal(signal);
+    }
+
+    /// Posts a Spot interruption notice that is due in `delay`, or withdraws it if `None`.
+    pub fn set_spot_notice(&self, node: usize, delay: Option<Duration>) {
+        if let Some(imds) = &self.nodes[node].imds {
+            imds.set_spot_notice(delay.map(|delay| SystemTime::now() + delay));
+        }
+    }
+
+    /// Returns the Auto Scaling group.
+    ///
+    /// # Errors
+    /// Fails if the cluster has no group.
+    pub fn group(&self) -> Result<&Group> {
+        self.group.as_ref().context("this fleet is no Auto Scaling group")
+    }
+
+    /// Returns a node's emulated metadata service.
+    ///
+    /// # Errors
+    /// Fails if there is no such node.
+    pub fn imds(&self, node: usize) -> Result<&Imds> {
+        self.nodes.get(node).and_then(|machine| machine.imds.as_ref()).context("a machine without a metadata service")
+    }
+
+    /// Waits for a node to exit and returns how long that took.
+    ///
+    /// # Errors
+    /// Fails if the exit status is not 0, or if `timeout` passes, in which case the node is killed.
+    pub fn wait_for_exit(&mut self, node: usize, timeout: Duration) -> Result<Duration> {
+        let started = Instant::now();
+        let child = self.nodes[node].child.as_mut().context("the node does not run")?;
+        while started.elapsed() < timeout {
+            if let Some(status) = child.try_wait()? {
+                self.nodes[node].child = None;
+                ensure!(status.success(), "node {node} ended with {status}; its log:\n{}", self.log(node));
+                return Ok(started.elapsed());
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        self.nodes[node].kill();
+        bail!("node {node} still ran after {timeout:?}");
+    }
+
+    /// Gives a stopped node empty disks.
+    ///
+    /// # Errors
+    /// Fails if the old state cannot be removed.
+    pub fn wipe_node(&mut self, node: usize) -> Result<()> {
+        // Unmounted first: a mounted directory cannot be removed.
+        self.nodes[node].disk = None;
+        fs::remove_dir_all(self.dir.path().join(format!("node-{node}"))).context("what the node kept")?;
+        self.nodes[node].disk = Some(Disk::mount(self.cache_dir(node), DISK_BYTES)?);
+        Ok(())
+    }
+
+    /// Where a node's cache is, on a small disk of its own.
+    pub fn cache_dir(&self, node: usize) -> PathBuf {
+        self.dir.path().join(format!("node-{node}/cache"))
+    }
+
+    /// Offsets a node's wall clock by `seconds`. The monotonic clock is unaffected.
+    ///
+    /// # Errors
+    /// Fails unless [`Options::clocks`] is set.
+    pub fn set_clock(&self, node: usize, seconds: i64) -> Result<()> {
+        ensure!(self.options.clocks, "these nodes use the host's clock");
+        fs::write(self.clock_file(node), format!("{seconds:+}\n")).context("the node's clock")
+    }
+
+    fn clock_file(&self, node: usize) -> PathBuf {
+        self.dir.path().join(format!("node-{node}.clock"))
+    }
+
+    /// Preloads libfaketime, because all nodes otherwise share the host's wall clock.
+    fn preload_faketime(&self, node: usize, command: &mut Command) -> Result<()> {
+        let library = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu"]
+            .map(|directory| Path::new(directory).join("faketime/libfaketimeMT.so.1"));
+        let library =
+            library.iter().find(|path| path.exists()).context("no libfaketime: apt-get install libfaketime")?;
+        self.set_clock(node, 0)?;
+        command.env("LD_PRELOAD", library).env("FAKETIME_TIMESTAMP_FILE", self.clock_file(node));
+        command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("FAKETIME_CACHE_DURATION", "1");
+        Ok(())
+    }
+
+    /// Replaces a node's inbound packet filter. See [`Namespace::filter`].
+    ///
+    /// # Errors
+    /// Fails if nftables rejects the rules.
+    pub fn filter(&self, node: usize, rules: &[String]) -> Result<()> {
+        self.nodes[node].namespace.filter(rules)
+    }
+
+    /// Starts the source with its existing disk state.
+    ///
+    /// # Errors
+    /// Fails if the source does not serve in time.
+    pub fn start_source(&mut self) -> Result<()> {
+        let mut command = in_namespace(self.source.namespace.name(), &self.binary);
+        command.arg("serve").arg(format!("--listen={SOURCE}:{NFS_PORT}")).arg(format!("--admin={SOURCE}:{ADMIN_PORT}"));
+        command.arg("--data-dir").arg(self.dir.path().join("source"));
+        let tree = self.tree();
+        command.arg(format!("--export=/data=file://{},no_root_squash,backup=visible", tree.display()));
+        command.args(["--lease-seconds=10", "--grace-seconds=5"]);
+        self.source.child = Some(self.spawn(command, "source")?);
+        self.wait_until("the source serves", |cluster| cluster.admin_get(SOURCE, "/healthz").is_ok())
+    }
+
+    pub fn kill_source(&mut self) {
+        self.source.kill();
+    }
+
+    /// Sends the source a signal.
+    pub fn signal_source(&self, signal: libc::c_int) {
+        self.source.signal(signal);
+    }
+
+    /// The binary that newly started nodes run.
+    pub fn binary(&self) -> &Path {
+        &self.binary
+    }
+
+    /// Sets the binary for nodes started from now on.
+    pub fn set_binary(&mut self, binary: PathBuf) {
+        self.binary = binary;
+    }
+
+    fn spawn(&self, mut command: Command, name: &str) -> Result<Child> {
+        let log = File::options().create(true).append(true).open(self.dir.path().join(format!("{name}.log")))?;
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).env("FOREBAY_LOG", "info");
+        command.spawn().with_context(|| format!("starting {command:?}"))
+    }
+}
+
+/// The address of a light client of this number.
+pub fn light_address(client: u16) -> Ipv4Addr {
+    let [high, low] = (client + 1).to_be_bytes();
+    Ipv4Addr::new(10, 73, high, low)
+}
+
+fn node_address(node: usize) -> Ipv4Addr {
+    let index = u8::try_from(node).expect("a fleet of one machine has few nodes");
+    Ipv4Addr::new(10, 72, 0, 11 + index)
+}
+
+fn make_bridge(bridge: &Bridge<'_>) -> Result<()> {
+    let address = format!("{}/24", bridge.gateway);
+    for arguments in [
+        vec!["link", "add", bridge.name, "type", "bridge", "stp_state", "0", "forward_delay", "0"],
+        vec!["addr", "add", &address, "dev", bridge.name],
+        vec!["link", "set", bridge.name, "up"],
+    ] {
+        run(Command::new("ip").args(["-n", bridge.namespace]).args(arguments))?;
+    }
+    Ok(())
+}

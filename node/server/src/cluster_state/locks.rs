@@ -1,0 +1,301 @@
+//! Cluster-wide byte-range locks and share reservations. Stateids stay in each node's own tables.
+//!
+//! Byte-range locks are granted by the metadata store, which orders them all. Opens without a deny mode are not stored
+//! there. Each is checked, under its table's lock, against the share reservations in this node's replica.
+//!
+//! An open with a deny mode is first committed to the metadata store. Then every other node is asked for conflicting
+//! opens, and searches its table only once its replica has the reservation. It thus finds all earlier opens, and all
+//! later ones see the reservation.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use forebay_cluster::{
+    codec::encode,
+    control::{Control, Topic},
+    others,
+};
+use forebay_meta::{
+    Command, MetadataStore, Reply,
+    state::{self, FileKey, Home, LockRefused, Locking, NodeId, Share, StateOwner},
+};
+use forebay_proto::nfs4::{ClientId, Status};
+use serde::{Deserialize, Serialize};
+
+use crate::state::{
+    StateKey,
+    files::{ShareBits, ShareMode},
+    locks::{LockConflict, LockOwner, Range},
+};
+
+/// Timeout of a request to another node, which may have to catch up with the metadata store.
+const RPC_TIMEOUT: Duration = Duration::from_secs(3);
+/// A peer request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum StateRequest {
+    /// Frees this client if its lease has expired.
+    Expire { clientid: u64 },
+    /// Asks whether another open-owner has an open that conflicts with this share reservation.
+    Opens { file: u128, clientid: u64, owner: Vec<u8>, access: u8, deny: u8 },
+}
+
+/// Why a lock or an open is refused.
+#[derive(Clone, Debug)]
+pub enum Refusal {
+    /// A conflicting lock.
+    Held(LockConflict),
+    /// A conflicting open of this client.
+    Shared(ClientId),
+    /// Another failure, such as DELAY.
+    Status(Status),
+}
+
+/// One node's access to the cluster-wide locks.
+pub struct SharedLocks {
+    pub(crate) metadata: MetadataStore,
+    pub(crate) me: NodeId,
+    pub(crate) home: Home,
+    pub(crate) control: Arc<dyn Control>,
+}
+
+impl std::fmt::Debug for SharedLocks {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SharedLocks").field("me", &self.me).finish_non_exhaustive()
+    }
+}
+
+/// A file's key in the metadata store. It is the same on every node, because the store assigns the fsid indices.
+fn key(file: StateKey) -> FileKey {
+    FileKey::of_digest(file.0)
+}
+
+fn owner(owner: &LockOwner) -> StateOwner {
+    StateOwner { clientid: owner.client.0, name: state::Bytes(owner.owner.to_vec()) }
+}
+
+fn lock(lock_owner: &LockOwner, range: Range, exclusive: bool) -> state::ByteRangeLock {
+    state::ByteRangeLock { range, exclusive, owner: owner(lock_owner) }
+}
+
+fn to_conflict(lock: &state::ByteRangeLock) -> LockConflict {
+    let owner = LockOwner { client: ClientId(lock.owner.clientid), owner: Bytes::from(lock.owner.name.0.clone()) };
+    LockConflict { range: lock.range, write: lock.exclusive, owner: Arc::new(owner) }
+}
+
+impl SharedLocks {
+    async fn propose(&self, locking: Locking) -> Result<Reply, Refusal> {
+        let clientid = locking.clientid();
+        // These commands are idempotent, so a retry after DELAY is harmless.
+        let proposed = self.metadata.propose(Command::AtHome { home: self.home, locking }).await;
+        let reply = proposed.map_err(|error| {
+            tracing::warn!(%error, "metadata store unavailable for lock state; the client will retry");
+            Refusal::Status(Status::Delay)
+        })?;
+        let is_recorded = |state: &forebay_meta::State| state.clients.is_recorded(clientid);
+        match reply {
+            // The client has another home node, which it will soon be routed to.
+            Reply::Absent if self.metadata.read(is_recorded) => Err(Refusal::Status(Status::Delay)),
+            // The client has just been removed.
+            Reply::Absent => Err(Refusal::Status(Status::BadStateid)),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Acquires a byte-range lock.
+    ///
+    /// # Errors
+    ///
+    /// A conflict, or DELAY if the metadata store did not respond. The lock may then have been granted all the same.
+    pub async fn lock(
+        &self,
+        file: StateKey,
+        lock_owner: &LockOwner,
+        (range, write, waits): (Range, bool, bool),
+    ) -> Result<(), Refusal> {
+        match self.propose(Locking::Lock(key(file), lock(lock_owner, range, write), waits)).await? {
+            Reply::Done => Ok(()),
+            Reply::NotGranted(LockRefused::Held(other)) => Err(Refusal::Held(to_conflict(&other))),
+            Reply::NotGranted(LockRefused::Shared(other)) => Err(Refusal::Shared(ClientId(other.owner.clientid))),
+            _ => Err(Refusal::Status(Status::Resource)),
+        }
+    }
+
+    /// Unlocks a range.
+    ///
+    /// # Errors
+    ///
+    /// The metadata store is unavailable.
+    pub async fn unlock(&self, file: StateKey, lock_owner: &LockOwner, range: Range) -> Result<(), Status> {
+        self.release(Locking::Unlock(key(file), owner(lock_owner), range)).await
+    }
+
+    /// Releases all of a lock-owner's ranges of a file.
+    ///
+    /// # Errors
+    ///
+    /// The metadata store is unavailable.
+    pub async fn release_owner(&self, file: StateKey, lock_owner: &LockOwner) -> Result<(), Status> {
+        self.release(Locking::ReleaseOwner(key(file), owner(lock_owner))).await
+    }
+
+    /// Whether another client has a lock or a share reservation on a file, according to this node's replica.
+    pub fn is_locked_by_another(&self, file: StateKey, client: ClientId) -> bool {
+        self.metadata.read(|state| {
+            let Some(locks) = state.locks.file(key(file)) else { return false };
+            let mut holders = locks.ranges().map(|lock| lock.owner.clientid);
+            holders.any(|holder| holder != client.0) || locks.shares().any(|share| share.owner.clientid != client.0)
+        })
+    }
+
+    /// The names of a client's lock-owners that have locks on a file.
+    pub fn owners(&self, file: StateKey, client: ClientId) -> Vec<Bytes> {
+        self.metadata.read(|state| {
+            let ranges = state.locks.file(key(file)).into_iter().flat_map(state::FileLocks::ranges);
+            let matching = ranges.filter(|lock| lock.owner.clientid == client.0);
+            matching.map(|lock| Bytes::from(lock.owner.name.0)).collect()
+        })
+    }
+
+    /// Releases all of a client's locks and share reservations on a file.
+    ///
+    /// # Errors
+    ///
+    /// The metadata store is unavailable.
+    pub async fn release_all(&self, file: StateKey, client: ClientId) -> Result<(), Status> {
+        let denying: Vec<Bytes> = self.metadata.read(|state| {
+            let shares = state.locks.file(key(file)).into_iter().flat_map(state::FileLocks::shares);
+            let matching = shares.filter(|share| share.owner.clientid == client.0);
+            matching.map(|share| Bytes::from(share.owner.name.0)).collect()
+        });
+        for name in denying {
+            self.unreserve(file, client, &name).await?;
+        }
+        for owner in self.owners(file, client) {
+            self.release_owner(file, &LockOwner { client, owner }).await?;
+        }
+        Ok(())
+    }
+
+    async fn release(&self, locking: Locking) -> Result<(), Status> {
+        match self.propose(locking).await {
+            // A removed client has nothing left to release.
+            Ok(_) | Err(Refusal::Status(Status::BadStateid)) => Ok(()),
+            Err(_) => Err(Status::Delay),
+        }
+    }
+
+    /// Returns a conflicting lock, with a linearizable read.
+    ///
+    /// # Errors
+    ///
+    /// The metadata store is unavailable.
+    pub async fn test(
+        &self,
+        file: StateKey,
+        lock_owner: &LockOwner,
+        range: Range,
+        write: bool,
+    ) -> Result<Option<LockConflict>, Status> {
+        let requested = lock(lock_owner, range, write);
+        let find_conflict =
+            |state: &forebay_meta::State| state.locks.conflict(key(file), &requested).map(|other| to_conflict(&other));
+        self.metadata.read_linearizable(find_conflict).await.map_err(|_| Status::Delay)
+    }
+
+    /// Whether no lock conflicts with a range, according to this node's replica.
+    pub fn is_free(&self, file: StateKey, lock_owner: &LockOwner, range: Range, write: bool) -> bool {
+        let requested = lock(lock_owner, range, write);
+        self.metadata.read(|state| state.locks.conflict(key(file), &requested).is_none())
+    }
+
+    /// Returns a client whose share reservation in this node's replica forbids this open. Call it under the table's
+    /// lock.
+    pub fn denies(&self, file: StateKey, client: ClientId, name: &[u8], access: ShareBits) -> Option<ClientId> {
+        let share = share(client, name, ShareMode { access, deny: 0 });
+        self.metadata
+            .read(|state| state.locks.share_conflict(key(file), &share).map(|other| ClientId(other.owner.clientid)))
+    }
+
+    /// Commits a share reservation, and checks that no other node has a conflicting open. After a failure the caller
+    /// must call [`SharedLocks::restore`].
+    ///
+    /// # Errors
+    ///
+    /// There is a conflict, or the metadata store or a node did not respond.
+    pub async fn reserve(
+        &self,
+        file: StateKey,
+        (client, name): (ClientId, &[u8]),
+        (access, deny): (ShareBits, ShareBits),
+    ) -> Result<(), Refusal> {
+        let requested = share(client, name, ShareMode { access, deny });
+        match self.propose(Locking::Share(key(file), requested.clone())).await? {
+            Reply::Done => {}
+            Reply::NotGranted(LockRefused::Shared(other)) => {
+                return Err(Refusal::Shared(ClientId(other.owner.clientid)));
+            }
+            _ => return Err(Refusal::Status(Status::Resource)),
+        }
+        self.check_peers(file, &requested).await
+    }
+
+    /// Reduces a share reservation to these bits, after a failed [`SharedLocks::reserve`] or for OPEN_DOWNGRADE.
+    ///
+    /// # Errors
+    ///
+    /// The metadata store is unavailable.
+    pub async fn restore(
+        &self,
+        file: StateKey,
+        (client, name): (ClientId, &[u8]),
+        (access, deny): (ShareBits, ShareBits),
+    ) -> Result<(), Status> {
+        if deny == 0 {
+            return self.unreserve(file, client, name).await;
+        }
+        // Fewer bits cannot cause a new conflict, so other nodes need not be asked.
+        self.release(Locking::Share(key(file), share(client, name, ShareMode { access, deny }))).await
+    }
+
+    /// Releases an open's share reservation.
+    ///
+    /// # Errors
+    ///
+    /// The metadata store is unavailable.
+    pub async fn unreserve(&self, file: StateKey, client: ClientId, name: &[u8]) -> Result<(), Status> {
+        let owner = StateOwner { clientid: client.0, name: state::Bytes(name.to_vec()) };
+        self.release(Locking::Unshare(key(file), owner)).await
+    }
+
+    async fn check_peers(&self, file: StateKey, requested: &Share) -> Result<(), Refusal> {
+        let request = StateRequest::Opens {
+            file: file.0,
+            clientid: requested.owner.clientid,
+            owner: requested.owner.name.0.clone(),
+            access: requested.access,
+            deny: requested.deny,
+        };
+        let others = self.metadata.read(|state| others(state, self.me));
+        let calls = others.into_iter().map(|node| self.call(node, &request));
+        for reply in futures_util::future::join_all(calls).await {
+            match reply {
+                // 0 means no conflicting open.
+                Some(0) => {}
+                Some(holder) => return Err(Refusal::Shared(ClientId(holder))),
+                None => return Err(Refusal::Status(Status::Delay)),
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn call(&self, node: NodeId, request: &StateRequest) -> Option<u64> {
+        let reply = self.control.call(node, Topic::State, encode(request), RPC_TIMEOUT).await.ok()?;
+        reply[..].try_into().ok().map(u64::from_be_bytes)
+    }
+}
+
+fn share(client: ClientId, name: &[u8], mode: ShareMode) -> Share {
+    let bits = |bits: ShareBits| u8::try_from(bits & 3).expect("two bits");
+    let owner = StateOwner { clientid: client.0, name: state::Bytes(name.to_vec()) };
+    Share { owner, access: bits(mode.access), deny: bits(mode.deny) }
+}

@@ -1,0 +1,310 @@
+//! A duplicate request cache that survives the failure of its node.
+//!
+//! While a client's home node lives, sessions give exactly-once semantics (RFC 8881 §2.10.6). After a failover the
+//! client resends its unanswered calls, and a REMOVE that was executed would fail with NOENT. The home node therefore
+//! records each non-idempotent call at one other node, the witness, without delaying the call. The adopting node looks
+//! for that record before it reports a failure. Replies are not stored.
+//!
+//! The record is removed once the client must have received its reply, since a later identical call is a new one, as
+//! from a script that uses a directory as a lock. Records are lost if both nodes fail together.
+
+use std::{
+    collections::{HashMap, VecDeque},
+    sync::{Arc, Weak},
+    time::{Duration, Instant},
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use forebay_cluster::{
+    codec::{decode, encode},
+    control::{Control, Handler, MESSAGE_MAX, ThisNode, Topic},
+    others,
+};
+use forebay_meta::{
+    MetadataStore,
+    state::{NodeId, NodeState},
+};
+use forebay_proto::nfs4::ClientId;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+
+/// Maximum number of records: a few minutes of calls, in two megabytes.
+const CALLS_MAX: usize = 1 << 16;
+/// Lifetime of a record. Clients reconnect within half a minute, and may then get DELAY.
+const RECORD_TTL: Duration = Duration::from_secs(180);
+/// This long after a call ended, its client is assumed to have the reply.
+const ANSWERED_AFTER: Duration = Duration::from_secs(5);
+/// The interval and the batch size for removing records at the witness.
+const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
+const PRUNE_BATCH: usize = 1024;
+/// Timeout of a request to another node.
+const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of records in flight. Beyond it the witness is overloaded, and calls proceed without a record.
+const IN_FLIGHT_MAX: usize = 512;
+
+/// No process has this epoch.
+const NO_EPOCH: u32 = 0;
+
+/// A record that was sent to a witness.
+#[derive(Debug)]
+pub(crate) struct Record {
+    witness: NodeId,
+    call: Call,
+    sent: tokio::task::JoinHandle<()>,
+}
+
+/// A client ID and the digest of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+struct Call {
+    client: u64,
+    digest: u64,
+}
+
+/// A peer message. Each includes the sender's boot epoch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Message {
+    /// Records that the sender begins a call.
+    Record(Call, u32),
+    /// Asks whether a process other than the sender has recorded the call.
+    Query(Call, u32),
+    /// Removes the records of calls whose results the client knows.
+    Remove(Vec<Call>, u32),
+}
+
+/// Recorded calls, oldest first, each with the boot epoch of its process.
+#[derive(Debug, Default)]
+struct CallLog(VecDeque<(Call, u32, Instant)>);
+
+impl CallLog {
+    fn add(&mut self, call: Call, epoch: u32, now: Instant) {
+        while self.0.len() >= CALLS_MAX || self.0.front().is_some_and(|(.., at)| now.duration_since(*at) > RECORD_TTL) {
+            self.0.pop_front();
+        }
+        self.0.push_back((call, epoch, now));
+    }
+
+    fn remove(&mut self, calls: &[Call], epoch: u32) {
+        let mut counts = HashMap::<Call, usize>::new();
+        calls.iter().for_each(|call| *counts.entry(*call).or_default() += 1);
+        // Remove the oldest records first, since the same call may have begun again.
+        self.0.retain(|(call, recorded_by, _)| {
+            match counts.get_mut(call).filter(|remaining| *recorded_by == epoch && **remaining > 0) {
+                Some(remaining) => {
+                    *remaining -= 1;
+                    false
+                }
+                None => true,
+            }
+        });
+    }
+
+    /// Whether a process other than `requester`, which has just recorded its own attempt, has begun the call.
+    fn contains(&self, call: Call, requester: u32, now: Instant) -> bool {
+        let recent = self.0.iter().rev().take_while(|(.., at)| now.duration_since(*at) <= RECORD_TTL);
+        recent.into_iter().any(|(recorded, epoch, _)| *recorded == call && *epoch != requester)
+    }
+}
+
+/// Records this node's non-idempotent calls at its witness, and stores the records of other nodes.
+pub struct ReplayWitness {
+    me: NodeId,
+    epoch: u32,
+    metadata: MetadataStore,
+    control: Arc<dyn Control>,
+    witnessed: Mutex<CallLog>,
+    /// This node's calls whose outcome is unknown.
+    abandoned: Mutex<CallLog>,
+    /// Other nodes' records that have turned a retry into a success here.
+    used: Mutex<CallLog>,
+    /// This node's finished calls, oldest first.
+    finished: Mutex<VecDeque<(Call, Instant)>>,
+    in_flight: Arc<Semaphore>,
+}
+
+impl std::fmt::Debug for ReplayWitness {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ReplayWitness").field("me", &self.me).finish_non_exhaustive()
+    }
+}
+
+impl ReplayWitness {
+    /// Creates this node's cache and registers the handler for peers' records.
+    pub fn start(node: &ThisNode) -> Arc<Self> {
+        let this = Arc::new(Self {
+            me: node.me,
+            epoch: node.epoch,
+            metadata: node.plane.clone(),
+            control: node.control.clone(),
+            witnessed: Mutex::default(),
+            abandoned: Mutex::default(),
+            used: Mutex::default(),
+            finished: Mutex::default(),
+            in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
+        });
+        node.register(Topic::Duplicates, this.clone());
+        tokio::spawn(prune_answered(Arc::downgrade(&this)));
+        this
+    }
+
+    /// Records at the witness, in the background, that a non-idempotent call begins.
+    pub fn begin_call(&self, client: ClientId, digest: u64) {
+        self.record(client, digest);
+    }
+
+    /// As [`Duplicates::begin_call`]. `None`: there is no witness, or it is overloaded.
+    pub(crate) fn record(&self, client: ClientId, digest: u64) -> Option<Record> {
+        let (witness, permit) = (self.witness()?, self.in_flight.clone().try_acquire_owned().ok()?);
+        let call = Call { client: client.0, digest };
+        let (message, control) = (encode(&Message::Record(call, self.epoch)), self.control.clone());
+        let sent = tokio::spawn(async move {
+            // Without the record, a retry gets the source's error.
+            let _ = control.call(witness, Topic::Duplicates, message, RPC_TIMEOUT).await;
+            drop(permit);
+        });
+        Some(Record { witness, call, sent })
+    }
+
+    /// Removes the record of a call that the source has refused. `false`: the witness did not confirm it.
+    pub(crate) async fn withdraw(&self, Record { witness, call, sent }: Record) -> bool {
+        let _ = sent.await;
+        let message = encode(&Message::Remove(vec![call], self.epoch));
+        self.control.call(witness, Topic::Duplicates, message, RPC_TIMEOUT).await.is_ok()
+    }
+
+    /// Records a call that this node abandoned when its lease ended. The client may retry it here.
+    pub(crate) fn record_abandoned(&self, client: ClientId, digest: u64) {
+        self.abandoned.lock().add(Call { client: client.0, digest }, NO_EPOCH, Instant::now());
+    }
+
+    /// Whether this node has abandoned a call of the client that may still be retried.
+    pub(crate) fn has_abandoned(&self, client: ClientId) -> bool {
+        self.abandoned.lock().0.iter().any(|(call, _, at)| call.client == client.0 && at.elapsed() <= RECORD_TTL)
+    }
+
+    /// Uses up the record of an abandoned call. `false`: there is none.
+    pub(crate) fn take_abandoned(&self, client: ClientId, digest: u64) -> bool {
+        let (call, mut abandoned) = (Call { client: client.0, digest }, self.abandoned.lock());
+        let is_recorded = abandoned.contains(call, self.epoch, Instant::now());
+        abandoned.remove(&[call], NO_EPOCH);
+        is_recorded
+    }
+
+    /// Marks another node's record as used: one execution explains one retry. `false`: it was used before.
+    pub(crate) fn use_once(&self, client: ClientId, digest: u64) -> bool {
+        let (call, mut used, now) = (Call { client: client.0, digest }, self.used.lock(), Instant::now());
+        let is_first = !used.contains(call, self.epoch, now);
+        used.add(call, NO_EPOCH, now);
+        is_first
+    }
+
+    /// Notes that a recorded call has finished and its reply is about to be sent.
+    pub fn end_call(&self, client: ClientId, digest: u64) {
+        let mut finished = self.finished.lock();
+        if finished.len() < CALLS_MAX {
+            finished.push_back((Call { client: client.0, digest }, Instant::now()));
+        }
+    }
+
+    /// Removes and returns a batch of calls whose clients must have received their replies.
+    fn take_answered(&self, now: Instant) -> Vec<Call> {
+        let mut finished = self.finished.lock();
+        let count = finished.iter().take_while(|(_, at)| now.duration_since(*at) > ANSWERED_AFTER).count();
+        finished.drain(..count.min(PRUNE_BATCH)).map(|(call, _)| call).collect()
+    }
+
+    /// Whether another process has recorded the call, at this node or any other.
+    pub async fn was_recorded(&self, client: ClientId, digest: u64) -> bool {
+        let call = Call { client: client.0, digest };
+        if self.witnessed.lock().contains(call, self.epoch, Instant::now()) {
+            return true;
+        }
+        // Ask all nodes, because the membership may have changed since the witness was chosen.
+        let message = encode(&Message::Query(call, self.epoch));
+        let others = self.metadata.read(|state| others(state, self.me));
+        let query = |node| self.control.call(node, Topic::Duplicates, message.clone(), RPC_TIMEOUT);
+        let mut replies: FuturesUnordered<_> = others.into_iter().map(query).collect();
+        while let Some(reply) = replies.next().await {
+            if reply.is_ok_and(|reply| decode(&reply, MESSAGE_MAX) == Some(true)) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// The witness is the next serving node by ID, so that each node is the witness of one other.
+    fn witness(&self) -> Option<NodeId> {
+        self.metadata.read(|state| {
+            let serving = state.nodes.iter().filter(|(id, node)| *id != self.me && node.state == NodeState::Serving);
+            serving.map(|(id, _)| id).min_by_key(|id| (*id < self.me, *id))
+        })
+    }
+}
+
+/// Periodically removes the records of answered calls at the witness.
+async fn prune_answered(this: Weak<ReplayWitness>) {
+    loop {
+        tokio::time::sleep(PRUNE_INTERVAL).await;
+        let Some(this) = this.upgrade() else { return };
+        loop {
+            let calls = this.take_answered(Instant::now());
+            let (is_last, Some(witness)) = (calls.len() < PRUNE_BATCH, this.witness()) else { break };
+            if !calls.is_empty() {
+                let message = encode(&Message::Remove(calls, this.epoch));
+                // If this is lost, the records expire later.
+                let _ = this.control.call(witness, Topic::Duplicates, message, RPC_TIMEOUT).await;
+            }
+            if is_last {
+                break;
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl Handler for ReplayWitness {
+    async fn answer(&self, _from: NodeId, message: Bytes) -> Option<Bytes> {
+        let now = Instant::now();
+        Some(encode(&match decode(&message, MESSAGE_MAX)? {
+            Message::Record(call, epoch) => {
+                self.witnessed.lock().add(call, epoch, now);
+                true
+            }
+            Message::Query(call, requester) => self.witnessed.lock().contains(call, requester, now),
+            Message::Remove(calls, epoch) => {
+                self.witnessed.lock().remove(&calls, epoch);
+                true
+            }
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_expire_and_are_bounded() {
+        let (began, call) = (Instant::now(), |digest| Call { client: 1, digest });
+        let mut log = CallLog::default();
+        log.add(call(1), 7, began);
+        assert!(log.contains(call(1), 8, began + RECORD_TTL));
+        assert!(!log.contains(call(1), 7, began), "the caller's own entry");
+        assert!(!log.contains(call(1), 8, began + RECORD_TTL + Duration::from_millis(1)));
+        assert!(!log.contains(call(2), 8, began) && !log.contains(Call { client: 2, digest: 1 }, 8, began));
+        (0..CALLS_MAX as u64).for_each(|digest| log.add(call(digest + 10), 7, began));
+        assert!(!log.contains(call(1), 8, began) && log.contains(call(10), 8, began));
+        assert_eq!(log.0.len(), CALLS_MAX);
+        log.add(call(2), 7, began + RECORD_TTL * 2);
+        assert_eq!(log.0.len(), 1);
+        log.remove(&[call(2), call(3)], 8);
+        assert!(log.contains(call(2), 9, began), "another process' call");
+        log.add(call(2), 7, began + RECORD_TTL * 2);
+        log.remove(&[call(2), call(3)], 7);
+        assert!(log.contains(call(2), 9, began), "the call was started again");
+        log.remove(&[call(2)], 7);
+        assert!(!log.contains(call(2), 9, began));
+    }
+}

@@ -1,0 +1,382 @@
+//! An object of an export, and the operations on it.
+//!
+//! This layer maps the caller to credentials, hides the backup directory and converts errors to NFS statuses. It does
+//! not check opens, locks or share reservations. Methods ending in `_now` answer from memory and return `None` if they
+//! would have to wait.
+
+use std::{ops::ControlFlow, sync::Arc, time::Instant};
+
+use bytes::Bytes;
+use forebay_proto::nfs4::{ChangeInfo, Status};
+use forebay_vfs::{
+    AccessMask, Advice, Credentials, DirectoryEntry, FileAttributes, FileKind, NewObject, SeekWhat, SetAttributes,
+    SourceError, SpaceAttributes, XattrSet,
+    remote::{DirectoryChange, OpenPin},
+    volume::{EntrySink, FileAt, ListLimits, NameIn, Object, PinnedFile, Volume, WriteDone},
+};
+
+use super::{Caller, Export, HIDDEN_DIRECTORY, key::StateKey};
+
+/// An object of an export.
+#[derive(Clone, Debug)]
+pub struct ExportObject {
+    pub export: Arc<Export>,
+    /// Index of its file system.
+    pub fsid: u32,
+    pub file: Arc<dyn Object>,
+}
+
+/// The object that a name resolves to, and its directory's change attribute.
+type Found = (Arc<dyn Object>, u64);
+
+/// A pin that keeps an unlinked file usable for those who have it open.
+pub type FilePin = Option<(StateKey, Box<dyn OpenPin>)>;
+
+impl ExportObject {
+    /// The object's key in the NFS state tables.
+    pub fn key(&self) -> StateKey {
+        self.key_of(&*self.file)
+    }
+
+    /// The key of another object on the same file system.
+    fn key_of(&self, file: &dyn Object) -> StateKey {
+        StateKey::of(self.fsid, file.handle_bytes())
+    }
+
+    /// The credentials with which the caller's operations on this object run.
+    pub fn credentials(&self, caller: &Caller) -> Credentials {
+        self.export.credentials(caller)
+    }
+
+    pub fn kind(&self) -> FileKind {
+        self.file.kind()
+    }
+
+    /// The volume that contains the object.
+    pub fn volume(&self) -> &dyn Volume {
+        &*self.export.volume
+    }
+
+    /// Whether a name is the backup directory in an export's root, which clients can neither see nor create.
+    fn is_hidden(&self, name: &[u8]) -> bool {
+        name == HIDDEN_DIRECTORY && self.export.options.hides_copies && self.file.is_root()
+    }
+
+    /// Fails with ACCESS for a name that clients may not create.
+    fn check_name(&self, name: &[u8]) -> Result<(), Status> {
+        if self.is_hidden(name) { Err(Status::Access) } else { Ok(()) }
+    }
+
+    /// Returns the attributes if that needs no waiting.
+    pub fn attributes_now(&self) -> Option<Result<FileAttributes, SourceError>> {
+        self.volume().attributes_now(&*self.file)
+    }
+
+    /// Returns attributes that are as fresh as the export's policy requires.
+    pub async fn attributes(&self, caller: &Caller) -> Result<FileAttributes, Status> {
+        match self.attributes_now() {
+            Some(attrs) => Ok(attrs?),
+            None => Ok(self.volume().attributes(&self.credentials(caller), &self.file).await?),
+        }
+    }
+
+    /// Like [`ExportObject::attributes_now`], but also accepts attributes that were requested since the call `began`.
+    pub fn attributes_cached(&self, began: Instant) -> Option<Result<FileAttributes, SourceError>> {
+        let (volume, file) = (self.volume(), &*self.file);
+        volume.attributes_now(file).or_else(|| volume.attributes_since(file, began))
+    }
+
+    /// Like [`ExportObject::attributes`], but also accepts attributes that were requested since the call `began`.
+    pub async fn attributes_in_call(&self, caller: &Caller, began: Instant) -> Result<FileAttributes, Status> {
+        match self.attributes_cached(began) {
+            Some(attrs) => Ok(attrs?),
+            None => Ok(self.volume().attributes(&self.credentials(caller), &self.file).await?),
+        }
+    }
+
+    /// Returns the space attributes of the object's file system.
+    pub async fn space(&self, caller: &Caller) -> Result<SpaceAttributes, Status> {
+        Ok(self.volume().space(&self.credentials(caller), &self.file).await?)
+    }
+
+    /// Returns the caller's access rights if that needs no waiting.
+    pub fn access_now(&self, caller: &Caller) -> Option<Result<AccessMask, SourceError>> {
+        self.volume().access_now(&self.credentials(caller), &*self.file)
+    }
+
+    /// Returns the caller's access rights.
+    pub async fn access(&self, caller: &Caller) -> Result<AccessMask, Status> {
+        let user = self.credentials(caller);
+        match self.volume().access_now(&user, &*self.file) {
+            Some(mask) => Ok(mask?),
+            None => Ok(self.volume().access(&user, &self.file).await?),
+        }
+    }
+
+    /// Like [`ExportObject::access`], but also accepts rights that were requested since the call `began`.
+    pub async fn access_in_call(&self, caller: &Caller, began: Instant) -> Result<AccessMask, Status> {
+        match self.volume().access_since(&self.credentials(caller), &*self.file, began) {
+            Some(mask) => Ok(mask?),
+            None => self.access(caller).await,
+        }
+    }
+
+    /// Looks up a name in this directory if that needs no waiting.
+    pub fn lookup_now(&self, caller: &Caller, name: &[u8]) -> Option<Result<Arc<dyn Object>, SourceError>> {
+        if self.is_hidden(name) {
+            return Some(Err(SourceError::Errno(libc::ENOENT)));
+        }
+        self.volume().lookup_now(&self.credentials(caller), &*self.file, name)
+    }
+
+    /// Looks up a name in this directory.
+    pub async fn lookup(&self, caller: &Caller, name: &[u8]) -> Result<Arc<dyn Object>, SourceError> {
+        match self.lookup_now(caller, name) {
+            Some(found) => found,
+            None => self.volume().lookup(&self.credentials(caller), &self.file, name).await,
+        }
+    }
+
+    /// Like [`ExportObject::lookup_to_open`], if that needs no waiting.
+    pub fn lookup_to_open_now(&self, user: &Credentials, name: &[u8]) -> Option<Result<Found, SourceError>> {
+        if self.is_hidden(name) { None } else { self.volume().lookup_to_open_now(user, &*self.file, name) }
+    }
+
+    /// Looks up a name that is about to be opened. Also returns the directory's change attribute.
+    pub async fn lookup_to_open(&self, caller: &Caller, name: &[u8]) -> Result<Found, SourceError> {
+        if self.is_hidden(name) {
+            return Err(SourceError::Errno(libc::ENOENT));
+        }
+        self.volume().lookup_to_open(&self.credentials(caller), &self.file, name).await
+    }
+
+    /// Revalidates the object as the policy requires before it is opened by filehandle.
+    pub async fn refresh_to_open(&self, caller: &Caller) -> Result<(), Status> {
+        Ok(self.volume().refresh_to_open(&self.credentials(caller), &self.file).await?)
+    }
+
+    /// As [`ExportObject::lookup_to_open`], for writing.
+    pub(crate) async fn lookup_to_write(&self, caller: &Caller, name: &[u8]) -> Result<Found, SourceError> {
+        if self.is_hidden(name) {
+            return Err(SourceError::Errno(libc::ENOENT));
+        }
+        self.volume().lookup_to_write(&self.credentials(caller), &self.file, name).await
+    }
+
+    /// Whether the caller owns the object, and may therefore use it whatever its mode is now.
+    ///
+    /// A source's owner that cannot be mapped appears as `nobody`, so that ID proves nothing. The source still checks
+    /// what it is asked, but nothing checks a read from the cache.
+    pub(crate) fn is_owner(&self, uid: u32, attributes: &FileAttributes) -> bool {
+        const NOBODY: u32 = 65_534;
+        attributes.uid == uid && (uid != NOBODY || self.volume().is_local())
+    }
+
+    /// Returns the parent directory, or `None` at the export's root.
+    pub async fn parent(&self, caller: &Caller) -> Result<Option<Arc<dyn Object>>, Status> {
+        Ok(self.volume().parent(&self.credentials(caller), &self.file).await?)
+    }
+
+    /// Like [`ExportObject::read`], if that needs no waiting. Permission MUST have been checked.
+    pub fn read_now(&self, offset: u64, count: usize) -> Option<Result<(Bytes, bool), SourceError>> {
+        // No file has a byte there. Volumes clamp a range that only ends beyond it.
+        if offset >= i64::MAX.cast_unsigned() {
+            return Some(Ok((Bytes::new(), true)));
+        }
+        self.volume().read_now(&*self.file, offset, count)
+    }
+
+    /// Returns data, and whether it reaches the end of the file. Permission MUST have been checked.
+    pub async fn read(&self, caller: &Caller, offset: u64, count: usize) -> Result<(Bytes, bool), Status> {
+        match self.read_now(offset, count) {
+            Some(read) => Ok(read?),
+            None => Ok(self.volume().read(&self.credentials(caller), &self.file, offset, count).await?),
+        }
+    }
+
+    /// Writes. Permission MUST have been checked.
+    pub async fn write(&self, caller: &Caller, offset: u64, data: Bytes, stable: bool) -> Result<WriteDone, Status> {
+        Ok(self.volume().write(&self.credentials(caller), &self.file, offset, data, stable).await?)
+    }
+
+    /// Commits data to stable storage. Returns the volume's part of the write verifier.
+    pub async fn commit(&self, caller: &Caller) -> Result<u64, Status> {
+        Ok(self.volume().commit(&self.credentials(caller), &self.file).await?)
+    }
+
+    /// Whether mutations of names and attributes need an explicit sync before the reply.
+    pub fn must_sync(&self) -> bool {
+        self.export.options.sync && self.volume().is_local()
+    }
+
+    /// Sets attributes. With `by_open` the caller has the file open for writing, so the mode does not restrict
+    /// resizing.
+    pub async fn set_attributes(&self, caller: &Caller, set: &SetAttributes, by_open: bool) -> Result<(), Status> {
+        Ok(self.volume().set_attributes(&self.credentials(caller), &self.file, set, by_open).await?)
+    }
+
+    /// Creates a regular file. The flag in the result says whether it is new. If the name exists, this fails with EXIST
+    /// if `exclusive`, and otherwise returns the existing object.
+    pub async fn create(
+        &self,
+        caller: &Caller,
+        name: &[u8],
+        exclusive: bool,
+        set: &SetAttributes,
+    ) -> Result<(Arc<dyn Object>, bool, ChangeInfo), Status> {
+        self.check_name(name)?;
+        let created = self.volume().create(&self.credentials(caller), &self.file, name, exclusive, set).await?;
+        Ok((created.file, created.is_new, change_info(&created.directory)))
+    }
+
+    /// Creates any object other than a regular file.
+    pub async fn make(
+        &self,
+        caller: &Caller,
+        name: &[u8],
+        object: &NewObject,
+        set: &SetAttributes,
+    ) -> Result<(Arc<dyn Object>, ChangeInfo), Status> {
+        self.check_name(name)?;
+        let (file, change) = self.volume().make(&self.credentials(caller), &self.file, name, object, set).await?;
+        Ok((file, change_info(&change)))
+    }
+
+    /// Creates a hard link to `target` in this directory.
+    pub async fn link(&self, caller: &Caller, target: &Arc<dyn Object>, name: &[u8]) -> Result<ChangeInfo, Status> {
+        self.check_name(name)?;
+        Ok(change_info(&self.volume().link(&self.credentials(caller), target, &self.file, name).await?))
+    }
+
+    /// Removes a name. If `needs_pin` says so, the result has a pin that keeps the file usable for those who have it open.
+    pub async fn remove(
+        &self,
+        caller: &Caller,
+        name: &Bytes,
+        needs_pin: impl Fn(StateKey) -> bool + Send + Sync,
+    ) -> Result<(ChangeInfo, FilePin), Status> {
+        if self.is_hidden(name) {
+            return Err(Status::NoEnt);
+        }
+        let (needs_pin, entry) =
+            (|file: &dyn Object| needs_pin(self.key_of(file)), NameIn { directory: &self.file, name });
+        let (change, pinned) = self.volume().remove(&self.credentials(caller), entry, &needs_pin).await?;
+        Ok((change_info(&change), self.to_pin(pinned)))
+    }
+
+    /// Renames an entry of this directory into `target`, and returns the change info of both directories. A replaced
+    /// file is pinned as in [`ExportObject::remove`].
+    pub async fn rename(
+        &self,
+        caller: &Caller,
+        old: &Bytes,
+        target: &Self,
+        new: &Bytes,
+        needs_pin: impl Fn(StateKey) -> bool + Send + Sync,
+    ) -> Result<(ChangeInfo, ChangeInfo, FilePin), Status> {
+        if self.is_hidden(old) {
+            return Err(Status::NoEnt);
+        }
+        target.check_name(new)?;
+        let needs_pin = |file: &dyn Object| needs_pin(target.key_of(file));
+        let (from, to) = (NameIn { directory: &self.file, name: old }, NameIn { directory: &target.file, name: new });
+        let renamed = self.volume().rename(&target.credentials(caller), from, to, &needs_pin).await?;
+        Ok((change_info(&renamed.from), change_info(&renamed.to), target.to_pin(renamed.replaced)))
+    }
+
+    fn to_pin(&self, pinned: Option<PinnedFile>) -> FilePin {
+        pinned.map(|pinned| (self.key_of(&*pinned.file), pinned.keeper))
+    }
+
+    /// The status for a caller without write permission: ROFS if the volume is read-only, otherwise ACCESS.
+    pub async fn write_denied_status(&self, caller: &Caller) -> Status {
+        match self.volume().open_to_write(&self.credentials(caller), &self.file).await {
+            Err(SourceError::Errno(libc::EROFS)) => Status::Rofs,
+            _ => Status::Access,
+        }
+    }
+
+    /// Where a symbolic link points.
+    pub async fn read_link(&self, caller: &Caller) -> Result<Bytes, Status> {
+        Ok(self.volume().read_link(&self.credentials(caller), &self.file).await?)
+    }
+
+    /// Passes the entries after `cookie` to `sink`. Returns whether the end was reached.
+    pub async fn read_directory(
+        &self,
+        caller: &Caller,
+        cookie: u64,
+        limits: ListLimits,
+        want_objects: bool,
+        sink: EntrySink<'_>,
+    ) -> Result<bool, Status> {
+        let mut filtered = |entry: DirectoryEntry<Arc<dyn Object>>| {
+            if self.is_hidden(&entry.name) { ControlFlow::Continue(()) } else { sink(entry) }
+        };
+        // Filter only in the root, because entries are large and each sink copies them.
+        let sink: EntrySink<'_> = if self.file.is_root() { &mut filtered } else { sink };
+        let user = self.credentials(caller);
+        Ok(self.volume().read_directory(&user, &self.file, cookie, limits, want_objects, sink).await?)
+    }
+
+    fn at(&self, offset: u64) -> FileAt<'_> {
+        FileAt { file: &self.file, offset }
+    }
+
+    /// The next data or hole; `None` beyond the end. Permission MUST have been checked.
+    pub async fn seek(&self, caller: &Caller, offset: u64, what: SeekWhat) -> Result<Option<u64>, Status> {
+        Ok(self.volume().seek(&self.credentials(caller), self.at(offset), what).await?)
+    }
+
+    /// Reserves or, with `punch`, frees space. Permission MUST have been checked.
+    pub async fn allocate(&self, caller: &Caller, offset: u64, length: u64, punch: bool) -> Result<(), Status> {
+        Ok(self.volume().allocate(&self.credentials(caller), self.at(offset), length, punch).await?)
+    }
+
+    /// Copies into `target` of the same export. Permission MUST have been checked.
+    pub async fn copy_to(
+        &self,
+        caller: &Caller,
+        offset: u64,
+        target: &Self,
+        at: u64,
+        length: u64,
+    ) -> Result<WriteDone, Status> {
+        Ok(self.volume().copy(&target.credentials(caller), self.at(offset), target.at(at), length).await?)
+    }
+
+    /// Passes an I/O hint to the volume. Returns whether it was accepted.
+    pub fn advise(&self, offset: u64, length: u64, advice: Advice) -> bool {
+        self.volume().advise(&*self.file, offset, length, advice)
+    }
+
+    /// The value of an extended attribute.
+    pub async fn xattr_get(&self, caller: &Caller, name: &[u8]) -> Result<Bytes, Status> {
+        Ok(self.volume().xattr_get(&self.credentials(caller), &self.file, name).await?)
+    }
+
+    /// Names of extended attributes.
+    pub async fn xattr_list(&self, caller: &Caller) -> Result<Vec<Bytes>, Status> {
+        Ok(self.volume().xattr_list(&self.credentials(caller), &self.file).await?)
+    }
+
+    /// Sets an extended attribute.
+    pub async fn xattr_set(
+        &self,
+        caller: &Caller,
+        name: &[u8],
+        value: &Bytes,
+        how: XattrSet,
+    ) -> Result<ChangeInfo, SourceError> {
+        Ok(change_info(&self.volume().xattr_set(&self.credentials(caller), &self.file, name, value, how).await?))
+    }
+
+    /// Removes an extended attribute.
+    pub async fn xattr_remove(&self, caller: &Caller, name: &[u8]) -> Result<ChangeInfo, SourceError> {
+        Ok(change_info(&self.volume().xattr_remove(&self.credentials(caller), &self.file, name).await?))
+    }
+}
+
+fn change_info(change: &DirectoryChange) -> ChangeInfo {
+    ChangeInfo { atomic: change.atomic, before: change.before, after: change.after }
+}

@@ -1,0 +1,232 @@
+//! Procedures that change files (RFC 1813 §3.3.2, §3.3.7 to §3.3.15, §3.3.21).
+
+use std::time::Instant;
+
+use forebay_proto::{
+    nfs3::{
+        CommitArgs, CommitOk, CreateArgs, CreateHow, Created, DeviceData, DeviceNumbers, DirOpArgs, FileHandle,
+        LinkArgs, LinkWcc, MkdirArgs, MknodArgs, MknodData, Outcome, RenameArgs, RenameWcc, Sattr, SetAttrArgs,
+        StableHow, SymlinkArgs, WccData, WriteArgs, WriteOk,
+    },
+    nfs4::{
+        self, Stateid, Status,
+        ops::{
+            self as four,
+            create::CreateType,
+            open::{CreateHow as CreateHow4, ExclusiveCreate},
+        },
+    },
+    xdr::Opaque,
+};
+use forebay_vfs::FileKind;
+
+use super::{
+    convert,
+    object::{attributes_of, failed, handle, resolve_as, wcc},
+};
+use crate::{
+    files::{Node, names},
+    ops::{self, Context, admission},
+};
+
+/// Makes the handle's object the current one, and admits a mutation of its export.
+async fn resolve_to_mutate(cx: &mut Context<'_>, handle: &FileHandle) -> Result<Node, Status> {
+    let node = resolve_as(cx, handle, true).await?;
+    if cx.mutation.is_none() {
+        cx.mutation = admission::begin_mutation(cx).await?;
+    }
+    Ok(node)
+}
+
+/// Ensures that attributes in the reply were requested after the mutation.
+fn require_fresh_attributes(cx: &mut Context<'_>) {
+    cx.began = Instant::now();
+}
+
+pub async fn set_attr(cx: &mut Context<'_>, args: &SetAttrArgs) -> Outcome<WccData, WccData> {
+    let node = resolve_to_mutate(cx, &args.file).await.map_err(|status| failed(status, WccData::default()))?;
+    let set = set(cx, &node, args).await;
+    require_fresh_attributes(cx);
+    let file = wcc(cx, &node).await;
+    set.map(|()| file).map_err(|status| failed(status, file))
+}
+
+async fn set(cx: &Context<'_>, node: &Node, args: &SetAttrArgs) -> Result<(), Status> {
+    if let Some(guard) = args.guard
+        && attributes_of(cx, node).await?.changed != guard
+    {
+        // NFSv4 lacks this status, so it is passed through by number.
+        return Err(Status::Unknown(forebay_proto::nfs3::Status::NotSync.number()));
+    }
+    let request =
+        four::setattr::SetAttrArgs { stateid: Stateid::ANONYMOUS, attributes: convert::to_set(&args.attributes) };
+    match ops::setattr::run(cx, &request).await.status {
+        Status::Ok => Ok(()),
+        status => Err(status),
+    }
+}
+
+pub async fn write(cx: &mut Context<'_>, args: &WriteArgs) -> Outcome<WriteOk, WccData> {
+    let node = resolve_to_mutate(cx, &args.file).await.map_err(|status| failed(status, WccData::default()))?;
+    let written = write_data(cx, args).await;
+    let file = wcc(cx, &node).await;
+    let four::write::WriteOk { count, committed, verifier } = written.map_err(|status| failed(status, file))?;
+    cx.server.metrics.write_bytes.increment(count.into());
+    let committed = match committed {
+        nfs4::StableHow::Unstable => StableHow::Unstable,
+        nfs4::StableHow::DataSync => StableHow::DataSync,
+        nfs4::StableHow::FileSync => StableHow::FileSync,
+    };
+    Ok(WriteOk { file, count, committed, verifier })
+}
+
+async fn write_data(cx: &Context<'_>, args: &WriteArgs) -> Result<four::write::WriteOk, Status> {
+    let (mut data, count) = (args.data.as_bytes().clone(), args.count as usize);
+    if data.len() < count {
+        return Err(Status::Inval);
+    }
+    data.truncate(count);
+    let stable = match args.stable {
+        StableHow::Unstable => nfs4::StableHow::Unstable,
+        StableHow::DataSync => nfs4::StableHow::DataSync,
+        StableHow::FileSync => nfs4::StableHow::FileSync,
+    };
+    let data = Opaque::new(data).ok_or(Status::Inval)?;
+    let request = four::write::WriteArgs { stateid: Stateid::ANONYMOUS, offset: args.offset, stable, data };
+    ops::write::run(cx, request).await
+}
+
+pub async fn commit(cx: &mut Context<'_>, args: &CommitArgs) -> Outcome<CommitOk, WccData> {
+    let node = resolve_as(cx, &args.file, true).await.map_err(|status| failed(status, WccData::default()))?;
+    let committed = ops::commit::run(cx, &four::commit::CommitArgs { offset: args.offset, count: args.count }).await;
+    let file = wcc(cx, &node).await;
+    committed.map(|verifier| CommitOk { file, verifier }).map_err(|status| failed(status, file))
+}
+
+pub async fn create(cx: &mut Context<'_>, args: &CreateArgs) -> Outcome<Created, WccData> {
+    let how = match &args.how {
+        CreateHow::Unchecked(attrs) => CreateHow4::Unchecked(convert::to_set(attrs)),
+        CreateHow::Guarded(attrs) => CreateHow4::Guarded(convert::to_set(attrs)),
+        CreateHow::Exclusive(verifier) => {
+            CreateHow4::Exclusive41(ExclusiveCreate { verifier: *verifier, attributes: nfs4::Fattr::default() })
+        }
+    };
+    let directory =
+        resolve_to_mutate(cx, &args.place.directory).await.map_err(|status| failed(status, WccData::default()))?;
+    let created = ops::create_file::run(cx, &args.place.name, &how).await;
+    if let Ok(node) = &created {
+        cx.set_current(Node::File(node.clone()));
+    }
+    creation_reply(cx, &directory, created.map(|_| ())).await
+}
+
+/// Builds the reply to a creation. The new object must be the current one.
+async fn creation_reply(
+    cx: &mut Context<'_>,
+    directory: &Node,
+    created: Result<(), Status>,
+) -> Outcome<Created, WccData> {
+    require_fresh_attributes(cx);
+    let change = wcc(cx, directory).await;
+    created.map_err(|status| failed(status, change))?;
+    let node = cx.current().map_err(|status| failed(status, change))?;
+    // If either is missing, the client sends a LOOKUP.
+    let (file, attributes) = (handle(cx, node).await.ok(), attributes_of(cx, node).await.ok());
+    Ok(Created { file, attributes, directory: change })
+}
+
+async fn make(cx: &mut Context<'_>, entry: &DirOpArgs, kind: CreateType, attrs: &Sattr) -> Outcome<Created, WccData> {
+    let directory =
+        resolve_to_mutate(cx, &entry.directory).await.map_err(|status| failed(status, WccData::default()))?;
+    let args = four::create::CreateArgs { kind, name: entry.name.clone(), attributes: convert::to_set(attrs) };
+    let created = ops::create::run(cx, &args).await.map(|_| ());
+    creation_reply(cx, &directory, created).await
+}
+
+pub async fn mkdir(cx: &mut Context<'_>, args: &MkdirArgs) -> Outcome<Created, WccData> {
+    make(cx, &args.place, CreateType::Directory, &args.attributes).await
+}
+
+pub async fn symlink(cx: &mut Context<'_>, args: &SymlinkArgs) -> Outcome<Created, WccData> {
+    make(cx, &args.place, CreateType::Symlink(args.target.clone()), &args.attributes).await
+}
+
+pub async fn mknod(cx: &mut Context<'_>, args: &MknodArgs) -> Outcome<Created, WccData> {
+    let numbers = |of: DeviceNumbers| nfs4::DeviceNumbers { major: of.major, minor: of.minor };
+    let (kind, attrs) = match &args.what {
+        MknodData::BlockDevice(DeviceData { attributes, numbers: of }) => {
+            (CreateType::BlockDevice(numbers(*of)), attributes)
+        }
+        MknodData::CharDevice(DeviceData { attributes, numbers: of }) => {
+            (CreateType::CharDevice(numbers(*of)), attributes)
+        }
+        MknodData::Socket(attributes) => (CreateType::Socket, attributes),
+        MknodData::Fifo(attributes) => (CreateType::Fifo, attributes),
+    };
+    make(cx, &args.place, kind, attrs).await
+}
+
+/// REMOVE, or RMDIR if `directories`: NFSv4 has one operation for both.
+pub async fn remove(cx: &mut Context<'_>, args: &DirOpArgs, directories: bool) -> Outcome<WccData, WccData> {
+    let directory =
+        resolve_to_mutate(cx, &args.directory).await.map_err(|status| failed(status, WccData::default()))?;
+    let removed = match check_kind(cx, &directory, &args.name, directories).await {
+        Ok(()) => ops::remove::run(cx, &four::remove::RemoveArgs { name: args.name.clone() }).await.map(|_| ()),
+        Err(status) => Err(status),
+    };
+    require_fresh_attributes(cx);
+    let change = wcc(cx, &directory).await;
+    removed.map(|()| change).map_err(|status| failed(status, change))
+}
+
+/// Checks that a name resolves to a directory if and only if `directories`. A failed lookup is left to the removal.
+async fn check_kind(cx: &Context<'_>, directory: &Node, name: &[u8], directories: bool) -> Result<(), Status> {
+    let Node::File(directory) = directory else { return Ok(()) };
+    let name = names::validate(name)?;
+    match directory.lookup(cx.caller, name).await.map(|found| found.kind() == FileKind::Directory) {
+        Ok(false) if directories => Err(Status::NotDir),
+        Ok(true) if !directories => Err(Status::IsDir),
+        _ => Ok(()),
+    }
+}
+
+pub async fn rename(cx: &mut Context<'_>, args: &RenameArgs) -> Outcome<RenameWcc, RenameWcc> {
+    let from =
+        resolve_to_mutate(cx, &args.from.directory).await.map_err(|status| failed(status, RenameWcc::default()))?;
+    let renamed = async {
+        cx.save()?;
+        let to = resolve_to_mutate(cx, &args.to.directory).await?;
+        let names = four::rename::RenameArgs { old_name: args.from.name.clone(), new_name: args.to.name.clone() };
+        Ok((ops::rename::run(cx, &names).await, to))
+    };
+    let renamed: Result<_, Status> = renamed.await;
+    require_fresh_attributes(cx);
+    let (renamed, to) = match renamed {
+        Ok((renamed, to)) => (renamed.map(|_| ()), Some(to)),
+        Err(status) => (Err(status), None),
+    };
+    let to = match &to {
+        Some(to) => wcc(cx, to).await,
+        None => WccData::default(),
+    };
+    let wcc_data = RenameWcc { from: wcc(cx, &from).await, to };
+    renamed.map(|()| wcc_data).map_err(|status| failed(status, wcc_data))
+}
+
+pub async fn link(cx: &mut Context<'_>, args: &LinkArgs) -> Outcome<LinkWcc, LinkWcc> {
+    let file = resolve_to_mutate(cx, &args.file).await.map_err(|status| failed(status, LinkWcc::default()))?;
+    let linked = async {
+        cx.save()?;
+        let directory = resolve_to_mutate(cx, &args.to.directory).await?;
+        Ok((ops::link::run(cx, &four::link::LinkArgs { name: args.to.name.clone() }).await, directory))
+    };
+    let linked: Result<_, Status> = linked.await;
+    require_fresh_attributes(cx);
+    let attributes = attributes_of(cx, &file).await.ok();
+    let (linked, directory) = match linked {
+        Ok((linked, directory)) => (linked.map(|_| ()), wcc(cx, &directory).await),
+        Err(status) => (Err(status), WccData::default()),
+    };
+    let wcc_data = LinkWcc { attributes, directory };
+    linked.map(|()| wcc_data).map_err(|status| failed(status, wcc_data))
+}

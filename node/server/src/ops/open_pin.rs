@@ -1,0 +1,86 @@
+//! Pins open files, so that they stay usable until the last CLOSE even if they lose their last name.
+//!
+//! A file of a file server is pinned by holding it open at the source, which also covers out-of-band removal.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use forebay_vfs::Credentials;
+use tokio::{sync::mpsc, time::Instant};
+
+use crate::{
+    files::{ExportObject, object::FilePin, opened::Opened},
+    server::Server,
+    state::StateKey,
+};
+
+/// Delay before a small file is pinned. Most are closed by then, and their data came with the OPEN.
+const SMALL_PIN_DELAY: Duration = Duration::from_millis(250);
+/// An extra delay that batches small files, since a wakeup for each would cost more than the work.
+const BATCH_DELAY: Duration = Duration::from_millis(50);
+/// Maximum number of small files waiting to be pinned. Further ones are not pinned.
+const QUEUE_MAX: usize = 64 << 10;
+
+/// Whether the file is open and not pinned yet.
+pub fn needs_pin(server: &Server, key: StateKey) -> bool {
+    let files = server.files.of(key);
+    files.is_open(key) && !files.is_pinned(key)
+}
+
+/// Attaches a pin to a file's opens, if it has any. This is harmless if the file still has names.
+pub fn attach(server: &Server, pin: FilePin) {
+    if let Some((key, pin)) = pin {
+        // An unneeded pin is dropped here, after the table's lock is released.
+        let _unneeded = server.files.of(key).set_pin(key, pin);
+    }
+}
+
+/// Pins a newly opened file at its file server, where others may remove or replace it.
+pub fn on_open(server: &Arc<Server>, node: &ExportObject, user: Credentials, reads: bool) {
+    if node.volume().is_local() {
+        return;
+    }
+    if node.file.is_small() {
+        let queue = server.opened.get_or_init(|| {
+            let (sender, receiver) = mpsc::channel(QUEUE_MAX);
+            tokio::spawn(pin_small_files(Arc::downgrade(server), receiver));
+            sender
+        });
+        // If the queue is full, a file that is removed through this node is still silly-renamed.
+        let _ = queue.try_send(Opened { at: Instant::now(), node: node.clone(), user, reads });
+        return;
+    }
+    if reads {
+        node.volume().tell_access(&user, &node.file);
+    }
+    let (server, node) = (Arc::downgrade(server), node.clone());
+    tokio::spawn(async move { pin_file(&server, &node, &user).await });
+}
+
+async fn pin_small_files(server: Weak<Server>, mut queue: mpsc::Receiver<Opened>) {
+    while let Some(Opened { at, node, user, reads }) = queue.recv().await {
+        if at.elapsed() < SMALL_PIN_DELAY {
+            tokio::time::sleep_until(at + SMALL_PIN_DELAY + BATCH_DELAY).await;
+        }
+        if reads {
+            node.volume().tell_access(&user, &node.file);
+        }
+        pin_file(&server, &node, &user).await;
+    }
+}
+
+async fn pin_file(server: &Weak<Server>, node: &ExportObject, user: &Credentials) {
+    let key = node.key();
+    if server.upgrade().is_none_or(|server| !needs_pin(&server, key)) {
+        return;
+    }
+    let pin = node.volume().keep_open(user, &node.file).await;
+    if let (Some(server), Some(pin)) = (server.upgrade(), pin) {
+        // A concurrent removal may have pinned the file already.
+        if needs_pin(&server, key) {
+            attach(&server, Some((key, pin)));
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! Client migration: adopting the clients of a failed or draining node, and releasing this node's own.
+
+use std::time::Duration;
+
+use forebay_meta::{
+    Command, MetadataError, Reply,
+    state::{ClientRecord, Home},
+};
+use forebay_proto::nfs4::ClientId;
+
+use super::{Failover, Server};
+use crate::{
+    cluster_state::delegations::{self, AdoptedDelegations},
+    state::clients::{DelegationCapabilities, MigrationState},
+};
+
+/// The polling interval while another call adopts the client.
+const ADOPTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Marks a client as being adopted until dropped.
+struct AdoptionGuard<'a> {
+    server: &'a Server,
+    client: ClientId,
+}
+
+impl Drop for AdoptionGuard<'_> {
+    fn drop(&mut self) {
+        self.server.adopting.lock().remove(&self.client);
+    }
+}
+
+impl Server {
+    /// Drops all local state of a client whose record another node has replaced. The metadata store has already
+    /// released its locks.
+    pub fn supersede(&self, client: ClientId) {
+        self.clients.lock().remove(client);
+        self.sessions.remove_client(client);
+        self.files.release_client(client);
+    }
+
+    /// Like [`Server::supersede`], for a client that has migrated. Its connections here are closed.
+    fn drop_migrated(&self, client: ClientId) {
+        let shared = self.clients.lock().shared(client).cloned();
+        // Set this first, so that a call which finds the client gone knows why.
+        if let Some(shared) = shared {
+            shared.set_migration(MigrationState::Gone);
+        }
+        self.supersede(client);
+    }
+
+    /// Drops the clients that other nodes have adopted, for example while this node was stalled and declared failed.
+    pub fn drop_migrated_clients(&self) {
+        let (mut migrated, home) = (self.clients.lock().ids(), self.home());
+        // Include the clients whose records could not be removed in time.
+        migrated.extend(self.pending_removal.lock().iter());
+        self.plane.read(|state| {
+            migrated.retain(|client| state.clients.client(client.0).is_some_and(|record| record.home != home));
+        });
+        for client in migrated {
+            tracing::warn!(client = client.0, "client adopted by another node");
+            self.pending_removal.lock().remove(&client);
+            self.drop_migrated(client);
+        }
+    }
+
+    /// Whether the metadata store assigns a client to this node that is not in its tables. That happens if the leader
+    /// fails between committing a migration and replying.
+    pub fn is_assigned_here(&self, record: &ClientRecord) -> bool {
+        record.home == self.home() && !self.pending_removal.lock().contains(&ClientId(record.clientid))
+    }
+
+    /// Adopts an orphaned client with its state. This takes one write to the metadata store, which fences the former
+    /// home node. Does nothing if there is no such client or it has to reclaim.
+    ///
+    /// # Errors
+    ///
+    /// The metadata store is unavailable. After any result the caller must route the call again, since another node may
+    /// have been faster.
+    pub async fn adopt(&self, client: ClientId) -> Result<(), MetadataError> {
+        if self.options.failover == Failover::Reclaim {
+            return Ok(());
+        }
+        if self.clients.lock().shared(client).is_some() {
+            return Ok(());
+        }
+        let record = self.plane.read(|state| {
+            let is_adoptable = |record: &&ClientRecord| state.is_vacant(record.home) || self.is_assigned_here(record);
+            let record = state.clients.client(client.0).filter(is_adoptable);
+            // A client with locks still to reclaim cannot be adopted.
+            record.filter(|_| state.locks.previous_clientid(client.0).is_none()).cloned()
+        });
+        let Some(record) = record else { return Ok(()) };
+        if !self.adopting.lock().insert(client) {
+            // Another call of this client is already adopting it.
+            while self.is_adopting(client) {
+                tokio::time::sleep(ADOPTION_POLL_INTERVAL).await;
+            }
+            return Ok(());
+        }
+        let _guard = AdoptionGuard { server: self, client };
+        if let Some(fencing) = self.fencing.get() {
+            // The former home may be back before this client's first mutation.
+            fencing.observe();
+        }
+        if self.commit_adoption(client, &record).await? {
+            tracing::info!(client = client.0, from = record.home.node.0, "client adopted by this node");
+            self.metrics.taken_over.increment(1);
+            self.reclaim_done(&record.owner.0).await;
+        }
+        Ok(())
+    }
+
+    async fn commit_adoption(&self, client: ClientId, record: &ClientRecord) -> Result<bool, MetadataError> {
+        if record.home != self.home() {
+            let command = Command::MoveClient { clientid: client.0, from: record.home, to: self.home() };
+            let reply = self.plane.propose(command).await?;
+            // Make this node's replica show the move.
+            let caught_up = self.plane.catch_up().await;
+            if reply != Reply::Done {
+                // Another node was faster, or an earlier attempt by this node succeeded without a reply.
+                caught_up?;
+                let home = self.plane.read(|state| state.clients.client(client.0).map(|record| record.home));
+                if home != Some(self.home()) {
+                    return Ok(false);
+                }
+            }
+        }
+        let AdoptedDelegations { is_all: is_complete, may: capabilities } = match self.delegation_registry() {
+            Some(registry) => delegations::adopt(&**registry, &self.namespace, &self.files, client).await,
+            None => AdoptedDelegations { is_all: true, may: DelegationCapabilities::default() },
+        };
+        let mut clients = self.clients.lock();
+        let is_adopted = clients.adopt_with(record, capabilities, self.now());
+        if let Some(shared) = clients.shared(client).filter(|_| !is_complete) {
+            shared.flag_lost_delegations();
+        }
+        Ok(is_adopted)
+    }
+
+    /// Whether a client is being adopted at this moment.
+    pub fn is_adopting(&self, client: ClientId) -> bool {
+        self.adopting.lock().contains(&client)
+    }
+
+    /// Migrates a client away: finishes its running calls, marks it in the metadata store as free for adoption, and
+    /// closes its connections. Returns `false` if it stays, because the store is unavailable or a call did not end in
+    /// time.
+    pub async fn migrate_client(&self, client: ClientId, timeout: Duration) -> bool {
+        let Some(shared) = self.clients.lock().shared(client).cloned() else { return true };
+        if !self.may_mutate() {
+            // Without a node lease the proposal would hang, and block the client's calls meanwhile.
+            return false;
+        }
+        shared.set_migration(MigrationState::Leaving);
+        let quiesce = async {
+            while self.sessions.of_client(client).iter().any(|session| session.busy(None)) {
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        };
+        let command = Command::MoveClient { clientid: client.0, from: self.home(), to: Home::NONE };
+        let is_idle = tokio::time::timeout(timeout, quiesce).await.is_ok();
+        // The proposal has no timeout here. A late commit would move a client whose calls have resumed.
+        let is_released = is_idle && self.plane.propose(command).await.is_ok();
+        if is_released {
+            self.drop_migrated(client);
+        } else {
+            shared.cancel_migration();
+        }
+        is_released
+    }
+}

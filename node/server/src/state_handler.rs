@@ -1,0 +1,100 @@
+//! Peer requests about client leases and conflicting opens.
+
+use std::sync::{Arc, Weak};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use forebay_cluster::{
+    codec::decode,
+    control::{Handler, MESSAGE_MAX, ThisNode, Topic},
+};
+use forebay_meta::{MetadataStore, state::NodeId};
+use forebay_proto::nfs4::ClientId;
+
+use crate::{
+    cluster_state::locks::{SharedLocks, StateRequest},
+    server::Server,
+    state::StateKey,
+};
+
+impl SharedLocks {
+    /// Creates this node's view of the cluster's locks, and registers the handler for peers' requests.
+    pub fn begin(node: &ThisNode, server: &Arc<Server>) -> Arc<Self> {
+        let (metadata, control) = (node.plane.clone(), node.control.clone());
+        let locks = Self { metadata, me: node.me, home: server.home(), control };
+        let handler = StateHandler { metadata: node.plane.clone(), server: Arc::downgrade(server) };
+        node.register(Topic::State, Arc::new(handler));
+        Arc::new(locks)
+    }
+
+    /// Expires a client of any node if its lease is over. Returns whether its state is now freed.
+    pub async fn expire(&self, server: &Server, holder: ClientId) -> bool {
+        // Locks under a former client ID belong to the client that may reclaim them.
+        let found = self.metadata.read(|state| {
+            let holder = state.locks.reclaimer(holder.0).unwrap_or(holder.0);
+            state.clients.client(holder).map(|record| (ClientId(holder), record.home.node))
+        });
+        match found {
+            Some((holder, home)) if home == self.me => server.expire_if_due(holder).await,
+            Some((holder, home)) => self.call(home, &StateRequest::Expire { clientid: holder.0 }).await == Some(1),
+            // The client was removed, or this replica does not have its record yet.
+            None => match server.is_recorded(holder).await {
+                Ok(true) => true,
+                Ok(false) => {
+                    server.supersede(holder);
+                    true
+                }
+                Err(_) => false,
+            },
+        }
+    }
+}
+
+/// The handler for [`Topic::State`].
+struct StateHandler {
+    metadata: MetadataStore,
+    server: Weak<Server>,
+}
+
+#[async_trait]
+impl Handler for StateHandler {
+    async fn answer(&self, _from: NodeId, message: Bytes) -> Option<Bytes> {
+        let request: StateRequest = decode(&message, MESSAGE_MAX)?;
+        let server = self.server.upgrade()?;
+        let reply: u64 = match request {
+            StateRequest::Expire { clientid } => u64::from(server.expire_if_due(ClientId(clientid)).await),
+            StateRequest::Opens { file, clientid, owner, access, deny } => {
+                // The share reservation was committed before this request was sent, so the replica has it after
+                // catching up.
+                self.metadata.catch_up().await.ok()?;
+                // During the grace period, opens that will be reclaimed are not known yet.
+                if server.in_grace() {
+                    return None;
+                }
+                let file = StateKey(file);
+                let find = || {
+                    server.files.of(file).conflicting_open(
+                        file,
+                        (ClientId(clientid), &owner),
+                        access.into(),
+                        deny.into(),
+                    )
+                };
+                let mut holder = find();
+                // Drop the opens of clients that have since re-registered at another node.
+                let is_gone = |holder: &ClientId| !self.metadata.read(|state| state.clients.is_recorded(holder.0));
+                while let Some(removed) = holder.filter(is_gone) {
+                    server.supersede(removed);
+                    holder = find();
+                }
+                match holder {
+                    // The holder's lease may have expired.
+                    Some(holder) if server.expire_if_due(holder).await => 0,
+                    Some(holder) => holder.0,
+                    None => 0,
+                }
+            }
+        };
+        Some(Bytes::copy_from_slice(&reply.to_be_bytes()))
+    }
+}

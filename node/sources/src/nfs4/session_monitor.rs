@@ -1,0 +1,203 @@
+//! Background tasks of a session: they reconnect, renew the lease, handle status flags, and replace a lost session.
+//!
+//! The tasks of a session end before the next is created, but are not awaited when the source is closed.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::{Duration, Instant},
+};
+
+use forebay_proto::nfs4::sequence_status;
+use tokio::time::{sleep, timeout};
+
+use super::{
+    connect::{
+        Client, RECONNECT_DELAY_MAX, RECONNECT_DELAY_MIN, dial, establish, is_same_server, jittered, reclaim_complete,
+    },
+    engine::{Engine, Request, bind},
+    link::Link,
+    session::Session,
+};
+use crate::counters::Kind;
+
+/// Minimum interval between reactions to SEQUENCE status flags.
+const FLAG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Makes sessions until the source is closed.
+pub(super) async fn run(engine: Arc<Engine>) {
+    let mut client = Client::new(engine.options.verifier);
+    let (mut delay, mut last_error) = (RECONNECT_DELAY_MIN, String::new());
+    while !engine.closed.is_cancelled() {
+        let result = tokio::select! {
+            result = establish(&engine, &mut client) => result,
+            () = engine.closed.cancelled() => return,
+        };
+        match result {
+            Ok(session) => {
+                (delay, last_error) = (RECONNECT_DELAY_MIN, String::new());
+                engine.set_down(false);
+                engine.session.send_replace(Some(session.clone()));
+                monitor(&engine, &session).await;
+                engine.mark_lost(&session);
+            }
+            Err(error) => {
+                let error = error.to_string();
+                // Log each distinct error once, not on every attempt.
+                if error != last_error {
+                    tracing::warn!(
+                        source = %engine.options.host,
+                        %error,
+                        "cannot establish a session with the source; retrying"
+                    );
+                    last_error = error;
+                }
+                engine.set_down(true);
+                tokio::select! {
+                    () = sleep(jittered(delay)) => {}
+                    () = engine.closed.cancelled() => return,
+                }
+                delay = (delay * 2).min(RECONNECT_DELAY_MAX);
+            }
+        }
+    }
+}
+
+/// Runs a session's maintenance tasks until it is lost.
+pub(super) async fn monitor(engine: &Arc<Engine>, session: &Arc<Session>) {
+    let tasks: Vec<_> = (0..engine.options.connections.clamp(1, 16))
+        .map(|index| tokio::spawn(maintain_link(engine.clone(), session.clone(), index)))
+        .collect();
+    tokio::select! {
+        () = renew(engine, session) => {}
+        () = handle_flags(engine, session) => {}
+        () = engine.opens.close_idle(engine) => {}
+        () = session.dead.cancelled() => {}
+        () = engine.closed.cancelled() => {}
+    }
+    if !engine.closed.is_cancelled() {
+        session.kill();
+        for task in tasks {
+            let _ = task.await;
+        }
+    }
+}
+
+/// Maintains the session's connection at index `index`, and reconnects with backoff.
+async fn maintain_link(engine: Arc<Engine>, session: Arc<Session>, index: usize) {
+    let mut delay = RECONNECT_DELAY_MIN;
+    let mut current = session.links().into_iter().next().filter(|_| index == 0);
+    while !session.dead.is_cancelled() {
+        let mut was_healthy = true;
+        if let Some(link) = current.take() {
+            engine.counters.connected();
+            let start = Instant::now();
+            tokio::select! {
+                () = link.closed.cancelled() => {}
+                () = session.dead.cancelled() => {}
+            }
+            engine.counters.disconnected();
+            was_healthy = link.has_received() || start.elapsed() > RECONNECT_DELAY_MAX;
+        }
+        if was_healthy {
+            current = dial_into(&engine, &session, index).await;
+        }
+        if let Some(link) = &current {
+            delay = if link.has_received() { RECONNECT_DELAY_MIN } else { delay };
+            continue;
+        }
+        // The connection failed, or was closed before any reply.
+        if !session.links().iter().any(|link| link.has_received()) && !session.dead.is_cancelled() {
+            engine.set_down(true);
+        }
+        tokio::select! {
+            () = sleep(jittered(delay)) => {}
+            () = session.dead.cancelled() => {}
+        }
+        delay = (delay * 2).min(RECONNECT_DELAY_MAX);
+    }
+}
+
+/// Makes one attempt to connect and to install the connection at index `index`.
+async fn dial_into(engine: &Arc<Engine>, session: &Arc<Session>, index: usize) -> Option<Arc<Link>> {
+    let peer = session.links().first().map(|link| link.peer);
+    let dialled = tokio::select! {
+        dialled = dial(engine, peer) => dialled,
+        () = session.dead.cancelled() => return None,
+    };
+    let trunked = match dialled {
+        Err(error) => Err(error),
+        Ok(link) => match is_same_server(engine, session, &link).await {
+            Ok(true) => Ok(link),
+            same => {
+                link.closed.cancel();
+                if let Err(error) = same {
+                    tracing::debug!(%error, index, "cannot verify an additional source connection");
+                } else if session.links().is_empty() {
+                    // The host name now resolves to a different server.
+                    engine.mark_lost(session);
+                } else {
+                    tracing::debug!(peer = %link.peer, "source name resolves to another server; connection dropped");
+                }
+                return None;
+            }
+        },
+    };
+    match trunked {
+        // The first one carries the back channel too; the others are bound by use (RFC 8881 §2.10.3.1).
+        Ok(link) if index > 0 || bind(engine, session, &link, true).await => {
+            session.install(index, &link);
+            return Some(link);
+        }
+        Ok(link) => link.closed.cancel(),
+        Err(error) => tracing::debug!(%error, index, "cannot connect to the source"),
+    }
+    None
+}
+
+/// Renews the lease when nothing else does (RFC 8881 §8.3).
+async fn renew(engine: &Arc<Engine>, session: &Arc<Session>) {
+    let third = Duration::from_secs(u64::from(session.info.lock().lease)) / 3;
+    let period = third.max(Duration::from_millis(300));
+    loop {
+        // Probe a source that is down more often, to detect its recovery.
+        let wait = if engine.is_down() { Duration::from_millis(500) } else { period.saturating_sub(engine.idle_for()) };
+        sleep(wait.max(Duration::from_millis(50))).await;
+        if engine.idle_for() < period && !engine.is_down() {
+            continue;
+        }
+        let request = Request::machine(engine, Kind::Session, Vec::new());
+        if timeout(engine.options.call_timeout, engine.call_in(session, request)).await.is_ok_and(|done| done.is_err())
+        {
+            return;
+        }
+    }
+}
+
+/// Handles the status flags of SEQUENCE replies.
+async fn handle_flags(engine: &Arc<Engine>, session: &Arc<Session>) {
+    use sequence_status as flag;
+    loop {
+        engine.flagged.notified().await;
+        let flags = engine.flags.swap(0, Ordering::Relaxed) as u32;
+        if flags & flag::RESTART_RECLAIM_NEEDED != 0 {
+            engine.opens.reclaim(engine, session).await;
+            if let Err(error) = reclaim_complete(engine, session).await {
+                tracing::warn!(%error, "RECLAIM_COMPLETE failed after the source restarted");
+            }
+        }
+        let revoked = flag::EXPIRED_ALL_STATE_REVOKED
+            | flag::EXPIRED_SOME_STATE_REVOKED
+            | flag::ADMIN_STATE_REVOKED
+            | flag::RECALLABLE_STATE_REVOKED;
+        if flags & revoked != 0 {
+            engine.opens.free_revoked(engine, session).await;
+        }
+        let path = flag::CB_PATH_DOWN | flag::CB_PATH_DOWN_SESSION | flag::BACKCHANNEL_FAULT;
+        if flags & path != 0
+            && let Some(link) = session.links().first()
+        {
+            bind(engine, session, link, true).await;
+        }
+        sleep(FLAG_INTERVAL).await;
+    }
+}

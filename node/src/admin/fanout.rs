@@ -1,0 +1,90 @@
+//! Sends admin requests to peers over the cluster's control connections, so that any node can report on all.
+//!
+//! Every request has a timeout, and an undecodable response counts as no response. Requests and responses are JSON, so
+//! that different releases interoperate as far as possible.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use forebay_cluster::{
+    control::{CallError, Topic},
+    membership::Cluster,
+};
+use forebay_meta::state::{NodeId, NodeState};
+use futures_util::{StreamExt as _, stream};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+/// Maximum size of an encoded request.
+pub(super) const REQUEST_MAX: usize = 256;
+/// Maximum concurrent requests.
+const CONCURRENCY: usize = 64;
+/// Maximum sampling interval, as for `GET /v1/doctor`.
+pub(super) const DOCTOR_INTERVAL_MAX: Duration = Duration::from_secs(60);
+
+/// An admin request to a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AdminRequest {
+    /// Requests the node's report for the live view.
+    Live {
+        /// Time since the last history step boundary, by the requester's clock.
+        into_ms: u64,
+    },
+    Doctor {
+        /// Time between the two samples.
+        interval_ms: u64,
+    },
+    /// Makes the node drain and exit.
+    Drain,
+}
+
+/// Each node's response or error.
+pub type Responses<T> = BTreeMap<u64, Result<T, String>>;
+
+/// Sends a request to all peers that have not failed.
+pub async fn call_all<T: DeserializeOwned>(
+    cluster: &Cluster,
+    request: AdminRequest,
+    timeout: Duration,
+) -> Responses<T> {
+    let Some(view) = cluster.view.borrow().clone() else { return BTreeMap::new() };
+    let peers = view.nodes.iter().filter(|(node, record)| **node != view.me && record.state != NodeState::Lost);
+    let calls = peers.map(|(node, _)| {
+        let node = *node;
+        async move { (node.0, call(cluster, node, request, timeout).await) }
+    });
+    stream::iter(calls.collect::<Vec<_>>()).buffer_unordered(CONCURRENCY).collect().await
+}
+
+/// Sends a request to one peer.
+///
+/// # Errors
+/// The peer did not respond, or its response cannot be decoded.
+pub async fn call<T: DeserializeOwned>(
+    cluster: &Cluster,
+    node: NodeId,
+    request: AdminRequest,
+    timeout: Duration,
+) -> Result<T, String> {
+    let message = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
+    let response = cluster.control.call(node, Topic::Operators, message.into(), timeout).await;
+    let response = response.map_err(|(CallError::NotSent(reason) | CallError::Unknown(reason))| reason)?;
+    serde_json::from_slice(&response).map_err(|error| format!("cannot decode its response: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_fit_the_size_limit_and_round_trip() {
+        for request in [
+            AdminRequest::Live { into_ms: u64::MAX },
+            AdminRequest::Doctor { interval_ms: u64::MAX },
+            AdminRequest::Drain,
+        ] {
+            let text = serde_json::to_string(&request).unwrap();
+            assert!(text.len() <= REQUEST_MAX);
+            assert_eq!(serde_json::from_str::<AdminRequest>(&text).unwrap(), request);
+        }
+    }
+}

@@ -1,0 +1,380 @@
+//! The names of earlier releases. Each module is re-exported where its items were.
+
+use std::{io::Read, sync::Arc, time::Duration};
+
+use forebay_cluster::{membership::Cluster, options::ClusterConfig};
+use forebay_meta::MetadataStore;
+use forebay_server::{files::ExportOptions, server::Server};
+use rustls::ClientConfig;
+use tokio::sync::mpsc;
+
+use crate::{
+    admin::{
+        doctor::certificates::CertificateSample,
+        live::{
+            Live,
+            events::{Event, Log},
+            recorder::{Recorder, Sums},
+            view::{EventView, NodeReport},
+        },
+    },
+    backup::{
+        RecoveryKey,
+        format::{Decryptor, Encryptor, FormatError, Header},
+        scheduler::{BackupProducer, BackupScheduler, BackupStatus},
+    },
+    config::ExportConfig,
+    encryption::Validity,
+    exports::Exports,
+    fleet::{Fleet, MonitoredNode},
+    health::Health,
+    run::Node,
+    source::network::RemoteSources,
+};
+
+impl CertificateSample {
+    #[doc(hidden)]
+    #[deprecated(note = "use `add_export`")]
+    pub fn serves(&mut self, name: &str, options: &ExportOptions) {
+        self.add_export(name, options);
+    }
+}
+
+impl Live {
+    #[doc(hidden)]
+    #[deprecated(note = "use `report`")]
+    pub fn told(&self, into_ms: u64) -> NodeReport {
+        self.report(into_ms)
+    }
+}
+
+impl Log {
+    #[doc(hidden)]
+    #[deprecated(note = "use `push`")]
+    pub fn note(&mut self, at_ms: u64, event: Event) {
+        self.push(at_ms, event);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `views`")]
+    pub fn told(&self, now_ms: u64, me: u64) -> Vec<EventView> {
+        self.views(now_ms, me)
+    }
+}
+
+impl Recorder {
+    #[doc(hidden)]
+    #[deprecated(note = "use `recent`")]
+    pub fn lately(&self) -> (Sums, f64) {
+        self.recent()
+    }
+}
+
+impl BackupProducer {
+    #[doc(hidden)]
+    #[deprecated(note = "use `backup`")]
+    pub async fn copy(&self, made_ms: u64) -> Result<mpsc::Receiver<Result<Vec<u8>, String>>, String> {
+        self.backup(made_ms).await
+    }
+}
+
+impl BackupScheduler {
+    #[doc(hidden)]
+    #[deprecated(note = "use `producer`")]
+    pub fn copier(&self) -> &BackupProducer {
+        self.producer()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `statuses`")]
+    pub fn standings(&self) -> Vec<BackupStatus> {
+        self.statuses()
+    }
+}
+
+impl Header {
+    #[doc(hidden)]
+    #[deprecated(note = "use `BYTES_MAX`")]
+    pub const WITHIN: usize = Self::BYTES_MAX;
+}
+
+impl Encryptor {
+    #[doc(hidden)]
+    #[deprecated(note = "use `start`")]
+    pub fn begin(key: &RecoveryKey, header: &Header) -> Result<(Self, Vec<u8>), FormatError> {
+        Self::start(key, header)
+    }
+}
+
+impl<R: Read> Decryptor<R> {
+    #[doc(hidden)]
+    #[deprecated(note = "use `header`")]
+    pub fn head(&self) -> &Header {
+        self.header()
+    }
+}
+
+impl Validity {
+    #[doc(hidden)]
+    #[deprecated(note = "use `expiry_date`")]
+    pub fn last_day(&self) -> String {
+        self.expiry_date()
+    }
+}
+
+impl Exports {
+    #[doc(hidden)]
+    #[deprecated(note = "use `start`")]
+    pub fn begin(cluster: &Cluster, server: Arc<Server>, network: Arc<RemoteSources>) -> Arc<Self> {
+        Self::start(cluster, server, network)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `run`")]
+    pub async fn follow(self: Arc<Self>) {
+        self.run().await;
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `metadata`")]
+    pub fn plane(&self) -> &MetadataStore {
+        self.metadata()
+    }
+}
+
+impl Fleet {
+    #[doc(hidden)]
+    #[deprecated(note = "use `start`")]
+    pub async fn begin(config: Option<&mut ClusterConfig>) -> anyhow::Result<Option<Self>> {
+        Self::start(config).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `until_terminating`")]
+    pub async fn told_to_end(&self) -> Option<Duration> {
+        self.until_terminating().await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `monitor`")]
+    pub fn attend_to(&self, node: MonitoredNode) {
+        self.monitor(node);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `mark_draining`")]
+    pub fn leave(&self) {
+        self.mark_draining();
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `until_out_of_rotation`")]
+    pub async fn until_out(&self) {
+        self.until_out_of_rotation().await;
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `finish`")]
+    pub async fn gone(&self) {
+        self.finish().await;
+    }
+}
+
+impl Health {
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_serving`")]
+    pub fn serves(&self) -> bool {
+        self.is_serving()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `mark_draining`")]
+    pub fn refuse(&self) {
+        self.mark_draining();
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `until_out_of_rotation`")]
+    pub async fn until_heard(&self) {
+        self.until_out_of_rotation().await;
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `request_drain`")]
+    pub fn ask_to_drain(&self) {
+        self.request_drain();
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `drain_requested`")]
+    pub async fn asked_to_drain(&self) {
+        self.drain_requested().await;
+    }
+}
+
+impl Node {
+    #[doc(hidden)]
+    #[deprecated(note = "use `limit_drain`")]
+    pub fn has_only(&mut self, left: Duration) {
+        self.limit_drain(left);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `close_metadata`")]
+    pub async fn close_plane(&self) {
+        self.close_metadata().await;
+    }
+}
+
+impl RemoteSources {
+    #[doc(hidden)]
+    #[deprecated(note = "use `set_tls_config`")]
+    pub fn believe(&self, config: Arc<ClientConfig>) {
+        self.set_tls_config(config);
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `reconfigure`")]
+    pub fn reshape(&self, export: &ExportConfig) {
+        self.reconfigure(export);
+    }
+}
+
+pub mod admin {
+    pub mod others {
+        pub use crate::admin::fanout::{call as ask, call_all as ask_all};
+        #[deprecated(note = "use `AdminRequest`")]
+        pub type Question = crate::admin::fanout::AdminRequest;
+        #[deprecated(note = "use `Responses`")]
+        pub type Answered<T> = crate::admin::fanout::Responses<T>;
+    }
+}
+
+pub mod admin_backup {
+    pub use crate::admin::backup::handle as answer;
+    #[deprecated(note = "use `DestinationStatus`")]
+    pub type CopyStatus = crate::admin::backup::DestinationStatus;
+}
+
+pub mod admin_exports {
+    #[deprecated(note = "use `SOURCE_IS_FIXED`")]
+    pub const SOURCE_STAYS: &str = crate::admin::exports::SOURCE_IS_FIXED;
+    #[deprecated(note = "use `ExportList`")]
+    pub type Listed = crate::admin::exports::ExportList;
+    #[deprecated(note = "use `ChangeResult`")]
+    pub type Changed = crate::admin::exports::ChangeResult;
+}
+
+pub mod admin_metrics {
+    #[deprecated(note = "use `Histogram`")]
+    pub type Times = forebay_telemetry::metrics::Histogram;
+}
+
+pub mod doctor {
+    pub use crate::admin::doctor::{handle as answer, handle_cluster as answer_for_all};
+    #[deprecated(note = "use `Activity`")]
+    pub type Figures = crate::admin::doctor::Activity;
+    #[deprecated(note = "use `NodeActivity`")]
+    pub type NodeFigures = crate::admin::doctor::NodeActivity;
+    #[deprecated(note = "use `NodeFinding`")]
+    pub type Found = crate::admin::doctor::NodeFinding;
+}
+
+pub mod certificates {
+    pub use crate::admin::doctor::certificates::check as judge;
+}
+
+pub mod diagnose {
+    pub use crate::admin::doctor::diagnose::activity as figures;
+}
+
+pub mod members {
+    pub use crate::admin::doctor::members::membership_findings as of_members;
+}
+
+pub mod live {
+    pub mod whole {
+        pub use crate::admin::live::aggregate::merge as whole;
+    }
+}
+
+pub mod events {
+    #[deprecated(note = "use `Snapshot`")]
+    pub type Scene = crate::admin::live::events::Snapshot;
+    #[deprecated(note = "use `Debouncer`")]
+    pub type Settling = crate::admin::live::events::Debouncer;
+}
+
+pub mod view {
+    #[deprecated(note = "use `NodeReport`")]
+    pub type Told = crate::admin::live::view::NodeReport;
+    #[deprecated(note = "use `LiveView`")]
+    pub type Whole = crate::admin::live::view::LiveView;
+}
+
+pub mod backup {
+    #[deprecated(note = "use `OMITTED_SECRETS`")]
+    pub const OWN_SECRETS: &[&str] = crate::backup::OMITTED_SECRETS;
+    #[deprecated(note = "use `RecoveryKeyError`")]
+    pub type NoKey = crate::backup::RecoveryKeyError;
+
+    pub mod keeper {
+        pub use crate::backup::scheduler::*;
+        #[deprecated(note = "use `BackupProducer`")]
+        pub type Copier = crate::backup::scheduler::BackupProducer;
+        #[deprecated(note = "use `BackupScheduler`")]
+        pub type Keeper = crate::backup::scheduler::BackupScheduler;
+        #[deprecated(note = "use `BackupStatus`")]
+        pub type Standing = crate::backup::scheduler::BackupStatus;
+    }
+
+    pub mod sealed {
+        pub use crate::backup::format::has_end_marker as is_ended;
+        #[deprecated(note = "use `Header`")]
+        pub type Head = crate::backup::format::Header;
+        #[deprecated(note = "use `FormatError`")]
+        pub type SealError = crate::backup::format::FormatError;
+        #[deprecated(note = "use `Encryptor`")]
+        pub type Sealer = crate::backup::format::Encryptor;
+        #[deprecated(note = "use `Decryptor`")]
+        pub type Opened<R> = crate::backup::format::Decryptor<R>;
+    }
+}
+
+pub mod text {
+    pub use crate::config::text::normalize_newlines as with_usual_lines;
+}
+
+pub mod drain {
+    pub use crate::drain::migrate_clients as hand_over;
+    #[deprecated(note = "use `SHUTDOWN_RESERVE`")]
+    pub const REST: std::time::Duration = crate::drain::SHUTDOWN_RESERVE;
+}
+
+pub mod encryption {
+    pub use crate::encryption::{enable as begin, reload_on_change as follow, source_config as of_sources};
+    #[deprecated(note = "use `RELOAD_INTERVAL`")]
+    pub const LOOK: std::time::Duration = crate::encryption::RELOAD_INTERVAL;
+    #[deprecated(note = "use `Validity`")]
+    pub type Life = crate::encryption::Validity;
+    #[deprecated(note = "use `CertificateStatus`")]
+    pub type Examined = crate::encryption::CertificateStatus;
+}
+
+pub mod fleet {
+    #[deprecated(note = "use `MonitoredNode`")]
+    pub type Watched = crate::fleet::MonitoredNode;
+    #[deprecated(note = "use `FailingCallStatus`")]
+    pub type TroubleStatus = crate::fleet::FailingCallStatus;
+}
+
+pub mod kerberos {
+    pub use crate::kerberos::enable as begin;
+}
+
+pub mod network {
+    #[deprecated(note = "use `RemoteSources`")]
+    pub type Network = crate::source::network::RemoteSources;
+    #[deprecated(note = "use `ClusterServices`")]
+    pub type Others = crate::source::network::ClusterServices;
+}

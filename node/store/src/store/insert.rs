@@ -1,0 +1,237 @@
+//! Inserts, replaces, removes and pins chunks: updates the in-memory state and queues jobs for the writer.
+//!
+//! This module performs no I/O, and never waits with the lock held. A job is queued in the same critical section as the
+//! change that it records, so the log has the changes in order.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use super::{
+    Core, Health, Job, Pending, PinLimit, Store, control, footprint, index,
+    layout::{RecordKind, chunk_blocks},
+    log,
+};
+use crate::key::{ChunkKey, Placement, Removed};
+
+/// A guard that removes a pending chunk if its insertion is cancelled while it waits for queue space.
+struct InsertGuard<'a> {
+    store: &'a Store,
+    key: ChunkKey,
+    ticket: u64,
+}
+
+impl Drop for InsertGuard<'_> {
+    fn drop(&mut self) {
+        let mut core = self.store.core.lock();
+        if core.has_ticket(&self.key, self.ticket) {
+            core.take_pending(&self.key);
+            // An earlier insertion of the key may be on its way to the device, untracked from now on.
+            core.queue_tombstone(self.key);
+        }
+    }
+}
+
+impl Store {
+    /// Inserts a chunk into RAM and queues it for the writer. Waits while the queue is full.
+    ///
+    /// # Errors
+    /// The pin limit is reached. The chunk is cached, but not pinned.
+    pub async fn insert(&self, key: ChunkKey, bytes: Bytes, placement: Placement) -> Result<(), PinLimit> {
+        let blocks = chunk_blocks(u32::try_from(bytes.len()).unwrap_or(u32::MAX >> 8));
+        let (guard, pinned) = {
+            let mut core = self.core.lock();
+            let evicted = self.ram.insert(key, bytes.clone(), placement.expires);
+            let fits = core.medium.as_ref().is_some_and(|medium| log::fits(&medium.superblock, blocks));
+            if core.health != Health::Healthy || !fits {
+                drop(core);
+                self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
+                return Ok(());
+            }
+            let (ticket, pinned) = self.register(&mut core, key, bytes, placement);
+            drop(core);
+            self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
+            (InsertGuard { store: self, key, ticket }, pinned)
+        };
+        let permit = self.reserve(blocks).await;
+        let mut core = self.core.lock();
+        if core.health == Health::Healthy && core.has_ticket(&key, guard.ticket) {
+            core.queue.push_back(Job::Write { key, ticket: guard.ticket, space: permit });
+            self.wake(core);
+            std::mem::forget(guard);
+        } else {
+            drop(core);
+        }
+        pinned
+    }
+
+    /// Adds a chunk to `pending`. Returns its ticket, and an error if it should be pinned but exceeds the limit.
+    fn register(
+        &self,
+        core: &mut Core,
+        key: ChunkKey,
+        bytes: Bytes,
+        mut placement: Placement,
+    ) -> (u64, Result<(), PinLimit>) {
+        core.take_pending(&key);
+        let mut outcome = Ok(());
+        if placement.pinned || core.pinned_files.contains_key(&key.file) {
+            let (wanted, limit) = (footprint(bytes.len()), Self::pin_limit(core));
+            let replaced = core.index.find(&key).filter(index::Chunk::pinned).map_or(0, |chunk| chunk.footprint());
+            let pinned = (core.index.usage().pinned_bytes + core.pending_pinned).saturating_sub(replaced);
+            placement.pinned = pinned + wanted <= limit;
+            if placement.pinned {
+                core.pending_pinned += wanted;
+            } else {
+                outcome = Err(PinLimit { wanted, pinned, limit });
+            }
+        }
+        core.tickets += 1;
+        let ticket = core.tickets;
+        core.pending.insert(key, Pending { bytes, placement, ticket });
+        (ticket, outcome)
+    }
+
+    /// Stores new content for a chunk in RAM, and durably removes the old content from the device.
+    pub async fn replace_in_ram(&self, key: ChunkKey, bytes: Bytes, placement: Placement) {
+        if self.try_replace_in_ram(key, &bytes, placement) {
+            return;
+        }
+        let permit = self.reserve(2).await;
+        let (done, synced) = oneshot::channel();
+        self.replace_with_tombstone(key, bytes, placement, permit, done);
+        // An error means that the store has failed. It is then reopened empty, so the old content is gone too.
+        synced.await.ok();
+    }
+
+    /// Replaces the chunk in RAM and returns `true` if no tombstone is needed, or none can be written.
+    fn try_replace_in_ram(&self, key: ChunkKey, bytes: &Bytes, placement: Placement) -> bool {
+        let core = self.core.lock();
+        if core.needs_tombstone(&key) && core.health == Health::Healthy {
+            return false;
+        }
+        let evicted = self.ram.insert(key, bytes.clone(), placement.expires);
+        drop(core);
+        self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
+        true
+    }
+
+    fn replace_with_tombstone(
+        &self,
+        key: ChunkKey,
+        bytes: Bytes,
+        placement: Placement,
+        permit: OwnedSemaphorePermit,
+        done: oneshot::Sender<()>,
+    ) {
+        let mut core = self.core.lock();
+        let evicted = self.ram.insert(key, bytes, placement.expires);
+        self.remove_key(&mut core, &key);
+        if core.health == Health::Healthy {
+            let record = control(RecordKind::Tombstone, key);
+            core.queue.push_back(Job::Control { record, space: Some(permit), done: Some(done), unsynced: 0 });
+        }
+        self.wake(core);
+        self.metrics.evicted_ram.increment(self.ram.finish_eviction(evicted));
+    }
+
+    /// Removes a key from `pending` and the index, but not from the RAM tier. Returns the length of its data.
+    fn remove_key(&self, core: &mut Core, key: &ChunkKey) -> Option<u64> {
+        let pending = core.take_pending(key).map(|pending| pending.bytes.len() as u64);
+        let indexed = core.index.remove(key).map(|chunk| u64::from(chunk.length()));
+        if indexed.is_some() {
+            self.metrics.evicted_removed.increment(1);
+        }
+        pending.or(indexed)
+    }
+
+    /// Removes a chunk. The removal is durable after the next [`Store::flush`].
+    pub async fn remove(&self, key: &ChunkKey) -> Removed {
+        let permit = self.reserve(2).await;
+        let mut core = self.core.lock();
+        let needed = core.needs_tombstone(key);
+        let in_ram = self.ram.remove(key);
+        let on_device = self.remove_key(&mut core, key);
+        if needed && core.health == Health::Healthy {
+            core.queue.push_back(Job::Control {
+                record: control(RecordKind::Tombstone, *key),
+                space: Some(permit),
+                done: None,
+                unsynced: 1,
+            });
+            core.unsynced += 1;
+        }
+        self.wake(core);
+        in_ram.or(on_device).map_or(Removed::default(), |bytes| Removed { chunks: 1, bytes })
+    }
+
+    /// Removes all chunks of all versions of a file, like [`Store::remove`], and unpins the file.
+    pub async fn remove_file(&self, file: u128) -> Removed {
+        let permit = self.reserve(2).await;
+        let mut core = self.core.lock();
+        let mut chunks: HashMap<ChunkKey, u64> = self.ram.remove_file(file).into_iter().collect();
+        let of_file = core.index.of_file(file, None).into_iter().map(|(key, _)| key);
+        let keys: Vec<ChunkKey> = of_file.chain(core.pending.keys().filter(|key| key.file == file).copied()).collect();
+        for key in &keys {
+            if let Some(length) = self.remove_key(&mut core, key) {
+                chunks.insert(*key, length);
+            }
+        }
+        let pinned = core.pinned_files.remove(&file).is_some();
+        if (!keys.is_empty() || pinned || core.unsynced > 0) && core.health == Health::Healthy {
+            let record = control(RecordKind::FileTombstone, ChunkKey { file, version: 0, index: 0 });
+            core.queue.push_back(Job::Control { record, space: Some(permit), done: None, unsynced: 1 });
+            core.unsynced += 1;
+        }
+        self.wake(core);
+        Removed { chunks: chunks.len() as u64, bytes: chunks.values().sum() }
+    }
+
+    /// Pins or unpins a file's present and future chunks.
+    ///
+    /// # Errors
+    /// The file's chunks on the device would exceed the pin limit. Nothing is changed.
+    pub async fn pin_file(&self, file: u128, pinned: bool) -> Result<(), PinLimit> {
+        let permit = self.reserve(2).await;
+        let mut core = self.core.lock();
+        let chunks = core.index.of_file(file, None);
+        if pinned {
+            let additional =
+                chunks.iter().filter(|(_, chunk)| !chunk.pinned()).map(|(_, chunk)| chunk.footprint()).sum();
+            let current = core.index.usage().pinned_bytes + core.pending_pinned;
+            let limit = Self::pin_limit(&core);
+            if current + additional > limit {
+                return Err(PinLimit { wanted: additional, pinned: current, limit });
+            }
+            core.pinned_files.entry(file).or_insert(0);
+        } else {
+            core.pinned_files.remove(&file);
+        }
+        for (key, _) in &chunks {
+            core.index.pin(key, pinned);
+        }
+        Self::pin_pending(&mut core, file, pinned);
+        if core.health == Health::Healthy {
+            let kind = if pinned { RecordKind::Pin } else { RecordKind::Unpin };
+            let record = control(kind, ChunkKey { file, version: 0, index: 0 });
+            core.queue.push_back(Job::Control { record, space: Some(permit), done: None, unsynced: 0 });
+        }
+        self.wake(core);
+        Ok(())
+    }
+
+    /// Pins or unpins a file's pending chunks without checking the limit. The size of the write queue bounds the
+    /// excess.
+    fn pin_pending(core: &mut Core, file: u128, pinned: bool) {
+        let mut change = 0;
+        for (_, pending) in core.pending.iter_mut().filter(|(key, _)| key.file == file) {
+            if pending.placement.pinned != pinned {
+                pending.placement.pinned = pinned;
+                change += footprint(pending.bytes.len());
+            }
+        }
+        let sum = core.pending_pinned;
+        core.pending_pinned = if pinned { sum + change } else { sum.saturating_sub(change) };
+    }
+}
