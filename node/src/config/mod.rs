@@ -87,7 +87,7 @@ pub struct Config {
 pub struct CacheConfig {
     /// Bytes of memory for data.
     pub ram: u64,
-    /// A directory or a block device for data; `None`: memory alone.
+    /// A directory or a block device for data; `None`: RAM only.
     pub store: Option<PathBuf>,
     /// Size of the store in bytes; `None`: 90 % of the free space.
     pub store_bytes: Option<u64>,

@@ -308,8 +308,8 @@ mod tests {
     fn events_are_merged_only_if_close_in_time() {
         let with = |events| NodeReport { events, ..NodeReport::default() };
         let reports = [
-            with(vec![event(1_000, "node 2 leads", &[]), event(60_000, "node 2 leads", &[])]),
-            with(vec![event(2_000, "node 2 leads", &[]), event(61_000, "node 2 leads", &[])]),
+            with(vec![event(1_000, "node 2 is the leader", &[]), event(60_000, "node 2 is the leader", &[])]),
+            with(vec![event(2_000, "node 2 is the leader", &[]), event(61_000, "node 2 is the leader", &[])]),
             with((0..500).map(|number| event(70_000 + number, &number.to_string(), &[])).collect()),
         ];
         let all = events(&reports);

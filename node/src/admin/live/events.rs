@@ -96,48 +96,47 @@ pub fn changes(before: &Snapshot, after: &Snapshot) -> Vec<Event> {
         }
     }
     for node in before.nodes.keys().filter(|node| !after.nodes.contains_key(node)) {
-        emit(Severity::Info, "node-forgotten", format!("node {node} is forgotten"), false);
+        emit(Severity::Info, "node-forgotten", format!("node {node} was removed"), false);
     }
     if let (Some(_), Some(leader)) = (before.leader, after.leader)
         && before.leader != after.leader
     {
-        emit(Severity::Info, "leader", format!("node {leader} leads"), false);
+        emit(Severity::Info, "leader", format!("node {leader} is the leader"), false);
     }
     if before.ring.0 != 0 && before.ring.0 != after.ring.0 {
         let owners = pluralize(after.ring.1 as u64, "node owns", "nodes own");
-        emit(Severity::Info, "ring", format!("the ring turned: {owners} files"), false);
+        emit(Severity::Info, "ring", format!("ring change: {owners} files"), false);
     }
     for (export, is_up) in &after.sources {
         match (before.sources.get(export), is_up) {
             (Some(true), false) => {
-                emit(Severity::Critical, "source-away", format!("the source of {export} does not answer"), true);
+                emit(Severity::Critical, "source-away", format!("the source of {export} is unreachable"), true);
             }
             (Some(false), true) => {
-                emit(Severity::Info, "source-back", format!("the source of {export} answers again"), true);
+                emit(Severity::Info, "source-back", format!("the source of {export} is reachable again"), true);
             }
             _ => {}
         }
     }
     match (before.store_failed, after.store_failed) {
         (false, true) => {
-            let text = "the cache store failed: data is cached in memory alone";
+            let text = "the cache store failed; data is cached only in RAM";
             emit(Severity::Critical, "store-failed", text.into(), true);
         }
-        (true, false) => emit(Severity::Info, "store-back", "the cache store works again".into(), true),
+        (true, false) => emit(Severity::Info, "store-back", "the cache store has recovered".into(), true),
         _ => {}
     }
     match (before.is_stormy, after.is_stormy) {
         (false, true) => {
-            let text = "recall storm: others change what is read here, hundreds of files a second";
+            let text = "invalidation storm: other nodes change hundreds of cached files a second";
             emit(Severity::Warning, "recall-storm", text.into(), true);
         }
-        (true, false) => emit(Severity::Info, "recall-storm-over", "the recall storm is over".into(), true),
+        (true, false) => emit(Severity::Info, "recall-storm-over", "the invalidation storm is over".into(), true),
         _ => {}
     }
     if after.taken_over > before.taken_over {
-        let clients =
-            pluralize(after.taken_over - before.taken_over, "client of a lost node goes", "clients of a lost node go");
-        emit(Severity::Info, "clients-taken-over", format!("{clients} on here"), true);
+        let clients = pluralize(after.taken_over - before.taken_over, "client", "clients");
+        emit(Severity::Info, "clients-taken-over", format!("{clients} failed over to this node"), true);
     }
     events
 }
@@ -159,10 +158,10 @@ fn node_event(
         (Lost, Joining | Serving) => Some((Severity::Info, "node-back", "is back")),
         (Joining | Serving, Lost) if !announced => Some((Severity::Warning, "node-lost", "is lost")),
         (Joining | Serving | Draining, Lost) => Some((Severity::Info, "node-left", "has left")),
-        (Joining | Serving, Draining) => Some((Severity::Info, "node-drains", "drains")),
+        (Joining | Serving, Draining) => Some((Severity::Info, "node-drains", "is draining")),
         // A new node has epoch 0 until just after it joins. That first change is not a restart.
         (Joining | Serving | Draining, Joining | Serving) if *epoch != 0 && *epoch != after.1 => {
-            Some((Severity::Info, "node-restarted", "was started again"))
+            Some((Severity::Info, "node-restarted", "has restarted"))
         }
         _ => None,
     }
@@ -237,13 +236,13 @@ mod tests {
                 |now| {
                     now.nodes.insert(2, (NodeState::Draining, 5));
                 },
-                &["node 2 drains"],
+                &["node 2 is draining"],
             ),
             (
                 |now| {
                     now.nodes.insert(2, (NodeState::Joining, 9));
                 },
-                &["node 2 was started again"],
+                &["node 2 has restarted"],
             ),
             (
                 |now| {
@@ -255,22 +254,22 @@ mod tests {
                 |now| {
                     now.nodes.remove(&3);
                 },
-                &["node 3 is forgotten"],
+                &["node 3 was removed"],
             ),
-            (|now| now.leader = Some(2), &["node 2 leads"]),
+            (|now| now.leader = Some(2), &["node 2 is the leader"]),
             (|now| now.leader = None, &[]),
-            (|now| now.ring = (8, 1), &["the ring turned: 1 node owns files"]),
+            (|now| now.ring = (8, 1), &["ring change: 1 node owns files"]),
             (
                 |now| {
                     now.sources.insert("/a".into(), false);
                 },
-                &["the source of /a does not answer"],
+                &["the source of /a is unreachable"],
             ),
             (
                 |now| {
                     now.sources.insert("/b".into(), true);
                 },
-                &["the source of /b answers again"],
+                &["the source of /b is reachable again"],
             ),
             (
                 |now| {
@@ -278,13 +277,10 @@ mod tests {
                 },
                 &[],
             ),
-            (|now| now.store_failed = true, &["the cache store failed: data is cached in memory alone"]),
-            (
-                |now| now.is_stormy = true,
-                &["recall storm: others change what is read here, hundreds of files a second"],
-            ),
-            (|now| now.taken_over = 1, &["1 client of a lost node goes on here"]),
-            (|now| now.taken_over = 3, &["3 clients of a lost node go on here"]),
+            (|now| now.store_failed = true, &["the cache store failed; data is cached only in RAM"]),
+            (|now| now.is_stormy = true, &["invalidation storm: other nodes change hundreds of cached files a second"]),
+            (|now| now.taken_over = 1, &["1 client failed over to this node"]),
+            (|now| now.taken_over = 3, &["3 clients failed over to this node"]),
         ];
         for (number, (change, expected)) in table.iter().enumerate() {
             let mut after = snapshot();
