@@ -46,7 +46,7 @@ if (($${#missing[@]})); then \
   apt-get -q install -y --no-install-recommends -o "DPkg::Path=$$quiet:/usr/sbin:/usr/bin:/sbin:/bin" "$${missing[@]}"; fi
 endef
 
-.PHONY: help demo test test-fleet test-kernels pictures bench bench-distance dist licenses fmt deps-build deps-test deps-fleet deps-bench deps-dist cargo
+.PHONY: help demo check test test-fleet test-kernels pictures bench bench-distance dist licenses fmt deps-build deps-test deps-fleet deps-bench deps-dist cargo
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -55,6 +55,9 @@ demo: deps-build ## build Forebay and run the demo, with one node and with three
 	$(RELEASED) $(CARGO) build --release --locked -p forebay-node --bin forebay
 	$(BUILD)/release/forebay demo
 	$(BUILD)/release/forebay demo --nodes 3
+
+check: fmt deps-test ## check formatting and lints, and run the unit and protocol tests
+	$(TESTED) $(CARGO) test --locked --workspace --lib --test protocol
 
 test: fmt deps-test deps-fleet ## run all CI checks, fastest first
 	chaos/check-python $(BUILD)/python-tools
