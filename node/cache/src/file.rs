@@ -366,7 +366,7 @@ impl FileState {
         })
     }
 
-    /// Whether attributes requested at `asked` would be fresh at `now`.
+    /// Whether attributes requested at `requested_at` would be fresh at `now`.
     pub fn would_be_fresh(&self, requested_at: Instant, policy: &Policy, need: Freshness, now: Instant) -> bool {
         let age = now.saturating_duration_since(requested_at);
         match (policy.consistency, need) {

@@ -207,7 +207,7 @@ impl Target {
         format!("{label}/{}", String::from_utf8_lossy(relative))
     }
 
-    /// Counts a step of the walk in `tally`, and returns its selected files.
+    /// Counts a step of the walk in `progress`, and returns its selected files.
     fn select(&self, step: Step, progress: &Progress) -> Vec<TreeEntry> {
         match step {
             Step::Failed { path, error } if is_deleted(error) => {

@@ -93,7 +93,8 @@ impl OpenSequence {
         self.is_in_order
     }
 
-    /// Whether, at its pace since the last prefetch, the client needs more than [`LEAD_TIME_MAX`] to open `distance` files.
+    /// Whether, at its pace since the last prefetch, the client needs more than [`LEAD_TIME_MAX`] to open `distance`
+    /// files.
     fn is_slow(&self, distance: usize, now: Instant) -> bool {
         let Some((before, index)) = self.last_prefetch else { return false };
         let steps = u32::try_from(self.last.saturating_sub(index)).unwrap_or(u32::MAX).max(1);

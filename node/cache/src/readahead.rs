@@ -174,7 +174,8 @@ impl Stream {
         if self.run < RUN_MIN {
             return Vec::new();
         }
-        // The distance grows with each read, up to the window. Small reads of a few chunks justify less than large ones.
+        // The distance grows with each read, up to the window. Small reads of a few chunks justify less than large
+        // ones.
         self.ramp = 1 << (self.run - RUN_MIN + if count >= chunk { 2 } else { 0 }).min(16);
         if self.stride == 0 {
             return self.next_in_order(file);

@@ -53,8 +53,8 @@ impl ResolvedEntry<'_> {
 }
 
 impl CachedDirPage {
-    /// Builds a page from the reply to a request sent at `requested_at`, without silly-rename entries. `cache_entry` caches the
-    /// object of an entry.
+    /// Builds a page from the reply to a request sent at `requested_at`, without silly-rename entries. `cache_entry`
+    /// caches the object of an entry.
     pub fn resolve(
         dir: &CachedFile,
         page: Page,

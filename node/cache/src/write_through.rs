@@ -340,7 +340,8 @@ impl CachedSource {
         Ok(dir_change)
     }
 
-    /// Removes a name. With `silly_rename` the file is silly-renamed instead, and removed when the [`SillyRename`] is dropped.
+    /// Removes a name. With `silly_rename` the file is silly-renamed instead, and removed when the [`SillyRename`] is
+    /// dropped.
     pub async fn remove(
         self: &Arc<Self>,
         user: &Credentials,
@@ -477,7 +478,7 @@ impl CachedSource {
             Some(object) => self.context.remote.rename_existing(&ctx, object, old_entry, new_entry).await,
             None => self.context.remote.rename(&ctx, old_entry, new_entry).await,
         };
-        // On failure, dropping `hidden` removes the silly-rename link again.
+        // On failure, dropping `silly` removes the silly-rename link again.
         let (from_change, to_change) = renamed?;
         // The cached dentries say what was moved, and over what, only if neither directory had changed at the source.
         let are_unchanged = from_mutation.is_only_change(&from_change)

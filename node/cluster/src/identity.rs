@@ -1,6 +1,6 @@
 //! Node identity: the cluster's certificate authority (CA), node certificates and TLS configurations.
 //!
-//! Storing keys and admitting nodes are the job of [`crate::enter`].
+//! Storing keys and admitting nodes are the job of [`crate::join`].
 //!
 //! Invariants:
 //!

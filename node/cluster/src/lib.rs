@@ -62,7 +62,7 @@ pub struct View {
 }
 
 impl View {
-    /// Builds the view of `state` for the given node and boot epoch. Returns `None` if it differs from `known` in
+    /// Builds the view of `state` for the given node and boot epoch. Returns `None` if it differs from `previous` in
     /// nothing but lease renewals, which happen constantly.
     pub fn if_changed(state: &State, (me, epoch): (NodeId, u32), previous: Option<&Self>) -> Option<Self> {
         let nodes = &state.nodes;

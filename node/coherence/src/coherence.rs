@@ -6,9 +6,9 @@
 //! Invariants:
 //! - A mutation is acknowledged only after the object's current file owner has invalidated all grants.
 //! - No lock is held during an RPC.
-//! - Another node's write intent is ended with an unknown outcome after [`super::is_valid::INTENT_TIMEOUT`], when the metadata
-//!   store declares that node failed, or one peer lease after its acquisition if that node has restarted. A writer that
-//!   is still alive then repeats the invalidation.
+//! - Another node's write intent is ended with an unknown outcome after [`crate::INTENT_TIMEOUT_MS`], when the
+//!   metadata store declares that node failed, or one peer lease after its acquisition if that node has restarted. A
+//!   writer that is still alive then repeats the invalidation.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -136,7 +136,7 @@ pub struct Coherence {
     invalidations: AtomicU64,
     /// The delegation registry. Lock order: `inner` first, then this.
     pub(super) delegations: Mutex<DelegationTable>,
-    /// Number of write delegations in `kept`.
+    /// Number of write delegations in `delegations`.
     pub(super) write_delegations: Arc<AtomicUsize>,
     pub(super) write_hint: WriteDelegationHint,
     /// Returned delegations that the registry replicas have yet to be notified of.
@@ -265,8 +265,8 @@ impl Coherence {
         self.caches.read().get(export)?.upgrade()
     }
 
-    /// Whether cached attributes that were requested at `asked` may be served. `grant` is the request number under
-    /// which the file owner's grant was cached, or 0 if the attributes came from the source.
+    /// Whether cached attributes that were requested at `requested_at` may be served. `grant` is the request number
+    /// under which the file owner's grant was cached, or 0 if the attributes came from the source.
     pub fn is_valid(&self, key: FileKey, grant: u64, requested_at: Instant) -> bool {
         let now = self.now();
         let inner = self.inner.read();
@@ -439,7 +439,7 @@ impl Coherence {
         keys.into_iter().all(|key| inner.route(self.me, key) == Route::Mine)
     }
 
-    /// Like [`Coherence::question`], but returns `None` if the ring changes. The former owner might then send the same
+    /// Like [`Coherence::request`], but returns `None` if the ring changes. The former owner might then send the same
     /// request to this node, and the two would wait for each other.
     pub async fn request_owner(
         &self,

@@ -1,7 +1,7 @@
 //! Flushes write delegations before another client accesses the file.
 //!
 //! A client with a write delegation may have dirty data that the source has not seen. Before serving the file, a node
-//! asks the file's registry replicas ([`super::kept`]) to recall the delegation, and waits for its return.
+//! asks the file's registry replicas ([`super::delegation_table`]) to recall the delegation, and waits for its return.
 //!
 //! During a ring change the replicas of every ring since the last converged one are queried, oldest first. A replica
 //! hands its records over before dropping them, so this order misses a record only if all its replicas fail.
@@ -63,7 +63,8 @@ impl Coherence {
         }
     }
 
-    /// Recalls the write delegations of these files, except those of client `requester`. Returns the files not yet flushed.
+    /// Recalls the write delegations of these files, except those of client `requester`. Returns the files not yet
+    /// flushed.
     pub(super) async fn request_flush(&self, files: &[FileKey], requester: Option<u64>) -> Vec<FileKey> {
         let mut groups: BTreeMap<ReplicaSets, Vec<FileKey>> = BTreeMap::new();
         let mut unflushed = Vec::new();
@@ -143,8 +144,8 @@ impl Coherence {
         }
     }
 
-    /// Like [`Coherence::request_flush`], using only this node's records. Returns `None` if they may be incomplete: the node
-    /// has not fetched them yet, or uses a newer ring than `epoch`.
+    /// Like [`Coherence::request_flush`], using only this node's records. Returns `None` if they may be incomplete: the
+    /// node has not fetched them yet, or uses a newer ring than `epoch`.
     pub(super) async fn flush_local(
         &self,
         epoch: u64,
@@ -183,8 +184,8 @@ impl Coherence {
         true
     }
 
-    /// Returns the files that a client other than `requester` may have, or recently had, a write delegation of. Attributes
-    /// that were just fetched for them may be out of date.
+    /// Returns the files that a client other than `requester` may have, or recently had, a write delegation of.
+    /// Attributes that were just fetched for them may be out of date.
     pub(super) async fn recently_written(&self, files: &[FileKey], requester: Option<u64>) -> Vec<FileKey> {
         if !self.write_hint.may_be_in_use() {
             return Vec::new();

@@ -1,8 +1,8 @@
 //! The protocol of the delegation registry: registration, recall, and handover after a ring change.
 //!
 //! A delegation is recorded at the file's registry replicas before the client gets it, and a mutation waits for its
-//! return. [`super::kept`] stores the records, and a [`DelegationHost`] sends the callbacks to clients. No delegation
-//! is granted while a node runs a release without the registry.
+//! return. [`super::delegation_table`] stores the records, and a [`DelegationHost`] sends the callbacks to clients. No
+//! delegation is granted while a node runs a release without the registry.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -78,14 +78,15 @@ pub(super) enum Message {
     },
     /// Announces that the sender grants write delegations from now on.
     WriteDelegationsInUse,
-    /// Flushes the write delegations of these files, except those of client `by`, that the receiver has recorded under
-    /// the ring of `epoch` or an earlier one.
+    /// Flushes the write delegations of these files, except those of client `requester`, that the receiver has recorded
+    /// under the ring of `epoch` or an earlier one.
     Flush {
         epoch: u64,
         files: Vec<FileKey>,
         requester: Option<u64>,
     },
-    /// Asks the file owner which of these files have, or recently had, a write delegation of a client other than `by`.
+    /// Asks the file owner which of these files have, or recently had, a write delegation of a client other than
+    /// `requester`.
     RecentlyWritten {
         epoch: u64,
         files: Vec<FileKey>,
@@ -162,8 +163,8 @@ impl Coherence {
         self.recall_delegations((file, writer), &mut Vec::new(), Instant::now() + RECALL_ALL_TIMEOUT).await
     }
 
-    /// Recalls the delegations of a file that node `by` is about to mutate. Returns `false` if some remain at `deadline`.
-    /// `confirmed` collects the clients that `by` has dealt with itself.
+    /// Recalls the delegations of a file that node `writer` is about to mutate. Returns `false` if some remain at
+    /// `deadline`. `confirmed` collects the clients that `writer` has dealt with itself.
     pub(super) async fn recall_delegations(
         &self,
         (file, writer): (FileKey, NodeId),
@@ -383,8 +384,8 @@ impl Coherence {
 
     /// Sends records to their new replicas after a ring change. The handoff is not complete until this returns.
     ///
-    /// Calls must be sequential. `was_complete` is the result of the previous call, and `restarted` are the nodes that have
-    /// started since. Returns `false` if the ring changed again, in which case the next call sends all records.
+    /// Calls must be sequential. `was_complete` is the result of the previous call, and `restarted` are the nodes that
+    /// have started since. Returns `false` if the ring changed again, in which case the next call sends all records.
     pub(super) async fn hand_over(
         &self,
         (previous, current): (Option<&Placement>, &Placement),
@@ -413,7 +414,7 @@ impl Coherence {
         true
     }
 
-    /// Whether so many nodes have failed at about the same time that all replicas of a record may be lost.
+    /// Whether all replicas of a record may be lost because several nodes failed at about the same time.
     fn record_failures(&self, previous: Option<&Placement>, current: &Placement) -> bool {
         let inner = self.inner.read();
         let has_failed = |node: &&NodeId| {

@@ -45,7 +45,7 @@ struct Record {
     delegation: DelegationRecord,
     /// When the client was first and last found to have no responding home node.
     missing: Option<(u64, u64)>,
-    /// The value of `DelegationTable::told` when this record was last received.
+    /// The value of `DelegationTable::received` when this record was last received.
     received_at: u64,
 }
 
@@ -235,7 +235,8 @@ impl DelegationTable {
         self.iter_file(file).filter(move |record| record.is_to_write && Some(record.client) != requester)
     }
 
-    /// Whether a client other than `requester` has a write delegation of the file, or one ended in the last few seconds.
+    /// Whether a client other than `requester` has a write delegation of the file, or one ended in the last few
+    /// seconds.
     pub fn is_recently_written(&self, file: FileKey, requester: Option<u64>, now: u64) -> bool {
         self.recently_written.contains(file, now) || self.write_delegations(file, requester).next().is_some()
     }
@@ -311,7 +312,7 @@ impl DelegationTable {
     }
 
     /// Drops records that have moved to other replicas. Those of this node's clients stay, as do those received after
-    /// the count `told`, because the ring may have changed back.
+    /// the count `received`, because the ring may have changed back.
     pub fn remove_moved(&mut self, keys: &[(u64, FileKey)], received: u64, me: NodeId) {
         for key in keys {
             if self

@@ -40,7 +40,7 @@ pub struct WriteIntent {
     /// This node's sequence number for the mutation.
     number: u64,
     location: Option<IntentLocation>,
-    /// The result of [`ExportCache::change_begins`](super::coherence::Subject::change_begins), while the matching
+    /// The result of [`ExportCache::change_begins`](super::coherence::ExportCache::change_begins), while the matching
     /// `change_ends` call is outstanding.
     cache_ticket: Option<Option<u64>>,
     /// The intent was dropped and is being released in the background.
@@ -346,7 +346,7 @@ impl Coherence {
         }
     }
 
-    /// The name that [`Hold::release`] had in release 0.1.0.
+    /// The name that [`WriteIntent::release`] had in release 0.1.0.
     #[deprecated(note = "use `Hold::release`")]
     pub async fn let_go(intent: WriteIntent, after: Option<&FileAttributes>) {
         intent.release(after).await;

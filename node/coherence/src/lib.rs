@@ -1,13 +1,13 @@
 //! The cluster's cache coherence protocol: which node may serve a file from its cache, and for how long.
 //!
-//! A file owner ([`Owner`]) issues grants to other nodes ([`GrantHolder`]) and invalidates them before a mutation. Both are
-//! pure state machines that take the time as `now`, in milliseconds of the node's monotonic clock. [`coherence`] drives
-//! them with timers and messages. Three mechanisms bound stale state:
+//! A file owner ([`Owner`]) issues grants to other nodes ([`GrantHolder`]) and invalidates them before a mutation. Both
+//! are pure state machines that take the time as `now`, in milliseconds of the node's monotonic clock. [`coherence`]
+//! drives them with timers and messages. Three mechanisms bound stale state:
 //!
 //! - A node acts as a file owner only while its **node lease** lasts. The metadata store reassigns its files only
 //!   afterwards.
-//! - Grants are valid only while the **peer lease** (`Pair` in the code) lasts, which never outlasts the file owner's
-//!   node lease. One heartbeat per second renews it for all files.
+//! - Grants are valid only while the **peer lease** lasts, which never outlasts the file owner's node lease.
+//!   One heartbeat per second renews it for all files.
 //! - A new file owner takes over a file only after every former owner has **completed the handoff**: that node and all
 //!   its grant holders use the new ring.
 //!

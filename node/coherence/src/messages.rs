@@ -135,7 +135,8 @@ pub enum Response {
         /// What the names resolve to.
         names: Vec<NameResolution>,
     },
-    /// To [`FileRequest::Release`]: whether the node has owned the file throughout, or `None` if there is no such intent.
+    /// To [`FileRequest::Release`]: whether the node has owned the file throughout, or `None` if there is no such
+    /// intent.
     HoldReleased(Option<bool>),
     /// To [`FileRequest::Pull`]: `true` if the chunk is cached now, `false` if the file has another version.
     Pulled(bool),

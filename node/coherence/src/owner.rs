@@ -313,7 +313,7 @@ impl Owner {
         self.writes.begin(number, target, owner, now);
     }
 
-    /// Records that a mutation's write intent was requested no earlier than `asked`.
+    /// Records that a mutation's write intent was requested no earlier than `requested_at`.
     pub fn set_intent_start(&mut self, number: u64, requested_at: u64) {
         self.writes.set_expiry(number, requested_at);
     }
@@ -429,8 +429,8 @@ impl Owner {
         }
     }
 
-    /// Begins a mutation for node `writer`, which has dropped its grants from requests before `number`. Also used for an
-    /// out-of-band change that the file owner has just detected.
+    /// Begins a mutation for node `writer`, which has dropped its grants from requests before `number`. Also used for
+    /// an out-of-band change that the file owner has just detected.
     pub fn begin(&mut self, writer: NodeId, epoch: u64, file: FileKey, number: u64, now: u64) -> BeginOutcome {
         let checked = self.check_lease_and_epoch(epoch, now).and_then(|()| self.check_ownership(file));
         if let Err(refusal) = checked {

@@ -1,7 +1,7 @@
 //! A node's current ring and its ring history.
 //!
-//! This module applies views of the cluster to the [`Owner`] and the [`GrantHolder`]. It tracks who owns an object, since
-//! when, and which nodes owned its stripes before. It does no I/O and reads no clock.
+//! This module applies views of the cluster to the [`Owner`] and the [`GrantHolder`]. It tracks who owns an object,
+//! since when, and which nodes owned its stripes before. It does no I/O and reads no clock.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -48,8 +48,8 @@ impl RingHistory {
     /// Returns the rings in `view` that are newer than `epoch`, oldest first. If the view lacks some, it returns only
     /// the latest, and every file counts as moved.
     ///
-    /// `build` builds a ring, which takes tenths of a second for hundreds of nodes. Pass [`RingHistory::build`] or a cache of
-    /// it.
+    /// `build` builds a ring, which takes tenths of a second for hundreds of nodes. Pass [`RingHistory::build`] or a
+    /// cache of it.
     pub fn changes_since(
         epoch: u64,
         view: &View,

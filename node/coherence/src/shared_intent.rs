@@ -64,12 +64,12 @@ struct Member<'a> {
 }
 
 impl SharedIntents {
-    /// Runs `change` under an existing write intent, or under one that `hold` acquires. `after` extracts the
+    /// Runs `mutation` under an existing write intent, or under one that `acquire` acquires. `after` extracts the
     /// post-operation attributes from the result.
     ///
     /// # Errors
     ///
-    /// The error of `hold`, in which case nothing was mutated, or that of `change`.
+    /// The error of `acquire`, in which case nothing was mutated, or that of `mutation`.
     pub async fn change<T, H: Future<Output = Result<WriteIntent, SourceError>>>(
         &self,
         key: FileKey,

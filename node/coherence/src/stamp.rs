@@ -15,7 +15,7 @@ pub struct CoherenceStamp {
 impl Coherence {
     /// Returns the current stamp, or `None` if this node lacks its node lease or a peer lease.
     ///
-    /// Attributes that [`Coherence::holds`] accepted after the stamp was taken stay valid within their timeout,
+    /// Attributes that [`Coherence::is_valid`] accepted after the stamp was taken stay valid within their timeout,
     /// provided that the stamp is unchanged and no mutation of an object that this node owns has begun.
     pub fn stamp(&self) -> Option<CoherenceStamp> {
         let now = self.now();

@@ -10,7 +10,7 @@ use kdc::keytab;
 
 #[test]
 fn with_a_realm() {
-    let users = ["root", "host/render7.example", "stranger"];
+    let users = ["root", "host/render7.example", "outsider"];
     let services = ["host/cache.example", "nfs/cache.example"];
     kdc::run_ignored_tests(&[("nfs", &services), ("host", &["host/other.example"]), ("users", &users)]).unwrap();
 }

@@ -20,7 +20,8 @@ use crate::server::Server;
 
 /// Interval between balance checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A node may deviate from the mean by this fraction or by `TOLERANCE_MIN` clients. Smaller differences are random noise.
+/// A node may deviate from the mean by this fraction or by `TOLERANCE_MIN` clients. Smaller differences are random
+/// noise.
 const TOLERANCE: f64 = 0.2;
 const TOLERANCE_MIN: f64 = 3.0;
 /// A node migrates at most this multiple of its highest client count, or of the mean. The load balancer may be sending
@@ -30,7 +31,8 @@ const MIGRATION_FACTOR_MAX: usize = 2;
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long rebalancing pauses if most migrated clients come back, which suggests that they use no load balancer.
 const COOLDOWN: Duration = Duration::from_secs(1_800);
-/// Rebalancing pauses if `RETURNED_MAX` of `SAMPLE_SIZE` migrated clients come back, which is unlikely even with two nodes.
+/// Rebalancing pauses if `RETURNED_MAX` of `SAMPLE_SIZE` migrated clients come back, which is unlikely even with two
+/// nodes.
 const SAMPLE_SIZE: usize = 8;
 const RETURNED_MAX: usize = 7;
 
@@ -71,7 +73,7 @@ struct Rebalancer {
 }
 
 impl Rebalancer {
-    /// Decides whether to migrate one of this node's `local` clients. `all` has the client count of every node.
+    /// Decides whether to migrate one of this node's `local` clients. `counts` has the client count of every node.
     fn try_migrate(&mut self, local: usize, counts: &[usize]) -> bool {
         let distribution = classify(local, counts);
         if distribution == Distribution::Even {

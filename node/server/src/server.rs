@@ -111,7 +111,7 @@ pub struct Server {
     pub identity: Identity,
     options: ServerOptions,
     recovery: Mutex<Recovery>,
-    /// The queue of newly opened small files. See [`kept::opened`](crate::ops).
+    /// The queue of newly opened small files. See [`open_pin::on_open`](crate::ops).
     pub(crate) opened: OnceLock<tokio::sync::mpsc::Sender<Opened>>,
     /// Cached free space, for the space limits of write delegations.
     pub(crate) free_space: FreeSpaceCache,

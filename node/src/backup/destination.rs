@@ -319,7 +319,7 @@ mod tests {
         assert_eq!(names(), [ours(3), ours(4), ours(5)], "an incomplete backup leaves nothing behind");
         fs::write(home.path().join("copies").join(unfinished_name(&header(OURS, 6))), "left by a dead process")
             .unwrap();
-        fs::write(home.path().join("copies/other"), "somebody's").unwrap();
+        fs::write(home.path().join("copies/other"), "unrelated").unwrap();
         destination.write(&header(OURS, 7), pieces(vec![Ok(vec![0; 9])])).await.unwrap();
         assert_eq!(names(), ["other".to_owned(), ours(4), ours(5), ours(7)]);
         let unwritable = Destination::Directory("/proc/nowhere".into());

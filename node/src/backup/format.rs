@@ -176,7 +176,7 @@ fn read_preamble(reader: &mut impl Read) -> Result<(Vec<u8>, Header), FormatErro
 }
 
 impl Header {
-    /// Number of leading bytes of a backup that suffice for [`Head::read`].
+    /// Number of leading bytes of a backup that suffice for [`Header::read`].
     pub const BYTES_MAX: usize = 12 + HEADER_MAX + 8 + SALT_BYTES;
 
     /// Reads a backup's header without authenticating it.

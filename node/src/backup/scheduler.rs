@@ -160,7 +160,7 @@ impl BackupScheduler {
         statuses.values().map(current).collect()
     }
 
-    /// Runs the scheduler and never returns. `wanted` is called in each round, because exports can change.
+    /// Runs the scheduler and never returns. `list_targets` is called in each round, because exports can change.
     pub async fn run(self: Arc<Self>, list_targets: impl Fn() -> Targets) {
         let mut targets: BTreeMap<String, Target> = BTreeMap::new();
         loop {

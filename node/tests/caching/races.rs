@@ -197,7 +197,7 @@ async fn open_rename_target_is_silly_renamed_even_without_dentry() {
     bench.settle().await;
     bench.lookup("a").await.unwrap();
     let open = bench.open("b").await.unwrap();
-    // `FileNode::rename` has just looked up the target. Two concurrent creates then invalidate the directory's
+    // `ExportObject::rename` has just looked up the target. Two concurrent creates then invalidate the directory's
     // dentries.
     let set = SetAttributes { mode: Some(0o600), ..Default::default() };
     bench.upstream.delay_us.store(20_000, Ordering::Relaxed);

@@ -62,7 +62,8 @@ impl Authority {
         }
     }
 
-    /// A client configuration that trusts this CA. `client_cert` gives the issuer and name of an optional client certificate.
+    /// A client configuration that trusts this CA. `client_cert` gives the issuer and name of an optional client
+    /// certificate.
     pub fn client(&self, client_cert: Option<(&Self, &str, bool)>) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(self.issuer.der().clone()).unwrap();

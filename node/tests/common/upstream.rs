@@ -141,7 +141,7 @@ impl Upstream {
         if self.down.load(Ordering::Relaxed) { Err(SourceError::Unavailable) } else { Ok(()) }
     }
 
-    /// Delays the finished reply once, if `late` names this kind of call.
+    /// Delays the finished reply once, if `reply_delay` names this kind of call.
     async fn delay_reply(&self, kind: &'static str) {
         let delay = {
             let mut pending = self.reply_delay.lock().unwrap();

@@ -37,7 +37,7 @@ const MACHINE: &str = "host/render7.example";
 
 #[test]
 fn with_a_realm() {
-    let users = ["root", "daemon", "bin", "stranger", MACHINE];
+    let users = ["root", "daemon", "bin", "outsider", MACHINE];
     let services = ["nfs/cache.example"];
     kdc::run_ignored_tests(&[("nfs", &services), ("host", &["host/other.example"]), ("users", &users)]).unwrap();
 }

@@ -66,7 +66,7 @@ async fn principals_map_to_users_and_machine_principal_to_anonymous() {
             assert_eq!(attrs.owner, Some(Principal::Id(USERS.iter().find(|user| user.0 == who).unwrap().1)));
         }
         // Root is squashed as usual. Machine principals and unknown principals always map to the anonymous user.
-        for who in ["root", MACHINE, "stranger"] {
+        for who in ["root", MACHINE, "outsider"] {
             let session = session(running.address, who, service).await.unwrap();
             for file in ["root", "daemon"] {
                 assert_eq!(reads(&session, file).await, Err(Status::Access), "{who} {file}");

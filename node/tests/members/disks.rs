@@ -121,9 +121,9 @@ async fn node_with_full_disk_exits_with_reason_and_recovers() {
     }
     assert!(granted.len() > 1_000, "{}", granted.len());
     for node in 0..3 {
-        let checker = farm.client(node, &format!("judge {node}")).await;
+        let checker = farm.client(node, &format!("checker {node}")).await;
         for byte in granted.iter().step_by(granted.len() / 100).chain(granted.iter().rev().take(100)) {
-            let test = [ops::at(&path(*byte)), vec![ops::lockt("judge", LockType::Read, *byte, 1)]].concat();
+            let test = [ops::at(&path(*byte)), vec![ops::lockt("checker", LockType::Read, *byte, 1)]].concat();
             assert_eq!(status(&checker, test).await, Status::Denied, "byte {byte} at node {node}");
         }
     }

@@ -274,7 +274,7 @@ async fn call_completing_after_failover_leaves_client_state_intact() {
     farm.freeze(0);
     let again = Session::resume(&options(&farm, 2, "a"), clientid, sequence).await.unwrap();
     farm.thaw(0);
-    farm.wait("node 0 lets go of the client", || farm.log(0).contains("client adopted by another node"));
+    farm.wait("node 0 releases the client", || farm.log(0).contains("client adopted by another node"));
     farm.freeze_source(false);
     println!("the late call was told {:?}", late.await.unwrap());
     for _ in 0..5 {
@@ -356,7 +356,7 @@ async fn drain_migrates_clients_without_waiting_for_node_lease() {
     assert!(longest < Duration::from_millis(2_500), "{longest:?}");
     let log = farm.log(0);
     for timeout in
-        ["drain timed out; the remaining clients", "cache handoff timed out", r#"grace period over why="timed out""#]
+        ["drain timed out; the remaining clients", "cache handoff timed out", r#"grace period over reason="timed out""#]
     {
         assert!(!log.contains(timeout), "{log}");
     }
@@ -389,7 +389,7 @@ async fn new_connection_gets_reply_during_client_migration() {
     for reply in requests.join_all().await {
         assert!(matches!(reply, Ok(Status::Ok | Status::BadSession)), "{reply:?}");
     }
-    println!("the call under way came to {:?}", late.await.unwrap());
+    println!("the call in flight came to {:?}", late.await.unwrap());
     draining.await.unwrap();
 }
 

@@ -228,7 +228,7 @@ async fn client_state_is_the_same_at_every_node() {
     for session in &sessions {
         assert_eq!(retry_status(session, || ops::at("/tree/file")).await, Status::Ok);
     }
-    let other = farm.client(1, "somebody else").await;
+    let other = farm.client(1, "another client").await;
     let writes = || ops::at_then("/tree", [ops::open("o", "file", open::ACCESS_WRITE, 0)]);
     assert_eq!(retry_status(&other, writes).await, Status::ShareDenied);
 }

@@ -220,7 +220,7 @@ async fn vectored_io_works_against_real_server() {
 
 /// Kill and restart the server manually during this test. No call may fail and no data may be lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs a server, named by FOREBAY_TEST_NFS4, and somebody who restarts it within 25 seconds"]
+#[ignore = "needs a server, named by FOREBAY_TEST_NFS4, and an operator who restarts it within 25 seconds"]
 async fn a_real_server_restarts_under_load() {
     let _ = tracing_subscriber::fmt().with_env_filter("forebay_node=debug").try_init();
     let source = source(false, &[2, 1]).await.expect("FOREBAY_TEST_NFS4 is host:port:/path");

@@ -37,7 +37,7 @@ async fn grace_allows_reclaims_delays_others_and_ends_with_last_client() {
     let running = lab.start().await;
     assert!(running.server.in_grace());
     let (first, second) = (returning(&running, "one", 1).await, returning(&running, "two", 1).await);
-    let new_client = running.client("stranger").await;
+    let new_client = running.client("outsider").await;
     for (ops, expected) in [
         (at_then("data", [create("o", "new", BOTH)]), Status::Grace),
         (at_then("data", [open("o", "1", READ, 0)]), Status::Grace),
@@ -72,7 +72,7 @@ async fn unrecorded_or_restarted_client_cannot_reclaim() {
     let handle = with_file(&running, "one", "1").await;
     running.stop().await;
     let running = lab.start().await;
-    for (owner, verifier) in [("stranger", 1), ("one", 2)] {
+    for (owner, verifier) in [("outsider", 1), ("one", 2)] {
         let session = returning(&running, owner, verifier).await;
         let found = status(&session, [putfh(&handle), reclaim("o", READ, 0)]).await;
         assert_eq!(found, Status::ReclaimBad, "{owner} {verifier}");

@@ -63,7 +63,7 @@ async fn group_lookup_grants_access_beyond_auth_sys_group_limit() {
     let sent: Vec<u32> = (FIRST..FIRST + 15).chain([LAST + 1]).collect();
     let (artist, outsider) = (in_groups(ARTIST, &sent), in_groups(OUTSIDER, &sent));
     let (four, outsider_session) =
-        (session(&running, "artist", artist.clone()).await, session(&running, "stranger", outsider).await);
+        (session(&running, "artist", artist.clone()).await, session(&running, "outsider", outsider).await);
     let three = Client::connect(running.address, artist).await;
     for (file, allowed, outsider_allowed) in [
         ("sent/last", false, false),

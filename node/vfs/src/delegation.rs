@@ -102,11 +102,12 @@ pub trait DelegationRegistry: fmt::Debug + Send + Sync {
     /// Whether any node may have granted a write delegation.
     fn are_written(&self) -> bool;
 
-    /// Whether a client other than `requester` holds a write delegation of the file, according to this node's own records.
+    /// Whether a client other than `requester` holds a write delegation of the file, according to this node's own
+    /// records.
     fn is_written(&self, file: FileKey, requester: Option<u64>) -> bool;
 
-    /// Waits until clients other than `requester` have flushed their buffered writes of these files. On `false` the caller
-    /// retries.
+    /// Waits until clients other than `requester` have flushed their buffered writes of these files. On `false` the
+    /// caller retries.
     async fn sent(&self, files: &[FileKey], requester: Option<u64>) -> bool;
 
     /// The files that another client has recently held a write delegation of. The caller must call

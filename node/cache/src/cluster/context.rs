@@ -46,7 +46,7 @@ pub struct ChunkRequest {
     pub length: u64,
     /// The request is read-ahead, so no client is waiting yet.
     pub ahead: bool,
-    /// What the owner needs for a fill: an encoded [`Question::Pull`] with its export.
+    /// What the owner needs for a fill: an encoded `FileRequest::Pull` with its export.
     pub how: Bytes,
     /// How long to wait for either the chunk or the notice that a fill has begun.
     pub patience: Duration,

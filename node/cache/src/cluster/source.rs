@@ -330,8 +330,8 @@ impl ClusterSource {
         }
     }
 
-    /// Acquires a write intent for an object and for `names` in it. `own` means that the local cache already knows of
-    /// the mutation.
+    /// Acquires a write intent for an object and for `names` in it. `cache_knows` means that the local cache already
+    /// knows of the mutation.
     async fn intent(&self, object: &ObjectId, names: Vec<Bytes>, cache_knows: bool) -> Result<WriteIntent> {
         self.coherence.acquire_intent(&self.name, (object, self.key(object)?), names, cache_knows).await
     }

@@ -42,7 +42,7 @@ use crate::{
 const READ_WAIT: Duration = Duration::from_secs(8);
 /// The maximum number of read-ahead chunks in flight for one export.
 const READAHEAD_MAX: u64 = 96;
-/// Read-ahead in flight takes at most `1 / AHEAD_SHARE` of the RAM for data.
+/// Read-ahead in flight takes at most `1 / READAHEAD_SHARE` of the RAM for data.
 const READAHEAD_SHARE: u64 = 32;
 /// The lower bound of the read-ahead limit, however little RAM there is.
 const READAHEAD_MIN: u64 = 4;
@@ -107,8 +107,8 @@ pub(crate) struct DataCache {
     /// Permits for the chunks of whole-file fetches, which also need one for read-ahead.
     whole_file_permits: Arc<Semaphore>,
     fetch_permits: Arc<Semaphore>,
-    /// Permits for fills on behalf of peers. They are separate from `fetch_permits` to avoid a deadlock: a fetch that has one
-    /// of those permits may wait for a peer's fetch, which may wait for one on this node.
+    /// Permits for fills on behalf of peers. They are separate from `fetch_permits` to avoid a deadlock: a fetch that
+    /// has one of those permits may wait for a peer's fetch, which may wait for one on this node.
     fill_permits: Arc<Semaphore>,
 }
 
@@ -220,8 +220,8 @@ impl DataCache {
     ///
     /// In a cluster another node may be mutating the file unless the entry is coherent. But if the read's own
     /// revalidation showed a stable version, any copy of that version's data is correct. Without this rule all reads
-    /// would go to the source during a ring change, or while a peer lease has lapsed. Otherwise coherence is waived only
-    /// if the source was unreachable.
+    /// would go to the source during a ring change, or while a peer lease has lapsed. Otherwise coherence is waived
+    /// only if the source was unreachable.
     fn usable_version_id(&self, file: &CachedFile, validated: &Validated) -> Option<u64> {
         let state = file.state();
         if validated.is_stable && state.version == Version::stable(&validated.attributes) {

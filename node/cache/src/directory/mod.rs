@@ -163,7 +163,7 @@ impl DirectoryCache {
             let mut invalid = invalid.indices.into_iter().peekable();
             for entry in resolved.entries() {
                 let (index, next) = (entry.index, entry.cookie);
-                // All entries that are not in `unknown` were validated earlier in this call.
+                // All entries that are not in `invalid` were validated earlier in this call.
                 let validity = match was_cached && invalid.next_if_eq(&index).is_none() {
                     true => EntryValidity::Validated,
                     false => EntryValidity::Unchecked { is_fresh, fresh: &fresh },
@@ -306,8 +306,8 @@ impl DirectoryCache {
         Some((resolved, version_id))
     }
 
-    /// Fetches a page and caches its objects. With `shared`, the page is cached for all users. With `fresh`, the
-    /// attributes of its entries must be current.
+    /// Fetches a page and caches its objects. With `is_shareable`, the page is cached for all users. With
+    /// `needs_fresh`, the attributes of its entries must be current.
     pub(crate) async fn fetch_page(
         &self,
         ctx: &RequestContext,

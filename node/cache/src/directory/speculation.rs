@@ -17,7 +17,8 @@ use crate::{
     single_flight::Flight,
 };
 
-/// A directory is listed again for at least this many objects. `RELIST_SHARE` of its entries cost as much as one object.
+/// A directory is listed again for at least this many objects. `RELIST_SHARE` of its entries cost as much as one
+/// object.
 const RELIST_MIN: usize = 3;
 const RELIST_SHARE: usize = 8;
 

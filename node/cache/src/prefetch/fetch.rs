@@ -276,7 +276,8 @@ impl Prefetcher {
         });
     }
 
-    /// Caches up to `pages` pages of a directory, if the user may list it. With [`Needs::FRESH`], cached ones do not count.
+    /// Caches up to `pages` pages of a directory, if the user may list it. With [`Needs::FRESH`], cached ones do not
+    /// count.
     pub(super) async fn fetch_listing(
         self: Arc<Self>,
         user: Credentials,

@@ -5,8 +5,8 @@
 //!
 //! Invariants:
 //! * A prefetch fills the caches as a client's request would. It never decides what is served.
-//! * A prefetch carries the credentials of the user whose operation caused it. After a hit that needs no credentials, it
-//!   carries those of the export's latest user.
+//! * A prefetch carries the credentials of the user whose operation caused it. After a hit that needs no credentials,
+//!   it carries those of the export's latest user.
 //! * A repeated hit costs one atomic load. The state is locked only for a miss, or an object's first use after its
 //!   validation.
 

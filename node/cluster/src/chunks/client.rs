@@ -120,10 +120,10 @@ impl Peer {
         self.count_outcome(timeout(deadline, self.request(epoch, PartRequest { fetch, fill: None }))).await
     }
 
-    /// Like [`Peer::fetch`], but on a miss the peer fills the chunk from the source as `how` describes.
+    /// Like [`Peer::fetch`], but on a miss the peer fills the chunk from the source as `fill` describes.
     ///
     /// The first timeout is for the reply or the notice that a fill has started; `deadline` is for the whole request.
-    /// Returns [`Fetched::Miss`] on a miss if `how` is `None` or the peer's release cannot fill on request.
+    /// Returns [`Fetched::Miss`] on a miss if `fill` is `None` or the peer's release cannot fill on request.
     ///
     /// # Errors
     /// As [`Peer::fetch`].
@@ -141,7 +141,7 @@ impl Peer {
         let hedged = async {
             let mut request = pin!(self.request(epoch, PartRequest { fetch, fill }));
             let fill_started = pin!(async {
-                // The sender is dropped if the request went out without `how`; no notice will arrive then.
+                // The sender is dropped if the request went out without `fill`; no notice will arrive then.
                 if fill_started.await.is_err() {
                     std::future::pending().await
                 }

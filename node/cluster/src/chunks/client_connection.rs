@@ -127,8 +127,8 @@ impl ClientConnection {
         self.partial.is_none() && self.in_flight.values().all(is_cancelled)
     }
 
-    /// Drives the connection until `is_done` holds, the connection is lost, or the peer is closed. Calls `update_gauges` after
-    /// each liveness check.
+    /// Drives the connection until `is_done` holds, the connection is lost, or the peer is closed. Calls
+    /// `update_gauges` after each liveness check.
     pub(super) async fn run(
         &mut self,
         is_done: fn(&Self) -> bool,

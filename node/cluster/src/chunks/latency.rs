@@ -63,7 +63,8 @@ impl Latency {
         (us > 0).then(|| Duration::from_micros(u64::from(us)))
     }
 
-    /// The latency at quantile `quantile`, rounded up to a bucket's upper bound; `None` while there are too few samples.
+    /// The latency at quantile `quantile`, rounded up to a bucket's upper bound; `None` while there are too few
+    /// samples.
     pub fn quantile(&self, quantile: f64) -> Option<Duration> {
         let counts = self.buckets.each_ref().map(|bucket| bucket.load(Ordering::Relaxed));
         let total: u32 = counts.iter().sum();

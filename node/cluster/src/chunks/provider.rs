@@ -54,7 +54,7 @@ pub trait ChunkProvider: Send + Sync + 'static {
     /// connection's task polls it, so it MUST NOT block.
     fn fetch(&self, caller: Caller, fetch: Fetch) -> BoxFuture<'_, Provided>;
 
-    /// Like [`ChunkProvider::fetch`], but fills a miss from the source as `how` describes. Calls `coming` when the fill
+    /// Like [`ChunkProvider::fetch`], but fills a miss from the source as `fill` describes. Uses `notify` when the fill
     /// starts.
     fn want(&self, caller: Caller, fetch: Fetch, _fill: Bytes, _notify: FillNotifier) -> BoxFuture<'_, Provided> {
         self.fetch(caller, fetch)

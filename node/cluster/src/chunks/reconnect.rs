@@ -1,4 +1,5 @@
-//! Connects to a peer and reconnects with exponential backoff. [`super::client_connection`] drives the established connection.
+//! Connects to a peer and reconnects with exponential backoff. [`super::client_connection`] drives the established
+//! connection.
 
 use std::{
     sync::Arc,

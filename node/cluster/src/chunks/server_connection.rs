@@ -108,7 +108,7 @@ pub(super) struct ServerConnection<'a> {
     fill_started: (mpsc::UnboundedSender<u64>, mpsc::UnboundedReceiver<u64>),
     /// Unanswered requests. Those that run have an abort handle and their part of `running_bytes`.
     in_flight: HashMap<u64, Option<(AbortHandle, usize)>>,
-    /// This connection's share of `Shared::held`.
+    /// This connection's share of `Shared::held_bytes`.
     held_bytes: usize,
     last_progress: Instant,
     draining: bool,

@@ -143,7 +143,7 @@ impl ExportOptions {
         self.encrypted || !self.certificates.is_empty()
     }
 
-    /// Returns why a client may not use the export, or `None` if it may. For `shown`, see [`Caller::shown`].
+    /// Returns why a client may not use the export, or `None` if it may. For `tls`, see [`Caller::shown`].
     pub fn deny_reason(&self, address: IpAddr, tls: Option<&TlsIdentity>) -> Option<DenyReason> {
         let has_name = |tls: &TlsIdentity| self.certificates.iter().any(|name| tls.matches_name(name));
         if !self.admits(address) {

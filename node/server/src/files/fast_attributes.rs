@@ -1,5 +1,5 @@
-//! A fast encoder for the attributes that Linux requests all the time ([`COMMON_ATTRS`]), on which GETATTR and READDIR spend
-//! most of their time.
+//! A fast encoder for the attributes that Linux requests all the time ([`COMMON_ATTRS`]), on which GETATTR and READDIR
+//! spend most of their time.
 //!
 //! Invariant: the output equals that of the general encoder in [`super::attributes`].
 

@@ -248,7 +248,8 @@ impl ExportObject {
         Ok(change_info(&self.volume().link(&self.credentials(caller), target, &self.file, name).await?))
     }
 
-    /// Removes a name. If `needs_pin` says so, the result has a pin that keeps the file usable for those who have it open.
+    /// Removes a name. If `needs_pin` says so, the result has a pin that keeps the file usable for those who have it
+    /// open.
     pub async fn remove(
         &self,
         caller: &Caller,

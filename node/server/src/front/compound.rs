@@ -231,7 +231,7 @@ struct Execution<'a> {
     relay: &'a Relay,
     reader: Reader,
     reply: ReplyBuilder,
-    /// See [`is_his_own`].
+    /// See [`matches_tls_identity`].
     is_identity_valid: bool,
     slot: Option<SlotGuard>,
     shape: CallShape,
@@ -423,8 +423,8 @@ impl Execution<'_> {
     }
 
     /// Fails with WRONGSEC if the current filehandle's export does not accept the call's flavour (RFC 8881 §2.6.3.1).
-    /// Normally the operation that set the filehandle fails first (see [`Execution::reports_wrongsec`]), but a SAVEFH may come
-    /// between.
+    /// Normally the operation that set the filehandle fails first (see [`Execution::reports_wrongsec`]), but a SAVEFH
+    /// may come between.
     fn check_flavor(&self, op: &Op) -> Result<(), Status> {
         if self.cx.is_too_weak && !allows_any_flavor(op) { Err(Status::WrongSec) } else { Ok(()) }
     }

@@ -413,7 +413,7 @@ fn verify_claim(server: &Server, challenge: &[u8], arguments: &mut Reader, is_en
     Some(Client { address, tls: is_encrypted.then(|| TlsIdentity::new(lines)) })
 }
 
-/// Connects to a node's NFS port and performs the relay handshake, over TLS if `within` is given.
+/// Connects to a node's NFS port and performs the relay handshake, over TLS if `tls_links` is given.
 async fn connect(
     server: &Server,
     (node, address): (NodeId, SocketAddr),

@@ -56,7 +56,7 @@ pub async fn begin<'a>(cx: &Context<'a>, node: &ExportObject) -> Result<Option<M
     Ok(Some(guard))
 }
 
-/// Like [`change`], but only for a special stateid. An open for writing already excludes other clients' delegations.
+/// Like [`begin`], but only for a special stateid. An open for writing already excludes other clients' delegations.
 pub async fn begin_without_open<'a>(
     cx: &Context<'a>,
     node: &ExportObject,
@@ -68,7 +68,7 @@ pub async fn begin_without_open<'a>(
     }
 }
 
-/// Like [`change`], for a directory that gets a new name. Nothing is recalled if the name exists.
+/// Like [`begin`], for a directory that gets a new name. Nothing is recalled if the name exists.
 pub async fn begin_create<'a>(
     cx: &Context<'a>,
     directory: &ExportObject,
@@ -83,7 +83,7 @@ pub async fn begin_create<'a>(
     begin(cx, directory).await
 }
 
-/// Like [`change`], for the object that a name resolves to.
+/// Like [`begin`], for the object that a name resolves to.
 pub async fn begin_by_name<'a>(
     cx: &Context<'a>,
     directory: &ExportObject,

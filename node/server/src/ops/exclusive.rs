@@ -23,7 +23,8 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// `client` identifies the client. Linux builds verifiers from a clock and a process ID, which two machines can share.
+    /// `client` identifies the client. Linux builds verifiers from a clock and a process ID, which two machines can
+    /// share.
     pub fn new(verifier: Verifier, client: u64) -> Self {
         let digest = xxh3_64_with_seed(&verifier, client);
         let [low, high] = [digest as u32, (digest >> 32) as u32];

@@ -30,8 +30,8 @@ pub(crate) async fn read_plus(cx: &mut Context<'_>, args: &ReadArgs) -> Result<R
     if cx.out_of_line.is_some() { read_plus::as_data(args, read) } else { read_plus::build_reply(args, read) }
 }
 
-/// Like [`read::data`], but the bytes are empty if the data is in `cx.apart`. With `detects_holes`, data that may be all
-/// zeros is returned inline.
+/// Like [`read::data`], but the bytes are empty if the data is in `cx.out_of_line`. With `detects_holes`, data that may
+/// be all zeros is returned inline.
 async fn data(cx: &mut Context<'_>, args: &ReadArgs, detects_holes: bool) -> Result<(Bytes, bool), Status> {
     let node = regular(cx.file()?)?;
     authorize(cx, node, &args.stateid, open::ACCESS_READ).await?;

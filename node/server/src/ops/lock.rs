@@ -157,8 +157,8 @@ async fn lock_in_cluster(
     Err(Status::Delay.into())
 }
 
-/// Acquires the lock in this node's table. `granted_to` is the lock-owner to which the metadata store granted it, in which
-/// case conflicting local entries are obsolete.
+/// Acquires the lock in this node's table. `granted_to` is the lock-owner to which the metadata store granted it, in
+/// which case conflicting local entries are obsolete.
 async fn lock_locally(
     cx: &Context<'_>,
     args: &LockArgs,

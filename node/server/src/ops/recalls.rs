@@ -48,7 +48,8 @@ const RECALL_WAIT: Duration = Duration::from_secs(20);
 const PEER_RECALL_WAIT: Duration = Duration::from_millis(600);
 /// How long a migrating client's call keeps waiting for other clients.
 const MIGRATION_WAIT: Duration = Duration::from_millis(400);
-/// Each tick checks one in `REVALIDATE_PARTS` delegated files. The source is asked only if the export's policy requires it.
+/// Each tick checks one in `REVALIDATE_PARTS` delegated files. The source is asked only if the export's policy requires
+/// it.
 const REVALIDATE_TICK: Duration = Duration::from_secs(1);
 const REVALIDATE_PARTS: usize = 4;
 /// Maximum number of concurrent checks.

@@ -283,7 +283,8 @@ impl Fencing {
                     Ok(reply) if reply.is_settled => break,
                     Err(error) if error.is_unknown_topic() => break,
                     Ok(_) if Instant::now() > deadline => return Err(Status::Delay),
-                    // It has a lease and only this node cannot reach it. Waiting longer would block the client for ever.
+                    // It has a lease and only this node cannot reach it. Waiting longer would block the client for
+                    // ever.
                     Err(_) if Instant::now() > deadline => break,
                     _ => sleep(RETRY).await,
                 }

@@ -88,8 +88,9 @@ pub struct DelegationCapabilities {
     pub times: bool,
 }
 
-/// The low word of a client ID is a counter below this bit, followed by the client's [`DelegationCapabilities`]. The node that adopts a
-/// client never sees its EXCHANGE_ID, and so reads the capabilities there. Earlier releases left both bits zero.
+/// The low word of a client ID is a counter below this bit, followed by the client's [`DelegationCapabilities`]. The
+/// node that adopts a client never sees its EXCHANGE_ID, and so reads the capabilities there. Earlier releases left
+/// both bits zero.
 const CAPABILITY_BIT: u32 = 30;
 
 impl DelegationCapabilities {
@@ -131,7 +132,7 @@ pub struct ClientShared {
     /// A hash of its client owner, which survives restarts of the client and of this node.
     pub digest: u64,
     migration: watch::Sender<MigrationState>,
-    /// Whether `stay` is [`MigrationState::Here`], cached because every call checks it.
+    /// Whether `migration` is [`MigrationState::Here`], cached because every call checks it.
     is_local: AtomicBool,
 }
 

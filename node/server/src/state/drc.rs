@@ -62,7 +62,8 @@ impl DuplicateRequestCache {
         reply.get_or_init(|| run).await.clone()
     }
 
-    /// As [`DuplicateRequestCache::once`], for a call that may end without a reply. Its retransmission is then run again.
+    /// As [`DuplicateRequestCache::once`], for a call that may end without a reply. Its retransmission is then run
+    /// again.
     pub(crate) async fn try_once(&self, call: CallId, run: impl Future<Output = Option<Encoded>>) -> Option<Encoded> {
         let reply = self.0.lock().get_or_insert(call, Instant::now());
         reply.get_or_try_init(|| async { run.await.ok_or(()) }).await.ok().cloned()

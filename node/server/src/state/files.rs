@@ -695,7 +695,7 @@ impl FileTable {
         self.files.get(&file).is_some_and(|state| state.pin.is_some())
     }
 
-    /// Stores a pin until the file's last CLOSE. Returns the pin that it replaces, or `kept` if the file is not open.
+    /// Stores a pin until the file's last CLOSE. Returns the pin that it replaces, or `pin` if the file is not open.
     pub fn set_pin(&mut self, file: StateKey, pin: Box<dyn OpenPin>) -> Option<Box<dyn OpenPin>> {
         match self.files.get_mut(&file) {
             Some(state) => state.pin.replace(pin),

@@ -52,7 +52,7 @@ pub fn sums(admin: &AdminState, cache: &Stats, served: Tiers<u64>) -> Sums {
     }
 }
 
-/// The current snapshot. `before` is the previous one, and `taken_over` the number of adopted clients.
+/// The current snapshot. `before` is the previous one, and `adopted` the number of adopted clients.
 pub fn snapshot(
     admin: &AdminState,
     cache: &Stats,

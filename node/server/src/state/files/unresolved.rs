@@ -1,6 +1,7 @@
 //! Write delegations of adopted clients whose files this node has not resolved yet, because the source was unavailable.
 //!
-//! Their holders may have buffered writes, so they must stay in force. Each moves to the file table once its file resolves.
+//! Their holders may have buffered writes, so they must stay in force. Each moves to the file table once its file
+//! resolves.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
