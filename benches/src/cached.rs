@@ -66,7 +66,7 @@ pub fn run(quick: bool, only: &[String], minutes: f64) -> Result<()> {
             "nvme" => bench.nvme()?,
             "tree" => bench.tree()?,
             "memory" => bench.memory(minutes)?,
-            other => bail!("`{other}`: expected {}", ALL.join(", ")),
+            other => bail!("unknown measurement `{other}` in --only: expected {}", ALL.join(", ")),
         }
     }
     Ok(())
@@ -116,7 +116,7 @@ impl Bench {
         let warm = median_or_nan(warm.collect::<Result<_>>()?);
         let ratio = cold.as_secs_f64() / warm;
         println!("cold 10 MiB over 5 ms, 20 MB/s   {:8.1} ms", cold.as_secs_f64() * 1e3);
-        println!("the same from RAM                {:8.2} ms   {ratio:.0}x (held to: 50x)", warm * 1e3);
+        println!("the same from RAM                {:8.2} ms   {ratio:.0}x (target: 50x)", warm * 1e3);
         let before = metrics(&cache)?;
         let random = load::run(&self.plan(&cache, "ten", Kind::RandomRead))?;
         let calls =
@@ -133,7 +133,7 @@ impl Bench {
         let restarted = load::once(&self.plan(&cache, "ten", Kind::SequentialRead))?.elapsed;
         let after = metrics(&cache)?;
         println!(
-            "after kill -9 and a new start    {:8.2} ms   {} source data bytes, {} from NVMe (held to: 0)",
+            "after kill -9 and a restart      {:8.2} ms   {} source data bytes, {} from NVMe (target: 0)",
             restarted.as_secs_f64() * 1e3,
             after.sum("forebay_source_read_bytes_total", ""),
             after.sum("forebay_read_bytes_total", "nvme"),
@@ -145,7 +145,7 @@ impl Bench {
     /// Compares cold sequential reads through the cache with direct reads, in paired rounds.
     fn stream(&self) -> Result<()> {
         for (delay, rate, label) in [
-            (0, 0, "a wire without bounds   "),
+            (0, 0, "unlimited link          "),
             (1, 0, "1 ms                    "),
             (1, 250_000_000, "1 ms, 250 MB/s          "),
             (5, 100_000_000, "5 ms, 100 MB/s          "),
@@ -161,7 +161,7 @@ impl Bench {
                 ratios.push(direct.elapsed.as_secs_f64() / cached.elapsed.as_secs_f64());
             }
             let ratio = median_or_nan(ratios);
-            println!("cold sequential, {label} {ratio:8.2} of the source itself (held to: 0.9)");
+            println!("cold sequential, {label} {ratio:8.2} of the direct rate (target: 0.9)");
         }
         self.link.configure(Duration::ZERO, 0);
         Ok(())
@@ -186,7 +186,7 @@ impl Bench {
                 three.push(direct / seconds(node.address)?);
             }
             let (one, three) = (median_or_nan(one), median_or_nan(three));
-            println!("written, {label:<23} {one:8.2} of the source itself, three nodes {three:.2} (held to: 0.9)");
+            println!("written, {label:<23} {one:8.2} of the direct rate, three nodes {three:.2} (target: 0.9)");
         }
         self.link.configure(Duration::ZERO, 0);
         Ok(())
@@ -211,7 +211,7 @@ impl Bench {
                 medians.push(p50(&cached) / p50(&direct));
             }
             let (rate, p50) = (median_or_nan(rates), median_or_nan(medians));
-            println!("{label:<32} {rate:8.2} of a local directory's rate, median time {p50:.2} of its");
+            println!("{label:<32} {rate:8.2} of a local directory's rate, {p50:.2} of its median latency");
         }
         Ok(())
     }
@@ -233,7 +233,7 @@ impl Bench {
             let from_source =
                 after.sum("forebay_source_read_bytes_total", "") - before.sum("forebay_source_read_bytes_total", "");
             if from_source > 0.0 {
-                eprintln!("{from_source} bytes came from the source: not all was on the disk yet");
+                eprintln!("{from_source} bytes came from the source: the NVMe store did not have all data yet");
             }
             let rate = totals.bytes as f64 / totals.elapsed.as_secs_f64();
             let fio = fio(&self.disk.path().join("fio"), self.sizes.stream)?;
@@ -241,7 +241,7 @@ impl Bench {
             last = (rate, fio);
         }
         println!(
-            "sequential from NVMe             {:8.2} of fio (last: {:.0} and {:.0} MiB/s) (held to: 0.8)",
+            "sequential from NVMe             {:8.2} of fio (last: {:.0} and {:.0} MiB/s) (target: 0.8)",
             median_or_nan(ratios),
             last.0 / f64::from(1 << 20),
             last.1 / f64::from(1 << 20)
@@ -299,7 +299,7 @@ impl Bench {
                     std::thread::sleep(Duration::from_millis(50));
                 }
                 for thread in [large, names, write] {
-                    thread.join().map_err(|_| anyhow::anyhow!("a load panicked"))??;
+                    thread.join().map_err(|_| anyhow::anyhow!("a load generator thread panicked"))??;
                 }
                 Ok::<_, anyhow::Error>(())
             })?;
@@ -307,7 +307,8 @@ impl Bench {
         }
         let (ram, mib) = (ram << 20, |bytes: u64| bytes >> 20);
         println!(
-            "resident, {rounds} rounds over ten times the RAM: idle {} MiB, at most {} MiB with {} MiB of RAM cache: {:.2} (held to: 1.20)",
+            "resident, {rounds} rounds over ten times the RAM: idle {} MiB, at most {} MiB with {} MiB of RAM \
+             cache: {:.2} (target: 1.20)",
             mib(idle),
             mib(peak),
             mib(ram),
@@ -323,7 +324,7 @@ impl Bench {
 }
 
 fn metrics(server: &Server) -> Result<ServerMetrics> {
-    ServerMetrics::read(server.admin.context("only Forebay counts")?)
+    ServerMetrics::read(server.admin.context("only Forebay servers have metrics")?)
 }
 
 fn median_or_nan(values: Vec<f64>) -> f64 {
@@ -347,6 +348,6 @@ fn fio(path: &Path, size: u64) -> Result<f64> {
         .arg(format!("--filename={}", path.display()));
     command.arg(format!("--filesize={size}")).arg(format!("--size={}", size / 8));
     let output = command.output().context("running fio; apt-get install fio")?;
-    let report: serde_json::Value = serde_json::from_slice(&output.stdout).context("fio's report")?;
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).context("cannot parse fio's report")?;
     report["jobs"][0]["read"]["bw_bytes"].as_f64().context("fio's report has no rate")
 }

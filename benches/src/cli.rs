@@ -9,13 +9,13 @@ use crate::{cached, compare, distance, peer, report::Name, simulation, suites, w
 
 const EXAMPLES: &str = "\
 Examples:
-  forebay-benches all                              everything that the report has, about ten minutes
-  forebay-benches all --only latency,clients       some of it
-  forebay-benches compare --works getattr,lookup   some works, beside NFS-Ganesha
-  forebay-benches targets                          what Forebay is held to, reached or not
-  forebay-benches all --quick                      does it all work? No figures to quote";
+  forebay-benches all                              the full report, in about ten minutes
+  forebay-benches all --only latency,clients       selected parts
+  forebay-benches compare --works getattr,lookup   selected workloads, compared with NFS-Ganesha
+  forebay-benches targets                          check the performance targets
+  forebay-benches all --quick                      a smoke test; do not quote its results";
 
-/// Measures NFSv4.1 servers.
+/// Benchmarks for Forebay and other NFSv4.1 servers.
 #[derive(Debug, Parser)]
 #[command(version, after_help = EXAMPLES)]
 pub struct Cli {
@@ -25,62 +25,62 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Everything below that goes into the report: tables, pictures, JSON.
+    /// Run all parts of the report, and write tables, charts and JSON.
     All(AllArgs),
-    /// Forebay beside NFS-Ganesha on this machine: running, with a cold source, and when a server is killed.
+    /// Compare Forebay with NFS-Ganesha on this machine: cached throughput, cold reads and failover.
     Compare(CompareArgs),
-    /// Forebay with more connections, clients, processors, nodes, files.
+    /// Measure scaling with the number of connections, clients, CPUs, nodes and files.
     Scale(ScaleArgs),
-    /// What Forebay is held to: latency under load, fairness, memory for each file.
+    /// Check the performance targets: latency under load, fairness and memory per file.
     Targets(Common),
-    /// The measurements that other systems are known by.
+    /// Repeat benchmarks that other systems have published.
     Published(Common),
-    /// The load alone, against any NFSv4.1 server. `sequential_write` writes over the file!
+    /// Run the load generator against any NFSv4.1 server. `sequential_write` overwrites the file!
     Load(LoadArgs),
-    /// Forebay as a cache: cold, warm and restarted, source calls for a tree of small files, and what its tiers reach.
+    /// Measure the cache: cold, warm and restarted reads, source calls for small files, RAM and NVMe throughput.
     Cached {
-        /// Small files and short runs, to see whether it all works
+        /// Smoke test with small files and short runs
         #[arg(long)]
         quick: bool,
         /// What to measure
         #[arg(long, value_delimiter = ',', default_values = cached::ALL)]
         only: Vec<String>,
-        /// How long memory is watched
+        /// Duration of the memory measurement
         #[arg(long, default_value_t = 0.5)]
         minutes: f64,
     },
-    /// Forebay's memory, idle and for each open file.
+    /// Measure a node's memory when idle and per open file.
     Memory {
         /// Files to open.
         #[arg(long, default_value_t = 10_000)]
         files: usize,
     },
-    /// What clients that do nothing cost a cluster of three.
+    /// Measure the cost of idle clients in a three-node cluster.
     Idle {
-        /// Clients to mount as
+        /// Number of idle clients
         #[arg(long, default_value_t = 300)]
         clients: usize,
     },
-    /// A fleet of hundreds in virtual time: what its nodes say to each other, the leader's load, what happens when a third goes.
+    /// Simulate hundreds of nodes in virtual time: peer traffic, leader load and the failure of a third of the nodes.
     Fleet(simulation::Options),
-    /// The replicated plane: three nodes in this process, each with its log on the disk.
+    /// Measure the metadata store: three Raft nodes in this process, each with its log on disk.
     Raft {
-        /// Where the nodes' directories are: the disk that is measured [default: the system's temporary directory]
+        /// Directory for the nodes' data, on the disk to measure [default: the system's temporary directory]
         #[arg(long)]
         directory: Option<PathBuf>,
-        /// How long each measurement takes
+        /// Duration of each measurement
         #[arg(long, default_value_t = 5.0)]
         seconds: f64,
-        /// Handles to register, for memory, restart and a newcomer; 0: none
+        /// Filehandles to register for the memory, restart and join measurements; 0 skips them
         #[arg(long, default_value_t = 1_000_000)]
         handles: u64,
     },
-    /// Chunks from another node's memory, with TLS and without.
+    /// Measure chunk transfers from a peer's RAM, with and without TLS.
     Peer {
         /// Connections
         #[arg(long, default_value_t = 1)]
         connections: usize,
-        /// Requests under way
+        /// Requests in flight
         #[arg(long, default_value_t = 8)]
         depth: usize,
         /// Seconds of each measurement
@@ -90,18 +90,18 @@ pub enum Command {
         #[arg(long, default_value_t = 5)]
         rounds: usize,
     },
-    /// A cluster of three: bytes of this node beside bytes of others.
+    /// Compare reads from a node's own RAM with reads from its peers, in a three-node cluster.
     Cluster {
-        /// Files of 32 MiB.
+        /// Number of 32 MiB files.
         #[arg(long, default_value_t = 24)]
         files: usize,
-        /// Times that each is read.
+        /// Number of times that each file is read.
         #[arg(long, default_value_t = 6)]
         rounds: usize,
     },
-    /// Real jobs behind a distant source, through no cache, knfsd and Forebay. All of it takes two hours.
+    /// Run real jobs against a high-latency source: directly, through knfsd and through Forebay. Takes two hours.
     Distance(distance::Options),
-    /// Cold readers of a source that delivers 1, 4 and 40 MB/s, through one node and through three.
+    /// Measure cold reads from a source that delivers 1, 4 and 40 MB/s, through one node and through three.
     SlowSource {
         /// Duration of each of the six runs.
         #[arg(long, default_value_t = 180.0)]
@@ -109,30 +109,30 @@ pub enum Command {
         #[arg(long, default_value_t = 120)]
         readers: usize,
     },
-    /// The handle table and the backup of a cluster, before and after files are created and removed.
+    /// Measure the size of the filehandle table and of a backup, before and after files are created and removed.
     Handles {
         #[arg(long, default_value_t = 1_000_000)]
         files: usize,
     },
-    /// A client that encrypts beside one that does not.
+    /// Compare a TLS client with a plaintext client.
     Encrypted {
-        /// How long each measurement takes
+        /// Duration of each measurement
         #[arg(long, default_value_t = 2.0)]
         seconds: f64,
         /// Measurements of each kind
         #[arg(long, default_value_t = 5)]
         rounds: usize,
     },
-    /// Ways to put bytes on a socket, with copies and without.
+    /// Compare copying and zero-copy methods of sending on a socket.
     Sending {
-        /// How long each measurement takes
+        /// Duration of each measurement
         #[arg(long, default_value_t = 0.5)]
         seconds: f64,
-        /// Measurements of each way and size
+        /// Measurements of each method and size
         #[arg(long, default_value_t = 5)]
         rounds: usize,
     },
-    /// The other end of `peer`.
+    /// The server process of `peer`.
     #[command(hide = true)]
     PeerNode {
         #[arg(long)]
@@ -140,7 +140,7 @@ pub enum Command {
         #[arg(long)]
         home: PathBuf,
     },
-    /// A process that comes to know many files, for `scale`.
+    /// The child process of `scale` that caches the metadata of many files.
     #[command(hide = true)]
     KnownFiles {
         #[arg(long)]
@@ -148,16 +148,16 @@ pub enum Command {
     },
 }
 
-/// What all parts of the report have in common.
+/// Options common to all parts of the report.
 #[derive(Clone, Debug, Args)]
 pub struct Common {
-    /// Small files and short runs, to see whether it all works
+    /// Smoke test with small files and short runs
     #[arg(long)]
     quick: bool,
-    /// Where results and the report go; parts that were measured before stay in it
+    /// Directory for results and the report; parts from earlier runs remain in the report
     #[arg(long, default_value = "bench-results")]
     out: PathBuf,
-    /// Measure Forebay alone
+    /// Measure only Forebay
     #[arg(long)]
     skip_ganesha: bool,
 }
@@ -187,19 +187,19 @@ pub struct CompareArgs {
     /// What to measure
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = Name::COMPARE)]
     only: Vec<Name>,
-    /// Measurements of each server for each work [default: 3, or 1 with --quick]
+    /// Measurements of each server for each workload [default: 3, or 1 with --quick]
     #[arg(long)]
     rounds: Option<u32>,
     /// Seconds of each measurement [default: 1.5, or 0.3 with --quick]
     #[arg(long)]
     seconds: Option<f64>,
-    /// The works that running servers are measured with
+    /// Workloads of the `compare` part
     #[arg(long, value_delimiter = ',', default_values_t = Kind::ALL.map(Kind::name).map(String::from), value_parser = parse_workload)]
     works: Vec<String>,
     /// Connections, each with a session and a thread of its own
     #[arg(long, default_value_t = 1)]
     connections: u32,
-    /// Slots in use on each connection [default: as many as the work needs]
+    /// Slots in use on each connection [default: as many as the workload needs]
     #[arg(long)]
     depth: Option<u32>,
 }
@@ -212,22 +212,22 @@ pub struct LoadArgs {
     /// The file, or for getattr, lookup, readdir and open_read_close the directory
     #[arg(long)]
     pub path: String,
-    /// What to do
+    /// The workload
     #[arg(long)]
     pub work: Kind,
     /// Connections, each with a thread of its own
     #[arg(long, default_value_t = 1)]
     pub connections: u32,
-    /// They are one client's and share its session, as with Linux' nconnect; for sequential_read and random_read_4k
+    /// Share one session among all connections, like Linux's nconnect; for sequential_read and random_read_4k
     #[arg(long)]
     pub one_client: bool,
-    /// Slots in use on each connection [default: as many as the work needs]
+    /// Slots in use on each connection [default: as many as the workload needs]
     #[arg(long)]
     pub depth: Option<u32>,
-    /// How long
+    /// Duration of the run
     #[arg(long, default_value_t = 5.0)]
     pub seconds: f64,
-    /// The server's process on this machine, to tell what it uses too
+    /// Process ID of a local server, to report its CPU time as well
     #[arg(long)]
     pub server_pid: Option<u32>,
 }

@@ -127,7 +127,7 @@ impl Client {
             implementation: List::default(),
         };
         let OpReply::ExchangeId(Ok(exchanged)) = self.call_without_session(Op::ExchangeId(exchange))? else {
-            bail!("EXCHANGE_ID: not its result");
+            bail!("EXCHANGE_ID: unexpected result type");
         };
         self.clientid = exchanged.clientid;
         let channel = ChannelAttributes {
@@ -154,13 +154,13 @@ impl Client {
             callback_security: List::default(),
         };
         let OpReply::CreateSession(Ok(created)) = self.call_without_session(Op::CreateSession(create))? else {
-            bail!("CREATE_SESSION: not its result");
+            bail!("CREATE_SESSION: unexpected result type");
         };
         self.session = created.session;
         self.slots = created.fore.max_requests.min(self.slots);
         self.highest_slot = self.slots - 1;
         if created.fore.max_response_size < IO_MAX + 256 || created.fore.max_request_size < IO_MAX + 256 {
-            bail!("the server does not take 1 MiB payloads: {:?}", created.fore);
+            bail!("the server does not accept 1 MiB payloads: {:?}", created.fore);
         }
         self.call(vec![Op::ReclaimComplete(ReclaimCompleteArgs { one_fs: false })]).map(drop)
     }
@@ -186,7 +186,7 @@ impl Client {
     }
 
     fn call_without_session(&mut self, op: Op) -> Result<OpReply> {
-        self.compound(&[op])?.pop().ok_or_else(|| anyhow!("a COMPOUND without results"))
+        self.compound(&[op])?.pop().ok_or_else(|| anyhow!("the COMPOUND reply has no results"))
     }
 
     fn compound(&mut self, ops: &[Op]) -> Result<Vec<OpReply>> {
@@ -209,7 +209,7 @@ impl Client {
         match replies.last() {
             Some(last) if last.status() != Status::Ok => Err(failure(last)),
             Some(_) => Ok(replies),
-            None => bail!("a COMPOUND without results"),
+            None => bail!("the COMPOUND reply has no results"),
         }
     }
 
@@ -218,12 +218,12 @@ impl Client {
         let mut ops = vec![Op::PutRootFh(())];
         let mut name = Component::default();
         for part in path.split('/').filter(|part| !part.is_empty()) {
-            name = Component::new(part.as_bytes().to_vec()).ok_or_else(|| anyhow!("a name too long"))?;
+            name = Component::new(part.as_bytes().to_vec()).ok_or_else(|| anyhow!("file name too long"))?;
             ops.push(Op::Lookup(LookupArgs { name: name.clone() }));
         }
         ops.push(Op::GetAttr(GetAttrArgs { attributes: info_attributes() }));
-        let replies = self.call(ops).with_context(|| format!("finding {path}"))?;
-        let Some(OpReply::GetAttr(Ok(fattr))) = replies.last() else { bail!("GETATTR: not its result") };
+        let replies = self.call(ops).with_context(|| format!("looking up {path}"))?;
+        let Some(OpReply::GetAttr(Ok(fattr))) = replies.last() else { bail!("GETATTR: unexpected result type") };
         file_info(name, fattr)
     }
 
@@ -240,7 +240,7 @@ impl Client {
             };
             let replies = self.call(vec![putfh(directory), Op::ReadDir(args)])?;
             let Some(OpReply::ReadDir(Ok(listed))) = replies.into_iter().nth(1) else {
-                bail!("READDIR: not its result")
+                bail!("READDIR: unexpected result type")
             };
             verifier = listed.verifier;
             cookie = listed.entries.last().map_or(cookie, |entry| entry.cookie);
@@ -260,7 +260,7 @@ impl Client {
         let replies = self.call(vec![putfh(directory), open_op(owner, name, share_access)])?;
         match replies.get(1) {
             Some(OpReply::Open(Ok(opened))) => Ok(opened.stateid),
-            _ => bail!("OPEN: not its result"),
+            _ => bail!("OPEN: unexpected result type"),
         }
     }
 

@@ -35,7 +35,7 @@ const PEER_CHUNK_BYTES: u64 = 64 << 20;
 /// Fails if a node does not start or an operation fails.
 pub fn run(files: usize, rounds: usize) -> Result<()> {
     for encrypt in [true, false] {
-        println!("chunks between nodes {}", if encrypt { "encrypted" } else { "as they are (--encrypt-chunks false)" });
+        println!("chunks between nodes {}", if encrypt { "encrypted" } else { "unencrypted (--encrypt-chunks false)" });
         measure(files, rounds, encrypt)?;
     }
     Ok(())
@@ -80,18 +80,18 @@ fn measure(files: usize, rounds: usize, encrypt: bool) -> Result<()> {
     let gib = f64::from(1 << 30);
     let (local_stats, remote_stats) = (summarize(&mut local), summarize(&mut remote));
     println!(
-        "{} reads of 32 MiB that were in this node's memory, {} that came from other nodes', {mixed} of both kinds or from the source",
+        "reads of 32 MiB: {} from this node's RAM, {} from peers, {mixed} mixed or from the source",
         local.len(),
         remote.len()
     );
     println!(
-        "sequential read   own {:6.2} GiB/s   other nodes' {:6.2} GiB/s   {:.2} (held to: 0.6)",
+        "sequential read   own {:6.2} GiB/s   peers {:6.2} GiB/s   {:.2} (target: 0.6)",
         local_stats.0 / gib,
         remote_stats.0 / gib,
         remote_stats.0 / local_stats.0
     );
     println!(
-        "CPU of all nodes  own {:6.2} s/GiB   other nodes' {:6.2} s/GiB   {:.2} (held to: {:.1})",
+        "CPU of all nodes  own {:6.2} s/GiB   peers {:6.2} s/GiB   {:.2} (target: {:.1})",
         local_stats.1 * gib,
         remote_stats.1 * gib,
         remote_stats.1 / local_stats.1,
@@ -118,7 +118,7 @@ fn cpu_since(nodes: &[Server], before: f64) -> Result<f64> {
 }
 
 fn metrics(server: &Server) -> Result<ServerMetrics> {
-    ServerMetrics::read(server.admin.context("a Forebay has an admin port")?)
+    ServerMetrics::read(server.admin.context("a Forebay node has an admin port")?)
 }
 
 fn from_peers(node: &Server) -> Result<f64> {

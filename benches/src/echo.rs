@@ -88,7 +88,7 @@ impl Echo {
         loop {
             let now = Instant::now();
             let is_finished = now >= start + time;
-            ensure!(now < start + time + REPLY_TIMEOUT, "the echo does not answer");
+            ensure!(now < start + time + REPLY_TIMEOUT, "the echo server does not respond");
             let mut timeout = IDLE_POLL_TIMEOUT;
             while let Some((due, index)) = self.next(schedule.as_ref(), now - start, time, next) {
                 let due = start + due;
@@ -137,7 +137,7 @@ impl Connection {
     /// Sends all queued requests in one write. They are small enough to always fit in the socket buffer.
     fn send(&mut self, request: &[u8]) -> Result<()> {
         if self.queued > 0 {
-            self.stream.write_all(&request.repeat(self.queued)).context("asking the echo")?;
+            self.stream.write_all(&request.repeat(self.queued)).context("sending to the echo server")?;
             self.queued = 0;
         }
         Ok(())
@@ -146,7 +146,7 @@ impl Connection {
     fn receive(&mut self, reply: usize, totals: &mut Totals) -> Result<()> {
         let mut chunk = [0; CHUNK];
         match self.stream.read(&mut chunk) {
-            Ok(0) => ensure!(false, "the echo hung up"),
+            Ok(0) => ensure!(false, "the echo server closed the connection"),
             Ok(count) => self.received += count,
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Err(error) => return Err(error.into()),
@@ -154,7 +154,7 @@ impl Connection {
         let now = Instant::now();
         while self.received >= reply {
             self.received -= reply;
-            let due = self.due.pop_front().context("an answer to nothing")?;
+            let due = self.due.pop_front().context("the echo server sent a reply without a request")?;
             totals.units += 1;
             totals.latency.record((now - due).as_nanos() as u64)?;
         }

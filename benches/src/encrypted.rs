@@ -26,7 +26,7 @@ const FILE: &str = "file";
 const BYTES: u64 = 256 << 20;
 /// Each workload's name, read size, queue depth, and target ratio to the plaintext rate.
 const WORKLOADS: [(&str, u32, usize, f64); 2] =
-    [("1 MiB in order", 1 << 20, 4, 0.4), ("4 KiB at random", 4096, 32, 0.85)];
+    [("1 MiB sequential", 1 << 20, 4, 0.4), ("4 KiB random", 4096, 32, 0.85)];
 
 /// Runs the benchmark and prints the results.
 ///
@@ -58,9 +58,9 @@ pub fn run(time: Duration, rounds: usize) -> Result<()> {
             }
             let median_of =
                 |metric: &dyn Fn(&(Measured, Measured)) -> f64| median(all.iter().map(metric)).unwrap_or(f64::NAN);
-            println!("{workload}, {depth} under way");
+            println!("{workload}, {depth} in flight");
             println!(
-                "  in the clear {:8.0} MiB/s   server {:.2} s/GiB",
+                "  plaintext    {:8.0} MiB/s   server {:.2} s/GiB",
                 median_of(&|all| all.0.0),
                 median_of(&|all| all.0.1)
             );
@@ -69,7 +69,7 @@ pub fn run(time: Duration, rounds: usize) -> Result<()> {
                 median_of(&|all| all.1.0),
                 median_of(&|all| all.1.1)
             );
-            println!("  {:.2} of the rate (held to: {target})", median(ratios).unwrap_or(f64::NAN));
+            println!("  {:.2} of the rate (target: {target})", median(ratios).unwrap_or(f64::NAN));
         }
         Ok(())
     })

@@ -102,7 +102,7 @@ impl Engine {
                 if ending {
                     return Ok(totals);
                 }
-                bail!("no slot has anything to do");
+                bail!("the workload has no call for any slot");
             }
             self.exchange()?;
             now = Instant::now();
@@ -136,7 +136,7 @@ impl Engine {
     /// # Errors
     /// Fails if the system call fails.
     pub fn set_nonblocking(&self, enable: bool) -> Result<()> {
-        self.socket.set_nonblocking(enable).context("a socket's mode")
+        self.socket.set_nonblocking(enable).context("setting the socket's blocking mode")
     }
 
     /// Sends queued calls without blocking. Returns `false` if some data remains.
@@ -227,7 +227,7 @@ impl Engine {
                     long_reply.position += bytes.len() as u64;
                 }
                 Event::End => {
-                    let Some(long_reply) = self.long_reply.take() else { bail!("the end of no reply") };
+                    let Some(long_reply) = self.long_reply.take() else { bail!("end of a reply that never began") };
                     totals.add(long_reply.done, now - self.started[long_reply.slot as usize])?;
                     self.free.push(long_reply.slot);
                 }
@@ -243,7 +243,7 @@ impl Totals {
     /// # Errors
     /// Never fails, since the histogram parameters are valid constants.
     pub fn new() -> Result<Self> {
-        let latency = Histogram::new_with_bounds(1, LATENCY_MAX_NS, 3).context("a histogram")?;
+        let latency = Histogram::new_with_bounds(1, LATENCY_MAX_NS, 3).context("creating the latency histogram")?;
         Ok(Self { units: 0, bytes: 0, elapsed: Duration::ZERO, cpu: Duration::ZERO, latency })
     }
 
@@ -256,14 +256,16 @@ impl Totals {
         self.units += done.units;
         self.bytes += done.bytes;
         if done.finished {
-            self.latency.record(latency.as_nanos() as u64).context("a latency of over a minute")?;
+            self.latency.record(latency.as_nanos() as u64).context("latency exceeds one minute")?;
         }
         Ok(())
     }
 }
 
 fn handle_reply(calls: &Calls, workload: &mut dyn Workload, record: &[u8]) -> Result<(u32, Completion)> {
-    let Some(slot) = xid(record).and_then(|xid| calls.slot_of(xid)) else { bail!("a reply to no call") };
+    let Some(slot) = xid(record).and_then(|xid| calls.slot_of(xid)) else {
+        bail!("the reply matches no outstanding call")
+    };
     let reply = Reply::parse(record, calls.operations(slot))?;
     Ok((slot, workload.reply(slot, &reply)?))
 }
@@ -274,7 +276,7 @@ fn readable(socket: &Socket) -> Result<bool> {
     // SAFETY: one pollfd, which lives until poll returns.
     let ready = unsafe { libc::poll(&mut poll, 1, REPLY_TIMEOUT.as_millis() as i32) };
     if ready == 0 {
-        bail!("the server neither takes calls nor answers for {REPLY_TIMEOUT:?}");
+        bail!("the server has neither accepted calls nor replied for {REPLY_TIMEOUT:?}");
     }
     Ok(poll.revents & !libc::POLLOUT != 0)
 }

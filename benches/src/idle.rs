@@ -49,18 +49,18 @@ pub fn run(count: usize) -> Result<()> {
     let after = (resident(&nodes)?, backup_bytes(backups.path())?);
     ensure!(
         after.0 > before.0 && after.1 > before.1,
-        "{before:?} became {after:?} with {count} clients: this measures nothing"
+        "invalid measurement: usage went from {before:?} to {after:?} with {count} clients"
     );
     let per_client = |before: u64, after: u64| (after - before) as f64 / count as f64;
     let (memory, metadata) = (per_client(before.0, after.0), per_client(before.1, after.1));
-    println!("{count} clients that have {EXPORT} mounted at one of three nodes, and are idle");
+    println!("{count} idle clients with {EXPORT} mounted at one of three nodes");
     println!(
-        "memory of all nodes, each client: {:7.1} KiB  at most 64 KiB: {}",
+        "memory of all nodes, per client:  {:7.1} KiB  at most 64 KiB: {}",
         memory / 1024.0,
         verdict(memory, CLIENT_MAX)
     );
     println!(
-        "in the plane, each client:        {metadata:7.0} bytes  at most 2,048 bytes: {}",
+        "metadata store, per client:       {metadata:7.0} bytes  at most 2,048 bytes: {}",
         verdict(metadata, METADATA_MAX)
     );
     drop((first, rest));
@@ -75,5 +75,5 @@ fn resident(nodes: &[Server]) -> Result<u64> {
 fn backup_bytes(directory: &Path) -> Result<u64> {
     let files = fs::read_dir(directory)?.map(|entry| entry?.metadata()).collect::<std::io::Result<Vec<_>>>()?;
     let last = files.iter().filter(|file| file.is_file()).max_by_key(|file| file.modified().ok());
-    Ok(last.context("no node has copied the plane")?.len())
+    Ok(last.context("no node has written a backup of the metadata store")?.len())
 }

@@ -119,7 +119,7 @@ fn shared_client(plan: &Plan) -> Result<(Client, u32)> {
     let slots_each = (client.slots - 1) / plan.connections;
     ensure!(
         slots_each > 0,
-        "the server gives a session {} slots, too few for {} connections",
+        "the server grants a session {} slots, too few for {} connections: reduce --connections",
         client.slots,
         plan.connections
     );

@@ -70,12 +70,16 @@ fn iperf3(program: &PathBuf, connections: u32, time: Duration) -> Result<f64> {
         // iperf3 accepts only whole seconds.
         send.args(["-t", &time.as_secs_f64().ceil().to_string()]);
         let output = send.output()?;
-        let report: serde_json::Value = serde_json::from_slice(&output.stdout).context("what it printed")?;
+        let report: serde_json::Value =
+            serde_json::from_slice(&output.stdout).context("parsing the output of iperf3")?;
         if let Some(bits) = report.pointer("/end/sum_received/bits_per_second").and_then(|bits| bits.as_f64()) {
             return Ok(bits / 8.0);
         }
         if started.elapsed() > Duration::from_secs(5) {
-            bail!("{}", report.get("error").map_or_else(|| "no result".into(), ToString::to_string));
+            bail!(
+                "{}",
+                report.get("error").map_or_else(|| "the output of iperf3 has no result".into(), ToString::to_string)
+            );
         }
         // Its server was not listening yet.
         std::thread::sleep(Duration::from_millis(50));
@@ -159,7 +163,7 @@ pub fn exchange(link: Option<(Duration, u64)>, request: usize, reply: usize, tim
         // The first exchange is a warm-up.
         let samples = (0..=times).map(|_| once()).collect::<Result<Vec<_>>>();
         client.shutdown(Shutdown::Both)?;
-        let seconds = median(samples?.into_iter().skip(1)).context("no exchange")?;
+        let seconds = median(samples?.into_iter().skip(1)).context("no round trip completed")?;
         Ok(Duration::from_secs_f64(seconds))
     })
 }

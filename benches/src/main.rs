@@ -105,9 +105,9 @@ fn load(args: &LoadArgs) -> Result<()> {
             cpu / measured.units as f64 * compare::CPU_UNIT_OPS
         ),
     };
-    println!("own CPU {busy:.2} processors: {}", format_cpu(measured.client_cpu_s));
+    println!("generator CPU {busy:.2} cores: {}", format_cpu(measured.client_cpu_s));
     if let Some(cpu) = measured.server_cpu_s {
-        println!("server CPU {:.2} processors: {}", cpu / measured.elapsed.as_secs_f64(), format_cpu(cpu));
+        println!("server CPU {:.2} cores: {}", cpu / measured.elapsed.as_secs_f64(), format_cpu(cpu));
     }
     println!("{} slots in use on each of {} connections", measured.depth, args.connections.max(1));
     Ok(())

@@ -29,7 +29,7 @@ const IDLE_DELAY: Duration = Duration::from_secs(1);
 pub fn run(count: usize) -> Result<()> {
     let scratch = Scratch::new(&std::env::temp_dir())?;
     for number in 0..count + WARM_UP_FILES {
-        fs::write(scratch.path().join(name(number)), b"open").context("making the files")?;
+        fs::write(scratch.path().join(name(number)), b"open").context("creating the files")?;
     }
     let server = Server::forebay(scratch.path())?;
     std::thread::sleep(IDLE_DELAY);
@@ -56,7 +56,7 @@ pub fn run(count: usize) -> Result<()> {
     std::thread::sleep(IDLE_DELAY);
     let after = resident_bytes(server.pid())?;
     if after <= before {
-        bail!("resident memory went from {before} to {after} bytes over {count} opens: this measures nothing");
+        bail!("invalid measurement: resident memory went from {before} to {after} bytes over {count} opens");
     }
     let per_file = |end: u64, start: u64, files: usize| (end as f64 - start as f64) / files as f64;
     let (overall, second_half) = (per_file(after, before, count), per_file(after, halfway, count - count / 2));

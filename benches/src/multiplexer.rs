@@ -116,7 +116,7 @@ impl Multiplexer {
             let threads: Vec<_> = self.split(CONNECT_THREADS as usize).into_iter().map(close).collect();
             threads
                 .into_iter()
-                .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a leaving thread panicked"))?)
+                .try_for_each(|thread| thread.join().map_err(|_| anyhow!("a disconnecting thread panicked"))?)
         })
     }
 }
@@ -174,7 +174,7 @@ impl Round<'_> {
                 last_reply = now;
                 self.receive_all(&mut sockets, is_finished)?;
             }
-            ensure!(now - last_reply < REPLY_TIMEOUT + self.time, "nobody was answered for {REPLY_TIMEOUT:?}");
+            ensure!(now - last_reply < REPLY_TIMEOUT + self.time, "no client got a reply within {REPLY_TIMEOUT:?}");
         }
     }
 
@@ -244,7 +244,7 @@ impl Round<'_> {
             if due <= self.last_full && self.last_full > self.start {
                 self.blocked += 1;
             } else {
-                self.lag.record((now - due).as_nanos() as u64).context("called a minute late")?;
+                self.lag.record((now - due).as_nanos() as u64).context("a call was sent over a minute late")?;
             }
             self.members[index].needs_flush = true;
         }

@@ -97,7 +97,7 @@ struct Sample {
 pub fn run(plan: &Plan) -> Result<()> {
     let scratch = Scratch::new(&std::env::temp_dir())?;
     make_identities(scratch.path())?;
-    println!("1 MiB chunks, {} connection(s), {} requests under way", plan.connections, plan.depth);
+    println!("1 MiB chunks, {} connection(s), {} requests in flight", plan.connections, plan.depth);
     println!(
         "{:<6} {:>8} {:>18} {:>18} {:>14} {:>12}",
         "", "GiB/s", "server CPU s/GiB", "client CPU s/GiB", "both", "mean"
@@ -157,7 +157,9 @@ fn measure(transport: Transport, plan: &Plan, dir: &Path) -> Result<Sample> {
     let address: SocketAddr = loop {
         match fs::read_to_string(&address_file).ok().and_then(|text| text.parse().ok()) {
             Some(address) => break address,
-            None if server.try_wait()?.is_some() || started.elapsed() > TIMEOUT => bail!("no node: {}", server.log()),
+            None if server.try_wait()?.is_some() || started.elapsed() > TIMEOUT => {
+                bail!("the peer process did not start: {}", server.log())
+            }
             None => std::thread::sleep(Duration::from_millis(5)),
         }
     };
@@ -173,7 +175,7 @@ fn measure(transport: Transport, plan: &Plan, dir: &Path) -> Result<Sample> {
     std::thread::sleep(plan.time);
     let (elapsed, after, chunks) = (started.elapsed(), used()?, fetcher.chunks() - initial);
     fetcher.stop()?;
-    ensure!(chunks > 0, "nothing came");
+    ensure!(chunks > 0, "no chunk was received");
     let gib = chunks as f64 * CHUNK as f64 / GIB;
     Ok(Sample {
         rate: gib / elapsed.as_secs_f64(),
@@ -248,7 +250,7 @@ async fn verify_chunks(peer: &Peer) -> Result<()> {
         let fetched = peer.fetch(EPOCH, whole_chunk(chunk), TIMEOUT).await?;
         ensure!(
             matches!(&fetched, Fetched::Data { bytes, .. } if *bytes == content(chunk)),
-            "chunk {chunk} is another"
+            "chunk {chunk} has wrong data"
         );
     }
     Ok(())
@@ -261,7 +263,7 @@ async fn fetch_loop(peer: &Peer, first: usize, chunks: &AtomicU64, stop: &Cancel
         }
         match peer.fetch(EPOCH, whole_chunk(chunk), TIMEOUT).await {
             Ok(Fetched::Data { bytes, .. }) if bytes.len() == CHUNK => chunks.fetch_add(1, Ordering::Relaxed),
-            Ok(other) => bail!("not a chunk: {other:?}"),
+            Ok(other) => bail!("expected a chunk, got {other:?}"),
             Err(error @ (PeerError::Down | PeerError::Lost | PeerError::Deadline)) => return Err(error.into()),
         };
     }

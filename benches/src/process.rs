@@ -88,7 +88,7 @@ pub fn process_cpu(pid: u32) -> Result<Duration> {
     // SAFETY: both calls write only to local variables that outlive them.
     let succeeded =
         unsafe { libc::clock_getcpuclockid(id, &mut clock) == 0 && libc::clock_gettime(clock, &mut used) == 0 };
-    ensure!(succeeded, "no processor time of process {pid}: it does not run");
+    ensure!(succeeded, "cannot read the CPU time of process {pid}: it is not running");
     Ok(Duration::new(used.tv_sec.try_into()?, used.tv_nsec.try_into()?))
 }
 
@@ -177,7 +177,7 @@ impl Scratch {
     /// Fails if `parent` is not writable.
     pub fn new(parent: &Path) -> Result<Self> {
         let directory = tempfile::Builder::new().prefix("forebay-benches-").tempdir_in(parent);
-        let directory = directory.with_context(|| format!("a directory in {}", parent.display()))?;
+        let directory = directory.with_context(|| format!("creating a directory in {}", parent.display()))?;
         update_cleanup_list(|(_, directories)| directories.push(directory.path().to_owned()));
         Ok(Self(directory))
     }

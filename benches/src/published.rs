@@ -72,7 +72,7 @@ impl Row {
 /// # Errors
 /// Fails if a server does not start or an operation fails.
 pub fn run(quick: bool) -> Result<Part> {
-    let mut part = Part::new("published", "Measurements that other systems are known by", quick);
+    let mut part = Part::new("published", "Benchmarks published for other systems", quick);
     let mut rows = cold_and_cached(&mut part, quick)?;
     rows.push(repeated_read(quick)?);
     rows.extend(nconnect(quick)?);
@@ -106,14 +106,14 @@ fn cold_and_cached(part: &mut Part, quick: bool) -> Result<Vec<Row>> {
     let medians = |name: &str, workload| -> Result<(f64, f64)> {
         let cold = (0..rounds).map(|round| once(name, round, workload)).collect::<Result<Vec<_>>>()?;
         let warm = (0..REPETITIONS).map(|time| once(name, time % rounds, workload)).collect::<Result<Vec<_>>>()?;
-        Ok((median(cold).context("no round")?, median(warm).context("no round")?))
+        Ok((median(cold).context("no round was measured")?, median(warm).context("no round was measured")?))
     };
     let large = medians("ten", Kind::SequentialRead)?;
     let small = medians("small", Kind::OpenReadClose)?;
     let cold = |bytes: usize| exchange(Some((DELAY, BYTES_PER_S)), CALL_BYTES, bytes, 3);
     let warm = |bytes: usize| exchange(None, CALL_BYTES, bytes, REPETITIONS);
     let speedup = large.0 / large.1;
-    let what = "a 10 MB file over a slow source: cold at least 50 times cached";
+    let what = "a 10 MB file from a slow source: cached reads at least 50 times as fast as cold";
     part.targets.push(Target::new(what, ratio(speedup), speedup >= MIN_SPEEDUP));
     Ok(vec![
         Row::time("10 MB file, cold", "55 ms", large.0, cold(LARGE_FILE_BYTES as usize)?),
@@ -140,7 +140,7 @@ fn repeated_read(quick: bool) -> Result<Row> {
     };
     let rates = (0..passes).map(|_| pass()).collect::<Result<Vec<_>>>()?;
     let limit = Loopback::find().measure(1, Duration::from_secs(1))?;
-    let what = format!("{} MB read again and again, nothing kept", bytes >> 20);
+    let what = format!("{} MB read repeatedly, no client cache", bytes >> 20);
     Ok(Row::rate(what, "422–428 MB/s", median(rates).context("no pass")?, limit))
 }
 
@@ -181,14 +181,15 @@ fn vectors(part: &mut Part) -> Result<Vec<Row>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     // Without a timeout, the client would retry a dead server forever.
     let times = async { tokio::time::timeout(VECTOR_TIMEOUT, vector_times(link.address.port())).await };
-    let times =
-        runtime.block_on(times).with_context(|| format!("no end within {VECTOR_TIMEOUT:?}: {}", server.log()))??;
+    let times = runtime
+        .block_on(times)
+        .with_context(|| format!("not finished within {VECTOR_TIMEOUT:?}: {}", server.log()))??;
     let data = FILES * PAGE;
     let lan = Some((LAN_DELAY, 0));
     let (read, write) = (exchange(lan, CALL_BYTES, data, REPETITIONS)?, exchange(lan, data, CALL_BYTES, REPETITIONS)?);
     part.how.push(format!(
-        "Small files through the project's own vector client, over a wire of {} ms. One after the other means one round trip a file, which is already a third of \
-         what OPEN, READ and CLOSE take.",
+        "Small files use the project's vector client, over an emulated link of {} ms. “One by one” takes one round \
+         trip per file, a third of what separate OPEN, READ and CLOSE calls take.",
         LAN_DELAY.as_millis()
     ));
     let [write_one, write_each, read_one, read_each] = times;
@@ -225,7 +226,7 @@ async fn vector_times(port: u16) -> Result<[f64; 4]> {
             let started = Instant::now();
             for batch in reads.chunks(batch_size) {
                 for read in client.readv(batch).await.map_err(client_error)? {
-                    anyhow::ensure!(read.map_err(client_error)?.bytes == data, "a file that is not what was written");
+                    anyhow::ensure!(read.map_err(client_error)?.bytes == data, "a file differs from what was written");
                 }
             }
             all[times].push(started.elapsed().as_secs_f64());
@@ -242,7 +243,7 @@ fn client_error(error: SourceError) -> anyhow::Error {
 fn render(part: &mut Part, rows: &[Row]) {
     let format = |row: &Row, value| if row.is_rate { rate(value) } else { time(value) };
     let columns = ["what", "published, elsewhere", "here", "plain TCP, the same bytes", "÷ plain TCP"];
-    let mut table = Table::new("Measured elsewhere, and here", &columns);
+    let mut table = Table::new("Published and measured results", &columns);
     for row in rows {
         let cells = [row.published.into(), format(row, row.here), format(row, row.limit), ratio(row.here / row.limit)];
         table.row(std::iter::once(row.what.clone()).chain(cells));
@@ -259,15 +260,16 @@ fn render(part: &mut Part, rows: &[Row]) {
     let panels = vec![
         panel("Time for one file, through a slow source", &|row| row.what.contains(" file, ")),
         panel("Time for 20 small files", &|row| row.what.starts_with("20 ×")),
-        panel("Rates out of memory", &|row| row.is_rate),
+        panel("Throughput from memory", &|row| row.is_rate),
     ];
-    let title = "Measurements that other systems are known by".into();
+    let title = "Benchmarks published for other systems".into();
     part.charts.push(Chart { name: "published".into(), title, columns: 2, panels });
     part.how.insert(
         0,
         format!(
-            "The slow source answers after {} ms and gives {}. “Plain TCP” is one request and one reply of the same sizes through the same wire, or one stream: nothing \
-             could be quicker here. Published figures were taken on other machines and networks; what can be compared is how rows relate to each other.",
+            "The slow source replies after {} ms and delivers {}. “Plain TCP” is the best possible result: one \
+             request and reply of the same sizes over the same link, or one stream. Published results come from other \
+             machines and networks, so compare only the ratios between rows.",
             DELAY.as_millis(),
             rate(BYTES_PER_S as f64)
         ),

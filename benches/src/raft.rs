@@ -144,7 +144,7 @@ async fn measure(directory: &Path, time: Duration, handles: u64) -> Result<()> {
         let concurrent = load(node, CALLERS, time).await?;
         let syncs = first.log_stats().batches.load(Ordering::Relaxed) - before;
         println!(
-            "{CALLERS} at a time {name}: {}, {:.1} commits a sync",
+            "{CALLERS} concurrent {name}: {}, {:.1} commits per sync",
             summary(&concurrent),
             concurrent.0 as f64 / syncs as f64
         );
@@ -189,9 +189,9 @@ async fn large(directory: &Path, network: &InProcess, leader: &Group<Bench>, han
     while learner.status().applied < target {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    println!("a newcomer has everything after {:.2} s", started.elapsed().as_secs_f64());
+    println!("a new node has caught up after {:.2} s", started.elapsed().as_secs_f64());
     let last = learner.row_local(HANDLES, &key(handles - 1))?;
-    last.ok_or_else(|| anyhow!("the newcomer lacks a handle"))?;
+    last.ok_or_else(|| anyhow!("the new node lacks a filehandle"))?;
     let (started, mut sample) = (Instant::now(), 0);
     for number in (0..handles).step_by((handles / 20_000).max(1) as usize) {
         learner.row_local(HANDLES, &key(number))?.context("a handle is missing")?;
@@ -206,7 +206,7 @@ async fn large(directory: &Path, network: &InProcess, leader: &Group<Bench>, han
     tokio::time::sleep(Duration::from_millis(200)).await;
     let started = Instant::now();
     let state = StateMachine::<Bench>::open(&directory.join("4"), SnapshotAfter::default())?;
-    println!("its state is open again after {:.2} s", started.elapsed().as_secs_f64());
+    println!("its state is reopened after {:.2} s", started.elapsed().as_secs_f64());
     drop(state);
     Ok(())
 }
@@ -291,5 +291,5 @@ fn disk(path: &Path) -> String {
 fn memory_mib() -> Result<u64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
-    Ok(line.split_whitespace().next().context("no number")?.parse::<u64>()? / 1024)
+    Ok(line.split_whitespace().next().context("VmRSS is not a number")?.parse::<u64>()? / 1024)
 }

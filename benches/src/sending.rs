@@ -74,7 +74,7 @@ pub fn run(time: Duration, rounds: usize) -> Result<()> {
     write_file(&path, BYTES as u64)?;
     let (file, memory) = (File::open(&path)?, std::fs::read(&path)?);
     let columns = ["way", "at once", "rate", "of write", "sender s/GiB", "receiver s/GiB"];
-    let mut table = Table::new("Bytes onto a socket, over loopback", &columns);
+    let mut table = Table::new("Socket send methods, over loopback", &columns);
     for size in SIZES {
         progress(&format!("sending: {} at once", bytes(size as f64)));
         let each =
@@ -113,7 +113,7 @@ fn measure(method: SendMethod, memory: &[u8], file: &File, size: usize, time: Du
     let sending = thread_cpu() - before;
     drop(sender);
     let (received, receiving) = receiver.join().map_err(|_| anyhow!("the receiving thread panicked"))?;
-    ensure!(received == sent, "{received} bytes came of {sent}");
+    ensure!(received == sent, "received {received} of {sent} bytes");
     let per_gib = |cpu: Duration| cpu.as_secs_f64() * GIB / sent as f64;
     let bytes_per_s = sent as f64 / started.elapsed().as_secs_f64();
     Ok(Sample { bytes_per_s, sender: per_gib(sending), receiver: per_gib(receiving) })

@@ -52,7 +52,7 @@ pub fn admin_get(admin: SocketAddr, path: &str) -> Result<String> {
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
     if !text.starts_with("HTTP/1.0 200") && !text.starts_with("HTTP/1.1 200") {
-        bail!("the admin port said {}", text.lines().next().unwrap_or_default());
+        bail!("unexpected response from the admin port: {}", text.lines().next().unwrap_or_default());
     }
     Ok(text)
 }

@@ -35,7 +35,7 @@ pub fn run(duration: Duration, readers: usize) -> Result<()> {
     std::thread::sleep(STABLE_VERSION_DELAY);
     let source = Server::forebay(tree.path())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    println!("{readers} readers for {} s, behind a wire of {} ms", duration.as_secs(), DELAY.as_millis());
+    println!("{readers} readers for {} s, over a link of {} ms", duration.as_secs(), DELAY.as_millis());
     for (rate, count) in RATES.into_iter().flat_map(|rate| [(rate, 1), (rate, 3)]) {
         let link = Proxy::start(&[source.address])?;
         let nodes = match count {

@@ -41,7 +41,7 @@ pub fn run(plan: &Plan) -> Result<()> {
             failures.push(failure);
         }
     }
-    progress(&format!("the report is {}", plan.out.join("report.md").display()));
+    progress(&format!("report written to {}", plan.out.join("report.md").display()));
     if !failures.is_empty() {
         bail!("{} of {} parts failed:\n{}", failures.len(), plan.only.len(), failures.join("\n"));
     }

@@ -79,7 +79,7 @@ impl Tree {
             format!("in {}", parent.display())
         };
         if free_bytes(&parent).is_some_and(|free| free < sizes.bytes()) {
-            bail!("{} has no room for {} MiB", parent.display(), sizes.bytes() >> 20);
+            bail!("{} has less than {} MiB free", parent.display(), sizes.bytes() >> 20);
         }
         let scratch = Scratch::new(&parent)?;
         let root = scratch.path();
@@ -122,7 +122,7 @@ pub fn name(number: u32) -> String {
 /// # Errors
 /// Fails if the file cannot be written.
 pub fn write_file(path: &Path, bytes: u64) -> Result<()> {
-    let mut file = File::create(path).with_context(|| format!("making {}", path.display()))?;
+    let mut file = File::create(path).with_context(|| format!("creating {}", path.display()))?;
     let mut block = vec![0; bytes.min(1 << 20) as usize];
     let mut at = 0;
     while at < bytes {

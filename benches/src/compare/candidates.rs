@@ -77,12 +77,12 @@ impl Candidates {
         let mut notes = Vec::new();
         let vfs = || GaneshaSetup { fsal: Fsal::Vfs(tree.to_owned()), has_grace: false, mount_port: None };
         let source = if skip_ganesha {
-            notes.push("NFS-Ganesha was left out (--skip-ganesha); the source is a Forebay.".into());
+            notes.push("NFS-Ganesha was skipped (--skip-ganesha); the source is a Forebay node.".into());
             Server::forebay(tree)?
         } else {
             find_ganesha()?;
             let version = ganesha_version().unwrap_or_else(|| "NFS-Ganesha".into());
-            notes.push(format!("{version}; the source is one too, with its VFS layer."));
+            notes.push(format!("{version}; the source is also NFS-Ganesha, with the VFS FSAL."));
             Server::ganesha(&vfs())?
         };
         let address = match link {
@@ -105,7 +105,7 @@ impl Candidates {
         }
         match (link.is_none() && !skip_ganesha).then(|| Server::nfsd(tree)) {
             Some(Ok(nfsd)) => all.push(Candidate::new("nfsd", "Linux nfsd, local files", Hue::Other, vec![nfsd])),
-            Some(Err(reason)) => notes.push(format!("Without Linux's own server: {reason:#}.")),
+            Some(Err(reason)) => notes.push(format!("Linux nfsd was skipped: {reason:#}.")),
             None => {}
         }
         match (skip_ganesha, find_ganesha_proxy()) {
@@ -117,7 +117,7 @@ impl Candidates {
             }
             (false, Err(reason)) => {
                 eprintln!("{reason}");
-                notes.push(format!("Without NFS-Ganesha in front of the source: {reason}"));
+                notes.push(format!("NFS-Ganesha as a proxy was skipped: {reason}"));
             }
         }
         Ok(Self { all, notes, _source: source })

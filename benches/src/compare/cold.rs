@@ -39,7 +39,7 @@ type Passes = BTreeMap<&'static str, Vec<[Pass; 2]>>;
 /// # Errors
 /// Fails if a server does not start or a Forebay operation fails.
 pub fn run(quick: bool, skip_ganesha: bool) -> Result<Part> {
-    let mut part = Part::new("cold", "A cold source: read for the first time, and again", quick);
+    let mut part = Part::new("cold", "Cold and warm reads from a slow source", quick);
     let (rounds, bytes, files) = if quick { (1, 16 << 20, 50) } else { (3, 64 << 20, 200) };
     let tree = tree::small()?;
     for round in 0..rounds {
@@ -76,8 +76,9 @@ pub fn run(quick: bool, skip_ganesha: bool) -> Result<Part> {
     }
     render(&mut part, &all, &candidates);
     part.how.push(format!(
-        "{rounds} rounds, each with files of its own: {} MiB in order with eight reads under way, and {files} files of 4 KiB opened, read and closed \
-         one after the other. The wire to the source delays each reply by {} ms and carries {}.",
+        "{rounds} rounds, each with new files: {} MiB read sequentially with eight READs in flight, and {files} \
+         files of 4 KiB opened, read and closed one at a time. The emulated link to the source delays each reply by \
+         {} ms and carries {}.",
         bytes >> 20,
         DELAY.as_millis(),
         rate(BYTES_PER_S as f64)
@@ -104,17 +105,17 @@ fn render(part: &mut Part, all: &Passes, candidates: &Candidates) {
     type Metric = (&'static str, fn(&[Pass; 2]) -> f64, fn(f64) -> String);
     let files: fn(f64) -> String = |value| format!("{}/s", amount(value));
     let metrics: [Metric; 4] = [
-        ("Large file, first time", |passes| passes[0].large, rate),
-        ("Large file, again", |passes| passes[1].large, rate),
-        ("Small files a second, first time", |passes| passes[0].small, files),
-        ("Small files a second, again", |passes| passes[1].small, files),
+        ("Large file, cold", |passes| passes[0].large, rate),
+        ("Large file, warm", |passes| passes[1].large, rate),
+        ("Small files/s, cold", |passes| passes[0].small, files),
+        ("Small files/s, warm", |passes| passes[1].small, files),
     ];
-    let source = ("source", "the source itself", Hue::Limit);
+    let source = ("source", "direct to the source", Hue::Limit);
     let servers: Vec<_> = std::iter::once(source)
         .chain(candidates.all.iter().map(|candidate| (candidate.key, candidate.label, candidate.hue)))
         .collect();
     let columns: Vec<&str> = std::iter::once("server").chain(metrics.iter().map(|(title, ..)| *title)).collect();
-    let mut table = Table::new("Rates over a slow wire", &columns);
+    let mut table = Table::new("Throughput over a slow link", &columns);
     for (key, label, _) in &servers {
         let cells = metrics.iter().map(|(_, metric, format)| {
             let value = all.get(key).and_then(|rounds| median(rounds.iter().map(metric)));
@@ -131,6 +132,6 @@ fn render(part: &mut Part, all: &Passes, candidates: &Candidates) {
         });
         Panel::Bars(Bars { title: (*title).into(), bars: bars.collect() })
     });
-    let title = "Through a wire of 1 ms and 250 MB/s; longer is faster".into();
+    let title = "Over a link of 1 ms and 250 MB/s; longer is faster".into();
     part.charts.push(Chart { name: "cold".into(), title, columns: 2, panels: panels.collect() });
 }

@@ -59,7 +59,7 @@ struct Stall {
 /// # Errors
 /// Fails if a server does not start or a client hangs.
 pub fn run(quick: bool, skip_ganesha: bool) -> Result<Part> {
-    let mut part = Part::new("failover", "A server is killed: how long applications wait", quick);
+    let mut part = Part::new("failover", "Failover: application stalls when a server is killed", quick);
     let tree = tree::small()?;
     (0..FILES).try_for_each(|file| write_file(&tree.path().join(name(file)), READS * PAGE as u64))?;
     let source = Server::forebay(tree.path())?;
@@ -71,19 +71,19 @@ pub fn run(quick: bool, skip_ganesha: bool) -> Result<Part> {
     all.push(("Forebay, 3 nodes: one killed", Hue::ForebayThird, kill_each(&mut nodes, kills)?));
     drop(nodes);
 
-    progress("failover: a node on its own");
+    progress("failover: a standalone node");
     let cache = CacheSetup { source: source.address, ram: "64MiB", store: None, options: "" };
     let stall = kill_and_restart(Server::cache(&cache)?)?;
-    all.push(("Forebay, 1 node: killed, started again", Hue::ForebayToo, vec![stall]));
+    all.push(("Forebay, 1 node: killed and restarted", Hue::ForebayToo, vec![stall]));
 
     if skip_ganesha {
-        part.how.push("NFS-Ganesha was left out (--skip-ganesha).".into());
+        part.how.push("NFS-Ganesha was skipped (--skip-ganesha).".into());
     } else {
         find_ganesha()?;
         progress("failover: NFS-Ganesha");
         let ganesha = GaneshaSetup { fsal: Fsal::Vfs(tree.path().to_owned()), has_grace: true, mount_port: None };
         let stall = kill_and_restart(Server::ganesha(&ganesha)?)?;
-        all.push(("Ganesha: killed, started again", Hue::Other, vec![stall]));
+        all.push(("Ganesha: killed and restarted", Hue::Other, vec![stall]));
     }
     render(&mut part, &all);
     let results: BTreeMap<&str, &Vec<Stall>> = all.iter().map(|(label, _, stalls)| (*label, stalls)).collect();
@@ -136,7 +136,7 @@ impl Load {
             }
             ensure!(
                 started.elapsed() < HANG_TIMEOUT,
-                "{pending} of {CLIENTS} clients had no answer for {HANG_TIMEOUT:?}"
+                "{pending} of {CLIENTS} clients got no reply within {HANG_TIMEOUT:?}"
             );
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -216,16 +216,16 @@ fn kill_and_restart(mut server: Server) -> Result<Stall> {
 
 /// Whether a node reports itself as the Raft leader.
 fn is_leader(node: &Server) -> Result<bool> {
-    let response = admin_get(node.admin.context("a Forebay has an admin port")?, "/status")?;
-    let (_, body) = response.split_once("\r\n\r\n").context("an answer without an end to its head")?;
+    let response = admin_get(node.admin.context("a Forebay node has an admin port")?, "/status")?;
+    let (_, body) = response.split_once("\r\n\r\n").context("the HTTP response has an incomplete header")?;
     let status: serde_json::Value = serde_json::from_str(body)?;
     let cluster = &status["cluster"];
     Ok(cluster["leader"].is_u64() && cluster["leader"] == cluster["me"])
 }
 
 fn render(part: &mut Part, all: &[(&str, Hue, Vec<Stall>)]) {
-    let columns = ["what happens", "clients that waited over 1 s", "READ: longest", "OPEN or CLOSE: longest", "errors"];
-    let mut table = Table::new(&format!("{CLIENTS} clients, and the longest that one of them waited"), &columns);
+    let columns = ["failure", "clients that waited over 1 s", "READ: longest", "OPEN or CLOSE: longest", "errors"];
+    let mut table = Table::new(&format!("Longest wait among {CLIENTS} clients"), &columns);
     let mut panels =
         [("Longest wait for a READ of an open file", Vec::new()), ("Longest wait for an OPEN or CLOSE", Vec::new())];
     for (label, hue, stalls) in all {
@@ -244,17 +244,18 @@ fn render(part: &mut Part, all: &[(&str, Hue, Vec<Stall>)]) {
     }
     part.tables.push(table);
     let panels = panels.into_iter().map(|(title, bars)| Panel::Bars(Bars { title: title.into(), bars }));
-    let title = "The longest that any application waited; shorter is better".into();
+    let title = "Longest application stall; shorter is better".into();
     part.charts.push(Chart { name: "failover".into(), title, columns: 2, panels: panels.collect() });
     part.how.push(format!(
-        "{CLIENTS} clients open, read and close small files all the time; the server's process is killed outright. They behave as Linux 6.1 does: whoever finds \
-         nobody listening waits 3 s before he tries again, and whoever is told to come later waits longer each time. Leases are {} s everywhere; Ganesha's grace \
-         period is its default.",
+        "{CLIENTS} clients continuously open, read and close small files while the server process is killed. They \
+         retry like Linux 6.1: 3 s after a refused connection, and with increasing backoff when the server asks them \
+         to retry later. All servers have a lease of {} s; Ganesha has its default grace period.",
         LEASE.as_secs()
     ));
     part.how.push(
-        "Of three nodes each is killed once and stays away; its clients connect to another one at once: what a balancer takes to notice comes on top. A server on its \
-         own is started again in the same moment, on the same machine: how long that takes in real life is not in its figures."
+        "Each of the three nodes is killed once and not restarted. Its clients reconnect to another node \
+         immediately, so a load balancer's detection time is not included. A standalone server is restarted \
+         immediately on the same machine, so the time to detect and replace it is not included either."
             .into(),
     );
 }

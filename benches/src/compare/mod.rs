@@ -56,7 +56,7 @@ pub struct Options {
 /// # Errors
 /// Fails if a server does not start or a Forebay operation fails. Other servers' failures appear in the report.
 pub fn run(options: &Options) -> Result<Part> {
-    let mut part = Part::new("compare", "Beside NFS-Ganesha: everything in memory", options.quick);
+    let mut part = Part::new("compare", "Comparison with NFS-Ganesha: all data in memory", options.quick);
     let tree = Tree::generate(if options.quick { Sizes::QUICK } else { Sizes::FULL })?;
     progress("compare: starting servers");
     let candidates = Candidates::start(tree.path(), None, options.skip_ganesha)?;
@@ -68,7 +68,7 @@ pub fn run(options: &Options) -> Result<Part> {
         panels.push(panel(workload, &results, &candidates));
         all.push((workload.name(), results));
     }
-    let title = "Rates; longer is faster".into();
+    let title = "Throughput; longer is faster".into();
     part.charts = vec![Chart { name: "compare".into(), title, columns: 2, panels }];
     part.tables = vec![rates(&all, &candidates), details(&all, &candidates)];
     part.how = method_notes(options, &tree, &candidates, &loopback, &all);
@@ -111,7 +111,7 @@ fn measure(options: &Options, workload: Kind, candidates: &Candidates, loopback:
         }
         rounds.push(round);
     }
-    summarise(workload, depth, rounds, failures).context("no round")
+    summarise(workload, depth, rounds, failures).context("no round was measured")
 }
 
 fn panel(workload: Kind, results: &Results, candidates: &Candidates) -> Panel {
@@ -131,7 +131,7 @@ fn panel(workload: Kind, results: &Results, candidates: &Candidates) -> Panel {
 fn rates(all: &[(&str, Results)], candidates: &Candidates) -> Table {
     let labels = candidates.all.iter().map(|candidate| candidate.label);
     let columns: Vec<&str> = std::iter::once("work").chain(labels).chain(["plain TCP"]).collect();
-    let mut table = Table::new("Rates, and how many times Ganesha's on local files", &columns);
+    let mut table = Table::new("Throughput, and its ratio to Ganesha on local files", &columns);
     for (workload, results) in all {
         let cell = |candidate: &Candidate| {
             let Some(stats) = results.sides.get(candidate.key) else { return "failed".into() };
@@ -147,7 +147,7 @@ fn rates(all: &[(&str, Results)], candidates: &Candidates) -> Table {
 
 fn details(all: &[(&str, Results)], candidates: &Candidates) -> Table {
     let columns = ["work", "server", "p50 µs", "p99 µs", "server CPU", "client CPU", "client busy", "of plain TCP"];
-    let mut table = Table::new("Times of operations, and processor seconds per GiB or per 100,000", &columns);
+    let mut table = Table::new("Latency, and CPU seconds per GiB or per 100,000 operations", &columns);
     for (workload, results) in all {
         for candidate in &candidates.all {
             let Some(stats) = results.sides.get(candidate.key) else { continue };
@@ -169,17 +169,18 @@ fn method_notes(
 ) -> Vec<String> {
     let mut notes = vec![
         format!(
-            "{} rounds of {:.1} s each for every server and work, {} connection(s); medians, and medians of each round's own ratios. \
-             All servers run all the time, one is measured. Files are {}.",
+            "{} rounds of {:.1} s for each server and workload, {} connection(s). Values are medians; ratios are \
+             medians of the per-round ratios. All servers stay running while one is measured. Files are {}.",
             options.rounds,
             options.time.as_secs_f64(),
             options.connections,
             tree.location
         ),
-        "“Local files” have the tree themselves. The others reach it through a further server (the source): Forebay keeps what was read, \
-         Ganesha's PROXY_V4 asks for data each time. The cluster is entered through another node each round."
+        "“Local files” servers export the tree directly. The others reach it through another server, the source: \
+         Forebay caches the data, while Ganesha's PROXY_V4 forwards every READ. Each round connects to a different \
+         node of the cluster."
             .into(),
-        format!("Plain TCP over loopback, measured with {}, is what a server could do at most with one stream.", loopback.name()),
+        format!("Plain TCP over loopback, measured with {}, is the upper bound for one connection.", loopback.name()),
     ];
     notes.extend(candidates.notes.iter().cloned());
     let mut busy = BTreeSet::new();
@@ -194,7 +195,8 @@ fn method_notes(
     if !busy.is_empty() {
         let names = busy.into_iter().collect::<Vec<_>>().join(", ");
         notes.push(format!(
-            "The load generator had no time left in {names}: the quickest servers may do more. Try more --connections."
+            "The load generator was CPU-bound in {names}, so the fastest servers may be understated. Try more \
+             --connections."
         ));
     }
     notes

@@ -50,7 +50,7 @@ async fn steady_rate(warm_up: Duration, count: &Cell<u64>, workload: impl Future
     };
     tokio::select! {
         rate = measure => Ok(rate),
-        result = workload => result.and(Err(anyhow::anyhow!("the work ended before its measurement"))),
+        result = workload => result.and(Err(anyhow::anyhow!("the workload ended before it was measured"))),
     }
 }
 

@@ -54,7 +54,7 @@ pub(super) fn tree() -> Result<PathBuf> {
     if !tree.is_dir() || std::fs::read_to_string(&recipe).ok().as_deref() != Some(MAKE_TREE) {
         progress(&format!("making {} (1.3 GB)", tree.display()));
         lab::run(Command::new("bash").args(["-c", MAKE_TREE, "make-tree"]).arg(&tree))
-            .context("the jobs' files need python3-venv, git and g++")?;
+            .context("cannot create the jobs' files, which needs python3-venv, git and g++")?;
         std::fs::write(recipe, MAKE_TREE)?;
     }
     Ok(tree)

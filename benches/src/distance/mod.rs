@@ -56,13 +56,13 @@ pub struct Options {
     /// Skip the warm passes.
     #[arg(long)]
     cold_only: bool,
-    /// A single node has a disk cache, and is killed and restarted before each warm pass.
+    /// Give a single node a disk cache, and kill and restart it before each warm pass.
     #[arg(long)]
     restart: bool,
-    /// The client mounts Forebay with NFSv3.
+    /// Mount Forebay with NFSv3.
     #[arg(long)]
     nfs3_client: bool,
-    /// Forebay reaches the source with NFSv3.
+    /// Connect Forebay to the source with NFSv3.
     #[arg(long)]
     nfs3_source: bool,
     /// Further options of Forebay's export, such as `prefetch=off`.

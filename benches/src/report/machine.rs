@@ -54,11 +54,11 @@ impl Machine {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if self.debug_build {
-            warnings.push("not built with --release: these figures mean nothing".into());
+            warnings.push("not built with --release: these results are not representative".into());
         }
         if self.load_average > BUSY_LOAD_AVERAGE {
             warnings.push(format!(
-                "the machine was busy with something else (load {:.1}): do not judge a server by this",
+                "the machine was busy with other work (load {:.1}): these results are unreliable",
                 self.load_average
             ));
         }

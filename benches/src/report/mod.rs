@@ -93,7 +93,7 @@ impl Part {
         for target in &self.targets {
             println!("{}", target.text());
         }
-        fs::create_dir_all(directory).with_context(|| format!("making {}", directory.display()))?;
+        fs::create_dir_all(directory).with_context(|| format!("creating {}", directory.display()))?;
         for chart in &self.charts {
             write(&directory.join(format!("{}.svg", chart.name)), &plot::svg(chart)?)?;
         }

@@ -5,25 +5,25 @@ use clap::ValueEnum;
 /// A part by name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Name {
-    /// Running servers with everything in memory, beside NFS-Ganesha
+    /// Throughput from memory, compared with NFS-Ganesha
     Compare,
-    /// Files that nobody has read yet, over a slow wire
+    /// Cold reads over a slow link
     Cold,
     /// How long applications wait when a server is killed
     Failover,
-    /// How long reads take the busier a node is
+    /// Read latency under increasing load
     Latency,
     /// One client with up to 32 connections
     Connections,
-    /// Up to 500 clients at three nodes, and whether each gets its share
+    /// Up to 500 clients at three nodes, and fairness among them
     Clients,
-    /// One node on more and more processors
+    /// One node on an increasing number of CPUs
     Cores,
     /// Up to six nodes
     Nodes,
-    /// Up to 10,000,000 files that a node knows
+    /// Cached metadata of up to 10,000,000 files
     Entries,
-    /// Measurements that other systems are known by
+    /// Benchmarks published for other systems
     Published,
 }
 

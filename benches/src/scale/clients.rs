@@ -42,7 +42,7 @@ struct Step {
 /// # Errors
 /// Fails if a node does not start or an operation fails.
 pub fn run(quick: bool, only_largest: bool) -> Result<Part> {
-    let mut part = Part::new("clients", "More clients at three nodes", quick);
+    let mut part = Part::new("clients", "Scaling with clients, on three nodes", quick);
     let (counts, time): (&[usize], _) = match (quick, only_largest) {
         (true, _) => (&[1, 10, 40], Duration::from_millis(500)),
         (false, true) => (&[500], Duration::from_secs(5)),
@@ -51,7 +51,7 @@ pub fn run(quick: bool, only_largest: bool) -> Result<Part> {
     let max = counts[counts.len() - 1];
     progress("clients: starting a cluster");
     let cluster = Cluster::start(3, FILE_BYTES)?;
-    progress(&format!("clients: {max} mount"));
+    progress(&format!("clients: mounting {max}"));
     let plan = Plan {
         servers: cluster.addresses(),
         connections: max as u32,
@@ -64,7 +64,7 @@ pub fn run(quick: bool, only_largest: bool) -> Result<Part> {
     multiplexer.run(max, Duration::from_secs(1), None)?;
     let mut steps = Vec::new();
     for clients in counts {
-        progress(&format!("clients: {clients} at work"));
+        progress(&format!("clients: {clients} active"));
         // Exclude the start-up transient.
         let first = multiplexer.run(*clients, time / 10, None)?;
         let outcome = multiplexer.run(*clients, run_time(&first, *clients, time), None)?;
@@ -125,7 +125,7 @@ fn render(part: &mut Part, steps: &[Step]) {
     let panel = |title: &str, y, lines, limits| Panel::Lines(Lines { title: title.into(), x: x(), y, lines, limits });
     let panels = vec![
         panel(
-            "Reads of 4 KiB a second",
+            "4 KiB reads per second",
             Axis::linear("reads/s"),
             vec![line("all clients", Hue::ForebayThird, |step| step.per_second)],
             Vec::new(),
@@ -134,10 +134,10 @@ fn render(part: &mut Part, steps: &[Step]) {
             "Fairness: the largest share over the mean",
             Axis::linear("share ÷ mean"),
             vec![line("largest share", Hue::ForebayThird, |step| step.unfairness)],
-            vec![(UNFAIRNESS_MAX, "held to: 1.2".into()), (1.0, "all the same".into())],
+            vec![(UNFAIRNESS_MAX, "target: 1.2".into()), (1.0, "equal shares".into())],
         ),
     ];
-    let title = "More clients at three nodes".into();
+    let title = "Scaling with clients, on three nodes".into();
     part.charts.push(Chart { name: "clients".into(), title, columns: 2, panels });
     if let Some(last) = steps.last() {
         let what = format!("{} light clients on 3 nodes: largest share at most 1.2 times the mean", last.clients);
@@ -148,16 +148,17 @@ fn render(part: &mut Part, steps: &[Step]) {
         part.targets.push(if last.reads_each >= MIN_READS as f64 {
             Target::new(&what, measured, last.unfairness <= UNFAIRNESS_MAX)
         } else {
-            let few = format!("{:.0} reads each are too few to tell; {measured}", last.reads_each);
+            let few = format!("{:.0} reads per client are too few to assess fairness; {measured}", last.reads_each);
             Target { what, measured: few, reached: None }
         });
     }
     part.how = vec![
-        "Each client has a session and a connection of its own, a third of them at each node, and reads random pages of a file that all nodes have in \
-         memory: the next one as soon as it has the last. All are driven by one thread, which gives everybody a turn before anybody has a second one."
+        "Each client has its own session and connection, and each node has a third of the clients. A client reads \
+         random pages, one at a time, of a file that all nodes have in RAM. One thread drives all clients \
+         round-robin."
             .into(),
-        "Nodes and generator share this machine's processors: the rate is what that leaves, not what three machines do, \
-         and what differs between nodes is what the kernel's scheduler gives to three processes."
+        "The nodes and the generator share this machine's CPUs. Throughput is therefore lower than on three \
+         machines, and differences between nodes reflect the kernel's scheduling of three processes."
             .into(),
     ];
 }

@@ -31,12 +31,12 @@ pub struct Step {
 /// # Errors
 /// Fails if a node does not start or an operation fails.
 pub fn run(quick: bool) -> Result<Part> {
-    let mut part = Part::new("connections", "More connections of one client", quick);
+    let mut part = Part::new("connections", "Scaling with the connections of one client", quick);
     let (counts, time): (&[u32], _) =
         if quick { (&[1, 4], Duration::from_millis(300)) } else { (&[1, 2, 4, 8, 16, 32], Duration::from_secs(1)) };
     let steps = sweep(counts, time, if quick { 32 << 20 } else { FILE_BYTES })?;
     let mut table = Table::new(
-        "Sequential reads out of memory",
+        "Sequential reads from memory",
         &["connections", "one node", "three nodes", "plain TCP", "of plain TCP"],
     );
     for step in &steps {
@@ -54,7 +54,7 @@ pub fn run(quick: bool) -> Result<Part> {
         Line { label: label.into(), hue, points }
     };
     let lines = Lines {
-        title: "Sequential reads out of memory, one client".into(),
+        title: "Sequential reads from memory, one client".into(),
         x: Axis::log("connections"),
         y: Axis::linear("rate, GB/s"),
         lines: vec![
@@ -64,18 +64,19 @@ pub fn run(quick: bool) -> Result<Part> {
         ],
         limits: Vec::new(),
     };
-    let title = "More connections of one client".into();
+    let title = "Scaling with the connections of one client".into();
     part.charts.push(Chart { name: "connections".into(), title, columns: 1, panels: vec![Panel::Lines(lines)] });
     part.tables.push(table);
     part.how = vec![
         format!(
-            "One client with one session reads a file of {} MiB that is in every node's memory, {:.1} s for each figure; eight reads of 1 MiB are under \
-             way on each connection, fewer where the server gives a session fewer slots.",
+            "One client with one session reads a file of {} MiB that is in every node's RAM, for {:.1} s per \
+             measurement. Each connection has eight 1 MiB READs in flight, or fewer if the server grants the session \
+             too few slots.",
             FILE_BYTES >> 20,
             time.as_secs_f64()
         ),
-        "A session has one home: calls that reach another node are relayed there, so three nodes here cost more than one and bring nothing to \
-         this one client. What counts is that it works, and does not fall off."
+        "A session has one home node, to which other nodes relay its calls. For a single client, three nodes \
+         therefore add overhead and no capacity. This measurement checks that throughput does not collapse."
             .into(),
     ];
     part.figures = serde_json::to_value(&steps)?;

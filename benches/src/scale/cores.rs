@@ -46,7 +46,7 @@ struct Step {
 /// # Errors
 /// Fails if a node does not start or an operation fails.
 pub fn run(quick: bool) -> Result<Part> {
-    let mut part = Part::new("cores", "More processors for one node", quick);
+    let mut part = Part::new("cores", "Scaling with the CPUs of one node", quick);
     let (clients, rounds, time) =
         if quick { (40, 1, Duration::from_millis(300)) } else { (500, 3, Duration::from_millis(1500)) };
     let all = std::thread::available_parallelism()?.get();
@@ -77,8 +77,9 @@ pub fn run(quick: bool) -> Result<Part> {
     }
     render(&mut part, &steps);
     part.how = vec![format!(
-        "One node with everything in memory, {clients} clients with {DEPTH} calls under way each, medians of {rounds} rounds. The generator has the processors that \
-         the node has not. Where it has fewer than the node, the rate is the generator's: look at the time for an operation."
+        "One node with all data in RAM, {clients} clients with {DEPTH} calls in flight each, medians of {rounds} \
+         rounds. The generator runs on the remaining CPUs. Where it has fewer than the node, it limits the rate: \
+         compare the CPU time per operation instead."
     )];
     part.figures = serde_json::to_value(&steps)?;
     Ok(part)
@@ -116,7 +117,7 @@ fn run_all(multiplexers: &mut [Multiplexer], time: Duration) -> Result<u64> {
 }
 
 fn render(part: &mut Part, steps: &[Step]) {
-    let columns = ["work", "processors of the node", "of the generator", "operations/s", "node µs each"];
+    let columns = ["work", "node CPUs", "generator CPUs", "operations/s", "node µs/op"];
     let mut table = Table::new("All clients together", &columns);
     for step in steps {
         let generators = if step.generators == 0 { "the same".into() } else { step.generators.to_string() };
@@ -142,8 +143,8 @@ fn render(part: &mut Part, steps: &[Step]) {
         Panel::Lines(Lines { title: title.into(), x, y, lines: WORKLOADS.map(line).into(), limits: Vec::new() })
     };
     let panels = vec![
-        panel("Operations a second", "operations/s", |step| step.per_second),
-        panel("The node's processor time for each", "µs", |step| step.node_us),
+        panel("Operations per second", "operations/s", |step| step.per_second),
+        panel("Node CPU time per operation", "µs", |step| step.node_us),
     ];
     part.charts.push(Chart { name: "cores".into(), title: part.title.clone(), columns: 2, panels });
 }

@@ -61,7 +61,7 @@ pub struct Results {
 /// # Errors
 /// Fails if a measuring process fails.
 pub fn run(quick: bool, only_largest: bool) -> Result<Part> {
-    let mut part = Part::new("entries", "More files that a node knows", quick);
+    let mut part = Part::new("entries", "Scaling with the number of cached files", quick);
     let counts: &[u64] = match (quick, only_largest) {
         (true, _) => &[1000, 10_000],
         (false, true) => &[100_000, FILES_MAX],
@@ -103,7 +103,8 @@ fn measure_in_subprocess(files: u64) -> Result<Results> {
     loop {
         if let Some(status) = process.try_wait()? {
             ensure!(status.success(), "{files} files: {status}:\n{}", process.log());
-            return serde_json::from_str(process.log().trim()).with_context(|| format!("it said {}", process.log()));
+            return serde_json::from_str(process.log().trim())
+                .with_context(|| format!("cannot parse the child process's output: {}", process.log()));
         }
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -131,7 +132,7 @@ async fn measure(files: u64) -> Result<Results> {
     let mut listed = Vec::new();
     for number in 0..directories {
         let directory = directory(&cached, &root, number).await?;
-        ensure!(list(&cached, &directory).await? == FILES, "a listing that is not whole");
+        ensure!(list(&cached, &directory).await? == FILES, "a listing is incomplete");
         listed.push(directory);
     }
     let listing_s = started.elapsed().as_secs_f64();
@@ -200,7 +201,7 @@ async fn list(cached: &Arc<CachedSource>, directory: &Arc<CachedFile>) -> Result
         if eof.map_err(source_error)? {
             return Ok(count);
         }
-        ensure!(cookie != from, "a listing that does not get on");
+        ensure!(cookie != from, "READDIR makes no progress");
     }
 }
 
@@ -235,20 +236,13 @@ fn look_up(cached: &Arc<CachedSource>, directories: &[Arc<CachedFile>], first: u
 }
 
 fn render(part: &mut Part, all: &[Results]) {
-    let columns = [
-        "files",
-        "memory each",
-        "memory in all",
-        "listing them",
-        "one LOOKUP",
-        "on all processors at once",
-        "known when asked for",
-    ];
-    let mut table = Table::new("What a node knows of files, without their data", &columns);
+    let columns =
+        ["files", "memory per file", "total memory", "time to list", "one LOOKUP", "on all CPUs at once", "cache hits"];
+    let mut table = Table::new("Cached metadata, without file data", &columns);
     for results in all {
         table.row([
             amount(results.files as f64),
-            results.bytes_each.map_or("too little to see".into(), |each| format!("{} bytes", amount(each))),
+            results.bytes_each.map_or("too small to measure".into(), |each| format!("{} bytes", amount(each))),
             results.bytes_each.map_or(String::new(), |each| bytes(each * results.files as f64)),
             time(results.listing_s),
             time(results.lookup_s),
@@ -262,7 +256,7 @@ fn render(part: &mut Part, all: &[Results]) {
     };
     let panel = |title: &str, y, label: &str, points, limits| {
         let lines = vec![Line { label: label.into(), hue: Hue::ForebayToo, points }];
-        Panel::Lines(Lines { title: title.into(), x: Axis::log("files that are known"), y, lines, limits })
+        Panel::Lines(Lines { title: title.into(), x: Axis::log("cached files"), y, lines, limits })
     };
     let panels = vec![
         panel(
@@ -270,30 +264,27 @@ fn render(part: &mut Part, all: &[Results]) {
             Axis::linear("bytes"),
             "Forebay",
             points(|results| results.bytes_each),
-            vec![(BYTES_MAX, "held to: 600".into())],
+            vec![(BYTES_MAX, "target: 600".into())],
         ),
-        panel(
-            "Time to find a file by its name",
-            Axis::linear("ns"),
-            "Forebay",
-            points(|results| Some(results.lookup_s * 1e9)),
-            Vec::new(),
-        ),
+        panel("Lookup time", Axis::linear("ns"), "Forebay", points(|results| Some(results.lookup_s * 1e9)), Vec::new()),
     ];
-    let title = "More files that a node knows".into();
+    let title = "Scaling with the number of cached files".into();
     part.charts.push(Chart { name: "entries".into(), title, columns: 2, panels });
     let record = all.last().map_or(0, |results| results.record_bytes);
     part.how = vec![
         format!(
-            "The node's own cached source in a process of its own, in front of a source that makes up files in directories of {FILES}; all are listed with their \
-             attributes, 128 KiB a call, as `ls -lR` does. Memory is what is resident afterwards, less what was before: records ({record} bytes each), names, \
-             listings, tables, and what the allocator keeps."
+            "The node's cache runs in a separate process, in front of a synthetic source with {FILES} files per \
+             directory. All files are listed with their attributes, 128 KiB per call, like `ls -lR`. Memory is the \
+             growth of the resident set: records ({record} bytes each), names, listings, tables and allocator \
+             overhead."
         ),
         format!(
-            "Then {LOOKUPS} names all over the tree are looked up with their attributes, in the process itself: no network, no encoding."
+            "Then {LOOKUPS} names from the whole tree are looked up with their attributes, in process, without \
+             network or encoding."
         ),
         format!(
-            "The export's `metadata=` is {BUDGET_BYTES} bytes for each file; with 128 MiB a node knows about 220,000."
+            "The export's `metadata=` is {BUDGET_BYTES} bytes per file; with 128 MiB a node caches about 220,000 \
+             files."
         ),
     ];
 }
@@ -306,7 +297,7 @@ fn check_targets(part: &mut Part, all: &[Results], too_many: Option<String>) {
         Some(each) => Target::new(&what, format!("{} bytes", amount(each)), each <= BYTES_MAX),
         None => Target { what, measured: "too few files".into(), reached: None },
     });
-    let what = "10,000,000 files known at once, and found";
+    let what = "metadata of 10,000,000 files cached at once, and found by lookups";
     part.targets.push(match too_many {
         Some(reason) => Target { what: what.into(), measured: reason, reached: None },
         None if last.files < FILES_MAX => {

@@ -73,7 +73,7 @@ struct Step {
 /// # Errors
 /// Fails if a node does not start or an operation fails.
 pub fn run(quick: bool, only_target: bool) -> Result<Part> {
-    let mut part = Part::new("latency", "How long cached reads take the busier a node is", quick);
+    let mut part = Part::new("latency", "Latency of cached reads under load", quick);
     let tree = Scratch::new(Path::new("/dev/shm"))?;
     write_file(&tree.path().join(FILE), FILE_BYTES)?;
     std::thread::sleep(Duration::from_millis(2500));
@@ -199,7 +199,8 @@ fn check_target(part: &mut Part, rounds: &Rounds) {
     let medians = (median_round(&rounds.even), median_round(&rounds.random), median_round(&rounds.echo));
     let (Some(even), Some(random), Some(echo)) = medians else { return };
     let mut measured = format!(
-        "{:.1}: {} and {} µs; {:.1} with reads that come at random; {:.1} for a server that only answers: {} and {} µs. In the calmest of {} measurements {:.1}, {:.1} and {:.1}",
+        "{:.1}: {} and {} µs; {:.1} with Poisson arrivals; {:.1} for a TCP echo server: {} and {} µs. In the least \
+         noisy of {} measurements: {:.1}, {:.1} and {:.1}",
         spread(&even),
         amount(even.p50_us),
         amount(even.p99_us),
@@ -214,21 +215,29 @@ fn check_target(part: &mut Part, rounds: &Rounds) {
     );
     let reached = verdict(&even, &echo);
     if reached.is_none() {
-        measured.insert_str(0, "this machine does other things too often to tell; ");
+        measured.insert_str(0, "this machine is too noisy for a result; ");
     }
-    let what = "cached 4 KiB reads at 70 % of the peak: p99 at most 3 times p50, or 1.2 times a bare server's".into();
+    let what =
+        "cached 4 KiB reads at 70 % of the peak: p99 at most 3 times p50, or 1.2 times a TCP echo server's".into();
     part.targets.push(Target { what, measured, reached });
 }
 
 fn render(part: &mut Part, steps: &[Step], peak: f64, is_partitioned: bool) {
-    let columns =
-        ["load", "reads/s", "p50 µs", "p99 µs", "p99 ÷ p50", "own delay, p50 µs", "own delay, p99 µs", "held up, %"];
-    let mut table =
-        Table::new(&format!("Reads of 4 KiB out of memory; the peak is {} a second", amount(peak)), &columns);
+    let columns = [
+        "load",
+        "reads/s",
+        "p50 µs",
+        "p99 µs",
+        "p99 ÷ p50",
+        "generator delay, p50 µs",
+        "generator delay, p99 µs",
+        "blocked, %",
+    ];
+    let mut table = Table::new(&format!("4 KiB reads from memory; the peak is {} per second", amount(peak)), &columns);
     for step in steps {
         let kind = match step {
-            Step { whom: ServerKind::Echo, .. } => ", a server that only answers",
-            Step { random: true, .. } => ", at random",
+            Step { whom: ServerKind::Echo, .. } => ", TCP echo server",
+            Step { random: true, .. } => ", Poisson",
             _ => "",
         };
         let load = format!("{:.0} %{kind}", step.load * 100.0);
@@ -249,26 +258,28 @@ fn render(part: &mut Part, steps: &[Step], peak: f64, is_partitioned: bool) {
         Line { label: label.into(), hue, points: even.map(|step| (step.load * 100.0, metric(step))).collect() }
     };
     let lines = Lines {
-        title: "Time of a cached 4 KiB read, counted from when it was due".into(),
+        title: "Latency of a cached 4 KiB read, from its scheduled time".into(),
         x: Axis::linear("load, % of the peak"),
         y: Axis::log("time, µs"),
         lines: vec![line("p99", Hue::ForebayThird, |step| step.p99_us), line("p50", Hue::Forebay, |step| step.p50_us)],
         limits: Vec::new(),
     };
-    let title = "The busier a node is".into();
+    let title = "Latency under increasing load".into();
     part.charts.push(Chart { name: "latency".into(), title, columns: 1, panels: vec![Panel::Lines(lines)] });
     part.how = vec![
         format!(
-            "One node with a file of {} MiB in memory; {CONNECTIONS} connections with {DEPTH} slots each, driven by one thread{}. The peak is what they get when \
-             each reads again as soon as it is answered. Below it reads fall due at even distances, and in the rows “at random” as a Poisson process has them.",
+            "One node with a file of {} MiB in RAM; {CONNECTIONS} connections with {DEPTH} slots each, driven by one \
+             thread{}. The peak is the closed-loop rate, at which each reply triggers the next read. Below it, reads \
+             are scheduled at even intervals, or as a Poisson process in the rows so marked.",
             FILE_BYTES >> 20,
-            if is_partitioned { ", which has a processor of its own; the node has the others" } else { "" }
+            if is_partitioned { ", which has its own CPU; the node has the others" } else { "" }
         ),
         format!(
-            "Times count from the moment a read was due until its reply was there, the generator's own delay included. “Held up” are reads \
-             that could not be sent when they were due, since the node had not answered enough of those before. At 70 % of the peak the row is \
-             the middle one of {ROUNDS} measurements, each of which has the peak of the moment before. The server that only answers sends {REPLY_BYTES} bytes for \
-             {REQUEST_BYTES}, to the same generator thread; its 70 % are of its own peak, and its generator's delay is not told apart."
+            "Latency runs from a read's scheduled time to its reply, and includes the generator's delay. “Blocked” \
+             reads could not be sent on schedule because too many earlier ones were outstanding. The row for 70 % is \
+             the median of {ROUNDS} measurements, each relative to a peak measured just before it. The TCP echo \
+             server returns {REPLY_BYTES} bytes for {REQUEST_BYTES}, to the same generator thread; it runs at 70 % of \
+             its own peak, and its generator delay is not reported separately."
         ),
     ];
 }

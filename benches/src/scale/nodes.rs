@@ -35,7 +35,7 @@ struct Step {
 /// # Errors
 /// Fails if a node does not start or an operation fails.
 pub fn run(quick: bool) -> Result<Part> {
-    let mut part = Part::new("nodes", "More nodes", quick);
+    let mut part = Part::new("nodes", "Scaling with nodes", quick);
     let (counts, bytes, time): (&[usize], _, _) = if quick {
         (&[1, 2], 16 << 20, Duration::from_millis(500))
     } else {
@@ -51,7 +51,7 @@ fn measure(nodes: usize, bytes: u64, time: Duration) -> Result<Step> {
     progress(&format!("nodes: {nodes}"));
     let cluster = Cluster::start(nodes, bytes)?;
     let source_bytes = || {
-        let admin = cluster.source.admin.context("a Forebay has an admin port")?;
+        let admin = cluster.source.admin.context("a Forebay node has an admin port")?;
         anyhow::Ok(ServerMetrics::read(admin)?.sum("forebay_nfs_read_bytes_total", ""))
     };
     let before = source_bytes()?;
@@ -79,8 +79,8 @@ fn measure(nodes: usize, bytes: u64, time: Duration) -> Result<Step> {
 }
 
 fn render(part: &mut Part, steps: &[Step]) {
-    let columns = ["nodes", "bytes from the source ÷ different bytes", "reads/s", "processor s per 100,000 reads"];
-    let mut table = Table::new("A file that every node's clients read, then random pages of it", &columns);
+    let columns = ["nodes", "source bytes ÷ unique bytes", "reads/s", "CPU s per 100,000 reads"];
+    let mut table = Table::new("One file read through every node, then random reads of it", &columns);
     for step in steps {
         table.row([step.nodes.to_string(), ratio(step.source), amount(step.per_second), amount(step.cpu)]);
     }
@@ -96,28 +96,29 @@ fn render(part: &mut Part, steps: &[Step]) {
     };
     let panels = vec![
         panel(
-            "Bytes that leave the source",
-            "times the bytes that are different",
+            "Bytes read from the source",
+            "multiple of the unique bytes",
             vec![
-                line("nodes on their own", Hue::Limit, |step| step.nodes as f64),
+                line("standalone nodes", Hue::Limit, |step| step.nodes as f64),
                 line("Forebay", Hue::ForebayThird, |step| step.source),
             ],
         ),
         panel(
-            "What reads cost, all nodes together",
-            "processor s per 100,000 reads",
+            "CPU cost of reads, all nodes together",
+            "CPU s per 100,000 reads",
             vec![line("4 KiB reads", Hue::ForebayThird, |step| step.cpu)],
         ),
     ];
     let title = "More nodes in front of one source".into();
     part.charts.push(Chart { name: "nodes".into(), title, columns: 2, panels });
     part.how = vec![
-        "The whole file is read once at each node, one after the other, and what the source gave is counted there. Caches that do not share would \
-         fetch it once for each node (the grey line, which is arithmetic, not a measurement)."
+        "The whole file is read once through each node in turn, and the bytes sent are counted at the source. \
+         Independent caches would fetch it once per node (the grey line, which is calculated)."
             .into(),
         format!(
-            "Then {CLIENTS} clients, spread over all nodes, read random pages of 4 KiB, {DEPTH} at a time each. All nodes run on this one machine, so the \
-             rate cannot grow with them: what can be seen here is what a read costs when there are more."
+            "Then {CLIENTS} clients, spread over all nodes, read random 4 KiB pages with {DEPTH} READs in flight \
+             each. All nodes share this machine, so throughput cannot grow with their number; the result shows how \
+             the CPU cost of a read changes."
         ),
     ];
 }

@@ -117,14 +117,14 @@ pub fn binary() -> Result<PathBuf> {
     let executable = std::env::current_exe().context("finding this program")?;
     let sibling = executable.with_file_name("forebay");
     if !sibling.is_file() {
-        eprintln!("no forebay beside this program: building it");
+        eprintln!("no forebay binary next to this program: building it");
         let mut build = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
         build.args(["build", "--package", "forebay-node", "--bin", "forebay"]);
         if !cfg!(debug_assertions) {
             build.arg("--release");
         }
         if !build.status().context("running cargo")?.success() || !sibling.is_file() {
-            bail!("no {}: build it in the workspace's directory, or set FOREBAY_BIN", sibling.display());
+            bail!("{} not found: build it in the workspace directory, or set FOREBAY_BIN", sibling.display());
         }
     }
     Ok(sibling)

@@ -41,7 +41,7 @@ fn custom_binary() -> Option<PathBuf> {
 pub fn find() -> Result<PathBuf> {
     if let Some(program) = custom_binary() {
         if !program.is_file() {
-            bail!("FOREBAY_GANESHA names {}, which is no program", program.display());
+            bail!("FOREBAY_GANESHA is {}, which is not a program", program.display());
         }
         return Ok(program);
     }
@@ -51,7 +51,9 @@ pub fn find() -> Result<PathBuf> {
         .find(|program| program.is_file());
     match found {
         Some(program) => Ok(program),
-        None => bail!("ganesha.nfsd is not here: apt-get install nfs-ganesha nfs-ganesha-vfs, or say --skip-ganesha"),
+        None => {
+            bail!("ganesha.nfsd is not installed: apt-get install nfs-ganesha nfs-ganesha-vfs, or pass --skip-ganesha")
+        }
     }
 }
 
@@ -70,7 +72,7 @@ pub fn find_proxy() -> Result<()> {
     if libraries.into_iter().any(|directory| directory.join("ganesha/libfsalproxy_v4.so").is_file()) {
         return Ok(());
     }
-    bail!("NFS-Ganesha's PROXY_V4 is not here: apt-get install nfs-ganesha-proxy-v4")
+    bail!("NFS-Ganesha's PROXY_V4 is not installed: apt-get install nfs-ganesha-proxy-v4")
 }
 
 /// Returns Ganesha's version string.
@@ -85,7 +87,7 @@ pub fn start(setup: &GaneshaSetup, dir: &Path, listen: SocketAddr) -> Result<Chi
     let recovery = dir.join("recovery");
     fs::create_dir_all(&recovery)?;
     let configuration = dir.join("ganesha.conf");
-    fs::write(&configuration, config_text(setup, &recovery, listen)).context("its configuration")?;
+    fs::write(&configuration, config_text(setup, &recovery, listen)).context("writing Ganesha's configuration")?;
     let mut command = Command::new(find()?);
     if setup.mount_port.is_some() {
         // NFSv3 needs rpcbind. This instance has a private /run and exits with the server.

@@ -199,10 +199,10 @@ impl Server {
             });
             let Err(error) = result else { return Ok(self) };
             if let Some(status) = self.process.as_mut().map(ChildGuard::try_wait).transpose()?.flatten() {
-                bail!("{name} ended with {status} before it served:\n{}", self.log());
+                bail!("{name} exited with {status} during startup:\n{}", self.log());
             }
             if started.elapsed() > START_TIMEOUT {
-                return Err(error.context(format!("{name} did not serve in {START_TIMEOUT:?}:\n{}", self.log())));
+                return Err(error.context(format!("{name} was not ready within {START_TIMEOUT:?}:\n{}", self.log())));
             }
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -216,7 +216,7 @@ impl Server {
 pub fn wait_until_converged(nodes: &[Server]) -> Result<()> {
     let (started, expected) = (Instant::now(), format!("\"ring_members\":{}", nodes.len()));
     for node in nodes {
-        let admin = node.admin.context("a Forebay has an admin port")?;
+        let admin = node.admin.context("a Forebay node has an admin port")?;
         let is_converged = || {
             let is_settled =
                 ServerMetrics::read(admin).is_ok_and(|metrics| metrics.sum("forebay_ring_settled", "") > 0.0);
@@ -225,7 +225,7 @@ pub fn wait_until_converged(nodes: &[Server]) -> Result<()> {
         while !is_converged() {
             ensure!(
                 started.elapsed() < CONVERGENCE_TIMEOUT,
-                "the nodes do not find together; one says:\n{}",
+                "the nodes did not form a cluster; one node reports:\n{}",
                 node.log()
             );
             std::thread::sleep(Duration::from_millis(50));

@@ -14,14 +14,14 @@ use crate::process::ChildGuard;
 const SCRIPT: &str = r#"
 tree=$1 root=$2 export=$3 address=$4 port=$5 threads=$6
 mountpoint -q /proc/fs/nfsd || mount -t nfsd nfsd /proc/fs/nfsd
-[ "$(cat /proc/fs/nfsd/threads)" = 0 ] || { echo "it serves others"; exit 1; }
+[ "$(cat /proc/fs/nfsd/threads)" = 0 ] || { echo "nfsd is already running"; exit 1; }
 mount -t tmpfs tmpfs /var/lib/nfs
 mkdir -p /var/lib/nfs/v4recovery "$root"
 touch /var/lib/nfs/etab /var/lib/nfs/rmtab
 mount -t tmpfs tmpfs "$root"
 mkdir "$root$export"
 mount --bind "$tree" "$root$export"
-# Whoever connects is nobody: with handles of his own making he would reach the whole file system.
+# Squash all clients to nobody: a forged filehandle could reach the whole file system.
 chmod o+rx "$tree"
 find "$tree" -maxdepth 1 -type f -exec chown 65534 {} +
 exportfs -i -o ro,no_subtree_check,all_squash,insecure,fsid=0 "$address:$root"
@@ -41,9 +41,9 @@ const THREADS_MIN: usize = 8;
 pub fn find() -> Result<()> {
     let has_nfsd = fs::read_to_string("/proc/filesystems")?.split_whitespace().any(|name| name == "nfsd");
     ensure!(has_nfsd, "this kernel has no nfsd, or its module is not loaded (modprobe nfsd)");
-    ensure!(Path::new("/usr/sbin/rpc.nfsd").is_file(), "rpc.nfsd is not here: apt-get install nfs-kernel-server");
+    ensure!(Path::new("/usr/sbin/rpc.nfsd").is_file(), "rpc.nfsd is not installed: apt-get install nfs-kernel-server");
     let is_used = fs::read_to_string("/proc/fs/nfsd/threads").is_ok_and(|threads| threads.trim() != "0");
-    ensure!(!is_used, "it serves others on this machine");
+    ensure!(!is_used, "nfsd is already running on this machine");
     Ok(())
 }
 

@@ -78,19 +78,19 @@ pub struct Plan {
 /// Fails if the ring does not converge within ten simulated minutes.
 pub fn measure(plan: &Plan, progress: impl Fn(&str)) -> Result<Results> {
     let mut world = World::new(plan.nodes, plan.clients, plan.workload, plan.seed);
-    world.run_until_converged(CONVERGENCE_TIMEOUT_MS).context("the fleet does not begin")?;
+    world.run_until_converged(CONVERGENCE_TIMEOUT_MS).context("the simulated cluster did not bootstrap")?;
     let idle = measure_steady_state(&mut world);
     world.start_load();
     world.run(WARM_UP_MS);
     let load = measure_steady_state(&mut world);
     let memory = memory(&world)?;
-    progress("one node comes, and one goes");
+    progress("one node joins, and one fails");
     let join = measure_change(&mut world, |world| world.boot(0))?;
     let death = measure_change(&mut world, |world| {
         let spot = world.killable_nodes();
         spot.last().copied().into_iter().for_each(|node| world.kill(node));
     })?;
-    progress("many go at once");
+    progress("many nodes fail at once");
     let failures = plan.nodes * plan.failure_percent / 100;
     let wave = measure_change(&mut world, |world| {
         for _ in 0..failures {
@@ -99,7 +99,7 @@ pub fn measure(plan: &Plan, progress: impl Fn(&str)) -> Result<Results> {
             world.kill(node);
         }
     })?;
-    progress("others come for them");
+    progress("replacements join");
     let back = measure_change(&mut world, |world| {
         for _ in 0..failures {
             let delay = world.random.below(plan.boot_window_ms);
@@ -132,7 +132,7 @@ fn end_phase(world: &mut World, elapsed: u64) -> Phase {
 
 pub fn measure_change(world: &mut World, change: impl FnOnce(&mut World)) -> Result<Turn> {
     let ring = |world: &World| -> Result<Arc<Ring>> {
-        forebay_node::ring::RingHistory::build(world.store.state.nodes.ring()).context("nobody serves")
+        forebay_node::ring::RingHistory::build(world.store.state.nodes.ring()).context("no node is serving")
     };
     let before = ring(world)?;
     begin_phase(world);

@@ -34,10 +34,10 @@ const SIZES: [u64; 3] = [3, 30, 100];
 /// What is simulated.
 #[derive(Clone, Debug, Args)]
 pub struct Options {
-    /// Nodes; smaller fleets are looked at as well
+    /// Number of nodes; smaller clusters are simulated as well
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u64).range(3..=1000))]
     nodes: u64,
-    /// Clients of the largest fleet; smaller ones have as many for each node
+    /// Clients of the largest cluster; smaller ones have the same number per node
     #[arg(long, default_value_t = 10_000)]
     clients: u64,
     /// The same seed gives the same run
@@ -46,31 +46,31 @@ pub struct Options {
     /// Files of the export
     #[arg(long, default_value_t = 10_000_000)]
     files: u64,
-    /// Files that are used again and again
+    /// Files in the working set
     #[arg(long, default_value_t = 100_000)]
     hot: u64,
-    /// MiB of each of those, for what moves between nodes
+    /// Size of each file of the working set, to calculate the data moved between nodes
     #[arg(long, default_value_t = 8)]
     file_mib: u64,
-    /// What a client looks at or changes, a second
+    /// Operations per client per second
     #[arg(long, default_value_t = 2.0)]
     operations: f64,
-    /// Of a thousand operations, those that change a file
+    /// Mutations per thousand operations
     #[arg(long, default_value_t = 10)]
     changes: u64,
-    /// Of a hundred nodes, those that go at once
+    /// Percentage of nodes that fail at once
     #[arg(long, default_value_t = 33, value_parser = clap::value_parser!(u64).range(0..=90))]
     wave: u64,
-    /// Seconds within which as many others begin
+    /// Seconds within which their replacements start
     #[arg(long, default_value_t = 30)]
     boots: u64,
-    /// Start so many real nodes as well, for what messages cost in processor time
+    /// Number of real nodes to start as well, to measure the CPU cost of messages
     #[arg(long, value_parser = clap::value_parser!(u64).range(4..=64))]
     real: Option<u64>,
-    /// Only this size
+    /// Skip the smaller clusters
     #[arg(long)]
     alone: bool,
-    /// Where results and the report go
+    /// Directory for results and the report
     #[arg(long, default_value = "bench-results")]
     out: PathBuf,
 }
@@ -118,7 +118,7 @@ pub fn run(options: &Options) -> Result<()> {
         let follower = [raft_group::messages(&results.idle.log)?, raft_group::messages(&results.load.log)?];
         sizes.push(SizeResults { found: results, follower, page: page_traffic(nodes) });
     }
-    let mut part = Part::new("fleet", "A fleet in virtual time", false);
+    let mut part = Part::new("fleet", "A large cluster, simulated in virtual time", false);
     part.how = METHOD_NOTES.map(String::from).to_vec();
     part.tables = vec![report::steady(&sizes), report::membership_changes(&sizes, options.file_mib * options.hot)];
     part.figures = serde_json::json!({ "sizes": sizes });
@@ -132,10 +132,11 @@ pub fn run(options: &Options) -> Result<()> {
 }
 
 const METHOD_NOTES: [&str; 3] = [
-    "Counted in a simulation with the nodes' own rules: the ring, owners and holders, the metadata store and its commands, the choice of voters. A message \
-     takes a millisecond, none is lost. Bytes are those of messages as nodes encode them, without what gRPC and TLS put around them.",
-    "Measured: memory, by copying the tables; processor time for a ring; messages of Raft, by a real group of three that gets the same commands, times the \
-     followers.",
-    "Estimated: the live page, as of nodes without slow operations or events; entries that name the group's members, by their addresses. Not in it: data, \
-     connections, what is asked again since attributes are only believed for a while.",
+    "Simulated with the nodes' real logic: the ring, file owners and grant holders, the metadata store and its \
+     commands, and voter selection. A message takes 1 ms and is never lost. Bytes are encoded message sizes, without \
+     gRPC and TLS overhead.",
+    "Measured: memory, by cloning the tables; CPU time to build a ring; Raft messages, on a real group of three that \
+     receives the same commands, multiplied by the number of followers.",
+    "Estimated: live page traffic, for nodes without slow operations or events; Raft membership entries, from the \
+     members' addresses. Not included: file data, connections, and revalidation after the attribute timeout.",
 ];

@@ -87,7 +87,7 @@ async fn replay(log: &[(u64, Command)]) -> Result<f64> {
     tokio::time::sleep_until(started + Duration::from_millis(REPLAY_MS)).await;
     let sent = counter.0.load(Ordering::Relaxed) - before;
     let elapsed = started.elapsed().as_secs_f64();
-    ensure!(leader.status().leads, "another node leads now");
+    ensure!(leader.status().leads, "leadership moved to another node");
     for node in &nodes {
         node.shutdown().await;
     }
@@ -105,5 +105,5 @@ async fn transfer_to_first(nodes: &[Group<State>]) -> Result<()> {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    anyhow::bail!("the first node does not lead")
+    anyhow::bail!("the first node did not become leader")
 }

@@ -49,7 +49,7 @@ impl Store {
     pub fn admit(&mut self, machine: u64, now: u64, tally: &mut Tally) -> NodeId {
         let key = Bytes(machine.to_be_bytes().repeat(4));
         let Reply::Node(node) = self.apply(Command::AdmitNode { key }, now, tally) else {
-            panic!("no node is let in any more")
+            panic!("the metadata store admits no more nodes")
         };
         node
     }

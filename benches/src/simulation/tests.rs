@@ -28,8 +28,8 @@ fn grows_too_fast(small: &Phase, large: &Phase) -> Option<String> {
     let costs = |phase: &Phase| {
         let tally = &phase.tally;
         [
-            ("messages of a node", messages(phase), MAX_GROWTH),
-            ("bytes of a node", phase.per_node(tally.all().bytes), MAX_GROWTH),
+            ("messages per node", messages(phase), MAX_GROWTH),
+            ("bytes per node", phase.per_node(tally.all().bytes), MAX_GROWTH),
             ("bytes of the log", tally.log_bytes as f64 / phase.seconds, MAX_GROWTH),
             ("commands", tally.proposals as f64 / phase.seconds, TOLERANCE),
             ("views", 1.0 + tally.views as f64, TOLERANCE),
@@ -52,7 +52,7 @@ fn node_traffic_grows_at_most_linearly_with_cluster_size() {
     assert_eq!(grows_too_fast(&small.0, &large.0), None, "idle");
     // Each pair exchanges a heartbeat and a reply per second in both directions, and each node renews its node lease.
     let max = 4.0 * (LARGE - 1) as f64 + 10.0;
-    assert!(messages(&large.0) <= max, "{} messages a second where {max} will do", messages(&large.0));
+    assert!(messages(&large.0) <= max, "{} messages per second, expected at most {max}", messages(&large.0));
     assert_eq!(grows_too_fast(&small.1, &large.1), None, "under load");
     assert!(large.1.tally.operations > 4_000, "too few operations completed: {:?}", large.1.tally);
 }

@@ -192,7 +192,7 @@ impl World {
         self.machines += 1;
         let node = self.store.admit(self.machines, self.now, &mut self.tally);
         let reply = self.propose(LEADER, Command::Join { node, description: describe(node) });
-        assert_eq!(reply, Reply::Done, "a machine is not let in");
+        assert_eq!(reply, Reply::Done, "a node was not admitted");
         node
     }
 

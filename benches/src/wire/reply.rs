@@ -85,10 +85,14 @@ pub fn failure(reply: &OpReply) -> anyhow::Error {
 
 fn explain(record: &[u8], operations: u32) -> anyhow::Error {
     match decode(record) {
-        Err(error) => error.context("a reply that cannot be read"),
+        Err(error) => error.context("cannot decode the reply"),
         Ok((_, replies)) => match replies.last() {
             Some(last) if last.status() != Status::Ok => failure(last),
-            _ => anyhow!("{} results, or a tag, where {} results were due", replies.len(), operations + 1),
+            _ => anyhow!(
+                "the reply has {} results or a tag; expected {} results and no tag",
+                replies.len(),
+                operations + 1
+            ),
         },
     }
 }

@@ -51,7 +51,9 @@ impl Workload for Getattr {
     }
 
     fn check(&mut self, slot: u32, results: &[OpReply]) -> Result<()> {
-        let [OpReply::PutFh(Ok(())), OpReply::GetAttr(Ok(fattr))] = results else { bail!("GETATTR: not its results") };
+        let [OpReply::PutFh(Ok(())), OpReply::GetAttr(Ok(fattr))] = results else {
+            bail!("GETATTR: unexpected results")
+        };
         let expected = &self.files[self.in_flight[slot as usize]].attributes;
         check_attributes(fattr, expected)
     }
@@ -60,12 +62,12 @@ impl Workload for Getattr {
 /// Checks that all requested attributes are present and belong to the expected file.
 pub fn check_attributes(fattr: &forebay_proto::nfs4::Fattr, expected: &Attributes) -> Result<()> {
     if fattr.mask != Bitmap::LINUX_DEFAULT {
-        bail!("GETATTR: not all that was asked for: {:?}", fattr.mask);
+        bail!("GETATTR: requested attributes are missing: {:?}", fattr.mask);
     }
-    let Ok(attributes) = Attributes::from_fattr(fattr) else { bail!("GETATTR: attributes that cannot be read") };
+    let Ok(attributes) = Attributes::from_fattr(fattr) else { bail!("GETATTR: cannot decode the attributes") };
     let actual = (attributes.kind, attributes.size, attributes.fileid);
     if actual != (expected.kind, expected.size, expected.fileid) {
-        bail!("GETATTR: {actual:?}, another file's");
+        bail!("GETATTR: {actual:?} belongs to another file");
     }
     Ok(())
 }

@@ -72,14 +72,14 @@ impl Workload for Lookup {
             OpReply::GetAttr(Ok(fattr)),
         ] = results
         else {
-            bail!("LOOKUP: not its results");
+            bail!("LOOKUP: unexpected results");
         };
         let expected = &self.files[self.in_flight[slot as usize]];
         if rights.access & access::READ == 0 {
-            bail!("ACCESS: a file that root may not read");
+            bail!("ACCESS: read access denied to root");
         }
         if got.handle != expected.handle {
-            bail!("GETFH: another handle than READDIR gave");
+            bail!("GETFH: the filehandle differs from READDIR's");
         }
         check_attributes(fattr, &expected.attributes)
     }

@@ -27,7 +27,7 @@ pub const BLOCK: u64 = 1 << 20;
 pub enum Kind {
     /// 1 MiB READs, one after the other, over a file.
     SequentialRead,
-    /// The same with READ_PLUS, which Linux 6.12 and newer asks with.
+    /// The same with READ_PLUS, which Linux 6.12 and newer use.
     SequentialReadPlus,
     /// 1 MiB WRITEs (UNSTABLE) over a file, COMMIT at the end of each pass.
     SequentialWrite,
@@ -38,7 +38,7 @@ pub enum Kind {
     Getattr,
     /// LOOKUP, GETFH, ACCESS, GETATTR of each name of a directory in turn.
     Lookup,
-    /// Listings of a whole directory with what Linux asks for about each entry.
+    /// Listings of a whole directory with the attributes that Linux requests.
     Readdir,
     /// OPEN, READ, CLOSE of each small file of a directory in turn.
     OpenReadClose,
@@ -232,7 +232,7 @@ fn files(client: &mut Client, path: &str) -> Result<(FileInfo, Vec<FileInfo>)> {
     let mut files = client.list(&directory.handle)?;
     files.retain(|file| file.attributes.kind == Some(FileType::Regular));
     if files.is_empty() {
-        bail!("{path}: no regular file in it");
+        bail!("{path}: the directory has no regular file");
     }
     Ok((directory, files))
 }

@@ -147,7 +147,7 @@ impl Workload for OpenReadClose {
             Step::Open => {
                 let mut cursor = reply.cursor(AFTER_PUTFH + 8)?;
                 let (stateid, handle) = parse_open(&mut cursor)
-                    .ok_or_else(|| anyhow!("OPEN: a delegation nobody asked for, or a result that cannot be read"))?;
+                    .ok_or_else(|| anyhow!("OPEN: unrequested delegation, or undecodable result"))?;
                 state.stateid = stateid;
                 encode_putfh(&mut state.putfh, handle);
                 state.step = Step::Read;
@@ -172,7 +172,7 @@ impl Workload for OpenReadClose {
         match results {
             [_, OpReply::Open(Ok(_)), OpReply::GetFh(Ok(_)), OpReply::Access(Ok(rights)), OpReply::GetAttr(Ok(_))] => {
                 if rights.access & access::READ == 0 {
-                    bail!("ACCESS: a file that root may not read");
+                    bail!("ACCESS: read access denied to root");
                 }
             }
             [_, OpReply::Read(Ok(read))] => {
@@ -180,11 +180,11 @@ impl Workload for OpenReadClose {
                     bail!("READ: wrong data");
                 }
                 if !read.eof {
-                    bail!("READ of a whole file: not its end");
+                    bail!("READ of a whole file: eof is not set");
                 }
             }
             [_, OpReply::Close(Ok(_))] => {}
-            _ => bail!("OPEN, READ, CLOSE: not their results"),
+            _ => bail!("OPEN, READ, CLOSE: unexpected results"),
         }
         Ok(())
     }

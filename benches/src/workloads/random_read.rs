@@ -75,7 +75,7 @@ impl Workload for RandomRead {
     }
 
     fn check(&mut self, slot: u32, results: &[OpReply]) -> Result<()> {
-        let [OpReply::PutFh(Ok(())), OpReply::Read(Ok(read))] = results else { bail!("READ: not its results") };
+        let [OpReply::PutFh(Ok(())), OpReply::Read(Ok(read))] = results else { bail!("READ: unexpected results") };
         match pattern::first_difference(self.reading[slot as usize], &read.data) {
             Some(at) if self.verify => bail!("READ: wrong data at or after byte {at}"),
             _ => Ok(()),

@@ -39,7 +39,7 @@ impl Readdir {
         let directory = setup.client.resolve(setup.path)?;
         let expected = setup.client.list(&directory.handle)?.len() as u64;
         if expected == 0 {
-            bail!("{}: nothing in it", setup.path);
+            bail!("{}: the directory is empty", setup.path);
         }
         let more = Bitmap::of(&[Attr::RdattrError, Attr::FileHandle]);
         let args = ReadDirArgs {
@@ -88,13 +88,13 @@ impl Workload for Readdir {
     fn reply(&mut self, slot: u32, reply: &Reply<'_>) -> Result<Completion> {
         let listing = &mut self.listings[slot as usize];
         let mut cursor = reply.cursor(AFTER_PUTFH + 8)?;
-        let broken = || anyhow!("READDIR: a listing that cannot be read");
+        let broken = || anyhow!("READDIR: cannot decode the listing");
         listing.verifier = cursor.take(8).and_then(|verifier| verifier.try_into().ok()).ok_or_else(broken)?;
         let (entries, cookie, eof) = skip_entries(&mut cursor).ok_or_else(broken)?;
         listing.entries += entries;
         match cookie {
             Some(cookie) => listing.cookie = cookie,
-            None if !eof => bail!("READDIR: neither entries nor the end"),
+            None if !eof => bail!("READDIR: no entries and no eof"),
             None => {}
         }
         if eof {
@@ -107,7 +107,9 @@ impl Workload for Readdir {
     }
 
     fn check(&mut self, slot: u32, results: &[OpReply]) -> Result<()> {
-        let [OpReply::PutFh(Ok(())), OpReply::ReadDir(Ok(listed))] = results else { bail!("READDIR: not its results") };
+        let [OpReply::PutFh(Ok(())), OpReply::ReadDir(Ok(listed))] = results else {
+            bail!("READDIR: unexpected results")
+        };
         let listing = &mut self.listings[slot as usize];
         for entry in &listed.entries {
             if !entry.attributes.mask.has(Attr::FileHandle) || !entry.attributes.mask.has(Attr::Size) {

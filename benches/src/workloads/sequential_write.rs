@@ -84,10 +84,10 @@ impl SequentialWrite {
     fn read_back(&self, client: &mut Client, block: u64) -> Result<()> {
         let read = ReadArgs { stateid: self.stateid, offset: block * BLOCK, count: BLOCK as u32 };
         let replies = client.call(vec![putfh(&self.handle), Op::Read(read)])?;
-        let Some(OpReply::Read(Ok(read))) = replies.get(1) else { bail!("READ: not its result") };
+        let Some(OpReply::Read(Ok(read))) = replies.get(1) else { bail!("READ: unexpected result") };
         let expected = [&Self::number(block)[..], &self.payload[pattern::NUMBER..]].concat();
         if read.data[..] != expected[..] {
-            bail!("READ of block {block}: not what was written");
+            bail!("READ of block {block}: the data differs from what was written");
         }
         Ok(())
     }
@@ -133,7 +133,7 @@ impl Workload for SequentialWrite {
         self.check_verifier(cursor.take(8))?;
         self.in_flight -= 1;
         if count != Some(BLOCK as u32) {
-            bail!("WRITE of 1 MiB: {count:?} bytes taken");
+            bail!("WRITE of 1 MiB: only {count:?} bytes written");
         }
         Ok(Completion { units: 1, bytes: BLOCK, finished: true })
     }
