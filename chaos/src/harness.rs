@@ -105,7 +105,10 @@ impl Harness<'_> {
         let names: Vec<String> = nodes.iter().map(|node| format!("node {node}")).collect();
         let what = if nodes.is_empty() { what.to_owned() } else { format!("{what} {}", names.join(", ")) };
         let readers = affected.len() - mounted;
-        eprintln!("{:7.1} s  {what} ({mounted} clients there, {readers} more read there)", from_us as f64 / 1e6);
+        eprintln!(
+            "{:7.1} s  {what} ({mounted} clients mounted there, {readers} more read from there)",
+            from_us as f64 / 1e6
+        );
         self.recorder.with_record(|record| {
             record.faults.push(Fault { from_us, until_us: None, what, concerned: affected });
             record.faults.len() - 1
@@ -115,7 +118,7 @@ impl Harness<'_> {
     /// Records the end of the fault with this index.
     pub fn end_fault(&self, number: usize) {
         let now = self.recorder.now_us();
-        eprintln!("{:7.1} s  over", now as f64 / 1e6);
+        eprintln!("{:7.1} s  fault ended", now as f64 / 1e6);
         self.recorder.with_record(|record| record.faults[number].until_us = Some(now));
     }
 

@@ -121,23 +121,24 @@ impl Report {
     /// Formats the report as Markdown.
     pub fn markdown(&self) -> String {
         let Plan { scenario, seed, clients, .. } = &self.plan;
-        let result = if self.passed() { "all held" } else { "**broken**" };
+        let result = if self.passed() { "passed" } else { "**broken**" };
         let [acked, failed, unknown] = self.outcomes;
         let mut text = format!(
-            "# {scenario}, seed {seed}: {result}\n\n{clients} clients, {:.0} s: {acked} operations answered, {failed} failed, \
-             {unknown} unknown.\n\n| Property | | |\n|---|---|---|\n",
+            "# {scenario}, seed {seed}: {result}\n\n{clients} clients, {:.0} s: {acked} operations succeeded, \
+             {failed} failed, \
+             {unknown} unknown.\n\n| Invariant | Verdict | Details |\n|---|---|---|\n",
             self.seconds
         );
         for (name, verdict) in &self.verdicts {
             let (label, reason) = match verdict {
                 Verdict::Holds(reason) => ("holds", reason),
                 Verdict::Broken(reason) => ("**broken**", reason),
-                Verdict::NotJudged(reason) => ("not judged", reason),
+                Verdict::Inconclusive(reason) => ("not judged", reason),
             };
             let _ = writeln!(text, "| {name} | {label} | {} |", reason.replace('|', "\\|"));
         }
         text.push_str(
-            "\n| From | To | What | Clients there | Their stall, p99 | Others, p99 |\n|---|---|---|---|---|---|\n",
+            "\n| From | To | Fault | Affected clients | Their stall, p99 | Others, p99 |\n|---|---|---|---|---|---|\n",
         );
         for fault in &self.faults {
             let until = fault.until.map_or("…".into(), |until| format!("{until:.0} s"));
@@ -151,7 +152,7 @@ impl Report {
         for LatencyStats { kind, count, median_ms, p99_ms, longest_ms } in &self.waits {
             let _ = writeln!(text, "| {kind:?} | {count} | {median_ms:.1} ms | {p99_ms:.0} ms | {longest_ms:.0} ms |");
         }
-        text.push_str("\n| Longest waits | From | Took | The connection meanwhile |\n|---|---|---|---|\n");
+        text.push_str("\n| Longest waits | From | Duration | Connection events |\n|---|---|---|---|\n");
         for SlowOperation { client, kind, from, took, story: events } in &self.longest {
             let _ = writeln!(text, "| client {client}, {kind:?} | {from:.1} s | {took:.1} s | {events} |");
         }
@@ -167,7 +168,7 @@ impl Report {
         fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
         fs::write(directory.join("report.md"), self.markdown())?;
         fs::write(directory.join("report.json"), serde_json::to_vec_pretty(self)?)?;
-        fs::write(directory.join("timeline.svg"), timeline::draw(self)).context("the picture")
+        fs::write(directory.join("timeline.svg"), timeline::draw(self)).context("writing the timeline chart")
     }
 }
 

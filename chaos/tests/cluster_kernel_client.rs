@@ -199,7 +199,7 @@ fn pnfs_reads_large_file_directly_from_stripe_owners() -> Result<()> {
     let count = |name| (0..NODES).map(|node| server.counter(node, name)).collect::<Result<Vec<u64>>>();
     let (read, pnfs) = (count("forebay_nfs_read_bytes_total")?, count("forebay_pnfs_read_bytes_total")?);
     let sent = traffic.bytes()?;
-    println!("read of each node: {read:?}, straight: {pnfs:?}, sent: {sent:?}\n{}", guest.console());
+    println!("bytes read per node: {read:?}, with pNFS: {pnfs:?}, sent: {sent:?}\n{}", guest.console());
     ensure!(pnfs.iter().sum::<u64>() >= SIZE / 100 * 95, "too few bytes read with pNFS: {pnfs:?}");
     ensure!(pnfs.iter().filter(|bytes| **bytes > 0).count() > 1, "pNFS reads used only one node: {pnfs:?}");
     ensure!(read[0] - pnfs[0] <= SIZE / 100 * 5, "{} bytes were proxied by the mounted node", read[0] - pnfs[0]);

@@ -36,7 +36,7 @@ fn instances_launch_serve_through_aws_errors_and_terminate() -> Result<()> {
     let group = Some(auto_scaling::Options { life_cycles, hook_seconds: HOOK_SECONDS, policy, secrets: Vec::new() });
     let started = Instant::now();
     let mut fleet = Cluster::start(&net, Options { nodes: 4, group, ..Options::default() })?;
-    println!("the fleet is whole after {:.1} s", started.elapsed().as_secs_f64());
+    println!("all nodes have joined after {:.1} s", started.elapsed().as_secs_f64());
     check_launch(&fleet)?;
     // Inject the errors early, because an idle node calls AWS infrequently.
     inject_aws_errors(&fleet)?;
@@ -55,7 +55,7 @@ fn check_launch(fleet: &Cluster<'_>) -> Result<()> {
         let (status, log) = (fleet_status(fleet, node), fleet.log(node));
         ensure!(status.state == "InService" && status.troubles.is_empty(), "{status:?}");
         let position =
-            |text: &str| log.find(text).with_context(|| format!("node {node} has not said {text:?}:\n{log}"));
+            |text: &str| log.find(text).with_context(|| format!("node {node} has not logged {text:?}:\n{log}"));
         ensure!(position("serving NFSv4.1")? < position("lifecycle hook completed")?, "{log}");
         println!("node {node}: {}", completed_event(fleet, node)?.what);
     }
@@ -63,7 +63,7 @@ fn check_launch(fleet: &Cluster<'_>) -> Result<()> {
     ensure!(spot.life_cycle == "spot" && spot.zone == "eu-west-1a", "{spot:?}");
     let spot_id = fleet.members(SPOT).context("the Spot instance does not answer")?.me;
     // If it started first, it may have been a voter and the leader until others joined.
-    fleet.wait_until("the Spot instance follows, and three others vote", |fleet| {
+    fleet.wait_until("the Spot instance is a learner, and three others are voters", |fleet| {
         let Some(members) = fleet.members(0) else { return false };
         let voters = members.nodes.iter().filter(|member| member.role != "learner").count();
         voters == 3 && members.nodes.iter().any(|member| member.node == spot_id && member.role == "learner")
@@ -86,7 +86,7 @@ fn serve_through_aws_errors(fleet: &Cluster<'_>) -> Result<()> {
         let started = Instant::now();
         let has_reported =
             |fleet: &Cluster<'_>| fleet_status(fleet, node).troubles.iter().any(|error| error.reason == reason);
-        fleet.wait_until(&format!("node {node} says that AWS is {reason}"), has_reported)?;
+        fleet.wait_until(&format!("node {node} reports that AWS is {reason}"), has_reported)?;
         println!(
             "node {node}: {reason} after {:.1} s: {:?}",
             started.elapsed().as_secs_f64(),
@@ -98,7 +98,7 @@ fn serve_through_aws_errors(fleet: &Cluster<'_>) -> Result<()> {
         group.set_failure(net, &fleet_status(fleet, node).instance, "none")?;
     }
     fleet.filter(SPOT, &[])?;
-    fleet.wait_until("all troubles are over", |fleet| {
+    fleet.wait_until("all AWS errors have cleared", |fleet| {
         fleet.running().into_iter().all(|node| fleet_status(fleet, node).troubles.is_empty())
     })?;
     for (node, reason) in expected {
@@ -117,10 +117,10 @@ fn serve_without_metadata(fleet: &Cluster<'_>) -> Result<()> {
     let is_unreachable = |fleet: &Cluster<'_>| {
         fleet_status(fleet, 1).troubles.iter().any(|error| error.call == "imds" && error.reason == "unreachable")
     };
-    fleet.wait_until("node 1 misses its metadata service", is_unreachable)?;
+    fleet.wait_until("node 1 reports its metadata service as unreachable", is_unreachable)?;
     check_all_serve(fleet)?;
     fleet.imds(1)?.set_unresponsive(false);
-    fleet.wait_until("node 1 has it back", |fleet| !is_unreachable(fleet))?;
+    fleet.wait_until("node 1 reaches its metadata service again", |fleet| !is_unreachable(fleet))?;
     ensure!(!fleet.log(0).contains("call=\"imds\""), "{}", fleet.log(0));
     Ok(())
 }
@@ -150,7 +150,7 @@ fn terminate(fleet: &mut Cluster<'_>, node: usize, notice: Option<Duration>) -> 
     let completed = completed.with_context(|| format!("{events:?}\n{}", fleet.log(node)))?;
     ensure!(fleet.log(node).contains("drained") && !events.iter().any(|event| event.what.contains("ran out")));
     println!(
-        "node {node}: told to go, handed over, {} and ended in {:.1} s; what happened: {:?}",
+        "node {node}: got the notice, drained, {} and exited in {:.1} s; events: {:?}",
         completed.what,
         elapsed.as_secs_f64(),
         events.iter().map(|event| format!("{:.1} {}", event.seconds, event.what)).collect::<Vec<_>>()
@@ -162,7 +162,7 @@ fn terminate(fleet: &mut Cluster<'_>, node: usize, notice: Option<Duration>) -> 
 /// Checks the metrics that each node publishes to CloudWatch once a minute.
 fn check_cloudwatch(fleet: &Cluster<'_>) -> Result<()> {
     let mut data = Vec::new();
-    fleet.wait_until("CloudWatch has figures", |fleet| {
+    fleet.wait_until("CloudWatch has metrics", |fleet| {
         data = fleet.group().and_then(|group| group.metrics(fleet.net())).unwrap_or_default();
         !data.is_empty()
     })?;

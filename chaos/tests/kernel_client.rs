@@ -254,7 +254,7 @@ pub(crate) fn pair_at(net: &Net, ports: [u16; 2], increments: usize) -> Result<(
     for mark in ["ready", "counted"] {
         a.wait_for(&format!("MARK {mark}"))?;
         b.wait_for(&format!("MARK {mark}"))?;
-        let next = if mark == "ready" { "count" } else { "judge" };
+        let next = if mark == "ready" { "count" } else { "verify" };
         a.signal(next)?;
         b.signal(next)?;
     }

@@ -56,7 +56,7 @@ fn tls_mounts_encrypt_traffic_and_check_certificates() -> Result<()> {
     fs::write(secret_dir.join("large"), &large)?;
     let digest = run(Command::new("sh").args(["-c", "md5sum <\"$0\""]).arg(secret_dir.join("large")))?;
 
-    let (farm_ca, other_ca) = (CertificateAuthority::create("the farm")?, CertificateAuthority::create("a stranger")?);
+    let (farm_ca, other_ca) = (CertificateAuthority::create("the farm")?, CertificateAuthority::create("another CA")?);
     let expiry = SystemTime::now() + 30 * DAY;
     let arguments = |tls| server_arguments(dir.path(), tls, &farm_ca);
     let export = |name, options| Export { name, directory: data.clone(), options };
@@ -76,12 +76,12 @@ fn tls_mounts_encrypt_traffic_and_check_certificates() -> Result<()> {
     ]
     .into_iter()
     .fold(client(&net, TLS, &farm_ca)?, |guest, (name, identity)| with_identity(guest, name, &identity));
-    let guest = guest.variable("DIGEST", digest.trim()).file("stranger.pem", &other_ca.certificate());
+    let guest = guest.variable("DIGEST", digest.trim()).file("other-ca.pem", &other_ca.certificate());
     let mut guest = guest.boot(&net)?;
     guest.wait_for("MARK offered")?;
     let diagnosis = server.admin_get("/v1/doctor?interval=0.5")?;
     ensure!(
-        diagnosis.contains("clients mount this node as stranger.example,"),
+        diagnosis.contains("clients mount this node as unlisted.example,"),
         "the diagnosis lacks the mounted name: {diagnosis}"
     );
     server.terminate()?;
@@ -96,11 +96,11 @@ fn tls_mounts_encrypt_traffic_and_check_certificates() -> Result<()> {
     // Confirm that the capture does see plaintext traffic.
     ensure!(capture.contains("spoken to all"), "the capture missed plaintext traffic");
     ensure!(capture.bytes() > 4 * large.len(), "only {} bytes were captured", capture.bytes());
-    ensure!(!capture.contains("unheard"), "names or bytes of files crossed the network in the clear");
+    ensure!(!capture.contains("unheard"), "file names or data crossed the network in plaintext");
     let log = server.log();
     for reason in ["UnknownIssuer", "certificate expired"] {
         let logged = log.lines().find(|line| line.contains("TLS handshake failed") && line.contains(reason));
-        println!("{}", logged.with_context(|| format!("the node does not say {reason}:\n{log}"))?);
+        println!("{}", logged.with_context(|| format!("the node did not log {reason}:\n{log}"))?);
     }
     server.terminate()?;
     Ok(())

@@ -57,7 +57,7 @@ fn tutorial_commands_succeed() -> Result<()> {
     ensure!(outcome.status == 0 && outcome.output.contains("\nDONE"), "the guest exited with {}", outcome.status);
     let last = |prefix: &str| -> Result<f64> {
         let value = outcome.output.lines().rev().find_map(|line| line.strip_prefix(prefix));
-        Ok(value.with_context(|| format!("it does not tell {prefix}"))?.trim().parse()?)
+        Ok(value.with_context(|| format!("the output lacks {prefix}"))?.trim().parse()?)
     };
     // A guest is slow enough to cause hedged reads, and each fetches one extra chunk.
     let (read, chunks) = (last("forebay_nfs_read_bytes_total ")?, last("PASSED OVER ")?);

@@ -20,7 +20,7 @@ use forebay_chaos::{
 };
 
 #[derive(Parser)]
-#[command(version, about = "Does things to a fleet of Forebay nodes, and says what held")]
+#[command(version, about = "Injects faults into a local Forebay cluster and checks invariants")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -28,15 +28,15 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a scenario; the exit status is 1 if something did not hold
+    /// Run a scenario; the exit status is 1 if an invariant was violated
     Run(RunArguments),
     /// Check a seeded history against docs/consistency.md; the exit status is 1 if a guarantee was broken
     History(HistoryArguments),
-    /// What scenarios there are, one a line
+    /// List the scenarios, one per line
     List,
-    /// Run again what a report is of
+    /// Repeat the run that a report describes
     Replay {
-        /// A report.json, or the directory that it is in
+        /// A report.json, or the directory that contains it
         report: PathBuf,
         /// Write the new report here [default: beside the old one]
         #[arg(long, value_name = "DIR")]
@@ -55,7 +55,7 @@ struct HistoryArguments {
     /// How long each run injects faults
     #[arg(long, value_name = "M", default_value_t = 2.0)]
     minutes: f64,
-    /// The forebay program to check [default: the one that was built with this one]
+    /// The forebay binary to check [default: the one from this build]
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
     /// Write the nodes' logs of failed runs here
@@ -65,36 +65,36 @@ struct HistoryArguments {
 
 #[derive(Args)]
 struct RunArguments {
-    /// One of `list`
+    /// The scenario to run; see `list`
     scenario: String,
-    /// Decides whom and what chance picks [default: another each time; it is printed]
+    /// Seed for all random choices [default: from the clock; it is printed]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
-    /// For how long faults go on; one happens in any case
+    /// How long to inject faults; at least one is injected
     #[arg(long, value_name = "M", default_value_t = 1.0)]
     minutes: f64,
-    /// Light clients
+    /// Number of light (user-space) clients
     #[arg(long, value_name = "N", default_value_t = 100)]
     clients: u16,
-    /// How long each rests between two operations, about
+    /// Approximate delay between two operations of a light client
     #[arg(long, value_name = "MS", default_value_t = 200)]
     pause_ms: u64,
-    /// Real Linux kernels that mount the fleet as well
+    /// Number of Linux kernel clients that also mount the cluster
     #[arg(long, value_name = "N", default_value_t = 0)]
     kernels: u16,
-    /// Connections of each of them
+    /// Connections per kernel client
     #[arg(long, value_name = "N", default_value_t = 1)]
     nconnect: u16,
-    /// All times may be so many times as long: for slow builds and machines
+    /// Multiply all time limits by this factor, for slow builds and machines
     #[arg(long, value_name = "TIMES", default_value_t = 1.0)]
     patience: f64,
-    /// A further option of every node, as --node-option=--failover=reclaim; repeatable
+    /// An extra option for every node, such as --node-option=--failover=reclaim; repeatable
     #[arg(long = "node-option", value_name = "OPTION", allow_hyphen_values = true)]
     node_options: Vec<String>,
-    /// Light clients encrypt what they say; kernels do not
+    /// Use TLS for light clients; kernel clients stay unencrypted
     #[arg(long)]
     encrypted: bool,
-    /// The program that nodes begin with, of another release: for `upgrade` [default: the one that was built with this one]
+    /// The forebay binary of another release that nodes start with, for `upgrade` [default: the one from this build]
     #[arg(long, value_name = "PATH")]
     old: Option<PathBuf>,
     /// Write the report and all logs here
@@ -134,7 +134,8 @@ fn execute(command: Command) -> Result<bool> {
             let seed = match arguments.seed {
                 Some(seed) => seed,
                 None => {
-                    SystemTime::now().duration_since(UNIX_EPOCH).context("a clock before 1970")?.as_secs() % 1_000_000
+                    SystemTime::now().duration_since(UNIX_EPOCH).context("the system clock is before 1970")?.as_secs()
+                        % 1_000_000
                 }
             };
             let plan = Plan {
@@ -148,14 +149,18 @@ fn execute(command: Command) -> Result<bool> {
                 patience: arguments.patience,
                 node_options: arguments.node_options,
                 encrypted: arguments.encrypted,
-                old: arguments.old.map(std::fs::canonicalize).transpose().context("the program of --old")?,
+                old: arguments
+                    .old
+                    .map(std::fs::canonicalize)
+                    .transpose()
+                    .context("cannot find the binary given with --old")?,
             };
             run_and_report(&plan, &arguments.out)
         }
         Command::Replay { report, out } => {
             let file = if report.is_dir() { report.join("report.json") } else { report };
             let text = std::fs::read(&file).with_context(|| file.display().to_string())?;
-            let old: Report = serde_json::from_slice(&text).context("the file is no report")?;
+            let old: Report = serde_json::from_slice(&text).context("the file is not a valid report.json")?;
             let default_out = file.parent().unwrap_or(Path::new(".")).join("replay");
             run_and_report(&old.plan, &out.unwrap_or(default_out))
         }
@@ -164,7 +169,12 @@ fn execute(command: Command) -> Result<bool> {
 
 fn check_histories(arguments: &HistoryArguments) -> Result<bool> {
     let duration = Duration::try_from_secs_f64(arguments.minutes * 60.0).context("--minutes")?;
-    let binary = arguments.binary.as_ref().map(std::fs::canonicalize).transpose().context("the program of --binary")?;
+    let binary = arguments
+        .binary
+        .as_ref()
+        .map(std::fs::canonicalize)
+        .transpose()
+        .context("cannot find the binary given with --binary")?;
     let mut passed = true;
     for seed in (arguments.seed..).take(arguments.seeds as usize) {
         let mut options = history::Options::new(seed, duration);
@@ -183,6 +193,6 @@ fn run_and_report(plan: &Plan, out: &Path) -> Result<bool> {
     let report = run(plan, Some(out))?;
     report.write(out)?;
     println!("{}", report.markdown());
-    println!("in {}", out.display());
+    println!("report and logs are in {}", out.display());
     Ok(report.passed())
 }

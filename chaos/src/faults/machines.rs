@@ -23,14 +23,14 @@ pub fn kill_home(harness: &mut Harness<'_>) -> Result<()> {
 
 /// kill -9 of the metadata store's leader.
 pub fn kill_leader(harness: &mut Harness<'_>) -> Result<()> {
-    let node = harness.cluster.leader().context("nobody leads")?;
+    let node = harness.cluster.leader().context("the cluster has no leader")?;
     kill_and_restart(harness, "kill -9 of the leader,", node)
 }
 
 /// Kills the last node, which the scenario keeps free of clients, to measure the effect on other nodes' clients.
 pub fn kill_owner(harness: &mut Harness<'_>) -> Result<()> {
     let node = harness.cluster.len() - 1;
-    kill_and_restart(harness, "kill -9 of an owner without clients,", node)
+    kill_and_restart(harness, "kill -9 of a file owner without clients,", node)
 }
 
 fn kill_and_restart(harness: &mut Harness<'_>, label: &str, node: usize) -> Result<()> {
@@ -80,7 +80,7 @@ fn spot(harness: &mut Harness<'_>, notice: Duration) -> Result<()> {
     harness.cluster.set_spot_notice(node, Some(notice));
     // A node that outlives the notice is killed. The client invariants decide whether it drained in time.
     match harness.cluster.wait_for_exit(node, notice) {
-        Ok(elapsed) => eprintln!("           gone after {:.1} s", elapsed.as_secs_f64()),
+        Ok(elapsed) => eprintln!("           exited after {:.1} s", elapsed.as_secs_f64()),
         Err(error) => eprintln!("           {error:#}"),
     }
     harness.end_fault(fault);
@@ -95,7 +95,7 @@ fn drain_and_restart(harness: &mut Harness<'_>, label: &str, node: usize, timeou
     let fault = harness.begin_fault(label, &[node]);
     harness.cluster.signal_node(node, libc::SIGTERM);
     let elapsed = harness.cluster.wait_for_exit(node, timeout)?;
-    eprintln!("           gone after {:.1} s", elapsed.as_secs_f64());
+    eprintln!("           exited after {:.1} s", elapsed.as_secs_f64());
     harness.end_fault(fault);
     harness.sleep(RESTART_DELAY)?;
     restart(harness, node)
@@ -119,7 +119,7 @@ pub fn mass_reclaim(harness: &mut Harness<'_>) -> Result<()> {
 /// Doubles the number of nodes, then scales back down.
 pub fn scale(harness: &mut Harness<'_>) -> Result<()> {
     let before = harness.cluster.running();
-    let fault = harness.begin_fault("twice as many nodes", &[]);
+    let fault = harness.begin_fault("scale up to twice as many nodes", &[]);
     for _ in &before {
         harness.cluster.add_node()?;
     }
@@ -175,8 +175,8 @@ pub fn rolling_upgrade(harness: &mut Harness<'_>) -> Result<()> {
 pub fn upgrade(harness: &mut Harness<'_>) -> Result<()> {
     let old = harness.cluster.binary().to_owned();
     let new = forebay_binary()?;
-    ensure!(old != new, "upgrade needs --old PATH, a forebay of another release");
-    for (label, binary) in [("upgrade:", &new), ("back to the old program:", &old), ("upgrade again:", &new)] {
+    ensure!(old != new, "upgrade needs --old PATH, a forebay binary of another release");
+    for (label, binary) in [("upgrade:", &new), ("roll back:", &old), ("upgrade again:", &new)] {
         harness.cluster.set_binary(binary.clone());
         for node in harness.cluster.running() {
             drain_and_restart(harness, label, node, DRAIN_TIMEOUT)?;

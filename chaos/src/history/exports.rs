@@ -39,7 +39,7 @@ impl Share {
     }
 
     /// The node's `--export` argument. Stale serving is off, so that the guarantees hold during faults too.
-    /// Prefetching is always on. Odd seeds disable read-ahead, which leaves more chunks for clients' own READs to fetch.
+    /// Prefetching is always on. Odd seeds disable read-ahead, so that clients' own READs fetch more chunks.
     pub(super) fn argument(self, filer: Ipv4Addr, seed: u64) -> String {
         let (path, timeout) = (self.path(), ATTRIBUTE_TIMEOUT.as_secs());
         let source = match self {

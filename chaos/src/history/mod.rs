@@ -103,7 +103,7 @@ pub fn run(options: &Options, logs: Option<&Path>) -> Result<Report> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
-        .on_thread_start(move || namespace::enter(&namespace).expect("the fleet outlives its clients"))
+        .on_thread_start(move || namespace::enter(&namespace).expect("the cluster outlives its clients"))
         .build()
         .context("threads for clients")?;
     let clients = roles::start(&runtime, &cluster, &world, options.seed);
@@ -115,7 +115,7 @@ pub fn run(options: &Options, logs: Option<&Path>) -> Result<Report> {
     while result.is_ok() && ended.elapsed() < REPLY_TIMEOUT && clients.iter().any(|(_, task)| !task.is_finished()) {
         std::thread::sleep(Duration::from_millis(100));
     }
-    let hung = clients.iter().filter(|(_, task)| !task.is_finished()).map(|(name, _)| format!("{name} got no answer"));
+    let hung = clients.iter().filter(|(_, task)| !task.is_finished()).map(|(name, _)| format!("{name} got no reply"));
     let errors = hung.chain(cluster.reap_exited()).map(|error| (world.now_us(), error));
     world.log.lock().errors.extend(errors);
     drop(runtime);

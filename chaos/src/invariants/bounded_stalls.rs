@@ -30,7 +30,7 @@ pub struct Impact {
 /// Checks every fault against `limits`.
 pub fn check(record: &Record, limits: &Limits) -> Verdict {
     if record.faults.is_empty() {
-        return Verdict::NotJudged("nothing was done".into());
+        return Verdict::Inconclusive("no operation was recorded".into());
     }
     let (mut broken, mut details) = (false, Vec::new());
     for (number, fault) in record.faults.iter().enumerate() {

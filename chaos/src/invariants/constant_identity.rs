@@ -10,8 +10,8 @@ pub fn check(record: &Record) -> Verdict {
     record.identities.iter().for_each(|identity| files.entry(&identity.path).or_default().push(identity));
     let changed: Vec<&Vec<&Identity>> = files.values().filter(|identities| identities.len() > 1).collect();
     match (changed.is_empty(), files.len()) {
-        (false, _) => Verdict::Broken(format!("files that changed, {}", first_few(&changed))),
-        (true, 0) => Verdict::NotJudged("no file was looked at".into()),
+        (false, _) => Verdict::Broken(format!("files whose identity changed, {}", first_few(&changed))),
+        (true, 0) => Verdict::Inconclusive("no file was checked".into()),
         (true, files) => Verdict::Holds(format!("{files} files")),
     }
 }

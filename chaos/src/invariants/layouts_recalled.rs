@@ -11,7 +11,7 @@ const RECALL_TIMEOUT_US: u64 = 12_000_000;
 
 /// A client that received no timely recall after a ring change.
 #[derive(Debug)]
-#[expect(dead_code, reason = "it is shown")]
+#[expect(dead_code, reason = "the fields are printed with Debug")]
 struct Forgotten {
     client: u16,
     turned_us: u64,
@@ -55,10 +55,11 @@ pub fn check(record: &Record) -> Verdict {
     }
     let (pnfs, mounted) = record.pnfs_reads;
     match (missed.is_empty(), recalled) {
-        (false, _) => Verdict::Broken(format!("clients that were not asked for their layouts, {}", first_few(&missed))),
-        (true, 0) => Verdict::NotJudged("no client had a layout when the ring turned".into()),
+        (false, _) => Verdict::Broken(format!("clients whose layouts were not recalled, {}", first_few(&missed))),
+        (true, 0) => Verdict::Inconclusive("no client held a layout during a ring change".into()),
         (true, recalled) => Verdict::Holds(format!(
-            "{recalled} times, {:.1} s after the ring turned at the latest; {pnfs} reads by layouts, {mounted} through the node that was mounted",
+            "{recalled} recalls, at most {:.1} s after the ring change; {pnfs} pNFS reads, {mounted} reads through \
+             the mounted node",
             longest as f64 / 1e6
         )),
     }
@@ -109,6 +110,6 @@ mod tests {
         assert!(run(60, &[(20, 1), (55, 2)]).is_broken());
         // The run ends before the deadline.
         assert!(!run(25, &[(20, 1)]).is_broken());
-        assert!(matches!(run(25, &[]), Verdict::NotJudged(_)));
+        assert!(matches!(run(25, &[]), Verdict::Inconclusive(_)));
     }
 }

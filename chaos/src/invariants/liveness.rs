@@ -6,9 +6,9 @@ use crate::record::Record;
 /// Checks that no client hung.
 pub fn check(record: &Record) -> Verdict {
     match (&record.hung_clients[..], record.liveness_checks) {
-        ([], 0) => Verdict::NotJudged("nobody was asked".into()),
+        ([], 0) => Verdict::Inconclusive("no liveness check ran".into()),
         ([], checks) => Verdict::Holds(format!("all clients, {checks} times")),
-        (hung, _) => Verdict::Broken(format!("clients that wait for ever, {}", first_few(hung))),
+        (hung, _) => Verdict::Broken(format!("clients that hang, {}", first_few(hung))),
     }
 }
 

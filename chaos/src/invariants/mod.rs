@@ -1,7 +1,7 @@
 //! The invariants of a run, one per module. Each is a pure function of a [`Record`], without clocks, I/O or randomness.
 //!
 //! Each has a test that plants a violation and checks that it is detected. If a run provides no evidence for an
-//! invariant, the verdict is [`Verdict::NotJudged`] rather than a pass.
+//! invariant, the verdict is [`Verdict::Inconclusive`] rather than a pass.
 
 pub mod bounded_stalls;
 pub mod constant_identity;
@@ -27,7 +27,8 @@ pub enum Verdict {
     Holds(String),
     Broken(String),
     /// The run provided no evidence.
-    NotJudged(String),
+    #[serde(rename = "not-judged")]
+    Inconclusive(String),
 }
 
 impl Verdict {

@@ -10,9 +10,9 @@ pub fn check(record: &Record) -> Verdict {
     let is_lost = |recovery: &&Recovery| recovery.refused.iter().any(|failure| failure.starts_with("LOCK"));
     let lost: Vec<&Recovery> = record.recoveries.iter().filter(is_lost).collect();
     match (&record.errors[..], record.operations.len()) {
-        ([], 0) => Verdict::NotJudged("nothing was asked".into()),
+        ([], 0) => Verdict::Inconclusive("no operation was recorded".into()),
         ([], count) if lost.is_empty() => {
-            Verdict::Holds(format!("{count} operations, {} whole applications", record.jobs.0))
+            Verdict::Holds(format!("{count} operations, {} complete application runs", record.jobs.0))
         }
         (errors, _) => Verdict::Broken(format!("errors, {}; locks lost, {}", first_few(errors), first_few(&lost))),
     }

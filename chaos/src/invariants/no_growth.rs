@@ -41,7 +41,7 @@ pub fn check(record: &Record) -> Verdict {
     }
     match (grown.is_empty(), checked) {
         (false, _) => Verdict::Broken(grown.join("; ")),
-        (true, 0) => Verdict::NotJudged("no process lived for long enough".into()),
+        (true, 0) => Verdict::Inconclusive("no process ran long enough".into()),
         (true, checked) => Verdict::Holds(format!("{checked} processes")),
     }
 }

@@ -9,8 +9,8 @@ pub fn check(record: &Record) -> Verdict {
     let wrong: Vec<&Ledger> = record.ledgers.iter().filter(is_wrong).collect();
     let acked: u64 = record.ledgers.iter().map(|log| log.acked).sum();
     match (wrong.is_empty(), acked) {
-        (false, _) => Verdict::Broken(format!("logs that are not as acknowledged, {}", first_few(&wrong))),
-        (true, 0) => Verdict::NotJudged("nothing was acknowledged".into()),
+        (false, _) => Verdict::Broken(format!("logs that differ from the acknowledged writes, {}", first_few(&wrong))),
+        (true, 0) => Verdict::Inconclusive("no write was acknowledged".into()),
         (true, acked) => Verdict::Holds(format!("{acked} bytes in {} logs", record.ledgers.len())),
     }
 }

@@ -5,8 +5,8 @@ use crate::record::Record;
 
 pub fn check(record: &Record) -> Verdict {
     match &record.unexpected_exits[..] {
-        [] if record.samples.is_empty() => Verdict::NotJudged("no process was looked at".into()),
-        [] => Verdict::Holds("all ran".into()),
+        [] if record.samples.is_empty() => Verdict::Inconclusive("no process was sampled".into()),
+        [] => Verdict::Holds("no process exited unexpectedly".into()),
         exits => Verdict::Broken(first_few(exits)),
     }
 }

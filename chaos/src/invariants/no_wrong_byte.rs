@@ -5,11 +5,11 @@ use crate::record::Record;
 
 pub fn check(record: &Record) -> Verdict {
     match (&record.wrong_blocks[..], record.blocks_checked) {
-        ([], 0) => Verdict::NotJudged("no block was read".into()),
+        ([], 0) => Verdict::Inconclusive("no block was read".into()),
         ([], checked) => {
             let (read, written) = (record.delegated_reads, record.delegated_writes);
             Verdict::Holds(format!(
-                "{checked} blocks compared, also in {read} files that clients read without asking and {written} that they wrote so"
+                "{checked} blocks verified, including {read} files read and {written} written under delegations"
             ))
         }
         (wrong, checked) => Verdict::Broken(format!("of {checked} blocks {}", first_few(wrong))),

@@ -11,13 +11,13 @@ pub fn check(record: &Record, may_reclaim: bool) -> Verdict {
         reclaimed.iter().fold((0, 0), |sum, recovery| (sum.0 + recovery.opens, sum.1 + recovery.locks));
     let refused: Vec<&&Recovery> = reclaimed.iter().filter(|recovery| !recovery.refused.is_empty()).collect();
     match (reclaimed.is_empty(), may_reclaim) {
-        (true, _) => Verdict::Holds(format!("{adopted} sessions made anew, with the old client")),
+        (true, _) => Verdict::Holds(format!("{adopted} sessions recreated under the same client ID")),
         (false, true) if refused.is_empty() => Verdict::Holds(format!(
-            "{} clients reclaimed {opens} opens and {locks} locks, all that they had",
+            "{} clients reclaimed all their state: {opens} opens and {locks} locks",
             reclaimed.len()
         )),
-        (false, true) => Verdict::Broken(format!("recoveries that did not get all back, {}", first_few(&refused))),
-        (false, false) => Verdict::Broken(format!("recoveries that began anew, {}", first_few(&reclaimed))),
+        (false, true) => Verdict::Broken(format!("recoveries that lost state, {}", first_few(&refused))),
+        (false, false) => Verdict::Broken(format!("recoveries that needed a new client ID, {}", first_few(&reclaimed))),
     }
 }
 

@@ -24,8 +24,8 @@ pub fn check(record: &Record) -> Verdict {
     }
     match (overlaps.is_empty(), record.lock_holds.len()) {
         (false, _) => Verdict::Broken(format!("ranges with two holders, {}", first_few(&overlaps))),
-        (true, 0) => Verdict::NotJudged("no lock was had".into()),
-        (true, holds) => Verdict::Holds(format!("{holds} locks had")),
+        (true, 0) => Verdict::Inconclusive("no lock was granted".into()),
+        (true, holds) => Verdict::Holds(format!("{holds} locks granted")),
     }
 }
 

@@ -6,10 +6,10 @@ use crate::record::Record;
 /// Checks that the ratio of bytes read from the source to unique bytes is at most `max_ratio`.
 pub fn check(record: &Record, max_ratio: f64) -> Verdict {
     let Some((read, unique)) = record.source_bytes.filter(|(_, unique)| *unique > 0) else {
-        return Verdict::NotJudged("the source's counters are not known".into());
+        return Verdict::Inconclusive("the source's counters are unavailable".into());
     };
     let ratio = read as f64 / unique as f64;
-    let summary = format!("{read} bytes read of {unique}: {ratio:.2} times");
+    let summary = format!("{read} bytes read for {unique} unique bytes: {ratio:.2} times");
     if ratio > max_ratio {
         Verdict::Broken(format!("{summary}, more than {max_ratio}"))
     } else {

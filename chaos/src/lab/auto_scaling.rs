@@ -85,14 +85,14 @@ impl Group {
         command.env("NO_PROXY", "*").env("no_proxy", "*");
         let log = dir.join("group.log");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(File::create(&log)?);
-        let mut child = command.spawn().context("the emulator of AWS")?;
+        let mut child = command.spawn().context("starting the AWS emulator")?;
         let mut first = String::new();
         let output = child.stdout.take().context("the emulator has no output")?;
         BufReader::new(output).read_line(&mut first)?;
         let Ok(info) = serde_json::from_str(&first) else {
             signal_group(child.id(), libc::SIGKILL);
             let _ = child.wait();
-            bail!("the emulator of AWS does not begin:\n{}", fs::read_to_string(log).unwrap_or_default());
+            bail!("the AWS emulator did not start:\n{}", fs::read_to_string(log).unwrap_or_default());
         };
         Ok(Self { child, address, info, options, netns_dirs: Vec::new() })
     }

@@ -153,7 +153,8 @@ impl<'net> Cluster<'net> {
         run(Command::new("ip").args(["-n", net.name()]).args(return_route))?;
         let frontend = SocketAddrV4::new(net.server_address(), NFS_PORT);
         let balancer = Balancer::start(net.name(), frontend, ADMIN_PORT, options.balancer)?;
-        let dir = tempfile::Builder::new().prefix("forebay-fleet-").tempdir().context("a directory for the fleet")?;
+        let dir =
+            tempfile::Builder::new().prefix("forebay-fleet-").tempdir().context("creating the cluster's directory")?;
         fs::create_dir(dir.path().join("tree"))?;
         fs::write(dir.path().join("token"), "a token for the laboratory\n")?;
         let binary = options.binary.clone().map_or_else(forebay_binary, Ok)?;
@@ -250,7 +251,7 @@ impl<'net> Cluster<'net> {
     /// # Errors
     /// Fails if the node cannot be started or is already running.
     pub fn start_node(&mut self, node: usize) -> Result<()> {
-        ensure!(self.nodes[node].child.is_none(), "node {node} runs already");
+        ensure!(self.nodes[node].child.is_none(), "node {node} is already running");
         let node_dir = self.dir.path().join(format!("node-{node}"));
         let mut command = in_namespace(self.nodes[node].namespace.name(), &self.binary);
         command.arg("serve").envs(self.options.environment.iter().cloned());
@@ -313,7 +314,7 @@ impl<'net> Cluster<'net> {
     /// # Errors
     /// Fails if the cluster has no group.
     pub fn group(&self) -> Result<&Group> {
-        self.group.as_ref().context("this fleet is no Auto Scaling group")
+        self.group.as_ref().context("this cluster is not an Auto Scaling group")
     }
 
     /// Returns a node's emulated metadata service.
@@ -330,17 +331,17 @@ impl<'net> Cluster<'net> {
     /// Fails if the exit status is not 0, or if `timeout` passes, in which case the node is killed.
     pub fn wait_for_exit(&mut self, node: usize, timeout: Duration) -> Result<Duration> {
         let started = Instant::now();
-        let child = self.nodes[node].child.as_mut().context("the node does not run")?;
+        let child = self.nodes[node].child.as_mut().context("the node is not running")?;
         while started.elapsed() < timeout {
             if let Some(status) = child.try_wait()? {
                 self.nodes[node].child = None;
-                ensure!(status.success(), "node {node} ended with {status}; its log:\n{}", self.log(node));
+                ensure!(status.success(), "node {node} exited with {status}; its log:\n{}", self.log(node));
                 return Ok(started.elapsed());
             }
             std::thread::sleep(POLL_INTERVAL);
         }
         self.nodes[node].kill();
-        bail!("node {node} still ran after {timeout:?}");
+        bail!("node {node} did not exit within {timeout:?}");
     }
 
     /// Gives a stopped node empty disks.
@@ -350,7 +351,7 @@ impl<'net> Cluster<'net> {
     pub fn wipe_node(&mut self, node: usize) -> Result<()> {
         // Unmounted first: a mounted directory cannot be removed.
         self.nodes[node].disk = None;
-        fs::remove_dir_all(self.dir.path().join(format!("node-{node}"))).context("what the node kept")?;
+        fs::remove_dir_all(self.dir.path().join(format!("node-{node}"))).context("removing the node's data")?;
         self.nodes[node].disk = Some(Disk::mount(self.cache_dir(node), DISK_BYTES)?);
         Ok(())
     }
@@ -366,7 +367,7 @@ impl<'net> Cluster<'net> {
     /// Fails unless [`Options::clocks`] is set.
     pub fn set_clock(&self, node: usize, seconds: i64) -> Result<()> {
         ensure!(self.options.clocks, "these nodes use the host's clock");
-        fs::write(self.clock_file(node), format!("{seconds:+}\n")).context("the node's clock")
+        fs::write(self.clock_file(node), format!("{seconds:+}\n")).context("setting the node's clock")
     }
 
     fn clock_file(&self, node: usize) -> PathBuf {

@@ -3,7 +3,8 @@
 #
 #   fetch-kernel.sh PACKAGE SUITE DIRECTORY      SUITE may be empty: what this machine's own lists have
 #
-# DIRECTORY then has `vmlinuz`, `modules`, and `initrd`: a first file system that finds this machine's files and begins the guest's init there.
+# DIRECTORY then has `vmlinuz`, `modules`, and `initrd`. The initrd mounts the host's files and starts
+# the guest's init from them.
 package=$1 suite=$2 place=$3
 begin "$place"
 know "$package" "$suite"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Makes Debian 13's tlshd ready to run beside other libraries than its own: Debian 12 has none. It comes after fetch-packages.sh.
+# Prepares Debian 13's tlshd to run on Debian 12, which has none. Run it after fetch-packages.sh.
 #
 #   fetch-tlshd.sh DIRECTORY
 #

@@ -20,8 +20,8 @@ named() {
 	mount --bind /run/tls/hosts /etc/hosts
 }
 
-# believe NAME: selects the trusted CA for server certificates.
-believe() { cp "/run/lab/$1.pem" /run/tls/authority; }
+# trust_ca NAME: selects the trusted CA for server certificates.
+trust_ca() { cp "/run/lab/$1.pem" /run/tls/authority; }
 
 # show NAME: selects the client certificate.
 show() {

@@ -66,7 +66,7 @@ impl Kdc {
         while let Err(error) = TcpStream::connect_timeout(&address, Duration::from_secs(1)) {
             if started.elapsed() > Duration::from_secs(20) {
                 let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
-                return Err(io::Error::other(format!("the KDC does not answer: {error}\n{log}")));
+                return Err(io::Error::other(format!("the KDC does not respond: {error}\n{log}")));
             }
             std::thread::sleep(Duration::from_millis(20));
         }

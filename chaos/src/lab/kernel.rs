@@ -59,7 +59,7 @@ impl Kernel {
             Err(_) | Ok("" | "6.1") => Ok(Kernel::UserMode),
             Ok("6.12") => Ok(Kernel::V6_12),
             Ok("newest") => Ok(Kernel::NEWEST),
-            Ok(other) => bail!("{variable}={other}: it is 6.1, 6.12 or newest"),
+            Ok(other) => bail!("{variable}={other}: expected 6.1, 6.12 or newest"),
         }
     }
 
@@ -99,7 +99,7 @@ fn user_mode(netns: &str, boot: &Boot) -> Result<Command> {
         let (source, library) = (boot.dir.join("xstate.c"), boot.dir.join("xstate.so"));
         fs::write(&source, XSTATE)?;
         run(Command::new("gcc").args(["-O2", "-shared", "-fPIC", "-o"]).arg(&library).arg(&source))
-            .context("what guests need on a processor with AMX")?;
+            .context("building the xstate workaround for CPUs with AMX")?;
         command.env("LD_PRELOAD", library);
     }
     command.args([

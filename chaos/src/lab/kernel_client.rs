@@ -116,7 +116,8 @@ impl KernelClient {
         require(&[])?;
         let variable = if self.is_server { "FOREBAY_LAB_SOURCE_KERNEL" } else { "FOREBAY_LAB_KERNEL" };
         let kernel = self.kernel.map_or_else(|| Kernel::from_environment(variable), Ok)?;
-        let dir = tempfile::Builder::new().prefix("forebay-guest-").tempdir().context("a directory for a guest")?;
+        let dir =
+            tempfile::Builder::new().prefix("forebay-guest-").tempdir().context("creating the guest's directory")?;
         let mut script = String::new();
         for (name, value) in &self.variables {
             script += &format!("export {name}='{}'\n", value.replace('\'', r"'\''"));
@@ -277,7 +278,7 @@ impl Guest<'_> {
     fn sleep_or_time_out(&self, waiting_for: &str) -> Result<()> {
         if Instant::now() > self.deadline {
             bail!(
-                "{:?} are over and the guest still runs, waited for {waiting_for}; its console:\n{}",
+                "timed out after {:?} with the guest still running, waiting for {waiting_for}; its console:\n{}",
                 self.timeout,
                 self.console()
             );

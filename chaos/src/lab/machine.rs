@@ -48,7 +48,10 @@ impl<'net> Machine<'net> {
     pub fn new(cluster: &Cluster<'net>, address: Ipv4Addr, image: &Path, user_data: &str) -> Result<Self> {
         require(&[("qemu-system-x86_64", "qemu-system-x86"), ("dnsmasq", "dnsmasq-base")])?;
         let (netns, gateway) = (cluster.net().name(), cluster.gateway());
-        let dir = tempfile::Builder::new().prefix("forebay-machine-").tempdir().context("a directory for a machine")?;
+        let dir = tempfile::Builder::new()
+            .prefix("forebay-machine-")
+            .tempdir()
+            .context("creating the machine's directory")?;
         let imds = Imds::start_in(netns)?;
         cluster.group()?.populate_imds(address, &imds)?;
         for (item, value) in [
@@ -106,7 +109,7 @@ impl<'net> Machine<'net> {
     /// # Errors
     /// Fails if the emulator does not start.
     pub fn start(&mut self) -> Result<()> {
-        ensure!(self.child.is_none(), "the machine runs already");
+        ensure!(self.child.is_none(), "the machine is already running");
         let sibling = |extension: &str| format!("{}.{extension}", self.image.display());
         let mut command = in_namespace(self.netns, Path::new("qemu-system-x86_64"));
         command.args(["-accel", "tcg,thread=multi", "-cpu", "max", "-smp", "2", "-nodefaults", "-no-reboot"]);
@@ -148,7 +151,7 @@ impl<'net> Machine<'net> {
         let child = self.child.as_mut().context("the machine is off")?;
         while child.try_wait()?.is_none() {
             if started.elapsed() > timeout {
-                bail!("the machine still runs after {timeout:?}:\n{}", self.console());
+                bail!("the machine did not stop within {timeout:?}:\n{}", self.console());
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -166,14 +169,14 @@ impl<'net> Machine<'net> {
         writeln!(stream, "{line}")?;
         let mut output = String::new();
         for received in BufReader::new(stream).lines() {
-            let received = received.with_context(|| format!("`{line}` said so far:\n{output}"))?;
+            let received = received.with_context(|| format!("output of `{line}` so far:\n{output}"))?;
             if let Some(status) = received.trim_end().strip_prefix("exited with ") {
                 return Ok((output, status.parse()?));
             }
             output.push_str(received.trim_end());
             output.push('\n');
         }
-        bail!("the session ended within `{line}`:\n{output}")
+        bail!("the session ended during `{line}`:\n{output}")
     }
 
     /// What its console has shown since it was turned on.

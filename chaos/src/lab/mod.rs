@@ -56,12 +56,12 @@ pub fn run(command: &mut Command) -> Result<String> {
 fn require(programs: &[(&str, &str)]) -> Result<()> {
     // SAFETY: geteuid reads a number and cannot fail.
     if unsafe { libc::geteuid() } != 0 {
-        bail!("the lab makes network namespaces and boots kernels: run it as root");
+        bail!("the lab creates network namespaces and boots kernels: run it as root");
     }
     for (program, package) in programs {
         let found = ["/usr/sbin", "/usr/bin", "/sbin", "/bin"].iter().any(|dir| Path::new(dir).join(program).exists());
         if !found {
-            bail!("{program} is not here: apt-get install {package}");
+            bail!("{program} is not installed: apt-get install {package}");
         }
     }
     Ok(())

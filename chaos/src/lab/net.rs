@@ -97,7 +97,7 @@ impl Net {
         write!(stream, "GET {path} HTTP/1.1\r\nHost: lab\r\nConnection: close\r\n\r\n")?;
         let mut response = String::new();
         stream.read_to_string(&mut response)?;
-        let (head, body) = response.split_once("\r\n\r\n").context("an answer without an end to its head")?;
+        let (head, body) = response.split_once("\r\n\r\n").context("the HTTP response has an incomplete header")?;
         ensure!(head.starts_with("HTTP/1.1 200"), "{path}: {}", head.lines().next().unwrap_or_default());
         Ok(body.to_owned())
     }

@@ -57,7 +57,7 @@ impl PacketCapture {
             let opened = scope.spawn(|| {
                 enter(net.name())?;
                 let all = Protocol::from(i32::from((libc::ETH_P_ALL as u16).to_be()));
-                Socket::new(Domain::PACKET, Type::RAW, Some(all)).context("a socket for packets")
+                Socket::new(Domain::PACKET, Type::RAW, Some(all)).context("opening a packet socket")
             });
             opened.join().expect("the opening thread returns its errors")
         })?;
@@ -93,7 +93,7 @@ impl Shared {
                     }) => {}
                 Ok(length) => self.frames.lock().extend_from_slice(&frame[..length]),
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
-                Err(error) => return eprintln!("wire: {error}"),
+                Err(error) => return eprintln!("packet capture: {error}"),
             }
         }
     }

@@ -49,7 +49,7 @@ impl Flow {
 /// Sends the client a SYN from the balancer's address, to provoke a challenge ACK.
 pub(super) fn provoke_challenge_ack(frontend: SocketAddrV4, client: SocketAddrV4) -> Result<()> {
     const RAW: i32 = 255;
-    let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(RAW))).context("a raw socket")?;
+    let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(RAW))).context("opening a raw socket")?;
     let (from, to) = (frontend.ip().octets(), client.ip().octets());
     let mut segment = Vec::with_capacity(40);
     segment.extend_from_slice(&frontend.port().to_be_bytes());
@@ -60,9 +60,7 @@ pub(super) fn provoke_challenge_ack(frontend: SocketAddrV4, client: SocketAddrV4
     segment[16..18].copy_from_slice(&checksum(&pseudo).to_be_bytes());
     // The kernel fills in length and checksum of the IP header.
     let header = [&[0x45, 0, 0, 40, 0, 0, 0, 0, 64, 6, 0, 0][..], &from, &to].concat();
-    socket
-        .send_to(&[header, segment].concat(), &SocketAddr::from(client).into())
-        .context("asking for a sign of life")?;
+    socket.send_to(&[header, segment].concat(), &SocketAddr::from(client).into()).context("sending a TCP probe")?;
     Ok(())
 }
 

@@ -264,7 +264,7 @@ impl<'net> Server<'net> {
         let expected = format!("\"ring_members\":{NODES}");
         while !self.admin_get("/status").is_ok_and(|status| status.contains(&expected)) {
             if started.elapsed() > START_TIMEOUT {
-                bail!("the nodes do not find together; the log:\n{}", self.log());
+                bail!("the nodes did not form a cluster; the log:\n{}", self.log());
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -278,7 +278,7 @@ impl<'net> Server<'net> {
     /// # Errors
     /// Fails if no source is running.
     pub fn kill9_source(&mut self) -> Result<()> {
-        let mut child = self.source.take().context("no source runs")?;
+        let mut child = self.source.take().context("the source is not running")?;
         signal_group(child.id(), libc::SIGKILL);
         child.wait()?;
         Ok(())
@@ -289,7 +289,7 @@ impl<'net> Server<'net> {
     /// # Errors
     /// Fails if no source is running.
     pub fn stall_source(&self, stalled: bool) -> Result<()> {
-        let child = self.source.as_ref().context("no source runs")?;
+        let child = self.source.as_ref().context("the source is not running")?;
         signal_group(child.id(), if stalled { libc::SIGSTOP } else { libc::SIGCONT });
         Ok(())
     }
@@ -314,7 +314,7 @@ impl<'net> Server<'net> {
                 signal_group(child.id(), libc::SIGKILL);
                 child.wait()?;
                 let log = fs::read(self.dir.path().join("source-log")).unwrap_or_default();
-                bail!("the source did not serve ({exit:?}); its log:\n{}", String::from_utf8_lossy(&log));
+                bail!("the source did not start ({exit:?}); its log:\n{}", String::from_utf8_lossy(&log));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -349,7 +349,7 @@ impl<'net> Server<'net> {
     /// # Errors
     /// Fails if the server is not running.
     pub fn kill9(&mut self) -> Result<()> {
-        let mut child = self.child.take().context("the server does not run")?;
+        let mut child = self.child.take().context("the server is not running")?;
         signal_group(child.id(), libc::SIGKILL);
         child.wait()?;
         Ok(())
@@ -361,7 +361,7 @@ impl<'net> Server<'net> {
     /// # Errors
     /// Fails if the backup cannot be restored or the cluster does not form.
     pub fn wipe_and_restore(&mut self, backup: &Path) -> Result<()> {
-        let index = self.index.context("it is no cluster's node")?;
+        let index = self.index.context("the server is not a cluster node")?;
         self.kill9()?;
         for mut peer in self.peers.drain(..) {
             signal_group(peer.id(), libc::SIGKILL);
@@ -378,7 +378,7 @@ impl<'net> Server<'net> {
         restore.arg("--data-dir").arg(self.dir.path().join("data")).arg(backup);
         let restored = restore.output()?;
         if !restored.status.success() {
-            bail!("the copy is not restored: {}", String::from_utf8_lossy(&restored.stderr));
+            bail!("restoring the backup failed: {}", String::from_utf8_lossy(&restored.stderr));
         }
         self.launch()?;
         for peer in (0..NODES).filter(|peer| *peer != index) {
@@ -392,7 +392,7 @@ impl<'net> Server<'net> {
     /// # Errors
     /// Fails if the exit status is not 0, or after 10 s, in which case the server is killed.
     pub fn terminate(&mut self) -> Result<Duration> {
-        let mut child = self.child.take().context("the server does not run")?;
+        let mut child = self.child.take().context("the server is not running")?;
         let started = Instant::now();
         // SAFETY: kill takes numbers; the process is our child and has not been reaped.
         unsafe { libc::kill(child.id() as libc::pid_t, libc::SIGTERM) };
@@ -405,7 +405,7 @@ impl<'net> Server<'net> {
         }
         signal_group(child.id(), libc::SIGKILL);
         child.wait()?;
-        bail!("the server still ran {DRAIN_TIMEOUT:?} after SIGTERM; its log:\n{}", self.log());
+        bail!("the server did not exit within {DRAIN_TIMEOUT:?} of SIGTERM; its log:\n{}", self.log());
     }
 
     /// Restarts the server with its existing state.
@@ -414,7 +414,7 @@ impl<'net> Server<'net> {
     /// See [`Server::start`]. Also fails if the server is running.
     pub fn restart(&mut self) -> Result<()> {
         if self.child.is_some() {
-            bail!("the server runs already");
+            bail!("the server is already running");
         }
         self.launch()
     }
@@ -483,7 +483,7 @@ impl<'net> Server<'net> {
 
     fn check_exit(&self, status: ExitStatus) -> Result<()> {
         if !status.success() {
-            bail!("after SIGTERM the server ended with {status}; its log:\n{}", self.log());
+            bail!("after SIGTERM the server exited with {status}; its log:\n{}", self.log());
         }
         Ok(())
     }
@@ -509,12 +509,12 @@ impl<'net> Server<'net> {
         let started = Instant::now();
         while !self.is_serving() {
             if let Some(status) = child.try_wait()? {
-                bail!("the server ended with {status} before it served; its log:\n{}", self.log());
+                bail!("the server exited with {status} during startup; its log:\n{}", self.log());
             }
             if started.elapsed() > START_TIMEOUT {
                 signal_group(child.id(), libc::SIGKILL);
                 child.wait()?;
-                bail!("the server did not serve within {START_TIMEOUT:?}; its log:\n{}", self.log());
+                bail!("the server was not ready within {START_TIMEOUT:?}; its log:\n{}", self.log());
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -670,7 +670,7 @@ impl Drop for Server<'_> {
 
 /// Creates the directory for a server's state.
 fn create_state_dir() -> Result<tempfile::TempDir> {
-    tempfile::Builder::new().prefix("forebay-server-").tempdir().context("a directory for the server")
+    tempfile::Builder::new().prefix("forebay-server-").tempdir().context("creating the server's directory")
 }
 
 /// Locates the `forebay` binary: `FOREBAY_BIN`, or else the Cargo profile directory of this executable.

@@ -36,8 +36,8 @@ pub fn draw(report: &Report) -> String {
             escape(&fault.what)
         );
     }
-    panel(&mut svg, TOP, "operations a second", "#26a", seconds, &to_x, |second| f64::from(second.operations));
-    let longest = "longest wait among them, s";
+    panel(&mut svg, TOP, "operations per second", "#26a", seconds, &to_x, |second| f64::from(second.operations));
+    let longest = "longest latency, s";
     panel(&mut svg, TOP + PANEL + GAP, longest, "#a50", seconds, &to_x, |second| second.longest_ms / 1e3);
     let step = (seconds.len() / 10).max(1);
     for second in (0..seconds.len()).step_by(step) {

@@ -45,7 +45,7 @@ const fn stall_up_to(seconds: f64) -> Limits {
 }
 
 pub const ALL: &[Scenario] = &[
-    row("kill-home", "kill -9 of a node with clients, which comes back", &[machines::kill_home], CRASH),
+    row("kill-home", "kill -9 and restart of a node with clients", &[machines::kill_home], CRASH),
     Scenario {
         has_clientless_node: true,
         ..row(
@@ -55,41 +55,41 @@ pub const ALL: &[Scenario] = &[
             stall_up_to(6.0),
         )
     },
-    row("kill-leader", "kill -9 of the node that leads the metadata plane", &[machines::kill_leader], CRASH),
+    row("kill-leader", "kill -9 of the leader of the metadata store", &[machines::kill_leader], CRASH),
     row(
         "stop-cont",
-        "a node stands still for seconds, or longer than any lease",
+        "a node is suspended for seconds, or for longer than any lease",
         &[machines::stop_and_continue],
         stall_up_to(8.0),
     ),
-    row("partition", "a node and the others hear nothing of each other", &[network::partition], stall_up_to(25.0)),
+    row("partition", "a node is partitioned from its peers", &[network::partition], stall_up_to(25.0)),
     row(
         "one-way-partition",
-        "a node hears nothing of the others, which hear it",
+        "one-way partition: a node can send to its peers but not receive",
         &[network::one_way],
         stall_up_to(25.0),
     ),
-    row("slow-peer", "every fifth packet from node to node is lost", &[network::slow_peer], stall_up_to(25.0)),
-    row("spot-drain", "a Spot notice two minutes ahead; a new machine takes the place", &[machines::spot_drain], DRAIN),
-    row("spot-short", "a Spot notice 30 s ahead", &[machines::spot_short], DRAIN),
-    row("mass-reclaim", "all nodes but one die at once, and come back", &[machines::mass_reclaim], stall_up_to(40.0)),
-    row("scale", "twice as many nodes, and back", &[machines::scale], DRAIN),
-    row("rolling-upgrade", "one node after the other goes and comes back anew", &[machines::rolling_upgrade], DRAIN),
+    row("slow-peer", "20 % packet loss between nodes", &[network::slow_peer], stall_up_to(25.0)),
     row(
-        "upgrade",
-        "the nodes of --old PATH, one after the other, go on with the new program, back with the old one, and on again",
-        &[machines::upgrade],
+        "spot-drain",
+        "a Spot interruption with two minutes' notice, and a replacement node",
+        &[machines::spot_drain],
         DRAIN,
     ),
-    row("source-restart", "kill -9 of the source, which comes back", &[source::restart], stall_up_to(25.0)),
-    row("source-stall", "the source says nothing for seconds", &[source::stall], stall_up_to(20.0)),
+    row("spot-short", "a Spot interruption with 30 s notice", &[machines::spot_short], DRAIN),
+    row("mass-reclaim", "all nodes but one fail at once, and restart", &[machines::mass_reclaim], stall_up_to(40.0)),
+    row("scale", "scale up to twice as many nodes, and down again", &[machines::scale], DRAIN),
+    row("rolling-upgrade", "drain and restart each node in turn", &[machines::rolling_upgrade], DRAIN),
+    row("upgrade", "rolling upgrade from --old PATH, rollback, and a second upgrade", &[machines::upgrade], DRAIN),
+    row("source-restart", "kill -9 and restart of the source", &[source::restart], stall_up_to(25.0)),
+    row("source-stall", "the source is unresponsive for seconds", &[source::stall], stall_up_to(20.0)),
     row("disk-full", "the disk under a node's cache is full for a while", &[disks::full], DRAIN),
-    row("bit-rot", "bits of a dead node's cache flip before it comes back", &[disks::bit_rot], CRASH),
+    row("bit-rot", "bits flip in a killed node's cache before it restarts", &[disks::bit_rot], CRASH),
     Scenario {
         has_clocks: true,
         ..row("clock-jump", "a node's wall clock jumps by up to an hour", &[machines::clock_jump], DRAIN)
     },
-    Scenario { has_clocks: true, ..row("soak", "any of these, one after the other", SOAK, stall_up_to(40.0)) },
+    Scenario { has_clocks: true, ..row("soak", "a random sequence of these faults", SOAK, stall_up_to(40.0)) },
 ];
 
 /// The faults of the soak test. Those that need a specially configured cluster are excluded.
@@ -120,7 +120,7 @@ impl Scenario {
             let similarity = |other: &&Scenario| (strsim::jaro_winkler(other.name, name) * 1000.0) as u32;
             let nearest = ALL.iter().max_by_key(similarity).map_or("", |other| other.name);
             let names: Vec<&str> = ALL.iter().map(|scenario| scenario.name).collect();
-            anyhow!("no scenario {name}; did you mean {nearest}? There are {}", names.join(", "))
+            anyhow!("unknown scenario {name}; did you mean {nearest}? The scenarios are {}", names.join(", "))
         })
     }
 

@@ -117,7 +117,7 @@ fn finish(mut harness: Harness<'_>, plan: &Plan, scenario: &Scenario, logs: Opti
 fn deregister_last_node(cluster: &Cluster<'_>) -> Result<()> {
     let address = cluster.address(cluster.len() - 1);
     cluster.balancer().deregister(address);
-    cluster.wait_until("the balancer sends nobody to the last node", |cluster| {
+    cluster.wait_until("the balancer routes no client to the last node", |cluster| {
         !cluster.balancer().healthy().contains(&address)
     })
 }

@@ -33,10 +33,10 @@ pub fn verify(bytes: &[u8], file: u32, offset: u64, versions: RangeInclusive<u64
     let (Some(magic), Some(found_file), Some(version), Some(found_offset)) =
         (word_at(0), word_at(1), word_at(2), word_at(3))
     else {
-        return Err("no block".into());
+        return Err("not a valid block".into());
     };
     if (magic, found_file, found_offset) != (MAGIC, u64::from(file), offset) {
-        return Err(format!("says that it is of file {found_file} at {found_offset} (magic {magic:#x})"));
+        return Err(format!("the block is labelled as part of file {found_file} at {found_offset} (magic {magic:#x})"));
     }
     if !versions.contains(&version) {
         return Err(format!("version {version} instead of one of {versions:?}"));

@@ -312,7 +312,7 @@ async fn return_delegations(client: Weak<Client>, mut returns: mpsc::UnboundedRe
             let write = || vec![ops::putfh(&handle), ops::write(stateid, 0, data.clone(), StableHow::FileSync)];
             let status = client.call_with_retry(None, write).await.status();
             if status != Status::Ok {
-                client.record_error("WRITE of what was kept", status);
+                client.record_error("WRITE of buffered data", status);
             }
         }
         let returned = client.call_with_retry(None, || vec![ops::putfh(&handle), ops::delegreturn(stateid)]).await;

@@ -66,7 +66,7 @@ impl ClientPool {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
             .enable_all()
-            .on_thread_start(move || namespace::enter(&namespace).expect("the fleet outlives its clients"))
+            .on_thread_start(move || namespace::enter(&namespace).expect("the cluster outlives its clients"))
             .build()
             .context("threads for clients")?;
         let mut pool =

@@ -9,7 +9,7 @@ HOME = "/mnt/data/jobs"
 PART = 256 << 10
 PARTS = 8
 # The time within which a lock must be available again after a node has failed.
-PATIENCE = 120
+LOCK_TIMEOUT = 120
 
 
 class Failed(Exception):
@@ -30,7 +30,7 @@ class Database:
         self.path, self.rows = f"{HOME}/database-{PLACE // 2}", 0
 
     def open(self):
-        base = sqlite3.connect(self.path, timeout=PATIENCE, isolation_level=None)
+        base = sqlite3.connect(self.path, timeout=LOCK_TIMEOUT, isolation_level=None)
         base.execute("PRAGMA synchronous = FULL")
         return base
 
@@ -110,7 +110,7 @@ class Frames:
             if rest.isdigit():
                 with open(entry.path, "rb") as texture:
                     if texture.read() != self.texture(int(rest)):
-                        raise Failed(f"{entry.name} is not what it was made as")
+                        raise Failed(f"{entry.name} has wrong content")
         return made
 
     def check(self):

@@ -97,7 +97,7 @@ fn record_output(client: u16, console: &str, recorder: &Recorder) {
                 recorder.with_record(|record| {
                     record.operations.push(operation);
                     if !succeeded {
-                        let what = format!("a kernel's {kind:?}: {detail}");
+                        let what = format!("kernel client, {kind:?}: {detail}");
                         record.errors.push(Refusal { at_us: start_us + latency_us, client, what });
                     } else if kind == Kind::Read {
                         record.blocks_checked += 8;
@@ -106,7 +106,7 @@ fn record_output(client: u16, console: &str, recorder: &Recorder) {
             }
             ["wrong", file, offset] => {
                 let (file, offset) = (file.parse().unwrap_or(0), offset.parse().unwrap_or(0));
-                let what = "a kernel read something else".to_owned();
+                let what = "a kernel client read wrong data".to_owned();
                 let at_us = recorder.now_us();
                 recorder
                     .with_record(|record| record.wrong_blocks.push(WrongBlock { at_us, client, file, offset, what }));
@@ -115,7 +115,7 @@ fn record_output(client: u16, console: &str, recorder: &Recorder) {
                 let (done, refetched) = (done.parse::<u64>().unwrap_or(0), refetched.parse::<u64>().unwrap_or(0));
                 recorder.with_record(|record| record.jobs = (record.jobs.0 + done, record.jobs.1 + refetched));
             }
-            ["error", ..] => recorder.record_error(client, format!("a kernel: {line}")),
+            ["error", ..] => recorder.record_error(client, format!("kernel client: {line}")),
             _ => {}
         }
     }

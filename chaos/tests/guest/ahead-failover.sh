@@ -1,4 +1,5 @@
-# A client with write delegations keeps writing while its node is killed. Another client, at a third node, then reads everything.
+# A client with write delegations keeps writing while its node is killed. Another client, at a third node,
+# then reads everything.
 mount_nfs 4.2 /data /mnt/data
 cd /mnt/data || exit 98
 
@@ -20,7 +21,7 @@ writer)
 	echo "new" >new
 	echo "MARK closed"
 	await changed
-	same "what the other client has added" "$(printf 'before 1\nafter 1\nmore')" "$(cat made1)"
+	same "the other client's append is visible" "$(printf 'before 1\nafter 1\nmore')" "$(cat made1)"
 	;;
 reader)
 	echo "MARK ready"

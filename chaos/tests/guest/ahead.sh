@@ -9,7 +9,7 @@ writer)
 	for number in $(seq "$FILES"); do content "$number" >"made$number"; done
 	echo "MARK closed"
 	await changed
-	same "what the other has added" "$(content 1; echo more)" "$(cat made1)"
+	same "the other client's append is visible" "$(content 1; echo more)" "$(cat made1)"
 	;;
 reader)
 	echo "MARK ready"

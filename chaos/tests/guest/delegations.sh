@@ -5,18 +5,18 @@ cd /mnt/data || exit 98
 # Generate the names, because listing the directory would cost an RPC.
 files=$(seq -f 'set/%g' 0 999)
 read_all() { cat $files | md5sum | cut -d ' ' -f 1; }
-same "the first time" "$DIGEST" "$(read_all)"
+same "first read pass" "$DIGEST" "$(read_all)"
 # On a busy machine, the first pass takes so long that the client returns unused delegations.
-same "once more" "$DIGEST" "$(read_all)"
+same "repeated read pass" "$DIGEST" "$(read_all)"
 # This caches the directories on the client too.
-same "their number" 1000 "$(ls -l set | grep -c '^-')"
+same "file count" 1000 "$(ls -l set | grep -c '^-')"
 echo "MARK known"
 await again
-same "the second time" "$DIGEST" "$(read_all)"
+same "read pass under delegations" "$DIGEST" "$(read_all)"
 same "each file's own attributes" 1000 "$(stat -c %s $files | wc -l)"
 echo "MARK read"
 await lost
-same "once the lease was lost" "$DIGEST" "$(read_all)"
+same "read pass after lease expiry" "$DIGEST" "$(read_all)"
 sleep 5
 echo "MARK back"
 await change
@@ -24,8 +24,8 @@ await change
 PORT=$OTHER_PORT mount_nfs 3 /data /mnt/three
 begin=$(date +%s%N)
 printf changed >/mnt/three/set/500
-echo "another's change took $((($(date +%s%N) - begin) / 1000000)) ms"
-same "what was changed is seen" "changed" "$(cat set/500)"
+echo "another client's change took $((($(date +%s%N) - begin) / 1000000)) ms"
+same "another client's change is visible" "changed" "$(cat set/500)"
 cd /
 check "unmount" umount /mnt/three /mnt/data
 finish

@@ -1,16 +1,16 @@
 # Exports are added, changed and removed below a mounted root. `await` and MARK lines synchronise with the test.
 mount_nfs 4.2 / /mnt/root actimeo=1
-same "what is served" data "$(ls /mnt/root)"
+same "the initial exports are listed" data "$(ls /mnt/root)"
 echo "MARK ready"
 
 await added
 sleep 2
-same "a new name, without mounting anew" "$(printf 'data\nmore')" "$(ls /mnt/root)"
-same "what is in it" inside "$(cat /mnt/root/more/file)"
+same "a new export appears without a remount" "$(printf 'data\nmore')" "$(ls /mnt/root)"
+same "the new export is readable" inside "$(cat /mnt/root/more/file)"
 cd /mnt/root/more || exit 98
 exec 9>>file
 echo first >&9
-check "it may be changed" sync file
+check "the new export is writable" sync file
 echo "MARK written"
 
 await read-only
@@ -19,8 +19,8 @@ refused "ro: a new file" "Read-only file system" touch new
 refused "ro: an old file" "Read-only file system" sh -c 'echo x >>file'
 # A write through an earlier open fails at fsync or close.
 sh -c 'echo second >&9; exec sync file' >/tmp/said 2>&1
-check "ro: an open from before" grep -q "Read-only file system" /tmp/said
-same "ro: it is read on" "$(printf 'inside\nfirst')" "$(head -2 file)"
+check "ro: an earlier open" grep -q "Read-only file system" /tmp/said
+same "ro: reads continue" "$(printf 'inside\nfirst')" "$(head -2 file)"
 echo "MARK refused"
 
 await writable
@@ -32,8 +32,8 @@ echo "MARK closed"
 
 await removed
 sleep 2
-same "the name is gone" data "$(ls /mnt/root)"
-refused "and so are its files" "" cat /mnt/root/more/file
-check "another export goes on" cat /mnt/root/data/other
+same "the removed export is not listed" data "$(ls /mnt/root)"
+refused "files of the removed export are inaccessible" "" cat /mnt/root/more/file
+check "another export still works" cat /mnt/root/data/other
 umount -l /mnt/root
 finish

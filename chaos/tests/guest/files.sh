@@ -29,7 +29,7 @@ plain_files() {
 	head -c 5000000 /dev/urandom >big
 	cp big copy
 	echo 3 >/proc/sys/vm/drop_caches
-	check "$v five megabytes come back equal" cmp big copy
+	check "$v five megabytes read back intact" cmp big copy
 	check "$v rename" mv one two
 	check "$v the old name is gone" test ! -e one
 	echo other >three
@@ -63,7 +63,7 @@ links() {
 	echo more >>hard
 	same "$v a write through one name shows in the other" "shared more" "$(tr '\n' ' ' <original | sed 's/ $//')"
 	rm original
-	same "$v one name less" 1 "$(stat -c %h hard)"
+	same "$v unlink decrements the link count" 1 "$(stat -c %h hard)"
 	check "$v symbolic link" ln -s hard soft
 	same "$v readlink" hard "$(readlink soft)"
 	same "$v a symbolic link is followed" "shared more" "$(tr '\n' ' ' <soft | sed 's/ $//')"
@@ -99,10 +99,10 @@ attributes() {
 	check "$v times to the nanosecond" touch -d '2001-02-03 04:05:06.123456789' owned
 	same "$v times come back exactly" "2001-02-03 04:05:06.123456789 +0000" "$(TZ=UTC stat -c %y owned)"
 	touch -a -d '1999-12-31 23:59:59.000000001' owned
-	same "$v the two times are apart" "1999-12-31 23:59:59.000000001 +0000|2001-02-03 04:05:06.123456789 +0000" "$(TZ=UTC stat -c '%x|%y' owned)"
+	same "$v atime and mtime are independent" "1999-12-31 23:59:59.000000001 +0000|2001-02-03 04:05:06.123456789 +0000" "$(TZ=UTC stat -c '%x|%y' owned)"
 	if [ "$v" != 3 ]; then # NFSv3 has no such timestamps
 		check "$v a time before 1970" touch -d '1960-01-01 00:00:00.5' owned
-		same "$v it comes back" "1960-01-01 00:00:00.500000000 +0000" "$(TZ=UTC stat -c %y owned)"
+		same "$v a time before 1970 reads back" "1960-01-01 00:00:00.500000000 +0000" "$(TZ=UTC stat -c %y owned)"
 	fi
 	_before=$(stat -c %z owned)
 	sleep 0.02
@@ -122,7 +122,7 @@ attributes() {
 	chown 0:2002 grouped
 	chmod 2777 grouped
 	as 1001 touch grouped/child
-	same "$v a set-gid directory hands its group on" 2002 "$(stat -c %g grouped/child)"
+	same "$v a set-gid directory passes on its group" 2002 "$(stat -c %g grouped/child)"
 	(umask 027 && touch masked)
 	same "$v umask" 640 "$(stat -c %a masked)"
 	same "$v links of a directory with two directories" 4 "$(mkdir -p tree/a tree/b && stat -c %h tree)"
@@ -147,27 +147,27 @@ permissions() {
 	chown 0:2000 private
 	chmod 640 private
 	refused "$v a user outside the group" "denied" as 1001 cat private
-	same "$v a user whose second group it is" secret "$(setpriv --reuid 1001 --regid 1001 --groups 3000,2000 -- cat private)"
+	same "$v access through a supplementary group" secret "$(setpriv --reuid 1001 --regid 1001 --groups 3000,2000 -- cat private)"
 	_many=$(seq -s, 3001 3015)
 	same "$v the same with sixteen groups" secret "$(setpriv --reuid 1001 --regid 1001 --groups "$_many,2000" -- cat private)"
 	chmod 604 private
-	refused "$v a group that may less than others" "denied" setpriv --reuid 1001 --regid 2000 --clear-groups -- cat private
+	refused "$v a group with fewer permissions than others" "denied" setpriv --reuid 1001 --regid 2000 --clear-groups -- cat private
 	mkdir closed
 	echo in >closed/file
 	chmod 700 closed
 	refused "$v a closed directory, list" "denied" as 1001 ls closed
-	refused "$v a closed directory, pass" "denied" as 1001 cat closed/file
+	refused "$v a closed directory, traverse" "denied" as 1001 cat closed/file
 	chmod 711 closed
-	same "$v a directory one may pass" in "$(as 1001 cat closed/file)"
-	refused "$v but not list" "denied" as 1001 ls closed
-	refused "$v or write" "denied" as 1001 touch closed/new
+	same "$v a search-only directory, traverse" in "$(as 1001 cat closed/file)"
+	refused "$v a search-only directory, list" "denied" as 1001 ls closed
+	refused "$v a search-only directory, write" "denied" as 1001 touch closed/new
 	mkdir shared
 	chmod 1777 shared
 	as 1001 touch shared/theirs
 	same "$v a user's file is the user's" "1001 1001" "$(stat -c '%u %g' shared/theirs)"
-	refused "$v sticky: another's file is not removed" "not permitted|denied" as 1002 rm -f shared/theirs
-	refused "$v sticky: nor renamed" "not permitted|denied" as 1002 mv -f shared/theirs shared/mine
-	check "$v sticky: one's own is" as 1001 rm shared/theirs
+	refused "$v sticky: removing another user's file" "not permitted|denied" as 1002 rm -f shared/theirs
+	refused "$v sticky: renaming another user's file" "not permitted|denied" as 1002 mv -f shared/theirs shared/mine
+	check "$v sticky: removing one's own file" as 1001 rm shared/theirs
 	as 1001 sh -c 'umask 777; echo written >shared/unreadable' 
 	same "$v a file made without permissions is written by its maker" 8 "$(stat -c %s shared/unreadable)"
 	echo '#!/bin/sh' >run
@@ -199,7 +199,7 @@ extensions() {
 		except OSError as e:
 		    same("SEEK_DATA in the last hole", errno.ENXIO, e.errno)
 		same("a hole reads as zeros", bytes(M), os.pread(fd, M, 2 * M))
-		same("a sparse file takes little room", True, os.fstat(fd).st_blocks * 512 <= M)
+		same("a sparse file uses few blocks", True, os.fstat(fd).st_blocks * 512 <= M)
 		os.close(fd)
 		with open("source", "wb") as f:
 		    f.write(os.urandom(3 * M + 777))
@@ -214,7 +214,7 @@ extensions() {
 	PYTHON
 	cat /tmp/sparse
 	failures=$((failures + $(grep -c '^FAIL' /tmp/sparse)))
-	same "4.2 all of sparse files was tried" 7 "$(grep -c -e '^ok' -e '^FAIL' /tmp/sparse)"
+	same "4.2 all sparse file checks ran" 7 "$(grep -c -e '^ok' -e '^FAIL' /tmp/sparse)"
 	used "4.2 SEEK was sent" SEEK "$top"
 	used "4.2 COPY was sent" COPY "$top"
 
@@ -282,7 +282,7 @@ exports() {
 	refused "the pseudo-root takes no files" "Read-only|denied|not permitted" touch /mnt/top/new
 	same "an export is entered through it" "to be read" "$(cat /mnt/top/ro/file)"
 	differ "an export has its own device" "$(stat -c %d /mnt/top)" "$(stat -c %d /mnt/top/ro/.)"
-	same "dot dot leads back" "$(stat -c %i /mnt/top)" "$(stat -c %i /mnt/top/ro/..)"
+	same ".. returns to the pseudo-root" "$(stat -c %i /mnt/top)" "$(stat -c %i /mnt/top/ro/..)"
 }
 
 # A file system that the test mounted at the server on data/below.
@@ -293,8 +293,8 @@ below() {
 	check "$v it is a mount point" mountpoint -q "$top/below"
 	same "$v df shows its size" 8192 "$(df -k --output=size "$top/below/." | tail -n 1 | tr -d ' ')"
 	check "$v it is written to" sh -c "echo new >'$top/below/new-$v' && grep -q new '$top/below/new-$v'"
-	refused "$v no rename across" "Invalid cross-device" /usr/bin/python3 -c 'import os,sys; os.rename(sys.argv[1], sys.argv[2])' "$top/below/file" "$top/file"
-	same "$v dot dot leads out" "$(stat -c %i "$top")" "$(stat -c %i "$top/below/..")"
+	refused "$v no rename across file systems" "Invalid cross-device" /usr/bin/python3 -c 'import os,sys; os.rename(sys.argv[1], sys.argv[2])' "$top/below/file" "$top/file"
+	same "$v .. leaves the nested file system" "$(stat -c %i "$top")" "$(stat -c %i "$top/below/..")"
 }
 
 # Old versions must be rejected immediately, with a useful error message.

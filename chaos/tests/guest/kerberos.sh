@@ -6,9 +6,9 @@ address=$SERVER SERVER=cache.example
 for user in daemon bin; do check "$user has a ticket" ticket "$user"; done
 mkdir -p /mnt/none
 
-refused "who does not prove it stays out" "not permitted|denied" mount -t nfs -o vers=4.2,proto=tcp,sec=sys "$SERVER:/sealed" /mnt/none
+refused "a mount without Kerberos is refused" "not permitted|denied" mount -t nfs -o vers=4.2,proto=tcp,sec=sys "$SERVER:/sealed" /mnt/none
 mount_nfs 4.2 /sealed /mnt/found
-check "a mount finds out what is wanted" grep -q "/mnt/found .*sec=krb5p," /proc/mounts
+check "a mount negotiates the security flavor" grep -q "/mnt/found .*sec=krb5p," /proc/mounts
 umount /mnt/found
 # The balancer spreads the connections over several nodes, which relay to the home node. Only krb5p reads secret data.
 for security in krb5 krb5i krb5p; do
@@ -24,14 +24,14 @@ done
 mount_nfs 4.2 /sealed /mnt/sealed sec=krb5p
 for user in daemon bin; do
 	id=$(id -u "$user")
-	same "$user reads what is his" "$user's unheard words" "$(as "$id" cat "/mnt/sealed/$user")"
+	same "$user reads their own file" "$user's unheard words" "$(as "$id" cat "/mnt/sealed/$user")"
 	check "$user writes" as "$id" sh -c "echo unheard >/mnt/sealed/of-$user && chmod 600 /mnt/sealed/of-$user"
 done
-refused "daemon does not read what is bin's" "denied" as 1 cat /mnt/sealed/bin
-refused "nor bin what is daemon's" "denied" as 2 cat /mnt/sealed/daemon
-refused "nor what was written" "denied" as 2 cat /mnt/sealed/of-daemon
+refused "daemon cannot read bin's file" "denied" as 1 cat /mnt/sealed/bin
+refused "bin cannot read daemon's file" "denied" as 2 cat /mnt/sealed/daemon
+refused "another user cannot read a newly written file" "denied" as 2 cat /mnt/sealed/of-daemon
 refused "root has no ticket, and is nobody" "denied" cat /mnt/sealed/daemon
-refused "who has no ticket reads nothing" "denied" as 5 cat /mnt/sealed/all
+refused "a user without a ticket cannot read" "denied" as 5 cat /mnt/sealed/all
 
 # goes_on COMMAND...: retries a denied command for up to ten seconds. If the balancer sends the creation of a user's GSS
 # context to a node that has just failed, Linux denies access. Any other error is a failure.
@@ -50,7 +50,7 @@ work() {
 		count=$((count + 1))
 		goes_on as "$id" sh -c "echo $count >>/mnt/sealed/log-$1" || echo "FAIL $1 writes on: line $count: $refusal"
 		goes_on as "$id" sh -c "test \"\$(cat /mnt/sealed/$1)\" = \"$1's unheard words\"" ||
-			echo "FAIL $1 reads on: line $count: $refusal"
+			echo "FAIL $1 continues to read: line $count: $refusal"
 		echo "did $1 $count"
 		sleep 0.1
 	done
@@ -62,7 +62,7 @@ await stop
 wait %2 %3
 for user in daemon bin; do
 	id=$(id -u "$user")
-	same "$user has all that he wrote" "$(as "$id" grep -c . "/mnt/sealed/log-$user")" "$(as "$id" tail -n 1 "/mnt/sealed/log-$user")"
+	same "$user lost no write" "$(as "$id" grep -c . "/mnt/sealed/log-$user")" "$(as "$id" tail -n 1 "/mnt/sealed/log-$user")"
 done
 umount /mnt/sealed
 finish

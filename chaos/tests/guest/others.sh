@@ -12,22 +12,22 @@ mkdir /mnt/a/tree && cp /mnt/a/open /mnt/a/tree/open
 exec 5</mnt/b/open 6</mnt/a/tree/open
 head -c 4096 <&5 >/run/five && head -c 4096 <&6 >/run/six
 echo new >/mnt/a/new && mv /mnt/a/new /mnt/a/open
-check "rm -r of a directory in which another has a file open" rm -r /mnt/b/tree
+check "rm -r of a directory in which another client has a file open" rm -r /mnt/b/tree
 check "it is gone" test ! -e /mnt/b/tree
 own_window
-same "who has a file open reads on after it was replaced" "$old" "$(cat /run/five - <&5 | md5sum)"
-same "and knows its size" 3000000 "$(stat -L -c %s /proc/self/fd/5 2>&1)"
-same "who opens it now gets the new one" new "$(cat /mnt/b/open)"
-same "who has a removed file open reads on" "$old" "$(cat /run/six - <&6 | md5sum)"
+same "an open file stays readable after it is replaced" "$old" "$(cat /run/five - <&5 | md5sum)"
+same "the replaced file keeps its size" 3000000 "$(stat -L -c %s /proc/self/fd/5 2>&1)"
+same "a new open gets the replacement" new "$(cat /mnt/b/open)"
+same "an open file stays readable after it is removed" "$old" "$(cat /run/six - <&6 | md5sum)"
 exec 5<&- 6<&-
 
 for name in kept replaced removed; do echo "$name" >/mnt/a/$name && ln /mnt/a/$name /mnt/a/$name.2 || exit 98; done
 exec 5</mnt/b/kept.2 6</mnt/b/replaced.2 7</mnt/b/removed.2
 links() { for fd in 5 6 7; do stat -L -c %h /proc/self/fd/$fd 2>&1; done | tr '\n' ' '; }
-same "names are counted" "2 2 2 " "$(links)"
+same "link counts" "2 2 2 " "$(links)"
 echo new >/mnt/a/new && mv /mnt/a/new /mnt/a/replaced && rm /mnt/a/removed
 own_window
-same "and fewer once others have replaced or removed some" "2 1 1 " "$(links)"
+same "link counts after another client's rename and remove" "2 1 1 " "$(links)"
 exec 5<&- 6<&- 7<&-
 
 cat >/run/readonly.py <<'PYTHON'
@@ -45,14 +45,14 @@ for mode in 0o444, 0o400, 0:
 PYTHON
 mkdir -m 777 /mnt/a/readonly
 for mount in a b; do
-	check "$mount: what an open allowed stays allowed, whatever the mode" as 1000 /usr/bin/python3 -S /run/readonly.py /mnt/$mount/readonly
+	check "$mount: an open keeps its access after chmod" as 1000 /usr/bin/python3 -S /run/readonly.py /mnt/$mount/readonly
 	as 1000 rm -rf /mnt/$mount/readonly/0-0 /mnt/$mount/readonly/* 2>/dev/null
 done
 
 as 1000 sh -c 'umask 022; touch /mnt/a/inherits/file; mkdir /mnt/a/inherits/dir; mkfifo /mnt/a/inherits/fifo; touch /mnt/a/inherits/dir/file'
-same "a default ACL goes before the umask" "664 775 664 664" "$(cd /mnt/a/inherits && stat -c %a file dir fifo dir/file | tr '\n' ' ' | sed 's/ $//')"
+same "a default ACL overrides the umask" "664 775 664 664" "$(cd /mnt/a/inherits && stat -c %a file dir fifo dir/file | tr '\n' ' ' | sed 's/ $//')"
 as 1000 sh -c 'umask 027; mkdir /mnt/a/plain; touch /mnt/a/plain/file'
-same "without one the umask counts" "750 640" "$(stat -c %a /mnt/a/plain /mnt/a/plain/file | tr '\n' ' ' | sed 's/ $//')"
+same "without a default ACL the umask applies" "750 640" "$(stat -c %a /mnt/a/plain /mnt/a/plain/file | tr '\n' ' ' | sed 's/ $//')"
 
 latin=$(printf 'caf\351')
 mkdir /mnt/a/names && cd /mnt/a/names || exit 98
@@ -70,5 +70,5 @@ sleep 1
 flock /mnt/b/lock date +%s%N >/run/taken
 wait
 late=$((($(cat /run/taken) - $(cat /run/free)) / 1000000))
-check "who waits for a lock has it as soon as it is free ($late ms)" test "$late" -lt 2500
+check "a blocked lock is granted promptly after its release ($late ms)" test "$late" -lt 2500
 finish

@@ -33,12 +33,12 @@ locks_a() {
 	echo "MARK locked"
 	await release
 	date +%s.%N >/mnt/data/released
-	check "flock drops" flock -u 9
-	same "fcntl drops" got "$(record drop 0 100)"
+	check "flock is released" flock -u 9
+	same "fcntl lock is released" got "$(record drop 0 100)"
 	echo "MARK released"
 	await busy-again
-	refused "flock is the other's now" "" flock -n 9
-	same "fcntl is the other's now" busy "$(record write 50 1)"
+	refused "flock is now held by the other client" "" flock -n 9
+	same "fcntl is now held by the other client" busy "$(record write 50 1)"
 	echo "MARK tried"
 }
 
@@ -50,8 +50,8 @@ locks_b() {
 	same "fcntl: the range is taken" busy "$(record write 0 100)"
 	same "fcntl: its last byte is taken" busy "$(record read 99 1)"
 	same "fcntl: the byte after it is free" got "$(record write 100 100)"
-	same "fcntl: shared ranges go together" got "$(record read 200 100)"
-	same "fcntl: a shared range is not written" busy "$(record write 250 10)"
+	same "fcntl: shared locks are compatible" got "$(record read 200 100)"
+	same "fcntl: a shared lock blocks a write lock" busy "$(record write 250 10)"
 	echo "MARK waiting"
 	check "flock that waits is granted" flock -w 60 9
 	check "not before it was free" test -e released
@@ -76,9 +76,9 @@ echo "MARK ready"
 await count
 count
 echo "MARK counted"
-await judge
+await verify
 same "no increment is lost" $((2 * INCREMENTS)) "$(sqlite3 shared.db 'select n from counter')"
-same "sqlite3 finds the database whole" ok "$(sqlite3 shared.db 'pragma integrity_check')"
+same "sqlite3 finds the database intact" ok "$(sqlite3 shared.db 'pragma integrity_check')"
 exec 7>&- 8<&- 9>&-
 cd /
 wait

@@ -8,20 +8,20 @@ head -c 30000000 /dev/urandom >/tmp/big
 check "cp of 30 MB" cp /tmp/big big
 for mount in new old; do
 	cold
-	check "$mount: it is the same" cmp /tmp/big "/mnt/$mount/big"
+	check "$mount: the copy is identical" cmp /tmp/big "/mnt/$mount/big"
 done
 for size in 1 17 4095 4097 70001 1048577; do
 	head -c "$size" /tmp/big >"part-$size"
 	cold
-	check "$size bytes come back" sh -c "head -c $size /tmp/big | cmp - part-$size"
+	check "$size bytes read back" sh -c "head -c $size /tmp/big | cmp - part-$size"
 done
 rm -f part-*
 
 truncate -s 9000000 holes
 printf middle | dd of=holes bs=1 seek=5000001 conv=notrunc status=none
 cold
-same "a file of holes reads as zeros and what is between them" "9000000 middle" "$(wc -c <holes) $(tr -d '\000' <holes)"
-check "cp keeps it" sh -c 'cp --sparse=always holes copy && cmp holes copy'
+same "a sparse file reads back intact" "9000000 middle" "$(wc -c <holes) $(tr -d '\000' <holes)"
+check "cp of a sparse file" sh -c 'cp --sparse=always holes copy && cmp holes copy'
 
 cat >/tmp/map.py <<'PYTHON'
 import mmap, sys
@@ -31,7 +31,7 @@ with open(sys.argv[1], "r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
 PYTHON
 check "mmap" /usr/bin/python3 -S /tmp/map.py big
 cold
-same "what was written to memory is in the file" mapped "$(tail -c +1000001 /mnt/old/big | head -c 6)"
+same "mmap writes reach the file" mapped "$(tail -c +1000001 /mnt/old/big | head -c 6)"
 
 export HOME=/tmp
 git config --global user.name Lab && git config --global user.email lab@example.com && git config --global init.defaultBranch main
@@ -47,11 +47,11 @@ same "SQLite" "1000|ok" "$(sqlite3 db 'create table t(x); begin; with recursive 
 echo before >open
 exec 5<open
 echo after >new && mv new open
-same "who has a file open reads on when it is replaced" "before after" "$(cat <&5) $(cat open)"
+same "an open file stays readable after it is replaced" "before after" "$(cat <&5) $(cat open)"
 exec 5<&-
 
 check "an extended attribute" setfattr -n user.colour -v blue open
-same "it comes back" blue "$(getfattr --only-values -n user.colour open 2>&1)"
+same "the extended attribute reads back" blue "$(getfattr --only-values -n user.colour open 2>&1)"
 same "10,000 names" 10000 "$(ls crowd | wc -l)"
 same "and each of them is a file" 10000 "$(find crowd -type f | wc -l)"
 check "all of it can be removed" rm -r first second big copy holes open db

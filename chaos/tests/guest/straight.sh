@@ -1,6 +1,6 @@
 # A client mounts one node and reads a large file from its stripe owners with pNFS. DIGEST is the file's digest.
 mount_nfs 4.2 /data /mnt/data
-same "what is read is the file" "$DIGEST" "$(sha256sum </mnt/data/large | cut -d ' ' -f 1)"
+same "a pNFS read returns the file's data" "$DIGEST" "$(sha256sum </mnt/data/large | cut -d ' ' -f 1)"
 same "a small file too" small "$(cat /mnt/data/small)"
 cat /proc/self/mountstats | grep -E "pnfs|LAYOUT|GETDEVICE|^[[:space:]]*READ:"
 dmesg | tail -n 5

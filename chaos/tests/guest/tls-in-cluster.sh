@@ -1,7 +1,7 @@
 # A TLS client of a cluster. SERVER exports /data with `layout` and `beside`, which are large enough for pNFS reads.
 . /run/lab/tlshd.sh
 named cache.example
-believe farm
+trust_ca farm
 address=$SERVER SERVER=cache.example
 lines() { timeout 60 wc -l <"$1"; }
 

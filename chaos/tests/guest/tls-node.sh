@@ -15,27 +15,27 @@ explain() { tail -n 40 /tmp/log; }
 trap explain EXIT
 count() { awk -v name="$1" '$1 == name { print $2 }' /proc/net/tls_stat; }
 
-check "it serves" timeout 60 sh -c "until grep -q 'serving NFS' /tmp/log; do sleep 0.2; done"
-check "its log says who encrypts" grep -q 'TLS enabled for clients by="the kernel"' /tmp/log
-same "nobody is there yet" "0 0" "$(count TlsCurrTxSw) $(count TlsCurrRxSw)"
+check "the node starts" timeout 60 sh -c "until grep -q 'serving NFS' /tmp/log; do sleep 0.2; done"
+check "the log names the TLS implementation" grep -q 'TLS enabled for clients by="the kernel"' /tmp/log
+same "no TLS connection yet" "0 0" "$(count TlsCurrTxSw) $(count TlsCurrRxSw)"
 pipes() { find "/proc/$node/fd" -lname 'pipe:*' | wc -l; }
 pipes_before=$(pipes)
 echo "MARK serves $(md5sum </tmp/data/large)"
 
 await mounted
-same "who wanted other keys was closed, and why is known" 1 "$(grep 'connection closed' /tmp/log | grep -c 'TLS key update')"
-same "the kernel has both ways of the one connection" "1 1" "$(count TlsCurrTxSw) $(count TlsCurrRxSw)"
-check "it was given the pages of the file" test "$(pipes)" -gt "$pipes_before"
+same "a key update closes the connection with a reason" 1 "$(grep 'connection closed' /tmp/log | grep -c 'TLS key update')"
+same "kernel TLS handles both directions of the connection" "1 1" "$(count TlsCurrTxSw) $(count TlsCurrRxSw)"
+check "file data was sent with zero copy" test "$(pipes)" -gt "$pipes_before"
 echo "MARK looked"
 
 await left
-check "it has none when the client is gone" timeout 30 sh -c \
+check "no kernel TLS connection remains after unmount" timeout 30 sh -c \
 	"until grep -Eq '^TlsCurrTxSw[[:space:]]+0\$' /proc/net/tls_stat; do sleep 0.2; done"
-same "every record was good" 0 "$(count TlsDecryptError)"
+same "no TLS record failed" 0 "$(count TlsDecryptError)"
 same "what the client wrote is here" "$(md5sum </tmp/data/large)" "$(md5sum </tmp/data/copy)"
 same "no other connection ended by a fault" 1 "$(grep -c 'connection closed' /tmp/log)"
 kill "$node"
 wait "$node"
-same "it ends well" 0 $?
+same "the node exits cleanly" 0 $?
 trap - EXIT
 finish

@@ -1,7 +1,7 @@
 # A client with one connection to a node that uses kernel TLS.
 . /run/lab/tlshd.sh
 named cache.example
-believe farm
+trust_ca farm
 SERVER=cache.example
 mount_nfs 4.2 /data /mnt/data xprtsec=tls
 cd /mnt/data || exit 98

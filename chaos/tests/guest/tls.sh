@@ -2,7 +2,7 @@
 # TLS clients, and /farm for certificates of *.farm.example. Data that may cross the network in plaintext contains
 # `spoken`, and data that must not contains `unheard`.
 . /run/lab/tlshd.sh
-named cache.example stranger.example
+named cache.example unlisted.example
 address=$SERVER
 mkdir -p /mnt/none
 cold() { echo 3 >/proc/sys/vm/drop_caches; }
@@ -11,7 +11,7 @@ cold() { echo 3 >/proc/sys/vm/drop_caches; }
 # stays_out NAME PATTERN WHAT OPTIONS
 stays_out() { refused "$1" "$2" timeout 40 mount -t nfs -o "vers=4.2,proto=tcp,timeo=50,retrans=2,$4" "$3" /mnt/none; }
 
-believe farm
+trust_ca farm
 show render7
 mount_nfs 4.2 /data /mnt/clear
 same "in the clear" "spoken to all" "$(cat /mnt/clear/spoken)"
@@ -21,15 +21,15 @@ stays_out "in the clear, where a certificate is wanted" "No such file" "$address
 stays_out "encrypted, without a certificate where one is wanted" "No such file" cache.example:/farm xprtsec=tls
 
 : >/run/tls/log
-stays_out "another's name" "denied" stranger.example:/data xprtsec=tls
-explained "it says that the name is wrong" "owner unexpected"
-believe stranger
+stays_out "a name that the certificate lacks" "denied" unlisted.example:/data xprtsec=tls
+explained "tlshd reports the wrong name" "owner unexpected"
+trust_ca other-ca
 stays_out "a server whose authority is unknown" "denied" cache.example:/data xprtsec=tls
-explained "it says that the authority is" "signer not found"
-believe farm
+explained "tlshd reports the unknown CA" "signer not found"
+trust_ca farm
 date -s "+60 days" >/dev/null
 stays_out "a server whose certificate has expired" "denied" cache.example:/data xprtsec=tls
-explained "it says so" expired
+explained "tlshd reports the expiry" expired
 date -s "-60 days" >/dev/null
 
 show desktop
@@ -66,9 +66,9 @@ echo "MARK offered"
 
 await required
 cold
-same "who encrypts goes on" "unheard of" "$(cat /mnt/sealed/unheard/of)"
-check "and changes files" sh -c 'echo more >>/mnt/sealed/unheard/of'
-same "NFSv3 goes on" "$DIGEST" "$(md5sum </mnt/old/unheard/large)"
+same "a TLS client still reads" "unheard of" "$(cat /mnt/sealed/unheard/of)"
+check "a TLS client still writes" sh -c 'echo more >>/mnt/sealed/unheard/of'
+same "NFSv3 still works" "$DIGEST" "$(md5sum </mnt/old/unheard/large)"
 stays_out "in the clear, where all must encrypt" "denied" "$address:/data" xprtsec=none
 umount /mnt/old /mnt/sealed
 finish

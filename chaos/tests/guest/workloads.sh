@@ -1,4 +1,4 @@
-# One client, real programs: a directory of 10,000 names that changes while it is listed, git, and fio that verifies what it wrote.
+# Real programs on one client: listing a changing directory of 10,000 names, git, and fio with verification.
 mount_nfs "$VERSION" /data /mnt/data
 
 /usr/bin/python3 - >/tmp/listing 2>&1 <<'PYTHON'
@@ -37,7 +37,7 @@ print(problem or "whole")
 PYTHON
 cat /tmp/listing
 same "10,000 names are listed once each while others come and go" whole "$(tail -n 1 /tmp/listing)"
-same "nothing stays of what went" 0 "$(ls /mnt/data/crowd | grep -c guest)"
+same "no removed name remains" 0 "$(ls /mnt/data/crowd | grep -c guest)"
 
 cat >"$HOME/.gitconfig" <<'GITCONFIG'
 [user]

@@ -23,7 +23,7 @@ impl Cluster<'_> {
                 self.nodes[node].child = None;
                 let log = self.log(node);
                 let tail: Vec<&str> = log.lines().rev().take(5).collect();
-                exits.push(format!("node {node} ended with {status}: {}", tail.join(" | ")));
+                exits.push(format!("node {node} exited with {status}: {}", tail.join(" | ")));
             }
         }
         exits
@@ -60,7 +60,7 @@ impl Cluster<'_> {
     /// # Errors
     /// Fails on timeout.
     pub fn wait_until_converged(&self) -> Result<()> {
-        self.wait_until("all nodes own files by one ring", |cluster| {
+        self.wait_until("all nodes use the same ring", |cluster| {
             let running = cluster.running();
             let views: Vec<Members> = running.iter().filter_map(|node| cluster.members(*node)).collect();
             views.len() == running.len()
@@ -81,7 +81,7 @@ impl Cluster<'_> {
         while !condition(self) {
             if started.elapsed() > START_TIMEOUT {
                 let logs: Vec<String> = (0..self.nodes.len()).map(|node| tail(&self.log(node), node)).collect();
-                bail!("not within {START_TIMEOUT:?}: {description}\n{}", logs.join("\n"));
+                bail!("timed out after {START_TIMEOUT:?} waiting until {description}\n{}", logs.join("\n"));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
