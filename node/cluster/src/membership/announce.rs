@@ -1,0 +1,82 @@
+//! Announces this node's address through other nodes, and detects its removal from the cluster.
+//!
+//! A node concludes that it was removed only from another node's explicit reply, never from a timeout.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use forebay_meta::{
+    MetadataStore,
+    state::{NodeDescription, NodeId},
+};
+use tokio::sync::watch;
+
+use super::HEARTBEAT_TIMEOUT;
+use crate::{
+    NodeLease,
+    control::{Control, Topic},
+    join::Membership,
+    transport::ControlChannels,
+};
+
+/// A node that has had no lease renewal for this long checks whether it was removed from the cluster.
+const REMOVAL_CHECK_AFTER: Duration = Duration::from_secs(10);
+/// Interval at which a node that the leader cannot reach announces its address through other nodes.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
+/// Reply to an address announcement: the metadata store has the address.
+pub(super) const ANNOUNCED: u8 = 1;
+/// Reply to an address announcement: the node was removed from the cluster.
+pub(super) const REMOVED: u8 = 2;
+
+/// Repeatedly announces this node's address through other nodes. After an address change the leader still replicates to
+/// the old address, so the node cannot update its record itself. Returns only if the node was removed from the cluster.
+pub(super) async fn announce_address(
+    metadata: &MetadataStore,
+    control: &ControlChannels,
+    membership: &Membership,
+    description: &NodeDescription,
+) {
+    let message = match postcard::to_stdvec(description) {
+        Ok(message) => Bytes::from(message),
+        Err(error) => {
+            tracing::error!(%error, "cannot encode this node's description");
+            return std::future::pending().await;
+        }
+    };
+    loop {
+        // A node whose address is unchanged normally catches up before this delay ends.
+        tokio::time::sleep(ANNOUNCE_INTERVAL).await;
+        let mut others: BTreeSet<u64> = metadata.read(|state| state.nodes.iter().map(|(node, _)| node.0).collect());
+        others.extend(membership.known.keys());
+        others.remove(&membership.node);
+        for other in others {
+            let reply = control.call(NodeId(other), Topic::Life, message.clone(), HEARTBEAT_TIMEOUT).await;
+            match reply.as_deref() {
+                Ok([ANNOUNCED]) => break,
+                Ok([REMOVED]) => return,
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Returns once this node learns that it was removed from the cluster. Checks whenever lease renewals have stopped for
+/// [`REMOVAL_CHECK_AFTER`], as they do in a partition.
+pub(super) async fn wait_for_removal(
+    metadata: &MetadataStore,
+    control: &ControlChannels,
+    membership: &Membership,
+    description: &NodeDescription,
+    mut lease: watch::Receiver<Option<NodeLease>>,
+) {
+    let check = || async {
+        tokio::time::sleep(REMOVAL_CHECK_AFTER).await;
+        announce_address(metadata, control, membership, description).await;
+    };
+    loop {
+        tokio::select! {
+            Ok(()) = lease.changed() => {}
+            () = check() => return,
+        }
+    }
+}

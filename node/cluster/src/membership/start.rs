@@ -1,0 +1,271 @@
+//! Node start-up: joins or bootstraps the cluster, opens the metadata store and spawns the membership tasks.
+//!
+//! Invariants:
+//!
+//! * A node obtains its boot epoch only after its replica of the metadata store has caught up.
+//! * The founder keeps the CA's key in its membership record until the key is in the metadata store.
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Arc, OnceLock},
+    time::{Duration, Instant},
+};
+
+use anyhow::Context as _;
+use forebay_meta::{
+    Command, MetadataStore, Reply,
+    raft::{Peer, transport::Grpc},
+    state::{Bytes as Stored, Identity, LATEST_VERSION, NodeDescription, NodeId},
+};
+use forebay_proto::cluster::Weight;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{
+    Cluster, HEARTBEAT_RETRY, NodeOptions, VIEW_POLL_INTERVAL,
+    announce::{announce_address, wait_for_removal},
+    handler::MembershipHandler,
+    leader::Leader,
+    node::Node,
+};
+use crate::{
+    DRIFT_MS, PEER_LEASE_MS, address,
+    chunks::PeerMetrics,
+    control::{ThisNode, Topic},
+    identity::PeerIdentity,
+    join::{
+        AUTHORITY_CERTIFICATE, AUTHORITY_KEY, JoinError, JoinService, Joiner, Membership, MembershipFiles, TokenKey,
+    },
+    listen,
+    peers::Peers,
+    renewal::Renewal,
+    transport::{ControlChannels, ControlListener},
+};
+
+/// The cache size that corresponds to the standard ring weight. It sets the scale of all weights and must never change.
+const STANDARD_CACHE: u64 = 256 << 30;
+/// Minimum weight. Fewer points on the ring would not spread evenly.
+const WEIGHT_MIN: u32 = 16;
+
+impl Cluster {
+    /// Joins or bootstraps the cluster, without a timeout. Returns once the local replica of the metadata store has
+    /// caught up.
+    ///
+    /// # Errors
+    /// The data directory is corrupt or belongs to another cluster, an address cannot be bound, or the node was removed
+    /// from the cluster. In the last case its state is deleted, and on restart it joins as a new node.
+    pub async fn start(
+        options: NodeOptions,
+        new_identity: impl FnOnce(uuid::Uuid) -> Identity,
+    ) -> anyhow::Result<Arc<Self>> {
+        let config = &options.cluster;
+        let listen = |address: SocketAddr, purpose: &str| {
+            listen::bind(address).with_context(|| format!("cannot listen for {purpose} on {address}"))
+        };
+        let control = listen(config.control, "control messages")?;
+        let chunks = listen(config.peer, "chunk requests")?;
+        let files = MembershipFiles::open(&options.data_dir)?;
+        let membership = files.membership(&config.name)?;
+        if membership.is_none() && MetadataStore::exists(&options.data_dir) {
+            return Err(JoinError::Alone(options.data_dir).into());
+        }
+        let key = files.key()?;
+        let token = TokenKey::new(config.token.0.as_bytes(), &config.name);
+        let service = JoinService::new(token.clone(), files.clone(), &key, config.expect)?;
+        let metrics = Arc::new(PeerMetrics::default());
+        let listener = ControlListener::start(control, service.clone(), metrics.clone())?;
+        let description = describe(&options, listener.address(), chunks.local_addr()?).await?;
+        let membership = match membership {
+            Some(membership) => membership,
+            None => {
+                let expect = config.expect;
+                let seeds = options.seeds.clone().unwrap_or_else(|| Arc::new(config.seeds.clone()));
+                let (description, service) = (description.clone(), &*service);
+                Joiner { token, seeds, expect, description, gate: service, key: &key, files: &files }.run().await?
+            }
+        };
+        let identity = membership.identity(&key)?;
+        let me = identity.node;
+        let (metadata, client) = open_metadata(&options, &membership, &identity, &listener).await?;
+        if let Some(authority) = &membership.begins_with {
+            let commands = bootstrap_commands(
+                &membership,
+                authority,
+                key.public_key(),
+                &description,
+                new_identity(membership.cluster),
+            );
+            metadata.bootstrap(me, description.control.clone(), commands).await?;
+            files.save(&Membership { begins_with: None, ..membership.clone() })?;
+        }
+        service.open(metadata.clone(), membership.clone());
+        if !wait_for_metadata(&metadata, &client, &membership, &description).await {
+            listener.close().await;
+            metadata.close().await;
+            files.reset(&options.data_dir)?;
+            return Err(JoinError::Forgotten(me.0).into());
+        }
+        let is_first = metadata.read(|state| state.nodes.node(me).is_none_or(|node| node.epoch == 0));
+        propose(&metadata, Command::Join { node: me, description: description.clone() }).await;
+        let Reply::Epoch(epoch) = propose(&metadata, Command::StartEpoch { node: me }).await else {
+            anyhow::bail!("the cluster has run out of boot epochs");
+        };
+        // A file owner must wait until the peer leases of this node's previous process have expired. Waiting before
+        // entering the ring avoids blocking requests.
+        let lease_wait = if is_first { Duration::ZERO } else { Duration::from_millis(PEER_LEASE_MS + 2 * DRIFT_MS) };
+        let ready_at = Instant::now() + lease_wait;
+        let renewal = Renewal {
+            metadata: metadata.clone(),
+            files,
+            key,
+            identity: identity.clone(),
+            membership: Membership { begins_with: None, ..membership.clone() },
+        };
+        let identity = if config.encrypt_chunks { identity } else { identity.with_clear_chunks() };
+        let peers = Peers::new(identity.clone(), metrics.clone());
+        let (view, views) = watch::channel(None);
+        let (lease, leases) = watch::channel(None);
+        let (serving_tx, serving) = watch::channel(false);
+        let this = ThisNode {
+            me,
+            epoch,
+            plane: metadata.clone(),
+            control: client.clone(),
+            answerers: listener.handlers().clone(),
+        };
+        let cluster = Arc::new(Self {
+            this,
+            name: config.name.clone(),
+            is_first,
+            peers: peers.clone(),
+            view: views,
+            lease: leases.clone(),
+            identity,
+            metrics,
+            listener: listener.clone(),
+            chunks: Mutex::new(Some(chunks)),
+            serving_tx,
+            removed: CancellationToken::new(),
+            stop: CancellationToken::new(),
+            tasks: TaskTracker::new(),
+        });
+        let leader = Arc::new(Leader::new(metadata.clone(), me, config.voters));
+        listener.register(Topic::Life, Arc::new(MembershipHandler(leader.clone())));
+        let (checker, own_lease, removed) = (client.clone(), leases, cluster.removed.clone());
+        cluster.run(async move {
+            wait_for_removal(&metadata, &checker, &membership, &description, own_lease).await;
+            removed.cancel();
+        });
+        let node =
+            Node { me, epoch, ready_at, metadata: cluster.plane.clone(), control: client, leader: leader.clone() };
+        cluster.run(renewal.run());
+        cluster.run(leader.clone().run_lease_loop());
+        cluster.run(leader.run_voter_loop());
+        cluster.run(node.clone().run_heartbeats(lease, serving));
+        cluster.run(node.refresh_view(view, peers));
+        tracing::info!(cluster = cluster.name, node = me.0, epoch, "joined the cluster");
+        Ok(cluster)
+    }
+}
+
+/// The Raft commands that initialise a new cluster.
+fn bootstrap_commands(
+    membership: &Membership,
+    authority: &[u8],
+    public_key: &[u8],
+    description: &NodeDescription,
+    identity: Identity,
+) -> Vec<Command> {
+    let secret = |name: &str, secret: &[u8]| Command::PutSecret { name: name.into(), secret: Stored(secret.to_vec()) };
+    vec![
+        Command::Finalize { version: LATEST_VERSION, checked: Vec::new() },
+        Command::Initialise(identity),
+        secret(AUTHORITY_KEY, authority),
+        secret(AUTHORITY_CERTIFICATE, &membership.authority),
+        Command::AdmitNode { key: Stored(public_key.to_vec()) },
+        Command::Join { node: NodeId(membership.node), description: description.clone() },
+    ]
+}
+
+async fn open_metadata(
+    options: &NodeOptions,
+    membership: &Membership,
+    identity: &PeerIdentity,
+    listener: &ControlListener,
+) -> anyhow::Result<(MetadataStore, Arc<ControlChannels>)> {
+    let slot: Arc<OnceLock<MetadataStore>> = Arc::default();
+    let addresses: BTreeMap<u64, SocketAddr> =
+        membership.known.iter().filter_map(|(node, address)| Some((*node, address.parse().ok()?))).collect();
+    let metadata = slot.clone();
+    let find = move |node: NodeId| {
+        let current = metadata.get().and_then(|metadata| {
+            metadata.read(|state| state.nodes.node(node).and_then(|record| record.description.control.parse().ok()))
+        });
+        current.or_else(|| addresses.get(&node.0).copied())
+    };
+    let find: Arc<dyn Fn(NodeId) -> Option<SocketAddr> + Send + Sync> = Arc::new(find);
+    let client = ControlChannels::new(identity.clone(), find)?;
+    let channels = client.clone();
+    // Prefer the address in the metadata store. A new node has only the one in the Raft membership.
+    let connect = move |peer: &Peer| Ok(channels.channel_with_fallback(NodeId(peer.id), peer.address.parse().ok()));
+    let metadata = MetadataStore::member(&options.data_dir, identity.node, Grpc::new(Arc::new(connect))).await?;
+    // This is the only place that sets the slot.
+    let _ = slot.set(metadata.clone());
+    listener.become_node(identity, Arc::new(metadata.group().clone()))?;
+    Ok((metadata, client))
+}
+
+/// Waits until the local replica has caught up. Returns `false` if this node was removed from the cluster.
+async fn wait_for_metadata(
+    metadata: &MetadataStore,
+    control: &ControlChannels,
+    membership: &Membership,
+    description: &NodeDescription,
+) -> bool {
+    let began = Instant::now();
+    let mut logged_at = Duration::ZERO;
+    let caught_up = async {
+        while metadata.read_linearizable(|state| state.identity.is_some()).await != Ok(true) {
+            if began.elapsed() > logged_at + Duration::from_secs(5) {
+                logged_at = began.elapsed();
+                tracing::info!(seconds = logged_at.as_secs(), "waiting for a quorum of voters");
+            }
+            tokio::time::sleep(VIEW_POLL_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        () = caught_up => true,
+        () = announce_address(metadata, control, membership, description) => false,
+    }
+}
+
+/// Proposes an idempotent command, retrying until it is committed.
+async fn propose(metadata: &MetadataStore, command: Command) -> Reply {
+    loop {
+        match metadata.propose(command.clone()).await {
+            Ok(reply) => return reply,
+            Err(error) => tracing::warn!(%error, "metadata store unavailable; retrying"),
+        }
+        tokio::time::sleep(HEARTBEAT_RETRY).await;
+    }
+}
+
+async fn describe(options: &NodeOptions, control: SocketAddr, peer: SocketAddr) -> anyhow::Result<NodeDescription> {
+    let config = &options.cluster;
+    let host = address::advertised(config.advertise, control.ip(), &config.seeds).await?;
+    let advertise = |address: SocketAddr| {
+        let ip = if address.ip().is_unspecified() { host } else { address.ip() };
+        SocketAddr::new(ip, address.port()).to_string()
+    };
+    let weight = Weight::of_cache(options.cache_bytes, STANDARD_CACHE).units().max(WEIGHT_MIN);
+    Ok(NodeDescription {
+        nfs: advertise(options.nfs),
+        peer: advertise(peer),
+        control: advertise(control),
+        zone: config.zone.clone(),
+        weight,
+        may_vote: config.may_vote.unwrap_or(true),
+    })
+}

@@ -1,0 +1,106 @@
+//! Raft membership changes and leadership transfer. `forebay_meta::voters` chooses the changes that are applied here.
+//!
+//! The leader makes one change at a time. It tries to transfer leadership before it removes itself from the voters.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use forebay_meta::{
+    raft::{Group, Peer},
+    state::{NodeId, State},
+    voters::{self, Step, VoterPolicy},
+};
+
+use super::{LEAVE_TIMEOUT, VIEW_POLL_INTERVAL, VOTER_CHECK_INTERVAL, leader::Leader};
+
+/// Timeout of one Raft membership change. A new node may first have to catch up on the whole log.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Leader {
+    /// While this node is the leader, reconciles the Raft membership. A separate task, so that it never delays lease
+    /// renewals.
+    pub(super) async fn run_voter_loop(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(VOTER_CHECK_INTERVAL).await;
+            let Some(leader_since) = *self.leader_since.lock() else { continue };
+            if tokio::time::timeout(STEP_TIMEOUT, self.reconcile_voters(leader_since)).await.is_err() {
+                tracing::warn!("Raft membership change timed out; retrying");
+            }
+        }
+    }
+
+    /// Makes one Raft membership change or, if none is needed, cleans up orphaned clients and failed nodes.
+    async fn reconcile_voters(&self, leader_since: Instant) {
+        let status = self.metadata.group().status();
+        let (voters, members) = (status.voters.clone(), status.members.clone());
+        let last = status.last.unwrap_or(0);
+        let lag =
+            status.matched.iter().filter_map(|(id, matched)| Some((NodeId(*id), last.saturating_sub((*matched)?))));
+        let silent = {
+            let last_seen = self.last_seen.lock();
+            let since = |id: u64| last_seen.get(&NodeId(id)).copied().unwrap_or(leader_since).elapsed();
+            let silent = members.keys().filter(|id| NodeId(**id) != self.me);
+            silent.map(|id| (NodeId(*id), since(*id).as_millis() as u64)).collect()
+        };
+        let group = voters::GroupView {
+            voters: voters.iter().copied().map(NodeId).collect(),
+            is_changing: status.settled_voters != voters,
+            learners: members.keys().filter(|id| !voters.contains(id)).copied().map(NodeId).collect(),
+            lag: lag.collect(),
+            silent_ms: silent,
+        };
+        let policy = VoterPolicy { voters: self.voters, ..VoterPolicy::default() };
+        let step = self.metadata.read(|state| voters::next_step(&state.nodes, &group, self.me, policy));
+        let Some(step) = step else {
+            self.start_orphan_expiry().await;
+            return self.remove_failed_nodes(&group).await;
+        };
+        let result = match &step {
+            Step::AddLearner(_) => {
+                let peers: Vec<Peer> = self.metadata.read(|state| {
+                    let newcomers = voters::newcomers(&state.nodes, &group);
+                    newcomers.map(|(id, node)| Peer { id: id.0, address: node.description.control.clone() }).collect()
+                });
+                self.metadata.group().add_learners(peers).await
+            }
+            Step::SetVoters(voters) => {
+                let is_voter = voters.contains(&self.me);
+                if !is_voter && transfer_leadership(self.metadata.group(), |id| voters.contains(&id)).await {
+                    return;
+                }
+                self.metadata.group().change_voters(voters.iter().map(|id| id.0).collect(), true).await
+            }
+            Step::RemoveLearner(node) => self.metadata.group().remove_learners([node.0].into()).await,
+        };
+        match result {
+            Ok(()) => tracing::info!(?step, "Raft membership changed"),
+            Err(error) => tracing::debug!(?step, %error, "Raft membership change failed; retrying"),
+        }
+    }
+}
+
+/// If this node is the leader, transfers leadership to the most up-to-date voter for which `may_lead` holds. This
+/// spares the others an election timeout. Returns whether leadership was transferred.
+pub(super) async fn transfer_leadership(group: &Group<State>, may_lead: impl Fn(NodeId) -> bool) -> bool {
+    let status = group.status();
+    let others = status.matched.iter().filter(|(id, _)| **id != status.id && status.voters.contains(id));
+    let next = others.filter(|(id, _)| may_lead(NodeId(**id))).max_by_key(|(_, matched)| **matched).map(|(id, _)| *id);
+    let Some(next) = next.filter(|_| status.leads) else { return false };
+    let transfer = async {
+        if let Err(error) = group.transfer_leadership(next).await {
+            tracing::info!(%error, "leadership transfer failed");
+            return false;
+        }
+        while group.status().leads {
+            tokio::time::sleep(VIEW_POLL_INTERVAL).await;
+        }
+        tracing::info!(to = next, "leadership transferred");
+        true
+    };
+    tokio::time::timeout(LEAVE_TIMEOUT, transfer).await.unwrap_or_else(|_| {
+        tracing::info!("leadership transfer timed out");
+        false
+    })
+}
