@@ -1,0 +1,263 @@
+//! The client side of joining: queries the seeds, then joins an existing cluster or bootstraps a new one.
+//!
+//! Invariants:
+//!
+//! * A reply is used only if its HMAC is valid.
+//! * A node bootstraps a cluster only with the votes of the expected number of nodes and of a majority of the seeds,
+//!   and never in a round in which seed discovery failed or a member replied.
+//! * The membership record is on disk before it is returned.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use forebay_meta::state::{LATEST_VERSION, NodeDescription, NodeId};
+use forebay_proto::cluster::ClusterId;
+
+use super::{
+    InstanceId, JoinError,
+    auth::TokenKey,
+    files::{Membership, MembershipFiles},
+    messages::{FINALISED, JoinEnvelope, JoinReply, JoinRequest, MESSAGE_MAX, ReplyEnvelope},
+    seeds::Seeds,
+    service::JoinService,
+    unix_seconds,
+};
+use crate::{
+    codec::{decode, encode},
+    identity::{ClusterAuthority, NodeKey},
+    transport::JoinConnection,
+};
+
+/// Timeout of a discovery or bootstrap request.
+const RPC_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a join request. It is longer because admission commits Raft commands.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// Delay between discovery rounds, before jitter.
+const ROUND_INTERVAL: Duration = Duration::from_millis(300);
+/// Maximum addresses taken from one seed name in a round.
+const SEEDS_MAX: usize = 256;
+
+/// A discovered node that is not a member yet.
+#[derive(Clone, Copy, Debug)]
+struct BootstrapCandidate {
+    address: SocketAddr,
+    /// The number of nodes with which it is configured to bootstrap.
+    expect: Option<u32>,
+}
+
+async fn call(
+    token: &TokenKey,
+    address: SocketAddr,
+    request: JoinRequest,
+    timeout: Duration,
+) -> Result<JoinReply, String> {
+    let mut connection =
+        tokio::time::timeout(timeout, JoinConnection::connect(address)).await.map_err(|_| "timed out")??;
+    let envelope = JoinEnvelope { mac: token.mac("stranger", &connection.binding), request };
+    let bytes = connection.call(encode(&envelope), timeout).await?;
+    let response: ReplyEnvelope = decode(&bytes, MESSAGE_MAX).ok_or("cannot decode the response")?;
+    if !token.verify("door", &connection.binding, &response.mac) {
+        return Err("the seed has a different join token or cluster name".into());
+    }
+    Ok(response.reply)
+}
+
+/// A bootstrap round number. It increases across restarts too, unless the wall clock steps back.
+fn next_round() -> u64 {
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// The client side of joining or bootstrapping a cluster.
+pub struct Joiner<'a> {
+    /// The cluster's join token.
+    pub token: TokenKey,
+    pub seeds: Arc<dyn Seeds>,
+    /// How many nodes bootstrap the cluster together; `None` to join an existing cluster only.
+    pub expect: Option<u32>,
+    /// The description that this node registers.
+    pub description: NodeDescription,
+    pub gate: &'a JoinService,
+    pub key: &'a NodeKey,
+    pub files: &'a MembershipFiles,
+}
+
+impl Joiner<'_> {
+    /// Retries until this node is a member. Dropping the future releases no votes.
+    ///
+    /// # Errors
+    /// The membership cannot be written, or a key or certificate is invalid or cannot be created.
+    pub async fn run(&self) -> Result<Membership, JoinError> {
+        let (mut logged, mut unresolved) = (String::new(), BTreeSet::new());
+        loop {
+            let status = match self.seeds.names().await {
+                Ok(names) => {
+                    let seeds = self.resolve(&names, &mut unresolved).await;
+                    let requests = seeds
+                        .iter()
+                        .map(|seed| async { (*seed, call(&self.token, *seed, JoinRequest::Hello, RPC_TIMEOUT).await) });
+                    let replies = futures_util::future::join_all(requests).await;
+                    // A seed that does not resolve yet still counts when the majority is computed.
+                    match self.step(names.len().max(seeds.len()), &replies).await? {
+                        Ok(membership) => return Ok(membership),
+                        Err(status) => status,
+                    }
+                }
+                // A discovery failure must not lead to a bootstrap: other nodes may exist.
+                Err(reason) => format!("cannot discover seeds: {reason}"),
+            };
+            if status != logged {
+                tracing::info!(cluster = self.token.name, "{status}");
+                logged = status;
+            }
+            tokio::time::sleep(ROUND_INTERVAL + Duration::from_millis(u64::from(self.gate.instance[0]))).await;
+        }
+    }
+
+    /// Resolves the seed names. `unresolved` records the names whose failure has been logged, to warn only once.
+    async fn resolve(&self, names: &[String], unresolved: &mut BTreeSet<String>) -> BTreeSet<SocketAddr> {
+        let mut seeds = BTreeSet::new();
+        for seed in names {
+            match tokio::net::lookup_host(seed).await {
+                Ok(found) if self.seeds.is_one_each() => seeds.extend(found.min_by_key(SocketAddr::is_ipv6)),
+                Ok(found) => seeds.extend(found.take(SEEDS_MAX)),
+                Err(error) if unresolved.insert(seed.clone()) => tracing::warn!(seed, %error, "cannot resolve seed"),
+                Err(_) => {}
+            }
+        }
+        seeds
+    }
+
+    /// Acts on the replies of one discovery round among `total` nodes. The inner error says what the node is waiting
+    /// for.
+    async fn step(
+        &self,
+        total: usize,
+        replies: &[(SocketAddr, Result<JoinReply, String>)],
+    ) -> Result<Result<Membership, String>, JoinError> {
+        let member = replies.iter().find(|(_, reply)| matches!(reply, Ok(JoinReply::Member)));
+        if let Some((address, _)) = member {
+            return self.join(*address).await;
+        }
+        let candidates = replies.iter().filter_map(|(address, reply)| match reply {
+            Ok(JoinReply::Candidate { instance, expect }) => {
+                Some((*instance, BootstrapCandidate { address: *address, expect: *expect }))
+            }
+            _ => None,
+        });
+        let mut candidates: BTreeMap<InstanceId, BootstrapCandidate> = candidates.collect();
+        candidates.remove(&self.gate.instance);
+        let Some(expect) = self.expect else {
+            let reason =
+                replies.iter().find_map(|(address, reply)| Some(format!("{address}: {}", reply.as_ref().err()?)));
+            return Ok(Err(format!("waiting for a cluster member among the seeds ({})", reason.unwrap_or_default())));
+        };
+        if let Some(BootstrapCandidate { address, expect: other }) =
+            candidates.values().find(|other| other.expect != Some(expect))
+        {
+            let other = other.map_or("unset".into(), |other| other.to_string());
+            return Ok(Err(format!(
+                "--bootstrap-expect is {other} at {address} but {expect} here; it must be equal on all nodes"
+            )));
+        }
+        // Any two majorities share a node, and that node grants only one vote.
+        let needed = (expect as usize).max(total / 2 + 1);
+        let found = candidates.len() + 1;
+        if found < needed {
+            return Ok(Err(format!("waiting to bootstrap the cluster: found {found} of {needed} nodes")));
+        }
+        if candidates.keys().next().is_some_and(|first| *first < self.gate.instance) {
+            // Yield to the lower instance ID. This node may hold votes from before that node appeared, and an earlier
+            // release may have been lost.
+            self.release_votes(&candidates, next_round()).await;
+            return Ok(Err("waiting for another node to bootstrap the cluster".into()));
+        }
+        self.bootstrap(needed, &candidates).await
+    }
+
+    async fn join(&self, address: SocketAddr) -> Result<Result<Membership, String>, JoinError> {
+        let (key, description) = (self.key.public_key().to_vec(), self.description.clone());
+        let request = JoinRequest::Join { key: key.clone(), description: description.clone() };
+        let mut reply = call(&self.token, address, request, JOIN_TIMEOUT).await;
+        if matches!(&reply, Ok(JoinReply::Deferred(reason)) if reason.starts_with(FINALISED)) {
+            reply = call(
+                &self.token,
+                address,
+                JoinRequest::JoinAs { key, description, version: LATEST_VERSION },
+                JOIN_TIMEOUT,
+            )
+            .await;
+        }
+        match reply {
+            Ok(JoinReply::Admitted { cluster, node, authority, certificate, addresses }) => {
+                let membership = Membership {
+                    name: self.token.name.clone(),
+                    cluster: uuid::Uuid::from_bytes(cluster),
+                    node,
+                    authority,
+                    certificate,
+                    issued: unix_seconds(SystemTime::now()),
+                    begins_with: None,
+                    known: addresses,
+                };
+                // Verify the certificate before persisting it.
+                membership.identity(self.key)?;
+                self.gate.become_member(&membership)?;
+                Ok(Ok(membership))
+            }
+            Ok(JoinReply::Deferred(reason)) => Ok(Err(format!("{address} cannot admit this node yet: {reason}"))),
+            Ok(_) => Ok(Err(format!("{address} did not admit this node"))),
+            Err(reason) => Ok(Err(format!("{address}: {reason}"))),
+        }
+    }
+
+    /// Releases the votes given to this node, including its own. Call only if this node has not bootstrapped a cluster.
+    async fn release_votes(&self, others: &BTreeMap<InstanceId, BootstrapCandidate>, round: u64) {
+        let founder = self.gate.instance;
+        let request = || JoinRequest::Release { founder, round };
+        let requests = others.values().map(|other| call(&self.token, other.address, request(), RPC_TIMEOUT));
+        futures_util::future::join_all(requests).await;
+        self.gate.release_vote(founder, round);
+    }
+
+    async fn bootstrap(
+        &self,
+        needed: usize,
+        others: &BTreeMap<InstanceId, BootstrapCandidate>,
+    ) -> Result<Result<Membership, String>, JoinError> {
+        let (founder, round) = (self.gate.instance, next_round());
+        if !self.gate.grant_vote(founder, round) {
+            return Ok(Err("already voted for another node to bootstrap the cluster; waiting for it".into()));
+        }
+        let requests = others
+            .values()
+            .map(|other| call(&self.token, other.address, JoinRequest::Vote { founder, round }, RPC_TIMEOUT));
+        let replies = futures_util::future::join_all(requests).await;
+        let votes = 1 + replies.iter().filter(|reply| **reply == Ok(JoinReply::Voted(true))).count();
+        if votes < needed {
+            self.release_votes(others, round).await;
+            return Ok(Err(format!("waiting to bootstrap the cluster: received {votes} of {needed} votes")));
+        }
+        let cluster = uuid::Uuid::new_v4();
+        let id = ClusterId(cluster.into_bytes());
+        let authority = ClusterAuthority::create(id, SystemTime::now())?;
+        let certificate = authority.issue(NodeId(1), self.key.public_key(), SystemTime::now())?;
+        let membership = Membership {
+            name: self.token.name.clone(),
+            cluster,
+            node: 1,
+            authority: authority.certificate().to_vec(),
+            certificate,
+            issued: unix_seconds(SystemTime::now()),
+            begins_with: Some(authority.secret_key()),
+            known: BTreeMap::new(),
+        };
+        self.gate.become_member(&membership)?;
+        tracing::info!(cluster = self.token.name, id = %cluster, nodes = votes, "bootstrapping a new cluster");
+        Ok(Ok(membership))
+    }
+}

@@ -1,0 +1,79 @@
+//! The requests and replies of the join endpoint.
+//!
+//! Nodes of different releases exchange these messages, so the order of existing variants and fields must not change.
+
+use std::collections::BTreeMap;
+
+use forebay_meta::state::NodeDescription;
+use serde::{Deserialize, Serialize};
+
+use super::InstanceId;
+
+/// Maximum size of a request or reply at the join endpoint.
+pub(super) const MESSAGE_MAX: usize = 8 << 10;
+
+pub(super) type Mac = [u8; 32];
+
+/// A request to the join endpoint, with the HMAC that proves knowledge of the token.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct JoinEnvelope {
+    pub(super) mac: Mac,
+    pub(super) request: JoinRequest,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) enum JoinRequest {
+    Hello,
+    /// Requests a vote for `founder` to bootstrap the cluster. A candidate's round numbers increase.
+    Vote {
+        founder: InstanceId,
+        round: u64,
+    },
+    /// Releases the vote for `founder`. A vote from a later round is unaffected, however late this request arrives.
+    Release {
+        founder: InstanceId,
+        round: u64,
+    },
+    /// Requests admission to the cluster.
+    Join {
+        key: Vec<u8>,
+        description: NodeDescription,
+    },
+    /// As `Join`, for a cluster that has refused it with [`FINALISED`]. Earlier releases cannot decode this request.
+    JoinAs {
+        key: Vec<u8>,
+        description: NodeDescription,
+        /// The highest cluster version that the joining node supports.
+        version: u32,
+    },
+}
+
+/// The start of the reason with which a node of too old a release is refused.
+pub(super) const FINALISED: &str = "the cluster's upgrade is finalised";
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct ReplyEnvelope {
+    pub(super) mac: Mac,
+    pub(super) reply: JoinReply,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) enum JoinReply {
+    /// The node is not a member yet. `expect` is the number of nodes with which it is configured to bootstrap.
+    Candidate {
+        instance: InstanceId,
+        expect: Option<u32>,
+    },
+    Member,
+    /// The reply to `Vote` (the vote was granted) or `Release` (a vote is still outstanding).
+    Voted(bool),
+    /// The reply to a successful join request.
+    Admitted {
+        cluster: [u8; 16],
+        node: u64,
+        authority: Vec<u8>,
+        certificate: Vec<u8>,
+        addresses: BTreeMap<u64, String>,
+    },
+    Deferred(String),
+}

@@ -1,0 +1,24 @@
+//! Seed discovery: the source of the addresses at which a joining node looks for other nodes.
+
+use async_trait::async_trait;
+
+/// Supplies the addresses at which other nodes may be found. It is queried in every round, because machines that start
+/// together appear one by one.
+#[async_trait]
+pub trait Seeds: std::fmt::Debug + Send + Sync + 'static {
+    /// Returns the `HOST:PORT` of each seed, or the reason why discovery failed.
+    async fn names(&self) -> Result<Vec<String>, String>;
+    /// Whether each name identifies one node, even if it has several addresses. Otherwise a name may resolve to many
+    /// nodes.
+    fn is_one_each(&self) -> bool {
+        false
+    }
+}
+
+/// Seeds that were configured.
+#[async_trait]
+impl Seeds for Vec<String> {
+    async fn names(&self) -> Result<Vec<String>, String> {
+        Ok(self.clone())
+    }
+}
