@@ -18,6 +18,8 @@ mod clients;
 mod compound;
 #[path = "protocol/data.rs"]
 mod data;
+#[path = "protocol/delegation_changes.rs"]
+mod delegation_changes;
 #[path = "protocol/delegations.rs"]
 mod delegations;
 #[path = "protocol/exclusive.rs"]

@@ -12,6 +12,7 @@ mod channels;
 mod clients;
 mod compound;
 mod data;
+mod delegation_changes;
 mod delegations;
 mod encryption;
 mod exclusive;
