@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 use forebay_chaos::lab::{
     kernel_client::KernelClient,
     net::Net,
-    server::{Export, Server, SourceKind},
+    server::{Behind, Export, Server},
 };
 
 const LEASE_SECONDS: u32 = 10;
@@ -28,14 +28,14 @@ fn main() -> Result<()> {
     let net = Net::create()?;
     let export = Export { name: "/data", directory, options: "rw,no_root_squash" };
     let source_kind = match std::env::var("FOREBAY_LAB_BEHIND").as_deref() {
-        Ok("ganesha") => SourceKind::Ganesha,
-        Ok("ganesha3") => SourceKind::Ganesha3,
-        Ok("forebay") => SourceKind::Forebay,
-        _ => SourceKind::Directories,
+        Ok("ganesha") => Behind::Ganesha,
+        Ok("ganesha3") => Behind::Ganesha3,
+        Ok("forebay") => Behind::Forebay,
+        _ => Behind::Directories,
     };
-    let mut server = Server::start_with_source(&net, vec![export], LEASE_SECONDS, source_kind, "")?;
+    let mut server = Server::start_behind(&net, vec![export], LEASE_SECONDS, source_kind, "")?;
     let guest = KernelClient::new(&script).variable("SERVER", net.server_address());
-    let outcome = guest.timeout(Duration::from_secs(600)).run(&net)?;
+    let outcome = guest.limit(Duration::from_secs(600)).run(&net)?;
     print!("{}", outcome.output);
     if std::env::var_os("FOREBAY_LAB_METRICS").is_some() {
         print!("{}", server.admin_get("/metrics")?);

@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 use forebay_chaos::lab::kernel_client::{Guest, KernelClient};
 use forebay_chaos::lab::net::Net;
-use forebay_chaos::lab::server::{Export, Server, SourceKind};
+use forebay_chaos::lab::server::{Behind, Export, Server};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -25,13 +25,13 @@ fn a_kernel_server_changed_on_both_sides() -> Result<()> {
     let changes = std::env::var("FOREBAY_LAB_CHANGES").ok().and_then(|text| text.parse().ok()).unwrap_or(CHANGES);
     let boot = |guest: KernelClient, memory| {
         let guest = guest.variable("SERVER", net.server_address()).variable("CHANGES", changes);
-        guest.file("churn.py", CHURN).memory_mb(memory).timeout(timeout).boot(&net)
+        guest.file("churn.py", CHURN).memory_mb(memory).limit(timeout).boot(&net)
     };
     let mut source = boot(KernelClient::new(NFSD).file_server(), 320)?;
     source.wait_for("MARK serving")?;
-    let source_kind = SourceKind::Root(SocketAddr::from((source.address(), 2049)));
+    let source_kind = Behind::Root(SocketAddr::from((source.address(), 2049)));
     let export = Export { name: "/data", directory: "/".into(), options: "rw,no_root_squash" };
-    let mut server = Server::start_with_source(&net, vec![export], 10, source_kind, OPTIONS)?;
+    let mut server = Server::start_behind(&net, vec![export], 10, source_kind, OPTIONS)?;
     let mut client = boot(KernelClient::new(THROUGH), 256)?;
     client.wait_for("MARK ready")?;
 

@@ -8,10 +8,8 @@ mod kernel_server;
 use std::{fs, time::Duration};
 
 use anyhow::{Result, ensure};
-use checks::{
-    Tree, WRITER, acknowledged, check_outcome, client, plain_export, start, start_with_source, wait_for_acks,
-};
-use forebay_chaos::lab::{net::Net, server::SourceKind};
+use checks::{Tree, WRITER, acknowledged, check_outcome, client, plain_export, start, start_behind, wait_for_acks};
+use forebay_chaos::lab::{net::Net, server::Behind};
 
 const VERSION3: &str = include_str!("guest/version3.sh");
 const STALLED: &str = include_str!("guest/stalled.sh");
@@ -22,7 +20,7 @@ fn writer_survives_source_restart() -> Result<()> {
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
     let mut server = start(&net, plain_export(&data))?;
-    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").timeout(Duration::from_secs(240)).boot(&net)?;
+    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").limit(Duration::from_secs(240)).boot(&net)?;
     wait_for_acks(&mut guest, 20)?;
     for _ in 0..2 {
         server.kill9_source()?;
@@ -51,8 +49,8 @@ fn nfs4_client_works_with_nfs3_source() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
-    let mut server = start_with_source(&net, plain_export(&data), SourceKind::Ganesha3)?;
-    check_outcome("client", client(&net, VERSION3).timeout(Duration::from_secs(240)).run(&net)?)?;
+    let mut server = start_behind(&net, plain_export(&data), Behind::Ganesha3)?;
+    check_outcome("client", client(&net, VERSION3).limit(Duration::from_secs(240)).run(&net)?)?;
     ensure!(fs::metadata(data.join("log"))?.len() == 5, "written through");
     server.terminate()?;
     Ok(())
@@ -67,7 +65,7 @@ fn stalled_source_blocks_only_uncached_reads() -> Result<()> {
     fs::write(data.join("unknown"), "unknown\n")?;
     std::thread::sleep(Duration::from_millis(2200));
     let mut server = start(&net, plain_export(&data))?;
-    let mut guest = client(&net, STALLED).timeout(Duration::from_secs(240)).boot(&net)?;
+    let mut guest = client(&net, STALLED).limit(Duration::from_secs(240)).boot(&net)?;
     guest.wait_for("MARK read")?;
     server.stall_source(true)?;
     guest.signal("stalled")?;

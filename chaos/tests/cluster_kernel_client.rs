@@ -13,7 +13,7 @@ use forebay_chaos::lab::{
     kernel::Kernel,
     net::Net,
     run,
-    server::{Export, NODES, Server, SourceKind},
+    server::{Behind, Export, NODES, Server},
     switch::Switch,
     traffic_counter::TrafficCounter,
 };
@@ -31,7 +31,7 @@ fn two_clients_of_two_nodes_lock_and_share_a_database() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o777)?;
-    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, SourceKind::Forebay, 0)?;
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 0)?;
     let ports = [server.nfs_address_of(0).port(), server.nfs_address_of(1).port()];
     let increments = std::env::var("FOREBAY_INCREMENTS").ok().and_then(|text| text.parse().ok()).unwrap_or(40);
     pair_at(&net, ports, increments)?;
@@ -46,11 +46,11 @@ fn closed_file_with_write_delegation_is_complete_on_another_node() -> Result<()>
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o777)?;
-    let mut server = Server::start_in_cluster(&net, export_without_quotas(&data), 10, SourceKind::Forebay, 0)?;
+    let mut server = Server::start_in_cluster(&net, export_without_quotas(&data), 10, Behind::Forebay, 0)?;
     let boot = |role: &str, kernel: Kernel| {
         let guest = client(&net, include_str!("guest/ahead.sh")).variable("ROLE", role).variable("FILES", FILES);
         let port = server.nfs_address_of(usize::from(role == "reader")).port();
-        guest.variable("PORT", port).kernel(kernel).timeout(Duration::from_secs(300)).boot(&net)
+        guest.variable("PORT", port).kernel(kernel).limit(Duration::from_secs(300)).boot(&net)
     };
     let (mut writer, mut reader) = (boot("writer", Kernel::V6_12)?, boot("reader", Kernel::UserMode)?);
     reader.wait_for("MARK ready")?;
@@ -74,12 +74,12 @@ fn write_delegations_survive_a_failover() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o777)?;
-    let mut server = Server::start_in_cluster(&net, export_without_quotas(&data), 60, SourceKind::Forebay, 0)?;
+    let mut server = Server::start_in_cluster(&net, export_without_quotas(&data), 60, Behind::Forebay, 0)?;
     let switch = Switch::start(&net, server.nfs_address_of(0))?;
     let boot = |role: &str, kernel: Kernel, port: u16| {
         let guest =
             client(&net, include_str!("guest/ahead-failover.sh")).variable("ROLE", role).variable("FILES", FILES);
-        guest.variable("PORT", port).kernel(kernel).timeout(Duration::from_secs(300)).boot(&net)
+        guest.variable("PORT", port).kernel(kernel).limit(Duration::from_secs(300)).boot(&net)
     };
     let mut writer = boot("writer", Kernel::V6_12, switch.port)?;
     let mut reader = boot("reader", Kernel::UserMode, server.nfs_address_of(2).port())?;
@@ -113,11 +113,11 @@ fn delegation_recall_reaches_client_through_any_relaying_node() -> Result<()> {
     for round in 1..=2 {
         fs::write(data.join(format!("file{round}")), "before\n")?;
     }
-    let mut server = Server::start_in_cluster(&net, plain_export(&data), 60, SourceKind::Forebay, 0)?;
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 60, Behind::Forebay, 0)?;
     let switch = Switch::start(&net, server.nfs_address_of(0))?;
     let boot = |role: &str, port: u16| {
         let guest = client(&net, include_str!("guest/relayed.sh")).variable("ROLE", role).variable("PORT", port);
-        guest.timeout(Duration::from_secs(200)).boot(&net)
+        guest.limit(Duration::from_secs(200)).boot(&net)
     };
     let count = |name| (0..NODES).map(|node| server.counter(node, name)).sum::<Result<u64>>();
     let mut writer = boot("writer", server.nfs_address_of(2).port())?;
@@ -151,7 +151,7 @@ fn exports_are_added_changed_and_removed_under_a_mounted_root() -> Result<()> {
     let extra = tree.directory("data/more", 0o777)?;
     std::fs::write(extra.join("file"), "inside\n")?;
     std::fs::write(data.join("other"), "other\n")?;
-    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, SourceKind::Forebay, 1)?;
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 1)?;
     let change = |arguments: &[&str]| -> Result<()> {
         let (succeeded, output) = server.export(arguments)?;
         println!("{output}");
@@ -160,7 +160,7 @@ fn exports_are_added_changed_and_removed_under_a_mounted_root() -> Result<()> {
     };
     let guest = client(&net, include_str!("guest/exports.sh"));
     let guest = guest.variable("PORT", server.nfs_address_of(0).port());
-    let mut guest = guest.timeout(Duration::from_secs(200)).boot(&net)?;
+    let mut guest = guest.limit(Duration::from_secs(200)).boot(&net)?;
     guest.wait_for("MARK ready")?;
     change(&["add", &format!("/more={},no_root_squash", server.source_url("/data/more"))])?;
     guest.signal("added")?;
@@ -191,10 +191,10 @@ fn pnfs_reads_large_file_directly_from_stripe_owners() -> Result<()> {
     fs::write(data.join("small"), "small")?;
     let digest = run(std::process::Command::new("sha256sum").arg(&large))?;
     let digest = digest.split(' ').next().context("a digest")?;
-    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, SourceKind::Forebay, 0)?;
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 0)?;
     let traffic = TrafficCounter::start(&net, (0..NODES).map(|node| server.pnfs_address_of(node)).collect())?;
     let guest = client(&net, include_str!("guest/straight.sh")).variable("DIGEST", digest);
-    let mut guest = guest.timeout(Duration::from_secs(300)).boot(&net)?;
+    let mut guest = guest.limit(Duration::from_secs(300)).boot(&net)?;
     guest.wait_for("MARK read")?;
     let count = |name| (0..NODES).map(|node| server.counter(node, name)).collect::<Result<Vec<u64>>>();
     let (read, pnfs) = (count("forebay_nfs_read_bytes_total")?, count("forebay_pnfs_read_bytes_total")?);
@@ -228,8 +228,8 @@ fn client_survives_restore_after_loss_of_all_nodes() -> Result<()> {
     let net = Net::create()?;
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
-    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, SourceKind::Forebay, 1)?;
-    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").timeout(Duration::from_secs(300)).boot(&net)?;
+    let mut server = Server::start_in_cluster(&net, plain_export(&data), 10, Behind::Forebay, 1)?;
+    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").limit(Duration::from_secs(300)).boot(&net)?;
     wait_for_acks(&mut guest, 20)?;
     // Wait for a backup that includes the client record, which is written a second or two after the mount.
     std::thread::sleep(Duration::from_secs(5));

@@ -59,7 +59,7 @@ fn kerberos_users_are_isolated_and_survive_failover() -> Result<()> {
 
     let capture = PacketCapture::start_excluding(&net, Some(cluster.source_address()))?;
     let guest = KernelClient::new(GUEST).variable("SERVER", net.server_address()).variable("DIGEST", digest.trim());
-    let guest = with_gssd(guest.timeout(Duration::from_secs(200)), &kdc, &USERS.map(|(name, _)| name))?;
+    let guest = with_gssd(guest.limit(Duration::from_secs(200)), &kdc, &USERS.map(|(name, _)| name))?;
     let mut guest = guest.boot(&net)?;
     guest.wait_for("MARK works")?;
     for user in ["daemon", "bin"] {

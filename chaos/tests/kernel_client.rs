@@ -19,7 +19,7 @@ use forebay_chaos::lab::{
     kernel_client::{Guest, KernelClient, Outcome},
     net::Net,
     run,
-    server::{Export, Kind, NODES, Server, SourceKind},
+    server::{Behind, Export, Kind, NODES, Server},
 };
 
 pub(crate) const FILES: &str = include_str!("guest/files.sh");
@@ -35,7 +35,7 @@ const LEASE_SECONDS: u32 = 10;
 
 /// Starts a server. In `cached_kernel_client`, it is a cache of NFS-Ganesha.
 pub(crate) fn start(net: &Net, exports: Vec<Export>) -> Result<Server<'_>> {
-    start_with_source(net, exports, SourceKind::Ganesha)
+    start_behind(net, exports, Behind::Ganesha)
 }
 
 fn is_cached() -> bool {
@@ -43,22 +43,22 @@ fn is_cached() -> bool {
 }
 
 /// Like [`start`], with the given source in the suites that use one.
-pub(crate) fn start_with_source(net: &Net, exports: Vec<Export>, source: SourceKind) -> Result<Server<'_>> {
+pub(crate) fn start_behind(net: &Net, exports: Vec<Export>, source: Behind) -> Result<Server<'_>> {
     start_with_lease(net, exports, source, LEASE_SECONDS)
 }
 
-fn start_with_lease(net: &Net, exports: Vec<Export>, source: SourceKind, lease_seconds: u32) -> Result<Server<'_>> {
+fn start_with_lease(net: &Net, exports: Vec<Export>, source: Behind, lease_seconds: u32) -> Result<Server<'_>> {
     if is_cluster() {
         // Vary whether the mounted node starts first or joins later.
         static NEXT: AtomicUsize = AtomicUsize::new(0);
         let fixed = std::env::var(NODE_INDEX_VARIABLE).ok().map(|index| index.parse::<usize>());
         let index = fixed.transpose().with_context(|| format!("{NODE_INDEX_VARIABLE} is 0, 1 or 2"))?;
         let index = index.unwrap_or_else(|| NEXT.fetch_add(1, Ordering::Relaxed)) % NODES;
-        let source = if matches!(source, SourceKind::Ganesha) { SourceKind::Forebay } else { source };
+        let source = if matches!(source, Behind::Ganesha) { Behind::Forebay } else { source };
         return Server::start_in_cluster(net, exports, lease_seconds, source, index);
     }
-    let source_kind = if is_cached() { source } else { SourceKind::Directories };
-    Server::start_with_source(net, exports, lease_seconds, source_kind, "")
+    let source_kind = if is_cached() { source } else { Behind::Directories };
+    Server::start_behind(net, exports, lease_seconds, source_kind, "")
 }
 
 /// The variable that selects the mounted cluster node. If it is unset, the node varies between tests.
@@ -97,7 +97,7 @@ fn files_and_their_attributes() -> Result<()> {
     let versions = if is_cached() || is_cluster() { "3 4.2" } else { "3 4.1 4.2" };
     let guest = client(&net, FILES).variable("HOST_TOTAL", total_bytes(&data)?).variable("XATTRS", xattrs);
     let guest = guest.variable("VERSIONS", versions);
-    let outcome = guest.timeout(Duration::from_secs(400)).run(&net)?;
+    let outcome = guest.limit(Duration::from_secs(400)).run(&net)?;
     check_outcome("files", outcome)?;
     server.terminate()?;
     Ok(())
@@ -114,7 +114,7 @@ fn directories_git_and_fio() -> Result<()> {
     }
     make_repository(tree.path(), &data.join("origin.git"))?;
     // Use Forebay as the source, because NFS-Ganesha 4.3 omits thousands of entries when listing a changing directory.
-    let mut server = start_with_source(&net, plain_export(&data), SourceKind::Forebay)?;
+    let mut server = start_behind(&net, plain_export(&data), Behind::Forebay)?;
 
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -147,11 +147,11 @@ fn open_files_survive_changes_by_another_client() -> Result<()> {
     // Default ACL: u::rwx g::rwx o::r-x.
     let acl = "0x0200000001000700ffffffff04000700ffffffff20000500ffffffff";
     run(Command::new("setfattr").args(["-n", "system.posix_acl_default", "-v", acl]).arg(&inherits))?;
-    let mut server = start_with_source(&net, plain_export(&data), SourceKind::Forebay)?;
+    let mut server = start_behind(&net, plain_export(&data), Behind::Forebay)?;
     // In a cluster, the two mounts use different nodes.
     let ports = (0..NODES).map(|node| server.nfs_address_of(node).port()).filter(|port| *port != 2049);
     let other = ports.max().filter(|_| is_cluster()).unwrap_or(2049);
-    let guest = client(&net, OTHERS).variable("OTHER_PORT", other).timeout(Duration::from_secs(120));
+    let guest = client(&net, OTHERS).variable("OTHER_PORT", other).limit(Duration::from_secs(120));
     check_outcome("others", guest.run(&net)?)?;
     server.terminate()?;
     Ok(())
@@ -189,11 +189,11 @@ fn read_delegations_avoid_rpcs_on_reopen() -> Result<()> {
     let exports = vec![Export { name: "/data", directory: data, options: "rw,no_root_squash,delegations=read" }];
     // Linux returns a delegation that has been unused for two thirds of a lease.
     let lease_seconds = 3 * LEASE_SECONDS;
-    let mut server = start_with_lease(&net, exports, SourceKind::Forebay, lease_seconds)?;
+    let mut server = start_with_lease(&net, exports, Behind::Forebay, lease_seconds)?;
     let guest = client(&net, DELEGATIONS).variable("DIGEST", digest.split(' ').next().context("a digest")?);
     // In a cluster, the writer uses another node.
     let guest = guest.variable("OTHER_PORT", if is_cluster() { server.nfs_address_of(0).port() } else { 2049 });
-    let mut guest = guest.timeout(Duration::from_secs(200)).boot(&net)?;
+    let mut guest = guest.limit(Duration::from_secs(200)).boot(&net)?;
     guest.wait_for("MARK known")?;
     let before = operation_counts(&server)?;
     guest.signal("again")?;
@@ -220,7 +220,7 @@ fn read_delegations_avoid_rpcs_on_reopen() -> Result<()> {
 pub(crate) fn workloads(net: &Net, commits: usize) -> Result<()> {
     let version = if is_cached() || is_cluster() { "4.2" } else { "3" };
     let guest = client(net, WORKLOADS).variable("VERSION", version).variable("COMMITS", commits).memory_mb(256);
-    check_outcome("workloads", guest.timeout(Duration::from_secs(400)).run(net)?)
+    check_outcome("workloads", guest.limit(Duration::from_secs(400)).run(net)?)
 }
 
 /// Two clients lock, wait for each other and share a database.
@@ -235,7 +235,7 @@ pub(crate) fn pair_at(net: &Net, ports: [u16; 2], increments: usize) -> Result<(
     let boot = |role: &str, version: &str| {
         let client = client(net, PAIR).variable("ROLE", role).variable("VERSION", version);
         let client = client.variable("PORT", ports[usize::from(role == "b")]);
-        client.variable("INCREMENTS", increments).timeout(timeout).boot(net)
+        client.variable("INCREMENTS", increments).limit(timeout).boot(net)
     };
     // Use different minor versions, since locks must conflict across them.
     let (mut a, mut b) = (boot("a", "4.2")?, boot("b", "4.1")?);
@@ -268,7 +268,7 @@ fn writer_survives_server_crash_and_drain() -> Result<()> {
     let tree = Tree::create()?;
     let data = tree.directory("data", 0o755)?;
     let mut server = start(&net, plain_export(&data))?;
-    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").timeout(Duration::from_secs(240)).boot(&net)?;
+    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").limit(Duration::from_secs(240)).boot(&net)?;
     wait_for_acks(&mut guest, 20)?;
 
     for _ in 0..2 {

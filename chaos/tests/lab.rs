@@ -36,7 +36,7 @@ fn guest_boots_with_the_xstate_workaround() -> Result<()> {
 #[test]
 fn timed_out_guest_is_killed_with_all_its_processes() -> Result<()> {
     let net = Net::create()?;
-    let mut guest = KernelClient::new("echo MARK here\nsleep 1000\n").timeout(Duration::from_secs(6)).boot(&net)?;
+    let mut guest = KernelClient::new("echo MARK here\nsleep 1000\n").limit(Duration::from_secs(6)).boot(&net)?;
     // Booting alone can exceed the limit on a busy machine.
     ensure!(guest.wait_for_timeout("MARK here", Duration::from_secs(120)).is_some(), "{}", guest.console());
     let error = guest.wait().expect_err("the script sleeps longer than the guest may");

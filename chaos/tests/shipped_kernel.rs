@@ -7,7 +7,7 @@ use forebay_chaos::lab::{
     kernel::Kernel,
     kernel_client::{KernelClient, Outcome},
     net::Net,
-    server::{Export, Server, SourceKind},
+    server::{Behind, Export, Server},
 };
 
 const SESSION: &str = include_str!("guest/session.sh");
@@ -32,9 +32,9 @@ fn common_file_operations_work_on_linux_6_12() -> Result<()> {
     fs::create_dir(&large_dir)?;
     (0..10_000).try_for_each(|number| fs::write(large_dir.join(format!("{number:05}")), ""))?;
     let export = Export { name: "/data", directory: dir.path().into(), options: "rw,no_root_squash" };
-    let mut server = Server::start_with_source(&net, vec![export], LEASE_SECONDS, SourceKind::Forebay, "")?;
+    let mut server = Server::start_behind(&net, vec![export], LEASE_SECONDS, Behind::Forebay, "")?;
     let guest = KernelClient::new(SESSION).kernel(Kernel::V6_12).variable("SERVER", net.server_address());
-    check_outcome(&guest.memory_mb(768).timeout(Duration::from_secs(60)).run(&net)?)?;
+    check_outcome(&guest.memory_mb(768).limit(Duration::from_secs(60)).run(&net)?)?;
     server.terminate()?;
     Ok(())
 }
@@ -45,13 +45,13 @@ fn small_files_are_read_correctly_from_a_linux_6_12_source() -> Result<()> {
     let net = Net::create()?;
     let guest = |role: &str| {
         let guest = KernelClient::new(SMALL_FILES).variable("SERVER", net.server_address()).variable("ROLE", role);
-        guest.timeout(Duration::from_secs(100))
+        guest.limit(Duration::from_secs(100))
     };
     let mut source = guest("source").kernel(Kernel::V6_12).boot(&net)?;
     source.wait_for("MARK serving")?;
-    let source_kind = SourceKind::Root(SocketAddr::from((source.address(), 2049)));
+    let source_kind = Behind::Root(SocketAddr::from((source.address(), 2049)));
     let export = Export { name: "/data", directory: "/".into(), options: "rw,no_root_squash" };
-    let mut server = Server::start_with_source(&net, vec![export], LEASE_SECONDS, source_kind, "")?;
+    let mut server = Server::start_behind(&net, vec![export], LEASE_SECONDS, source_kind, "")?;
     check_outcome(&guest("client").run(&net)?)?;
     server.terminate()?;
     source.signal("end")?;

@@ -15,7 +15,7 @@ use forebay_chaos::{
         net::Net,
         packet_capture::PacketCapture,
         run,
-        server::{Export, Server, SourceKind, forebay_binary},
+        server::{Behind, Export, Server, forebay_binary},
         tls::{CertificateAuthority, Identity, with_tlshd},
     },
     workload::encryption::client_config,
@@ -120,7 +120,7 @@ fn tls_mount_in_a_cluster_never_reads_in_plaintext() -> Result<()> {
     let farm_ca = CertificateAuthority::create("the farm")?;
     let exports = vec![Export { name: "/data", directory: data, options: "rw,no_root_squash" }];
     let arguments = server_arguments(dir.path(), "offered", &farm_ca)?;
-    let mut server = Server::start_in_cluster_with(&net, exports, LEASE_SECONDS, SourceKind::Forebay, 0, arguments)?;
+    let mut server = Server::start_in_cluster_with(&net, exports, LEASE_SECONDS, Behind::Forebay, 0, arguments)?;
     let capture = PacketCapture::start(&net)?;
     let outcome = client(&net, TLS_IN_CLUSTER, &farm_ca)?.run(&net)?;
     let leaked = ["layout", "beside"].map(|file| (file, capture.contains(&format!("{SECRET} {file}"))));
@@ -141,7 +141,7 @@ fn node_serves_with_kernel_tls() -> Result<()> {
     let net = Net::create()?;
     let farm_ca = CertificateAuthority::create("the farm")?;
     let identity = farm_ca.issue(&["cache.example"], SystemTime::now() + 30 * DAY)?;
-    let node = KernelClient::new(TLS_NODE).file_server().memory_mb(1024).timeout(Duration::from_secs(300));
+    let node = KernelClient::new(TLS_NODE).file_server().memory_mb(1024).limit(Duration::from_secs(300));
     let node = with_identity(node, "node", &identity).program("forebay", &forebay_binary()?);
     let mut node = node.boot(&net)?;
     let served = node.wait_for("MARK serves ")?;

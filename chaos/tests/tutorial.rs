@@ -52,7 +52,7 @@ fn tutorial_commands_succeed() -> Result<()> {
     }
     let net = Net::create()?;
     let guest = KernelClient::new(MACHINE).file("tutorial", &script).program("forebay", &forebay_binary()?);
-    let outcome = guest.memory_mb(2048).timeout(Duration::from_secs(400)).run(&net)?;
+    let outcome = guest.memory_mb(2048).limit(Duration::from_secs(400)).run(&net)?;
     println!("{}", outcome.output);
     ensure!(outcome.status == 0 && outcome.output.contains("\nDONE"), "the guest exited with {}", outcome.status);
     let last = |prefix: &str| -> Result<f64> {

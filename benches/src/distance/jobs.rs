@@ -75,7 +75,7 @@ pub(super) fn run(
         .variable("USER_ID", if pass == Pass::OtherUser { 1_001 } else { 1_000 })
         .file("render.py", include_str!("render.py"));
     let mut guest =
-        client.kernel(Kernel::UserMode).memory_mb(1_024).timeout(Duration::from_secs(7_200)).boot(&lab.net)?;
+        client.kernel(Kernel::UserMode).memory_mb(1_024).limit(Duration::from_secs(7_200)).boot(&lab.net)?;
     for (job, name) in jobs.iter().zip(names) {
         guest.wait_for(&format!("MARK ready {name}"))?;
         let before = lab.link.traffic();

@@ -163,7 +163,7 @@ impl Lab {
             let guest =
                 source.guest(include_str!("guest-knfsd.sh")).variable("OPTIONS", format!("{KNFSD_OPTIONS},timeo=600"));
             let mut guest =
-                guest.kernel(Kernel::UserMode).memory_mb(3_000).timeout(Duration::from_secs(120)).boot(&self.net)?;
+                guest.kernel(Kernel::UserMode).memory_mb(3_000).limit(Duration::from_secs(120)).boot(&self.net)?;
             guest.wait_for("MARK serving").context("knfsd needs nfs-kernel-server, cachefilesd and e2fsprogs")?;
             let mount = Mount { server: guest.address(), export: "/mnt/export", ..at(2049, "3", MOUNT_PORT) };
             return Ok(Cache { mount, nodes: Vec::new(), _disk: None, _knfsd: Some(guest) });

@@ -103,7 +103,7 @@ impl KernelClient {
     }
 
     /// Overrides the two-minute timeout, which includes booting. It is multiplied by five for a QEMU guest.
-    pub fn timeout(mut self, timeout: Duration) -> KernelClient {
+    pub fn limit(mut self, timeout: Duration) -> KernelClient {
         self.timeout = timeout;
         self
     }

@@ -61,7 +61,7 @@ impl Kind {
 
 /// The source behind a Forebay server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SourceKind {
+pub enum Behind {
     Directories,
     /// NFS-Ganesha over NFSv4.2. Forebay caches in RAM and in a directory.
     Ganesha,
@@ -94,7 +94,7 @@ pub struct Server<'net> {
     lease_seconds: u32,
     dir: tempfile::TempDir,
     child: Option<Child>,
-    source_kind: SourceKind,
+    source_kind: Behind,
     source: Option<Child>,
     /// Extra options for each export, such as `policy=strict`.
     cache_options: &'static str,
@@ -112,7 +112,7 @@ impl<'net> Server<'net> {
     /// # Errors
     /// Fails if the program is missing, exits, or does not serve within 20 s. The error includes its log.
     pub fn start(net: &'net Net, exports: Vec<Export>, lease_seconds: u32) -> Result<Server<'net>> {
-        Self::start_with_source(net, exports, lease_seconds, SourceKind::Directories, "")
+        Self::start_behind(net, exports, lease_seconds, Behind::Directories, "")
     }
 
     /// Like [`Server::start`], but always starts Forebay, with extra arguments.
@@ -126,7 +126,7 @@ impl<'net> Server<'net> {
         arguments: Vec<String>,
     ) -> Result<Server<'net>> {
         let dir = create_state_dir()?;
-        let mut server = Self::prepare(net, exports, lease_seconds, (SourceKind::Directories, dir, ""), None)?;
+        let mut server = Self::prepare(net, exports, lease_seconds, (Behind::Directories, dir, ""), None)?;
         (server.kind, server.arguments) = (Kind::Forebay, arguments);
         server.launch()?;
         Ok(server)
@@ -136,11 +136,11 @@ impl<'net> Server<'net> {
     ///
     /// # Errors
     /// See [`Server::start`]. Also fails if the source does not serve.
-    pub fn start_with_source(
+    pub fn start_behind(
         net: &'net Net,
         exports: Vec<Export>,
         lease_seconds: u32,
-        source_kind: SourceKind,
+        source_kind: Behind,
         cache_options: &'static str,
     ) -> Result<Server<'net>> {
         let dir = create_state_dir()?;
@@ -150,16 +150,16 @@ impl<'net> Server<'net> {
         Ok(server)
     }
 
-    /// Like [`Server::start_with_source`], but as node `index` (0 to 2, in start order) of a three-node cluster. See
+    /// Like [`Server::start_behind`], but as node `index` (0 to 2, in start order) of a three-node cluster. See
     /// [`Server::nfs_address_of`] for the other nodes.
     ///
     /// # Errors
-    /// See [`Server::start_with_source`]. Also fails if the cluster does not form.
+    /// See [`Server::start_behind`]. Also fails if the cluster does not form.
     pub fn start_in_cluster(
         net: &'net Net,
         exports: Vec<Export>,
         lease_seconds: u32,
-        source_kind: SourceKind,
+        source_kind: Behind,
         index: usize,
     ) -> Result<Server<'net>> {
         Self::start_in_cluster_with(net, exports, lease_seconds, source_kind, index, Vec::new())
@@ -173,7 +173,7 @@ impl<'net> Server<'net> {
         net: &'net Net,
         exports: Vec<Export>,
         lease_seconds: u32,
-        source_kind: SourceKind,
+        source_kind: Behind,
         index: usize,
         arguments: Vec<String>,
     ) -> Result<Server<'net>> {
@@ -200,7 +200,7 @@ impl<'net> Server<'net> {
         net: &'net Net,
         exports: Vec<Export>,
         lease_seconds: u32,
-        (source_kind, dir, cache_options): (SourceKind, tempfile::TempDir, &'static str),
+        (source_kind, dir, cache_options): (Behind, tempfile::TempDir, &'static str),
         index: Option<usize>,
     ) -> Result<Server<'net>> {
         let kind = if index.is_some() { Kind::Forebay } else { Kind::from_environment() };
@@ -300,9 +300,9 @@ impl<'net> Server<'net> {
     /// When its program is missing, or it does not serve; the error shows its log.
     pub fn launch_source(&mut self) -> Result<()> {
         let mut command = match self.source_kind {
-            SourceKind::Directories | SourceKind::Root(_) | SourceKind::Subdirectories(_) => return Ok(()),
-            SourceKind::Ganesha | SourceKind::Ganesha3 => self.ganesha(SOURCE)?,
-            SourceKind::Forebay => self.forebay_source()?,
+            Behind::Directories | Behind::Root(_) | Behind::Subdirectories(_) => return Ok(()),
+            Behind::Ganesha | Behind::Ganesha3 => self.ganesha(SOURCE)?,
+            Behind::Forebay => self.forebay_source()?,
         };
         let log = OpenOptions::new().create(true).append(true).open(self.dir.path().join("source-log"))?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
@@ -541,7 +541,7 @@ impl<'net> Server<'net> {
         command.args(["serve", "--listen", &listen.to_string(), "--admin", &admin.to_string()]);
         command.arg("--data-dir").arg(self.dir.path().join(data));
         command.args(["--lease-seconds", &self.lease_seconds.to_string()]).args(&self.arguments);
-        if self.source_kind != SourceKind::Directories {
+        if self.source_kind != Behind::Directories {
             let store = self.dir.path().join(format!("cache-{data}"));
             command.arg("--cache").arg(store).args(["--cache-size", "512MiB", "--ram-cache", "128MiB"]);
         }
@@ -549,13 +549,13 @@ impl<'net> Server<'net> {
             let (name, options, extra) = (export.name, export.options, self.cache_options);
             let comma = if extra.is_empty() { "" } else { "," };
             let export = match self.source_kind {
-                SourceKind::Directories => format!("{name}=file://{},{options}", export.directory.display()),
-                SourceKind::Ganesha | SourceKind::Forebay => {
+                Behind::Directories => format!("{name}=file://{},{options}", export.directory.display()),
+                Behind::Ganesha | Behind::Forebay => {
                     format!("{name}=nfs://{SOURCE}{name},{options}{comma}{extra}")
                 }
-                SourceKind::Subdirectories(source) => format!("{name}=nfs://{source}{name},{options}{comma}{extra}"),
-                SourceKind::Root(source) => format!("{name}=nfs://{source}/,{options}{comma}{extra}"),
-                SourceKind::Ganesha3 => {
+                Behind::Subdirectories(source) => format!("{name}=nfs://{source}{name},{options}{comma}{extra}"),
+                Behind::Root(source) => format!("{name}=nfs://{source}/,{options}{comma}{extra}"),
+                Behind::Ganesha3 => {
                     format!("{name}=nfs3://{SOURCE}{},{options}{comma}{extra}", export.directory.display())
                 }
             };
@@ -570,7 +570,7 @@ impl<'net> Server<'net> {
         let configuration = dir.join("ganesha.conf");
         fs::create_dir_all(dir.join("recovery"))?;
         fs::write(&configuration, self.ganesha_configuration(&dir.join("recovery"), listen)?)?;
-        if self.source_kind == SourceKind::Ganesha3 {
+        if self.source_kind == Behind::Ganesha3 {
             return self.ganesha_with_portmapper(&configuration);
         }
         let mut command = in_namespace(self.net.name(), Path::new("ganesha.nfsd"));
@@ -591,7 +591,7 @@ impl<'net> Server<'net> {
 
     fn ganesha_configuration(&self, recovery: &Path, listen: SocketAddr) -> Result<String> {
         let is_source = listen == SOURCE;
-        let protocols = if self.source_kind == SourceKind::Ganesha3 { "3, 4" } else { "4" };
+        let protocols = if self.source_kind == Behind::Ganesha3 { "3, 4" } else { "4" };
         let mut text = format!(
             "NFS_Core_Param {{ Protocols = {protocols}; Bind_addr = {}; NFS_Port = {}; MNT_Port = {MOUNT_PORT}; Enable_NLM = false; \
              Enable_RQUOTA = false; }}\n\

@@ -46,7 +46,7 @@ impl<'net> KernelClients<'net> {
                 .variable("SEED", plan.seed.wrapping_add(number.into()))
                 .variable("FIRST", files.start)
                 .variable("END", files.end);
-            guests.push((number, client.memory_mb(128).timeout(timeout).boot(net)?));
+            guests.push((number, client.memory_mb(128).limit(timeout).boot(net)?));
         }
         for (_, guest) in &mut guests {
             guest.wait_for("MARK works")?;

@@ -6,10 +6,10 @@ use anyhow::{Result, ensure};
 use forebay_chaos::lab::{
     kernel_client::{Guest, KernelClient},
     net::Net,
-    server::{Export, Server, SourceKind},
+    server::{Behind, Export, Server},
 };
 
-use super::checks::{COMMITS, FILES, WRITER, check_outcome, client, pair, start_with_source, wait_for_acks, workloads};
+use super::checks::{COMMITS, FILES, WRITER, check_outcome, client, pair, start_behind, wait_for_acks, workloads};
 
 const NFSD_TREE: &str = include_str!("../guest/nfsd-tree.sh");
 
@@ -25,10 +25,10 @@ fn files_and_their_attributes_of_a_kernel_server() -> Result<()> {
         export("/ro", "ro,no_root_squash"),
         export("/elsewhere", "rw,192.0.2.0/24"),
     ];
-    let server = start_with_source(&net, exports, subdirectories_of(&source))?;
+    let server = start_behind(&net, exports, subdirectories_of(&source))?;
     let guest = client(&net, FILES).variable("HOST_TOTAL", total).variable("XATTRS", "yes");
     let guest = guest.variable("VERSIONS", "3 4.2");
-    check_outcome("client", guest.timeout(Duration::from_secs(240)).run(&net)?)?;
+    check_outcome("client", guest.limit(Duration::from_secs(240)).run(&net)?)?;
     shut_down(server, source).map(drop)
 }
 
@@ -55,7 +55,7 @@ fn a_writer_outlives_its_server_and_the_kernel_server_behind_it() -> Result<()> 
     let net = Net::create()?;
     let (mut source, _) = boot(&net, "restart")?;
     let mut server = serve_data(&net, &source)?;
-    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").timeout(Duration::from_secs(240)).boot(&net)?;
+    let mut guest = client(&net, WRITER).variable("VERSION", "4.2").limit(Duration::from_secs(240)).boot(&net)?;
     wait_for_acks(&mut guest, 20)?;
     for round in 1..=2 {
         source.signal(&format!("restart-{round}"))?;
@@ -85,18 +85,18 @@ fn a_writer_outlives_its_server_and_the_kernel_server_behind_it() -> Result<()> 
 fn boot<'net>(net: &'net Net, task: &str) -> Result<(Guest<'net>, String)> {
     let guest = KernelClient::new(NFSD_TREE).variable("TASK", task).variable("COMMITS", COMMITS);
     let guest = guest.variable("DISK", std::env::var("FOREBAY_LAB_SOURCE_DISK").unwrap_or("ext4".into()));
-    let mut source = guest.file_server().memory_mb(384).timeout(Duration::from_secs(300)).boot(net)?;
+    let mut source = guest.file_server().memory_mb(384).limit(Duration::from_secs(300)).boot(net)?;
     let line = source.wait_for("MARK total ")?;
     Ok((source, line.rsplit(' ').next().unwrap_or_default().to_owned()))
 }
 
-fn subdirectories_of(source: &Guest<'_>) -> SourceKind {
-    SourceKind::Subdirectories(SocketAddr::from((source.address(), 2049)))
+fn subdirectories_of(source: &Guest<'_>) -> Behind {
+    Behind::Subdirectories(SocketAddr::from((source.address(), 2049)))
 }
 
 fn serve_data<'net>(net: &'net Net, source: &Guest<'_>) -> Result<Server<'net>> {
     let export = Export { name: "/data", directory: "/".into(), options: "rw,no_root_squash" };
-    start_with_source(net, vec![export], subdirectories_of(source))
+    start_behind(net, vec![export], subdirectories_of(source))
 }
 
 /// Stops the cache and then its source, and returns the source's output.

@@ -347,7 +347,7 @@ impl Coherence {
     }
 
     /// The name that [`WriteIntent::release`] had in release 0.1.0.
-    #[deprecated(note = "use `Hold::release`")]
+    #[deprecated(note = "use `WriteIntent::release`")]
     pub async fn let_go(intent: WriteIntent, after: Option<&FileAttributes>) {
         intent.release(after).await;
     }

@@ -25,7 +25,7 @@ ip link set lo up
 
 #[test]
 fn peer_tests_pass_with_kernel_tls() {
-    let guest = KernelClient::new(GUEST).file_server().memory_mb(1024).timeout(Duration::from_secs(300));
+    let guest = KernelClient::new(GUEST).file_server().memory_mb(1024).limit(Duration::from_secs(300));
     let outcome = guest.program("peer", &std::env::current_exe().unwrap()).run(&Net::create().unwrap()).unwrap();
     assert!(outcome.status == 0 && outcome.output.contains("ok. 7 passed"), "{}", outcome.output);
 }
