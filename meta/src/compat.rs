@@ -137,6 +137,12 @@ pub mod state {
 #[cfg(feature = "replicated")]
 pub mod raft {
     pub use crate::raft::{Transport as Wire, bootstrap_position as begun_by};
+    #[deprecated(note = "use `raft::Rpc`")]
+    pub type Message = crate::raft::Rpc;
+    #[deprecated(note = "use `raft::RpcReply`")]
+    pub type Answer = crate::raft::RpcReply;
+    #[deprecated(note = "use `raft::RequestOutcome`")]
+    pub type Outcome = crate::raft::RequestOutcome;
     #[deprecated(note = "use `raft::LogStats`")]
     pub type LogFigures = crate::raft::LogStats;
     #[deprecated(note = "use `raft::TransportError`")]
