@@ -23,7 +23,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The part of the drain time that is reserved for leaving the ring and closing the metadata store.
 pub const SHUTDOWN_RESERVE: Duration = Duration::from_secs(5);
 
-/// Moves all clients to other nodes, and gives up at `deadline`.
+/// Starts a drain, moves all clients to other nodes, and waits until the load balancer has removed this node. Gives up
+/// at `deadline`, or at once if no other node is serving.
 pub async fn migrate_clients(server: &Arc<Server>, health: &Health, fleet: Option<&Fleet>, deadline: Instant) {
     server.begin_drain();
     if !has_successor(server) {

@@ -1,6 +1,7 @@
 //! A member of the Raft group: proposals, reads and membership changes.
 //!
-//! This module wraps the openraft node, forwards requests to the leader and triggers snapshots. Invariants:
+//! This module wraps the openraft node, forwards requests to the leader and triggers snapshots. Leader election is
+//! implemented by openraft, with the timeouts in `options.rs`. Invariants:
 //!
 //! - A proposal with an unknown outcome is never retried. One that was certainly not accepted is retried until the
 //!   timeout.

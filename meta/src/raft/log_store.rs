@@ -135,7 +135,8 @@ impl LogStore {
         }
     }
 
-    /// Splits a read. Returns the removal count, the start and end of the part on disk, and the entries in memory.
+    /// Splits a read between disk and memory. Returns the number of truncations and purges so far (to detect a
+    /// concurrent one), the start and end of the part on disk, and the entries in memory.
     fn plan(&self, start: u64, end: u64, max_bytes: usize) -> (u64, u64, u64, Vec<Entry>) {
         let contents = self.0.contents.lock();
         let start = start.max(contents.first);

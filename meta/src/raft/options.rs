@@ -1,4 +1,4 @@
-//! Options of a Raft member, and the openraft configuration derived from them.
+//! Options of a Raft member, including leader election timeouts, and the openraft configuration derived from them.
 //!
 //! Nodes have different election timeouts, so that they do not all start an election at once. Their leader leases
 //! therefore differ too, and no read may rely on a lease.

@@ -287,7 +287,8 @@ impl FileState {
         !self.gone && (self.attributes.links > 0 || self.attributes.kind != FileKind::Regular)
     }
 
-    /// Whether the attributes are within their timeout for an operation that begins at `now`.
+    /// Whether the attributes are recent enough for `need`, for an operation that begins at `now`. If cached content
+    /// was kept across mutations, the age counts from the first of them, except for an OPEN of a directory.
     pub fn is_fresh(&self, policy: &Policy, need: Freshness, now: Instant) -> bool {
         // Carried content is as old as the first mutation that it was carried across. Dentries need not be newer for an
         // OPEN: they are carried only if the source reports an atomic change.

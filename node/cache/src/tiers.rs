@@ -1,4 +1,4 @@
-//! The tiers from which data is served.
+//! [`Tiers`] holds one value, such as a byte count, for each tier from which data is served.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! The protocol of the delegation registry: registration, recall, and handover after a ring change.
+//! The protocol of the delegation registry: registration, delegation recall, and handover after a ring change.
 //!
 //! A delegation is recorded at the file's registry replicas before the client gets it, and a mutation waits for its
 //! return. [`super::delegation_table`] stores the records, and a [`DelegationHost`] sends the callbacks to clients. No

@@ -1,4 +1,4 @@
-//! Invalidation after out-of-band changes.
+//! Cache invalidation after out-of-band changes.
 //!
 //! Write intents keep the cluster coherent for mutations that go through it. Changes made directly at the source are
 //! discovered by whichever node reads from the source next. Before that node returns the new version to a client, it

@@ -1,4 +1,4 @@
-//! The cluster's cache coherence protocol: which node may serve a file from its cache, and for how long.
+//! Cache coherence and cache invalidation in a cluster: which node may serve a file from its cache, and for how long.
 //!
 //! A file owner ([`Owner`]) issues grants to other nodes ([`GrantHolder`]) and invalidates them before a mutation. Both
 //! are pure state machines that take the time as `now`, in milliseconds of the node's monotonic clock. [`coherence`]

@@ -53,7 +53,8 @@ impl Access {
         self.0.is_some()
     }
 
-    /// Whether a request with these headers may act.
+    /// Authorises an admin action. Requires `X-Forebay: 1`, and the bearer token if one is configured. A request with
+    /// an `Origin` header is accepted only with a token and from the same origin, which prevents CSRF.
     pub(super) fn authorize(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         let has_header = headers.get(HEADER).is_some_and(|value| value == "1");
         let origin = headers.get(header::ORIGIN);

@@ -292,7 +292,8 @@ async fn report(job: &Job) {
     let _ = job.lines.send(Line::Report(report)).await;
 }
 
-/// Processes the paths in sequence.
+/// Runs the job on each path in turn and sends that path's totals, stopping if the receiver is gone. Flushes the cache
+/// after a warm, pin or unpin job.
 async fn process_paths(job: &Job, tracker: &progress::Progress) {
     for path in &job.paths {
         let before = tracker.now().0;

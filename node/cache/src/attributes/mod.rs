@@ -130,7 +130,8 @@ impl AttributeCache {
         is_hit
     }
 
-    /// Whether no other node can have mutated the object since it was cached. Always true on a standalone node.
+    /// Whether no other node can have mutated the object since it was cached, and no mutation of it is in flight here.
+    /// Always true on a standalone node.
     pub(crate) fn is_coherent(&self, file: &CachedFile, state: &file::FileState) -> bool {
         let Some(cluster) = &self.context.cluster else { return true };
         let Some(validated_at) = state.asked.filter(|_| state.changing == 0) else { return false };

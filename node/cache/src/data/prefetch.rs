@@ -132,7 +132,8 @@ impl DataCache {
         }
     }
 
-    /// Starts a speculative fetch unless the chunk is in flight. `guard` is released once the chunk is cached.
+    /// Starts a speculative fetch, unless the chunk is in flight or the prefetch credit does not cover `cost`. `guard`
+    /// is released once the chunk is cached.
     fn speculate(
         self: &Arc<Self>,
         user: &Credentials,

@@ -125,7 +125,7 @@ impl Tree {
         if last.is_empty() { None } else { self.directory(directory_id(if parent.is_empty() { "/" } else { parent })) }
     }
 
-    /// Whether any export wants all its handles in the table.
+    /// Whether any export stores all its filehandles in the filehandle table (`filehandles=table`).
     pub fn has_table_exports(&self) -> bool {
         self.table_exports
     }

@@ -20,7 +20,7 @@ fn remote_export(cx: &Context<'_>) -> Option<Arc<Export>> {
     cx.file().ok().filter(|node| !node.volume().is_local()).map(|node| node.export.clone())
 }
 
-/// Takes the call's share of its session and connection, once per call.
+/// Counts the call against its export's share of the session and connection, once per call. Local sources are exempt.
 pub(crate) async fn admit(cx: &mut Context<'_>, is_mutation: bool) -> Result<(), Status> {
     let Some(export) = remote_export(cx) else { return Ok(()) };
     let Some(admission) = &mut cx.admission else { return Ok(()) };
@@ -33,7 +33,10 @@ pub(crate) fn permit(cx: &Context<'_>) -> Permit {
     cx.server.mutations.lease.permit(cx.term)
 }
 
-/// Waits until a mutation of the current filehandle's export may be sent, and registers it.
+/// Registers a mutation of the current filehandle's export as in flight. Returns `None` for a local source.
+///
+/// First waits until mutations by failed nodes, and an NFSv3 client's mutations on earlier connections, can no longer
+/// overtake it. Fails with DELAY if the node lease has lapsed or the wait times out.
 pub(crate) async fn begin_mutation<'a>(cx: &Context<'a>) -> Result<Option<InFlight<'a>>, Status> {
     let (server, permit) = (cx.server, permit(cx));
     if !permit.is_valid() {

@@ -15,7 +15,7 @@ pub async fn run(cx: &mut Context<'_>, args: &PutFhArgs) -> Result<(), Status> {
     Ok(())
 }
 
-/// PUTROOTFH; the public filehandle is the same.
+/// PUTROOTFH and PUTPUBFH: the public filehandle is the root filehandle.
 pub async fn root(cx: &mut Context<'_>) -> Result<(), Status> {
     let node = cx.server.namespace.root(cx.caller).await?;
     cx.set_current(node);

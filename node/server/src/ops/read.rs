@@ -89,7 +89,8 @@ pub(super) fn to_boundary(offset: u64) -> usize {
     (u64::from(IO_MAX) - offset % u64::from(IO_MAX)) as usize
 }
 
-/// Reads chunk by chunk, without copying the pieces together.
+/// Reads chunk by chunk, and returns the separate pieces and the EOF flag. An error after the first piece results in a
+/// short read.
 pub(super) async fn read_pieces(
     cx: &Context<'_>,
     node: &ExportObject,

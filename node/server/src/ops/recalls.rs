@@ -1,5 +1,5 @@
-//! Recalls delegations before another client mutates a file, or reads one that the holder may have written (RFC 8881
-//! §10.4.5, §20.1, §20.2). Revokes those that are not returned in time.
+//! Delegation recall, before another client mutates a file or reads one that the holder may have written (RFC 8881
+//! §10.4.5, §20.1, §20.2). Delegations that are not returned in time are revoked.
 //!
 //! Invariants: a mutation begins only when no other client has a delegation of the file. An unresponsive holder delays
 //! only the calls for its own files.
@@ -128,7 +128,8 @@ fn is_home(server: &Server, client: ClientId) -> bool {
     !server.is_adopting(client) && server.clients.lock().shared(client).is_some()
 }
 
-/// The status for a client without a delegation here. If it has just migrated, it took its delegations along.
+/// The result of a recall that finds no delegation here: `Returned` if this is the client's home node, and otherwise
+/// `NotHere`, because a client that migrates keeps its delegations.
 fn absent_status(server: &Server, client: ClientId) -> RecallStatus {
     if is_home(server, client) { RecallStatus::Returned } else { RecallStatus::NotHere }
 }

@@ -187,7 +187,8 @@ impl BackChannel {
     }
 
     /// Sends one operation to the callback program of `session`. Returns the status and the result, or `None` if the
-    /// client may not have received it.
+    /// client may not have received it. Retries a limited number of times after a DELAY, a replayed reply or a
+    /// change of connection.
     pub async fn send(
         &self,
         session: SessionId,

@@ -415,7 +415,8 @@ impl FileTable {
         others.find(|open| access & open.deny != 0 || deny & open.access != 0).map(|open| open.client)
     }
 
-    /// Records that the outcome of a lock-owner's request to the metadata store is unknown.
+    /// Records that the outcome of a lock-owner's request to the metadata store is unknown. Does nothing if the file
+    /// has no state or already has `IN_DOUBT_MAX` such owners.
     pub fn mark_in_doubt(&mut self, file: StateKey, owner: &Arc<LockOwner>) {
         let Some(state) = self.files.get_mut(&file) else { return };
         if state.in_doubt.len() < IN_DOUBT_MAX && !state.in_doubt.contains(owner) {
@@ -786,7 +787,7 @@ fn owner_hash(owner: &[u8]) -> [u8; 4] {
     xxh3_64(owner).to_be_bytes()[4..].try_into().expect("four of eight bytes")
 }
 
-/// 0 is never a stateid's seqid.
+/// Increments a stateid's seqid. Wraps around to 1, because 0 is reserved.
 fn next_seqid(seqid: u32) -> u32 {
     seqid.checked_add(1).unwrap_or(1)
 }

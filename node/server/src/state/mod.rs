@@ -25,7 +25,7 @@ pub use crate::files::key::StateKey;
 pub struct Now(pub u64);
 
 impl Now {
-    /// Milliseconds from `earlier` to here, 0 if it is later.
+    /// Milliseconds from `earlier` to `self`, or 0 if `earlier` is after `self`.
     pub fn since(self, earlier: Self) -> u64 {
         self.0.saturating_sub(earlier.0)
     }

@@ -21,7 +21,7 @@ const NAME_BYTES_MAX: usize = 255;
 /// What every `statx` here asks for.
 pub(super) const STAT_MASK: StatxFlags = StatxFlags::BASIC_STATS.union(StatxFlags::BTIME).union(StatxFlags::MNT_ID);
 
-/// The last error as rustix has it.
+/// The calling thread's `errno`, as a rustix [`Errno`].
 fn last_errno() -> Errno {
     Errno::from_raw_os_error(std::io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO))
 }

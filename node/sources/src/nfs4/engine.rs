@@ -179,7 +179,7 @@ impl Engine {
         })
     }
 
-    /// AUTH_SYS of a caller.
+    /// Builds the AUTH_SYS credential for the user of a request.
     pub fn credential(&self, by: &RequestContext) -> Credential {
         wire::credential(&self.options.machine_name, &by.user)
     }
