@@ -35,11 +35,16 @@ impl DirectoryCache {
     }
 
     /// Whether listing a page again is cheaper than revalidating its `expired` entries at their file owners.
+    ///
+    /// Nodes share a revalidation, which takes a call for each owner, but not a listing. With at least as many expired
+    /// entries as nodes, the source gets about as many calls even if every node lists the page.
     fn is_worth_relisting(&self, page: &ResolvedPage, expired: &InvalidEntries) -> bool {
+        let ring = self.context.cluster.as_ref().and_then(|cluster| cluster.coherence().ring());
+        let nodes = ring.map_or(1, |ring| ring.members().len());
         let is_revalidated = |(index, file): &(usize, &Arc<CachedFile>)| {
             expired.indices.binary_search(index).is_ok() && self.is_revalidated_by_listing(file, &file.state())
         };
-        page.files().filter(is_revalidated).count() >= relisting_cost(page.page.len())
+        page.files().filter(is_revalidated).count() >= relisting_cost(page.page.len()).max(nodes)
     }
 
     /// The first page of the directory's cached version, without validation.
