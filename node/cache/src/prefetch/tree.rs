@@ -12,6 +12,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of listings in flight, and of listings that a walk may be ahead of its user.
 const RUNNING_MAX: usize = 48;
 const ALLOWANCE_MAX: usize = 512;
+/// What remains of the allowance once a tree is listed completely. The user's next tree may not be walked at all.
+const ALLOWANCE_SAVED_MAX: usize = 32;
 /// How many listings a step pays for. A search is weaker evidence of a walk than a listing.
 const LISTINGS_PER_LISTING: usize = 8;
 const LISTINGS_PER_SEARCH: usize = 4;
@@ -95,6 +97,9 @@ impl Walk {
         }
         (self.running, self.allowance) = (self.running + due.len(), self.allowance - due.len());
         self.unused += due.len();
+        if self.frontier.is_empty() && self.running == 0 {
+            self.allowance = self.allowance.min(ALLOWANCE_SAVED_MAX);
+        }
         due
     }
 
@@ -123,6 +128,17 @@ mod tests {
             }
         }
         assert_eq!(listed.len(), 10 * LISTINGS_PER_LISTING);
+    }
+
+    #[test]
+    fn allowance_of_a_finished_tree_is_not_spent_on_the_next() {
+        let mut walk = Walk::new(Instant::now());
+        for dir in 0..100 {
+            walk.on_step(Step { dir: Key::from(dir), is_listing: true, is_predicted: true }, Instant::now());
+            assert!(walk.take_due().is_empty());
+        }
+        walk.expect((1_000..2_000).map(Key::from));
+        assert_eq!(walk.take_due().len(), ALLOWANCE_SAVED_MAX);
     }
 
     #[test]
