@@ -299,7 +299,7 @@ async fn run(seed: u64, length: Duration, skips_flush: bool) -> Outcome {
         world.clients.local_reads.load(Ordering::Relaxed) <= LOCAL_OPERATIONS
             || world.clients.local_writes.load(Ordering::Relaxed) <= LOCAL_WRITES
     };
-    while world.began.elapsed() < length || (!skips_flush && has_too_few() && world.began.elapsed() < 4 * length) {
+    while world.began.elapsed() < length || (!skips_flush && has_too_few() && world.began.elapsed() < 12 * length) {
         if !skips_flush {
             inject_fault(&world, &mut cluster, &mut random).await;
         }

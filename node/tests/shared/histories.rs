@@ -367,7 +367,7 @@ async fn run(seed: u64, (length, least): (Duration, usize), drop_invalidations: 
     let recorded = || histories.lock().unwrap().values().map(Vec::len).sum::<usize>();
     // A busy machine needs longer for the setup, which therefore does not count, and to record enough operations.
     let started = Instant::now();
-    while started.elapsed() < length || (recorded() < least && started.elapsed() < 4 * length) {
+    while started.elapsed() < length || (recorded() < least && started.elapsed() < 12 * length) {
         if with_faults {
             inject_fault(&cluster, &mut random, trace).await;
         }
