@@ -40,7 +40,7 @@ fn timed_out_guest_is_killed_with_all_its_processes() -> Result<()> {
     // Booting alone can exceed the limit on a busy machine.
     ensure!(guest.wait_for_timeout("MARK here", Duration::from_secs(120)).is_some(), "{}", guest.console());
     let error = guest.wait().expect_err("the script sleeps longer than the guest may");
-    ensure!(error.to_string().contains("still runs"), "{error:#}");
+    ensure!(error.to_string().contains("still running"), "{error:#}");
     let remaining = processes_in(net.name())?;
     ensure!(remaining.is_empty(), "processes {remaining:?} are left in the namespace");
     Ok(())

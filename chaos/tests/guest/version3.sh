@@ -15,7 +15,7 @@ check "rename" mv tree/deep/file-2 tree/deep/er/moved
 check "rename preserves the content" cmp /tmp/tree/deep/file-2 tree/deep/er/moved
 check "append" sh -c 'echo one >log && echo two >>log && test "$(cat log | tr "\n" " ")" = "one two "'
 check "truncate" truncate -s 5 log
-same "the remaining entries" 5 "$(stat -c %s log)"
+same "the size after truncate" 5 "$(stat -c %s log)"
 check "mode, owner, times" sh -c 'chmod 640 log && chown 1001:1002 log && touch -d @1000000 log'
 same "mode, owner and times read back" "640 1001 1002 1000000" "$(stat -c '%a %u %g %Y' log)"
 refused "another user may not read it" "denied" as 1003 cat log
