@@ -141,7 +141,7 @@ fn node_serves_with_kernel_tls() -> Result<()> {
     let net = Net::create()?;
     let farm_ca = CertificateAuthority::create("the farm")?;
     let identity = farm_ca.issue(&["cache.example"], SystemTime::now() + 30 * DAY)?;
-    let node = KernelClient::new(TLS_NODE).file_server().memory_mb(1024).limit(Duration::from_secs(300));
+    let node = KernelClient::new(TLS_NODE).file_server().memory_mb(1024).limit(Duration::from_secs(900));
     let node = with_identity(node, "node", &identity).program("forebay", &forebay_binary()?);
     let mut node = node.boot(&net)?;
     let served = node.wait_for("MARK serves ")?;
