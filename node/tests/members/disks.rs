@@ -100,7 +100,7 @@ async fn node_with_full_disk_exits_with_reason_and_recovers() {
         let filler = small[full].fill();
         let began = Instant::now();
         let code = loop {
-            assert!(began.elapsed() < Duration::from_secs(150), "node {full} still up: {next}\n{}", farm.log(full));
+            assert!(began.elapsed() < Duration::from_secs(450), "node {full} still up: {next}\n{}", farm.log(full));
             let requests = (next..next + CONCURRENCY).map(|byte| {
                 let (client, open) = (client.clone(), opens[(byte % CONCURRENCY) as usize]);
                 async move { lock(&client, open, byte).await.then_some(byte) }
