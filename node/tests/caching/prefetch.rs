@@ -336,6 +336,26 @@ async fn file_that_keeps_changing_is_not_fetched_beyond_what_is_read() {
 }
 
 #[tokio::test]
+async fn first_chunk_that_was_not_read_is_not_prefetched_for_later_versions() {
+    let client = Client::start(Consistency::CloseToOpen, &["large".into()]).await;
+    let mut unread = 0;
+    for round in 0..3 {
+        client.bench.put("large", vec![round; 3 << 20]);
+        // A version counts as settled once a second revalidation has confirmed it.
+        for _ in 0..2 {
+            client.bench.settle().await;
+            let file = client.lookup("large").await.unwrap();
+            client.volume.refresh_to_open(&client.user, &file).await.unwrap();
+        }
+        client.bench.settle().await;
+        client.volume.refresh_to_open(&client.user, &client.lookup("large").await.unwrap()).await.unwrap();
+        client.calls().await;
+        unread += client.bench.upstream.read_bytes.swap(0, Ordering::Relaxed) >> 20;
+    }
+    assert_eq!(unread, 1, "chunks fetched for a file that was opened but never read");
+}
+
+#[tokio::test]
 async fn congested_source_gets_no_speculation() {
     let paths = files(1, 50);
     let client = Client::start(Consistency::Scratch, &paths).await;

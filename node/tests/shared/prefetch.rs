@@ -1,6 +1,11 @@
 //! Prefetching on a cluster node, where most objects have other file owners.
 
-use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ops::ControlFlow,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use forebay_node::source::{
     DirectoryEntry, FileKind,
@@ -12,7 +17,7 @@ use forebay_vfs::{
 };
 use tokio::time::sleep;
 
-use crate::cluster::{Cluster, Member, superuser};
+use crate::cluster::{Cluster, Member, options, superuser};
 
 const TIMEOUT: Duration = Duration::from_secs(6);
 const DIRECTORIES: u64 = 40;
@@ -67,4 +72,20 @@ async fn expired_tree_is_revalidated_by_listings_and_shows_out_of_band_changes()
     }
     let calls = cluster.upstream.take_calls();
     assert!(calls.get("readdir_ahead").is_some_and(|listings| *listings >= DIRECTORIES / 2), "{calls:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_chunk_of_a_file_seen_while_it_was_new_is_fetched_once() {
+    let cluster = Cluster::start(3, options(Consistency::CloseToOpen)).await;
+    cluster.write_file("large", &vec![7; 3 << 20]);
+    let files = cluster.lookup_everywhere(b"large").await;
+    // The cached versions are tentative. The next revalidation replaces them with the stable one.
+    sleep(Duration::from_millis(2_100)).await;
+    cluster.upstream.delay_us.store(20_000, Ordering::Relaxed);
+    for (member, file) in files {
+        let (volume, file) = (CachedVolume(member.cached.clone()), file as Arc<dyn Object>);
+        volume.refresh_to_open(&superuser(), &file).await.unwrap();
+        assert_eq!(volume.read(&superuser(), &file, 0, 1).await.unwrap().0[..], [7]);
+    }
+    assert_eq!(cluster.upstream.read_bytes.load(Ordering::Relaxed) >> 20, 1, "chunks read from the source");
 }

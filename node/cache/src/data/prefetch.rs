@@ -125,6 +125,7 @@ impl DataCache {
     /// Starts fetching the first chunk of a large file.
     pub(crate) fn prefetch_head(self: &Arc<Self>, user: &Credentials, file: &Arc<CachedFile>, mechanism: Mechanism) {
         if self.readahead_max() > 0
+            && file.state().is_head_worth_prefetching()
             && let Some(target) = self.target(file, 0)
             && let Ok(permit) = self.readahead_permits.clone().try_acquire_owned()
         {

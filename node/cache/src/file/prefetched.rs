@@ -18,6 +18,12 @@ impl FileState {
         self.cold().is_some_and(|cold| cold.has_changed) || !is_stable(&self.attributes, crate::wall_clock())
     }
 
+    /// Whether a prefetched first chunk would probably be used. It would not if it was left unread the last time, or if
+    /// the version is tentative: the revalidation for the OPEN replaces the version ID under which it would be cached.
+    pub(crate) fn is_head_worth_prefetching(&self) -> bool {
+        self.version.is_stable() && !self.cold().is_some_and(|cold| cold.unread.contains(&0))
+    }
+
     /// Records that a chunk was fetched before its first read.
     pub fn set_unread(&mut self, index: u32) {
         let unread = &mut self.cold_mut().unread;
