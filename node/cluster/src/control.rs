@@ -1,7 +1,7 @@
 //! Control RPCs between nodes, carried on the same port as the metadata store's Raft traffic.
 //!
-//! [`Control`] sends requests, and an [`Handler`] handles those of one [`Topic`]. Payloads are opaque here: each topic
-//! has its own encoding.
+//! [`Control`] sends requests, and a [`Handler`] handles those of one [`Topic`]. Payloads are opaque here;
+//! [`crate::rpc`] gives them their types and encodings.
 
 use std::{collections::HashMap, fmt, sync::Arc, time::Duration};
 
@@ -74,7 +74,7 @@ pub trait Control: Send + Sync + 'static {
     /// Sends a request to node `to` over a mutually authenticated connection and returns the response.
     ///
     /// # Errors
-    /// The call fails, or no response arrives `timeout` the timeout.
+    /// The call fails, or no response arrives within `timeout`.
     async fn call(&self, to: NodeId, topic: Topic, message: Bytes, timeout: Duration) -> Result<Bytes, CallError>;
 }
 

@@ -21,6 +21,7 @@ pub mod options;
 pub mod peers;
 #[cfg(feature = "member")]
 mod renewal;
+pub mod rpc;
 #[cfg(feature = "member")]
 pub mod transport;
 

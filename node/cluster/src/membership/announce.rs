@@ -4,29 +4,19 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use bytes::Bytes;
 use forebay_meta::{
     MetadataStore,
     state::{NodeDescription, NodeId},
 };
 use tokio::sync::watch;
 
-use super::HEARTBEAT_TIMEOUT;
-use crate::{
-    NodeLease,
-    control::{Control, Topic},
-    join::Membership,
-    transport::ControlChannels,
-};
+use super::messages::{MembershipRequest, MembershipResponse};
+use crate::{NodeLease, join::Membership, rpc, transport::ControlChannels};
 
 /// A node that has had no lease renewal for this long checks whether it was removed from the cluster.
 const REMOVAL_CHECK_AFTER: Duration = Duration::from_secs(10);
 /// Interval at which a node that the leader cannot reach announces its address through other nodes.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
-/// Reply to an address announcement: the metadata store has the address.
-pub(super) const ANNOUNCED: u8 = 1;
-/// Reply to an address announcement: the node was removed from the cluster.
-pub(super) const REMOVED: u8 = 2;
 
 /// Repeatedly announces this node's address through other nodes. After an address change the leader still replicates to
 /// the old address, so the node cannot update its record itself. Returns only if the node was removed from the cluster.
@@ -36,13 +26,7 @@ pub(super) async fn announce_address(
     membership: &Membership,
     description: &NodeDescription,
 ) {
-    let message = match postcard::to_stdvec(description) {
-        Ok(message) => Bytes::from(message),
-        Err(error) => {
-            tracing::error!(%error, "cannot encode this node's description");
-            return std::future::pending().await;
-        }
-    };
+    let request = MembershipRequest::Announce(description.clone());
     loop {
         // A node whose address is unchanged normally catches up before this delay ends.
         tokio::time::sleep(ANNOUNCE_INTERVAL).await;
@@ -50,11 +34,10 @@ pub(super) async fn announce_address(
         others.extend(membership.known.keys());
         others.remove(&membership.node);
         for other in others {
-            let reply = control.call(NodeId(other), Topic::Life, message.clone(), HEARTBEAT_TIMEOUT).await;
-            match reply.as_deref() {
-                Ok([ANNOUNCED]) => break,
-                Ok([REMOVED]) => return,
-                _ => {}
+            match rpc::call(control, NodeId(other), &request).await {
+                Ok(MembershipResponse::Done) => break,
+                Ok(MembershipResponse::Removed) => return,
+                Ok(MembershipResponse::Failed) | Err(_) => {}
             }
         }
     }

@@ -6,48 +6,48 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use forebay_meta::{
     Command, Reply,
     state::{NodeDescription, NodeId},
 };
 
 use super::{
-    announce::{ANNOUNCED, REMOVED},
     leader::Leader,
+    messages::{MembershipRequest, MembershipResponse},
 };
-use crate::control::Handler;
+use crate::rpc::Service;
 
-/// Handles heartbeats (a four-byte boot epoch) and address announcements (any other length).
 pub(super) struct MembershipHandler(pub(super) Arc<Leader>);
 
 #[async_trait]
-impl Handler for MembershipHandler {
-    async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes> {
-        let Ok(epoch) = message[..].try_into().map(u32::from_be_bytes) else {
-            let (description, rest) = postcard::take_from_bytes::<NodeDescription>(&message).ok()?;
-            let reply = if rest.is_empty() { self.update_address(from, description).await } else { return None };
-            return Some(Bytes::copy_from_slice(&[reply]));
-        };
-        let is_renewed = self.0.metadata.group().status().leads && self.0.on_heartbeat(from, epoch).await;
-        Some(Bytes::copy_from_slice(&[u8::from(is_renewed)]))
+impl Service<MembershipRequest> for MembershipHandler {
+    async fn handle(&self, from: NodeId, request: MembershipRequest) -> Option<MembershipResponse> {
+        Some(match request {
+            MembershipRequest::Heartbeat { epoch } => self.renew_lease(from, epoch).await,
+            MembershipRequest::Announce(description) => self.update_address(from, description).await,
+        })
     }
 }
 
 impl MembershipHandler {
+    async fn renew_lease(&self, node: NodeId, epoch: u32) -> MembershipResponse {
+        let is_renewed = self.0.metadata.group().status().leads && self.0.on_heartbeat(node, epoch).await;
+        if is_renewed { MembershipResponse::Done } else { MembershipResponse::Failed }
+    }
+
     /// Updates a node's address in the metadata store on its behalf, since the leader cannot reach it.
-    async fn update_address(&self, node: NodeId, description: NodeDescription) -> u8 {
+    async fn update_address(&self, node: NodeId, description: NodeDescription) -> MembershipResponse {
         let metadata = &self.0.metadata;
         let current =
             metadata.read_linearizable(|state| state.nodes.node(node).map(|record| record.description.clone()));
         match current.await {
-            Ok(None) => REMOVED,
-            Ok(Some(current)) if current == description => ANNOUNCED,
+            Ok(None) => MembershipResponse::Removed,
+            Ok(Some(current)) if current == description => MembershipResponse::Done,
             Ok(Some(_)) => match metadata.propose(Command::Join { node, description }).await {
-                Ok(Reply::Done) => ANNOUNCED,
-                _ => 0,
+                Ok(Reply::Done) => MembershipResponse::Done,
+                _ => MembershipResponse::Failed,
             },
-            Err(_) => 0,
+            Err(_) => MembershipResponse::Failed,
         }
     }
 }

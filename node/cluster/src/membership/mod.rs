@@ -9,6 +9,7 @@ mod announce;
 mod expiry;
 mod handler;
 mod leader;
+mod messages;
 mod node;
 mod start;
 mod voters;
@@ -36,7 +37,7 @@ use crate::{
 pub const HEARTBEAT: Duration = Duration::from_millis(700);
 /// Retry delay after a failed heartbeat or proposal.
 const HEARTBEAT_RETRY: Duration = Duration::from_millis(150);
-/// Timeout of a heartbeat.
+/// Timeout of a heartbeat or an address announcement.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How often the leader commits the time and the pending lease renewals.
 pub const LEASE_TICK: Duration = Duration::from_millis(150);

@@ -8,19 +8,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use forebay_meta::{
     Command, MetadataStore, Reply,
     state::{NODE_LEASE_MS, NodeId, NodeState},
 };
 use tokio::sync::watch;
 
-use super::{HEARTBEAT, HEARTBEAT_RETRY, HEARTBEAT_TIMEOUT, VIEW_POLL_INTERVAL, leader::Leader};
-use crate::{
-    NodeLease, View,
-    control::{Control, Topic},
-    peers::Peers,
+use super::{
+    HEARTBEAT, HEARTBEAT_RETRY, VIEW_POLL_INTERVAL,
+    leader::Leader,
+    messages::{MembershipRequest, MembershipResponse},
 };
+use crate::{NodeLease, View, control::Control, peers::Peers, rpc};
 
 /// The tasks that run on every node, leader or not.
 #[derive(Clone)]
@@ -72,9 +71,8 @@ impl Node {
         if leader == self.me {
             return self.leader.on_heartbeat(self.me, self.epoch).await;
         }
-        let message = Bytes::copy_from_slice(&self.epoch.to_be_bytes());
-        let reply = self.control.call(leader, Topic::Life, message, HEARTBEAT_TIMEOUT).await;
-        reply.is_ok_and(|reply| reply[..] == [1])
+        let request = MembershipRequest::Heartbeat { epoch: self.epoch };
+        rpc::call(&*self.control, leader, &request).await == Ok(MembershipResponse::Done)
     }
 
     /// Publishes the view of the cluster whenever it changes.

@@ -33,7 +33,7 @@ use super::{
 use crate::{
     DRIFT_MS, PEER_LEASE_MS, address,
     chunks::PeerMetrics,
-    control::{ThisNode, Topic},
+    control::ThisNode,
     identity::PeerIdentity,
     join::{
         AUTHORITY_CERTIFICATE, AUTHORITY_KEY, JoinError, JoinService, Joiner, Membership, MembershipFiles, TokenKey,
@@ -152,7 +152,7 @@ impl Cluster {
             tasks: TaskTracker::new(),
         });
         let leader = Arc::new(Leader::new(metadata.clone(), me, config.voters));
-        listener.register(Topic::Life, Arc::new(MembershipHandler(leader.clone())));
+        cluster.register_service(Arc::new(MembershipHandler(leader.clone())));
         let (checker, own_lease, removed) = (client.clone(), leases, cluster.removed.clone());
         cluster.run(async move {
             wait_for_removal(&metadata, &checker, &membership, &description, own_lease).await;

@@ -1,0 +1,105 @@
+//! The messages of [`Topic::Life`]: heartbeats and address announcements.
+//!
+//! A request has no tag. Four bytes are a heartbeat, and anything else is a node description in postcard, whose six
+//! fields take at least six bytes. A response is one byte.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use forebay_meta::state::NodeDescription;
+
+use super::HEARTBEAT_TIMEOUT;
+use crate::{
+    control::Topic,
+    rpc::{Encoding, Rpc},
+};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum MembershipRequest {
+    /// Asks the leader to renew the node lease of the process with this boot epoch.
+    Heartbeat { epoch: u32 },
+    /// Asks any member to commit the sender's addresses.
+    Announce(NodeDescription),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MembershipResponse {
+    /// The sender has to retry.
+    Failed = 0,
+    /// The lease is renewed, or the metadata store has the addresses.
+    Done = 1,
+    /// The sender of an announcement was removed from the cluster.
+    Removed = 2,
+}
+
+impl Rpc for MembershipRequest {
+    const TOPIC: Topic = Topic::Life;
+    const TIMEOUT: Duration = HEARTBEAT_TIMEOUT;
+    type Response = MembershipResponse;
+    type RequestEncoding = Self;
+    type ResponseEncoding = MembershipResponse;
+}
+
+impl Encoding<Self> for MembershipRequest {
+    fn encode(request: &Self) -> Bytes {
+        match request {
+            Self::Heartbeat { epoch } => Bytes::copy_from_slice(&epoch.to_be_bytes()),
+            Self::Announce(description) => {
+                Bytes::from(postcard::to_stdvec(description).expect("encoding strings and numbers cannot fail"))
+            }
+        }
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        if let Ok(epoch) = bytes[..].try_into().map(u32::from_be_bytes) {
+            return Some(Self::Heartbeat { epoch });
+        }
+        let (description, rest) = postcard::take_from_bytes::<NodeDescription>(bytes).ok()?;
+        rest.is_empty().then_some(Self::Announce(description))
+    }
+}
+
+impl Encoding<Self> for MembershipResponse {
+    fn encode(response: &Self) -> Bytes {
+        Bytes::copy_from_slice(&[*response as u8])
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        [Self::Failed, Self::Done, Self::Removed].into_iter().find(|response| bytes[..] == [*response as u8])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assert_wire_format<T: Encoding<T> + PartialEq + std::fmt::Debug>(value: T, bytes: &'static [u8]) {
+        let bytes = Bytes::from_static(bytes);
+        assert_eq!(T::encode(&value), bytes);
+        assert_eq!(T::decode(&bytes), Some(value));
+    }
+
+    #[test]
+    fn shortest_announcement_is_not_taken_for_a_heartbeat() {
+        let [nfs, peer, control, zone] = [(); 4].map(|()| String::new());
+        let description = NodeDescription { nfs, peer, control, zone, weight: 64, may_vote: true };
+        assert_wire_format(MembershipRequest::Announce(description), &[0, 0, 0, 0, 64, 1]);
+        assert_wire_format(MembershipRequest::Heartbeat { epoch: 258 }, &[0, 0, 1, 2]);
+    }
+
+    #[test]
+    fn response_bytes_are_stable() {
+        assert_wire_format(MembershipResponse::Failed, &[0]);
+        assert_wire_format(MembershipResponse::Done, &[1]);
+        assert_wire_format(MembershipResponse::Removed, &[2]);
+    }
+
+    #[test]
+    fn truncated_and_overlong_messages_are_malformed() {
+        let malformed: [&'static [u8]; 4] = [&[], &[3], &[1, 0], &[0, 0, 0, 0, 64, 1, 0]];
+        for bytes in malformed.map(Bytes::from_static) {
+            assert_eq!(MembershipRequest::decode(&bytes), None);
+            assert_eq!(MembershipResponse::decode(&bytes), None);
+        }
+    }
+}
