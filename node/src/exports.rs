@@ -17,10 +17,11 @@ use forebay_cluster::{
     codec::{decode, encode},
     control::{Control, Handler, MESSAGE_MAX, Topic},
     membership::Cluster,
+    peer_set::PeerSet,
 };
 use forebay_meta::{
     MetadataStore,
-    state::{ExportRecord, NodeId, NodeState, is_inside},
+    state::{ExportRecord, NodeId, is_inside},
 };
 use forebay_server::{files::Export, server::Server};
 use forebay_sources::local::{LocalOptions, LocalSource};
@@ -297,7 +298,7 @@ impl Exports {
 
     async fn call_all(&self, request: &Request) -> Vec<(NodeId, Option<Response>)> {
         let nodes: Vec<NodeId> = self.metadata.read(|state| {
-            let live = state.nodes.iter().filter(|(_, node)| node.state != NodeState::Lost);
+            let live = state.nodes.iter().filter(|(_, node)| PeerSet::Live.includes(node.state));
             live.map(|(id, _)| id).collect()
         });
         let call = async |node: NodeId| {

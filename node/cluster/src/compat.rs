@@ -13,8 +13,15 @@ impl View {
 }
 
 pub mod root {
+    use forebay_meta::{State, state::NodeId};
+
     #[deprecated(note = "use `PEER_LEASE_MS`")]
     pub const PAIR_LEASE_MS: u64 = crate::PEER_LEASE_MS;
+
+    #[deprecated(note = "use `PeerSet::Live.ids`")]
+    pub fn others(state: &State, me: NodeId) -> Vec<NodeId> {
+        crate::peer_set::PeerSet::Live.ids(state, me)
+    }
 
     #[cfg(feature = "member")]
     pub mod enter {

@@ -17,6 +17,7 @@ pub mod listen;
 #[cfg(feature = "member")]
 pub mod membership;
 pub mod options;
+pub mod peer_set;
 #[cfg(feature = "member")]
 pub mod peers;
 #[cfg(feature = "member")]
@@ -85,12 +86,6 @@ impl View {
             departed: departed(state),
         })
     }
-}
-
-/// All nodes except `me` that are not in state `Lost`. Includes joining nodes.
-pub fn others(state: &State, me: NodeId) -> Vec<NodeId> {
-    let is_live_peer = |(id, node): &(NodeId, &NodeRecord)| *id != me && node.state != NodeState::Lost;
-    state.nodes.iter().filter(is_live_peer).map(|(id, _)| id).collect()
 }
 
 /// Nodes that have announced their shutdown and whose last lease has not expired yet.

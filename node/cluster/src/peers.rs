@@ -3,13 +3,14 @@
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 
-use forebay_meta::state::{NodeId, NodeState};
+use forebay_meta::state::NodeId;
 use parking_lot::RwLock;
 
 use super::View;
 use crate::{
     chunks::{Peer, PeerMetrics, PeerOptions},
     identity::PeerIdentity,
+    peer_set::PeerSet,
 };
 
 /// Chunk clients for all other nodes.
@@ -55,13 +56,12 @@ impl Peers {
 /// Addresses of the nodes to connect to. Failed nodes are excluded: another node may have their address by now, and
 /// would refuse the connection.
 fn addresses(view: &View) -> impl Iterator<Item = (NodeId, SocketAddr)> {
-    let live = view.nodes.iter().filter(|(node, record)| **node != view.me && record.state != NodeState::Lost);
-    live.filter_map(|(node, record)| Some((*node, record.description.peer.parse().ok()?)))
+    PeerSet::Live.in_view(view).filter_map(|(node, record)| Some((node, record.description.peer.parse().ok()?)))
 }
 
 #[cfg(test)]
 mod tests {
-    use forebay_meta::state::{NodeDescription, NodeRecord, RingRecord};
+    use forebay_meta::state::{NodeDescription, NodeRecord, NodeState, RingRecord};
 
     use super::*;
 

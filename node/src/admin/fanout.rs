@@ -8,8 +8,9 @@ use std::{collections::BTreeMap, time::Duration};
 use forebay_cluster::{
     control::{CallError, Topic},
     membership::Cluster,
+    peer_set::PeerSet,
 };
-use forebay_meta::state::{NodeId, NodeState};
+use forebay_meta::state::NodeId;
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -47,11 +48,8 @@ pub async fn call_all<T: DeserializeOwned>(
     timeout: Duration,
 ) -> Responses<T> {
     let Some(view) = cluster.view.borrow().clone() else { return BTreeMap::new() };
-    let peers = view.nodes.iter().filter(|(node, record)| **node != view.me && record.state != NodeState::Lost);
-    let calls = peers.map(|(node, _)| {
-        let node = *node;
-        async move { (node.0, call(cluster, node, request, timeout).await) }
-    });
+    let peers: Vec<NodeId> = PeerSet::Live.in_view(&view).map(|(node, _)| node).collect();
+    let calls = peers.into_iter().map(|node| async move { (node.0, call(cluster, node, request, timeout).await) });
     stream::iter(calls.collect::<Vec<_>>()).buffer_unordered(CONCURRENCY).collect().await
 }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use forebay_cluster::{
     codec::encode,
     control::{Control, Topic},
-    others,
+    peer_set::PeerSet,
 };
 use forebay_meta::{
     Command, MetadataStore, Reply,
@@ -275,7 +275,7 @@ impl SharedLocks {
             access: requested.access,
             deny: requested.deny,
         };
-        let others = self.metadata.read(|state| others(state, self.me));
+        let others = self.metadata.read(|state| PeerSet::Live.ids(state, self.me));
         let calls = others.into_iter().map(|node| self.call(node, &request));
         for reply in futures_util::future::join_all(calls).await {
             match reply {

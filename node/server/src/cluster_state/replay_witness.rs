@@ -19,7 +19,7 @@ use bytes::Bytes;
 use forebay_cluster::{
     codec::{decode, encode},
     control::{Control, Handler, MESSAGE_MAX, ThisNode, Topic},
-    others,
+    peer_set::PeerSet,
 };
 use forebay_meta::{
     MetadataStore,
@@ -223,7 +223,7 @@ impl ReplayWitness {
         }
         // Ask all nodes, because the membership may have changed since the witness was chosen.
         let message = encode(&Message::Query(call, self.epoch));
-        let others = self.metadata.read(|state| others(state, self.me));
+        let others = self.metadata.read(|state| PeerSet::Live.ids(state, self.me));
         let query = |node| self.control.call(node, Topic::Duplicates, message.clone(), RPC_TIMEOUT);
         let mut replies: FuturesUnordered<_> = others.into_iter().map(query).collect();
         while let Some(reply) = replies.next().await {

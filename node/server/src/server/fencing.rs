@@ -19,6 +19,7 @@ use bytes::Bytes;
 use forebay_cluster::{
     codec::{decode, encode},
     control::{CallError, Handler, MESSAGE_MAX, ThisNode, Topic},
+    peer_set::PeerSet,
 };
 use forebay_meta::state::{Home, NodeId, NodeState, State};
 use forebay_proto::nfs4::Status;
@@ -269,8 +270,7 @@ impl Fencing {
     /// Waits until other nodes have finished an NFSv3 client's mutations of the export, or have lost their leases.
     pub(crate) async fn client_settled(&self, export: &str, client: u64) -> Result<(), Status> {
         let others: Vec<Home> = self.node.plane.read(|state| {
-            let serves = |state| matches!(state, NodeState::Serving | NodeState::Draining);
-            let others = state.nodes.iter().filter(|(id, node)| *id != self.node.me && serves(node.state));
+            let others = PeerSet::Active.in_state(state, self.node.me);
             others.map(|(id, node)| Home { node: id, epoch: node.epoch }).collect()
         });
         let deadline = Instant::now() + WAIT_MAX;
