@@ -3,11 +3,7 @@
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
-use bytes::Bytes;
-use forebay_cluster::{
-    codec::decode,
-    control::{Handler, MESSAGE_MAX, ThisNode, Topic},
-};
+use forebay_cluster::{control::ThisNode, rpc::Service};
 use forebay_meta::{MetadataStore, state::NodeId};
 use forebay_proto::nfs4::ClientId;
 
@@ -23,7 +19,7 @@ impl SharedLocks {
         let (metadata, control) = (node.plane.clone(), node.control.clone());
         let locks = Self { metadata, me: node.me, home: server.home(), control };
         let handler = StateHandler { metadata: node.plane.clone(), server: Arc::downgrade(server) };
-        node.register(Topic::State, Arc::new(handler));
+        node.register_service(Arc::new(handler));
         Arc::new(locks)
     }
 
@@ -50,16 +46,15 @@ impl SharedLocks {
     }
 }
 
-/// The handler for [`Topic::State`].
+/// Serves the [`StateRequest`]s of peers.
 struct StateHandler {
     metadata: MetadataStore,
     server: Weak<Server>,
 }
 
 #[async_trait]
-impl Handler for StateHandler {
-    async fn answer(&self, _from: NodeId, message: Bytes) -> Option<Bytes> {
-        let request: StateRequest = decode(&message, MESSAGE_MAX)?;
+impl Service<StateRequest> for StateHandler {
+    async fn handle(&self, _from: NodeId, request: StateRequest) -> Option<u64> {
         let server = self.server.upgrade()?;
         let reply: u64 = match request {
             StateRequest::Expire { clientid } => u64::from(server.expire_if_due(ClientId(clientid)).await),
@@ -95,6 +90,6 @@ impl Handler for StateHandler {
                 }
             }
         };
-        Some(Bytes::copy_from_slice(&reply.to_be_bytes()))
+        Some(reply)
     }
 }

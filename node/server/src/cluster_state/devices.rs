@@ -12,8 +12,8 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cluster::{
-    codec::{decode, encode},
-    control::{Control, Handler, MESSAGE_MAX, ThisNode, Topic},
+    control::{Control, Handler, ThisNode, Topic},
+    rpc::{self, Empty, Postcard, Rpc, Service},
 };
 use forebay_meta::{
     MetadataStore,
@@ -28,13 +28,28 @@ use tokio::sync::watch;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Without a ring change, the node table is scanned only once in this many polls, since it may have hundreds of nodes.
 const SCAN_EVERY: u32 = 20;
-/// Timeout of an address request.
-const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent address requests.
 const CONCURRENCY: usize = 16;
 
-/// A node ID and boot epoch. A restarted node is a new device, so that clients which gave up on the old one try it.
-type Incarnation = (NodeId, u32);
+/// Asks a node for the address at which clients reach it, if they can.
+#[derive(Debug, Default)]
+struct AddressRequest;
+
+impl Rpc for AddressRequest {
+    const TOPIC: Topic = Topic::Devices;
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    type Response = Option<SocketAddr>;
+    type RequestEncoding = Empty;
+    type ResponseEncoding = Postcard;
+}
+
+/// One process of a node. A restarted node is a new device, so that clients which gave up on the old one try it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Incarnation {
+    node: NodeId,
+    /// The boot epoch.
+    epoch: u32,
+}
 
 /// The data server addresses of the cluster's nodes.
 pub struct Devices {
@@ -56,7 +71,7 @@ impl std::fmt::Debug for Devices {
 impl Devices {
     /// Starts exchanging addresses with the other nodes. Clients reach this node at `own`.
     pub fn start(node: &ThisNode, own: Option<SocketAddr>) -> Arc<Self> {
-        let me = (node.me, node.epoch);
+        let me = Incarnation { node: node.me, epoch: node.epoch };
         let devices = Arc::new(Self {
             me,
             own,
@@ -65,7 +80,7 @@ impl Devices {
             addresses: RwLock::new(HashMap::from([(me, own)])),
             ring_changes: watch::Sender::new(0),
         });
-        node.register(Topic::Devices, devices.clone());
+        node.register_service(devices.clone());
         tokio::spawn(follow(Arc::downgrade(&devices)));
         devices
     }
@@ -81,7 +96,7 @@ impl Devices {
             let record = state.nodes.node(node).filter(|record| record.state == NodeState::Serving);
             record.map(|record| record.epoch)
         })?;
-        self.addresses.read().get(&(node, epoch)).copied().flatten()?;
+        self.addresses.read().get(&Incarnation { node, epoch }).copied().flatten()?;
         let mut device = DeviceId::default();
         device[..8].copy_from_slice(&node.0.to_be_bytes());
         device[8..12].copy_from_slice(&epoch.to_be_bytes());
@@ -92,7 +107,7 @@ impl Devices {
     pub fn address(&self, device: &DeviceId) -> Option<SocketAddr> {
         let (node, rest) = device.split_first_chunk::<8>()?;
         let (epoch, _) = rest.split_first_chunk::<4>()?;
-        let incarnation = (NodeId(u64::from_be_bytes(*node)), u32::from_be_bytes(*epoch));
+        let incarnation = Incarnation { node: NodeId(u64::from_be_bytes(*node)), epoch: u32::from_be_bytes(*epoch) };
         self.addresses.read().get(&incarnation).copied().flatten()
     }
 
@@ -100,7 +115,8 @@ impl Devices {
     async fn refresh(&self) -> bool {
         let (ring, nodes): (u64, HashSet<Incarnation>) = self.metadata.read(|state| {
             let serving = state.nodes.iter().filter(|(_, record)| record.state == NodeState::Serving);
-            (state.nodes.ring().epoch, serving.map(|(id, record)| (id, record.epoch)).collect())
+            let incarnations = serving.map(|(node, record)| Incarnation { node, epoch: record.epoch });
+            (state.nodes.ring().epoch, incarnations.collect())
         });
         self.addresses.write().retain(|incarnation, _| *incarnation == self.me || nodes.contains(incarnation));
         let new: Vec<Incarnation> = {
@@ -108,8 +124,7 @@ impl Devices {
             nodes.into_iter().filter(|incarnation| !addresses.contains_key(incarnation)).collect()
         };
         let fetch = |incarnation: Incarnation| async move {
-            let reply = self.control.call(incarnation.0, Topic::Devices, Bytes::new(), RPC_TIMEOUT).await;
-            (incarnation, reply.ok().and_then(|reply| decode::<Option<SocketAddr>>(&reply, MESSAGE_MAX)))
+            (incarnation, rpc::call(&*self.control, incarnation.node, &AddressRequest).await.ok())
         };
         let (mut requests, mut is_complete) = (stream::iter(new).map(fetch).buffer_unordered(CONCURRENCY), true);
         while let Some((incarnation, address)) = requests.next().await {
@@ -138,8 +153,16 @@ async fn follow(devices: Weak<Devices>) {
 }
 
 #[async_trait]
+impl Service<AddressRequest> for Devices {
+    async fn handle(&self, _from: NodeId, _request: AddressRequest) -> Option<Option<SocketAddr>> {
+        Some(self.own)
+    }
+}
+
+/// Part of the public interface of release 0.1.0.
+#[async_trait]
 impl Handler for Devices {
-    async fn answer(&self, _from: NodeId, _message: Bytes) -> Option<Bytes> {
-        Some(encode(&self.own))
+    async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes> {
+        rpc::dispatch::<AddressRequest, Self>(self, from, message).await
     }
 }

@@ -11,9 +11,9 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use forebay_cluster::{
-    codec::encode,
     control::{Control, Topic},
     peer_set::PeerSet,
+    rpc::{self, BigEndian, Postcard, Rpc},
 };
 use forebay_meta::{
     Command, MetadataStore, Reply,
@@ -28,15 +28,23 @@ use crate::state::{
     locks::{LockConflict, LockOwner, Range},
 };
 
-/// Timeout of a request to another node, which may have to catch up with the metadata store.
-const RPC_TIMEOUT: Duration = Duration::from_secs(3);
 /// A peer request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum StateRequest {
-    /// Frees this client if its lease has expired.
+    /// Frees this client if its lease has expired. The response is 1 if the client is freed, and otherwise 0.
     Expire { clientid: u64 },
-    /// Asks whether another open-owner has an open that conflicts with this share reservation.
+    /// Asks whether another open-owner has an open that conflicts with this share reservation. The response is
+    /// the ID of its client, or 0 if there is none.
     Opens { file: u128, clientid: u64, owner: Vec<u8>, access: u8, deny: u8 },
+}
+
+impl Rpc for StateRequest {
+    const TOPIC: Topic = Topic::State;
+    /// The receiver may have to catch up with the metadata store.
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    type Response = u64;
+    type RequestEncoding = Postcard;
+    type ResponseEncoding = BigEndian;
 }
 
 /// Why a lock or an open is refused.
@@ -289,8 +297,7 @@ impl SharedLocks {
     }
 
     pub(crate) async fn call(&self, node: NodeId, request: &StateRequest) -> Option<u64> {
-        let reply = self.control.call(node, Topic::State, encode(request), RPC_TIMEOUT).await.ok()?;
-        reply[..].try_into().ok().map(u64::from_be_bytes)
+        rpc::call(&*self.control, node, request).await.ok()
     }
 }
 

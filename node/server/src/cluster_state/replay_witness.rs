@@ -17,9 +17,9 @@ use std::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cluster::{
-    codec::{decode, encode},
-    control::{Control, Handler, MESSAGE_MAX, ThisNode, Topic},
+    control::{Control, Handler, ThisNode, Topic},
     peer_set::PeerSet,
+    rpc::{self, Postcard, Rpc, Service},
 };
 use forebay_meta::{
     MetadataStore,
@@ -40,8 +40,6 @@ const ANSWERED_AFTER: Duration = Duration::from_secs(5);
 /// The interval and the batch size for removing records at the witness.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 const PRUNE_BATCH: usize = 1024;
-/// Timeout of a request to another node.
-const RPC_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of records in flight. Beyond it the witness is overloaded, and calls proceed without a record.
 const IN_FLIGHT_MAX: usize = 512;
 
@@ -67,31 +65,48 @@ struct Call {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Message {
     /// Records that the sender begins a call.
-    Record(Call, u32),
+    Record { call: Call, epoch: u32 },
     /// Asks whether a process other than the sender has recorded the call.
-    Query(Call, u32),
+    Query { call: Call, epoch: u32 },
     /// Removes the records of calls whose results the client knows.
-    Remove(Vec<Call>, u32),
+    Remove { calls: Vec<Call>, epoch: u32 },
 }
 
-/// Recorded calls, oldest first, each with the boot epoch of its process.
+impl Rpc for Message {
+    const TOPIC: Topic = Topic::Duplicates;
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    /// The result of a query, and `true` for any other message.
+    type Response = bool;
+    type RequestEncoding = Postcard;
+    type ResponseEncoding = Postcard;
+}
+
+#[derive(Debug)]
+struct LoggedCall {
+    call: Call,
+    /// The boot epoch of the process that began the call.
+    epoch: u32,
+    at: Instant,
+}
+
+/// Recorded calls, oldest first.
 #[derive(Debug, Default)]
-struct CallLog(VecDeque<(Call, u32, Instant)>);
+struct CallLog(VecDeque<LoggedCall>);
 
 impl CallLog {
     fn add(&mut self, call: Call, epoch: u32, now: Instant) {
-        while self.0.len() >= CALLS_MAX || self.0.front().is_some_and(|(.., at)| now.duration_since(*at) > RECORD_TTL) {
+        while self.0.len() >= CALLS_MAX || self.0.front().is_some_and(|old| now.duration_since(old.at) > RECORD_TTL) {
             self.0.pop_front();
         }
-        self.0.push_back((call, epoch, now));
+        self.0.push_back(LoggedCall { call, epoch, at: now });
     }
 
     fn remove(&mut self, calls: &[Call], epoch: u32) {
         let mut counts = HashMap::<Call, usize>::new();
         calls.iter().for_each(|call| *counts.entry(*call).or_default() += 1);
         // Remove the oldest records first, since the same call may have begun again.
-        self.0.retain(|(call, recorded_by, _)| {
-            match counts.get_mut(call).filter(|remaining| *recorded_by == epoch && **remaining > 0) {
+        self.0.retain(|logged| {
+            match counts.get_mut(&logged.call).filter(|remaining| logged.epoch == epoch && **remaining > 0) {
                 Some(remaining) => {
                     *remaining -= 1;
                     false
@@ -103,8 +118,8 @@ impl CallLog {
 
     /// Whether a process other than `requester`, which has just recorded its own attempt, has begun the call.
     fn contains(&self, call: Call, requester: u32, now: Instant) -> bool {
-        let recent = self.0.iter().rev().take_while(|(.., at)| now.duration_since(*at) <= RECORD_TTL);
-        recent.into_iter().any(|(recorded, epoch, _)| *recorded == call && *epoch != requester)
+        let recent = self.0.iter().rev().take_while(|logged| now.duration_since(logged.at) <= RECORD_TTL);
+        recent.into_iter().any(|logged| logged.call == call && logged.epoch != requester)
     }
 }
 
@@ -144,7 +159,7 @@ impl ReplayWitness {
             finished: Mutex::default(),
             in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)),
         });
-        node.register(Topic::Duplicates, this.clone());
+        node.register_service(this.clone());
         tokio::spawn(prune_answered(Arc::downgrade(&this)));
         this
     }
@@ -154,14 +169,14 @@ impl ReplayWitness {
         self.record(client, digest);
     }
 
-    /// As [`Duplicates::begin_call`]. `None`: there is no witness, or it is overloaded.
+    /// As [`ReplayWitness::begin_call`]. `None`: there is no witness, or it is overloaded.
     pub(crate) fn record(&self, client: ClientId, digest: u64) -> Option<Record> {
         let (witness, permit) = (self.witness()?, self.in_flight.clone().try_acquire_owned().ok()?);
         let call = Call { client: client.0, digest };
-        let (message, control) = (encode(&Message::Record(call, self.epoch)), self.control.clone());
+        let (message, control) = (Message::Record { call, epoch: self.epoch }, self.control.clone());
         let sent = tokio::spawn(async move {
             // Without the record, a retry gets the source's error.
-            let _ = control.call(witness, Topic::Duplicates, message, RPC_TIMEOUT).await;
+            let _ = rpc::deliver(&*control, witness, &message).await;
             drop(permit);
         });
         Some(Record { witness, call, sent })
@@ -170,8 +185,8 @@ impl ReplayWitness {
     /// Removes the record of a call that the source has refused. `false`: the witness did not confirm it.
     pub(crate) async fn withdraw(&self, Record { witness, call, sent }: Record) -> bool {
         let _ = sent.await;
-        let message = encode(&Message::Remove(vec![call], self.epoch));
-        self.control.call(witness, Topic::Duplicates, message, RPC_TIMEOUT).await.is_ok()
+        let message = Message::Remove { calls: vec![call], epoch: self.epoch };
+        rpc::deliver(&*self.control, witness, &message).await.is_ok()
     }
 
     /// Records a call that this node abandoned when its lease ended. The client may retry it here.
@@ -181,7 +196,7 @@ impl ReplayWitness {
 
     /// Whether this node has abandoned a call of the client that may still be retried.
     pub(crate) fn has_abandoned(&self, client: ClientId) -> bool {
-        self.abandoned.lock().0.iter().any(|(call, _, at)| call.client == client.0 && at.elapsed() <= RECORD_TTL)
+        self.abandoned.lock().0.iter().any(|logged| logged.call.client == client.0 && logged.at.elapsed() <= RECORD_TTL)
     }
 
     /// Uses up the record of an abandoned call. `false`: there is none.
@@ -222,12 +237,12 @@ impl ReplayWitness {
             return true;
         }
         // Ask all nodes, because the membership may have changed since the witness was chosen.
-        let message = encode(&Message::Query(call, self.epoch));
+        let message = Message::Query { call, epoch: self.epoch };
         let others = self.metadata.read(|state| PeerSet::Live.ids(state, self.me));
-        let query = |node| self.control.call(node, Topic::Duplicates, message.clone(), RPC_TIMEOUT);
+        let query = |node| rpc::call(&*self.control, node, &message);
         let mut replies: FuturesUnordered<_> = others.into_iter().map(query).collect();
         while let Some(reply) = replies.next().await {
-            if reply.is_ok_and(|reply| decode(&reply, MESSAGE_MAX) == Some(true)) {
+            if reply == Ok(true) {
                 return true;
             }
         }
@@ -252,9 +267,9 @@ async fn prune_answered(this: Weak<ReplayWitness>) {
             let calls = this.take_answered(Instant::now());
             let (is_last, Some(witness)) = (calls.len() < PRUNE_BATCH, this.witness()) else { break };
             if !calls.is_empty() {
-                let message = encode(&Message::Remove(calls, this.epoch));
+                let message = Message::Remove { calls, epoch: this.epoch };
                 // If this is lost, the records expire later.
-                let _ = this.control.call(witness, Topic::Duplicates, message, RPC_TIMEOUT).await;
+                let _ = rpc::deliver(&*this.control, witness, &message).await;
             }
             if is_last {
                 break;
@@ -264,26 +279,43 @@ async fn prune_answered(this: Weak<ReplayWitness>) {
 }
 
 #[async_trait]
-impl Handler for ReplayWitness {
-    async fn answer(&self, _from: NodeId, message: Bytes) -> Option<Bytes> {
+impl Service<Message> for ReplayWitness {
+    async fn handle(&self, _from: NodeId, message: Message) -> Option<bool> {
         let now = Instant::now();
-        Some(encode(&match decode(&message, MESSAGE_MAX)? {
-            Message::Record(call, epoch) => {
+        Some(match message {
+            Message::Record { call, epoch } => {
                 self.witnessed.lock().add(call, epoch, now);
                 true
             }
-            Message::Query(call, requester) => self.witnessed.lock().contains(call, requester, now),
-            Message::Remove(calls, epoch) => {
+            Message::Query { call, epoch } => self.witnessed.lock().contains(call, epoch, now),
+            Message::Remove { calls, epoch } => {
                 self.witnessed.lock().remove(&calls, epoch);
                 true
             }
-        }))
+        })
+    }
+}
+
+/// Part of the public interface of release 0.1.0.
+#[async_trait]
+impl Handler for ReplayWitness {
+    async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes> {
+        rpc::dispatch::<Message, Self>(self, from, message).await
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn message_bytes_are_stable() {
+        let (call, epoch) = (Call { client: 5, digest: 6 }, 7);
+        let bytes = |message: Message| forebay_cluster::codec::encode(&message).to_vec();
+        assert_eq!(bytes(Message::Record { call, epoch }), [1_u8, 0, 5, 6, 7]);
+        assert_eq!(bytes(Message::Query { call, epoch }), [1_u8, 1, 5, 6, 7]);
+        assert_eq!(bytes(Message::Remove { calls: vec![call], epoch }), [1_u8, 2, 1, 5, 6, 7]);
+    }
 
     #[test]
     fn entries_expire_and_are_bounded() {

@@ -9,24 +9,32 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use forebay_cluster::{
-    codec::{decode, encode},
-    control::{Control, Handler, MESSAGE_MAX, ThisNode, Topic},
+    control::{Control, ThisNode, Topic},
+    rpc::{self, Postcard, Rpc, Service},
 };
-use forebay_meta::{MetadataStore, state::NodeState};
+use forebay_meta::{
+    MetadataStore,
+    state::{NodeId, NodeState},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{Handle, Kerberos};
 use crate::users::UserKey;
 
-/// Timeout of a request to another node. After it the client has to create a new context.
-const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Request {
     /// Requests the context with this handle.
     Context(Handle),
+}
+
+impl Rpc for Request {
+    const TOPIC: Topic = Topic::Kerberos;
+    /// After a timeout the client has to create a new context.
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    type Response = Option<ExportedContext>;
+    type RequestEncoding = Postcard;
+    type ResponseEncoding = Postcard;
 }
 
 /// A context in the form in which nodes exchange it.
@@ -55,7 +63,7 @@ impl std::fmt::Debug for PeerContexts {
 
 impl PeerContexts {
     pub fn start(node: &ThisNode, kerberos: &Arc<Kerberos>) -> Self {
-        node.register(Topic::Kerberos, Arc::new(ContextHandler(Arc::downgrade(kerberos))));
+        node.register_service(Arc::new(ContextHandler(Arc::downgrade(kerberos))));
         Self { metadata: node.plane.clone(), control: node.control.clone(), epoch: node.epoch }
     }
 
@@ -77,8 +85,7 @@ impl PeerContexts {
                 self.metadata.read(of_epoch)?
             }
         };
-        let reply = self.control.call(creator, Topic::Kerberos, encode(&Request::Context(handle)), RPC_TIMEOUT).await;
-        decode::<Option<ExportedContext>>(&reply.ok()?, MESSAGE_MAX)?
+        rpc::call(&*self.control, creator, &Request::Context(handle)).await.ok()?
     }
 }
 
@@ -86,9 +93,9 @@ impl PeerContexts {
 struct ContextHandler(Weak<Kerberos>);
 
 #[async_trait]
-impl Handler for ContextHandler {
-    async fn answer(&self, _from: forebay_meta::state::NodeId, message: Bytes) -> Option<Bytes> {
-        let Request::Context(handle) = decode(&message, MESSAGE_MAX)?;
+impl Service<Request> for ContextHandler {
+    async fn handle(&self, _from: NodeId, request: Request) -> Option<Option<ExportedContext>> {
+        let Request::Context(handle) = request;
         let peer = self.0.upgrade()?.find_local(&handle);
         let exported = peer.map(|peer| ExportedContext {
             context: peer.exported.to_vec(),
@@ -99,6 +106,6 @@ impl Handler for ContextHandler {
                 .and_then(|key| if let UserKey::Name(name) = key { Some(name.to_string()) } else { None }),
             seconds: peer.expires.saturating_duration_since(Instant::now()).as_secs(),
         });
-        Some(encode(&exported))
+        Some(exported)
     }
 }

@@ -15,11 +15,10 @@ use std::{
 };
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use forebay_cluster::{
-    codec::{decode, encode},
-    control::{CallError, Handler, MESSAGE_MAX, ThisNode, Topic},
+    control::{CallError, ThisNode, Topic},
     peer_set::PeerSet,
+    rpc::{self, Postcard, Rpc, Service},
 };
 use forebay_meta::state::{Home, NodeId, NodeState, State};
 use forebay_proto::nfs4::Status;
@@ -74,6 +73,14 @@ enum Request {
 struct Reply {
     is_settled: bool,
     horizon: u64,
+}
+
+impl Rpc for Request {
+    const TOPIC: Topic = Topic::Fencing;
+    const TIMEOUT: Duration = CALL_TIMEOUT;
+    type Response = Reply;
+    type RequestEncoding = Postcard;
+    type ResponseEncoding = Postcard;
 }
 
 /// What follows from the reply of a node that has failed and has a lease again.
@@ -170,7 +177,7 @@ impl Fencing {
     pub fn install(node: &ThisNode, server: &Arc<Server>, sources: Arc<dyn Sources>) -> Arc<Self> {
         let (failures, gates) = (Mutex::default(), Mutex::default());
         let fencing = Arc::new(Self { node: node.clone(), server: Arc::downgrade(server), sources, failures, gates });
-        node.register(Topic::Fencing, fencing.clone());
+        node.register_service(fencing.clone());
         let _ = server.fencing.set(fencing.clone());
         fencing
     }
@@ -301,21 +308,20 @@ impl Fencing {
         selection: Selection,
         horizon: Option<u64>,
     ) -> Result<Reply, CallError> {
-        let request = encode(&Request::Settle { export: export.to_owned(), selection, horizon });
-        let reply = self.node.control.call(node, Topic::Fencing, request, CALL_TIMEOUT).await?;
-        decode(&reply, MESSAGE_MAX).ok_or_else(|| CallError::Unknown("the reply is malformed".into()))
+        let request = Request::Settle { export: export.to_owned(), selection, horizon };
+        rpc::call(&*self.node.control, node, &request).await
     }
 }
 
 #[async_trait]
-impl Handler for Fencing {
-    async fn answer(&self, _from: NodeId, message: Bytes) -> Option<Bytes> {
-        let Request::Settle { export, selection, horizon } = decode(&message, MESSAGE_MAX)?;
+impl Service<Request> for Fencing {
+    async fn handle(&self, _from: NodeId, request: Request) -> Option<Reply> {
+        let Request::Settle { export, selection, horizon } = request;
         let server = self.server.upgrade()?;
         let horizon = horizon.unwrap_or_else(|| server.mutations.horizon());
         let has_ended = timeout(CALL_TIMEOUT / 2, server.mutations.settled(&export, selection, horizon)).await.is_ok();
         let is_settled = has_ended && (selection != Selection::Expired || self.sources.is_connected(&export));
-        Some(encode(&Reply { is_settled, horizon }))
+        Some(Reply { is_settled, horizon })
     }
 }
 
