@@ -8,10 +8,10 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_cluster::{
-    codec::{decode, encode},
-    control::{Handler, MESSAGE_MAX, Topic},
+    control::{Handler, Topic},
     membership::Cluster,
     peers::Peers,
+    rpc::{self, Empty, Postcard, Rpc, Service},
 };
 use forebay_coherence::coherence::{Coherence, Route};
 use forebay_meta::state::{FileKey, NodeId};
@@ -27,17 +27,37 @@ use crate::PeerFetch;
 const BATCH_CHUNKS: usize = 64;
 /// The number of chunks that the receiver fetches concurrently.
 const CONCURRENT_FETCHES: usize = 4;
-/// The timeout for one batch.
-const BATCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A chunk's file key, version ID, index, length and expiry time.
-type OfferedChunk = (u128, u64, u32, u32, Option<u64>);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct OfferedChunk {
+    file: u128,
+    version: u64,
+    index: u32,
+    length: u32,
+    expires: Option<u64>,
+}
+
+impl OfferedChunk {
+    fn of(chunk: &ResidentChunk) -> Self {
+        let ChunkKey { file, version, index } = chunk.key;
+        Self { file, version, index, length: chunk.length, expires: chunk.expires }
+    }
+}
 
 /// A batch of offered chunks, with the ring epoch that assigns them to the receiver.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Offer {
     epoch: u64,
     chunks: Vec<OfferedChunk>,
+}
+
+impl Rpc for Offer {
+    const TOPIC: Topic = Topic::Chunks;
+    /// The receiver responds after it has fetched the whole batch.
+    const TIMEOUT: Duration = Duration::from_secs(10);
+    type Response = ();
+    type RequestEncoding = Postcard;
+    type ResponseEncoding = Empty;
 }
 
 /// Fetches the chunks that draining nodes offer.
@@ -51,10 +71,11 @@ impl HandoffReceiver {
     /// Registers a receiver on this node.
     pub fn begin(cluster: &Cluster, coherence: Arc<Coherence>, cache: Arc<Cache>) {
         let peers = cluster.peers.clone();
-        cluster.register(Topic::Chunks, Arc::new(Self { cache, peers, coherence }));
+        cluster.register_service(Arc::new(Self { cache, peers, coherence }));
     }
 
-    async fn fetch_chunk(&self, from: NodeId, (file, version, index, length, expires): OfferedChunk) {
+    async fn fetch_chunk(&self, from: NodeId, chunk: OfferedChunk) {
+        let OfferedChunk { file, version, index, length, expires } = chunk;
         let key = ChunkKey { file, version, index };
         if self.cache.contains(&key).is_some() {
             return;
@@ -70,9 +91,9 @@ impl HandoffReceiver {
 }
 
 #[async_trait]
-impl Handler for HandoffReceiver {
-    async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes> {
-        let Offer { epoch, chunks } = decode(&message, MESSAGE_MAX)?;
+impl Service<Offer> for HandoffReceiver {
+    async fn handle(&self, from: NodeId, offer: Offer) -> Option<()> {
+        let Offer { epoch, chunks } = offer;
         if chunks.len() > BATCH_CHUNKS {
             return None;
         }
@@ -80,7 +101,15 @@ impl Handler for HandoffReceiver {
         futures_util::stream::iter(chunks)
             .for_each_concurrent(CONCURRENT_FETCHES, |chunk| self.fetch_chunk(from, chunk))
             .await;
-        Some(Bytes::new())
+        Some(())
+    }
+}
+
+/// Part of the public interface of release 0.1.0.
+#[async_trait]
+impl Handler for HandoffReceiver {
+    async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes> {
+        rpc::dispatch::<Offer, Self>(self, from, message).await
     }
 }
 
@@ -101,14 +130,24 @@ pub async fn hand_off(cluster: &Cluster, coherence: &Coherence, cache: &Cache) -
 async fn offer_to(cluster: &Cluster, epoch: u64, node: NodeId, chunks: Vec<ResidentChunk>) -> usize {
     let mut acked = 0;
     for batch in chunks.chunks(BATCH_CHUNKS) {
-        let describe =
-            |chunk: &ResidentChunk| (chunk.key.file, chunk.key.version, chunk.key.index, chunk.length, chunk.expires);
-        let message = encode(&Offer { epoch, chunks: batch.iter().map(describe).collect() });
-        if let Err(error) = cluster.control.call(node, Topic::Chunks, message, BATCH_TIMEOUT).await {
+        let offer = Offer { epoch, chunks: batch.iter().map(OfferedChunk::of).collect() };
+        if let Err(error) = rpc::call(&*cluster.control, node, &offer).await {
             tracing::info!(node = node.0, %error, "cache handoff to peer failed; skipping its remaining chunks");
             break;
         }
         acked += batch.len();
     }
     acked
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offer_bytes_are_stable() {
+        let chunk = OfferedChunk { file: 3, version: 4, index: 5, length: 6, expires: Some(7) };
+        let bytes = forebay_cluster::codec::encode(&Offer { epoch: 2, chunks: vec![chunk] });
+        assert_eq!(bytes.to_vec(), [1_u8, 2, 1, 3, 4, 5, 6, 1, 7]);
+    }
 }
