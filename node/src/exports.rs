@@ -12,12 +12,11 @@ use std::{
 
 use anyhow::Context as _;
 use async_trait::async_trait;
-use bytes::Bytes;
 use forebay_cluster::{
-    codec::{decode, encode},
-    control::{Control, Handler, MESSAGE_MAX, Topic},
+    control::{Control, Topic},
     membership::Cluster,
     peer_set::PeerSet,
+    rpc::{self, Postcard, Rpc, Service},
 };
 use forebay_meta::{
     MetadataStore,
@@ -39,8 +38,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for a committed change to be applied.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a peer's response.
-const RPC_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A request between nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +54,15 @@ enum Response {
     Applied(Option<String>),
     Behind,
     Opens(u64),
+}
+
+impl Rpc for Request {
+    const TOPIC: Topic = Topic::Exports;
+    /// The receiver may wait for [`APPLY_TIMEOUT`] before it responds.
+    const TIMEOUT: Duration = Duration::from_secs(7);
+    type Response = Response;
+    type RequestEncoding = Postcard;
+    type ResponseEncoding = Postcard;
 }
 
 /// The state of a change on one node.
@@ -125,7 +131,7 @@ impl Exports {
             change_lock: tokio::sync::Mutex::default(),
         });
         exports.refresh();
-        cluster.register(Topic::Exports, Arc::new(ExportsHandler(Arc::downgrade(&exports))));
+        cluster.register_service(Arc::new(ExportsHandler(Arc::downgrade(&exports))));
         exports
     }
 
@@ -305,8 +311,7 @@ impl Exports {
             if node == self.me {
                 return (node, Some(self.handle(request.clone()).await));
             }
-            let result = self.control.call(node, Topic::Exports, encode(request), RPC_TIMEOUT).await;
-            (node, result.ok().and_then(|response| decode(&response, MESSAGE_MAX)))
+            (node, rpc::call(&*self.control, node, request).await.ok())
         };
         futures_util::future::join_all(nodes.into_iter().map(call)).await
     }
@@ -323,10 +328,9 @@ impl Exports {
 struct ExportsHandler(Weak<Exports>);
 
 #[async_trait]
-impl Handler for ExportsHandler {
-    async fn answer(&self, _from: NodeId, message: Bytes) -> Option<Bytes> {
-        let request = decode(&message, MESSAGE_MAX)?;
-        Some(encode(&self.0.upgrade()?.handle(request).await))
+impl Service<Request> for ExportsHandler {
+    async fn handle(&self, _from: NodeId, request: Request) -> Option<Response> {
+        Some(self.0.upgrade()?.handle(request).await)
     }
 }
 

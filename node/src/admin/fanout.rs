@@ -5,17 +5,19 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use bytes::Bytes;
 use forebay_cluster::{
     control::{CallError, Topic},
     membership::Cluster,
     peer_set::PeerSet,
+    rpc::{self, Encoding, Raw, Rpc},
 };
 use forebay_meta::state::NodeId;
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Maximum size of an encoded request.
-pub(super) const REQUEST_MAX: usize = 256;
+const REQUEST_MAX: usize = 256;
 /// Maximum concurrent requests.
 const CONCURRENCY: usize = 64;
 /// Maximum sampling interval, as for `GET /v1/doctor`.
@@ -36,6 +38,29 @@ pub enum AdminRequest {
     },
     /// Makes the node drain and exit.
     Drain,
+}
+
+impl Rpc for AdminRequest {
+    const TOPIC: Topic = Topic::Operators;
+    /// The timeout of a drain request. The live view and the doctor set their own.
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    /// A JSON document whose type depends on the request.
+    type Response = Bytes;
+    type RequestEncoding = Self;
+    type ResponseEncoding = Raw;
+}
+
+impl Encoding<Self> for AdminRequest {
+    fn encode(request: &Self) -> Bytes {
+        Bytes::from(serde_json::to_vec(request).expect("encoding an enum of numbers cannot fail"))
+    }
+
+    fn decode(bytes: &Bytes) -> Option<Self> {
+        if bytes.len() > REQUEST_MAX {
+            return None;
+        }
+        serde_json::from_slice(bytes).ok()
+    }
 }
 
 /// Each node's response or error.
@@ -63,8 +88,7 @@ pub async fn call<T: DeserializeOwned>(
     request: AdminRequest,
     timeout: Duration,
 ) -> Result<T, String> {
-    let message = serde_json::to_vec(&request).map_err(|error| error.to_string())?;
-    let response = cluster.control.call(node, Topic::Operators, message.into(), timeout).await;
+    let response = rpc::call_with_timeout(&*cluster.control, node, &request, timeout).await;
     let response = response.map_err(|(CallError::NotSent(reason) | CallError::Unknown(reason))| reason)?;
     serde_json::from_slice(&response).map_err(|error| format!("cannot decode its response: {error}"))
 }
@@ -72,6 +96,15 @@ pub async fn call<T: DeserializeOwned>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn requests_are_json_of_limited_size() {
+        let live = AdminRequest::Live { into_ms: 5 };
+        assert_eq!(AdminRequest::encode(&live), Bytes::from_static(br#"{"live":{"into_ms":5}}"#));
+        let padded = |length: usize| Bytes::from(format!("{:length$}", r#""drain""#));
+        assert_eq!(AdminRequest::decode(&padded(REQUEST_MAX)), Some(AdminRequest::Drain));
+        assert_eq!(AdminRequest::decode(&padded(REQUEST_MAX + 1)), None);
+    }
 
     #[test]
     fn requests_fit_the_size_limit_and_round_trip() {

@@ -35,7 +35,7 @@ use axum::{
     http::{HeaderMap, StatusCode},
     routing::{get, post},
 };
-use forebay_cluster::membership::Cluster;
+use forebay_cluster::{membership::Cluster, rpc::Rpc as _};
 use forebay_meta::state::NodeId;
 use forebay_server::server::Server;
 use live::Live;
@@ -56,9 +56,6 @@ pub use crate::{fleet, health};
 
 #[doc(hidden)]
 pub use crate::compat::admin::*;
-
-/// Timeout for a peer to acknowledge a drain request.
-const DRAIN_REQUEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 
 /// State shared by the admin handlers.
 #[derive(Clone, Debug)]
@@ -214,7 +211,7 @@ async fn drain(
     if !is_member {
         return refuse(StatusCode::NOT_FOUND, format!("no such node in this cluster: {node}"));
     }
-    match fanout::call::<()>(cluster, NodeId(node), fanout::AdminRequest::Drain, DRAIN_REQUEST_TIMEOUT).await {
+    match fanout::call::<()>(cluster, NodeId(node), fanout::AdminRequest::Drain, fanout::AdminRequest::TIMEOUT).await {
         Ok(()) => Ok("draining\n"),
         Err(reason) => refuse(StatusCode::BAD_GATEWAY, format!("node {node} does not respond: {reason}")),
     }

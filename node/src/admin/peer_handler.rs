@@ -7,12 +7,12 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use forebay_cluster::control::{Handler, Topic};
+use forebay_cluster::rpc::Service;
 use forebay_meta::state::NodeId;
 
 use super::{
     doctor,
-    fanout::{AdminRequest, DOCTOR_INTERVAL_MAX, REQUEST_MAX},
+    fanout::{AdminRequest, DOCTOR_INTERVAL_MAX},
     live::Live,
     waits::WithWaits,
 };
@@ -20,7 +20,7 @@ use super::{
 /// Registers the handler. It responds for as long as `live` exists.
 pub fn register(live: &Arc<Live>) {
     if let Some(cluster) = &live.admin.cluster {
-        cluster.register(Topic::Operators, Arc::new(AdminHandler(Arc::downgrade(live))));
+        cluster.register_service(Arc::new(AdminHandler(Arc::downgrade(live))));
     }
 }
 
@@ -28,10 +28,8 @@ pub fn register(live: &Arc<Live>) {
 struct AdminHandler(Weak<Live>);
 
 #[async_trait]
-impl Handler for AdminHandler {
-    async fn answer(&self, from: NodeId, message: Bytes) -> Option<Bytes> {
-        let request =
-            (message.len() <= REQUEST_MAX).then(|| serde_json::from_slice::<AdminRequest>(&message).ok())??;
+impl Service<AdminRequest> for AdminHandler {
+    async fn handle(&self, from: NodeId, request: AdminRequest) -> Option<Bytes> {
         let live: Arc<Live> = self.0.upgrade()?;
         let response = match request {
             AdminRequest::Live { into_ms } => {

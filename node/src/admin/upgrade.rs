@@ -8,10 +8,9 @@ use axum::{
     extract::State,
     http::{HeaderMap, StatusCode},
 };
-use bytes::Bytes;
 use forebay_cluster::{
-    codec::{decode, encode},
-    control::{Handler, MESSAGE_MAX, ThisNode, Topic},
+    control::{ThisNode, Topic},
+    rpc::{self, Empty, Postcard, Rpc, Service},
 };
 use forebay_meta::{
     Command, MetadataStore, Reply,
@@ -23,7 +22,17 @@ use serde::{Deserialize, Serialize};
 use super::{AdminState, cache::Refusal};
 use crate::config::ExportConfig;
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Asks a node for the highest cluster version that it supports.
+#[derive(Debug, Default)]
+struct VersionRequest;
+
+impl Rpc for VersionRequest {
+    const TOPIC: Topic = Topic::Version;
+    const TIMEOUT: Duration = Duration::from_secs(2);
+    type Response = u32;
+    type RequestEncoding = Empty;
+    type ResponseEncoding = Postcard;
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UpgradeStatus {
@@ -60,15 +69,15 @@ impl UpgradeStatus {
 struct Advertisement;
 
 #[async_trait]
-impl Handler for Advertisement {
-    async fn answer(&self, _from: NodeId, _message: Bytes) -> Option<Bytes> {
-        Some(encode(&LATEST_VERSION))
+impl Service<VersionRequest> for Advertisement {
+    async fn handle(&self, _from: NodeId, _request: VersionRequest) -> Option<u32> {
+        Some(LATEST_VERSION)
     }
 }
 
 /// Makes this node answer which version it supports.
 pub(crate) fn advertise(node: &ThisNode) {
-    node.register(Topic::Version, Arc::new(Advertisement));
+    node.register_service(Arc::new(Advertisement));
 }
 
 /// Refuses an export whose options a node of an earlier release could not parse.
@@ -98,8 +107,8 @@ async fn collect(admin: &AdminState) -> UpgradeStatus {
     let query = async |(node, epoch): (NodeId, u32)| {
         let supports = match admin.cluster.as_ref().filter(|_| node != me.node) {
             None => Some(LATEST_VERSION),
-            Some(cluster) => match cluster.control.call(node, Topic::Version, Bytes::new(), CALL_TIMEOUT).await {
-                Ok(reply) => decode(&reply, MESSAGE_MAX),
+            Some(cluster) => match rpc::call(&*cluster.control, node, &VersionRequest).await {
+                Ok(version) => Some(version),
                 Err(error) => error.is_unknown_topic().then_some(FIRST_VERSION),
             },
         };
