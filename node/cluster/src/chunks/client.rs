@@ -117,7 +117,7 @@ impl Peer {
     /// # Errors
     /// The peer is down, the connection is lost, or `deadline` passes.
     pub async fn fetch(&self, epoch: RingEpoch, fetch: Fetch, deadline: Duration) -> Result<Fetched, PeerError> {
-        self.count_outcome(timeout(deadline, self.request(epoch, PartRequest { fetch, fill: None }))).await
+        self.count_outcome(deadline, self.request(epoch, PartRequest { fetch, fill: None })).await
     }
 
     /// Like [`Peer::fetch`], but on a miss the peer fills the chunk from the source as `fill` describes.
@@ -152,16 +152,18 @@ impl Peer {
                 Err(_) => Err(PeerError::Deadline),
             }
         };
-        self.count_outcome(timeout(deadline, hedged)).await
+        self.count_outcome(deadline, hedged).await
     }
 
+    /// Runs a request for at most `deadline`, and counts its outcome.
     async fn count_outcome(
         &self,
-        request: impl Future<Output = Result<Result<Fetched, PeerError>, tokio::time::error::Elapsed>>,
+        deadline: Duration,
+        request: impl Future<Output = Result<Fetched, PeerError>>,
     ) -> Result<Fetched, PeerError> {
         let outcomes = &self.shared.metrics.asked;
         let mut guard = CancelCounter(Some(self.shared.metrics.as_ref()));
-        let result = request.await.unwrap_or(Err(PeerError::Deadline));
+        let result = timeout(deadline, request).await.unwrap_or(Err(PeerError::Deadline));
         guard.0 = None;
         match &result {
             Ok(Fetched::Data { bytes, .. }) => {

@@ -15,10 +15,10 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::{
     handshake::Established,
-    link::{Link, PartRequest, QueuedRequest, ReplySender},
+    link::{Link, PartRequest, QueuedRequest, ReplySender, Work},
     metrics::Refused,
     shared::{Fetched, PeerError, PeerShared},
-    stream::{Step, Wire},
+    stream::{ReceiveBuffer, Step, Wire},
 };
 use crate::chunks::buffers;
 
@@ -149,7 +149,7 @@ impl ClientConnection {
                 step = self.wire.step(true, payload) => match step? {
                     Step::End => return Err(ClientError::Closed),
                     Step::Sent => {}
-                    Step::Received { bytes, payload } => self.on_received(bytes, payload),
+                    Step::Received { bytes, into } => self.on_received(bytes, into),
                 },
                 () = self.link.wait_for_work(), if accepts_requests => self.send(),
                 _ = checks.tick() => {
@@ -163,7 +163,7 @@ impl ClientConnection {
 
     /// Sends the queued requests and cancellations.
     fn send(&mut self) {
-        let (unsent, cancelled) = self.link.take();
+        let Work { unsent, cancelled } = self.link.take();
         for QueuedRequest { id, epoch, part: PartRequest { fetch, fill }, reply, slot, queued_at } in unsent {
             if reply.is_closed() {
                 continue;
@@ -194,9 +194,9 @@ impl ClientConnection {
         }
     }
 
-    fn on_received(&mut self, bytes: usize, payload: bool) {
+    fn on_received(&mut self, bytes: usize, into: ReceiveBuffer) {
         self.last_received = Instant::now();
-        if let Some(partial) = self.partial.as_mut().filter(|_| payload) {
+        if let Some(partial) = self.partial.as_mut().filter(|_| into == ReceiveBuffer::Payload) {
             partial.payload.filled(bytes);
         }
     }

@@ -55,6 +55,13 @@ struct Inbox {
     cancelled: Vec<u64>,
 }
 
+/// What the connection's task has to send.
+pub(super) struct Work {
+    pub(super) unsent: Vec<QueuedRequest>,
+    /// The IDs of the requests to cancel.
+    pub(super) cancelled: Vec<u64>,
+}
+
 pub(super) struct Link {
     inbox: Mutex<Inbox>,
     queued: Notify,
@@ -113,10 +120,10 @@ impl Link {
         self.queued.notified().await;
     }
 
-    /// Takes the queued requests and the IDs of the requests to cancel.
-    pub(super) fn take(&self) -> (Vec<QueuedRequest>, Vec<u64>) {
+    /// Takes the queued requests and cancellations.
+    pub(super) fn take(&self) -> Work {
         let mut inbox = self.inbox.lock();
-        (std::mem::take(&mut inbox.unsent), std::mem::take(&mut inbox.cancelled))
+        Work { unsent: std::mem::take(&mut inbox.unsent), cancelled: std::mem::take(&mut inbox.cancelled) }
     }
 
     pub(super) fn set_state(&self, state: LinkState) {

@@ -171,13 +171,28 @@ impl AsyncWrite for Stream {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Sent,
-    /// `bytes` were received: into the payload if `payload` is set, otherwise into `input`.
     Received {
         bytes: usize,
-        payload: bool,
+        into: ReceiveBuffer,
     },
     /// The peer closed its side.
     End,
+}
+
+impl Step {
+    /// The result of a read that returned `bytes`.
+    fn of_read(bytes: usize, into: ReceiveBuffer) -> Self {
+        if bytes == 0 { Self::End } else { Self::Received { bytes, into } }
+    }
+}
+
+/// Where received bytes were stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReceiveBuffer {
+    /// [`Wire::input`].
+    Input,
+    /// The payload that was passed to [`Wire::step`].
+    Payload,
 }
 
 /// A stream with an input buffer and an output queue.
@@ -241,9 +256,7 @@ impl Wire {
             if !receive {
                 return Poll::Pending;
             }
-            self.poll_receive(context, payload.as_deref_mut()).map(|result| {
-                result.map(|(bytes, payload)| if bytes == 0 { Step::End } else { Step::Received { bytes, payload } })
-            })
+            self.poll_receive(context, payload.as_deref_mut())
         })
         .await
     }
@@ -287,20 +300,18 @@ impl Wire {
         }
     }
 
-    /// Reads once. Returns the byte count, and whether the bytes went into the payload.
-    fn poll_receive(
-        &mut self,
-        context: &mut Context<'_>,
-        payload: Option<&mut Payload>,
-    ) -> Poll<io::Result<(usize, bool)>> {
+    /// Reads once.
+    fn poll_receive(&mut self, context: &mut Context<'_>, payload: Option<&mut Payload>) -> Poll<io::Result<Step>> {
         if self.input.is_empty()
             && let Some(mut buffer) = payload.and_then(Payload::unfilled)
         {
-            return pin!(self.stream.read_buf(&mut buffer)).poll(context).map(|read| read.map(|count| (count, true)));
+            return pin!(self.stream.read_buf(&mut buffer))
+                .poll(context)
+                .map_ok(|bytes| Step::of_read(bytes, ReceiveBuffer::Payload));
         }
         self.input.reserve(HEADER_READ_BYTES);
         let mut buffer = bytes::BufMut::limit(&mut self.input, HEADER_READ_BYTES);
-        pin!(self.stream.read_buf(&mut buffer)).poll(context).map(|read| read.map(|count| (count, false)))
+        pin!(self.stream.read_buf(&mut buffer)).poll(context).map_ok(|bytes| Step::of_read(bytes, ReceiveBuffer::Input))
     }
 
     /// Sends all queued output without reading.

@@ -49,6 +49,13 @@ struct BootstrapCandidate {
     expect: Option<u32>,
 }
 
+/// The outcome of one discovery round.
+enum RoundOutcome {
+    Member(Membership),
+    /// What the node is waiting for, as text for the log.
+    Waiting(String),
+}
+
 async fn call(
     token: &TokenKey,
     address: SocketAddr,
@@ -103,8 +110,8 @@ impl Joiner<'_> {
                     let replies = futures_util::future::join_all(requests).await;
                     // A seed that does not resolve yet still counts when the majority is computed.
                     match self.step(names.len().max(seeds.len()), &replies).await? {
-                        Ok(membership) => return Ok(membership),
-                        Err(status) => status,
+                        RoundOutcome::Member(membership) => return Ok(membership),
+                        RoundOutcome::Waiting(status) => status,
                     }
                 }
                 // A discovery failure must not lead to a bootstrap: other nodes may exist.
@@ -132,13 +139,12 @@ impl Joiner<'_> {
         seeds
     }
 
-    /// Acts on the replies of one discovery round among `total` nodes. The inner error says what the node is waiting
-    /// for.
+    /// Acts on the replies of one discovery round among `total` nodes.
     async fn step(
         &self,
         total: usize,
         replies: &[(SocketAddr, Result<JoinReply, String>)],
-    ) -> Result<Result<Membership, String>, JoinError> {
+    ) -> Result<RoundOutcome, JoinError> {
         let member = replies.iter().find(|(_, reply)| matches!(reply, Ok(JoinReply::Member)));
         if let Some((address, _)) = member {
             return self.join(*address).await;
@@ -154,13 +160,16 @@ impl Joiner<'_> {
         let Some(expect) = self.expect else {
             let reason =
                 replies.iter().find_map(|(address, reply)| Some(format!("{address}: {}", reply.as_ref().err()?)));
-            return Ok(Err(format!("waiting for a cluster member among the seeds ({})", reason.unwrap_or_default())));
+            return Ok(RoundOutcome::Waiting(format!(
+                "waiting for a cluster member among the seeds ({})",
+                reason.unwrap_or_default()
+            )));
         };
         if let Some(BootstrapCandidate { address, expect: other }) =
             candidates.values().find(|other| other.expect != Some(expect))
         {
             let other = other.map_or("unset".into(), |other| other.to_string());
-            return Ok(Err(format!(
+            return Ok(RoundOutcome::Waiting(format!(
                 "--bootstrap-expect is {other} at {address} but {expect} here; it must be equal on all nodes"
             )));
         }
@@ -168,18 +177,20 @@ impl Joiner<'_> {
         let needed = (expect as usize).max(total / 2 + 1);
         let found = candidates.len() + 1;
         if found < needed {
-            return Ok(Err(format!("waiting to bootstrap the cluster: found {found} of {needed} nodes")));
+            return Ok(RoundOutcome::Waiting(format!(
+                "waiting to bootstrap the cluster: found {found} of {needed} nodes"
+            )));
         }
         if candidates.keys().next().is_some_and(|first| *first < self.gate.instance) {
             // Yield to the lower instance ID. This node may hold votes from before that node appeared, and an earlier
             // release may have been lost.
             self.release_votes(&candidates, next_round()).await;
-            return Ok(Err("waiting for another node to bootstrap the cluster".into()));
+            return Ok(RoundOutcome::Waiting("waiting for another node to bootstrap the cluster".into()));
         }
         self.bootstrap(needed, &candidates).await
     }
 
-    async fn join(&self, address: SocketAddr) -> Result<Result<Membership, String>, JoinError> {
+    async fn join(&self, address: SocketAddr) -> Result<RoundOutcome, JoinError> {
         let (key, description) = (self.key.public_key().to_vec(), self.description.clone());
         let request = JoinRequest::Join { key: key.clone(), description: description.clone() };
         let mut reply = call(&self.token, address, request, JOIN_TIMEOUT).await;
@@ -207,11 +218,13 @@ impl Joiner<'_> {
                 // Verify the certificate before persisting it.
                 membership.identity(self.key)?;
                 self.gate.become_member(&membership)?;
-                Ok(Ok(membership))
+                Ok(RoundOutcome::Member(membership))
             }
-            Ok(JoinReply::Deferred(reason)) => Ok(Err(format!("{address} cannot admit this node yet: {reason}"))),
-            Ok(_) => Ok(Err(format!("{address} did not admit this node"))),
-            Err(reason) => Ok(Err(format!("{address}: {reason}"))),
+            Ok(JoinReply::Deferred(reason)) => {
+                Ok(RoundOutcome::Waiting(format!("{address} cannot admit this node yet: {reason}")))
+            }
+            Ok(_) => Ok(RoundOutcome::Waiting(format!("{address} did not admit this node"))),
+            Err(reason) => Ok(RoundOutcome::Waiting(format!("{address}: {reason}"))),
         }
     }
 
@@ -228,10 +241,12 @@ impl Joiner<'_> {
         &self,
         needed: usize,
         others: &BTreeMap<InstanceId, BootstrapCandidate>,
-    ) -> Result<Result<Membership, String>, JoinError> {
+    ) -> Result<RoundOutcome, JoinError> {
         let (founder, round) = (self.gate.instance, next_round());
         if !self.gate.grant_vote(founder, round) {
-            return Ok(Err("already voted for another node to bootstrap the cluster; waiting for it".into()));
+            return Ok(RoundOutcome::Waiting(
+                "already voted for another node to bootstrap the cluster; waiting for it".into(),
+            ));
         }
         let requests = others
             .values()
@@ -240,7 +255,9 @@ impl Joiner<'_> {
         let votes = 1 + replies.iter().filter(|reply| **reply == Ok(JoinReply::Voted(true))).count();
         if votes < needed {
             self.release_votes(others, round).await;
-            return Ok(Err(format!("waiting to bootstrap the cluster: received {votes} of {needed} votes")));
+            return Ok(RoundOutcome::Waiting(format!(
+                "waiting to bootstrap the cluster: received {votes} of {needed} votes"
+            )));
         }
         let cluster = uuid::Uuid::new_v4();
         let id = ClusterId(cluster.into_bytes());
@@ -258,6 +275,6 @@ impl Joiner<'_> {
         };
         self.gate.become_member(&membership)?;
         tracing::info!(cluster = self.token.name, id = %cluster, nodes = votes, "bootstrapping a new cluster");
-        Ok(Ok(membership))
+        Ok(RoundOutcome::Member(membership))
     }
 }
