@@ -28,8 +28,8 @@ impl Leader {
         }
     }
 
-    /// Removes one long-failed node from the cluster, if any is due.
-    pub(super) async fn remove_failed_nodes(&self, group: &voters::GroupView) {
+    /// Removes at most one node from the cluster: one that failed long ago, or that joined long ago and never started.
+    pub(super) async fn remove_next_expired_node(&self, group: &voters::GroupView) {
         let failed = self.metadata.read(|state| node_expiry::next(state, group));
         if let Some(node) = failed
             && self.metadata.propose(Command::Leave { node }).await.is_ok()

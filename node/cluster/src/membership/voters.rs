@@ -55,7 +55,7 @@ impl Leader {
         let step = self.metadata.read(|state| voters::next_step(&state.nodes, &group, self.me, policy));
         let Some(step) = step else {
             self.start_orphan_expiry().await;
-            return self.remove_failed_nodes(&group).await;
+            return self.remove_next_expired_node(&group).await;
         };
         let result = match &step {
             Step::AddLearner(_) => {
