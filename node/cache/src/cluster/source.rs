@@ -330,9 +330,9 @@ impl ClusterSource {
         }
     }
 
-    /// Acquires a write intent for an object and for `names` in it. `cache_knows` means that the local cache already
-    /// knows of the mutation.
-    async fn intent(&self, object: &ObjectId, names: Vec<Bytes>, cache_knows: bool) -> Result<WriteIntent> {
+    /// Acquires a write intent for an object and for `names` in it. The local cache must already know of the mutation.
+    async fn intent(&self, object: &ObjectId, names: Vec<Bytes>) -> Result<WriteIntent> {
+        let cache_knows = true;
         self.coherence.acquire_intent(&self.name, (object, self.key(object)?), names, cache_knows).await
     }
 
@@ -358,20 +358,20 @@ impl ClusterSource {
                     .map(|info| info.id)
             }
         };
-        match object {
-            Some(object) => self.intent(&object, Vec::new(), false).await.map(Some),
-            None => Ok(None),
-        }
+        let Some(object) = object else { return Ok(None) };
+        // The local cache knows only of the mutation of the directory.
+        let (key, cache_knows) = (self.key(&object)?, false);
+        self.coherence.acquire_intent(&self.name, (&object, key), Vec::new(), cache_knows).await.map(Some)
     }
 
     async fn link_intents(&self, file: &ObjectId, dir: &ObjectId, name: &[u8]) -> Result<Vec<WriteIntent>> {
-        let dir_intent = self.intent(dir, vec![Bytes::copy_from_slice(name)], true).await?;
-        Ok(vec![dir_intent, self.intent(file, Vec::new(), true).await?])
+        let dir_intent = self.intent(dir, vec![Bytes::copy_from_slice(name)]).await?;
+        Ok(vec![dir_intent, self.intent(file, Vec::new()).await?])
     }
 
     /// Acquires write intents for the directory and for the object that the name resolves to.
     async fn remove_intents(&self, ctx: &RequestContext, dir: &ObjectId, name: &[u8]) -> Result<Vec<WriteIntent>> {
-        let dir_intent = self.intent(dir, vec![Bytes::copy_from_slice(name)], true).await?;
+        let dir_intent = self.intent(dir, vec![Bytes::copy_from_slice(name)]).await?;
         let file_intent = self.intent_for_name(ctx, dir, name, dir_intent.names.first().copied()).await?;
         Ok([Some(dir_intent), file_intent].into_iter().flatten().collect())
     }
@@ -388,7 +388,7 @@ impl ClusterSource {
         let (old_target, new_target);
         if from == to {
             let names = if old == new { vec![old_name] } else { vec![old_name, new_name] };
-            let intent = self.intent(from, names, true).await?;
+            let intent = self.intent(from, names).await?;
             (old_target, new_target) = (intent.names.first().copied(), intent.names.last().copied());
             intents.push(intent);
         } else {
@@ -398,7 +398,7 @@ impl ClusterSource {
             let (first, second) = if in_order { (first, second) } else { (second, first) };
             let mut resolved = [None, None];
             for (dir, name, is_old) in [first, second] {
-                let intent = self.intent(dir, vec![name], true).await?;
+                let intent = self.intent(dir, vec![name]).await?;
                 resolved[usize::from(!is_old)] = intent.names.first().copied();
                 intents.push(intent);
             }
@@ -416,7 +416,7 @@ impl ClusterSource {
         mutation: impl Future<Output = Result<T>> + Send,
         after: impl FnOnce(&T) -> Option<FileAttributes>,
     ) -> Result<T> {
-        let intent = self.intent(object, Vec::new(), true).await?;
+        let intent = self.intent(object, Vec::new()).await?;
         let reply = mutation.await;
         let attributes = reply.as_ref().ok().and_then(after);
         // Released before the reply, because an OPEN that truncates the file may be granted a delegation next.
@@ -431,7 +431,7 @@ impl ClusterSource {
         name: &[u8],
         mutation: impl Future<Output = Result<T>> + Send,
     ) -> Result<T> {
-        let intent = self.intent(dir, vec![Bytes::copy_from_slice(name)], true).await?;
+        let intent = self.intent(dir, vec![Bytes::copy_from_slice(name)]).await?;
         let reply = mutation.await;
         intent.end().await;
         reply
@@ -595,7 +595,7 @@ impl RemoteSource for ClusterSource {
         let after = |reply: &Written| reply.changed.attributes.clone();
         match self.coherence.route(key) {
             // Sharing the write intent saves two round trips to the file owner for each WRITE.
-            Route::At(_) => self.writes.change(key, || self.intent(file, Vec::new(), true), mutation, after).await,
+            Route::At(_) => self.writes.change(key, || self.intent(file, Vec::new()), mutation, after).await,
             Route::Mine | Route::Nobody => self.mutate(file, mutation, |reply| Some(after(reply))).await,
         }
     }
