@@ -92,8 +92,7 @@ pub fn activity(before: &Sample, after: &Sample) -> Activity {
     let total = |sample: &Sample, field: fn(&SourceSample) -> u64| sample.sources.iter().map(field).sum::<u64>();
     let sources = |field: fn(&SourceSample) -> u64| rate(total(before, field), total(after, field));
     let hits = before.cache.as_ref().zip(after.cache.as_ref()).and_then(|(old, new)| {
-        let (ram, nvme, misses) = lookups(old, new);
-        let all = ram + nvme + misses;
+        let Lookups { ram, nvme, all } = Lookups::between(old, new);
         (all > 0).then(|| (ram + nvme) as f64 / all as f64)
     });
     Activity {
@@ -231,15 +230,26 @@ fn check_store(old: &CacheSample, new: &CacheSample, seconds: f64, findings: &mu
     }
 }
 
-/// RAM hits, NVMe hits and misses between two samples.
-fn lookups(old: &CacheSample, new: &CacheSample) -> (u64, u64, u64) {
-    let since = |field: fn(&CacheSample) -> u64| field(new).saturating_sub(field(old));
-    (since(|cache| cache.ram_hits), since(|cache| cache.nvme_hits), since(|cache| cache.misses))
+/// The numbers of chunk lookups between two samples.
+struct Lookups {
+    /// Hits in RAM.
+    ram: u64,
+    /// Hits on NVMe.
+    nvme: u64,
+    /// Hits and misses.
+    all: u64,
+}
+
+impl Lookups {
+    fn between(old: &CacheSample, new: &CacheSample) -> Self {
+        let since = |field: fn(&CacheSample) -> u64| field(new).saturating_sub(field(old));
+        let (ram, nvme) = (since(|cache| cache.ram_hits), since(|cache| cache.nvme_hits));
+        Self { ram, nvme, all: ram + nvme + since(|cache| cache.misses) }
+    }
 }
 
 fn check_working_set(old: &CacheSample, new: &CacheSample, findings: &mut Vec<Finding>) {
-    let (ram, nvme, misses) = lookups(old, new);
-    let all = ram + nvme + misses;
+    let Lookups { ram, nvme, all } = Lookups::between(old, new);
     if all < CHUNKS_MIN {
         return;
     }
