@@ -13,18 +13,15 @@ use std::{
     },
 };
 
-use ahash::{HashMap, HashSet};
+use ahash::{HashMap, HashSet, RandomState};
 use forebay_meta::state::{FileKey, NodeId};
 use forebay_proto::cluster::Ring as Placement;
-use forebay_vfs::delegation::{DelegationRecord, DelegationReturn};
+use forebay_vfs::delegation::{DelegationRecord, DelegationReturn, ExpiringSet, RecallCooldown};
 
 /// Maximum number of records, at about 400 bytes each.
 const RECORDS_MAX: usize = 1 << 20;
-const RECALL_COOLDOWN_MS: u64 = 30_000;
 /// How long a file counts as recently written after its write delegation ended.
 const RECENT_WRITE_MS: u64 = 10_000;
-/// Size at which a [`ExpiringSet`] starts to prune expired entries. It prunes again at each higher power of two.
-const PRUNE_THRESHOLD: usize = 4_096;
 /// How long a mutation waits for a client whose home node has failed or does not respond for it.
 pub const ORPHAN_REVOKE_MS: u64 = 15_000;
 /// If a client was not found missing for this long, it may have been reachable meanwhile, and the wait restarts.
@@ -49,32 +46,14 @@ struct Record {
     received_at: u64,
 }
 
-/// A set of files whose entries expire.
-#[derive(Debug, Default)]
-struct ExpiringSet(HashMap<FileKey, u64>);
-
-impl ExpiringSet {
-    fn insert(&mut self, file: FileKey, until: u64, now: u64) {
-        if self.0.len() >= PRUNE_THRESHOLD && self.0.len().is_power_of_two() {
-            self.0.retain(|_, until| *until > now);
-        }
-        self.0.insert(file, until);
-    }
-
-    fn contains(&self, file: FileKey, now: u64) -> bool {
-        self.0.get(&file).is_some_and(|until| now < *until)
-    }
-}
-
 /// This node's delegation records.
 #[derive(Debug, Default)]
 pub struct DelegationTable {
     records: BTreeMap<(u64, FileKey), Record>,
     files: HashMap<FileKey, Vec<u64>>,
-    /// Files in cooldown, which are not delegated.
-    cooldown: ExpiringSet,
+    cooldown: RecallCooldown<FileKey, RandomState>,
     /// Files whose write delegation ended recently.
-    recently_written: ExpiringSet,
+    recently_written: ExpiringSet<FileKey, RandomState, RECENT_WRITE_MS>,
     /// Number of write delegations, shared so that callers can check it without the lock.
     write_count: Arc<AtomicUsize>,
     /// Clients that were not in the metadata store at the last sweep. This node's replica may have been lagging.
@@ -193,7 +172,7 @@ impl DelegationTable {
             return;
         };
         if existing.delegation.is_to_write {
-            self.recently_written.insert(file, now + RECENT_WRITE_MS, now);
+            self.recently_written.insert(file, now);
         }
         if is_revoked {
             existing.delegation.is_revoked = true;
@@ -217,12 +196,12 @@ impl DelegationTable {
     pub fn can_delegate(&self, requested: &DelegationRecord, now: u64) -> bool {
         let conflicts =
             |other: &DelegationRecord| other.client != requested.client && (other.is_to_write || requested.is_to_write);
-        !self.cooldown.contains(requested.file, now) && !self.iter_file(requested.file).any(conflicts)
+        !self.cooldown.contains(&requested.file, now) && !self.iter_file(requested.file).any(conflicts)
     }
 
     /// Starts a file's cooldown.
     pub fn start_cooldown(&mut self, file: FileKey, now: u64) {
-        self.cooldown.insert(file, now + RECALL_COOLDOWN_MS, now);
+        self.cooldown.insert(file, now);
     }
 
     /// The number of write delegations, readable without locking the registry.
@@ -238,7 +217,7 @@ impl DelegationTable {
     /// Whether a client other than `requester` has a write delegation of the file, or one ended in the last few
     /// seconds.
     pub fn is_recently_written(&self, file: FileKey, requester: Option<u64>, now: u64) -> bool {
-        self.recently_written.contains(file, now) || self.write_delegations(file, requester).next().is_some()
+        self.recently_written.contains(&file, now) || self.write_delegations(file, requester).next().is_some()
     }
 
     /// The unrevoked delegations of a file.
@@ -375,6 +354,7 @@ impl DelegationTable {
 mod tests {
     use bytes::Bytes;
     use forebay_proto::cluster::{RingEpoch, Weight};
+    use forebay_vfs::delegation::RECALL_COOLDOWN_MS;
 
     use super::*;
 

@@ -1,11 +1,68 @@
 //! The interfaces between the server, which grants delegations, and the cluster, which recalls them before a mutation.
+//!
+//! A delegation is recorded in two tables. The home node's server has its stateid and checks it against the opens of
+//! that node's clients. In a cluster, the [`DelegationRegistry`] also has a [`DelegationRecord`], by which any node
+//! finds the holder. Both tables apply the same [`RecallCooldown`].
+//!
+//! The trait methods implement these operations:
+//!
+//! | Operation | Method |
+//! |---|---|
+//! | register, unregister | [`DelegationRegistry::keep`], [`DelegationRegistry::returned`] |
+//! | recall one delegation | [`DelegationHost::take_back`] |
+//! | confirm a recall | [`DelegationHost::sees_to`] |
+//! | recall all delegations of a file | [`DelegationRegistry::clear`] |
+//! | flush write delegations | [`DelegationRegistry::sent`] |
+//! | locate a client, check for orphaned clients | [`DelegationHost::whereabouts`], [`DelegationHost::are_strays`] |
 
-use std::{fmt, time::Instant};
+use std::{
+    collections::HashMap,
+    fmt,
+    hash::{BuildHasher, Hash},
+    time::Instant,
+};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use forebay_proto::cluster::{FileKey, NodeId};
 use serde::{Deserialize, Serialize};
+
+/// How long a file is not delegated after a recall. Clients that share it would only wait for one recall after another.
+pub const RECALL_COOLDOWN_MS: u64 = 30_000;
+/// Size at which an [`ExpiringSet`] starts to prune expired entries. It prunes again at each higher power of two.
+const PRUNE_THRESHOLD: usize = 4_096;
+
+/// The files that must not be delegated because they were recalled recently.
+pub type RecallCooldown<K, S> = ExpiringSet<K, S, RECALL_COOLDOWN_MS>;
+
+/// A set whose keys expire `LIFETIME_MS` after their last insertion. `S` is the hasher, and `now` is in milliseconds of
+/// a monotonic clock.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct ExpiringSet<K, S, const LIFETIME_MS: u64> {
+    expiries: HashMap<K, u64, S>,
+}
+
+impl<K, S: Default, const LIFETIME_MS: u64> Default for ExpiringSet<K, S, LIFETIME_MS> {
+    fn default() -> Self {
+        Self { expiries: HashMap::default() }
+    }
+}
+
+impl<K: Eq + Hash, S: BuildHasher, const LIFETIME_MS: u64> ExpiringSet<K, S, LIFETIME_MS> {
+    /// Adds a key, or restarts its lifetime.
+    pub fn insert(&mut self, key: K, now: u64) {
+        if self.expiries.len() >= PRUNE_THRESHOLD && self.expiries.len().is_power_of_two() {
+            self.expiries.retain(|_, expiry| *expiry > now);
+        }
+        self.expiries.insert(key, now + LIFETIME_MS);
+    }
+
+    /// Whether the key was inserted and has not expired.
+    pub fn contains(&self, key: &K, now: u64) -> bool {
+        self.expiries.get(key).is_some_and(|expiry| now < *expiry)
+    }
+}
 
 /// A delegation, as the cluster records it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,4 +180,32 @@ pub trait DelegationRegistry: fmt::Debug + Send + Sync {
     /// Recalls all delegations of a file and blocks new ones for a while, before a lock is granted. On `false` the
     /// caller retries.
     async fn clear(&self, file: FileKey) -> bool;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::hash::RandomState;
+
+    use super::*;
+
+    type Set = ExpiringSet<usize, RandomState, 100>;
+
+    #[test]
+    fn key_expires_one_lifetime_after_its_last_insertion() {
+        let mut set = Set::default();
+        set.insert(1, 1_000);
+        assert!(set.contains(&1, 1_099) && !set.contains(&1, 1_100) && !set.contains(&2, 1_000));
+        set.insert(1, 1_050);
+        assert!(set.contains(&1, 1_149) && !set.contains(&1, 1_150));
+    }
+
+    #[test]
+    fn pruning_removes_only_expired_keys() {
+        let mut set = Set::default();
+        (1..PRUNE_THRESHOLD).for_each(|key| set.insert(key, 0));
+        set.insert(0, 50);
+        set.insert(PRUNE_THRESHOLD, 100);
+        assert_eq!(set.expiries.len(), 2);
+        assert!(set.contains(&0, 100) && set.contains(&PRUNE_THRESHOLD, 100));
+    }
 }

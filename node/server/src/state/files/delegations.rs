@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use forebay_proto::cluster;
-use forebay_vfs::Credentials;
+use forebay_vfs::{Credentials, delegation::RecallCooldown};
 
 use super::*;
 use crate::{
@@ -16,8 +16,6 @@ use crate::{
 
 /// Flag in a stateid's first byte for delegation stateids.
 pub(super) const DELEGATION_FLAG: u8 = 0x40;
-/// The cooldown after a recall, in which a file is not delegated. Clients that share it would only wait for recalls.
-const COOLDOWN_MS: u64 = 30_000;
 /// The limits per shard for all clients and for one client, at about 250 bytes per delegation.
 const ALL_MAX: usize = (512 << 10) / SHARDS;
 const CLIENT_MAX: u32 = (32 << 10) / SHARDS as u32;
@@ -146,8 +144,7 @@ pub(super) struct Delegations {
     revoked: HashMap<Other, ClientId>,
     /// Objects being mutated without an open, with the mutating clients.
     changing: HashMap<StateKey, Vec<Option<ClientId>>>,
-    /// Files in cooldown, with its end.
-    cooldowns: HashMap<StateKey, Now>,
+    cooldown: RecallCooldown<StateKey, ahash::RandomState>,
     /// The number of delegations granted so far.
     granted: u64,
     /// No delegation is recalled to make room before this time.
@@ -227,14 +224,6 @@ impl Delegations {
     fn has_too_many(&self, client: ClientId) -> bool {
         self.counts.get(&client).is_some_and(|count| *count >= CLIENT_MAX)
     }
-
-    fn start_cooldown(&mut self, file: StateKey, now: Now) {
-        const PRUNE_THRESHOLD: usize = 4096;
-        if self.cooldowns.len() >= PRUNE_THRESHOLD {
-            self.cooldowns.retain(|_, until| *until > now);
-        }
-        self.cooldowns.insert(file, Now(now.0 + COOLDOWN_MS));
-    }
 }
 
 /// Whether a stateid is, or was, a delegation's.
@@ -256,7 +245,7 @@ impl FileTable {
         if delegations.files.get(&file).is_some_and(|entries| entries.iter().any(|entry| entry.info.client == client)) {
             return Err(NoDelegation::NotSupportedUpgrade);
         }
-        let in_cooldown = delegations.cooldowns.get(&file).is_some_and(|until| *until > now);
+        let in_cooldown = delegations.cooldown.contains(&file, now.0);
         let is_changing = delegations.changing.contains_key(&file);
         if in_cooldown
             || is_changing
@@ -360,7 +349,7 @@ impl FileTable {
             (!was_recalled).then(|| entry.info.clone())
         };
         let recalled = conflicting.filter_map(mark_recalled).collect();
-        self.delegations.start_cooldown(file, now);
+        self.delegations.cooldown.insert(file, now.0);
         Some(recalled)
     }
 
@@ -398,7 +387,7 @@ impl FileTable {
         let file = *self.stateids.get(&stateid.other).ok_or(Status::BadStateid)?;
         let entry = self.take_delegation(file, client, stateid).ok_or(Status::BadStateid)?;
         if entry.is_recalled {
-            self.delegations.start_cooldown(file, now);
+            self.delegations.cooldown.insert(file, now.0);
         }
         Ok(entry.info)
     }
